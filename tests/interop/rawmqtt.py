@@ -1,7 +1,7 @@
 """A client of bare MQTT packets: it sends what it is told, and answers nothing by itself.
 
 Numbers are those of the standard; `level` is 3 (3.1), 4 (3.1.1) or 5. Properties are raw bytes, without
-their length; `prop` makes one.
+their length; `prop` makes one, `properties_of` reads them.
 """
 
 import socket
@@ -12,6 +12,12 @@ PATIENCE_SECONDS = 30
 
 CONNECT, CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK, UNSUBSCRIBE, UNSUBACK, PINGREQ, \
     PINGRESP, DISCONNECT, AUTH = range(1, 16)
+
+# 5.0 §2.2.2.2, in the letters of `prop`; p is a pair of texts.
+PROPERTY_KINDS = {number: kind for kind, numbers in {
+    "b": (0x01, 0x17, 0x19, 0x24, 0x25, 0x28, 0x29, 0x2A), "h": (0x13, 0x21, 0x22, 0x23), "i": (0x02, 0x11, 0x18, 0x27),
+    "v": (0x0B,), "t": (0x03, 0x08, 0x09, 0x12, 0x15, 0x16, 0x1A, 0x1C, 0x1F), "p": (0x26,),
+}.items() for number in numbers}
 
 Ack = namedtuple("Ack", "kind packet_id reason")
 ConnAck = namedtuple("ConnAck", "present reason properties")
@@ -48,22 +54,56 @@ def packet(first, body=b""):
     return bytes([first]) + varint(len(body)) + body
 
 
+def split_value(kind, raw):
+    """(the value of that kind with which `raw` begins, the rest)."""
+    if kind == "p":
+        key, raw = split_value("t", raw)
+        value, raw = split_value("t", raw)
+        return (key, value), raw
+    if kind == "t":
+        length, raw = split_value("h", raw)
+        return raw[:length], raw[length:]
+    if kind == "v":
+        length = next(at for at, digit in enumerate(raw, 1) if digit < 0x80)
+        return sum((digit & 0x7F) << 7 * at for at, digit in enumerate(raw[:length])), raw[length:]
+    length = {"b": 1, "h": 2, "i": 4}[kind]
+    return int.from_bytes(raw[:length], "big"), raw[length:]
+
+
+def split_properties(raw):
+    """(the properties with whose length `raw` begins, the rest)."""
+    length, raw = split_value("v", raw)
+    return raw[:length], raw[length:]
+
+
+def properties_of(raw):
+    """{number: [its values, in their order]}."""
+    found = {}
+    while raw:
+        number = raw[0]
+        value, raw = split_value(PROPERTY_KINDS[number], raw[1:])
+        found.setdefault(number, []).append(value)
+    return found
+
+
 class Client:
     def __init__(self, host, port, level=4):
         self.level = level
         self.sock = socket.create_connection((host, port), PATIENCE_SECONDS)
         self.sock.settimeout(PATIENCE_SECONDS)
+        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.buffer = b""
         self.aside = []
         self.packets = 0
 
     @classmethod
     def connect(cls, host, port, client_id="", level=4, present=None, **options):
-        """A client that is let in."""
+        """A client that is let in; `told` has the properties of its CONNACK."""
         client = cls(host, port, level)
         client.send_connect(client_id, **options)
         answer = client.connack()
         assert answer.reason == 0, answer
+        client.told = properties_of(split_properties(answer.properties)[0]) if level == 5 else {}
         if present is not None:
             assert answer.present == present
         return client
@@ -75,13 +115,13 @@ class Client:
         self.sock.sendall(packet(first, body))
 
     def send_connect(self, client_id="", clean=True, keep_alive=0, user=None, password=None, will=None, properties=b""):
-        """`will` is (topic, payload, qos, retain)."""
+        """`will` is (topic, payload, qos, retain), and its properties behind them if it has some."""
         flags = 2 * clean
         payload = text(client_id)
         if will:
-            topic, message, qos, retain = will
+            topic, message, qos, retain = will[:4]
             flags |= 4 | qos << 3 | 32 * retain
-            payload += self.properties() + text(topic) + text(message)
+            payload += self.properties(*will[4:]) + text(topic) + text(message)
         if user is not None:
             flags |= 128
             payload += text(user)
@@ -143,22 +183,35 @@ class Client:
 
     def message(self, finish=False):
         """Waits for a PUBLISH. With `finish` the exchange of its quality of service is done."""
-        first, body = self.aside.pop(0) if self.aside else self.read()
+        message = self.message_of(*(self.aside.pop(0) if self.aside else self.read()))
+        if finish and message.qos == 1:
+            self.send_ack(PUBACK, message.packet_id)
+        elif finish and message.qos == 2:
+            self.send_ack(PUBREC, message.packet_id)
+            self.ack(PUBREL, message.packet_id)
+            self.send_ack(PUBCOMP, message.packet_id)
+        return message
+
+    def message_of(self, first, body):
         assert first >> 4 == PUBLISH, (first, body)
-        length = struct.unpack(">H", body[:2])[0]
-        topic, rest = body[2:2 + length].decode(), body[2 + length:]
+        topic, rest = split_value("t", body)
         qos, packet_id, properties = first >> 1 & 3, 0, b""
         if qos:
-            packet_id, rest = struct.unpack(">H", rest[:2])[0], rest[2:]
+            packet_id, rest = split_value("h", rest)
         if self.level == 5:
-            properties, rest = rest[1:1 + rest[0]], rest[1 + rest[0]:]  # short ones are enough here
-        if finish and qos == 1:
-            self.send_ack(PUBACK, packet_id)
-        elif finish and qos == 2:
-            self.send_ack(PUBREC, packet_id)
-            self.ack(PUBREL, packet_id)
-            self.send_ack(PUBCOMP, packet_id)
-        return Message(topic, rest, qos, bool(first & 8), bool(first & 1), packet_id, properties)
+            properties, rest = split_properties(rest)
+        return Message(topic.decode(), rest, qos, bool(first & 8), bool(first & 1), packet_id, properties)
+
+    def payloads(self, count):
+        """Of the next messages, each with its exchange done."""
+        return [self.message(finish=True).payload for _ in range(count)]
+
+    def publish_all(self, messages, retain=False):
+        """Pairs of topic and payload with QoS 1, in one write; returns once all are acknowledged as fine."""
+        packets = [packet(0x32 | retain, text(topic) + struct.pack(">H", self.next_id()) + self.properties() + payload)
+                   for topic, payload in messages]
+        self.sock.sendall(b"".join(packets))
+        assert all(self.ack(PUBACK).reason < 0x80 for _ in packets)
 
     def ping(self):
         """True once the broker has done with all that was sent before; nothing else may come."""
@@ -206,7 +259,7 @@ class Client:
 
     def _take(self, count):
         while len(self.buffer) < count:
-            data = self.sock.recv(65536)
+            data = self.sock.recv(max(4096, count))
             if not data:
                 raise Closed
             self.buffer += data

@@ -6,6 +6,14 @@ import pytest
 
 import rawmqtt
 
+BOTH_LEVELS = pytest.mark.parametrize("level", [4, 5])
+FOR_EVER = rawmqtt.prop(0x11, 0xFFFFFFFF, "i")
+
+
+def durable(level):
+    """Options of a session that outlives its connection."""
+    return {"level": level, "clean": False, "properties": FOR_EVER if level == 5 else b""}
+
 
 @pytest.fixture
 def mqtt_address():

@@ -3,17 +3,11 @@
 import time
 
 import pytest
-from mqtt_fixtures import mqtt, mqtt_address, mqtt_socket  # noqa: F401
+from mqtt_fixtures import FOR_EVER, durable, mqtt, mqtt_address, mqtt_socket  # noqa: F401
 
 import rawmqtt
 
 LEVELS = pytest.mark.parametrize("level", [3, 4, 5])
-FOR_EVER = rawmqtt.prop(0x11, 0xFFFFFFFF, "i")
-
-
-def durable(level):
-    """Options of a session that outlives its connection."""
-    return {"level": level, "clean": False, "properties": FOR_EVER if level == 5 else b""}
 
 
 @LEVELS
