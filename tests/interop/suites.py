@@ -164,7 +164,11 @@ class CargoSuite(Suite):
 
 
 # What single cases need of the machine.
-NEEDS = {"test_failed_sync": (("strace", "strace"),)}
+NEEDS = {
+    "test_failed_sync": (("strace", "strace"),),
+    "test_mqtt_article": (("mosquitto_pub", "mosquitto-clients"),),
+    "test_mqtt_flaws": (("strace", "strace"),),
+}
 
 
 def all_suites(with_rust=False, whole=False):
