@@ -21,13 +21,16 @@ impl Shard {
     ) {
         self.open_connection(connection, open.user.clone(), false);
         if let Some(id) = self.sessions.clients.get(&open.client_id).copied() {
-            self.take_over(turn, id, open.clean_start);
+            // What waits there was let in by another user's rights.
+            let session = self.session_by_id(id);
+            let is_foreign = session.is_some_and(|session| session.user != open.user);
+            self.take_over(turn, id, open.clean_start || is_foreign);
         }
         // It may have ended with its connection.
         let existing = self.sessions.clients.get(&open.client_id).copied();
         let present = existing.and_then(|id| Some((id, self.queues.place(&id)?)));
         let at = match present {
-            Some(at) => self.resume_session(turn, at, open),
+            Some(at) => Some(self.resume_session(turn, at, open)),
             None => self.create_session(turn, open),
         };
         let Some((at, after)) = at else {
@@ -75,12 +78,9 @@ impl Shard {
         turn: &mut Turn<'_>,
         at: (QueueId, Place),
         open: &SessionOpen,
-    ) -> Option<((QueueId, Place), u64)> {
+    ) -> ((QueueId, Place), u64) {
         let state = self.state_of(open);
-        let session = self.session_mut(at)?;
-        session.user = open.user.clone();
-        let after = self.set_state(turn, at, state);
-        Some((at, after))
+        (at, self.set_state(turn, at, state))
     }
 
     fn state_of(&self, open: &SessionOpen) -> SessionState {
