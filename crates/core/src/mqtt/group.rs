@@ -70,6 +70,11 @@ impl Group {
         members.filter_map(|id| Some((*id, *self.members.get(id)?)))
     }
 
+    /// All, with a client or without.
+    pub(crate) fn members(&self) -> impl Iterator<Item = QueueId> + '_ {
+        self.members.keys().copied()
+    }
+
     /// Whoever stands there has had its turn.
     pub(crate) fn has_turn(&mut self, at: usize) {
         if at < self.line.len() {

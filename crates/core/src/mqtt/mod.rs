@@ -26,7 +26,7 @@ pub(crate) use frozen::{FrozenSession, session_bytes};
 pub(crate) use group::{
     GROUP_ARGUMENT, GROUP_PREFIX, Group, Groups, Link, Member, group_filter, name_of_group,
 };
-pub(crate) use properties::{RETAIN_HEADER, from_amqp, to_amqp};
+pub(crate) use properties::{RETAIN_HEADER, Sender, from_amqp, to_amqp};
 pub(crate) use retained::{Piece, RetainedTopics};
 pub(crate) use session::{
     Grant, InFlight, Sending, Session, SessionLink, Subscribed, packet_id_of, plain_filter,

@@ -9,6 +9,9 @@
 //! | Message Expiry Interval, in seconds | `expiration`, in milliseconds |
 //! | User Property | a header; several of one name are an array, in their order |
 //!
+//! Where it is asked for, `x-mqtt-client-id`, `x-mqtt-user`, `x-mqtt-topic` and `x-mqtt-qos` say who
+//! published what. No user property becomes a header that begins so: a client could pass for another.
+//!
 //! The other way headers that hold a text, a number or a truth become user properties; tables and
 //! arrays of anything but texts do not, nor do headers that begin with `x-mqtt-`.
 
@@ -75,11 +78,29 @@ fn text<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
     reader.bytes(usize::from(length)).ok()
 }
 
+/// Who published, and to which topic.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sender<'a> {
+    pub(crate) client_id: &'a [u8],
+    pub(crate) user: &'a [u8],
+    pub(crate) topic: &'a [u8],
+}
+
+impl Sender<'_> {
+    fn put_headers(self, qos: u8, out: &mut Vec<u8>) {
+        put_header(b"x-mqtt-client-id", Value::LongString(self.client_id), out);
+        put_header(b"x-mqtt-user", Value::LongString(self.user), out);
+        put_header(b"x-mqtt-topic", Value::LongString(self.topic), out);
+        put_header(b"x-mqtt-qos", Value::I32(qos.into()), out);
+    }
+}
+
 /// What queues of AMQP see of the properties of a PUBLISH.
 pub(crate) fn to_amqp(
     (qos, expiry): (u8, Option<u32>),
     properties: &[u8],
     translation: Translation,
+    sender: Option<Sender<'_>>,
 ) -> Vec<u8> {
     let forwarded = Forwarded::read(properties);
     let is_short = |value: &[u8]| value.len() <= Name::BYTES_MAX;
@@ -89,6 +110,9 @@ pub(crate) fn to_amqp(
     let correlation_id = correlation.filter(|value| is_short(value) && is_text(value));
     let mut headers = Vec::new();
     put_user_properties(&forwarded.user, &mut headers);
+    if let Some(sender) = sender {
+        sender.put_headers(qos, &mut headers);
+    }
     if let Some(data) = correlation.filter(|_| correlation_id.is_none()) {
         put_header(CORRELATION_HEADER, Value::LongString(data), &mut headers);
     }
@@ -120,7 +144,8 @@ fn put_header(name: &[u8], value: Value<'_>, out: &mut Vec<u8>) {
 fn put_user_properties(user: &[(&[u8], &[u8])], out: &mut Vec<u8>) {
     let mut seen: Vec<&[u8]> = Vec::new();
     for (name, value) in user.iter().take(HEADERS_MAX) {
-        if name.len() > Name::BYTES_MAX || name.is_empty() || seen.contains(name) {
+        let is_name = (1..=Name::BYTES_MAX).contains(&name.len());
+        if !is_name || name.starts_with(OWN_PREFIX) || seen.contains(name) {
             continue;
         }
         seen.push(name);
@@ -274,7 +299,7 @@ mod tests {
             put_text(name.as_bytes(), &mut mqtt);
             put_text(value.as_bytes(), &mut mqtt);
         }
-        let amqp = to_amqp((1, Some(60)), &mqtt, Translation::Reversible);
+        let amqp = to_amqp((1, Some(60)), &mqtt, Translation::Reversible, None);
         let read = Properties::parse(&amqp).unwrap();
         assert_eq!(read.content_type, Some(&b"text/plain"[..]));
         assert_eq!(read.correlation_id, Some(&b"id-7"[..]));
@@ -296,7 +321,7 @@ mod tests {
             (CORRELATION_DATA, &[0xff, 0]),
             (CONTENT_TYPE, "\u{fc}".as_bytes()),
         ]);
-        let amqp = to_amqp((0, None), &mqtt, Translation::Reversible);
+        let amqp = to_amqp((0, None), &mqtt, Translation::Reversible, None);
         let read = Properties::parse(&amqp).unwrap();
         assert_eq!((read.correlation_id, read.content_type), (None, None));
         assert_eq!(read.delivery_mode, Some(1));
@@ -327,7 +352,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_bytes_give_properties_that_read(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let amqp = to_amqp((1, None), &bytes, Translation::Reversible);
+            let amqp = to_amqp((1, None), &bytes, Translation::Reversible, None);
             let read = Properties::parse(&amqp).unwrap();
             prop_assert!(check_table(read.headers.unwrap_or_default(), 0).is_ok());
         }

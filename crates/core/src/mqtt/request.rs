@@ -75,6 +75,8 @@ pub struct SessionOpen {
     pub receive_max: u16,
     /// What is to be published when it is gone.
     pub will: Option<Box<Will>>,
+    /// One of [`crate::SessionSettings::other_exchanges`], where it meets AMQP there.
+    pub exchange: Option<Name>,
 }
 
 /// A filter of SUBSCRIBE.

@@ -442,6 +442,7 @@ impl Twin {
             expiry: if lasts { 100_000 } else { 0 },
             receive_max,
             will: None,
+            exchange: None,
         };
         self.request(connection, SessionRequest::Open(Box::new(open)));
     }

@@ -175,6 +175,7 @@ impl Clients {
             expiry: connect.expiry,
             receive_max: connect.receive_max,
             will: connect.will,
+            exchange: None,
         };
         self.request(client, SessionRequest::Open(Box::new(open)))
     }

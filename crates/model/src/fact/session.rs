@@ -123,6 +123,8 @@ pub struct SessionState {
     pub left_at: Option<u64>,
     /// What is to be published when the client is gone.
     pub will: Option<Box<Will>>,
+    /// The exchange at which it meets AMQP, where that is not the usual one.
+    pub exchange: Option<Name>,
 }
 
 /// A will message.
@@ -163,6 +165,8 @@ const LENT: u8 = 9;
 const GIVEN_BACK: u8 = 10;
 const RETAINED_BEHIND: u8 = 11;
 const RETAINED_CAME: u8 = 12;
+/// The name of an exchange, then as `STATE`.
+const STATE_WITH_EXCHANGE: u8 = 13;
 
 impl SessionChange {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
@@ -179,7 +183,12 @@ impl SessionChange {
             }
             Self::Ended => out.put_u8(ENDED),
             Self::State(state) => {
-                out.put_u8(STATE);
+                if let Some(exchange) = &state.exchange {
+                    out.put_u8(STATE_WITH_EXCHANGE);
+                    out.put_short_string(exchange.as_bytes());
+                } else {
+                    out.put_u8(STATE);
+                }
                 state.encode(out);
             }
             Self::Subscribed(subscription) => {
@@ -247,7 +256,11 @@ impl SessionChange {
                 client_id: rest(reader)?,
             },
             ENDED => Self::Ended,
-            STATE => Self::State(SessionState::decode(reader)?),
+            STATE => Self::State(SessionState::decode(reader, None)?),
+            STATE_WITH_EXCHANGE => {
+                let exchange = Name::cut(reader.short_string()?);
+                Self::State(SessionState::decode(reader, Some(exchange))?)
+            }
             SUBSCRIBED => Self::Subscribed(Subscription {
                 options: reader.u8()?,
                 id: number(reader)?,
@@ -308,11 +321,12 @@ impl SessionState {
         }
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, FactError> {
+    fn decode(reader: &mut Reader<'_>, exchange: Option<Name>) -> Result<Self, FactError> {
         Ok(Self {
             expiry: number(reader)?,
             left_at: decode_time(reader)?,
             will: Will::decode(reader)?.map(Box::new),
+            exchange,
         })
     }
 }

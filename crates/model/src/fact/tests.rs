@@ -244,6 +244,11 @@ fn of_sessions() -> Vec<Fact> {
             expiry: u32::MAX,
             left_at: Some(1 << 41),
             will: Some(Box::new(will)),
+            exchange: None,
+        }),
+        SessionChange::State(SessionState {
+            exchange: Some(Name::cut(b"plant")),
+            ..SessionState::default()
         }),
         SessionChange::Subscribed(Subscription {
             filter: topic(),

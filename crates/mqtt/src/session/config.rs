@@ -1,5 +1,7 @@
 //! Settings of the protocol session.
 
+use menzil_model::Name;
+
 use crate::codec::{Qos, TextPolicy, Version};
 
 /// What a listener's connections have in common.
@@ -7,6 +9,8 @@ use crate::codec::{Qos, TextPolicy, Version};
 pub struct MqttConfig {
     /// Versions that are spoken.
     pub versions: Vec<Version>,
+    /// As in [`menzil_core::SessionOpen::exchange`].
+    pub exchange: Option<Name>,
     /// Milliseconds from accept until the client is let in.
     pub connect_ms: u64,
     /// Largest CONNECT.
@@ -83,6 +87,7 @@ impl Default for MqttConfig {
     fn default() -> Self {
         Self {
             versions: Version::ALL.to_vec(),
+            exchange: None,
             connect_ms: 10_000,
             connect_bytes_max: 1 << 20,
             packet_bytes_max: 17 << 20,

@@ -29,7 +29,11 @@ impl Shard {
                 if let Some(session) = self.session_by_id(id) {
                     let due = [ends_at(&state), will_at(&state)];
                     session.due_at = due.into_iter().flatten().min();
+                    let has_moved = session.state.exchange != state.exchange;
                     session.state = state;
+                    if has_moved {
+                        self.topology.forget_ways();
+                    }
                 }
             }
             SessionChange::Subscribed(subscription) => {

@@ -1,5 +1,6 @@
 //! Where MQTT and AMQP meet: one exchange, which messages of topics go to and whose messages come
-//! to subscribers.
+//! to subscribers. A session may have another exchange for both ways; among themselves all sessions
+//! have one tree of topics all the same.
 //!
 //! No message goes round: what a client of MQTT publishes reaches sessions by the tree of
 //! subscriptions alone, and queues by the exchange alone; what comes to the exchange from AMQP
@@ -7,11 +8,12 @@
 
 use std::borrow::Cow;
 
-use menzil_model::{ExchangeId, Message, Properties, QueueId, Value};
+use menzil_model::{ExchangeId, Message, Name, Properties, QueueId, Value};
 
 use super::super::Shard;
 use crate::mqtt::{
-    Found, RETAIN_HEADER, SessionTarget, TopicNotes, TopicPublish, TopicRoute, from_amqp, to_amqp,
+    Found, RETAIN_HEADER, Sender, SessionTarget, TopicNotes, TopicPublish, TopicRoute, from_amqp,
+    to_amqp,
 };
 use crate::route::Route;
 use crate::slots::Place;
@@ -40,10 +42,37 @@ impl Subscribers {
 }
 
 impl Shard {
-    /// The exchange that MQTT meets AMQP at, if it is there.
-    fn bridge_exchange(&self) -> Option<ExchangeId> {
-        let name = self.settings.sessions.exchange.as_bytes();
+    /// The name of the exchange at which that session meets AMQP.
+    pub(super) fn bridge_of(&self, session: QueueId) -> &[u8] {
+        let rules = &self.settings.sessions;
+        let own = || {
+            self.queues
+                .get(&session)?
+                .session
+                .as_deref()?
+                .state
+                .exchange
+                .as_ref()
+        };
+        let other = rules
+            .other_exchanges
+            .iter()
+            .find(|other| Some(*other) == own());
+        other.map_or(rules.exchange.as_bytes(), Name::as_bytes)
+    }
+
+    fn exchange_named(&self, name: &[u8]) -> Option<ExchangeId> {
         self.topology.exchange(name).map(|exchange| exchange.id)
+    }
+
+    /// Whether that holds of one of the members of the group with that queue.
+    fn any_member(&self, queue: QueueId, holds: impl FnMut(QueueId) -> bool) -> bool {
+        let filter = self
+            .queues
+            .get(&queue)
+            .and_then(|queue| queue.group.as_ref());
+        let group = filter.and_then(|filter| self.sessions.groups.get(filter));
+        group.is_some_and(|group| group.members().any(holds))
     }
 
     /// The routing key of a topic; `None` where it has none, being too long.
@@ -52,8 +81,12 @@ impl Shard {
     }
 
     /// The queues that a PUBLISH reaches through the exchange.
-    pub(super) fn bridged_queues(&mut self, publish: &TopicPublish<'_>) -> Vec<QueueId> {
-        let Some(exchange) = self.bridge_exchange() else {
+    pub(super) fn bridged_queues(
+        &mut self,
+        publisher: QueueId,
+        publish: &TopicPublish<'_>,
+    ) -> Vec<QueueId> {
+        let Some(exchange) = self.exchange_named(self.bridge_of(publisher)) else {
             return Vec::new();
         };
         if !self.topology.has_bindings_from(exchange) {
@@ -63,7 +96,7 @@ impl Shard {
             self.counters.topics_without_key += 1;
             return Vec::new();
         };
-        let properties = self.amqp_properties(publish);
+        let properties = self.amqp_properties(publish, None);
         let properties = Properties::parse(&properties).unwrap_or_default();
         let mut targets = std::mem::take(&mut self.sessions.bridge.targets);
         let keys = RoutingKeys::one(&key);
@@ -74,11 +107,23 @@ impl Shard {
         queues
     }
 
-    /// What queues of AMQP see of a PUBLISH's properties.
-    pub(super) fn amqp_properties(&self, publish: &TopicPublish<'_>) -> Vec<u8> {
+    /// What queues of AMQP see of a PUBLISH's properties. Routing knows no publisher: a way is kept
+    /// for all messages of one topic and the same properties.
+    pub(super) fn amqp_properties(
+        &self,
+        publish: &TopicPublish<'_>,
+        publisher: Option<QueueId>,
+    ) -> Vec<u8> {
         let translation = self.settings.sessions.translation;
         let terms = (publish.qos, publish.expiry);
-        to_amqp(terms, publish.properties, translation)
+        let publisher = publisher.filter(|_| self.settings.sessions.sender_headers);
+        let session = publisher.and_then(|id| self.queues.get(&id)?.session.as_deref());
+        let sender = session.map(|session| Sender {
+            client_id: &session.client_id,
+            user: session.user.as_bytes(),
+            topic: publish.topic,
+        });
+        to_amqp(terms, publish.properties, translation, sender)
     }
 
     /// Who of MQTT gets a message of AMQP that took that way.
@@ -95,8 +140,13 @@ impl Shard {
         if self.sessions.tree.is_empty() && !found.retains {
             return found;
         }
-        let is_bridged = (self.bridge_exchange())
-            .is_some_and(|exchange| targets.has_passed(&self.topology, exchange));
+        let has_passed = |name: &[u8]| {
+            let exchange = self.exchange_named(name);
+            exchange.is_some_and(|exchange| targets.has_passed(&self.topology, exchange))
+        };
+        let others = &self.settings.sessions.other_exchanges;
+        let is_bridged = has_passed(self.settings.sessions.exchange.as_bytes())
+            || others.iter().any(|other| has_passed(other.as_bytes()));
         if !is_bridged {
             found.retains = false;
             return found;
@@ -117,6 +167,13 @@ impl Shard {
                 }),
                 Found::Group(queue, place) => found.groups.push((queue, place)),
             });
+            if !others.is_empty() {
+                let is_there = |session| has_passed(self.bridge_of(session));
+                route.sessions.retain(|target| is_there(target.session));
+                found
+                    .groups
+                    .retain(|(queue, _)| self.any_member(*queue, is_there));
+            }
             let has_more = route.sessions.len() + found.groups.len() > before;
             if first.is_none() && (has_more || found.retains) {
                 first = Some(topic);

@@ -20,7 +20,7 @@ mod will;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use menzil_model::{ConnectionId, Map, QueueId};
+use menzil_model::{ConnectionId, Map, Name, QueueId};
 
 use super::Shard;
 use crate::mqtt::{
@@ -37,6 +37,10 @@ pub(super) use bridge::{Subscribers, with_topic};
 pub struct SessionSettings {
     /// The exchange that messages of topics go to, and that gives its own to subscribers.
     pub exchange: String,
+    /// Exchanges that a session may have in its place.
+    pub other_exchanges: Vec<Name>,
+    /// Queues of AMQP are told in headers who published a message, to which topic and how.
+    pub sender_headers: bool,
     /// How topics and routing keys stand for each other.
     pub translation: Translation,
     /// Entries that may wait in a session's queue.
@@ -75,6 +79,8 @@ impl Default for SessionSettings {
     fn default() -> Self {
         Self {
             exchange: "amq.topic".to_owned(),
+            other_exchanges: Vec::new(),
+            sender_headers: false,
             translation: Translation::default(),
             messages_max: 100_000,
             bytes_max: 1 << 30,

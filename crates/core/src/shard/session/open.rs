@@ -88,6 +88,7 @@ impl Shard {
             expiry: open.expiry.min(self.settings.sessions.expiry_max),
             left_at: None,
             will: open.will.clone(),
+            exchange: open.exchange.clone(),
         }
     }
 

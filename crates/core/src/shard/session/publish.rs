@@ -159,7 +159,7 @@ impl Shard {
             publish.topic,
             publish.properties,
         );
-        route.queues = self.bridged_queues(publish);
+        route.queues = self.bridged_queues(publisher, publish);
         let sessions = &mut self.sessions;
         sessions
             .tree
@@ -194,7 +194,7 @@ impl Shard {
             return (Verdict::NoMatch, 0);
         }
         let held = HeldPublish {
-            message: Arc::new(self.message_of_topic(publish, route)),
+            message: Arc::new(self.message_of_topic(publisher.session, publish, route)),
             persistent: publish.qos > 0,
             ttl: publish.ttl(),
             priority: 0,
@@ -238,14 +238,19 @@ impl Shard {
     }
 
     /// The message as sessions and queues hold it.
-    fn message_of_topic(&self, publish: &TopicPublish<'_>, route: &TopicRoute) -> Message {
+    fn message_of_topic(
+        &self,
+        publisher: QueueId,
+        publish: &TopicPublish<'_>,
+        route: &TopicRoute,
+    ) -> Message {
         let chunk_bytes = self.settings.chunk_bytes;
         if route.queues.is_empty() && route.groups.is_empty() {
             return publish.message(chunk_bytes);
         }
         let key = self.key_of_topic(publish.topic).unwrap_or_default();
-        let properties = self.amqp_properties(publish);
-        let exchange = self.settings.sessions.exchange.as_bytes();
+        let properties = self.amqp_properties(publish, Some(publisher));
+        let exchange = self.bridge_of(publisher);
         publish.message_as((exchange, &key, &properties), chunk_bytes)
     }
 

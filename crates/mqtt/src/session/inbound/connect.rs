@@ -193,6 +193,7 @@ impl Inbound {
                     .will
                     .as_ref()
                     .map(|will| Box::new(self.will_of(will))),
+                exchange: config.exchange.clone(),
             },
             properties,
             topic_alias_max: short(PropertyId::TopicAliasMaximum)
