@@ -50,7 +50,7 @@ pub use effect::{
 pub use log::Log;
 pub use mqtt::{
     Copy, CopyContent, EndReason, Filter, Options, OwnedCopy, SessionOpen, SessionOutput,
-    SessionRequest, TopicNotes, TopicPublish, Translation, Verdict, matches,
+    SessionRequest, TopicNotes, TopicPublish, TopicRights, Translation, Verdict, matches,
 };
 pub use outbox::{Outbox, Sending};
 pub use policy::{PolicyMistake, PolicyRequest, Reach as PolicyReach};

@@ -12,6 +12,7 @@ mod output;
 mod properties;
 mod request;
 mod retained;
+mod rights;
 mod session;
 mod topic_route;
 mod tree;
@@ -20,6 +21,7 @@ pub use bridge::Translation;
 pub use notes::TopicNotes;
 pub use output::{Copy, CopyContent, EndReason, OwnedCopy, SessionOutput, Verdict};
 pub use request::{Filter, SessionOpen, SessionRequest, TopicPublish};
+pub use rights::TopicRights;
 pub use tree::{Options, matches};
 
 pub(crate) use frozen::{FrozenSession, session_bytes};

@@ -1,10 +1,13 @@
 //! What a session's client asks for.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use menzil_model::fact::Will;
 use menzil_model::{Message, Name};
 
 use super::notes::TopicNotes;
+use super::rights::TopicRights;
 use super::tree::Options;
 use crate::command::Body;
 
@@ -13,6 +16,8 @@ use crate::command::Body;
 pub enum SessionRequest {
     /// CONNECT, once the client is let in. First of a connection.
     Open(Box<SessionOpen>),
+    /// These are the client's rights from now on.
+    Restrict(Arc<TopicRights>),
     /// The connection ended.
     Leave {
         /// The will is published: there was no DISCONNECT, or one that asks for it.
@@ -77,6 +82,8 @@ pub struct SessionOpen {
     pub will: Option<Box<Will>>,
     /// One of [`crate::SessionSettings::other_exchanges`], where it meets AMQP there.
     pub exchange: Option<Name>,
+    /// What it may do, where that is not everything.
+    pub rights: Option<Arc<TopicRights>>,
 }
 
 /// A filter of SUBSCRIBE.

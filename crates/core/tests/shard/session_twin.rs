@@ -443,6 +443,7 @@ impl Twin {
             receive_max,
             will: None,
             exchange: None,
+            rights: None,
         };
         self.request(connection, SessionRequest::Open(Box::new(open)));
     }

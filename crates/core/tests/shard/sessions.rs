@@ -176,6 +176,7 @@ impl Clients {
             receive_max: connect.receive_max,
             will: connect.will,
             exchange: None,
+            rights: None,
         };
         self.request(client, SessionRequest::Open(Box::new(open)))
     }

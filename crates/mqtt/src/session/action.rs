@@ -1,10 +1,11 @@
 //! What the receiving half asks of the driver, and what the driver answers.
 
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-use menzil_core::{Body, EndReason, SessionRequest, TopicPublish};
+use menzil_core::{Body, EndReason, SessionRequest, TopicPublish, TopicRights};
 use menzil_model::Name;
 
 use super::config::Denied;
@@ -36,6 +37,12 @@ pub trait Sink {
     /// `$share/` and the group where it is shared.
     fn may_subscribe(&mut self, _filter: &[u8]) -> Permission {
         Permission::Granted
+    }
+
+    /// What the client may do, where that is not everything. Asked when it is let in, and by
+    /// [`super::Inbound::rights_changed`].
+    fn rights(&mut self) -> Option<Arc<TopicRights>> {
+        None
     }
 
     /// [`super::Outbound::answered`] of this connection. Asked now and then, to find a client that
@@ -241,6 +248,8 @@ pub enum Outgoing {
         /// Why.
         reason: ReasonCode,
     },
+    /// Messages that these rights do not let the client read are withheld from now on.
+    Rights(Option<Arc<TopicRights>>),
     /// PINGRESP, past answers that wait.
     PingResp,
     /// A whole packet, past answers that wait.

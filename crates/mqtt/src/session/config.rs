@@ -59,9 +59,10 @@ pub struct MqttConfig {
     pub optional_codes: bool,
     /// Clients may publish to topics that begin with `$`.
     pub dollar_topics: bool,
-    /// What a publish gets that is not permitted, or for which there is no room, where the
-    /// protocol has no word for it: before 5.0.
+    /// What a publish gets that is not permitted, where the protocol has no word for it: before 5.0.
     pub denied_before_5: Denied,
+    /// The same of one for which there is no room.
+    pub refused_before_5: Denied,
     /// Well-formed text that is refused.
     pub text: TextPolicy,
     /// Levels of topics.
@@ -111,6 +112,7 @@ impl Default for MqttConfig {
             optional_codes: true,
             dollar_topics: false,
             denied_before_5: Denied::default(),
+            refused_before_5: Denied::default(),
             text: TextPolicy::Plain,
             topic_levels_max: 200,
             checks_payload_format: false,

@@ -12,10 +12,11 @@ mod answer;
 mod template;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use menzil_core::{
     Body, Copy, CopyContent, Effect, EndReason, Outbox, OwnedCopy, Sending, SessionOutput,
-    SessionRequest, Verdict,
+    SessionRequest, TopicRights, Verdict,
 };
 use menzil_model::ConnectionId;
 use menzil_model::wire::Writer;
@@ -45,6 +46,8 @@ pub struct Outbound {
     /// Of the last copy.
     template: Option<Box<Template>>,
     aliases: Option<Box<Aliases>>,
+    /// `None` where the client may read everything.
+    rights: Option<Arc<TopicRights>>,
     requests: Vec<SessionRequest>,
     credit: u64,
     answered: u64,
@@ -89,6 +92,7 @@ impl Outbound {
             copies: VecDeque::new(),
             template: None,
             aliases: None,
+            rights: None,
             requests: Vec::new(),
             credit: 0,
             answered: 0,
@@ -238,6 +242,7 @@ impl Outbound {
                 qos,
                 reason,
             } => self.published(0, packet_id, qos, reason),
+            Outgoing::Rights(rights) => self.rights = rights,
             Outgoing::PingResp => self.packet(&[0xD0, 0]),
             Outgoing::Packet(packet) => self.packet(&packet),
             Outgoing::Last(packet) => {
@@ -322,9 +327,9 @@ impl Outbound {
         self.last_sent_ms = now_ms;
     }
 
-    /// Requests that the core is to hear in the client's name: what is too large for the client
-    /// is never sent to it and counts as acknowledged (MQTT-3.1.2-25). To be taken after each
-    /// batch of effects and each commit; empty but in that case.
+    /// Requests that the core is to hear in the client's name: what is too large for the client,
+    /// or not its to read, is never sent to it and counts as acknowledged (MQTT-3.1.2-25). To be
+    /// taken after each batch of effects and each commit; empty but in those cases.
     #[must_use]
     pub fn take_requests(&mut self) -> Vec<SessionRequest> {
         std::mem::take(&mut self.requests)
@@ -445,6 +450,12 @@ impl Outbound {
 
     #[inline]
     fn write_copy(&mut self, copy: &Copy<'_>) {
+        if let Some(rights) = &self.rights
+            && !rights.may_read(copy.notes().topic)
+        {
+            self.withhold(copy);
+            return;
+        }
         let payload = Payload::of(copy);
         let payload_bytes = payload.bytes();
         let template = self.template.get_or_insert_default();
@@ -452,7 +463,8 @@ impl Outbound {
         let packet_bytes = template.packet_bytes(payload_bytes);
         if packet_bytes > self.packet_bytes_max.min(PACKET_BYTES_MAX) as usize {
             template.drop_unsent(self.aliases.as_deref_mut());
-            self.settle_oversized(copy);
+            self.oversized += 1;
+            self.withhold(copy);
             return;
         }
         let start = self.outbox.end();
@@ -471,8 +483,7 @@ impl Outbound {
 
     /// The client never gets it: it is as if it had it.
     #[cold]
-    fn settle_oversized(&mut self, copy: &Copy<'_>) {
-        self.oversized += 1;
+    fn withhold(&mut self, copy: &Copy<'_>) {
         self.credit += copy.credit_bytes();
         let packet_id = copy.packet_id;
         match copy.qos {

@@ -278,7 +278,7 @@ fn a_message_that_is_not_permitted_is_never_acknowledged_as_if_it_were() {
 
 #[test]
 fn a_message_for_which_there_is_no_room_is_not_acknowledged_either() {
-    let mut talk = quiet_with(|config| config.denied_before_5 = Denied::Silent);
+    let mut talk = quiet_with(|config| config.refused_before_5 = Denied::Silent);
     let to = talk.connect(&v5("to").lasting());
     talk.subscribe(to, &["t"], 1);
     let (new, old) = (talk.connect(&v5("new")), talk.connect(&v4("old")));

@@ -11,6 +11,7 @@ mod lend;
 mod open;
 mod pass;
 mod publish;
+mod restrict;
 mod retain;
 mod settle;
 mod share;
@@ -153,6 +154,7 @@ impl Shard {
         };
         match request {
             SessionRequest::Open(_) => {}
+            SessionRequest::Restrict(rights) => self.restrict_session(turn, at, &rights),
             SessionRequest::Leave { with_will, expiry } => {
                 self.leave_session(turn, connection, (with_will, expiry));
             }

@@ -80,6 +80,9 @@ impl Shard {
         open: &SessionOpen,
     ) -> ((QueueId, Place), u64) {
         let state = self.state_of(open);
+        if let Some(rights) = &open.rights {
+            self.restrict_session(turn, at, rights);
+        }
         (at, self.set_state(turn, at, state))
     }
 
@@ -118,7 +121,12 @@ impl Shard {
     }
 
     /// Records what came or went with a connection. Returns the index, 0 where it has none.
-    fn set_state(&mut self, turn: &mut Turn<'_>, at: (QueueId, Place), state: SessionState) -> u64 {
+    pub(super) fn set_state(
+        &mut self,
+        turn: &mut Turn<'_>,
+        at: (QueueId, Place),
+        state: SessionState,
+    ) -> u64 {
         let had_will = self
             .session(at)
             .is_some_and(|session| session.state.will.is_some());

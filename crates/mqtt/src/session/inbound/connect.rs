@@ -194,6 +194,7 @@ impl Inbound {
                     .as_ref()
                     .map(|will| Box::new(self.will_of(will))),
                 exchange: config.exchange.clone(),
+                rights: None,
             },
             properties,
             topic_alias_max: short(PropertyId::TopicAliasMaximum)
@@ -301,6 +302,18 @@ impl Inbound {
         }
     }
 
+    /// [`Sink::rights`] are others than they were.
+    pub fn rights_changed(&self, out: &mut dyn Sink) {
+        if self.is_in_core {
+            let rights = out.rights();
+            // First, so that no group lends what would then be withheld.
+            if let Some(rights) = &rights {
+                out.request(SessionRequest::Restrict(Arc::clone(rights)));
+            }
+            out.action(Action::Send(Outgoing::Rights(rights)));
+        }
+    }
+
     fn let_in(&mut self, user: Name, data: Option<&[u8]>, out: &mut dyn Sink) {
         let Some(draft) = self.draft.take() else {
             return;
@@ -333,12 +346,16 @@ impl Inbound {
         self.user = user.clone();
         self.is_in_core = true;
         open.user = user;
+        open.rights = out.rights();
+        if open.rights.is_some() {
+            out.action(Action::Send(Outgoing::Rights(open.rights.clone())));
+        }
         out.action(Action::Send(Outgoing::Accepted(Box::new(Accepted {
             version: self.version,
             properties,
             packet_bytes_max: self.peer_packet_bytes_max,
             topic_alias_max,
-            refused_before_5: self.config.denied_before_5,
+            refused_before_5: self.config.refused_before_5,
             explains,
             optional_codes: self.config.optional_codes,
         }))));

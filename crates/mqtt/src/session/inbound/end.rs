@@ -1,5 +1,7 @@
 //! How a connection ends.
 
+use std::sync::Arc;
+
 use menzil_core::SessionRequest;
 
 use super::{Inbound, Phase};
@@ -35,6 +37,18 @@ impl Inbound {
             Phase::Ended => return,
         };
         self.end(CloseReason::Stopped(reason), last, out);
+    }
+
+    /// As [`Inbound::close`], with another server reference than that of the settings (§4.11).
+    pub fn redirect(
+        &mut self,
+        now_ms: u64,
+        reason: ReasonCode,
+        server: Option<&str>,
+        out: &mut dyn Sink,
+    ) {
+        Arc::make_mut(&mut self.config).server_reference = server.map(str::to_owned);
+        self.close(now_ms, reason, out);
     }
 
     /// The client has been silent for too long: the network is taken for broken

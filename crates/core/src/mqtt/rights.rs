@@ -1,0 +1,140 @@
+//! Which topics a client may read and write.
+//!
+//! Nothing is allowed but what a filter allows, and a denial wins over all of them. Filters match
+//! as those of subscriptions do: one that begins with a wildcard says nothing of `$` topics.
+
+use bytes::Bytes;
+
+use super::session::{plain_filter, shared_filter};
+use super::tree::matches;
+
+/// The rights of one client. Who may do everything has none of these, and pays for none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TopicRights {
+    /// Filters of the topics that it may get.
+    pub read: Vec<Bytes>,
+    /// Filters of those that it may publish to.
+    pub write: Vec<Bytes>,
+    /// Filters of those that it may do neither with, and the code that SUBACK has for each.
+    pub denied: Vec<(Bytes, u8)>,
+}
+
+impl TopicRights {
+    /// Whether a message of that topic may be sent to the client.
+    pub fn may_read(&self, topic: &[u8]) -> bool {
+        self.allows(&self.read, topic)
+    }
+
+    /// Whether it may publish to that topic.
+    pub fn may_write(&self, topic: &[u8]) -> bool {
+        self.allows(&self.write, topic)
+    }
+
+    fn allows(&self, filters: &[Bytes], topic: &[u8]) -> bool {
+        filters.iter().any(|filter| matches(filter, topic))
+            && !self.denied.iter().any(|(filter, _)| matches(filter, topic))
+    }
+
+    /// The code with which a subscription is refused (MQTT 5.0 §3.9.3), if it is.
+    ///
+    /// One of the client's own may be wider than its rights: the rest is withheld. A shared one may
+    /// not, for what is withheld from a member would be lost to the others.
+    pub fn refusal(&self, filter: &[u8]) -> Option<u8> {
+        let (is_shared, wanted) = (shared_filter(filter).is_some(), plain_filter(filter));
+        let denies = if is_shared { overlaps } else { covers };
+        let allows = if is_shared { covers } else { overlaps };
+        if let Some((_, code)) = self.denied.iter().find(|(rule, _)| denies(rule, wanted)) {
+            return Some(*code);
+        }
+        let is_allowed = self.read.iter().any(|rule| allows(rule, wanted));
+        (!is_allowed).then_some(NOT_AUTHORIZED)
+    }
+}
+
+/// Whether, level by level, every topic of `narrow` is one of `wide`.
+fn covers(wide: &[u8], narrow: &[u8]) -> bool {
+    if is_hidden(narrow, wide) {
+        return false;
+    }
+    let (mut wide, mut narrow) = (levels(wide), levels(narrow));
+    loop {
+        match (wide.next(), narrow.next()) {
+            (Some(b"#"), _) | (None, None) => return true,
+            (Some(one), Some(other)) if one == other || one == b"+" && other != b"#" => {}
+            _ => return false,
+        }
+    }
+}
+
+/// Whether there is a topic of both.
+fn overlaps(left: &[u8], right: &[u8]) -> bool {
+    if is_hidden(left, right) || is_hidden(right, left) {
+        return false;
+    }
+    let (mut left, mut right) = (levels(left), levels(right));
+    loop {
+        match (left.next(), right.next()) {
+            (Some(b"#"), _) | (_, Some(b"#")) | (None, None) => return true,
+            (Some(one), Some(other)) if one == other || one == b"+" || other == b"+" => {}
+            _ => return false,
+        }
+    }
+}
+
+/// MQTT-4.7.2-1.
+fn is_hidden(filter: &[u8], from: &[u8]) -> bool {
+    filter.starts_with(b"$") && matches!(from.first(), Some(b'+' | b'#'))
+}
+
+fn levels(filter: &[u8]) -> impl Iterator<Item = &[u8]> {
+    filter.split(|byte| *byte == b'/')
+}
+
+const NOT_AUTHORIZED: u8 = 0x87;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// All texts of up to so many of these levels.
+    fn texts(words: &[&str], depth: usize) -> Vec<String> {
+        let mut all: Vec<String> = words.iter().map(ToString::to_string).collect();
+        if depth > 1 {
+            for rest in texts(words, depth - 1) {
+                let firsts = words.iter().filter(|word| **word != "#");
+                all.extend(firsts.map(|first| format!("{first}/{rest}")));
+            }
+        }
+        all
+    }
+
+    #[test]
+    fn filters_cover_and_overlap_as_their_topics_do() {
+        let topics = texts(&["a", "$", "", "other"], 4);
+        let filters = texts(&["a", "$", "", "+", "#"], 3);
+        let set_of = |filter: &String| -> Vec<bool> {
+            topics
+                .iter()
+                .map(|topic| matches(filter.as_bytes(), topic.as_bytes()))
+                .collect()
+        };
+        let sets: Vec<_> = filters
+            .iter()
+            .map(|filter| (filter, set_of(filter)))
+            .collect();
+        for (wide, in_wide) in &sets {
+            for (narrow, in_narrow) in &sets {
+                let both = || in_wide.iter().zip(in_narrow);
+                let (left, right) = (wide.as_bytes(), narrow.as_bytes());
+                assert_eq!(
+                    overlaps(left, right),
+                    both().any(|(a, b)| *a && *b),
+                    "{wide} {narrow}"
+                );
+                // These two are alike only because no topic is without a level.
+                let is_all = both().all(|(a, b)| *a || !*b) && (left, right) != (b"+/#", b"#");
+                assert_eq!(covers(left, right), is_all, "{wide} {narrow}");
+            }
+        }
+    }
+}
