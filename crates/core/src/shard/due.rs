@@ -407,7 +407,7 @@ impl Shard {
             self.targets = targets;
             queues
         };
-        if queues.is_empty() && found.is_empty() {
+        if queues.is_empty() && found.is_empty() && !found.retains {
             return None;
         }
         let ttl = properties.expiration.map(parse_expiration).transpose();

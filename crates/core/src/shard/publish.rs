@@ -30,12 +30,20 @@ pub(super) struct Pending {
     /// single one only what a length limit has to know of.
     is_transaction: bool,
     /// Bytes of the messages that the journal will have to take.
-    durable_bytes: u64,
-    by_queue: Map<QueueId, Vec<(Sequence, u64, bool)>>,
-    order: Vec<QueueId>,
+    pub(super) durable_bytes: u64,
+    by_queue: Map<QueueId, Added>,
+    order: SmallVec<[QueueId; 2]>,
     keys: PendingKeys,
     /// Where the large body of the message lies already.
     pub(super) chunks: Chunks,
+}
+
+/// What one queue is to get.
+#[derive(Debug, Default)]
+struct Added {
+    /// Place, bytes of the body, and whether the journal has it.
+    entries: SmallVec<[(Sequence, u64, bool); 1]>,
+    body_bytes: u64,
 }
 
 impl Pending {
@@ -46,13 +54,18 @@ impl Pending {
         }
     }
 
-    /// The queues that have some, in the order they first had.
-    pub(super) fn queues(&self) -> impl Iterator<Item = QueueId> + '_ {
-        self.order.iter().copied()
+    fn of(&self, queue: QueueId) -> &[(Sequence, u64, bool)] {
+        self.by_queue
+            .get(&queue)
+            .map_or(&[], |added| &added.entries)
     }
 
-    fn of(&self, queue: QueueId) -> &[(Sequence, u64, bool)] {
-        self.by_queue.get(&queue).map_or(&[], Vec::as_slice)
+    /// How many entries that queue is to get, and the bytes of their bodies.
+    pub(super) fn load_of(&self, queue: QueueId) -> (u64, u64) {
+        let added = self.by_queue.get(&queue);
+        added.map_or((0, 0), |added| {
+            (added.entries.len() as u64, added.body_bytes)
+        })
     }
 
     pub(super) fn add(
@@ -62,11 +75,12 @@ impl Pending {
         body_bytes: u64,
         durable: bool,
     ) {
-        let entries = self.by_queue.entry(queue).or_default();
-        if entries.is_empty() {
+        let added = self.by_queue.entry(queue).or_default();
+        if added.entries.is_empty() {
             self.order.push(queue);
         }
-        entries.push((sequence, body_bytes, durable));
+        added.entries.push((sequence, body_bytes, durable));
+        added.body_bytes += body_bytes;
     }
 }
 
@@ -85,9 +99,72 @@ pub(super) struct Intake {
     pub(super) is_disk_full: bool,
     /// Those that have it already.
     pub(super) duplicates: Duplicates,
+    /// What is recorded with it or not at all: that it is retained, its packet identifier.
+    pub(super) companions: Vec<Fact>,
+    /// It was to be retained, and there is no room for that.
+    pub(super) is_not_retained: bool,
 }
 
 impl Intake {
+    /// Whether its publisher is to hear a no.
+    pub(super) fn is_refused(&self) -> bool {
+        !self.refused_by.is_empty() || self.is_not_retained
+    }
+
+    /// Whether the journal is to have something of it.
+    pub(super) fn is_written(&self) -> bool {
+        self.is_stored() || !self.companions.is_empty()
+    }
+
+    /// Whether its entries read it from the journal.
+    pub(super) fn is_stored(&self) -> bool {
+        self.entries.iter().any(|entry| entry.durable)
+    }
+
+    /// Whether anything is to be done with it.
+    pub(super) fn is_taken(&self) -> bool {
+        !self.entries.is_empty() || !self.companions.is_empty()
+    }
+
+    /// The fact of the message, which is to be that `part` of its record, and its companions.
+    /// `chunks` are those that earlier records hold of a large body; else they are written now.
+    pub(super) fn into_facts(
+        mut self,
+        turn: &mut Turn<'_>,
+        message: Arc<Message>,
+        chunks: Chunks,
+        part: usize,
+    ) -> (Fact, Vec<Fact>) {
+        let readers = if self.is_stored() {
+            self.entries.len()
+        } else {
+            0
+        };
+        let kept = self.companions.iter_mut().find_map(|fact| {
+            let Fact::Retained { kept, .. } = fact else {
+                return None;
+            };
+            kept.as_mut()
+        });
+        let extent = extent_of(
+            turn,
+            &message,
+            chunks,
+            readers + usize::from(kept.is_some()),
+        );
+        if let Some(kept) = kept {
+            kept.extent = extent;
+            kept.origin.part = u32::try_from(part).unwrap_or(u32::MAX);
+        }
+        let published = Fact::Published(Published {
+            message: Some(message),
+            extent,
+            entries: self.entries,
+            keys: self.keys,
+        });
+        (published, self.companions)
+    }
+
     /// Whether a queue that can be consumed from has it, or had it before.
     pub(super) fn reaches_a_queue(&self) -> bool {
         let mut entries = self.entries.iter();
@@ -189,13 +266,8 @@ impl Shard {
         let intake = self.intake(turn, &held, route.atomic, &mut pending);
         self.counters.routed += u64::from(intake.reaches_a_queue());
         let nothing = (Vec::new(), false);
-        let also = self.retained_by(turn, &held);
-        if intake.refused_by.is_empty() {
-            let index = if also.is_empty() {
-                self.enter_queues(turn, held.message, intake, &pending, nothing)
-            } else {
-                self.enter_topic(turn, held.message, (intake, &pending), also)
-            };
+        if !intake.is_refused() {
+            let index = self.enter_queues(turn, held.message, intake, &pending, nothing);
             self.confirm(turn, key, confirm, index, true);
             return Ok(());
         }
@@ -306,10 +378,11 @@ impl Shard {
         if !intake.refused_by.is_empty() && atomic {
             intake.entries.clear();
             keys.clear();
-        } else if !held.sessions.is_empty() || !held.groups.is_empty() {
-            self.ask_sessions(turn, held, &mut intake);
+        } else {
+            self.ask_sessions(turn, held, pending, &mut intake);
+            self.ask_to_retain(turn, held, bytes, &mut intake);
         }
-        if intake.entries.iter().any(|entry| entry.durable) {
+        if intake.is_written() {
             pending.durable_bytes = bytes;
         }
         for entry in &intake.entries {
@@ -330,10 +403,8 @@ impl Shard {
         let Some(queue) = self.queues.get(&id) else {
             return false;
         };
-        let before = pending.of(id);
-        let count = before.len() as u64 + 1;
-        let bytes = before.iter().map(|(_, bytes, _)| bytes).sum::<u64>() + body_bytes;
-        queue.is_over(count, bytes) && self.appetite(id) < count
+        let (count, bytes) = pending.load_of(id);
+        queue.is_over(count + 1, bytes + body_bytes) && self.appetite(id) <= count
     }
 
     /// Puts the message into its queues: one record, whatever their number, with the entries
@@ -347,37 +418,20 @@ impl Shard {
         (also, is_also_durable): (Vec<Fact>, bool),
     ) -> u64 {
         self.count_duplicates(&intake.duplicates);
-        let (entries, keys) = (intake.entries, intake.keys);
         let after = intake.duplicates.after;
-        if entries.is_empty() {
+        if !intake.is_taken() {
             return self.record_also(turn, also, is_also_durable).max(after);
         }
-        for entry in &entries {
+        let entries = &intake.entries;
+        for entry in entries {
             self.touch(entry.queue);
         }
-        self.count_delayed(&entries);
-        let durable = entries.iter().any(|entry| entry.durable);
+        self.count_delayed(entries);
+        let durable = intake.is_written();
         let moved = (!also.is_empty()).then(|| (entries.clone(), self.came_after(&also)));
-        let mut dropped: Vec<(Fact, bool)> = Vec::new();
-        for queue in pending.queues() {
-            if let Some((ranges, is_durable)) = self.overflow(queue, pending, DROPPED_AT_ONCE) {
-                let fact = Fact::Settled {
-                    queue,
-                    ranges,
-                    why: Why::Overflow,
-                };
-                dropped.push((fact, is_durable));
-            }
-        }
-        let references = if durable { entries.len() } else { 0 };
-        let extent = extent_of(turn, &message, pending.chunks, references);
-        let published = Fact::Published(Published {
-            message: Some(message),
-            extent,
-            entries,
-            keys,
-        });
-        if dropped.is_empty() && also.is_empty() {
+        let dropped = self.dropped_for(pending);
+        let (published, companions) = intake.into_facts(turn, message, pending.chunks, 0);
+        if dropped.is_empty() && also.is_empty() && companions.is_empty() {
             return self.record(turn, published, durable).max(after);
         }
         if !durable {
@@ -391,12 +445,24 @@ impl Shard {
             self.note_moved(moved, last);
             return after;
         }
-        let mut group = vec![published];
+        let mut group = Vec::with_capacity(1 + companions.len() + also.len() + dropped.len());
+        group.push(published);
+        group.extend(companions);
         group.extend(also);
         group.extend(dropped.into_iter().map(|(fact, _)| fact));
         let index = self.record(turn, Fact::Group(group), true);
         self.note_moved(moved, index);
         index
+    }
+
+    /// What length limits drop for what is pending, and whether the journal is to know of it.
+    pub(super) fn dropped_for(&self, pending: &Pending) -> Vec<(Fact, bool)> {
+        let dropped = pending.order.iter().filter_map(|&queue| {
+            let (ranges, durable) = self.overflow(queue, pending, DROPPED_AT_ONCE)?;
+            let why = Why::Overflow;
+            Some((Fact::Settled { queue, ranges, why }, durable))
+        });
+        dropped.collect()
     }
 
     /// The index that what these facts take out of its queue waits for where the journal does
@@ -451,7 +517,7 @@ impl Shard {
         let queue = self.queues.get(&id)?;
         let added = pending.of(id);
         let at_once = at_once.saturating_add(added.len());
-        let added_bytes: u64 = added.iter().map(|(_, bytes, _)| bytes).sum();
+        let (_, added_bytes) = pending.load_of(id);
         // Those that a queue dead-letters leave it when the new ones are in.
         if queue.settings.overflow != Overflow::DropHead
             || queue.dead_letters()
@@ -534,7 +600,7 @@ fn together(mut facts: Vec<Fact>) -> Option<Fact> {
 
 /// Writes the chunks of a large body that `references` entries will need, and tells where they
 /// are. None is written where no entry is durable.
-pub(super) fn write_chunks(turn: &mut Turn<'_>, message: &Message, references: usize) -> Extent {
+fn write_chunks(turn: &mut Turn<'_>, message: &Message, references: usize) -> Extent {
     let references = u32::try_from(references).unwrap_or(u32::MAX);
     let chunks: &[Bytes] = if references > 0 {
         message.chunks()

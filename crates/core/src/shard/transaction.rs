@@ -3,12 +3,11 @@
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Published, Ranges, Why};
+use menzil_model::fact::{Chunks, Ranges, Why};
 use menzil_model::{Fact, Map, QueueId, Sequence};
 
 use super::Shard;
-use super::policy::DROPPED_AT_ONCE;
-use super::publish::{Intake, Pending, write_chunks};
+use super::publish::{Intake, Pending};
 use crate::channel::{HeldPublish, HeldSettle, Mode, Transaction, Verdict};
 use crate::command::ChannelKey;
 use crate::effect::{Carried, Output, Reply};
@@ -76,7 +75,7 @@ impl Shard {
         let mut intakes = Vec::new();
         for held in &transaction.publishes {
             let intake = self.intake(turn, held, false, &mut pending);
-            if !intake.refused_by.is_empty() {
+            if intake.is_refused() {
                 self.counters.refused += 1;
                 self.restore_settles(key, &transaction);
                 return Err(Refusal::TransactionRefused);
@@ -125,26 +124,20 @@ impl Shard {
             self.counters.routed += u64::from(intake.reaches_a_queue());
             self.count_duplicates(&intake.duplicates);
             after = after.max(intake.duplicates.after);
-            let entries = intake.entries;
-            if entries.is_empty() {
+            if !intake.is_taken() {
                 continue;
             }
-            for entry in &entries {
+            for entry in &intake.entries {
                 self.touch(entry.queue);
             }
-            self.count_delayed(&entries);
-            let keep = entries.iter().any(|entry| entry.durable);
-            let references = if keep { entries.len() } else { 0 };
-            let extent = write_chunks(turn, &held.message, references);
-            let message = Some(Arc::clone(&held.message));
-            let fact = Fact::Published(Published {
-                message,
-                extent,
-                entries,
-                keys: intake.keys,
-            });
-            if keep {
+            self.count_delayed(&intake.entries);
+            let is_written = intake.is_written();
+            let message = Arc::clone(&held.message);
+            let (fact, companions) =
+                intake.into_facts(turn, message, Chunks::default(), durable.len());
+            if is_written {
                 durable.push(fact);
+                durable.extend(companions);
             } else {
                 volatile.push(fact);
             }
@@ -152,18 +145,11 @@ impl Shard {
         self.hold_settles(transaction, &mut durable, &mut volatile);
         // The messages that go over a limit go in the same record as those that push them.
         let mut dropped = Vec::new();
-        for queue in pending.queues() {
-            if let Some((ranges, is_durable)) = self.overflow(queue, pending, DROPPED_AT_ONCE) {
-                let fact = Fact::Settled {
-                    queue,
-                    ranges,
-                    why: Why::Overflow,
-                };
-                if is_durable {
-                    durable.push(fact);
-                } else {
-                    dropped.push(fact);
-                }
+        for (fact, is_durable) in self.dropped_for(pending) {
+            if is_durable {
+                durable.push(fact);
+            } else {
+                dropped.push(fact);
             }
         }
         // Only now: what is applied is no longer pending, and would count twice against a limit.
@@ -247,7 +233,8 @@ impl Shard {
             return Ok(());
         };
         // Every place it will have takes some memory and some of the record.
-        let places = publish.targets.len() as u64 * HELD_PLACE_BYTES;
+        let places = publish.targets.len() + publish.sessions.len() + publish.groups.len();
+        let places = places as u64 * HELD_PLACE_BYTES;
         transaction.bytes += publish.message.total_bytes() + places;
         if transaction.bytes > bytes_max {
             return Err(Refusal::TransactionTooLarge {

@@ -740,7 +740,12 @@ fn queues_of_amqp_and_sessions_share_a_record() {
 }
 
 /// Publishes to the exchange that MQTT meets AMQP at, with a header or without.
-fn publish_amqp(clients: &mut Clients, key: &str, body: &str, header: Option<&str>) -> Vec<String> {
+pub(crate) fn publish_amqp(
+    clients: &mut Clients,
+    key: &str,
+    body: &str,
+    header: Option<&str>,
+) -> Vec<String> {
     let headers = header.map(|name| arguments(&[(name, Value::Bool(true)), ("k", Value::I32(7))]));
     let properties = Properties {
         delivery_mode: Some(2),

@@ -11,6 +11,7 @@ use menzil_model::fact::{Entry, Lent, Packed, SessionChange, StoredEntry};
 use menzil_model::{Fact, Message, QueueId, Sequence};
 
 use super::super::Shard;
+use super::super::publish::Pending;
 use crate::channel::HeldPublish;
 use crate::mqtt::{Grant, Group, Link, Member, Session, TopicNotes};
 use crate::queue::{Item, Overflow, needs_of, place_in_session};
@@ -304,6 +305,7 @@ impl Shard {
         &mut self,
         now: u64,
         held: &HeldPublish,
+        pending: &Pending,
         ((id, place), is_stored): ((QueueId, Place), bool),
     ) -> Option<Entry> {
         let queue = self.queues.at(place, id)?;
@@ -316,7 +318,8 @@ impl Shard {
             self.counters.session_offline_dropped += 1;
             return None;
         }
-        let is_over = queue.is_over(1, held.message.body_bytes());
+        let (before, bytes_before) = pending.load_of(id);
+        let is_over = queue.is_over(before + 1, bytes_before + held.message.body_bytes());
         if is_over && queue.settings.overflow != Overflow::DropHead {
             self.counters.session_limit_dropped += 1;
             if let Some(queue) = self.queues.at_mut(place, id) {
@@ -331,7 +334,7 @@ impl Shard {
         };
         Some(Entry {
             queue: id,
-            sequence: queue.place(grant.bits(), now, 0),
+            sequence: queue.place(grant.bits(), now, before),
             expires_at: queue.expires_at(now, held.ttl),
             durable: is_stored,
         })

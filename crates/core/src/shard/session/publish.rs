@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use menzil_model::fact::{Chunks, Entry, Extent, Kept, Origin, Published, SessionChange, Why};
+use menzil_model::fact::{Entry, SessionChange};
 use menzil_model::{ConnectionId, Fact, Message, QueueId};
 
 use super::super::Shard;
-use super::super::publish::{Intake, Pending, extent_of};
+use super::super::publish::{Intake, Pending};
 use crate::channel::HeldPublish;
 use crate::effect::Effects;
 use crate::log::Log;
@@ -18,9 +17,6 @@ use crate::mqtt::{
 use crate::queue::Overflow;
 use crate::slots::Place;
 use crate::turn::Turn;
-
-/// Entries that a length limit drops for one message, at most.
-const DROPPED_AT_ONCE: usize = 10_000;
 
 /// Who publishes, and what it is to be told.
 #[derive(Clone, Copy)]
@@ -207,28 +203,24 @@ impl Shard {
             unroutable: false,
             is_moved: false,
         };
-        let may_retain = !publish.retain || self.may_retain(turn, &held);
         let mut pending = Pending::default();
-        let intake = self.intake(turn, &held, false, &mut pending);
-        let is_refused = !intake.refused_by.is_empty() || !may_retain;
+        let mut intake = self.intake(turn, &held, false, &mut pending);
+        let is_refused = intake.is_refused();
         self.counters.refused += u64::from(is_refused);
         let has_any = intake.reaches_a_queue();
         self.counters.routed += u64::from(has_any);
-        let is_stored = intake.entries.iter().any(|entry| entry.durable);
-        let mut also = self.retained_by(turn, &held);
         let is_recorded = publisher
             .client
             .is_some_and(|(place, _)| self.is_session_recorded((publisher.session, place)));
-        let is_written = is_stored || !also.is_empty();
-        if publish.qos == 2 && is_recorded && is_written && !is_refused {
-            also.push(Fact::Session {
+        if publish.qos == 2 && is_recorded && intake.is_written() && !is_refused {
+            intake.companions.push(Fact::Session {
                 session: publisher.session,
                 change: SessionChange::PacketReceived {
                     packet_id: publish.packet_id,
                 },
             });
         }
-        let after = self.enter_topic(turn, held.message, (intake, &pending), also);
+        let after = self.enter_queues(turn, held.message, intake, &pending, (Vec::new(), false));
         let verdict = match (is_refused, has_any || publish.retain) {
             (true, _) => Verdict::Full,
             (false, true) => Verdict::Accepted,
@@ -260,11 +252,13 @@ impl Shard {
         &mut self,
         turn: &Turn<'_>,
         held: &HeldPublish,
+        pending: &Pending,
         intake: &mut Intake,
     ) {
-        let in_queues = intake.entries.iter().any(|entry| entry.durable);
+        let in_queues = intake.is_stored();
+        let bytes = pending.durable_bytes + held.message.total_bytes();
         let wants_record = held.persistent && self.outlive_a_restart(&held.sessions, &held.groups);
-        let has_room = in_queues || !wants_record || turn.log.has_room(held.message.total_bytes());
+        let has_room = in_queues || !wants_record || turn.log.has_room(bytes);
         let is_stored = in_queues || wants_record && has_room;
         for target in &held.sessions {
             if wants_record && !has_room && self.is_session_recorded((target.session, target.place))
@@ -273,7 +267,7 @@ impl Shard {
                 intake.refused_by.push(target.session);
                 continue;
             }
-            if let Some(entry) = self.ask_session(turn, held, (target, is_stored)) {
+            if let Some(entry) = self.ask_session(turn, held, pending, (target, is_stored)) {
                 intake.entries.push(entry);
             }
         }
@@ -281,7 +275,8 @@ impl Shard {
             if wants_record && !has_room && self.is_group_durable(*group) {
                 intake.is_disk_full = true;
                 intake.refused_by.push(group.0);
-            } else if let Some(entry) = self.ask_group(turn.now, held, (*group, is_stored)) {
+            } else if let Some(entry) = self.ask_group(turn.now, held, pending, (*group, is_stored))
+            {
                 intake.entries.push(entry);
             }
         }
@@ -308,6 +303,7 @@ impl Shard {
         &mut self,
         turn: &Turn<'_>,
         held: &HeldPublish,
+        pending: &Pending,
         (target, is_stored): (&SessionTarget, bool),
     ) -> Option<Entry> {
         let queue = self.queues.at(target.place, target.session)?;
@@ -324,14 +320,16 @@ impl Shard {
             sent: false,
             shared: false,
         };
-        let place = queue.place(grant.bits(), turn.now, 0);
-        let is_next = queue.index.ready_count() == 0
+        let (before, bytes_before) = pending.load_of(target.session);
+        let place = queue.place(grant.bits(), turn.now, before);
+        let is_next = queue.index.ready_count() + before == 0
             && session.link.is_some_and(|link| {
                 let connection = self.connections.at(link.place, link.connection);
                 connection.is_some_and(|connection| connection.credit > 0)
                     && (qos == 0 || session.has_room_for(&link, place))
             });
-        let is_over = !is_next && queue.is_over(1, held.message.body_bytes());
+        let is_over =
+            !is_next && queue.is_over(before + 1, bytes_before + held.message.body_bytes());
         if is_over && queue.settings.overflow != Overflow::DropHead {
             let link = session.link;
             if let Some(queue) = self.queues.at_mut(target.place, target.session) {
@@ -348,7 +346,7 @@ impl Shard {
         let grant = Grant { sent, ..grant };
         Some(Entry {
             queue: target.session,
-            sequence: queue.place(grant.bits(), turn.now, 0),
+            sequence: queue.place(grant.bits(), turn.now, before),
             expires_at: queue.expires_at(turn.now, held.ttl),
             // What is of QoS 0 comes once or not at all: a crash forgets that it was sent.
             durable: is_stored && qos > 0 && queue.definition.durable,
@@ -363,66 +361,6 @@ impl Shard {
         }
     }
 
-    /// Puts the message into its sessions and queues: one record, with what length limits drop
-    /// for it, and what else is to happen with it or not at all.
-    pub(in super::super) fn enter_topic(
-        &mut self,
-        turn: &mut Turn<'_>,
-        message: Arc<Message>,
-        (intake, pending): (Intake, &Pending),
-        also: Vec<Fact>,
-    ) -> u64 {
-        self.count_duplicates(&intake.duplicates);
-        let earlier = intake.duplicates.after;
-        let (entries, keys) = (intake.entries, intake.keys);
-        let is_stored = entries.iter().any(|entry| entry.durable);
-        self.count_delayed(&entries);
-        for entry in &entries {
-            self.touch(entry.queue);
-        }
-        let mut dropped = Vec::new();
-        for queue in pending.queues() {
-            if let Some((ranges, durable)) = self.overflow(queue, pending, DROPPED_AT_ONCE) {
-                let why = Why::Overflow;
-                dropped.push((Fact::Settled { queue, ranges, why }, durable));
-            }
-        }
-        let is_written = is_stored || !also.is_empty();
-        let retained = also.iter().filter(|fact| is_new_retained(fact)).count();
-        let references = if is_stored { entries.len() } else { 0 } + retained;
-        let extent = extent_of(turn, &message, Chunks::default(), references);
-        if entries.is_empty() && retained == 0 {
-            return self.record_all(turn, also, is_written).max(earlier);
-        }
-        let published = Fact::Published(Published {
-            message: Some(message),
-            extent,
-            entries,
-            keys,
-        });
-        let mut facts = vec![published];
-        facts.extend(also.into_iter().map(|fact| with_extent(fact, extent)));
-        if is_written {
-            facts.extend(dropped.into_iter().map(|(fact, _)| fact));
-            return self.record_all(turn, facts, true).max(earlier);
-        }
-        self.record_all(turn, facts, false);
-        for (fact, durable) in dropped {
-            self.record(turn, fact, durable);
-        }
-        earlier
-    }
-
-    fn record_all(&mut self, turn: &mut Turn<'_>, mut facts: Vec<Fact>, is_written: bool) -> u64 {
-        match facts.len() {
-            0 => 0,
-            1 => facts
-                .pop()
-                .map_or(0, |fact| self.record(turn, fact, is_written)),
-            2.. => self.record(turn, Fact::Group(facts), is_written),
-        }
-    }
-
     /// Ends the connections of sessions that passed a limit.
     pub(in super::super) fn end_over_limit(&mut self, turn: &mut Turn<'_>) {
         for connection in std::mem::take(&mut self.sessions.ending) {
@@ -433,54 +371,4 @@ impl Shard {
             }
         }
     }
-
-    /// Whether there is room for the retained message, or for the record that it is gone.
-    fn may_retain(&self, turn: &Turn<'_>, held: &HeldPublish) -> bool {
-        let rules = &self.settings.sessions;
-        let sessions = &self.sessions;
-        if !turn.log.has_room(held.message.total_bytes()) {
-            return false;
-        }
-        if held.message.body_bytes() == 0 {
-            return true;
-        }
-        let notes = TopicNotes::read(held.message.notes()).unwrap_or_default();
-        let before = sessions.retained.get(notes.topic);
-        let bytes_before = before.map_or(0, |kept| kept.extent.total_bytes);
-        let count = sessions.retained.len() as u64 + u64::from(before.is_none());
-        let bytes = sessions.retained_bytes - bytes_before + held.message.total_bytes();
-        count <= rules.retained_max && bytes <= rules.retained_bytes_max
-    }
-
-    /// What is to be recorded of a message that is to be retained: one without a body takes the
-    /// retained one of its topic away (MQTT-3.3.1-6).
-    pub(in super::super) fn retained_by(&self, turn: &Turn<'_>, held: &HeldPublish) -> Vec<Fact> {
-        let notes = TopicNotes::read(held.message.notes()).filter(|_| held.retain);
-        let Some(notes) = notes.filter(|_| self.may_retain(turn, held)) else {
-            return Vec::new();
-        };
-        let kept = (held.message.body_bytes() > 0).then(|| Kept {
-            origin: Origin::default(),
-            extent: Extent::default(),
-            expires_at: held.ttl.map(|ttl| turn.now.saturating_add(ttl)),
-            qos: notes.qos,
-        });
-        vec![Fact::Retained {
-            topic: Bytes::copy_from_slice(notes.topic),
-            kept,
-        }]
-    }
-}
-
-fn is_new_retained(fact: &Fact) -> bool {
-    matches!(fact, Fact::Retained { kept: Some(_), .. })
-}
-
-/// A retained message is as large as the one that is published with it.
-fn with_extent(fact: Fact, extent: Extent) -> Fact {
-    let Fact::Retained { topic, kept } = fact else {
-        return fact;
-    };
-    let kept = kept.map(|kept| Kept { extent, ..kept });
-    Fact::Retained { topic, kept }
 }

@@ -1,15 +1,17 @@
-//! Retained messages on their way to new subscriptions.
+//! Retained messages: which are kept, and their way to new subscriptions.
 //!
 //! They enter the session's queue by reference, some at a time, as the client takes them: a
 //! subscription to all of a million topics costs the memory of a few hundred entries.
 
 use bytes::Bytes;
-use menzil_model::fact::{Packed, SessionChange, StoredEntry};
+use menzil_model::fact::{Kept, Packed, SessionChange, StoredEntry};
 use menzil_model::{Fact, QueueId};
 
 use super::super::Shard;
+use super::super::publish::Intake;
 use super::apply::item_of;
-use crate::mqtt::{Grant, Options, Piece, RetainedTopics, Sending, shared_filter};
+use crate::channel::HeldPublish;
+use crate::mqtt::{Grant, Options, Piece, RetainedTopics, Sending, TopicNotes, shared_filter};
 use crate::queue::{needs_of, place_in_session};
 use crate::slots::Place;
 use crate::turn::Turn;
@@ -21,6 +23,43 @@ const KEPT_BYTES: u64 = 40;
 const AHEAD: u64 = 256;
 
 impl Shard {
+    /// Decides of a message that is to be retained, with which the journal has to take `bytes`.
+    /// One without a body takes the retained one of its topic away (MQTT-3.3.1-6).
+    pub(in super::super) fn ask_to_retain(
+        &self,
+        turn: &Turn<'_>,
+        held: &HeldPublish,
+        bytes: u64,
+        intake: &mut Intake,
+    ) {
+        let notes = held.retain.then(|| TopicNotes::read(held.message.notes()));
+        let Some(notes) = notes.flatten() else {
+            return;
+        };
+        let kept = (held.message.body_bytes() > 0).then(|| Kept {
+            expires_at: held.ttl.map(|ttl| turn.now.saturating_add(ttl)),
+            qos: notes.qos,
+            ..Kept::default()
+        });
+        let is_within = kept.is_none() || self.may_retain(notes.topic, held.message.total_bytes());
+        if is_within && turn.log.has_room(bytes) {
+            let topic = Bytes::copy_from_slice(notes.topic);
+            intake.companions.push(Fact::Retained { topic, kept });
+        } else {
+            intake.is_not_retained = true;
+        }
+    }
+
+    /// Whether the limits of retained messages allow one of that size.
+    fn may_retain(&self, topic: &[u8], total_bytes: u64) -> bool {
+        let (rules, sessions) = (&self.settings.sessions, &self.sessions);
+        let before = sessions.retained.get(topic);
+        let bytes_before = before.map_or(0, |kept| kept.extent.total_bytes);
+        let count = sessions.retained.len() as u64 + u64::from(before.is_none());
+        let bytes = sessions.retained_bytes - bytes_before + total_bytes;
+        count <= rules.retained_max && bytes <= rules.retained_bytes_max
+    }
+
     /// The retained messages that a new subscription is to get are on their way to it: the fact
     /// that says so, which is to be recorded with the subscription.
     pub(super) fn retained_for(
