@@ -40,6 +40,8 @@ impl FrozenSession {
                 .or_default()
                 .push(Lent { here, there });
         }
+        // The release of an identifier that no record has is not recorded either.
+        let received = session.received.iter().filter(|(_, index)| **index > 0);
         let sending = session.sending.iter();
         let sending = sending.map(|(filter, sending)| (filter.clone(), sending.clone()));
         Self {
@@ -48,7 +50,10 @@ impl FrozenSession {
             durable,
             state: session.state.clone(),
             subscriptions: subscriptions.take(all).collect(),
-            received: session.received.keys().copied().take(all).collect(),
+            received: received
+                .map(|(packet_id, _)| *packet_id)
+                .take(all)
+                .collect(),
             released: session.released.iter().copied().take(all).collect(),
             sending: sending.take(all).collect(),
             lent,

@@ -1138,3 +1138,19 @@ fn a_retained_message_that_the_disk_has_no_room_for_is_not_acknowledged_as_kept(
         assert_eq!(clients.world.shard.retained_count(), 1);
     }
 }
+
+#[test]
+fn a_packet_identifier_released_behind_a_checkpoint_is_free_after_a_crash() {
+    let mut clients = Clients::new();
+    clients.connect(3, lasting());
+    assert_eq!(clients.publish(3, 2, "t", "x"), ["3: pubrec 7 no match"]);
+    let checkpoint = Some(clients.world.checkpoint());
+    assert_eq!(clients.pubrel(3, 7), ["3: pubcomp 7"]);
+    let kept = clients.world.log.records.len();
+    clients.world.crash(Crash { kept, checkpoint });
+    clients.connect(2, clean());
+    clients.subscribe(2, "t", 2);
+    clients.connect(103, lasting());
+    let seen = clients.publish(103, 2, "t", "y");
+    assert_eq!(seen, ["103: pubrec 7", "2: copy q2 #1 t y"]);
+}
