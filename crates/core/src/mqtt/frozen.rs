@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use menzil_model::fact::{Lent, SessionChange, SessionState, Subscription};
+use menzil_model::fact::{Lent, SessionChange, SessionState, Shift, Subscription};
 use menzil_model::{Fact, Name, QueueId, Sequence};
 
 use super::session::{Sending, Session};
@@ -18,6 +18,7 @@ pub(crate) struct FrozenSession {
     subscriptions: Vec<Subscription>,
     received: Vec<u16>,
     released: Vec<Sequence>,
+    shifts: Vec<Shift>,
     sending: Vec<(Bytes, Sending)>,
     /// By group.
     lent: BTreeMap<QueueId, Vec<Lent>>,
@@ -55,6 +56,7 @@ impl FrozenSession {
                 .take(all)
                 .collect(),
             released: session.released.iter().copied().take(all).collect(),
+            shifts: session.in_flight.shifts().to_vec(),
             sending: sending.take(all).collect(),
             lent,
         }
@@ -76,6 +78,11 @@ impl FrozenSession {
         }
         for sequence in self.released {
             put(SessionChange::DeliveryReceived { sequence });
+        }
+        if !self.shifts.is_empty() {
+            put(SessionChange::Renumbered {
+                shifts: self.shifts,
+            });
         }
         for (filter, sending) in self.sending {
             put(SessionChange::RetainedBehind {
@@ -109,7 +116,7 @@ pub(crate) fn session_bytes(session: &Session) -> u64 {
     let sending: usize = sending
         .map(|(filter, sending)| filter.len() + sending.behind.len() + 32)
         .sum();
-    let noted = 16 * noted + sending;
+    let noted = 16 * (noted + session.in_flight.shifts().len()) + sending;
     let will = session.state.will.as_ref();
     let will = will.map_or(0, |will| will.message.total_bytes() + 64);
     (session.client_id.len() + filters + noted) as u64 + will + 64

@@ -5,6 +5,7 @@
 //! sessions have is here, and what is decided of them in `shard/session/`. Docs/adr/0017.
 
 mod bridge;
+mod flight;
 mod frozen;
 mod group;
 mod notes;
@@ -24,6 +25,7 @@ pub use request::{Filter, SessionOpen, SessionRequest, TopicPublish};
 pub use rights::TopicRights;
 pub use tree::{Options, matches};
 
+pub(crate) use flight::InFlight;
 pub(crate) use frozen::{FrozenSession, session_bytes};
 pub(crate) use group::{
     GROUP_ARGUMENT, GROUP_PREFIX, Group, Groups, Link, Member, group_filter, name_of_group,
@@ -31,8 +33,7 @@ pub(crate) use group::{
 pub(crate) use properties::{RETAIN_HEADER, Sender, from_amqp, to_amqp};
 pub(crate) use retained::{Piece, RetainedTopics};
 pub(crate) use session::{
-    Grant, InFlight, Sending, Session, SessionLink, Subscribed, packet_id_of, plain_filter,
-    shared_filter,
+    Grant, Sending, Session, SessionLink, Subscribed, plain_filter, shared_filter,
 };
 pub(crate) use topic_route::{SessionTarget, TopicRoute};
 pub(crate) use tree::{Found, Subscriber, Tree};

@@ -1,16 +1,16 @@
 //! What a session knows beside its queue.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use menzil_model::fact::Range;
 use menzil_model::fact::SessionState;
 use menzil_model::{ConnectionId, Name, Sequence};
 
+use super::flight::Flight;
 use super::group::Link;
 use super::topic_route::TopicRoute;
 use super::tree::Options;
-use crate::queue::SESSION_FLAG_BITS;
 use crate::slots::Place;
 
 /// How an entry goes to its client: the lower bits of its place in the queue's order, so that
@@ -48,18 +48,6 @@ impl Grant {
     }
 }
 
-/// The packet identifier of an entry: a function of its place, so that it is the same after a
-/// restart (MQTT-4.4.0-1) and needs no record of its own. Entries that are out at the same time
-/// are never so far apart that two have the same.
-pub(crate) fn packet_id_of(sequence: Sequence) -> u16 {
-    let counter = sequence.0 >> SESSION_FLAG_BITS;
-    // The first entry of a queue has counter 1.
-    u16::try_from((counter + PACKET_IDS - 1) % PACKET_IDS).unwrap_or(0) + 1
-}
-
-/// How many packet identifiers there are.
-pub(crate) const PACKET_IDS: u64 = 65_535;
-
 /// The connection of a session's client.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SessionLink {
@@ -67,14 +55,6 @@ pub(crate) struct SessionLink {
     pub(crate) place: Place,
     /// How many entries of QoS 1 and 2 it takes at once.
     pub(crate) receive_max: u16,
-}
-
-/// An entry of QoS 1 or 2 that is out.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct InFlight {
-    pub(crate) sequence: Sequence,
-    /// Its PUBREC came, and its PUBREL is out.
-    pub(crate) is_released: bool,
 }
 
 /// A subscription.
@@ -110,7 +90,7 @@ pub(crate) struct Session {
     /// By the filter of the subscription.
     pub(crate) sending: BTreeMap<Bytes, Sending>,
     /// What is out, in order.
-    pub(crate) in_flight: VecDeque<InFlight>,
+    pub(crate) in_flight: Flight,
     /// Packet identifiers of messages of QoS 2 that came in and are not released, and the index
     /// that each one's PUBREC waits for.
     pub(crate) received: BTreeMap<u16, u64>,
@@ -136,7 +116,7 @@ impl Session {
             shares: 0,
             lent: BTreeMap::new(),
             sending: BTreeMap::new(),
-            in_flight: VecDeque::new(),
+            in_flight: Flight::default(),
             received: BTreeMap::new(),
             released: BTreeSet::new(),
             route: None,
@@ -148,19 +128,13 @@ impl Session {
     /// Whether its client may have one more of QoS 1 or 2, this one.
     #[inline]
     pub(crate) fn has_room_for(&self, link: &SessionLink, sequence: Sequence) -> bool {
-        let Some(first) = self.in_flight.front() else {
-            return true;
-        };
-        let counter = |sequence: Sequence| sequence.0 >> SESSION_FLAG_BITS;
-        self.in_flight.len() < usize::from(link.receive_max)
-            && counter(sequence).abs_diff(counter(first.sequence)) < PACKET_IDS
+        !self.is_window_full(link) && !self.in_flight.is_busy(sequence)
     }
 
-    /// Where the entry with that packet identifier is among those that are out.
+    /// Whether its client has as many of QoS 1 and 2 as it takes at once.
     #[inline]
-    pub(crate) fn find_in_flight(&self, packet_id: u16) -> Option<usize> {
-        let mut out = self.in_flight.iter();
-        out.position(|one| packet_id_of(one.sequence) == packet_id)
+    pub(crate) fn is_window_full(&self, link: &SessionLink) -> bool {
+        self.in_flight.len() >= usize::from(link.receive_max)
     }
 
     /// The identifiers of its subscriptions that match, each once: that of one which is shared

@@ -252,7 +252,9 @@ impl Clients {
             &mut effects,
         );
         world.shard.finish(&mut world.log);
-        world.shard.check_invariants();
+        if world.checks_each {
+            world.shard.check_invariants();
+        }
         lines(&world.answered(effects))
     }
 

@@ -185,6 +185,12 @@ fn changed(change: &SessionChange) -> String {
             quoted(filter),
             quoted(topic)
         ),
+        SessionChange::Renumbered { shifts } => {
+            let shifts = shifts
+                .iter()
+                .map(|shift| format!("by {} from {}", shift.by, shift.from));
+            format!("renumbered shifts={}", listed(shifts))
+        }
         SessionChange::RetainedCame { filter } => {
             format!("retained filter={} all", quoted(filter))
         }

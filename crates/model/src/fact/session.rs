@@ -81,6 +81,20 @@ pub enum SessionChange {
         /// The topic filter.
         filter: Bytes,
     },
+    /// Packet identifiers were skipped, since entries that are still out have them.
+    Renumbered {
+        /// All that still matter, ascending; they replace those of before.
+        shifts: Vec<Shift>,
+    },
+}
+
+/// How far the packet identifiers of a session's entries are ahead of their counters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shift {
+    /// It holds from this place on, up to that of the next.
+    pub from: Sequence,
+    /// By how many, modulo 65,535.
+    pub by: u16,
 }
 
 /// An entry of a group's queue that came to a session.
@@ -167,6 +181,7 @@ const RETAINED_BEHIND: u8 = 11;
 const RETAINED_CAME: u8 = 12;
 /// The name of an exchange, then as `STATE`.
 const STATE_WITH_EXCHANGE: u8 = 13;
+const RENUMBERED: u8 = 14;
 
 impl SessionChange {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
@@ -241,6 +256,14 @@ impl SessionChange {
                 out.put(topic);
                 out.put(filter);
             }
+            Self::Renumbered { shifts } => {
+                out.put_u8(RENUMBERED);
+                out.put_varint(shifts.len() as u64);
+                for shift in shifts {
+                    out.put_varint(shift.from.0);
+                    out.put_u16(shift.by);
+                }
+            }
             Self::RetainedCame { filter } => {
                 out.put_u8(RETAINED_CAME);
                 out.put(filter);
@@ -302,6 +325,14 @@ impl SessionChange {
                     Bytes::copy_from_slice(reader.bytes(length)?)
                 },
                 filter: rest(reader)?,
+            },
+            RENUMBERED => Self::Renumbered {
+                shifts: several(reader, |reader| {
+                    Ok(Shift {
+                        from: Sequence(reader.varint()?),
+                        by: reader.u16()?,
+                    })
+                })?,
             },
             RETAINED_CAME => Self::RetainedCame {
                 filter: rest(reader)?,

@@ -288,6 +288,12 @@ fn of_sessions() -> Vec<Fact> {
             topic: topic(),
         },
         SessionChange::RetainedCame { filter: topic() },
+        SessionChange::Renumbered {
+            shifts: vec![Shift {
+                from: Sequence(1 << 40),
+                by: 300,
+            }],
+        },
     ];
     let kept = Kept {
         origin: Origin { index: 0, part: 3 },

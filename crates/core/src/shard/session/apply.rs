@@ -79,6 +79,11 @@ impl Shard {
                     session.sending.insert(filter, Sending { options, behind });
                 }
             }
+            SessionChange::Renumbered { shifts } => {
+                if let Some(session) = self.session_by_id(id) {
+                    session.in_flight.renumber(shifts, origin.index);
+                }
+            }
             SessionChange::RetainedCame { filter } => {
                 if let Some(session) = self.session_by_id(id) {
                     session.sending.remove(&filter);

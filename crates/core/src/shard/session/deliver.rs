@@ -2,14 +2,12 @@
 
 use std::sync::Arc;
 
-use menzil_model::fact::Why;
+use menzil_model::fact::{SessionChange, Why};
 use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
 use super::super::Shard;
 use crate::effect::DELIVERY_OVERHEAD_BYTES;
-use crate::mqtt::{
-    Copy, CopyContent, Grant, InFlight, SessionLink, SessionOutput, TopicNotes, packet_id_of,
-};
+use crate::mqtt::{Copy, CopyContent, Grant, SessionLink, SessionOutput, TopicNotes};
 use crate::queue::{Body, Item, Queue, Settled};
 use crate::slots::Place;
 use crate::turn::Turn;
@@ -22,6 +20,8 @@ pub(super) enum Halt {
     Expired,
     /// It is to be recorded that entries below this place go out.
     Mark(Sequence),
+    /// The packet identifier of its head, in that place, is in use and to be skipped.
+    Renumber(Sequence),
     /// The next messages are to be read; where it `waits`, the head is one of them.
     Ask { waits: bool },
 }
@@ -52,6 +52,7 @@ impl Shard {
                 Some(Halt::Mark(below)) => {
                     self.record(turn, Fact::Delivering { queue: id, below }, true);
                 }
+                Some(Halt::Renumber(head)) => self.renumber(turn, (id, place), head),
                 Some(Halt::Ask { waits }) => {
                     self.ask(turn, id);
                     if waits {
@@ -82,7 +83,13 @@ impl Shard {
         }
         let grant = Grant::of(head.sequence);
         if grant.qos > 0 && !session.has_room_for(link, head.sequence) {
-            return Some(Halt::End);
+            // What the client may have seen keeps its identifier.
+            let waits = session.is_window_full(link) || queue.index.stays(head);
+            return Some(if waits {
+                Halt::End
+            } else {
+                Halt::Renumber(head.sequence)
+            });
         }
         if session.released.contains(&head.sequence) {
             // Its message is not wanted any more.
@@ -101,6 +108,19 @@ impl Shard {
             Body::Away => Some(Halt::Ask { waits: true }),
             Body::Asked => Some(Halt::End),
         }
+    }
+
+    #[cold]
+    fn renumber(&mut self, turn: &mut Turn<'_>, at: (QueueId, Place), head: Sequence) {
+        let Some(session) = self.session(at) else {
+            return;
+        };
+        let shifts = session.in_flight.shifts_for(head);
+        let fact = Fact::Session {
+            session: at.0,
+            change: SessionChange::Renumbered { shifts },
+        };
+        self.record(turn, fact, self.is_session_recorded(at));
     }
 
     fn deliver_head(&mut self, turn: &mut Turn<'_>, link: &SessionLink, at: (QueueId, Place)) {
@@ -133,24 +153,26 @@ impl Shard {
         // and be taken for this one.
         let recorded = Some(item.origin.index).filter(|_| grant.qos == 2 && item.durable);
         let after = after.max(owned).max(recorded.unwrap_or_default());
-        if grant.qos > 0
-            && let Some(session) = queue.session.as_deref_mut()
-        {
-            session.in_flight.push_back(InFlight {
-                sequence: item.sequence,
-                is_released,
-            });
-        }
+        let (packet_id, after) = match queue.session.as_deref_mut() {
+            Some(session) if grant.qos > 0 => {
+                let flight = &mut session.in_flight;
+                (
+                    flight.send(item.sequence, is_released),
+                    after.max(flight.waits_for()),
+                )
+            }
+            Some(_) | None => (0, after),
+        };
         if is_released {
             let output = SessionOutput::Release {
-                packet_id: packet_id_of(item.sequence),
+                packet_id,
                 is_known: true,
             };
             turn.send_session(link.connection, 0, output);
         } else {
             let held = || queue.index.content_out(item.sequence);
             if let Some(message) = content.as_ref().or_else(held) {
-                let out = (&item, after, share_id);
+                let out = (&item, packet_id, after, share_id);
                 let bytes = send_copy(turn, queue, link.connection, out, message);
                 if let Some(connection) = self.connections.at_mut(link.place, link.connection) {
                     connection.spend(bytes);
@@ -187,7 +209,7 @@ fn send_copy(
     turn: &mut Turn<'_>,
     queue: &Queue,
     to: ConnectionId,
-    (item, after, share_id): (&Item, u64, Option<u32>),
+    (item, packet_id, after, share_id): (&Item, u16, u64, Option<u32>),
     message: &Arc<Message>,
 ) -> u64 {
     let grant = Grant::of(item.sequence);
@@ -202,11 +224,7 @@ fn send_copy(
     let copy = Copy {
         to,
         after,
-        packet_id: if grant.qos > 0 {
-            packet_id_of(item.sequence)
-        } else {
-            0
-        },
+        packet_id,
         qos: grant.qos,
         dup: grant.qos > 0 && item.redelivered,
         retain: grant.retain,

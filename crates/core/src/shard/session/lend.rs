@@ -133,13 +133,11 @@ impl Shard {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let waiting = queue.index.ready_count() + pending.len() as u64;
         let out = session.in_flight.len() as u64;
-        let next = place_in_session(queue.next_sequence + pending.len() as u64, 0);
         // What is of QoS 0 needs no room, but waits behind what does.
         let passes = Grant::of(head.sequence).qos == 0 && waiting == 0;
         connection.is_some_and(|connection| connection.credit > bytes)
             && waiting < AHEAD
-            && (passes
-                || out + waiting < u64::from(link.receive_max) && session.has_room_for(&link, next))
+            && (passes || out + waiting < u64::from(link.receive_max))
     }
 
     /// The head goes to a member. Of what the journal has to know the record is still to be made.

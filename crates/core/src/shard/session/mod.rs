@@ -25,7 +25,7 @@ use menzil_model::{ConnectionId, Map, Name, QueueId};
 
 use super::Shard;
 use crate::mqtt::{
-    Groups, RetainedTopics, Session, SessionRequest, Translation, Tree, packet_id_of, shared_filter,
+    Groups, RetainedTopics, Session, SessionRequest, Translation, Tree, shared_filter,
 };
 use crate::slots::Place;
 use crate::topology::TrieScratch;
@@ -233,12 +233,9 @@ impl Shard {
                 continue;
             };
             assert_eq!(self.sessions.clients.get(&session.client_id), Some(id));
-            let out = session.in_flight.iter().map(|one| one.sequence);
-            assert!(out.clone().all(|sequence| queue.index.is_out(sequence)));
+            let out = &session.in_flight;
+            out.check_invariants(|sequence| queue.index.is_out(sequence));
             assert_eq!(out.len() as u64, queue.index.unsettled_count());
-            let packets: BTreeSet<u16> = out.clone().map(packet_id_of).collect();
-            assert_eq!(packets.len(), out.len(), "a packet identifier is out twice");
-            assert!(out.is_sorted(), "entries are out in another order");
             let filters = session.subscriptions.keys();
             subscriptions += filters
                 .filter(|filter| shared_filter(filter).is_none())

@@ -156,7 +156,7 @@ impl Shard {
         };
         session.link = None;
         session.route = None;
-        let out = std::mem::take(&mut session.in_flight);
+        let out = session.in_flight.take();
         let mut state = session.state.clone();
         state.left_at = Some(now);
         if let Some(expiry) = expiry.filter(|_| state.expiry > 0) {

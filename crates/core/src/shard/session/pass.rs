@@ -11,10 +11,7 @@ use menzil_model::{ConnectionId, Message};
 
 use super::super::Shard;
 use crate::command::Body;
-use crate::mqtt::{
-    Copy, CopyContent, Grant, InFlight, SessionTarget, TopicPublish, TopicRoute, Verdict,
-    packet_id_of,
-};
+use crate::mqtt::{Copy, CopyContent, Grant, SessionTarget, TopicPublish, TopicRoute, Verdict};
 use crate::queue::{Item, Queue};
 use crate::turn::Turn;
 
@@ -159,11 +156,6 @@ fn keep_out(
     queue.note_place(sequence);
     queue.content.warm();
     queue.index.insert_out(item, Some(Arc::clone(message)));
-    if let Some(session) = queue.session.as_deref_mut() {
-        session.in_flight.push_back(InFlight {
-            sequence,
-            is_released: false,
-        });
-    }
-    packet_id_of(sequence)
+    let session = queue.session.as_deref_mut();
+    session.map_or(0, |session| session.in_flight.send(sequence, false))
 }

@@ -33,12 +33,9 @@ impl Shard {
         let Some(session) = self.session_mut(at) else {
             return;
         };
-        let Some(found) = session.find_in_flight(packet_id) else {
-            return;
-        };
-        match session.in_flight.get(found).copied() {
-            Some(one) if is_meant(&one) => {
-                session.in_flight.remove(found);
+        match session.in_flight.find(packet_id) {
+            Some((found, &mut one)) if is_meant(&one) => {
+                session.in_flight.land(found);
                 session.released.remove(&one.sequence);
                 self.settle_in_session(at, one.sequence);
             }
@@ -67,16 +64,7 @@ impl Shard {
         let Some(session) = self.session_mut(at) else {
             return;
         };
-        let found = session.find_in_flight(packet_id);
-        let one = found.and_then(|found| session.in_flight.get_mut(found));
-        if one
-            .as_ref()
-            .is_some_and(|one| Grant::of(one.sequence).qos != 2)
-        {
-            self.end_for_wrong_ack(turn, connection);
-            return;
-        }
-        let Some(one) = one else {
+        let Some((found, one)) = session.in_flight.find(packet_id) else {
             if !is_refused {
                 let is_known = false;
                 let output = SessionOutput::Release {
@@ -88,11 +76,13 @@ impl Shard {
             return;
         };
         let sequence = one.sequence;
+        if Grant::of(sequence).qos != 2 {
+            self.end_for_wrong_ack(turn, connection);
+            return;
+        }
         let was_released = std::mem::replace(&mut one.is_released, true);
         if is_refused && !was_released {
-            if let Some(found) = found {
-                session.in_flight.remove(found);
-            }
+            session.in_flight.land(found);
             self.settle_in_session(at, sequence);
             return;
         }

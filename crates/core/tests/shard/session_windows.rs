@@ -1,0 +1,34 @@
+//! Clients that leave what they got unanswered (case M12).
+
+use menzil_core::ShardSettings;
+
+use crate::sessions::{Clients, clean, lasting};
+
+#[test]
+fn a_packet_identifier_in_use_is_skipped_and_all_stay_over_a_crash() {
+    let mut clients = Clients::with(ShardSettings {
+        credit_bytes: 1 << 30,
+        ..ShardSettings::default()
+    });
+    clients.connect(2, lasting().receives(2));
+    clients.subscribe(2, "t", 1);
+    clients.connect(3, clean());
+    clients.world.checks_each = false;
+    // All have their places before anybody knows which will be left unanswered.
+    for number in 1..=65_537 {
+        clients.publish(3, 1, "t", &number.to_string());
+    }
+    for packet_id in 2..u16::MAX {
+        assert_eq!(clients.puback(2, packet_id).len(), 1);
+    }
+    clients.world.checks_each = true;
+    assert_eq!(clients.puback(2, u16::MAX), ["2: copy q1 #2 t 65536"]);
+    for round in 0..2 {
+        clients.each_restart(round);
+        assert_eq!(
+            clients.connect(2, lasting().receives(2))[1..],
+            ["2: copy q1 #1 t 1 dup", "2: copy q1 #2 t 65536 dup"]
+        );
+    }
+    assert_eq!(clients.puback(2, 1), ["2: copy q1 #3 t 65537"]);
+}
