@@ -131,6 +131,8 @@ pub(super) struct Sessions {
     retained_expiry: BTreeSet<(u64, Bytes)>,
     /// Connections that are to end: their sessions passed a limit.
     ending: Vec<ConnectionId>,
+    /// The last record that ended one. A CONNACK waits for it: it may say that a session is gone.
+    ended_index: u64,
     groups: Groups,
     /// The exchange that MQTT meets AMQP at, as of a generation of the topology.
     bridge: bridge::Bridge,

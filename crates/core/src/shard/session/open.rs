@@ -52,7 +52,7 @@ impl Shard {
         let output = SessionOutput::Opened {
             session_present: present.is_some(),
         };
-        turn.send_session(connection, after, output);
+        turn.send_session(connection, after.max(self.sessions.ended_index), output);
         self.session_came(at.0);
         self.touch(at.0);
         self.reset_timer(at.0);
@@ -204,7 +204,8 @@ impl Shard {
             session: id,
             change: SessionChange::Ended,
         };
-        self.record(turn, fact, is_written);
+        let index = self.record(turn, fact, is_written);
+        self.sessions.ended_index = self.sessions.ended_index.max(index);
         if shares {
             self.end_groups(turn);
         }
