@@ -108,7 +108,7 @@ impl FrozenSession {
 pub(crate) fn session_bytes(session: &Session) -> u64 {
     let filters: usize = session
         .subscriptions
-        .keys()
+        .filters()
         .map(|filter| filter.len() + 16)
         .sum();
     let noted = session.received.len() + session.released.len() + session.lent.len();

@@ -15,6 +15,7 @@ mod request;
 mod retained;
 mod rights;
 mod session;
+mod subscriptions;
 mod topic_route;
 mod tree;
 
@@ -32,8 +33,7 @@ pub(crate) use group::{
 };
 pub(crate) use properties::{RETAIN_HEADER, Sender, from_amqp, to_amqp};
 pub(crate) use retained::{Piece, RetainedTopics};
-pub(crate) use session::{
-    Grant, Sending, Session, SessionLink, Subscribed, plain_filter, shared_filter,
-};
+pub(crate) use session::{Grant, Sending, Session, SessionLink};
+pub(crate) use subscriptions::{Ids, Subscribed, plain_filter, shared_filter};
 pub(crate) use topic_route::{SessionTarget, TopicRoute};
 pub(crate) use tree::{Found, Subscriber, Tree};

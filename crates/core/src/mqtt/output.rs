@@ -100,7 +100,7 @@ pub struct Copy<'a> {
     pub dup: bool,
     /// The retain flag.
     pub retain: bool,
-    /// Subscription identifiers, each once.
+    /// Subscription identifiers, one for each subscription that has one.
     pub ids: &'a [u32],
     /// Seconds that it still lives.
     pub expiry: Option<u32>,

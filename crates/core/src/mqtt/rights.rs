@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::session::{plain_filter, shared_filter};
+use super::subscriptions::{plain_filter, shared_filter};
 use super::tree::matches;
 
 /// The rights of one client. Who may do everything has none of these, and pays for none.

@@ -9,6 +9,7 @@ use menzil_model::{ConnectionId, Name, Sequence};
 
 use super::flight::Flight;
 use super::group::Link;
+use super::subscriptions::{Ids, Subscriptions};
 use super::topic_route::TopicRoute;
 use super::tree::Options;
 use crate::slots::Place;
@@ -57,14 +58,6 @@ pub(crate) struct SessionLink {
     pub(crate) receive_max: u16,
 }
 
-/// A subscription.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Subscribed {
-    pub(crate) options: Options,
-    /// The subscription identifier; 0 is none.
-    pub(crate) id: u32,
-}
-
 /// Retained messages that are on their way to a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sending {
@@ -80,15 +73,14 @@ pub(crate) struct Session {
     pub(crate) user: Name,
     pub(crate) state: SessionState,
     pub(crate) link: Option<SessionLink>,
-    pub(crate) subscriptions: BTreeMap<Bytes, Subscribed>,
-    /// Subscriptions that have an identifier.
-    pub(crate) ids: usize,
-    /// Subscriptions that are shared.
-    pub(crate) shares: usize,
+    pub(crate) subscriptions: Subscriptions,
     /// Entries that came from groups.
     pub(crate) lent: BTreeMap<Sequence, Link>,
     /// By the filter of the subscription.
     pub(crate) sending: BTreeMap<Bytes, Sending>,
+    /// The places of retained messages in its queue, with the identifier of the subscription that
+    /// they came for. A restart forgets them.
+    retained_ids: Vec<(std::ops::Range<Sequence>, u32)>,
     /// What is out, in order.
     pub(crate) in_flight: Flight,
     /// Packet identifiers of messages of QoS 2 that came in and are not released, and the index
@@ -111,9 +103,8 @@ impl Session {
             user,
             state: SessionState::default(),
             link: None,
-            subscriptions: BTreeMap::new(),
-            ids: 0,
-            shares: 0,
+            subscriptions: Subscriptions::default(),
+            retained_ids: Vec::new(),
             lent: BTreeMap::new(),
             sending: BTreeMap::new(),
             in_flight: Flight::default(),
@@ -137,53 +128,51 @@ impl Session {
         self.in_flight.len() >= usize::from(link.receive_max)
     }
 
-    /// The identifiers of its subscriptions that match, each once: that of one which is shared
-    /// goes with what comes from its group alone.
-    pub(crate) fn ids_of(&self, topic: &[u8]) -> Vec<u32> {
-        if self.ids == 0 {
-            return Vec::new();
-        }
-        let all = self.subscriptions.iter();
-        let mut ids: Vec<u32> = all
-            .filter(|(filter, subscribed)| {
-                subscribed.id != 0
-                    && shared_filter(filter).is_none()
-                    && super::tree::matches(filter, topic)
-            })
-            .map(|(_, subscribed)| subscribed.id)
-            .collect();
-        ids.sort_unstable();
-        ids.dedup();
-        ids
-    }
-
-    /// Notes a subscription.
-    pub(crate) fn subscribe(&mut self, filter: Bytes, subscribed: Subscribed) {
-        self.ids += usize::from(subscribed.id != 0);
-        let is_shared = shared_filter(&filter).is_some();
-        match self.subscriptions.insert(filter, subscribed) {
-            Some(before) => self.ids -= usize::from(before.id != 0),
-            None => self.shares += usize::from(is_shared),
+    /// The subscription identifiers of an entry: of a retained message that of the subscription
+    /// which asked for it, else of all that match (MQTT-3.3.4-3).
+    pub(crate) fn ids_of(&self, sequence: Sequence, topic: &[u8]) -> Ids {
+        let mut retained = self.retained_ids.iter();
+        match retained.find(|(places, _)| places.contains(&sequence)) {
+            Some((_, 0)) => Ids::new(),
+            Some((_, id)) => Ids::from_slice(&[*id]),
+            None => self.subscriptions.ids_of(topic),
         }
     }
 
-    /// Forgets one. False where there is none.
+    /// Retained messages get these places for that subscription. No entry before `head` is ready.
+    pub(crate) fn note_retained(
+        &mut self,
+        places: std::ops::Range<Sequence>,
+        filter: &[u8],
+        head: Sequence,
+    ) {
+        let flight = &self.in_flight;
+        self.retained_ids
+            .retain(|(places, _)| places.end > head || flight.has_any(places));
+        if self.subscriptions.has_ids() && !places.is_empty() {
+            let id = self.subscriptions.get(filter).map_or(0, |one| one.id);
+            self.retained_ids.push((places, id));
+        }
+    }
+
+    /// Forgets a subscription. False where there is none.
     pub(crate) fn unsubscribe(&mut self, filter: &[u8]) -> bool {
-        let before = self.subscriptions.remove(filter);
+        self.stop_sending(filter);
+        self.subscriptions.remove(filter)
+    }
+
+    /// No more retained messages are on their way to that subscription.
+    pub(crate) fn stop_sending(&mut self, filter: &[u8]) {
         self.sending.remove(filter);
-        self.shares -= usize::from(before.is_some() && shared_filter(filter).is_some());
-        self.ids -= before.map_or(0, |before| usize::from(before.id != 0));
-        before.is_some()
+        if self.sending.is_empty() {
+            // An empty map keeps its first node, which is a third of an idle session.
+            self.sending.clear();
+        }
     }
 
     /// The filters of its subscriptions that are shared.
     pub(crate) fn shared_filters(&self) -> Vec<Bytes> {
-        if self.shares == 0 {
-            return Vec::new();
-        }
-        let filters = self.subscriptions.keys();
-        let shared = filters.filter(|filter| shared_filter(filter).is_some());
-        shared.cloned().collect()
+        self.subscriptions.shared().cloned().collect()
     }
 
     /// Entries are gone. Returns those of them that came from groups.
@@ -201,19 +190,4 @@ impl Session {
         }
         gone
     }
-}
-
-const SHARE: &[u8] = b"$share/";
-
-/// The group and the filter of a shared subscription (MQTT 5.0 §4.8.2); `None` of another.
-pub(crate) fn shared_filter(filter: &[u8]) -> Option<(&[u8], &[u8])> {
-    let rest = filter.strip_prefix(SHARE)?;
-    let at = rest.iter().position(|byte| *byte == b'/')?;
-    let (group, filter) = rest.split_at_checked(at)?;
-    Some((group, filter.get(1..)?))
-}
-
-/// The filter without its group.
-pub(crate) fn plain_filter(filter: &[u8]) -> &[u8] {
-    shared_filter(filter).map_or(filter, |(_, filter)| filter)
 }

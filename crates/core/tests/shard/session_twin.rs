@@ -118,6 +118,8 @@ struct Expected {
     is_received: bool,
     /// What is known of it may not be so.
     is_unsure: bool,
+    /// The identifier of the subscription that asked for it as a retained message.
+    asked_by: Option<u32>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -247,7 +249,7 @@ impl Model {
             let session = self.sessions.get_mut(&client).unwrap();
             session.connection = None;
             for entry in &mut session.entries {
-                entry.is_out = false;
+                (entry.is_out, entry.asked_by) = (false, None);
             }
             if session.lasts {
                 session
@@ -485,6 +487,7 @@ impl Twin {
             session.entries.extend(matching.map(|kept| Expected {
                 qos: kept.qos.min(qos),
                 durable: lasts,
+                asked_by: Some(filter as u32 + 1),
                 ..kept.clone()
             }));
         }
@@ -549,6 +552,7 @@ impl Twin {
             is_out: false,
             was_sent: false,
             is_received: false,
+            asked_by: None,
             is_unsure: false,
         };
         for session in self.model.sessions.values_mut() {
@@ -726,7 +730,9 @@ impl Twin {
             !is_strict || passed.is_empty(),
             "{client} got {number} before {passed:#?}"
         );
-        let ids: Vec<u32> = if of_group.is_none() && session.entries[at].shared.is_none() {
+        let ids: Vec<u32> = if let Some(id) = session.entries[at].asked_by {
+            vec![id]
+        } else if of_group.is_none() && session.entries[at].shared.is_none() {
             let own = session.subscriptions.keys();
             let own = own.filter(|filter| **filter < SHARED);
             own.filter(|filter| matches(FILTERS[**filter].as_bytes(), &topic))

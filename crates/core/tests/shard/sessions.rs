@@ -1156,3 +1156,22 @@ fn a_packet_identifier_released_behind_a_checkpoint_is_free_after_a_crash() {
     let seen = clients.publish(103, 2, "t", "y");
     assert_eq!(seen, ["103: pubrec 7", "2: copy q2 #1 t y"]);
 }
+
+#[test]
+fn a_retained_copy_has_the_identifier_of_the_subscription_that_asked_for_it() {
+    let mut clients = Clients::new();
+    clients.connect(2, clean());
+    clients.publish_as(2, (0, 0), "t", "r", (true, None));
+    for (filter, id, ids) in [
+        ("t", 42, " ids [42]"),
+        ("t/#", 43, " ids [43]"),
+        ("+", 0, ""),
+    ] {
+        let seen = clients.subscribe_as(2, filter, 0, id);
+        assert_eq!(seen[1..], [format!("2: copy q0 #0 t r retain{ids}")]);
+    }
+    assert_eq!(
+        clients.publish(2, 0, "t", "x"),
+        ["2: copy q0 #0 t x ids [42, 43]"]
+    );
+}

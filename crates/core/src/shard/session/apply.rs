@@ -86,7 +86,7 @@ impl Shard {
             }
             SessionChange::RetainedCame { filter } => {
                 if let Some(session) = self.session_by_id(id) {
-                    session.sending.remove(&filter);
+                    session.stop_sending(&filter);
                 }
             }
         }
@@ -134,7 +134,7 @@ impl Shard {
         };
         let client_id = session.client_id.clone();
         let subscriptions = std::mem::take(&mut session.subscriptions);
-        for filter in subscriptions.keys() {
+        for filter in subscriptions.filters() {
             self.forget_subscription(id, filter);
         }
         if self.sessions.clients.get(&client_id) == Some(&id) {
@@ -150,7 +150,7 @@ impl Shard {
         let Some(session) = self.session_by_id(id) else {
             return;
         };
-        session.subscribe(filter.clone(), subscribed);
+        session.subscriptions.insert(filter.clone(), subscribed);
         if shared_filter(filter).is_none() {
             let subscriber = Subscriber {
                 session: id,

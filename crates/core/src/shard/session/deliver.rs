@@ -7,7 +7,7 @@ use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
 use super::super::Shard;
 use crate::effect::DELIVERY_OVERHEAD_BYTES;
-use crate::mqtt::{Copy, CopyContent, Grant, SessionLink, SessionOutput, TopicNotes};
+use crate::mqtt::{Copy, CopyContent, Grant, Ids, SessionLink, SessionOutput, TopicNotes};
 use crate::queue::{Body, Item, Queue, Settled};
 use crate::slots::Place;
 use crate::turn::Turn;
@@ -215,11 +215,11 @@ fn send_copy(
     let grant = Grant::of(item.sequence);
     let ids = match queue.session.as_deref() {
         Some(_) if grant.shared => share_id.into_iter().collect(),
-        Some(session) if session.ids > 0 => {
+        Some(session) if session.subscriptions.has_ids() || grant.retain => {
             let notes = TopicNotes::read(message.notes()).unwrap_or_default();
-            session.ids_of(notes.topic)
+            session.ids_of(item.sequence, notes.topic)
         }
-        Some(_) | None => Vec::new(),
+        Some(_) | None => Ids::new(),
     };
     let copy = Copy {
         to,

@@ -282,9 +282,6 @@ impl Shard {
     /// The session's client can take more: its groups may have some.
     pub(super) fn take_from_groups(&mut self, now: u64, (id, place): (QueueId, Place)) {
         let session = self.session((id, place));
-        if session.is_none_or(|session| session.shares == 0) {
-            return;
-        }
         let filters = session.map(Session::shared_filters);
         for filter in filters.unwrap_or_default() {
             let group = self.sessions.groups.get(&filter);

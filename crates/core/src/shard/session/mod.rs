@@ -238,7 +238,7 @@ impl Shard {
             let out = &session.in_flight;
             out.check_invariants(|sequence| queue.index.is_out(sequence));
             assert_eq!(out.len() as u64, queue.index.unsettled_count());
-            let filters = session.subscriptions.keys();
+            let filters = session.subscriptions.filters();
             subscriptions += filters
                 .filter(|filter| shared_filter(filter).is_none())
                 .count();

@@ -198,7 +198,7 @@ impl Shard {
             self.publish_will(turn, id, &will);
         }
         self.leave_groups(turn, at);
-        let shares = self.session(at).is_some_and(|session| session.shares > 0);
+        let shares = !self.shared_filters(id).is_empty();
         let is_written = self.is_session_recorded(at) || had_will;
         let fact = Fact::Session {
             session: id,

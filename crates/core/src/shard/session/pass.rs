@@ -104,7 +104,9 @@ impl Shard {
         queue.counters.delivered += 1;
         self.counters.delivered += 1;
         let session = queue.session.as_deref();
-        let ids = session.map_or_else(Vec::new, |session| session.ids_of(publish.topic));
+        let ids = session
+            .map(|session| session.subscriptions.ids_of(publish.topic))
+            .unwrap_or_default();
         let copy = Copy {
             to,
             after: 0,

@@ -85,30 +85,27 @@ impl Shard {
 
     /// The session's queue may have room for more.
     pub(in super::super) fn refill_session(&mut self, turn: &mut Turn<'_>, at: (QueueId, Place)) {
-        let sending = self.session(at).map(|session| &session.sending);
-        let Some(sending) = sending.filter(|sending| !sending.is_empty()) else {
-            return;
-        };
-        for (filter, sending) in sending.clone() {
-            self.go_on_sending(turn, at, (filter, sending));
+        let subscriptions = self.session(at).map_or(0, |session| session.sending.len());
+        for _ in 0..subscriptions {
+            if self.go_on_sending(turn, at).is_none() {
+                return;
+            }
         }
     }
 
-    /// Sends some more: one record has the entries and how far that is.
+    /// Sends some more: one record has the entries and how far that is. `None` where enough wait.
     fn go_on_sending(
         &mut self,
         turn: &mut Turn<'_>,
         (session, place): (QueueId, Place),
-        (filter, Sending { options, behind }): (Bytes, Sending),
-    ) {
-        let Some(queue) = self.queues.at(place, session) else {
-            return;
-        };
-        let ready = queue.index.ready_count();
-        if ready > AHEAD / 2 {
-            return;
-        }
-        let most = usize::try_from(AHEAD - ready).unwrap_or(usize::MAX);
+    ) -> Option<()> {
+        let queue = self.queues.at_mut(place, session)?;
+        // They leave room for what is published meanwhile, which would push them out.
+        let ahead = (self.settings.sessions.messages_max / 2).clamp(1, AHEAD);
+        let ready = Some(queue.index.ready_count()).filter(|ready| *ready <= ahead / 2)?;
+        let (filter, sending) = queue.session.as_deref()?.sending.first_key_value()?;
+        let (filter, Sending { options, behind }) = (filter.clone(), sending.clone());
+        let most = usize::try_from(ahead - ready).unwrap_or(usize::MAX);
         let retained = &self.sessions.retained;
         let behind = Some(behind.as_ref()).filter(|behind| !behind.is_empty());
         let (found, is_end) = retained.find(&filter, behind, most);
@@ -116,6 +113,15 @@ impl Shard {
         let living = found
             .iter()
             .filter(|(_, kept)| kept.expires_at.is_none_or(|at| at > turn.now));
+        let end = first + living.clone().count() as u64;
+        let (places, head) = (
+            place_in_session(first, 0)..place_in_session(end, 0),
+            queue.next_out(),
+        );
+        queue
+            .session
+            .as_deref_mut()?
+            .note_retained(places, &filter, head);
         let entries = (first..).zip(living).map(|(counter, (_, kept))| {
             let grant = Grant {
                 qos: options.qos().min(kept.qos),
@@ -146,6 +152,7 @@ impl Shard {
         facts.extend(entries.map(|entries| Fact::Copied { queue, entries }));
         self.record(turn, Fact::Group(facts), durable);
         self.touch(session);
+        Some(())
     }
 
     /// All of them at this moment.

@@ -199,7 +199,9 @@ impl Shard {
 
     /// The subscription identifier that goes with an entry that came from a group.
     pub(super) fn id_of_share(&self, at: (QueueId, Place), sequence: Sequence) -> Option<u32> {
-        let session = self.session(at).filter(|session| session.ids > 0)?;
+        let session = self
+            .session(at)
+            .filter(|session| session.subscriptions.has_ids())?;
         let link = session.lent.get(&sequence)?;
         let filter = self.queues.get(&link.group)?.group.as_ref()?;
         let subscribed = session.subscriptions.get(filter)?;
@@ -324,7 +326,7 @@ impl Shard {
         }
     }
 
-    fn shared_filters(&self, id: QueueId) -> Vec<Bytes> {
+    pub(super) fn shared_filters(&self, id: QueueId) -> Vec<Bytes> {
         let queue = self.queues.get(&id);
         let session = queue.and_then(|queue| queue.session.as_deref());
         session.map_or_else(Vec::new, Session::shared_filters)

@@ -1,5 +1,7 @@
 //! SUBSCRIBE and UNSUBSCRIBE.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use menzil_model::fact::{SessionChange, Subscription};
 use menzil_model::{ConnectionId, Fact, QueueId};
@@ -34,7 +36,7 @@ impl Shard {
             refused,
         } in filters
         {
-            let is_new = !session.subscriptions.contains_key(&filter);
+            let is_new = session.subscriptions.get(&filter).is_none();
             if let Some(code) = refused {
                 codes.push(code);
                 continue;
@@ -83,24 +85,16 @@ impl Shard {
         let Some(session) = self.session(at) else {
             return;
         };
-        let mut were_there = Vec::with_capacity(filters.len());
-        let mut facts: Vec<Fact> = Vec::new();
-        for filter in filters {
-            let change = SessionChange::Unsubscribed {
-                filter: filter.clone(),
-            };
-            let fact = Fact::Session {
-                session: at.0,
-                change,
-            };
-            let is_there = session.subscriptions.contains_key(&filter) && !facts.contains(&fact);
-            were_there.push(is_there);
-            if is_there {
-                facts.push(fact);
-            }
-        }
+        let mut gone = BTreeSet::new();
+        let were_there = (filters.into_iter())
+            .map(|filter| session.subscriptions.get(&filter).is_some() && gone.insert(filter))
+            .collect();
+        let fact = |filter| Fact::Session {
+            session: at.0,
+            change: SessionChange::Unsubscribed { filter },
+        };
+        let facts: Vec<Fact> = gone.iter().cloned().map(fact).collect();
         let is_written = self.is_session_recorded(at);
-        let gone: Vec<Bytes> = facts.iter().filter_map(filter_of).collect();
         let after = match facts.len() {
             0 => 0,
             _ => self.record(turn, Fact::Group(facts), is_written),
@@ -114,14 +108,4 @@ impl Shard {
         };
         turn.send_session(connection, after, output);
     }
-}
-
-fn filter_of(fact: &Fact) -> Option<Bytes> {
-    let Fact::Session { change, .. } = fact else {
-        return None;
-    };
-    let SessionChange::Unsubscribed { filter } = change else {
-        return None;
-    };
-    Some(filter.clone())
 }

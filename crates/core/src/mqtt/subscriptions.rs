@@ -1,0 +1,173 @@
+//! The subscriptions of one session: a sorted list, since most sessions have one or two.
+
+use bytes::Bytes;
+use smallvec::{SmallVec, smallvec};
+
+use super::tree::Options;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Subscriptions {
+    by_filter: Vec<(Bytes, Subscribed)>,
+    /// How many have an identifier.
+    ids: usize,
+}
+
+/// A subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Subscribed {
+    pub(crate) options: Options,
+    /// The subscription identifier; 0 is none.
+    pub(crate) id: u32,
+}
+
+/// Subscription identifiers of one copy.
+pub(crate) type Ids = SmallVec<[u32; 4]>;
+
+impl Subscriptions {
+    pub(crate) fn len(&self) -> usize {
+        self.by_filter.len()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &(Bytes, Subscribed)> {
+        self.by_filter.iter()
+    }
+
+    pub(crate) fn filters(&self) -> impl Iterator<Item = &Bytes> {
+        self.iter().map(|(filter, _)| filter)
+    }
+
+    /// The filters of those that are shared.
+    pub(crate) fn shared(&self) -> impl Iterator<Item = &Bytes> {
+        let filters = going_on(&self.by_filter, 0, SHARE)
+            .iter()
+            .map(|(filter, _)| filter);
+        filters.filter(|filter| shared_filter(filter).is_some())
+    }
+
+    pub(crate) fn get(&self, filter: &[u8]) -> Option<Subscribed> {
+        let (_, subscribed) = self.by_filter.get(self.find(filter).ok()?)?;
+        Some(*subscribed)
+    }
+
+    /// Adds one, in the place of the one that had its filter.
+    pub(crate) fn insert(&mut self, filter: Bytes, subscribed: Subscribed) {
+        self.remove(&filter);
+        if self.by_filter.is_empty() {
+            self.by_filter.reserve_exact(1);
+        }
+        let (Ok(at) | Err(at)) = self.find(&filter);
+        self.by_filter.insert(at, (filter, subscribed));
+        self.ids += usize::from(subscribed.id != 0);
+    }
+
+    /// False where there is none.
+    pub(crate) fn remove(&mut self, filter: &[u8]) -> bool {
+        let Ok(at) = self.find(filter) else {
+            return false;
+        };
+        let (_, subscribed) = self.by_filter.remove(at);
+        self.ids -= usize::from(subscribed.id != 0);
+        true
+    }
+
+    /// Whether one of them has an identifier.
+    #[inline]
+    pub(crate) fn has_ids(&self) -> bool {
+        self.ids > 0
+    }
+
+    /// The identifiers of those that match (§3.3.4); that of a shared one goes with what comes
+    /// from its group alone. The list is narrowed level by level: filters that do not match cost
+    /// next to nothing.
+    pub(crate) fn ids_of(&self, topic: &[u8]) -> Ids {
+        let mut ids = Ids::new();
+        let mut note = |some: &[(Bytes, Subscribed)], length: usize| {
+            if let Some((filter, subscribed)) = some.first()
+                && filter.len() == length
+                && subscribed.id != 0
+                && shared_filter(filter).is_none()
+            {
+                ids.push(subscribed.id);
+            }
+        };
+        // Filters whose first so many bytes match, and the levels of the topic that are left.
+        let mut open: SmallVec<[_; 4]> = smallvec![(self.by_filter.as_slice(), 0, Some(topic))];
+        while let Some((some, at, left)) = open.pop() {
+            let takes_wildcards = at > 0 || !topic.starts_with(b"$");
+            if takes_wildcards {
+                note(going_on(some, at, b"#"), at + 1);
+            }
+            let Some(left) = left else { continue };
+            let mut parts = left.splitn(2, |byte| *byte == b'/');
+            let (level, left) = (parts.next(), parts.next());
+            for word in level
+                .into_iter()
+                .chain(takes_wildcards.then_some(&b"+"[..]))
+            {
+                let (some, end) = (going_on(some, at, word), at + word.len());
+                if left.is_none() {
+                    note(some, end);
+                }
+                let deeper = going_on(some, end, b"/");
+                if !deeper.is_empty() {
+                    open.push((deeper, end + 1, left));
+                }
+            }
+        }
+        ids.sort_unstable();
+        ids
+    }
+
+    fn find(&self, filter: &[u8]) -> Result<usize, usize> {
+        self.by_filter
+            .binary_search_by(|(other, _)| other.as_ref().cmp(filter))
+    }
+}
+
+/// Of filters that have their first `at` bytes in common, those that go on with `text`.
+fn going_on<'a, T>(some: &'a [(Bytes, T)], at: usize, text: &[u8]) -> &'a [(Bytes, T)] {
+    let order = |filter: &Bytes| filter.iter().skip(at).take(text.len()).cmp(text);
+    let first = some.partition_point(|(filter, _)| order(filter).is_lt());
+    let end = some.partition_point(|(filter, _)| order(filter).is_le());
+    some.get(first..end).unwrap_or_default()
+}
+
+const SHARE: &[u8] = b"$share/";
+
+/// The group and the filter of a shared subscription (MQTT 5.0 §4.8.2); `None` of another.
+pub(crate) fn shared_filter(filter: &[u8]) -> Option<(&[u8], &[u8])> {
+    let rest = filter.strip_prefix(SHARE)?;
+    let at = rest.iter().position(|byte| *byte == b'/')?;
+    let (group, filter) = rest.split_at_checked(at)?;
+    Some((group, filter.get(1..)?))
+}
+
+/// The filter without its group.
+pub(crate) fn plain_filter(filter: &[u8]) -> &[u8] {
+    shared_filter(filter).map_or(filter, |(_, filter)| filter)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::mqtt::matches;
+
+    proptest! {
+        #[test]
+        fn identifiers_are_those_of_the_filters_that_match(
+            filters in prop::collection::btree_set(r"((a|ab|\$a|\+|)/){0,3}(a|ab|a!|\+|#|)", 0..60),
+            topic in r"((a|ab|\$a|)/){0,3}(a|ab|\$a|)",
+        ) {
+            let mut subscriptions = Subscriptions::default();
+            let mut expected = Ids::new();
+            for (id, filter) in (1..).zip(filters) {
+                expected.extend(matches(filter.as_bytes(), topic.as_bytes()).then_some(id));
+                subscriptions.insert(filter.into(), Subscribed { options: Options(0), id });
+            }
+            prop_assert_eq!(subscriptions.ids_of(topic.as_bytes()), expected);
+        }
+    }
+}
