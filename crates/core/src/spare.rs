@@ -60,6 +60,12 @@ impl Spare {
         }
     }
 
+    /// A message of a topic that only sessions hold.
+    #[inline]
+    pub(crate) fn noted(&mut self, notes: &[u8], body: &[u8]) -> Arc<Message> {
+        Message::noted_into(self.messages.pop(), notes, body)
+    }
+
     /// Gives some away, no more than `count`.
     pub(crate) fn take(&mut self, count: usize) -> Vec<Arc<Message>> {
         let kept = self.messages.len().saturating_sub(count);

@@ -86,16 +86,16 @@ impl PartialEq for Data {
 impl Eq for Data {}
 
 impl Data {
-    fn of(data: &[u8]) -> Self {
-        let mut bytes = [0; SHORT_BYTES_MAX];
-        match bytes.get_mut(..data.len()) {
-            Some(place) => {
-                place.copy_from_slice(data);
-                let length = u8::try_from(data.len()).unwrap_or(u8::MAX);
-                Self::Short { length, bytes }
-            }
-            None => Self::Long(Bytes::copy_from_slice(data)),
+    #[inline]
+    fn of(parts: [&[u8]; 4]) -> Self {
+        let length: usize = parts.iter().map(|part| part.len()).sum();
+        if length > SHORT_BYTES_MAX {
+            return Self::Long(Bytes::from(parts.concat()));
         }
+        let mut bytes = [0; SHORT_BYTES_MAX];
+        fill(&mut bytes, parts);
+        let length = u8::try_from(length).unwrap_or(u8::MAX);
+        Self::Short { length, bytes }
     }
 
     /// Takes in other parts. A longer one takes only what is just as long: then its memory is
@@ -199,7 +199,7 @@ impl Message {
         };
         Self {
             data: if data.len() <= SHORT_BYTES_MAX {
-                Data::of(&data)
+                Data::of([&data, &[], &[], &[]])
             } else {
                 Data::Long(Bytes::from(data))
             },
@@ -215,18 +215,8 @@ impl Message {
         let exchange = exchange.get(..Name::BYTES_MAX).unwrap_or(exchange);
         let routing_key = routing_key.get(..Name::BYTES_MAX).unwrap_or(routing_key);
         let (properties, lengths) = measured(exchange, routing_key, properties);
-        let parts = [exchange, routing_key, properties, body];
-        let length: usize = parts.iter().map(|part| part.len()).sum();
-        let data = if length <= SHORT_BYTES_MAX {
-            let mut bytes = [0; SHORT_BYTES_MAX];
-            fill(&mut bytes, parts);
-            let length = u8::try_from(length).unwrap_or(u8::MAX);
-            Data::Short { length, bytes }
-        } else {
-            Data::Long(Bytes::from(parts.concat()))
-        };
         Self {
-            data,
+            data: Data::of([exchange, routing_key, properties, body]),
             lengths,
             chunks: Vec::new(),
             body_bytes: body.len() as u64,
@@ -275,6 +265,15 @@ impl Message {
         Arc::new(Self::copied(exchange, routing_key, properties, body))
     }
 
+    /// As [`Message::copied_into`], of one that has notes and no envelope.
+    pub fn noted_into(spare: Option<Arc<Self>>, notes: &[u8], body: &[u8]) -> Arc<Self> {
+        // Notes lie where properties would.
+        let mut message = Self::copied_into(spare, b"", b"", notes, body);
+        let own = Arc::make_mut(&mut message);
+        own.lengths = Lengths::new(0, 0, 0, own.lengths.properties()).unwrap_or(own.lengths);
+        message
+    }
+
     #[inline]
     fn properties_start(&self) -> usize {
         self.lengths.exchange() + self.lengths.routing_key()
@@ -297,8 +296,7 @@ impl Message {
         let [exchange, routing_key, properties] = self.envelope_lengths();
         let lengths = Lengths::new(exchange, routing_key, properties, notes.len());
         let notes = if lengths.is_some() { notes } else { &[] };
-        let data = [self.envelope(), notes, self.inline_body()].concat();
-        self.data = Data::of(&data);
+        self.data = Data::of([self.envelope(), notes, self.inline_body(), &[]]);
         let without = Lengths::new(exchange, routing_key, properties, 0);
         self.lengths = lengths.or(without).unwrap_or(self.lengths);
         self

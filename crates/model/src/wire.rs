@@ -168,6 +168,13 @@ impl Writer for Vec<u8> {
     }
 }
 
+/// Whether two slices are equal, where they are often empty. `==` hands the address of an empty
+/// `Vec`, which is in no page, to `memcmp`, whose masked load then takes some 150 ns with AVX-512.
+#[inline]
+pub fn is_same<T: PartialEq>(one: &[T], other: &[T]) -> bool {
+    one.len() == other.len() && (one.is_empty() || one == other)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -146,12 +146,13 @@ def test_no_more_than_the_receive_maximum_is_on_its_way(mqtt, name):
     publisher.publish(topic, b"at most once", 0)
     first, second = client.message(), client.message()
     assert (first.payload, second.payload) == (b"0", b"1")
+    assert client.message().payload == b"at most once"
     client.send_ack(rawmqtt.PUBACK, first.packet_id)
     third = client.message()
     assert third.payload == b"2"
     for one in (second, third):
         client.send_ack(rawmqtt.PUBACK, one.packet_id)
-    assert [client.message(finish=True).payload for _ in range(2)] == [b"3", b"at most once"]
+    assert client.message(finish=True).payload == b"3"
 
 
 def test_topics_of_the_server_are_nobody_elses(mqtt, name):

@@ -164,9 +164,11 @@ impl TopicPublish<'_> {
         }
     }
 
-    /// Bytes of topic, properties and payload.
+    /// Bytes of its message: a copy takes the same credit whether it passes or has to wait.
     pub fn total_bytes(&self) -> u64 {
-        (self.topic.len() + self.properties.len()) as u64 + self.body_bytes()
+        let length_bytes =
+            1 + usize::from(self.topic.len() >= 1 << 7) + usize::from(self.topic.len() >= 1 << 14);
+        (1 + length_bytes + self.topic.len() + self.properties.len()) as u64 + self.body_bytes()
     }
 
     /// How long it lives, in milliseconds.

@@ -88,6 +88,9 @@ pub(crate) struct Session {
     pub(crate) received: BTreeMap<u16, u64>,
     /// Entries whose PUBREC came: the client has the message.
     pub(crate) released: BTreeSet<Sequence>,
+    /// The last entry that one of QoS 0 may not overtake: another of QoS 0 (MQTT-4.6.0-6), or a
+    /// retained one, which would else come behind a newer message of its topic.
+    pub(crate) ordered_until: Sequence,
     /// The way that the last publish took.
     pub(crate) route: Option<Box<TopicRoute>>,
     /// When it is to be looked at.
@@ -110,6 +113,7 @@ impl Session {
             in_flight: Flight::default(),
             received: BTreeMap::new(),
             released: BTreeSet::new(),
+            ordered_until: Sequence(0),
             route: None,
             due_at: None,
             dropped_offline: 0,
@@ -126,6 +130,14 @@ impl Session {
     #[inline]
     pub(crate) fn is_window_full(&self, link: &SessionLink) -> bool {
         self.in_flight.len() >= usize::from(link.receive_max)
+    }
+
+    /// An entry took that place in its queue.
+    #[inline]
+    pub(crate) fn note_waiting(&mut self, sequence: Sequence) {
+        if Grant::of(sequence).qos == 0 {
+            self.ordered_until = sequence;
+        }
     }
 
     /// The subscription identifiers of an entry: of a retained message that of the subscription

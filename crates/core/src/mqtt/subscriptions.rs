@@ -11,6 +11,8 @@ pub(crate) struct Subscriptions {
     by_filter: Vec<(Bytes, Subscribed)>,
     /// How many have an identifier.
     ids: usize,
+    /// How many are shared.
+    shares: usize,
 }
 
 /// A subscription.
@@ -57,6 +59,7 @@ impl Subscriptions {
             self.by_filter.reserve_exact(1);
         }
         let (Ok(at) | Err(at)) = self.find(&filter);
+        self.shares += usize::from(shared_filter(&filter).is_some());
         self.by_filter.insert(at, (filter, subscribed));
         self.ids += usize::from(subscribed.id != 0);
     }
@@ -67,8 +70,15 @@ impl Subscriptions {
             return false;
         };
         let (_, subscribed) = self.by_filter.remove(at);
+        self.shares -= usize::from(shared_filter(filter).is_some());
         self.ids -= usize::from(subscribed.id != 0);
         true
+    }
+
+    /// Whether one of them is shared.
+    #[inline]
+    pub(crate) fn has_shared(&self) -> bool {
+        self.shares > 0
     }
 
     /// Whether one of them has an identifier.

@@ -1,7 +1,9 @@
 //! Where a PUBLISH goes.
 
 use menzil_model::QueueId;
+use menzil_model::wire::is_same;
 
+use super::notes::TopicNotes;
 use super::tree::Options;
 use crate::slots::Place;
 
@@ -22,8 +24,11 @@ pub(crate) struct TopicRoute {
     pub(crate) number: u64,
     /// The topology's, when it was found.
     pub(crate) generation: u64,
-    pub(crate) topic: Vec<u8>,
-    pub(crate) properties: Vec<u8>,
+    /// The notes of its messages, which end with topic and properties.
+    pub(crate) notes: Vec<u8>,
+    qos: u8,
+    topic_at: usize,
+    properties_at: usize,
     /// By number, each once.
     pub(crate) sessions: Vec<SessionTarget>,
     /// Queues of AMQP, each once.
@@ -32,13 +37,25 @@ pub(crate) struct TopicRoute {
     pub(crate) groups: Vec<(QueueId, Place)>,
     /// One of the sessions, or a member of one of the groups, survives a restart.
     pub(crate) has_durable: bool,
+    /// Chance had a part in it.
+    pub(crate) holds_once: bool,
 }
 
 impl TopicRoute {
     /// Whether it is that of this topic, and nothing changed.
     #[inline]
-    pub(crate) fn is_for(&self, generation: u64, topic: &[u8], properties: &[u8]) -> bool {
-        self.generation == generation && self.topic == topic && self.properties == properties
+    pub(crate) fn is_for(&self, generation: u64, notes: &TopicNotes<'_>) -> bool {
+        let properties = self.notes.get(self.properties_at..).unwrap_or_default();
+        self.generation == generation
+            && self.qos == notes.qos
+            && self.notes.get(self.topic_at..self.properties_at) == Some(notes.topic)
+            && is_same(properties, notes.properties)
+    }
+
+    /// Whether it may serve the next publish, and is small enough for an idle client to keep.
+    #[inline]
+    pub(crate) fn is_worth_keeping(&self) -> bool {
+        !self.holds_once && self.notes.len() <= KEPT_BYTES_MAX
     }
 
     /// Whether nobody gets it.
@@ -47,12 +64,13 @@ impl TopicRoute {
     }
 
     /// Starts anew, with the memory that it has.
-    pub(crate) fn restart(&mut self, generation: u64, topic: &[u8], properties: &[u8]) {
+    pub(crate) fn restart(&mut self, generation: u64, notes: &TopicNotes<'_>) {
         self.generation = generation;
-        self.topic.clear();
-        self.topic.extend_from_slice(topic);
-        self.properties.clear();
-        self.properties.extend_from_slice(properties);
+        self.qos = notes.qos;
+        self.notes.clear();
+        notes.write(&mut self.notes);
+        self.properties_at = self.notes.len() - notes.properties.len();
+        self.topic_at = self.properties_at - notes.topic.len();
         self.sessions.clear();
         self.queues.clear();
         self.groups.clear();
@@ -77,3 +95,5 @@ impl TopicRoute {
         });
     }
 }
+
+const KEPT_BYTES_MAX: usize = 4096;

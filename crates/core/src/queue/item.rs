@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Extent, Origin, StoredEntry};
+use menzil_model::fact::{Entry, Extent, Origin, StoredEntry};
 use menzil_model::{Message, Sequence};
 
 use crate::effect::Wanted;
@@ -28,6 +28,21 @@ pub(crate) struct Item {
 }
 
 impl Item {
+    /// A new entry of the message that lies there.
+    #[inline]
+    pub(crate) fn of(entry: &Entry, origin: Origin, extent: Extent) -> Self {
+        Self {
+            sequence: entry.sequence,
+            origin,
+            extent,
+            expires_at: entry.expires_at,
+            durable: entry.durable,
+            redelivered: false,
+            failed: 0,
+            acquired: 0,
+        }
+    }
+
     /// An entry that was packed.
     pub(crate) fn unpacked(entry: StoredEntry, durable: bool) -> Self {
         Self {

@@ -347,6 +347,13 @@ impl Queue {
         !self.definition.id.is_store() && self.session.is_none()
     }
 
+    /// Whether it has a consumer, or is a session whose client is there.
+    #[inline]
+    pub(crate) fn has_taker(&self) -> bool {
+        let session = self.session.as_deref();
+        !self.line.is_unused() || session.is_some_and(|session| session.link.is_some())
+    }
+
     /// Whether it survives a restart.
     pub(crate) fn is_durable(&self) -> bool {
         self.index.is_durable_queue()
@@ -526,7 +533,7 @@ impl Queue {
             || self.delays()
             || self.dying.is_some()
             || self.index.has_delayed()
-            || self.session.is_some()
+            || (self.session.as_deref()).is_some_and(|session| session.due_at.is_some())
     }
 
     /// When the first ready entry leaves by itself, or earlier.
@@ -591,7 +598,7 @@ impl Queue {
             Some(dying) => (self.next_expiry(), dying.retry_at()),
             None => (self.next_expiry(), None),
         };
-        [
+        let times = [
             lease,
             expiry,
             retry,
@@ -600,10 +607,9 @@ impl Queue {
             self.overdue_at(),
             self.index.delayed_until(),
             self.session.as_deref().and_then(|session| session.due_at),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        ];
+        // By reference: moving the array makes the processor wait for each of its stores.
+        times.iter().filter_map(|time| *time).min()
     }
 
     /// Checks sums and order; for tests.

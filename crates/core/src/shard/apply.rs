@@ -146,16 +146,7 @@ impl Shard {
         let origin = if stored { origin } else { Origin::default() };
         let last = entries.len().saturating_sub(1);
         for (at, entry) in entries.iter().enumerate() {
-            let item = Item {
-                sequence: entry.sequence,
-                origin,
-                extent,
-                expires_at: entry.expires_at,
-                durable: entry.durable,
-                redelivered: false,
-                failed: 0,
-                acquired: 0,
-            };
+            let item = Item::of(entry, origin, extent);
             if entry.queue.is_store() {
                 self.apply_store_named(entry.queue);
             }
@@ -173,8 +164,11 @@ impl Shard {
             let reach = if queue.delays() {
                 queue.reach_of_delay(item.sequence)
             } else {
-                self.content.reach(!queue.line.is_unused())
+                self.content.reach(queue.has_taker())
             };
+            if let Some(session) = &mut queue.session {
+                session.note_waiting(item.sequence);
+            }
             if entry.queue.is_store()
                 && queue.is_read()
                 && let Some(message) = &content
@@ -209,6 +203,9 @@ impl Shard {
         let summary = entries.summary();
         if !queue.delays() {
             queue.note_place(summary.last);
+        }
+        if let Some(session) = &mut queue.session {
+            session.ordered_until = session.ordered_until.max(summary.last);
         }
         queue.counters.entered += summary.count;
         if let Some(groups) = &mut queue.groups {

@@ -69,16 +69,7 @@ impl<'a> Passage<'a> {
 
     #[inline]
     fn item(&self, entry: &Entry) -> Item {
-        Item {
-            sequence: entry.sequence,
-            origin: self.origin,
-            extent: self.extent,
-            expires_at: entry.expires_at,
-            durable: entry.durable,
-            redelivered: false,
-            failed: 0,
-            acquired: 0,
-        }
+        Item::of(entry, self.origin, self.extent)
     }
 }
 

@@ -725,6 +725,11 @@ impl Twin {
             .iter()
             .take(at)
             .filter(|entry| !entry.is_out);
+        // QoS 0 does not wait for answers, but for its own kind and for what was retained.
+        let out = session.entries.iter().filter(|entry| entry.is_out);
+        let overtakes = copy.qos == 0 && out.count() == session.receive_max;
+        let before =
+            before.filter(|entry| !overtakes || entry.qos == 0 || entry.asked_by.is_some());
         let passed: Vec<_> = before.filter(|entry| !entry.may_be_gone(now)).collect();
         assert!(
             !is_strict || passed.is_empty(),

@@ -32,3 +32,26 @@ fn a_packet_identifier_in_use_is_skipped_and_all_stay_over_a_crash() {
     }
     assert_eq!(clients.puback(2, 1), ["2: copy q1 #3 t 65537"]);
 }
+
+#[test]
+fn quality_zero_flows_while_the_window_is_full_but_not_past_a_retained_message() {
+    let mut clients = Clients::new();
+    clients.connect(2, lasting().receives(1));
+    clients.subscribe(2, "t", 1);
+    clients.connect(3, clean());
+    clients.publish(3, 1, "t", "out");
+    clients.publish(3, 1, "t", "waits");
+    assert_eq!(clients.publish(3, 0, "t", "a"), ["2: copy q0 #0 t a"]);
+    let seen = clients.publish_as(3, (0, 0), "t", "b", (true, None));
+    assert_eq!(seen, ["2: copy q0 #0 t b"]);
+    clients.subscribe(2, "t", 1);
+    assert!(clients.publish(3, 0, "t", "c").is_empty());
+    assert_eq!(
+        clients.puback(2, 1),
+        [
+            "2: copy q1 #2 t waits",
+            "2: copy q0 #0 t b retain",
+            "2: copy q0 #0 t c"
+        ]
+    );
+}

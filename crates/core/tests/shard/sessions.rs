@@ -354,7 +354,7 @@ fn overlapping_subscriptions_bring_one_copy_with_the_highest_quality_and_all_ide
         clients.subscribe_as(2, filter, qos, id);
     }
     let seen = clients.publish(3, 2, "a/b", "x");
-    assert_eq!(seen[1], "2: copy q2 #1 a/b x ids [5, 9]");
+    assert_eq!(seen[1], "2: copy q2 #1 a/b x ids [5, 5, 9]");
     assert_eq!(seen.len(), 2);
 }
 

@@ -17,12 +17,19 @@ use crate::mqtt::{
 };
 use crate::route::Route;
 use crate::slots::Place;
-use crate::topology::{RoutingKeys, Targets, TrieScratch};
+use crate::topology::{Grounds, RoutingKeys, Targets, TrieScratch};
 
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Bridge {
     targets: Targets,
+}
+
+impl Bridge {
+    /// Whether the last message that was routed might go elsewhere the next time.
+    pub(super) fn went_by_chance(&self) -> bool {
+        matches!(self.targets.grounds(), Grounds::Chance)
+    }
 }
 
 /// Who of MQTT gets a message of AMQP.

@@ -226,6 +226,7 @@ impl Shard {
         };
         if let Some(session) = queue.session.as_deref_mut() {
             session.lent.insert(item.sequence, link);
+            session.note_waiting(item.sequence);
         }
         self.touch_at(session, place);
     }
@@ -282,7 +283,8 @@ impl Shard {
     /// The session's client can take more: its groups may have some.
     pub(super) fn take_from_groups(&mut self, now: u64, (id, place): (QueueId, Place)) {
         let session = self.session((id, place));
-        let filters = session.map(Session::shared_filters);
+        let member = session.filter(|session| session.subscriptions.has_shared());
+        let filters = member.map(Session::shared_filters);
         for filter in filters.unwrap_or_default() {
             let group = self.sessions.groups.get(&filter);
             if let Some(queue) = group.and_then(|group| group.queue)

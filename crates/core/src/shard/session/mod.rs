@@ -124,6 +124,8 @@ pub(super) struct Sessions {
     clients: Map<Bytes, QueueId>,
     tree: Tree,
     scratch: TrieScratch,
+    /// Kept between publishes for its memory.
+    steps: Vec<pass::Step>,
     retained: RetainedTopics,
     /// Bytes of the messages.
     retained_bytes: u64,

@@ -1,33 +1,50 @@
-//! The usual way of a PUBLISH: to sessions whose clients take it as it comes, and of which none is
-//! in the journal.
+//! The usual way of a PUBLISH: to sessions alone, none of which is at its limit.
 //!
-//! It is looked at where it lies. Of QoS 0 nothing is left behind; of QoS 1 and 2 what is out with
-//! clients. The outcome is that of entering the sessions' queues and going out of them again.
+//! It is looked at where it lies. The journal and the clients that take it as it comes get it from
+//! there; a copy is made only for who has to keep one. The outcome is that of entering the
+//! sessions' queues and going out of them again, but that QoS 0 does not wait for a client's
+//! answers to other messages.
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Extent, Origin};
-use menzil_model::{ConnectionId, Message};
+use menzil_model::fact::{Entries, Entry, Extent, Origin, PublishedRef};
+use menzil_model::{ConnectionId, Message, Sequence};
 
 use super::super::Shard;
 use crate::command::Body;
-use crate::mqtt::{Copy, CopyContent, Grant, SessionTarget, TopicPublish, TopicRoute, Verdict};
+use crate::mqtt::{
+    Copy, CopyContent, Grant, Ids, SessionLink, SessionTarget, TopicPublish, TopicRoute, Verdict,
+};
 use crate::queue::{Item, Queue};
+use crate::spare::Spare;
 use crate::turn::Turn;
 
-/// What a session gets of a PUBLISH.
-fn grant_of(publish: &TopicPublish<'_>, target: &SessionTarget) -> Grant {
-    Grant {
-        qos: publish.qos.min(target.options.qos()),
-        retain: publish.retain && target.options.retain_as_published(),
-        sent: false,
-        shared: false,
-    }
+/// What becomes of a PUBLISH in one session.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Step {
+    /// Its client gets it with QoS 0, and nothing is left of it.
+    Through(SessionLink),
+    /// Its client gets it, and is to answer.
+    Out(SessionLink, Entry),
+    /// It waits in the queue.
+    Waits(Entry),
+    /// It is of QoS 0, and the client is away.
+    Dropped,
+}
+
+/// A PUBLISH on its way to its sessions.
+struct Passage<'a> {
+    notes: &'a [u8],
+    body: &'a [u8],
+    /// Where it is written; index 0 where it is not.
+    origin: Origin,
+    /// Made for the first who keeps it.
+    message: Option<Arc<Message>>,
 }
 
 impl Shard {
-    /// Lets a PUBLISH go to its sessions, if all of them take it at once, and answers it. False
-    /// where they do not, and nothing has happened.
+    /// Lets a PUBLISH go the usual way, and answers it. False where it has to go another, and
+    /// nothing has happened.
     pub(super) fn pass_topic(
         &mut self,
         turn: &mut Turn<'_>,
@@ -35,80 +52,226 @@ impl Shard {
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
     ) -> bool {
-        let is_whole = match publish.payload {
-            Body::Whole(body) => body.len() <= self.settings.chunk_bytes,
-            Body::Parts(_) => false,
+        let body = match publish.payload {
+            Body::Whole(body) if body.len() <= self.settings.chunk_bytes => body,
+            Body::Whole(_) | Body::Parts(_) => return false,
         };
         let is_alone = route.queues.is_empty() && route.groups.is_empty();
-        let is_written = publish.retain || publish.qos > 0 && route.has_durable;
-        if !is_whole || !is_alone || is_written || route.sessions.is_empty() {
+        let has_companions = publish.retain || publish.qos == 2 && route.has_durable;
+        if !is_alone || has_companions {
             return false;
         }
-        let takes = |target: &SessionTarget| self.takes_at_once(publish, target).is_some();
-        if !route.sessions.iter().all(takes) {
-            return false;
-        }
-        self.counters.routed += 1;
-        self.answer_publish(turn, publisher, publish, (Verdict::Accepted, 0));
-        let mut message = None;
-        for target in &route.sessions {
-            if let Some(to) = self.takes_at_once(publish, target) {
-                self.hand_copy(turn, (publish, route), (target, to), &mut message);
+        let mut passage = Passage {
+            notes: &route.notes,
+            body,
+            origin: Origin::default(),
+            message: None,
+        };
+        let mut steps = std::mem::take(&mut self.sessions.steps);
+        steps.clear();
+        steps.extend(
+            (route.sessions.iter()).map_while(|target| self.step_of(turn.now, publish, target)),
+        );
+        let passes = steps.len() == route.sessions.len()
+            && steps.iter().any(|step| !matches!(step, Step::Dropped))
+            && (!route.has_durable || self.write_passage(turn, &mut passage, &steps));
+        if passes {
+            self.counters.routed += 1;
+            let verdict = (Verdict::Accepted, passage.origin.index);
+            self.answer_publish(turn, publisher, publish, verdict);
+            for (target, step) in route.sessions.iter().zip(&steps) {
+                match step {
+                    Step::Through(link) => {
+                        self.hand_copy(turn, (publish, route), (target, link), 0);
+                    }
+                    Step::Out(link, entry) => {
+                        let packet_id = self.keep_out(&mut passage, target, entry);
+                        self.hand_copy(turn, (publish, route), (target, link), packet_id);
+                    }
+                    Step::Waits(entry) => self.keep_waiting(&mut passage, target, entry),
+                    Step::Dropped => self.drop_offline((target.session, target.place)),
+                }
             }
         }
+        self.sessions.steps = steps;
+        passes
+    }
+
+    /// Hands a PUBLISH that goes another way to the sessions in which it overtakes what waits.
+    /// Returns the others.
+    pub(super) fn overtake(
+        &mut self,
+        turn: &mut Turn<'_>,
+        publish: &TopicPublish<'_>,
+        route: &TopicRoute,
+    ) -> Vec<SessionTarget> {
+        let mut others = Vec::with_capacity(route.sessions.len());
+        for target in &route.sessions {
+            let queue = self.queues.at(target.place, target.session);
+            match queue.and_then(|queue| self.overtaker_of(queue, grant_of(publish, target))) {
+                Some(link) => self.hand_copy(turn, (publish, route), (target, &link), 0),
+                None => others.push(*target),
+            }
+        }
+        others
+    }
+
+    /// `None` where the session is at its limit.
+    #[inline]
+    fn step_of(
+        &self,
+        now: u64,
+        publish: &TopicPublish<'_>,
+        target: &SessionTarget,
+    ) -> Option<Step> {
+        let queue = self.queues.at(target.place, target.session)?;
+        let grant = grant_of(publish, target);
+        let taker = self.taker_of(queue, queue.place(grant.bits(), now, 0));
+        let entry = |sent| Entry {
+            queue: target.session,
+            sequence: queue.place(Grant { sent, ..grant }.bits(), now, 0),
+            expires_at: queue.expires_at(now, publish.ttl()),
+            durable: grant.qos > 0 && queue.is_durable(),
+        };
+        let waits = || grant.qos > 0 || queue.has_taker() || self.settings.sessions.queue_qos0;
+        match taker.or_else(|| self.overtaker_of(queue, grant)) {
+            Some(link) if grant.qos == 0 => Some(Step::Through(link)),
+            Some(link) => Some(Step::Out(link, entry(true))),
+            None if !waits() => Some(Step::Dropped),
+            None if queue.is_over(1, publish.body_bytes()) => None,
+            None => Some(Step::Waits(entry(false))),
+        }
+    }
+
+    /// The client of a session in which nothing waits, if it takes an entry in that place now.
+    #[inline]
+    pub(super) fn taker_of(&self, queue: &Queue, place: Sequence) -> Option<SessionLink> {
+        let session = queue.session.as_deref()?;
+        session.link.filter(|link| {
+            queue.index.ready_count() == 0
+                && self.has_credit(link)
+                && (Grant::of(place).qos == 0 || session.has_room_for(link, place))
+        })
+    }
+
+    /// The client of a session in which entries wait only for its answers, if it takes such a
+    /// message before them: Receive Maximum does not count QoS 0 (MQTT 5.0 §4.9).
+    fn overtaker_of(&self, queue: &Queue, grant: Grant) -> Option<SessionLink> {
+        let session = queue.session.as_deref().filter(|_| grant.qos == 0)?;
+        let head = queue.index.head()?.sequence;
+        session.link.filter(|link| {
+            head > session.ordered_until && session.is_window_full(link) && self.has_credit(link)
+        })
+    }
+
+    #[inline]
+    fn has_credit(&self, link: &SessionLink) -> bool {
+        let connection = self.connections.at(link.place, link.connection);
+        connection.is_some_and(|connection| connection.credit > 0)
+    }
+
+    /// Writes it to the journal, if an entry is to survive. False where there is no room for that.
+    fn write_passage(
+        &mut self,
+        turn: &mut Turn<'_>,
+        passage: &mut Passage<'_>,
+        steps: &[Step],
+    ) -> bool {
+        let entry = |step: &Step| match step {
+            Step::Out(_, entry) | Step::Waits(entry) => Some(*entry),
+            Step::Through(_) | Step::Dropped => None,
+        };
+        let entries: Entries = steps.iter().filter_map(entry).collect();
+        if !entries.iter().any(|entry| entry.durable) {
+            return true;
+        }
+        let published = PublishedRef {
+            exchange: &[],
+            routing_key: &[],
+            properties: &[],
+            notes: passage.notes,
+            body: passage.body,
+            extent: passage.extent(),
+            entries: &entries,
+        };
+        if !turn.log.has_room(published.extent.total_bytes) {
+            return false;
+        }
+        self.settling.write(turn.log);
+        let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
+        passage.origin.index = turn.log.append_published(&published, references);
         true
     }
 
-    /// The connection of a session whose client takes one more now, before which none waits.
+    /// Notes an entry that goes out as it comes. Returns its packet identifier.
     #[inline]
-    fn takes_at_once(
-        &self,
-        publish: &TopicPublish<'_>,
+    fn keep_out(
+        &mut self,
+        passage: &mut Passage<'_>,
         target: &SessionTarget,
-    ) -> Option<ConnectionId> {
-        let queue = self.queues.at(target.place, target.session)?;
-        let session = queue.session.as_deref()?;
-        let link = session.link.as_ref()?;
-        let grant = grant_of(publish, target);
-        let connection = self.connections.at(link.place, link.connection)?;
-        let takes = queue.index.ready_count() == 0
-            && connection.credit > 0
-            && (grant.qos == 0
-                // Its places do not depend on the time.
-                || session.has_room_for(link, queue.place(grant.bits(), 0, 0)));
-        takes.then_some(link.connection)
+        entry: &Entry,
+    ) -> u16 {
+        let Some(queue) = self.queues.at_mut(target.place, target.session) else {
+            return 0;
+        };
+        let item = Item::of(entry, passage.origin, passage.extent());
+        let message = (!item.is_stored()).then(|| passage.message(&mut self.spare));
+        queue.note_place(item.sequence);
+        queue.content.warm();
+        queue.index.insert_out(item, message);
+        let session = queue.session.as_deref_mut();
+        session.map_or(0, |session| session.in_flight.send(item.sequence, false))
     }
 
-    /// Hands it to one of them.
+    /// An entry takes its place in the queue.
+    fn keep_waiting(&mut self, passage: &mut Passage<'_>, target: &SessionTarget, entry: &Entry) {
+        let Some(queue) = self.queues.at_mut(target.place, target.session) else {
+            return;
+        };
+        let item = Item::of(entry, passage.origin, passage.extent());
+        let is_behind = queue.index.ready_count() > 0;
+        queue.note_place(item.sequence);
+        queue.counters.entered += 1;
+        let reach = self.content.reach(queue.has_taker());
+        (queue.index).insert_with(item, reach, || Some(passage.message(&mut self.spare)));
+        if let Some(session) = &mut queue.session {
+            session.note_waiting(item.sequence);
+        }
+        if is_behind && item.expires_at.is_none() {
+            self.note_content(target.session, target.place);
+        } else {
+            self.touch_at(target.session, target.place);
+        }
+    }
+
+    /// Sends it to a session's client.
+    #[inline]
     fn hand_copy(
         &mut self,
         turn: &mut Turn<'_>,
         (publish, route): (&TopicPublish<'_>, &TopicRoute),
-        (target, to): (&SessionTarget, ConnectionId),
-        message: &mut Option<Arc<Message>>,
+        (target, link): (&SessionTarget, &SessionLink),
+        packet_id: u16,
     ) {
-        let chunk_bytes = self.settings.chunk_bytes;
         let Some(queue) = self.queues.at_mut(target.place, target.session) else {
             return;
         };
         let grant = grant_of(publish, target);
-        let packet_id = if grant.qos > 0 {
-            let message = message.get_or_insert_with(|| Arc::new(publish.message(chunk_bytes)));
-            keep_out(queue, turn.now, (publish, grant), message)
-        } else {
-            queue.counters.acknowledged += 1;
-            self.counters.acknowledged += 1;
-            0
-        };
         queue.counters.entered += 1;
         queue.counters.delivered += 1;
         self.counters.delivered += 1;
-        let session = queue.session.as_deref();
-        let ids = session
-            .map(|session| session.subscriptions.ids_of(publish.topic))
-            .unwrap_or_default();
+        queue.counters.acknowledged += u64::from(grant.qos == 0);
+        self.counters.acknowledged += u64::from(grant.qos == 0);
+        let ids = match queue
+            .session
+            .as_deref()
+            .map(|session| &session.subscriptions)
+        {
+            Some(subscriptions) if subscriptions.has_ids() => subscriptions.ids_of(publish.topic),
+            Some(_) | None => Ids::new(),
+        };
         let copy = Copy {
-            to,
+            to: link.connection,
             after: 0,
             packet_id,
             qos: grant.qos,
@@ -122,42 +285,33 @@ impl Shard {
             },
         };
         turn.effects.deliver_copy(&copy);
-        let bytes = copy.credit_bytes();
-        let place = session
-            .and_then(|session| session.link)
-            .map(|link| link.place);
-        if let Some(connection) = place.and_then(|place| self.connections.at_mut(place, to)) {
-            connection.spend(bytes);
+        if let Some(connection) = self.connections.at_mut(link.place, link.connection) {
+            connection.spend(copy.credit_bytes());
         }
     }
 }
 
-/// Notes what goes out and is to be answered. Returns its packet identifier.
-fn keep_out(
-    queue: &mut Queue,
-    now: u64,
-    (publish, grant): (&TopicPublish<'_>, Grant),
-    message: &Arc<Message>,
-) -> u16 {
-    let sequence = queue.place(grant.bits(), now, 0);
-    let ttl = publish.ttl();
-    let item = Item {
-        sequence,
-        origin: Origin::default(),
-        extent: Extent {
-            body_bytes: message.body_bytes(),
-            total_bytes: message.total_bytes(),
+impl Passage<'_> {
+    fn extent(&self) -> Extent {
+        Extent {
+            body_bytes: self.body.len() as u64,
+            total_bytes: (self.notes.len() + self.body.len()) as u64,
             ..Extent::default()
-        },
-        expires_at: queue.expires_at(now, ttl),
-        durable: false,
-        redelivered: false,
-        failed: 0,
-        acquired: 0,
-    };
-    queue.note_place(sequence);
-    queue.content.warm();
-    queue.index.insert_out(item, Some(Arc::clone(message)));
-    let session = queue.session.as_deref_mut();
-    session.map_or(0, |session| session.in_flight.send(sequence, false))
+        }
+    }
+
+    fn message(&mut self, spare: &mut Spare) -> Arc<Message> {
+        let made = || spare.noted(self.notes, self.body);
+        Arc::clone(self.message.get_or_insert_with(made))
+    }
+}
+
+/// What a session gets of a PUBLISH.
+fn grant_of(publish: &TopicPublish<'_>, target: &SessionTarget) -> Grant {
+    Grant {
+        qos: publish.qos.min(target.options.qos()),
+        retain: publish.retain && target.options.retain_as_published(),
+        sent: false,
+        shared: false,
+    }
 }

@@ -79,7 +79,7 @@ impl Shard {
             self.place_topic(turn, publisher, publish, &route)
         };
         if let Some(session) = self.session_mut(at) {
-            session.route = Some(route);
+            session.route = route.is_worth_keeping().then_some(route);
             // Of what was refused the identifier is free at once (MQTT-4.3.3-9).
             if publish.qos == 2 && verdict != Verdict::Full {
                 session.received.entry(publish.packet_id).or_insert(after);
@@ -133,7 +133,7 @@ impl Shard {
             .session_mut(at)
             .and_then(|session| session.route.take());
         let mut route = match last {
-            Some(route) if route.is_for(generation, publish.topic, publish.properties) => {
+            Some(route) if route.is_for(generation, &publish.notes()) => {
                 return route;
             }
             last => last.unwrap_or_default(),
@@ -150,13 +150,10 @@ impl Shard {
     ) {
         self.next_route += 1;
         route.number = self.next_route;
-        route.restart(
-            self.topology.generation(),
-            publish.topic,
-            publish.properties,
-        );
+        route.restart(self.topology.generation(), &publish.notes());
         route.queues = self.bridged_queues(publisher, publish);
         let sessions = &mut self.sessions;
+        route.holds_once = !route.queues.is_empty() && sessions.bridge.went_by_chance();
         sessions
             .tree
             .find(publish.topic, &mut sessions.scratch, |found| match found {
@@ -189,6 +186,8 @@ impl Shard {
             self.counters.unroutable_dropped += 1;
             return (Verdict::NoMatch, 0);
         }
+        let sessions = self.overtake(turn, publish, route);
+        let has_overtaken = sessions.len() < route.sessions.len();
         let held = HeldPublish {
             message: Arc::new(self.message_of_topic(publisher.session, publish, route)),
             persistent: publish.qos > 0,
@@ -196,7 +195,7 @@ impl Shard {
             priority: 0,
             delay: 0,
             targets: route.queues.clone(),
-            sessions: route.sessions.clone(),
+            sessions,
             groups: route.groups.clone(),
             retain: publish.retain,
             replies: Vec::new(),
@@ -207,7 +206,7 @@ impl Shard {
         let mut intake = self.intake(turn, &held, false, &mut pending);
         let is_refused = intake.is_refused();
         self.counters.refused += u64::from(is_refused);
-        let has_any = intake.reaches_a_queue();
+        let has_any = has_overtaken || intake.reaches_a_queue();
         self.counters.routed += u64::from(has_any);
         let is_recorded = publisher
             .client
@@ -322,12 +321,7 @@ impl Shard {
         };
         let (before, bytes_before) = pending.load_of(target.session);
         let place = queue.place(grant.bits(), turn.now, before);
-        let is_next = queue.index.ready_count() + before == 0
-            && session.link.is_some_and(|link| {
-                let connection = self.connections.at(link.place, link.connection);
-                connection.is_some_and(|connection| connection.credit > 0)
-                    && (qos == 0 || session.has_room_for(&link, place))
-            });
+        let is_next = before == 0 && self.taker_of(queue, place).is_some();
         let is_over =
             !is_next && queue.is_over(before + 1, bytes_before + held.message.body_bytes());
         if is_over && queue.settings.overflow != Overflow::DropHead {
@@ -354,7 +348,7 @@ impl Shard {
     }
 
     /// What came with QoS 0 while a client was away is dropped.
-    fn drop_offline(&mut self, at: (QueueId, Place)) {
+    pub(super) fn drop_offline(&mut self, at: (QueueId, Place)) {
         self.counters.session_offline_dropped += 1;
         if let Some(session) = self.session_mut(at) {
             session.dropped_offline += 1;

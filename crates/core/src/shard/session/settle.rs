@@ -4,7 +4,7 @@ use menzil_model::fact::{SessionChange, Why};
 use menzil_model::{ConnectionId, Fact, QueueId, Sequence};
 
 use super::super::Shard;
-use crate::mqtt::{EndReason, Grant, InFlight, SessionOutput};
+use crate::mqtt::{EndReason, Grant, InFlight, Session, SessionOutput};
 use crate::queue::Settled;
 use crate::slots::Place;
 use crate::turn::Turn;
@@ -86,7 +86,8 @@ impl Shard {
             self.settle_in_session(at, sequence);
             return;
         }
-        let after = if was_released {
+        // What ends with its connection is known well enough by what is out.
+        let after = if was_released || !self.is_session_recorded(at) {
             0
         } else {
             let fact = Fact::Session {
@@ -168,7 +169,8 @@ impl Shard {
         let Some(queue) = self.queues.at(place, id) else {
             return;
         };
-        if queue.index.ready_count() > 0 || queue.has_deadlines() {
+        let shares = |session: &Session| session.subscriptions.has_shared();
+        if queue.index.ready_count() > 0 || queue.session.as_deref().is_some_and(shares) {
             self.touch_at(id, place);
         }
     }

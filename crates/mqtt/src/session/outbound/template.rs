@@ -7,7 +7,7 @@
 //! ```
 
 use menzil_core::{Copy, CopyContent};
-use menzil_model::wire::Writer;
+use menzil_model::wire::{Writer, is_same};
 
 use super::aliases::{Alias, Aliases};
 use crate::codec::{Property, PropertyId, Version};
@@ -49,7 +49,7 @@ impl Template {
             || self.sets_alias
             || self.has_packet_id != (copy.qos > 0)
             || self.expiry != copy.expiry
-            || self.ids != copy.ids
+            || !is_same(&self.ids, copy.ids)
         {
             return false;
         }
@@ -61,7 +61,7 @@ impl Template {
             return true;
         }
         let notes = copy.notes();
-        let is_same = self.topic == notes.topic && self.forwarded == notes.properties;
+        let is_same = self.topic == notes.topic && is_same(&self.forwarded, notes.properties);
         if is_same {
             self.number = number;
         }
