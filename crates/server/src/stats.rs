@@ -269,6 +269,7 @@ fn of_counters(counters: &menzil_core::Counters) -> Value {
         "consumers_timed_out": counters.consumers_timed_out,
         "session_offline_dropped": counters.session_offline_dropped,
         "session_limit_dropped": counters.session_limit_dropped,
+        "topics_without_key": counters.topics_without_key,
         "refusals": counters.refusals,
     })
 }

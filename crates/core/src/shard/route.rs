@@ -10,7 +10,7 @@ use crate::queue::{Order, parse_expiration};
 use crate::refusal::{Object, Refusal};
 use crate::route::Route;
 use crate::slots::Place;
-use crate::topology::{Grounds, Routed, RoutingKeys, Targets, strip_bcc};
+use crate::topology::{Grounds, Routed, RoutingKeys, Targets, TrieScratch, strip_bcc};
 use crate::ways::Way;
 
 impl Shard {
@@ -133,11 +133,16 @@ impl Shard {
         }
         let delays: SmallVec<[QueueId; 2]> = targets.delays().into();
         // A publisher that wants to know hears now what would become of it.
-        let is_nowhere = mandatory
-            && targets.queues().is_empty()
-            && topology.route(exchange, keys, properties, targets) == Routed::Nowhere;
-        if is_nowhere {
-            return Grounds::Chance;
+        if mandatory && targets.queues().is_empty() {
+            let is_nowhere = topology.route(exchange, keys, properties, targets) == Routed::Nowhere
+                && self
+                    .subscribers(targets, (keys, properties), &mut TrieScratch::default())
+                    .is_empty();
+            // Subscribers are looked for along the way that it takes now.
+            let _routed = topology.route_delayed(exchange, keys, properties, targets);
+            if is_nowhere {
+                return Grounds::Chance;
+            }
         }
         (route.targets).extend(delays.iter().map(|queue| (*queue, Place::default())));
         // It depends on `mandatory`, which a route does not know.

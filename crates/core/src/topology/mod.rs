@@ -316,6 +316,15 @@ impl Topology {
             .map_or(0, Point::outgoing_count)
     }
 
+    /// Whether any message could go on from the exchange, or be kept by it.
+    pub(crate) fn leads_anywhere(&self, id: ExchangeId) -> bool {
+        self.point(Destination::Exchange(id)).is_some_and(|point| {
+            let exchange = point.exchange();
+            point.outgoing_count() > 0
+                || exchange.is_some_and(|one| one.alternate.is_some() || one.store.is_some())
+        })
+    }
+
     /// Bytes of the arguments of all bindings.
     pub fn arguments_bytes(&self) -> u64 {
         self.arguments_bytes

@@ -6,7 +6,7 @@
 //! exchange counts, whatever becomes of the message there.
 
 use menzil_model::fact::Destination;
-use menzil_model::{ExchangeId, Properties, QueueId, Value};
+use menzil_model::{ExchangeId, Properties, QueueId, StorePurpose, Value};
 
 use super::Topology;
 use super::carbon_copy::RoutingKeys;
@@ -79,10 +79,13 @@ impl Targets {
         &self.reached.delays
     }
 
-    /// Whether the last message came to that exchange.
+    /// Whether the last message came to that exchange, and does not wait there.
     pub(crate) fn has_passed(&self, topology: &Topology, exchange: ExchangeId) -> bool {
         let point = topology.numbers.get(&Destination::Exchange(exchange));
         point.is_some_and(|point| self.reached.marks.has(*point))
+            && !self
+                .delays()
+                .contains(&QueueId::store_of(exchange, StorePurpose::Delay))
     }
 
     /// Lets what goes by chance go by other numbers than another's.

@@ -96,7 +96,7 @@ impl Shard {
         let Some(exchange) = self.exchange_named(self.bridge_of(publisher)) else {
             return Vec::new();
         };
-        if !self.topology.has_bindings_from(exchange) {
+        if !self.topology.leads_anywhere(exchange) {
             return Vec::new();
         }
         let Some(key) = self.key_of_topic(publish.topic) else {
@@ -216,10 +216,6 @@ impl Shard {
         let mut scratch = std::mem::take(&mut self.sessions.scratch);
         let found = self.subscribers(targets, way, &mut scratch);
         self.sessions.scratch = scratch;
-        if !targets.delays().is_empty() {
-            // It comes to its exchange when it is due.
-            return;
-        }
         route.groups = found.groups;
         route.sessions = found.sessions;
         route.notes = found.notes;
