@@ -63,8 +63,10 @@ pub struct Counters {
     /// Messages of QoS 0 that MQTT sessions, or groups of them, did not get because no client was
     /// there.
     pub session_offline_dropped: u64,
-    /// Messages that they did not get because too much waited for them.
+    /// Messages that they did not get because too much waited for them, the oldest or the newest.
     pub session_limit_dropped: u64,
+    /// Sessions that ended because their clients stayed away for too long.
+    pub sessions_expired: u64,
     /// Requests refused.
     pub refusals: u64,
 }

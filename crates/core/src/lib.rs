@@ -58,7 +58,7 @@ pub use queue::QueueCounters;
 pub use refusal::{Given, Object, Refusal};
 pub use scratch::Scratch;
 pub use shard::{
-    Definition, Definitions, Delay, DelaySummary, Draft, Effective, Frozen, QUEUES_COUNTED,
+    Census, Definition, Definitions, Delay, DelaySummary, Draft, Effective, Frozen, QUEUES_COUNTED,
     QUEUES_LOOKED_AT, QueueSummary, SessionLimit, SessionSettings, SessionSummary, Setting,
     SettingOrigin, SettingValue, Shard, ShardSettings, Stray, Summary,
 };

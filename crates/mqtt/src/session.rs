@@ -21,6 +21,7 @@ mod fault;
 mod inbound;
 mod outbound;
 mod scram;
+mod traffic;
 
 pub use action::{
     Accepted, Action, Admission, AuthStep, CloseReason, Login, Outgoing, OwnedPublish, Permission,
@@ -31,3 +32,4 @@ pub use fault::Fault;
 pub use inbound::Inbound;
 pub use outbound::Outbound;
 pub use scram::{SCRAM_SHA_256, ScramCredentials, ScramError, ScramExchange, ScramFirst};
+pub use traffic::Traffic;

@@ -106,6 +106,8 @@ pub struct Settings {
     pub mqtt_subscriptions_max: usize,
     /// Topics that may have a retained message. Default 10 000 000.
     pub mqtt_retained_max: u64,
+    /// How often the topics under `$SYS/` are renewed; with 0 there are none. Default 10.
+    pub mqtt_sys_interval_seconds: u64,
     /// Bytes of retained messages. Default 4 GiB.
     pub mqtt_retained_bytes_max: Size,
     /// MQTT 5.0 clients are told in words what they did wrong. Default true.
@@ -201,6 +203,7 @@ impl Default for Settings {
             mqtt_session_limit: SessionLimit::default(),
             mqtt_subscriptions_max: 10_000,
             mqtt_retained_max: 10_000_000,
+            mqtt_sys_interval_seconds: 10,
             mqtt_retained_bytes_max: Size::mib(4096),
             mqtt_reason_strings: true,
             mqtt_dollar_topics: false,

@@ -5,6 +5,8 @@ mod executor;
 mod login;
 mod rights;
 mod service;
+mod system;
 
 pub(crate) use connection::Connection;
 pub(crate) use service::{Service, session_settings};
+pub(crate) use system::system_loop;

@@ -608,6 +608,12 @@ fn background_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
         .values()
         .map(|shard| tokio::spawn(timer::timer_loop(Arc::clone(node), Arc::clone(shard))))
         .collect();
+    for shard in node.shards.values() {
+        tasks.push(tokio::spawn(mqtt::system_loop(
+            Arc::clone(node),
+            Arc::clone(shard),
+        )));
+    }
     tasks.push(tokio::spawn(watch_the_disk(Arc::clone(node))));
     tasks
 }

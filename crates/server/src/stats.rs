@@ -226,6 +226,7 @@ fn of_shard(shard: &ShardDriver) -> Value {
         "sessions_connected": objects.sessions_connected,
         "session_messages": objects.session_messages,
         "subscriptions": objects.subscriptions,
+        "mqtt_oversized": shard.mqtt_sent.lock().oversized,
         "retained_topics": objects.retained_topics,
         "connections": objects.connections,
         "channels": objects.channels,
@@ -270,6 +271,7 @@ fn of_counters(counters: &menzil_core::Counters) -> Value {
         "session_offline_dropped": counters.session_offline_dropped,
         "session_limit_dropped": counters.session_limit_dropped,
         "topics_without_key": counters.topics_without_key,
+        "sessions_expired": counters.sessions_expired,
         "refusals": counters.refusals,
     })
 }

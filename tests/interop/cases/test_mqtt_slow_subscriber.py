@@ -35,7 +35,7 @@ def test_others_get_everything_and_each_drop_is_counted(node, qos, session, boun
     host = own.virtual_host()
     assert host["session_messages"] <= KEPT + IN_FLIGHT
     assert own.resident_bytes() - memory < COUNT * PAYLOAD_BYTES // 3
-    dropped = host["counters"]["overflowed"] + host["counters"]["session_limit_dropped"]
+    dropped = host["counters"]["session_limit_dropped"]
     assert dropped > COUNT // 2
     got = [int(payload.strip()) for payload in slow.payloads(COUNT - dropped)]
     assert got == sorted(set(got))

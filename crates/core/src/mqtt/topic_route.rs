@@ -4,7 +4,7 @@ use menzil_model::QueueId;
 use menzil_model::wire::is_same;
 
 use super::notes::TopicNotes;
-use super::tree::Options;
+use super::tree::{Found, Options};
 use crate::slots::Place;
 
 /// A session that gets it.
@@ -75,6 +75,18 @@ impl TopicRoute {
         self.queues.clear();
         self.groups.clear();
         self.has_durable = false;
+    }
+
+    /// One more gets it.
+    pub(crate) fn add(&mut self, found: Found) {
+        match found {
+            Found::Session(subscriber) => self.sessions.push(SessionTarget {
+                session: subscriber.session,
+                place: subscriber.place,
+                options: subscriber.options,
+            }),
+            Found::Group(queue, place) => self.groups.push((queue, place)),
+        }
     }
 
     /// Makes of several subscriptions of a session one target.

@@ -21,6 +21,9 @@ pub(crate) struct Subscriber {
 pub struct Options(pub u8);
 
 impl Options {
+    /// QoS 0, and the retain flag stays.
+    pub(crate) const RETAIN_AS_PUBLISHED: Self = Self(8);
+
     /// The highest quality of service that it takes.
     pub fn qos(self) -> u8 {
         (self.0 & 3).min(2)

@@ -232,6 +232,9 @@ impl Shard {
         if let Some(groups) = &mut queue.groups {
             groups.gone(ranges);
         }
+        if why == Why::Overflow && (lent.is_some() || queue.group.is_some()) {
+            self.counters.session_limit_dropped += count;
+        }
         let (queue, shard) = (&mut queue.counters, &mut self.counters);
         let (of_queue, of_shard) = match why {
             Why::Acknowledged => (&mut queue.acknowledged, &mut shard.acknowledged),

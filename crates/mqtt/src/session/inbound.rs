@@ -32,6 +32,7 @@ use self::auth::Authentication;
 use self::connect::Draft;
 use super::action::{CloseReason, Sink};
 use super::config::MqttConfig;
+use super::traffic::Traffic;
 use crate::codec::{Peer, Rules, Version};
 
 /// The receiving half of one connection. Belongs to the connection's task.
@@ -74,6 +75,7 @@ pub struct Inbound {
     patience_until_ms: Option<u64>,
     /// The core has this connection.
     is_in_core: bool,
+    traffic: Traffic,
 }
 
 /// What the connection waits for.
@@ -128,6 +130,7 @@ impl Inbound {
             last_heard_ms: now_ms,
             is_held: false,
             is_in_core: false,
+            traffic: Traffic::default(),
         }
     }
 
@@ -145,6 +148,7 @@ impl Inbound {
         if !bytes.is_empty() {
             self.last_heard_ms = now_ms;
         }
+        self.traffic.bytes += bytes.len() as u64;
         let mut rest = bytes;
         let mut kept = std::mem::take(&mut self.kept);
         while !kept.is_empty() {
@@ -224,6 +228,11 @@ impl Inbound {
             with_will: true,
             expiry: None,
         })
+    }
+
+    /// What passed since this was last asked.
+    pub fn take_traffic(&mut self) -> Traffic {
+        std::mem::take(&mut self.traffic)
     }
 
     /// While held, the driver does not read, and silence of the client means nothing.

@@ -27,6 +27,7 @@ use self::template::Template;
 use super::action::{Accepted, Outgoing};
 use super::config::Denied;
 use super::fault::Fault;
+use super::traffic::Traffic;
 use crate::codec::{Disconnect, Properties, ReasonCode, Version};
 
 /// The transmitting half of one connection.
@@ -51,7 +52,7 @@ pub struct Outbound {
     requests: Vec<SessionRequest>,
     credit: u64,
     answered: u64,
-    oversized: u64,
+    traffic: Traffic,
     last_sent_ms: u64,
     failure: Option<Fault>,
 }
@@ -96,7 +97,7 @@ impl Outbound {
             requests: Vec::new(),
             credit: 0,
             answered: 0,
-            oversized: 0,
+            traffic: Traffic::default(),
             last_sent_ms: now_ms,
             failure: None,
         }
@@ -248,6 +249,7 @@ impl Outbound {
             Outgoing::Last(packet) => {
                 // Nothing goes before CONNACK (MQTT-3.2.0-1).
                 if matches!(self.stage, Stage::Before | Stage::Open) {
+                    self.traffic.packets += 1;
                     self.outbox.write(|out| out.put(&packet));
                 }
                 self.failure = None;
@@ -261,6 +263,7 @@ impl Outbound {
         if let Stage::Accepted(_) = self.stage {
             self.answers.push_back((0, Answer::Packet(packet.to_vec())));
         } else {
+            self.traffic.packets += 1;
             self.outbox.write(|out| out.put(packet));
         }
     }
@@ -282,6 +285,7 @@ impl Outbound {
                 reason,
                 properties: Properties::EMPTY,
             };
+            self.traffic.packets += 1;
             // It is three bytes long, which a client takes that took its CONNACK.
             self.outbox.write(|out| {
                 let _ = disconnect.encode(Version::V5, out);
@@ -319,7 +323,9 @@ impl Outbound {
     /// Hands over what is to be sent, if everything that was handed over before is. The caller
     /// sends it without holding the outbound, then says [`Outbound::has_sent`].
     pub fn hand_over(&mut self, sending: &mut Sending) {
+        let before = self.outbox.pending_bytes();
         sending.take_over(&mut self.outbox);
+        self.traffic.bytes += (before - self.outbox.pending_bytes()) as u64;
     }
 
     /// Something that was handed over was sent.
@@ -341,9 +347,9 @@ impl Outbound {
         !self.requests.is_empty()
     }
 
-    /// Messages that were too large for the client.
-    pub fn oversized(&self) -> u64 {
-        self.oversized
+    /// What passed since this was last asked.
+    pub fn take_traffic(&mut self) -> Traffic {
+        std::mem::take(&mut self.traffic)
     }
 
     /// Credit of copies that were dropped instead of sent.
@@ -463,10 +469,11 @@ impl Outbound {
         let packet_bytes = template.packet_bytes(payload_bytes);
         if packet_bytes > self.packet_bytes_max.min(PACKET_BYTES_MAX) as usize {
             template.drop_unsent(self.aliases.as_deref_mut());
-            self.oversized += 1;
+            self.traffic.oversized += 1;
             self.withhold(copy);
             return;
         }
+        self.traffic.count_publish(payload_bytes);
         let start = self.outbox.end();
         self.outbox.write(|out| {
             out.reserve(packet_bytes.min(COPIED_BYTES_MAX));
@@ -508,6 +515,7 @@ impl Outbound {
             return;
         }
         self.answered += u64::from(answer.ends_publish());
+        self.traffic.packets += 1;
         let mut is_sent = true;
         let (version, most, explains) = (self.version, self.packet_bytes_max, self.explains);
         let stage = &self.stage;

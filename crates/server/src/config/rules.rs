@@ -82,6 +82,7 @@ const RULES: &[(&str, Rule)] = &[
         "mqtt_session_limit",
         Rule::OneOf(&["drop-oldest", "drop-newest", "disconnect"]),
     ),
+    ("mqtt_sys_interval_seconds", Rule::Number(0, 86_400)),
     ("mqtt_subscriptions_max", Rule::Number(1, 1 << 24)),
     ("mqtt_retained_max", Rule::Number(0, 1 << 32)),
     ("mqtt_retained_bytes_max", Rule::Bytes(0, 1024 * GIB)),

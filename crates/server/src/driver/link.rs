@@ -231,6 +231,9 @@ impl Link {
             self.drained
                 .fetch_add(outbound.take_credit(), Ordering::AcqRel);
             outbound.hand_over(&mut sending.bytes);
+            if let Some((outbound, shard)) = outbound.mqtt().zip(self.shard()) {
+                *shard.mqtt_sent.lock() += outbound.take_traffic();
+            }
             let waits = outbound.pending_bytes() + sending.pending_bytes();
             let failed = outbound.has_failed();
             if outbound.has_requests() {

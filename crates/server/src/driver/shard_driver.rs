@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use menzil_core::{
-    ChannelKey, Command, Counters, Definition, Definitions, Delay, DelaySummary, Effective, Frozen,
-    Object, PublishRef, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, Refusal, Shard, Summary,
-    TopicPublish, Topology,
+    Census, ChannelKey, Command, Counters, Definition, Definitions, Delay, DelaySummary, Effective,
+    Frozen, Object, PublishRef, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, Refusal, Shard,
+    Summary, TopicPublish, Topology,
 };
 use menzil_journal::{Freeze, Marks};
 use menzil_model::fact::PolicyDefinition;
 use menzil_model::{ConnectionId, DeliveryTag, Map, Name, Sequence, ShardId};
+use menzil_mqtt::Traffic;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
@@ -29,6 +30,10 @@ pub(crate) struct ShardDriver {
     pub(crate) waiting: Mutex<Vec<Arc<Link>>>,
     /// The shard's next deadline is earlier than its timer knows.
     pub(crate) timer: Notify,
+    /// What its MQTT clients sent.
+    pub(crate) mqtt_received: Mutex<Traffic>,
+    /// What they were sent.
+    pub(crate) mqtt_sent: Mutex<Traffic>,
 }
 
 struct State {
@@ -54,6 +59,8 @@ impl ShardDriver {
             }),
             waiting: Mutex::default(),
             timer: Notify::new(),
+            mqtt_received: Mutex::default(),
+            mqtt_sent: Mutex::default(),
         }
     }
 
@@ -100,6 +107,19 @@ impl ShardDriver {
         // Deleted and declared again meanwhile.
         queues.dedup_by(|a, b| a.name == b.name);
         (summary, counters, queues)
+    }
+
+    /// As [`ShardDriver::numbers`], of MQTT sessions; with the number of retained topics.
+    pub(crate) fn census(&self) -> (Census, Counters, u64) {
+        let (mut census, mut from) = (Census::default(), 0);
+        loop {
+            let state = self.state.lock();
+            if !state.shard.count_sessions(from, &mut census) {
+                return (census, state.shard.counters(), state.shard.retained_count());
+            }
+            MutexGuard::unlock_fair(state);
+            from += QUEUES_COUNTED;
+        }
     }
 
     /// One queue in numbers, if it is there.
@@ -244,6 +264,12 @@ impl<'a> Batch<'a> {
     ) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.publish_topic(outlet.now_ms, connection, publish, log, &mut outlet);
+    }
+
+    /// See [`Shard::tell`].
+    pub(crate) fn tell(&mut self, topic: &str, value: &str, touched: &mut Touched) {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.tell(outlet.now_ms, (topic, value), log, &mut outlet);
     }
 
     /// See [`Shard::define`].

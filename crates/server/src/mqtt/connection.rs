@@ -261,6 +261,9 @@ impl Connection {
         }
         self.wire.touched = done.touched;
         node.flush(&mut self.wire.touched);
+        if let Some(shard) = link.shard() {
+            *shard.mqtt_received.lock() += self.inbound.take_traffic();
+        }
         if done.denied > 0 {
             self.tell_of_denial(done.denied, &done.denied_topic);
         }

@@ -16,9 +16,10 @@ mod retain;
 mod settle;
 mod share;
 mod subscribe;
+mod system;
 mod will;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use menzil_model::{ConnectionId, Map, Name, QueueId};
@@ -32,6 +33,7 @@ use crate::topology::TrieScratch;
 use crate::turn::Turn;
 
 pub(super) use bridge::{Subscribers, with_topic};
+pub use system::Census;
 
 /// What MQTT sessions may do.
 #[derive(Clone, Debug)]
@@ -131,6 +133,8 @@ pub(super) struct Sessions {
     retained_bytes: u64,
     /// Those of them that end by themselves.
     retained_expiry: BTreeSet<(u64, Bytes)>,
+    /// What was told last of each topic under `$SYS/`.
+    system: BTreeMap<Box<str>, Box<str>>,
     /// Connections that are to end: their sessions passed a limit.
     ending: Vec<ConnectionId>,
     /// The last record that ended one. A CONNACK waits for it: it may say that a session is gone.

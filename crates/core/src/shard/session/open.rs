@@ -222,6 +222,7 @@ impl Shard {
         };
         let state = session.state.clone();
         if ends_at(&state).is_some_and(|end| end <= turn.now) {
+            self.counters.sessions_expired += 1;
             self.end_session(turn, id, true);
             return;
         }

@@ -157,17 +157,8 @@ impl Shard {
         sessions
             .tree
             .find(publish.topic, &mut sessions.scratch, |found| match found {
-                Found::Session(subscriber) => {
-                    let options = subscriber.options;
-                    if !(options.no_local() && subscriber.session == publisher) {
-                        route.sessions.push(SessionTarget {
-                            session: subscriber.session,
-                            place: subscriber.place,
-                            options,
-                        });
-                    }
-                }
-                Found::Group(queue, place) => route.groups.push((queue, place)),
+                Found::Session(one) if one.options.no_local() && one.session == publisher => {}
+                Found::Session(_) | Found::Group(..) => route.add(found),
             });
         route.merge();
         route.has_durable = self.outlive_a_restart(&route.sessions, &route.groups);
@@ -188,20 +179,8 @@ impl Shard {
         }
         let sessions = self.overtake(turn, publish, route);
         let has_overtaken = sessions.len() < route.sessions.len();
-        let held = HeldPublish {
-            message: Arc::new(self.message_of_topic(publisher.session, publish, route)),
-            persistent: publish.qos > 0,
-            ttl: publish.ttl(),
-            priority: 0,
-            delay: 0,
-            targets: route.queues.clone(),
-            sessions,
-            groups: route.groups.clone(),
-            retain: publish.retain,
-            replies: Vec::new(),
-            unroutable: false,
-            is_moved: false,
-        };
+        let message = Arc::new(self.message_of_topic(publisher.session, publish, route));
+        let held = HeldPublish::of_topic(message, publish, sessions, route);
         let mut pending = Pending::default();
         let mut intake = self.intake(turn, &held, false, &mut pending);
         let is_refused = intake.is_refused();
@@ -229,7 +208,7 @@ impl Shard {
     }
 
     /// The message as sessions and queues hold it.
-    fn message_of_topic(
+    pub(super) fn message_of_topic(
         &self,
         publisher: QueueId,
         publish: &TopicPublish<'_>,
@@ -363,6 +342,31 @@ impl Shard {
                 turn.send_session(connection, 0, output);
                 self.leave_session(turn, connection, (true, None));
             }
+        }
+    }
+}
+
+impl HeldPublish {
+    /// A PUBLISH for these sessions, and for the queues and groups of its route.
+    pub(super) fn of_topic(
+        message: Arc<Message>,
+        publish: &TopicPublish<'_>,
+        sessions: Vec<SessionTarget>,
+        route: &TopicRoute,
+    ) -> Self {
+        Self {
+            message,
+            persistent: publish.qos > 0,
+            ttl: publish.ttl(),
+            priority: 0,
+            delay: 0,
+            targets: route.queues.clone(),
+            sessions,
+            groups: route.groups.clone(),
+            retain: publish.retain,
+            replies: Vec::new(),
+            unroutable: false,
+            is_moved: false,
         }
     }
 }

@@ -27,7 +27,7 @@ impl Shard {
         };
         let mut codes = Vec::with_capacity(filters.len());
         let mut facts = Vec::new();
-        let mut wanted = Vec::new();
+        let (mut wanted, mut of_system) = (Vec::new(), Vec::new());
         let mut room =
             (self.settings.sessions.subscriptions_max).saturating_sub(session.subscriptions.len());
         for Filter {
@@ -50,6 +50,7 @@ impl Shard {
             let handling = options.retain_handling();
             if handling == 0 || handling == 1 && is_new {
                 wanted.extend(self.retained_for(at.0, &filter, options));
+                of_system.extend(filter.starts_with(b"$SYS/").then(|| filter.clone()));
             }
             let subscription = Subscription {
                 filter,
@@ -72,6 +73,9 @@ impl Shard {
         self.session_came(at.0);
         let output = SessionOutput::Subscribed { packet_id, codes };
         turn.send_session(connection, after, output);
+        for filter in of_system {
+            self.tell_subscriber(turn, at, &filter);
+        }
         self.refill_session(turn, at);
     }
 

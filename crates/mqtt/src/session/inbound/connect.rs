@@ -42,6 +42,8 @@ impl Inbound {
     ) -> Result<usize, Fault> {
         match decode_connect(input, &self.rules) {
             Ok(Decoded::Packet(connect, length)) => {
+                self.traffic.packets += 1;
+                self.traffic.connects += 1;
                 self.connect(&connect, entropy, out);
                 Ok(length)
             }

@@ -22,6 +22,7 @@ impl Inbound {
                 Ok(length)
             }
             Decoded::Packet(packet, length) => {
+                self.traffic.packets += 1;
                 self.other_packet(&packet, out)?;
                 Ok(length)
             }

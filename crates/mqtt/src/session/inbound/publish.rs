@@ -23,6 +23,7 @@ impl Inbound {
         out: &mut dyn Sink,
     ) -> Result<(), Fault> {
         self.check_publish(publish, publish.payload.len())?;
+        self.traffic.count_publish(publish.payload.len());
         self.count_publish(publish.qos, out)?;
         self.scratch.clear();
         publish.properties.write_forwarded(&mut self.scratch);
@@ -117,6 +118,7 @@ impl Inbound {
         }
         let publish = &start.publish;
         self.check_publish(publish, start.payload_bytes)?;
+        self.traffic.count_publish(start.payload_bytes);
         self.scratch.clear();
         publish.properties.write_forwarded(&mut self.scratch);
         let topic = self

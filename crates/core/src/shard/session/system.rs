@@ -1,0 +1,138 @@
+//! What the broker tells of itself under `$SYS/`.
+//!
+//! These topics are retained in memory alone, go with QoS 0 to sessions alone, and count as no
+//! publish: an idle broker writes nothing for them.
+
+use std::sync::Arc;
+
+use menzil_model::QueueId;
+
+use super::super::Shard;
+use super::super::publish::{Intake, Pending};
+use super::super::summary::QUEUES_COUNTED;
+use crate::channel::HeldPublish;
+use crate::command::Body;
+use crate::effect::Effects;
+use crate::log::Log;
+use crate::mqtt::{Options, SessionTarget, TopicPublish, TopicRoute, matches};
+use crate::slots::Place;
+use crate::turn::Turn;
+
+/// All sessions of a shard in numbers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Census {
+    /// Sessions.
+    pub sessions: u64,
+    /// Those whose client is there.
+    pub connected: u64,
+    /// Subscriptions that are not shared.
+    pub subscriptions: u64,
+    /// Those that are.
+    pub shared_subscriptions: u64,
+    /// Entries of sessions, and those that wait in groups.
+    pub messages: u64,
+    /// Bytes of the payloads of those that wait.
+    pub payload_bytes: u64,
+}
+
+impl Shard {
+    /// Sets a topic under `$SYS/`. Subscribers are told where that is a change.
+    pub fn tell(
+        &mut self,
+        now: u64,
+        (topic, value): (&str, &str),
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let sessions = &mut self.sessions;
+        let before = sessions.system.insert(topic.into(), value.into());
+        if before.as_deref() == Some(value) {
+            return;
+        }
+        let mut route = TopicRoute::default();
+        (sessions.tree).find(topic.as_bytes(), &mut sessions.scratch, |found| {
+            route.add(found);
+        });
+        route.merge();
+        let mut turn = Turn { now, log, effects };
+        self.tell_those(&mut turn, (topic, value), route);
+        self.settle_down(&mut turn);
+    }
+
+    /// A new subscription gets those that it matches, as retained messages.
+    pub(super) fn tell_subscriber(
+        &mut self,
+        turn: &mut Turn<'_>,
+        (session, place): (QueueId, Place),
+        filter: &[u8],
+    ) {
+        let system = std::mem::take(&mut self.sessions.system);
+        for (topic, value) in system
+            .iter()
+            .filter(|(topic, _)| matches(filter, topic.as_bytes()))
+        {
+            let mut route = TopicRoute::default();
+            let options = Options::RETAIN_AS_PUBLISHED;
+            route.sessions.push(SessionTarget {
+                session,
+                place,
+                options,
+            });
+            self.tell_those(turn, (topic, value), route);
+        }
+        self.sessions.system = system;
+    }
+
+    fn tell_those(
+        &mut self,
+        turn: &mut Turn<'_>,
+        (topic, value): (&str, &str),
+        mut route: TopicRoute,
+    ) {
+        route.sessions.retain(|target| {
+            let session = self.session((target.session, target.place));
+            session.is_some_and(|session| session.link.is_some())
+        });
+        let publish = TopicPublish {
+            packet_id: 0,
+            qos: 0,
+            retain: true,
+            topic: topic.as_bytes(),
+            properties: &[],
+            expiry: None,
+            payload: Body::Whole(value.as_bytes()),
+        };
+        let message = Arc::new(self.message_of_topic(QueueId(0), &publish, &route));
+        let sessions = std::mem::take(&mut route.sessions);
+        let held = HeldPublish::of_topic(message, &publish, sessions, &route);
+        let (pending, mut intake) = (Pending::default(), Intake::default());
+        self.ask_sessions(turn, &held, &pending, &mut intake);
+        // No message of a client is pushed out for one of these.
+        intake.entries.retain(|entry| {
+            let queue = self.queues.get(&entry.queue);
+            queue.is_some_and(|queue| !queue.is_over(1, publish.body_bytes()))
+        });
+        self.enter_queues(turn, held.message, intake, &pending, (Vec::new(), false));
+    }
+
+    /// Counts the sessions among [`QUEUES_COUNTED`] queues from that place on. False behind the last.
+    pub fn count_sessions(&self, from: usize, census: &mut Census) -> bool {
+        let some = self.queues.some(from, QUEUES_COUNTED);
+        let Some(some) = some.filter(|_| !self.sessions.clients.is_empty()) else {
+            return false;
+        };
+        for queue in some.filter(|queue| queue.session.is_some() || queue.group.is_some()) {
+            census.messages += queue.index.ready_count();
+            census.payload_bytes += queue.index.ready_bytes();
+            if let Some(session) = &queue.session {
+                let shared = session.subscriptions.shared().count();
+                census.sessions += 1;
+                census.connected += u64::from(session.link.is_some());
+                census.subscriptions += (session.subscriptions.len() - shared) as u64;
+                census.shared_subscriptions += shared as u64;
+                census.messages += queue.index.unsettled_count();
+            }
+        }
+        true
+    }
+}

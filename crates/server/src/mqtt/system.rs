@@ -1,0 +1,149 @@
+//! The `$SYS` tree, with mosquitto's names. Each virtual host has its own, of its MQTT clients alone.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::driver::Node;
+use crate::driver::shard_driver::{ShardDriver, Touched};
+
+/// Renews the tree at its interval until the server stops.
+pub(crate) async fn system_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
+    let interval = Duration::from_secs(node.settings.mqtt_sys_interval_seconds);
+    if interval.is_zero() {
+        return;
+    }
+    let mut stopping = node.stopping.subscribe();
+    let mut tree = Tree::default();
+    loop {
+        tree.renew(&node, &shard);
+        tokio::select! {
+            () = tokio::time::sleep(interval) => {}
+            _ = stopping.wait_for(|stopping| *stopping) => return,
+        }
+    }
+}
+
+/// What is remembered from one look to the next.
+#[derive(Default)]
+struct Tree {
+    uptime: Duration,
+    connected_max: u64,
+    loads: BTreeMap<&'static str, Load>,
+}
+
+impl Tree {
+    fn renew(&mut self, node: &Node, shard: &ShardDriver) {
+        let (census, counters, retained) = shard.census();
+        let received = *shard.mqtt_received.lock();
+        let sent = *shard.mqtt_sent.lock();
+        let uptime = Duration::from_millis(node.clock.uptime_ms());
+        let passed = uptime.saturating_sub(std::mem::replace(&mut self.uptime, uptime));
+        self.connected_max = self.connected_max.max(census.connected);
+        let away = census.sessions - census.connected;
+        let dropped = counters.session_limit_dropped + sent.oversized;
+
+        let mut topics = Vec::new();
+        let mut tell = |name: &str, value: &dyn Display| {
+            topics.push((format!("$SYS/broker/{name}"), value.to_string()));
+        };
+        tell(
+            "version",
+            &concat!("menzil version ", env!("CARGO_PKG_VERSION")),
+        );
+        tell("uptime", &format_args!("{} seconds", uptime.as_secs()));
+        for (name, count) in [
+            ("clients/total", census.sessions),
+            ("clients/connected", census.connected),
+            ("clients/active", census.connected),
+            ("clients/disconnected", away),
+            ("clients/inactive", away),
+            ("clients/maximum", self.connected_max),
+            ("clients/expired", counters.sessions_expired),
+            ("subscriptions/count", census.subscriptions),
+            ("shared_subscriptions/count", census.shared_subscriptions),
+            ("retained messages/count", retained),
+            ("messages/stored", census.messages + retained),
+            ("store/messages/count", census.messages + retained),
+            ("store/messages/bytes", census.payload_bytes),
+            ("messages/received", received.packets),
+            ("messages/sent", sent.packets),
+            ("bytes/received", received.bytes),
+            ("bytes/sent", sent.bytes),
+            ("publish/messages/received", received.publishes),
+            ("publish/messages/sent", sent.publishes),
+            ("publish/messages/dropped", dropped),
+            ("publish/bytes/received", received.payload_bytes),
+            ("publish/bytes/sent", sent.payload_bytes),
+        ] {
+            tell(name, &count);
+        }
+        for (name, count) in [
+            ("connections", received.connects),
+            ("messages/received", received.packets),
+            ("messages/sent", sent.packets),
+            ("bytes/received", received.bytes),
+            ("bytes/sent", sent.bytes),
+            ("publish/received", received.publishes),
+            ("publish/sent", sent.publishes),
+            ("publish/dropped", dropped),
+        ] {
+            let load = self.loads.entry(name).or_default();
+            load.advance(count, passed);
+            for (minutes, rate) in MINUTES.iter().zip(load.per_minute) {
+                tell(
+                    &format!("load/{name}/{minutes}min"),
+                    &format_args!("{rate:.2}"),
+                );
+            }
+        }
+
+        let mut touched = Touched::new();
+        for (topic, value) in &topics {
+            shard.batch(node).tell(topic, value, &mut touched);
+        }
+        node.flush(&mut touched);
+    }
+}
+
+/// How fast a count grows: moving averages over [`MINUTES`].
+#[derive(Default)]
+struct Load {
+    count: u64,
+    per_minute: [f64; 3],
+}
+
+impl Load {
+    fn advance(&mut self, count: u64, passed: Duration) {
+        if passed.is_zero() {
+            return;
+        }
+        let passed = passed.as_secs_f64() / 60.0;
+        #[expect(clippy::cast_precision_loss, reason = "an average")]
+        let rate = count.saturating_sub(self.count) as f64 / passed;
+        self.count = count;
+        for (minutes, average) in MINUTES.iter().zip(&mut self.per_minute) {
+            *average = rate + (*average - rate) * (-passed / minutes).exp();
+        }
+    }
+}
+
+const MINUTES: [f64; 3] = [1.0, 5.0, 15.0];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_average_has_two_thirds_of_a_new_rate_after_its_minutes() {
+        let mut load = Load::default();
+        for step in 1..=30 {
+            load.advance(step * 100, Duration::from_secs(10));
+        }
+        assert_eq!(
+            load.per_minute.map(|rate| format!("{rate:.0}")),
+            ["596", "379", "170"]
+        );
+    }
+}
