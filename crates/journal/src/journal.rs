@@ -144,6 +144,11 @@ impl<D: Disk> Journal<D> {
             && self.room.has_room(bytes, self.options.segment_bytes)
     }
 
+    /// Whether [`make_room`](Self::make_room) would have nothing to do for that many bytes.
+    pub fn fits(&self, bytes: u64) -> bool {
+        self.room.fits(bytes)
+    }
+
     /// As [`has_room`](Self::has_room), the reserve included: for what makes room by and by.
     pub fn has_reserve(&self, bytes: u64) -> bool {
         self.failure.get().is_none() && self.room.has_reserve(bytes)
@@ -235,6 +240,11 @@ pub struct Batch<'a> {
 }
 
 impl Batch<'_> {
+    /// Bytes appended so far. They count against the journal's room once the batch is dropped.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// See [`Journal::append`].
     pub fn append(
         &mut self,

@@ -23,7 +23,7 @@ use crate::error::StorageError;
 use crate::folder::{LOG_RESERVE, Name, temporary, write_whole};
 use crate::journal::{Journal, locked, reading};
 use crate::layout::PAGE;
-use crate::segment::{Segment, SegmentHeader};
+use crate::segment::{HEADER_BYTES, Segment, SegmentHeader};
 use crate::sidecar;
 use crate::space::Space;
 use crate::writer::Active;
@@ -268,15 +268,20 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Prepares as many segments as payloads of that many bytes need, on the calling thread.
-    /// False where the disk has no room for them.
+    /// False where the disk has no room for them. The caller holds no [`Batch`](crate::Batch).
     pub fn make_room(&self, bytes: u64) -> bool {
-        while !self.room.fits(bytes) {
-            let ready = locked(&self.preparer.state).ready.len();
+        loop {
+            // Under the lock no segment is between prepared and active, and counted as neither.
+            let state = locked(&self.preparer.state);
+            if self.room.fits(bytes) {
+                return true;
+            }
+            let ready = state.ready.len();
+            drop(state);
             if !matches!(self.prepare_up_to(ready + 1), Ok(Space::Ample)) {
                 return false;
             }
         }
-        true
     }
 
     /// Without room for a checkpoint a full disk could never be drained.
@@ -421,11 +426,14 @@ impl<D: Disk> Journal<D> {
             .ready
             .iter()
             .position(|segment| segment.length >= length)?;
-        let segment = state.ready.remove(at);
+        let segment = state.ready.remove(at)?;
         state.taken += 1;
         self.refresh_room(&state);
+        let left = segment.length.saturating_sub(HEADER_BYTES);
+        self.room
+            .set_active(left, segment.length < self.options.segment_bytes);
         self.preparer.wake.notify_one();
-        segment
+        Some(segment)
     }
 
     pub(crate) fn has_prepared(&self) -> bool {

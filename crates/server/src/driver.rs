@@ -15,6 +15,7 @@ pub(crate) mod recovery;
 pub(crate) mod shard_driver;
 pub(crate) mod timer;
 
+use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -217,11 +218,11 @@ impl Node {
 }
 
 /// A shard's way into the journal, for one batch: the journal's backlog is locked with the
-/// first append and let go at the end.
+/// first append and let go at the end, or where room runs short.
 pub(crate) struct ShardLog<'a> {
     journal: &'a Journal<OsDisk>,
     shard: ShardId,
-    batch: Option<menzil_journal::Batch<'a>>,
+    batch: RefCell<Option<menzil_journal::Batch<'a>>>,
 }
 
 impl<'a> ShardLog<'a> {
@@ -229,12 +230,14 @@ impl<'a> ShardLog<'a> {
         Self {
             journal,
             shard,
-            batch: None,
+            batch: RefCell::new(None),
         }
     }
 
     fn batch(&mut self) -> &mut menzil_journal::Batch<'a> {
-        self.batch.get_or_insert_with(|| self.journal.batch())
+        self.batch
+            .get_mut()
+            .get_or_insert_with(|| self.journal.batch())
     }
 }
 
@@ -279,16 +282,22 @@ impl Log for ShardLog<'_> {
         self.batch().retain_run(shard, first, count);
     }
 
-    /// While segments can be prepared there is room: publishers are held back before the
-    /// writer has to prepare one itself. On a full disk it is counted.
+    /// Room is counted, and made where there is too little: nobody holds back what the shard
+    /// moves itself, and that the disk is full shows only when a segment is prepared.
     fn has_room(&self, bytes: u64) -> bool {
         let bytes = bytes.saturating_add(RECORD_OVERHEAD_BYTES);
-        if self.journal.space() == Space::Full {
-            return self.journal.has_room(bytes);
+        let mut batch = self.batch.borrow_mut();
+        let uncounted = batch.as_ref().map_or(0, menzil_journal::Batch::bytes);
+        let space = self.journal.space();
+        if space == Space::Ample && self.journal.fits(bytes.saturating_add(uncounted)) {
+            return true;
         }
-        // Publishers are held back before a batch of small messages could meet the reserve; of
-        // large ones a single batch may hold more than is prepared.
-        bytes <= LOW_ROOM_BYTES || self.journal.make_room(bytes)
+        // The journal counts a batch when it ends, and whoever prepares may need its lock.
+        *batch = None;
+        match space {
+            Space::Ample => self.journal.make_room(bytes),
+            Space::Full => self.journal.has_room(bytes),
+        }
     }
 }
 

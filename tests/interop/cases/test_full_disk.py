@@ -3,9 +3,11 @@ drain, everything confirmed is there after kill -9, and it goes on by itself onc
 
 import os
 import subprocess
+import time
 
 import pytest
 import rawamqp
+from conftest import settled_publish
 from own_menzil import OwnMenzil
 
 PERSISTENT = {"delivery_mode": 2}
@@ -27,8 +29,8 @@ def small_disk(tmp_path):
 
 
 @pytest.fixture
-def node(small_disk):
-    node = OwnMenzil(small_disk / "data", SETTINGS)
+def node(small_disk, request):
+    node = OwnMenzil(small_disk / "data", getattr(request, "param", SETTINGS))
     node.start()
     yield node
     node.close()
@@ -113,6 +115,18 @@ def ready(node):
     return count
 
 
+def take_all_space(small_disk):
+    """Somebody else does, with the file that is returned."""
+    filler = small_disk / "filler"
+    with open(filler, "wb", buffering=0) as file:
+        try:
+            while file.write(b"\0" * 65536):
+                pass
+        except OSError:
+            pass
+    return filler
+
+
 def test_consumers_drain_a_full_disk_and_publishers_go_on_without_a_restart(node, until):
     declare(node)
     publisher = Publisher(node)
@@ -146,13 +160,7 @@ def test_space_that_somebody_else_took_and_gave_back(node, small_disk, until):
     first = Publisher(node)
     first.publish()
     until(lambda: first.hear(0.2) or first.acked, "there is room at first")
-    filler = small_disk / "filler"
-    with open(filler, "wb", buffering=0) as file:
-        try:
-            while file.write(b"\0" * 65536):
-                pass
-        except OSError:
-            pass
+    filler = take_all_space(small_disk)
     first.fill()
     os.remove(filler)
     until(lambda: first.hear(0.2) or not first.blocked, "unblocked once the other gave back")
@@ -212,3 +220,35 @@ def test_small_messages_drain_though_each_is_settled_otherwise_than_the_last(nod
     until(lambda: any(event.name == "connection.unblocked" for event in conn.drain(0.2)), "unblocked once drained")
     consumer.close()
     conn.abort()
+
+
+# Segments of which one turn of the broker can fill several.
+@pytest.mark.parametrize("node", [["segment_bytes=128 KiB"]], indirect=True, ids=["short segments"])
+@pytest.mark.parametrize("how", ["delayed", "dead letters"])
+def test_what_falls_due_at_a_start_on_a_full_disk_leaves_room_for_consumers(node, small_disk, how):
+    declare(node)
+    conn = open_to(node)
+    channel = conn.channel()
+    conn.call(channel, "confirm.select")
+    conn.call(channel, "exchange.declare", exchange="late", type="fanout", durable=True, arguments={"x-delayed": True})
+    conn.call(channel, "queue.bind", queue="q", exchange="late")
+    conn.call(channel, "queue.declare", queue="dying", durable=True,
+              arguments={"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "q"})
+    waiting, count, wait_ms = 100, 200, 2000
+    if how == "delayed":
+        later = "late", "", PERSISTENT | {"headers": {"x-delay": wait_ms}}
+    else:
+        later = "", "dying", PERSISTENT | {"expiration": str(wait_ms)}
+    for number in range(count):
+        exchange, key, properties = ("", "q", PERSISTENT) if number < waiting else later
+        settled_publish(conn, channel, exchange, key, f"{number}:".encode() + BODY, properties)
+    conn.abort()
+    node.kill9()
+    take_all_space(small_disk)
+    time.sleep(wait_ms / 1000)
+    node.start()
+    # Moves get ahead of the consumer. Nobody gives space: what is drained makes room for the rest.
+    time.sleep(0.5)
+    found = drain(node, count)
+    # A letter that found no room stands apart, and others may pass it.
+    assert (found if how == "delayed" else sorted(found)) == list(range(count))
