@@ -135,7 +135,10 @@ impl<D: Disk> Journal<D> {
         if let Some(current) = current.filter(|current| index < *current) {
             return Err(CheckpointError::Older { current });
         }
-        self.write_checkpoint(shard, index, payload)?;
+        // Written over itself it would take a reserve of a full disk, and leave no file for one.
+        if current != Some(index) || !self.is_written(shard, index, payload) {
+            self.write_checkpoint(shard, index, payload)?;
+        }
         checkpoints.insert(shard, index);
         drop(checkpoints);
         let bytes = payload.iter().map(|part| part.len() as u64).sum();
@@ -174,6 +177,16 @@ impl<D: Disk> Journal<D> {
         pending.releases.put_back(later);
         drop(pending);
         self.count_releases(&counted);
+    }
+
+    /// Whether this very checkpoint is there, and sound.
+    fn is_written(&self, shard: ShardId, index: u64, payload: &[&[u8]]) -> bool {
+        let Ok(Some(written)) = read(&self.disk, shard, index) else {
+            return false;
+        };
+        let mut parts = payload.iter();
+        let rest = parts.try_fold(written.as_slice(), |rest, part| rest.strip_prefix(*part));
+        rest.is_some_and(<[u8]>::is_empty)
     }
 
     fn write_checkpoint(
@@ -223,10 +236,25 @@ impl<D: Disk> Journal<D> {
         }
     }
 
+    /// Whether all space that was kept aside for checkpoints has been used.
+    pub(crate) fn lacks_checkpoint_reserve(&self) -> bool {
+        let is_gone = |name: &&str| self.disk.open(name).is_err();
+        self.options.checkpoint_reserve_bytes > 0 && CHECKPOINT_RESERVES.iter().all(is_gone)
+    }
+
+    /// Where the last reserve was used, the checkpoint that is replaced becomes the next: space
+    /// that comes free is taken by whoever else fills the disk. Several shards need it free all
+    /// the same, since a file serves only one of them.
     fn remove_older(&self, shard: ShardId, index: u64) -> io::Result<()> {
+        let is_alone = locked(&self.checkpoints).len() == 1;
+        let keeps = is_alone && self.lacks_checkpoint_reserve();
+        let mut wanted = CHECKPOINT_RESERVES.last().filter(|_| keeps);
         for name in self.disk.list()? {
             if matches!(Name::parse(&name), Name::Checkpoint(of, at) if of == shard && at < index) {
-                self.disk.remove(&name)?;
+                match wanted.take() {
+                    Some(reserve) => self.disk.rename(&name, reserve)?,
+                    None => self.disk.remove(&name)?,
+                }
             }
         }
         self.disk.sync_folder()

@@ -108,9 +108,12 @@ impl<D: Disk> Journal<D> {
         if work.loads.is_empty() {
             return Ok(None);
         }
-        match self.evacuate(&mut state, &work, false) {
-            Err(error) if is_full(&error) => {}
-            done => return self.outcome(done),
+        // What is free is the next checkpoint's first: without that one no file comes free.
+        if !self.lacks_checkpoint_reserve() {
+            match self.evacuate(&mut state, &work, false) {
+                Err(error) if is_full(&error) => {}
+                done => return self.outcome(done),
+            }
         }
         // In the reserve's space only what sets a whole file free is worth it.
         let room = self.options.evacuation_reserve_bytes / 8 * 7;

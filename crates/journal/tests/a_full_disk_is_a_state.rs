@@ -328,7 +328,12 @@ fn what_sets_nothing_free_goes_on_for_ever_on_a_full_disk() {
 
 #[test]
 fn the_short_segment_outlives_a_crash_on_a_full_disk() {
-    let (disk, journal) = full_disk(with_log_reserve());
+    // Up to 50 batches come between two checkpoints.
+    let options = Options {
+        log_reserve_bytes: 32 << 10,
+        ..with_log_reserve()
+    };
+    let (disk, journal) = full_disk(options.clone());
     let needed = fill_with_messages(&journal);
     let (mut committed, mut journal) = (journal.committed(SHARD), Some(journal));
     let mut cut_short = 0;
@@ -348,7 +353,7 @@ fn the_short_segment_outlives_a_crash_on_a_full_disk() {
         cut_short += u64::from(opened.segments().iter().any(is_short));
         drop(opened);
         disk.crash(&mut |bound| round % bound.max(1));
-        let (again, _) = open_with(&disk, with_log_reserve()).unwrap();
+        let (again, _) = open_with(&disk, options.clone()).unwrap();
         assert_eq!(again.committed(SHARD), committed, "round {round}");
         let first = Position {
             shard: SHARD,
@@ -363,4 +368,41 @@ fn the_short_segment_outlives_a_crash_on_a_full_disk() {
     journal.step().unwrap();
     journal.step().unwrap();
     assert!(journal.has_room(1000));
+}
+
+#[test]
+fn checkpoints_go_on_though_others_take_all_space_that_comes_free() {
+    let (disk, journal) = full_disk(with_log_reserve());
+    let needed = fill_with_messages(&journal);
+    for round in 0..8 {
+        journal.append_lazy(SHARD, Class::Message, |bytes| bytes.extend(b"delivered"));
+        journal.step().unwrap();
+        // The second is of a shard in which nothing has happened.
+        for _ in 0..2 {
+            checkpoint(&journal, 1, &[round; 5000], &needed).unwrap();
+            disk.set_capacity(Some(disk.used()));
+        }
+    }
+    drop(journal);
+    disk.crash(&mut |_| 0);
+    let (_, kept) = open_with(&disk, with_log_reserve()).unwrap();
+    assert_eq!(kept.checkpoints[&SHARD].1, [7; 5000]);
+}
+
+#[test]
+fn evacuation_takes_no_free_space_while_checkpoints_have_no_reserve() {
+    let (disk, journal) = full_disk(Options {
+        evacuate_age_segments: 0,
+        ..with_log_reserve()
+    });
+    append(&journal, 2, b"other");
+    fill_with_messages(&journal);
+    // Each takes one of the two.
+    checkpoint(&journal, 2, b"state", &[]).unwrap();
+    checkpoint(&journal, 1, b"state", &[1, 50]).unwrap();
+    disk.set_capacity(Some(disk.used() + (16 << 10)));
+    assert_eq!(journal.evacuate_step().unwrap(), None);
+    disk.set_capacity(None);
+    journal.prepare().unwrap();
+    assert!(journal.evacuate_step().unwrap().is_some());
 }

@@ -97,3 +97,9 @@ fn found_seeds_stay_found() {
     // What sets nothing free used the journal's reserve up, and the disk could not be drained.
     holds(&Settings::new(700_446, 1700).later(1));
 }
+
+/// Evacuation took the space of each checkpoint that was replaced, until none could be written.
+#[test]
+fn evacuation_leaves_a_full_disk_the_space_for_its_checkpoints() {
+    holds(&Settings::new(438_188_945, 3000).later(2));
+}
