@@ -117,6 +117,12 @@ pub enum OpenError {
         /// The segment that goes on after them: number in its file name.
         segment: u64,
     },
+    /// The log went on after its last segment, and no later one is there: files were deleted, or
+    /// a copy of the folder is not whole.
+    EndMissing {
+        /// The last that is there: number in its file name.
+        segment: u64,
+    },
     /// The newest checkpoint of a shard is damaged, and what is left cannot stand in for it.
     CorruptCheckpoint {
         /// Whose state it was.
@@ -156,7 +162,7 @@ impl OpenError {
     pub(crate) fn what(&self) -> String {
         let text = self.to_string();
         let advised = |advice: &&str| text.ends_with(*advice);
-        let advice = [REPAIR, RESTORE].into_iter().find(advised);
+        let advice = [REPAIR, RESTORE, BRING_BACK].into_iter().find(advised);
         advice
             .and_then(|advice| text.strip_suffix(advice))
             .map_or(text.as_str(), |what| what.trim_end_matches("; "))
@@ -208,6 +214,11 @@ impl fmt::Display for OpenError {
                 f,
                 "records {first} to {last} of shard {shard}, before segment {segment}, are missing: \
                  no segment and no checkpoint has them; {RESTORE}"
+            ),
+            Self::EndMissing { segment } => write!(
+                f,
+                "the log went on after segment {segment}, and no later segment is there; \
+                 {BRING_BACK}"
             ),
             Self::CorruptCheckpoint { shard, index, name } => write!(
                 f,
@@ -294,4 +305,6 @@ impl fmt::Display for ReadError {
 impl std::error::Error for ReadError {}
 
 const REPAIR: &str = "`menzil journal repair DIR` sets it aside and names what is lost";
+const BRING_BACK: &str =
+    "bring the missing files back, or give them up with `menzil journal repair DIR`";
 const RESTORE: &str = "restore the data folder from a backup";

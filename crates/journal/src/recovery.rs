@@ -78,6 +78,7 @@ impl<D: Disk> Journal<D> {
         let mut walk = Walk::new(&survey, false);
         let mut visitor = replay;
         walk.run(&survey, &mut visitor)?;
+        walk.check_last(&survey)?;
         let torn = walk.report.torn;
         let last = survey.used.last();
         if let Some(surveyed) = last {
@@ -239,6 +240,8 @@ fn clean_up<D: Disk>(
         let name = Name::Cold(surveyed.segment.id).to_string();
         disk.rename(&name, &format!("quarantine-{name}"))?;
     }
+    // A sidecar of the last segment must not outlive the unused ones: see `Survey::false_end`.
+    disk.sync_folder()?;
     let mut ready = VecDeque::new();
     for surveyed in &survey.unused {
         let Segment { id, length, .. } = surveyed.segment;

@@ -39,6 +39,7 @@ pub fn repair<D: Disk>(disk: &D) -> Result<Report, OpenError> {
     let mut walk = Walk::new(&survey, true);
     let mut plan = Plan::default();
     walk.run(&survey, &mut plan)?;
+    walk.check_last(&survey)?;
     let last = walk.last_number;
     let mut report = walk.into_report();
     report.segments_damaged = misfits(&survey)?;

@@ -144,7 +144,21 @@ pub(crate) fn end_log<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError> {
         };
         actions.extend(set_aside().map_err(OpenError::io(name.as_str()))?);
     }
+    actions.extend(accept_end(disk)?);
     Ok(actions)
+}
+
+/// Where all later segments are gone, the log goes on in the last that is there.
+fn accept_end<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
+    let Some(id) = survey(disk)?.false_end() else {
+        return Ok(None);
+    };
+    let (name, sidecar) = (Name::Segment(id), Name::Directory(id).to_string());
+    let removed = disk.remove(&sidecar).and_then(|()| disk.sync_folder());
+    removed.map_err(OpenError::io(sidecar))?;
+    Ok(Some(format!(
+        "the log ends with {name} now: what came after it is lost"
+    )))
 }
 
 /// A name for what is set aside that nothing has yet: a folder may be mended many times.

@@ -62,6 +62,15 @@ pub(crate) struct Checkpoints {
     pub(crate) damaged: Vec<(ShardId, u64)>,
 }
 
+impl<F> Survey<F> {
+    /// The last segment, where it cannot have been the last: a segment gets its sidecar once the
+    /// log has gone on to another, which is there from then on, if only empty.
+    pub(crate) fn false_end(&self) -> Option<u64> {
+        let last = self.used.last()?;
+        (last.contents.is_some() && self.unused.is_empty()).then_some(last.segment.id)
+    }
+}
+
 impl Checkpoints {
     pub(crate) fn indexes(&self) -> Map<ShardId, u64> {
         self.newest

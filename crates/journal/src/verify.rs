@@ -37,6 +37,7 @@ pub fn verify_with<D: Disk>(disk: &D, replay: &mut dyn Replay) -> Result<Report,
     }
     let mut visitor = replay;
     walk.run(&survey, &mut visitor)?;
+    walk.check_last(&survey)?;
     let mut report = walk.into_report();
     report.segments_damaged = misfits(&survey)?;
     for surveyed in &survey.cold {

@@ -114,6 +114,14 @@ impl Walk {
         self.check_damaged_checkpoints()
     }
 
+    /// Refuses a log whose end is known to be missing, which no gap between records shows.
+    pub(crate) fn check_last<F>(&mut self, survey: &Survey<F>) -> Result<(), OpenError> {
+        match survey.false_end() {
+            Some(segment) => self.refuse(OpenError::EndMissing { segment }),
+            None => Ok(()),
+        }
+    }
+
     /// What was found, with which records each shard has.
     pub(crate) fn into_report(mut self) -> Report {
         for contents in &self.contents {

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use common::{Kept, Random, append_class, small};
 use menzil_journal::testing::MemoryDisk;
-use menzil_journal::{Dumped, Journal, Options, ReadError, dump, repair, verify};
+use menzil_journal::{Disk as _, Dumped, Journal, Options, ReadError, dump, repair, verify};
 use menzil_model::{Class, Position, ShardId};
 
 /// By shard and index.
@@ -277,4 +277,27 @@ fn whatever_was_sound_is_found_after_any_number_of_repairs() {
         drop(life.open());
     }
     assert!(holes > 150, "{holes}");
+}
+
+#[test]
+fn a_log_whose_later_segments_are_all_gone_is_refused_until_a_repair_ends_it() {
+    let disk = MemoryDisk::new(1);
+    let (journal, _) = common::open(&disk).unwrap();
+    for _ in 0..20 {
+        common::append(&journal, 1, &[7; 10_000]);
+        journal.step().unwrap();
+    }
+    drop(journal);
+    for name in disk.list().unwrap() {
+        if name.starts_with("segment-") && name != "segment-0000000001" {
+            disk.remove(&name).unwrap();
+        }
+    }
+    let refused = common::open(&disk).map(drop).unwrap_err().to_string();
+    assert!(refused.contains("went on after segment 1"), "{refused}");
+    assert_eq!(verify(&disk).unwrap().refusals.len(), 1);
+    let actions = repair(&disk).unwrap().actions.concat();
+    assert!(actions.contains("what came after it is lost"), "{actions}");
+    let (_, kept) = common::open(&disk).unwrap();
+    assert_eq!(kept.payloads(1).len(), 6);
 }
