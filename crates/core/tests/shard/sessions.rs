@@ -1128,6 +1128,18 @@ fn a_session_goes_on_when_its_connection_has_room_again() {
 }
 
 #[test]
+fn a_full_disk_refuses_only_subscriptions_that_are_new_and_would_be_kept() {
+    let mut clients = Clients::new();
+    clients.connect(2, lasting());
+    clients.subscribe(2, "old", 1);
+    clients.world.log.full = true;
+    assert_eq!(clients.subscribe_as(2, "new", 1, 0), ["2: suback 1 [151]"]);
+    clients.subscribe(2, "old", 1);
+    clients.connect(3, clean());
+    clients.subscribe(3, "new", 1);
+}
+
+#[test]
 fn a_retained_message_that_the_disk_has_no_room_for_is_not_acknowledged_as_kept() {
     let mut clients = Clients::new();
     clients.connect(3, clean());

@@ -28,6 +28,7 @@ impl Shard {
         let mut codes = Vec::with_capacity(filters.len());
         let mut facts = Vec::new();
         let (mut wanted, mut of_system) = (Vec::new(), Vec::new());
+        let mut bytes = 0;
         let mut room =
             (self.settings.sessions.subscriptions_max).saturating_sub(session.subscriptions.len());
         for Filter {
@@ -41,7 +42,10 @@ impl Shard {
                 codes.push(code);
                 continue;
             }
-            if is_new && room == 0 {
+            // What a full disk has left is not for a checkpoint that grows.
+            bytes += filter.len() as u64;
+            let is_kept = self.is_session_recorded(at);
+            if is_new && (room == 0 || is_kept && !turn.log.has_room(bytes)) {
                 codes.push(QUOTA_EXCEEDED);
                 continue;
             }
