@@ -108,7 +108,8 @@ class Menzil(Broker):
         super().__init__()
         self.data = None
         self.rounds = 0
-        self.ports = {"amqp": 0, "mqtt": 0, "mqtt-ws": 0}
+        self.mqtt_listeners = {}  # ports of those that the settings name
+        self.ports = {"amqp": 0, "mqtt": 0, "mqtt-ws": 0, "http": 0}
 
     def fresh(self):
         self.stop()
@@ -142,6 +143,8 @@ class Menzil(Broker):
         words = dict(word.split("=", 1) for word in line.split() if "=" in word)
         self.ports = {name: int(words[name].rsplit(":", 1)[1]) for name in self.ports}
         self.port = self.ports["amqp"]
+        self.mqtt_listeners = {name[5:]: int(address.rsplit(":", 1)[1]) for name, address in words.items()
+                               if name.startswith("mqtt.")}
 
     def _ready_line(self, deadline):
         stdout, line = self.process.stdout, b""

@@ -60,6 +60,9 @@ pub(crate) struct ServerArguments {
     /// The same over WebSocket; off by default
     #[arg(long, value_name = "ADDR")]
     pub(crate) mqtt_ws: Option<String>,
+    /// HTTP at HOST:PORT, or off: WebSocket at /mqtt
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) http: Option<String>,
     /// RabbitMQ's JSON, imported before the first client
     #[arg(long, value_name = "FILE")]
     pub(crate) definitions: Option<String>,
@@ -84,6 +87,12 @@ pub(crate) struct HashPasswordArguments {
     /// A tag, such as administrator; may be given again
     #[arg(long = "tag", value_name = "TAG")]
     pub(crate) tags: Vec<String>,
+    /// Also for SCRAM-SHA-256 over MQTT 5.0
+    #[arg(long)]
+    pub(crate) scram: bool,
+    /// The user may not log in over AMQP
+    #[arg(long)]
+    pub(crate) mqtt_only: bool,
 }
 
 #[derive(Debug, Args)]

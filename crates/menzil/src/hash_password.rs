@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
 use menzil_server::config::{User, users_to_toml};
-use menzil_server::{PasswordHash, Secret};
+use menzil_server::{PasswordHash, ScramKeys, Secret};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -13,8 +13,11 @@ use crate::{Failure, print};
 
 pub(crate) fn run(arguments: &HashPasswordArguments) -> Result<(), Failure> {
     let password = read_password()?;
+    let keys = arguments.scram.then(|| ScramKeys::of(&password));
     let user = User {
         password_hash: PasswordHash::of(&password).map_err(Failure::new)?,
+        scram_sha_256: keys.transpose().map_err(Failure::new)?,
+        mqtt_only: arguments.mqtt_only,
         tags: arguments.tags.clone(),
     };
     print(&users_to_toml(&BTreeMap::from([(

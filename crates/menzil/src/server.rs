@@ -2,43 +2,52 @@
 
 use std::net::SocketAddr;
 
-use menzil_server::config::{self, Flag, Settings, Sources};
+use menzil_server::config::{self, Flag, Sources};
 use menzil_server::{Ready, Server};
 
 use crate::cli::ServerArguments;
 use crate::{Failure, print};
 
 pub(crate) fn run(arguments: &ServerArguments) -> Result<(), Failure> {
-    let settings = settings(arguments)?;
+    let sources = sources(arguments)?;
+    let settings = config::load(&sources).map_err(Failure::usage)?;
     if arguments.print_config {
         print(&settings.to_toml());
         return Ok(());
     }
     menzil_server::log::init(settings.log_level, settings.log_format);
     let server = Server::start(settings).map_err(Failure::new)?;
-    server.run(say_ready).map_err(Failure::new)
+    server.run(&sources, say_ready).map_err(Failure::new)
 }
 
 /// The one line on standard output, for scripts that wait for it.
 fn say_ready(ready: &Ready) {
-    let shown = |address: Option<SocketAddr>| match address {
-        Some(address) => address.to_string(),
-        None => "off".to_owned(),
+    let word = |(setting, address): &(String, Option<SocketAddr>)| {
+        let name = match setting.split_once('.') {
+            Some((_, name)) => format!("mqtt.{name}"),
+            None => setting.replace('_', "-"),
+        };
+        address.map_or_else(
+            || format!("{name}=off"),
+            |address| format!("{name}={address}"),
+        )
     };
-    let (amqp, mqtt, mqtt_ws) = (shown(ready.amqp), shown(ready.mqtt), shown(ready.mqtt_ws));
+    let listeners: Vec<String> = ready.listeners.iter().map(word).collect();
     print(&format!(
-        "menzil ready amqp={amqp} mqtt={mqtt} mqtt-ws={mqtt_ws} data={} version={}\n",
+        "menzil ready {} data={} version={}\n",
+        listeners.join(" "),
         ready.data_dir.display(),
         env!("CARGO_PKG_VERSION")
     ));
 }
 
-fn settings(arguments: &ServerArguments) -> Result<Settings, Failure> {
+fn sources(arguments: &ServerArguments) -> Result<Sources, Failure> {
     let named = [
         ("data_dir", &arguments.data_dir),
         ("amqp", &arguments.amqp),
         ("mqtt", &arguments.mqtt),
         ("mqtt_ws", &arguments.mqtt_ws),
+        ("http", &arguments.http),
         ("definitions", &arguments.definitions),
         ("log_level", &arguments.log_level),
         ("log_format", &arguments.log_format),
@@ -65,7 +74,7 @@ fn settings(arguments: &ServerArguments) -> Result<Settings, Failure> {
             text: text.to_owned(),
         });
     }
-    let sources = Sources {
+    Ok(Sources {
         file: arguments.config.clone(),
         environment: std::env::vars_os()
             .filter_map(|(key, text)| {
@@ -75,6 +84,5 @@ fn settings(arguments: &ServerArguments) -> Result<Settings, Failure> {
             })
             .collect(),
         flags,
-    };
-    config::load(&sources).map_err(Failure::usage)
+    })
 }

@@ -3,11 +3,15 @@
 //! There is one struct, [`Settings`]; every key of the file is a field of it, and the same name
 //! in capitals after `MENZIL_` is its environment variable. Later layers win key by key.
 
+mod entries;
 mod file;
 mod layers;
+mod lines;
+mod listeners;
 mod rules;
 mod size;
 mod text;
+mod topics;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,9 +20,18 @@ use serde::{Deserialize, Serialize};
 
 pub use layers::{ConfigError, Flag, Sources, load};
 pub use size::Size;
-pub use text::{Address, Anonymous, LogFormat, LogLevel, SessionLimit};
+pub use text::{
+    Address, Anonymous, LogFormat, LogLevel, Redirect, SessionLimit, Translation, Unanswered,
+};
+pub use topics::{Access, TopicRule};
 
-use crate::users::PasswordHash;
+pub(crate) use lines::read_lines;
+pub(crate) use listeners::MqttListener;
+
+use crate::users::{PasswordHash, ScramKeys};
+
+/// As `mqtt_versions` has them, the oldest first.
+pub(crate) const MQTT_VERSIONS: [&str; 3] = ["3.1", "3.1.1", "5.0"];
 
 /// Everything that can be set, with its default. `menzil server --print-config` prints it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -33,6 +46,9 @@ pub struct Settings {
     pub mqtt: Address,
     /// Where MQTT clients connect over WebSocket, at the path `/mqtt`, likewise. Default `off`.
     pub mqtt_ws: Address,
+    /// The HTTP port, likewise. For now it has nothing but MQTT over WebSocket at `/mqtt`. Default
+    /// `127.0.0.1:15672`.
+    pub http: Address,
     /// File of definitions in RabbitMQ's JSON, imported at each start; empty is none.
     pub definitions: PathBuf,
     /// Virtual hosts that exist; new ones are created at start. Default `["/"]`.
@@ -77,11 +93,30 @@ pub struct Settings {
     pub mqtt_virtual_host: String,
     /// Topic exchange at which MQTT and AMQP meet. Default `amq.topic`.
     pub mqtt_exchange: String,
+    /// How topics become routing keys and back: `reversible`, with escapes, or `plain`, which swaps
+    /// `/` and `.` as RabbitMQ does. Default `reversible`.
+    pub mqtt_translation: Translation,
+    /// AMQP consumers get the headers `x-mqtt-client-id`, `x-mqtt-user`, `x-mqtt-topic` and
+    /// `x-mqtt-qos`. Default false.
+    pub mqtt_sender_headers: bool,
     /// Where MQTT clients may come from without a user name: `never`, `loopback`, which is this
     /// machine, or `always`. Default `loopback`.
     pub mqtt_anonymous: Anonymous,
     /// The user that they are then. Default `anonymous`.
     pub mqtt_anonymous_user: String,
+    /// An MQTT client with a user name that nobody has counts as one without, whatever its
+    /// password. Default false.
+    pub mqtt_unknown_as_anonymous: bool,
+    /// Password file of mosquitto; its users may log in over MQTT only. Default none.
+    pub mqtt_password_file: PathBuf,
+    /// ACL file of mosquitto; its rules hold beside `mqtt_topics`. Default none.
+    pub mqtt_acl_file: PathBuf,
+    /// What a client of 3.1 or 3.1.1 gets for a publish that it may not make: `close` of the
+    /// connection, or `silent`, which is no answer. Default `close`.
+    pub mqtt_denied_before_5: Unanswered,
+    /// The same for a publish that a queue, the retained messages or the disk have no room for.
+    /// Default `close`.
+    pub mqtt_refused_before_5: Unanswered,
     /// Bytes of an MQTT packet. Default 16 MiB.
     pub mqtt_packet_bytes_max: Size,
     /// Messages of QoS 1 and 2 that an MQTT client may have on their way in. Default 1000.
@@ -92,6 +127,43 @@ pub struct Settings {
     pub mqtt_topic_alias_max: u16,
     /// Most seconds that an MQTT 5.0 client may set as keep alive; 0 is any, and none. Default 0.
     pub mqtt_keep_alive_max: u16,
+    /// Versions of MQTT that are spoken. A list. Default `["3.1", "3.1.1", "5.0"]`.
+    pub mqtt_versions: Vec<String>,
+    /// Highest quality of service that is taken and granted. From 0 to 2, default 2.
+    pub mqtt_qos_max: u8,
+    /// Clients may publish retained messages. Default true.
+    pub mqtt_retain: bool,
+    /// Topic filters may have `+` and `#`. Default true.
+    pub mqtt_wildcards: bool,
+    /// Subscriptions may be shared. Default true.
+    pub mqtt_shared_subscriptions: bool,
+    /// Subscriptions may have identifiers. Default true.
+    pub mqtt_subscription_ids: bool,
+    /// A client without an identifier gets one. Default true.
+    pub mqtt_assigns_client_ids: bool,
+    /// Bytes of a CONNECT, which `mqtt_packet_bytes_max` bounds too. From 256 to 256 MiB, default 1
+    /// MiB.
+    pub mqtt_connect_bytes_max: Size,
+    /// Levels of a topic name or filter. From 1 to 1000, default 200.
+    pub mqtt_topic_levels_max: u16,
+    /// Texts of MQTT may have control characters and non-characters, but never U+0000. Default
+    /// false.
+    pub mqtt_control_characters: bool,
+    /// A payload that says to be UTF-8 and is not is refused with 0x99. Default false.
+    pub mqtt_checks_payload_format: bool,
+    /// PUBREC says where nobody subscribes (0x10), PUBREL and PUBCOMP where a packet identifier is
+    /// unknown (0x92). Default true.
+    pub mqtt_optional_codes: bool,
+    /// A subscription identifier in a client's PUBLISH is passed over, though MQTT-3.3.4-6 forbids
+    /// it. Default false.
+    pub mqtt_ignores_published_ids: bool,
+    /// What clients of 5.0 that ask are told to make response topics of. Default none.
+    pub mqtt_response_information: String,
+    /// The server that clients of 5.0 are sent to by `mqtt_redirect`, and at a clean stop. Default
+    /// none.
+    pub mqtt_server_reference: String,
+    /// Sends all MQTT clients away: `off`, `temporary` (0x9C) or `permanent` (0x9D). Default `off`.
+    pub mqtt_redirect: Redirect,
     /// Seconds that an MQTT session outlives its connection, at most; 4 294 967 295 is for ever.
     /// Default that.
     pub mqtt_session_expiry_max: u32,
@@ -102,6 +174,8 @@ pub struct Settings {
     /// What happens when there are more: `drop-oldest`, `drop-newest`, or `disconnect`, which
     /// drops the newest and ends the connection. Default `drop-oldest`.
     pub mqtt_session_limit: SessionLimit,
+    /// Messages of QoS 0 wait, in memory, for a client that is away. Default false.
+    pub mqtt_queue_qos0: bool,
     /// Subscriptions of an MQTT session. Default 10 000.
     pub mqtt_subscriptions_max: usize,
     /// Topics that may have a retained message. Default 10 000 000.
@@ -142,16 +216,27 @@ pub struct Settings {
     /// `text` or `json`. Default `text`.
     pub log_format: LogFormat,
 
+    /// Further listeners of MQTT by name, each with settings of its own. Default none.
+    pub mqtt_listeners: BTreeMap<String, toml::Table>,
+    /// Who may read and write which topics. Without these and `mqtt_acl_file` everybody may do
+    /// everything. Default none.
+    pub mqtt_topics: Vec<TopicRule>,
+
     /// Users by name; `menzil hash-password` prints an entry. Last, for TOML wants tables last.
     pub users: BTreeMap<String, User>,
 }
 
-/// A user of the table `users`. Every one has all rights for now.
+/// A user of the table `users`. Over AMQP every one has all rights for now.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct User {
     /// An argon2id hash in PHC form.
     pub password_hash: PasswordHash,
+    /// With these it may log in by SCRAM-SHA-256 over MQTT 5.0.
+    pub scram_sha_256: Option<ScramKeys>,
+    /// It may not log in over AMQP, where no rule of topics would hold it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub mqtt_only: bool,
     /// Tags such as `administrator`.
     #[serde(default)]
     pub tags: Vec<String>,
@@ -170,6 +255,7 @@ impl Default for Settings {
             amqp: Address::on("127.0.0.1:5672"),
             mqtt: Address::on("127.0.0.1:1883"),
             mqtt_ws: Address::off(),
+            http: Address::on("127.0.0.1:15672"),
             definitions: PathBuf::new(),
             virtual_hosts: vec!["/".to_owned()],
             product: "Menzil".to_owned(),
@@ -190,17 +276,41 @@ impl Default for Settings {
             outbox_bytes_max: Size::mib(1),
             mqtt_virtual_host: String::new(),
             mqtt_exchange: "amq.topic".to_owned(),
+            mqtt_translation: Translation::default(),
+            mqtt_sender_headers: false,
             mqtt_anonymous: Anonymous::default(),
             mqtt_anonymous_user: "anonymous".to_owned(),
+            mqtt_unknown_as_anonymous: false,
+            mqtt_password_file: PathBuf::new(),
+            mqtt_acl_file: PathBuf::new(),
+            mqtt_denied_before_5: Unanswered::default(),
+            mqtt_refused_before_5: Unanswered::default(),
             mqtt_packet_bytes_max: Size::mib(16),
             mqtt_receive_max: 1000,
             mqtt_in_flight_max: 1000,
             mqtt_topic_alias_max: 10,
             mqtt_keep_alive_max: 0,
+            mqtt_versions: MQTT_VERSIONS.map(str::to_owned).to_vec(),
+            mqtt_qos_max: 2,
+            mqtt_retain: true,
+            mqtt_wildcards: true,
+            mqtt_shared_subscriptions: true,
+            mqtt_subscription_ids: true,
+            mqtt_assigns_client_ids: true,
+            mqtt_connect_bytes_max: Size::mib(1),
+            mqtt_topic_levels_max: 200,
+            mqtt_control_characters: false,
+            mqtt_checks_payload_format: false,
+            mqtt_optional_codes: true,
+            mqtt_ignores_published_ids: false,
+            mqtt_response_information: String::new(),
+            mqtt_server_reference: String::new(),
+            mqtt_redirect: Redirect::default(),
             mqtt_session_expiry_max: u32::MAX,
             mqtt_session_messages_max: 100_000,
             mqtt_session_bytes_max: Size::mib(1024),
             mqtt_session_limit: SessionLimit::default(),
+            mqtt_queue_qos0: false,
             mqtt_subscriptions_max: 10_000,
             mqtt_retained_max: 10_000_000,
             mqtt_sys_interval_seconds: 10,
@@ -218,6 +328,8 @@ impl Default for Settings {
             stop_seconds: 5,
             log_level: LogLevel::Info,
             log_format: LogFormat::Text,
+            mqtt_listeners: BTreeMap::new(),
+            mqtt_topics: Vec::new(),
             users: BTreeMap::new(),
         }
     }
@@ -290,7 +402,9 @@ impl Settings {
                 "virtual_hosts is empty: name at least one, such as [\"/\"]".to_owned(),
             ));
         }
-        Ok(())
+        self.listeners_of_mqtt()
+            .map(drop)
+            .map_err(|what| ("mqtt_listeners", what))
     }
 }
 

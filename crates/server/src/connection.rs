@@ -438,7 +438,9 @@ impl Drop for Connection {
 impl From<crate::LoginRefused> for AuthError {
     fn from(refused: crate::LoginRefused) -> Self {
         match refused {
-            crate::LoginRefused::Credentials | crate::LoginRefused::Busy => Self::Refused,
+            crate::LoginRefused::Credentials
+            | crate::LoginRefused::Busy
+            | crate::LoginRefused::MqttOnly => Self::Refused,
             crate::LoginRefused::NotLoopback => Self::NotLocal,
         }
     }

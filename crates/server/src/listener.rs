@@ -34,23 +34,24 @@ pub(crate) async fn bind(setting: &str, address: &Address) -> Result<Option<TcpL
         Ok(listener) => return Ok(Some(listener)),
         Err(error) => error,
     };
-    let flag = setting.replace('_', "-");
-    let variable = setting.to_ascii_uppercase();
+    let means = if setting.contains('.') {
+        format!("address in [{setting}]")
+    } else {
+        let (flag, variable) = (setting.replace('_', "-"), setting.to_ascii_uppercase());
+        format!("--{flag} ADDR or MENZIL_{variable}")
+    };
     let advice = if error.kind() == io::ErrorKind::AddrInUse {
         let next = address.rsplit_once(':').and_then(|(host, port)| {
             let next = port.parse::<u16>().ok()?.checked_add(1)?;
             Some(format!(", such as {host}:{next}"))
         });
         format!(
-            "another program listens there: stop it, or choose another port with --{flag} ADDR \
-             or MENZIL_{variable}{} (port 0 picks a free one, off listens nowhere)",
+            "another program listens there: stop it, or choose another port with {means}{} \
+             (port 0 picks a free one, off listens nowhere)",
             next.unwrap_or_default()
         )
     } else {
-        format!(
-            "choose an address of this machine and a port that may be used with --{flag} ADDR or \
-             MENZIL_{variable}"
-        )
+        format!("choose an address of this machine and a port that may be used with {means}")
     };
     Err(format!("cannot listen on {address}: {error}; {advice}"))
 }
@@ -79,16 +80,13 @@ pub(crate) async fn accept_loop(node: Arc<Node>, listener: TcpListener, speaks: 
 
 fn admit(node: &Arc<Node>, speaks: &Speaks, stream: TcpStream, peer: SocketAddr) {
     let number = node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1;
-    if node.links.lock().len() >= node.settings.connections_max {
+    if let Some(most) = limit_reached(node, speaks) {
         let refused = node.connections_refused.fetch_add(1, Ordering::Relaxed);
         if refused.is_multiple_of(LOG_EVERY) {
             log::warn(
                 "connection refused: there are as many as connections_max allows; raise it, or \
                  see who opens so many",
-                &[
-                    ("peer", &peer),
-                    ("connections_max", &node.settings.connections_max),
-                ],
+                &[("peer", &peer), ("connections_max", &most)],
             );
         }
         return;
@@ -113,6 +111,16 @@ fn admit(node: &Arc<Node>, speaks: &Speaks, stream: TcpStream, peer: SocketAddr)
             tokio::spawn(connection.run());
         }
     }
+}
+
+/// The node's or the listener's `connections_max`, where there are so many.
+fn limit_reached(node: &Node, speaks: &Speaks) -> Option<usize> {
+    if let Speaks::Mqtt(service, _) = speaks
+        && service.open.load(Ordering::Relaxed) >= service.connections_max
+    {
+        return Some(service.connections_max);
+    }
+    Some(node.settings.connections_max).filter(|most| node.links.lock().len() >= *most)
 }
 
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);

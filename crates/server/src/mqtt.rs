@@ -4,9 +4,11 @@ mod connection;
 mod executor;
 mod login;
 mod rights;
+mod rules;
 mod service;
 mod system;
 
 pub(crate) use connection::Connection;
-pub(crate) use service::{Service, session_settings};
+pub(crate) use rules::{Pattern, TopicRules};
+pub(crate) use service::{Service, Terms, session_settings};
 pub(crate) use system::system_loop;

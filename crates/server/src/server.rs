@@ -14,21 +14,20 @@ use menzil_amqp::SessionConfig;
 use menzil_core::ShardSettings;
 use menzil_journal::{Journal, OpenError, Options, OsDisk, Space};
 use menzil_model::{Map, Name};
-use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::clock::Clock;
-use crate::config::{Anonymous, Settings};
-use crate::driver::link::Protocol;
+use crate::config::{Anonymous, Settings, Sources};
 use crate::driver::recovery::Recovery;
 use crate::driver::shard_driver::ShardDriver;
 use crate::driver::{Node, checkpointer, commit_loop, fetcher, stop_node, timer};
-use crate::listener::Speaks;
+use crate::listeners::Listeners;
+use crate::reload::reload;
 use crate::scratch::ScratchFile;
-use crate::users::Users;
-use crate::{definitions, listener, log, mqtt, stats};
+use crate::users::{Users, is_loopback};
+use crate::{definitions, log, mqtt, stats};
 
 /// A body over this size is journaled in parts of it.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -48,12 +47,8 @@ impl std::error::Error for StartError {}
 /// What a server that is ready has to say.
 #[derive(Clone, Debug)]
 pub struct Ready {
-    /// Where AMQP clients connect, `None` where that listener is off.
-    pub amqp: Option<SocketAddr>,
-    /// Where MQTT clients connect, likewise.
-    pub mqtt: Option<SocketAddr>,
-    /// Where they connect over WebSocket, likewise.
-    pub mqtt_ws: Option<SocketAddr>,
+    /// Each listener by its setting, and where clients connect; `None` where it is off.
+    pub listeners: Vec<(String, Option<SocketAddr>)>,
     /// The data folder.
     pub data_dir: PathBuf,
 }
@@ -64,65 +59,6 @@ pub struct Server {
     runtime: Runtime,
     listeners: Listeners,
     threads: Threads,
-}
-
-/// Where clients connect, bound.
-struct Listeners {
-    amqp: Option<TcpListener>,
-    mqtt: Option<TcpListener>,
-    mqtt_ws: Option<TcpListener>,
-}
-
-impl Listeners {
-    async fn bind(settings: &Settings) -> Result<Self, String> {
-        Ok(Self {
-            amqp: listener::bind("amqp", &settings.amqp).await?,
-            mqtt: listener::bind("mqtt", &settings.mqtt).await?,
-            mqtt_ws: listener::bind("mqtt_ws", &settings.mqtt_ws).await?,
-        })
-    }
-
-    /// Starts to accept, and says where.
-    fn serve(self, node: &Arc<Node>, tasks: &mut Vec<JoinHandle<()>>) -> Ready {
-        let mut start = |listener: Option<TcpListener>, protocol: &str, speaks: Option<Speaks>| {
-            let (listener, speaks) = listener.zip(speaks)?;
-            let address = listener.local_addr().ok();
-            if let Some(address) = &address {
-                log::info(
-                    "listening",
-                    &[("protocol", &protocol), ("address", address)],
-                );
-            }
-            let accepting = listener::accept_loop(Arc::clone(node), listener, speaks);
-            tasks.push(tokio::spawn(accepting));
-            address
-        };
-        let mqtt = mqtt::Service::new(&node.settings, &node.shards).map(Arc::new);
-        let speaks = |protocol| Some(Speaks::Mqtt(Arc::clone(mqtt.as_ref()?), protocol));
-        Ready {
-            amqp: start(self.amqp, "amqp 0-9-1", Some(Speaks::Amqp)),
-            mqtt: start(self.mqtt, "mqtt", speaks(Protocol::Mqtt)),
-            mqtt_ws: start(
-                self.mqtt_ws,
-                "mqtt over websocket",
-                speaks(Protocol::MqttWs),
-            ),
-            data_dir: node.settings.data_dir.clone(),
-        }
-    }
-
-    /// Those that other machines reach.
-    fn exposed(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> {
-        let all = [
-            ("amqp", &self.amqp),
-            ("mqtt", &self.mqtt),
-            ("mqtt_ws", &self.mqtt_ws),
-        ];
-        all.into_iter().filter_map(|(setting, listener)| {
-            let address = listener.as_ref()?.local_addr().ok()?;
-            (!address.ip().to_canonical().is_loopback()).then_some((setting, address))
-        })
-    }
 }
 
 struct Threads {
@@ -139,6 +75,7 @@ impl Server {
         let clock = Clock::start();
         let definitions = definitions::at_start::read(&settings, || shard_settings(&settings))
             .map_err(StartError)?;
+        let users = Users::new(&settings).map_err(StartError)?;
         raise_file_limit(settings.connections_max);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
@@ -151,7 +88,6 @@ impl Server {
         warn_about(&settings, &listeners);
         let mut recovery = Recovery::new(shard_settings(&settings));
         let journal = open_journal(&settings, &mut recovery)?;
-        let users = Users::new(&settings).map_err(StartError)?;
         let (stopping, _) = watch::channel(false);
         let shards = start_shards(&settings, &clock, &journal, recovery, definitions.as_ref())?;
         let node = Arc::new(Node {
@@ -207,8 +143,8 @@ impl Server {
     }
 
     /// Serves until SIGTERM or SIGINT, then stops cleanly. `ready` is called once clients can
-    /// connect.
-    pub fn run(self, ready: impl FnOnce(&Ready)) -> Result<(), StartError> {
+    /// connect; `sources` are those of the settings, which SIGHUP reads again.
+    pub fn run(self, sources: &Sources, ready: impl FnOnce(&Ready)) -> Result<(), StartError> {
         let Self {
             node,
             runtime,
@@ -223,13 +159,20 @@ impl Server {
             if let Some(statistics) = statistics {
                 tasks.push(tokio::spawn(statistics.serve(Arc::clone(&node))));
             }
-            let listening = listeners.serve(&node, &mut tasks);
+            let listening = Ready {
+                listeners: listeners
+                    .each()
+                    .map(|(name, address, _)| (name.to_owned(), address))
+                    .collect(),
+                data_dir: node.settings.data_dir.clone(),
+            };
+            let services = listeners.serve(&node, &mut tasks);
             ready(&listening);
-            let signal = stop.next().await;
+            let signal = stop.next(|| reload(&node, &services, sources)).await;
             log::info("stopping", &[("signal", &signal)]);
             tokio::select! {
                 () = stop_serving(&node, tasks) => {}
-                signal = stop.next() => {
+                signal = stop.next(|| ()) => {
                     let left = node.links.lock().len();
                     log::warn(
                         "second signal: connections are cut off",
@@ -254,17 +197,21 @@ impl Server {
 
 /// Says what the settings make of who can log in from where.
 fn warn_about(settings: &Settings, listeners: &Listeners) {
-    if !settings.guest && settings.users.is_empty() {
+    let has_file = !settings.mqtt_password_file.as_os_str().is_empty();
+    if !settings.guest && settings.users.is_empty() && !has_file {
         log::warn(
             "nobody can log in: guest is false and there are no users; `menzil hash-password` \
              makes an entry for the settings file",
             &[],
         );
     }
-    for (listener, address) in listeners.exposed() {
+    for (listener, address, of_mqtt) in listeners.each() {
+        let Some(address) = address.filter(|address| !is_loopback(address.ip())) else {
+            continue;
+        };
         let fields: &[log::Field<'_>] = &[("listener", &listener), ("address", &address)];
         log::warn(exposed(settings), fields);
-        if listener != "amqp" && settings.mqtt_anonymous == Anonymous::Always {
+        if of_mqtt.is_some_and(|own| own.mqtt_anonymous == Anonymous::Always) {
             log::warn(
                 "MQTT clients of other machines need no user name, for mqtt_anonymous is \"always\"",
                 fields,
@@ -713,10 +660,11 @@ async fn stop_serving(node: &Node, tasks: Vec<JoinHandle<()>>) {
     }
 }
 
-/// The signals that ask a server to stop.
+/// The signals that ask a server to stop, or to reload.
 struct Signals {
     terminate: tokio::signal::unix::Signal,
     interrupt: tokio::signal::unix::Signal,
+    hangup: tokio::signal::unix::Signal,
 }
 
 impl Signals {
@@ -726,13 +674,18 @@ impl Signals {
         Ok(Self {
             terminate: signal(SignalKind::terminate()).map_err(error)?,
             interrupt: signal(SignalKind::interrupt()).map_err(error)?,
+            hangup: signal(SignalKind::hangup()).map_err(error)?,
         })
     }
 
-    async fn next(&mut self) -> &'static str {
-        tokio::select! {
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.interrupt.recv() => "SIGINT",
+    /// The next that asks to stop.
+    async fn next(&mut self, on_hangup: impl Fn()) -> &'static str {
+        loop {
+            tokio::select! {
+                _ = self.terminate.recv() => return "SIGTERM",
+                _ = self.interrupt.recv() => return "SIGINT",
+                Some(()) = self.hangup.recv() => on_hangup(),
+            }
         }
     }
 }

@@ -6,49 +6,46 @@
 
 mod checks;
 mod hash;
+mod mosquitto;
+mod scram;
+mod table;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use blake2::Blake2bMac512;
 use blake2::digest::{FixedOutput, KeyInit, Update};
+use menzil_mqtt::ScramCredentials;
 use parking_lot::Mutex;
 
 pub use hash::PasswordHash;
+pub use scram::ScramKeys;
 
 use checks::{Answer, Checks};
 use hash::Memory;
+use table::UserTable;
 
 use crate::Secret;
 use crate::config::Settings;
 
 /// The user table and what was verified since the start.
 pub struct Users {
-    stored: Arc<Stored>,
-    guest: bool,
-    loopback_only: HashSet<Vec<u8>>,
+    table: Arc<Mutex<Arc<UserTable>>>,
     verified: Mutex<HashSet<Proof>>,
     cache_key: [u8; 64],
     checks: Arc<Checks>,
 }
 
-/// Hashes by user.
-struct Stored {
-    hashes: BTreeMap<Vec<u8>, PasswordHash>,
-    /// Taken in place of an unknown user's hash, so that both cost the same.
-    nobody: PasswordHash,
-}
+/// Stands for what is stored of a user's password: it is another once that has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Stamp([u8; 8]);
 
 /// A keyed digest of user, stored hash and password.
 type Proof = [u8; 64];
 
 /// Logins that are remembered; when there are more, all are forgotten and checked again.
 const VERIFIED_MAX: usize = 10_000;
-
-/// What an unknown user is checked against, of a password that was thrown away. It costs what
-/// `menzil hash-password` makes cost; whether it matches is never asked.
-const NOBODY: &str = "$argon2id$v=19$m=19456,t=2,p=1$3d0JyGTPYwr3tjgapM4p+A$SJoQBxEjDQn6tsoXeZ1NYdL3fbHA+6wu8iNJhRuNzsI";
 
 /// Why a login was refused. For the log: the client is told one thing for all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +54,8 @@ pub enum LoginRefused {
     Credentials,
     /// This user may come over loopback addresses only.
     NotLoopback,
+    /// This user may come over MQTT only.
+    MqttOnly,
     /// Nobody looked: too many other logins wait for their check.
     Busy,
 }
@@ -66,6 +65,9 @@ impl LoginRefused {
     pub fn advice(self) -> &'static str {
         match self {
             Self::Credentials => "unknown user or wrong password",
+            Self::MqttOnly => {
+                "this user is for MQTT only: make one for AMQP with `menzil hash-password`"
+            }
             Self::Busy => {
                 "too many logins wait for their password check, most of them this peer's: if \
                  they are wanted, raise password_checks_max"
@@ -83,30 +85,30 @@ impl Users {
     pub fn new(settings: &Settings) -> Result<Self, String> {
         let mut cache_key = [0; 64];
         getrandom::fill(&mut cache_key).map_err(|error| format!("no randomness: {error}"))?;
-        let stored = Arc::new(Stored {
-            hashes: settings
-                .users
-                .iter()
-                .map(|(name, user)| (name.clone().into_bytes(), user.password_hash.clone()))
-                .collect(),
-            nobody: PasswordHash::try_from(NOBODY.to_owned())?,
-        });
-        let hashes = Arc::clone(&stored);
+        let table = Arc::new(Mutex::new(Arc::new(UserTable::load(settings)?)));
+        let current = Arc::clone(&table);
         let work = move |user: &[u8], password: &Secret, memory: &mut Memory| {
-            hashes.matches(user, password, memory)
+            let table = Arc::clone(&current.lock());
+            table.matches(user, password, memory)
         };
         Ok(Self {
-            stored,
-            guest: settings.guest && !settings.users.contains_key("guest"),
-            loopback_only: settings
-                .loopback_users
-                .iter()
-                .map(|name| name.clone().into_bytes())
-                .collect(),
+            table,
             verified: Mutex::default(),
             cache_key,
             checks: Arc::new(Checks::new(settings.password_checks_max, Box::new(work))),
         })
+    }
+
+    /// Those of these settings from now on, unless there is an error.
+    pub(crate) fn reload(&self, settings: &Settings) -> Result<(), String> {
+        let table = Arc::new(UserTable::load(settings)?);
+        *self.table.lock() = table;
+        self.verified.lock().clear();
+        Ok(())
+    }
+
+    fn table(&self) -> Arc<UserTable> {
+        Arc::clone(&self.table.lock())
     }
 
     /// Whether this user may come in with that password from that address. Waits for its turn
@@ -117,8 +119,24 @@ impl Users {
         password: Secret,
         from: IpAddr,
     ) -> Result<(), LoginRefused> {
+        // Before and after, for there may be a reload between.
+        let was_mqtt_only = self.table().is_mqtt_only(user);
+        self.login_over_mqtt(user, password, from).await?;
+        if was_mqtt_only || self.table().is_mqtt_only(user) {
+            return Err(LoginRefused::MqttOnly);
+        }
+        Ok(())
+    }
+
+    /// The same, also for those who may come no other way.
+    pub(crate) async fn login_over_mqtt(
+        &self,
+        user: &[u8],
+        password: Secret,
+        from: IpAddr,
+    ) -> Result<(), LoginRefused> {
         let proof = self.proof(user, &password);
-        let known = if self.guest && user == b"guest" {
+        let known = if self.table().is_guest(user) {
             self.proof(user, &Secret::new("guest")) == proof
         } else {
             let cached = self.verified.lock().contains(&proof);
@@ -127,7 +145,41 @@ impl Users {
         if !known {
             return Err(LoginRefused::Credentials);
         }
-        if self.loopback_only.contains(user) && !is_loopback(from) {
+        self.may_come(user, from)
+    }
+
+    /// `None` of an unknown user.
+    pub(crate) fn stamp(&self, user: &[u8]) -> Option<Stamp> {
+        let proof = self.proof(user, &Secret::new(""));
+        self.table().stored(user)?;
+        proof.first_chunk().copied().map(Stamp)
+    }
+
+    /// Whether a login that passed when the user had that stamp would pass now.
+    pub(crate) fn still_holds(
+        &self,
+        user: &[u8],
+        stamp: Stamp,
+        from: IpAddr,
+    ) -> Result<(), LoginRefused> {
+        if self.stamp(user) != Some(stamp) {
+            return Err(LoginRefused::Credentials);
+        }
+        self.may_come(user, from)
+    }
+
+    /// Whether anybody may log in by SCRAM.
+    pub(crate) fn has_scram(&self) -> bool {
+        self.table().has_scram()
+    }
+
+    /// What that user's proof is checked with. An unknown one has some too, which nothing fits.
+    pub(crate) fn scram(&self, user: &[u8]) -> Option<ScramCredentials> {
+        self.table().scram(user)
+    }
+
+    fn may_come(&self, user: &[u8], from: IpAddr) -> Result<(), LoginRefused> {
+        if self.table().loopback_only.contains(user) && !is_loopback(from) {
             return Err(LoginRefused::NotLoopback);
         }
         Ok(())
@@ -157,27 +209,17 @@ impl Users {
     /// Nobody without the key of this process can make one, so that finding it in the set
     /// tells by its timing nothing about the password.
     fn proof(&self, user: &[u8], password: &Secret) -> Proof {
-        let stored = self
-            .stored
-            .hashes
-            .get(user)
-            .map_or(&[][..], PasswordHash::as_bytes);
+        let table = self.table();
+        let [hash, keys] = table.stored(user).unwrap_or_default();
         let Ok(mut mac) = Blake2bMac512::new_from_slice(&self.cache_key) else {
             // The key has the length that the type asks for.
             return [0; 64];
         };
-        for part in [user, stored, password.reveal()] {
+        for part in [user, hash, keys, password.reveal()] {
             mac.update(&(part.len() as u64).to_le_bytes());
             mac.update(part);
         }
         mac.finalize_fixed().into()
-    }
-}
-
-impl Stored {
-    fn matches(&self, user: &[u8], password: &Secret, memory: &mut Memory) -> bool {
-        let stored = self.hashes.get(user);
-        stored.unwrap_or(&self.nobody).matches(password, memory) && stored.is_some()
     }
 }
 
@@ -204,6 +246,8 @@ mod tests {
             "ada".to_owned(),
             User {
                 password_hash,
+                scram_sha_256: None,
+                mqtt_only: false,
                 tags: vec![],
             },
         );

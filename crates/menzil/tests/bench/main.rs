@@ -29,6 +29,8 @@ impl Server {
                 "127.0.0.1:0",
                 "--mqtt",
                 "off",
+                "--http",
+                "off",
                 "--set",
                 "segment_bytes=4 MiB",
             ])

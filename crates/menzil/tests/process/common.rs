@@ -54,6 +54,8 @@ impl Server {
             "127.0.0.1:0",
             "--mqtt",
             "127.0.0.1:0",
+            "--http",
+            "off",
             "--set",
             "segment_bytes=4 MiB",
             // No timer of a handshake wakes a connection that should have been woken before.

@@ -197,6 +197,8 @@ fn a_damaged_declaration_refuses_the_start_and_repair_lets_it_through() {
         "off",
         "--mqtt",
         "off",
+        "--http",
+        "off",
         "--data-dir",
         path,
     ]);
@@ -321,6 +323,8 @@ fn start_is_refused(dir: &Path) -> String {
         "--amqp",
         "off",
         "--mqtt",
+        "off",
+        "--http",
         "off",
         "--data-dir",
         path,

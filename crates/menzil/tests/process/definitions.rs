@@ -248,6 +248,8 @@ fn a_file_with_a_mistake_changes_nothing_and_names_it() {
             "127.0.0.1:0",
             "--mqtt",
             "off",
+            "--http",
+            "off",
             "--data-dir",
             path,
         ]);
@@ -268,6 +270,8 @@ fn start(data: &Path, file: &str, words: &[&str]) -> (Option<i32>, String) {
         "--amqp",
         "127.0.0.1:0",
         "--mqtt",
+        "off",
+        "--http",
         "off",
         "--data-dir",
     ]);

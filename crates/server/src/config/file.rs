@@ -1,11 +1,11 @@
 //! The settings file: every complaint has the line, the setting, and what would be right there.
 
-use toml::de::{DeString, DeTable, DeValue};
-use toml::{Spanned, Table, Value};
+use toml::de::{DeString, DeTable};
+use toml::{Spanned, Table};
 
-use super::Settings;
 use super::layers::unknown;
-use super::rules::{Rule, rule};
+use super::rules::rule;
+use super::{Settings, entries};
 
 /// What is wrong in a file, and in which line.
 #[derive(Debug)]
@@ -35,9 +35,7 @@ pub(super) fn parse(text: &str) -> Result<Settings, Complaint> {
         };
         rule.check(&name, value).map_err(complain)?;
     }
-    for user in users(text) {
-        user.check(&table)?;
-    }
+    entries::check(text, &table)?;
     // Nothing is left that could be wrong, but for a rule that forgot something.
     toml::from_str(text).map_err(|error| Complaint {
         line: error.span().map(|span| line_of(text, span.start)),
@@ -53,20 +51,20 @@ pub(super) fn keys(text: &str) -> Vec<Key> {
     keys_of(table.get_ref(), text)
 }
 
-fn keys_of(table: &DeTable<'_>, text: &str) -> Vec<Key> {
+pub(super) fn keys_of(table: &DeTable<'_>, text: &str) -> Vec<Key> {
     let mut keys: Vec<Key> = table.keys().map(|key| placed(key, text)).collect();
     keys.sort_unstable();
     keys
 }
 
-fn placed(key: &Spanned<DeString<'_>>, text: &str) -> Key {
+pub(super) fn placed(key: &Spanned<DeString<'_>>, text: &str) -> Key {
     Key {
         line: line_of(text, key.span().start),
         name: key.get_ref().to_string(),
     }
 }
 
-fn line_of(text: &str, offset: usize) -> usize {
+pub(super) fn line_of(text: &str, offset: usize) -> usize {
     let before = text.get(..offset).unwrap_or_default();
     before.matches('\n').count() + 1
 }
@@ -126,73 +124,6 @@ fn unclosed_list(text: &str, place: usize) -> Option<(usize, &str)> {
         offset += line.len();
     }
     open
-}
-
-/// An entry of the table `users`, and the keys in it.
-struct UserEntry {
-    key: Key,
-    keys: Vec<Key>,
-}
-
-fn users(text: &str) -> Vec<UserEntry> {
-    let Ok(table) = DeTable::parse(text) else {
-        return Vec::new();
-    };
-    let users = table.get_ref().get("users");
-    let users = users.and_then(|users| users.get_ref().as_table());
-    let entry = |(name, entry): (&Spanned<DeString<'_>>, &Spanned<DeValue<'_>>)| {
-        let keys = entry.get_ref().as_table();
-        UserEntry {
-            key: placed(name, text),
-            keys: keys.map_or_else(Vec::new, |keys| keys_of(keys, text)),
-        }
-    };
-    let mut users: Vec<UserEntry> = users
-        .into_iter()
-        .flat_map(DeTable::iter)
-        .map(entry)
-        .collect();
-    users.sort_unstable_by_key(|user| user.key.line);
-    users
-}
-
-impl UserEntry {
-    fn check(&self, file: &Table) -> Result<(), Complaint> {
-        let user = &self.key.name;
-        let complain = |key: &Key, what| Complaint {
-            line: Some(key.line),
-            what,
-        };
-        let way_out = format!("`menzil hash-password {user}` prints the whole entry");
-        let entry = file.get("users").and_then(|users| users.get(user));
-        let Some(entry) = entry.and_then(Value::as_table) else {
-            let what = format!("users.{user} is no table; {way_out}");
-            return Err(complain(&self.key, what));
-        };
-        for key in &self.keys {
-            let name = &key.name;
-            let rule = match name.as_str() {
-                "password_hash" => Rule::Hash,
-                "tags" => Rule::Names,
-                _ => {
-                    let what = format!(
-                        "unknown setting `{name}` of the user {user}, who has password_hash and \
-                         tags; {way_out}"
-                    );
-                    return Err(complain(key, what));
-                }
-            };
-            if let Some(value) = entry.get(name) {
-                let checked = rule.check(&format!("users.{user}.{name}"), value);
-                checked.map_err(|what| complain(key, what))?;
-            }
-        }
-        if !entry.contains_key("password_hash") {
-            let what = format!("users.{user} has no password_hash; {way_out}");
-            return Err(complain(&self.key, what));
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]
@@ -310,6 +241,34 @@ mod tests {
                 &["unknown setting server", "--print-config"],
             ),
             ("this is nonsense", 2, &["NAME = VALUE"]),
+            (
+                "[mqtt_listeners.a]",
+                2,
+                &["mqtt_listeners.a has no address"],
+            ),
+            ("[mqtt_listeners.\"a b\"]", 2, &["letters, digits and _"]),
+            (
+                "[mqtt_listeners.a]\nqos_max = 3",
+                3,
+                &["mqtt_listeners.a.qos_max is 3", "0 to 2"],
+            ),
+            (
+                "[mqtt_listeners.a]\nmqtt_retain = true",
+                3,
+                &["has it as retain"],
+            ),
+            (
+                "[mqtt_listeners.a]\nqueue_qos0 = true",
+                3,
+                &["one for all listeners"],
+            ),
+            ("[mqtt_topics]", 2, &["[[mqtt_topics]]"]),
+            ("[[mqtt_topics]]\nfilter = \"a\"", 2, &["has no access"]),
+            ("[[mqtt_topics]]\nfilter = \"a#\"", 3, &["no topic filter"]),
+            ("[[mqtt_topics]]\nfilter = \"{user}\"", 3, &["{username}"]),
+            ("[[mqtt_topics]]\nuser = \"ada\"", 3, &["`user`", "users"]),
+            ("[[mqtt_topics]]\ncode = 1", 3, &["0x80"]),
+            ("[users.ada]\nscram_sha_256 = \"x\"", 3, &["--scram"]),
             ("users = 5", 2, &["users is 5", "[users.NAME]"]),
             ("[users]\nada = 5", 3, &["users.ada", "hash-password ada"]),
             (

@@ -52,6 +52,8 @@ impl std::error::Error for ConfigError {}
 const NOT_SETTINGS: [&str; 2] = ["MENZIL_CONTROL", "MENZIL_CONFIG"];
 const TEST_PREFIX: &str = "MENZIL_TEST_";
 const PREFIX: &str = "MENZIL_";
+/// Settings that only a file has.
+const TABLES: [&str; 3] = ["users", "mqtt_listeners", "mqtt_topics"];
 
 /// Reads all layers and checks the result.
 pub fn load(sources: &Sources) -> Result<Settings, ConfigError> {
@@ -99,7 +101,7 @@ impl Layers {
             what,
         };
         let mut table = Table::try_from(&self.settings).map_err(|e| error(e.to_string()))?;
-        let Some(old) = table.get(key).filter(|_| key != "users") else {
+        let Some(old) = table.get(key).filter(|_| !TABLES.contains(&key)) else {
             return Err(error(unknown(key, &table)));
         };
         let value = parse_like(old, text).map_err(error)?;
@@ -156,6 +158,9 @@ fn parse_list(text: &str) -> Result<Vec<Value>, String> {
 pub(super) fn unknown(key: &str, known: &Table) -> String {
     if key == "users" {
         return "users are set in the file only: `menzil hash-password` prints an entry".to_owned();
+    }
+    if TABLES.contains(&key) {
+        return format!("{key} are tables, which are set in the file only: name one with --config");
     }
     let nearest = known
         .keys()
@@ -427,6 +432,10 @@ mod tests {
             ("mqtt_subscriptions_max", "0"),
             ("log_level", "loud"),
             ("users", "x"),
+            ("mqtt_topics", "x"),
+            ("mqtt_listeners", "x"),
+            ("mqtt_versions", ""),
+            ("mqtt_qos_max", "3"),
         ] {
             let sources = Sources {
                 flags: vec![flag(key, text)],

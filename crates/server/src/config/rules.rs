@@ -8,12 +8,14 @@ use std::fmt;
 
 use toml::Value;
 
-use super::{Address, Size};
-use crate::users::PasswordHash;
+use super::{Address, MQTT_VERSIONS, Size};
+use crate::mqtt::Pattern;
+use crate::users::{PasswordHash, ScramKeys};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
+const PACKET_TEXT_BYTES_MAX: usize = 1024;
 
 /// The kind and the range of a setting.
 #[derive(Clone, Copy, Debug)]
@@ -28,6 +30,19 @@ pub(super) enum Rule {
     OneOf(&'static [&'static str]),
     Listener,
     Hash,
+    Scram,
+    /// A list of these, not empty.
+    SomeOf(&'static [&'static str]),
+    /// A text that goes into a packet of MQTT.
+    PacketText,
+    /// A topic filter with blanks.
+    Filter,
+    /// An error that SUBACK has for a denial.
+    SubAckCode,
+    /// A table for each listener.
+    Listeners,
+    /// A table for each rule.
+    TopicRules,
     /// A table for each user.
     Users,
 }
@@ -37,6 +52,7 @@ const RULES: &[(&str, Rule)] = &[
     ("amqp", Rule::Listener),
     ("mqtt", Rule::Listener),
     ("mqtt_ws", Rule::Listener),
+    ("http", Rule::Listener),
     ("definitions", Rule::Text),
     ("virtual_hosts", Rule::Names),
     ("product", Rule::OneOf(&["Menzil", "RabbitMQ"])),
@@ -64,17 +80,43 @@ const RULES: &[(&str, Rule)] = &[
     ("outbox_bytes_max", Rule::Bytes(4 * KIB, GIB)),
     ("mqtt_virtual_host", Rule::Text),
     ("mqtt_exchange", Rule::Text),
+    ("mqtt_translation", Rule::OneOf(&["reversible", "plain"])),
+    ("mqtt_sender_headers", Rule::Truth),
     (
         "mqtt_anonymous",
         Rule::OneOf(&["never", "loopback", "always"]),
     ),
     ("mqtt_anonymous_user", Rule::Text),
+    ("mqtt_unknown_as_anonymous", Rule::Truth),
+    ("mqtt_password_file", Rule::Text),
+    ("mqtt_acl_file", Rule::Text),
+    ("mqtt_denied_before_5", Rule::OneOf(&["close", "silent"])),
+    ("mqtt_refused_before_5", Rule::OneOf(&["close", "silent"])),
     // The remaining length has 28 bits.
     ("mqtt_packet_bytes_max", Rule::Bytes(256, 256 * MIB)),
     ("mqtt_receive_max", Rule::Number(1, 65_535)),
     ("mqtt_in_flight_max", Rule::Number(1, 65_535)),
     ("mqtt_topic_alias_max", Rule::Number(0, 65_535)),
     ("mqtt_keep_alive_max", Rule::Number(0, 65_535)),
+    ("mqtt_versions", Rule::SomeOf(&MQTT_VERSIONS)),
+    ("mqtt_qos_max", Rule::Number(0, 2)),
+    ("mqtt_retain", Rule::Truth),
+    ("mqtt_wildcards", Rule::Truth),
+    ("mqtt_shared_subscriptions", Rule::Truth),
+    ("mqtt_subscription_ids", Rule::Truth),
+    ("mqtt_assigns_client_ids", Rule::Truth),
+    ("mqtt_connect_bytes_max", Rule::Bytes(256, 256 * MIB)),
+    ("mqtt_topic_levels_max", Rule::Number(1, 1000)),
+    ("mqtt_control_characters", Rule::Truth),
+    ("mqtt_checks_payload_format", Rule::Truth),
+    ("mqtt_optional_codes", Rule::Truth),
+    ("mqtt_ignores_published_ids", Rule::Truth),
+    ("mqtt_response_information", Rule::PacketText),
+    ("mqtt_server_reference", Rule::PacketText),
+    (
+        "mqtt_redirect",
+        Rule::OneOf(&["off", "temporary", "permanent"]),
+    ),
     ("mqtt_session_expiry_max", Rule::Number(0, 4_294_967_295)),
     ("mqtt_session_messages_max", Rule::Number(1, 1 << 32)),
     ("mqtt_session_bytes_max", Rule::Bytes(1, 1024 * GIB)),
@@ -84,6 +126,7 @@ const RULES: &[(&str, Rule)] = &[
     ),
     ("mqtt_sys_interval_seconds", Rule::Number(0, 86_400)),
     ("mqtt_subscriptions_max", Rule::Number(1, 1 << 24)),
+    ("mqtt_queue_qos0", Rule::Truth),
     ("mqtt_retained_max", Rule::Number(0, 1 << 32)),
     ("mqtt_retained_bytes_max", Rule::Bytes(0, 1024 * GIB)),
     ("mqtt_reason_strings", Rule::Truth),
@@ -102,6 +145,8 @@ const RULES: &[(&str, Rule)] = &[
         Rule::OneOf(&["error", "warn", "info", "debug"]),
     ),
     ("log_format", Rule::OneOf(&["text", "json"])),
+    ("mqtt_listeners", Rule::Listeners),
+    ("mqtt_topics", Rule::TopicRules),
     ("users", Rule::Users),
 ];
 
@@ -143,11 +188,28 @@ impl Rule {
             (Self::Hash, Value::String(text)) => PasswordHash::try_from(text.clone())
                 .map(drop)
                 .map_err(|error| format!("{key}: {error}")),
+            (Self::Scram, Value::String(text)) => ScramKeys::try_from(text.clone())
+                .map(drop)
+                .map_err(|error| format!("{key}: {error}")),
+            (Self::Filter, Value::String(text)) => Pattern::of_settings(text)
+                .map(drop)
+                .map_err(|error| format!("{key}: {error}")),
+            (Self::SomeOf(words), Value::Array(some)) if !some.is_empty() => some
+                .iter()
+                .try_for_each(|one| Self::OneOf(words).check(key, one))
+                .or_else(|_| kind()),
+            (Self::PacketText, Value::String(text))
+                if text.len() <= PACKET_TEXT_BYTES_MAX && !text.contains(char::is_control) =>
+            {
+                Ok(())
+            }
             (Self::OneOf(words), Value::String(text)) if words.contains(&text.as_str()) => Ok(()),
             (Self::Names, Value::Array(names)) if names.iter().all(Value::is_str) => Ok(()),
             (Self::Truth, Value::Boolean(_))
             | (Self::Text, Value::String(_))
-            | (Self::Users, Value::Table(_)) => Ok(()),
+            | (Self::SubAckCode, Value::Integer(0x80 | 0x83 | 0x87 | 0x8F))
+            | (Self::TopicRules, Value::Array(_))
+            | (Self::Users | Self::Listeners, Value::Table(_)) => Ok(()),
             _ => kind(),
         }
     }
@@ -181,7 +243,20 @@ impl fmt::Display for Rule {
             Self::Names => f.write_str("a list of names, such as [\"a\", \"b\"]"),
             Self::OneOf(words) => write!(f, "\"{}\"", words.join("\" or \"")),
             Self::Listener => f.write_str("HOST:PORT, such as \"127.0.0.1:5672\", or \"off\""),
-            Self::Hash => f.write_str("a text in quotes that `menzil hash-password` prints"),
+            Self::SomeOf(words) => {
+                write!(f, "a list with one or more of \"{}\"", words.join("\", \""))
+            }
+            Self::PacketText => write!(
+                f,
+                "a text of at most {PACKET_TEXT_BYTES_MAX} bytes without control characters"
+            ),
+            Self::Filter => f.write_str("a topic filter in quotes"),
+            Self::SubAckCode => f.write_str("0x80, 0x83, 0x87 or 0x8F"),
+            Self::Listeners => f.write_str("a table for each listener, [mqtt_listeners.NAME]"),
+            Self::TopicRules => f.write_str("a table for each rule, [[mqtt_topics]]"),
+            Self::Hash | Self::Scram => {
+                f.write_str("a text in quotes that `menzil hash-password` prints")
+            }
             Self::Users => f.write_str(
                 "a table for each user, [users.NAME]; `menzil hash-password NAME` prints one",
             ),

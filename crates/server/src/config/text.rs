@@ -152,6 +152,59 @@ impl From<SessionLimit> for menzil_core::SessionLimit {
     }
 }
 
+/// What becomes of a publish that is not taken, where MQTT has no word for that.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Unanswered {
+    /// The connection closes.
+    #[default]
+    Close,
+    /// Nothing: the client waits in vain.
+    Silent,
+}
+
+impl From<Unanswered> for menzil_mqtt::Denied {
+    fn from(setting: Unanswered) -> Self {
+        match setting {
+            Unanswered::Close => Self::Close,
+            Unanswered::Silent => Self::Silent,
+        }
+    }
+}
+
+/// How topics and routing keys stand for each other.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Translation {
+    /// What would mean something on the other side is escaped.
+    #[default]
+    Reversible,
+    /// As RabbitMQ has it.
+    Plain,
+}
+
+impl From<Translation> for menzil_core::Translation {
+    fn from(setting: Translation) -> Self {
+        match setting {
+            Translation::Reversible => Self::Reversible,
+            Translation::Plain => Self::Plain,
+        }
+    }
+}
+
+/// Whether MQTT clients are sent to another server (MQTT 5.0 §4.11).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Redirect {
+    /// They are served.
+    #[default]
+    Off,
+    /// For now.
+    Temporary,
+    /// For good.
+    Permanent,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

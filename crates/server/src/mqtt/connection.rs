@@ -3,23 +3,24 @@
 //! It is made as that of AMQP: everything between two awaits is one batch, and the shard is held
 //! only inside [`Connection::in_batch`], which cannot wait.
 
+mod admission;
+
 use std::future::poll_fn;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use menzil_core::{Command, EndReason};
-use menzil_model::{ConnectionId, Escaped, Name};
-use menzil_mqtt::codec::ReasonCode;
-use menzil_mqtt::{Admission, CloseReason, Inbound, Login, Outbound};
+use menzil_model::ConnectionId;
+use menzil_mqtt::{CloseReason, Inbound, Login, Outbound};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::Service;
 use super::executor::Executor;
-use super::login::{self, Refused};
+use super::login::Challenge;
 use super::rights::Rights;
 use crate::driver::Node;
 use crate::driver::link::{self, Link, Protocol};
@@ -37,6 +38,10 @@ pub(crate) struct Connection {
     service: Arc<Service>,
     inbound: Inbound,
     rights: Rights,
+    /// Those of the service when the client was last looked at.
+    reloads: u32,
+    /// What it has to answer before it is let in.
+    challenge: Option<Box<Challenge>>,
     /// What the protocol session waits for; it is not fed meanwhile.
     login: Option<Box<Login>>,
     /// Why the connection ends, once it does.
@@ -68,6 +73,7 @@ impl Connection {
         stream: TcpStream,
         peer: SocketAddr,
     ) -> Self {
+        service.open.fetch_add(1, Ordering::Relaxed);
         let (reader, socket) = stream.into_split();
         let now_ms = node.clock.now_ms();
         let outbound = outbound::Outbound::Mqtt(Outbound::new(now_ms));
@@ -77,7 +83,9 @@ impl Connection {
             websocket: (protocol == Protocol::MqttWs).then(|| Box::new(WebSocket::new())),
             service: Arc::clone(service),
             inbound: Inbound::new(Arc::clone(&service.config), id, now_ms),
-            rights: Rights::of(Name::empty()),
+            rights: Rights::before_login(),
+            reloads: service.reloads(),
+            challenge: None,
             login: None,
             end: None,
             is_held: false,
@@ -117,7 +125,8 @@ impl Connection {
                 return end;
             }
             if let Some(login) = self.login.take() {
-                self.answer(&login).await;
+                // Its state is large and soon over: an idle task is not to have room for it.
+                Box::pin(self.answer(&login)).await;
                 continue;
             }
             wire::arm(timer.as_mut(), self.deadline());
@@ -175,6 +184,7 @@ impl Connection {
 
     fn take_in(&mut self, bytes: &mut [u8]) {
         self.hear_refusals();
+        self.review();
         if self.end.is_some() {
             return;
         }
@@ -269,31 +279,15 @@ impl Connection {
         }
     }
 
-    fn tell_of_denial(&mut self, count: u64, topic: &[u8]) {
-        let denied = &self.wire.node.mqtt_denied;
-        denied.fetch_add(count, Ordering::Relaxed);
-        if !std::mem::replace(&mut self.is_denial_told, true) {
-            log::warn(
-                "publish denied; no other of this connection is logged",
-                &[
-                    ("connection", &self.wire.link.id),
-                    ("peer", &self.wire.link.peer),
-                    ("client_id", &Escaped(self.inbound.client_id())),
-                    ("user", self.rights.user()),
-                    ("topic", &Escaped(topic)),
-                ],
-            );
-        }
-    }
-
     /// Somebody woke the task: the socket is full or broken, the session ended or something
-    /// cannot be sent, or reading may go on.
+    /// cannot be sent, reading may go on, or there was a reload.
     fn look_around(&mut self) {
         if self.wire.link.broken.load(Ordering::Acquire) {
             self.end = Some(End::PeerGone("writing to the socket failed".to_owned()));
             return;
         }
         self.hear_refusals();
+        self.review();
         let mut outbound = self.wire.link.outbound();
         let failure = outbound.mqtt().and_then(|one| one.failure().cloned());
         drop(outbound);
@@ -309,75 +303,6 @@ impl Connection {
         self.in_batch(|inbound, executor| inbound.timeout(now_ms, executor));
         self.wire.link.rest(now_ms);
         self.wire.flush();
-    }
-
-    fn on_stop(&mut self) {
-        let now_ms = self.wire.node.clock.now_ms();
-        let reason = ReasonCode::ShuttingDown;
-        self.in_batch(|inbound, executor| inbound.close(now_ms, reason, executor));
-    }
-
-    /// Answers the session, which then goes on with the input that it kept meanwhile.
-    async fn answer(&mut self, login: &Login) {
-        let Some(admission) = self.check_login(login).await else {
-            return;
-        };
-        let now_ms = self.wire.node.clock.now_ms();
-        self.in_batch(|inbound, executor| inbound.authenticated(now_ms, admission, executor));
-        self.receive(&[]);
-    }
-
-    /// `None` where the connection ended meanwhile, such as for taking too long.
-    async fn check_login(&mut self, login: &Login) -> Option<Admission> {
-        let (users, service) = (Arc::clone(&self.wire.node.users), Arc::clone(&self.service));
-        let from = self.address();
-        let mut admitted = pin!(login::admit(&users, &service, login, from));
-        let verdict = loop {
-            tokio::select! {
-                verdict = admitted.as_mut() => break verdict,
-                () = tokio::time::sleep_until(self.deadline()) => self.on_time(),
-            }
-            if self.end.is_some() {
-                return None;
-            }
-        };
-        Some(match verdict {
-            Ok(user) => {
-                self.rights = Rights::of(user.clone());
-                self.wire.link.set_shard(Arc::clone(&service.shard));
-                let data = None;
-                Admission::Granted { user, data }
-            }
-            Err(refused) => {
-                self.tell_of_refusal(login, refused);
-                let reason = refused.reason;
-                Admission::Refused { reason }
-            }
-        })
-    }
-
-    /// Where the client is, as far as its rights go.
-    fn address(&self) -> IpAddr {
-        let is_foreign = |websocket: &WebSocket| websocket.is_foreign();
-        if self.websocket.as_deref().is_some_and(is_foreign) {
-            // A page of another machine that is open in a browser of this one.
-            IpAddr::V4(Ipv4Addr::UNSPECIFIED)
-        } else {
-            self.wire.link.peer.ip()
-        }
-    }
-
-    fn tell_of_refusal(&self, login: &Login, refused: Refused) {
-        log::warn(
-            "login refused",
-            &[
-                ("connection", &self.wire.link.id),
-                ("peer", &self.wire.link.peer),
-                ("client_id", &Escaped(&login.client_id)),
-                ("user", &Escaped(login.user.as_deref().unwrap_or_default())),
-                ("why", &refused.advice),
-            ],
-        );
     }
 
     /// The connection is over: its session hears of it, if the shard does not know yet.
@@ -423,7 +348,7 @@ impl Connection {
             &[
                 ("connection", &self.wire.link.id),
                 ("peer", &self.wire.link.peer),
-                ("client_id", &Escaped(self.inbound.client_id())),
+                ("client_id", &admission::shown(self.inbound.client_id())),
                 ("user", self.rights.user()),
                 ("why", &why),
             ],
@@ -434,6 +359,7 @@ impl Connection {
 impl Drop for Connection {
     /// However the task ends, by a panic or with the runtime too, nobody keeps anything of it.
     fn drop(&mut self) {
+        self.service.open.fetch_sub(1, Ordering::Relaxed);
         self.leave();
     }
 }

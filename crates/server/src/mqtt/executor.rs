@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use menzil_core::{Command, SessionRequest, TopicPublish};
+use menzil_core::{Command, SessionRequest, TopicPublish, TopicRights};
 use menzil_mqtt::{Action, CloseReason, Login, Outgoing, Permission, Sink};
 
 use super::rights::Rights;
@@ -145,6 +145,10 @@ impl Sink for Executor<'_> {
 
     fn may_subscribe(&mut self, filter: &[u8]) -> Permission {
         self.rights.may_subscribe(filter)
+    }
+
+    fn rights(&mut self) -> Option<Arc<TopicRights>> {
+        self.rights.topics()
     }
 
     fn answered(&mut self) -> u64 {

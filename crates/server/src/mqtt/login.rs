@@ -3,13 +3,34 @@
 use std::net::IpAddr;
 
 use menzil_model::Name;
-use menzil_mqtt::Login;
 use menzil_mqtt::codec::ReasonCode;
+use menzil_mqtt::{AuthStep, Login, SCRAM_SHA_256, ScramExchange, ScramFirst};
 
 use super::Service;
 use crate::Secret;
 use crate::config::Anonymous;
-use crate::users::{LoginRefused, Users, is_loopback};
+use crate::entropy::entropy;
+use crate::users::{LoginRefused, Stamp, Users, is_loopback};
+
+/// Who a client has proved to be.
+#[derive(Clone, Debug)]
+pub(super) struct Identity {
+    pub(super) user: Name,
+    /// Of the credentials that it was checked against; `None` where it is anonymous.
+    pub(super) stamp: Option<Stamp>,
+}
+
+/// How far a login is, and what its method says to the client.
+pub(super) enum Progress {
+    Proved(Identity, Option<Vec<u8>>),
+    Challenged(Box<Challenge>, Vec<u8>),
+}
+
+/// What the client's next AUTH is checked with.
+pub(super) struct Challenge {
+    exchange: ScramExchange,
+    stamp: Option<Stamp>,
+}
 
 /// Why a client is not let in: what it is told, and what the log is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,31 +43,86 @@ pub(super) struct Refused {
 pub(super) async fn admit(
     users: &Users,
     service: &Service,
-    login: &Login,
+    (login, challenge): (&Login, Option<Box<Challenge>>),
     from: IpAddr,
-) -> Result<Name, Refused> {
-    if login.step.is_some() {
-        return Err(Refused {
-            reason: ReasonCode::BadAuthenticationMethod,
-            advice: "the client wants an authentication method, and there is none",
-        });
+) -> Result<Progress, Refused> {
+    if let Some(step) = &login.step {
+        return match challenge {
+            None => begin_scram(users, step),
+            Some(challenge) => finish_scram(users, *challenge, step, from),
+        };
     }
     let Some(user) = &login.user else {
         // A password alone (5.0) says nothing of who it is.
         return anonymous(service, from);
     };
+    let stamp = users.stamp(user);
+    if stamp.is_none()
+        && service.unknown_as_anonymous
+        && let Ok(progress) = anonymous(service, from)
+    {
+        return Ok(progress);
+    }
     let password = login
         .password
         .as_ref()
         .map_or(&[][..], |one| one.as_bytes());
     users
-        .login(user, Secret::new(password), from)
-        .await
-        .map(|()| Name::cut(user))
-        .map_err(Refused::from)
+        .login_over_mqtt(user, Secret::new(password), from)
+        .await?;
+    Ok(Progress::Proved(identity(users, user, stamp, from)?, None))
 }
 
-fn anonymous(service: &Service, from: IpAddr) -> Result<Name, Refused> {
+fn begin_scram(users: &Users, step: &AuthStep) -> Result<Progress, Refused> {
+    if step.method != SCRAM_SHA_256 || !users.has_scram() {
+        return Err(Refused {
+            reason: ReasonCode::BadAuthenticationMethod,
+            advice: "the one authentication method is SCRAM-SHA-256, for users that were made with \
+                     `menzil hash-password --scram`",
+        });
+    }
+    let first = ScramFirst::read(&step.data).map_err(|_| Refused {
+        reason: ReasonCode::BadCredentials,
+        advice: "its authentication data is not n,,n=USER,r=NONCE",
+    })?;
+    let stamp = users.stamp(first.user());
+    let credentials = users.scram(first.user()).ok_or(LoginRefused::Credentials)?;
+    let (exchange, data) = first.answer(credentials, entropy());
+    Ok(Progress::Challenged(
+        Box::new(Challenge { exchange, stamp }),
+        data,
+    ))
+}
+
+fn finish_scram(
+    users: &Users,
+    Challenge { exchange, stamp }: Challenge,
+    step: &AuthStep,
+    from: IpAddr,
+) -> Result<Progress, Refused> {
+    let user = exchange.user().to_vec();
+    let data = exchange
+        .finish(&step.data)
+        .map_err(|_| LoginRefused::Credentials)?;
+    Ok(Progress::Proved(
+        identity(users, &user, stamp, from)?,
+        Some(data),
+    ))
+}
+
+/// The stamp is from before the check, during which the users may have been read anew.
+fn identity(
+    users: &Users,
+    user: &[u8],
+    stamp: Option<Stamp>,
+    from: IpAddr,
+) -> Result<Identity, LoginRefused> {
+    users.still_holds(user, stamp.ok_or(LoginRefused::Credentials)?, from)?;
+    let user = Name::cut(user);
+    Ok(Identity { user, stamp })
+}
+
+fn anonymous(service: &Service, from: IpAddr) -> Result<Progress, Refused> {
     match service.anonymous {
         Anonymous::Loopback if !is_loopback(from) => Err(Refused {
             reason: ReasonCode::NotAuthorized,
@@ -57,7 +133,10 @@ fn anonymous(service: &Service, from: IpAddr) -> Result<Name, Refused> {
             reason: ReasonCode::NotAuthorized,
             advice: "mqtt_anonymous is \"never\": set user and password in the client",
         }),
-        Anonymous::Loopback | Anonymous::Always => Ok(service.anonymous_user.clone()),
+        Anonymous::Loopback | Anonymous::Always => {
+            let user = service.anonymous_user.clone();
+            Ok(Progress::Proved(Identity { user, stamp: None }, None))
+        }
     }
 }
 
@@ -65,7 +144,7 @@ impl From<LoginRefused> for Refused {
     fn from(refused: LoginRefused) -> Self {
         let reason = match refused {
             LoginRefused::Credentials => ReasonCode::BadCredentials,
-            LoginRefused::NotLoopback => ReasonCode::NotAuthorized,
+            LoginRefused::NotLoopback | LoginRefused::MqttOnly => ReasonCode::NotAuthorized,
             LoginRefused::Busy => ReasonCode::ServerBusy,
         };
         let advice = refused.advice();

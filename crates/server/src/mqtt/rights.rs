@@ -1,38 +1,81 @@
 //! What a client may publish and subscribe to.
 //!
-//! Every user has all rights for now, as over AMQP; only what the server says of itself cannot be
-//! said by others.
+//! Without rules that is everything; but what the server says of itself nobody else may say.
 
+use std::sync::Arc;
+
+use menzil_core::TopicRights;
 use menzil_model::Name;
 use menzil_mqtt::Permission;
+use menzil_mqtt::codec::ReasonCode;
+
+use super::login::Identity;
+use super::service::Terms;
 
 /// The rights of a client that was let in.
 #[derive(Debug)]
-pub(crate) struct Rights {
-    user: Name,
+pub(super) struct Rights {
+    identity: Identity,
+    /// `None` where there are no rules.
+    topics: Option<Arc<TopicRights>>,
 }
 
 impl Rights {
-    /// Those of a user.
-    pub(crate) fn of(user: Name) -> Self {
-        Self { user }
+    /// What stands in their place until then: nothing is asked before a login.
+    pub(super) fn before_login() -> Self {
+        Self {
+            identity: Identity {
+                user: Name::empty(),
+                stamp: None,
+            },
+            topics: None,
+        }
+    }
+
+    /// Those of that client.
+    pub(super) fn of(identity: Identity, client_id: &[u8], terms: &Terms) -> Self {
+        let (user, is_anonymous) = (identity.user.as_bytes(), identity.stamp.is_none());
+        let rules = terms.rules.as_ref();
+        let topics = rules.map(|rules| Arc::new(rules.rights_of(client_id, user, is_anonymous)));
+        Self { identity, topics }
     }
 
     /// Whose they are.
-    pub(crate) fn user(&self) -> &Name {
-        &self.user
+    pub(super) fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// Its user.
+    pub(super) fn user(&self) -> &Name {
+        &self.identity.user
+    }
+
+    /// For those who send to the client.
+    pub(super) fn topics(&self) -> Option<Arc<TopicRights>> {
+        self.topics.clone()
     }
 
     /// Whether the topic is the client's to publish to.
-    #[expect(clippy::unused_self, reason = "users are alike only for now")]
-    pub(crate) fn may_publish(&self, topic: &[u8]) -> bool {
+    pub(super) fn may_publish(&self, topic: &[u8]) -> bool {
         !is_of_the_server(topic)
+            && self
+                .topics
+                .as_ref()
+                .is_none_or(|topics| topics.may_write(topic))
     }
 
     /// Whether the client may have that subscription.
-    #[expect(clippy::unused_self, reason = "users are alike only for now")]
-    pub(crate) fn may_subscribe(&self, _filter: &[u8]) -> Permission {
-        Permission::Granted
+    pub(super) fn may_subscribe(&self, filter: &[u8]) -> Permission {
+        match self
+            .topics
+            .as_ref()
+            .and_then(|topics| topics.refusal(filter))
+        {
+            None => Permission::Granted,
+            Some(code) => {
+                Permission::Denied(ReasonCode::new(code).unwrap_or(ReasonCode::NotAuthorized))
+            }
+        }
     }
 }
 
@@ -48,7 +91,7 @@ mod tests {
 
     #[test]
     fn what_the_server_says_of_itself_nobody_else_says() {
-        let rights = Rights::of(Name::empty());
+        let rights = Rights::before_login();
         for topic in ["$SYS", "$SYS/", "$SYS/broker/uptime"] {
             assert!(!rights.may_publish(topic.as_bytes()), "{topic}");
         }

@@ -1,16 +1,23 @@
 //! What the connections of a listener have in common.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
 use menzil_core::SessionSettings;
-use menzil_model::{Map, Name};
+use menzil_model::Name;
 use menzil_mqtt::MqttConfig;
+use menzil_mqtt::codec::{Qos, ReasonCode, TextPolicy, Version};
+use parking_lot::Mutex;
 
-use crate::config::{Anonymous, Settings};
+use super::TopicRules;
+use crate::config::{Anonymous, MQTT_VERSIONS, MqttListener, Redirect, Settings};
+use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 
 /// See the module.
 pub(crate) struct Service {
+    /// The listener's.
+    pub(crate) name: String,
     pub(crate) config: Arc<MqttConfig>,
     /// Of the virtual host that its clients are in.
     pub(crate) shard: Arc<ShardDriver>,
@@ -18,27 +25,104 @@ pub(crate) struct Service {
     pub(crate) anonymous: Anonymous,
     /// Who they are.
     pub(crate) anonymous_user: Name,
+    /// Those whose user name nobody has are among them.
+    pub(crate) unknown_as_anonymous: bool,
+    /// Connections now, and at most.
+    pub(crate) open: AtomicUsize,
+    pub(crate) connections_max: usize,
+    terms: Mutex<Arc<Terms>>,
+    reloads: AtomicU32,
+    /// The last second of uptime in which denials were logged, and how many.
+    denials_logged: Mutex<(u64, u32)>,
+}
+
+/// What of it a reload changes.
+pub(crate) struct Terms {
+    /// `None` where everybody may do everything.
+    pub(super) rules: Option<Arc<TopicRules>>,
+    /// All clients are sent away, with that code.
+    pub(super) redirect: Option<ReasonCode>,
+    /// Where to.
+    pub(super) server_reference: Option<String>,
 }
 
 impl Service {
     /// `None` without the virtual host, which the settings make sure of.
-    pub(crate) fn new(settings: &Settings, shards: &Map<Name, Arc<ShardDriver>>) -> Option<Self> {
+    pub(crate) fn new(
+        node: &Node,
+        listener: &MqttListener,
+        rules: Option<Arc<TopicRules>>,
+    ) -> Option<Self> {
+        let settings = &listener.settings;
         let named = Some(&settings.mqtt_virtual_host).filter(|name| !name.is_empty());
         let virtual_host = named.or_else(|| settings.virtual_hosts.first())?;
-        let shard = shards.get(virtual_host.as_bytes())?;
+        let shard = node.shards.get(virtual_host.as_bytes())?;
         Some(Self {
-            config: Arc::new(config(settings)),
+            name: listener.name.clone(),
+            config: Arc::new(config(settings, other_exchange(&node.settings, listener))),
             shard: Arc::clone(shard),
             anonymous: settings.mqtt_anonymous,
             anonymous_user: Name::cut(settings.mqtt_anonymous_user.as_bytes()),
+            unknown_as_anonymous: settings.mqtt_unknown_as_anonymous,
+            open: AtomicUsize::new(0),
+            connections_max: settings.connections_max,
+            terms: Mutex::new(Arc::new(Terms::new(settings, rules))),
+            reloads: AtomicU32::new(0),
+            denials_logged: Mutex::default(),
         })
+    }
+
+    pub(super) fn terms(&self) -> Arc<Terms> {
+        Arc::clone(&self.terms.lock())
+    }
+
+    /// Connections see it when they are next woken, or read something.
+    pub(crate) fn set_terms(&self, terms: Terms) {
+        *self.terms.lock() = Arc::new(terms);
+        self.reloads.fetch_add(1, Ordering::Release);
+    }
+
+    /// How often that was done.
+    pub(super) fn reloads(&self) -> u32 {
+        self.reloads.load(Ordering::Acquire)
+    }
+
+    /// A client that is closed for a denied publish comes back at once and does it again.
+    pub(super) fn may_log_denial(&self, uptime_ms: u64) -> bool {
+        let mut logged = self.denials_logged.lock();
+        let second = uptime_ms / 1000;
+        let before = if logged.0 == second { logged.1 } else { 0 };
+        *logged = (second, before.saturating_add(1));
+        before < DENIALS_LOGGED_A_SECOND
+    }
+}
+
+impl Terms {
+    /// Of a listener with these settings.
+    pub(crate) fn new(settings: &Settings, rules: Option<Arc<TopicRules>>) -> Self {
+        Self {
+            rules,
+            redirect: match settings.mqtt_redirect {
+                Redirect::Off => None,
+                Redirect::Temporary => Some(ReasonCode::UseAnotherServer),
+                Redirect::Permanent => Some(ReasonCode::ServerMoved),
+            },
+            server_reference: if_set(&settings.mqtt_server_reference),
+        }
     }
 }
 
 /// What a shard is to know of sessions.
 pub(crate) fn session_settings(settings: &Settings) -> SessionSettings {
+    let listeners = settings.listeners_of_mqtt().unwrap_or_default();
     SessionSettings {
         exchange: settings.mqtt_exchange.clone(),
+        other_exchanges: listeners
+            .iter()
+            .filter_map(|one| other_exchange(settings, one))
+            .collect(),
+        sender_headers: settings.mqtt_sender_headers,
+        translation: settings.mqtt_translation.into(),
         messages_max: settings.mqtt_session_messages_max,
         bytes_max: settings.mqtt_session_bytes_max.0,
         limit: settings.mqtt_session_limit.into(),
@@ -47,16 +131,22 @@ pub(crate) fn session_settings(settings: &Settings) -> SessionSettings {
         retained_max: settings.mqtt_retained_max,
         retained_bytes_max: settings.mqtt_retained_bytes_max.0,
         expiry_max: settings.mqtt_session_expiry_max,
-        ..SessionSettings::default()
+        queue_qos0: settings.mqtt_queue_qos0,
     }
 }
 
-fn config(settings: &Settings) -> MqttConfig {
-    let defaults = MqttConfig::default();
+fn config(settings: &Settings, exchange: Option<Name>) -> MqttConfig {
+    let all = MQTT_VERSIONS.into_iter().zip(Version::ALL);
+    let spoken = all.filter(|(name, _)| settings.mqtt_versions.iter().any(|one| one == name));
     let packet_bytes_max = u32::try_from(settings.mqtt_packet_bytes_max.0).unwrap_or(u32::MAX);
     MqttConfig {
+        versions: spoken.map(|(_, version)| version).collect(),
+        exchange,
         connect_ms: settings.handshake_timeout_seconds.saturating_mul(1000),
-        connect_bytes_max: defaults.connect_bytes_max.min(packet_bytes_max),
+        connect_bytes_max: settings
+            .mqtt_connect_bytes_max
+            .as_u32()
+            .min(packet_bytes_max),
         packet_bytes_max,
         message_bytes_max: settings.message_bytes_max.0,
         chunk_bytes: crate::server::chunk_bytes(settings),
@@ -68,6 +158,36 @@ fn config(settings: &Settings) -> MqttConfig {
         session_expiry_max_s: settings.mqtt_session_expiry_max,
         reason_strings: settings.mqtt_reason_strings,
         dollar_topics: settings.mqtt_dollar_topics,
-        ..defaults
+        qos_max: Qos::new(settings.mqtt_qos_max).unwrap_or(Qos::ExactlyOnce),
+        retain_available: settings.mqtt_retain,
+        wildcard_available: settings.mqtt_wildcards,
+        subscription_ids_available: settings.mqtt_subscription_ids,
+        shared_available: settings.mqtt_shared_subscriptions,
+        assigns_client_ids: settings.mqtt_assigns_client_ids,
+        response_information: if_set(&settings.mqtt_response_information),
+        server_reference: if_set(&settings.mqtt_server_reference),
+        optional_codes: settings.mqtt_optional_codes,
+        denied_before_5: settings.mqtt_denied_before_5.into(),
+        refused_before_5: settings.mqtt_refused_before_5.into(),
+        text: if settings.mqtt_control_characters {
+            TextPolicy::Any
+        } else {
+            TextPolicy::Plain
+        },
+        topic_levels_max: settings.mqtt_topic_levels_max,
+        checks_payload_format: settings.mqtt_checks_payload_format,
+        lets_subscription_ids_pass: settings.mqtt_ignores_published_ids,
     }
 }
+
+/// The listener's exchange, where it is not the usual one.
+fn other_exchange(common: &Settings, listener: &MqttListener) -> Option<Name> {
+    let own = &listener.settings.mqtt_exchange;
+    (*own != common.mqtt_exchange).then(|| Name::cut(own.as_bytes()))
+}
+
+fn if_set(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
+}
+
+const DENIALS_LOGGED_A_SECOND: u32 = 10;

@@ -16,9 +16,9 @@ use crate::Secret;
 pub struct PasswordHash(String);
 
 /// Memory that one check may take, so that an entry of the file cannot ask for all of it.
-const MEMORY_KIB_MAX: u32 = 256 * 1024;
+pub(super) const MEMORY_KIB_MAX: u32 = 256 * 1024;
 /// Passes over that memory.
-const PASSES_MAX: u32 = 16;
+pub(super) const PASSES_MAX: u32 = 16;
 
 impl PasswordHash {
     /// Hashes a password with a fresh salt.

@@ -58,12 +58,14 @@ fn answer(request: &[u8]) -> Result<Accepted, Refused> {
         Ok(httparse::Status::Partial) => return Err(bad("a request that ends too early")),
         Err(_) => return Err(bad("no HTTP request")),
     }
-    if parsed.method != Some("GET") || parsed.version != Some(1) {
-        return Err(bad("not GET of HTTP/1.1"));
-    }
     let target = parsed.path.unwrap_or_default();
     if target.split('?').next() != Some(PATH) {
-        return Err(refuse("404 Not Found", "another path than /mqtt"));
+        let why =
+            "nothing is here but MQTT over WebSocket at /mqtt: there is no management API yet";
+        return Err(refuse("404 Not Found", why));
+    }
+    if parsed.method != Some("GET") || parsed.version != Some(1) {
+        return Err(bad("not GET of HTTP/1.1"));
     }
     let has = |name, token| has_token(parsed.headers, name, token);
     if !has("upgrade", "websocket") || !has("connection", "upgrade") {

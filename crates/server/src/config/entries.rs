@@ -1,0 +1,157 @@
+//! The tables of the settings file: one for each user, each further listener and each topic rule.
+
+use toml::de::{DeTable, DeValue};
+use toml::{Table, Value};
+
+use super::file::{Complaint, Key, keys_of, line_of, placed};
+use super::rules::Rule;
+use super::{listeners, topics};
+
+/// One of them, and where it and its keys stand.
+struct Entry<'a> {
+    /// With the setting before it.
+    name: String,
+    line: usize,
+    keys: Vec<Key>,
+    values: Option<&'a Table>,
+}
+
+/// Looks at all of them; `file` is what `text` reads as.
+pub(super) fn check(text: &str, file: &Table) -> Result<(), Complaint> {
+    let Ok(placed) = DeTable::parse(text) else {
+        return Ok(());
+    };
+    let entries = |setting: &str| {
+        let both = placed.get_ref().get(setting).zip(file.get(setting));
+        both.map_or_else(Vec::new, |(written, read)| {
+            entries(setting, (written.get_ref(), read), text)
+        })
+    };
+    for entry in entries("users") {
+        let way_out = format!(
+            "`menzil hash-password {}` prints the whole entry",
+            entry.own_name()
+        );
+        entry.check(rule_of_user, &["password_hash"], &way_out)?;
+    }
+    for entry in entries("mqtt_listeners") {
+        // It is a word of the line that says where the server listens.
+        if entry
+            .own_name()
+            .contains(|one: char| !one.is_ascii_alphanumeric() && one != '_')
+        {
+            return Err(at(
+                entry.line,
+                format!(
+                    "{}: a listener's name has letters, digits and _ only",
+                    entry.name
+                ),
+            ));
+        }
+        entry.check(
+            listeners::rule_of,
+            &["address"],
+            "the least is address = \"HOST:PORT\"",
+        )?;
+    }
+    for entry in entries("mqtt_topics") {
+        entry.check(
+            topics::rule_of,
+            &["filter", "access"],
+            "the least is filter = \"a/#\" and access = \"read\"",
+        )?;
+    }
+    Ok(())
+}
+
+/// Those of one setting, a table or a list of them, from the top down.
+fn entries<'a>(
+    setting: &str,
+    (written, read): (&DeValue<'_>, &'a Value),
+    text: &str,
+) -> Vec<Entry<'a>> {
+    let entry = |name, line, written: &DeValue<'_>, read: Option<&'a Value>| Entry {
+        name,
+        line,
+        keys: written
+            .as_table()
+            .map_or_else(Vec::new, |keys| keys_of(keys, text)),
+        values: read.and_then(Value::as_table),
+    };
+    let mut all = Vec::new();
+    for (key, one) in written.as_table().into_iter().flatten() {
+        let Key { line, name } = placed(key, text);
+        all.push(entry(
+            format!("{setting}.{name}"),
+            line,
+            one.get_ref(),
+            read.get(&name),
+        ));
+    }
+    for (index, one) in written.as_array().into_iter().flatten().enumerate() {
+        let line = line_of(text, one.span().start);
+        all.push(entry(
+            setting.to_owned(),
+            line,
+            one.get_ref(),
+            read.get(index),
+        ));
+    }
+    all.sort_by_key(|entry| entry.line);
+    all
+}
+
+impl Entry<'_> {
+    fn own_name(&self) -> &str {
+        self.name.split_once('.').map_or("", |(_, name)| name)
+    }
+
+    fn check(
+        &self,
+        rule_of: fn(&str) -> Result<Rule, String>,
+        needed: &[&str],
+        way_out: &str,
+    ) -> Result<(), Complaint> {
+        let entry = &self.name;
+        let Some(values) = self.values else {
+            return Err(at(self.line, format!("{entry} is no table; {way_out}")));
+        };
+        for Key { line, name } in &self.keys {
+            let rule = rule_of(name).map_err(|hint| {
+                at(
+                    *line,
+                    format!("unknown setting `{name}` of {entry}: {hint}"),
+                )
+            })?;
+            if let Some(value) = values.get(name) {
+                rule.check(&format!("{entry}.{name}"), value)
+                    .map_err(|what| at(*line, what))?;
+            }
+        }
+        match needed.iter().find(|key| !values.contains_key(**key)) {
+            Some(key) => Err(at(self.line, format!("{entry} has no {key}; {way_out}"))),
+            None => Ok(()),
+        }
+    }
+}
+
+fn rule_of_user(key: &str) -> Result<Rule, String> {
+    match key {
+        "password_hash" => Ok(Rule::Hash),
+        "scram_sha_256" => Ok(Rule::Scram),
+        "mqtt_only" => Ok(Rule::Truth),
+        "tags" => Ok(Rule::Names),
+        _ => Err(
+            "a user has password_hash, scram_sha_256, mqtt_only and tags; \
+                  `menzil hash-password` prints the whole entry"
+                .to_owned(),
+        ),
+    }
+}
+
+fn at(line: usize, what: String) -> Complaint {
+    Complaint {
+        line: Some(line),
+        what,
+    }
+}

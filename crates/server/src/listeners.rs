@@ -1,0 +1,85 @@
+//! All listeners of a server: bound before the data folder is opened, served once it is recovered.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+
+use crate::config::{MqttListener, Settings};
+use crate::driver::Node;
+use crate::driver::link::Protocol;
+use crate::listener::{self, Speaks};
+use crate::log;
+use crate::mqtt::{Service, TopicRules};
+
+/// See the module. One that is off has no socket.
+pub(crate) struct Listeners {
+    amqp: Option<TcpListener>,
+    mqtt: Vec<(MqttListener, Option<TcpListener>)>,
+    rules: Option<Arc<TopicRules>>,
+}
+
+impl Listeners {
+    pub(crate) async fn bind(settings: &Settings) -> Result<Self, String> {
+        let rules = TopicRules::load(settings)?.map(Arc::new);
+        let amqp = listener::bind("amqp", &settings.amqp).await?;
+        let mut mqtt = Vec::new();
+        for one in settings.listeners_of_mqtt()? {
+            let socket = listener::bind(&one.name, &one.address).await?;
+            mqtt.push((one, socket));
+        }
+        Ok(Self { amqp, mqtt, rules })
+    }
+
+    /// Each by its setting, with where it listens and, if it is one of MQTT, what holds there.
+    pub(crate) fn each(
+        &self,
+    ) -> impl Iterator<Item = (&str, Option<SocketAddr>, Option<&Settings>)> {
+        let address = |socket: &Option<TcpListener>| socket.as_ref()?.local_addr().ok();
+        let mqtt = self
+            .mqtt
+            .iter()
+            .map(move |(one, socket)| (one.name.as_str(), address(socket), Some(&one.settings)));
+        std::iter::once(("amqp", address(&self.amqp), None)).chain(mqtt)
+    }
+
+    /// Starts to accept. Returns what a reload has to reach.
+    pub(crate) fn serve(
+        self,
+        node: &Arc<Node>,
+        tasks: &mut Vec<JoinHandle<()>>,
+    ) -> Vec<Arc<Service>> {
+        let mut start = |socket: TcpListener, protocol: &str, speaks: Speaks| {
+            if let Ok(address) = socket.local_addr() {
+                log::info(
+                    "listening",
+                    &[("protocol", &protocol), ("address", &address)],
+                );
+            }
+            tasks.push(tokio::spawn(listener::accept_loop(
+                Arc::clone(node),
+                socket,
+                speaks,
+            )));
+        };
+        if let Some(socket) = self.amqp {
+            start(socket, "amqp 0-9-1", Speaks::Amqp);
+        }
+        let mut services = Vec::new();
+        for (one, socket) in self.mqtt {
+            let service = Service::new(node, &one, self.rules.clone()).map(Arc::new);
+            let Some((socket, service)) = socket.zip(service) else {
+                continue;
+            };
+            let (name, protocol) = if one.is_websocket {
+                ("mqtt over websocket", Protocol::MqttWs)
+            } else {
+                ("mqtt", Protocol::Mqtt)
+            };
+            start(socket, name, Speaks::Mqtt(Arc::clone(&service), protocol));
+            services.push(service);
+        }
+        services
+    }
+}

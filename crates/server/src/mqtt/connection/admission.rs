@@ -1,0 +1,156 @@
+//! Letting a client in, and looking at it again when the settings were read anew.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use menzil_model::Escaped;
+use menzil_mqtt::codec::ReasonCode;
+use menzil_mqtt::{Admission, Login};
+
+use super::super::login::{self, Identity, Progress, Refused};
+use super::super::rights::Rights;
+use super::super::service::Terms;
+use super::Connection;
+use crate::log;
+use crate::websocket::WebSocket;
+
+impl Connection {
+    /// Answers the session, which then goes on with the input that it kept meanwhile.
+    pub(super) async fn answer(&mut self, login: &Login) {
+        let terms = self.service.terms();
+        if let Some(reason) = terms.redirect {
+            self.send_away(reason, &terms);
+            return;
+        }
+        let admission = match self.check_login(login).await {
+            None => return,
+            Some(Ok(Progress::Proved(identity, data))) => {
+                let user = identity.user.clone();
+                // Who proves itself anew keeps its rights, or is another and has to go.
+                if !login.is_renewal {
+                    self.take_on(identity);
+                }
+                Admission::Granted { user, data }
+            }
+            Some(Ok(Progress::Challenged(challenge, data))) => {
+                self.challenge = Some(challenge);
+                Admission::Challenge { data }
+            }
+            Some(Err(Refused { reason, advice })) => {
+                let user = login.user.as_deref().unwrap_or_default();
+                self.warn("login refused", user, ("why", &advice));
+                Admission::Refused { reason }
+            }
+        };
+        let now_ms = self.wire.node.clock.now_ms();
+        self.in_batch(|inbound, executor| inbound.authenticated(now_ms, admission, executor));
+        self.receive(&[]);
+    }
+
+    /// `None` where the connection ended meanwhile, such as for taking too long.
+    async fn check_login(&mut self, login: &Login) -> Option<Result<Progress, Refused>> {
+        let (users, service) = (Arc::clone(&self.wire.node.users), Arc::clone(&self.service));
+        let (from, challenge) = (self.address(), self.challenge.take());
+        let mut admitted = pin!(login::admit(&users, &service, (login, challenge), from));
+        while self.end.is_none() {
+            tokio::select! {
+                verdict = admitted.as_mut() => return Some(verdict),
+                () = tokio::time::sleep_until(self.deadline()) => self.on_time(),
+            }
+        }
+        None
+    }
+
+    fn take_on(&mut self, identity: Identity) {
+        self.rights = Rights::of(identity, self.inbound.client_id(), &self.service.terms());
+        self.wire.link.set_shard(Arc::clone(&self.service.shard));
+    }
+
+    /// Where there was a reload, the client has what it would have if it came now.
+    pub(super) fn review(&mut self) {
+        let reloads = self.service.reloads();
+        if reloads == self.reloads || self.wire.link.shard().is_none() {
+            return;
+        }
+        self.reloads = reloads;
+        let (terms, identity) = (self.service.terms(), self.rights.identity().clone());
+        let user = identity.user.as_bytes();
+        let users = &self.wire.node.users;
+        let holds = identity
+            .stamp
+            .map(|stamp| users.still_holds(user, stamp, self.address()));
+        let end = if let Some(Err(refused)) = holds {
+            self.warn("login holds no more", user, ("why", &refused.advice()));
+            Some(ReasonCode::NotAuthorized)
+        } else {
+            terms.redirect
+        };
+        self.rights = Rights::of(identity, self.inbound.client_id(), &terms);
+        self.in_batch(|inbound, executor| inbound.rights_changed(executor));
+        if let Some(reason) = end {
+            self.send_away(reason, &terms);
+        }
+    }
+
+    pub(super) fn on_stop(&mut self) {
+        let terms = self.service.terms();
+        let reason = match terms.server_reference {
+            Some(_) => ReasonCode::UseAnotherServer,
+            None => ReasonCode::ShuttingDown,
+        };
+        self.send_away(reason, &terms);
+    }
+
+    fn send_away(&mut self, reason: ReasonCode, terms: &Terms) {
+        let now_ms = self.wire.node.clock.now_ms();
+        let server = terms.server_reference.as_deref();
+        self.in_batch(|inbound, executor| inbound.redirect(now_ms, reason, server, executor));
+    }
+
+    /// Where the client is, as far as its rights go.
+    fn address(&self) -> IpAddr {
+        if self.websocket.as_deref().is_some_and(WebSocket::is_foreign) {
+            // A page of another machine that is open in a browser of this one.
+            IpAddr::V4(Ipv4Addr::UNSPECIFIED)
+        } else {
+            self.wire.link.peer.ip()
+        }
+    }
+
+    /// Counts all, and logs the first of a connection unless many others did just now.
+    pub(super) fn tell_of_denial(&mut self, count: u64, topic: &[u8]) {
+        let node = &self.wire.node;
+        node.mqtt_denied.fetch_add(count, Ordering::Relaxed);
+        if !self.is_denial_told && self.service.may_log_denial(node.clock.uptime_ms()) {
+            self.is_denial_told = true;
+            let what = "publish denied; no other of this connection is logged";
+            self.warn(
+                what,
+                self.rights.user().as_bytes(),
+                ("topic", &shown(topic)),
+            );
+        }
+    }
+
+    fn warn(&self, what: &str, user: &[u8], more: log::Field<'_>) {
+        log::warn(
+            what,
+            &[
+                ("connection", &self.wire.link.id),
+                ("peer", &self.wire.link.peer),
+                ("client_id", &shown(self.inbound.client_id())),
+                ("user", &shown(user)),
+                more,
+            ],
+        );
+    }
+}
+
+/// As much of a name that a client chose as a log line has room for.
+pub(super) fn shown(name: &[u8]) -> Escaped<'_> {
+    Escaped(name.get(..SHOWN_BYTES_MAX).unwrap_or(name))
+}
+
+const SHOWN_BYTES_MAX: usize = 256;

@@ -1,0 +1,67 @@
+//! SIGHUP: users, rules of topics and redirections are read anew, all of them or none.
+
+use std::sync::Arc;
+
+use toml::{Table, Value};
+
+use crate::config::{self, Settings, Sources};
+use crate::driver::Node;
+use crate::log;
+use crate::mqtt::{Service, Terms, TopicRules};
+
+/// Reads files, so not for a connection's task. The log says how it went.
+pub(crate) fn reload(node: &Node, services: &[Arc<Service>], sources: &Sources) {
+    match try_reload(node, services, sources) {
+        Ok(()) => log::info("reloaded users, topic rules and redirections", &[]),
+        Err(why) => log::error("not reloaded: everything stays as it was", &[("why", &why)]),
+    }
+}
+
+fn try_reload(node: &Node, services: &[Arc<Service>], sources: &Sources) -> Result<(), String> {
+    let settings = config::load(sources).map_err(|error| error.to_string())?;
+    let listeners = settings.listeners_of_mqtt()?;
+    let rules = TopicRules::load(&settings)?.map(Arc::new);
+    // The last that can fail, and the first that changes something.
+    node.users.reload(&settings)?;
+    for service in services {
+        let own = listeners.iter().find(|one| one.name == service.name);
+        let own = own.map_or(&settings, |one| &one.settings);
+        service.set_terms(Terms::new(own, rules.clone()));
+    }
+    for link in node.links.lock().values() {
+        link.wake.notify_one();
+    }
+    let running = fixed(&node.settings);
+    for (key, value) in fixed(&settings) {
+        if running.get(&key) != Some(&value) {
+            log::warn("a changed setting needs a restart", &[("setting", &key)]);
+        }
+    }
+    Ok(())
+}
+
+/// The settings that hold from start to stop.
+fn fixed(settings: &Settings) -> Table {
+    let mut all = Table::try_from(settings).unwrap_or_default();
+    all.retain(|key, _| !RELOADED.contains(&key));
+    let listeners = all.get_mut("mqtt_listeners").and_then(Value::as_table_mut);
+    for own in listeners
+        .into_iter()
+        .flatten()
+        .filter_map(|(_, own)| own.as_table_mut())
+    {
+        own.retain(|key, _| !RELOADED.contains(&format!("mqtt_{key}").as_str()));
+    }
+    all
+}
+
+const RELOADED: &[&str] = &[
+    "users",
+    "guest",
+    "loopback_users",
+    "mqtt_password_file",
+    "mqtt_topics",
+    "mqtt_acl_file",
+    "mqtt_redirect",
+    "mqtt_server_reference",
+];
