@@ -4,17 +4,50 @@ import contextlib
 import json
 import os
 import pathlib
+import signal
 import subprocess
+import time
 
 import pytest
 from own_menzil import OwnMenzil
 
+import rawamqp
 import rawmqtt
 
 
 class Node(OwnMenzil):
-    def mqtt(self, client_id="", level=4, **options):
-        return rawmqtt.Client.connect(self.host, self.mqtt_port, client_id, level, **options)
+    def mqtt(self, client_id="", level=4, at=None, **options):
+        """A client that is let in, `at` one of the further listeners."""
+        return rawmqtt.Client.connect(*self.address(at), client_id, level, **options)
+
+    def address(self, at=None):
+        return self.host, self.mqtt_listeners[at] if at else self.mqtt_port
+
+    def knock(self, client_id="c", level=5, at=None, **options):
+        """The CONNACK that such a client gets."""
+        client = rawmqtt.Client(*self.address(at), level)
+        with client.sock:
+            client.send_connect(client_id, **options)
+            return client.connack()
+
+    def amqp(self, **options):
+        return rawamqp.Conn.open(rawamqp.Target(self.host, self.port), **options)
+
+    def configure(self, text):
+        (self.folder / "menzil.toml").write_text(text)
+        self.settings = ["--config", self.folder / "menzil.toml"]
+
+    def reload(self, text=None):
+        """SIGHUP, with that settings file; returns what was logged once it is through."""
+        if text is not None:
+            self.configure(text)
+        log, deadline = self.folder / "log", time.monotonic() + rawmqtt.PATIENCE_SECONDS
+        before = len(log.read_text())
+        self.process.send_signal(signal.SIGHUP)
+        while "reloaded" not in (said := log.read_text()[before:]):
+            assert time.monotonic() < deadline, said
+            time.sleep(0.01)
+        return said
 
     def crash(self):
         self.kill9()
@@ -57,13 +90,27 @@ class Node(OwnMenzil):
 
 @pytest.fixture
 def node(tmp_path_factory):
-    """Starts one with the given settings. Segments are small unless they say otherwise: that starts sooner."""
+    """Starts one with that settings file and settings. Segments are small unless these say no: that starts sooner."""
     with contextlib.ExitStack() as started:
-        def _start(**settings):
+        def _start(file="", **settings):
             settings = {"segment_bytes": "4 MiB", **settings}
             one = Node(tmp_path_factory.mktemp("node") / "data", [f"{key}={value}" for key, value in settings.items()])
             started.callback(one.close)
+            one.configure(file)
             one.start()
             return one
 
         yield _start
+
+
+def user_entry(name, *flags, password="pw"):
+    """For a settings file."""
+    if not os.environ.get("INTEROP_BINARY"):
+        pytest.skip("about Menzil's own settings")
+    command = [os.environ["INTEROP_BINARY"], "hash-password", name, *flags]
+    return subprocess.check_output(command, input=password, text=True, timeout=60)
+
+
+def puback(client, topic, payload=b"x", **options):
+    """The reason code that a publish of QoS 1 gets."""
+    return client.ack(rawmqtt.PUBACK, client.publish(topic, payload, 1, wait=False, **options)).reason
