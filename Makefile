@@ -5,7 +5,7 @@ BIN := target/release/menzil
 TINY_SETTINGS := body_cache_bytes=0;index_page_entries=4;index_bytes_max=0;segment_bytes=65536
 TINY := $(addprefix --set ,$(subst ;, ,$(TINY_SETTINGS)))
 
-.PHONY: run build test lint unit interop bench soak differential
+.PHONY: run build test lint unit interop conformance bench soak differential
 
 run: build
 	$(BIN) server
@@ -13,7 +13,7 @@ run: build
 build:
 	cargo build --release --locked -p menzil
 
-test: lint unit interop
+test: lint unit conformance interop
 
 lint:
 	scripts/lint
@@ -25,6 +25,9 @@ unit:
 interop: build
 	tests/interop/run --broker menzil --binary $(BIN)
 	tests/interop/run --broker menzil --binary $(BIN) $(TINY)
+
+conformance: build
+	tests/conformance/sequences --binary $(BIN)
 
 bench: build
 	scripts/bench
