@@ -63,3 +63,20 @@ def test_a_queue_that_refuses_is_told_to_a_client_of_5(connect, mqtt, name):
     client.publish(topic, b"second", 1, wait=False, packet_id=500)
     assert client.ack(rawmqtt.PUBACK, 500).reason == 0x97
     assert conn.call(channel, "basic.get", queue=queue, no_ack=True).body == b"first"
+
+
+def test_a_delay_holds_for_subscribers_behind_its_exchange_and_not_for_those_before(connect, mqtt, name):
+    conn = connect()
+    channel, exchange, behind, before = conn.channel(), name("x"), name("b"), name("a")
+    conn.call(channel, "exchange.declare", exchange=exchange, type="direct", arguments={"x-delayed": True})
+    conn.call(channel, "exchange.bind", source=exchange, destination="amq.topic", routing_key=behind)
+    conn.call(channel, "exchange.bind", source="amq.topic", destination=exchange, routing_key=before)
+    subscriber = mqtt(client_id=name("s"))
+    subscriber.subscribe((behind, 0), (before, 0))
+    for to, key, body, delay in [
+        (exchange, behind, b"in an hour", 3_600_000), ("amq.topic", before, b"at once", 3_600_000), (exchange, behind, b"soon", 1),
+    ]:
+        conn.publish(channel, to, key, body, props={"headers": {"x-delay": delay}}, mandatory=to == exchange)
+    assert subscriber.payloads(2) == [b"at once", b"soon"]
+    subscriber.silence()
+    conn.call(channel, "exchange.delete", exchange=exchange)
