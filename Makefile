@@ -37,3 +37,4 @@ soak:
 
 differential: build
 	scripts/differential
+	tests/differential/mqtt/differential --binary $(BIN)

@@ -14,6 +14,8 @@ from own_menzil import OwnMenzil
 import rawamqp
 import rawmqtt
 
+WRITES, SYNCS = "pwrite64,pwritev,pwritev2", "fdatasync"
+
 
 class Node(OwnMenzil):
     def mqtt(self, client_id="", level=4, at=None, **options):
@@ -86,6 +88,14 @@ class Node(OwnMenzil):
                 yield
             finally:
                 tracer.kill()
+
+    @contextlib.contextmanager
+    def killed_behind_a_slow_disk(self):
+        """Writes are held up within the block; at its end come SIGKILL and a new start."""
+        with self.fault(WRITES, "delay_enter=150ms"):
+            yield
+            self.kill9()
+        self.start()
 
 
 @pytest.fixture

@@ -116,6 +116,13 @@ def test_m04_a_retained_copy_has_the_identifier_of_its_subscription(mqtt, name, 
         assert [identified(client), identified(client)] == [(b"waited", [42, 43]), (b"live", [42, 43])]
 
 
+def test_m04_the_same_identifier_comes_once_for_each_subscription(mqtt, name):
+    topic, client = name("t"), mqtt(level=5)
+    client.subscribe((topic, 1), (f"{topic}/#", 1), properties=rawmqtt.prop(0x0B, 7, "v"))
+    mqtt().publish(topic, b"live", 1)
+    assert identified(client) == (b"live", [7, 7]), "MQTT-3.3.4-4"
+
+
 def identified(client):
     message = client.message(finish=True)
     return message.payload, sorted(rawmqtt.properties_of(message.properties).get(0x0B, []))

@@ -9,12 +9,10 @@ import contextlib
 import pytest
 from conftest import declare, get_all
 from mqtt_fixtures import BOTH_LEVELS, durable, mqtt, mqtt_address  # noqa: F401
-from mqtt_node import node  # noqa: F401
+from mqtt_node import SYNCS, WRITES, node  # noqa: F401
 from mqtt_peers import GONE, Publisher, Subscriber
 
 import rawmqtt
-
-WRITES, SYNCS = "pwrite64,pwritev,pwritev2", "fdatasync"
 
 
 @BOTH_LEVELS
@@ -71,10 +69,8 @@ def test_a_clean_session_wipes_what_is_on_disk(node, level):
     old.ack(rawmqtt.PUBREC, 7)
     old.disconnect()
     own.mqtt().publish("old", b"queued", 1)
-    # With a slow disk, a CONNACK that does not wait for the commit comes before the write.
-    with own.fault(WRITES, "delay_enter=200ms"), own.mqtt("client", level, present=False, clean=True).sock:
-        own.kill9()
-    own.start()
+    with own.killed_behind_a_slow_disk():
+        own.mqtt("client", level, present=False, clean=True)
     host = own.virtual_host()
     assert (host["sessions"], host["subscriptions"], host["session_messages"]) == (0, 0, 0)
     new = own.mqtt("client", present=False, **durable(level))
