@@ -43,6 +43,8 @@ pub struct Outbound {
     stage: Stage,
     committed: u64,
     answers: VecDeque<(u64, Answer)>,
+    /// The highest index that an answer has waited for.
+    answers_after: u64,
     copies: VecDeque<(u64, Held)>,
     /// Of the last copy.
     template: Option<Box<Template>>,
@@ -74,7 +76,13 @@ enum Stage {
 #[derive(Debug)]
 enum Held {
     Copy(OwnedCopy),
-    Release { packet_id: u16, is_known: bool },
+    Release {
+        packet_id: u16,
+        is_known: bool,
+    },
+    /// Where a SUBACK was decided. Copies may overtake it (MQTT 5.0 §3.8.4), but simple clients
+    /// take the next packet for their answer.
+    Subscribed,
 }
 
 impl Outbound {
@@ -90,6 +98,7 @@ impl Outbound {
             stage: Stage::Before,
             committed: 0,
             answers: VecDeque::new(),
+            answers_after: 0,
             copies: VecDeque::new(),
             template: None,
             aliases: None,
@@ -148,6 +157,10 @@ impl Outbound {
             }
             SessionOutput::Subscribed { packet_id, codes } => {
                 self.answer(after, Answer::Subscribed { packet_id, codes });
+                if !self.answers.is_empty() {
+                    self.copies
+                        .push_back((self.answers_after, Held::Subscribed));
+                }
             }
             SessionOutput::Unsubscribed {
                 packet_id,
@@ -217,6 +230,7 @@ impl Outbound {
         if after <= self.committed && self.answers.is_empty() && self.is_open() {
             self.write_answer(&answer);
         } else {
+            self.answers_after = self.answers_after.max(after);
             self.answers.push_back((after, answer));
             self.release_answers();
         }
@@ -449,7 +463,7 @@ impl Outbound {
                     packet_id,
                     is_known,
                 }),
-                None => {}
+                Some((_, Held::Subscribed)) | None => {}
             }
         }
     }
@@ -532,6 +546,7 @@ impl Outbound {
             self.fail(Fault::new(ReasonCode::PacketTooLarge, text));
         } else if let Answer::Opened { .. } = answer {
             self.stage = Stage::Open;
+            self.release_answers();
             self.release_copies();
         }
     }
