@@ -80,3 +80,20 @@ def test_a_delay_holds_for_subscribers_behind_its_exchange_and_not_for_those_bef
     assert subscriber.payloads(2) == [b"at once", b"soon"]
     subscriber.silence()
     conn.call(channel, "exchange.delete", exchange=exchange)
+
+
+def test_properties_too_large_for_a_frame_keep_no_consumer_from_the_message(connect, mqtt, name):
+    conn = connect()
+    channel, queue, topic = conn.channel(), name(), name("t")
+    declare(conn, channel, queue)
+    conn.call(channel, "queue.bind", queue=queue, exchange="amq.topic", routing_key=topic)
+    subscriber, publisher = mqtt(level=5), mqtt(level=5)
+    subscriber.subscribe((topic, 1))
+    large = b"\x26" + rawmqtt.text("name") + rawmqtt.text("v" * 60_000)
+    publisher.publish(topic, b"body", 1, properties=large * 3)
+    assert subscriber.message(finish=True).properties == large * 3
+    got = conn.call(channel, "basic.get", queue=queue, no_ack=True)
+    assert (got.body, got.props["headers"].plain()) == (b"body", {"x-mqtt-headers-cut": True})
+    publisher.publish(topic, b"body", 1, properties=large * 18, wait=False)
+    assert publisher.expect(rawmqtt.DISCONNECT)[0] == 0x95
+    conn.call(channel, "queue.delete", queue=queue)

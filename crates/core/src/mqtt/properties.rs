@@ -12,6 +12,9 @@
 //! Where it is asked for, `x-mqtt-client-id`, `x-mqtt-user`, `x-mqtt-topic` and `x-mqtt-qos` say who
 //! published what. No user property becomes a header that begins so: a client could pass for another.
 //!
+//! A content header has to fit into one frame, or no consumer could take the message. Headers that
+//! do not fit are left out, and `x-mqtt-headers-cut` says so.
+//!
 //! The other way headers that hold a text, a number or a truth become user properties; tables and
 //! arrays of anything but texts do not, nor do headers that begin with `x-mqtt-`.
 
@@ -109,12 +112,21 @@ pub(crate) fn to_amqp(
     let correlation = forwarded.correlation_data;
     let correlation_id = correlation.filter(|value| is_short(value) && is_text(value));
     let mut headers = Vec::new();
-    put_user_properties(&forwarded.user, &mut headers);
+    let user = forwarded.user.get(..HEADERS_MAX).unwrap_or(&forwarded.user);
+    let mut is_whole = user.len() == forwarded.user.len();
+    // Who published comes first: a client is not to crowd it out.
     if let Some(sender) = sender {
-        sender.put_headers(qos, &mut headers);
+        is_whole &= put_if_it_fits(&mut headers, |out| sender.put_headers(qos, out));
     }
+    is_whole &= put_if_it_fits(&mut headers, |out| put_user_properties(user, out));
     if let Some(data) = correlation.filter(|_| correlation_id.is_none()) {
-        put_header(CORRELATION_HEADER, Value::LongString(data), &mut headers);
+        let data = Value::LongString(data);
+        is_whole &= put_if_it_fits(&mut headers, |out| {
+            put_header(CORRELATION_HEADER, data, out)
+        });
+    }
+    if !is_whole {
+        put_header(b"x-mqtt-headers-cut", Value::Bool(true), &mut headers);
     }
     if let Some(topic) = forwarded.response_topic
         && let Some(key) = translation.key_of(topic)
@@ -135,6 +147,16 @@ pub(crate) fn to_amqp(
     out
 }
 
+fn put_if_it_fits(headers: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>)) -> bool {
+    let before = headers.len();
+    put(headers);
+    let fits = headers.len() <= HEADER_BYTES_MAX;
+    if !fits {
+        headers.truncate(before);
+    }
+    fits
+}
+
 fn put_header(name: &[u8], value: Value<'_>, out: &mut Vec<u8>) {
     out.put_short_string(name);
     write_value(out, value);
@@ -143,7 +165,7 @@ fn put_header(name: &[u8], value: Value<'_>, out: &mut Vec<u8>) {
 /// One header for each name, in the order of their first.
 fn put_user_properties(user: &[(&[u8], &[u8])], out: &mut Vec<u8>) {
     let mut seen: Vec<&[u8]> = Vec::new();
-    for (name, value) in user.iter().take(HEADERS_MAX) {
+    for (name, value) in user {
         let is_name = (1..=Name::BYTES_MAX).contains(&name.len());
         if !is_name || name.starts_with(OWN_PREFIX) || seen.contains(name) {
             continue;
@@ -217,6 +239,7 @@ fn put_user_property(name: &[u8], value: &Value<'_>, out: &mut Vec<u8>) {
     }
     if let Some(text) = text_of(value)
         && utf8(text.as_bytes()).is_some()
+        && out.len() < PROPERTY_BYTES_MAX
     {
         out.put_u8(USER_PROPERTY);
         put_text(name, out);
@@ -270,6 +293,10 @@ fn put_text(text: &[u8], out: &mut Vec<u8>) {
 
 /// Headers and user properties that are carried over.
 const HEADERS_MAX: usize = 1000;
+/// The usual `frame_max`, less room for the other properties and a history of deaths.
+const HEADER_BYTES_MAX: usize = 120 << 10;
+/// An array repeats its name with each item.
+const PROPERTY_BYTES_MAX: usize = 1 << 20;
 
 #[cfg(test)]
 mod tests {

@@ -135,6 +135,7 @@ impl Inbound {
     }
 
     fn check_will(&self, will: &Will<'_>) -> Result<(), Fault> {
+        super::publish::check_properties(&will.properties)?;
         if will.qos > self.config.qos_max {
             let text = "CONNECT: the will's quality of service is over the maximum \
                         [MQTT-3.2.2-12]";

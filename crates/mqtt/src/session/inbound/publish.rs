@@ -75,6 +75,7 @@ impl Inbound {
             let text = "PUBLISH: the payload is larger than allowed";
             return Err(Fault::new(ReasonCode::PacketTooLarge, text));
         }
+        check_properties(&publish.properties)?;
         let names_subscription = publish.properties.has(PropertyId::SubscriptionIdentifier);
         if names_subscription && !config.lets_subscription_ids_pass {
             let text = "PUBLISH: a client names no subscription [MQTT-3.3.4-6]";
@@ -229,5 +230,14 @@ fn refuse_format(packet_id: u16, qos: u8, out: &mut dyn Sink) -> Result<(), Faul
         qos,
         reason,
     }));
+    Ok(())
+}
+
+/// Properties stay in one piece with the topic, however large a packet may be.
+pub(super) fn check_properties(properties: &Properties<'_>) -> Result<(), Fault> {
+    if properties.as_bytes().len() > 1 << 20 {
+        let text = "the properties of a message are over 1 MiB: put them into the payload";
+        return Err(Fault::new(ReasonCode::PacketTooLarge, text));
+    }
     Ok(())
 }
