@@ -4,6 +4,7 @@
 //! share one filter lie beside each other by number.
 
 use menzil_model::QueueId;
+use smallvec::SmallVec;
 
 use crate::slots::Place;
 use crate::topology::{Syntax, Trie, TrieScratch};
@@ -55,7 +56,7 @@ impl Options {
 #[derive(Clone, Debug, Default)]
 struct Subscribers {
     /// By session.
-    sessions: Vec<Subscriber>,
+    sessions: SmallVec<[Subscriber; 1]>,
     /// Queues of groups that share the filter, by number.
     groups: Vec<(QueueId, Place)>,
 }

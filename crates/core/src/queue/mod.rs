@@ -72,7 +72,8 @@ pub(crate) struct Queue {
     /// The deadline that stands in the shard's timers.
     pub(crate) timer: Option<u64>,
     pub(crate) definition: QueueDefinition,
-    pub(crate) settings: Settings,
+    /// All sessions share theirs.
+    pub(crate) settings: Arc<Settings>,
     /// Owner of an exclusive queue.
     pub(crate) owner: Option<ConnectionId>,
     /// Since when nobody used it; counts for `x-expires` while there is no consumer. Of a store of
@@ -93,7 +94,7 @@ pub(crate) struct Queue {
     /// The MQTT session that it is.
     pub(crate) session: Option<Box<Session>>,
     /// The filter of the group of MQTT sessions whose it is.
-    pub(crate) group: Option<Bytes>,
+    pub(crate) group: Option<Box<Bytes>>,
 }
 
 /// Who is to hear of entries that are settled.
@@ -151,7 +152,7 @@ impl QueueCounters {
 impl Queue {
     pub(crate) fn new(
         definition: QueueDefinition,
-        settings: Settings,
+        settings: Arc<Settings>,
         page_entries: usize,
         shelf: Arc<Shelf>,
     ) -> Self {
@@ -190,7 +191,7 @@ impl Queue {
     /// The queue of a group of MQTT sessions.
     pub(crate) fn of_group(
         definition: QueueDefinition,
-        settings: Settings,
+        settings: Arc<Settings>,
         filter: Bytes,
         page_entries: usize,
         shelf: Arc<Shelf>,
@@ -198,7 +199,7 @@ impl Queue {
         Self {
             order: Order::Session,
             mark: Marks::new(Order::Session),
-            group: Some(filter),
+            group: Some(Box::new(filter)),
             ..Self::new(definition, settings, page_entries, shelf)
         }
     }
@@ -206,7 +207,7 @@ impl Queue {
     /// The queue of an MQTT session.
     pub(crate) fn of_session(
         definition: QueueDefinition,
-        settings: Settings,
+        settings: Arc<Settings>,
         session: Session,
         page_entries: usize,
         shelf: Arc<Shelf>,
@@ -236,7 +237,7 @@ impl Queue {
         Self {
             order: Order::Time,
             store: Some(Box::new(store)),
-            ..Self::new(definition, Settings::default(), page_entries, shelf)
+            ..Self::new(definition, Arc::default(), page_entries, shelf)
         }
     }
 
@@ -249,7 +250,7 @@ impl Queue {
         let definition = store_definition(exchange, StorePurpose::Delay);
         Self {
             order: Order::Due,
-            ..Self::new(definition, Settings::default(), page_entries, shelf)
+            ..Self::new(definition, Arc::default(), page_entries, shelf)
         }
     }
 

@@ -97,7 +97,7 @@ impl Shard {
             return;
         }
         self.next_queue = self.next_queue.max(id.0 + 1);
-        let settings = settings_of(&definition, &self.policies);
+        let settings = Arc::new(settings_of(&definition, &self.policies));
         let (entries, shelf) = (self.settings.index_page_entries, Arc::clone(&self.shelf));
         if let Some(filter) = group_filter(&definition) {
             let queue = Queue::of_group(definition, settings, filter.clone(), entries, shelf);
@@ -115,7 +115,7 @@ impl Shard {
             return;
         };
         self.topology.delete_queue(id);
-        if let Some(filter) = &queue.group {
+        if let Some(filter) = queue.group.as_deref() {
             self.apply_group_deleted(&queue.definition, filter);
         }
         if let Some(session) = &mut queue.session {

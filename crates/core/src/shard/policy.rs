@@ -194,14 +194,14 @@ impl Shard {
             return false;
         };
         let settings = settings_of(&queue.definition, &self.policies);
-        if queue.settings == settings {
+        if *queue.settings == settings {
             return false;
         }
         if queue.settings.expires != settings.expires {
             // The new time begins now, as in RabbitMQ.
             queue.unused_since = now;
         }
-        queue.settings = settings;
+        queue.settings = settings.into();
         self.touch(id);
         true
     }

@@ -176,7 +176,7 @@ impl Shard {
         if !self.policies.is_empty() && self.sweep.is_over() {
             for queue in self.queues.values().filter(|queue| queue.is_named()) {
                 let settings = settings_of(&queue.definition, &self.policies);
-                assert_eq!(queue.settings, settings, "a policy did not reach a queue");
+                assert_eq!(*queue.settings, settings, "a policy did not reach a queue");
             }
         }
         for (at, id) in &self.timers {

@@ -110,7 +110,7 @@ impl Shard {
             arguments: Table::empty(),
         };
         let rules = &self.settings.sessions;
-        let settings = Settings {
+        let settings = || Settings {
             length_max: Some(rules.messages_max),
             bytes_max: Some(rules.bytes_max),
             overflow: match rules.limit {
@@ -121,6 +121,8 @@ impl Shard {
             },
             ..Settings::default()
         };
+        let settings =
+            Arc::clone((self.sessions.queue_settings).get_or_insert_with(|| settings().into()));
         let session = Session::new(client_id.clone(), user);
         let (entries, shelf) = (self.settings.index_page_entries, Arc::clone(&self.shelf));
         let queue = Queue::of_session(definition, settings, session, entries, shelf);

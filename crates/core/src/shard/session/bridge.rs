@@ -77,7 +77,7 @@ impl Shard {
         let filter = self
             .queues
             .get(&queue)
-            .and_then(|queue| queue.group.as_ref());
+            .and_then(|queue| queue.group.as_deref());
         let group = filter.and_then(|filter| self.sessions.groups.get(filter));
         group.is_some_and(|group| group.members().any(holds))
     }

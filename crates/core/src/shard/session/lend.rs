@@ -41,7 +41,7 @@ impl Shard {
         let filter = self
             .queues
             .at(place, id)
-            .and_then(|queue| queue.group.clone());
+            .and_then(|queue| queue.group.as_deref().cloned());
         let Some(filter) = filter else {
             return;
         };
@@ -306,7 +306,7 @@ impl Shard {
         ((id, place), is_stored): ((QueueId, Place), bool),
     ) -> Option<Entry> {
         let queue = self.queues.at(place, id)?;
-        let group = queue.group.as_ref();
+        let group = queue.group.as_deref();
         let group = group.and_then(|filter| self.sessions.groups.get(filter));
         let is_attended = group.is_some_and(Group::is_attended);
         let has_taker = is_attended || !queue.line.is_unused();

@@ -124,6 +124,8 @@ pub struct SessionSummary {
 pub(super) struct Sessions {
     /// By client identifier.
     clients: Map<Bytes, QueueId>,
+    /// Those of every session's queue, from the first on.
+    queue_settings: Option<std::sync::Arc<crate::queue::Settings>>,
     tree: Tree,
     scratch: TrieScratch,
     /// Kept between publishes for its memory.

@@ -270,7 +270,7 @@ impl Shard {
     /// Whether what waits for a group is recorded.
     fn is_group_durable(&self, (id, place): (QueueId, Place)) -> bool {
         let queue = self.queues.at(place, id);
-        let filter = queue.and_then(|queue| queue.group.as_ref());
+        let filter = queue.and_then(|queue| queue.group.as_deref());
         let group = filter.and_then(|filter| self.sessions.groups.get(filter));
         group.is_some_and(Group::is_durable)
     }
