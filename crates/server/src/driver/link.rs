@@ -6,7 +6,7 @@
 //! Nothing here is held across an await.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use menzil_core::{EndReason, Sending};
@@ -33,6 +33,8 @@ pub(crate) struct Link {
     turnstile: Turnstile,
     /// Somebody who handed it something will flush it.
     touched: AtomicBool,
+    /// Where the batch that held its outbound last had it; only who holds the shard looks.
+    pub(super) held_at: AtomicUsize,
     /// It is in its shard's list of those that wait for a commit.
     waits: AtomicBool,
     /// The socket took less than there was; the own task waits until it takes more.
@@ -122,6 +124,7 @@ impl Link {
             }),
             turnstile: Turnstile::default(),
             touched: AtomicBool::new(false),
+            held_at: AtomicUsize::new(0),
             waits: AtomicBool::new(false),
             blocked: AtomicBool::new(false),
             broken: AtomicBool::new(false),

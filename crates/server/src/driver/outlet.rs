@@ -5,6 +5,7 @@
 //! than one, so nobody waits in a circle.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use menzil_core::{ChannelKey, Copy, Delivering, Effect, Effects, Output, Reply, SessionOutput};
 use menzil_model::{ChannelId, ConnectionId, Map};
@@ -97,8 +98,8 @@ pub(crate) struct Open {
 }
 
 impl Open {
-    /// Where that connection's is, if it is held: mostly the same as the last time, or the one
-    /// after it where a message goes to many.
+    /// Where that connection's is, if that is quickly seen: the same as the last time, the one
+    /// after it where a message goes to many, or one of the first.
     #[inline]
     fn find(&mut self, id: ConnectionId) -> Option<usize> {
         let is_it = |at: usize| self.held.get(at).is_some_and(|(held, _)| *held == id);
@@ -107,7 +108,7 @@ impl Open {
         } else if is_it(self.recent + 1) {
             self.recent + 1
         } else {
-            self.held.iter().position(|(held, _)| *held == id)?
+            (0..LOOKED_THROUGH).find(|at| is_it(*at))?
         };
         self.recent = at;
         Some(at)
@@ -124,11 +125,13 @@ impl Open {
         link: &Arc<Link>,
         touched: &mut Touched,
     ) -> Option<&mut OutboundGuard> {
-        if self.find(link.id).is_none() {
+        self.recent = link.held_at.load(Ordering::Relaxed);
+        if (self.held.get(self.recent)).is_none_or(|(held, _)| *held != link.id) {
             if self.held.len() >= HELD_MAX {
                 self.held.clear();
             }
             self.recent = self.held.len();
+            link.held_at.store(self.recent, Ordering::Relaxed);
             self.held.push((link.id, link.outbound_kept()));
             // Only now: who is told before this to flush it, and has not, waits for the lock.
             if link.touch() {
@@ -159,5 +162,5 @@ fn ended_by(channel: ChannelId, output: &Output) -> Option<Refused> {
     })
 }
 
-/// Looking through them stays short.
-const HELD_MAX: usize = 32;
+const HELD_MAX: usize = 256;
+const LOOKED_THROUGH: usize = 4;
