@@ -11,6 +11,7 @@ use menzil_mqtt::{Action, Admission, Inbound, MqttConfig};
 use proptest::prelude::*;
 
 use crate::client::{Talk, list, name, v4, v5};
+use crate::operations::play;
 use crate::world::{anonymous, name as user};
 
 fn config() -> Arc<MqttConfig> {
@@ -170,6 +171,15 @@ fn conversation() -> impl Strategy<Value = Vec<u8>> {
     })
 }
 
+/// What fuzzing the target `session` has left.
+#[test]
+fn the_corpus_of_operations_is_survived() {
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/fuzz/corpus/session");
+    let files = std::fs::read_dir(folder).unwrap();
+    let packets = files.map(|file| play(&std::fs::read(file.unwrap().path()).unwrap()));
+    assert!(packets.sum::<usize>() > 1000);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
@@ -187,6 +197,11 @@ proptest! {
     fn any_bytes_are_taken(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
         let whole = actions(&bytes, &[usize::MAX]);
         prop_assert_eq!(&actions(&bytes, &[1]), &whole);
+    }
+
+    #[test]
+    fn no_operations_break_a_session(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+        play(&bytes);
     }
 
     /// Two clients say what they like to a shard, and time passes.

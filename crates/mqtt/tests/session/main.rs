@@ -10,6 +10,7 @@ mod anywhere;
 mod authenticating;
 mod client;
 mod connecting;
+mod operations;
 mod publishing;
 mod sequences;
 mod world;

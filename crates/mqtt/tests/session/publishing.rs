@@ -214,10 +214,18 @@ fn no_more_is_on_its_way_to_a_client_than_it_takes() {
         talk.publish(from, (qos, 1), "t", body);
         talk.ack(from, Packet::PubRel, 1);
     }
-    assert_eq!(talk.got(to), ["PUBLISH q1 #1 [t] a", "PUBLISH q2 #2 [t] b"]);
+    // QoS 0 is not counted (MQTT 5.0 §4.9).
+    assert_eq!(
+        talk.got(to),
+        [
+            "PUBLISH q1 #1 [t] a",
+            "PUBLISH q2 #2 [t] b",
+            "PUBLISH q0 #0 [t] d"
+        ]
+    );
     assert_eq!(talk.ack(to, Packet::PubRec, 2), ["PUBREL 2"]);
     let got = talk.ack(to, Packet::PubAck, 1);
-    assert_eq!(got, ["PUBLISH q1 #3 [t] c", "PUBLISH q0 #0 [t] d"]);
+    assert_eq!(got, ["PUBLISH q1 #3 [t] c"]);
 }
 
 #[test]
