@@ -31,6 +31,7 @@ conformance: build
 
 bench: build
 	scripts/bench
+	scripts/bench --page benchmarks-mqtt
 
 soak:
 	scripts/soak

@@ -79,6 +79,9 @@ def mqtt(key, title, words, section, asked=None, **more):
     return Case(f"mqtt-{key}", title, words, section, asked or {}, page="benchmarks-mqtt", **more)
 
 
+# As mosquitto is set: nothing is dropped.
+LONG_SESSIONS = {"mqtt_session_messages_max": "100000000"}
+
 # In the proportion of the defaults.
 SMALL_SEGMENTS = {"segment_bytes": "16777216", "checkpoint_bytes": "16777216"}
 
@@ -216,9 +219,9 @@ CASES = [
     mqtt("fanin", "QoS 0, 100 → 1, 100 topics", "--scenario fanin", "mqtt-flow"),
     mqtt("shared", "QoS 1, 1 → a shared group of 10, by 5.0, window 100 or what the broker allows", "--scenario shared", "mqtt-flow"),
     mqtt("offline", "QoS 1 into an offline durable session, window 100", "--scenario offline", "mqtt-stored", cpu(1.2) | rate(400_000),
-         stored=True, takes=took(5, 10)),
+         stored=True, fresh=True, settings=LONG_SESSIONS, takes=took(5, 10)),
     mqtt("drain", "the session comes back for 200,000 messages", "--scenario drain --messages 200k", "mqtt-stored", row=1, stored=True, timed=False,
-         takes=took(3, 5)),
+         fresh=True, settings=LONG_SESSIONS, takes=took(3, 5)),
     mqtt("latency", "QoS 1 at 1,000 msg/s, publish to delivery", "--scenario latency", "mqtt-latency",
          {"latency_p50_ns": ("<=", 100_000), "latency_p99_ns": ("<=", 300_000)}),
     mqtt("puback", "PUBACK of QoS 1, one by one, no session (the article: 59 · 185)", "--scenario puback", "mqtt-latency", timed=False, stored=True),
