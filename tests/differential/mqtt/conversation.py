@@ -61,7 +61,7 @@ class Conversation:
 
     def some_filters(self, client):
         if self.theme == "overlaps":
-            return sum(DISJOINT_FILTERS, self.topics)
+            return sorted(set(sum(DISJOINT_FILTERS, self.topics)))  # README.md, "one filter twice".
         if self.theme == "windows":
             return self.topics
         if self.theme == "groups" and self.levels[client] == 5:
@@ -72,7 +72,7 @@ class Conversation:
 
     def message(self, client):
         message = {"topic": self.rng.choice(self.topics), "payload": f"m{len(self.steps)}", "qos": self.rng.randrange(3)}
-        if self.chance(0.3):
+        if self.chance(0.3) and self.theme != "windows":  # README.md, "retained behind a full window".
             message["retain"] = True
         if self.levels[client] == 5 and self.chance(0.4):
             offered = [(0x01, self.rng.randrange(2), "b"), (0x02, LONG_SECONDS, "i"), (0x03, "text/plain", "t"),
@@ -137,7 +137,8 @@ class Conversation:
                           "alias": self.maybe(0.3 * (self.levels[client] == 5), 1, 2, 10)}
 
     def answer(self, _client):
-        return {"count": self.rng.randint(1, 3), "reason": self.maybe(0.1, 0x80)}
+        refusals = 0.1 * (self.theme != "windows")  # README.md, "window after a refusal".
+        return {"count": self.rng.randint(1, 3), "reason": self.maybe(refusals, 0x80)}
 
     def cut_publish(self, client):
         return self.message(client) | {"qos": 2, "cuts": self.rng.randint(1, 2)}

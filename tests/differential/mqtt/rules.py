@@ -123,8 +123,9 @@ def own_will(place, theirs, ours):
         theirs[:end] = [event for event in theirs[:end] if not is_own(event)]
     if place.steps[-1][0] in ("connect", "answer"):
         theirs[:] = [event for event in theirs if not (is_own(event) and event.get("qos") == 0 and event not in ours)]
-    for their, our in pairs("PUBLISH", theirs, ours):
-        if is_own(their) and not our["dup"] and not our["again"]:
+    first_times = [our["payload"] for our in only("PUBLISH", ours) if not our["dup"] and not our["again"]]
+    for their in only("PUBLISH", theirs):
+        if is_own(their) and their["payload"] in first_times:
             their.update(dup=False, again=False)
 
 
@@ -139,6 +140,18 @@ def one_copy(place, theirs, _ours):
             kept.update(qos=max(kept["qos"], event["qos"]), retain=kept["retain"] or event["retain"],
                         identifiers=sorted(kept["identifiers"] + event["identifiers"]))
     theirs[:] = [event for event in theirs if "payload" not in event] + list(first.values())
+
+
+@rule
+def all_that_match(place, theirs, ours):
+    verb, client, _ = place.steps[-1]
+    all_options = [options for _, options in subscriptions(place)]
+    is_own = client == place.client and any(options & 4 for options in all_options)
+    was_away = verb == "connect" and any(options & 3 == 0 for options in all_options)
+    if place.theme == "overlaps" and verb != "subscribe" and (is_own or was_away):
+        for their, our in pairs("PUBLISH", theirs, ours):
+            if set(their["identifiers"]) <= set(our["identifiers"]):
+                their.update(identifiers=our["identifiers"], retain=their["retain"] or was_away and our["retain"])
 
 
 @rule
