@@ -19,6 +19,7 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use crate::Secret;
+use crate::access::{self, Attempt, Door};
 use crate::driver::Node;
 use crate::driver::link::{Link, Protocol, Refused};
 use crate::driver::outbound::Outbound;
@@ -323,9 +324,9 @@ impl Connection {
                     .authenticated(now_ms, verdict, &mut self.actions);
             }
             Question::Open { virtual_host } => {
-                let verdict = match self.wire.node.shards.get(&virtual_host) {
+                let verdict = match self.wire.node.shards.get(virtual_host.as_bytes()) {
                     Some(shard) => {
-                        self.wire.link.set_shard(Arc::clone(shard));
+                        self.wire.link.set_shard(shard);
                         Ok(())
                     }
                     None => Err(OpenError::NotFound),
@@ -343,8 +344,14 @@ impl Connection {
         user: &[u8],
         password: Secret,
     ) -> Option<Result<Name, AuthError>> {
-        let users = Arc::clone(&self.wire.node.users);
-        let mut login = pin!(users.login(user, password, self.wire.link.peer.ip()));
+        let node = Arc::clone(&self.wire.node);
+        let attempt = Attempt {
+            user,
+            password,
+            from: self.wire.link.peer.ip(),
+            door: Door::Amqp,
+        };
+        let mut login = Box::pin(access::login(&node, attempt));
         let verdict = loop {
             tokio::select! {
                 verdict = login.as_mut() => break verdict,
@@ -367,7 +374,11 @@ impl Connection {
             );
         }
         Some(match verdict {
-            Ok(()) => Ok(self.user.clone()),
+            Ok(identity) => {
+                self.user = identity.name.clone();
+                self.wire.link.set_identity(identity);
+                Ok(self.user.clone())
+            }
             Err(refused) => Err(refused.into()),
         })
     }

@@ -127,8 +127,10 @@ struct EffectiveOf {
     exchange: Option<String>,
 }
 
-pub(crate) fn shard<'a>(node: &'a Node, vhost: &str) -> Result<&'a Arc<ShardDriver>, String> {
-    definitions::find(&node.shards, vhost).ok_or_else(|| definitions::unknown(vhost))
+pub(crate) fn shard(node: &Node, vhost: &str) -> Result<Arc<ShardDriver>, String> {
+    node.shards
+        .get(vhost.as_bytes())
+        .ok_or_else(|| definitions::unknown(vhost))
 }
 
 /// One queue in numbers.
@@ -161,7 +163,7 @@ fn set_policy(node: &Node, asked: &SetPolicy) -> Result<Value, String> {
     let done = shard.batch(node).set_policy(policy, &mut touched);
     node.flush(&mut touched);
     done.map_err(|refusal| plain(&refusal, &asked.vhost))?;
-    definitions::finish(node, shard);
+    definitions::finish(node, &shard);
     log::info(
         "policy set",
         &[
@@ -196,7 +198,7 @@ fn clear_policy(node: &Node, asked: &ClearPolicy) -> Result<Value, String> {
             asked.vhost
         ));
     }
-    definitions::finish(node, shard);
+    definitions::finish(node, &shard);
     log::info(
         "policy cleared",
         &[
@@ -217,9 +219,7 @@ fn kind(is_operator: bool) -> &'static str {
 }
 
 fn policies(node: &Node) -> Value {
-    let mut shards: Vec<_> = node.shards.values().collect();
-    shards.sort_by(|a, b| a.name.cmp(&b.name));
-    let all = shards.into_iter().flat_map(|shard| {
+    let all = node.shards.all().flat_map(|shard| {
         let vhost = text_of(shard.name.as_bytes());
         let policies = shard.policies().into_iter();
         policies.map(move |policy| of_policy(&vhost, &policy))

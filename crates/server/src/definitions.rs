@@ -18,7 +18,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use menzil_core::{Definition, Definitions, Refusal};
-use menzil_model::{Escaped, Map, Name};
+use menzil_model::Escaped;
 
 use crate::driver::Node;
 use crate::driver::shard_driver::{ShardDriver, Touched};
@@ -94,7 +94,11 @@ const OBJECTS_AT_ONCE: usize = 200;
 /// Checks everything against what is there, and then carries it out as [`carry_out`] does.
 pub(crate) fn import(node: &Node, parsed: Parsed) -> Result<Imported, ImportError> {
     check(&parsed, |vhost, definitions| {
-        Some(find(&node.shards, vhost)?.check_definitions(definitions))
+        Some(
+            node.shards
+                .get(vhost.as_bytes())?
+                .check_definitions(definitions),
+        )
     })?;
     carry_out(node, parsed)
 }
@@ -123,9 +127,11 @@ pub(crate) fn check(
 pub(crate) fn carry_out(node: &Node, parsed: Parsed) -> Result<Imported, ImportError> {
     let mut checked: Vec<(Arc<ShardDriver>, Plan)> = Vec::new();
     for (vhost, plan) in parsed.plans {
-        let shard = find(&node.shards, &vhost)
+        let shard = node
+            .shards
+            .get(vhost.as_bytes())
             .ok_or_else(|| ImportError::new(plan.first_place(), unknown(&vhost)))?;
-        checked.push((Arc::clone(shard), plan));
+        checked.push((shard, plan));
     }
     let mut imported = Imported {
         passed_over: parsed.passed_over,
@@ -209,14 +215,6 @@ pub(crate) fn finish(node: &Node, shard: &ShardDriver) {
         }
     }
     node.wait_committed(shard, node.journal.appended(shard.id));
-}
-
-/// The virtual host of that name.
-pub(crate) fn find<'a>(
-    shards: &'a Map<Name, Arc<ShardDriver>>,
-    vhost: &str,
-) -> Option<&'a Arc<ShardDriver>> {
-    shards.get(vhost.as_bytes())
 }
 
 /// What is said of a virtual host that is not there.

@@ -47,7 +47,7 @@ struct Listed {
 }
 
 pub(crate) fn list(node: &Node, asked: &ListOf) -> Result<Value, String> {
-    let shard = shard(node, &asked.vhost)?;
+    let shard = &shard(node, &asked.vhost)?;
     let mut exchanges = shard.delays();
     if let Some(name) = &asked.exchange {
         exchanges.retain(|one| one.exchange.as_bytes() == name.as_bytes());
@@ -130,7 +130,7 @@ fn read_keys(node: &Node, shard: &ShardDriver, listed: &mut [Listed]) {
 
 /// Cancels, and returns when that is on disk. Not for tasks.
 pub(crate) fn cancel(node: &Node, asked: &CancelOf) -> Result<Value, String> {
-    let shard = shard(node, &asked.vhost)?;
+    let shard = &shard(node, &asked.vhost)?;
     if asked.ids.len() > CANCELLED_MAX {
         return Err(format!("more than {CANCELLED_MAX} at once"));
     }

@@ -13,6 +13,7 @@ pub(crate) mod outbound;
 mod outlet;
 pub(crate) mod recovery;
 pub(crate) mod shard_driver;
+pub(crate) mod shards;
 pub(crate) mod timer;
 
 use std::cell::RefCell;
@@ -24,7 +25,7 @@ use std::time::Duration;
 use menzil_core::{Command, Log};
 use menzil_journal::{Journal, OsDisk, Space};
 use menzil_model::fact::PublishedRef;
-use menzil_model::{Class, ConnectionId, Fact, Map, Name, ShardId};
+use menzil_model::{Class, ConnectionId, Fact, ShardId};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
 
@@ -58,7 +59,7 @@ pub(crate) struct Node {
     pub(crate) clock: Clock,
     pub(crate) users: Arc<Users>,
     pub(crate) journal: Journal<OsDisk>,
-    pub(crate) shards: Map<Name, Arc<ShardDriver>>,
+    pub(crate) shards: shards::Shards,
     pub(crate) fetches: Fetches,
     pub(crate) session: Arc<menzil_amqp::SessionConfig>,
     pub(crate) links: Mutex<HashMap<ConnectionId, Arc<Link>>>,

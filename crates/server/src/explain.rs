@@ -49,9 +49,8 @@ pub fn of_definitions(file: &[u8], question: &Question) -> Result<Answer, String
 
 /// Answers from what a server has now.
 pub(crate) fn of_server(node: &Node, question: &Question) -> Result<Answer, String> {
-    let Some(shard) = definitions::find(&node.shards, &question.vhost) else {
-        let mut names: Vec<String> = node.shards.keys().map(Name::to_string).collect();
-        names.sort_unstable();
+    let Some(shard) = node.shards.get(question.vhost.as_bytes()) else {
+        let names: Vec<String> = node.shards.all().map(|one| one.name.to_string()).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         return Err(no_virtual_host(&question.vhost, &names));
     };

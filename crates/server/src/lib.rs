@@ -3,6 +3,7 @@
 //! What is decided is decided in the crates below; here are sockets, threads, clocks and files.
 //! Invariant: no lock is held across an await, and nothing is awaited per message.
 
+mod access;
 mod clock;
 pub mod config;
 mod connection;

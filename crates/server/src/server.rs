@@ -13,7 +13,7 @@ use std::time::Duration;
 use menzil_amqp::SessionConfig;
 use menzil_core::ShardSettings;
 use menzil_journal::{Journal, OpenError, Options, OsDisk, Space};
-use menzil_model::{Map, Name};
+use menzil_model::Name;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -22,6 +22,7 @@ use crate::clock::Clock;
 use crate::config::{Anonymous, Settings, Sources};
 use crate::driver::recovery::Recovery;
 use crate::driver::shard_driver::ShardDriver;
+use crate::driver::shards::Shards;
 use crate::driver::{Node, checkpointer, commit_loop, fetcher, stop_node, timer};
 use crate::listeners::Listeners;
 use crate::reload::reload;
@@ -122,8 +123,8 @@ impl Server {
         let threads = Threads::start(&node)
             .map_err(|error| StartError(format!("cannot start threads: {error}")))?;
         // New virtual hosts are there once their first facts are on disk.
-        for shard in node.shards.values() {
-            node.wait_committed(shard, node.journal.appended(shard.id));
+        for shard in node.shards.all() {
+            node.wait_committed(&shard, node.journal.appended(shard.id));
         }
         if let Some(parsed) = definitions
             && let Err(error) = definitions::carry_out(&node, parsed)
@@ -398,7 +399,7 @@ fn start_shards(
     journal: &Journal<OsDisk>,
     recovery: Recovery,
     definitions: Option<&definitions::Parsed>,
-) -> Result<Map<Name, Arc<ShardDriver>>, StartError> {
+) -> Result<Shards, StartError> {
     let mut configured = Vec::new();
     for name in &settings.virtual_hosts {
         let name = Name::new(name.as_bytes())
@@ -406,7 +407,7 @@ fn start_shards(
         configured.push(name);
     }
     let quarantined = recovery.quarantined();
-    let mut shards = Map::default();
+    let mut shards = Vec::new();
     let recovered = recovery.finish(&configured);
     if let Some(parsed) = definitions {
         let of_shards = || shard_settings(settings);
@@ -459,7 +460,7 @@ fn start_shards(
             ],
         );
         let driver = ShardDriver::new(one.id, one.name.clone(), one.shard, journal.marks(one.id));
-        shards.insert(one.name, Arc::new(driver));
+        shards.push(Arc::new(driver));
     }
     let report = journal.report();
     log::info(
@@ -490,7 +491,7 @@ fn start_shards(
     for damage in &report.harmless {
         log::warn("damage that cost no record", &[("what", damage)]);
     }
-    Ok(shards)
+    Ok(Shards::new(shards))
 }
 
 impl Threads {
@@ -524,7 +525,7 @@ impl Threads {
         }
         drop(self.stop_checkpointer);
         join(self.checkpointer);
-        for shard in node.shards.values() {
+        for shard in node.shards.all() {
             shard.stop(node);
         }
         checkpointer::checkpoint_all(node);
@@ -552,14 +553,11 @@ fn join(thread: thread::JoinHandle<()>) {
 fn background_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
     let mut tasks: Vec<_> = node
         .shards
-        .values()
-        .map(|shard| tokio::spawn(timer::timer_loop(Arc::clone(node), Arc::clone(shard))))
+        .all()
+        .map(|shard| tokio::spawn(timer::timer_loop(Arc::clone(node), shard)))
         .collect();
-    for shard in node.shards.values() {
-        tasks.push(tokio::spawn(mqtt::system_loop(
-            Arc::clone(node),
-            Arc::clone(shard),
-        )));
+    for shard in node.shards.all() {
+        tasks.push(tokio::spawn(mqtt::system_loop(Arc::clone(node), shard)));
     }
     tasks.push(tokio::spawn(watch_the_disk(Arc::clone(node))));
     tasks

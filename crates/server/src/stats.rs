@@ -196,7 +196,7 @@ pub(crate) fn all(node: &Node) -> Value {
             "directory_bytes": node.journal.directory_bytes(),
             "pending_bytes": node.journal.pending_bytes(),
         },
-        "virtual_hosts": node.shards.values().map(|shard| of_shard(shard)).collect::<Vec<_>>(),
+        "virtual_hosts": node.shards.all().map(|shard| of_shard(&shard)).collect::<Vec<_>>(),
     })
 }
 

@@ -27,6 +27,7 @@ use hash::Memory;
 use table::UserTable;
 
 use crate::Secret;
+use crate::access::Tags;
 use crate::config::Settings;
 
 /// The user table and what was verified since the start.
@@ -119,22 +120,6 @@ impl Users {
         password: Secret,
         from: IpAddr,
     ) -> Result<(), LoginRefused> {
-        // Before and after, for there may be a reload between.
-        let was_mqtt_only = self.table().is_mqtt_only(user);
-        self.login_over_mqtt(user, password, from).await?;
-        if was_mqtt_only || self.table().is_mqtt_only(user) {
-            return Err(LoginRefused::MqttOnly);
-        }
-        Ok(())
-    }
-
-    /// The same, also for those who may come no other way.
-    pub(crate) async fn login_over_mqtt(
-        &self,
-        user: &[u8],
-        password: Secret,
-        from: IpAddr,
-    ) -> Result<(), LoginRefused> {
         let proof = self.proof(user, &password);
         let known = if self.table().is_guest(user) {
             self.proof(user, &Secret::new("guest")) == proof
@@ -178,7 +163,18 @@ impl Users {
         self.table().scram(user)
     }
 
-    fn may_come(&self, user: &[u8], from: IpAddr) -> Result<(), LoginRefused> {
+    /// Whether that user may come no other way.
+    pub(crate) fn is_mqtt_only(&self, user: &[u8]) -> bool {
+        self.table().is_mqtt_only(user)
+    }
+
+    /// None of an unknown user.
+    pub(crate) fn tags(&self, user: &[u8]) -> Tags {
+        self.table().tags(user)
+    }
+
+    /// Whether that user may come from there.
+    pub(crate) fn may_come(&self, user: &[u8], from: IpAddr) -> Result<(), LoginRefused> {
         if self.table().loopback_only.contains(user) && !is_loopback(from) {
             return Err(LoginRefused::NotLoopback);
         }

@@ -30,7 +30,7 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, stopped: &std::sync::mpsc::Recei
     loop {
         let expected: u64 = node
             .shards
-            .values()
+            .all()
             .map(|shard| shard.checkpoint_bytes())
             .sum();
         node.journal.expect_checkpoint_bytes(expected);
@@ -81,8 +81,8 @@ impl Last {
 /// A checkpoint of every shard that has changed. One that fails for want of space is tried
 /// again later; the log holds everything until then.
 pub(crate) fn checkpoint_all(node: &Node) {
-    for shard in node.shards.values() {
-        if let Err(error) = checkpoint(node, shard) {
+    for shard in node.shards.all() {
+        if let Err(error) = checkpoint(node, &shard) {
             log::warn(
                 "no checkpoint could be made; it will be tried again",
                 &[("virtual_host", &shard.name), ("why", &error)],

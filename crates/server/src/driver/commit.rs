@@ -12,7 +12,7 @@ use super::{Node, stop_node};
 pub(crate) fn commit_loop(node: &Arc<Node>) {
     let mut released = Touched::new();
     let done = node.journal.run(|_| {
-        for shard in node.shards.values() {
+        for shard in node.shards.all() {
             released.append(&mut shard.waiting.lock());
         }
         for link in &released {

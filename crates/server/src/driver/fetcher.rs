@@ -78,7 +78,7 @@ impl Fetches {
 pub(crate) fn fetch_loop(node: &Node) {
     let mut touched = Touched::new();
     while let Some(mut fetch) = node.fetches.next() {
-        let Some(shard) = node.shards.values().find(|shard| shard.id == fetch.shard) else {
+        let Some(shard) = node.shards.all().find(|shard| shard.id == fetch.shard) else {
             continue;
         };
         let spare = std::mem::take(&mut fetch.spare);
@@ -93,7 +93,7 @@ pub(crate) fn fetch_loop(node: &Node) {
         let is_lost = batch.damaged() > damaged_before;
         drop(batch);
         if is_lost {
-            report(shard, &unread);
+            report(&shard, &unread);
         }
         node.flush(&mut touched);
         // Only now: nobody waits for this.

@@ -18,6 +18,7 @@ use tokio::sync::Notify;
 use super::Node;
 use super::outbound::Outbound;
 use super::shard_driver::ShardDriver;
+use crate::access::Identity;
 use crate::turnstile::Turnstile;
 use crate::websocket::{Frames, Saying};
 
@@ -56,6 +57,7 @@ pub(crate) struct Link {
     /// What the shard refused, for the receiving side to hear before its next input.
     refusals: Mutex<Vec<Refused>>,
     has_refusals: AtomicBool,
+    identity: Mutex<Option<Identity>>,
     shard: OnceLock<Arc<ShardDriver>>,
     pub(crate) bytes_in: AtomicU64,
     pub(crate) bytes_out: AtomicU64,
@@ -134,6 +136,7 @@ impl Link {
             held_back: AtomicBool::new(false),
             refusals: Mutex::default(),
             has_refusals: AtomicBool::new(false),
+            identity: Mutex::default(),
             shard: OnceLock::new(),
             bytes_in: AtomicU64::new(0),
             bytes_out: AtomicU64::new(0),
@@ -151,6 +154,16 @@ impl Link {
 
     pub(crate) fn socket(&self) -> &OwnedWriteHalf {
         &self.socket
+    }
+
+    /// Who has logged in on it.
+    pub(crate) fn identity(&self) -> Option<Identity> {
+        self.identity.lock().clone()
+    }
+
+    /// At the login, and whenever the client proves itself anew.
+    pub(crate) fn set_identity(&self, identity: Identity) {
+        *self.identity.lock() = Some(identity);
     }
 
     /// The shard of the virtual host that the connection opened.

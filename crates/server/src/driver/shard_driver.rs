@@ -1,7 +1,7 @@
 //! One shard behind one mutex, taken once per batch of commands by whoever has them.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use menzil_core::{
     Census, ChannelKey, Command, Counters, Definition, Definitions, Delay, DelaySummary, Effective,
@@ -26,6 +26,7 @@ pub(crate) struct ShardDriver {
     /// How far the journal is with it.
     pub(crate) marks: Arc<Marks>,
     state: Mutex<State>,
+    is_deleted: AtomicBool,
     /// Links that hold output back until a commit.
     pub(crate) waiting: Mutex<Vec<Arc<Link>>>,
     /// The shard's next deadline is earlier than its timer knows.
@@ -57,11 +58,17 @@ impl ShardDriver {
                 parked: Vec::new(),
                 armed: u64::MAX,
             }),
+            is_deleted: AtomicBool::new(false),
             waiting: Mutex::default(),
             timer: Notify::new(),
             mqtt_received: Mutex::default(),
             mqtt_sent: Mutex::default(),
         }
+    }
+
+    /// Whether its virtual host is no more: who still has it is to let go.
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.is_deleted.load(Ordering::Acquire)
     }
 
     /// Takes the shard for some commands. Nothing may be awaited while the batch lives.

@@ -2,23 +2,16 @@
 
 use std::net::IpAddr;
 
-use menzil_model::Name;
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{AuthStep, Login, SCRAM_SHA_256, ScramExchange, ScramFirst};
 
 use super::Service;
 use crate::Secret;
+use crate::access::{self, Attempt, Door, Identity};
 use crate::config::Anonymous;
+use crate::driver::Node;
 use crate::entropy::entropy;
 use crate::users::{LoginRefused, Stamp, Users, is_loopback};
-
-/// Who a client has proved to be.
-#[derive(Clone, Debug)]
-pub(super) struct Identity {
-    pub(super) user: Name,
-    /// Of the credentials that it was checked against; `None` where it is anonymous.
-    pub(super) stamp: Option<Stamp>,
-}
 
 /// How far a login is, and what its method says to the client.
 pub(super) enum Progress {
@@ -41,25 +34,24 @@ pub(super) struct Refused {
 
 /// Which user the client is. Waits for its turn where many come at once.
 pub(super) async fn admit(
-    users: &Users,
+    node: &Node,
     service: &Service,
     (login, challenge): (&Login, Option<Box<Challenge>>),
     from: IpAddr,
 ) -> Result<Progress, Refused> {
     if let Some(step) = &login.step {
         return match challenge {
-            None => begin_scram(users, step),
-            Some(challenge) => finish_scram(users, *challenge, step, from),
+            None => begin_scram(&node.users, step),
+            Some(challenge) => finish_scram(node, *challenge, step, from),
         };
     }
     let Some(user) = &login.user else {
         // A password alone (5.0) says nothing of who it is.
-        return anonymous(service, from);
+        return anonymous(node, service, from);
     };
-    let stamp = users.stamp(user);
-    if stamp.is_none()
+    if node.users.stamp(user).is_none()
         && service.unknown_as_anonymous
-        && let Ok(progress) = anonymous(service, from)
+        && let Ok(progress) = anonymous(node, service, from)
     {
         return Ok(progress);
     }
@@ -67,10 +59,13 @@ pub(super) async fn admit(
         .password
         .as_ref()
         .map_or(&[][..], |one| one.as_bytes());
-    users
-        .login_over_mqtt(user, Secret::new(password), from)
-        .await?;
-    Ok(Progress::Proved(identity(users, user, stamp, from)?, None))
+    let attempt = Attempt {
+        user,
+        password: Secret::new(password),
+        from,
+        door: Door::Mqtt,
+    };
+    Ok(Progress::Proved(access::login(node, attempt).await?, None))
 }
 
 fn begin_scram(users: &Users, step: &AuthStep) -> Result<Progress, Refused> {
@@ -95,7 +90,7 @@ fn begin_scram(users: &Users, step: &AuthStep) -> Result<Progress, Refused> {
 }
 
 fn finish_scram(
-    users: &Users,
+    node: &Node,
     Challenge { exchange, stamp }: Challenge,
     step: &AuthStep,
     from: IpAddr,
@@ -104,25 +99,15 @@ fn finish_scram(
     let data = exchange
         .finish(&step.data)
         .map_err(|_| LoginRefused::Credentials)?;
-    Ok(Progress::Proved(
-        identity(users, &user, stamp, from)?,
-        Some(data),
-    ))
+    let identity = access::known(node, &user, from, Door::Mqtt)?;
+    // The user may have changed since the challenge.
+    if identity.stamp != stamp {
+        return Err(LoginRefused::Credentials.into());
+    }
+    Ok(Progress::Proved(identity, Some(data)))
 }
 
-/// The stamp is from before the check, during which the users may have been read anew.
-fn identity(
-    users: &Users,
-    user: &[u8],
-    stamp: Option<Stamp>,
-    from: IpAddr,
-) -> Result<Identity, LoginRefused> {
-    users.still_holds(user, stamp.ok_or(LoginRefused::Credentials)?, from)?;
-    let user = Name::cut(user);
-    Ok(Identity { user, stamp })
-}
-
-fn anonymous(service: &Service, from: IpAddr) -> Result<Progress, Refused> {
+fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Progress, Refused> {
     match service.anonymous {
         Anonymous::Loopback if !is_loopback(from) => Err(Refused {
             reason: ReasonCode::NotAuthorized,
@@ -135,7 +120,7 @@ fn anonymous(service: &Service, from: IpAddr) -> Result<Progress, Refused> {
         }),
         Anonymous::Loopback | Anonymous::Always => {
             let user = service.anonymous_user.clone();
-            Ok(Progress::Proved(Identity { user, stamp: None }, None))
+            Ok(Progress::Proved(access::anonymous(node, user), None))
         }
     }
 }

@@ -9,8 +9,8 @@ use menzil_model::Name;
 use menzil_mqtt::Permission;
 use menzil_mqtt::codec::ReasonCode;
 
-use super::login::Identity;
 use super::service::Terms;
+use crate::access::Identity;
 
 /// The rights of a client that was let in.
 #[derive(Debug)]
@@ -25,8 +25,8 @@ impl Rights {
     pub(super) fn before_login() -> Self {
         Self {
             identity: Identity {
-                user: Name::empty(),
-                stamp: None,
+                name: Name::empty(),
+                ..Identity::owner()
             },
             topics: None,
         }
@@ -34,7 +34,7 @@ impl Rights {
 
     /// Those of that client.
     pub(super) fn of(identity: Identity, client_id: &[u8], terms: &Terms) -> Self {
-        let (user, is_anonymous) = (identity.user.as_bytes(), identity.stamp.is_none());
+        let (user, is_anonymous) = (identity.name.as_bytes(), identity.is_anonymous);
         let rules = terms.rules.as_ref();
         let topics = rules.map(|rules| Arc::new(rules.rights_of(client_id, user, is_anonymous)));
         Self { identity, topics }
@@ -47,7 +47,7 @@ impl Rights {
 
     /// Its user.
     pub(super) fn user(&self) -> &Name {
-        &self.identity.user
+        &self.identity.name
     }
 
     /// For those who send to the client.

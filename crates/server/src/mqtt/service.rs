@@ -60,7 +60,7 @@ impl Service {
         Some(Self {
             name: listener.name.clone(),
             config: Arc::new(config(settings, other_exchange(&node.settings, listener))),
-            shard: Arc::clone(shard),
+            shard,
             anonymous: settings.mqtt_anonymous,
             anonymous_user: Name::cut(settings.mqtt_anonymous_user.as_bytes()),
             unknown_as_anonymous: settings.mqtt_unknown_as_anonymous,

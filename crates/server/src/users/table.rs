@@ -10,6 +10,7 @@ use super::hash::Memory;
 use super::mosquitto::MosquittoHash;
 use super::{PasswordHash, ScramKeys};
 use crate::Secret;
+use crate::access::Tags;
 use crate::config::{Settings, User, read_lines};
 
 /// See the module.
@@ -63,6 +64,14 @@ impl UserTable {
 
     pub(super) fn is_guest(&self, user: &[u8]) -> bool {
         matches!(self.entries.get(user), Some(Entry::Guest))
+    }
+
+    pub(super) fn tags(&self, user: &[u8]) -> Tags {
+        match self.entries.get(user) {
+            Some(Entry::Guest) => Tags::from_iter(["administrator"]),
+            Some(Entry::Own(user)) => user.tags.iter().collect(),
+            Some(Entry::Imported(_)) | None => Tags::default(),
+        }
     }
 
     pub(super) fn is_mqtt_only(&self, user: &[u8]) -> bool {

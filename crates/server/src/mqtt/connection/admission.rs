@@ -9,10 +9,11 @@ use menzil_model::Escaped;
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{Admission, Login};
 
-use super::super::login::{self, Identity, Progress, Refused};
+use super::super::login::{self, Progress, Refused};
 use super::super::rights::Rights;
 use super::super::service::Terms;
 use super::Connection;
+use crate::access::Identity;
 use crate::log;
 use crate::websocket::WebSocket;
 
@@ -27,7 +28,7 @@ impl Connection {
         let admission = match self.check_login(login).await {
             None => return,
             Some(Ok(Progress::Proved(identity, data))) => {
-                let user = identity.user.clone();
+                let user = identity.name.clone();
                 // Who proves itself anew keeps its rights, or is another and has to go.
                 if !login.is_renewal {
                     self.take_on(identity);
@@ -51,9 +52,9 @@ impl Connection {
 
     /// `None` where the connection ended meanwhile, such as for taking too long.
     async fn check_login(&mut self, login: &Login) -> Option<Result<Progress, Refused>> {
-        let (users, service) = (Arc::clone(&self.wire.node.users), Arc::clone(&self.service));
+        let (node, service) = (Arc::clone(&self.wire.node), Arc::clone(&self.service));
         let (from, challenge) = (self.address(), self.challenge.take());
-        let mut admitted = pin!(login::admit(&users, &service, (login, challenge), from));
+        let mut admitted = pin!(login::admit(&node, &service, (login, challenge), from));
         while self.end.is_none() {
             tokio::select! {
                 verdict = admitted.as_mut() => return Some(verdict),
@@ -64,6 +65,7 @@ impl Connection {
     }
 
     fn take_on(&mut self, identity: Identity) {
+        self.wire.link.set_identity(identity.clone());
         self.rights = Rights::of(identity, self.inbound.client_id(), &self.service.terms());
         self.wire.link.set_shard(Arc::clone(&self.service.shard));
     }
@@ -76,7 +78,7 @@ impl Connection {
         }
         self.reloads = reloads;
         let (terms, identity) = (self.service.terms(), self.rights.identity().clone());
-        let user = identity.user.as_bytes();
+        let user = identity.name.as_bytes();
         let users = &self.wire.node.users;
         let holds = identity
             .stamp

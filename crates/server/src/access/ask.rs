@@ -1,0 +1,109 @@
+//! A question of permission, and who answers it.
+
+use std::pin::Pin;
+
+/// What may be done with a queue, an exchange or a routing key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Right {
+    Configure,
+    Write,
+    Read,
+}
+
+impl Right {
+    /// As refusals, scopes and the HTTP API spell it.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Configure => "configure",
+            Self::Write => "write",
+            Self::Read => "read",
+        }
+    }
+}
+
+/// May the user do this?
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Ask<'a> {
+    pub(crate) vhost: &'a [u8],
+    pub(crate) subject: Subject<'a>,
+    /// Of an MQTT client.
+    pub(crate) client_id: Option<&'a [u8]>,
+}
+
+/// What is asked about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Subject<'a> {
+    /// Coming in at all.
+    VirtualHost,
+    Queue(&'a [u8], Right),
+    Exchange(&'a [u8], Right),
+    /// A routing key or binding key of a topic exchange.
+    Topic {
+        exchange: &'a [u8],
+        key: &'a [u8],
+        right: Right,
+    },
+}
+
+impl<'a> Ask<'a> {
+    pub(crate) fn virtual_host(vhost: &'a [u8]) -> Self {
+        Self::about(vhost, Subject::VirtualHost)
+    }
+
+    pub(crate) fn queue(vhost: &'a [u8], name: &'a [u8], right: Right) -> Self {
+        Self::about(vhost, Subject::Queue(name, right))
+    }
+
+    /// The default exchange is asked about as `amq.default`.
+    pub(crate) fn exchange(vhost: &'a [u8], name: &'a [u8], right: Right) -> Self {
+        let name = if name.is_empty() {
+            b"amq.default"
+        } else {
+            name
+        };
+        Self::about(vhost, Subject::Exchange(name, right))
+    }
+
+    pub(crate) fn topic(vhost: &'a [u8], exchange: &'a [u8], key: &'a [u8], right: Right) -> Self {
+        Self::about(
+            vhost,
+            Subject::Topic {
+                exchange,
+                key,
+                right,
+            },
+        )
+    }
+
+    fn about(vhost: &'a [u8], subject: Subject<'a>) -> Self {
+        Self {
+            vhost,
+            subject,
+            client_id: None,
+        }
+    }
+}
+
+/// An answer that has to come from elsewhere.
+pub(crate) type Lookup<'a> = Pin<Box<dyn Future<Output = bool> + Send + 'a>>;
+
+/// Knows what one user may do. Connections remember its answers.
+pub(crate) trait Authority: Send + Sync {
+    /// The answer, if it is at hand. A shard may be held meanwhile.
+    fn answer(&self, ask: Ask<'_>) -> Option<bool>;
+
+    /// The answer where [`Authority::answer`] had none, in bounded time; a failure is a no.
+    fn look_up<'a>(&'a self, _ask: Ask<'a>) -> Lookup<'a> {
+        Box::pin(std::future::ready(false))
+    }
+
+    /// True where every answer about that virtual host is yes, so that nobody need ask.
+    fn allows_everything(&self, _vhost: &[u8]) -> bool {
+        false
+    }
+
+    /// The same of every key of one exchange.
+    fn allows_every_topic(&self, _vhost: &[u8], _exchange: &[u8]) -> bool {
+        false
+    }
+}

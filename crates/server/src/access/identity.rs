@@ -1,0 +1,82 @@
+//! What a login comes to.
+
+use std::fmt;
+use std::sync::Arc;
+
+use menzil_model::Name;
+
+use super::internal::Everything;
+use super::{Ask, Authority, Tags};
+use crate::driver::Node;
+use crate::users::Stamp;
+
+/// Somebody who has proved who they are. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Identity {
+    pub(crate) name: Name,
+    pub(crate) tags: Tags,
+    /// When the proof holds no more, in milliseconds since 1970.
+    pub(crate) expires_at_ms: Option<u64>,
+    pub(crate) authority: Arc<dyn Authority>,
+    /// Of a user of this node: stands for the password that it had at the login.
+    pub(crate) stamp: Option<Stamp>,
+    /// Nothing was proved: the name is the one that such clients count as.
+    pub(crate) is_anonymous: bool,
+}
+
+impl Identity {
+    /// One whom somebody else vouches for.
+    pub(crate) fn new(name: Name, tags: Tags, authority: Arc<dyn Authority>) -> Self {
+        Self {
+            name,
+            tags,
+            expires_at_ms: None,
+            authority,
+            stamp: None,
+            is_anonymous: false,
+        }
+    }
+
+    /// The owner of the data folder, who may do everything.
+    pub(crate) fn owner() -> Self {
+        let tags = Tags::from_iter(["administrator", "impersonator"]);
+        Self::new(Name::from("menzil-ctl"), tags, Arc::new(Everything))
+    }
+
+    /// May wait for a back-end.
+    pub(crate) async fn may(&self, ask: Ask<'_>) -> bool {
+        match self.authority.answer(ask) {
+            Some(answer) => answer,
+            None => self.authority.look_up(ask).await,
+        }
+    }
+
+    /// No, where a back-end would have to be waited for.
+    pub(crate) fn may_now(&self, ask: Ask<'_>) -> bool {
+        self.authority.answer(ask).unwrap_or(false)
+    }
+
+    /// The same with its tags of now; `None` where it has expired, or its user is gone or has
+    /// another password.
+    pub(crate) fn renewed(&self, node: &Node) -> Option<Self> {
+        if self
+            .expires_at_ms
+            .is_some_and(|at_ms| at_ms <= node.clock.now_ms())
+        {
+            return None;
+        }
+        let mut renewed = self.clone();
+        if let Some(stamp) = self.stamp {
+            let user = self.name.as_bytes();
+            node.users.stamp(user).filter(|now| *now == stamp)?;
+            renewed.tags = node.users.tags(user);
+        }
+        Some(renewed)
+    }
+}
+
+impl fmt::Debug for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Identity({:?})", self.name)
+    }
+}
