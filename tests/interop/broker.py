@@ -19,6 +19,8 @@ import tempfile
 import time
 import urllib.parse
 
+import management
+
 READY_SECONDS = 120
 RETRY_SECONDS = 15  # a process that ends at once is started again for that long: its port may still be taken
 
@@ -119,6 +121,9 @@ class Menzil(Broker):
         self.data = self.folder / f"data-{self.rounds}"
         self.ports = dict.fromkeys(self.ports, 0)
         self.start()
+
+    def api(self, user="guest", password="guest"):
+        return management.Api(self.host, self.ports["http"], user, password)
 
     @property
     def mqtt_port(self):

@@ -51,6 +51,7 @@ class Suite:
         if broker.name == "menzil":
             environment["INTEROP_BINARY"] = str(broker.binary)
             environment["INTEROP_DATA"] = str(broker.data)
+            environment["HTTP_PORT"] = str(broker.ports["http"])
             environment["MQTT_PORT"] = str(broker.ports["mqtt"])
             environment["MQTT_WS_PORT"] = str(broker.ports["mqtt-ws"])
         return environment

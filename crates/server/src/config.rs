@@ -46,9 +46,11 @@ pub struct Settings {
     pub mqtt: Address,
     /// Where MQTT clients connect over WebSocket, at the path `/mqtt`, likewise. Default `off`.
     pub mqtt_ws: Address,
-    /// The HTTP port, likewise. For now it has nothing but MQTT over WebSocket at `/mqtt`. Default
+    /// The port of the management API, likewise, with MQTT over WebSocket at `/mqtt`. Default
     /// `127.0.0.1:15672`.
     pub http: Address,
+    /// Seconds that a token of `/api/login` is good for. Default 28 800.
+    pub http_session_seconds: u64,
     /// File of definitions in RabbitMQ's JSON, imported at each start; empty is none.
     pub definitions: PathBuf,
     /// Virtual hosts that exist; new ones are created at start. Default `["/"]`.
@@ -256,6 +258,7 @@ impl Default for Settings {
             mqtt: Address::on("127.0.0.1:1883"),
             mqtt_ws: Address::off(),
             http: Address::on("127.0.0.1:15672"),
+            http_session_seconds: 28_800,
             definitions: PathBuf::new(),
             virtual_hosts: vec!["/".to_owned()],
             product: "Menzil".to_owned(),

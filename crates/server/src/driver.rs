@@ -83,6 +83,7 @@ pub(crate) struct Node {
     pub(crate) disk_full: AtomicBool,
     /// The disk has not answered for a while.
     pub(crate) disk_stalled: AtomicBool,
+    pub(crate) http_sessions: crate::http::Sessions,
     /// True once the server stops.
     pub(crate) stopping: watch::Sender<bool>,
 }

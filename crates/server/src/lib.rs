@@ -14,6 +14,8 @@ mod driver;
 mod entropy;
 mod executor;
 pub mod explain;
+mod host;
+mod http;
 mod listener;
 mod listeners;
 pub mod log;

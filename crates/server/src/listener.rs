@@ -13,6 +13,7 @@ use crate::config::Address;
 use crate::connection;
 use crate::driver::Node;
 use crate::driver::link::Protocol;
+use crate::http;
 use crate::log;
 use crate::mqtt;
 
@@ -23,6 +24,8 @@ pub(crate) enum Speaks {
     Amqp,
     /// MQTT, over TCP or over WebSocket.
     Mqtt(Arc<mqtt::Service>, Protocol),
+    /// HTTP, and maybe MQTT over WebSocket at `/mqtt`.
+    Http(http::Service, Option<Arc<mqtt::Service>>),
 }
 
 /// Binds the address of that setting, where it has one; the error names what to do.
@@ -79,18 +82,6 @@ pub(crate) async fn accept_loop(node: Arc<Node>, listener: TcpListener, speaks: 
 }
 
 fn admit(node: &Arc<Node>, speaks: &Speaks, stream: TcpStream, peer: SocketAddr) {
-    let number = node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1;
-    if let Some(most) = limit_reached(node, speaks) {
-        let refused = node.connections_refused.fetch_add(1, Ordering::Relaxed);
-        if refused.is_multiple_of(LOG_EVERY) {
-            log::warn(
-                "connection refused: there are as many as connections_max allows; raise it, or \
-                 see who opens so many",
-                &[("peer", &peer), ("connections_max", &most)],
-            );
-        }
-        return;
-    }
     // Frames are written as batches already; waiting for more would only delay them.
     if let Err(error) = stream.set_nodelay(true) {
         log::debug(
@@ -99,23 +90,79 @@ fn admit(node: &Arc<Node>, speaks: &Speaks, stream: TcpStream, peer: SocketAddr)
         );
         return;
     }
-    let id = ConnectionId(number);
     match speaks {
         Speaks::Amqp => {
-            let connection = connection::Connection::new(node, id, stream, peer);
-            tokio::spawn(connection.run());
+            if let Some(id) = number(node, None, peer) {
+                tokio::spawn(connection::Connection::new(node, id, stream, peer).run());
+            }
         }
         Speaks::Mqtt(service, protocol) => {
-            let id = (id, *protocol);
-            let connection = mqtt::Connection::new(node, service, id, stream, peer);
-            tokio::spawn(connection.run());
+            if let Some(id) = number(node, Some(service), peer) {
+                let connection =
+                    mqtt::Connection::new(node, service, (id, *protocol), stream, peer);
+                tokio::spawn(connection.run());
+            }
+        }
+        Speaks::Http(service, mqtt) => {
+            tokio::spawn(serve_http(
+                Arc::clone(node),
+                service.clone(),
+                mqtt.clone(),
+                stream,
+                peer,
+            ));
         }
     }
 }
 
+/// Requests do not count against `connections_max`: a node that is full can still be managed.
+async fn serve_http(
+    node: Arc<Node>,
+    service: http::Service,
+    mqtt: Option<Arc<mqtt::Service>>,
+    mut stream: TcpStream,
+    peer: SocketAddr,
+) {
+    let Some(_seat) = service.seat() else {
+        node.connections_refused.fetch_add(1, Ordering::Relaxed);
+        return;
+    };
+    let Some(mut first) = http::opening(&node, &mut stream).await else {
+        return;
+    };
+    let Some(mqtt) = mqtt.filter(|_| http::is_mqtt(&first)) else {
+        return service
+            .serve(&node, stream, http::Peer::Tcp(peer), first)
+            .await;
+    };
+    if let Some(id) = number(&node, Some(&mqtt), peer) {
+        let mut connection =
+            mqtt::Connection::new(&node, &mqtt, (id, Protocol::MqttWs), stream, peer);
+        connection.take_in(&mut first);
+        tokio::spawn(connection.run());
+    }
+}
+
+/// Counts a connection. `None` where it is one too many.
+fn number(node: &Node, service: Option<&mqtt::Service>, peer: SocketAddr) -> Option<ConnectionId> {
+    let number = node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1;
+    if let Some(most) = limit_reached(node, service) {
+        let refused = node.connections_refused.fetch_add(1, Ordering::Relaxed);
+        if refused.is_multiple_of(LOG_EVERY) {
+            log::warn(
+                "connection refused: there are as many as connections_max allows; raise it, or \
+                 see who opens so many",
+                &[("peer", &peer), ("connections_max", &most)],
+            );
+        }
+        return None;
+    }
+    Some(ConnectionId(number))
+}
+
 /// The node's or the listener's `connections_max`, where there are so many.
-fn limit_reached(node: &Node, speaks: &Speaks) -> Option<usize> {
-    if let Speaks::Mqtt(service, _) = speaks
+fn limit_reached(node: &Node, service: Option<&mqtt::Service>) -> Option<usize> {
+    if let Some(service) = service
         && service.open.load(Ordering::Relaxed) >= service.connections_max
     {
         return Some(service.connections_max);

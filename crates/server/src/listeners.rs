@@ -9,6 +9,7 @@ use tokio::task::JoinHandle;
 use crate::config::{MqttListener, Settings};
 use crate::driver::Node;
 use crate::driver::link::Protocol;
+use crate::http;
 use crate::listener::{self, Speaks};
 use crate::log;
 use crate::mqtt::{Service, TopicRules};
@@ -48,6 +49,7 @@ impl Listeners {
     pub(crate) fn serve(
         self,
         node: &Arc<Node>,
+        api: &axum::Router,
         tasks: &mut Vec<JoinHandle<()>>,
     ) -> Vec<Arc<Service>> {
         let mut start = |socket: TcpListener, protocol: &str, speaks: Speaks| {
@@ -69,7 +71,14 @@ impl Listeners {
         let mut services = Vec::new();
         for (one, socket) in self.mqtt {
             let service = Service::new(node, &one, self.rules.clone()).map(Arc::new);
-            let Some((socket, service)) = socket.zip(service) else {
+            let Some(socket) = socket else { continue };
+            if one.name == "http" {
+                let api = http::Service::new(api.clone());
+                start(socket, "http", Speaks::Http(api, service.clone()));
+                services.extend(service);
+                continue;
+            }
+            let Some(service) = service else {
                 continue;
             };
             let (name, protocol) = if one.is_websocket {

@@ -111,6 +111,7 @@ impl Server {
             commits: parking_lot::Condvar::new(),
             disk_full: AtomicBool::new(false),
             disk_stalled: AtomicBool::new(false),
+            http_sessions: crate::http::Sessions::default(),
             stopping,
             settings,
         });
@@ -156,9 +157,12 @@ impl Server {
             let mut stop = Signals::new()?;
             let statistics = stats::Socket::bind(&node.settings.data_dir);
             let mut tasks = background_tasks(&node);
+            let api = crate::http::router(&node);
             let path = statistics.as_ref().map(stats::Socket::path);
             if let Some(statistics) = statistics {
-                tasks.push(tokio::spawn(statistics.serve(Arc::clone(&node))));
+                tasks.push(tokio::spawn(
+                    statistics.serve(Arc::clone(&node), api.clone()),
+                ));
             }
             let listening = Ready {
                 listeners: listeners
@@ -167,7 +171,7 @@ impl Server {
                     .collect(),
                 data_dir: node.settings.data_dir.clone(),
             };
-            let services = listeners.serve(&node, &mut tasks);
+            let services = listeners.serve(&node, &api, &mut tasks);
             ready(&listening);
             let signal = stop.next(|| reload(&node, &services, sources)).await;
             log::info("stopping", &[("signal", &signal)]);

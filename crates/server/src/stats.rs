@@ -14,12 +14,12 @@ use menzil_model::text_of;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::Semaphore;
 
 use crate::control::{self, CONTENT_BYTES_MAX};
 use crate::driver::Node;
 use crate::driver::link::Protocol;
 use crate::driver::shard_driver::ShardDriver;
+use crate::http;
 use crate::log;
 use crate::server::stats_socket;
 
@@ -51,9 +51,9 @@ impl Socket {
     }
 
     /// Answers, some at once, until the server stops.
-    pub(crate) async fn serve(self, node: Arc<Node>) {
+    pub(crate) async fn serve(self, node: Arc<Node>, api: axum::Router) {
         let mut stopping = node.stopping.subscribe();
-        let seats = Arc::new(Semaphore::new(ANSWERS_AT_ONCE));
+        let api = http::Service::new(api);
         loop {
             let accepted = tokio::select! {
                 accepted = self.listener.accept() => accepted,
@@ -63,13 +63,11 @@ impl Socket {
                 tokio::time::sleep(PATIENCE).await;
                 continue;
             };
-            let Ok(seat) = Arc::clone(&seats).acquire_owned().await else {
-                return;
-            };
-            let node = Arc::clone(&node);
+            let Some(seat) = api.seat() else { continue };
+            let (node, api) = (Arc::clone(&node), api.clone());
             tokio::spawn(async move {
                 // One that asks and does not listen costs a seat for a while, no more.
-                let _ = answer(node, stream).await;
+                let _ = answer(node, &api, stream).await;
                 drop(seat);
             });
         }
@@ -91,8 +89,15 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn answer(node: Arc<Node>, mut stream: UnixStream) -> io::Result<()> {
-    let read = tokio::time::timeout(PATIENCE, question(&mut stream)).await;
+async fn answer(node: Arc<Node>, api: &http::Service, mut stream: UnixStream) -> io::Result<()> {
+    let first = tokio::time::timeout(PATIENCE, stream.read_u8()).await??;
+    // Methods of HTTP are in capitals, questions are not.
+    if first.is_ascii_uppercase() {
+        api.serve(&node, stream, http::Peer::Owner, vec![first])
+            .await;
+        return Ok(());
+    }
+    let read = tokio::time::timeout(PATIENCE, question(&mut stream, first)).await;
     let (word, rest, mut content) = read.map_err(|_| io::ErrorKind::TimedOut)??;
     let length = control::length_of(&word, &rest);
     let line = if length > CONTENT_BYTES_MAX {
@@ -117,8 +122,8 @@ async fn answer(node: Arc<Node>, mut stream: UnixStream) -> io::Result<()> {
 }
 
 /// The word of a question, the rest of its line, and what of its content came with it.
-async fn question(stream: &mut UnixStream) -> io::Result<(String, String, Vec<u8>)> {
-    let mut bytes = Vec::new();
+async fn question(stream: &mut UnixStream, first: u8) -> io::Result<(String, String, Vec<u8>)> {
+    let mut bytes = vec![first];
     let end = loop {
         if let Some(end) = bytes.iter().position(|byte| *byte == b'\n') {
             break end;
@@ -304,5 +309,4 @@ pub(crate) fn of_queue(queue: &menzil_core::QueueSummary) -> Value {
 const PATIENCE: Duration = Duration::from_secs(1);
 /// For a file of definitions over a slow disk.
 const CONTENT_PATIENCE: Duration = Duration::from_mins(1);
-const ANSWERS_AT_ONCE: usize = 4;
 const QUESTION_BYTES_MAX: usize = 512;

@@ -13,6 +13,7 @@ import time
 import pytest
 
 import control
+import management
 import rawamqp
 
 _numbers = itertools.count(1)
@@ -33,6 +34,13 @@ class Broker:
 def target():
     return rawamqp.Target(os.environ["AMQP_HOST"], int(os.environ["AMQP_PORT"]), os.environ.get("AMQP_USER", "guest"),
                           os.environ.get("AMQP_PASSWORD", "guest"))
+
+
+@pytest.fixture
+def api(target):
+    if "HTTP_PORT" not in os.environ:
+        pytest.skip("no management API for this broker: HTTP_PORT names one")
+    return management.Api(target.host, int(os.environ["HTTP_PORT"]), target.user, target.password)
 
 
 @pytest.fixture

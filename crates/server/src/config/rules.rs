@@ -53,6 +53,7 @@ const RULES: &[(&str, Rule)] = &[
     ("mqtt", Rule::Listener),
     ("mqtt_ws", Rule::Listener),
     ("http", Rule::Listener),
+    ("http_session_seconds", Rule::Number(1, 2_592_000)),
     ("definitions", Rule::Text),
     ("virtual_hosts", Rule::Names),
     ("product", Rule::OneOf(&["Menzil", "RabbitMQ"])),

@@ -182,7 +182,8 @@ impl Connection {
         })
     }
 
-    fn take_in(&mut self, bytes: &mut [u8]) {
+    /// Bytes of the socket, by whoever they were read.
+    pub(crate) fn take_in(&mut self, bytes: &mut [u8]) {
         self.hear_refusals();
         self.review();
         if self.end.is_some() {

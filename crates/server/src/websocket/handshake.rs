@@ -60,8 +60,7 @@ fn answer(request: &[u8]) -> Result<Accepted, Refused> {
     }
     let target = parsed.path.unwrap_or_default();
     if target.split('?').next() != Some(PATH) {
-        let why =
-            "nothing is here but MQTT over WebSocket at /mqtt: there is no management API yet";
+        let why = "nothing is here but MQTT over WebSocket at /mqtt";
         return Err(refuse("404 Not Found", why));
     }
     if parsed.method != Some("GET") || parsed.version != Some(1) {

@@ -1,0 +1,18 @@
+//! The machine that the node runs on.
+
+use std::sync::LazyLock;
+
+/// Its name.
+pub(crate) fn name() -> &'static str {
+    static NAME: LazyLock<String> = LazyLock::new(|| {
+        let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
+        name.as_deref().unwrap_or("localhost").trim().to_owned()
+    });
+    &NAME
+}
+
+/// What tools know the node by: `menzil@HOST`.
+pub(crate) fn node_name() -> &'static str {
+    static NAME: LazyLock<String> = LazyLock::new(|| format!("menzil@{}", name()));
+    &NAME
+}

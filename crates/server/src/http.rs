@@ -1,0 +1,82 @@
+//! The management API: RabbitMQ's paths and bodies, as a thin layer over the rest of this crate.
+//!
+//! A resource is a file with a function `routes`. A handler that takes a [`Caller`] needs a login;
+//! what may wait for the disk or walk over many objects runs in [`reply::blocking`]. The same
+//! router is served on the `http` port and on the data folder's socket (ADR 0020).
+//!
+//! [`Caller`]: caller::Caller
+
+mod body;
+mod browser;
+mod caller;
+mod docs;
+mod error;
+mod list;
+mod login;
+mod query;
+mod reply;
+mod serve;
+mod sessions;
+mod stream;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::http::{Method, StatusCode};
+use axum::response::IntoResponse as _;
+
+pub(crate) use serve::{Peer, Service, is_mqtt, opening};
+pub(crate) use sessions::Sessions;
+
+use crate::driver::Node;
+use error::ApiError;
+
+/// What every resource needs.
+mod prelude {
+    pub(super) use std::sync::Arc;
+
+    pub(super) use axum::extract::State;
+    pub(super) use axum::http::StatusCode;
+    pub(super) use serde::Deserialize;
+    pub(super) use serde_json::{Value, json};
+    pub(super) use utoipa::ToSchema;
+    pub(super) use utoipa_axum::routes;
+
+    pub(super) use super::Routes;
+    pub(super) use super::body::{Body, read_body};
+    pub(super) use super::caller::Caller;
+    pub(super) use super::error::ApiError;
+    pub(super) use super::query::{Path, Query};
+    pub(super) use super::reply::{Reply, blocking, created, no_content, ok};
+    pub(super) use crate::driver::Node;
+}
+
+/// Handlers, with what the reference page says of them.
+type Routes = utoipa_axum::router::OpenApiRouter<Arc<Node>>;
+
+/// The whole API of that node.
+pub(crate) fn router(node: &Arc<Node>) -> Router {
+    let resources = [
+        // One for each file.
+        login::routes(),
+    ];
+    let all = resources.into_iter().fold(Routes::default(), Routes::merge);
+    let (router, described) = all.split_for_parts();
+    router
+        .merge(docs::routes(described))
+        .fallback(async || ApiError::not_found())
+        .method_not_allowed_fallback(other_method)
+        .with_state(Arc::clone(node))
+}
+
+/// The router adds the header `Allow`, which is all that `OPTIONS` asks for.
+async fn other_method(method: Method) -> reply::Reply {
+    if method == Method::OPTIONS {
+        return Ok(StatusCode::OK.into_response());
+    }
+    Err(ApiError::new(
+        StatusCode::METHOD_NOT_ALLOWED,
+        "method_not_allowed",
+        "the header Allow has the methods of this path",
+    ))
+}

@@ -1,0 +1,81 @@
+//! Bodies of requests, bounded in size and in time.
+
+use std::time::Duration;
+
+use axum::body::HttpBody as _;
+use axum::extract::{FromRequest, Request};
+use axum::http::StatusCode;
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, timeout_at};
+
+use super::error::ApiError;
+
+/// A JSON object of at most 1 MiB. No body is `{}`. The content type is not looked at, for
+/// `curl -d` says that it sends a form.
+pub(crate) struct Body<T>(pub(crate) T);
+
+impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Body<T> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
+        parse(&read_body(request.into_body(), JSON_BYTES_MAX).await?).map(Self)
+    }
+}
+
+/// The error names the field.
+pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
+    let bytes = match bytes.trim_ascii() {
+        b"" | b"null" => b"{}",
+        [b'{', ..] => bytes,
+        _ => return Err(ApiError::bad_request("not_json: the body is no object")),
+    };
+    let mut reader = serde_json::Deserializer::from_slice(bytes);
+    let parsed = serde_path_to_error::deserialize(&mut reader).map_err(|error| {
+        if error.inner().is_data() {
+            ApiError::bad_request(error)
+        } else {
+            not_json(error.inner())
+        }
+    })?;
+    reader.end().map_err(|error| not_json(&error))?;
+    Ok(parsed)
+}
+
+fn not_json(error: &serde_json::Error) -> ApiError {
+    ApiError::bad_request(format_args!("not_json: {error}"))
+}
+
+/// A whole body: 413 where it has more bytes than that, 408 where it trickles.
+pub(crate) async fn read_body(
+    mut body: axum::body::Body,
+    bytes_max: usize,
+) -> Result<Bytes, ApiError> {
+    let too_large = || {
+        let reason = format!("the body may have {bytes_max} bytes at most");
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "payload_too_large", reason)
+    };
+    let too_slow = |_| ApiError::new(StatusCode::REQUEST_TIMEOUT, "timeout", "the body stalls");
+    if body.size_hint().lower() > bytes_max as u64 {
+        return Err(too_large());
+    }
+    let (began, mut bytes) = (Instant::now(), Vec::new());
+    loop {
+        let earned = Duration::from_secs(bytes.len() as u64 / BYTES_A_SECOND_MIN);
+        let deadline = (began + earned).min(Instant::now()) + PATIENCE;
+        let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(too_slow)? else {
+            return Ok(bytes.into());
+        };
+        if let Some(data) = frame.map_err(ApiError::bad_request)?.data_ref() {
+            if bytes.len() + data.len() > bytes_max {
+                return Err(too_large());
+            }
+            bytes.extend_from_slice(data);
+        }
+    }
+}
+
+const JSON_BYTES_MAX: usize = 1 << 20;
+const PATIENCE: Duration = Duration::from_secs(10);
+const BYTES_A_SECOND_MIN: u64 = 8 << 10;

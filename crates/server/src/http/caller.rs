@@ -1,0 +1,194 @@
+//! Who asks, and what the tags of that user allow.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, header};
+use base64ct::{Base64, Encoding as _};
+use menzil_model::{Name, text_of};
+
+use super::error::ApiError;
+use super::{Peer, browser, sessions};
+use crate::access::{self, Ask, Attempt, Door, Identity, Tag};
+use crate::driver::Node;
+use crate::driver::shard_driver::ShardDriver;
+use crate::{LoginRefused, Secret, log};
+
+/// Somebody who has logged in and has a tag that allows the API.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    pub(crate) identity: Identity,
+    /// Virtual hosts that a back-end had to be asked about, and allowed.
+    granted: Vec<Name>,
+}
+
+impl Caller {
+    pub(crate) fn name(&self) -> String {
+        text_of(self.identity.name.as_bytes())
+    }
+
+    pub(crate) fn has(&self, tag: Tag) -> bool {
+        self.identity.tags.has(tag)
+    }
+
+    pub(crate) fn administrator(&self) -> Result<(), ApiError> {
+        allowed(self.has(Tag::Administrator), "Not administrator user")
+    }
+
+    pub(crate) fn monitor(&self) -> Result<(), ApiError> {
+        allowed(self.has(Tag::Monitoring), "Not monitor user")
+    }
+
+    pub(crate) fn policymaker(&self) -> Result<(), ApiError> {
+        allowed(
+            self.has(Tag::Policymaker),
+            "User not authorised to access object",
+        )
+    }
+
+    /// Whether it may look into that virtual host.
+    pub(crate) fn sees(&self, vhost: impl AsRef<[u8]>) -> bool {
+        self.has(Tag::Monitoring) || self.enters(vhost)
+    }
+
+    /// Whether it has permissions there, or could give itself some.
+    pub(crate) fn enters(&self, vhost: impl AsRef<[u8]>) -> bool {
+        let vhost = vhost.as_ref();
+        self.has(Tag::Administrator)
+            || self.identity.may_now(Ask::virtual_host(vhost))
+            || self.granted.iter().any(|one| one.as_bytes() == vhost)
+    }
+
+    /// A virtual host that it [enters](Caller::enters), to change something there.
+    pub(crate) fn shard(&self, node: &Node, vhost: &str) -> Result<Arc<ShardDriver>, ApiError> {
+        let shard = self.seen_shard(node, vhost)?;
+        allowed(self.enters(vhost), NOT_THAT_VHOST).map(|()| shard)
+    }
+
+    /// One that it [sees](Caller::sees).
+    pub(crate) fn seen_shard(
+        &self,
+        node: &Node,
+        vhost: &str,
+    ) -> Result<Arc<ShardDriver>, ApiError> {
+        let shard = node
+            .shards
+            .get(vhost.as_bytes())
+            .ok_or_else(ApiError::not_found)?;
+        allowed(self.sees(vhost), NOT_THAT_VHOST).map(|()| shard)
+    }
+
+    /// All of those, by name.
+    pub(crate) fn seen_shards(&self, node: &Node) -> Vec<Arc<ShardDriver>> {
+        node.shards
+            .all()
+            .filter(|shard| self.sees(shard.name.as_bytes()))
+            .collect()
+    }
+
+    /// Without a user, the password is a token of a back-end.
+    pub(super) async fn log_in(
+        node: &Node,
+        parts: &Parts,
+        user: &[u8],
+        password: Secret,
+    ) -> Result<Self, ApiError> {
+        let peer = match parts.extensions.get() {
+            Some(Peer::Tcp(peer)) => peer.ip(),
+            Some(Peer::Owner) | None => IpAddr::V4(Ipv4Addr::LOCALHOST),
+        };
+        let is_borrowed =
+            peer.to_canonical().is_loopback() && browser::is_from_elsewhere(&parts.headers);
+        let from = if is_borrowed {
+            IpAddr::V4(Ipv4Addr::UNSPECIFIED)
+        } else {
+            peer
+        };
+        let attempt = Attempt {
+            user,
+            password,
+            from,
+            door: Door::Http,
+        };
+        let refused = match access::login(node, attempt).await {
+            Ok(identity) => return Self::of(node, identity).await,
+            Err(refused) => refused,
+        };
+        log::warn(
+            "login refused",
+            &[
+                ("protocol", &"http"),
+                ("peer", &peer.to_string()),
+                ("user", &Name::cut(user)),
+                ("why", &refused.advice()),
+            ],
+        );
+        Err(if refused == LoginRefused::NotLoopback {
+            ApiError::not_authorised("User can only log in via localhost")
+        } else {
+            ApiError::login_refused()
+        })
+    }
+
+    async fn of(node: &Node, identity: Identity) -> Result<Self, ApiError> {
+        allowed(identity.tags.has(Tag::Management), "Not management user")?;
+        let mut granted = Vec::new();
+        if !identity.tags.has(Tag::Administrator) {
+            for shard in node.shards.all() {
+                let ask = Ask::virtual_host(shard.name.as_bytes());
+                if !identity.may_now(ask) && identity.may(ask).await {
+                    granted.push(shard.name.clone());
+                }
+            }
+        }
+        Ok(Self { identity, granted })
+    }
+}
+
+impl FromRequestParts<Arc<Node>> for Caller {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, node: &Arc<Node>) -> Result<Self, ApiError> {
+        if let Some(Peer::Owner) = parts.extensions.get() {
+            return Self::of(node, Identity::owner()).await;
+        }
+        if let Some(token) = credentials(&parts.headers, "bearer") {
+            if !token.starts_with(sessions::PREFIX) {
+                return Self::log_in(node, parts, b"", Secret::new(token)).await;
+            }
+            let identity = node.http_sessions.find(token, node.clock.now_ms());
+            let identity = identity.and_then(|identity| identity.renewed(node));
+            return Self::of(node, identity.ok_or_else(ApiError::login_refused)?).await;
+        }
+        let encoded = credentials(&parts.headers, "basic").ok_or_else(ApiError::login_needed)?;
+        let both = Base64::decode_vec(encoded).map_err(|_| ApiError::login_refused())?;
+        let mut halves = both.splitn(2, |byte| *byte == b':');
+        let (user, password) = halves
+            .next()
+            .zip(halves.next())
+            .ok_or_else(ApiError::login_refused)?;
+        Self::log_in(node, parts, user, Secret::new(password)).await
+    }
+}
+
+/// Of the header `Authorization`, if it has that scheme.
+pub(super) fn credentials<'h>(headers: &'h HeaderMap, scheme: &str) -> Option<&'h str> {
+    let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
+    let (given, credentials) = value.split_once(' ')?;
+    given
+        .eq_ignore_ascii_case(scheme)
+        .then(|| credentials.trim())
+}
+
+/// 401 with that reason, unless it is.
+pub(super) fn allowed(is_allowed: bool, reason: &str) -> Result<(), ApiError> {
+    if is_allowed {
+        Ok(())
+    } else {
+        Err(ApiError::not_authorised(reason))
+    }
+}
+
+const NOT_THAT_VHOST: &str = "User not authorised to access virtual host";

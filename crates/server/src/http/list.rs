@@ -1,0 +1,199 @@
+//! Lists as RabbitMQ answers them: filtered by name, sorted, cut into pages and into columns.
+//!
+//! An item becomes JSON only when it is written, so a page costs little more than its items.
+
+use std::borrow::Cow;
+use std::cmp::Ordering;
+
+use axum::http::StatusCode;
+use regex_lite::RegexBuilder;
+use serde::{Serialize, Serializer};
+use serde_json::{Map, Value};
+
+use super::error::ApiError;
+use super::query::Query;
+use super::reply::{Reply, ok};
+
+/// An item of a list.
+pub(crate) trait Listed {
+    /// What the option `name` looks at.
+    fn name(&self) -> Cow<'_, str>;
+
+    /// All of it; `None` where it has gone meanwhile.
+    fn json(&self) -> Option<Value>;
+
+    /// The field that is sorted by, where it can be had for less than all of it.
+    fn field(&self, _path: &str) -> Option<Value> {
+        None
+    }
+}
+
+impl Listed for Value {
+    fn name(&self) -> Cow<'_, str> {
+        let name = self.get("name").and_then(Self::as_str);
+        name.unwrap_or_default().into()
+    }
+
+    fn json(&self) -> Option<Value> {
+        Some(self.clone())
+    }
+}
+
+impl Query {
+    /// One object, with the columns that are asked for.
+    pub(crate) fn one(&self, object: Value) -> Reply {
+        ok(&self.columns_of(object))
+    }
+
+    /// The items, which come in the order that they have unless another is asked for.
+    pub(crate) fn list<T: Listed>(&self, mut items: Vec<T>) -> Reply {
+        let Some((page, page_size)) = self.page()? else {
+            return ok(&Items(self, &self.sorted(items)));
+        };
+        let total_count = items.len();
+        self.filter(&mut items)?;
+        let items = self.sorted(items);
+        let filtered_count = items.len();
+        let shown = items.chunks(page_size).nth(page - 1).unwrap_or_default();
+        if (page - 1).saturating_mul(page_size) > filtered_count {
+            let reason = format!(
+                "Page out of range, page: {page} page size: {page_size}, len: {filtered_count}"
+            );
+            return Err(ApiError::new(
+                StatusCode::BAD_REQUEST,
+                "page_out_of_range",
+                reason,
+            ));
+        }
+        ok(&Page {
+            filtered_count,
+            item_count: shown.len(),
+            items: Items(self, shown),
+            page,
+            page_count: filtered_count.div_ceil(page_size),
+            page_size,
+            total_count,
+        })
+    }
+
+    /// Number and size, neither 0.
+    fn page(&self) -> Result<Option<(usize, usize)>, ApiError> {
+        let Some(page) = self.text("page") else {
+            return Ok(None);
+        };
+        let size = self.text("page_size");
+        match (page.parse(), size.map_or(Ok(PAGE_SIZE), str::parse)) {
+            (Ok(page @ 1..), Ok(size @ 1..=PAGE_SIZE_MAX)) => Ok(Some((page, size))),
+            _ => Err(ApiError::new(
+                StatusCode::BAD_REQUEST,
+                "invalid_pagination_parameters",
+                format_args!(
+                    "Invalid pagination parameters: page number {page}, page size {}",
+                    size.unwrap_or("undefined")
+                ),
+            )),
+        }
+    }
+
+    fn filter<T: Listed>(&self, items: &mut Vec<T>) -> Result<(), ApiError> {
+        let Some(name) = self.text("name") else {
+            return Ok(());
+        };
+        if self.flag("use_regex") {
+            let pattern = RegexBuilder::new(name)
+                .case_insensitive(true)
+                .size_limit(REGEX_BYTES_MAX)
+                .build()
+                .map_err(|error| ApiError::bad_request(format_args!("name: {error}")))?;
+            items.retain(|item| pattern.is_match(&item.name()));
+        } else {
+            let part = name.to_lowercase();
+            items.retain(|item| item.name().to_lowercase().contains(&part));
+        }
+        Ok(())
+    }
+
+    fn sorted<T: Listed>(&self, mut items: Vec<T>) -> Vec<T> {
+        if let Some(path) = self.text("sort") {
+            let key = |item: &T| item.field(path).or_else(|| take(&mut item.json()?, path));
+            let keyed = items
+                .into_iter()
+                .map(|item| (key(&item).unwrap_or_default(), item));
+            let mut keyed: Vec<_> = keyed.collect();
+            keyed.sort_by(|a, b| compare(&a.0, &b.0));
+            items = keyed.into_iter().map(|(_, item)| item).collect();
+        }
+        if self.flag("sort_reverse") {
+            items.reverse();
+        }
+        items
+    }
+
+    fn columns_of(&self, object: Value) -> Value {
+        match self.text("columns") {
+            Some(columns) => only(object, &columns.split(',').collect::<Vec<_>>()),
+            None => object,
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct Page<I> {
+    filtered_count: usize,
+    item_count: usize,
+    items: I,
+    page: usize,
+    page_count: usize,
+    page_size: usize,
+    total_count: usize,
+}
+
+struct Items<'a, T>(&'a Query, &'a [T]);
+
+impl<T: Listed> Serialize for Items<'_, T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let whole = self.1.iter().filter_map(Listed::json);
+        serializer.collect_seq(whole.map(|item| self.0.columns_of(item)))
+    }
+}
+
+/// The field at a path such as `message_stats.publish`.
+fn take(object: &mut Value, path: &str) -> Option<Value> {
+    let found = path.split('.').try_fold(object, |at, key| at.get_mut(key));
+    found.map(Value::take)
+}
+
+/// What of a value lies on those paths.
+fn only(value: Value, paths: &[&str]) -> Value {
+    if let Value::Array(items) = value {
+        return items.into_iter().map(|item| only(item, paths)).collect();
+    }
+    let Value::Object(fields) = value else {
+        return value;
+    };
+    let mut kept = Map::new();
+    for (key, value) in fields {
+        let below = paths
+            .iter()
+            .filter_map(|path| path.strip_prefix(&key)?.strip_prefix('.'));
+        let below: Vec<_> = below.collect();
+        if paths.contains(&key.as_str()) {
+            kept.insert(key, value);
+        } else if !below.is_empty() {
+            kept.insert(key, only(value, &below));
+        }
+    }
+    kept.into()
+}
+
+/// Numbers, among which what is missing is 0, then flags, then texts.
+fn compare(a: &Value, b: &Value) -> Ordering {
+    let number = |value: &Value| value.as_f64().unwrap_or(0.0);
+    let by_kind = (a.as_str(), a.as_bool()).cmp(&(b.as_str(), b.as_bool()));
+    by_kind.then_with(|| number(a).total_cmp(&number(b)))
+}
+
+const PAGE_SIZE: usize = 100;
+const PAGE_SIZE_MAX: usize = 500;
+/// The time of a match grows with it.
+const REGEX_BYTES_MAX: usize = 64 << 10;

@@ -1,0 +1,75 @@
+//! `/api/login` and `/api/whoami`.
+
+use axum::extract::Request;
+use axum::http::HeaderMap;
+
+use super::caller::credentials;
+use super::prelude::*;
+use crate::Secret;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(whoami))
+        .routes(routes!(log_in, log_out))
+}
+
+/// The caller's name and tags.
+#[utoipa::path(get, path = "/api/whoami", tag = "login")]
+async fn whoami(caller: Caller, query: Query) -> Reply {
+    query.one(user(&caller))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Login {
+    username: String,
+    password: String,
+}
+
+/// Opens a session.
+///
+/// Takes JSON or a form. `token.value` of the answer is a bearer token, good for `expires_in`
+/// seconds or until the user's password changes.
+#[utoipa::path(post, path = "/api/login", tag = "login", request_body = Login, security(()))]
+async fn log_in(State(node): State<Arc<Node>>, request: Request) -> Reply {
+    let (parts, body) = request.into_parts();
+    let body = read_body(body, LOGIN_BYTES_MAX).await?;
+    let form = Query::parse(&body);
+    let Login { username, password } = match form.text("username") {
+        Some(username) => Login {
+            username: username.to_owned(),
+            password: form.text("password").unwrap_or_default().to_owned(),
+        },
+        None => super::body::parse(&body)?,
+    };
+    let caller = Caller::log_in(&node, &parts, username.as_bytes(), Secret::new(password)).await?;
+    let (now_ms, seconds) = (node.clock.now_ms(), node.settings.http_session_seconds);
+    let token = node
+        .http_sessions
+        .open(caller.identity.clone(), now_ms, seconds * 1000);
+    let token = token.ok_or_else(|| ApiError::unavailable("too many sessions are open"))?;
+    ok(&json!({
+        "user": user(&caller),
+        "token": { "type": "bearer", "value": token },
+        "expires_in": seconds,
+    }))
+}
+
+/// Ends the session of the bearer token.
+#[utoipa::path(delete, path = "/api/login", tag = "login")]
+async fn log_out(State(node): State<Arc<Node>>, headers: HeaderMap) -> Reply {
+    if let Some(token) = credentials(&headers, "bearer") {
+        node.http_sessions.close(token);
+    }
+    no_content()
+}
+
+fn user(caller: &Caller) -> Value {
+    json!({
+        "name": caller.name(),
+        "tags": caller.identity.tags.names(),
+        "is_internal_user": caller.identity.stamp.is_some(),
+    })
+}
+
+const LOGIN_BYTES_MAX: usize = 16 << 10;
