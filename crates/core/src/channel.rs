@@ -12,6 +12,7 @@ use crate::got::Got;
 use crate::mqtt::SessionTarget;
 use crate::route::Route;
 use crate::slots::Place;
+use crate::traffic::{Manners, Publishes};
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -37,6 +38,10 @@ pub(crate) struct Channel {
     pub(crate) got: Option<Box<Got>>,
     /// A request that waits for the journal.
     pub(crate) parked: Option<Parked>,
+    pub(crate) publishes: Publishes,
+    pub(crate) manners: Manners,
+    /// Deliveries that its client acknowledged.
+    pub(crate) acknowledged: u64,
 }
 
 /// A consumer of direct replies.
@@ -90,6 +95,12 @@ pub(crate) struct HeldPublish {
     pub(crate) unroutable: bool,
     /// The broker moves it, and it is no duplicate of what it was before.
     pub(crate) is_moved: bool,
+}
+
+impl HeldPublish {
+    pub(crate) fn is_for_nobody(&self) -> bool {
+        self.targets.is_empty() && self.sessions.is_empty() && self.groups.is_empty()
+    }
 }
 
 /// An acknowledgement or rejection of a transaction.

@@ -1,6 +1,6 @@
 //! A consumer: who gets a queue's entries, and how many at once.
 
-use menzil_model::{DeliveryTag, Name, QueueId};
+use menzil_model::{DeliveryTag, Name, QueueId, Table};
 
 use crate::command::ChannelKey;
 use crate::slots::Place;
@@ -37,6 +37,8 @@ pub(crate) struct Consumer {
     pub(crate) unsettled: u64,
     /// Where deliveries may be out for so long only.
     pub(crate) stopwatch: Option<Box<Stopwatch>>,
+    /// Only to be shown.
+    pub(crate) arguments: Table,
 }
 
 impl Consumer {

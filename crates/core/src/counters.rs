@@ -1,5 +1,7 @@
 //! What a shard counts.
 
+use crate::traffic::{Consumed, Manners};
+
 /// Counters of one shard since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
@@ -67,6 +69,28 @@ pub struct Counters {
     pub session_limit_dropped: u64,
     /// Sessions that ended because their clients stayed away for too long.
     pub sessions_expired: u64,
+    /// Channels that were opened.
+    pub channels_opened: u64,
+    /// Channels that ended.
+    pub channels_closed: u64,
+    /// `queue.declare`, of queues that were there too.
+    pub queues_declared: u64,
+    /// Queues that were made.
+    pub queues_created: u64,
+    /// Queues that were deleted.
+    pub queues_deleted: u64,
+    /// See [`Counters::consumed`].
+    pub manners: Manners,
     /// Requests refused.
     pub refusals: u64,
+}
+
+impl Counters {
+    /// Deliveries and acknowledgements by their kinds.
+    pub fn consumed(&self) -> Consumed {
+        Consumed {
+            redeliver: self.redelivered,
+            ..self.manners.consumed(self.delivered, self.acknowledged)
+        }
+    }
 }

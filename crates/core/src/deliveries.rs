@@ -61,7 +61,6 @@ const GAPS_MAX: usize = 64;
 
 impl Deliveries {
     /// Deliveries that are out.
-    #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.live
     }

@@ -36,6 +36,7 @@ mod stopwatch;
 mod store;
 pub mod testing;
 mod topology;
+mod traffic;
 mod turn;
 mod ways;
 
@@ -53,16 +54,18 @@ pub use mqtt::{
     SessionRequest, TopicNotes, TopicPublish, TopicRights, Translation, Verdict, matches,
 };
 pub use outbox::{Outbox, Sending};
-pub use policy::{PolicyMistake, PolicyRequest, Reach as PolicyReach};
+pub use policy::{Applied, PoliciesView, PolicyMistake, PolicyRequest, Reach as PolicyReach};
 pub use queue::QueueCounters;
 pub use refusal::{Given, Object, Refusal};
 pub use scratch::Scratch;
 pub use shard::{
-    Census, Definition, Definitions, Delay, DelaySummary, Draft, Effective, Frozen, QUEUES_COUNTED,
-    QUEUES_LOOKED_AT, QueueSummary, SessionLimit, SessionSettings, SessionSummary, Setting,
-    SettingOrigin, SettingValue, Shard, ShardSettings, Stray, Summary,
+    Census, ChannelView, ConsumerView, Definition, Definitions, Delay, DelaySummary, Draft,
+    Effective, Frozen, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, QueueView, SessionLimit,
+    SessionSettings, SessionSummary, Setting, SettingOrigin, SettingValue, Shard, ShardSettings,
+    Stays, Stray, Summary, VIEWED_AT_ONCE,
 };
 pub use topology::{
-    Grounds, Routed, RoutingKeys, Targets, Topology, check_binding, check_exchange, explain,
-    strip_bcc,
+    BindingView, Bindings, ExchangeView, Grounds, Routed, RoutingKeys, Targets, Topology,
+    check_binding, check_exchange, explain, strip_bcc,
 };
+pub use traffic::{Consumed, Manners, Publishes};

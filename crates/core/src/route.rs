@@ -8,6 +8,7 @@ use menzil_model::{Name, QueueId};
 use crate::command::PublishRef;
 use crate::mqtt::SessionTarget;
 use crate::slots::Place;
+use crate::topology::ExchangePlace;
 use crate::ways::Way;
 
 /// See the module.
@@ -20,6 +21,8 @@ pub(crate) struct Route {
     generation: u64,
     /// Stands for the envelope; no two have the same.
     pub(crate) number: u64,
+    /// Where it is counted.
+    pub(crate) exchange: ExchangePlace,
     /// The queues and where they lie, each once, in the order first reached; behind them the
     /// stores of exchanges that are to keep it.
     pub(crate) targets: Vec<(QueueId, Place)>,
@@ -127,6 +130,15 @@ impl Route {
         self.targets.len() == self.stores && self.sessions.is_empty() && self.groups.is_empty()
     }
 
+    /// How many get it.
+    #[inline]
+    pub(crate) fn copies(&self) -> usize {
+        self.targets.len() - self.stores
+            + self.sessions.len()
+            + self.groups.len()
+            + self.replies.len()
+    }
+
     /// Its queues, without where they lie.
     pub(crate) fn queues(&self) -> impl Iterator<Item = QueueId> + '_ {
         self.targets.iter().map(|(queue, _)| *queue)
@@ -147,6 +159,7 @@ impl Route {
     #[inline]
     pub(crate) fn take(&mut self, way: Way) {
         self.targets.push((way.queue, way.place));
+        self.exchange = way.exchange;
         self.atomic = way.atomic;
         self.is_unlimited = way.is_unlimited;
         self.is_durable = self.persistent && way.is_durable;

@@ -131,8 +131,17 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
 
     /// The items in that many places from one on; `None` past the last place.
     pub(crate) fn some(&self, from: usize, count: usize) -> Option<impl Iterator<Item = &V>> {
+        Some(self.some_with_keys(from, count)?.map(|(_, item)| item))
+    }
+
+    /// As [`Slots::some`].
+    pub(crate) fn some_with_keys(
+        &self,
+        from: usize,
+        count: usize,
+    ) -> Option<impl Iterator<Item = (K, &V)>> {
         let places = self.items.get(from..)?.iter().take(count);
-        let held = places.flatten().map(|(_, item)| item.as_ref());
+        let held = places.flatten().map(|(key, item)| (*key, item.as_ref()));
         (from < self.items.len()).then_some(held)
     }
 

@@ -14,10 +14,13 @@ use std::hash::{BuildHasher, Hasher as _};
 use menzil_model::{FixedHasher, QueueId};
 
 use crate::slots::Place;
+use crate::topology::ExchangePlace;
 
 /// Where a message without headers goes that comes to an exchange with a routing key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Way {
+    /// Where it is counted.
+    pub(crate) exchange: ExchangePlace,
     /// The only queue.
     pub(crate) queue: QueueId,
     /// Where it lies.
@@ -172,7 +175,7 @@ impl Ways {
 }
 
 /// Bytes of exchange and routing key together; longer ones are not kept.
-const TEXT_BYTES_MAX: usize = 102;
+const TEXT_BYTES_MAX: usize = 94;
 
 const KEYS_AT_ONCE: usize = 16;
 const GROUP_SLOTS: usize = 8;
@@ -195,6 +198,7 @@ mod tests {
             is_durable: number.is_multiple_of(2),
             has_terms: number.is_multiple_of(3),
             atomic: false,
+            exchange: ExchangePlace::default(),
         }
     }
 

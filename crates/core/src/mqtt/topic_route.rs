@@ -6,6 +6,7 @@ use menzil_model::wire::is_same;
 use super::notes::TopicNotes;
 use super::tree::{Found, Options};
 use crate::slots::Place;
+use crate::topology::ExchangePlace;
 
 /// A session that gets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +25,8 @@ pub(crate) struct TopicRoute {
     pub(crate) number: u64,
     /// The topology's, when it was found.
     pub(crate) generation: u64,
+    /// Where it is counted.
+    pub(crate) exchange: Option<ExchangePlace>,
     /// The notes of its messages, which end with topic and properties.
     pub(crate) notes: Vec<u8>,
     qos: u8,

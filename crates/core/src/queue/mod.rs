@@ -31,6 +31,7 @@ use crate::scratch::Shelf;
 use crate::settling::{Settling, add_in_order};
 use crate::spare::Spare;
 use crate::store::{Retention, Store};
+use crate::traffic::Manners;
 use mark::Marks;
 use moved::Moved;
 
@@ -69,6 +70,7 @@ pub(crate) struct Queue {
     pub(crate) mark: Marks,
     pub(crate) order: Order,
     pub(crate) index: Index,
+    pub(crate) manners: Manners,
     /// The deadline that stands in the shard's timers.
     pub(crate) timer: Option<u64>,
     pub(crate) definition: QueueDefinition,
@@ -176,6 +178,7 @@ impl Queue {
             dying: None,
             overdue: None,
             unused_since: 0,
+            manners: Manners::default(),
             timer: None,
             counters: QueueCounters::default(),
             settings,
@@ -380,7 +383,10 @@ impl Queue {
         self.content.warm();
         self.counters.delivered += 1;
         shard.delivered += 1;
-        shard.redelivered += u64::from(item.redelivered);
+        if item.redelivered {
+            shard.redelivered += 1;
+            self.manners.redelivered += 1;
+        }
     }
 
     /// The index that the delivery of an entry waits for.

@@ -86,6 +86,7 @@ impl Shard {
             return;
         };
         connection.channels.insert(key.channel);
+        self.counters.channels_opened += 1;
         self.last_channel = None;
         self.channels.insert(key, Channel::default());
         turn.reply(key, false, 0, Reply::ChannelOpened);
@@ -106,6 +107,7 @@ impl Shard {
             connection.channels.remove(&key.channel);
         }
         self.parked.retain(|parked| *parked != key);
+        self.counters.channels_closed += 1;
         self.letters.forget(key);
         if let Some(at) = channel.got.as_ref().and_then(|got| got.timer) {
             self.channel_timers.remove(&(at, key));

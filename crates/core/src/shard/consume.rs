@@ -102,6 +102,7 @@ impl Shard {
             prefetch,
             unsettled: 0,
             stopwatch: timeout.map(|timeout| Box::new(Stopwatch::new(timeout))),
+            arguments,
         };
         let place = self.consumers.insert(consumer_id, consumer);
         if let Some(queue) = self.queues.get_mut(&id) {

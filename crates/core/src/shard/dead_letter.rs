@@ -14,7 +14,6 @@ use menzil_model::{Fact, Message, Properties, QueueId, Sequence};
 use super::Shard;
 use super::publish::{Intake, Pending};
 use super::route::is_atomic;
-use super::session::with_topic;
 use crate::channel::HeldPublish;
 use crate::command::ChannelKey;
 use crate::death::{self, Death, Notes, Reason};
@@ -23,7 +22,7 @@ use crate::effect::Effect;
 use crate::queue::{DeadLetters, Dying, Overflow, Queue, Remains, RunMax};
 use crate::settling::ranges_of;
 use crate::slots::Place;
-use crate::topology::{RoutingKeys, Targets, TrieScratch};
+use crate::topology::Targets;
 use crate::turn::Turn;
 
 /// Moves in one turn.
@@ -641,20 +640,9 @@ impl Shard {
         };
         let letter = Arc::new(death::letter(message, &death));
         let properties = Properties::parse(letter.properties()).unwrap_or_default();
-        // A header that is no list of keys was refused when it was published.
-        let keys = RoutingKeys::new(letter.routing_key(), &properties)
-            .unwrap_or_else(|_| RoutingKeys::one(letter.routing_key()))
-            .and(Notes::of(&letter).keys());
         let delay = delay_of(&properties).unwrap_or_default();
-        let _routed = if delay > 0 {
-            (self.topology).route_delayed(definition.id, &keys, &properties, targets)
-        } else {
-            (self.topology).route(definition.id, &keys, &properties, targets)
-        };
-        let way = (&keys, &properties);
-        let found = self.subscribers(targets, way, &mut TrieScratch::default());
-        let mut queues = [targets.queues(), targets.delays()].concat();
-        if queues.is_empty() && found.is_empty() {
+        let mut held = self.route_again(definition.id, (&letter, &properties), delay, targets);
+        if held.is_for_nobody() {
             return Address::Nowhere;
         }
         if reason != Reason::Rejected {
@@ -662,38 +650,17 @@ impl Shard {
             if Notes::of(message).is_lost() {
                 return Address::Round;
             }
-            queues.retain(|id| {
+            held.targets.retain(|id| {
                 let name = self.queues.get(id).map(|queue| &queue.definition.name);
                 id.is_store() || name.is_some_and(|name| !death::is_cycle(&properties, name))
             });
-            if queues.is_empty() && found.is_empty() {
+            if held.is_for_nobody() {
                 return Address::Round;
             }
         }
         // What reaches no queue may be tried again, and is not kept each time.
-        queues.extend_from_slice(targets.stores());
-        let persistent = properties.is_persistent();
+        held.targets.extend_from_slice(targets.stores());
         let atomic = is_atomic(&definition.arguments);
-        Address::Queues {
-            held: HeldPublish {
-                message: if found.notes.is_empty() {
-                    Arc::clone(&letter)
-                } else {
-                    Arc::new(with_topic(letter.as_ref().clone(), &found.notes))
-                },
-                persistent,
-                ttl: None,
-                priority: properties.priority.unwrap_or_default(),
-                targets: queues,
-                sessions: found.sessions,
-                groups: found.groups,
-                retain: false,
-                replies: Vec::new(),
-                unroutable: false,
-                delay,
-                is_moved: true,
-            },
-            atomic,
-        }
+        Address::Queues { held, atomic }
     }
 }

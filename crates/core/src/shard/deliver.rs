@@ -173,7 +173,11 @@ impl<'a> Receiver<'a> {
             });
         }
         outcome.settled.spare.keep(content);
+        self.channel.manners.redelivered += u64::from(item.redelivered);
         if self.consumer.no_ack {
+            queue.manners.no_ack += 1;
+            self.channel.manners.no_ack += 1;
+            outcome.counters.manners.no_ack += 1;
             if queue.acknowledge_unasked(item.sequence, &mut outcome.settled) {
                 outcome.counters.acknowledged += 1;
             }

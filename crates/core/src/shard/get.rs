@@ -13,6 +13,7 @@ use crate::command::ChannelKey;
 use crate::deliveries::Delivery;
 use crate::effect::{Output, Reply};
 use crate::refusal::Refusal;
+use crate::traffic::Manners;
 use crate::turn::Turn;
 
 impl Shard {
@@ -51,13 +52,13 @@ impl Shard {
             .get(&id)
             .is_some_and(|queue| queue.index.head().is_some());
         if !has_head {
-            turn.reply(key, false, 0, Reply::GetEmpty);
+            self.answer_empty(turn, key, id);
             return;
         }
         // What has expired and cannot leave yet is for nobody.
         match self.waits_to_expire(turn.now, id) {
             Some(true) => {
-                turn.reply(key, false, 0, Reply::GetEmpty);
+                self.answer_empty(turn, key, id);
                 return;
             }
             Some(false) => {
@@ -82,7 +83,7 @@ impl Shard {
         let which = if is_grouped {
             match self.find_free(turn, id, place) {
                 Found::Nothing => {
-                    turn.reply(key, false, 0, Reply::GetEmpty);
+                    self.answer_empty(turn, key, id);
                     return;
                 }
                 Found::Waits => {
@@ -113,6 +114,7 @@ impl Shard {
             return;
         };
         let delivery_tag = channel.next_tag();
+        channel.manners.redelivered += u64::from(item.redelivered);
         if !no_ack {
             channel.deliveries.insert(Delivery {
                 tag: delivery_tag,
@@ -133,6 +135,24 @@ impl Shard {
         turn.send(key, after, output);
         if no_ack {
             self.settle_unasked((id, place), item.sequence);
+            self.count_get(key, id, |manners| manners.get_no_ack += 1);
+        } else {
+            self.count_get(key, id, |manners| manners.get += 1);
+        }
+    }
+
+    fn answer_empty(&mut self, turn: &mut Turn<'_>, key: ChannelKey, id: QueueId) {
+        self.count_get(key, id, |manners| manners.get_empty += 1);
+        turn.reply(key, false, 0, Reply::GetEmpty);
+    }
+
+    fn count_get(&mut self, key: ChannelKey, id: QueueId, count: fn(&mut Manners)) {
+        count(&mut self.counters.manners);
+        if let Some(queue) = self.queues.get_mut(&id) {
+            count(&mut queue.manners);
+        }
+        if let Some(channel) = self.channels.get_mut(&key) {
+            count(&mut channel.manners);
         }
     }
 

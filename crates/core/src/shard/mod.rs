@@ -29,6 +29,7 @@ mod publish;
 mod queue;
 mod replay;
 mod reply;
+mod reroute;
 mod returns;
 mod route;
 mod session;
@@ -37,6 +38,7 @@ mod store;
 mod summary;
 mod time_out;
 mod transaction;
+mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hint::black_box;
@@ -68,8 +70,10 @@ pub use checkpoint::{Draft, Frozen, QUEUES_LOOKED_AT};
 pub use define::{Definition, Definitions};
 pub use delays::{Delay, DelaySummary, Stray};
 pub use effective::{Effective, Setting, SettingOrigin, SettingValue};
+pub use reroute::Stays;
 pub use session::{Census, SessionLimit, SessionSettings, SessionSummary};
 pub use summary::{QUEUES_COUNTED, QueueSummary, Summary};
+pub use view::{ChannelView, ConsumerView, QueueView, VIEWED_AT_ONCE};
 
 /// What may be tuned of a shard.
 #[derive(Clone, Debug)]

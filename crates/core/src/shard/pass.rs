@@ -121,6 +121,11 @@ impl Shard {
         let has_passed = self.pass(turn, key, publish, &route, confirm);
         self.counters.published += u64::from(has_passed);
         if let Some(open) = self.channels.at_mut(place, key) {
+            if has_passed {
+                let copies = route.targets.len() - route.stores;
+                open.publishes.count(copies, false);
+                self.topology.count_publish(route.exchange, copies, false);
+            }
             open.route = Some(route);
             if let Mode::Confirm { last } = &mut open.mode {
                 *last += u64::from(has_passed);
@@ -315,10 +320,15 @@ impl Shard {
                 envelope: passage.route.number,
             },
         });
-        if consumer.no_ack && passage.origin.index == 0 {
+        if consumer.no_ack {
             queue.counters.acknowledged += 1;
             self.counters.acknowledged += 1;
-            return true;
+            queue.manners.no_ack += 1;
+            channel.manners.no_ack += 1;
+            self.counters.manners.no_ack += 1;
+            if passage.origin.index == 0 {
+                return true;
+            }
         }
         let entry = Entry {
             queue: id,
@@ -327,8 +337,6 @@ impl Shard {
             durable,
         };
         if consumer.no_ack {
-            queue.counters.acknowledged += 1;
-            self.counters.acknowledged += 1;
             self.releases.entry(&passage.item(&entry));
             if durable {
                 self.settling.add_unasked(id, sequence);

@@ -196,6 +196,9 @@ impl Shard {
         let Some(channel) = self.channels.at_mut(place, key) else {
             return Ok(());
         };
+        channel.publishes.count(route.copies(), publish.mandatory);
+        self.topology
+            .count_publish(route.exchange, route.copies(), publish.mandatory);
         let confirm = match &mut channel.mode {
             Mode::Confirm { last } => {
                 *last += 1;

@@ -72,6 +72,7 @@ impl Shard {
         } else {
             self.declare_actively(turn, key, declare)?
         };
+        self.counters.queues_declared += 1;
         let counts = self.queues.get(&id).map(|queue| {
             let consumers = queue.line.count() as u64;
             (count(queue.index.ready_count()), count(consumers))
@@ -181,6 +182,7 @@ impl Shard {
         let durable = definition.durable;
         ensure_room(turn, durable, &declare.arguments)?;
         self.record(turn, Fact::QueueDeclared(definition), durable);
+        self.counters.queues_created += 1;
         if let Some(queue) = self.queues.get_mut(&id) {
             queue.unused_since = turn.now;
         }
@@ -230,6 +232,7 @@ impl Shard {
         let Some(queue) = self.queues.get(&id) else {
             return;
         };
+        self.counters.queues_deleted += u64::from(queue.is_named());
         let durable = queue.definition.durable;
         if let Some(connection) = queue
             .owner

@@ -171,6 +171,8 @@ impl Shard {
         };
         connection.spend(delivering.credit_bytes());
         turn.effects.deliver(&delivering);
+        channel.manners.no_ack += 1;
+        self.counters.manners.no_ack += 1;
         self.counters.delivered += 1;
         self.counters.acknowledged += 1;
         Some(())

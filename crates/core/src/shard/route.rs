@@ -58,13 +58,14 @@ impl Shard {
         publish: &PublishRef<'_>,
         route: &mut Route,
     ) -> Result<(), Refusal> {
-        let Some(exchange) = self.topology.exchange(publish.exchange) else {
+        let Some((exchange, place)) = self.topology.placed_exchange(publish.exchange) else {
             let name = Name::cut(publish.exchange);
             return Err(Refusal::NotFound(Object::Exchange(name)));
         };
         if exchange.internal {
             return Err(Refusal::InternalExchange(Name::cut(publish.exchange)));
         }
+        route.exchange = place;
         route.atomic = is_atomic(&exchange.arguments);
         let exchange = exchange.id;
         let properties = Properties::parse(publish.properties).unwrap_or_default();
@@ -153,6 +154,7 @@ impl Shard {
     /// one.
     fn look_at_queues(&self, route: &mut Route) -> Way {
         let mut known = Way {
+            exchange: route.exchange,
             queue: QueueId(0),
             place: Place::default(),
             is_unlimited: true,

@@ -62,6 +62,7 @@ impl Shard {
             };
             let mut delivery = first;
             let refusal = loop {
+                channel.acknowledged += 1;
                 if taker.is_some() {
                     channel.consumed_unsettled -= 1;
                 } else if let Some(got) = &mut channel.got {
@@ -158,6 +159,7 @@ impl Shard {
         let Some(channel) = self.channels.at_mut(place, key) else {
             return;
         };
+        channel.acknowledged += u64::from(verdict == Verdict::Acknowledge);
         if let Mode::Transaction(transaction) = &mut channel.mode {
             transaction.settles.push(HeldSettle {
                 delivery: *delivery,

@@ -31,6 +31,7 @@ mod slab;
 mod subset;
 mod term;
 mod trie;
+mod view;
 mod walk;
 mod weight;
 
@@ -42,6 +43,8 @@ pub use carbon_copy::{RoutingKeys, strip_bcc};
 pub use criteria::{check_binding, check_exchange};
 pub(crate) use term::Term;
 pub(crate) use trie::{Scratch as TrieScratch, Syntax, Trie};
+pub(crate) use view::ExchangePlace;
+pub use view::{BindingView, Bindings, ExchangeView};
 pub use walk::{Grounds, Routed, Targets};
 
 use bytes::Bytes;

@@ -6,6 +6,7 @@ use menzil_model::{Name, QueueId, StorePurpose, Value};
 use super::dense::Dense;
 use super::index::Index;
 use crate::store::Retention;
+use crate::traffic::Publishes;
 
 /// See the module.
 #[derive(Clone, Debug)]
@@ -44,6 +45,7 @@ pub(crate) struct Exchange {
     pub(crate) store: Option<QueueId>,
     /// Where it keeps what is not due.
     pub(crate) delays: Option<QueueId>,
+    pub(crate) publishes: Publishes,
 }
 
 impl Point {
@@ -116,6 +118,7 @@ impl Exchange {
             (definition.delays()).then(|| QueueId::store_of(definition.id, StorePurpose::Delay));
         let mut exchange = Self {
             definition,
+            publishes: Publishes::default(),
             index,
             alternate: None,
             store,

@@ -67,6 +67,11 @@ impl<T: Clone> Shared<T> {
         numbered.filter_map(|(number, item)| Some((number, item.as_ref()?)))
     }
 
+    /// All numbers are below it.
+    pub(crate) fn end(&self) -> usize {
+        self.numbers.end()
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.numbers.len()
     }

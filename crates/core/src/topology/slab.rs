@@ -50,6 +50,11 @@ impl<T> Slab<T> {
             .filter_map(|(number, item)| Some((number, item.as_ref()?)))
     }
 
+    /// All numbers are below it.
+    pub(crate) fn end(&self) -> usize {
+        self.items.len()
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.items.len() - self.free.len()
     }

@@ -143,6 +143,7 @@ impl Shard {
         };
         queue.went_out(&item, &mut self.counters);
         let grant = Grant::of(item.sequence);
+        self.counters.manners.no_ack += u64::from(grant.qos == 0);
         let marked = grant.qos > 0 && !grant.sent && item.durable;
         let after = if marked {
             queue.delivered(&item)

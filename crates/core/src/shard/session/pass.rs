@@ -261,6 +261,7 @@ impl Shard {
         queue.counters.delivered += 1;
         self.counters.delivered += 1;
         queue.counters.acknowledged += u64::from(grant.qos == 0);
+        self.counters.manners.no_ack += u64::from(grant.qos == 0);
         self.counters.acknowledged += u64::from(grant.qos == 0);
         let ids = match queue
             .session

@@ -68,6 +68,12 @@ impl Shard {
         }
         self.counters.published += 1;
         let route = self.topic_route(at, publish);
+        if let Some(exchange) = route.exchange {
+            let copies = route.sessions.len() + route.queues.len() + route.groups.len();
+            // What is retained is not dropped.
+            self.topology
+                .count_publish(exchange, copies.max(publish.retain.into()), false);
+        }
         let publisher = Publisher {
             session: at.0,
             client: Some((at.1, connection)),
@@ -150,6 +156,10 @@ impl Shard {
     ) {
         self.next_route += 1;
         route.number = self.next_route;
+        if route.exchange.is_none() || route.generation != self.topology.generation() {
+            let exchange = self.topology.placed_exchange(self.bridge_of(publisher));
+            route.exchange = exchange.map(|(_, place)| place);
+        }
         route.restart(self.topology.generation(), &publish.notes());
         route.queues = self.bridged_queues(publisher, publish);
         let sessions = &mut self.sessions;

@@ -1,0 +1,52 @@
+//! Which policies apply to an object, asked of a copy: patterns are matched while the shard goes on.
+
+use menzil_model::fact::QueueDefinition;
+use menzil_model::{Name, Table, TableBuilder};
+
+use super::{Policies, Policy, Subject};
+
+/// The policies of a virtual host at one moment.
+#[derive(Clone, Debug)]
+pub struct PoliciesView(pub(crate) Policies);
+
+/// What they say of one object.
+#[derive(Clone, Debug, Default)]
+pub struct Applied {
+    /// The first policy that matches.
+    pub policy: Option<Name>,
+    /// The first operator policy that does.
+    pub operator_policy: Option<Name>,
+    /// What all say together, before the object's arguments are looked at.
+    pub definition: Table,
+}
+
+impl PoliciesView {
+    /// Of a queue.
+    pub fn of_queue(&self, queue: &QueueDefinition) -> Applied {
+        self.applied(Subject::of_queue(queue), queue.name.as_bytes())
+    }
+
+    /// Of an exchange; none applies to the default one.
+    pub fn of_exchange(&self, name: &Name) -> Applied {
+        if name.is_empty() {
+            return Applied::default();
+        }
+        self.applied(Subject::Exchange, name.as_bytes())
+    }
+
+    fn applied(&self, subject: Subject, name: &[u8]) -> Applied {
+        let first = |list: &[Policy]| {
+            let found = list.iter().find(|policy| policy.is_for(subject, name));
+            found.map(|policy| policy.definition.name.clone())
+        };
+        let given = self.0.given(subject, name).into_iter();
+        let definition = given.fold(TableBuilder::new(), |all, one| {
+            all.field(one.key.name, one.value)
+        });
+        Applied {
+            policy: first(&self.0.own),
+            operator_policy: first(&self.0.operators),
+            definition: definition.build(),
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Exchanges and bindings as an operator sees them, some at a time.
+
+use menzil_model::fact::ExchangeDefinition;
+use menzil_model::{Name, Table};
+
+use super::Topology;
+use super::point::{Point, Role};
+use crate::refusal::Object;
+use crate::shard::VIEWED_AT_ONCE;
+use crate::traffic::Publishes;
+
+/// An exchange.
+#[derive(Clone, Debug)]
+pub struct ExchangeView {
+    /// As it was declared.
+    pub definition: ExchangeDefinition,
+    /// Bindings that begin there.
+    pub bindings: u64,
+    /// What clients published to it since the process started.
+    pub publishes: Publishes,
+}
+
+/// A binding, by names.
+#[derive(Clone, Debug)]
+pub struct BindingView {
+    /// The exchange where it begins.
+    pub source: Name,
+    /// Where it ends.
+    pub destination: Object,
+    /// The binding key.
+    pub key: Name,
+    /// In the order of their names.
+    pub arguments: Table,
+}
+
+/// Which bindings. Those of the default exchange are never among them.
+#[derive(Clone, Debug)]
+pub enum Bindings {
+    /// All.
+    All,
+    /// Those that begin at that exchange.
+    From(Name),
+    /// Those that end there.
+    To(Object),
+}
+
+/// Where an exchange lies, while the topology has the same generation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ExchangePlace(u32);
+
+impl Topology {
+    /// The exchange of that name, and where it lies.
+    pub(crate) fn placed_exchange(
+        &self,
+        name: &[u8],
+    ) -> Option<(&ExchangeDefinition, ExchangePlace)> {
+        let number = *self.exchange_names.get(name)?;
+        let exchange = self.points.get(number)?.exchange()?;
+        Some((
+            &exchange.definition,
+            ExchangePlace(u32::try_from(number).ok()?),
+        ))
+    }
+
+    /// See [`Publishes::count`].
+    #[inline]
+    pub(crate) fn count_publish(&mut self, place: ExchangePlace, copies: usize, mandatory: bool) {
+        if let Some(exchange) = self
+            .points
+            .get_mut(place.0 as usize)
+            .and_then(Point::exchange_mut)
+        {
+            exchange.publishes.count(copies, mandatory);
+        }
+    }
+
+    /// The exchange of that name.
+    pub fn view_exchange(&self, name: &[u8]) -> Option<ExchangeView> {
+        self.exchange_view(*self.exchange_names.get(name)?)
+    }
+
+    /// As [`crate::Shard::view_queues`].
+    pub fn view_exchanges(&self, from: usize) -> Option<Vec<ExchangeView>> {
+        let some = (from..from + VIEWED_AT_ONCE).filter_map(|number| self.exchange_view(number));
+        (from < self.points.end()).then(|| some.collect())
+    }
+
+    /// As [`crate::Shard::view_queues`].
+    pub fn view_bindings(&self, which: &Bindings, from: usize) -> Option<Vec<BindingView>> {
+        let places = from..from + VIEWED_AT_ONCE;
+        let point = |number: Option<&usize>| self.points.get(*number?);
+        let list = match which {
+            Bindings::All => {
+                let some = places.filter_map(|number| self.binding_view(number));
+                return (from < self.bindings.end()).then(|| some.collect());
+            }
+            Bindings::From(name) => &point(self.exchange_names.get(name))?.outgoing,
+            Bindings::To(Object::Exchange(name)) => &point(self.exchange_names.get(name))?.incoming,
+            Bindings::To(Object::Queue(name)) => &point(self.queue_names.get(name))?.incoming,
+        };
+        let some = places.filter_map(|place| self.binding_view(list.get(place)?));
+        (from < list.len()).then(|| some.collect())
+    }
+
+    fn exchange_view(&self, number: usize) -> Option<ExchangeView> {
+        let point = self.points.get(number)?;
+        let exchange = point.exchange()?;
+        Some(ExchangeView {
+            definition: exchange.definition.clone(),
+            bindings: point.outgoing_count() as u64,
+            publishes: exchange.publishes,
+        })
+    }
+
+    fn binding_view(&self, number: usize) -> Option<BindingView> {
+        let (binding, record) = (self.binding(number)?, self.bindings.get(number)?);
+        Some(BindingView {
+            source: self.points.get(record.source)?.name()?.clone(),
+            destination: match &self.points.get(record.target)?.role {
+                Role::Undeclared => return None,
+                Role::Queue(name) => Object::Queue(name.clone()),
+                Role::Exchange(exchange) => Object::Exchange(exchange.definition.name.clone()),
+            },
+            key: binding.key.clone(),
+            arguments: binding.arguments.clone(),
+        })
+    }
+}

@@ -1,0 +1,82 @@
+//! What is counted of messages for each exchange, queue and channel.
+//!
+//! The usual delivery, to a consumer that acknowledges, is not counted here: it is what is left
+//! of all deliveries, so that it costs nothing more.
+
+/// Publishes of clients to an exchange, or on a channel.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Publishes {
+    /// All of them.
+    pub published: u64,
+    /// Queues and sessions that they were routed to, summed.
+    pub copies: u64,
+    /// Those that were routed nowhere, and dropped.
+    pub dropped: u64,
+    /// Those that were routed nowhere, and returned.
+    pub returned: u64,
+}
+
+impl Publishes {
+    /// One more, that was routed to so many.
+    #[inline]
+    pub(crate) fn count(&mut self, copies: usize, mandatory: bool) {
+        self.published += 1;
+        match (copies, mandatory) {
+            (0, false) => self.dropped += 1,
+            (0, true) => self.returned += 1,
+            _ => self.copies += copies as u64,
+        }
+    }
+}
+
+/// Deliveries that are not the usual ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Manners {
+    pub(crate) no_ack: u64,
+    pub(crate) redelivered: u64,
+    pub(crate) get: u64,
+    pub(crate) get_no_ack: u64,
+    pub(crate) get_empty: u64,
+}
+
+impl Manners {
+    /// With all deliveries, and all acknowledgements, the automatic ones too.
+    pub(crate) fn consumed(&self, delivered: u64, acknowledged: u64) -> Consumed {
+        let automatic = self.no_ack + self.get_no_ack;
+        Consumed {
+            deliver: delivered.saturating_sub(automatic + self.get),
+            deliver_no_ack: self.no_ack,
+            get: self.get,
+            get_no_ack: self.get_no_ack,
+            get_empty: self.get_empty,
+            redeliver: self.redelivered,
+            ack: acknowledged.saturating_sub(automatic),
+        }
+    }
+}
+
+/// What clients took, by RabbitMQ's names.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Consumed {
+    /// Deliveries to consumers that acknowledge.
+    pub deliver: u64,
+    /// Deliveries to consumers that do not.
+    pub deliver_no_ack: u64,
+    /// Messages of `basic.get` that are to be acknowledged.
+    pub get: u64,
+    /// Those that are not.
+    pub get_no_ack: u64,
+    /// `basic.get` that found nothing.
+    pub get_empty: u64,
+    /// Deliveries of all these kinds that were marked as redelivered.
+    pub redeliver: u64,
+    /// Deliveries that a client acknowledged.
+    pub ack: u64,
+}
+
+impl Consumed {
+    /// Deliveries of all kinds.
+    pub fn deliver_get(&self) -> u64 {
+        self.deliver + self.deliver_no_ack + self.get + self.get_no_ack
+    }
+}
