@@ -46,6 +46,7 @@ pub struct Inbound {
     heartbeat_ms: u64,
     capabilities: Capabilities,
     client_properties: Table,
+    mechanism: Mechanism,
     user: Name,
     vhost: Name,
     channels: ByChannel<Slot>,
@@ -60,6 +61,21 @@ pub struct Inbound {
     patience_until_ms: Option<u64>,
     /// The core has this connection.
     is_in_core: bool,
+}
+
+/// What a handshake came to.
+#[derive(Clone, Debug)]
+pub struct Negotiated {
+    /// How the client logged in.
+    pub mechanism: Mechanism,
+    /// Bytes of a frame.
+    pub frame_max: u32,
+    /// The highest channel number.
+    pub channel_max: u16,
+    /// 0 is none.
+    pub heartbeat_seconds: u64,
+    /// What the client said of itself.
+    pub client_properties: Table,
 }
 
 /// What the connection waits for.
@@ -105,6 +121,7 @@ impl Inbound {
             heartbeat_ms: 0,
             capabilities: Capabilities::default(),
             client_properties: Table::empty(),
+            mechanism: Mechanism::Plain,
             user: Name::empty(),
             vhost: Name::empty(),
             channels: ByChannel::default(),
@@ -375,6 +392,17 @@ impl Inbound {
     /// What the client says of itself.
     pub fn client_properties(&self) -> &Table {
         &self.client_properties
+    }
+
+    /// Once the connection is tuned.
+    pub fn negotiated(&self) -> Negotiated {
+        Negotiated {
+            mechanism: self.mechanism,
+            frame_max: self.frame_bytes_max,
+            channel_max: self.channel_max,
+            heartbeat_seconds: self.heartbeat_ms / 1000,
+            client_properties: self.client_properties.clone(),
+        }
     }
 
     /// Bytes of messages under assembly: bodies so far, property lists, and what each takes itself.

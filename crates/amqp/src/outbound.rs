@@ -119,6 +119,13 @@ impl Outbound {
         self.channel(delivery.to.channel, delivery.after, delivery.output());
     }
 
+    /// Publishes on that channel whose fate is decided and not told yet.
+    pub fn unconfirmed(&self, channel: ChannelId) -> u64 {
+        self.lanes
+            .get(channel)
+            .map_or(0, |lane| lane.confirms.held_count())
+    }
+
     /// Takes the fate of a publish.
     pub fn confirm(&mut self, channel: ChannelId, after: u64, sequence: u64, accepted: bool) {
         if self.is_mute() {

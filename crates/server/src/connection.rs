@@ -26,6 +26,7 @@ use crate::driver::outbound::Outbound;
 use crate::entropy::entropy;
 use crate::executor::{Executor, Question};
 use crate::log;
+use crate::views::Terms;
 use crate::wire::{self, Wire};
 
 /// One connection, from accept to the end of its socket.
@@ -131,7 +132,7 @@ impl Connection {
                 () = timer.as_mut() => self.on_time(),
                 _ = stopping.wait_for(|stopping| *stopping), if !told_to_stop => {
                     told_to_stop = true;
-                    self.on_stop();
+                    self.close(STOP_TEXT);
                 }
             }
             if was_woken {
@@ -266,6 +267,9 @@ impl Connection {
             return;
         }
         self.hear_refusals();
+        if let Some(reason) = self.wire.link.take_closing() {
+            self.close(&reason);
+        }
         let failure = self
             .wire
             .link
@@ -306,9 +310,9 @@ impl Connection {
         self.wire.flush();
     }
 
-    fn on_stop(&mut self) {
+    fn close(&mut self, text: &str) {
         let now_ms = self.wire.node.clock.now_ms();
-        self.inbound.close(now_ms, STOP_TEXT, &mut self.actions);
+        self.inbound.close(now_ms, text, &mut self.actions);
         self.carry_out();
     }
 
@@ -332,6 +336,10 @@ impl Connection {
                     None => Err(OpenError::NotFound),
                 };
                 let now_ms = self.wire.node.clock.now_ms();
+                if verdict.is_ok() {
+                    self.wire
+                        .show(self.user.clone(), Terms::Amqp(self.inbound.negotiated()));
+                }
                 self.inbound.opened(now_ms, verdict, &mut self.actions);
             }
         }

@@ -27,6 +27,7 @@ mod server;
 mod stats;
 mod turnstile;
 mod users;
+mod views;
 mod websocket;
 mod wire;
 

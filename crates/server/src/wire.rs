@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use menzil_model::Name;
 use tokio::io::{AsyncRead as _, ReadBuf};
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::time::{Instant, Sleep};
@@ -17,6 +18,7 @@ use crate::driver::Node;
 use crate::driver::link::Link;
 use crate::driver::shard_driver::Touched;
 use crate::log;
+use crate::views::{Opened, Terms};
 
 /// See the module.
 pub(crate) struct Wire {
@@ -58,6 +60,21 @@ impl Wire {
             reader,
             touched: Touched::new(),
             assembling_bytes: 0,
+        }
+    }
+
+    /// The client is let in: operators see the connection from now on.
+    pub(crate) fn show(&self, user: Name, terms: Terms) {
+        if let Ok(local) = self.link.socket().local_addr() {
+            let at_ms = self.node.clock.now_ms();
+            self.link.opened.get_or_init(|| {
+                Arc::new(Opened {
+                    at_ms,
+                    local,
+                    user,
+                    terms,
+                })
+            });
         }
     }
 

@@ -126,7 +126,8 @@ impl Inbound {
     ) {
         self.now_ms = now_ms;
         match (&self.phase, result) {
-            (Phase::Authenticating(_), Ok(user)) => {
+            (Phase::Authenticating(mechanism), Ok(user)) => {
+                self.mechanism = *mechanism;
                 self.user = user;
                 self.phase = Phase::Tune;
                 send(out, handshake::tune(&self.config));

@@ -116,6 +116,10 @@ impl Run {
 }
 
 impl Confirms {
+    pub(super) fn held_count(&self) -> u64 {
+        self.held.iter().map(Run::len).sum()
+    }
+
     #[inline]
     pub(super) fn push(&mut self, verdict: Verdict) {
         if let Some(last) = self.held.back_mut()

@@ -296,6 +296,11 @@ impl Inbound {
         &self.user
     }
 
+    /// The keep alive that holds, once the client is let in; 0 is none.
+    pub fn keep_alive_seconds(&self) -> u64 {
+        self.silence_ms / 1500
+    }
+
     /// Which connection it is.
     pub fn connection(&self) -> ConnectionId {
         self.connection

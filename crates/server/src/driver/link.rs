@@ -20,6 +20,7 @@ use super::outbound::Outbound;
 use super::shard_driver::ShardDriver;
 use crate::access::Identity;
 use crate::turnstile::Turnstile;
+use crate::views::Opened;
 use crate::websocket::{Frames, Saying};
 
 /// The sending side of a connection.
@@ -59,6 +60,10 @@ pub(crate) struct Link {
     has_refusals: AtomicBool,
     identity: Mutex<Option<Identity>>,
     shard: OnceLock<Arc<ShardDriver>>,
+    /// Set when its client is let in.
+    pub(crate) opened: OnceLock<Arc<Opened>>,
+    /// Why an operator wants it closed.
+    closing: Mutex<Option<Box<str>>>,
     pub(crate) bytes_in: AtomicU64,
     pub(crate) bytes_out: AtomicU64,
 }
@@ -138,6 +143,8 @@ impl Link {
             has_refusals: AtomicBool::new(false),
             identity: Mutex::default(),
             shard: OnceLock::new(),
+            opened: OnceLock::new(),
+            closing: Mutex::default(),
             bytes_in: AtomicU64::new(0),
             bytes_out: AtomicU64::new(0),
         }
@@ -175,6 +182,16 @@ impl Link {
     pub(crate) fn set_shard(&self, shard: Arc<ShardDriver>) {
         // A second opening is refused by the protocol session.
         let _ = self.shard.set(shard);
+    }
+
+    /// Has its own task close it: AMQP with 320 and that text, MQTT as an administrative action.
+    pub(crate) fn close(&self, reason: &str) {
+        *self.closing.lock() = Some(reason.into());
+        self.wake.notify_one();
+    }
+
+    pub(crate) fn take_closing(&self) -> Option<Box<str>> {
+        self.closing.lock().take()
     }
 
     /// Notes it as to be flushed; false where somebody will do so anyway.

@@ -92,6 +92,14 @@ impl ShardDriver {
         MutexGuard::unlock_fair(self.state.lock());
     }
 
+    /// Holds the shard for a look, which is to be short, and lets whoever waits have it next.
+    pub(crate) fn look<T>(&self, at: impl FnOnce(&Shard) -> T) -> T {
+        let state = self.state.lock();
+        let seen = at(&state.shard);
+        MutexGuard::unlock_fair(state);
+        seen
+    }
+
     /// What there is, in numbers, the queues by name. They are looked at some at a time, with
     /// others between: what two queues say need not be of one moment.
     pub(crate) fn numbers(&self) -> (Summary, Counters, Vec<QueueSummary>) {

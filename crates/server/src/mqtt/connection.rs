@@ -14,6 +14,7 @@ use std::task::{Context, Poll, ready};
 
 use menzil_core::{Command, EndReason};
 use menzil_model::ConnectionId;
+use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{CloseReason, Inbound, Login, Outbound};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -289,6 +290,13 @@ impl Connection {
         }
         self.hear_refusals();
         self.review();
+        if self.wire.link.take_closing().is_some() {
+            let (now_ms, reason) = (
+                self.wire.node.clock.now_ms(),
+                ReasonCode::AdministrativeAction,
+            );
+            self.in_batch(|inbound, executor| inbound.close(now_ms, reason, executor));
+        }
         let mut outbound = self.wire.link.outbound();
         let failure = outbound.mqtt().and_then(|one| one.failure().cloned());
         drop(outbound);

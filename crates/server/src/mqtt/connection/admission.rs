@@ -15,6 +15,7 @@ use super::super::service::Terms;
 use super::Connection;
 use crate::access::Identity;
 use crate::log;
+use crate::views;
 use crate::websocket::WebSocket;
 
 impl Connection {
@@ -47,6 +48,16 @@ impl Connection {
         };
         let now_ms = self.wire.node.clock.now_ms();
         self.in_batch(|inbound, executor| inbound.authenticated(now_ms, admission, executor));
+        if self.wire.link.shard().is_some()
+            && let Some(version) = self.inbound.version()
+        {
+            let terms = views::Terms::Mqtt {
+                version,
+                client_id: self.inbound.client_id().clone(),
+                keep_alive_seconds: self.inbound.keep_alive_seconds(),
+            };
+            self.wire.show(self.inbound.user().clone(), terms);
+        }
         self.receive(&[]);
     }
 

@@ -1,0 +1,54 @@
+//! What there is, for the API and for metrics.
+//!
+//! Objects are copied out of their shard some at a time as an iterator is driven, with everybody
+//! else in between: they come in no order, and two need not be of one moment. Not for tasks.
+
+mod connection;
+
+use menzil_core::{
+    BindingView, Bindings, ChannelView, ConsumerView, ExchangeView, QueueView, Shard,
+    VIEWED_AT_ONCE,
+};
+
+pub(crate) use connection::{ConnectionView, Opened, Terms, connection, connections};
+
+use crate::driver::shard_driver::ShardDriver;
+
+pub(crate) fn queues(shard: &ShardDriver) -> impl Iterator<Item = QueueView> {
+    in_slices(shard, Shard::view_queues)
+}
+
+pub(crate) fn exchanges(shard: &ShardDriver) -> impl Iterator<Item = ExchangeView> {
+    in_slices(shard, |shard, from| shard.topology().view_exchanges(from))
+}
+
+pub(crate) fn bindings(shard: &ShardDriver, which: &Bindings) -> impl Iterator<Item = BindingView> {
+    in_slices(shard, |shard, from| {
+        shard.topology().view_bindings(which, from)
+    })
+}
+
+pub(crate) fn channels(shard: &ShardDriver) -> impl Iterator<Item = ChannelView> {
+    in_slices(shard, Shard::view_channels)
+}
+
+pub(crate) fn consumers(shard: &ShardDriver) -> impl Iterator<Item = ConsumerView> {
+    in_slices(shard, Shard::view_consumers)
+}
+
+pub(crate) fn consumers_of(
+    shard: &ShardDriver,
+    queue: &[u8],
+) -> impl Iterator<Item = ConsumerView> {
+    in_slices(shard, |shard, from| shard.view_consumers_of(queue, from))
+}
+
+fn in_slices<T>(
+    driver: &ShardDriver,
+    slice: impl Fn(&Shard, usize) -> Option<Vec<T>>,
+) -> impl Iterator<Item = T> {
+    let places = (0..).step_by(VIEWED_AT_ONCE);
+    places
+        .map_while(move |from| driver.look(|shard| slice(shard, from)))
+        .flatten()
+}
