@@ -342,6 +342,16 @@ pub enum Body<'a> {
     Parts(&'a [Bytes]),
 }
 
+impl Body<'_> {
+    #[inline]
+    pub(crate) fn bytes(self) -> u64 {
+        match self {
+            Self::Whole(body) => body.len() as u64,
+            Self::Parts(parts) => parts.iter().map(|part| part.len() as u64).sum(),
+        }
+    }
+}
+
 impl PublishRef<'_> {
     /// The same, owned.
     pub fn to_owned(&self) -> Publish {
@@ -382,10 +392,7 @@ impl PublishRef<'_> {
 
     /// Bytes of the body.
     pub fn body_bytes(&self) -> u64 {
-        match self.body {
-            Body::Whole(body) => body.len() as u64,
-            Body::Parts(parts) => parts.iter().map(|part| part.len() as u64).sum(),
-        }
+        self.body.bytes()
     }
 
     /// As [`Message::total_bytes`].

@@ -64,6 +64,7 @@ pub use shard::{
     SessionSettings, SessionSummary, Setting, SettingOrigin, SettingValue, Shard, ShardSettings,
     Stays, Stray, Summary, VIEWED_AT_ONCE,
 };
+pub use shard::{Notice, NoticeKind, RoutingCost};
 pub use topology::{
     BindingView, Bindings, ExchangeView, Grounds, Routed, RoutingKeys, Targets, Topology,
     check_binding, check_exchange, explain, strip_bcc,

@@ -34,6 +34,8 @@ pub(crate) struct Shelf {
     bytes_max: u64,
     here: AtomicU64,
     away: AtomicU64,
+    stored: AtomicU64,
+    loaded: AtomicU64,
 }
 
 impl Shelf {
@@ -54,6 +56,7 @@ impl Shelf {
         let scratch = self.scratch.as_ref().filter(|_| is_over && is_worth_it);
         let away = scratch.and_then(|scratch| {
             let place = scratch.store(packed.as_bytes())?;
+            self.stored.fetch_add(1, Ordering::Relaxed);
             let scratch = Arc::clone(scratch);
             Some(At::Away {
                 scratch,
@@ -68,6 +71,14 @@ impl Shelf {
         sum.fetch_add(bytes, Ordering::Relaxed);
         let shelf = Arc::clone(self);
         Shelved(Arc::new(Slot { shelf, at }))
+    }
+
+    /// Pages that went to scratch space, and that were read from there.
+    pub(crate) fn pages_moved(&self) -> (u64, u64) {
+        (
+            self.stored.load(Ordering::Relaxed),
+            self.loaded.load(Ordering::Relaxed),
+        )
     }
 
     /// Bytes of pages in memory.
@@ -110,7 +121,10 @@ impl Shelved {
                 scratch,
                 place,
                 bytes,
-            } => scratch.load(*place, *bytes),
+            } => {
+                self.0.shelf.loaded.fetch_add(1, Ordering::Relaxed);
+                scratch.load(*place, *bytes)
+            }
         }
     }
 

@@ -334,6 +334,22 @@ impl TableBuilder {
         self
     }
 
+    /// Adds a field that is an array of texts.
+    #[must_use]
+    pub fn texts<'a>(self, name: &str, texts: impl IntoIterator<Item = &'a [u8]>) -> Self {
+        let mut items = Vec::new();
+        for text in texts {
+            write_value(&mut items, Value::LongString(text));
+        }
+        let reader = Reader::new(&items);
+        self.field(name, Value::Array(Items { reader }))
+    }
+
+    /// Bytes of the content so far.
+    pub fn bytes(&self) -> usize {
+        self.0.len()
+    }
+
     /// The table.
     pub fn build(self) -> Table {
         Table(Bytes::from(self.0))

@@ -30,6 +30,6 @@ pub use action::{
 pub use config::{Denied, MqttConfig};
 pub use fault::Fault;
 pub use inbound::Inbound;
-pub use outbound::Outbound;
+pub use outbound::{Outbound, Reasons};
 pub use scram::{SCRAM_SHA_256, ScramCredentials, ScramError, ScramExchange, ScramFirst};
 pub use traffic::Traffic;

@@ -117,6 +117,11 @@ pub struct TopicPublish<'a> {
 }
 
 impl TopicPublish<'_> {
+    /// Bytes of the payload.
+    pub fn payload_bytes(&self) -> u64 {
+        self.payload.bytes()
+    }
+
     /// What its notes are.
     pub fn notes(&self) -> TopicNotes<'_> {
         TopicNotes {

@@ -133,6 +133,8 @@ pub struct QueueCounters {
     pub damaged: u64,
     /// Publishes that the queue refused.
     pub refused: u64,
+    /// Of these, those that the disk had no room for.
+    pub refused_for_disk: u64,
     /// Publishes that it did not store because it had the message already.
     pub deduplicated: u64,
 }

@@ -41,6 +41,7 @@ impl Shard {
             Fact::ExchangeDeleted { id } => {
                 self.topology.delete_exchange(id);
                 self.apply_stores_deleted(id);
+                self.watch.forget_exchange(id);
             }
             Fact::QueueDeclared(queue) => self.apply_queue_declared(queue),
             Fact::QueueDeleted { id } => self.apply_queue_deleted(id),
@@ -124,6 +125,7 @@ impl Shard {
             }
         }
         self.over.forget(id);
+        self.watch.forget_queue(id);
         if let Some(at) = queue.timer {
             self.timers.remove(&(at, id));
         }

@@ -90,6 +90,7 @@ impl Shard {
         self.last_channel = None;
         self.channels.insert(key, Channel::default());
         turn.reply(key, false, 0, Reply::ChannelOpened);
+        self.note_channel("channel.created", key);
     }
 
     pub(super) fn close_channel(&mut self, turn: &mut Turn<'_>, key: ChannelKey) {
@@ -109,6 +110,7 @@ impl Shard {
         self.parked.retain(|parked| *parked != key);
         self.counters.channels_closed += 1;
         self.letters.forget(key);
+        self.note_channel("channel.closed", key);
         if let Some(at) = channel.got.as_ref().and_then(|got| got.timer) {
             self.channel_timers.remove(&(at, key));
         }

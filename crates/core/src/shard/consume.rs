@@ -104,6 +104,7 @@ impl Shard {
             stopwatch: timeout.map(|timeout| Box::new(Stopwatch::new(timeout))),
             arguments,
         };
+        self.note_consumer("consumer.created", &consumer);
         let place = self.consumers.insert(consumer_id, consumer);
         if let Some(queue) = self.queues.get_mut(&id) {
             let taker = Taker {

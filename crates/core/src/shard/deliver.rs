@@ -5,6 +5,7 @@ use std::sync::Arc;
 use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
 use super::returns::counted_properties;
+use super::watch::Watch;
 use super::{Connection, Shard};
 use crate::channel::Channel;
 use crate::command::ChannelKey;
@@ -106,6 +107,7 @@ struct Receiver<'a> {
 struct Outcome<'a> {
     counters: &'a mut Counters,
     unarmed: &'a mut Vec<ConsumerId>,
+    watch: &'a mut Watch,
     settled: Settled<'a>,
 }
 
@@ -161,6 +163,12 @@ impl<'a> Receiver<'a> {
         let held = || queue.index.content_out(item.sequence);
         if let Some(message) = content.as_ref().or_else(held) {
             self.connection.spend(credit_bytes(message));
+            if outcome.watch.is_tracing {
+                let (to, from) = (self.consumer.channel, &queue.definition.name);
+                outcome
+                    .watch
+                    .trace_delivery(to, from, message, item.redelivered);
+            }
             let properties = counted_properties(&item, message);
             turn.effects.deliver(&Delivering {
                 to: self.consumer.channel,
@@ -283,6 +291,7 @@ impl Shard {
             let mut outcome = Outcome {
                 counters: &mut self.counters,
                 unarmed: &mut self.unarmed,
+                watch: &mut self.watch,
                 settled: Settled {
                     releases: &mut self.releases,
                     spare: &mut self.spare,
@@ -331,6 +340,7 @@ impl Shard {
         let mut outcome = Outcome {
             counters: &mut self.counters,
             unarmed: &mut self.unarmed,
+            watch: &mut self.watch,
             settled: Settled {
                 releases: &mut self.releases,
                 spare: &mut self.spare,

@@ -4,6 +4,7 @@ use menzil_model::fact::{Binding, Destination, ExchangeDefinition, ExchangeKind}
 use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Set, Table, Value};
 
 use super::Shard;
+use super::watch::EVENT_EXCHANGE;
 use crate::command::{ChannelKey, ExchangeBind, ExchangeDeclare};
 use crate::counters::Counters;
 use crate::delay::check_delayed;
@@ -57,7 +58,9 @@ impl Shard {
                 true,
             );
         }
-        for (name, kind, internal) in PREDECLARED {
+        let has_events = self.settings.event_virtual_host.as_ref() == Some(name);
+        let of_events = has_events.then_some((EVENT_EXCHANGE, ExchangeKind::Topic, true));
+        for (name, kind, internal) in PREDECLARED.into_iter().chain(of_events) {
             if self.topology.exchange(name.as_bytes()).is_some() {
                 continue;
             }

@@ -108,6 +108,10 @@ impl Shard {
         let Some(message) = content.or_else(held) else {
             return;
         };
+        if self.watch.is_tracing {
+            self.watch
+                .trace_delivery(key, &queue.definition.name, &message, item.redelivered);
+        }
         let ready = queue.index.ready_count();
         self.take_credit(key.connection, &message);
         let Some(channel) = self.channels.get_mut(&key) else {

@@ -39,6 +39,7 @@ mod summary;
 mod time_out;
 mod transaction;
 mod view;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hint::black_box;
@@ -74,6 +75,7 @@ pub use reroute::Stays;
 pub use session::{Census, SessionLimit, SessionSettings, SessionSummary};
 pub use summary::{QUEUES_COUNTED, QueueSummary, Summary};
 pub use view::{ChannelView, ConsumerView, QueueView, VIEWED_AT_ONCE};
+pub use watch::{Notice, NoticeKind, RoutingCost};
 
 /// What may be tuned of a shard.
 #[derive(Clone, Debug)]
@@ -98,6 +100,10 @@ pub struct ShardSettings {
     /// Bytes of direct replies that may wait in one connection's outbox beyond those of
     /// deliveries; what is over is lost.
     pub reply_bytes_max: u64,
+    /// The virtual host that has `amq.rabbitmq.event`. Without one no events are noted.
+    pub event_virtual_host: Option<Name>,
+    /// A clock for [`RoutingCost`]. No decision depends on it.
+    pub nanoseconds: Option<fn() -> u64>,
     /// Consumers of one channel.
     pub consumers_per_channel_max: usize,
     /// `x-death` headers that a client wrote go on counting, as before RabbitMQ 4.
@@ -117,6 +123,8 @@ impl Default for ShardSettings {
             transaction_bytes_max: 64 << 20,
             chunk_bytes: 1 << 20,
             reply_bytes_max: 64 << 20,
+            event_virtual_host: None,
+            nanoseconds: None,
             consumers_per_channel_max: 65_535,
             dead_letter_counts_client_headers: false,
             sessions: SessionSettings::default(),
@@ -191,6 +199,7 @@ pub struct Shard {
     unarmed: Vec<ConsumerId>,
     policies: Policies,
     sweep: policy::Sweep,
+    watch: watch::Watch,
     letters: dead_letter::Letters,
     over: limit::OverLimit,
     /// The index of the last topology fact: what reveals topology waits for it.
@@ -238,6 +247,7 @@ impl Shard {
             unarmed: Vec::new(),
             policies: Policies::default(),
             sweep: policy::Sweep::default(),
+            watch: watch::Watch::default(),
             letters: dead_letter::Letters::default(),
             over: limit::OverLimit::default(),
             topology_index: 0,
@@ -301,7 +311,8 @@ impl Shard {
     ) {
         let mut turn = Turn { now, log, effects };
         if let Some(place) = self.channel_place(channel)
-            && !self.pass_again(&mut turn, (channel, place), publish)
+            && (self.watch.wants_publishes()
+                || !self.pass_again(&mut turn, (channel, place), publish))
         {
             self.publish_anew(&mut turn, (channel, place), publish);
         }
@@ -399,9 +410,11 @@ impl Shard {
             return;
         }
         let method = method_of(&request);
+        let before = self.watch.actor.replace(key.connection);
         if let Err(refusal) = self.decide(turn, key, request) {
             self.refuse(turn, key, refusal, method);
         }
+        self.watch.actor = before;
     }
 
     fn decide(
@@ -477,6 +490,9 @@ impl Shard {
         };
         if durable && fact.class() == menzil_model::Class::Topology {
             self.topology_index = index;
+        }
+        if self.notes_events() {
+            self.note_fact(&fact);
         }
         self.apply(index, fact);
         index

@@ -308,6 +308,11 @@ impl Shard {
         if let Some(connection) = self.connections.at_mut(connection, to.connection) {
             connection.spend(passage.extent.total_bytes + DELIVERY_OVERHEAD_BYTES);
         }
+        if self.watch.is_tracing {
+            let message = passage.publish.message(self.settings.chunk_bytes);
+            self.watch
+                .trace_delivery(to, &queue.definition.name, &message, false);
+        }
         turn.effects.deliver(&Delivering {
             to,
             after,

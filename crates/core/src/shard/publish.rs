@@ -181,6 +181,9 @@ impl Shard {
     ) -> Result<(), Refusal> {
         let route = self.route_of(channel, publish)?;
         self.counters.published += 1;
+        if self.watch.wants_publishes() {
+            self.watch_publish(channel.0, publish, &route);
+        }
         let done = self.place(turn, channel, publish, &route);
         self.keep_route(channel, route);
         done
@@ -352,6 +355,7 @@ impl Shard {
                 }
                 if let Some(queue) = self.queues.get_mut(id) {
                     queue.counters.refused += 1;
+                    queue.counters.refused_for_disk += u64::from(is_disk_full);
                 }
                 continue;
             }

@@ -89,7 +89,9 @@ impl Shard {
         }
         let mut targets = std::mem::take(&mut self.targets);
         let way = (exchange, &keys, &properties);
-        let grounds = self.find_targets(way, publish.mandatory, route, &mut targets);
+        let grounds = self.costed(exchange, &mut targets, |shard, targets| {
+            shard.find_targets(way, publish.mandatory, route, targets)
+        });
         self.find_subscribers(&targets, (&keys, &properties), route);
         self.targets = targets;
         let known = self.look_at_queues(route);

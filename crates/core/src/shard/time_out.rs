@@ -20,6 +20,7 @@ impl Shard {
     /// Takes a consumer out of the shard, and its timer with it.
     pub(super) fn take_consumer(&mut self, id: ConsumerId) -> Option<Consumer> {
         let consumer = self.consumers.remove(&id)?;
+        self.note_consumer("consumer.deleted", &consumer);
         if let Some(at) = consumer.stopwatch.as_ref().and_then(|watch| watch.timer) {
             self.consumer_timers.remove(&(at, id));
         }

@@ -9,6 +9,7 @@
 
 mod aliases;
 mod answer;
+mod reasons;
 mod template;
 
 use std::collections::VecDeque;
@@ -28,7 +29,9 @@ use super::action::{Accepted, Outgoing};
 use super::config::Denied;
 use super::fault::Fault;
 use super::traffic::Traffic;
-use crate::codec::{Disconnect, Properties, ReasonCode, Version};
+use crate::codec::{Disconnect, PacketType, Properties, ReasonCode, Version};
+
+pub use self::reasons::Reasons;
 
 /// The transmitting half of one connection.
 #[derive(Debug)]
@@ -53,6 +56,7 @@ pub struct Outbound {
     credit: u64,
     answered: u64,
     traffic: Traffic,
+    reasons: Reasons,
     last_sent_ms: u64,
     failure: Option<Fault>,
 }
@@ -98,6 +102,7 @@ impl Outbound {
             credit: 0,
             answered: 0,
             traffic: Traffic::default(),
+            reasons: Reasons::default(),
             last_sent_ms: now_ms,
             failure: None,
         }
@@ -249,6 +254,7 @@ impl Outbound {
             Outgoing::Last(packet) => {
                 // Nothing goes before CONNACK (MQTT-3.2.0-1).
                 if matches!(self.stage, Stage::Before | Stage::Open) {
+                    self.reasons.count_last(&packet);
                     self.traffic.packets += 1;
                     self.outbox.write(|out| out.put(&packet));
                 }
@@ -281,6 +287,8 @@ impl Outbound {
                 EndReason::LimitReached => ReasonCode::QuotaExceeded,
                 EndReason::Administrative => ReasonCode::AdministrativeAction,
             };
+            self.reasons
+                .add((PacketType::Disconnect, reason.number()), 1);
             let disconnect = Disconnect {
                 reason,
                 properties: Properties::EMPTY,
@@ -350,6 +358,11 @@ impl Outbound {
     /// What passed since this was last asked.
     pub fn take_traffic(&mut self) -> Traffic {
         std::mem::take(&mut self.traffic)
+    }
+
+    /// What the client was told, or would have been in 5.0, for the driver to take over.
+    pub fn reasons(&mut self) -> &mut Reasons {
+        &mut self.reasons
     }
 
     /// Credit of copies that were dropped instead of sent.
@@ -507,6 +520,7 @@ impl Outbound {
 
     #[inline]
     fn write_answer(&mut self, answer: &Answer) {
+        self.reasons.count_answer(answer);
         if let Answer::Published { reason, .. } = answer
             && reason.is_error()
             && !self.version.is_5()

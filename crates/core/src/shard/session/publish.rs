@@ -74,6 +74,9 @@ impl Shard {
             self.topology
                 .count_publish(exchange, copies.max(publish.retain.into()), false);
         }
+        if self.watch.wants_publishes() {
+            self.watch_topic((connection, at.0), publish, &route);
+        }
         let publisher = Publisher {
             session: at.0,
             client: Some((at.1, connection)),
@@ -228,6 +231,16 @@ impl Shard {
         if route.queues.is_empty() && route.groups.is_empty() {
             return publish.message(chunk_bytes);
         }
+        self.bridged_message(publisher, publish)
+    }
+
+    /// The message with all that AMQP sees of it.
+    pub(in super::super) fn bridged_message(
+        &self,
+        publisher: QueueId,
+        publish: &TopicPublish<'_>,
+    ) -> Message {
+        let chunk_bytes = self.settings.chunk_bytes;
         let key = self.key_of_topic(publish.topic).unwrap_or_default();
         let properties = self.amqp_properties(publish, Some(publisher));
         let exchange = self.bridge_of(publisher);

@@ -1,0 +1,108 @@
+//! What a shard does for those who look at it: growth, costs of routing, traces and events.
+//!
+//! Nothing here is durable or changes the fate of a message. While nobody asks, a publish and a
+//! delivery pay one branch each.
+
+mod cost;
+mod event;
+mod growth;
+mod notice;
+mod trace;
+
+use menzil_model::{ConnectionId, ExchangeId, Map, QueueId};
+
+use super::Shard;
+use crate::command::{ChannelKey, PublishRef};
+use crate::mqtt::{TopicPublish, TopicRoute};
+use crate::route::Route;
+
+pub use cost::RoutingCost;
+pub(super) use notice::EVENT_EXCHANGE;
+pub use notice::{Notice, NoticeKind};
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Watch {
+    pub(super) is_tracing: bool,
+    /// Memory or disk run short.
+    is_tight: bool,
+    /// The least that each queue held when something came to it, since that began.
+    floors: Map<QueueId, u64>,
+    /// See [`Shard::take_growth_bytes`].
+    growth_bytes: u64,
+    costs: Map<ExchangeId, RoutingCost>,
+    cost_of_all: RoutingCost,
+    /// Whose command is being carried out.
+    pub(super) actor: Option<ConnectionId>,
+    notices: Vec<Notice>,
+}
+
+impl Watch {
+    /// Whether each publish is to be looked at.
+    #[inline]
+    pub(super) fn wants_publishes(&self) -> bool {
+        self.is_tracing | self.is_tight
+    }
+
+    pub(super) fn forget_queue(&mut self, id: QueueId) {
+        self.floors.remove(&id);
+    }
+
+    pub(super) fn forget_exchange(&mut self, id: ExchangeId) {
+        self.costs.remove(&id);
+    }
+}
+
+impl Shard {
+    /// Index pages that went to scratch space, and that were read from there.
+    pub fn index_pages_moved(&self) -> (u64, u64) {
+        self.shelf.pages_moved()
+    }
+
+    #[cold]
+    pub(super) fn watch_publish(
+        &mut self,
+        from: ChannelKey,
+        publish: &PublishRef<'_>,
+        route: &Route,
+    ) {
+        if self.watch.is_tight {
+            let sessions = route.sessions.iter().map(|target| target.session);
+            let groups = route.groups.iter().map(|(queue, _)| *queue);
+            self.weigh(
+                route.queues().chain(sessions).chain(groups),
+                publish.total_bytes(),
+            );
+        }
+        if self.watch.is_tracing {
+            let message = publish.message(self.settings.chunk_bytes);
+            self.trace_publish(
+                (from.connection, from.channel.number()),
+                &message,
+                route.queues(),
+            );
+        }
+    }
+
+    #[cold]
+    pub(super) fn watch_topic(
+        &mut self,
+        (connection, session): (ConnectionId, QueueId),
+        publish: &TopicPublish<'_>,
+        route: &TopicRoute,
+    ) {
+        let queues = route.queues.iter().copied();
+        if self.watch.is_tight {
+            let sessions = route.sessions.iter().map(|target| target.session);
+            let groups = route.groups.iter().map(|(queue, _)| *queue);
+            self.weigh(
+                queues.clone().chain(sessions).chain(groups),
+                publish.payload_bytes(),
+            );
+        }
+        if self.watch.is_tracing {
+            let message = self.bridged_message(session, publish);
+            self.trace_publish((connection, 0), &message, queues);
+        }
+    }
+}

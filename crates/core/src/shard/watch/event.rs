@@ -1,0 +1,113 @@
+//! What comes and goes in a virtual host, as events with RabbitMQ's keys and headers.
+
+use menzil_model::fact::{Binding, Destination};
+use menzil_model::{ExchangeId, Fact, QueueId, Value};
+
+use super::{Notice, Shard};
+use crate::command::ChannelKey;
+use crate::consumer::Consumer;
+
+impl Shard {
+    #[inline]
+    pub(in super::super) fn notes_events(&self) -> bool {
+        self.settings.event_virtual_host.is_some()
+    }
+
+    /// Before the fact is applied, while what it deletes has a name.
+    pub(in super::super) fn note_fact(&mut self, fact: &Fact) {
+        for part in fact.parts() {
+            if let Some(mut notice) = self.event_of(part) {
+                notice.connection = self.watch.actor;
+                self.watch.notices.push(notice);
+            }
+        }
+    }
+
+    pub(in super::super) fn note_channel(&mut self, what: &str, key: ChannelKey) {
+        if self.notes_events() {
+            let number = Value::I32(key.channel.number().into());
+            let mut notice = Notice::event(what).with("number", number);
+            notice.connection = Some(key.connection);
+            self.watch.notices.push(notice);
+        }
+    }
+
+    pub(in super::super) fn note_consumer(&mut self, what: &str, consumer: &Consumer) {
+        if self.notes_events() {
+            let mut notice = Notice::event(what)
+                .text("consumer_tag", consumer.tag.as_bytes())
+                .text(
+                    "queue",
+                    self.name_of_queue(consumer.queue).unwrap_or_default(),
+                )
+                .with(
+                    "channel",
+                    Value::I32(consumer.channel.channel.number().into()),
+                )
+                .with("ack_required", Value::Bool(!consumer.no_ack))
+                .with("exclusive", Value::Bool(consumer.exclusive))
+                .with(
+                    "prefetch_count",
+                    Value::I64(consumer.prefetch.cast_signed()),
+                );
+            notice.connection = Some(consumer.channel.connection);
+            self.watch.notices.push(notice);
+        }
+    }
+
+    #[expect(clippy::wildcard_enum_match_arm, reason = "most facts are no events")]
+    fn event_of(&self, fact: &Fact) -> Option<Notice> {
+        let named = |what, name: &[u8]| Notice::event(what).text("name", name);
+        Some(match fact {
+            Fact::ExchangeDeclared(exchange) => named("exchange.created", exchange.name.as_bytes())
+                .text("type", exchange.kind.name().as_bytes())
+                .with("durable", Value::Bool(exchange.durable))
+                .with("auto_delete", Value::Bool(exchange.auto_delete))
+                .with("internal", Value::Bool(exchange.internal))
+                .with("arguments", Value::Table(exchange.arguments.fields())),
+            Fact::ExchangeDeleted { id } => named("exchange.deleted", self.name_of_exchange(*id)?),
+            Fact::QueueDeclared(queue) => named("queue.created", queue.name.as_bytes())
+                .with("durable", Value::Bool(queue.durable))
+                .with("auto_delete", Value::Bool(queue.auto_delete))
+                .with("exclusive", Value::Bool(queue.exclusive))
+                .with("arguments", Value::Table(queue.arguments.fields())),
+            Fact::QueueDeleted { id } => named("queue.deleted", self.name_of_queue(*id)?),
+            Fact::Bound(binding) => self.event_of_binding("binding.created", binding)?,
+            Fact::Unbound(binding) => self.event_of_binding("binding.deleted", binding)?,
+            Fact::PolicySet(policy) => named("policy.set", policy.name.as_bytes())
+                .text("pattern", &policy.pattern)
+                .text("apply-to", policy.apply_to.name().as_bytes())
+                .with("priority", Value::I64(policy.priority))
+                .with("definition", Value::Table(policy.definition.fields()))
+                .with("operator", Value::Bool(policy.is_operator)),
+            Fact::PolicyCleared { name, is_operator } => {
+                named("policy.cleared", name.as_bytes()).with("operator", Value::Bool(*is_operator))
+            }
+            _ => return None,
+        })
+    }
+
+    fn event_of_binding(&self, what: &str, binding: &Binding) -> Option<Notice> {
+        let (kind, name) = match binding.destination {
+            Destination::Queue(id) => ("queue", self.name_of_queue(id)?),
+            Destination::Exchange(id) => ("exchange", self.name_of_exchange(id)?),
+        };
+        let notice = Notice::event(what)
+            .text("source_kind", b"exchange")
+            .text("source_name", self.name_of_exchange(binding.source)?)
+            .text("destination_kind", kind.as_bytes())
+            .text("destination_name", name)
+            .text("routing_key", binding.key.as_bytes())
+            .with("arguments", Value::Table(binding.arguments.fields()));
+        Some(notice)
+    }
+
+    fn name_of_exchange(&self, id: ExchangeId) -> Option<&[u8]> {
+        Some(self.topology.exchange_by_id(id)?.name.as_bytes())
+    }
+
+    fn name_of_queue(&self, id: QueueId) -> Option<&[u8]> {
+        let queue = self.queues.get(&id).filter(|queue| queue.is_named())?;
+        Some(queue.definition.name.as_bytes())
+    }
+}

@@ -1,0 +1,159 @@
+//! Messages that the broker itself publishes. A shard notes them; the driver adds what only it
+//! knows and brings them back, events to another shard as a rule.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_model::{ConnectionId, Message, Name, Properties, TableBuilder, Value};
+
+use super::super::publish::Pending;
+use super::Shard;
+use crate::channel::HeldPublish;
+use crate::effect::Effects;
+use crate::log::Log;
+use crate::topology::RoutingKeys;
+use crate::turn::Turn;
+
+pub(in super::super) const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
+pub(super) const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";
+
+/// See the module.
+#[derive(Clone, Debug)]
+pub struct Notice {
+    /// Which exchange it is for.
+    pub kind: NoticeKind,
+    /// Such as `queue.created` or `publish.orders`.
+    pub routing_key: Name,
+    /// What there is to say.
+    pub headers: TableBuilder,
+    /// The connection that did it or that it is about.
+    pub connection: Option<ConnectionId>,
+    /// That of the message which is traced.
+    pub body: Vec<Bytes>,
+}
+
+/// See [`Notice::kind`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NoticeKind {
+    /// `amq.rabbitmq.event`
+    Event,
+    /// `amq.rabbitmq.trace`
+    Trace,
+}
+
+impl Notice {
+    /// An event that says nothing yet.
+    pub fn event(routing_key: &str) -> Self {
+        Self {
+            kind: NoticeKind::Event,
+            routing_key: Name::cut(routing_key.as_bytes()),
+            headers: TableBuilder::new(),
+            connection: None,
+            body: Vec::new(),
+        }
+    }
+
+    /// With one more header.
+    #[must_use]
+    pub fn with(mut self, name: &str, value: Value<'_>) -> Self {
+        self.headers = self.headers.field(name, value);
+        self
+    }
+
+    /// With one more header, which is a text.
+    #[must_use]
+    pub fn text(self, name: &str, text: &[u8]) -> Self {
+        self.with(name, Value::LongString(text))
+    }
+
+    /// About how much memory it holds.
+    pub fn bytes(&self) -> usize {
+        size_of::<Self>() + self.headers.bytes() + self.body.iter().map(Bytes::len).sum::<usize>()
+    }
+}
+
+impl Shard {
+    /// What was noted since the last time, and the index that is to be committed before anybody
+    /// hears of it.
+    pub fn take_notices(&mut self) -> (Vec<Notice>, u64) {
+        (std::mem::take(&mut self.watch.notices), self.topology_index)
+    }
+
+    /// Publishes a notice: an event as a persistent message, a trace as a transient one. False
+    /// where a queue that was to have it has not.
+    pub fn announce(
+        &mut self,
+        now: u64,
+        notice: Notice,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> bool {
+        let is_event = notice.kind == NoticeKind::Event;
+        let name = if is_event {
+            EVENT_EXCHANGE
+        } else {
+            TRACE_EXCHANGE
+        };
+        let Some(exchange) = self.topology.exchange(name.as_bytes()) else {
+            return false;
+        };
+        let headers = notice.headers.build();
+        let properties = Properties {
+            headers: Some(headers.as_bytes()),
+            delivery_mode: is_event.then_some(2),
+            timestamp: is_event.then_some(now / 1000),
+            ..Properties::default()
+        };
+        let keys = RoutingKeys::one(notice.routing_key.as_bytes());
+        let _routed = self
+            .topology
+            .route(exchange.id, &keys, &properties, &mut self.targets);
+        let targets = [self.targets.queues(), self.targets.stores()].concat();
+        if targets.is_empty() {
+            return true;
+        }
+        let mut bytes = Vec::new();
+        properties.write(&mut bytes);
+        // A client's tables lie deeper here than they came, and beside others.
+        if bytes.len() > PROPERTIES_BYTES_MAX || Properties::parse(&bytes).is_err() {
+            return false;
+        }
+        let chunk_bytes = self.settings.chunk_bytes;
+        let message = Message::new(
+            &exchange.name,
+            &notice.routing_key,
+            &bytes,
+            notice.body,
+            chunk_bytes,
+        );
+        let held = HeldPublish {
+            message: Arc::new(message),
+            persistent: is_event,
+            ttl: None,
+            priority: 0,
+            delay: 0,
+            targets,
+            sessions: Vec::new(),
+            groups: Vec::new(),
+            retain: false,
+            replies: Vec::new(),
+            unroutable: false,
+            is_moved: false,
+        };
+        let (mut turn, mut pending) = (Turn { now, log, effects }, Pending::default());
+        let intake = self.intake(&mut turn, &held, false, &mut pending);
+        let is_taken = !intake.is_refused();
+        self.enter_queues(
+            &mut turn,
+            held.message,
+            intake,
+            &pending,
+            (Vec::new(), false),
+        );
+        self.settle_down(&mut turn);
+        is_taken
+    }
+}
+
+/// What fits a frame of the usual size: nobody can end a listener's connection by a long table.
+const PROPERTIES_BYTES_MAX: usize = 127 << 10;

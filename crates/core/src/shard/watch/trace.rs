@@ -1,0 +1,100 @@
+//! The firehose: a notice of each publish and each delivery, with RabbitMQ's keys and headers.
+
+use menzil_model::table::Fields;
+use menzil_model::{ConnectionId, Message, Name, Properties, QueueId, Table, TableBuilder, Value};
+
+use super::notice::TRACE_EXCHANGE;
+use super::{Notice, NoticeKind, Shard, Watch};
+use crate::command::ChannelKey;
+
+impl Shard {
+    /// Turns the firehose on or off.
+    pub fn set_tracing(&mut self, is_tracing: bool) {
+        self.watch.is_tracing = is_tracing;
+    }
+
+    pub(super) fn trace_publish(
+        &mut self,
+        from: (ConnectionId, u16),
+        message: &Message,
+        targets: impl Iterator<Item = QueueId>,
+    ) {
+        let queues = targets
+            .filter_map(|id| self.queues.get(&id))
+            .filter(|queue| queue.is_named());
+        let names = queues.map(|queue| queue.definition.name.as_bytes());
+        let mut notice = trace([b"publish.", message.exchange()], from, message);
+        notice.headers = notice.headers.texts("routed_queues", names);
+        self.watch.notices.push(notice);
+    }
+}
+
+impl Watch {
+    #[cold]
+    pub(in super::super) fn trace_delivery(
+        &mut self,
+        to: ChannelKey,
+        queue: &Name,
+        message: &Message,
+        redelivered: bool,
+    ) {
+        // The trace of a trace would have no end.
+        if message.exchange() == TRACE_EXCHANGE.as_bytes() {
+            return;
+        }
+        let to = (to.connection, to.channel.number());
+        let notice = trace([b"deliver.", queue.as_bytes()], to, message);
+        self.notices
+            .push(notice.with("redelivered", Value::I32(redelivered.into())));
+    }
+}
+
+fn trace(key: [&[u8]; 2], (connection, channel): (ConnectionId, u16), message: &Message) -> Notice {
+    let properties = Properties::parse(message.properties()).unwrap_or_default();
+    let headers = TableBuilder::new()
+        .field("channel", Value::I32(channel.into()))
+        .field("exchange_name", Value::LongString(message.exchange()))
+        .field("properties", Value::Table(table_of(&properties).fields()));
+    let headers = match crate::RoutingKeys::new(message.routing_key(), &properties) {
+        Ok(keys) => headers.texts("routing_keys", keys.iter()),
+        Err(_) => headers.texts("routing_keys", [message.routing_key()]),
+    };
+    Notice {
+        kind: NoticeKind::Trace,
+        routing_key: Name::cut(&key.concat()),
+        headers,
+        connection: Some(connection),
+        body: message.body_parts().collect(),
+    }
+}
+
+fn table_of(properties: &Properties<'_>) -> Table {
+    let text = Value::LongString;
+    let number = |number: u8| Value::I32(number.into());
+    let seconds = |seconds: u64| Value::I64(seconds.cast_signed());
+    [
+        ("content_type", properties.content_type.map(text)),
+        ("content_encoding", properties.content_encoding.map(text)),
+        (
+            "headers",
+            properties.headers.map(Fields::of).map(Value::Table),
+        ),
+        ("delivery_mode", properties.delivery_mode.map(number)),
+        ("priority", properties.priority.map(number)),
+        ("correlation_id", properties.correlation_id.map(text)),
+        ("reply_to", properties.reply_to.map(text)),
+        ("expiration", properties.expiration.map(text)),
+        ("message_id", properties.message_id.map(text)),
+        ("timestamp", properties.timestamp.map(seconds)),
+        ("type", properties.kind.map(text)),
+        ("user_id", properties.user_id.map(text)),
+        ("app_id", properties.app_id.map(text)),
+        ("cluster_id", properties.cluster_id.map(text)),
+    ]
+    .into_iter()
+    .filter_map(|(name, value)| Some((name, value?)))
+    .fold(TableBuilder::new(), |table, (name, value)| {
+        table.field(name, value)
+    })
+    .build()
+}

@@ -1,0 +1,72 @@
+//! How often a client was told anything but success.
+
+use super::answer::Answer;
+use crate::codec::{PacketType, ReasonCode};
+
+/// Counts by type of packet and reason code; before 5.0 CONNACK has its return code there.
+#[derive(Clone, Debug, Default)]
+pub struct Reasons(Vec<((PacketType, u8), u64)>);
+
+impl Reasons {
+    /// Those that are not zero.
+    pub fn counts(&self) -> &[((PacketType, u8), u64)] {
+        &self.0
+    }
+
+    /// Takes over the counts of another, which keeps its memory.
+    pub fn absorb(&mut self, other: &mut Self) {
+        for (reason, count) in other.0.drain(..) {
+            self.add(reason, count);
+        }
+    }
+
+    pub(super) fn add(&mut self, reason: (PacketType, u8), count: u64) {
+        match self.0.iter_mut().find(|(known, _)| *known == reason) {
+            Some((_, sum)) => *sum += count,
+            None => self.0.push((reason, count)),
+        }
+    }
+
+    #[inline]
+    pub(super) fn count_answer(&mut self, answer: &Answer) {
+        let unknown = ReasonCode::PacketIdNotFound.number();
+        match answer {
+            Answer::Published {
+                reason: ReasonCode::Success,
+                ..
+            }
+            | Answer::Release { is_known: true, .. }
+            | Answer::Completed { is_known: true, .. }
+            | Answer::Opened { .. }
+            | Answer::Packet(_) => {}
+            Answer::Published { qos: 2, reason, .. } => {
+                self.count(PacketType::PubRec, &[reason.number()])
+            }
+            Answer::Published { reason, .. } => self.count(PacketType::PubAck, &[reason.number()]),
+            Answer::Release { .. } => self.count(PacketType::PubRel, &[unknown]),
+            Answer::Completed { .. } => self.count(PacketType::PubComp, &[unknown]),
+            Answer::Subscribed { codes, .. } => self.count(PacketType::SubAck, codes),
+            Answer::Unsubscribed { codes, .. } => self.count(PacketType::UnsubAck, codes),
+        }
+    }
+
+    fn count(&mut self, packet: PacketType, codes: &[u8]) {
+        for code in codes {
+            if *code > ReasonCode::GrantedQos2.number() {
+                self.add((packet, *code), 1);
+            }
+        }
+    }
+
+    /// Of an encoded CONNACK or DISCONNECT that ends the connection.
+    pub(super) fn count_last(&mut self, packet: &[u8]) {
+        let mut bytes = packet.iter().copied();
+        let kind = bytes.next().and_then(PacketType::of);
+        // Past the remaining length, and the flags of CONNACK.
+        let flags = usize::from(kind == Some(PacketType::ConnAck));
+        let code = bytes.skip_while(|byte| *byte >= 0x80).nth(1 + flags);
+        if let Some(reason) = kind.zip(code).filter(|(_, code)| *code != 0) {
+            self.add(reason, 1);
+        }
+    }
+}
