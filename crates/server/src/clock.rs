@@ -1,6 +1,7 @@
 //! The one clock of the process: wall time taken once, then only what has passed since, so that
 //! a step of the system's clock moves no timer.
 
+use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Milliseconds since 1970 that never go back while the process lives.
@@ -40,6 +41,12 @@ impl Clock {
             .checked_add(since)
             .unwrap_or_else(|| self.started + Duration::from_hours(365 * 24))
     }
+}
+
+/// Nanoseconds since this was first asked, to measure by.
+pub(crate) fn nanoseconds() -> u64 {
+    static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
+    u64::try_from(FIRST.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }
 
 fn millis(duration: Duration) -> u64 {

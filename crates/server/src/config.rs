@@ -12,6 +12,7 @@ mod rules;
 mod size;
 mod text;
 mod topics;
+mod watermark;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -24,6 +25,7 @@ pub use text::{
     Address, Anonymous, LogFormat, LogLevel, Redirect, SessionLimit, Translation, Unanswered,
 };
 pub use topics::{Access, TopicRule};
+pub use watermark::Watermark;
 
 pub(crate) use lines::read_lines;
 pub(crate) use listeners::MqttListener;
@@ -211,6 +213,16 @@ pub struct Settings {
     /// Threads that read message bodies back from disk. Default 2.
     pub read_threads: usize,
 
+    /// Resident memory at which publishers are blocked: a size, or a share of what the machine or
+    /// the control group has. Default 0.6.
+    pub memory_high_watermark: Watermark,
+    /// Free space of the data folder's disk below which publishers are blocked: a size, or a share
+    /// of the memory. Default 50 MB.
+    pub disk_free_limit: Watermark,
+    /// The virtual host in which `amq.rabbitmq.event` tells what happens in all of them. Default
+    /// none.
+    pub event_virtual_host: String,
+
     /// Seconds that clients have at a clean stop to answer `connection.close`. Default 5.
     pub stop_seconds: u64,
     /// Least important line that is logged: `error`, `warn`, `info` or `debug`. Default `info`.
@@ -328,6 +340,9 @@ impl Default for Settings {
             index_page_entries: 256,
             index_bytes_max: Size::mib(32),
             read_threads: 2,
+            memory_high_watermark: Watermark::Relative(0.6),
+            disk_free_limit: Watermark::Absolute(50_000_000),
+            event_virtual_host: String::new(),
             stop_seconds: 5,
             log_level: LogLevel::Info,
             log_format: LogFormat::Text,
@@ -346,6 +361,9 @@ impl Settings {
 
     /// What is wrong with the values together, if anything: the setting and a text that names it.
     fn check(&self) -> Result<(), (&'static str, String)> {
+        self.memory_high_watermark
+            .check_of_memory()
+            .map_err(|what| ("memory_high_watermark", what))?;
         let (connection, node) = (
             self.assembling_bytes_per_connection,
             self.assembling_bytes_per_node,

@@ -110,6 +110,7 @@ impl Connection {
                 self.answer(question).await;
                 continue;
             }
+            self.tell_of_alarms();
             if !self.actions.is_empty() && self.has_room() {
                 self.carry_out();
                 tokio::task::yield_now().await;
@@ -189,9 +190,6 @@ impl Connection {
         if !self.wire.count_assembling(self.inbound.assembling_bytes()) {
             self.end = Some(End::PeerGone("no memory for its message".to_owned()));
         }
-        if self.wire.node.why_blocked().is_some() {
-            self.tell_of_the_disk();
-        }
     }
 
     fn receive(&mut self, bytes: &[u8]) {
@@ -232,7 +230,11 @@ impl Connection {
             self.wire.link.broken.store(true, Ordering::Release);
         }
         let actions = std::mem::take(&mut self.actions);
+        let is_ending = self.is_closing || actions.iter().any(is_forced_end);
         self.in_batch(|_, executor| {
+            if is_ending {
+                executor.pass_alarms();
+            }
             for action in actions {
                 executor.action(action);
             }
@@ -281,25 +283,24 @@ impl Connection {
             self.inbound.fail(now_ms, violation, &mut self.actions);
             self.carry_out();
         }
-        self.tell_of_the_disk();
         self.wire.flush();
     }
 
     /// `connection.blocked` and `connection.unblocked`, to publishers that asked for it.
-    fn tell_of_the_disk(&mut self) {
-        let why = self.wire.node.why_blocked();
-        let blocked = why.filter(|_| self.wire.link.publisher.load(Ordering::Relaxed));
+    fn tell_of_alarms(&mut self) {
+        let blocked = self.wire.node.alarms.blocks(&self.wire.link);
         if blocked.is_some() == self.blocked_sent {
             return;
         }
         self.blocked_sent = blocked.is_some();
-        self.actions.push(Action::Send(match blocked {
+        let outgoing = match blocked {
             Some(why) => Outgoing::Blocked {
                 reason: Name::from(why),
             },
             None => Outgoing::Unblocked,
-        }));
-        self.carry_out();
+        };
+        // Ahead of what is held.
+        self.in_batch(|_, executor| executor.action(Action::Send(outgoing)));
     }
 
     fn on_time(&mut self) {
@@ -463,6 +464,12 @@ impl From<crate::LoginRefused> for AuthError {
             crate::LoginRefused::NotLoopback => Self::NotLocal,
         }
     }
+}
+
+/// Whether the server ends the connection by it.
+fn is_forced_end(action: &Action) -> bool {
+    matches!(action, Action::Send(Outgoing::ConnectionException { .. }))
+        || matches!(action, Action::Close { reason } if !matches!(reason, CloseReason::Closed))
 }
 
 /// What a client did wrong, in the words that it was told.

@@ -19,7 +19,7 @@ pub(crate) mod timer;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use menzil_core::{Command, Log};
@@ -29,9 +29,12 @@ use menzil_model::{Class, ConnectionId, Fact, ShardId};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
 
+use crate::alarms::{Alarm, Alarms};
 use crate::clock::Clock;
 use crate::config::Settings;
+use crate::events::Events;
 use crate::log;
+use crate::metrics::Metrics;
 use crate::users::Users;
 use fetcher::Fetches;
 use link::Link;
@@ -79,10 +82,9 @@ pub(crate) struct Node {
     /// Notified after each commit.
     pub(crate) committed: Mutex<()>,
     pub(crate) commits: Condvar,
-    /// The disk has no room for more messages.
-    pub(crate) disk_full: AtomicBool,
-    /// The disk has not answered for a while.
-    pub(crate) disk_stalled: AtomicBool,
+    pub(crate) alarms: Alarms,
+    pub(crate) events: Events,
+    pub(crate) metrics: Metrics,
     pub(crate) http_sessions: crate::http::Sessions,
     /// True once the server stops.
     pub(crate) stopping: watch::Sender<bool>,
@@ -205,17 +207,11 @@ impl Node {
 
     /// Why publishers are not read, as `connection.blocked` says it.
     pub(crate) fn why_blocked(&self) -> Option<&'static str> {
-        if self.is_disk_full() {
-            Some("low on disk")
-        } else if self.disk_stalled.load(Ordering::Acquire) {
-            Some("the disk does not answer")
-        } else {
-            None
-        }
+        self.alarms.reason()
     }
 
     pub(crate) fn is_disk_full(&self) -> bool {
-        self.disk_full.load(Ordering::Acquire)
+        self.alarms.is_raised(Alarm::DiskFull)
     }
 }
 
@@ -225,6 +221,8 @@ pub(crate) struct ShardLog<'a> {
     journal: &'a Journal<OsDisk>,
     shard: ShardId,
     batch: RefCell<Option<menzil_journal::Batch<'a>>>,
+    /// The last index of this batch that somebody may wait for; 0 is none.
+    awaited: u64,
 }
 
 impl<'a> ShardLog<'a> {
@@ -233,6 +231,7 @@ impl<'a> ShardLog<'a> {
             journal,
             shard,
             batch: RefCell::new(None),
+            awaited: 0,
         }
     }
 
@@ -251,6 +250,7 @@ impl Log for ShardLog<'_> {
         let shard = self.shard;
         let encode = |bytes: &mut Vec<u8>| fact.encode(bytes);
         let position = self.batch().append(shard, fact.class(), references, encode);
+        self.awaited = position.index;
         position.index
     }
 
@@ -260,6 +260,7 @@ impl Log for ShardLog<'_> {
         let position = self
             .batch()
             .append(shard, Class::Message, references, encode);
+        self.awaited = position.index;
         position.index
     }
 

@@ -4,7 +4,6 @@
 //! all that it brought.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use menzil_amqp::{Action, Outgoing, Sink};
 use menzil_core::{ChannelKey, Command, PublishRef, Request};
@@ -22,6 +21,8 @@ pub(crate) struct Executor<'a> {
     link: &'a Arc<Link>,
     batch: Option<Batch<'a>>,
     said_something: bool,
+    /// Its publishes need not look at the alarms any more.
+    is_past_alarms: bool,
     /// What follows is not carried out yet: the client is to take some output first.
     holds: bool,
     done: Done,
@@ -51,12 +52,18 @@ impl<'a> Executor<'a> {
             link,
             batch: None,
             said_something: false,
+            is_past_alarms: false,
             holds: false,
             done: Done {
                 touched,
                 ..Done::default()
             },
         }
+    }
+
+    /// No publish waits for an alarm: the end of the connection is behind it.
+    pub(crate) fn pass_alarms(&mut self) {
+        self.is_past_alarms = true;
     }
 
     /// Lets the shard go.
@@ -75,7 +82,7 @@ impl<'a> Executor<'a> {
     fn batch(&mut self) -> Option<(&mut Batch<'a>, &mut Touched)> {
         let touched = &mut self.done.touched;
         if self.batch.is_none() {
-            let mut batch = self.link.shard()?.batch(self.node);
+            let mut batch = self.link.shard()?.batch_of(self.node, self.link);
             batch.give_back(self.link, touched);
             self.batch = Some(batch);
         }
@@ -152,6 +159,10 @@ impl Sink for Executor<'_> {
     }
 
     fn publish(&mut self, channel: ChannelKey, publish: &PublishRef<'_>) {
+        if !self.is_past_alarms {
+            self.is_past_alarms = true;
+            self.holds |= self.node.alarms.catches(self.link);
+        }
         if self.holds {
             let request = Request::Publish(publish.to_owned());
             let command = Command::Request { channel, request };
@@ -160,7 +171,6 @@ impl Sink for Executor<'_> {
         }
         let link = self.link;
         if let Some((batch, touched)) = self.batch() {
-            link.publisher.store(true, Ordering::Relaxed);
             batch.publish(channel, publish, touched);
             batch.park(link);
         }

@@ -18,6 +18,7 @@ mod reply;
 mod serve;
 mod sessions;
 mod stream;
+mod watermarks;
 
 use std::sync::Arc;
 
@@ -59,6 +60,7 @@ pub(crate) fn router(node: &Arc<Node>) -> Router {
     let resources = [
         // One for each file.
         login::routes(),
+        watermarks::routes(),
     ];
     let all = resources.into_iter().fold(Routes::default(), Routes::merge);
     let (router, described) = all.split_for_parts();

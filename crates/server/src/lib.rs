@@ -4,6 +4,7 @@
 //! Invariant: no lock is held across an await, and nothing is awaited per message.
 
 mod access;
+mod alarms;
 mod clock;
 pub mod config;
 mod connection;
@@ -12,6 +13,7 @@ mod definitions;
 mod delays;
 mod driver;
 mod entropy;
+mod events;
 mod executor;
 pub mod explain;
 mod host;
@@ -19,6 +21,7 @@ mod http;
 mod listener;
 mod listeners;
 pub mod log;
+mod metrics;
 mod mqtt;
 mod reload;
 mod scratch;

@@ -5,26 +5,29 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
 use menzil_amqp::SessionConfig;
 use menzil_core::ShardSettings;
-use menzil_journal::{Journal, OpenError, Options, OsDisk, Space};
+use menzil_journal::{Journal, OpenError, Options, OsDisk};
 use menzil_model::Name;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use crate::alarms::{self, Alarms};
 use crate::clock::Clock;
 use crate::config::{Anonymous, Settings, Sources};
 use crate::driver::recovery::Recovery;
 use crate::driver::shard_driver::ShardDriver;
 use crate::driver::shards::Shards;
 use crate::driver::{Node, checkpointer, commit_loop, fetcher, stop_node, timer};
+use crate::events::{self, Events};
 use crate::listeners::Listeners;
+use crate::metrics::Metrics;
 use crate::reload::reload;
 use crate::scratch::ScratchFile;
 use crate::users::{Users, is_loopback};
@@ -109,12 +112,14 @@ impl Server {
             publisher_waits: tokio::sync::Notify::new(),
             committed: parking_lot::Mutex::new(()),
             commits: parking_lot::Condvar::new(),
-            disk_full: AtomicBool::new(false),
-            disk_stalled: AtomicBool::new(false),
+            alarms: Alarms::new(&settings),
+            events: Events::new(&settings, clock),
+            metrics: Metrics::default(),
             http_sessions: crate::http::Sessions::default(),
             stopping,
             settings,
         });
+        alarms::watermarks::look(&node);
         let watched = Arc::downgrade(&node);
         node.journal.on_room(move || {
             if let Some(node) = watched.upgrade() {
@@ -298,6 +303,8 @@ fn shard_settings(settings: &Settings) -> ShardSettings {
         index_page_entries: settings.index_page_entries,
         index_bytes_max: settings.index_bytes_max.0,
         scratch: Some(Arc::new(ScratchFile::new(settings.data_dir.clone()))),
+        event_virtual_host: events::virtual_host(settings),
+        nanoseconds: Some(crate::clock::nanoseconds),
         credit_bytes: settings.delivery_credit_bytes.0,
         transaction_bytes_max: settings.tx_bytes_max.0,
         dead_letter_counts_client_headers: settings.dead_letter_counts_client_headers,
@@ -563,73 +570,11 @@ fn background_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
     for shard in node.shards.all() {
         tasks.push(tokio::spawn(mqtt::system_loop(Arc::clone(node), shard)));
     }
-    tasks.push(tokio::spawn(watch_the_disk(Arc::clone(node))));
+    tasks.push(tokio::spawn(alarms::journal::watch(Arc::clone(node))));
+    tasks.push(tokio::spawn(alarms::watermarks::watch(Arc::clone(node))));
+    tasks.push(tokio::spawn(events::announce_loop(Arc::clone(node))));
     tasks
 }
-
-/// Tells publishers when the disk fills up and when it has room again.
-async fn watch_the_disk(node: Arc<Node>) {
-    let mut stopping = node.stopping.subscribe();
-    let mut stall = Stall::default();
-    loop {
-        // Segments are prepared between commits too, and publishers wait for them: the journal
-        // tells of each.
-        tokio::select! {
-            () = tokio::time::sleep(DISK_LOOK_EVERY) => {}
-            () = node.publisher_waits.notified() => {}
-            _ = stopping.wait_for(|stopping| *stopping) => return,
-        }
-        node.let_publishers_go_on();
-        let full = node.journal.space() == Space::Full;
-        let stalled = stall.looks_stalled(&node) && !full;
-        let was_full = node.disk_full.swap(full, Ordering::AcqRel);
-        let was_stalled = node.disk_stalled.swap(stalled, Ordering::AcqRel);
-        let data_dir = node.settings.data_dir.display();
-        match (was_full, full) {
-            (false, true) => log::error(
-                "the disk is full: publishers wait, consumers go on; free some space",
-                &[("data_dir", &data_dir)],
-            ),
-            (true, false) => log::info("the disk has room again", &[]),
-            _ => {}
-        }
-        match (was_stalled, stalled) {
-            (false, true) => log::error(
-                "the disk stalls: a write takes longer than a second; publishers wait",
-                &[("data_dir", &data_dir)],
-            ),
-            (true, false) => log::info("the disk answers again", &[]),
-            _ => {}
-        }
-        if (was_full, was_stalled) == (full, stalled) {
-            continue;
-        }
-        for link in node.links.lock().values() {
-            link.wake.notify_one();
-        }
-    }
-}
-
-/// What the journal had committed when that was last seen to change.
-#[derive(Default)]
-struct Stall {
-    batches: u64,
-    since_ms: u64,
-}
-
-impl Stall {
-    /// True where something has waited for the disk, and nothing was committed, for so long.
-    fn looks_stalled(&mut self, node: &Node) -> bool {
-        let batches = node.journal.counters().batches;
-        let now_ms = node.clock.uptime_ms();
-        if batches != self.batches || node.journal.pending_bytes() == 0 {
-            (self.batches, self.since_ms) = (batches, now_ms);
-        }
-        now_ms.saturating_sub(self.since_ms) >= STALLED_MS
-    }
-}
-
-const STALLED_MS: u64 = 1000;
 
 /// Connections say goodbye, a bounded time long.
 async fn stop_serving(node: &Node, tasks: Vec<JoinHandle<()>>) {
@@ -697,7 +642,6 @@ pub fn stats_socket(data_dir: &Path) -> PathBuf {
     data_dir.join("menzil.sock")
 }
 
-const DISK_LOOK_EVERY: Duration = Duration::from_millis(100);
 const STOP_LOOK_EVERY: Duration = Duration::from_millis(10);
 
 #[cfg(test)]

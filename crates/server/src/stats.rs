@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 
+use crate::alarms::Alarm;
 use crate::control::{self, CONTENT_BYTES_MAX};
 use crate::driver::Node;
 use crate::driver::link::Protocol;
@@ -160,7 +161,7 @@ pub(crate) fn all(node: &Node) -> Value {
         "version": env!("CARGO_PKG_VERSION"),
         "uptime_ms": node.clock.uptime_ms(),
         "disk_full": node.is_disk_full(),
-        "disk_stalled": node.disk_stalled.load(Ordering::Relaxed),
+        "disk_stalled": node.alarms.is_raised(Alarm::DiskStalled),
         "connections": {
             "open": amqp + mqtt + mqtt_ws,
             "amqp": amqp,

@@ -109,7 +109,9 @@ impl Wire {
         if !link.publisher.load(Ordering::Relaxed) {
             return true;
         }
-        self.node.why_blocked().is_none() && !self.node.hold_back(link)
+        self.node.alarms.blocks(link).is_none()
+            && !link.pace.is_slowed()
+            && !self.node.hold_back(link)
     }
 
     /// Writes what it has to, and what others have through what it did.

@@ -30,7 +30,8 @@ def small_disk(tmp_path):
 
 @pytest.fixture
 def node(small_disk, request):
-    node = OwnMenzil(small_disk / "data", getattr(request, "param", SETTINGS))
+    """Without the watermark, unless a case sets one: the disk fills to its end."""
+    node = OwnMenzil(small_disk / "data", ["disk_free_limit=0", *getattr(request, "param", SETTINGS)])
     node.start()
     yield node
     node.close()
@@ -169,6 +170,27 @@ def test_space_that_somebody_else_took_and_gave_back(node, small_disk, until):
     until(lambda: first.hear(0.2) or len(first.acked) > before, "publishing goes on")
     assert first.confirmed() <= set(drain(node, ready(node)))
     first.conn.abort()
+
+
+@pytest.mark.parametrize("node", [[*SETTINGS, "disk_free_limit=17 MiB"]], indirect=True, ids=["watermark"])
+def test_the_alarm_comes_before_the_disk_is_full_and_a_purge_ends_it(node, small_disk, until):
+    declare(node)
+    publisher = Publisher(node)
+    while not publisher.blocked:
+        publisher.publish()
+        publisher.note(publisher.conn.read())
+    assert node.api().get("watermarks")["alarms"] == ["disk_low"] and not publisher.nacked
+    assert "free space is under disk_free_limit" in node.log_tail()
+    filler = take_all_space(small_disk)
+    node.kill9()
+    publisher.conn.abort()
+    node.start()
+    os.remove(filler)
+    assert ready(node) == len(publisher.acked) > 0
+    assert "disk_low" in node.api().get("watermarks")["alarms"]
+    with open_to(node) as conn:
+        conn.call(conn.channel(), "queue.purge", queue="q")
+    until(lambda: not node.api().get("watermarks")["alarms"], "purged space comes back")
 
 
 def test_declarations_are_refused_on_a_full_disk_and_deletions_are_not(node):

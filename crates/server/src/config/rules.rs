@@ -8,6 +8,7 @@ use std::fmt;
 
 use toml::Value;
 
+use super::watermark::{FORMS, Watermark};
 use super::{Address, MQTT_VERSIONS, Size};
 use crate::mqtt::Pattern;
 use crate::users::{PasswordHash, ScramKeys};
@@ -24,6 +25,7 @@ pub(super) enum Rule {
     Number(u64, u64),
     /// Bytes, likewise.
     Bytes(u64, u64),
+    Watermark,
     Truth,
     Text,
     Names,
@@ -140,6 +142,9 @@ const RULES: &[(&str, Rule)] = &[
     ("index_page_entries", Rule::Number(4, 65_536)),
     ("index_bytes_max", Rule::Bytes(0, 1024 * GIB)),
     ("read_threads", Rule::Number(1, 64)),
+    ("memory_high_watermark", Rule::Watermark),
+    ("disk_free_limit", Rule::Watermark),
+    ("event_virtual_host", Rule::Text),
     ("stop_seconds", Rule::Number(0, 3600)),
     (
         "log_level",
@@ -183,6 +188,11 @@ impl Rule {
                 }
                 out_of_range(&size, &format_args!("from {least} to {most}"))
             }
+            (Self::Watermark, _) => value
+                .clone()
+                .try_into::<Watermark>()
+                .map(drop)
+                .or_else(|_| kind()),
             (Self::Listener, Value::String(text)) => {
                 text.parse::<Address>().map(drop).or_else(|_| kind())
             }
@@ -239,6 +249,7 @@ impl fmt::Display for Rule {
                 Size(*least),
                 Size(*most)
             ),
+            Self::Watermark => f.write_str(FORMS),
             Self::Truth => f.write_str("true or false, without quotes"),
             Self::Text => f.write_str("a text in quotes"),
             Self::Names => f.write_str("a list of names, such as [\"a\", \"b\"]"),

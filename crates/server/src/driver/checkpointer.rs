@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::Node;
 use super::recovery::write_checkpoint_fact;
 use super::shard_driver::ShardDriver;
+use crate::alarms::Alarm;
 use crate::log;
 
 /// When the last checkpoint of all shards was made.
@@ -54,7 +55,7 @@ impl Last {
         let bytes = node.journal.counters().bytes.saturating_sub(self.bytes);
         let age_ms = node.clock.now_ms().saturating_sub(self.at_ms);
         // On a full disk each checkpoint may set segments free that consumers have drained.
-        let age_ms_max = if node.is_disk_full() {
+        let age_ms_max = if node.alarms.is_disk_raised() {
             FULL_AGE_MS_MAX
         } else {
             node.settings.checkpoint_seconds.saturating_mul(1000)
@@ -70,7 +71,8 @@ impl Last {
     /// Gives back the space of segments that the traffic of late had no use for.
     fn trim(&mut self, node: &Node) {
         let now_ms = node.clock.now_ms();
-        if now_ms.saturating_sub(self.trimmed_ms) >= TRIM_EVERY_MS {
+        let is_wanted = node.alarms.is_raised(Alarm::DiskLow);
+        if now_ms.saturating_sub(self.trimmed_ms) >= TRIM_EVERY_MS || is_wanted {
             self.trimmed_ms = now_ms;
             // A failure of the journal stops the node elsewhere.
             drop(node.journal.trim_spares());

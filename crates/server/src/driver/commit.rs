@@ -1,6 +1,7 @@
 //! The journal's thread: after each sync, what waited for it goes out.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use menzil_journal::StorageError;
 
@@ -12,8 +13,13 @@ use super::{Node, stop_node};
 pub(crate) fn commit_loop(node: &Arc<Node>) {
     let mut released = Touched::new();
     let done = node.journal.run(|_| {
+        let now = Instant::now();
         for shard in node.shards.all() {
             released.append(&mut shard.waiting.lock());
+            shard
+                .latencies
+                .lock()
+                .committed(shard.marks.committed(), now);
         }
         for link in &released {
             link.released();

@@ -19,6 +19,7 @@ use super::Node;
 use super::outbound::Outbound;
 use super::shard_driver::ShardDriver;
 use crate::access::Identity;
+use crate::alarms::Pace;
 use crate::turnstile::Turnstile;
 use crate::views::Opened;
 use crate::websocket::{Frames, Saying};
@@ -55,6 +56,7 @@ pub(crate) struct Link {
     pub(crate) parked: AtomicBool,
     /// It is in the list of publishers that wait until the journal has caught up.
     pub(crate) held_back: AtomicBool,
+    pub(crate) pace: Pace,
     /// What the shard refused, for the receiving side to hear before its next input.
     refusals: Mutex<Vec<Refused>>,
     has_refusals: AtomicBool,
@@ -139,6 +141,7 @@ impl Link {
             wake: Notify::new(),
             parked: AtomicBool::new(false),
             held_back: AtomicBool::new(false),
+            pace: Pace::default(),
             refusals: Mutex::default(),
             has_refusals: AtomicBool::new(false),
             identity: Mutex::default(),
@@ -263,6 +266,9 @@ impl Link {
             outbound.hand_over(&mut sending.bytes);
             if let Some((outbound, shard)) = outbound.mqtt().zip(self.shard()) {
                 *shard.mqtt_sent.lock() += outbound.take_traffic();
+            }
+            if let Some(outbound) = outbound.mqtt() {
+                node.metrics.count_reasons(outbound.reasons());
             }
             let waits = outbound.pending_bytes() + sending.pending_bytes();
             let failed = outbound.has_failed();

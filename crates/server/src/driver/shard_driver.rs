@@ -1,5 +1,7 @@
 //! One shard behind one mutex, taken once per batch of commands by whoever has them.
 
+mod watch;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -18,6 +20,8 @@ use tokio::sync::Notify;
 use super::link::{Link, OutboundGuard};
 use super::outlet::{Open, Outlet};
 use super::{Node, ShardLog, stop_node};
+use crate::metrics::histogram::BYTES;
+use crate::metrics::meters::{Latencies, Meters};
 
 /// A virtual host's state and who waits for it.
 pub(crate) struct ShardDriver {
@@ -31,6 +35,7 @@ pub(crate) struct ShardDriver {
     pub(crate) waiting: Mutex<Vec<Arc<Link>>>,
     /// The shard's next deadline is earlier than its timer knows.
     pub(crate) timer: Notify,
+    pub(crate) latencies: Mutex<Latencies>,
     /// What its MQTT clients sent.
     pub(crate) mqtt_received: Mutex<Traffic>,
     /// What they were sent.
@@ -44,6 +49,7 @@ struct State {
     parked: Vec<Arc<Link>>,
     /// The deadline that the timer knows.
     armed: u64,
+    meters: Meters,
 }
 
 impl ShardDriver {
@@ -57,10 +63,12 @@ impl ShardDriver {
                 links: Map::default(),
                 parked: Vec::new(),
                 armed: u64::MAX,
+                meters: Meters::default(),
             }),
             is_deleted: AtomicBool::new(false),
             waiting: Mutex::default(),
             timer: Notify::new(),
+            latencies: Mutex::default(),
             mqtt_received: Mutex::default(),
             mqtt_sent: Mutex::default(),
         }
@@ -81,6 +89,8 @@ impl ShardDriver {
             state,
             log: ShardLog::new(&node.journal, self.id),
             open: Open::default(),
+            visit: None,
+            left: None,
         }
     }
 
@@ -229,6 +239,9 @@ pub(crate) struct Batch<'a> {
     now_ms: u64,
     log: ShardLog<'a>,
     open: Open,
+    visit: Option<watch::Visit<'a>>,
+    /// The connection that left in it.
+    left: Option<Arc<Link>>,
     state: MutexGuard<'a, State>,
 }
 
@@ -238,10 +251,13 @@ pub(crate) type Touched = Vec<Arc<Link>>;
 impl<'a> Batch<'a> {
     pub(crate) fn enter(&mut self, link: &Arc<Link>) {
         self.state.links.insert(link.id, Arc::clone(link));
+        self.tell_of_connection("connection.created", link);
     }
 
     pub(crate) fn leave(&mut self, id: ConnectionId) {
-        self.state.links.remove(&id);
+        if let Some(link) = self.state.links.remove(&id) {
+            self.left = Some(link);
+        }
     }
 
     /// Gives back what the link has sent since the last time.
@@ -255,6 +271,9 @@ impl<'a> Batch<'a> {
 
     /// Decides one command and hands out its effects.
     pub(crate) fn execute(&mut self, command: Command, touched: &mut Touched) {
+        if let Some(visit) = &mut self.visit {
+            visit.count(&command);
+        }
         let (shard, mut outlet, log) = self.parts(touched);
         shard.execute(outlet.now_ms, command, log, &mut outlet);
     }
@@ -268,6 +287,8 @@ impl<'a> Batch<'a> {
     ) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.publish_in_place(outlet.now_ms, channel, publish, log, &mut outlet);
+        let sizes = &mut self.state.meters.amqp_sizes;
+        sizes.observe(&BYTES, publish.body_bytes(), 1);
     }
 
     /// As [`Batch::execute`], for a message of a topic that lies in the read buffer.
@@ -279,6 +300,8 @@ impl<'a> Batch<'a> {
     ) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.publish_topic(outlet.now_ms, connection, publish, log, &mut outlet);
+        let sizes = &mut self.state.meters.mqtt_sizes;
+        sizes.observe(&BYTES, publish.payload_bytes(), 1);
     }
 
     /// See [`Shard::tell`].
@@ -436,6 +459,8 @@ impl Drop for Batch<'_> {
         }
         self.open.close();
         self.state.shard.finish(&mut self.log);
+        self.end_visit();
+        self.pass_notices_on();
         if !self.state.parked.is_empty() {
             self.unpark();
         }

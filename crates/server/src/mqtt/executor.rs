@@ -3,7 +3,6 @@
 //! As with AMQP the shard is taken with the first request and held until the end of the read.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use menzil_core::{Command, SessionRequest, TopicPublish, TopicRights};
 use menzil_mqtt::{Action, CloseReason, Login, Outgoing, Permission, Sink};
@@ -20,6 +19,8 @@ pub(super) struct Executor<'a> {
     rights: &'a Rights,
     batch: Option<Batch<'a>>,
     said_something: bool,
+    /// Its publishes need not look at the alarms any more.
+    is_past_alarms: bool,
     done: Done,
 }
 
@@ -47,6 +48,7 @@ impl<'a> Executor<'a> {
             rights,
             batch: None,
             said_something: false,
+            is_past_alarms: false,
             done: Done {
                 touched,
                 ..Done::default()
@@ -75,7 +77,7 @@ impl<'a> Executor<'a> {
     fn batch(&mut self) -> Option<(&mut Batch<'a>, &mut Touched)> {
         let touched = &mut self.done.touched;
         if self.batch.is_none() {
-            let mut batch = self.link.shard()?.batch(self.node);
+            let mut batch = self.link.shard()?.batch_of(self.node, self.link);
             batch.give_back(self.link, touched);
             self.batch = Some(batch);
         }
@@ -132,9 +134,13 @@ impl Sink for Executor<'_> {
     }
 
     fn publish(&mut self, publish: &TopicPublish<'_>) {
+        if !self.is_past_alarms {
+            self.is_past_alarms = true;
+            // What was read is taken; the next read waits.
+            self.node.alarms.catches(self.link);
+        }
         let link = self.link;
         if let Some((batch, touched)) = self.batch() {
-            link.publisher.store(true, Ordering::Relaxed);
             batch.publish_topic(link.id, publish, touched);
         }
     }

@@ -1,0 +1,159 @@
+//! What a batch leaves for those who look: measures, debts of publishers, events and traces.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use menzil_core::{Command, Notice, NoticeKind, Request};
+use menzil_model::Value;
+
+use super::{Batch, ShardDriver, Touched};
+use crate::driver::Node;
+use crate::driver::link::{Link, Protocol};
+use crate::metrics::meters::{Answer, Fates, Meters, Wait};
+
+/// A batch of what one connection sent.
+pub(super) struct Visit<'a> {
+    link: &'a Link,
+    since: Instant,
+    before: Fates,
+    declares: u64,
+    binds: u64,
+}
+
+impl Visit<'_> {
+    pub(super) fn count(&mut self, command: &Command) {
+        if let Command::Request { request, .. } = command {
+            self.declares += u64::from(matches!(
+                request,
+                Request::QueueDeclare(_) | Request::ExchangeDeclare(_)
+            ));
+            self.binds += u64::from(matches!(
+                request,
+                Request::QueueBind(_) | Request::ExchangeBind(_)
+            ));
+        }
+    }
+}
+
+impl ShardDriver {
+    /// As [`ShardDriver::batch`], for what that connection sent.
+    pub(crate) fn batch_of<'a>(&'a self, node: &'a Node, link: &'a Link) -> Batch<'a> {
+        let since = Instant::now();
+        let mut batch = self.batch(node);
+        let shard = &mut batch.state.shard;
+        shard.set_tight(node.alarms.is_tight());
+        let before = Fates::of(&shard.counters());
+        batch.visit = Some(Visit {
+            link,
+            since,
+            before,
+            declares: 0,
+            binds: 0,
+        });
+        batch
+    }
+
+    /// Turns the firehose on or off.
+    pub(crate) fn set_tracing(&self, is_tracing: bool) {
+        self.state.lock().shard.set_tracing(is_tracing);
+    }
+
+    /// With the shard's counters of the same moment.
+    pub(crate) fn meters(&self) -> (Meters, menzil_core::Counters) {
+        let state = self.state.lock();
+        (state.meters, state.shard.counters())
+    }
+}
+
+impl Batch<'_> {
+    /// See [`menzil_core::Shard::announce`].
+    pub(crate) fn announce(&mut self, notice: Notice, touched: &mut Touched) -> bool {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.announce(outlet.now_ms, notice, log, &mut outlet)
+    }
+
+    pub(super) fn end_visit(&mut self) {
+        let growth_bytes = self.state.shard.take_growth_bytes();
+        let Some(visit) = self.visit.take() else {
+            return;
+        };
+        self.node.alarms.charge(visit.link, growth_bytes);
+        let fates =
+            Fates::of(&self.state.shard.counters()).combine(visit.before, u64::saturating_sub);
+        let confirm = if visit.link.protocol == Protocol::Amqp {
+            Answer::AmqpConfirm
+        } else {
+            let sum = &mut self.state.meters.mqtt;
+            *sum = sum.combine(fates, u64::saturating_add);
+            Answer::MqttConfirm
+        };
+        let (since, index) = (visit.since, self.log.awaited);
+        for (answer, count) in [
+            (confirm, fates.verdicts()),
+            (Answer::Declare, visit.declares),
+            (Answer::Bind, visit.binds),
+        ] {
+            if count > 0 {
+                // The mark is read under the lock: a commit is seen here, or finds the wait.
+                let mut latencies = self.driver.latencies.lock();
+                latencies.begin(
+                    Wait {
+                        answer,
+                        count,
+                        since,
+                        index,
+                    },
+                    self.driver.marks.committed(),
+                );
+            }
+        }
+    }
+
+    pub(super) fn pass_notices_on(&mut self) {
+        let (notices, after) = self.state.shard.take_notices();
+        let left = self.left.take();
+        for mut notice in notices {
+            let link = notice.connection.and_then(|id| {
+                let left = left.as_ref().filter(|link| link.id == id);
+                left.or_else(|| self.state.links.get(&id))
+            });
+            if let Some(link) = link {
+                notice = signed(notice, link).text("connection", link.peer.to_string().as_bytes());
+            }
+            self.node.events.pass_on(self.driver, notice, after);
+        }
+        if let Some(link) = left {
+            self.tell_of_connection("connection.closed", &link);
+        }
+    }
+
+    pub(super) fn tell_of_connection(&self, what: &str, link: &Arc<Link>) {
+        if self.node.events.are_wanted() {
+            let protocol = if link.protocol == Protocol::Amqp {
+                "AMQP 0-9-1"
+            } else {
+                "MQTT"
+            };
+            let notice = signed(Notice::event(what), link)
+                .text("name", link.peer.to_string().as_bytes())
+                .text("protocol", protocol.as_bytes())
+                .text("peer_host", link.peer.ip().to_string().as_bytes())
+                .with("peer_port", Value::I32(link.peer.port().into()));
+            self.node.events.pass_on(self.driver, notice, 0);
+        }
+    }
+}
+
+/// With the user of that connection.
+fn signed(notice: Notice, link: &Link) -> Notice {
+    let Some(identity) = link.identity() else {
+        return notice;
+    };
+    let user = identity.name.as_bytes();
+    match notice.kind {
+        NoticeKind::Event => notice
+            .text("user", user)
+            .text("user_who_performed_action", user),
+        NoticeKind::Trace => notice.text("user", user),
+    }
+}

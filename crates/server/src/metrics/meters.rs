@@ -1,0 +1,107 @@
+//! What the driver measures of a virtual host: once for a read of a socket, not for a message.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use menzil_core::Counters;
+
+use super::histogram::{Histogram, MICROSECONDS};
+
+/// Kept under the shard's mutex.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Meters {
+    pub(crate) amqp_sizes: Histogram,
+    pub(crate) mqtt_sizes: Histogram,
+    /// MQTT's part of the shard's counters.
+    pub(crate) mqtt: Fates,
+}
+
+/// What became of publishes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Fates {
+    pub(super) published: u64,
+    pub(super) routed: u64,
+    pub(super) dropped: u64,
+    pub(super) confirmed: u64,
+    pub(super) nacked: u64,
+}
+
+impl Fates {
+    pub(crate) fn of(counters: &Counters) -> Self {
+        Self {
+            published: counters.published,
+            routed: counters.routed,
+            dropped: counters.unroutable_dropped,
+            confirmed: counters.confirmed,
+            nacked: counters.nacked,
+        }
+    }
+
+    pub(crate) fn verdicts(self) -> u64 {
+        self.confirmed + self.nacked
+    }
+
+    /// Count by count.
+    pub(crate) fn combine(self, other: Self, by: impl Fn(u64, u64) -> u64) -> Self {
+        Self {
+            published: by(self.published, other.published),
+            routed: by(self.routed, other.routed),
+            dropped: by(self.dropped, other.dropped),
+            confirmed: by(self.confirmed, other.confirmed),
+            nacked: by(self.nacked, other.nacked),
+        }
+    }
+}
+
+/// An answer that a client waits for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Answer {
+    AmqpConfirm,
+    MqttConfirm,
+    Declare,
+    Bind,
+}
+
+/// Answers of one read, from before it asked for the shard until all that it wrote is committed.
+#[derive(Debug)]
+pub(crate) struct Wait {
+    pub(crate) answer: Answer,
+    pub(crate) count: u64,
+    pub(crate) since: Instant,
+    pub(crate) index: u64,
+}
+
+/// How long answers took.
+#[derive(Debug, Default)]
+pub(crate) struct Latencies {
+    /// In the order of their indexes.
+    waits: VecDeque<Wait>,
+    /// In the order of [`Answer`].
+    pub(super) histograms: [Histogram; 4],
+}
+
+impl Latencies {
+    pub(crate) fn begin(&mut self, wait: Wait, committed: u64) {
+        if wait.index <= committed {
+            self.end(&wait, Instant::now());
+        } else if self.waits.len() < WAITS_MAX {
+            self.waits.push_back(wait);
+        }
+    }
+
+    pub(crate) fn committed(&mut self, index: u64, now: Instant) {
+        while let Some(wait) = self.waits.pop_front_if(|wait| wait.index <= index) {
+            self.end(&wait, now);
+        }
+    }
+
+    fn end(&mut self, wait: &Wait, now: Instant) {
+        let took = u64::try_from(now.duration_since(wait.since).as_micros()).unwrap_or(u64::MAX);
+        if let Some(histogram) = self.histograms.get_mut(wait.answer as usize) {
+            histogram.observe(&MICROSECONDS, took, wait.count);
+        }
+    }
+}
+
+/// Reads behind one commit that are measured.
+const WAITS_MAX: usize = 16_384;
