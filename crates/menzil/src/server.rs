@@ -15,7 +15,7 @@ pub(crate) fn run(arguments: &ServerArguments) -> Result<(), Failure> {
         print(&settings.to_toml());
         return Ok(());
     }
-    menzil_server::log::init(settings.log_level, settings.log_format);
+    menzil_server::log::init(&settings);
     let server = Server::start(settings).map_err(Failure::new)?;
     server.run(&sources, say_ready).map_err(Failure::new)
 }

@@ -1,20 +1,20 @@
 //! The server's own log: one line per event on standard error, as text or JSON.
 //!
-//! There is one logger in the process, for panics and threads log too. Values are escaped here
-//! and nowhere else, so that no text a client chose can forge a line. Nothing logs per message.
+//! Each line is an event of `tracing`, so that a program with a server in it may bring its own
+//! subscriber. Ours escapes values here and nowhere else, so that no text a client chose can
+//! forge a line. Nothing logs per message.
+
+mod event;
+mod subscriber;
 
 use std::fmt::{Display, Write as _};
-use std::io::Write as _;
-use std::sync::OnceLock;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use menzil_journal::{CheckpointError, Damage, ReadError, TornTail};
 use menzil_model::{ConnectionId, Escaped, Name, Position, text_of};
 use serde_json::Value;
+use tracing::Level;
 
-use crate::config::{LogFormat, LogLevel};
-
-static LOGGER: OnceLock<(LogLevel, LogFormat)> = OnceLock::new();
+use crate::config::{LogLevel, Settings};
 
 /// A named value of a line.
 pub type Field<'a> = (&'a str, &'a dyn Loggable);
@@ -68,6 +68,17 @@ impl Loggable for ConnectionId {
     }
 }
 
+impl Loggable for Value {
+    fn text(&self) -> String {
+        self.as_str()
+            .map_or_else(|| self.to_string(), str::to_owned)
+    }
+
+    fn json(&self) -> Value {
+        self.clone()
+    }
+}
+
 impl Loggable for &str {}
 impl Loggable for String {}
 impl Loggable for std::io::Error {}
@@ -79,50 +90,29 @@ impl Loggable for TornTail {}
 impl Loggable for ReadError {}
 impl Loggable for CheckpointError {}
 
-/// Says once what is logged and how; before, `info` lines are logged as text.
-pub fn init(level: LogLevel, format: LogFormat) {
-    // A second call changes nothing: the first server of a process decides.
-    let _ = LOGGER.set((level, format));
+/// Makes our subscriber that of the process, unless it has one.
+pub fn init(settings: &Settings) {
+    let _ = tracing::subscriber::set_global_default(subscriber::Lines::new(settings));
 }
 
 /// Something failed that a person has to mend.
 pub fn error(message: &str, fields: &[Field<'_>]) {
-    line(LogLevel::Error, message, fields);
+    event::emit(Level::ERROR, message, fields);
 }
 
 /// Something is not as it should be; the server goes on.
 pub fn warn(message: &str, fields: &[Field<'_>]) {
-    line(LogLevel::Warn, message, fields);
+    event::emit(Level::WARN, message, fields);
 }
 
 /// Start, stop, recovery.
 pub fn info(message: &str, fields: &[Field<'_>]) {
-    line(LogLevel::Info, message, fields);
+    event::emit(Level::INFO, message, fields);
 }
 
 /// Each connection.
 pub fn debug(message: &str, fields: &[Field<'_>]) {
-    line(LogLevel::Debug, message, fields);
-}
-
-fn line(level: LogLevel, message: &str, fields: &[Field<'_>]) {
-    let (least, format) = LOGGER
-        .get()
-        .copied()
-        .unwrap_or((LogLevel::Info, LogFormat::Text));
-    if level > least {
-        return;
-    }
-    let millis = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| since.as_millis());
-    let time = timestamp(u64::try_from(millis).unwrap_or(u64::MAX));
-    let text = match format {
-        LogFormat::Text => as_text(&time, level, message, fields),
-        LogFormat::Json => as_json(&time, level, message, fields),
-    };
-    // One write per line keeps lines of several threads whole; a closed stderr is no failure.
-    let _ = std::io::stderr().write_all(text.as_bytes());
+    event::emit(Level::DEBUG, message, fields);
 }
 
 fn name(level: LogLevel) -> &'static str {
