@@ -17,8 +17,11 @@ use tokio::sync::Notify;
 use crate::clock::Clock;
 use crate::config::Settings;
 use crate::driver::Node;
+use crate::driver::link::Link;
 use crate::driver::shard_driver::{ShardDriver, Touched};
+use crate::host;
 use crate::log::Field;
+use crate::views::{ConnectionView, Terms};
 
 /// See the module.
 pub(crate) struct Events {
@@ -80,6 +83,31 @@ impl Events {
             };
             self.post_event(fields.iter().fold(Notice::event(routing_key), add), None);
         }
+    }
+
+    /// Tells of a connection, if it was let in.
+    pub(crate) fn raise_of_connection(&self, routing_key: &str, link: &Arc<Link>) {
+        let wanted = self.are_wanted().then(|| Arc::clone(link));
+        let Some(connection) = wanted.and_then(ConnectionView::of) else {
+            return;
+        };
+        let notice = signed(Notice::event(routing_key), &connection)
+            .text("name", connection.name().as_bytes())
+            .text("protocol", connection.protocol().as_bytes())
+            .text("peer_host", link.peer.ip().to_string().as_bytes())
+            .with("peer_port", Value::I32(link.peer.port().into()))
+            .with(
+                "connected_at",
+                Value::I64(connection.opened.at_ms.cast_signed()),
+            );
+        let notice = match &connection.opened.terms {
+            Terms::Amqp(terms) => notice.with(
+                "client_properties",
+                Value::Table(terms.client_properties.fields()),
+            ),
+            Terms::Mqtt { client_id, .. } => notice.text("client_id", client_id),
+        };
+        self.pass_on(&connection.shard, notice, 0);
     }
 
     /// Takes a notice of that shard, which waits for that index if it is an event.
@@ -147,6 +175,18 @@ impl Events {
             .collect();
         mailbox.bytes -= due.iter().map(Notice::bytes).sum::<usize>();
         Some((host, due))
+    }
+}
+
+/// With the node and the user of that connection.
+pub(crate) fn signed(notice: Notice, connection: &ConnectionView) -> Notice {
+    let user = connection.opened.user.as_bytes();
+    let notice = notice
+        .text("node", host::node_name().as_bytes())
+        .text("user", user);
+    match notice.kind {
+        NoticeKind::Event => notice.text("user_who_performed_action", user),
+        NoticeKind::Trace => notice,
     }
 }
 

@@ -67,6 +67,7 @@ impl Wire {
     pub(crate) fn show(&self, user: Name, terms: Terms) {
         if let Ok(local) = self.link.socket().local_addr() {
             let at_ms = self.node.clock.now_ms();
+            let is_new = self.link.opened.get().is_none();
             self.link.opened.get_or_init(|| {
                 Arc::new(Opened {
                     at_ms,
@@ -75,6 +76,11 @@ impl Wire {
                     terms,
                 })
             });
+            if is_new {
+                self.node
+                    .events
+                    .raise_of_connection("connection.created", &self.link);
+            }
         }
     }
 
@@ -188,6 +194,7 @@ impl Drop for Wire {
         node.assembling_bytes
             .fetch_sub(self.assembling_bytes, Ordering::Relaxed);
         node.links.lock().remove(&link.id);
+        node.events.raise_of_connection("connection.closed", link);
         let add = |sum: &AtomicU64, part: &AtomicU64| {
             sum.fetch_add(part.load(Ordering::Relaxed), Ordering::Relaxed);
         };

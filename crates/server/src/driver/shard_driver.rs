@@ -251,7 +251,6 @@ pub(crate) type Touched = Vec<Arc<Link>>;
 impl<'a> Batch<'a> {
     pub(crate) fn enter(&mut self, link: &Arc<Link>) {
         self.state.links.insert(link.id, Arc::clone(link));
-        self.tell_of_connection("connection.created", link);
     }
 
     pub(crate) fn leave(&mut self, id: ConnectionId) {

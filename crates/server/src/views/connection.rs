@@ -50,7 +50,7 @@ pub(crate) fn connection(node: &Node, id: ConnectionId) -> Option<ConnectionView
 }
 
 impl ConnectionView {
-    fn of(link: Arc<Link>) -> Option<Self> {
+    pub(crate) fn of(link: Arc<Link>) -> Option<Self> {
         Some(Self {
             shard: Arc::clone(link.shard()?),
             opened: Arc::clone(link.opened.get()?),

@@ -1,15 +1,15 @@
 //! What a batch leaves for those who look: measures, debts of publishers, events and traces.
 
-use std::sync::Arc;
 use std::time::Instant;
 
-use menzil_core::{Command, Notice, NoticeKind, Request};
-use menzil_model::Value;
+use menzil_core::{Command, Notice, Request};
 
 use super::{Batch, ShardDriver, Touched};
 use crate::driver::Node;
 use crate::driver::link::{Link, Protocol};
+use crate::events::signed;
 use crate::metrics::meters::{Answer, Fates, Meters, Wait};
+use crate::views::ConnectionView;
 
 /// A batch of what one connection sent.
 pub(super) struct Visit<'a> {
@@ -117,43 +117,11 @@ impl Batch<'_> {
                 let left = left.as_ref().filter(|link| link.id == id);
                 left.or_else(|| self.state.links.get(&id))
             });
-            if let Some(link) = link {
-                notice = signed(notice, link).text("connection", link.peer.to_string().as_bytes());
+            if let Some(connection) = link.cloned().and_then(ConnectionView::of) {
+                notice =
+                    signed(notice, &connection).text("connection", connection.name().as_bytes());
             }
             self.node.events.pass_on(self.driver, notice, after);
         }
-        if let Some(link) = left {
-            self.tell_of_connection("connection.closed", &link);
-        }
-    }
-
-    pub(super) fn tell_of_connection(&self, what: &str, link: &Arc<Link>) {
-        if self.node.events.are_wanted() {
-            let protocol = if link.protocol == Protocol::Amqp {
-                "AMQP 0-9-1"
-            } else {
-                "MQTT"
-            };
-            let notice = signed(Notice::event(what), link)
-                .text("name", link.peer.to_string().as_bytes())
-                .text("protocol", protocol.as_bytes())
-                .text("peer_host", link.peer.ip().to_string().as_bytes())
-                .with("peer_port", Value::I32(link.peer.port().into()));
-            self.node.events.pass_on(self.driver, notice, 0);
-        }
-    }
-}
-
-/// With the user of that connection.
-fn signed(notice: Notice, link: &Link) -> Notice {
-    let Some(identity) = link.identity() else {
-        return notice;
-    };
-    let user = identity.name.as_bytes();
-    match notice.kind {
-        NoticeKind::Event => notice
-            .text("user", user)
-            .text("user_who_performed_action", user),
-        NoticeKind::Trace => notice.text("user", user),
     }
 }
