@@ -6,12 +6,13 @@
 //! ```text
 //!  0       4    6    8        16        24        32         40      44      48       56  60  64
 //! ┌───────┬────┬────┬────────┬─────────┬─────────┬──────────┬───────┬───────┬────────┬───┬───┐
-//! │ magic │ver.│cls.│ salt   │ segment │ number  │ previous │length │ count │ offset │ 0 │crc│
+//! │ magic │ver.│cls.│ salt   │ segment │ number  │ previous │length │ count │ offset │sec│crc│
 //! └───────┴────┴────┴────────┴─────────┴─────────┴──────────┴───────┴───────┴────────┴───┴───┘
 //! then `count` records up to `length`, then zeros to the end of the sector
 //! cls.      one bit for each class present
 //! number    counts all batches of the journal
 //! previous  the segment that holds batch number-1, 0 for none
+//! sec       when its write began, in seconds since 1970; 0 where that is not known
 //! ```
 
 use menzil_model::Class;
@@ -34,6 +35,7 @@ pub(crate) struct BatchHeader {
     pub(crate) length: u32,
     pub(crate) count: u32,
     pub(crate) offset: u64,
+    pub(crate) seconds: u32,
 }
 
 impl BatchHeader {
@@ -49,6 +51,7 @@ impl BatchHeader {
         put(&mut bytes, 40, &self.length.to_le_bytes());
         put(&mut bytes, 44, &self.count.to_le_bytes());
         put(&mut bytes, 48, &self.offset.to_le_bytes());
+        put(&mut bytes, 56, &self.seconds.to_le_bytes());
         let crc = checksum(bytes.get(..CRC).unwrap_or_default());
         put(&mut bytes, CRC, &crc.to_le_bytes());
         bytes
@@ -91,6 +94,7 @@ impl BatchHeader {
             length: u32_at(header, 40)?,
             count: u32_at(header, 44)?,
             offset: u64_at(header, 48)?,
+            seconds: u32_at(header, 56)?,
         };
         let placed = batch.segment == segment && batch.offset == offset;
         (placed && u64::from(batch.length) >= HEADER_BYTES).then_some(batch)

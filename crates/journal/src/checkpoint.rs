@@ -24,6 +24,7 @@ use crate::folder::{CHECKPOINT_RESERVES, EVACUATION_RESERVE, LOG_RESERVE, Name, 
 use crate::journal::{Journal, locked, reading, writing};
 use crate::layout::{PAGE, put, u32_at, u64_at};
 use crate::preparer::folder;
+use crate::space::Space;
 
 /// Why a checkpoint was not installed. The one before it stays current.
 #[derive(Debug)]
@@ -147,6 +148,9 @@ impl<D: Disk> Journal<D> {
         self.evacuate_soon();
         let mut directory = writing(&self.directory);
         directory.set_free(shard, &unneeded);
+        if self.space() == Space::Full {
+            directory.break_pins();
+        }
         let dead = directory.take_dead();
         drop(directory);
         self.remove_older(shard, index)

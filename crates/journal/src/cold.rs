@@ -84,6 +84,7 @@ impl<F: DiskFile> ColdFile<F> {
             length: to_u32(self.batch.len()),
             count: self.records,
             offset: self.contents.end,
+            seconds: 0,
         };
         put(&mut self.batch, 0, &header.encode());
         let length = sectors(self.batch.len() as u64);

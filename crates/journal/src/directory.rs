@@ -13,6 +13,7 @@ use std::ops::Range;
 
 use menzil_model::{Map, Position, ShardId};
 
+use crate::backup::Pins;
 use crate::contents::{Contents, Run};
 use crate::releases::{Release, Way};
 use crate::segment::Segment;
@@ -22,6 +23,7 @@ use crate::segment::Segment;
 pub(crate) struct Directory<F> {
     files: BTreeMap<u64, Entry<F>>,
     shards: Map<ShardId, Places>,
+    pub(crate) pins: Pins,
 }
 
 /// The files that have records of a shard.
@@ -90,6 +92,7 @@ impl<F> Default for Directory<F> {
         Self {
             files: BTreeMap::new(),
             shards: Map::default(),
+            pins: Pins::default(),
         }
     }
 }
@@ -327,11 +330,16 @@ impl<F> Directory<F> {
         unneeded.map(|entry| entry.segment.length).sum()
     }
 
+    /// Ends the backups for which alone a file is kept.
+    pub(crate) fn break_pins(&mut self) {
+        for entry in self.files.values().filter(|entry| entry.is_free()) {
+            self.pins.break_for(entry);
+        }
+    }
+
     /// Takes out the files that nobody needs.
     pub(crate) fn take_dead(&mut self) -> Vec<Entry<F>> {
-        let is_dead = |entry: &&Entry<F>| {
-            entry.is_complete() && entry.contents.runs.values().all(|run| run.free)
-        };
+        let is_dead = |entry: &&Entry<F>| entry.is_free() && !self.pins.hold(entry);
         let dead = self.files.values().filter(is_dead);
         let dead: Vec<u64> = dead.map(|entry| entry.segment.id).collect();
         dead.into_iter().filter_map(|id| self.remove(id)).collect()
@@ -522,6 +530,10 @@ impl<F> Entry<F> {
     /// Whether what it holds only becomes less, and what of it nobody needs stays so.
     fn is_complete(&self) -> bool {
         self.kind != Kind::Open && !self.filling
+    }
+
+    fn is_free(&self) -> bool {
+        self.is_complete() && self.contents.runs.values().all(|run| run.free)
     }
 
     pub(crate) fn usage(&self) -> SegmentUse {

@@ -134,7 +134,13 @@ impl Cut {
         self.recent
     }
 
-    pub(crate) fn header(&self, target: Target, number: u64, previous: u64) -> BatchHeader {
+    pub(crate) fn header(
+        &self,
+        target: Target,
+        number: u64,
+        previous: u64,
+        seconds: u32,
+    ) -> BatchHeader {
         BatchHeader {
             classes: self.classes,
             salt: target.salt,
@@ -144,6 +150,7 @@ impl Cut {
             length: to_u32(to_usize(self.length)),
             count: self.records,
             offset: target.offset,
+            seconds,
         }
     }
 

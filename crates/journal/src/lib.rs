@@ -31,6 +31,7 @@
 //! append → pending ──swap──► flight ──pwritev, fdatasync──► segment ──► committed
 //! ```
 
+pub mod backup;
 mod batch;
 mod checkpoint;
 mod cold;

@@ -41,6 +41,8 @@ pub struct Options {
     pub evacuate_bytes: u64,
     /// How often it is looked for something to evacuate, besides after each checkpoint.
     pub evacuate_every: Duration,
+    /// Seconds since 1970, kept with each batch for a restore to a time; 0 for not known.
+    pub clock: fn() -> u32,
 }
 
 impl Default for Options {
@@ -61,6 +63,7 @@ impl Default for Options {
             evacuate_age_segments: 2,
             evacuate_bytes: 16 << 20,
             evacuate_every: Duration::from_secs(1),
+            clock: || 0,
         }
     }
 }

@@ -23,6 +23,7 @@ use crate::layout::{PAGE, SECTOR, to_usize};
 pub struct OsDisk {
     path: PathBuf,
     folder: File,
+    is_writable: bool,
     shared: Arc<Shared>,
 }
 
@@ -54,10 +55,18 @@ impl OsDisk {
                 File::open(parent)?.sync_all()?;
             }
         }
-        let folder = File::open(&path)?;
         Ok(Self {
-            path,
-            folder,
+            is_writable: true,
+            ..Self::to_read(path)?
+        })
+    }
+
+    /// The folder at `path`, which exists; its files are opened for reading alone.
+    pub fn to_read(path: impl AsRef<Path>) -> io::Result<Self> {
+        Ok(Self {
+            path: path.as_ref().to_path_buf(),
+            folder: File::open(path)?,
+            is_writable: false,
             shared: Arc::default(),
         })
     }
@@ -96,7 +105,7 @@ impl Disk for OsDisk {
         let path = self.path.join(name);
         File::options()
             .read(true)
-            .write(true)
+            .write(self.is_writable)
             .open(path)
             .map(|file| self.file(file))
     }

@@ -453,6 +453,7 @@ impl<F> Mended<'_, F> {
             length: to_u32(to_usize(offset - start)),
             count,
             offset: start,
+            seconds: 0,
         };
         self.write(start, &header.encode());
     }

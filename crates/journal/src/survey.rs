@@ -139,7 +139,7 @@ pub(crate) fn enter<D: Disk>(disk: &D) -> Result<D::Lock, OpenError> {
 }
 
 /// Whether the folder has a format that is understood; `false` if it is new.
-fn check_format<D: Disk>(disk: &D) -> Result<bool, OpenError> {
+pub(crate) fn check_format<D: Disk>(disk: &D) -> Result<bool, OpenError> {
     let names = disk
         .list()
         .map_err(OpenError::io("listing the data folder"))?;

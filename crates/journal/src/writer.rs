@@ -217,7 +217,8 @@ impl<D: Disk> Journal<D> {
             ref file,
             ..
         } = active.segment;
-        let header = cut.header(target, *number, *previous).encode();
+        let seconds = (self.options.clock)();
+        let header = cut.header(target, *number, *previous, seconds).encode();
         let flight = reading(&self.flight);
         let slices = cut.io_slices(&header, &flight, target.offset, file.padding());
         let start = Instant::now();

@@ -1,0 +1,98 @@
+//! A backup on its way: stretches of files, one file after the other.
+//!
+//! Lacks checksums, which the files have. Invariant: whatever comes, a name is one of the
+//! journal's, and so never leads out of the folder.
+//!
+//! ```text
+//! "mBk1" │ name bytes 4 │ data bytes 4 │ length of the file 8 │ offset 8 │ name │ data
+//! ```
+//! Without a name it says that all is there up to the batch whose number stands for the offset.
+
+use std::io::Read;
+
+use super::BackupError;
+use crate::folder::{FORMAT, Name};
+use crate::layout::{to_u32, to_usize, u32_at, u64_at};
+
+pub(super) const DATA_BYTES_MAX: u64 = 1 << 20;
+
+#[derive(Debug, Default)]
+pub(super) struct Piece {
+    pub(super) name: String,
+    pub(super) length: u64,
+    pub(super) offset: u64,
+    pub(super) data: Vec<u8>,
+}
+
+impl Piece {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        [
+            MAGIC,
+            &to_u32(self.name.len()).to_le_bytes(),
+            &to_u32(self.data.len()).to_le_bytes(),
+            &self.length.to_le_bytes(),
+            &self.offset.to_le_bytes(),
+            self.name.as_bytes(),
+            &self.data,
+        ]
+        .concat()
+    }
+
+    pub(super) fn read(source: &mut dyn Read) -> Result<Self, BackupError> {
+        let mut header = [0; 28];
+        source.read_exact(&mut header)?;
+        let mut part = |at, most| {
+            let bytes = u64::from(u32_at(&header, at).unwrap_or(u32::MAX));
+            if bytes > most || !header.starts_with(MAGIC) {
+                return Err(BackupError::Malformed);
+            }
+            let mut part = vec![0; to_usize(bytes)];
+            source.read_exact(&mut part)?;
+            Ok(part)
+        };
+        let name = String::from_utf8(part(4, NAME_BYTES_MAX)?).ok();
+        let name = name.filter(|name| name.is_empty() || name == FORMAT || is_content(name));
+        Ok(Self {
+            name: name.ok_or(BackupError::Malformed)?,
+            data: part(8, DATA_BYTES_MAX)?,
+            length: u64_at(&header, 12).unwrap_or_default(),
+            offset: u64_at(&header, 20).unwrap_or_default(),
+        })
+    }
+}
+
+fn is_content(name: &str) -> bool {
+    matches!(
+        Name::parse(name),
+        Name::Segment(_) | Name::Cold(_) | Name::Checkpoint(..)
+    )
+}
+
+const MAGIC: &[u8] = b"mBk1";
+const NAME_BYTES_MAX: u64 = 64;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sender_chooses_neither_the_place_nor_the_memory() {
+        for (name, bytes) in [
+            ("../format", 1),
+            ("/x.tmp", 1),
+            (FORMAT, DATA_BYTES_MAX + 1),
+        ] {
+            let (name, data) = (name.to_owned(), vec![0; to_usize(bytes)]);
+            let sent = Piece {
+                name,
+                data,
+                ..Piece::default()
+            }
+            .encode();
+            assert!(matches!(
+                Piece::read(&mut &sent[..]),
+                Err(BackupError::Malformed)
+            ));
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Which segments backups have yet to copy: those are not used again.
+//!
+//! A cold file needs no pin: it is removed and never written over, so an open one stays as it is.
+
+use std::collections::BTreeMap;
+
+use crate::directory::{Entry, Kind};
+
+#[derive(Debug, Default)]
+pub(crate) struct Pins {
+    /// For each backup, the number of the first batch of the oldest segment that it needs.
+    floors: BTreeMap<u64, u64>,
+    last_id: u64,
+}
+
+impl Pins {
+    /// A pin that holds all segments.
+    pub(super) fn add(&mut self) -> u64 {
+        self.last_id += 1;
+        self.floors.insert(self.last_id, 0);
+        self.last_id
+    }
+
+    /// False if the pin was broken.
+    pub(super) fn advance(&mut self, pin: u64, floor: u64) -> bool {
+        self.floors.get_mut(&pin).map(|own| *own = floor).is_some()
+    }
+
+    pub(super) fn remove(&mut self, pin: u64) {
+        self.floors.remove(&pin);
+    }
+
+    pub(crate) fn hold<F>(&self, entry: &Entry<F>) -> bool {
+        self.floors.values().any(|floor| holds(*floor, entry))
+    }
+
+    pub(crate) fn break_for<F>(&mut self, entry: &Entry<F>) {
+        self.floors.retain(|_, floor| !holds(*floor, entry));
+    }
+}
+
+pub(super) fn holds<F>(floor: u64, entry: &Entry<F>) -> bool {
+    entry.kind != Kind::Cold && entry.contents.first_number >= floor
+}

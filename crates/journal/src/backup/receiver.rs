@@ -1,0 +1,85 @@
+//! The side of a backup that writes its folder.
+//!
+//! Invariant: however it ends, the folder can be restored to the end of the last whole round.
+
+use std::io::{self, Read};
+
+use super::BackupError;
+use super::manifest::Manifest;
+use super::piece::Piece;
+use crate::disk::{Disk, DiskFile};
+use crate::folder::FORMAT;
+
+/// Writes what a [`Sender`](super::Sender) read.
+#[derive(Debug)]
+pub struct Receiver<'a, D: Disk> {
+    disk: &'a D,
+    /// The file of the last piece, with its name.
+    current: Option<(String, D::File)>,
+    files: usize,
+}
+
+impl<'a, D: Disk> Receiver<'a, D> {
+    /// Takes a folder, which has to be empty.
+    pub fn new(disk: &'a D) -> Result<Self, BackupError> {
+        Manifest::begin(disk)?;
+        Ok(Self {
+            disk,
+            current: None,
+            files: 0,
+        })
+    }
+
+    /// Takes a round and makes it durable. How many bytes of files it had.
+    pub fn round(&mut self, source: &mut dyn Read) -> Result<u64, BackupError> {
+        let mut bytes = 0;
+        let batch = loop {
+            let piece = Piece::read(source)?;
+            if piece.name.is_empty() {
+                break piece.offset;
+            }
+            bytes += piece.data.len() as u64;
+            self.write(&piece)?;
+        };
+        if bytes > 0 {
+            self.sync()?;
+            self.disk.sync_folder()?;
+            Manifest {
+                files: self.files,
+                batch,
+            }
+            .write(self.disk)?;
+        }
+        Ok(bytes)
+    }
+
+    fn write(&mut self, piece: &Piece) -> Result<(), BackupError> {
+        if piece.offset == 0 {
+            self.sync()?;
+            let file = create_sparse(self.disk, &piece.name, piece.length)?;
+            self.files += usize::from(piece.name != FORMAT);
+            self.current = Some((piece.name.clone(), file));
+        }
+        match &self.current {
+            Some((name, file)) if *name == piece.name => {
+                Ok(file.write_at(&piece.data, piece.offset)?)
+            }
+            _ => Err(BackupError::Malformed),
+        }
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.current
+            .as_ref()
+            .map_or(Ok(()), |(_, file)| file.sync_data())
+    }
+}
+
+/// A new file of that many zeros, which take no space where the file system has holes.
+fn create_sparse<D: Disk>(disk: &D, name: &str, length: u64) -> io::Result<D::File> {
+    let file = disk.create(name)?;
+    if let Some(last) = length.checked_sub(1) {
+        file.write_at(&[0], last)?;
+    }
+    Ok(file)
+}

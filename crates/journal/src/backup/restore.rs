@@ -1,0 +1,61 @@
+//! A data folder made of a backup.
+//!
+//! Lacks mending: damage is copied, and `verify` names it. Invariant: the backup is only read, and
+//! the target has its manifest, which keeps servers off, until all else is durable.
+
+use std::io;
+
+use super::BackupError;
+use super::manifest::{MANIFEST, Manifest};
+use super::span::{Until, search};
+use crate::batch::BatchHeader;
+use crate::disk::{Disk, read_all};
+use crate::folder::{FORMAT, Name, fill};
+use crate::layout::{put, to_usize};
+use crate::survey::Surveyed;
+
+/// Fills the empty folder `target`. When the last batch of it was written, in seconds since 1970,
+/// if that is known.
+pub fn restore<D: Disk>(backup: &D, target: &D, until: Until) -> Result<Option<u32>, BackupError> {
+    let (survey, search) = search(backup, until)?;
+    let cut = search.cut()?;
+    Manifest::begin(target)?;
+    let copy = |name: &str| fill(&target.create(name)?, &[&read_all(&backup.open(name)?)?]);
+    copy(FORMAT)?;
+    for (shard, index, _) in &survey.checkpoints.newest {
+        copy(&Name::Checkpoint(*shard, *index).to_string())?;
+    }
+    for cold in &survey.cold {
+        copy(&Name::Cold(cold.segment.id).to_string())?;
+    }
+    if let Some(cut) = &cut {
+        for surveyed in &survey.used {
+            if surveyed.segment.id == cut.segment {
+                copy_last(surveyed, cut, target)?;
+                break;
+            }
+            copy(&Name::Segment(surveyed.segment.id).to_string())?;
+        }
+    }
+    target.sync_folder()?;
+    target.remove(MANIFEST)?;
+    target.sync_folder()?;
+    Ok(cut.map(|cut| cut.seconds).filter(|seconds| *seconds > 0))
+}
+
+/// The log goes on in this one, so its zeros are written: a commit never has to find space.
+fn copy_last<D: Disk>(
+    surveyed: &Surveyed<D::File>,
+    cut: &BatchHeader,
+    target: &D,
+) -> io::Result<()> {
+    let mut bytes = surveyed.read()?;
+    let length = bytes.len();
+    bytes.truncate(to_usize(cut.offset + u64::from(cut.length)));
+    bytes.resize(length, 0);
+    put(&mut bytes, to_usize(cut.offset), &cut.encode());
+    fill(
+        &target.create(&Name::Segment(cut.segment).to_string())?,
+        &[&bytes],
+    )
+}

@@ -1,0 +1,175 @@
+//! The journal's side of a backup. It goes in rounds, each up to what was committed as it began.
+//!
+//! Invariant: no commit waits for a read of it.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::piece::{DATA_BYTES_MAX, Piece};
+use super::{BackupError, pins};
+use crate::directory::{Entry, Kind};
+use crate::disk::{Disk, DiskFile};
+use crate::folder::{FORMAT, Name};
+use crate::journal::{Journal, locked, reading, writing};
+use crate::layout::to_usize;
+use crate::preparer::name_of;
+
+/// A backup under way. Until it is dropped, segments that it has not read stay on the disk,
+/// unless that is full.
+pub struct Sender<'a, D: Disk> {
+    journal: &'a Journal<D>,
+    pin: u64,
+    stretches: VecDeque<Stretch<D::File>>,
+    is_in_round: bool,
+    /// Where the last round that was begun ends.
+    end: End,
+}
+
+/// Bytes for a [`Receiver`](super::Receiver).
+#[derive(Debug)]
+pub enum Next {
+    /// More follow in this round.
+    Part(Vec<u8>),
+    /// With these the backup is whole. Who asks again begins a round of what came since.
+    Last(Vec<u8>),
+}
+
+/// What is to be sent of a file.
+#[derive(Debug)]
+struct Stretch<F> {
+    name: String,
+    file: Arc<F>,
+    length: u64,
+    range: Range<u64>,
+    /// Where the pin stands while it is sent.
+    floor: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct End {
+    /// Number of the first batch of the segment.
+    floor: u64,
+    offset: u64,
+    batch: u64,
+}
+
+impl<D: Disk> Journal<D> {
+    /// Begins a backup, which has at least what is committed by now.
+    pub fn backup(&self) -> Result<Sender<'_, D>, BackupError> {
+        // While no checkpoint is installed, no file goes that the current ones need.
+        let checkpoints = locked(&self.checkpoints);
+        let names = checkpoints
+            .iter()
+            .map(|(shard, index)| Name::Checkpoint(*shard, *index).to_string());
+        let mut stretches = VecDeque::new();
+        for name in names.chain([FORMAT.to_owned()]) {
+            let file = Arc::new(self.disk.open(&name)?);
+            let length = file.len()?;
+            stretches.push_back(Stretch {
+                name,
+                file,
+                length,
+                range: 0..length,
+                floor: 0,
+            });
+        }
+        let mut directory = writing(&self.directory);
+        let cold = directory.entries().filter(|entry| entry.kind == Kind::Cold);
+        stretches.extend(cold.map(|entry| Stretch::of(entry, 0, 0)));
+        Ok(Sender {
+            journal: self,
+            pin: directory.pins.add(),
+            stretches,
+            is_in_round: false,
+            end: End::default(),
+        })
+    }
+}
+
+impl<D: Disk> Sender<'_, D> {
+    /// Reads on, about a MiB at most.
+    pub fn read(&mut self) -> Result<Next, BackupError> {
+        if !self.is_in_round {
+            self.begin_round();
+        }
+        let Some(mut stretch) = self.stretches.pop_front() else {
+            self.is_in_round = false;
+            self.advance(self.end.floor)?;
+            let last = Piece {
+                offset: self.end.batch,
+                ..Piece::default()
+            };
+            return Ok(Next::Last(last.encode()));
+        };
+        let piece = stretch.take()?;
+        // After the read: a pin that still stands proves that the bytes are the segment's.
+        self.advance(stretch.floor)?;
+        if !stretch.range.is_empty() {
+            self.stretches.push_front(stretch);
+        }
+        Ok(Next::Part(piece.encode()))
+    }
+
+    fn begin_round(&mut self) {
+        self.is_in_round = true;
+        let directory = reading(&self.journal.directory);
+        let is_due = |entry: &&Entry<D::File>| pins::holds(self.end.floor, entry);
+        let mut segments: Vec<_> = directory.entries().filter(is_due).collect();
+        segments.sort_by_key(|entry| entry.contents.first_number);
+        for entry in segments {
+            let (floor, offset) = (entry.contents.first_number, entry.contents.end);
+            let start = if floor == self.end.floor {
+                self.end.offset
+            } else {
+                0
+            };
+            if start < offset {
+                self.stretches.push_back(Stretch::of(entry, start, floor));
+            }
+            self.end = End {
+                floor,
+                offset,
+                batch: entry.contents.last_number,
+            };
+        }
+    }
+
+    fn advance(&self, floor: u64) -> Result<(), BackupError> {
+        let stands = writing(&self.journal.directory)
+            .pins
+            .advance(self.pin, floor);
+        stands.then_some(()).ok_or(BackupError::Overtaken)
+    }
+}
+
+impl<D: Disk> Drop for Sender<'_, D> {
+    fn drop(&mut self) {
+        writing(&self.journal.directory).pins.remove(self.pin);
+    }
+}
+
+impl<F: DiskFile> Stretch<F> {
+    fn of(entry: &Entry<F>, start: u64, floor: u64) -> Self {
+        Self {
+            name: name_of(entry.segment.id, entry.kind).to_string(),
+            file: Arc::clone(&entry.segment.file),
+            length: entry.segment.length,
+            range: start..entry.contents.end,
+            floor,
+        }
+    }
+
+    fn take(&mut self) -> std::io::Result<Piece> {
+        let offset = self.range.start;
+        self.range.start = self.range.end.min(offset + DATA_BYTES_MAX);
+        let mut data = vec![0; to_usize(self.range.start - offset)];
+        self.file.read_at(&mut data, offset)?;
+        Ok(Piece {
+            name: self.name.clone(),
+            length: self.length,
+            offset,
+            data,
+        })
+    }
+}

@@ -1,0 +1,195 @@
+//! Backups of a journal that recycles and evacuates between any two pieces.
+#![expect(clippy::unwrap_used, reason = "a test may")]
+
+mod common;
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+
+use common::{Random, SEGMENT, append, open_with, small};
+use menzil_journal::backup::{BackupError, Next, Receiver, Sender, Until, restore, span};
+use menzil_journal::testing::MemoryDisk;
+use menzil_journal::{Disk, Journal, Options, Space, verify};
+use menzil_model::{Position, ShardId};
+
+thread_local!(static SECONDS: Cell<u32> = const { Cell::new(1) });
+
+fn options() -> Options {
+    Options {
+        clock: || SECONDS.get(),
+        ..small()
+    }
+}
+
+fn payload(position: Position) -> Vec<u8> {
+    format!("{position} ").repeat(300).into_bytes()
+}
+
+/// Traffic of two shards, a few records of which stay for long.
+struct Load<'a> {
+    journal: &'a Journal<MemoryDisk>,
+    random: Random,
+    live: BTreeSet<Position>,
+    /// Each record, with its second and what was needed once it was appended.
+    history: Vec<(Position, u32, BTreeSet<Position>)>,
+}
+
+impl<'a> Load<'a> {
+    fn new(journal: &'a Journal<MemoryDisk>, seed: u64) -> Self {
+        Self {
+            journal,
+            random: Random(seed),
+            live: BTreeSet::new(),
+            history: Vec::new(),
+        }
+    }
+
+    fn run(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            SECONDS.set(SECONDS.get() + 1);
+            (0..10).for_each(|_| self.append());
+            self.journal.step().unwrap();
+            match self.random.below(4) {
+                0 => self.checkpoint(1),
+                1 => self.checkpoint(2),
+                _ => drop(self.journal.evacuate_step().unwrap()),
+            }
+        }
+    }
+
+    fn append(&mut self) {
+        let shard = ShardId(1 + u32::from(self.random.below(2) == 0));
+        let position = Position {
+            shard,
+            index: self.journal.appended(shard) + 1,
+        };
+        append(self.journal, shard.0, &payload(position));
+        self.live.retain(|old| {
+            let life = if old.index % 17 == 0 { 200 } else { 3 };
+            let stays = old.shard != shard || old.index + life > position.index;
+            if !stays {
+                self.journal.batch().release(shard, old.index, 1);
+            }
+            stays
+        });
+        self.live.insert(position);
+        self.history
+            .push((position, SECONDS.get(), self.live.clone()));
+    }
+
+    fn checkpoint(&self, shard: u32) {
+        let freeze = self.journal.freeze(ShardId(shard));
+        self.journal
+            .install_checkpoint(freeze, &[b"state"])
+            .unwrap();
+    }
+
+    fn round(&mut self, sender: &mut Sender<'_, MemoryDisk>) -> Vec<u8> {
+        let mut round = Vec::new();
+        loop {
+            match sender.read().unwrap() {
+                Next::Part(bytes) => round.extend(bytes),
+                Next::Last(bytes) => return [round, bytes].concat(),
+            }
+            self.run(2);
+        }
+    }
+
+    /// What is restored has exactly the first `count` records of the history.
+    fn check(&self, backup: &MemoryDisk, until: Until, count: usize) {
+        let target = MemoryDisk::new(2);
+        restore(backup, &target, until).unwrap();
+        target.crash(&mut |_| 0);
+        assert!(verify(&target).unwrap().is_sound(), "{until:?}");
+        let (journal, _) = open_with(&target, options()).unwrap();
+        let committed = journal.committed(ShardId(1)) + journal.committed(ShardId(2));
+        assert_eq!(committed, count as u64, "{until:?}");
+        for position in &self.history.get(count - 1).unwrap().2 {
+            assert_eq!(journal.read(*position).unwrap(), payload(*position));
+        }
+    }
+}
+
+#[test]
+fn it_is_restored_to_its_end_to_times_and_to_positions() {
+    for seed in 0..4 {
+        let (journal, _) = open_with(&MemoryDisk::new(seed), options()).unwrap();
+        let mut load = Load::new(&journal, seed);
+        load.run(60);
+        let backup = MemoryDisk::new(1);
+        let (mut sender, mut receiver) =
+            (journal.backup().unwrap(), Receiver::new(&backup).unwrap());
+        let (began, before) = (load.history.len(), journal.counters());
+        let mut count = 0;
+        for _ in 0..3 {
+            count = load.history.len();
+            receiver.round(&mut &load.round(&mut sender)[..]).unwrap();
+            load.check(&backup, Until::End, count);
+        }
+        assert!(journal.counters().segments_recycled > before.segments_recycled);
+        assert!(journal.counters().records_evacuated > before.records_evacuated);
+        assert!(
+            backup
+                .list()
+                .unwrap()
+                .iter()
+                .any(|name| name.starts_with("cold"))
+        );
+
+        let round = load.round(&mut sender);
+        receiver.round(&mut &round[..round.len() - 99]).unwrap_err();
+        backup.crash(&mut |bound| load.random.below(bound));
+        load.check(&backup, Until::End, count);
+
+        let span = span(&backup).unwrap();
+        for (at, (position, seconds, _)) in load.history.iter().enumerate().step_by(67) {
+            if span.indexes[&position.shard].contains(&position.index) {
+                load.check(&backup, Until::Position(*position), at + 1);
+                load.check(&backup, Until::Time(*seconds), at / 10 * 10);
+                continue;
+            }
+            assert!(!(began..count).contains(&at), "seed {seed}, {position}");
+            for until in [
+                Until::Position(*position),
+                Until::Time(seconds - u32::from(at < began)),
+            ] {
+                let refused = restore(&backup, &MemoryDisk::new(2), until);
+                assert!(matches!(refused, Err(BackupError::Outside(_))), "{until:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn one_that_is_unfinished_or_lacks_a_file_is_refused() {
+    let (journal, _) = open_with(&MemoryDisk::new(0), options()).unwrap();
+    let mut load = Load::new(&journal, 0);
+    load.run(40);
+    let backup = MemoryDisk::new(1);
+    let mut receiver = Receiver::new(&backup).unwrap();
+    assert!(matches!(span(&backup), Err(BackupError::Unfinished)));
+    receiver
+        .round(&mut &load.round(&mut journal.backup().unwrap())[..])
+        .unwrap();
+    for name in backup.list().unwrap() {
+        let lacking = backup.fork();
+        lacking.remove(&name).unwrap();
+        assert!(span(&lacking).is_err(), "{name}");
+    }
+}
+
+#[test]
+fn a_full_disk_takes_back_what_a_backup_holds() {
+    let disk = MemoryDisk::new(0);
+    let (journal, _) = open_with(&disk, options()).unwrap();
+    let mut sender = journal.backup().unwrap();
+    disk.set_capacity(Some(12 * SEGMENT));
+    let mut load = Load::new(&journal, 0);
+    while journal.space() == Space::Ample {
+        assert_eq!(journal.counters().segments_recycled, 0);
+        load.run(1);
+    }
+    load.checkpoint(1);
+    assert_eq!(journal.prepare().unwrap(), Space::Ample);
+    assert!(matches!(sender.read(), Err(BackupError::Overtaken)));
+}
