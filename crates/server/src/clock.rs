@@ -49,6 +49,12 @@ pub(crate) fn nanoseconds() -> u64 {
     u64::try_from(FIRST.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }
 
+/// What the system's clock says now, steps and all: people name a time to restore to by it.
+pub(crate) fn system_seconds() -> u32 {
+    let since = UNIX_EPOCH.elapsed().unwrap_or_default();
+    since.as_secs().try_into().unwrap_or(0)
+}
+
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -264,6 +264,9 @@ impl Connection {
     /// Somebody woke the task: the socket is full or broken, something was refused or failed,
     /// or reading may go on.
     fn look_around(&mut self) {
+        if self.wire.node.maintenance.closes_connections() {
+            self.close(crate::maintenance::CLOSE_TEXT);
+        }
         if self.wire.link.broken.load(Ordering::Acquire) {
             self.end = Some(End::PeerGone("writing to the socket failed".to_owned()));
             return;
@@ -327,6 +330,9 @@ impl Connection {
                 let now_ms = self.wire.node.clock.now_ms();
                 self.inbound
                     .authenticated(now_ms, verdict, &mut self.actions);
+            }
+            Question::Open { .. } if self.wire.node.maintenance.is_draining() => {
+                self.close(crate::maintenance::CLOSE_TEXT);
             }
             Question::Open { virtual_host } => {
                 let verdict = match self.wire.node.shards.get(virtual_host.as_bytes()) {

@@ -60,6 +60,7 @@ pub const EXIT_STORAGE: i32 = 70;
 pub(crate) struct Node {
     pub(crate) settings: Settings,
     pub(crate) clock: Clock,
+    pub(crate) maintenance: crate::maintenance::Maintenance,
     pub(crate) users: Arc<Users>,
     pub(crate) journal: Journal<OsDisk>,
     pub(crate) shards: shards::Shards,

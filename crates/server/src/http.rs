@@ -6,6 +6,7 @@
 //!
 //! [`Caller`]: caller::Caller
 
+mod backup;
 mod body;
 mod browser;
 mod caller;
@@ -13,12 +14,14 @@ mod docs;
 mod error;
 mod list;
 mod login;
+mod maintenance;
 mod query;
 mod reply;
 mod serve;
 mod sessions;
 mod stream;
 mod watermarks;
+mod verify;
 
 use std::sync::Arc;
 
@@ -59,6 +62,9 @@ type Routes = utoipa_axum::router::OpenApiRouter<Arc<Node>>;
 pub(crate) fn router(node: &Arc<Node>) -> Router {
     let resources = [
         // One for each file.
+        backup::routes(),
+        maintenance::routes(),
+        verify::routes(),
         login::routes(),
         watermarks::routes(),
     ];

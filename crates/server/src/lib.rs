@@ -5,6 +5,7 @@
 
 mod access;
 mod alarms;
+mod backup;
 mod clock;
 pub mod config;
 mod connection;
@@ -22,12 +23,14 @@ mod listener;
 mod listeners;
 pub mod log;
 mod metrics;
+mod maintenance;
 mod mqtt;
 mod reload;
 mod scratch;
 mod secret;
 mod server;
 mod stats;
+mod systemd;
 mod turnstile;
 mod users;
 mod views;

@@ -30,6 +30,7 @@ use crate::listeners::Listeners;
 use crate::metrics::Metrics;
 use crate::reload::reload;
 use crate::scratch::ScratchFile;
+use crate::systemd::notify;
 use crate::users::{Users, is_loopback};
 use crate::{definitions, log, mqtt, stats};
 
@@ -97,6 +98,7 @@ impl Server {
         let node = Arc::new(Node {
             session: Arc::new(session_config(&settings)),
             clock,
+            maintenance: crate::maintenance::Maintenance::default(),
             users: Arc::new(users),
             journal,
             shards,
@@ -178,7 +180,9 @@ impl Server {
             };
             let services = listeners.serve(&node, &api, &mut tasks);
             ready(&listening);
+            notify("READY=1");
             let signal = stop.next(|| reload(&node, &services, sources)).await;
+            notify("STOPPING=1");
             log::info("stopping", &[("signal", &signal)]);
             tokio::select! {
                 () = stop_serving(&node, tasks) => {}
@@ -338,6 +342,7 @@ fn journal_options(settings: &Settings) -> Options {
         checkpoint_reserve_bytes: (settings.segment_bytes.0 / 8).min(1 << 20),
         log_reserve_bytes: (settings.segment_bytes.0 / 8).min(8 << 20),
         evacuation_reserve_bytes: (settings.segment_bytes.0 / 8).min(8 << 20),
+        clock: crate::clock::system_seconds,
         ..Options::default()
     }
 }
@@ -351,6 +356,11 @@ fn open_journal(
     let path = &settings.data_dir;
     let error =
         |what: &dyn fmt::Display| StartError(format!("data folder {}: {what}", path.display()));
+    if path.join(menzil_journal::backup::MANIFEST).exists() {
+        return Err(error(
+            &"it is a backup, or a restore that was cut off: `menzil restore` makes a data folder",
+        ));
+    }
     if let Some(foreign) = foreign_file(path) {
         return Err(error(&format_args!(
             "it holds {foreign:?} and no journal: set data_dir to an empty folder, or a new one"

@@ -49,7 +49,7 @@ impl fmt::Display for ConfigError {
 impl std::error::Error for ConfigError {}
 
 /// Variables with the prefix that are not settings.
-const NOT_SETTINGS: [&str; 2] = ["MENZIL_CONTROL", "MENZIL_CONFIG"];
+const NOT_SETTINGS: [&str; 3] = ["MENZIL_CONTROL", "MENZIL_CONFIG", "MENZIL_URL"];
 const TEST_PREFIX: &str = "MENZIL_TEST_";
 const PREFIX: &str = "MENZIL_";
 /// Settings that only a file has.

@@ -284,6 +284,9 @@ impl Connection {
     /// Somebody woke the task: the socket is full or broken, the session ended or something
     /// cannot be sent, reading may go on, or there was a reload.
     fn look_around(&mut self) {
+        if self.wire.node.maintenance.closes_connections() {
+            self.on_stop();
+        }
         if self.wire.link.broken.load(Ordering::Acquire) {
             self.end = Some(End::PeerGone("writing to the socket failed".to_owned()));
             return;

@@ -26,6 +26,10 @@ impl Connection {
             self.send_away(reason, &terms);
             return;
         }
+        if self.wire.node.maintenance.is_draining() && !login.is_renewal {
+            self.send_on(ReasonCode::ServerUnavailable);
+            return;
+        }
         let admission = match self.check_login(login).await {
             None => return,
             Some(Ok(Progress::Proved(identity, data))) => {
@@ -108,10 +112,15 @@ impl Connection {
     }
 
     pub(super) fn on_stop(&mut self) {
+        self.send_on(ReasonCode::ShuttingDown);
+    }
+
+    /// To another server, where one is known.
+    fn send_on(&mut self, otherwise: ReasonCode) {
         let terms = self.service.terms();
         let reason = match terms.server_reference {
             Some(_) => ReasonCode::UseAnotherServer,
-            None => ReasonCode::ShuttingDown,
+            None => otherwise,
         };
         self.send_away(reason, &terms);
     }

@@ -1,0 +1,55 @@
+//! `/api/maintenance`, which is Menzil's own: drain and revive.
+
+use super::prelude::*;
+use crate::log;
+use crate::maintenance::{self, Stage};
+
+pub(super) fn routes() -> Routes {
+    Routes::default().routes(routes!(show, drain, revive))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Drain {
+    /// With false, clients that are connected go on.
+    close_connections: Option<bool>,
+}
+
+/// Whether the node is being drained, and how many clients it has.
+#[utoipa::path(get, path = "/api/maintenance", tag = "service")]
+async fn show(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
+    caller.monitor()?;
+    ok(&json!({
+        "being_drained": node.maintenance.is_draining(),
+        "connections": maintenance::clients(&node),
+    }))
+}
+
+/// Refuses new clients and sends the others away, until a DELETE or a restart.
+#[utoipa::path(put, path = "/api/maintenance", tag = "service", request_body = Drain)]
+async fn drain(State(node): State<Arc<Node>>, caller: Caller, Body(asked): Body<Drain>) -> Reply {
+    caller.administrator()?;
+    let closes = asked.close_connections.unwrap_or(true);
+    log::warn(
+        "draining: clients are refused",
+        &[("user", &caller.name()), ("close_connections", &closes)],
+    );
+    maintenance::enter(
+        &node,
+        if closes {
+            Stage::Closing
+        } else {
+            Stage::Refusing
+        },
+    );
+    no_content()
+}
+
+/// Serves clients again.
+#[utoipa::path(delete, path = "/api/maintenance", tag = "service")]
+async fn revive(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
+    caller.administrator()?;
+    log::info("revived: clients are served", &[("user", &caller.name())]);
+    maintenance::enter(&node, Stage::Serving);
+    no_content()
+}
