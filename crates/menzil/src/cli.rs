@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
+use crate::backup::{BackupArguments, RestoreArguments};
+
 /// A durable message broker that speaks AMQP 0-9-1 and MQTT.
 #[derive(Debug, Parser)]
 #[command(name = "menzil", version)]
@@ -16,6 +18,12 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Run the broker
     Server(ServerArguments),
+    /// Manage a running server, with the verbs of rabbitmqctl
+    Ctl(Box<menzil_ctl::Arguments>),
+    /// Copy all that a running server has on disk
+    Backup(BackupArguments),
+    /// Make a data folder of a backup, up to a time or a position
+    Restore(RestoreArguments),
     /// Load any AMQP 0-9-1 broker and tell what it costs
     #[command(disable_help_flag = true, override_help = menzil_bench::USAGE)]
     Bench(BenchArguments),
@@ -40,6 +48,10 @@ pub(crate) enum Command {
     ///
     /// The password is asked for, or read from standard input.
     HashPassword(HashPasswordArguments),
+    /// Print a script that lets a shell complete these words
+    Completions { shell: clap_complete::Shell },
+    /// Print the manual page: menzil man | man -l -
+    Man,
 }
 
 /// Settings come from the file, then MENZIL_* variables, then flags; the last one wins.

@@ -28,7 +28,7 @@ pub(crate) fn run(arguments: &HashPasswordArguments) -> Result<(), Failure> {
 }
 
 /// The first line of standard input; a person is asked twice and sees nothing.
-fn read_password() -> Result<Secret, Failure> {
+pub(crate) fn read_password() -> Result<Secret, Failure> {
     if !std::io::stdin().is_terminal() {
         return read_line();
     }

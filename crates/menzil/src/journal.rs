@@ -21,17 +21,7 @@ use needed::Needed;
 
 pub(crate) fn run(command: &JournalCommand) -> Result<(), Failure> {
     match command {
-        JournalCommand::Verify { dir } => {
-            let disk = disk(dir)?;
-            let (report, needed) = verify(dir, &disk)?;
-            let missing = needed.missing(&report);
-            let lost = needed.names().lost(&disk, &report);
-            print(&describe(&report, &missing, &needed.virtual_hosts(), &lost));
-            if report.is_sound() && missing.is_empty() {
-                print("no damage was found\n");
-            }
-            sound(dir, &report, missing.len())
-        }
+        JournalCommand::Verify { dir } => check(dir),
         JournalCommand::Stats { dir } => {
             print(&stats::stats(&disk(dir)?).map_err(|error| failed(dir, &error))?);
             Ok(())
@@ -42,6 +32,19 @@ pub(crate) fn run(command: &JournalCommand) -> Result<(), Failure> {
                 .map_err(|error| failed(dir, &error))
         }
     }
+}
+
+/// Reads everything, and says what is damaged or missing.
+pub(crate) fn check(dir: &Path) -> Result<(), Failure> {
+    let disk = disk(dir)?;
+    let (report, needed) = verify(dir, &disk)?;
+    let missing = needed.missing(&report);
+    let lost = needed.names().lost(&disk, &report);
+    print(&describe(&report, &missing, &needed.virtual_hosts(), &lost));
+    if report.is_sound() && missing.is_empty() {
+        print("no damage was found\n");
+    }
+    sound(dir, &report, missing.len())
 }
 
 fn verify(dir: &Path, disk: &OsDisk) -> Result<(Report, Needed), Failure> {

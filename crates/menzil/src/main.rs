@@ -1,20 +1,21 @@
 //! The Menzil broker.
 
+mod backup;
 mod cli;
 mod control;
+mod ctl;
 mod delays;
 mod effective;
 mod explain;
 mod hash_password;
 mod journal;
+mod manual;
 mod policies;
 mod server;
 mod stats;
 
 use std::io::Write as _;
 use std::process::ExitCode;
-
-use clap::Parser as _;
 
 /// Wrong arguments or settings.
 const EXIT_USAGE: u8 = 2;
@@ -53,8 +54,13 @@ impl Failure {
 }
 
 fn main() -> ExitCode {
-    let done = match cli::Cli::parse().command {
+    let done = match ctl::parse().command {
         cli::Command::Server(arguments) => server::run(&arguments),
+        cli::Command::Ctl(arguments) => ctl::run(*arguments),
+        cli::Command::Backup(arguments) => backup::backup(&arguments),
+        cli::Command::Restore(arguments) => backup::restore(&arguments),
+        cli::Command::Completions { shell } => manual::completions(shell),
+        cli::Command::Man => manual::man(),
         cli::Command::Bench(arguments) => bench(arguments.words),
         cli::Command::Stats(arguments) => stats::run(&arguments),
         cli::Command::Policy(command) => control::policy(&command),

@@ -1,0 +1,140 @@
+//! Requests to the management API, and its refusals as errors.
+
+mod socket;
+mod target;
+
+use std::io::Read;
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+use ureq::Agent;
+use ureq::http::{Request, StatusCode, request::Builder};
+
+pub use target::Target;
+
+use crate::error::{Error, Exit};
+use crate::output::{escaped, field, text};
+
+/// One server, and who asks it.
+pub struct Client {
+    agent: Agent,
+    /// What stands before `/api`.
+    base: String,
+    /// The server as people know it; without a password.
+    place: String,
+    authorization: Option<String>,
+}
+
+/// The path of these names, each of which may have any characters.
+pub(crate) fn path(names: &[&str]) -> String {
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
+    let encoded = names
+        .iter()
+        .map(|name| utf8_percent_encode(name, RESERVED).to_string());
+    encoded.collect::<Vec<_>>().join("/")
+}
+
+impl Client {
+    /// The body of an answer of any length, as it comes. `path` is what follows `/api/`.
+    pub fn stream(&self, path: &str) -> Result<impl Read + use<>, Error> {
+        self.answer(self.request("GET", path), &[])
+    }
+
+    pub(crate) fn get(&self, names: &[&str]) -> Result<Value, Error> {
+        self.send(self.request("GET", &path(names)), &[])
+    }
+
+    pub(crate) fn put(&self, names: &[&str], body: &Value) -> Result<(), Error> {
+        self.send(
+            self.request("PUT", &path(names)),
+            body.to_string().as_bytes(),
+        )
+        .map(drop)
+    }
+
+    pub(crate) fn post(&self, names: &[&str], body: &Value) -> Result<Value, Error> {
+        self.send(
+            self.request("POST", &path(names)),
+            body.to_string().as_bytes(),
+        )
+    }
+
+    pub(crate) fn delete(&self, names: &[&str]) -> Result<(), Error> {
+        self.send(self.request("DELETE", &path(names)), &[])
+            .map(drop)
+    }
+
+    pub(crate) fn request(&self, method: &str, path: &str) -> Builder {
+        let request = Request::builder()
+            .method(method)
+            .uri(format!("{}/api/{path}", self.base))
+            .header("content-type", "application/json");
+        match &self.authorization {
+            Some(authorization) => request.header("authorization", authorization),
+            None => request,
+        }
+    }
+
+    /// An empty answer is null.
+    pub(crate) fn send(&self, request: Builder, body: &[u8]) -> Result<Value, Error> {
+        let mut bytes = Vec::new();
+        let read = self.answer(request, body)?.read_to_end(&mut bytes);
+        read.map_err(|error| self.unreachable(&error.into()))?;
+        if bytes.is_empty() {
+            return Ok(Value::Null);
+        }
+        serde_json::from_slice(&bytes).map_err(|_| {
+            Exit::Unavailable.because(format!("{}: what answers is no management API", self.place))
+        })
+    }
+
+    fn answer(&self, request: Builder, body: &[u8]) -> Result<impl Read + use<>, Error> {
+        let request = request
+            .body(body)
+            .map_err(|error| Exit::Usage.because(error))?;
+        let path = request.uri().path().to_owned();
+        // Without its last name a path means something else, and mostly more.
+        if path.ends_with('/') || path.contains("//") {
+            return Err(Exit::Usage.because("a name is empty"));
+        }
+        let mut response = self
+            .agent
+            .run(request)
+            .map_err(|error| self.unreachable(&error))?;
+        if response.status().is_success() {
+            return Ok(response.into_body().into_reader());
+        }
+        let said = response.body_mut().read_to_vec().unwrap_or_default();
+        let said = serde_json::from_slice(&said).unwrap_or_default();
+        Err(self.refused(response.status(), &path, &said))
+    }
+
+    fn refused(&self, status: StatusCode, path: &str, said: &Value) -> Error {
+        let reason = field(said, "reason");
+        let reason = if reason.is_null() {
+            status.to_string()
+        } else {
+            escaped(&text(reason))
+        };
+        match status.as_u16() {
+            401 | 403 | 429 => Exit::Denied.because(format!("{}: {reason}", self.place)),
+            404 => Exit::Data.because(format!("{path}: {reason}")),
+            503 => Exit::Unavailable.because(reason),
+            _ => Exit::Refused.because(reason),
+        }
+    }
+
+    fn unreachable(&self, error: &ureq::Error) -> Error {
+        let place = &self.place;
+        if matches!(error, ureq::Error::Timeout(_)) {
+            return Exit::Timeout.because(format!(
+                "{place}: no answer in time; what was asked may be done all the same"
+            ));
+        }
+        let why = error.to_string();
+        Exit::Unavailable.because(format!(
+            "no answer from {place}: {}",
+            why.trim_start_matches("io: ")
+        ))
+    }
+}

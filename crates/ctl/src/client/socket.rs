@@ -1,0 +1,75 @@
+//! HTTP over the Unix socket of a data folder.
+
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+
+use ureq::Error;
+use ureq::unversioned::transport::{
+    Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport,
+};
+
+/// Connects there, whatever a request names.
+#[derive(Debug)]
+pub(super) struct Socket(pub(super) PathBuf);
+
+#[derive(Debug)]
+pub(super) struct Connected {
+    stream: UnixStream,
+    buffers: LazyBuffers,
+}
+
+impl Connector for Socket {
+    type Out = Connected;
+
+    fn connect(
+        &self,
+        details: &ConnectionDetails<'_>,
+        _: Option<()>,
+    ) -> Result<Option<Connected>, Error> {
+        let config = details.config;
+        Ok(Some(Connected {
+            stream: UnixStream::connect(&self.0)?,
+            buffers: LazyBuffers::new(config.input_buffer_size(), config.output_buffer_size()),
+        }))
+    }
+}
+
+impl Transport for Connected {
+    fn buffers(&mut self) -> &mut dyn Buffers {
+        &mut self.buffers
+    }
+
+    fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
+        let timeout = timeout.for_write();
+        self.stream
+            .set_write_timeout(timeout.not_zero().map(|after| *after))?;
+        let output = self.buffers.output().get(..amount).unwrap_or_default();
+        self.stream
+            .write_all(output)
+            .map_err(|error| failed(error, timeout))
+    }
+
+    fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
+        let timeout = timeout.for_read();
+        self.stream
+            .set_read_timeout(timeout.not_zero().map(|after| *after))?;
+        let read = self.stream.read(self.buffers.input_append_buf());
+        let amount = read.map_err(|error| failed(error, timeout))?;
+        self.buffers.input_appended(amount);
+        Ok(amount > 0)
+    }
+
+    /// Asked before it would be used again; a new one costs nothing.
+    fn is_open(&mut self) -> bool {
+        false
+    }
+}
+
+fn failed(error: io::Error, timeout: NextTimeout) -> Error {
+    if error.kind() == io::ErrorKind::WouldBlock {
+        Error::Timeout(timeout.reason)
+    } else {
+        error.into()
+    }
+}

@@ -1,0 +1,208 @@
+//! Which server is meant. Invariant: one that is named is never replaced by one that is found.
+
+use std::env;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64ct::{Base64, Encoding as _};
+use clap::Args;
+use percent_encoding::percent_decode_str;
+use ureq::Agent;
+use ureq::config::ConfigBuilder;
+use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, parse_pem};
+use ureq::typestate::AgentScope;
+use ureq::unversioned::resolver::DefaultResolver;
+
+use super::Client;
+use super::socket::Socket;
+use crate::error::{Error, Exit, Found as _};
+use crate::verbs::{poll, read_file};
+
+/// The flags that name a server.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Server")]
+pub struct Target {
+    /// Its data folder, whose owner needs no login
+    #[arg(long, global = true, value_name = "DIR", conflicts_with_all = ["url", "host", "port", "username"])]
+    data_dir: Option<PathBuf>,
+    #[arg(long, short = 'U', alias = "base-uri", global = true, conflicts_with_all = ["host", "port"],
+          help = "Its API: http[s]://[USER:PASSWORD@]HOST:PORT")]
+    url: Option<String>,
+    /// In place of --url [default: 127.0.0.1]
+    #[arg(long, short = 'H', global = true)]
+    host: Option<String>,
+    /// In place of --url [default: 15672]
+    #[arg(long, short = 'P', global = true)]
+    port: Option<u16>,
+    /// Who logs in [default: guest]
+    #[arg(long, short, global = true, value_name = "NAME")]
+    username: Option<String>,
+    #[arg(
+        long,
+        global = true,
+        value_name = "TEXT",
+        help = "Others can see it here, and not in MENZIL_URL"
+    )]
+    pub(crate) password: Option<String>,
+    /// Whom https trusts (PEM) [default: the system's]
+    #[arg(long, global = true, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    /// Own certificate and its key (PEM), for https
+    #[arg(long, global = true, value_name = "FILE")]
+    cert_file: Option<PathBuf>,
+}
+
+impl Target {
+    /// The server that flags or variables name, or the one of this machine. It may be silent
+    /// for `timeout`.
+    pub fn client(&self, timeout: Duration) -> Result<Client, Error> {
+        if let Some(dir) = &self.data_dir {
+            return Ok(of_folder(dir, timeout));
+        }
+        let has_address = self.host.is_some() || self.port.is_some();
+        let url = self
+            .url
+            .clone()
+            .or_else(|| has_address.then(|| self.address()));
+        let url = url.or_else(|| env::var("MENZIL_URL").ok());
+        if let Some(url) = url.or_else(|| self.username.as_ref().map(|_| self.address())) {
+            return self.of_url(&url, timeout);
+        }
+        match env::var_os("MENZIL_DATA_DIR") {
+            Some(dir) => Ok(of_folder(Path::new(&dir), timeout)),
+            None => self.find(timeout),
+        }
+    }
+
+    /// As [`client`](Self::client), once it answers.
+    pub(crate) fn await_server(&self, timeout: Duration) -> Result<Client, Error> {
+        let answering = || {
+            let client = self.client(timeout)?;
+            client.get(&["whoami"]).map(|_| client)
+        };
+        poll(timeout, || {
+            Ok(!answering().is_err_and(|error| error.exit == Exit::Unavailable))
+        })?;
+        answering()
+    }
+
+    fn find(&self, timeout: Duration) -> Result<Client, Error> {
+        let mut tried = Vec::new();
+        for dir in ["./data", "/var/lib/menzil"] {
+            match UnixStream::connect(Path::new(dir).join(SOCKET)) {
+                Ok(_) => return Ok(of_folder(Path::new(dir), timeout)),
+                Err(error) => tried.push(format!("no answer from {dir}/{SOCKET}: {error}")),
+            }
+        }
+        let client = self.of_url(&self.address(), timeout)?;
+        // The port is RabbitMQ's too, which is not to be changed by mistake; it lacks this path.
+        tried.push(match client.get(&["maintenance"]).found() {
+            Ok(Some(_)) => return Ok(client),
+            Ok(None) => format!("{}: it is not Menzil", client.place),
+            Err(error) => error.to_string(),
+        });
+        Err(Exit::Unavailable.because(format!(
+            "no server was found\n  {}\nName it with --url, or with --data-dir as root or the folder's owner.",
+            tried.join("\n  ")
+        )))
+    }
+
+    fn address(&self) -> String {
+        let host = self.host.as_deref().unwrap_or("127.0.0.1");
+        let has_tls = self.ca_file.is_some() || self.cert_file.is_some();
+        let scheme = if has_tls { "https" } else { "http" };
+        format!("{scheme}://{host}:{}", self.port.unwrap_or(15672))
+    }
+
+    fn of_url(&self, url: &str, timeout: Duration) -> Result<Client, Error> {
+        let Some((scheme @ ("http" | "https"), rest)) = url.split_once("://") else {
+            return Err(Exit::Usage
+                .because("the URL is to be like http://HOST:15672 or https://HOST:15671"));
+        };
+        let (login, rest) = rest.rsplit_once('@').unwrap_or(("guest", rest));
+        let (user, password) = login.split_once(':').unwrap_or((login, "guest"));
+        let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+        let user = self.username.clone().unwrap_or_else(|| decoded(user));
+        let password = self.password.clone().unwrap_or_else(|| decoded(password));
+        let login = Base64::encode_string(format!("{user}:{password}").as_bytes());
+        let rest = rest.trim_end_matches('/').trim_end_matches("/api");
+        let mut config = config(timeout);
+        if scheme == "https" {
+            config = config.tls_config(self.tls()?);
+        }
+        Ok(Client {
+            agent: config.build().into(),
+            base: format!("{scheme}://{rest}"),
+            place: format!("{scheme}://{user}@{rest}"),
+            authorization: Some(format!("Basic {login}")),
+        })
+    }
+
+    #[expect(deprecated, reason = "ring is the server's provider too: ADR 0021")]
+    fn tls(&self) -> Result<TlsConfig, Error> {
+        let roots = match &self.ca_file {
+            Some(file) => certificates(&read_file(file)?),
+            None => roots_of_the_system(),
+        };
+        Ok(TlsConfig::builder()
+            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .root_certs(RootCerts::new_with_certs(&roots))
+            .client_cert(self.cert_file.as_deref().map(own_certificate).transpose()?)
+            .build())
+    }
+}
+
+fn roots_of_the_system() -> Vec<Certificate<'static>> {
+    let roots = rustls_native_certs::load_native_certs().certs;
+    roots
+        .iter()
+        .map(|der| Certificate::from_der(der).to_owned())
+        .collect()
+}
+
+fn own_certificate(file: &Path) -> Result<ClientCert, Error> {
+    let pem = read_file(file)?;
+    let key = PrivateKey::from_pem(&pem)
+        .map_err(|error| Exit::Data.because(format!("{}: {error}", file.display())))?;
+    Ok(ClientCert::new_with_certs(&certificates(&pem), key))
+}
+
+fn certificates(pem: &[u8]) -> Vec<Certificate<'static>> {
+    let certificate = |item| match item {
+        Ok(PemItem::Certificate(certificate)) => Some(certificate),
+        Ok(_) | Err(_) => None,
+    };
+    parse_pem(pem)
+        .take_while(Result::is_ok)
+        .filter_map(certificate)
+        .collect()
+}
+
+fn of_folder(dir: &Path, timeout: Duration) -> Client {
+    let socket = dir.join(SOCKET);
+    Client {
+        place: socket.display().to_string(),
+        agent: Agent::with_parts(
+            config(timeout).build(),
+            Socket(socket),
+            DefaultResolver::default(),
+        ),
+        base: "http://127.0.0.1".to_owned(),
+        authorization: None,
+    }
+}
+
+/// The password goes to the server that was named, by no proxy and no redirection.
+fn config(timeout: Duration) -> ConfigBuilder<AgentScope> {
+    Agent::config_builder()
+        .http_status_as_error(false)
+        .proxy(None)
+        .max_redirects(0)
+        .timeout_connect(Some(timeout))
+        .timeout_per_read(Some(timeout))
+        .timeout_per_write(Some(timeout))
+}
+
+const SOCKET: &str = "menzil.sock";

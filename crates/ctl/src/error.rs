@@ -1,0 +1,66 @@
+//! Why a verb failed, with rabbitmqctl's exit codes, which are those of `sysexits.h`.
+
+use std::fmt;
+
+/// What the process ends with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exit {
+    /// Wrong arguments.
+    Usage = 64,
+    /// What was named is not there, or a file does not read.
+    Data = 65,
+    /// No server answers, or a check failed.
+    Unavailable = 69,
+    /// The server refused it.
+    Refused = 70,
+    /// It took too long.
+    Timeout = 75,
+    /// The login failed, or lacks a right.
+    Denied = 77,
+}
+
+/// A text for people, and a code for scripts.
+#[derive(Debug)]
+pub struct Error {
+    /// The code.
+    pub exit: Exit,
+    text: String,
+}
+
+impl Exit {
+    pub(crate) fn because(self, text: impl fmt::Display) -> Error {
+        Error {
+            exit: self,
+            text: text.to_string(),
+        }
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl std::error::Error for Error {}
+
+/// Of the outcome of a request.
+pub(crate) trait Found<T>: Sized {
+    /// `None` where the server has no such thing.
+    fn found(self) -> Result<Option<T>, Error>;
+
+    /// Says what is missing, which the server does not.
+    fn or_missing(self, exit: Exit, what: &str) -> Result<T, Error> {
+        self.found()?
+            .ok_or_else(|| exit.because(format!("there is no {what}")))
+    }
+}
+
+impl<T> Found<T> for Result<T, Error> {
+    fn found(self) -> Result<Option<T>, Error> {
+        match self {
+            Err(error) if error.exit == Exit::Data => Ok(None),
+            other => other.map(Some),
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! `menzil ctl`: the verbs of rabbitmqctl, rabbitmq-diagnostics and rabbitmqadmin, as requests to
+//! the management API.
+//!
+//! Lacks the broker: it shares no crate with it, and works on RabbitMQ too. Invariant: a name
+//! reaches neither a path nor a terminal unescaped.
+
+mod client;
+mod error;
+mod output;
+mod verbs;
+
+use std::time::Duration;
+
+use clap::Args;
+
+pub use client::{Client, Target};
+pub use error::{Error, Exit};
+use output::Output;
+use verbs::{Context, Verb};
+
+/// Asks who is at the terminal, or standard input, for a password.
+pub type AskPassword = fn() -> Result<String, String>;
+
+/// The words behind `menzil ctl`.
+#[derive(Debug, Args)]
+#[command(subcommand_value_name = "VERB", subcommand_help_heading = "Verbs", after_help = AFTER_HELP)]
+pub struct Arguments {
+    #[command(subcommand)]
+    verb: Verb,
+    #[command(flatten)]
+    target: Target,
+    /// Virtual host [default: /]
+    #[arg(
+        long,
+        short = 'V',
+        global = true,
+        value_name = "NAME",
+        help_heading = "Server"
+    )]
+    vhost: Option<String>,
+    /// The same; with rabbitmqadmin's verbs, --password
+    #[arg(short, global = true, value_name = "NAME", help_heading = "Server")]
+    p: Option<String>,
+    /// Do nothing unless the server is on that host
+    #[arg(
+        long,
+        short,
+        global = true,
+        value_name = "X@HOST",
+        help_heading = "Server"
+    )]
+    node: Option<String>,
+    /// How long to wait for an answer [default: 60]
+    #[arg(
+        long,
+        short,
+        global = true,
+        value_name = "SECONDS",
+        help_heading = "Server"
+    )]
+    timeout: Option<u32>,
+    /// Of Erlang's node names; changes nothing.
+    #[arg(long, short, global = true, hide = true)]
+    longnames: bool,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// Carries a verb out, and prints what it has to say.
+pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error> {
+    let Arguments {
+        verb,
+        mut target,
+        mut vhost,
+        p,
+        node,
+        timeout,
+        output,
+        ..
+    } = arguments;
+    match verb {
+        Verb::Admin(_) => target.password = target.password.or(p),
+        Verb::Absent { .. } => return Err(verbs::absent()),
+        Verb::Lists(_)
+        | Verb::Users(_)
+        | Verb::Settings(_)
+        | Verb::Objects(_)
+        | Verb::Node(_)
+        | Verb::Checks(_) => vhost = vhost.or(p),
+    }
+    let timeout = Duration::from_secs(timeout.unwrap_or(60).into());
+    let client = if verb.awaits_the_server() {
+        target.await_server(timeout)?
+    } else {
+        target.client(timeout)?
+    };
+    let context = Context {
+        client,
+        output,
+        vhost,
+        timeout,
+        ask_password,
+    };
+    if let Some(node) = node {
+        context.require_node(&node)?;
+    }
+    verb.run(&context)
+}
+
+const AFTER_HELP: &str = "\
+Where no server is named it is that of MENZIL_URL or MENZIL_DATA_DIR; else the
+first that answers of ./data, /var/lib/menzil and guest at 127.0.0.1:15672.
+
+Examples:
+  menzil ctl list_queues -p shop name messages consumers
+  menzil ctl set_policy --apply-to queues short '^tmp' '{\"max-length\":1000}'
+  menzil ctl help list_queues";

@@ -1,0 +1,168 @@
+//! What is printed, in rabbitmqctl's shapes.
+
+use std::io::Write as _;
+
+use clap::{Args, ValueEnum};
+use serde_json::Value;
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Output")]
+pub(crate) struct Output {
+    #[arg(
+        long,
+        short,
+        alias = "format",
+        global = true,
+        value_name = "NAME",
+        default_value = "table",
+        hide_possible_values = true,
+        hide_default_value = true,
+        help = "table (with tabs), json, csv or pretty_table"
+    )]
+    formatter: Formatter,
+    /// Do not say what is being done
+    #[arg(long, short, global = true)]
+    quiet: bool,
+    /// --quiet and --no-table-headers
+    #[arg(long, short, global = true)]
+    silent: bool,
+    /// Leave out the names of the columns
+    #[arg(long, global = true)]
+    no_table_headers: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[value(rename_all = "snake_case")]
+enum Formatter {
+    #[value(alias = "tsv")]
+    Table,
+    #[value(aliases = ["raw_json", "pretty_json"])]
+    Json,
+    Csv,
+    PrettyTable,
+}
+
+impl Output {
+    pub(crate) fn is_json(&self) -> bool {
+        self.formatter == Formatter::Json
+    }
+
+    /// What is about to be done.
+    pub(crate) fn banner(&self, text: &str) {
+        self.remark(&format!("{text} ..."));
+    }
+
+    /// A line that only people want.
+    pub(crate) fn remark(&self, text: &str) {
+        if !(self.quiet || self.silent || self.is_json() || self.formatter == Formatter::Csv) {
+            line(&escaped(text));
+        }
+    }
+
+    /// One outcome, for programs and for people.
+    pub(crate) fn result(&self, value: &Value, lines: &[String]) {
+        if self.is_json() {
+            return line(&value.to_string());
+        }
+        for text in lines {
+            line(&escaped(text));
+        }
+    }
+
+    /// Without rows there is no header either.
+    pub(crate) fn table(&self, columns: &[&str], rows: &[Vec<Value>]) {
+        let has_header = !(self.silent || self.no_table_headers || rows.is_empty());
+        let header = has_header.then(|| columns.iter().map(|name| escaped(name)).collect());
+        let cells = |row: &Vec<Value>| row.iter().map(|cell| escaped(&text(cell))).collect();
+        let texts = header.into_iter().chain(rows.iter().map(cells));
+        let lines: Vec<String> = match self.formatter {
+            Formatter::Json => json(columns, rows),
+            Formatter::Table => texts.map(|row: Vec<String>| row.join("\t")).collect(),
+            Formatter::Csv => texts.map(|row| csv(&row)).collect(),
+            Formatter::PrettyTable => aligned(&texts.collect::<Vec<_>>()),
+        };
+        if !lines.is_empty() {
+            line(&lines.join("\n"));
+        }
+    }
+}
+
+fn json(columns: &[&str], rows: &[Vec<Value>]) -> Vec<String> {
+    let mut lines = vec!["[".to_owned()];
+    for (at, row) in rows.iter().enumerate() {
+        let pair = |(name, cell): (&&str, _)| format!("{}:{cell}", Value::from(*name));
+        let pairs = joined(columns.iter().zip(row).map(pair), ",");
+        lines.push(format!("{}{{{pairs}}}", if at == 0 { "" } else { "," }));
+    }
+    lines.push("]".to_owned());
+    lines
+}
+
+fn csv(row: &[String]) -> String {
+    joined(
+        row.iter()
+            .map(|cell| format!("\"{}\"", cell.replace('"', "\"\""))),
+        ",",
+    )
+}
+
+fn aligned(rows: &[Vec<String>]) -> Vec<String> {
+    let mut widths = vec![0; rows.first().map_or(0, Vec::len)];
+    for row in rows {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = cell.chars().count().clamp(*width, PADDED_MAX);
+        }
+    }
+    let padded = |(cell, width): (&String, &usize)| format!("{cell:width$}");
+    let line = |row: &Vec<String>| {
+        joined(row.iter().zip(&widths).map(padded), "  ")
+            .trim_end()
+            .to_owned()
+    };
+    rows.iter().map(line).collect()
+}
+
+pub(crate) fn joined(parts: impl Iterator<Item = String>, between: &str) -> String {
+    parts.collect::<Vec<_>>().join(between)
+}
+
+/// A reader that went away is no failure.
+pub(crate) fn line(text: &str) {
+    let _ = writeln!(std::io::stdout().lock(), "{text}");
+}
+
+/// What lies at a path such as `queue.name`; null where nothing does.
+pub(crate) fn field<'v>(value: &'v Value, path: &str) -> &'v Value {
+    path.split('.')
+        .try_fold(value, |value, name| value.get(name))
+        .unwrap_or(&Value::Null)
+}
+
+/// None of what is no list.
+pub(crate) fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// A text without its quotes, nothing for null, else JSON.
+pub(crate) fn text(value: &Value) -> String {
+    match value.as_str() {
+        Some(text) => text.to_owned(),
+        None if value.is_null() => String::new(),
+        None => value.to_string(),
+    }
+}
+
+/// Clients choose names: none of them is to make a column or a row, or to steer a terminal.
+pub(crate) fn escaped(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for character in text.chars() {
+        if character.is_control() {
+            shown.extend(character.escape_default());
+        } else {
+            shown.push(character);
+        }
+    }
+    shown
+}
+
+const PADDED_MAX: usize = 255;

@@ -1,0 +1,146 @@
+//! The verbs, a file for each family, and what they all have at hand.
+
+mod admin;
+mod checks;
+mod columns;
+mod lists;
+mod node;
+mod objects;
+mod settings;
+mod users;
+
+use std::io::Read as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use clap::Subcommand;
+use serde_json::Value;
+
+use crate::AskPassword;
+use crate::client::Client;
+use crate::error::{Error, Exit, Found as _};
+use crate::output::{Output, field, text};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    #[command(flatten)]
+    Lists(lists::Verb),
+    #[command(flatten)]
+    Users(users::Verb),
+    #[command(flatten)]
+    Settings(settings::Verb),
+    #[command(flatten)]
+    Objects(objects::Verb),
+    #[command(flatten)]
+    Node(node::Verb),
+    #[command(flatten)]
+    Checks(checks::Verb),
+    #[command(flatten)]
+    Admin(admin::Verb),
+    #[command(name = "stop", hide = true, aliases = [
+        "shutdown", "stop_app", "start_app", "reset", "force_reset", "force_boot", "join_cluster",
+        "forget_cluster_node", "eval",
+    ])]
+    Absent { words: Vec<String> },
+}
+
+impl Verb {
+    pub(crate) fn awaits_the_server(&self) -> bool {
+        matches!(self, Self::Node(node::Verb::AwaitStartup { .. }))
+    }
+
+    pub(crate) fn run(self, context: &Context) -> Result<(), Error> {
+        match self {
+            Self::Lists(verb) => verb.run(context),
+            Self::Users(verb) => verb.run(context),
+            Self::Settings(verb) => verb.run(context),
+            Self::Objects(verb) => verb.run(context),
+            Self::Node(verb) => verb.run(context),
+            Self::Checks(verb) => verb.run(context),
+            Self::Admin(verb) => verb.run(context),
+            Self::Absent { .. } => Err(absent()),
+        }
+    }
+}
+
+pub(crate) fn absent() -> Error {
+    Exit::Usage.because(
+        "this verb is about Erlang or a cluster, and Menzil is one process: SIGTERM or \
+         `systemctl stop menzil` stops it, `drain` and `revive` take it out of service and back",
+    )
+}
+
+pub(crate) struct Context {
+    pub(crate) client: Client,
+    pub(crate) output: Output,
+    pub(crate) vhost: Option<String>,
+    pub(crate) timeout: Duration,
+    pub(crate) ask_password: AskPassword,
+}
+
+impl Context {
+    /// A script that means another machine is not to change this one.
+    pub(crate) fn require_node(&self, wanted: &str) -> Result<(), Error> {
+        fn host(node: &str) -> Option<&str> {
+            node.split_once('@')?.1.split('.').next()
+        }
+        let own = text(field(&self.client.get(&["overview"])?, "node"));
+        if [None, Some("localhost"), host(&own)].contains(&host(wanted)) {
+            return Ok(());
+        }
+        Err(Exit::Unavailable.because(format!(
+            "this is {own:?}, not {wanted:?}: name another machine with --url"
+        )))
+    }
+
+    fn vhost(&self) -> &str {
+        self.vhost.as_deref().unwrap_or("/")
+    }
+
+    /// Such as `queue "orders" in vhost "/"`.
+    fn named(&self, kind: &str, name: &str) -> String {
+        format!("{kind} {name:?} in vhost {:?}", self.vhost())
+    }
+
+    fn user(&self, name: &str) -> Result<Value, Error> {
+        self.client
+            .get(&["users", name])
+            .or_missing(Exit::Data, &format!("user {name:?}"))
+    }
+
+    fn virtual_host(&self, name: &str) -> Result<Value, Error> {
+        self.client
+            .get(&["vhosts", name])
+            .or_missing(Exit::Data, &format!("vhost {name:?}"))
+    }
+}
+
+/// Asks until the answer is yes, or for that long. The last answer.
+pub(crate) fn poll(
+    patience: Duration,
+    mut is_done: impl FnMut() -> Result<bool, Error>,
+) -> Result<bool, Error> {
+    let began = Instant::now();
+    while !is_done()? {
+        if began.elapsed() >= patience {
+            return Ok(false);
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    Ok(true)
+}
+
+/// `-` is standard input.
+pub(crate) fn read_file(file: &Path) -> Result<Vec<u8>, Error> {
+    let read = if file == "-" {
+        let mut bytes = Vec::new();
+        std::io::stdin().read_to_end(&mut bytes).map(|_| bytes)
+    } else {
+        std::fs::read(file)
+    };
+    read.map_err(|error| Exit::Data.because(format!("{}: {error}", file.display())))
+}
+
+fn parse_json(text: &str) -> Result<Value, String> {
+    serde_json::from_str(text).map_err(|error| format!("it is no JSON: {error}"))
+}

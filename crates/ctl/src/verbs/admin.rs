@@ -1,0 +1,313 @@
+//! The verbs of rabbitmqadmin, whose words are the API's own fields: `declare queue name=orders`.
+
+use std::path::{Path, PathBuf};
+
+use base64ct::{Base64, Encoding as _};
+use clap::{Args, Subcommand};
+use serde_json::{Map, Value, json};
+
+use super::{Context, objects, parse_json, read_file};
+use crate::client::path;
+use crate::error::{Error, Exit};
+use crate::output::{field, items, line, text};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// rabbitmqadmin: list queues name messages
+    #[command(alias = "show")]
+    List {
+        #[arg(value_parser = LISTS.map(|(kind, ..)| kind))]
+        kind: String,
+        /// Fields of the API, such as `message_stats.publish`
+        columns: Vec<String>,
+    },
+    /// rabbitmqadmin: declare queue name=q
+    Declare(Object),
+    /// rabbitmqadmin: delete queue name=q
+    Delete(Object),
+    /// rabbitmqadmin: purge queue name=q
+    Purge {
+        #[arg(value_parser = ["queue"])]
+        kind: String,
+        #[command(flatten)]
+        fields: Fields,
+    },
+    /// rabbitmqadmin: close connection name=c
+    Close {
+        #[arg(value_parser = ["connection"])]
+        kind: String,
+        #[command(flatten)]
+        fields: Fields,
+    },
+    #[command(
+        about = "rabbitmqadmin: publish routing_key=q payload=x",
+        after_help = "Also exchange= and properties=JSON. Without payload= it is standard input."
+    )]
+    Publish(Fields),
+    /// rabbitmqadmin: get queue=q count=5
+    #[command(after_help = "Messages go back to their queue, unless ackmode=ack_requeue_false.")]
+    Get(Fields),
+    /// rabbitmqadmin: export FILE
+    Export { file: PathBuf },
+    /// rabbitmqadmin: import FILE
+    Import { file: PathBuf },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Object {
+    #[arg(value_parser = OBJECTS.map(|(kind, _)| kind))]
+    kind: String,
+    #[command(flatten)]
+    fields: Fields,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Fields {
+    /// Such as name=q durable=false arguments='{"x-max-length":5}'
+    #[arg(value_name = "FIELD=VALUE", value_parser = parse_field)]
+    pairs: Vec<(String, Value)>,
+}
+
+impl Verb {
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        let done = match self {
+            Self::List { kind, columns } => return list(context, &kind, &columns),
+            Self::Export { file } => return objects::export(context, &file),
+            Self::Import { file } => return objects::import(context, &file),
+            Self::Get(fields) => {
+                let usual = json!({"count": 1, "ackmode": "ack_requeue_true", "encoding": "auto"});
+                let got = fields.send(context, "POST", "queues/:vhost/:queue/get", &usual)?;
+                show(
+                    context,
+                    &got,
+                    &[],
+                    "routing_key exchange message_count payload payload_encoding redelivered",
+                );
+                return Ok(());
+            }
+            Self::Publish(fields) => publish(context, &fields)?.to_owned(),
+            Self::Declare(object) => object.declare(context)?,
+            Self::Delete(object) => object.delete(context)?,
+            Self::Purge { kind, fields } => {
+                fields.send(
+                    context,
+                    "DELETE",
+                    "queues/:vhost/:name/contents",
+                    &Value::Null,
+                )?;
+                format!("{kind} purged")
+            }
+            Self::Close { kind, fields } => {
+                fields.send(context, "DELETE", "connections/:name", &Value::Null)?;
+                format!("{kind} closed")
+            }
+        };
+        context.output.remark(&done);
+        Ok(())
+    }
+}
+
+impl Object {
+    fn declare(&self, context: &Context) -> Result<String, Error> {
+        let (method, usual) = match self.kind.as_str() {
+            "binding" => ("POST", json!({"destination_type": "q"})),
+            "queue" | "exchange" => ("PUT", json!({"durable": true})),
+            _ => ("PUT", Value::Null),
+        };
+        let template = self.template().trim_end_matches("/:properties_key");
+        self.fields.send(context, method, template, &usual)?;
+        Ok(format!("{} declared", self.kind))
+    }
+
+    fn delete(&self, context: &Context) -> Result<String, Error> {
+        let usual = (self.kind == "binding")
+            .then(|| json!({"destination_type": "q", "properties_key": "~"}));
+        self.fields.send(
+            context,
+            "DELETE",
+            self.template(),
+            &usual.unwrap_or_default(),
+        )?;
+        Ok(format!("{} deleted", self.kind))
+    }
+
+    fn template(&self) -> &'static str {
+        OBJECTS
+            .iter()
+            .find(|(kind, _)| *kind == self.kind)
+            .map_or("", |(_, template)| template)
+    }
+}
+
+impl Fields {
+    /// Fields that the template names, as `:field`, go into the path; the others are the body.
+    fn send(
+        &self,
+        context: &Context,
+        method: &str,
+        template: &str,
+        usual: &Value,
+    ) -> Result<Value, Error> {
+        let mut fields = usual.as_object().cloned().unwrap_or_default();
+        fields.extend(self.pairs.iter().cloned());
+        if let Some(kind) = fields.remove("queue_type")
+            && let Value::Object(arguments) = fields
+                .entry("arguments")
+                .or_insert_with(|| Map::new().into())
+        {
+            arguments.insert("x-queue-type".to_owned(), kind);
+        }
+        let mut parts = Vec::new();
+        for part in template.split('/') {
+            parts.push(
+                match part.strip_prefix(':').map(|key| (key, fields.remove(key))) {
+                    None => part.to_owned(),
+                    Some((_, Some(name))) => path(&[&text(&name)]),
+                    Some(("vhost", None)) => path(&[context.vhost()]),
+                    Some((key, None)) => {
+                        return Err(Exit::Usage.because(format!("{key}=... is missing")));
+                    }
+                },
+            );
+        }
+        let body = match (method, fields.keys().next()) {
+            ("DELETE", Some(key)) => {
+                return Err(Exit::Usage.because(format!("{key}=... has no meaning here")));
+            }
+            ("DELETE", None) => String::new(),
+            _ => Value::from(fields).to_string(),
+        };
+        context.client.send(
+            context.client.request(method, &parts.join("/")),
+            body.as_bytes(),
+        )
+    }
+}
+
+fn parse_field(word: &str) -> Result<(String, Value), String> {
+    let (key, value) = word.split_once('=').ok_or("write FIELD=VALUE")?;
+    let value = match (key, value) {
+        ("destination_type", "queue") => json!("q"),
+        ("destination_type", "exchange") => json!("e"),
+        ("exchange", "") => json!("amq.default"),
+        ("arguments" | "definition" | "properties" | "value" | "priority" | "count", _) => {
+            parse_json(value)?
+        }
+        ("durable" | "auto_delete" | "internal" | "tracing", _) => json!(
+            value
+                .to_lowercase()
+                .parse::<bool>()
+                .map_err(|_| "write true or false")?
+        ),
+        _ => json!(value),
+    };
+    Ok((key.to_owned(), value))
+}
+
+fn publish(context: &Context, fields: &Fields) -> Result<&'static str, Error> {
+    let (payload, encoding) = if fields.pairs.iter().any(|(key, _)| key == "payload") {
+        (String::new(), "string")
+    } else {
+        (Base64::encode_string(&read_file(Path::new("-"))?), "base64")
+    };
+    let usual = json!({
+        "exchange": "amq.default",
+        "properties": {},
+        "payload": payload,
+        "payload_encoding": encoding,
+    });
+    let said = fields.send(
+        context,
+        "POST",
+        "exchanges/:vhost/:exchange/publish",
+        &usual,
+    )?;
+    Ok(if field(&said, "routed") == true {
+        "Message published"
+    } else {
+        "Message published but NOT routed"
+    })
+}
+
+fn list(context: &Context, kind: &str, columns: &[String]) -> Result<(), Error> {
+    let usual = LISTS
+        .iter()
+        .find(|(own, _)| *own == kind)
+        .map_or("", |(_, usual)| usual);
+    let mut found = context.client.get(&[&kind.replace('_', "-")])?;
+    if let (Some(vhost), Some(all)) = (&context.vhost, found.as_array_mut()) {
+        all.retain(|one| {
+            one.get("vhost")
+                .or_else(|| one.pointer("/queue/vhost"))
+                .is_none_or(|own| own == vhost)
+        });
+    }
+    show(context, &found, columns, usual);
+    Ok(())
+}
+
+fn show(context: &Context, found: &Value, chosen: &[String], usual: &str) {
+    let columns: Vec<&str> = match chosen {
+        [] if context.output.is_json() => return line(&found.to_string()),
+        [] => usual.split(' ').collect(),
+        chosen => chosen.iter().map(String::as_str).collect(),
+    };
+    let objects = if found.is_array() {
+        items(found)
+    } else {
+        std::slice::from_ref(found)
+    };
+    let row = |object| {
+        columns
+            .iter()
+            .map(|column| field(object, column).clone())
+            .collect()
+    };
+    context
+        .output
+        .table(&columns, &objects.iter().map(row).collect::<Vec<_>>());
+}
+
+const OBJECTS: [(&str, &str); 10] = [
+    ("queue", "queues/:vhost/:name"),
+    ("exchange", "exchanges/:vhost/:name"),
+    (
+        "binding",
+        "bindings/:vhost/e/:source/:destination_type/:destination/:properties_key",
+    ),
+    ("vhost", "vhosts/:name"),
+    ("user", "users/:name"),
+    ("permission", "permissions/:vhost/:user"),
+    ("policy", "policies/:vhost/:name"),
+    ("operator_policy", "operator-policies/:vhost/:name"),
+    ("parameter", "parameters/:component/:vhost/:name"),
+    ("vhost_limit", "vhost-limits/:vhost/:name"),
+];
+
+/// With their usual columns.
+const LISTS: [(&str, &str); 15] = [
+    ("queues", "name messages"),
+    ("exchanges", "name type"),
+    ("bindings", "source destination routing_key"),
+    ("connections", "name user channels"),
+    ("channels", "name user"),
+    ("consumers", "queue.name consumer_tag prefetch_count"),
+    ("vhosts", "name messages"),
+    ("users", "name tags"),
+    ("permissions", "user vhost configure write read"),
+    (
+        "policies",
+        "vhost name apply-to definition pattern priority",
+    ),
+    (
+        "operator_policies",
+        "vhost name apply-to definition pattern priority",
+    ),
+    ("parameters", "vhost component name value"),
+    ("vhost_limits", "vhost value"),
+    ("nodes", "name type mem_used"),
+    (
+        "overview",
+        "rabbitmq_version cluster_name queue_totals.messages object_totals.queues",
+    ),
+];

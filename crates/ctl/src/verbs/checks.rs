@@ -1,0 +1,113 @@
+//! The checks of rabbitmq-diagnostics: exit code 0, or 69 and why.
+
+use std::io;
+use std::net::{TcpStream, ToSocketAddrs as _};
+
+use clap::Subcommand;
+use serde_json::json;
+
+use super::Context;
+use super::node::listeners;
+use crate::error::{Error, Exit};
+use crate::output::{field, text};
+
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(crate) enum Verb {
+    /// Fail unless the server answers
+    #[command(aliases = ["is_running", "node_health_check"])]
+    CheckRunning,
+    /// The same
+    Ping,
+    /// Fail if it is drained
+    CheckInService,
+    /// Fail if an alarm stands
+    CheckAlarms,
+    /// The same
+    CheckLocalAlarms,
+    /// Fail unless all virtual hosts run
+    CheckVirtualHosts,
+    /// Fail unless it listens on that port
+    CheckPortListener {
+        #[arg(value_name = "PORT")]
+        number: u16,
+    },
+    /// Fail unless it listens for that protocol
+    CheckProtocolListener { protocol: String },
+    /// Fail unless each port can be reached
+    CheckPortConnectivity {
+        /// The server's host, where it is not this one
+        #[arg(long, value_name = "HOST")]
+        address: Option<String>,
+    },
+    /// Fail if a certificate ends soon
+    CheckCertificateExpiration {
+        /// How many units are soon
+        #[arg(long, value_name = "N", default_value_t = 4)]
+        within: u32,
+        /// days, weeks, months or years
+        #[arg(long, default_value = "weeks")]
+        unit: String,
+    },
+}
+
+impl Verb {
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        let client = &context.client;
+        let health = |names: &[&str], passed| {
+            client
+                .get(&[&["health", "checks"], names].concat())
+                .map(|_| passed)
+        };
+        let passed = match self {
+            Self::CheckRunning => client
+                .get(&["whoami"])
+                .map(|_| "The server is fully booted and running"),
+            Self::Ping => client.get(&["whoami"]).map(|_| "Ping succeeded"),
+            Self::CheckInService => health(&["is-in-service"], "The server is in service"),
+            Self::CheckAlarms => health(&["alarms"], "The server reported no alarms"),
+            Self::CheckLocalAlarms => {
+                health(&["local-alarms"], "The server reported no local alarms")
+            }
+            Self::CheckVirtualHosts => health(&["virtual-hosts"], "All vhosts are running"),
+            Self::CheckPortListener { number } => health(
+                &["port-listener", &number.to_string()],
+                "A listener is on that port",
+            ),
+            Self::CheckProtocolListener { protocol } => health(
+                &["protocol-listener", &protocol],
+                "A listener has that protocol",
+            ),
+            Self::CheckPortConnectivity { address } => connect_to_all(context, address.as_deref())
+                .map(|()| "Successfully connected to all ports"),
+            Self::CheckCertificateExpiration { within, unit } => health(
+                &["certificate-expiration", &within.to_string(), &unit],
+                "No certificate ends within that time",
+            ),
+        }?;
+        context
+            .output
+            .result(&json!({"result": "ok"}), &[passed.to_owned()]);
+        Ok(())
+    }
+}
+
+fn connect_to_all(context: &Context, host: Option<&str>) -> Result<(), Error> {
+    for listener in listeners(&context.client.get(&["overview"])?) {
+        let interface = text(field(&listener, "interface"));
+        let host = host.unwrap_or(&interface);
+        let port: u16 = text(field(&listener, "port")).parse().unwrap_or_default();
+        let connected = (host, port).to_socket_addrs().and_then(|addresses| {
+            let mut outcome = Err(io::ErrorKind::AddrNotAvailable.into());
+            for address in addresses {
+                outcome =
+                    outcome.or_else(|_| TcpStream::connect_timeout(&address, context.timeout));
+            }
+            outcome
+        });
+        connected.map_err(|error| {
+            Exit::Unavailable.because(format!("port {port} of {host:?}: {error}"))
+        })?;
+    }
+    Ok(())
+}

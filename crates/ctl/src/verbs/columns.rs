@@ -1,0 +1,151 @@
+//! rabbitmqctl's columns, and where the API has them.
+
+use serde_json::{Value, json};
+
+use crate::error::{Error, Exit};
+use crate::output::{field, items, joined, text};
+
+/// Words `column`, or `column=path` where the API has another name for it.
+pub(super) struct Columns {
+    /// For who names none.
+    usual: &'static str,
+    others: &'static str,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Column {
+    pub(super) name: &'static str,
+    pub(super) path: &'static str,
+}
+
+impl Columns {
+    pub(super) const fn only(usual: &'static str) -> Self {
+        Self { usual, others: "" }
+    }
+
+    pub(super) fn choose(&self, names: &[String]) -> Result<Vec<Column>, Error> {
+        if names.is_empty() {
+            return Ok(each(self.usual).collect());
+        }
+        let find = |name: &String| {
+            let found = each(self.usual)
+                .chain(each(self.others))
+                .find(|column| column.name == name);
+            found.ok_or_else(|| {
+                Exit::Usage.because(format!("there is no column {name:?}\n{}", self.help()))
+            })
+        };
+        names
+            .iter()
+            .filter(|name| !name.is_empty())
+            .map(find)
+            .collect()
+    }
+
+    pub(super) fn help(&self) -> String {
+        let mut lines = Vec::new();
+        for (heading, words) in [("Usual columns:", self.usual), ("Others:", self.others)] {
+            let mut line = heading.to_owned();
+            for column in each(words) {
+                if line.len() + column.name.len() >= 80 {
+                    lines.push(std::mem::replace(&mut line, " ".to_owned()));
+                }
+                line.extend([" ", column.name]);
+            }
+            lines.extend((!words.is_empty()).then_some(line));
+        }
+        lines.join("\n")
+    }
+}
+
+fn each(words: &'static str) -> impl Iterator<Item = Column> {
+    words.split_whitespace().map(|word| {
+        let (name, path) = word.split_once('=').unwrap_or((word, word));
+        Column { name, path }
+    })
+}
+
+impl Column {
+    /// Scripts look for rabbitmqctl's very characters, Erlang's as they are.
+    pub(super) fn cell(self, object: &Value, is_json: bool) -> Value {
+        let value = field(object, self.path);
+        match (self.name, is_json) {
+            ("source_kind", _) => json!("exchange"),
+            _ if value.is_null() => json!(""),
+            ("definition" | "value" | "limits", _) => json!(value.to_string()),
+            ("arguments" | "client_properties", false) => json!(term(value)),
+            ("arguments" | "client_properties", true) => typed(value).1,
+            ("tags", false) => json!(format!("[{}]", joined(items(value).iter().map(text), ", "))),
+            _ => value.clone(),
+        }
+    }
+}
+
+/// A field table as `[{"x-max-length",5}]`.
+fn term(value: &Value) -> String {
+    let pair = |(key, value)| format!("{{{},{}}}", json!(key), term(value));
+    match value {
+        Value::Object(fields) => format!("[{}]", joined(fields.iter().map(pair), ",")),
+        Value::Array(items) => format!("[{}]", joined(items.iter().map(term), ",")),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => value.to_string(),
+    }
+}
+
+/// A field table as `[["x-max-length","long",5]]`.
+fn typed(value: &Value) -> (&'static str, Value) {
+    let triple = |(key, value)| {
+        let (kind, value) = typed(value);
+        json!([key, kind, value])
+    };
+    match value {
+        Value::Object(fields) => ("table", fields.iter().map(triple).collect()),
+        Value::Array(items) => (
+            "array",
+            items.iter().map(|item| json!(typed(item))).collect(),
+        ),
+        Value::Null => ("void", Value::Null),
+        Value::Bool(_) => ("bool", value.clone()),
+        Value::Number(number) if number.is_f64() => ("double", value.clone()),
+        Value::Number(_) => ("long", value.clone()),
+        Value::String(_) => ("longstr", value.clone()),
+    }
+}
+
+pub(super) const QUEUES: Columns = Columns {
+    usual: "name messages",
+    others: "type state durable auto_delete exclusive arguments policy operator_policy \
+             effective_policy_definition messages_ready messages_unacknowledged message_bytes \
+             message_bytes_ready head_message_timestamp consumers consumer_utilisation memory \
+             exclusive_consumer_tag owner_pid=owner_pid_details.name",
+};
+pub(super) const EXCHANGES: Columns = Columns {
+    usual: "name type",
+    others: "durable auto_delete internal arguments policy",
+};
+pub(super) const BINDINGS: Columns = Columns::only(
+    "source_name=source source_kind=source destination_name=destination \
+     destination_kind=destination_type routing_key arguments",
+);
+pub(super) const CONNECTIONS: Columns = Columns {
+    usual: "user peer_host peer_port state",
+    others: "pid=name name vhost host port protocol auth_mechanism channels channel_max frame_max \
+             timeout client_properties connected_at recv_oct send_oct ssl ssl_protocol \
+             ssl_key_exchange ssl_cipher ssl_hash peer_cert_subject peer_cert_issuer \
+             peer_cert_validity",
+};
+pub(super) const CHANNELS: Columns = Columns {
+    usual: "pid=name user consumer_count messages_unacknowledged",
+    others: "name connection=connection_details.name number vhost state transactional confirm \
+             messages_uncommitted acks_uncommitted messages_unconfirmed prefetch_count",
+};
+pub(super) const CONSUMERS: Columns = Columns {
+    usual: "queue_name=queue.name channel_pid=channel_details.name consumer_tag ack_required \
+            prefetch_count active arguments",
+    others: "activity_status",
+};
+pub(super) const VHOSTS: Columns = Columns {
+    usual: "name",
+    others: "description tags default_queue_type tracing",
+};
+pub(super) const POLICIES: Columns =
+    Columns::only("vhost name pattern apply-to definition priority");

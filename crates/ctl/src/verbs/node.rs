@@ -1,0 +1,235 @@
+//! The server as a whole: how it is, its watermarks, and maintenance.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::{Context, parse_json, poll};
+use crate::error::{Error, Exit};
+use crate::output::{field, items, joined, text};
+
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(crate) enum Verb {
+    /// How the server is
+    #[command(alias = "cluster_status")]
+    Status,
+    /// Where it listens
+    Listeners,
+    /// Which alarms stand
+    Alarms,
+    /// Its version
+    #[command(alias = "version")]
+    ServerVersion,
+    /// Wait until it answers
+    #[command(alias = "wait")]
+    AwaitStartup {
+        /// Of `rabbitmqctl wait`; not read.
+        #[arg(hide = true)]
+        pid_file: Option<String>,
+    },
+    /// Refuse new clients, send the others away
+    ///
+    /// Ends when no client is left. It holds until `revive`, or a restart.
+    Drain {
+        /// So long clients may go on, and leave by themselves
+        #[arg(long, value_name = "SECONDS", default_value_t = 0)]
+        grace: u64,
+    },
+    /// Serve clients again
+    Revive,
+    /// Memory at which publishers wait
+    SetVmMemoryHighWatermark {
+        /// A share such as 0.6, or `absolute 2GiB`; until a restart
+        #[arg(required = true, num_args = 1..=2)]
+        limit: Vec<String>,
+    },
+    /// Free space at which publishers wait
+    SetDiskFreeLimit {
+        /// A size such as 2GB, or `mem_relative 1.5`; until a restart
+        #[arg(required = true, num_args = 1..=2)]
+        limit: Vec<String>,
+    },
+}
+
+impl Verb {
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        let Context { client, output, .. } = context;
+        match self {
+            Self::Status => status(context)?,
+            Self::Listeners => {
+                let listeners = listeners(&client.get(&["overview"])?);
+                let lines: Vec<_> = listeners.iter().map(listener_line).collect();
+                output.result(&json!({"result": "ok", "listeners": listeners}), &lines);
+            }
+            Self::Alarms => {
+                let alarms = alarms(&overview_and_node(context)?.1);
+                output.result(
+                    &json!({"result": "ok", "alarms": alarms}),
+                    &[alarms_line(&alarms)],
+                );
+            }
+            Self::ServerVersion => {
+                let version = text(field(&client.get(&["overview"])?, "product_version"));
+                output.result(&json!({"result": "ok", "value": version}), &[version]);
+            }
+            Self::AwaitStartup { .. } => {}
+            Self::Drain { grace } => drain(context, Duration::from_secs(grace))?,
+            Self::Revive => {
+                output.banner("Serving clients again");
+                client.delete(&["maintenance"])?;
+            }
+            Self::SetVmMemoryHighWatermark { limit } => {
+                let is_share = |word: &str| word.parse().is_ok_and(|share: f64| share <= 1.0);
+                let limit = match limit.as_slice() {
+                    [share] if is_share(share) => amount(share),
+                    [word, size] if word == "absolute" => amount(size),
+                    _ => {
+                        return Err(
+                            Exit::Usage.because("write a share up to 1, or `absolute SIZE`")
+                        );
+                    }
+                };
+                output.banner(&format!("Setting memory threshold to {limit}"));
+                client.put(&["watermarks"], &json!({"memory_high_watermark": limit}))?;
+            }
+            Self::SetDiskFreeLimit { limit } => {
+                let limit = match limit.as_slice() {
+                    [size] => amount(size),
+                    [word, share] if word == "mem_relative" => json!({word: amount(share)}),
+                    _ => return Err(Exit::Usage.because("write a size, or `mem_relative SHARE`")),
+                };
+                output.banner(&format!("Setting disk free limit to {limit}"));
+                client.put(&["watermarks"], &json!({"disk_free_limit": limit}))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A number, or a text with a unit.
+fn amount(word: &str) -> Value {
+    parse_json(word).unwrap_or_else(|_| json!(word))
+}
+
+fn drain(context: &Context, grace: Duration) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    let are_gone = || Ok(field(&client.get(&["maintenance"])?, "connections") == 0);
+    output.banner("Refusing new clients");
+    client.put(&["maintenance"], &json!({"close_connections": false}))?;
+    poll(grace, are_gone)?;
+    output.banner("Closing connections");
+    client.put(&["maintenance"], &json!({"close_connections": true}))?;
+    if !poll(context.timeout, are_gone)? {
+        return Err(Exit::Timeout.because("connections are still closing; the drain goes on"));
+    }
+    output.remark("Drained. `revive` or a restart ends that.");
+    Ok(())
+}
+
+fn overview_and_node(context: &Context) -> Result<(Value, Value), Error> {
+    let overview = context.client.get(&["overview"])?;
+    let node = context
+        .client
+        .get(&["nodes", &text(field(&overview, "node"))])?;
+    Ok((overview, node))
+}
+
+fn status(context: &Context) -> Result<(), Error> {
+    let (overview, node) = overview_and_node(context)?;
+    let (alarms, listeners) = (alarms(&node), listeners(&overview));
+    let status = json!({
+        "node": field(&node, "name"),
+        "product_name": field(&overview, "product_name"),
+        "product_version": field(&overview, "product_version"),
+        "rabbitmq_version": field(&overview, "rabbitmq_version"),
+        "pid": amount(&text(field(&node, "os_pid"))),
+        "uptime": field(&node, "uptime").as_u64().map(|ms| ms / 1000),
+        "is_under_maintenance": field(&node, "being_drained"),
+        "memory": {"total": {"rss": field(&node, "mem_used")}},
+        "vm_memory_high_watermark_limit": field(&node, "mem_limit"),
+        "disk_free": field(&node, "disk_free"),
+        "disk_free_limit": field(&node, "disk_free_limit"),
+        "totals": {
+            "connection_count": field(&overview, "object_totals.connections"),
+            "queue_count": field(&overview, "object_totals.queues"),
+            "message_count": field(&overview, "queue_totals.messages"),
+        },
+        "alarms": alarms,
+        "listeners": listeners,
+    });
+    let word = |path| text(field(&status, path));
+    let size = |path| {
+        field(&status, path)
+            .as_u64()
+            .map_or_else(|| "?".to_owned(), |bytes| format!("{} MiB", bytes >> 20))
+    };
+    let mut lines = vec![
+        format!(
+            "{} version: {}",
+            word("product_name"),
+            word("product_version")
+        ),
+        format!("OS PID: {}", word("pid")),
+        format!("Uptime (seconds): {}", word("uptime")),
+        format!("Is under maintenance?: {}", word("is_under_maintenance")),
+        alarms_line(&alarms),
+        format!(
+            "Memory used: {}, watermark {}",
+            size("memory.total.rss"),
+            size("vm_memory_high_watermark_limit")
+        ),
+        format!(
+            "Free disk space: {}, watermark {}",
+            size("disk_free"),
+            size("disk_free_limit")
+        ),
+        format!("Connection count: {}", word("totals.connection_count")),
+        format!("Queue count: {}", word("totals.queue_count")),
+        format!("Message count: {}", word("totals.message_count")),
+    ];
+    lines.extend(listeners.iter().map(listener_line));
+    context
+        .output
+        .banner(&format!("Status of node {}", word("node")));
+    context.output.result(&status, &lines);
+    Ok(())
+}
+
+pub(super) fn listeners(overview: &Value) -> Vec<Value> {
+    let listener = |one| {
+        let [interface, port, protocol] =
+            ["ip_address", "port", "protocol"].map(|key| field(one, key));
+        json!({"interface": interface, "port": port, "protocol": protocol})
+    };
+    items(field(overview, "listeners"))
+        .iter()
+        .map(listener)
+        .collect()
+}
+
+fn listener_line(listener: &Value) -> String {
+    let [interface, port, protocol] =
+        ["interface", "port", "protocol"].map(|key| text(field(listener, key)));
+    format!("Interface: {interface}, port: {port}, protocol: {protocol}")
+}
+
+fn alarms(node: &Value) -> Vec<Value> {
+    let all = [("mem_alarm", "memory"), ("disk_free_alarm", "disk")].into_iter();
+    let raised = all.filter(|(key, _)| field(node, key) == true);
+    raised
+        .map(|(_, resource)| json!({"type": "resource_limit", "resource": resource}))
+        .collect()
+}
+
+fn alarms_line(alarms: &[Value]) -> String {
+    let names = joined(
+        alarms.iter().map(|alarm| text(field(alarm, "resource"))),
+        ", ",
+    );
+    format!(
+        "Alarms: {}",
+        if alarms.is_empty() { "(none)" } else { &names }
+    )
+}

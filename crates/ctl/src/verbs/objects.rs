@@ -1,0 +1,212 @@
+//! Queues, connections and definitions.
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Subcommand;
+use serde_json::Value;
+
+use super::{Context, read_file};
+use crate::client::path;
+use crate::error::{Error, Exit, Found as _};
+use crate::output::{field, items, text};
+
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(crate) enum Verb {
+    /// Drop the messages that wait in a queue
+    PurgeQueue { queue: String },
+    /// Delete a queue
+    DeleteQueue {
+        queue: String,
+        /// Only if it has no messages
+        #[arg(long = "if-empty")]
+        if_empty: bool,
+        /// Only if it has no consumers
+        #[arg(long = "if-unused")]
+        if_unused: bool,
+    },
+    /// Publish captured messages again
+    ///
+    /// For the queue behind an alternate exchange, once the bindings are mended: each
+    /// message goes to the exchange that it was published to, with its routing key.
+    /// What still reaches no queue stays, and the exit code is 65.
+    #[command(verbatim_doc_comment)]
+    ReplayQueue {
+        queue: String,
+        /// So many at most [default: all that are there]
+        #[arg(long, value_name = "N")]
+        count: Option<u64>,
+    },
+    /// Close a connection
+    CloseConnection {
+        /// As in `list_connections name`
+        name: String,
+        /// What its client is told
+        reason: String,
+    },
+    /// Close those of a virtual host
+    CloseAllConnections {
+        /// What their clients are told
+        reason: String,
+        /// Of all virtual hosts
+        #[arg(long)]
+        global: bool,
+        /// So many at most; 0 is all
+        #[arg(long, value_name = "N", default_value_t = 0)]
+        limit: usize,
+        /// Milliseconds between two
+        #[arg(long = "per-connection-delay", value_name = "MS", default_value_t = 0)]
+        delay_ms: u64,
+    },
+    /// Close those of a user
+    CloseAllUserConnections { user: String, reason: String },
+    /// Write all but the messages as JSON
+    ExportDefinitions {
+        /// - is standard output
+        file: PathBuf,
+    },
+    /// Read such a file, all of it or nothing
+    ImportDefinitions {
+        /// - is standard input
+        #[arg(default_value = "-")]
+        file: PathBuf,
+    },
+}
+
+impl Verb {
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        let Context { client, output, .. } = context;
+        let vhost = context.vhost();
+        match self {
+            Self::PurgeQueue { queue } => {
+                let what = context.named("queue", &queue);
+                output.banner(&format!("Purging {what}"));
+                client
+                    .delete(&["queues", vhost, &queue, "contents"])
+                    .or_missing(Exit::Data, &what)
+            }
+            Self::DeleteQueue {
+                queue,
+                if_empty,
+                if_unused,
+            } => {
+                let (what, path) = (
+                    context.named("queue", &queue),
+                    path(&["queues", vhost, &queue]),
+                );
+                output.banner(&format!("Deleting {what}"));
+                let path = format!("{path}?if-empty={if_empty}&if-unused={if_unused}");
+                client
+                    .send(client.request("DELETE", &path), &[])
+                    .map(drop)
+                    .or_missing(Exit::Usage, &what)
+            }
+            Self::ReplayQueue { queue, count } => replay(context, &queue, count),
+            Self::CloseConnection { name, reason } => {
+                output.banner(&format!("Closing connection {name:?}"));
+                close(context, &["connections", &name], &reason)
+                    .or_missing(Exit::Data, &format!("connection {name:?}"))
+            }
+            Self::CloseAllConnections {
+                reason,
+                global,
+                limit,
+                delay_ms,
+            } => {
+                let open = if global {
+                    client.get(&["connections"])?
+                } else {
+                    client.get(&["vhosts", vhost, "connections"])?
+                };
+                let open = items(&open)
+                    .iter()
+                    .take(if limit == 0 { usize::MAX } else { limit });
+                output.banner(&format!("Closing {} connections", open.len()));
+                for connection in open {
+                    let name = text(field(connection, "name"));
+                    close(context, &["connections", &name], &reason).found()?;
+                    std::thread::sleep(Duration::from_millis(delay_ms));
+                }
+                Ok(())
+            }
+            Self::CloseAllUserConnections { user, reason } => {
+                output.banner(&format!("Closing connections of user {user:?}"));
+                close(context, &["connections", "username", &user], &reason)
+            }
+            Self::ExportDefinitions { file } => export(context, &file),
+            Self::ImportDefinitions { file } => import(context, &file),
+        }
+    }
+}
+
+fn close(context: &Context, names: &[&str], reason: &str) -> Result<(), Error> {
+    let request = context.client.request("DELETE", &path(names));
+    context
+        .client
+        .send(request.header("x-reason", reason), &[])
+        .map(drop)
+}
+
+fn replay(context: &Context, queue: &str, count: Option<u64>) -> Result<(), Error> {
+    let what = context.named("queue", queue);
+    context.output.banner(&format!("Replaying {what}"));
+    let body: Value = count.map(|count| ("count", count)).into_iter().collect();
+    let done = context
+        .client
+        .post(&["queues", context.vhost(), queue, "replay"], &body)
+        .or_missing(Exit::Data, &what)?;
+    let [replayed, unroutable, remaining] =
+        ["replayed", "unroutable", "remaining"].map(|key| field(&done, key));
+    context
+        .output
+        .result(&done, &[format!("{replayed} replayed, {remaining} remain")]);
+    if unroutable == 0 {
+        return Ok(());
+    }
+    Err(Exit::Data.because(format!(
+        "{unroutable} still reach no queue and stay; `menzil explain route` says why"
+    )))
+}
+
+/// Of one virtual host only where one is named.
+fn definitions(context: &Context) -> String {
+    let mut names = vec!["definitions"];
+    names.extend(context.vhost.as_deref());
+    path(&names)
+}
+
+/// The server's very bytes. They have hashes of passwords, so a new file is its owner's alone.
+pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
+    let whole = io::read_to_string(context.client.stream(&definitions(context))?);
+    let whole = whole.map_err(|error| Exit::Unavailable.because(error))?;
+    let written = if file == "-" {
+        writeln!(io::stdout(), "{whole}")
+    } else {
+        context
+            .output
+            .banner(&format!("Exporting definitions to {}", file.display()));
+        let opened = File::options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(file);
+        opened.and_then(|mut opened| writeln!(opened, "{whole}"))
+    };
+    written.map_err(|error| Exit::Data.because(format!("{}: {error}", file.display())))
+}
+
+pub(super) fn import(context: &Context, file: &Path) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    output.banner(&format!("Importing definitions from {}", file.display()));
+    client
+        .send(
+            client.request("POST", &definitions(context)),
+            &read_file(file)?,
+        )
+        .map(drop)
+}

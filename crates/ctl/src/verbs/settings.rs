@@ -1,0 +1,284 @@
+//! Virtual hosts, policies, limits and parameters.
+
+use clap::{Args, Subcommand};
+use serde_json::{Map, Value, json};
+
+use super::lists::limits_of;
+use super::{Context, parse_json};
+use crate::error::{Error, Exit, Found as _};
+
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(crate) enum Verb {
+    /// Add a virtual host, unless it is there
+    AddVhost(Metadata),
+    /// Change what is said of a virtual host
+    UpdateVhostMetadata(Metadata),
+    /// Delete a virtual host with all in it
+    DeleteVhost { name: String },
+    /// Copy messages to amq.rabbitmq.trace
+    TraceOn,
+    /// End that
+    TraceOff,
+    /// Set a policy
+    SetPolicy(Policy),
+    /// Clear a policy
+    ClearPolicy { name: String },
+    /// Set a policy that bounds the others
+    SetOperatorPolicy(Policy),
+    /// Clear such a policy
+    ClearOperatorPolicy { name: String },
+    /// Replace the limits of a virtual host
+    SetVhostLimits {
+        /// Such as '{"max-connections": 100, "max-queues": 1000}'
+        #[arg(value_parser = parse_limits)]
+        definition: Map<String, Value>,
+    },
+    /// Clear them all
+    ClearVhostLimits,
+    /// Set limits of a user
+    SetUserLimits {
+        user: String,
+        /// Such as '{"max-connections": 10, "max-channels": 100}'
+        #[arg(value_parser = parse_limits)]
+        definition: Map<String, Value>,
+    },
+    /// Clear one of them, or all
+    ClearUserLimits {
+        user: String,
+        #[arg(value_parser = ["max-connections", "max-channels", "all"])]
+        limit: String,
+    },
+    /// Set a parameter of a virtual host
+    SetParameter {
+        component: String,
+        name: String,
+        /// JSON
+        #[arg(value_parser = parse_json)]
+        value: Value,
+    },
+    /// Clear it
+    ClearParameter { component: String, name: String },
+    /// Set a parameter of the server
+    SetGlobalParameter {
+        name: String,
+        /// JSON
+        #[arg(value_parser = parse_json)]
+        value: Value,
+    },
+    /// Clear it
+    ClearGlobalParameter { name: String },
+    /// Set the name that clients are told
+    SetClusterName { name: String },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Metadata {
+    name: String,
+    /// What it is for
+    #[arg(long, value_name = "TEXT")]
+    description: Option<String>,
+    /// Words with commas between
+    #[arg(long)]
+    tags: Option<String>,
+    /// Of queues that name none
+    #[arg(long, value_name = "TYPE")]
+    default_queue_type: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Policy {
+    /// It takes the place of the one of that name
+    name: String,
+    /// Regular expression that names match
+    pattern: String,
+    /// A JSON object, such as '{"max-length": 1000}'
+    #[arg(value_parser = parse_json)]
+    definition: Value,
+    /// The highest one that matches applies
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 0,
+        allow_negative_numbers = true
+    )]
+    priority: i64,
+    #[arg(
+        long,
+        value_name = "KIND",
+        help = "all, exchanges, queues, classic_queues, quorum_queues"
+    )]
+    apply_to: Option<String>,
+}
+
+impl Verb {
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        let Context { client, output, .. } = context;
+        let vhost = context.vhost();
+        let clear = |what: String, names: &[&str]| {
+            output.banner(&format!("Clearing {what}"));
+            client.delete(names).or_missing(Exit::Unavailable, &what)
+        };
+        match self {
+            Self::AddVhost(metadata) => {
+                output.banner(&format!("Adding vhost {:?}", metadata.name));
+                match context.virtual_host(&metadata.name).found()? {
+                    Some(_) => Ok(()),
+                    None => client.put(&["vhosts", &metadata.name], &metadata.given()),
+                }
+            }
+            Self::UpdateVhostMetadata(metadata) => {
+                update(context, &metadata.name, &metadata.given())
+            }
+            Self::DeleteVhost { name } => {
+                output.banner(&format!("Deleting vhost {name:?}"));
+                client
+                    .delete(&["vhosts", &name])
+                    .or_missing(Exit::Data, &format!("vhost {name:?}"))
+            }
+            Self::TraceOn => update(context, vhost, &json!({"tracing": true})),
+            Self::TraceOff => update(context, vhost, &json!({"tracing": false})),
+            Self::SetPolicy(policy) => policy.set(context, "policies", "all"),
+            Self::SetOperatorPolicy(policy) => policy.set(context, "operator-policies", "queues"),
+            Self::ClearPolicy { name } => {
+                clear(context.named("policy", &name), &["policies", vhost, &name])
+            }
+            Self::ClearOperatorPolicy { name } => clear(
+                context.named("operator policy", &name),
+                &["operator-policies", vhost, &name],
+            ),
+            Self::SetVhostLimits { definition } => {
+                change_limits(context, ("vhost", vhost), &definition, "all")
+            }
+            Self::ClearVhostLimits => change_limits(context, ("vhost", vhost), &Map::new(), "all"),
+            Self::SetUserLimits { user, definition } => {
+                change_limits(context, ("user", &user), &definition, "none")
+            }
+            Self::ClearUserLimits { user, limit } => {
+                change_limits(context, ("user", &user), &Map::new(), &limit)
+            }
+            Self::SetParameter {
+                component,
+                name,
+                value,
+            } => {
+                output.banner(&format!("Setting {}", context.named("parameter", &name)));
+                client.put(
+                    &["parameters", &component, vhost, &name],
+                    &json!({"value": value}),
+                )
+            }
+            Self::ClearParameter { component, name } => clear(
+                context.named("parameter", &name),
+                &["parameters", &component, vhost, &name],
+            ),
+            Self::SetGlobalParameter { name, value } => {
+                output.banner(&format!("Setting global parameter {name:?}"));
+                client.put(&["global-parameters", &name], &json!({"value": value}))
+            }
+            Self::ClearGlobalParameter { name } => clear(
+                format!("global parameter {name:?}"),
+                &["global-parameters", &name],
+            ),
+            Self::SetClusterName { name } => {
+                output.banner(&format!("Setting cluster name to {name}"));
+                client.put(&["cluster-name"], &json!({"name": name}))
+            }
+        }
+    }
+}
+
+impl Metadata {
+    fn given(&self) -> Value {
+        let all = [
+            ("description", &self.description),
+            ("tags", &self.tags),
+            ("default_queue_type", &self.default_queue_type),
+        ];
+        all.into_iter()
+            .filter_map(|(key, text)| Some((key, text.clone()?)))
+            .collect()
+    }
+}
+
+impl Policy {
+    fn set(&self, context: &Context, kind: &str, apply_to: &str) -> Result<(), Error> {
+        let Self {
+            name,
+            pattern,
+            definition,
+            priority,
+            ..
+        } = self;
+        let vhost = context.vhost();
+        context.output.banner(&format!(
+            "Setting policy {name:?} for pattern \"{pattern}\" to \"{definition}\" with priority \
+             \"{priority}\" for vhost {vhost:?}"
+        ));
+        let body = json!({
+            "pattern": pattern,
+            "definition": definition,
+            "priority": priority,
+            "apply-to": self.apply_to.as_deref().unwrap_or(apply_to),
+        });
+        context
+            .client
+            .put(&[kind, vhost, name], &body)
+            .or_missing(Exit::Data, &format!("vhost {vhost:?}"))
+    }
+}
+
+/// What is not among the changes stays as it is.
+fn update(context: &Context, vhost: &str, changes: &Value) -> Result<(), Error> {
+    context
+        .output
+        .banner(&format!("Updating vhost {vhost:?} with {changes}"));
+    let before = context.virtual_host(vhost)?;
+    let keys = ["description", "tags", "default_queue_type", "tracing"];
+    let pair = |key| Some((key, changes.get(key).or_else(|| before.get(key))?.clone()));
+    context.client.put(
+        &["vhosts", vhost],
+        &keys.into_iter().filter_map(pair).collect(),
+    )
+}
+
+/// Sets the `new` ones; of the others the one named by `cleared` goes, or `all`.
+fn change_limits(
+    context: &Context,
+    (owner, name): (&str, &str),
+    new: &Map<String, Value>,
+    cleared: &str,
+) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    output.banner(&format!("Changing limits for {owner} {name:?}"));
+    let (kind, before) = (format!("{owner}-limits"), limits_of(context, owner, name)?);
+    let known = [
+        "max-connections",
+        if owner == "user" {
+            "max-channels"
+        } else {
+            "max-queues"
+        },
+    ];
+    // Each is a request of its own, and a mistake is to leave none half done.
+    if let Some(limit) = new.keys().find(|limit| !known.contains(&limit.as_str())) {
+        return Err(Exit::Refused.because(format!(
+            "a {owner} has no limit {limit:?}, but {}",
+            known.join(" and ")
+        )));
+    }
+    for limit in known {
+        if let Some(value) = new.get(limit) {
+            client.put(&[&kind, name, limit], &json!({"value": value}))?;
+        } else if before.get(limit).is_some() && ["all", limit].contains(&cleared) {
+            client.delete(&[&kind, name, limit])?;
+        }
+    }
+    Ok(())
+}
+
+fn parse_limits(text: &str) -> Result<Map<String, Value>, String> {
+    let limits = parse_json(text)?.as_object().cloned();
+    let limits = limits.filter(|limits| limits.values().all(Value::is_i64));
+    limits.ok_or_else(|| "it is to be an object of whole numbers".to_owned())
+}

@@ -1,0 +1,208 @@
+//! Users, and what they may do.
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use super::Context;
+use crate::error::{Error, Exit, Found as _};
+use crate::output::{field, items, text};
+
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(crate) enum Verb {
+    /// Add a user, who may do nothing yet
+    AddUser {
+        #[command(flatten)]
+        login: Login,
+        /// PASSWORD is RabbitMQ's SHA-256 hash of it
+        #[arg(long = "pre-hashed-password")]
+        is_hashed: bool,
+    },
+    /// Delete a user, and close its connections
+    DeleteUser { user: String },
+    /// Give a user another password
+    ChangePassword(Login),
+    /// Let no password work for a user
+    ClearPassword { user: String },
+    /// Check a user's password
+    AuthenticateUser(Login),
+    /// Replace a user's tags
+    SetUserTags {
+        user: String,
+        /// administrator, monitoring, policymaker, management
+        tags: Vec<String>,
+    },
+    /// Let a user into a virtual host
+    SetPermissions(Permissions),
+    /// The same for all that there are now
+    SetPermissionsGlobally(Permissions),
+    /// Keep a user out of a virtual host
+    ClearPermissions { user: String },
+    /// Bound a user's routing keys
+    SetTopicPermissions {
+        user: String,
+        /// A topic exchange
+        exchange: String,
+        /// Regular expression: keys to publish with
+        write: String,
+        /// Regular expression: keys to bind with
+        read: String,
+    },
+    /// Lift that, of one exchange or of all
+    ClearTopicPermissions {
+        user: String,
+        exchange: Option<String>,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Login {
+    user: String,
+    /// Asked for, or read from standard input, if left out
+    #[arg(value_name = "PASSWORD")]
+    secret: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Permissions {
+    user: String,
+    /// Regular expression: names to declare and delete
+    configure: String,
+    /// Regular expression: names to publish to
+    write: String,
+    /// Regular expression: names to consume from
+    read: String,
+}
+
+impl Verb {
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        let Context { client, output, .. } = context;
+        let vhost = context.vhost();
+        match self {
+            Self::AddUser { login, is_hashed } => login.add(context, is_hashed),
+            Self::DeleteUser { user } => {
+                output.banner(&format!("Deleting user {user:?}"));
+                client.delete(&["users", &user]).found().map(drop)
+            }
+            Self::ChangePassword(login) => {
+                output.banner(&format!("Changing password for user {:?}", login.user));
+                set_secret(context, &login.user, "password", &login.password(context)?)
+            }
+            Self::ClearPassword { user } => {
+                output.banner(&format!("Clearing password for user {user:?}"));
+                set_secret(context, &user, "password_hash", "")
+            }
+            Self::AuthenticateUser(login) => login.authenticate(context),
+            Self::SetUserTags { user, tags } => {
+                output.banner(&format!(
+                    "Setting tags for user {user:?} to [{}]",
+                    tags.join(", ")
+                ));
+                let before = context.user(&user)?;
+                let body = json!({
+                    "tags": tags.join(","),
+                    "password_hash": field(&before, "password_hash"),
+                    "hashing_algorithm": field(&before, "hashing_algorithm"),
+                });
+                client.put(&["users", &user], &body)
+            }
+            Self::SetPermissions(permissions) => permissions.set(context, vhost),
+            Self::SetPermissionsGlobally(permissions) => {
+                let set = |vhost: &Value| permissions.set(context, &text(field(vhost, "name")));
+                items(&client.get(&["vhosts"])?).iter().try_for_each(set)
+            }
+            Self::ClearPermissions { user } => {
+                begin(context, "Clearing permissions", &user, vhost)?;
+                client
+                    .delete(&["permissions", vhost, &user])
+                    .found()
+                    .map(drop)
+            }
+            Self::SetTopicPermissions {
+                user,
+                exchange,
+                write,
+                read,
+            } => {
+                begin(context, "Setting topic permissions", &user, vhost)?;
+                let body = json!({"exchange": exchange, "write": write, "read": read});
+                client.put(&["topic-permissions", vhost, &user], &body)
+            }
+            Self::ClearTopicPermissions { user, exchange } => {
+                begin(context, "Clearing topic permissions", &user, vhost)?;
+                let mut names = vec!["topic-permissions", vhost, &user];
+                names.extend(exchange.as_deref());
+                client.delete(&names).found().map(drop)
+            }
+        }
+    }
+}
+
+impl Login {
+    fn password(&self, context: &Context) -> Result<String, Error> {
+        let password = self.secret.clone().map_or_else(context.ask_password, Ok);
+        password.map_err(|why| Exit::Usage.because(why))
+    }
+
+    fn add(&self, context: &Context, is_hashed: bool) -> Result<(), Error> {
+        let user = &self.user;
+        context.output.banner(&format!("Adding user {user:?}"));
+        let key = if is_hashed {
+            "password_hash"
+        } else {
+            "password"
+        };
+        let body = json!({key: self.password(context)?, "tags": ""});
+        if context.user(user).found()?.is_some() {
+            return Err(Exit::Refused.because(format!("User {user:?} already exists")));
+        }
+        context.client.put(&["users", user], &body)?;
+        context
+            .output
+            .remark("Done. `set_permissions` lets the user into a virtual host.");
+        Ok(())
+    }
+
+    fn authenticate(&self, context: &Context) -> Result<(), Error> {
+        let user = &self.user;
+        context
+            .output
+            .banner(&format!("Authenticating user {user:?}"));
+        let body = json!({"username": user, "password": self.password(context)?});
+        let verdict = context.client.post(&["auth", "verify"], &body)?;
+        if field(&verdict, "authenticated") != true {
+            let reason = text(field(&verdict, "reason"));
+            return Err(
+                Exit::Data.because(format!("failed to authenticate user {user:?}: {reason}"))
+            );
+        }
+        context
+            .output
+            .result(&json!({"result": "ok"}), &["Success".to_owned()]);
+        Ok(())
+    }
+}
+
+impl Permissions {
+    fn set(&self, context: &Context, vhost: &str) -> Result<(), Error> {
+        begin(context, "Setting permissions", &self.user, vhost)?;
+        let body = json!({"configure": self.configure, "write": self.write, "read": self.read});
+        context
+            .client
+            .put(&["permissions", vhost, &self.user], &body)
+    }
+}
+
+/// The API does not say which of the two is missing.
+fn begin(context: &Context, doing: &str, user: &str, vhost: &str) -> Result<(), Error> {
+    context
+        .output
+        .banner(&format!("{doing} for user {user:?} in vhost {vhost:?}"));
+    context.user(user)?;
+    context.virtual_host(vhost).map(drop)
+}
+
+fn set_secret(context: &Context, user: &str, key: &str, secret: &str) -> Result<(), Error> {
+    let body = json!({key: secret, "tags": field(&context.user(user)?, "tags")});
+    context.client.put(&["users", user], &body)
+}

@@ -1,0 +1,163 @@
+//! `menzil backup` and `menzil restore`.
+
+use std::fmt::{Display, Write as _};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+use clap::Args;
+use menzil_ctl::Target;
+use menzil_journal::OsDisk;
+use menzil_journal::backup::{self, BackupError, Receiver, Span, Until};
+use menzil_model::{Position, ShardId};
+
+use crate::{Failure, journal, print};
+
+#[derive(Debug, Args)]
+pub(crate) struct BackupArguments {
+    /// A new or empty folder
+    folder: PathBuf,
+    /// Go on copying what comes, until ended: then it can
+    /// be restored to any moment since
+    #[arg(long, verbatim_doc_comment)]
+    follow: bool,
+    #[command(flatten)]
+    server: Target,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RestoreArguments {
+    /// The backup, which is only read
+    folder: PathBuf,
+    /// The data folder to be: a new or empty one
+    #[arg(long, value_name = "DIR", required_unless_present = "list")]
+    data_dir: Option<PathBuf>,
+    /// As it was at 2026-12-31T09:59:00Z (UTC)
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    to_time: Option<u32>,
+    /// Up to that record of `menzil journal dump`
+    #[arg(long, value_name = "SHARD:INDEX", value_parser = parse_position, conflicts_with = "to_time")]
+    to_position: Option<Position>,
+    /// Only say which times and positions it has
+    #[arg(long, conflicts_with_all = ["data_dir", "to_time", "to_position"])]
+    list: bool,
+}
+
+pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
+    let BackupArguments {
+        folder,
+        follow,
+        server,
+    } = arguments;
+    let client = server
+        .client(Duration::from_mins(1))
+        .map_err(Failure::new)?;
+    let mut stream = client
+        .stream(&format!("backup?follow={follow}"))
+        .map_err(Failure::new)?;
+    let disk = OsDisk::new(folder).map_err(|error| failed(folder, error))?;
+    let mut receiver = Receiver::new(&disk).map_err(|error| failed(folder, error))?;
+    let bytes = receiver
+        .round(&mut stream)
+        .map_err(|error| ended(folder, &error, "it is unfinished: remove it"))?;
+    print(&format!("{}: {bytes} bytes copied\n", folder.display()));
+    if !follow {
+        return journal::check(folder);
+    }
+    print("following; it may be ended at any time\n");
+    loop {
+        receiver
+            .round(&mut stream)
+            .map_err(|error| ended(folder, &error, "what was copied can be restored"))?;
+    }
+}
+
+pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
+    let folder = &arguments.folder;
+    let source = OsDisk::to_read(folder).map_err(|error| failed(folder, error))?;
+    let Some(data_dir) = &arguments.data_dir else {
+        let span = backup::span(&source).map_err(|error| failed(folder, error))?;
+        print(&format!(
+            "{} can be restored to{}\n",
+            folder.display(),
+            choices(&span)
+        ));
+        return Ok(());
+    };
+    let until = match (arguments.to_time, arguments.to_position) {
+        (Some(seconds), _) => Until::Time(seconds),
+        (None, Some(position)) => Until::Position(position),
+        (None, None) => Until::End,
+    };
+    let target = OsDisk::new(data_dir).map_err(|error| failed(data_dir, error))?;
+    let last = match backup::restore(&source, &target, until) {
+        Ok(last) => last.map(|seconds| format!("; its last write is of {}", time(seconds))),
+        Err(BackupError::Outside(span)) => {
+            return Err(failed(
+                folder,
+                format!("it can only be restored to{}", choices(&span)),
+            ));
+        }
+        Err(error @ (BackupError::NotEmpty(_) | BackupError::Io(_))) => {
+            return Err(failed(data_dir, error));
+        }
+        Err(error) => return Err(failed(folder, error)),
+    };
+    print(&format!(
+        "{}: restored{}\n",
+        data_dir.display(),
+        last.unwrap_or_default()
+    ));
+    journal::check(data_dir)
+}
+
+fn choices(span: &Span) -> String {
+    let mut lines = "\n  its end".to_owned();
+    if let Some(seconds) = &span.seconds {
+        let (first, last) = (time(*seconds.start()), time(*seconds.end()));
+        let _ = write!(lines, "\n  --to-time {first} to {last}");
+    }
+    for (shard, indexes) in &span.indexes {
+        let (first, last) = (indexes.start(), indexes.end());
+        let _ = write!(lines, "\n  --to-position {shard}:{first} to {shard}:{last}");
+    }
+    lines
+}
+
+fn time(seconds: u32) -> impl Display {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.into()))
+}
+
+fn parse_time(text: &str) -> Result<u32, &'static str> {
+    let seconds = || {
+        let since = humantime::parse_rfc3339(text)
+            .ok()?
+            .duration_since(UNIX_EPOCH);
+        since.ok()?.as_secs().try_into().ok()
+    };
+    seconds().ok_or("write it in UTC, like 2026-12-31T09:59:00Z")
+}
+
+fn parse_position(text: &str) -> Result<Position, &'static str> {
+    let position = text.split_once(':').and_then(|(shard, index)| {
+        Some(Position {
+            shard: ShardId(shard.parse().ok()?),
+            index: index.parse().ok()?,
+        })
+    });
+    position.ok_or("write it like 1:1042")
+}
+
+fn ended(folder: &Path, error: &BackupError, outcome: &str) -> Failure {
+    if matches!(error, BackupError::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof) {
+        return failed(
+            folder,
+            format!("the server ended it, and its log says why; {outcome}"),
+        );
+    }
+    failed(folder, format!("{error}; {outcome}"))
+}
+
+fn failed(folder: &Path, why: impl Display) -> Failure {
+    Failure::new(format!("{}: {why}", folder.display()))
+}

@@ -1,0 +1,44 @@
+//! `menzil ctl`, also under the names of RabbitMQ's tools.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use clap::Parser as _;
+use menzil_ctl::{Arguments, Exit};
+
+use crate::cli::Cli;
+use crate::{Failure, hash_password};
+
+/// The command line. Where it is wrong the process ends, for `ctl` with rabbitmqctl's code.
+pub(crate) fn parse() -> Cli {
+    let mut words: Vec<OsString> = std::env::args_os().collect();
+    let program = words
+        .first()
+        .and_then(|word| Path::new(word).file_name()?.to_str());
+    if matches!(
+        program,
+        Some("rabbitmqctl" | "rabbitmq-diagnostics" | "rabbitmq-upgrade")
+    ) {
+        words.splice(..1, ["menzil".into(), "ctl".into()]);
+    }
+    Cli::try_parse_from(&words).unwrap_or_else(|error| {
+        if error.use_stderr() && words.get(1).is_some_and(|word| word == "ctl") {
+            // With stderr closed there is nobody left to tell.
+            let _ = error.print();
+            std::process::exit(Exit::Usage as i32);
+        }
+        error.exit()
+    })
+}
+
+pub(crate) fn run(arguments: Arguments) -> Result<(), Failure> {
+    menzil_ctl::run(arguments, ask_password).map_err(|error| Failure {
+        text: error.to_string(),
+        code: error.exit as u8,
+    })
+}
+
+fn ask_password() -> Result<String, String> {
+    let password = hash_password::read_password().map_err(|failure| failure.text)?;
+    Ok(String::from_utf8_lossy(password.reveal()).into_owned())
+}

@@ -1,0 +1,52 @@
+//! `menzil completions` and `menzil man`: both are made of the command line's own description.
+
+use std::io::{self, Write as _};
+
+use clap::{Command, CommandFactory as _};
+use clap_complete::Shell;
+use clap_mangen::Man;
+use clap_mangen::roff::{Roff, roman};
+
+use crate::cli::Cli;
+use crate::{Failure, print};
+
+pub(crate) fn completions(shell: Shell) -> Result<(), Failure> {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "menzil", &mut script);
+    print(&String::from_utf8(script).map_err(Failure::new)?);
+    Ok(())
+}
+
+pub(crate) fn man() -> Result<(), Failure> {
+    print(&String::from_utf8_lossy(&page().map_err(Failure::new)?));
+    Ok(())
+}
+
+/// One page with all commands, in which a search finds any verb.
+fn page() -> io::Result<Vec<u8>> {
+    let (man, mut page) = (Man::new(Cli::command()), Vec::new());
+    man.render_title(&mut page)?;
+    man.render_name_section(&mut page)?;
+    man.render_synopsis_section(&mut page)?;
+    let mut commands = Roff::new();
+    commands.control("SH", ["COMMANDS"]);
+    describe_all(&Cli::command(), "menzil", &mut commands);
+    page.write_all(commands.render().as_bytes())?;
+    Ok(page)
+}
+
+fn describe_all(parent: &Command, words: &str, roff: &mut Roff) {
+    for command in parent
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set())
+    {
+        let words = format!("{words} {}", command.get_name());
+        let mut alone = command.clone().bin_name(&words).disable_help_flag(true);
+        roff.control("SS", [words.as_str()]).control("nf", []);
+        for line in alone.render_long_help().to_string().lines() {
+            roff.text([roman(line)]);
+        }
+        roff.control("fi", []);
+        describe_all(command, &words, roff);
+    }
+}
