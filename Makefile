@@ -5,13 +5,16 @@ BIN := target/release/menzil
 TINY_SETTINGS := body_cache_bytes=0;index_page_entries=4;index_bytes_max=0;segment_bytes=65536
 TINY := $(addprefix --set ,$(subst ;, ,$(TINY_SETTINGS)))
 
-.PHONY: run build test lint unit interop conformance bench soak differential
+.PHONY: run build deb test lint unit interop conformance bench soak differential
 
 run: build
 	$(BIN) server
 
 build:
 	cargo build --release --locked -p menzil
+
+deb: build
+	packaging/deb
 
 test: lint unit conformance interop
 
