@@ -249,7 +249,9 @@ impl Shard {
             let state = self
                 .session((id, place))
                 .map(|session| session.state.clone());
-            if let Some(state) = state.filter(|state| state.left_at.is_none()) {
+            // One that left later than now did so by a clock that was set back since.
+            let leaves_now = |state: &SessionState| state.left_at.is_none_or(|at| at > turn.now);
+            if let Some(state) = state.filter(leaves_now) {
                 let left_at = Some(turn.now);
                 self.set_state(turn, (id, place), SessionState { left_at, ..state });
             }
