@@ -166,6 +166,7 @@ class CargoSuite(Suite):
 
 # What single cases need of the machine.
 NEEDS = {
+    "test_o10_clock_steps": (("faketime", "faketime"),),
     "test_failed_sync": (("strace", "strace"),),
     "test_mqtt_article": (("mosquitto_pub", "mosquitto-clients"),),
     "test_mqtt_flaws": (("strace", "strace"),),

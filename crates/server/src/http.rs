@@ -20,8 +20,8 @@ mod reply;
 mod serve;
 mod sessions;
 mod stream;
-mod watermarks;
 mod verify;
+mod watermarks;
 
 use std::sync::Arc;
 
