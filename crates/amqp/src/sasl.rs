@@ -12,14 +12,23 @@ pub enum Mechanism {
     Plain,
     /// A field table with `LOGIN` and `PASSWORD`.
     AmqPlain,
+    /// RFC 4505: nobody in particular.
+    Anonymous,
+    /// RFC 4422 appendix A: whom the transport has proved.
+    External,
 }
 
 impl Mechanism {
+    /// Every one.
+    pub const ALL: [Self; 4] = [Self::Plain, Self::AmqPlain, Self::Anonymous, Self::External];
+
     /// The name on the wire.
     pub fn name(self) -> &'static str {
         match self {
             Self::Plain => "PLAIN",
             Self::AmqPlain => "AMQPLAIN",
+            Self::Anonymous => "ANONYMOUS",
+            Self::External => "EXTERNAL",
         }
     }
 
@@ -28,6 +37,8 @@ impl Mechanism {
         match self {
             Self::Plain => plain(response),
             Self::AmqPlain => amq_plain(response),
+            // Clients put all sorts of things here, and RabbitMQ reads none of it.
+            Self::Anonymous | Self::External => Some((Vec::new(), Secret::new(b""))),
         }
     }
 }

@@ -102,10 +102,8 @@ impl Inbound {
             return Err(Violation::new(Code::CommandInvalid, text));
         };
         let Some((user, password)) = mechanism.read(start.response) else {
-            let text = match mechanism {
-                // The response is not shown: it may hold most of a password.
-                Mechanism::Plain | Mechanism::AmqPlain => format!("{mechanism} response invalid"),
-            };
+            // The response is not shown: it may hold most of a password.
+            let text = format!("{mechanism} response invalid");
             return Err(Violation::new(Code::SyntaxError, text));
         };
         self.phase = Phase::Authenticating(mechanism);
