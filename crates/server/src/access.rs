@@ -11,5 +11,5 @@ mod tags;
 
 pub(crate) use ask::{Ask, Authority, Lookup, Right, Subject};
 pub(crate) use identity::Identity;
-pub(crate) use login::{Attempt, Door, anonymous, by_password, known, login};
+pub(crate) use login::{Attempt, Door, anonymous, by_password, known, login, login_proved};
 pub(crate) use tags::{Tag, Tags};

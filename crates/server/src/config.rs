@@ -3,6 +3,7 @@
 //! There is one struct, [`Settings`]; every key of the file is a field of it, and the same name
 //! in capitals after `MENZIL_` is its environment variable. Later layers win key by key.
 
+mod backends;
 mod entries;
 mod file;
 mod layers;
@@ -12,6 +13,7 @@ mod rules;
 mod size;
 mod text;
 mod topics;
+mod transport;
 mod watermark;
 
 use std::collections::BTreeMap;
@@ -19,16 +21,19 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+pub use backends::{AuthHttpSettings, LdapSettings, OAuth2Settings};
 pub use layers::{ConfigError, Flag, Sources, load};
 pub use size::Size;
 pub use text::{
     Address, Anonymous, LogFormat, LogLevel, Redirect, SessionLimit, Translation, Unanswered,
 };
 pub use topics::{Access, TopicRule};
+pub use transport::{LoginFrom, Network, SanType};
 pub use watermark::Watermark;
 
 pub(crate) use lines::read_lines;
 pub(crate) use listeners::MqttListener;
+pub(crate) use transport::TLS_VERSIONS;
 
 use crate::users::{PasswordHash, ScramKeys};
 
@@ -193,6 +198,67 @@ pub struct Settings {
     /// MQTT clients may publish to topics that begin with `$`, but for `$SYS`. Default false.
     pub mqtt_dollar_topics: bool,
 
+    /// As `amqp`, with TLS; the usual port is 5671. Default `off`.
+    pub amqp_tls: Address,
+    /// As `mqtt`, with TLS; the usual port is 8883. Default `off`.
+    pub mqtt_tls: Address,
+    /// As `mqtt_ws`, with TLS. Default `off`.
+    pub mqtt_wss: Address,
+    /// As `http`, with TLS; the usual port is 15671. Default `off`.
+    pub http_tls: Address,
+    /// As `metrics`, with TLS; the usual port is 15691. Default `off`.
+    pub metrics_tls: Address,
+    /// PEM file with the server's certificate, then those of its issuers. Default none.
+    pub tls_certificate: PathBuf,
+    /// PEM file with its private key, without a passphrase. Default none.
+    pub tls_key: PathBuf,
+    /// PEM file of authorities; with it clients must show a certificate of one of them. Default
+    /// none.
+    pub tls_client_ca: PathBuf,
+    /// PEM file of revocation lists, one of each authority that issues. Default none.
+    pub tls_client_crl: PathBuf,
+    /// Listeners where clients may come without a certificate all the same, such as `["http_tls"]`.
+    /// Default none.
+    pub tls_client_optional: Vec<String>,
+    /// Versions of TLS that are spoken. Default `["1.2", "1.3"]`.
+    pub tls_versions: Vec<String>,
+    /// Cipher suites by their IANA names; an empty list is all nine. Default empty.
+    pub tls_ciphers: Vec<String>,
+    /// How often the files of TLS are looked at for a change; with 0 only at SIGHUP. Default 10.
+    pub tls_watch_seconds: u64,
+    /// What of a client's certificate is its user: `distinguished_name`, `common_name` or
+    /// `subject_alternative_name`. Default the first.
+    pub tls_login_from: LoginFrom,
+    /// Which type of alternative name: `dns`, `ip`, `email`, `uri` or `other_name`. Default `dns`.
+    pub tls_login_san_type: SanType,
+    /// Which of those of that type, counted from 0. Default 0.
+    pub tls_login_san_index: usize,
+    /// An MQTT client with a certificate is that certificate's user, whatever its CONNECT says.
+    /// Default false.
+    pub mqtt_certificate_login: bool,
+    /// SASL mechanisms of AMQP: `AMQPLAIN`, `PLAIN`, `ANONYMOUS`, and `EXTERNAL` for clients with a
+    /// certificate. Default the first three.
+    pub amqp_mechanisms: Vec<String>,
+    /// The user that `ANONYMOUS` lets in without a password. Default none: it counts as `guest`
+    /// with password `guest`.
+    pub amqp_anonymous_user: String,
+    /// Listeners whose connections begin with a PROXY header, such as `["amqp_tls",
+    /// "mqtt_listeners.edge"]`. Default none.
+    pub proxy_listeners: Vec<String>,
+    /// Addresses and networks of the proxies; nobody else may connect to those listeners. Default
+    /// none.
+    pub proxy_trusted: Vec<Network>,
+
+    /// Who is asked at a login, in this order: `internal`, `oauth2`, `http`, `ldap`; with
+    /// `ldap+internal` the one checks the password and the other gives the rights. Default
+    /// `["internal"]`.
+    pub auth_backends: Vec<String>,
+    /// PEM file of the authorities that the back-ends' servers are checked against. Default the
+    /// system's.
+    pub auth_ca: PathBuf,
+    /// Seconds that a back-end has for an answer. Default 5.
+    pub auth_timeout_seconds: u64,
+
     /// Bytes of a journal segment file. Default 64 MiB.
     pub segment_bytes: Size,
     /// Bytes that wait for the disk, past which publishers wait. Default 32 MiB.
@@ -229,6 +295,13 @@ pub struct Settings {
     pub log_level: LogLevel,
     /// `text` or `json`. Default `text`.
     pub log_format: LogFormat,
+
+    /// The table of the back-end `oauth2`: see `authentication.md`.
+    pub oauth2: OAuth2Settings,
+    /// The table of the back-end `http`: see `authentication.md`.
+    pub auth_http: AuthHttpSettings,
+    /// The table of the back-end `ldap`: see `authentication.md`.
+    pub ldap: LdapSettings,
 
     /// Further listeners of MQTT by name, each with settings of its own. Default none.
     pub mqtt_listeners: BTreeMap<String, toml::Table>,
@@ -332,6 +405,32 @@ impl Default for Settings {
             mqtt_retained_bytes_max: Size::mib(4096),
             mqtt_reason_strings: true,
             mqtt_dollar_topics: false,
+            amqp_tls: Address::off(),
+            mqtt_tls: Address::off(),
+            mqtt_wss: Address::off(),
+            http_tls: Address::off(),
+            metrics_tls: Address::off(),
+            tls_certificate: PathBuf::new(),
+            tls_key: PathBuf::new(),
+            tls_client_ca: PathBuf::new(),
+            tls_client_crl: PathBuf::new(),
+            tls_client_optional: Vec::new(),
+            tls_versions: TLS_VERSIONS.map(str::to_owned).to_vec(),
+            tls_ciphers: Vec::new(),
+            tls_watch_seconds: 10,
+            tls_login_from: LoginFrom::default(),
+            tls_login_san_type: SanType::default(),
+            tls_login_san_index: 0,
+            mqtt_certificate_login: false,
+            amqp_mechanisms: ["AMQPLAIN", "PLAIN", "ANONYMOUS"]
+                .map(str::to_owned)
+                .to_vec(),
+            amqp_anonymous_user: String::new(),
+            proxy_listeners: Vec::new(),
+            proxy_trusted: Vec::new(),
+            auth_backends: vec!["internal".to_owned()],
+            auth_ca: PathBuf::new(),
+            auth_timeout_seconds: 5,
             segment_bytes: Size::mib(64),
             journal_pending_bytes_max: Size::mib(32),
             checkpoint_bytes: Size::mib(64),
@@ -346,6 +445,9 @@ impl Default for Settings {
             stop_seconds: 5,
             log_level: LogLevel::Info,
             log_format: LogFormat::Text,
+            oauth2: OAuth2Settings::default(),
+            auth_http: AuthHttpSettings::default(),
+            ldap: LdapSettings::default(),
             mqtt_listeners: BTreeMap::new(),
             mqtt_topics: Vec::new(),
             users: BTreeMap::new(),
@@ -423,6 +525,7 @@ impl Settings {
                 "virtual_hosts is empty: name at least one, such as [\"/\"]".to_owned(),
             ));
         }
+        self.check_transport()?;
         self.listeners_of_mqtt()
             .map(drop)
             .map_err(|what| ("mqtt_listeners", what))

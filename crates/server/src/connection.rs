@@ -15,17 +15,16 @@ use menzil_amqp::{
     Action, AuthError, CloseReason, Inbound, OpenError, Outgoing, Sink as _, Violation,
 };
 use menzil_model::{ConnectionId, Escaped, Name, text_of};
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use crate::Secret;
-use crate::access::{self, Attempt, Door};
 use crate::driver::Node;
 use crate::driver::link::{Link, Protocol, Refused};
 use crate::driver::outbound::Outbound;
 use crate::entropy::entropy;
 use crate::executor::{Executor, Question};
 use crate::log;
+use crate::sasl::{self, Response};
+use crate::transport::Stream;
 use crate::views::Terms;
 use crate::wire::{self, Wire};
 
@@ -60,16 +59,17 @@ impl Connection {
     pub(crate) fn new(
         node: &Arc<Node>,
         id: ConnectionId,
-        stream: TcpStream,
+        stream: Stream,
         peer: SocketAddr,
     ) -> Self {
         let (reader, socket) = stream.into_split();
         let now_ms = node.clock.now_ms();
         let outbound = Outbound::Amqp(menzil_amqp::Outbound::new(now_ms));
         let link = Link::new((id, peer, Protocol::Amqp), socket, outbound);
+        let config = sasl::session_config(node, &link);
         Self {
             wire: Wire::new(node, link, reader),
-            inbound: Inbound::new(Arc::clone(&node.session), id, now_ms),
+            inbound: Inbound::new(config, id, now_ms),
             user: Name::empty(),
             actions: Vec::new(),
             question: None,
@@ -323,8 +323,8 @@ impl Connection {
     /// Answers the session, which then goes on with the input that it kept meanwhile.
     async fn answer(&mut self, question: Question) {
         match question {
-            Question::Login { user, password } => {
-                let Some(verdict) = self.check_login(&user, password).await else {
+            Question::Login(response) => {
+                let Some(verdict) = self.check_login(response).await else {
                     return;
                 };
                 let now_ms = self.wire.node.clock.now_ms();
@@ -354,19 +354,11 @@ impl Connection {
     }
 
     /// `None` where the connection ended meanwhile, such as for taking too long.
-    async fn check_login(
-        &mut self,
-        user: &[u8],
-        password: Secret,
-    ) -> Option<Result<Name, AuthError>> {
+    async fn check_login(&mut self, response: Response) -> Option<Result<Name, AuthError>> {
         let node = Arc::clone(&self.wire.node);
-        let attempt = Attempt {
-            user,
-            password,
-            from: self.wire.link.peer.ip(),
-            door: Door::Amqp,
-        };
-        let mut login = Box::pin(access::login(&node, attempt));
+        let link = Arc::clone(&self.wire.link);
+        let user = &response.user(&node, &link);
+        let mut login = Box::pin(response.check(&node, &link));
         let verdict = loop {
             tokio::select! {
                 verdict = login.as_mut() => break verdict,
@@ -466,6 +458,8 @@ impl From<crate::LoginRefused> for AuthError {
         match refused {
             crate::LoginRefused::Credentials
             | crate::LoginRefused::Busy
+            | crate::LoginRefused::Unproved(_)
+            | crate::LoginRefused::Unreachable
             | crate::LoginRefused::MqttOnly => Self::Refused,
             crate::LoginRefused::NotLoopback => Self::NotLocal,
         }

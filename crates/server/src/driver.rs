@@ -30,11 +30,13 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
 
 use crate::alarms::{Alarm, Alarms};
+use crate::backends::Backends;
 use crate::clock::Clock;
 use crate::config::Settings;
 use crate::events::Events;
 use crate::log;
 use crate::metrics::Metrics;
+use crate::tls::Tls;
 use crate::users::Users;
 use fetcher::Fetches;
 use link::Link;
@@ -59,6 +61,8 @@ pub const EXIT_STORAGE: i32 = 70;
 /// Everything that the tasks and threads of a server share.
 pub(crate) struct Node {
     pub(crate) settings: Settings,
+    pub(crate) tls: Tls,
+    pub(crate) backends: Backends,
     pub(crate) clock: Clock,
     pub(crate) maintenance: crate::maintenance::Maintenance,
     pub(crate) users: Arc<Users>,

@@ -14,6 +14,7 @@ use crate::connection::End;
 use crate::driver::Node;
 use crate::driver::link::Link;
 use crate::driver::shard_driver::{Batch, Touched};
+use crate::sasl::Response;
 
 /// See the module.
 pub(crate) struct Executor<'a> {
@@ -41,7 +42,7 @@ pub(crate) struct Done {
 
 /// What only the driver can answer.
 pub(crate) enum Question {
-    Login { user: Vec<u8>, password: Secret },
+    Login(Response),
     Open { virtual_host: Name },
 }
 
@@ -145,9 +146,17 @@ impl Sink for Executor<'_> {
             }) => self.publish(channel, &publish.borrowed()),
             Action::Command(command) => self.command(command),
             Action::Send(outgoing) => self.send(outgoing),
-            Action::Authenticate { user, password, .. } => {
+            Action::Authenticate {
+                mechanism,
+                user,
+                password,
+            } => {
                 let password = Secret::new(password.as_bytes());
-                self.done.question = Some(Question::Login { user, password });
+                self.done.question = Some(Question::Login(Response {
+                    mechanism,
+                    user,
+                    password,
+                }));
             }
             Action::Open { vhost } => {
                 self.done.question = Some(Question::Open {

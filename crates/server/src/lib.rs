@@ -5,6 +5,7 @@
 
 mod access;
 mod alarms;
+mod backends;
 mod backup;
 mod clock;
 pub mod config;
@@ -25,12 +26,16 @@ pub mod log;
 mod maintenance;
 mod metrics;
 mod mqtt;
+mod ration;
 mod reload;
+mod sasl;
 mod scratch;
 mod secret;
 mod server;
 mod stats;
 mod systemd;
+mod tls;
+mod transport;
 mod turnstile;
 mod users;
 mod views;

@@ -16,6 +16,7 @@ use crate::driver::link::Protocol;
 use crate::http;
 use crate::log;
 use crate::mqtt;
+use crate::transport::{Entrance, Stream};
 
 /// What is spoken where a listener listens.
 #[derive(Clone)]
@@ -39,6 +40,8 @@ pub(crate) async fn bind(setting: &str, address: &Address) -> Result<Option<TcpL
     };
     let means = if setting.contains('.') {
         format!("address in [{setting}]")
+    } else if setting.ends_with("_tls") || setting.ends_with("_wss") {
+        format!("--set {setting}=ADDR")
     } else {
         let (flag, variable) = (setting.replace('_', "-"), setting.to_ascii_uppercase());
         format!("--{flag} ADDR or MENZIL_{variable}")
@@ -60,7 +63,12 @@ pub(crate) async fn bind(setting: &str, address: &Address) -> Result<Option<TcpL
 }
 
 /// Accepts until the server stops.
-pub(crate) async fn accept_loop(node: Arc<Node>, listener: TcpListener, speaks: Speaks) {
+pub(crate) async fn accept_loop(
+    node: Arc<Node>,
+    listener: TcpListener,
+    entrance: Option<Arc<Entrance>>,
+    speaks: Speaks,
+) {
     let mut stopping = node.stopping.subscribe();
     loop {
         let accepted = tokio::select! {
@@ -68,7 +76,7 @@ pub(crate) async fn accept_loop(node: Arc<Node>, listener: TcpListener, speaks: 
             _ = stopping.wait_for(|stopping| *stopping) => return,
         };
         match accepted {
-            Ok((stream, peer)) => admit(&node, &speaks, stream, peer),
+            Ok((stream, peer)) => admit(&node, entrance.as_ref(), &speaks, stream, peer),
             Err(error) => {
                 // Mostly the process has too many files open: connections wait in the
                 // kernel's list meanwhile. One that was reset before it was accepted is normal.
@@ -81,7 +89,13 @@ pub(crate) async fn accept_loop(node: Arc<Node>, listener: TcpListener, speaks: 
     }
 }
 
-fn admit(node: &Arc<Node>, speaks: &Speaks, stream: TcpStream, peer: SocketAddr) {
+fn admit(
+    node: &Arc<Node>,
+    entrance: Option<&Arc<Entrance>>,
+    speaks: &Speaks,
+    stream: TcpStream,
+    peer: SocketAddr,
+) {
     // Frames are written as batches already; waiting for more would only delay them.
     if let Err(error) = stream.set_nodelay(true) {
         log::debug(
@@ -90,6 +104,19 @@ fn admit(node: &Arc<Node>, speaks: &Speaks, stream: TcpStream, peer: SocketAddr)
         );
         return;
     }
+    let Some(entrance) = entrance.cloned() else {
+        return begin(node, speaks, Stream::Plain(stream), peer);
+    };
+    // A task of its own, so that the connection's has no room for a handshake.
+    let (node, speaks) = (Arc::clone(node), speaks.clone());
+    tokio::spawn(async move {
+        if let Some((stream, client)) = entrance.pass(&node, stream, peer).await {
+            begin(&node, &speaks, stream, client);
+        }
+    });
+}
+
+fn begin(node: &Arc<Node>, speaks: &Speaks, stream: Stream, peer: SocketAddr) {
     match speaks {
         Speaks::Amqp => {
             if let Some(id) = number(node, None, peer) {
@@ -120,7 +147,7 @@ async fn serve_http(
     node: Arc<Node>,
     service: http::Service,
     mqtt: Option<Arc<mqtt::Service>>,
-    mut stream: TcpStream,
+    mut stream: Stream,
     peer: SocketAddr,
 ) {
     let Some(_seat) = service.seat() else {

@@ -13,10 +13,12 @@ use crate::http;
 use crate::listener::{self, Speaks};
 use crate::log;
 use crate::mqtt::{Service, TopicRules};
+use crate::transport::Entrance;
 
 /// See the module. One that is off has no socket.
 pub(crate) struct Listeners {
     amqp: Option<TcpListener>,
+    amqp_tls: Option<TcpListener>,
     mqtt: Vec<(MqttListener, Option<TcpListener>)>,
     rules: Option<Arc<TopicRules>>,
 }
@@ -25,12 +27,18 @@ impl Listeners {
     pub(crate) async fn bind(settings: &Settings) -> Result<Self, String> {
         let rules = TopicRules::load(settings)?.map(Arc::new);
         let amqp = listener::bind("amqp", &settings.amqp).await?;
+        let amqp_tls = listener::bind("amqp_tls", &settings.amqp_tls).await?;
         let mut mqtt = Vec::new();
         for one in settings.listeners_of_mqtt()? {
             let socket = listener::bind(&one.name, &one.address).await?;
             mqtt.push((one, socket));
         }
-        Ok(Self { amqp, mqtt, rules })
+        Ok(Self {
+            amqp,
+            amqp_tls,
+            mqtt,
+            rules,
+        })
     }
 
     /// Each by its setting, with where it listens and, if it is one of MQTT, what holds there.
@@ -42,7 +50,9 @@ impl Listeners {
             .mqtt
             .iter()
             .map(move |(one, socket)| (one.name.as_str(), address(socket), Some(&one.settings)));
-        std::iter::once(("amqp", address(&self.amqp), None)).chain(mqtt)
+        std::iter::once(("amqp", address(&self.amqp), None))
+            .chain(mqtt)
+            .chain([("amqp_tls", address(&self.amqp_tls), None)])
     }
 
     /// Starts to accept. Returns what a reload has to reach.
@@ -52,29 +62,41 @@ impl Listeners {
         api: &axum::Router,
         tasks: &mut Vec<JoinHandle<()>>,
     ) -> Vec<Arc<Service>> {
-        let mut start = |socket: TcpListener, protocol: &str, speaks: Speaks| {
+        let mut start = |setting: &str, socket: TcpListener, protocol: &str, speaks: Speaks| {
             if let Ok(address) = socket.local_addr() {
                 log::info(
                     "listening",
-                    &[("protocol", &protocol), ("address", &address)],
+                    &[
+                        ("protocol", &protocol),
+                        ("address", &address),
+                        ("tls", &node.settings.is_tls(setting)),
+                    ],
                 );
             }
             tasks.push(tokio::spawn(listener::accept_loop(
                 Arc::clone(node),
                 socket,
+                Entrance::of(&node.settings, setting).map(Arc::new),
                 speaks,
             )));
         };
-        if let Some(socket) = self.amqp {
-            start(socket, "amqp 0-9-1", Speaks::Amqp);
+        for (setting, socket) in [("amqp", self.amqp), ("amqp_tls", self.amqp_tls)] {
+            if let Some(socket) = socket {
+                start(setting, socket, "amqp 0-9-1", Speaks::Amqp);
+            }
         }
         let mut services = Vec::new();
         for (one, socket) in self.mqtt {
             let service = Service::new(node, &one, self.rules.clone()).map(Arc::new);
             let Some(socket) = socket else { continue };
-            if one.name == "http" {
+            if matches!(one.name.as_str(), "http" | "http_tls") {
                 let api = http::Service::new(api.clone());
-                start(socket, "http", Speaks::Http(api, service.clone()));
+                start(
+                    &one.name,
+                    socket,
+                    "http",
+                    Speaks::Http(api, service.clone()),
+                );
                 services.extend(service);
                 continue;
             }
@@ -86,7 +108,12 @@ impl Listeners {
             } else {
                 ("mqtt", Protocol::Mqtt)
             };
-            start(socket, name, Speaks::Mqtt(Arc::clone(&service), protocol));
+            start(
+                &one.name,
+                socket,
+                name,
+                Speaks::Mqtt(Arc::clone(&service), protocol),
+            );
             services.push(service);
         }
         services

@@ -1,4 +1,4 @@
-//! SIGHUP: users, rules of topics and redirections are read anew, all of them or none.
+//! SIGHUP: users, TLS, rules of topics and redirections are read anew, all of them or none.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::mqtt::{Service, Terms, TopicRules};
 /// Reads files, so not for a connection's task. The log says how it went.
 pub(crate) fn reload(node: &Node, services: &[Arc<Service>], sources: &Sources) {
     match try_reload(node, services, sources) {
-        Ok(()) => log::info("reloaded users, topic rules and redirections", &[]),
+        Ok(()) => log::info("reloaded users, topic rules, redirections and TLS", &[]),
         Err(why) => log::error("not reloaded: everything stays as it was", &[("why", &why)]),
     }
 }
@@ -21,8 +21,10 @@ fn try_reload(node: &Node, services: &[Arc<Service>], sources: &Sources) -> Resu
     let settings = config::load(sources).map_err(|error| error.to_string())?;
     let listeners = settings.listeners_of_mqtt()?;
     let rules = TopicRules::load(&settings)?.map(Arc::new);
+    let tls = node.tls.prepare(&settings)?;
     // The last that can fail, and the first that changes something.
     node.users.reload(&settings)?;
+    node.tls.replace(tls);
     for service in services {
         let own = listeners.iter().find(|one| one.name == service.name);
         let own = own.map_or(&settings, |one| &one.settings);
@@ -64,4 +66,11 @@ const RELOADED: &[&str] = &[
     "mqtt_acl_file",
     "mqtt_redirect",
     "mqtt_server_reference",
+    "tls_certificate",
+    "tls_key",
+    "tls_client_ca",
+    "tls_client_crl",
+    "tls_client_optional",
+    "tls_versions",
+    "tls_ciphers",
 ];

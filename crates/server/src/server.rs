@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::alarms::{self, Alarms};
+use crate::backends::Backends;
 use crate::clock::Clock;
 use crate::config::{Anonymous, Settings, Sources};
 use crate::driver::recovery::Recovery;
@@ -31,8 +32,9 @@ use crate::metrics::Metrics;
 use crate::reload::reload;
 use crate::scratch::ScratchFile;
 use crate::systemd::notify;
+use crate::tls::{self, Tls};
 use crate::users::{Users, is_loopback};
-use crate::{definitions, log, mqtt, stats};
+use crate::{definitions, log, mqtt, sasl, stats};
 
 /// A body over this size is journaled in parts of it.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -81,6 +83,8 @@ impl Server {
         let definitions = definitions::at_start::read(&settings, || shard_settings(&settings))
             .map_err(StartError)?;
         let users = Users::new(&settings).map_err(StartError)?;
+        let backends = Backends::new(&settings).map_err(StartError)?;
+        let tls = Tls::new(&settings).map_err(StartError)?;
         raise_file_limit(settings.connections_max);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
@@ -118,6 +122,8 @@ impl Server {
             events: Events::new(&settings, clock),
             metrics: Metrics::default(),
             http_sessions: crate::http::Sessions::default(),
+            backends,
+            tls,
             stopping,
             settings,
         });
@@ -164,6 +170,7 @@ impl Server {
             let mut stop = Signals::new()?;
             let statistics = stats::Socket::bind(&node.settings.data_dir);
             let mut tasks = background_tasks(&node);
+            tasks.push(tokio::spawn(tls::watch(Arc::clone(&node))));
             let api = crate::http::router(&node);
             let path = statistics.as_ref().map(stats::Socket::path);
             if let Some(statistics) = statistics {
@@ -174,6 +181,7 @@ impl Server {
             let listening = Ready {
                 listeners: listeners
                     .each()
+                    .filter(|(name, address, _)| address.is_some() || !node.settings.is_tls(name))
                     .map(|(name, address, _)| (name.to_owned(), address))
                     .collect(),
                 data_dir: node.settings.data_dir.clone(),
@@ -212,7 +220,11 @@ impl Server {
 /// Says what the settings make of who can log in from where.
 fn warn_about(settings: &Settings, listeners: &Listeners) {
     let has_file = !settings.mqtt_password_file.as_os_str().is_empty();
-    if !settings.guest && settings.users.is_empty() && !has_file {
+    if !settings.guest
+        && settings.users.is_empty()
+        && !has_file
+        && settings.auth_backends == ["internal"]
+    {
         log::warn(
             "nobody can log in: guest is false and there are no users; `menzil hash-password` \
              makes an entry for the settings file",
@@ -224,7 +236,14 @@ fn warn_about(settings: &Settings, listeners: &Listeners) {
             continue;
         };
         let fields: &[log::Field<'_>] = &[("listener", &listener), ("address", &address)];
-        log::warn(exposed(settings), fields);
+        if !settings.is_tls(listener) {
+            log::warn(exposed(settings), fields);
+        } else if settings.guest && !settings.loopback_users.iter().any(|user| user == "guest") {
+            log::warn(
+                "guest may log in from anywhere, for loopback_users does not name it",
+                fields,
+            );
+        }
         if of_mqtt.is_some_and(|own| own.mqtt_anonymous == Anonymous::Always) {
             log::warn(
                 "MQTT clients of other machines need no user name, for mqtt_anonymous is \"always\"",
@@ -321,6 +340,7 @@ fn shard_settings(settings: &Settings) -> ShardSettings {
 fn session_config(settings: &Settings) -> SessionConfig {
     SessionConfig {
         product: settings.product.clone(),
+        mechanisms: sasl::offered(settings, false),
         channel_max: settings.channel_max,
         frame_bytes_max: settings.frame_max.as_u32(),
         heartbeat_seconds: settings.heartbeat_seconds,

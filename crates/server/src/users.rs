@@ -59,6 +59,10 @@ pub enum LoginRefused {
     MqttOnly,
     /// Nobody looked: too many other logins wait for their check.
     Busy,
+    /// A token or a certificate is not good, and why.
+    Unproved(&'static str),
+    /// A back-end that might know the user cannot be asked.
+    Unreachable,
 }
 
 impl LoginRefused {
@@ -66,6 +70,8 @@ impl LoginRefused {
     pub fn advice(self) -> &'static str {
         match self {
             Self::Credentials => "unknown user or wrong password",
+            Self::Unproved(why) => why,
+            Self::Unreachable => "one of auth_backends cannot be asked, and no other lets it in",
             Self::MqttOnly => {
                 "this user is for MQTT only: make one for AMQP with `menzil hash-password`"
             }

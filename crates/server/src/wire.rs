@@ -90,11 +90,15 @@ impl Wire {
         cx: &mut Context<'_>,
         buffer: &'b mut [u8],
     ) -> Poll<Result<&'b mut [u8], String>> {
-        let mut read = ReadBuf::new(buffer);
-        if let Err(error) = ready!(Pin::new(&mut self.reader).poll_read(cx, &mut read)) {
-            return Poll::Ready(Err(error.to_string()));
-        }
-        let count = read.filled().len();
+        let read = if let Some(records) = self.link.records() {
+            records.poll_read(cx, &mut self.reader, buffer)
+        } else {
+            let mut read = ReadBuf::new(buffer);
+            Pin::new(&mut self.reader)
+                .poll_read(cx, &mut read)
+                .map_ok(|()| read.filled().len())
+        };
+        let count = ready!(read).map_err(|error| error.to_string())?;
         if count == 0 {
             return Poll::Ready(Err("closed by the peer".to_owned()));
         }
@@ -167,6 +171,9 @@ impl Wire {
         };
         let _ = tokio::time::timeout(LINGER_MAX, sent).await;
         let socket = link.socket().as_ref();
+        if let Some(records) = link.records() {
+            records.close(socket);
+        }
         if rustix::net::shutdown(socket, rustix::net::Shutdown::Write).is_err() {
             return;
         }
@@ -203,7 +210,7 @@ impl Drop for Wire {
     }
 }
 
-const READ_BYTES: usize = 64 * 1024;
+pub(crate) const READ_BYTES: usize = 64 * 1024;
 const LINGER_MAX: Duration = Duration::from_secs(30);
 const DISCARD_MAX: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(50);

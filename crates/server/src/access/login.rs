@@ -7,6 +7,7 @@ use menzil_model::Name;
 
 use super::Identity;
 use super::internal::Everything;
+use crate::backends::{Claim, Proof};
 use crate::driver::Node;
 use crate::{LoginRefused, Secret};
 
@@ -35,7 +36,29 @@ pub(crate) async fn login(node: &Node, attempt: Attempt<'_>) -> Result<Identity,
 
 /// Asks the back-ends.
 async fn authenticate(node: &Node, attempt: Attempt<'_>) -> Result<Identity, LoginRefused> {
-    by_password(node, attempt).await
+    let claim = Claim {
+        user: attempt.user,
+        proof: Proof::Password(&attempt.password),
+        from: attempt.from,
+        door: attempt.door,
+    };
+    node.backends.identify(node, claim).await
+}
+
+/// As [`login`], of somebody who needs no password, such as for its certificate.
+pub(crate) async fn login_proved(
+    node: &Node,
+    user: &[u8],
+    from: IpAddr,
+    door: Door,
+) -> Result<Identity, LoginRefused> {
+    let claim = Claim {
+        user,
+        proof: Proof::AlreadyGiven,
+        from,
+        door,
+    };
+    node.backends.identify(node, claim).await
 }
 
 /// One of the node's own users.

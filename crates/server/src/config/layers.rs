@@ -53,7 +53,14 @@ const NOT_SETTINGS: [&str; 3] = ["MENZIL_CONTROL", "MENZIL_CONFIG", "MENZIL_URL"
 const TEST_PREFIX: &str = "MENZIL_TEST_";
 const PREFIX: &str = "MENZIL_";
 /// Settings that only a file has.
-const TABLES: [&str; 3] = ["users", "mqtt_listeners", "mqtt_topics"];
+const TABLES: [&str; 6] = [
+    "users",
+    "mqtt_listeners",
+    "mqtt_topics",
+    "oauth2",
+    "auth_http",
+    "ldap",
+];
 
 /// Reads all layers and checks the result.
 pub fn load(sources: &Sources) -> Result<Settings, ConfigError> {

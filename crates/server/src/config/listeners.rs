@@ -13,7 +13,7 @@ use super::{Address, Settings};
 /// One listener, with all that holds there.
 #[derive(Clone, Debug)]
 pub(crate) struct MqttListener {
-    /// The setting that makes it: `mqtt`, `mqtt_ws`, `http` or `mqtt_listeners.NAME`.
+    /// The setting that makes it, such as `mqtt`, `http_tls` or `mqtt_listeners.NAME`.
     pub(crate) name: String,
     pub(crate) address: Address,
     pub(crate) is_websocket: bool,
@@ -28,12 +28,17 @@ impl Settings {
             users: BTreeMap::new(),
             mqtt_listeners: BTreeMap::new(),
             mqtt_topics: Vec::new(),
+            proxy_listeners: Vec::new(),
+            tls_client_optional: Vec::new(),
             ..self.clone()
         };
         let usual = [
             ("mqtt", &self.mqtt, false),
             ("mqtt_ws", &self.mqtt_ws, true),
             ("http", &self.http, true),
+            ("mqtt_tls", &self.mqtt_tls, false),
+            ("mqtt_wss", &self.mqtt_wss, true),
+            ("http_tls", &self.http_tls, true),
         ];
         let usual = usual.map(|(name, address, is_websocket)| {
             Ok(MqttListener {
@@ -82,6 +87,7 @@ fn setting_of(key: &str) -> Option<String> {
 pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
     match key {
         "address" => Ok(Rule::Listener),
+        "tls" => Ok(Rule::Truth),
         "transport" => Ok(Rule::OneOf(&["tcp", "websocket"])),
         _ => setting_of(key)
             .and_then(|setting| rule(&setting))
@@ -97,7 +103,7 @@ fn unknown(key: &str) -> String {
         format!("mqtt_{bare} is one for all listeners: set it above the first table")
     } else {
         format!(
-            "a listener has address, transport, connections_max, {}",
+            "a listener has address, transport, connections_max, tls, {}",
             OWN.join(", ")
         )
     }
@@ -110,6 +116,7 @@ const OWN: &[&str] = &[
     "anonymous",
     "anonymous_user",
     "unknown_as_anonymous",
+    "certificate_login",
     "versions",
     "packet_bytes_max",
     "connect_bytes_max",

@@ -9,7 +9,7 @@ use std::fmt;
 use toml::Value;
 
 use super::watermark::{FORMS, Watermark};
-use super::{Address, MQTT_VERSIONS, Size};
+use super::{Address, MQTT_VERSIONS, Size, TLS_VERSIONS};
 use crate::mqtt::Pattern;
 use crate::users::{PasswordHash, ScramKeys};
 
@@ -47,6 +47,8 @@ pub(super) enum Rule {
     TopicRules,
     /// A table for each user.
     Users,
+    /// One table, whose type knows its keys.
+    Table,
 }
 
 const RULES: &[(&str, Rule)] = &[
@@ -134,6 +136,43 @@ const RULES: &[(&str, Rule)] = &[
     ("mqtt_retained_bytes_max", Rule::Bytes(0, 1024 * GIB)),
     ("mqtt_reason_strings", Rule::Truth),
     ("mqtt_dollar_topics", Rule::Truth),
+    ("amqp_tls", Rule::Listener),
+    ("mqtt_tls", Rule::Listener),
+    ("mqtt_wss", Rule::Listener),
+    ("http_tls", Rule::Listener),
+    ("metrics_tls", Rule::Listener),
+    ("tls_certificate", Rule::Text),
+    ("tls_key", Rule::Text),
+    ("tls_client_ca", Rule::Text),
+    ("tls_client_crl", Rule::Text),
+    ("tls_client_optional", Rule::Names),
+    ("tls_versions", Rule::SomeOf(&TLS_VERSIONS)),
+    ("tls_ciphers", Rule::Names),
+    ("tls_watch_seconds", Rule::Number(0, 86_400)),
+    (
+        "tls_login_from",
+        Rule::OneOf(&[
+            "distinguished_name",
+            "common_name",
+            "subject_alternative_name",
+        ]),
+    ),
+    (
+        "tls_login_san_type",
+        Rule::OneOf(&["dns", "ip", "email", "uri", "other_name"]),
+    ),
+    ("tls_login_san_index", Rule::Number(0, 255)),
+    ("mqtt_certificate_login", Rule::Truth),
+    (
+        "amqp_mechanisms",
+        Rule::SomeOf(&["AMQPLAIN", "PLAIN", "ANONYMOUS", "EXTERNAL"]),
+    ),
+    ("amqp_anonymous_user", Rule::Text),
+    ("proxy_listeners", Rule::Names),
+    ("proxy_trusted", Rule::Names),
+    ("auth_backends", Rule::Names),
+    ("auth_ca", Rule::Text),
+    ("auth_timeout_seconds", Rule::Number(1, 600)),
     ("segment_bytes", Rule::Bytes(64 * KIB, 2 * GIB)),
     ("journal_pending_bytes_max", Rule::Bytes(64 * KIB, 16 * GIB)),
     ("checkpoint_bytes", Rule::Bytes(64 * KIB, 1024 * GIB)),
@@ -151,6 +190,9 @@ const RULES: &[(&str, Rule)] = &[
         Rule::OneOf(&["error", "warn", "info", "debug"]),
     ),
     ("log_format", Rule::OneOf(&["text", "json"])),
+    ("oauth2", Rule::Table),
+    ("auth_http", Rule::Table),
+    ("ldap", Rule::Table),
     ("mqtt_listeners", Rule::Listeners),
     ("mqtt_topics", Rule::TopicRules),
     ("users", Rule::Users),
@@ -220,7 +262,7 @@ impl Rule {
             | (Self::Text, Value::String(_))
             | (Self::SubAckCode, Value::Integer(0x80 | 0x83 | 0x87 | 0x8F))
             | (Self::TopicRules, Value::Array(_))
-            | (Self::Users | Self::Listeners, Value::Table(_)) => Ok(()),
+            | (Self::Users | Self::Listeners | Self::Table, Value::Table(_)) => Ok(()),
             _ => kind(),
         }
     }
@@ -262,6 +304,7 @@ impl fmt::Display for Rule {
                 f,
                 "a text of at most {PACKET_TEXT_BYTES_MAX} bytes without control characters"
             ),
+            Self::Table => f.write_str("a table: its name in brackets, and its keys below"),
             Self::Filter => f.write_str("a topic filter in quotes"),
             Self::SubAckCode => f.write_str("0x80, 0x83, 0x87 or 0x8F"),
             Self::Listeners => f.write_str("a table for each listener, [mqtt_listeners.NAME]"),

@@ -5,6 +5,7 @@
 //! is being sent, then outbound, then the shard's list of those that wait.
 //! Nothing here is held across an await.
 
+use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -20,6 +21,8 @@ use super::outbound::Outbound;
 use super::shard_driver::ShardDriver;
 use crate::access::Identity;
 use crate::alarms::Pace;
+use crate::tls::{Certificate, Details, Records};
+use crate::transport::Writer;
 use crate::turnstile::Turnstile;
 use crate::views::Opened;
 use crate::websocket::{Frames, Saying};
@@ -29,7 +32,7 @@ pub(crate) struct Link {
     pub(crate) id: ConnectionId,
     pub(crate) peer: SocketAddr,
     pub(crate) protocol: Protocol,
-    socket: OwnedWriteHalf,
+    writer: Writer,
     outbound: Arc<Mutex<Outbound>>,
     /// What is on its way into the socket, for whom the turnstile let in.
     sending: Mutex<Leaving>,
@@ -116,14 +119,14 @@ pub(crate) enum Protocol {
 impl Link {
     pub(crate) fn new(
         (id, peer, protocol): (ConnectionId, SocketAddr, Protocol),
-        socket: OwnedWriteHalf,
+        writer: Writer,
         outbound: Outbound,
     ) -> Self {
         Self {
             id,
             peer,
             protocol,
-            socket,
+            writer,
             outbound: Arc::new(Mutex::new(outbound)),
             sending: Mutex::new(Leaving {
                 bytes: Sending::default(),
@@ -163,7 +166,22 @@ impl Link {
     }
 
     pub(crate) fn socket(&self) -> &OwnedWriteHalf {
-        &self.socket
+        &self.writer.socket
+    }
+
+    /// What the socket's bytes go through, where it has TLS.
+    pub(crate) fn records(&self) -> Option<&Records> {
+        self.writer.records.as_deref()
+    }
+
+    /// What its handshake came to.
+    pub(crate) fn tls(&self) -> Option<&Details> {
+        Some(&self.records()?.details)
+    }
+
+    /// The client's, verified.
+    pub(crate) fn certificate(&self) -> Option<&Certificate> {
+        self.tls()?.peer.as_ref()
     }
 
     /// Who has logged in on it.
@@ -322,7 +340,7 @@ impl Link {
         while sending.pending_bytes() > 0 {
             let mut slices = Vec::with_capacity(SLICES);
             sending.transmit(&mut slices);
-            let written = self.socket.try_write_vectored(&slices);
+            let written = self.writer.try_write(&slices);
             drop(slices);
             let Some(count) = self.written(written) else {
                 break;
@@ -343,7 +361,7 @@ impl Link {
             if next.is_empty() {
                 return has_sent;
             }
-            let Some(count) = self.written(self.socket.try_write(next)) else {
+            let Some(count) = self.written(self.writer.try_write(&[IoSlice::new(next)])) else {
                 return has_sent;
             };
             has_sent |= count > 0;

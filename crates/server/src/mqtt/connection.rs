@@ -16,7 +16,6 @@ use menzil_core::{Command, EndReason};
 use menzil_model::ConnectionId;
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{CloseReason, Inbound, Login, Outbound};
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::Service;
@@ -28,6 +27,7 @@ use crate::driver::link::{self, Link, Protocol};
 use crate::driver::outbound;
 use crate::entropy::entropy;
 use crate::log;
+use crate::transport::Stream;
 use crate::websocket::{Came, NORMAL, Saying, WebSocket};
 use crate::wire::{self, Wire};
 
@@ -71,7 +71,7 @@ impl Connection {
         node: &Arc<Node>,
         service: &Arc<Service>,
         (id, protocol): (ConnectionId, Protocol),
-        stream: TcpStream,
+        stream: Stream,
         peer: SocketAddr,
     ) -> Self {
         service.open.fetch_add(1, Ordering::Relaxed);

@@ -11,6 +11,7 @@ use crate::access::{self, Attempt, Door, Identity};
 use crate::config::Anonymous;
 use crate::driver::Node;
 use crate::entropy::entropy;
+use crate::tls::Certificate;
 use crate::users::{LoginRefused, Stamp, Users, is_loopback};
 
 /// How far a login is, and what its method says to the client.
@@ -37,8 +38,19 @@ pub(super) async fn admit(
     node: &Node,
     service: &Service,
     (login, challenge): (&Login, Option<Box<Challenge>>),
-    from: IpAddr,
+    (from, certificate): (IpAddr, Option<&Certificate>),
 ) -> Result<Progress, Refused> {
+    if let Some(certificate) = certificate.filter(|_| service.certificate_login) {
+        if login.step.is_some() {
+            return Err(Refused {
+                reason: ReasonCode::BadAuthenticationMethod,
+                advice: "mqtt_certificate_login is set: who has a certificate uses no other method",
+            });
+        }
+        let user = certificate.user(&node.settings)?;
+        let identity = access::login_proved(node, user.as_bytes(), from, Door::Mqtt).await?;
+        return Ok(Progress::Proved(identity, None));
+    }
     if let Some(step) = &login.step {
         return match challenge {
             None => begin_scram(&node.users, step),
@@ -128,7 +140,8 @@ fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Progress, R
 impl From<LoginRefused> for Refused {
     fn from(refused: LoginRefused) -> Self {
         let reason = match refused {
-            LoginRefused::Credentials => ReasonCode::BadCredentials,
+            LoginRefused::Credentials | LoginRefused::Unproved(_) => ReasonCode::BadCredentials,
+            LoginRefused::Unreachable => ReasonCode::ServerUnavailable,
             LoginRefused::NotLoopback | LoginRefused::MqttOnly => ReasonCode::NotAuthorized,
             LoginRefused::Busy => ReasonCode::ServerBusy,
         };

@@ -13,6 +13,7 @@ use super::TopicRules;
 use crate::config::{Anonymous, MQTT_VERSIONS, MqttListener, Redirect, Settings};
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
+use crate::ration::Ration;
 
 /// See the module.
 pub(crate) struct Service {
@@ -27,13 +28,14 @@ pub(crate) struct Service {
     pub(crate) anonymous_user: Name,
     /// Those whose user name nobody has are among them.
     pub(crate) unknown_as_anonymous: bool,
+    /// Who has a certificate is its user.
+    pub(crate) certificate_login: bool,
     /// Connections now, and at most.
     pub(crate) open: AtomicUsize,
     pub(crate) connections_max: usize,
     terms: Mutex<Arc<Terms>>,
     reloads: AtomicU32,
-    /// The last second of uptime in which denials were logged, and how many.
-    denials_logged: Mutex<(u64, u32)>,
+    denials_logged: Ration,
 }
 
 /// What of it a reload changes.
@@ -64,11 +66,12 @@ impl Service {
             anonymous: settings.mqtt_anonymous,
             anonymous_user: Name::cut(settings.mqtt_anonymous_user.as_bytes()),
             unknown_as_anonymous: settings.mqtt_unknown_as_anonymous,
+            certificate_login: settings.mqtt_certificate_login,
             open: AtomicUsize::new(0),
             connections_max: settings.connections_max,
             terms: Mutex::new(Arc::new(Terms::new(settings, rules))),
             reloads: AtomicU32::new(0),
-            denials_logged: Mutex::default(),
+            denials_logged: Ration::default(),
         })
     }
 
@@ -89,11 +92,7 @@ impl Service {
 
     /// A client that is closed for a denied publish comes back at once and does it again.
     pub(super) fn may_log_denial(&self, uptime_ms: u64) -> bool {
-        let mut logged = self.denials_logged.lock();
-        let second = uptime_ms / 1000;
-        let before = if logged.0 == second { logged.1 } else { 0 };
-        *logged = (second, before.saturating_add(1));
-        before < DENIALS_LOGGED_A_SECOND
+        self.denials_logged.take(uptime_ms)
     }
 }
 
@@ -189,5 +188,3 @@ fn other_exchange(common: &Settings, listener: &MqttListener) -> Option<Name> {
 fn if_set(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
-
-const DENIALS_LOGGED_A_SECOND: u32 = 10;

@@ -68,7 +68,8 @@ impl Connection {
     /// `None` where the connection ended meanwhile, such as for taking too long.
     async fn check_login(&mut self, login: &Login) -> Option<Result<Progress, Refused>> {
         let (node, service) = (Arc::clone(&self.wire.node), Arc::clone(&self.service));
-        let (from, challenge) = (self.address(), self.challenge.take());
+        let (link, challenge) = (Arc::clone(&self.wire.link), self.challenge.take());
+        let from = (self.address(), link.certificate());
         let mut admitted = pin!(login::admit(&node, &service, (login, challenge), from));
         while self.end.is_none() {
             tokio::select! {

@@ -1,0 +1,172 @@
+//! Who vouches for a client: the chain of `auth_backends`, in which the first yes counts.
+//!
+//! A back-end that cannot be asked has not said yes.
+
+#[cfg(feature = "auth-http")]
+mod http;
+#[cfg(feature = "auth-ldap")]
+mod ldap;
+mod oauth2;
+mod remote;
+mod scopes;
+
+use std::net::IpAddr;
+use std::pin::Pin;
+
+use crate::access::{self, Attempt, Door, Identity};
+use crate::config::Settings;
+use crate::driver::Node;
+use crate::{LoginRefused, Secret};
+
+/// See the module.
+pub(crate) struct Backends(Vec<Step>);
+
+/// An entry of `auth_backends`: `ldap`, or `ldap+internal`.
+struct Step {
+    authentication: Box<dyn Backend>,
+    /// Who gives tags and rights, if that is another.
+    authorization: Option<Box<dyn Backend>>,
+}
+
+/// Who a client says it is.
+#[derive(Clone, Copy)]
+pub(crate) struct Claim<'a> {
+    pub(crate) user: &'a [u8],
+    pub(crate) proof: Proof<'a>,
+    pub(crate) from: IpAddr,
+    pub(crate) door: Door,
+}
+
+/// Why that should be believed.
+#[derive(Clone, Copy)]
+pub(crate) enum Proof<'a> {
+    /// Or a token.
+    Password(&'a Secret),
+    /// By a certificate, or to another back-end: it only has to be known.
+    AlreadyGiven,
+}
+
+type Verdict<'a> = Pin<Box<dyn Future<Output = Result<Identity, LoginRefused>> + Send + 'a>>;
+
+trait Backend: Send + Sync {
+    fn identify<'a>(&'a self, node: &'a Node, claim: Claim<'a>) -> Verdict<'a>;
+}
+
+impl Backends {
+    /// Reads files of keys and asks nobody yet. An error names the setting.
+    pub(crate) fn new(settings: &Settings) -> Result<Self, String> {
+        if settings.auth_backends.is_empty() {
+            return Err("auth_backends is empty: name at least one, such as [\"internal\"]".into());
+        }
+        let steps = settings
+            .auth_backends
+            .iter()
+            .map(|entry| Step::new(entry, settings));
+        steps.collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Where all refuse, the first that has more to say than "not mine" says why.
+    pub(crate) async fn identify(
+        &self,
+        node: &Node,
+        claim: Claim<'_>,
+    ) -> Result<Identity, LoginRefused> {
+        let mut refused = LoginRefused::Credentials;
+        for step in &self.0 {
+            match step.identify(node, claim).await {
+                Ok(identity) => {
+                    node.users.may_come(identity.name.as_bytes(), claim.from)?;
+                    return Ok(identity);
+                }
+                Err(why) if refused == LoginRefused::Credentials => refused = why,
+                Err(_) => {}
+            }
+        }
+        Err(refused)
+    }
+}
+
+impl Step {
+    fn new(entry: &str, settings: &Settings) -> Result<Self, String> {
+        let (first, second) = match entry.split_once('+') {
+            Some((_, "oauth2")) => {
+                return Err(format!(
+                    "auth_backends has {entry:?}: oauth2 knows rights only from a token, so it cannot stand after +"
+                ));
+            }
+            Some((first, second)) => (first, Some(second)),
+            None => (entry, None),
+        };
+        Ok(Self {
+            authentication: named(first, settings)?,
+            authorization: second.map(|name| named(name, settings)).transpose()?,
+        })
+    }
+
+    async fn identify(&self, node: &Node, claim: Claim<'_>) -> Result<Identity, LoginRefused> {
+        let proved = self.authentication.identify(node, claim).await?;
+        let Some(authorization) = &self.authorization else {
+            return Ok(proved);
+        };
+        let claim = Claim {
+            user: proved.name.as_bytes(),
+            proof: Proof::AlreadyGiven,
+            ..claim
+        };
+        let mut identity = authorization.identify(node, claim).await?;
+        identity.expires_at_ms = proved.expires_at_ms;
+        identity.stamp = identity.stamp.or(proved.stamp);
+        Ok(identity)
+    }
+}
+
+fn named(name: &str, settings: &Settings) -> Result<Box<dyn Backend>, String> {
+    match name {
+        "internal" => Ok(Box::new(Internal)),
+        "oauth2" => Ok(Box::new(oauth2::OAuth2::new(settings)?)),
+        #[cfg(feature = "auth-http")]
+        "http" => Ok(Box::new(http::WebService::new(settings)?)),
+        #[cfg(feature = "auth-ldap")]
+        "ldap" => Ok(Box::new(ldap::Directory::new(settings)?)),
+        _ if ["http", "ldap"].contains(&name) => Err(format!(
+            "auth_backends has {name:?}, and this program was built without it: build it with `--features auth-{name}`"
+        )),
+        _ => Err(format!(
+            "auth_backends has {name:?}: there are internal, oauth2, http and ldap"
+        )),
+    }
+}
+
+/// The node's own users.
+struct Internal;
+
+impl Backend for Internal {
+    fn identify<'a>(&'a self, node: &'a Node, claim: Claim<'a>) -> Verdict<'a> {
+        let Claim {
+            user,
+            proof,
+            from,
+            door,
+        } = claim;
+        Box::pin(async move {
+            match proof {
+                // What comes without a name is a token, and not worth the time of a hash.
+                _ if user.is_empty() => Err(LoginRefused::Credentials),
+                Proof::AlreadyGiven => access::known(node, user, from, door),
+                Proof::Password(password) => {
+                    let password = password.clone();
+                    access::by_password(
+                        node,
+                        Attempt {
+                            user,
+                            password,
+                            from,
+                            door,
+                        },
+                    )
+                    .await
+                }
+            }
+        })
+    }
+}

@@ -1,0 +1,136 @@
+//! The keys that an issuer publishes (JWKS).
+//!
+//! One task fetches them, from the first token on: now and then, and when a token names a key that
+//! is not among them, but never without a pause. So made-up tokens cannot flood the issuer, and
+//! who has a known key never waits for it. While it is away the last keys hold.
+
+use std::sync::{Arc, Once};
+use std::time::Duration;
+
+use hyper::Uri;
+use serde_json::Value;
+use tokio::sync::{Notify, watch};
+
+use super::key::Key;
+use crate::LoginRefused;
+use crate::backends::remote::{self, Failure, Remote};
+use crate::config::Settings;
+use crate::users::is_loopback;
+
+/// See the module.
+pub(super) struct KeySet {
+    source: Source,
+    remote: Remote,
+    refresh: Duration,
+    /// `None` until a fetch has succeeded; those who wait hear of every one that ends.
+    keys: watch::Sender<Option<Arc<[Key]>>>,
+    wanted: Notify,
+    started: Once,
+}
+
+enum Source {
+    Keys(Uri),
+    /// A document that says where they are (RFC 8414).
+    Discovery(Uri),
+}
+
+impl KeySet {
+    /// `None` where all keys are in files.
+    pub(super) fn new(settings: &Settings) -> Result<Option<Self>, String> {
+        let own = &settings.oauth2;
+        let source = match (&own.jwks_uri, &own.issuer) {
+            (Some(url), _) => Source::Keys(safe_url("oauth2.jwks_uri", url)?),
+            _ if !own.signing_keys.is_empty() => return Ok(None),
+            (None, Some(issuer)) => {
+                let url = format!(
+                    "{}/.well-known/openid-configuration",
+                    issuer.trim_end_matches('/')
+                );
+                Source::Discovery(safe_url("oauth2.issuer", &url)?)
+            }
+            (None, None) => {
+                return Err("[oauth2] has no keys: set issuer, jwks_uri or signing_keys".into());
+            }
+        };
+        Ok(Some(Self {
+            source,
+            remote: Remote::new("oauth2", settings)?,
+            refresh: Duration::from_secs(own.jwks_refresh_seconds.unwrap_or(300).into()),
+            keys: watch::Sender::new(None),
+            wanted: Notify::new(),
+            started: Once::new(),
+        }))
+    }
+
+    /// All keys; after the next fetch, if there is no such one among them now.
+    pub(super) async fn with(
+        self: &Arc<Self>,
+        is_meant: impl Fn(&Key) -> bool,
+    ) -> Result<Arc<[Key]>, LoginRefused> {
+        let mut keys = self.keys.subscribe();
+        let is_known = keys
+            .borrow()
+            .as_ref()
+            .is_some_and(|keys| keys.iter().any(is_meant));
+        if !is_known {
+            self.started
+                .call_once(|| drop(tokio::spawn(Arc::clone(self).keep_fresh())));
+            self.wanted.notify_one();
+            let _ = keys.changed().await;
+        }
+        keys.borrow().clone().ok_or(LoginRefused::Unreachable)
+    }
+
+    async fn keep_fresh(self: Arc<Self>) {
+        loop {
+            let _ =
+                tokio::time::timeout(self.refresh.saturating_sub(PAUSE), self.wanted.notified())
+                    .await;
+            let fetched = self.remote.ask(self.fetch()).await.ok();
+            self.keys
+                .send_modify(|keys| *keys = fetched.or_else(|| keys.take()));
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    async fn fetch(&self) -> Result<Arc<[Key]>, Failure> {
+        let url = match &self.source {
+            Source::Keys(url) => url.clone(),
+            Source::Discovery(url) => {
+                let document = self.document(url).await?;
+                let found = document.get("jwks_uri").and_then(Value::as_str);
+                safe_url("the issuer's jwks_uri", found.unwrap_or_default())?
+            }
+        };
+        let document = self.document(&url).await?;
+        let keys = document
+            .get("keys")
+            .and_then(Value::as_array)
+            .ok_or("the answer has no keys")?;
+        Ok(keys
+            .iter()
+            .filter_map(Key::of_jwk)
+            .filter(Key::is_public)
+            .collect())
+    }
+
+    async fn document(&self, url: &Uri) -> Result<Value, Failure> {
+        Ok(serde_json::from_slice(
+            &self.remote.fetch(url, None).await?,
+        )?)
+    }
+}
+
+/// Who could change the keys on their way could log in as anybody.
+fn safe_url(setting: &str, text: &str) -> Result<Uri, String> {
+    let url = remote::url(setting, text)?;
+    let host = remote::host(&url);
+    if remote::is_https(&url) || host == "localhost" || host.parse().is_ok_and(is_loopback) {
+        return Ok(url);
+    }
+    Err(format!(
+        "{setting} must begin with https://, unless it is on this machine"
+    ))
+}
+
+const PAUSE: Duration = Duration::from_secs(2);

@@ -1,0 +1,90 @@
+//! Logins over AMQP: which mechanisms a client is offered, and who it is by the one that it chose.
+
+use std::sync::Arc;
+
+use menzil_amqp::{Mechanism, SessionConfig};
+
+use crate::access::{self, Attempt, Door, Identity};
+use crate::config::Settings;
+use crate::driver::Node;
+use crate::driver::link::Link;
+use crate::{LoginRefused, Secret};
+
+/// What `connection.start-ok` or `connection.update-secret` said.
+#[derive(Debug)]
+pub(crate) struct Response {
+    pub(crate) mechanism: Mechanism,
+    pub(crate) user: Vec<u8>,
+    pub(crate) password: Secret,
+}
+
+impl Response {
+    /// Who it is meant to be; empty where a certificate does not say.
+    pub(crate) fn user(&self, node: &Node, link: &Link) -> Vec<u8> {
+        let anonymous = &node.settings.amqp_anonymous_user;
+        match self.mechanism {
+            Mechanism::Plain | Mechanism::AmqPlain => self.user.clone(),
+            Mechanism::Anonymous if anonymous.is_empty() => GUEST.into(),
+            Mechanism::Anonymous => anonymous.as_bytes().to_vec(),
+            Mechanism::External => certified(node, link).unwrap_or_default(),
+        }
+    }
+
+    /// Who it is.
+    pub(crate) async fn check(self, node: &Node, link: &Link) -> Result<Identity, LoginRefused> {
+        let (user, from, door) = (&self.user(node, link), link.peer.ip(), Door::Amqp);
+        let password = match self.mechanism {
+            Mechanism::Plain | Mechanism::AmqPlain => self.password,
+            // So it opens nothing that is not open to everybody who knows RabbitMQ.
+            Mechanism::Anonymous if node.settings.amqp_anonymous_user.is_empty() => {
+                Secret::new(GUEST)
+            }
+            Mechanism::Anonymous => return access::login_proved(node, user, from, door).await,
+            Mechanism::External => {
+                return access::login_proved(node, &certified(node, link)?, from, door).await;
+            }
+        };
+        let identity = access::login(
+            node,
+            Attempt {
+                user,
+                password,
+                from,
+                door,
+            },
+        )
+        .await?;
+        if link
+            .identity()
+            .is_some_and(|before| before.name != identity.name)
+        {
+            return Err(LoginRefused::Unproved("the new secret is another user's"));
+        }
+        Ok(identity)
+    }
+}
+
+/// Those of `amqp_mechanisms` that such a client can use.
+pub(crate) fn offered(settings: &Settings, has_certificate: bool) -> Vec<Mechanism> {
+    let names = settings.amqp_mechanisms.iter();
+    names
+        .filter_map(|name| Mechanism::ALL.into_iter().find(|one| one.name() == name))
+        .filter(|one| has_certificate || *one != Mechanism::External)
+        .collect()
+}
+
+/// The node's, with what is offered on that connection.
+pub(crate) fn session_config(node: &Node, link: &Link) -> Arc<SessionConfig> {
+    let mut config = Arc::clone(&node.session);
+    if link.certificate().is_some() {
+        Arc::make_mut(&mut config).mechanisms = offered(&node.settings, true);
+    }
+    config
+}
+
+fn certified(node: &Node, link: &Link) -> Result<Vec<u8>, LoginRefused> {
+    let certificate = link.certificate().ok_or(LoginRefused::Credentials)?;
+    Ok(certificate.user(&node.settings)?.as_bytes().to_vec())
+}
+
+const GUEST: &str = "guest";
