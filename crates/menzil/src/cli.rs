@@ -52,6 +52,9 @@ pub(crate) enum Command {
     Completions { shell: clap_complete::Shell },
     /// Print the manual page: menzil man | man -l -
     Man,
+    /// Make certificates
+    #[command(subcommand)]
+    Tls(crate::tls::TlsCommand),
 }
 
 /// Settings come from the file, then MENZIL_* variables, then flags; the last one wins.

@@ -13,6 +13,7 @@ mod manual;
 mod policies;
 mod server;
 mod stats;
+mod tls;
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -68,6 +69,7 @@ fn main() -> ExitCode {
         cli::Command::Definitions(command) => control::definitions(&command),
         cli::Command::Explain(command) => explain::run(&command),
         cli::Command::Journal(command) => journal::run(&command),
+        cli::Command::Tls(command) => tls::run(&command),
         cli::Command::HashPassword(arguments) => hash_password::run(&arguments),
     };
     match done {
