@@ -148,6 +148,7 @@ class Menzil(Broker):
         words = dict(word.split("=", 1) for word in line.split() if "=" in word)
         self.ports = {name: int(words[name].rsplit(":", 1)[1]) for name in self.ports}
         self.port = self.ports["amqp"]
+        self.listening = words
         self.mqtt_listeners = {name[5:]: int(address.rsplit(":", 1)[1]) for name, address in words.items()
                                if name.startswith("mqtt.")}
 

@@ -49,6 +49,7 @@ from __future__ import annotations
 import decimal
 import select
 import socket
+import ssl
 import struct
 import time
 from collections import namedtuple
@@ -59,6 +60,7 @@ WAIT = 30.0  # a generous limit, not an expectation
 
 Frame = namedtuple("Frame", "type channel payload")
 V = namedtuple("V", "tag value")
+NOT_YET = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 Target = namedtuple("Target", "host port user password vhost", defaults=("guest", "guest", "/"))
 
 
@@ -556,7 +558,7 @@ class Conn:
             return False
         try:
             chunk = self.sock.recv(1 << 18)
-        except BlockingIOError:
+        except NOT_YET:
             return False
         except OSError as error:
             self.eof = str(error)
@@ -578,7 +580,7 @@ class Conn:
             try:
                 view = view[self.sock.send(view):]
                 deadline = time.monotonic() + timeout
-            except BlockingIOError:
+            except NOT_YET:
                 if time.monotonic() > deadline:
                     raise Timeout(f"{len(view)} bytes not taken by the peer") from None
             except OSError as error:
@@ -789,7 +791,7 @@ class Conn:
     @classmethod
     def open(cls, target, user=None, password=None, vhost=None, channel_max=None, frame_max=None, heartbeat=0,
              capabilities=None, client_properties=None, mechanism="PLAIN", response=None, locale="en_US",
-             timeout=WAIT, receive_buffer=None):
+             timeout=WAIT, receive_buffer=None, sock=None):
         """The handshake up to open-ok. None means: what the target says or the server offers."""
         if isinstance(target, str):
             host, port = target.rsplit(":", 1)
@@ -803,7 +805,7 @@ class Conn:
             response = table({"LOGIN": user, "PASSWORD": password})[4:]
         elif response is None:
             response = b"\0" + _bytes(user) + b"\0" + _bytes(password)
-        conn = cls.connect(target.host, target.port, timeout, receive_buffer)
+        conn = cls(sock) if sock else cls.connect(target.host, target.port, timeout, receive_buffer)
         try:
             conn.send_bytes(PROTOCOL_HEADER)
             conn.start = conn.expect(0, "connection.start", timeout=timeout)

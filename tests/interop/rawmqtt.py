@@ -87,9 +87,9 @@ def properties_of(raw):
 
 
 class Client:
-    def __init__(self, host, port, level=4):
+    def __init__(self, host, port, level=4, sock=None):
         self.level = level
-        self.sock = socket.create_connection((host, port), PATIENCE_SECONDS)
+        self.sock = sock or socket.create_connection((host, port), PATIENCE_SECONDS)
         self.sock.settimeout(PATIENCE_SECONDS)
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.buffer = b""
@@ -97,9 +97,9 @@ class Client:
         self.packets = 0
 
     @classmethod
-    def connect(cls, host, port, client_id="", level=4, present=None, **options):
+    def connect(cls, host, port, client_id="", level=4, present=None, sock=None, **options):
         """A client that is let in; `told` has the properties of its CONNACK."""
-        client = cls(host, port, level)
+        client = cls(host, port, level, sock)
         client.send_connect(client_id, **options)
         answer = client.connack()
         assert answer.reason == 0, answer

@@ -171,6 +171,10 @@ NEEDS = {
     "test_mqtt_article": (("mosquitto_pub", "mosquitto-clients"),),
     "test_mqtt_flaws": (("strace", "strace"),),
     "test_mqtt_slow_disk": (("strace", "strace"),),
+    "test_o06_tls_handshakes": (("openssl", "openssl"),),
+    "test_oauth2": (("openssl", "openssl"),),
+    "test_tls": (("openssl", "openssl"),),
+    "test_tls_logins": (("openssl", "openssl"),),
 }
 
 

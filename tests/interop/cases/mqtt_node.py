@@ -25,9 +25,16 @@ class Node(OwnMenzil):
     def address(self, at=None):
         return self.host, self.mqtt_listeners[at] if at else self.mqtt_port
 
-    def knock(self, client_id="c", level=5, at=None, **options):
+    def place(self, listener):
+        """Of a listener, by its word in the line of readiness."""
+        return self.host, int(self.listening[listener].rsplit(":", 1)[1])
+
+    def logged(self):
+        return (self.folder / "log").read_text()
+
+    def knock(self, client_id="c", level=5, at=None, sock=None, **options):
         """The CONNACK that such a client gets."""
-        client = rawmqtt.Client(*self.address(at), level)
+        client = rawmqtt.Client(*self.address(at), level, sock)
         with client.sock:
             client.send_connect(client_id, **options)
             return client.connack()
