@@ -5,7 +5,7 @@ BIN := target/release/menzil
 TINY_SETTINGS := body_cache_bytes=0;index_page_entries=4;index_bytes_max=0;segment_bytes=65536
 TINY := $(addprefix --set ,$(subst ;, ,$(TINY_SETTINGS)))
 
-.PHONY: run build deb test lint unit interop conformance bench soak differential
+.PHONY: run build deb test lint unit interop conformance backends bench soak differential
 
 run: build
 	$(BIN) server
@@ -31,6 +31,10 @@ interop: build
 
 conformance: build
 	tests/conformance/sequences --binary $(BIN)
+
+backends:
+	cargo build --locked -p menzil --features auth-http,auth-ldap
+	tests/interop/run --broker menzil --binary target/debug/menzil --only cases-auth_backends
 
 bench: build
 	scripts/bench
