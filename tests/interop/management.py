@@ -17,6 +17,11 @@ def path(*parts):
     return "/".join(urllib.parse.quote(part, safe="") for part in parts)
 
 
+def message(routing_key, payload="", **properties):
+    """The body of a publish."""
+    return {"routing_key": routing_key, "payload": payload, "payload_encoding": "string", "properties": properties}
+
+
 class Answer:
     def __init__(self, response):
         self.status, self.headers, self.body = response.status, response.headers, response.read()

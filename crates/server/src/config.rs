@@ -58,6 +58,8 @@ pub struct Settings {
     pub http: Address,
     /// Seconds that a token of `/api/login` is good for. Default 28 800.
     pub http_session_seconds: u64,
+    /// Memory for the history of rates and lengths; 0 keeps none. Default 32 MiB.
+    pub history_bytes_max: Size,
     /// File of definitions in RabbitMQ's JSON, imported at each start; empty is none.
     pub definitions: PathBuf,
     /// Virtual hosts that exist; new ones are created at start. Default `["/"]`.
@@ -344,6 +346,7 @@ impl Default for Settings {
             mqtt_ws: Address::off(),
             http: Address::on("127.0.0.1:15672"),
             http_session_seconds: 28_800,
+            history_bytes_max: Size::mib(32),
             definitions: PathBuf::new(),
             virtual_hosts: vec!["/".to_owned()],
             product: "Menzil".to_owned(),

@@ -8,17 +8,17 @@
 
 use std::sync::Arc;
 
-use menzil_core::{Object, PolicyReach, Refusal, SettingOrigin, SettingValue};
+use menzil_core::{Object, PolicyReach, SettingOrigin, SettingValue};
 use menzil_model::fact::PolicyDefinition;
-use menzil_model::{Escaped, Name, Table, Value as Field, text_of};
+use menzil_model::{Escaped, Name, text_of};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::definitions::{self, PolicyParts};
 use crate::driver::Node;
-use crate::driver::shard_driver::{ShardDriver, Touched};
+use crate::driver::shard_driver::ShardDriver;
 use crate::explain::{self, Question};
-use crate::{delays, log, stats};
+use crate::{delays, policies, stats};
 
 /// The most bytes of a question's content.
 pub(crate) const CONTENT_BYTES_MAX: usize = 256 << 20;
@@ -148,49 +148,19 @@ fn absent(kind: &str, name: &str, vhost: &str) -> String {
 
 fn set_policy(node: &Node, asked: &SetPolicy) -> Result<Value, String> {
     let shard = shard(node, &asked.vhost)?;
-    let policy = definitions::policy_of(&asked.name, asked.operator, &asked.parts);
-    let policy = policy.map_err(|mistakes| {
-        let plain: Vec<String> = mistakes.into_iter().map(|mistake| mistake.plain).collect();
-        plain.join("; ")
-    })?;
-    let mut set = of_policy(&asked.vhost, &policy);
+    let policy = policies::set(node, &shard, (&asked.name, asked.operator), &asked.parts)?;
+    let mut set = of_policy(&shard.name, &policy);
     let reach = PolicyReach::of(&policy);
     if let Some(fields) = set.as_object_mut() {
         fields.insert("exchanges".to_owned(), json!(reach.exchanges));
         fields.insert("queues".to_owned(), json!(reach.queues));
     }
-    let mut touched = Touched::new();
-    let done = shard.batch(node).set_policy(policy, &mut touched);
-    node.flush(&mut touched);
-    done.map_err(|refusal| plain(&refusal, &asked.vhost))?;
-    definitions::finish(node, &shard);
-    log::info(
-        "policy set",
-        &[
-            ("virtual_host", &asked.vhost),
-            ("name", &asked.name),
-            ("operator", &asked.operator),
-        ],
-    );
     Ok(json!({ "set": set }))
-}
-
-/// A refusal without the code that it has for clients.
-fn plain(refusal: &Refusal, vhost: &str) -> String {
-    let text = definitions::text_of(refusal, vhost);
-    let without_code = text.split_once(" - ").map(|(_, text)| text.to_owned());
-    without_code.unwrap_or(text)
 }
 
 fn clear_policy(node: &Node, asked: &ClearPolicy) -> Result<Value, String> {
     let shard = shard(node, &asked.vhost)?;
-    let name = Name::cut(asked.name.as_bytes());
-    let mut touched = Touched::new();
-    let was_there = shard
-        .batch(node)
-        .clear_policy(&name, asked.operator, &mut touched);
-    node.flush(&mut touched);
-    if !was_there {
+    if !policies::clear(node, &shard, (&asked.name, asked.operator)) {
         return Err(format!(
             "there is no {} {:?} in virtual host {:?}",
             kind(asked.operator),
@@ -198,15 +168,6 @@ fn clear_policy(node: &Node, asked: &ClearPolicy) -> Result<Value, String> {
             asked.vhost
         ));
     }
-    definitions::finish(node, &shard);
-    log::info(
-        "policy cleared",
-        &[
-            ("virtual_host", &asked.vhost),
-            ("name", &asked.name),
-            ("operator", &asked.operator),
-        ],
-    );
     Ok(json!({ "cleared": asked.name }))
 }
 
@@ -220,39 +181,18 @@ fn kind(is_operator: bool) -> &'static str {
 
 fn policies(node: &Node) -> Value {
     let all = node.shards.all().flat_map(|shard| {
-        let vhost = text_of(shard.name.as_bytes());
         let policies = shard.policies().into_iter();
-        policies.map(move |policy| of_policy(&vhost, &policy))
+        policies.map(move |policy| of_policy(&shard.name, &policy))
     });
     json!({ "policies": all.collect::<Vec<_>>() })
 }
 
-fn of_policy(vhost: &str, policy: &PolicyDefinition) -> Value {
-    json!({
-        "vhost": vhost,
-        "name": text_of(policy.name.as_bytes()),
-        "operator": policy.is_operator,
-        "pattern": text_of(&policy.pattern),
-        "apply-to": policy.apply_to.name(),
-        "priority": policy.priority,
-        "definition": of_definition(&policy.definition),
-    })
-}
-
-/// Texts, whole numbers and flags are all that a policy has.
-fn of_definition(definition: &Table) -> Value {
-    let fields = definition.fields().map(|(key, value)| {
-        let key = text_of(key);
-        let number = value.as_integer().and_then(|n| i64::try_from(n).ok());
-        let value = match (value, number) {
-            (_, Some(number)) => json!(number),
-            (Field::LongString(text), None) => json!(text_of(text)),
-            (Field::Bool(flag), None) => json!(flag),
-            (_, None) => Value::Null,
-        };
-        (key, value)
-    });
-    Value::Object(fields.collect())
+fn of_policy(vhost: &Name, policy: &PolicyDefinition) -> Value {
+    let mut shown = policies::json(vhost, policy);
+    if let Some(fields) = shown.as_object_mut() {
+        fields.insert("operator".to_owned(), policy.is_operator.into());
+    }
+    shown
 }
 
 fn effective(node: &Node, asked: &EffectiveOf) -> Result<Value, String> {

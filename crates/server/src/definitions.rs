@@ -27,7 +27,7 @@ use file::File;
 use passed_over::PassedOver;
 
 pub(crate) use file::PolicyParts;
-pub(crate) use json::table_of_fields;
+pub(crate) use json::{json_of, table_of_fields};
 pub(crate) use nowhere::{Nowhere, new_shard};
 pub(crate) use plan::{Plan, policy_of};
 

@@ -90,6 +90,9 @@ pub(crate) struct Node {
     pub(crate) alarms: Alarms,
     pub(crate) events: Events,
     pub(crate) metrics: Metrics,
+    pub(crate) history: crate::history::History,
+    /// Listeners, by the names that RabbitMQ has for their protocols.
+    pub(crate) listening: Mutex<Vec<(&'static str, std::net::SocketAddr)>>,
     pub(crate) http_sessions: crate::http::Sessions,
     /// True once the server stops.
     pub(crate) stopping: watch::Sender<bool>,

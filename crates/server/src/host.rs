@@ -16,3 +16,6 @@ pub(crate) fn node_name() -> &'static str {
     static NAME: LazyLock<String> = LazyLock::new(|| format!("menzil@{}", name()));
     &NAME
 }
+
+/// The release whose behaviour and API are followed. Tools choose by it what to ask for.
+pub(crate) const RABBITMQ_VERSION: &str = "4.3.0";

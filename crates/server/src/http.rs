@@ -6,20 +6,35 @@
 //!
 //! [`Caller`]: caller::Caller
 
+mod absent;
 mod backup;
+mod bindings;
 mod body;
 mod browser;
 mod caller;
+mod change;
+mod channels;
+mod connections;
+mod consumers;
 mod docs;
 mod error;
+mod exchanges;
+mod fields;
+mod figures;
 mod list;
 mod login;
 mod maintenance;
+mod messages;
+mod overview;
+mod policies;
+mod properties;
 mod query;
+mod queues;
 mod reply;
 mod serve;
 mod sessions;
 mod stream;
+mod survey;
 mod verify;
 mod watermarks;
 
@@ -61,10 +76,19 @@ type Routes = utoipa_axum::router::OpenApiRouter<Arc<Node>>;
 /// The whole API of that node.
 pub(crate) fn router(node: &Arc<Node>) -> Router {
     let resources = [
-        // One for each file.
         backup::routes(),
         maintenance::routes(),
         verify::routes(),
+        absent::routes(),
+        bindings::routes(),
+        channels::routes(),
+        connections::routes(),
+        consumers::routes(),
+        exchanges::routes(),
+        messages::routes(),
+        overview::routes(),
+        policies::routes(),
+        queues::routes(),
         login::routes(),
         watermarks::routes(),
     ];

@@ -29,6 +29,19 @@ pub(crate) enum Speaks {
     Http(http::Service, Option<Arc<mqtt::Service>>),
 }
 
+impl Speaks {
+    /// As in RabbitMQ's list of listeners.
+    pub(crate) fn name(&self, is_tls: bool) -> &'static str {
+        let (plain, secured) = match self {
+            Self::Amqp => ("amqp", "amqp/ssl"),
+            Self::Mqtt(_, Protocol::MqttWs) => ("http/web-mqtt", "https/web-mqtt"),
+            Self::Mqtt(..) => ("mqtt", "mqtt/ssl"),
+            Self::Http(..) => ("http", "https"),
+        };
+        if is_tls { secured } else { plain }
+    }
+}
+
 /// Binds the address of that setting, where it has one; the error names what to do.
 pub(crate) async fn bind(setting: &str, address: &Address) -> Result<Option<TcpListener>, String> {
     let Some(address) = address.host_and_port() else {
@@ -151,6 +164,7 @@ async fn serve_http(
     peer: SocketAddr,
 ) {
     let Some(_seat) = service.seat() else {
+        node.connections_accepted.fetch_add(1, Ordering::Relaxed);
         node.connections_refused.fetch_add(1, Ordering::Relaxed);
         return;
     };

@@ -64,6 +64,8 @@ impl Listeners {
     ) -> Vec<Arc<Service>> {
         let mut start = |setting: &str, socket: TcpListener, protocol: &str, speaks: Speaks| {
             if let Ok(address) = socket.local_addr() {
+                let name = speaks.name(node.settings.is_tls(setting));
+                node.listening.lock().push((name, address));
                 log::info(
                     "listening",
                     &[

@@ -121,6 +121,8 @@ impl Server {
             alarms: Alarms::new(&settings),
             events: Events::new(&settings, clock),
             metrics: Metrics::default(),
+            history: crate::history::History::default(),
+            listening: parking_lot::Mutex::default(),
             http_sessions: crate::http::Sessions::default(),
             backends,
             tls,
@@ -171,6 +173,7 @@ impl Server {
             let statistics = stats::Socket::bind(&node.settings.data_dir);
             let mut tasks = background_tasks(&node);
             tasks.push(tokio::spawn(tls::watch(Arc::clone(&node))));
+            tasks.push(tokio::spawn(crate::history::sample_loop(Arc::clone(&node))));
             let api = crate::http::router(&node);
             let path = statistics.as_ref().map(stats::Socket::path);
             if let Some(statistics) = statistics {

@@ -33,7 +33,7 @@ class Broker:
 @pytest.fixture
 def target():
     return rawamqp.Target(os.environ["AMQP_HOST"], int(os.environ["AMQP_PORT"]), os.environ.get("AMQP_USER", "guest"),
-                          os.environ.get("AMQP_PASSWORD", "guest"))
+                          os.environ.get("AMQP_PASSWORD", "guest"), os.environ.get("AMQP_VHOST", "/"))
 
 
 @pytest.fixture

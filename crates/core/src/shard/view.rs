@@ -74,6 +74,8 @@ pub struct ConsumerView {
     pub single_active: Option<bool>,
     /// 0 is without limit.
     pub prefetch: u64,
+    /// It has as much out as a prefetch or its socket allows.
+    pub is_blocked: bool,
     /// How long it may leave a delivery unsettled.
     pub timeout_ms: Option<u64>,
     /// Of `basic.consume`.
@@ -125,6 +127,13 @@ impl Shard {
         )
     }
 
+    /// How many channels a connection has open.
+    pub fn channel_count(&self, connection: ConnectionId) -> usize {
+        self.connections
+            .get(&connection)
+            .map_or(0, |one| one.channels.len())
+    }
+
     /// The policies of this moment.
     pub fn view_policies(&self) -> PoliciesView {
         PoliciesView(self.policies.clone())
@@ -145,6 +154,7 @@ impl Shard {
             exclusive: consumer.exclusive,
             single_active: queue.line.is_single_active().then_some(is_first),
             prefetch: consumer.prefetch,
+            is_blocked: !self.can_take(consumer),
             timeout_ms: consumer.stopwatch.as_ref().map(|watch| watch.limit()),
             arguments: consumer.arguments.clone(),
         })

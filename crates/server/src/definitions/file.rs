@@ -57,11 +57,11 @@ pub(super) struct Policy {
 /// What a policy says of itself, in a file or over the socket.
 #[derive(Debug, Default, serde::Deserialize)]
 pub(crate) struct PolicyParts {
-    pub(super) pattern: Option<serde_json::Value>,
+    pub(crate) pattern: Option<serde_json::Value>,
     #[serde(rename = "apply-to")]
-    pub(super) apply_to: Option<serde_json::Value>,
-    pub(super) priority: Option<serde_json::Value>,
-    pub(super) definition: Option<serde_json::Value>,
+    pub(crate) apply_to: Option<serde_json::Value>,
+    pub(crate) priority: Option<serde_json::Value>,
+    pub(crate) definition: Option<serde_json::Value>,
 }
 
 #[derive(Debug, serde::Deserialize)]

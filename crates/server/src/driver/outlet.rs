@@ -33,6 +33,14 @@ impl Outlet<'_> {
         }
     }
 
+    /// An errand has no link, and waits for the journal by itself.
+    #[cold]
+    fn tell_errand(&self, to: ConnectionId, output: Output) {
+        if let Some(mailbox) = self.driver.errands.lock().get(&to) {
+            let _ = mailbox.send(output);
+        }
+    }
+
     fn open_outbound(&mut self, to: ConnectionId) -> Option<&mut OutboundGuard> {
         let link = self.links.get(&to)?;
         self.open.outbound(link, self.touched)
@@ -66,6 +74,8 @@ impl Effects for Outlet<'_> {
         };
         if let Some(outbound) = self.outbound(to) {
             outbound.handle(effect);
+        } else if let Effect::Channel { output, .. } = effect {
+            self.tell_errand(to, output);
         }
     }
 
@@ -84,6 +94,8 @@ impl Effects for Outlet<'_> {
     fn confirm(&mut self, to: ChannelKey, after: u64, sequence: u64, accepted: bool) {
         if let Some(outbound) = self.outbound(to.connection) {
             outbound.confirm(to, after, sequence, accepted);
+        } else {
+            self.tell_errand(to.connection, Output::Confirm { sequence, accepted });
         }
     }
 }

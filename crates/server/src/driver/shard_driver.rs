@@ -2,17 +2,17 @@
 
 mod watch;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 
 use menzil_core::{
     Census, ChannelKey, Command, Counters, Definition, Definitions, Delay, DelaySummary, Effective,
-    Frozen, Object, PublishRef, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, Refusal, Shard,
-    Summary, TopicPublish, Topology,
+    Frozen, Object, Output, PublishRef, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, Refusal,
+    Shard, Stays, Summary, TopicPublish, Topology,
 };
 use menzil_journal::{Freeze, Marks};
 use menzil_model::fact::PolicyDefinition;
-use menzil_model::{ConnectionId, DeliveryTag, Map, Name, Sequence, ShardId};
+use menzil_model::{ConnectionId, DeliveryTag, Map, Message, Name, Sequence, ShardId};
 use menzil_mqtt::Traffic;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -36,6 +36,8 @@ pub(crate) struct ShardDriver {
     /// The shard's next deadline is earlier than its timer knows.
     pub(crate) timer: Notify,
     pub(crate) latencies: Mutex<Latencies>,
+    /// Where answers go for clients within the process.
+    pub(crate) errands: Mutex<Map<ConnectionId, mpsc::Sender<Output>>>,
     /// What its MQTT clients sent.
     pub(crate) mqtt_received: Mutex<Traffic>,
     /// What they were sent.
@@ -69,6 +71,7 @@ impl ShardDriver {
             waiting: Mutex::default(),
             timer: Notify::new(),
             latencies: Mutex::default(),
+            errands: Mutex::default(),
             mqtt_received: Mutex::default(),
             mqtt_sent: Mutex::default(),
         }
@@ -301,6 +304,17 @@ impl<'a> Batch<'a> {
         shard.publish_topic(outlet.now_ms, connection, publish, log, &mut outlet);
         let sizes = &mut self.state.meters.mqtt_sizes;
         sizes.observe(&BYTES, publish.payload_bytes(), 1);
+    }
+
+    /// See [`Shard::reroute`].
+    pub(crate) fn reroute(
+        &mut self,
+        delivery: (ChannelKey, DeliveryTag),
+        message: &Arc<Message>,
+        touched: &mut Touched,
+    ) -> Result<(), Stays> {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.reroute(outlet.now_ms, delivery, message, log, &mut outlet)
     }
 
     /// See [`Shard::tell`].

@@ -19,8 +19,8 @@ pub(crate) trait Listed {
     /// What the option `name` looks at.
     fn name(&self) -> Cow<'_, str>;
 
-    /// All of it; `None` where it has gone meanwhile.
-    fn json(&self) -> Option<Value>;
+    /// All of it.
+    fn json(&self) -> Value;
 
     /// The field that is sorted by, where it can be had for less than all of it.
     fn field(&self, _path: &str) -> Option<Value> {
@@ -34,8 +34,25 @@ impl Listed for Value {
         name.unwrap_or_default().into()
     }
 
-    fn json(&self) -> Option<Value> {
-        Some(self.clone())
+    fn json(&self) -> Value {
+        self.clone()
+    }
+}
+
+/// A name, and how to make the rest.
+pub(crate) struct Lazy<F>(pub(crate) String, pub(crate) F);
+
+impl<F: Fn() -> Value> Listed for Lazy<F> {
+    fn name(&self) -> Cow<'_, str> {
+        Cow::from(&self.0)
+    }
+
+    fn json(&self) -> Value {
+        self.1()
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        (path == "name").then(|| self.name().into())
     }
 }
 
@@ -115,7 +132,7 @@ impl Query {
 
     fn sorted<T: Listed>(&self, mut items: Vec<T>) -> Vec<T> {
         if let Some(path) = self.text("sort") {
-            let key = |item: &T| item.field(path).or_else(|| take(&mut item.json()?, path));
+            let key = |item: &T| item.field(path).or_else(|| take(&mut item.json(), path));
             let keyed = items
                 .into_iter()
                 .map(|item| (key(&item).unwrap_or_default(), item));
@@ -152,7 +169,7 @@ struct Items<'a, T>(&'a Query, &'a [T]);
 
 impl<T: Listed> Serialize for Items<'_, T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let whole = self.1.iter().filter_map(Listed::json);
+        let whole = self.1.iter().map(Listed::json);
         serializer.collect_seq(whole.map(|item| self.0.columns_of(item)))
     }
 }

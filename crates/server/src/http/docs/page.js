@@ -17,7 +17,8 @@ function table(caption, rows) {
 }
 
 function entry(method, path, operation) {
-  const body = resolved(operation.requestBody?.content["application/json"]?.schema);
+  const whole = resolved(operation.requestBody?.content["application/json"]?.schema);
+  const body = whole.allOf?.at(-1) ?? whole;
   const fields = Object.entries(body.properties ?? {}).map(([name, field]) =>
     [`\`${name}\``, kind(resolved(field)), body.required?.includes(name) ? "required" : "", field.description]);
   const options = (operation.parameters ?? []).filter((one) => one.in !== "path");

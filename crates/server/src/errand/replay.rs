@@ -1,0 +1,65 @@
+//! Sending what a queue captured through its exchanges again.
+
+use menzil_core::Stays;
+use menzil_model::Name;
+use serde::Serialize;
+
+use super::{Errand, Failure, Settle};
+use crate::log;
+
+/// What became of the messages.
+#[derive(Default, Serialize)]
+pub(crate) struct Replayed {
+    replayed: u64,
+    unroutable: u64,
+    refused: u64,
+    /// The user may not publish them.
+    denied: u64,
+    /// Ready in the queue afterwards.
+    remaining: u64,
+}
+
+impl Errand<'_> {
+    /// Of so many messages from the head. Those that stay are held until the end, so that those
+    /// behind them can be reached.
+    pub(crate) fn replay(&mut self, queue: &Name, count: u64) -> Result<Replayed, Failure> {
+        let mut done = Replayed::default();
+        for _ in 0..count {
+            if self.unsettled.len() >= HELD_MAX {
+                break;
+            }
+            let Some(got) = self.get(queue.clone())? else {
+                break;
+            };
+            let delivery = (self.key, got.delivery_tag);
+            match self.in_batch(|batch, touched| batch.reroute(delivery, &got.message, touched)) {
+                Ok(()) => {
+                    self.unsettled.pop();
+                    done.replayed += 1;
+                }
+                Err(Stays::Unroutable) => done.unroutable += 1,
+                Err(Stays::Refused) => done.refused += 1,
+            }
+            if self.node.is_journal_behind() {
+                self.wait_for_the_disk();
+            }
+        }
+        self.settle(Settle::Requeue);
+        done.remaining = self
+            .shard
+            .numbers_of(queue.as_bytes())
+            .map_or(0, |left| left.ready);
+        log::info(
+            "messages replayed",
+            &[
+                ("virtual_host", &self.shard.name),
+                ("queue", queue),
+                ("replayed", &done.replayed),
+                ("remaining", &done.remaining),
+            ],
+        );
+        Ok(done)
+    }
+}
+
+const HELD_MAX: usize = 100_000;

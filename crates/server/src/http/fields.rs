@@ -1,0 +1,123 @@
+//! Fields of bodies, in the forms that RabbitMQ's tools send them in.
+
+use menzil_model::{Name, Table};
+use serde_json::Map;
+
+use super::prelude::*;
+use crate::definitions::table_of_fields;
+
+/// Yes or no; also as a text.
+#[derive(Clone, Copy, Default, Deserialize, ToSchema)]
+#[serde(try_from = "Value")]
+pub(super) struct Flag(pub(super) bool);
+
+impl TryFrom<Value> for Flag {
+    type Error = &'static str;
+
+    fn try_from(value: Value) -> Result<Self, Self::Error> {
+        let flag = value.as_bool().or_else(|| value.as_str()?.parse().ok());
+        flag.map(Self).ok_or("expected true or false")
+    }
+}
+
+/// A whole number; also as a text.
+#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[serde(try_from = "Value")]
+pub(super) struct Count(pub(super) u64);
+
+impl TryFrom<Value> for Count {
+    type Error = &'static str;
+
+    fn try_from(value: Value) -> Result<Self, Self::Error> {
+        let count = value.as_u64().or_else(|| value.as_str()?.parse().ok());
+        count.map(Self).ok_or("expected a whole number from 0")
+    }
+}
+
+/// A text of 255 bytes at most.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(try_from = "String")]
+pub(super) struct Short(String);
+
+impl Short {
+    pub(super) fn as_bytes(&self) -> &[u8] {
+        self.0.as_bytes()
+    }
+
+    pub(super) fn name(&self) -> Name {
+        Name::cut(self.as_bytes())
+    }
+
+    /// In a path the default exchange is `amq.default`.
+    pub(super) fn exchange(&self) -> Name {
+        if self.0 == "amq.default" {
+            Name::empty()
+        } else {
+            self.name()
+        }
+    }
+
+    /// Of what is to be declared. AMQP takes line ends out of names, and could not reach it.
+    pub(super) fn check_new(&self) -> Result<(), ApiError> {
+        if self.0.contains(['\r', '\n']) {
+            return Err(ApiError::bad_request("name: it may have no line end"));
+        }
+        Ok(())
+    }
+}
+
+impl TryFrom<String> for Short {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        (text.len() <= Name::BYTES_MAX)
+            .then_some(Self(text))
+            .ok_or("a name or key has 255 bytes at most")
+    }
+}
+
+/// A field table; an empty one also as `[]` or `null`.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(try_from = "Value")]
+#[schema(value_type = Object)]
+pub(super) struct Arguments(pub(super) Table);
+
+impl TryFrom<Value> for Arguments {
+    type Error = String;
+
+    fn try_from(value: Value) -> Result<Self, String> {
+        if value.is_null() || value == json!([]) {
+            return Ok(Self::default());
+        }
+        let fields = value.as_object().ok_or("expected an object")?;
+        table_of_fields(fields.iter().map(|(key, value)| (key.as_str(), value))).map(Self)
+    }
+}
+
+/// The other fields of a body. Tools repeat there what the path says; any more is a mistake.
+#[derive(Deserialize, ToSchema)]
+#[serde(try_from = "Map<String, Value>")]
+pub(super) struct Rest {}
+
+impl TryFrom<Map<String, Value>> for Rest {
+    type Error = String;
+
+    fn try_from(fields: Map<String, Value>) -> Result<Self, String> {
+        match fields.keys().find(|key| !REPEATED.contains(&key.as_str())) {
+            Some(key) => Err(format!("unknown field `{key}`")),
+            None => Ok(Self {}),
+        }
+    }
+}
+
+const REPEATED: [&str; 9] = [
+    "name",
+    "vhost",
+    "node",
+    "queue",
+    "exchange",
+    "source",
+    "destination",
+    "destination_type",
+    "properties_key",
+];
