@@ -30,6 +30,31 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
                 join(&[&quoted, b"contains reserved prefix '", prefix, b"'"]),
             )
         }
+        Refusal::Access {
+            right,
+            object,
+            topic,
+            user,
+        } => {
+            let topic = topic
+                .as_ref()
+                .map(|key| join(&[b"topic '", key.as_bytes(), b"' in "]));
+            let what = join(&[
+                right.name().as_bytes(),
+                b" access to ",
+                &topic.unwrap_or_default(),
+            ]);
+            let who = join(&[b" refused for user '", user.as_bytes(), b"'"]);
+            (Code::AccessRefused, join(&[&what, &named(object), &who]))
+        }
+        Refusal::QueueLimit { queue, limit } => {
+            let what = join(&[b"cannot declare queue '", queue.as_bytes(), b"': "]);
+            let limit = format!("' ({limit}) is reached");
+            (
+                Code::PreconditionFailed,
+                join(&[&what, b"queue limit in vhost '", vhost, limit.as_bytes()]),
+            )
+        }
         Refusal::SystemExchange(name) => (
             Code::AccessRefused,
             join(&[b"deletion of system ", &exchange(name), b" not allowed"]),

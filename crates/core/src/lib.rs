@@ -21,6 +21,7 @@ mod log;
 mod mqtt;
 mod outbox;
 mod own_arguments;
+mod permission;
 mod policy;
 mod queue;
 mod refusal;
@@ -52,17 +53,21 @@ pub use log::Log;
 pub use mqtt::{
     Copy, CopyContent, EndReason, Filter, Options, OwnedCopy, SessionOpen, SessionOutput,
     SessionRequest, TopicNotes, TopicPublish, TopicRights, Translation, Verdict, matches,
+    plain_filter,
 };
 pub use outbox::{Outbox, Sending};
-pub use policy::{Applied, PoliciesView, PolicyMistake, PolicyRequest, Reach as PolicyReach};
+pub use permission::{Right, Subject};
+pub use policy::{
+    Applied, Pattern, PoliciesView, PolicyMistake, PolicyRequest, Reach as PolicyReach,
+};
 pub use queue::QueueCounters;
 pub use refusal::{Given, Object, Refusal};
 pub use scratch::Scratch;
 pub use shard::{
     Census, ChannelView, ConsumerView, Definition, Definitions, Delay, DelaySummary, Draft,
-    Effective, Frozen, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, QueueView, SessionLimit,
-    SessionSettings, SessionSummary, Setting, SettingOrigin, SettingValue, Shard, ShardSettings,
-    Stays, Stray, Summary, VIEWED_AT_ONCE,
+    Effective, Frozen, Outline, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, QueueView,
+    SessionLimit, SessionSettings, SessionSummary, Setting, SettingOrigin, SettingValue, Shard,
+    ShardSettings, Stays, Stray, Summary, VIEWED_AT_ONCE, VirtualHostTerms,
 };
 pub use shard::{Notice, NoticeKind, RoutingCost};
 pub use topology::{

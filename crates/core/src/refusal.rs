@@ -3,6 +3,8 @@
 
 use menzil_model::{ChannelId, DeliveryTag, Name};
 
+use crate::permission::Right;
+
 /// The two kinds of named things.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Object {
@@ -137,6 +139,24 @@ pub enum Refusal {
     },
     /// The `x-name-prefix` of a name that is to be made up takes more than 64 bytes.
     NamePrefixTooLong(Name),
+    /// The user lacks a permission.
+    Access {
+        /// Which.
+        right: Right,
+        /// On what.
+        object: Object,
+        /// The key, where it is a topic permission.
+        topic: Option<Name>,
+        /// Who is logged in.
+        user: Name,
+    },
+    /// The virtual host has as many queues as it may.
+    QueueLimit {
+        /// The one too many.
+        queue: Name,
+        /// `max-queues`.
+        limit: u64,
+    },
     /// The `user_id` property names somebody else.
     UserId {
         /// The property.

@@ -52,6 +52,11 @@ pub enum StorePurpose {
     Delay,
 }
 
+impl ShardId {
+    /// Holds the node's catalog. Those of virtual hosts begin at 1.
+    pub const CATALOG: Self = Self(0);
+}
+
 impl QueueId {
     /// The hidden queue in which an exchange keeps messages. Its number is a function of the
     /// exchange's, so that no fact has to name it before it is used; numbers that are given out

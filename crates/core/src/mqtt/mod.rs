@@ -24,6 +24,7 @@ pub use notes::TopicNotes;
 pub use output::{Copy, CopyContent, EndReason, OwnedCopy, SessionOutput, Verdict};
 pub use request::{Filter, SessionOpen, SessionRequest, TopicPublish};
 pub use rights::TopicRights;
+pub use subscriptions::plain_filter;
 pub use tree::{Options, matches};
 
 pub(crate) use flight::InFlight;
@@ -34,6 +35,6 @@ pub(crate) use group::{
 pub(crate) use properties::{RETAIN_HEADER, Sender, from_amqp, to_amqp};
 pub(crate) use retained::{Piece, RetainedTopics};
 pub(crate) use session::{Grant, Sending, Session, SessionLink};
-pub(crate) use subscriptions::{Ids, Subscribed, plain_filter, shared_filter};
+pub(crate) use subscriptions::{Ids, Subscribed, shared_filter};
 pub(crate) use topic_route::{SessionTarget, TopicRoute};
 pub(crate) use tree::{Found, Subscriber, Tree};

@@ -154,7 +154,7 @@ pub(crate) fn shared_filter(filter: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// The filter without its group.
-pub(crate) fn plain_filter(filter: &[u8]) -> &[u8] {
+pub fn plain_filter(filter: &[u8]) -> &[u8] {
     shared_filter(filter).map_or(filter, |(_, filter)| filter)
 }
 

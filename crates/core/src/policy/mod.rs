@@ -21,7 +21,7 @@ use menzil_model::fact::{ApplyTo, PolicyDefinition};
 use menzil_model::{Name, Value};
 
 use self::keys::LAYERED;
-use self::pattern::Pattern;
+pub use self::pattern::Pattern;
 
 pub use check::PolicyRequest;
 pub(crate) use keys::{Key, RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES};

@@ -1,4 +1,4 @@
-//! The pattern of a policy: a regular expression over the bytes of a name, as RabbitMQ has it.
+//! The pattern of a policy or permission: a regular expression over the bytes of a name.
 //!
 //! Matching takes time by pattern and name, whatever they are: nothing is tried twice. So there
 //! are no back references and no look-around, save the one that policies are known to begin with:
@@ -10,7 +10,7 @@ use regex_lite::{Regex, RegexBuilder};
 
 /// See the module.
 #[derive(Clone, Debug)]
-pub(crate) enum Pattern {
+pub enum Pattern {
     /// Every name.
     Always,
     /// No name.
@@ -19,8 +19,11 @@ pub(crate) enum Pattern {
     Found(Regex),
     /// Of those the ones that begin, or do not begin, with another.
     Ahead {
+        /// The other.
         ahead: Regex,
+        /// Whether names are to begin with it.
         is_wanted: bool,
+        /// The expression.
         rest: Regex,
     },
 }
@@ -33,7 +36,7 @@ const COMPILED_BYTES_MAX: usize = 64 << 10;
 
 impl Pattern {
     /// Compiles a pattern; the error says what is wrong with it.
-    pub(crate) fn new(pattern: &[u8]) -> Result<Self, String> {
+    pub fn new(pattern: &[u8]) -> Result<Self, String> {
         if matches!(pattern, b"" | b".*" | b"^" | b"^.*") {
             return Ok(Self::Always);
         }
@@ -49,7 +52,7 @@ impl Pattern {
     }
 
     /// Whether a name matches.
-    pub(crate) fn is_match(&self, name: &[u8]) -> bool {
+    pub fn is_match(&self, name: &[u8]) -> bool {
         match self {
             Self::Always => true,
             Self::Never => false,

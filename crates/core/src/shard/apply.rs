@@ -28,7 +28,14 @@ impl Shard {
 
     fn apply_part(&mut self, origin: Origin, fact: Fact) {
         match fact {
-            Fact::VirtualHostCreated { name } => self.name = name,
+            Fact::VirtualHostCreated { name } => {
+                // A repair may have cost the record of a deletion: nothing is inherited.
+                if !self.name.is_empty() && self.name != name {
+                    *self = Self::new(self.settings.clone());
+                }
+                self.name = name;
+            }
+            Fact::VirtualHostDeleted => *self = Self::new(self.settings.clone()),
             Fact::ExchangeDeclared(exchange) => {
                 self.next_exchange = self.next_exchange.max(exchange.id.0 + 1);
                 let id = exchange.id;
@@ -59,7 +66,7 @@ impl Shard {
                 self.policies.clear(&name, is_operator);
                 self.sweep.start();
             }
-            Fact::Chunk(_) => {}
+            Fact::Chunk(_) | Fact::Catalogued { .. } => {}
             Fact::Published(published) => self.apply_published(origin, published),
             Fact::Page { queue, entries } | Fact::Copied { queue, entries } => {
                 self.apply_page(queue, entries);

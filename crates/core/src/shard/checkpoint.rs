@@ -342,7 +342,7 @@ const SEEN_BYTES: u64 = 20;
 const DYING_BYTES: u64 = 16;
 
 /// An order of bindings that does not depend on how they came about, unless that says something.
-fn order_of<'a>(
+pub(super) fn order_of<'a>(
     (rank, binding): &(u64, &'a Binding),
 ) -> (ExchangeId, Destination, u64, &'a [u8], &'a [u8]) {
     (

@@ -20,6 +20,7 @@ impl Shard {
         let credit = i64::try_from(self.settings.credit_bytes).unwrap_or(i64::MAX);
         let state = Connection {
             user,
+            is_impersonator: false,
             cancel_notify,
             credit,
             channels: BTreeSet::new(),

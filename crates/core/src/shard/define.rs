@@ -3,11 +3,11 @@
 //! What is there by that name stays as it is, as in RabbitMQ, so that the same file may come again.
 
 use menzil_model::fact::{Destination, ExchangeDefinition, PolicyDefinition};
-use menzil_model::{ExchangeId, Map, Name, QueueId, Table};
+use menzil_model::{ExchangeId, Map, Name, QueueId, Set, Table};
 
-use super::Shard;
 use super::exchange::{binding_between, check_new_exchange, check_same_exchange, definition_of};
 use super::queue::{check_new_queue, check_same_queue, new_definition};
+use super::{Shard, VirtualHostTerms};
 use crate::command::{ExchangeBind, ExchangeDeclare, QueueBind, QueueDeclare};
 use crate::effect::Effects;
 use crate::log::Log;
@@ -151,6 +151,30 @@ impl Shard {
                 }
             };
             checked.map_err(|refusal| Box::new((number, refusal)))?;
+        }
+        Ok(())
+    }
+
+    /// As [`Shard::check_definitions`], of the number of queues that these terms allow.
+    pub fn check_queue_count(
+        &self,
+        definitions: &Definitions,
+        terms: VirtualHostTerms,
+    ) -> Result<(), Box<(usize, Refusal)>> {
+        if terms.queues_max.is_none() {
+            return Ok(());
+        }
+        let mut new = Set::default();
+        for (number, definition) in definitions.iter().enumerate() {
+            let count = self.topology.queue_count() + new.len();
+            if let Some(QueueDeclare { queue, .. }) = definition.queue()
+                && self.topology.queue(queue.as_bytes()).is_none()
+                && new.insert(queue)
+            {
+                terms
+                    .check_queue_room(count, queue)
+                    .map_err(|refusal| Box::new((number, refusal)))?;
+            }
         }
         Ok(())
     }

@@ -23,7 +23,9 @@ mod fetch;
 mod get;
 mod groups;
 mod limit;
+mod outline;
 mod pass;
+mod permit;
 mod policy;
 mod publish;
 mod queue;
@@ -36,6 +38,7 @@ mod session;
 mod settle;
 mod store;
 mod summary;
+mod terms;
 mod time_out;
 mod transaction;
 mod view;
@@ -71,9 +74,11 @@ pub use checkpoint::{Draft, Frozen, QUEUES_LOOKED_AT};
 pub use define::{Definition, Definitions};
 pub use delays::{Delay, DelaySummary, Stray};
 pub use effective::{Effective, Setting, SettingOrigin, SettingValue};
+pub use outline::Outline;
 pub use reroute::Stays;
 pub use session::{Census, SessionLimit, SessionSettings, SessionSummary};
 pub use summary::{QUEUES_COUNTED, QueueSummary, Summary};
+pub use terms::VirtualHostTerms;
 pub use view::{ChannelView, ConsumerView, QueueView, VIEWED_AT_ONCE};
 pub use watch::{Notice, NoticeKind, RoutingCost};
 
@@ -136,6 +141,8 @@ impl Default for ShardSettings {
 #[derive(Debug)]
 struct Connection {
     user: Name,
+    /// Its `user_id` properties may name anybody.
+    is_impersonator: bool,
     cancel_notify: bool,
     /// Bytes that deliveries may still add to its outbox; deliveries stop at zero or below.
     credit: i64,
@@ -159,6 +166,7 @@ impl Connection {
 pub struct Shard {
     settings: ShardSettings,
     name: Name,
+    terms: VirtualHostTerms,
     topology: Topology,
     queues: Slots<QueueId, Queue>,
     content: ContentMemory,
@@ -217,6 +225,7 @@ impl Shard {
         Self {
             settings,
             name: Name::empty(),
+            terms: VirtualHostTerms::default(),
             topology: Topology::default(),
             queues: Slots::default(),
             content,

@@ -123,19 +123,11 @@ impl Shard {
         key: ChannelKey,
         mut declare: QueueDeclare,
     ) -> Result<(QueueId, Name), Refusal> {
-        let prefix = take_name_prefix(&mut declare.arguments);
-        if declare.queue.is_empty() {
-            if is_quorum(&declare.arguments) {
-                return Err(Refusal::ServerNamed { kind: "quorum" });
-            }
-            let prefix = prefix.as_deref().unwrap_or(b"amq.gen");
-            if prefix.len() > NAME_PREFIX_BYTES_MAX {
-                return Err(Refusal::NamePrefixTooLong(Name::cut(prefix)));
-            }
-            declare.queue = generated_name([prefix, b"-"].concat(), declare.entropy);
+        if name_for_client(&mut declare)? {
             let id = self.create_queue(turn, key, &declare)?;
             return Ok((id, declare.queue));
         }
+        self.terms.give_type(&mut declare);
         let name = declare.queue.clone();
         let Some(id) = self.queue_id(name.as_bytes()) else {
             if name.as_bytes().starts_with(b"amq.") {
@@ -177,6 +169,8 @@ impl Shard {
         declare: &QueueDeclare,
     ) -> Result<QueueId, Refusal> {
         check_new_queue(declare)?;
+        self.terms
+            .check_queue_room(self.topology.queue_count(), &declare.queue)?;
         let id = QueueId(self.next_queue);
         let definition = new_definition(id, declare);
         let durable = definition.durable;
@@ -366,6 +360,23 @@ impl Shard {
         turn.reply(key, false, self.topology_index, Reply::QueueUnbindOk);
         Ok(())
     }
+}
+
+/// Makes a name up where the client gave none, and says whether it did.
+pub(super) fn name_for_client(declare: &mut QueueDeclare) -> Result<bool, Refusal> {
+    let prefix = take_name_prefix(&mut declare.arguments);
+    if !declare.queue.is_empty() {
+        return Ok(false);
+    }
+    if is_quorum(&declare.arguments) {
+        return Err(Refusal::ServerNamed { kind: "quorum" });
+    }
+    let prefix = prefix.as_deref().unwrap_or(b"amq.gen");
+    if prefix.len() > NAME_PREFIX_BYTES_MAX {
+        return Err(Refusal::NamePrefixTooLong(Name::cut(prefix)));
+    }
+    declare.queue = generated_name([prefix, b"-"].concat(), declare.entropy);
+    Ok(true)
 }
 
 /// Takes `x-name-prefix` out, which only says how a name is made up; empty is none, and what is no

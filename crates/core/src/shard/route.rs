@@ -187,6 +187,7 @@ impl Shard {
         match self
             .connections
             .get(&key.connection)
+            .filter(|connection| !connection.is_impersonator)
             .map(|connection| &connection.user)
         {
             Some(user) if user.as_bytes() != given => Err(Refusal::UserId {

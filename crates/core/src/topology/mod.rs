@@ -218,6 +218,11 @@ impl Topology {
 
 /// Queues.
 impl Topology {
+    /// How many queues have a name.
+    pub fn queue_count(&self) -> usize {
+        self.queue_names.len()
+    }
+
     /// All queues, by name.
     pub fn queues(&self) -> impl Iterator<Item = (&Name, QueueId)> {
         let names = self.queue_names.iter();

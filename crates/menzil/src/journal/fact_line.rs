@@ -75,6 +75,20 @@ pub(crate) fn describe(fact: &Fact) -> String {
             quoted(name.as_bytes()),
             flag(*is_operator, " operator")
         ),
+        Fact::VirtualHostDeleted => "VirtualHostDeleted".to_owned(),
+        // Not the value, which may be a password's hash.
+        Fact::Catalogued {
+            section,
+            key,
+            value,
+        } => {
+            let key: Vec<_> = key.iter().map(|name| quoted(name.as_bytes())).collect();
+            format!(
+                "Catalogued section={section} key={}{}",
+                key.join(","),
+                flag(value.is_none(), " removed")
+            )
+        }
         Fact::Chunk(bytes) => format!("Chunk body-bytes={}", bytes.len()),
         Fact::Published(published) => {
             let envelope = published.message.as_ref().map(|message| {

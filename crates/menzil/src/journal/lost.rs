@@ -40,6 +40,8 @@ impl Names {
             | Fact::Unbound(_)
             | Fact::PolicySet(_)
             | Fact::PolicyCleared { .. }
+            | Fact::VirtualHostDeleted
+            | Fact::Catalogued { .. }
             | Fact::Chunk(_)
             | Fact::Published(_)
             | Fact::Settled { .. }
@@ -138,6 +140,8 @@ impl Ids {
             | Fact::QueueDeclared(_)
             | Fact::PolicySet(_)
             | Fact::PolicyCleared { .. }
+            | Fact::VirtualHostDeleted
+            | Fact::Catalogued { .. }
             | Fact::Chunk(_)
             | Fact::Retained { .. }
             | Fact::Numbering { .. } => {}

@@ -99,6 +99,17 @@ fn decode_body(mut reader: Reader<'_>, content: Content, depth: u8) -> Result<Fa
             name: decode_name(&mut reader)?,
             is_operator: reader.u8()? & 1 != 0,
         },
+        tag::VIRTUAL_HOST_DELETED => Fact::VirtualHostDeleted,
+        tag::CATALOGUED => Fact::Catalogued {
+            section: decode_name(&mut reader)?,
+            key: (0..reader.varint()?)
+                .map(|_| decode_name(&mut reader))
+                .collect::<Result<_, _>>()?,
+            value: match reader.u8()? {
+                0 => None,
+                _ => Some(Bytes::copy_from_slice(reader.long_string()?)),
+            },
+        },
         tag::CHUNK => {
             let rest = reader.bytes(reader.rest().len())?;
             Fact::Chunk(match content {

@@ -54,6 +54,23 @@ impl Fact {
                 out.put_short_string(name.as_bytes());
                 out.put_u8(u8::from(*is_operator));
             }
+            Self::VirtualHostDeleted => out.put_u8(tag::VIRTUAL_HOST_DELETED),
+            Self::Catalogued {
+                section,
+                key,
+                value,
+            } => {
+                out.put_u8(tag::CATALOGUED);
+                out.put_short_string(section.as_bytes());
+                out.put_varint(key.len() as u64);
+                for name in key {
+                    out.put_short_string(name.as_bytes());
+                }
+                out.put_u8(u8::from(value.is_some()));
+                if let Some(value) = value {
+                    out.put_long_string(value);
+                }
+            }
             Self::Chunk(bytes) => {
                 out.put_u8(tag::CHUNK);
                 out.put(bytes);

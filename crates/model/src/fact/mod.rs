@@ -355,6 +355,18 @@ pub enum Fact {
         /// The virtual host's name.
         name: Name,
     },
+    /// The virtual host and all that it had are gone; another may be created in the shard.
+    VirtualHostDeleted,
+    /// An entry of the node's catalog has another value, or none. In [`crate::ShardId::CATALOG`]
+    /// alone, and in its checkpoints.
+    Catalogued {
+        /// Such as `user`.
+        section: Name,
+        /// What it is known by there.
+        key: Vec<Name>,
+        /// JSON; `None` where the entry is gone.
+        value: Option<Bytes>,
+    },
     /// An exchange is there.
     ExchangeDeclared(ExchangeDefinition),
     /// The exchange and every binding from or to it are gone.
@@ -498,6 +510,8 @@ impl Fact {
     pub fn class(&self) -> Class {
         match self {
             Self::VirtualHostCreated { .. }
+            | Self::VirtualHostDeleted
+            | Self::Catalogued { .. }
             | Self::ExchangeDeclared(_)
             | Self::ExchangeDeleted { .. }
             | Self::QueueDeclared(_)

@@ -102,6 +102,17 @@ fn samples() -> Vec<Fact> {
             priority: -7,
             definition: arguments.clone(),
         }),
+        Fact::VirtualHostDeleted,
+        Fact::Catalogued {
+            section: Name::from("permission"),
+            key: vec![Name::from("ada"), Name::from("/")],
+            value: Some(Bytes::from_static(b"{}")),
+        },
+        Fact::Catalogued {
+            section: Name::from("import"),
+            key: Vec::new(),
+            value: None,
+        },
         Fact::PolicyCleared {
             name: Name::from("limits"),
             is_operator: true,

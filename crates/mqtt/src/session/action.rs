@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use menzil_core::{Body, EndReason, SessionRequest, TopicPublish, TopicRights};
+use menzil_core::{Body, EndReason, Right, SessionRequest, TopicPublish, TopicRights};
 use menzil_model::Name;
 
 use super::config::Denied;
@@ -37,6 +37,12 @@ pub trait Sink {
     /// `$share/` and the group where it is shared.
     fn may_subscribe(&mut self, _filter: &[u8]) -> Permission {
         Permission::Granted
+    }
+
+    /// Whether [`Sink::may_publish`] of a topic to write, or [`Sink::may_subscribe`] of a filter to
+    /// read, can be answered now. Asked only after [`super::Inbound::ask_ahead`].
+    fn can_answer(&mut self, _right: Right, _text: &[u8]) -> bool {
+        true
     }
 
     /// What the client may do, where that is not everything. Asked when it is let in, and by

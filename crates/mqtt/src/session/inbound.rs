@@ -11,6 +11,7 @@
 //!  * paused: input waits until the driver has answered
 //! ```
 
+mod ahead;
 mod alias;
 mod assembly;
 mod auth;
@@ -71,6 +72,7 @@ pub struct Inbound {
     now_ms: u64,
     last_heard_ms: u64,
     is_held: bool,
+    asking: ahead::Asking,
     /// When the client must have been let in, or the socket ends.
     patience_until_ms: Option<u64>,
     /// The core has this connection.
@@ -129,6 +131,7 @@ impl Inbound {
             now_ms,
             last_heard_ms: now_ms,
             is_held: false,
+            asking: ahead::Asking::No,
             is_in_core: false,
             traffic: Traffic::default(),
         }
@@ -154,7 +157,7 @@ impl Inbound {
         while !kept.is_empty() {
             let used = self.consume(&kept, entropy, out);
             kept.drain(..used);
-            if kept.is_empty() || self.is_paused() {
+            if kept.is_empty() || !self.wants_bytes() {
                 break;
             }
             // What is kept starts with part of a packet: complete it and look again.
@@ -190,6 +193,9 @@ impl Inbound {
     ) -> usize {
         let mut used = 0;
         while let Some(rest) = input.get(used..).filter(|rest| !rest.is_empty()) {
+            if self.asking != ahead::Asking::No && self.must_wait(rest, out) {
+                break;
+            }
             let length = match self.phase {
                 Phase::Authenticating | Phase::Renewing => break,
                 Phase::Ended => return input.len(),
@@ -274,7 +280,7 @@ impl Inbound {
 
     /// False while input waits for an answer of the driver, which should then not read.
     pub fn wants_bytes(&self) -> bool {
-        !self.is_paused()
+        !self.is_paused() && self.asking != ahead::Asking::Waits
     }
 
     fn is_paused(&self) -> bool {

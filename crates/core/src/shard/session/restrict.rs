@@ -1,15 +1,17 @@
 //! What a session gives up when its client's rights have become less.
 //!
-//! Its own subscriptions stay, for what the client may not read is withheld on the way out: rights
-//! that were taken by mistake and given back leave nothing to mend.
+//! Under rules of topics its own subscriptions stay, for what the client may not read is withheld
+//! on the way out: rights that were taken by mistake and given back leave nothing to mend.
+//! Permissions speak of filters and not of messages, so under them it is the subscription that goes.
 
 use menzil_model::fact::SessionChange;
-use menzil_model::{Fact, QueueId};
+use menzil_model::{ConnectionId, Fact, QueueId};
 
 use super::super::Shard;
-use crate::mqtt::{TopicNotes, TopicRights};
+use crate::mqtt::{TopicNotes, TopicRights, shared_filter};
 use crate::slots::Place;
 use crate::turn::Turn;
+use crate::{Effects, Log, Right};
 
 impl Shard {
     /// The session leaves the groups that it may not be in, and loses a will that it may not have.
@@ -19,12 +21,44 @@ impl Shard {
         at: (QueueId, Place),
         rights: &TopicRights,
     ) {
+        self.give_up(turn, at, &mut |right, text| match right {
+            Right::Read => shared_filter(text).is_none() || rights.refusal(text).is_none(),
+            Right::Write | Right::Configure => rights.may_write(text),
+        });
+    }
+
+    /// The session of that connection keeps the filters that it `may` read, and a will whose topic
+    /// it `may` write.
+    pub fn review_session(
+        &mut self,
+        now: u64,
+        connection: ConnectionId,
+        may: &mut dyn FnMut(Right, &[u8]) -> bool,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let mut turn = Turn { now, log, effects };
+        if let Some(at) = self.session_of(connection) {
+            self.give_up(&mut turn, at, may);
+            self.settle_down(&mut turn);
+        }
+    }
+
+    fn give_up(
+        &mut self,
+        turn: &mut Turn<'_>,
+        at: (QueueId, Place),
+        may: &mut dyn FnMut(Right, &[u8]) -> bool,
+    ) {
         let Some(session) = self.session(at) else {
             return;
         };
-        let (mut shared, mut state) = (session.shared_filters(), session.state.clone());
-        shared.retain(|filter| rights.refusal(filter).is_some());
-        for filter in shared {
+        let mut state = session.state.clone();
+        let denied = session
+            .subscriptions
+            .filters()
+            .filter(|filter| !may(Right::Read, filter));
+        for filter in denied.cloned().collect::<Vec<_>>() {
             let change = SessionChange::Unsubscribed {
                 filter: filter.clone(),
             };
@@ -34,7 +68,7 @@ impl Shard {
         }
         let denied = state.will.take_if(|will| {
             let notes = TopicNotes::read(will.message.notes()).unwrap_or_default();
-            !rights.may_write(notes.topic)
+            !may(Right::Write, notes.topic)
         });
         if denied.is_some() {
             self.set_state(turn, at, state);

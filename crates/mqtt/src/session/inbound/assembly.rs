@@ -28,6 +28,11 @@ impl Assembly {
         }
     }
 
+    /// Where it goes.
+    pub(super) fn topic(&self) -> &[u8] {
+        &self.publish.topic
+    }
+
     /// What it takes.
     pub(super) fn held_bytes(&self) -> u64 {
         let head = self.publish.topic.len() + self.publish.properties.len();

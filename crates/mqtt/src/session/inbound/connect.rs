@@ -304,6 +304,12 @@ impl Inbound {
         }
     }
 
+    /// Where the will of a client that waits to be let in would go.
+    pub fn will_topic(&self) -> Option<&[u8]> {
+        let will = self.draft.as_ref()?.open.will.as_ref()?;
+        Some(menzil_core::TopicNotes::read(will.message.notes())?.topic)
+    }
+
     /// [`Sink::rights`] are others than they were.
     pub fn rights_changed(&self, out: &mut dyn Sink) {
         if self.is_in_core {

@@ -1,0 +1,345 @@
+//! Which permissions a request needs, in the order in which RabbitMQ asks for them.
+//!
+//! The driver asks before it executes, and not at all for a user who may do everything. A request
+//! that fails anyway, before RabbitMQ would ask, needs none. One that will wait behind another may
+//! meet other exchanges and queues than there are now, so it needs all that it could need.
+
+use menzil_model::fact::ExchangeKind;
+use menzil_model::{ConnectionId, Name, Properties, Table, Value};
+
+use super::queue::name_for_client;
+use super::{PUBLISH, Shard, method_of};
+use crate::command::{
+    ChannelKey, DIRECT_REPLY_TO, ExchangeDeclare, PublishRef, QueueDeclare, Request,
+};
+use crate::effect::{Effects, Output};
+use crate::log::Log;
+use crate::permission::Right::{self, Configure, Read, Write};
+use crate::permission::Subject;
+use crate::refusal::{Object, Refusal};
+use crate::topology::RoutingKeys;
+use crate::turn::Turn;
+
+/// Says whether the user has a permission.
+type May<'a> = &'a mut dyn FnMut(Subject<'_>) -> bool;
+
+impl Shard {
+    /// Whether a user who `may` do that may ask for this.
+    pub fn permit(&self, key: ChannelKey, request: &Request, may: May<'_>) -> Result<(), Refusal> {
+        Asker {
+            shard: self,
+            key,
+            may,
+        }
+        .request(request)
+    }
+
+    /// As [`Shard::permit`], for a message that lies somewhere else.
+    pub fn permit_publish(
+        &self,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+        may: May<'_>,
+    ) -> Result<(), Refusal> {
+        Asker {
+            shard: self,
+            key,
+            may,
+        }
+        .publish(publish)
+    }
+
+    /// Answers a request that was not permitted, or without one a publish, and closes its channel.
+    pub fn deny(
+        &mut self,
+        now: u64,
+        (key, request): (ChannelKey, Option<&Request>),
+        refusal: Refusal,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let mut turn = Turn { now, log, effects };
+        self.carry_out_behind(&mut turn, key);
+        if self.channels.contains_key(&key) {
+            self.refuse(&mut turn, key, refusal, request.map_or(PUBLISH, method_of));
+        }
+        self.settle_down(&mut turn);
+    }
+
+    /// Says what a connection's user is from now on. Consumers of queues that it `may` not read are
+    /// cancelled; where the client would not understand that, their channels are closed.
+    pub fn review_connection(
+        &mut self,
+        now: u64,
+        (connection, is_impersonator): (ConnectionId, bool),
+        may: May<'_>,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let Some(state) = self.connections.get_mut(&connection) else {
+            return;
+        };
+        state.is_impersonator = is_impersonator;
+        let cancel_notify = state.cancel_notify;
+        let mut turn = Turn { now, log, effects };
+        for channel in state.channels.clone() {
+            self.review_channel(
+                &mut turn,
+                ChannelKey {
+                    connection,
+                    channel,
+                },
+                cancel_notify,
+                may,
+            );
+        }
+        self.settle_down(&mut turn);
+    }
+
+    fn review_channel(
+        &mut self,
+        turn: &mut Turn<'_>,
+        key: ChannelKey,
+        cancel_notify: bool,
+        may: May<'_>,
+    ) {
+        let Some(channel) = self.channels.get_mut(&key) else {
+            return;
+        };
+        // It remembers that a `user_id` passed.
+        if let Some(route) = &mut channel.route {
+            route.holds_once();
+        }
+        for (consumer_tag, id) in channel.consumers.clone() {
+            let queue = self
+                .consumers
+                .get(&id)
+                .and_then(|one| self.queues.get(&one.queue));
+            let mut asker = Asker {
+                shard: self,
+                key,
+                may,
+            };
+            let Some(Err(refusal)) = queue.map(|queue| asker.queue(&queue.definition.name, Read))
+            else {
+                continue;
+            };
+            if !cancel_notify {
+                self.refuse(turn, key, refusal, (0, 0));
+                return;
+            }
+            self.remove_consumer(turn, id);
+            turn.send(key, self.topology_index, Output::Cancelled { consumer_tag });
+        }
+    }
+}
+
+struct Asker<'a> {
+    shard: &'a Shard,
+    key: ChannelKey,
+    may: May<'a>,
+}
+
+impl Asker<'_> {
+    fn request(&mut self, request: &Request) -> Result<(), Refusal> {
+        match request {
+            Request::Publish(publish) => self.publish(&publish.borrowed()),
+            Request::ExchangeDeclare(declare) => self.declare_exchange(declare),
+            Request::ExchangeDelete { exchange, .. } => match exchange.as_bytes() {
+                name if name.is_empty() || name.starts_with(b"amq.") => Ok(()),
+                name => self.exchange(name, Configure),
+            },
+            Request::ExchangeBind(bind) | Request::ExchangeUnbind(bind) => {
+                self.exchange(bind.destination.as_bytes(), Write)?;
+                self.source(&bind.source, &bind.routing_key)
+            }
+            Request::QueueDeclare(declare) => self.declare_queue(declare),
+            Request::QueueBind(bind) | Request::QueueUnbind(bind) => {
+                let queue = self.meant(&bind.queue)?;
+                self.queue(&queue, Write)?;
+                let names_itself = bind.queue.is_empty() && bind.routing_key.is_empty();
+                self.source(
+                    &bind.exchange,
+                    if names_itself {
+                        &queue
+                    } else {
+                        &bind.routing_key
+                    },
+                )
+            }
+            Request::QueueDelete { queue, .. } => self.queue(&self.meant(queue)?, Configure),
+            Request::QueuePurge { queue, .. } | Request::Get { queue, .. } => {
+                self.queue(&self.meant(queue)?, Read)
+            }
+            Request::Consume(consume) if consume.queue.as_bytes() != DIRECT_REPLY_TO => {
+                self.queue(&self.meant(&consume.queue)?, Read)
+            }
+            Request::Consume(_)
+            | Request::Qos { .. }
+            | Request::Cancel { .. }
+            | Request::Ack { .. }
+            | Request::Reject { .. }
+            | Request::Recover { .. }
+            | Request::ConfirmSelect { .. }
+            | Request::TxSelect
+            | Request::TxCommit
+            | Request::TxRollback => Ok(()),
+        }
+    }
+
+    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Refusal> {
+        self.exchange(publish.exchange, Write)?;
+        if !self.has_topics(publish.exchange) {
+            return Ok(());
+        }
+        let properties = Properties::parse(publish.properties).unwrap_or_default();
+        let keys = RoutingKeys::new(publish.routing_key, &properties)?;
+        keys.iter()
+            .try_for_each(|key| self.topic(publish.exchange, key, Write))
+    }
+
+    fn declare_exchange(&mut self, declare: &ExchangeDeclare) -> Result<(), Refusal> {
+        let name = declare.exchange.as_bytes();
+        if name.is_empty() {
+            return Ok(());
+        }
+        if declare.passive {
+            return any_right(|right| self.exchange(name, right));
+        }
+        self.exchange(name, Configure)?;
+        if self.waits() || self.shard.topology.exchange(name).is_none() {
+            for alternate in texts(&declare.arguments, b"alternate-exchange") {
+                self.exchange(name, Read)?;
+                self.exchange(alternate, Write)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn declare_queue(&mut self, declare: &QueueDeclare) -> Result<(), Refusal> {
+        if declare.queue.as_bytes().starts_with(DIRECT_REPLY_TO) {
+            return Ok(());
+        }
+        let name = declared_name(declare)?;
+        if declare.passive {
+            return any_right(|right| self.queue(&name, right));
+        }
+        self.queue(&name, Configure)?;
+        if self.waits() || self.shard.queue_id(name.as_bytes()).is_none() {
+            for exchange in texts(&declare.arguments, b"x-dead-letter-exchange") {
+                self.queue(&name, Read)?;
+                self.exchange(exchange, Write)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Of a binding.
+    fn source(&mut self, exchange: &Name, binding_key: &Name) -> Result<(), Refusal> {
+        if exchange.is_empty() {
+            return Ok(());
+        }
+        self.exchange(exchange.as_bytes(), Read)?;
+        if self.has_topics(exchange.as_bytes()) {
+            self.topic(exchange.as_bytes(), binding_key.as_bytes(), Read)?;
+        }
+        Ok(())
+    }
+
+    /// The queue that a name will mean when the request has its turn.
+    fn meant(&self, name: &Name) -> Result<Name, Refusal> {
+        let channel = self
+            .shard
+            .channels
+            .get(&self.key)
+            .filter(|_| name.is_empty());
+        let parked = channel.and_then(|channel| channel.parked.as_ref());
+        for request in parked.iter().flat_map(|parked| parked.behind.iter().rev()) {
+            if let Request::QueueDeclare(declare) = request {
+                return declared_name(declare);
+            }
+        }
+        self.shard.queue_name(self.key, name)
+    }
+
+    fn waits(&self) -> bool {
+        self.shard
+            .channels
+            .get(&self.key)
+            .is_some_and(|channel| channel.parked.is_some())
+    }
+
+    fn has_topics(&self, exchange: &[u8]) -> bool {
+        let found = self.shard.topology.exchange(exchange);
+        found.is_some_and(|found| found.kind == ExchangeKind::Topic)
+            || !exchange.is_empty() && self.waits()
+    }
+
+    fn queue(&mut self, name: &Name, right: Right) -> Result<(), Refusal> {
+        if (self.may)(Subject::Queue(name.as_bytes(), right)) {
+            return Ok(());
+        }
+        Err(self.refusal(right, Object::Queue(name.clone()), None))
+    }
+
+    fn exchange(&mut self, name: &[u8], right: Right) -> Result<(), Refusal> {
+        if (self.may)(Subject::exchange(name, right)) {
+            return Ok(());
+        }
+        let name = if name.is_empty() {
+            Name::from("amq.default")
+        } else {
+            Name::cut(name)
+        };
+        Err(self.refusal(right, Object::Exchange(name), None))
+    }
+
+    fn topic(&mut self, exchange: &[u8], key: &[u8], right: Right) -> Result<(), Refusal> {
+        if (self.may)(Subject::Topic {
+            exchange,
+            key,
+            right,
+        }) {
+            return Ok(());
+        }
+        Err(self.refusal(
+            right,
+            Object::Exchange(Name::cut(exchange)),
+            Some(Name::cut(key)),
+        ))
+    }
+
+    fn refusal(&self, right: Right, object: Object, topic: Option<Name>) -> Refusal {
+        let connection = self.shard.connections.get(&self.key.connection);
+        let user = connection.map_or_else(Name::empty, |one| one.user.clone());
+        Refusal::Access {
+            right,
+            object,
+            topic,
+            user,
+        }
+    }
+}
+
+/// Whoever may do anything with an object may ask whether it is there.
+fn any_right(mut ask: impl FnMut(Right) -> Result<(), Refusal>) -> Result<(), Refusal> {
+    ask(Read)
+        .or_else(|_| ask(Write))
+        .or_else(|_| ask(Configure))
+}
+
+fn declared_name(declare: &QueueDeclare) -> Result<Name, Refusal> {
+    let mut named = declare.clone();
+    if !declare.passive {
+        name_for_client(&mut named)?;
+    }
+    Ok(named.queue)
+}
+
+/// All of them, for a table may have a key twice.
+fn texts<'a>(arguments: &'a Table, wanted: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+    arguments.fields().filter_map(move |field| match field {
+        (key, Value::LongString(text)) if key == wanted => Some(text),
+        _ => None,
+    })
+}
