@@ -73,6 +73,14 @@ pub struct Settings {
     /// Password checks that may run at once; each takes 19 MiB, which are
     /// kept for the next. Default 2.
     pub password_checks_max: usize,
+    /// How passwords that come by the API are hashed: `argon2id`, or RabbitMQ's `sha256` or
+    /// `sha512`. Default `argon2id`.
+    pub password_hashing: crate::Hashing,
+    /// A hash of another kind is replaced when its user logs in. Default false.
+    pub password_rehash: bool,
+    /// Different wrong passwords that an address may try for a user in a minute; 0 is any number.
+    /// Default 30.
+    pub login_failures_max: usize,
 
     /// Connections at once; more are closed as they come. Default 10 000.
     pub connections_max: usize,
@@ -315,7 +323,7 @@ pub struct Settings {
     pub users: BTreeMap<String, User>,
 }
 
-/// A user of the table `users`. Over AMQP every one has all rights for now.
+/// A user of the table `users`. It has all permissions in `virtual_hosts` until it is given others.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct User {
@@ -353,6 +361,9 @@ impl Default for Settings {
             guest: true,
             loopback_users: vec!["guest".to_owned()],
             password_checks_max: 2,
+            password_hashing: crate::Hashing::Argon2id,
+            password_rehash: false,
+            login_failures_max: 30,
             connections_max: 10_000,
             channel_max: 2047,
             frame_max: Size(128 << 10),

@@ -4,6 +4,8 @@
 //! [`Connection::in_batch`], which cannot wait. The task wakes for bytes, for room in a socket
 //! that was full, for its timers and for the end of the server, never for a message.
 
+mod standing;
+
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -12,11 +14,12 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use menzil_amqp::{
-    Action, AuthError, CloseReason, Inbound, OpenError, Outgoing, Sink as _, Violation,
+    Action, AuthError, CloseReason, Inbound, Outgoing, SessionConfig, Sink as _, Violation,
 };
 use menzil_model::{ConnectionId, Escaped, Name, text_of};
 use tokio::time::Instant;
 
+use crate::access::Guard;
 use crate::driver::Node;
 use crate::driver::link::{Link, Protocol, Refused};
 use crate::driver::outbound::Outbound;
@@ -25,14 +28,16 @@ use crate::executor::{Executor, Question};
 use crate::log;
 use crate::sasl::{self, Response};
 use crate::transport::Stream;
-use crate::views::Terms;
 use crate::wire::{self, Wire};
+
+pub(crate) use standing::Standing;
 
 /// One connection, from accept to the end of its socket.
 pub(crate) struct Connection {
     wire: Wire,
     inbound: Inbound,
     user: Name,
+    standing: Standing,
     /// Kept between batches for their memory.
     actions: Vec<Action>,
     /// What the protocol session waits for; it is not fed meanwhile.
@@ -69,8 +74,9 @@ impl Connection {
         let config = sasl::session_config(node, &link);
         Self {
             wire: Wire::new(node, link, reader),
-            inbound: Inbound::new(config, id, now_ms),
+            inbound: Inbound::new(with_cluster_name(node, config), id, now_ms),
             user: Name::empty(),
+            standing: Standing::default(),
             actions: Vec::new(),
             question: None,
             end: None,
@@ -111,6 +117,15 @@ impl Connection {
                 continue;
             }
             self.tell_of_alarms();
+            if self
+                .standing
+                .guard
+                .as_deref()
+                .is_some_and(Guard::has_unknown)
+            {
+                Box::pin(self.look_up()).await;
+                continue;
+            }
             if !self.actions.is_empty() && self.has_room() {
                 self.carry_out();
                 tokio::task::yield_now().await;
@@ -151,7 +166,10 @@ impl Connection {
             .outbound()
             .amqp()
             .and_then(|outbound| outbound.heartbeat_due());
-        let at_ms = [inbound, outbound].into_iter().flatten().min();
+        let at_ms = [inbound, outbound, self.standing.expires_at_ms]
+            .into_iter()
+            .flatten()
+            .min();
         self.wire
             .node
             .clock
@@ -186,6 +204,9 @@ impl Connection {
 
     fn take_in(&mut self, bytes: &[u8]) {
         self.hear_refusals();
+        if let Some(guard) = &mut self.standing.guard {
+            guard.trim(self.wire.node.clock.now_ms());
+        }
         self.receive(bytes);
         if !self.wire.count_assembling(self.inbound.assembling_bytes()) {
             self.end = Some(End::PeerGone("no memory for its message".to_owned()));
@@ -193,6 +214,7 @@ impl Connection {
     }
 
     fn receive(&mut self, bytes: &[u8]) {
+        self.review_if_asked();
         let now_ms = self.wire.node.clock.now_ms();
         if !self.actions.is_empty() {
             // What was read before goes first.
@@ -209,7 +231,12 @@ impl Connection {
         for refused in self.wire.link.take_refusals() {
             match refused {
                 Refused::ClosedByClient(channel) => self.inbound.channel_closed(channel),
-                Refused::Channel(channel) => self.inbound.channel_refused(channel),
+                Refused::Channel(channel) => {
+                    if let Some(seat) = &mut self.standing.seat {
+                        seat.close_channel(channel);
+                    }
+                    self.inbound.channel_refused(channel);
+                }
                 Refused::Connection => {
                     self.is_closing = true;
                     self.inbound.connection_refused();
@@ -246,7 +273,12 @@ impl Connection {
     fn in_batch(&mut self, work: impl FnOnce(&mut Inbound, &mut Executor<'_>)) {
         let node = Arc::clone(&self.wire.node);
         let link = Arc::clone(&self.wire.link);
-        let mut executor = Executor::new(&node, &link, std::mem::take(&mut self.wire.touched));
+        let mut executor = Executor::new(
+            &node,
+            &link,
+            &mut self.standing,
+            std::mem::take(&mut self.wire.touched),
+        );
         work(&mut self.inbound, &mut executor);
         let done = executor.finish();
         self.is_closing |= done.is_closing;
@@ -259,6 +291,11 @@ impl Connection {
         self.actions.extend(done.held);
         self.wire.touched = done.touched;
         node.flush(&mut self.wire.touched);
+        if let Some(violation) = done.violation {
+            self.inbound
+                .fail(node.clock.now_ms(), violation, &mut self.actions);
+            self.carry_out();
+        }
     }
 
     /// Somebody woke the task: the socket is full or broken, something was refused or failed,
@@ -275,6 +312,7 @@ impl Connection {
         if let Some(reason) = self.wire.link.take_closing() {
             self.close(&reason);
         }
+        self.review_if_asked();
         let failure = self
             .wire
             .link
@@ -308,6 +346,13 @@ impl Connection {
 
     fn on_time(&mut self) {
         let now_ms = self.wire.node.clock.now_ms();
+        if self
+            .standing
+            .expires_at_ms
+            .is_some_and(|at_ms| at_ms <= now_ms)
+        {
+            self.review();
+        }
         self.inbound.timeout(now_ms, &mut self.actions);
         self.wire.link.rest(now_ms);
         self.carry_out();
@@ -334,21 +379,7 @@ impl Connection {
             Question::Open { .. } if self.wire.node.maintenance.is_draining() => {
                 self.close(crate::maintenance::CLOSE_TEXT);
             }
-            Question::Open { virtual_host } => {
-                let verdict = match self.wire.node.shards.get(virtual_host.as_bytes()) {
-                    Some(shard) => {
-                        self.wire.link.set_shard(shard);
-                        Ok(())
-                    }
-                    None => Err(OpenError::NotFound),
-                };
-                let now_ms = self.wire.node.clock.now_ms();
-                if verdict.is_ok() {
-                    self.wire
-                        .show(self.user.clone(), Terms::Amqp(self.inbound.negotiated()));
-                }
-                self.inbound.opened(now_ms, verdict, &mut self.actions);
-            }
+            Question::Open { virtual_host } => Box::pin(self.open(&virtual_host)).await,
         }
         self.receive(&[]);
     }
@@ -392,6 +423,7 @@ impl Connection {
 
     /// The connection is over: what it held goes back, if the shard does not know yet.
     fn leave(&mut self) {
+        self.standing.seat = None;
         self.wire.count_assembling(0);
         let Some(command) = self.inbound.disconnected() else {
             return;
@@ -460,6 +492,7 @@ impl From<crate::LoginRefused> for AuthError {
             | crate::LoginRefused::Busy
             | crate::LoginRefused::Unproved(_)
             | crate::LoginRefused::Unreachable
+            | crate::LoginRefused::Guessing
             | crate::LoginRefused::MqttOnly => Self::Refused,
             crate::LoginRefused::NotLoopback => Self::NotLocal,
         }
@@ -470,6 +503,17 @@ impl From<crate::LoginRefused> for AuthError {
 fn is_forced_end(action: &Action) -> bool {
     matches!(action, Action::Send(Outgoing::ConnectionException { .. }))
         || matches!(action, Action::Close { reason } if !matches!(reason, CloseReason::Closed))
+}
+
+/// With the name that the cluster has now.
+fn with_cluster_name(node: &Node, mut config: Arc<SessionConfig>) -> Arc<SessionConfig> {
+    let catalog = node.catalog.read();
+    if config.cluster_name != catalog.cluster_name() {
+        catalog
+            .cluster_name()
+            .clone_into(&mut Arc::make_mut(&mut config).cluster_name);
+    }
+    config
 }
 
 /// What a client did wrong, in the words that it was told.

@@ -79,12 +79,9 @@ fn explained(node: &Node, asked: &Question) -> Result<Value, String> {
 fn import(node: &Node, rest: &str, content: &[u8]) -> Result<Value, String> {
     let vhost = rest.split_once(' ').map(|(_, vhost)| vhost);
     let parsed = definitions::parse(content, vhost).map_err(|error| error.to_string())?;
-    let imported = definitions::import(node, parsed).map_err(|error| error.to_string())?;
-    Ok(json!({
-        "new": imported.new,
-        "kept": imported.kept,
-        "passed_over": imported.passed_over,
-    }))
+    let by = crate::access::Identity::owner().name;
+    let imported = definitions::import(node, &by, parsed, &mut |_, _| ());
+    Ok(json!(imported.map_err(|error| error.to_string())?))
 }
 
 /// The virtual host of who names none.

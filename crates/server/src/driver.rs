@@ -66,6 +66,10 @@ pub(crate) struct Node {
     pub(crate) clock: Clock,
     pub(crate) maintenance: crate::maintenance::Maintenance,
     pub(crate) users: Arc<Users>,
+    pub(crate) catalog: Arc<crate::catalog::Store>,
+    pub(crate) logins: crate::access::Logins,
+    pub(crate) rehashes: crate::access::Rehashes,
+    pub(crate) seats: crate::access::Seats,
     pub(crate) journal: Journal<OsDisk>,
     pub(crate) shards: shards::Shards,
     pub(crate) fetches: Fetches,
@@ -158,8 +162,18 @@ impl Node {
 
     /// Waits until the index is on disk. Not for tasks.
     pub(crate) fn wait_committed(&self, shard: &ShardDriver, index: u64) {
+        self.wait_for(&shard.marks, index);
+    }
+
+    /// The same, for all that was appended to a shard so far.
+    pub(crate) fn wait_appended(&self, shard: ShardId) {
+        let marks = self.journal.marks(shard);
+        self.wait_for(&marks, marks.appended());
+    }
+
+    fn wait_for(&self, marks: &menzil_journal::Marks, index: u64) {
         let mut committed = self.committed.lock();
-        while shard.marks.committed() < index {
+        while marks.committed() < index {
             self.commits.wait_for(&mut committed, LOOK_EVERY);
         }
     }

@@ -5,12 +5,12 @@
 
 use std::sync::Arc;
 
-use menzil_amqp::{Action, Outgoing, Sink};
-use menzil_core::{ChannelKey, Command, PublishRef, Request};
+use menzil_amqp::{Action, Code, Outgoing, Sink, Violation};
+use menzil_core::{ChannelKey, Command, PublishRef, Refusal, Request, Shard, Subject};
 use menzil_model::{DeliveryTag, Name};
 
 use crate::Secret;
-use crate::connection::End;
+use crate::connection::{End, Standing};
 use crate::driver::Node;
 use crate::driver::link::Link;
 use crate::driver::shard_driver::{Batch, Touched};
@@ -20,11 +20,13 @@ use crate::sasl::Response;
 pub(crate) struct Executor<'a> {
     node: &'a Node,
     link: &'a Arc<Link>,
+    standing: &'a mut Standing,
     batch: Option<Batch<'a>>,
     said_something: bool,
     /// Its publishes need not look at the alarms any more.
     is_past_alarms: bool,
-    /// What follows is not carried out yet: the client is to take some output first.
+    /// What follows is not carried out yet: the client is to take some output first, or a
+    /// back-end to say whether it may.
     holds: bool,
     done: Done,
 }
@@ -38,6 +40,18 @@ pub(crate) struct Done {
     pub(crate) is_closing: bool,
     pub(crate) question: Option<Question>,
     pub(crate) end: Option<End>,
+    /// The connection is to be closed for it.
+    pub(crate) violation: Option<Violation>,
+}
+
+/// What the guard makes of a request.
+#[derive(PartialEq)]
+enum Verdict {
+    Permitted,
+    /// The client has been told.
+    Denied,
+    /// It is to be held back.
+    Unknown,
 }
 
 /// What only the driver can answer.
@@ -47,10 +61,16 @@ pub(crate) enum Question {
 }
 
 impl<'a> Executor<'a> {
-    pub(crate) fn new(node: &'a Node, link: &'a Arc<Link>, touched: Touched) -> Self {
+    pub(crate) fn new(
+        node: &'a Node,
+        link: &'a Arc<Link>,
+        standing: &'a mut Standing,
+        touched: Touched,
+    ) -> Self {
         Self {
             node,
             link,
+            standing,
             batch: None,
             said_something: false,
             is_past_alarms: false,
@@ -90,7 +110,59 @@ impl<'a> Executor<'a> {
         self.batch.as_mut().map(|batch| (batch, touched))
     }
 
+    /// Asks the guard for what `permit` finds that a request, or without one a publish, needs.
+    #[inline(never)]
+    fn judge(
+        &mut self,
+        asked: (ChannelKey, Option<&Request>),
+        permit: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
+    ) -> Verdict {
+        self.batch();
+        let (Some(batch), Some(guard)) = (&mut self.batch, &mut self.standing.guard) else {
+            return Verdict::Permitted;
+        };
+        match permit(batch.shard(), &mut |subject| {
+            guard.may(subject) == Some(true)
+        }) {
+            Ok(()) => Verdict::Permitted,
+            Err(_) if guard.has_unknown() => {
+                self.holds = true;
+                Verdict::Unknown
+            }
+            Err(refusal) => {
+                batch.deny(asked, refusal, &mut self.done.touched);
+                Verdict::Denied
+            }
+        }
+    }
+
+    /// Permissions, and what the user's limits count.
+    fn admit(&mut self, command: &Command) -> Verdict {
+        match (command, &mut self.standing.seat) {
+            (Command::Request { channel, request }, _) if self.standing.guard.is_some() => {
+                return self.judge((*channel, Some(request)), |shard, may| {
+                    shard.permit(*channel, request, may)
+                });
+            }
+            (Command::ChannelOpened(key), Some(seat)) => {
+                if let Err(text) = seat.open_channel(key.channel) {
+                    self.done.violation = Some(Violation::new(Code::NotAllowed, text));
+                    return Verdict::Denied;
+                }
+            }
+            (Command::ChannelClosed(key), Some(seat)) => seat.close_channel(key.channel),
+            (Command::ConnectionClosed { .. }, seat) => *seat = None,
+            _ => {}
+        }
+        Verdict::Permitted
+    }
+
     fn command(&mut self, command: Command) {
+        match self.admit(&command) {
+            Verdict::Permitted => {}
+            Verdict::Denied => return,
+            Verdict::Unknown => return self.done.held.push(Action::Command(command)),
+        }
         let (node, link) = (self.node, self.link);
         let last = matches!(command, Command::ConnectionClosed { .. });
         let asks_for_content = is_get(&command);
@@ -171,6 +243,17 @@ impl Sink for Executor<'_> {
         if !self.is_past_alarms {
             self.is_past_alarms = true;
             self.holds |= self.node.alarms.catches(self.link);
+        }
+        if let Some(guard) = &mut self.standing.guard
+            && !self.holds
+            && !guard.is_open(publish.exchange)
+        {
+            let verdict = self.judge((channel, None), |shard, may| {
+                shard.permit_publish(channel, publish, may)
+            });
+            if verdict == Verdict::Denied {
+                return;
+            }
         }
         if self.holds {
             let request = Request::Publish(publish.to_owned());

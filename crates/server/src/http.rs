@@ -7,25 +7,31 @@
 //! [`Caller`]: caller::Caller
 
 mod absent;
+mod auth;
 mod backup;
 mod bindings;
 mod body;
 mod browser;
 mod caller;
+mod catalog;
 mod change;
 mod channels;
 mod connections;
 mod consumers;
+mod definitions;
 mod docs;
 mod error;
 mod exchanges;
 mod fields;
 mod figures;
+mod limits;
 mod list;
 mod login;
 mod maintenance;
 mod messages;
 mod overview;
+mod parameters;
+mod permissions;
 mod policies;
 mod properties;
 mod query;
@@ -35,7 +41,9 @@ mod serve;
 mod sessions;
 mod stream;
 mod survey;
+mod users;
 mod verify;
+mod vhosts;
 mod watermarks;
 
 use std::sync::Arc;
@@ -91,6 +99,13 @@ pub(crate) fn router(node: &Arc<Node>) -> Router {
         queues::routes(),
         login::routes(),
         watermarks::routes(),
+        auth::routes(),
+        definitions::routes(),
+        limits::routes(),
+        parameters::routes(),
+        permissions::routes(),
+        users::routes(),
+        vhosts::routes(),
     ];
     let all = resources.into_iter().fold(Routes::default(), Routes::merge);
     let (router, described) = all.split_for_parts();

@@ -3,6 +3,7 @@
 mod connection;
 mod executor;
 mod login;
+mod permissions;
 mod rights;
 mod rules;
 mod service;

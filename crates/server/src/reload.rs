@@ -31,7 +31,7 @@ fn try_reload(node: &Node, services: &[Arc<Service>], sources: &Sources) -> Resu
         service.set_terms(Terms::new(own, rules.clone()));
     }
     for link in node.links.lock().values() {
-        link.wake.notify_one();
+        link.ask_for_review();
     }
     let running = fixed(&node.settings);
     for (key, value) in fixed(&settings) {

@@ -25,7 +25,7 @@ use crate::config::{Anonymous, Settings, Sources};
 use crate::driver::recovery::Recovery;
 use crate::driver::shard_driver::ShardDriver;
 use crate::driver::shards::Shards;
-use crate::driver::{Node, checkpointer, commit_loop, fetcher, stop_node, timer};
+use crate::driver::{Node, checkpointer, commit_loop, fetcher, shards, stop_node};
 use crate::events::{self, Events};
 use crate::listeners::Listeners;
 use crate::metrics::Metrics;
@@ -34,7 +34,7 @@ use crate::scratch::ScratchFile;
 use crate::systemd::notify;
 use crate::tls::{self, Tls};
 use crate::users::{Users, is_loopback};
-use crate::{definitions, log, mqtt, sasl, stats};
+use crate::{access, definitions, log, mqtt, sasl, stats};
 
 /// A body over this size is journaled in parts of it.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -80,11 +80,10 @@ impl Server {
     /// before [`Server::run`]; a port that is taken leaves no half-made folder.
     pub fn start(settings: Settings) -> Result<Self, StartError> {
         let clock = Clock::start();
-        let definitions = definitions::at_start::read(&settings, || shard_settings(&settings))
-            .map_err(StartError)?;
         let users = Users::new(&settings).map_err(StartError)?;
         let backends = Backends::new(&settings).map_err(StartError)?;
         let tls = Tls::new(&settings).map_err(StartError)?;
+        let mut definitions = definitions::at_start::read(&settings, &users).map_err(StartError)?;
         raise_file_limit(settings.connections_max);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
@@ -98,11 +97,22 @@ impl Server {
         let mut recovery = Recovery::new(shard_settings(&settings));
         let journal = open_journal(&settings, &mut recovery)?;
         let (stopping, _) = watch::channel(false);
-        let shards = start_shards(&settings, &clock, &journal, recovery, definitions.as_ref())?;
+        users.catalog.recovered(recovery.catalog.clone());
+        let shards = start_shards(
+            (&settings, &users),
+            &clock,
+            &journal,
+            recovery,
+            definitions.as_mut(),
+        )?;
         let node = Arc::new(Node {
             session: Arc::new(session_config(&settings)),
             clock,
             maintenance: crate::maintenance::Maintenance::default(),
+            catalog: Arc::clone(&users.catalog),
+            logins: access::Logins::default(),
+            rehashes: access::Rehashes::default(),
+            seats: access::Seats::default(),
             users: Arc::new(users),
             journal,
             shards,
@@ -142,15 +152,11 @@ impl Server {
         for shard in node.shards.all() {
             node.wait_committed(&shard, node.journal.appended(shard.id));
         }
-        if let Some(parsed) = definitions
-            && let Err(error) = definitions::carry_out(&node, parsed)
-        {
+        if let Err(error) = definitions::at_start::carry_out(&node, definitions) {
             threads.stop(&node);
-            return Err(StartError(definitions::at_start::told(
-                &node.settings,
-                &error,
-            )));
+            return Err(StartError(error));
         }
+        warn_about_users(&node);
         Ok(Self {
             node,
             runtime,
@@ -220,13 +226,9 @@ impl Server {
     }
 }
 
-/// Says what the settings make of who can log in from where.
-fn warn_about(settings: &Settings, listeners: &Listeners) {
-    let has_file = !settings.mqtt_password_file.as_os_str().is_empty();
-    if !settings.guest
-        && settings.users.is_empty()
-        && !has_file
-        && settings.auth_backends == ["internal"]
+fn warn_about_users(node: &Node) {
+    if node.settings.auth_backends == ["internal"]
+        && node.users.look(|all| all.accounts().next().is_none())
     {
         log::warn(
             "nobody can log in: guest is false and there are no users; `menzil hash-password` \
@@ -234,6 +236,10 @@ fn warn_about(settings: &Settings, listeners: &Listeners) {
             &[],
         );
     }
+}
+
+/// Says what the settings make of who can log in from where.
+fn warn_about(settings: &Settings, listeners: &Listeners) {
     for (listener, address, of_mqtt) in listeners.each() {
         let Some(address) = address.filter(|address| !is_loopback(address.ip())) else {
             continue;
@@ -438,11 +444,11 @@ pub fn format_advice(data_dir: &Path, error: &OpenError) -> Option<String> {
 
 /// Completes the recovered shards and says what was recovered.
 fn start_shards(
-    settings: &Settings,
+    (settings, users): (&Settings, &Users),
     clock: &Clock,
     journal: &Journal<OsDisk>,
-    recovery: Recovery,
-    definitions: Option<&definitions::Parsed>,
+    mut recovery: Recovery,
+    definitions: Option<&mut definitions::Parsed>,
 ) -> Result<Shards, StartError> {
     let mut configured = Vec::new();
     for name in &settings.virtual_hosts {
@@ -454,9 +460,7 @@ fn start_shards(
     let mut shards = Vec::new();
     let recovered = recovery.finish(&configured);
     if let Some(parsed) = definitions {
-        let of_shards = || shard_settings(settings);
-        definitions::at_start::check_recovered(settings, parsed, &recovered, of_shards)
-            .map_err(StartError)?;
+        definitions::at_start::check(settings, users, parsed, &recovered).map_err(StartError)?;
     }
     let took_ms = clock.uptime_ms();
     for one in &recovered {
@@ -504,6 +508,7 @@ fn start_shards(
             ],
         );
         let driver = ShardDriver::new(one.id, one.name.clone(), one.shard, journal.marks(one.id));
+        driver.describe(recovery.catalog.vhost(one.name.as_bytes()));
         shards.push(Arc::new(driver));
     }
     let report = journal.report();
@@ -535,7 +540,7 @@ fn start_shards(
     for damage in &report.harmless {
         log::warn("damage that cost no record", &[("what", damage)]);
     }
-    Ok(Shards::new(shards))
+    Ok(Shards::new(shards, recovery.vacant, recovery.settings))
 }
 
 impl Threads {
@@ -595,13 +600,9 @@ fn join(thread: thread::JoinHandle<()>) {
 }
 
 fn background_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
-    let mut tasks: Vec<_> = node
-        .shards
-        .all()
-        .map(|shard| tokio::spawn(timer::timer_loop(Arc::clone(node), shard)))
-        .collect();
-    for shard in node.shards.all() {
-        tasks.push(tokio::spawn(mqtt::system_loop(Arc::clone(node), shard)));
+    let mut tasks = vec![tokio::spawn(shards::tend(Arc::clone(node)))];
+    if node.settings.password_rehash {
+        tasks.push(tokio::spawn(access::rehash_loop(Arc::clone(node))));
     }
     tasks.push(tokio::spawn(alarms::journal::watch(Arc::clone(node))));
     tasks.push(tokio::spawn(alarms::watermarks::watch(Arc::clone(node))));

@@ -1,12 +1,14 @@
-//! Who may log in. Passwords are checked against argon2id hashes, a bounded number at once, by
+//! Who may log in. Passwords are checked against hashes, a bounded number at once, by
 //! turns and off the connection tasks; a keyed in-memory cache of logins that passed keeps a reconnect
 //! storm cheap.
 //!
 //! A wrong password and an unknown user cost the same work and give the same answer.
 
 mod checks;
+mod directory;
 mod hash;
 mod mosquitto;
+mod password;
 mod scram;
 mod table;
 
@@ -19,20 +21,30 @@ use blake2::digest::{FixedOutput, KeyInit, Update};
 use menzil_mqtt::ScramCredentials;
 use parking_lot::Mutex;
 
+pub(crate) use checks::lane_of;
+pub(crate) use directory::{Account, Directory};
 pub use hash::PasswordHash;
+pub use password::Hashing;
+pub(crate) use password::StoredPassword;
 pub use scram::ScramKeys;
+pub(crate) use table::UserTable;
 
 use checks::{Answer, Checks};
 use hash::Memory;
-use table::UserTable;
 
 use crate::Secret;
 use crate::access::Tags;
+use crate::catalog::Store;
 use crate::config::Settings;
+
+/// The user that a new node has, and its password.
+pub(crate) const GUEST: &str = "guest";
 
 /// The user table and what was verified since the start.
 pub struct Users {
     table: Arc<Mutex<Arc<UserTable>>>,
+    /// Has the other users, once it is recovered.
+    pub(crate) catalog: Arc<Store>,
     verified: Mutex<HashSet<Proof>>,
     cache_key: [u8; 64],
     checks: Arc<Checks>,
@@ -63,6 +75,8 @@ pub enum LoginRefused {
     Unproved(&'static str),
     /// A back-end that might know the user cannot be asked.
     Unreachable,
+    /// Too many wrong passwords came from that address for this user.
+    Guessing,
 }
 
 impl LoginRefused {
@@ -72,6 +86,10 @@ impl LoginRefused {
             Self::Credentials => "unknown user or wrong password",
             Self::Unproved(why) => why,
             Self::Unreachable => "one of auth_backends cannot be asked, and no other lets it in",
+            Self::Guessing => {
+                "this peer has tried login_failures_max wrong passwords for this user: it waits \
+                 a minute at most"
+            }
             Self::MqttOnly => {
                 "this user is for MQTT only: make one for AMQP with `menzil hash-password`"
             }
@@ -93,13 +111,16 @@ impl Users {
         let mut cache_key = [0; 64];
         getrandom::fill(&mut cache_key).map_err(|error| format!("no randomness: {error}"))?;
         let table = Arc::new(Mutex::new(Arc::new(UserTable::load(settings)?)));
-        let current = Arc::clone(&table);
+        let catalog = Arc::<Store>::default();
+        let (current, store) = (Arc::clone(&table), Arc::clone(&catalog));
         let work = move |user: &[u8], password: &Secret, memory: &mut Memory| {
             let table = Arc::clone(&current.lock());
-            table.matches(user, password, memory)
+            let (table, catalog) = (&*table, &*store.read());
+            Directory { table, catalog }.matches(user, password, memory)
         };
         Ok(Self {
             table,
+            catalog,
             verified: Mutex::default(),
             cache_key,
             checks: Arc::new(Checks::new(settings.password_checks_max, Box::new(work))),
@@ -114,7 +135,16 @@ impl Users {
         Ok(())
     }
 
-    fn table(&self) -> Arc<UserTable> {
+    /// Asks about all users, as they are at one moment.
+    pub(crate) fn look<T>(&self, ask: impl FnOnce(Directory<'_>) -> T) -> T {
+        ask(Directory {
+            table: &self.table(),
+            catalog: &self.catalog.read(),
+        })
+    }
+
+    /// Those of the settings.
+    pub(crate) fn table(&self) -> Arc<UserTable> {
         Arc::clone(&self.table.lock())
     }
 
@@ -127,7 +157,7 @@ impl Users {
         from: IpAddr,
     ) -> Result<(), LoginRefused> {
         let proof = self.proof(user, &password);
-        let known = if self.table().is_guest(user) {
+        let known = if self.look(|all| matches!(all.account(user), Some(Account::Guest))) {
             self.proof(user, &Secret::new("guest")) == proof
         } else {
             let cached = self.verified.lock().contains(&proof);
@@ -142,18 +172,20 @@ impl Users {
     /// `None` of an unknown user.
     pub(crate) fn stamp(&self, user: &[u8]) -> Option<Stamp> {
         let proof = self.proof(user, &Secret::new(""));
-        self.table().stored(user)?;
+        self.look(|all| all.account(user).map(drop))?;
         proof.first_chunk().copied().map(Stamp)
     }
 
-    /// Whether a login that passed when the user had that stamp would pass now.
+    /// Whether a client stays that came when the user had that stamp. As in RabbitMQ, a password
+    /// that is changed by the API sends nobody away.
     pub(crate) fn still_holds(
         &self,
         user: &[u8],
         stamp: Stamp,
         from: IpAddr,
     ) -> Result<(), LoginRefused> {
-        if self.stamp(user) != Some(stamp) {
+        let is_of_catalog = self.look(|all| matches!(all.account(user), Some(Account::Catalog(_))));
+        if !is_of_catalog && self.stamp(user) != Some(stamp) {
             return Err(LoginRefused::Credentials);
         }
         self.may_come(user, from)
@@ -171,12 +203,17 @@ impl Users {
 
     /// Whether that user may come no other way.
     pub(crate) fn is_mqtt_only(&self, user: &[u8]) -> bool {
-        self.table().is_mqtt_only(user)
+        self.look(|all| all.account(user).is_some_and(Account::is_mqtt_only))
     }
 
     /// None of an unknown user.
     pub(crate) fn tags(&self, user: &[u8]) -> Tags {
-        self.table().tags(user)
+        self.look(|all| {
+            all.account(user)
+                .into_iter()
+                .flat_map(Account::tags)
+                .collect()
+        })
     }
 
     /// Whether that user may come from there.
@@ -211,8 +248,9 @@ impl Users {
     /// Nobody without the key of this process can make one, so that finding it in the set
     /// tells by its timing nothing about the password.
     fn proof(&self, user: &[u8], password: &Secret) -> Proof {
-        let table = self.table();
-        let [hash, keys] = table.stored(user).unwrap_or_default();
+        let (table, catalog) = (&*self.table(), &*self.catalog.read());
+        let account = Directory { table, catalog }.account(user);
+        let [hash, keys] = account.map(Account::marks).unwrap_or_default();
         let Ok(mut mac) = Blake2bMac512::new_from_slice(&self.cache_key) else {
             // The key has the length that the type asks for.
             return [0; 64];

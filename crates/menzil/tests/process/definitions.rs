@@ -7,7 +7,7 @@ use crate::common::{Server, menzil, run, text};
 const FILE: &str = r##"{
   "rabbit_version": "4.3.6",
   "vhosts": [{"name": "/"}],
-  "users": [{"name": "u", "password_hash": "x"}],
+  "users": [{"name": "u", "password_hash": ""}],
   "topic_permissions": [],
   "odd": {"a": 1, "b": 2},
   "parameters": [
@@ -83,10 +83,9 @@ fn a_file_is_imported_at_the_start_and_the_same_again_changes_nothing() {
     assert_eq!(
         text(&again.stdout),
         "\
-0 new, 6 kept
-passed over: users (1): not imported yet; see menzil hash-password
+0 new, 8 kept
+passed over: parameters of federation-upstream (1): there is no federation yet; kept for exports
 passed over: odd (2): no section of that name is known
-passed over: parameters of federation-upstream (1): there is no federation yet
 passed over: queues (1): names that begin with amq. are the broker's own
 passed over: bindings (1): the default exchange has every queue by its name
 passed over: bindings (1): their queues are passed over
@@ -117,16 +116,8 @@ fn a_queue_is_of_the_type_that_the_export_says() {
     let file = write(folder.path(), "types.json", file);
     let server = Server::start(&data, &[]);
     let import = |file: &str| run(&["definitions", "import", file, "--data-dir", path]);
-    let passed_over = "passed over: default_queue_type quorum of vhosts (1): a queue is what its \
-        x-queue-type says: declare queues with it\n";
-    assert_eq!(
-        text(&import(&file).stdout),
-        format!("2 new, 0 kept\n{passed_over}")
-    );
-    assert_eq!(
-        text(&import(&file).stdout),
-        format!("0 new, 2 kept\n{passed_over}")
-    );
+    assert_eq!(text(&import(&file).stdout), "3 new, 0 kept\n");
+    assert_eq!(text(&import(&file).stdout), "0 new, 2 kept\n");
     let same = r#"{"queues": [
         {"vhost": "/", "name": "q", "arguments": {"x-queue-type": "quorum"}},
         {"vhost": "/", "name": "c", "arguments": {"x-queue-type": "classic"}}]}"#;
@@ -139,7 +130,7 @@ fn a_queue_is_of_the_type_that_the_export_says() {
     );
     let usual = r#"{"vhosts": [{"name": "/", "metadata": {"default_queue_type": "classic"}}]}"#;
     let usual = import(&write(folder.path(), "usual.json", usual));
-    assert_eq!(text(&usual.stdout), "0 new, 0 kept\n");
+    assert_eq!(text(&usual.stdout), "1 new, 0 kept\n");
     server.kill();
 }
 
@@ -170,8 +161,8 @@ const WRONG: [(&str, &str); 20] = [
         r#"queues[0] "q": PRECONDITION_FAILED - unknown argument 'x-retain-messages' for queue 'q' in vhost '/'"#,
     ),
     (
-        r#"{"vhosts": [{"name": "/"}, {"name": "other"}]}"#,
-        r#"vhosts[1]: there is no virtual host "other"; name it in the setting virtual_hosts"#,
+        r#"{"vhosts": [{"name": "/"}, {"name": "other", "default_queue_type": "odd"}]}"#,
+        r#"vhosts[1] "other": default_queue_type: "odd" is not a valid queue type"#,
     ),
     ("{", "line 1, column 1: EOF while parsing an object"),
     (

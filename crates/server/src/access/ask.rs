@@ -2,24 +2,7 @@
 
 use std::pin::Pin;
 
-/// What may be done with a queue, an exchange or a routing key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Right {
-    Configure,
-    Write,
-    Read,
-}
-
-impl Right {
-    /// As refusals, scopes and the HTTP API spell it.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Configure => "configure",
-            Self::Write => "write",
-            Self::Read => "read",
-        }
-    }
-}
+use menzil_core::{Right, Subject};
 
 /// May the user do this?
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -28,21 +11,6 @@ pub(crate) struct Ask<'a> {
     pub(crate) subject: Subject<'a>,
     /// Of an MQTT client.
     pub(crate) client_id: Option<&'a [u8]>,
-}
-
-/// What is asked about.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Subject<'a> {
-    /// Coming in at all.
-    VirtualHost,
-    Queue(&'a [u8], Right),
-    Exchange(&'a [u8], Right),
-    /// A routing key or binding key of a topic exchange.
-    Topic {
-        exchange: &'a [u8],
-        key: &'a [u8],
-        right: Right,
-    },
 }
 
 impl<'a> Ask<'a> {
@@ -56,12 +24,7 @@ impl<'a> Ask<'a> {
 
     /// The default exchange is asked about as `amq.default`.
     pub(crate) fn exchange(vhost: &'a [u8], name: &'a [u8], right: Right) -> Self {
-        let name = if name.is_empty() {
-            b"amq.default"
-        } else {
-            name
-        };
-        Self::about(vhost, Subject::Exchange(name, right))
+        Self::about(vhost, Subject::exchange(name, right))
     }
 
     pub(crate) fn topic(vhost: &'a [u8], exchange: &'a [u8], key: &'a [u8], right: Right) -> Self {
@@ -95,6 +58,16 @@ pub(crate) trait Authority: Send + Sync {
     /// The answer where [`Authority::answer`] had none, in bounded time; a failure is a no.
     fn look_up<'a>(&'a self, _ask: Ask<'a>) -> Lookup<'a> {
         Box::pin(std::future::ready(false))
+    }
+
+    /// The user's tags, where they can change after the login.
+    fn tags(&self) -> Option<super::Tags> {
+        None
+    }
+
+    /// True where [`Authority::answer`] always has one.
+    fn is_at_hand(&self) -> bool {
+        false
     }
 
     /// True where every answer about that virtual host is yes, so that nobody need ask.

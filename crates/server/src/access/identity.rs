@@ -22,6 +22,8 @@ pub(crate) struct Identity {
     pub(crate) stamp: Option<Stamp>,
     /// Nothing was proved: the name is the one that such clients count as.
     pub(crate) is_anonymous: bool,
+    /// It came over the data folder's socket.
+    pub(crate) is_owner: bool,
 }
 
 impl Identity {
@@ -34,13 +36,17 @@ impl Identity {
             authority,
             stamp: None,
             is_anonymous: false,
+            is_owner: false,
         }
     }
 
     /// The owner of the data folder, who may do everything.
     pub(crate) fn owner() -> Self {
         let tags = Tags::from_iter(["administrator", "impersonator"]);
-        Self::new(Name::from("menzil-ctl"), tags, Arc::new(Everything))
+        Self {
+            is_owner: true,
+            ..Self::new(Name::from("menzil-ctl"), tags, Arc::new(Everything))
+        }
     }
 
     /// May wait for a back-end.
@@ -59,19 +65,21 @@ impl Identity {
     /// The same with its tags of now; `None` where it has expired, or its user is gone or has
     /// another password.
     pub(crate) fn renewed(&self, node: &Node) -> Option<Self> {
-        if self
-            .expires_at_ms
+        let is_same = self.stamp.is_none() || self.stamp == node.users.stamp(self.name.as_bytes());
+        (is_same && !self.has_expired(node)).then(|| Self {
+            tags: self.tags_now(),
+            ..self.clone()
+        })
+    }
+
+    /// Those of the node's own users can change after the login.
+    pub(crate) fn tags_now(&self) -> Tags {
+        self.authority.tags().unwrap_or_else(|| self.tags.clone())
+    }
+
+    pub(crate) fn has_expired(&self, node: &Node) -> bool {
+        self.expires_at_ms
             .is_some_and(|at_ms| at_ms <= node.clock.now_ms())
-        {
-            return None;
-        }
-        let mut renewed = self.clone();
-        if let Some(stamp) = self.stamp {
-            let user = self.name.as_bytes();
-            node.users.stamp(user).filter(|now| *now == stamp)?;
-            renewed.tags = node.users.tags(user);
-        }
-        Some(renewed)
     }
 }
 

@@ -1,12 +1,11 @@
 //! The one way in, for all protocols.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use menzil_model::Name;
 
-use super::Identity;
-use super::internal::Everything;
+use super::internal::Internal;
+use super::{Identity, Tags, Trial, rehash};
 use crate::backends::{Claim, Proof};
 use crate::driver::Node;
 use crate::{LoginRefused, Secret};
@@ -31,7 +30,10 @@ pub(crate) struct Attempt<'a> {
 
 /// Who it is. Waits for its turn where many come at once; dropping the future gives the turn up.
 pub(crate) async fn login(node: &Node, attempt: Attempt<'_>) -> Result<Identity, LoginRefused> {
-    authenticate(node, attempt).await
+    let trial = Trial::begin(node, &attempt);
+    trial.check()?;
+    let identity = authenticate(node, attempt).await?;
+    trial.pass().map(|()| identity)
 }
 
 /// Asks the back-ends.
@@ -58,7 +60,9 @@ pub(crate) async fn login_proved(
         from,
         door,
     };
-    node.backends.identify(node, claim).await
+    let verdict = node.backends.identify(node, claim).await;
+    node.logins.count(door, verdict.is_ok());
+    verdict
 }
 
 /// One of the node's own users.
@@ -74,10 +78,13 @@ pub(crate) async fn by_password(
     } = attempt;
     // From before the check, during which the user may change.
     let stamp = node.users.stamp(user);
-    node.users.login(user, password, from).await?;
+    node.users.login(user, password.clone(), from).await?;
     let identity = known(node, user, from, door)?;
     if identity.stamp != stamp {
         return Err(LoginRefused::Credentials);
+    }
+    if node.settings.password_rehash {
+        rehash::offer(node, &identity, password);
     }
     Ok(identity)
 }
@@ -95,16 +102,19 @@ pub(crate) fn known(
     if door != Door::Mqtt && users.is_mqtt_only(user) {
         return Err(LoginRefused::MqttOnly);
     }
+    let name = Name::cut(user);
+    let authority = Internal::of(users, &name, false);
     Ok(Identity {
         stamp: Some(stamp),
-        ..Identity::new(Name::cut(user), users.tags(user), Arc::new(Everything))
+        ..Identity::new(name, users.tags(user), authority)
     })
 }
 
 /// An MQTT client without a user name, which counts as that user.
-pub(crate) fn anonymous(_node: &Node, user: Name) -> Identity {
+pub(crate) fn anonymous(node: &Node, user: Name) -> Identity {
+    let authority = Internal::of(&node.users, &user, true);
     Identity {
         is_anonymous: true,
-        ..Identity::new(user, super::Tags::default(), Arc::new(Everything))
+        ..Identity::new(user, Tags::default(), authority)
     }
 }

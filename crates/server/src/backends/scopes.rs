@@ -59,6 +59,10 @@ impl Grants {
 }
 
 impl Authority for Grants {
+    fn is_at_hand(&self) -> bool {
+        true
+    }
+
     fn answer(&self, Ask { vhost, subject, .. }: Ask<'_>) -> Option<bool> {
         Some(match subject {
             Subject::VirtualHost => self.within(vhost).next().is_some(),

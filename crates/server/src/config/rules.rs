@@ -65,6 +65,12 @@ const RULES: &[(&str, Rule)] = &[
     ("guest", Rule::Truth),
     ("loopback_users", Rule::Names),
     ("password_checks_max", Rule::Number(1, 256)),
+    (
+        "password_hashing",
+        Rule::OneOf(&["argon2id", "sha256", "sha512"]),
+    ),
+    ("password_rehash", Rule::Truth),
+    ("login_failures_max", Rule::Number(0, 1000)),
     ("connections_max", Rule::Number(1, 1 << 20)),
     ("channel_max", Rule::Number(1, 65_535)),
     ("frame_max", Rule::Bytes(4 * KIB, 16 * MIB)),

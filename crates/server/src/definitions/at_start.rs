@@ -3,64 +3,101 @@
 
 use std::path::Path;
 
-use menzil_core::ShardSettings;
-use menzil_model::{Map, Name};
+use menzil_model::Name;
 
-use super::{ImportError, Nowhere, Parsed, check, new_shard, parse};
+use super::import::{Imported, declare_all, prepare};
+use super::{ImportError, Parsed, import, parse};
+use crate::catalog::{Catalog, Draft};
 use crate::config::Settings;
+use crate::driver::Node;
 use crate::driver::recovery::Recovered;
+use crate::{Users, log};
 
 /// The setting's file, if it names one, checked as far as it can be before a folder is opened.
 /// Virtual hosts of a folder that is not there yet have nothing but their own exchanges.
-pub(crate) fn read(
-    settings: &Settings,
-    of_shards: impl Fn() -> ShardSettings,
-) -> Result<Option<Parsed>, String> {
+pub(crate) fn read(settings: &Settings, users: &Users) -> Result<Option<Parsed>, String> {
     let path = &settings.definitions;
     if path.as_os_str().is_empty() {
         return Ok(None);
     }
     let bytes = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    let parsed = parse(&bytes, None).map_err(|error| told(settings, &error))?;
+    let mut parsed = parse(&bytes, None).map_err(|error| told(settings, &error))?;
+    // After a crash the file itself is read again.
+    parsed.objects = None;
     if is_new(&settings.data_dir) {
-        let names = settings.virtual_hosts.iter();
-        let names = names.map(|name| Name::cut(name.as_bytes()));
-        let shards: Map<Name, _> = names
-            .map(|name| {
-                let shard = new_shard(of_shards(), &name, &mut Nowhere::default());
-                (name, shard)
-            })
-            .collect();
-        let done = check(&parsed, |vhost, definitions| {
-            Some(shards.get(vhost.as_bytes())?.check_definitions(definitions))
-        });
-        done.map_err(|error| told(settings, &error))?;
+        check(settings, users, &mut parsed, &[])?;
     }
     Ok(Some(parsed))
 }
 
 /// Checks it against what a folder has, before anything new is written there.
-pub(crate) fn check_recovered(
+pub(crate) fn check(
     settings: &Settings,
-    parsed: &Parsed,
+    users: &Users,
+    parsed: &mut Parsed,
     recovered: &[Recovered],
-    of_shards: impl Fn() -> ShardSettings,
 ) -> Result<(), String> {
-    let done = check(parsed, |vhost, definitions| {
-        let mut all = recovered.iter();
-        let one = all.find(|one| one.name.as_bytes() == vhost.as_bytes())?;
-        Some(if one.is_new {
-            let shard = new_shard(of_shards(), &one.name, &mut Nowhere::default());
-            shard.check_definitions(definitions)
-        } else {
-            one.shard.check_definitions(definitions)
-        })
+    let named = settings
+        .virtual_hosts
+        .iter()
+        .map(|name| Name::cut(name.as_bytes()));
+    let mut draft = Draft {
+        catalog: Catalog::clone(&users.catalog.read()),
+        settings,
+        table: users.table(),
+        vhosts: recovered
+            .iter()
+            .map(|one| one.name.clone())
+            .chain(named)
+            .collect(),
+    };
+    let done = prepare(&mut draft, parsed, |vhost, check| {
+        let one = recovered
+            .iter()
+            .find(|one| !one.is_new && one.name.as_bytes() == vhost)?;
+        Some(check(&one.shard))
     });
-    done.map_err(|error| told(settings, &error))
+    done.map(drop).map_err(|error| told(settings, &error))
+}
+
+/// Finishes an import that was cut short, then imports the setting's file.
+pub(crate) fn carry_out(node: &Node, parsed: Option<Parsed>) -> Result<(), String> {
+    let by = Name::from("menzil");
+    if let Err(why) = finish_last(node, &by) {
+        // On a full disk, which only a running server can drain.
+        log::error(
+            "an import that was cut short is still not finished",
+            &[("why", &why.to_string())],
+        );
+        return Ok(());
+    }
+    let done = parsed.map(|parsed| import(node, &by, parsed, &mut |_, _| ()));
+    done.transpose()
+        .map(drop)
+        .map_err(|error| told(&node.settings, &error))
+}
+
+fn finish_last(node: &Node, by: &Name) -> Result<(), ImportError> {
+    let catalog = node.catalog.read();
+    let Some((_, objects)) = catalog.import.iter().next() else {
+        return Ok(());
+    };
+    log::info("finishing an import that was cut short", &[]);
+    let mut parsed = parse(objects.as_bytes(), None)?;
+    for (vhost, plan) in &mut parsed.plans {
+        plan.give_types(catalog.vhost(vhost.as_bytes()).terms());
+    }
+    declare_all(
+        node,
+        &node.catalog.turn(node, by),
+        &parsed,
+        &mut Imported::default(),
+        &mut |_, _| (),
+    )
 }
 
 /// A mistake, and the file that it is in.
-pub(crate) fn told(settings: &Settings, error: &ImportError) -> String {
+fn told(settings: &Settings, error: &ImportError) -> String {
     format!("{}: {error}", settings.definitions.display())
 }
 

@@ -4,50 +4,83 @@ use std::fmt;
 
 use serde::de::{self, Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
+use super::access::{Access, VirtualHost};
+use super::passed_over::PassedOver;
+use crate::catalog::Description;
+
 /// The file: what this broker has a use for, and what it passes over.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct File {
-    pub(super) vhosts: Vec<VirtualHost>,
+    pub(super) access: Access,
+    pub(super) objects: Objects,
+    /// What an export of a single virtual host says of that.
+    metadata: Option<Description>,
+    pub(super) passed_over: Vec<PassedOver>,
+}
+
+/// The sections whose entries are each in a virtual host.
+#[derive(Default, serde::Serialize)]
+pub(super) struct Objects {
     pub(super) parameters: Vec<Parameter>,
     pub(super) policies: Vec<Policy>,
     pub(super) exchanges: Vec<Exchange>,
     pub(super) queues: Vec<Queue>,
     pub(super) bindings: Vec<Binding>,
-    /// Other sections by name, and how much is in them.
-    pub(super) others: Vec<(String, usize)>,
 }
 
-#[derive(Debug, serde::Deserialize)]
-pub(super) struct VirtualHost {
-    pub(super) name: String,
-    /// Older exports have `default_queue_type` here.
-    default_queue_type: Option<serde_json::Value>,
-    metadata: Option<serde_json::Value>,
-}
+impl File {
+    /// Puts the objects that name no virtual host into that one, or else all of them.
+    pub(super) fn place_in(&mut self, name: &str, moves_all: bool) {
+        let objects = &mut self.objects;
+        let vhosts = (objects.parameters.iter_mut().map(|one| &mut one.vhost))
+            .chain(objects.policies.iter_mut().map(|one| &mut one.vhost))
+            .chain(objects.exchanges.iter_mut().map(|one| &mut one.vhost))
+            .chain(objects.queues.iter_mut().map(|one| &mut one.vhost))
+            .chain(objects.bindings.iter_mut().map(|one| &mut one.vhost));
+        for vhost in vhosts.filter(|vhost| moves_all || vhost.is_none()) {
+            *vhost = Some(name.to_owned());
+        }
+        if let Some(metadata) = self.metadata.take() {
+            self.access.vhosts.push(VirtualHost {
+                name: name.to_owned(),
+                metadata,
+                ..VirtualHost::default()
+            });
+        }
+    }
 
-impl VirtualHost {
-    /// The type of queues that are declared without one, where it is not the usual one.
-    pub(super) fn default_queue_type(&self) -> Option<&str> {
-        let of_metadata = self.metadata.as_ref();
-        let of_metadata = of_metadata.and_then(|metadata| metadata.get("default_queue_type"));
-        let kind = of_metadata.or(self.default_queue_type.as_ref())?.as_str()?;
-        let is_usual = matches!(kind, "" | "undefined" | "classic" | "rabbit_classic_queue");
-        (!is_usual).then_some(kind)
+    pub(super) fn pass_access_over(&mut self) {
+        let access = std::mem::take(&mut self.access);
+        let counts = [
+            ("vhosts", access.vhosts.len()),
+            ("users", access.users.len()),
+            ("permissions", access.permissions.len()),
+            ("topic_permissions", access.topic_permissions.len()),
+            ("global_parameters", access.global_parameters.len()),
+        ];
+        self.passed_over.extend(
+            counts
+                .into_iter()
+                .filter(|(_, count)| *count > 0)
+                .map(PassedOver::of_node),
+        );
     }
 }
 
 pub(super) type Arguments = serde_json::Map<String, serde_json::Value>;
 
-#[derive(Debug, serde::Deserialize)]
-pub(super) struct Parameter {
+#[derive(Debug, serde::Deserialize, serde::Serialize)]
+pub(crate) struct Parameter {
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) vhost: Option<String>,
-    pub(super) component: String,
-    pub(super) name: String,
+    pub(crate) component: String,
+    pub(crate) name: String,
     pub(super) value: serde_json::Value,
 }
 
-#[derive(Debug, serde::Deserialize)]
+#[derive(Debug, serde::Deserialize, serde::Serialize)]
 pub(super) struct Policy {
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) vhost: Option<String>,
     pub(super) name: String,
     #[serde(flatten)]
@@ -55,7 +88,7 @@ pub(super) struct Policy {
 }
 
 /// What a policy says of itself, in a file or over the socket.
-#[derive(Debug, Default, serde::Deserialize)]
+#[derive(Debug, Default, serde::Deserialize, serde::Serialize)]
 pub(crate) struct PolicyParts {
     pub(crate) pattern: Option<serde_json::Value>,
     #[serde(rename = "apply-to")]
@@ -64,8 +97,9 @@ pub(crate) struct PolicyParts {
     pub(crate) definition: Option<serde_json::Value>,
 }
 
-#[derive(Debug, serde::Deserialize)]
+#[derive(Debug, serde::Deserialize, serde::Serialize)]
 pub(super) struct Exchange {
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) vhost: Option<String>,
     pub(super) name: String,
     pub(super) r#type: String,
@@ -79,8 +113,9 @@ pub(super) struct Exchange {
     pub(super) arguments: Arguments,
 }
 
-#[derive(Debug, serde::Deserialize)]
+#[derive(Debug, serde::Deserialize, serde::Serialize)]
 pub(super) struct Queue {
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) vhost: Option<String>,
     pub(super) name: String,
     /// What the queue was where it was exported. RabbitMQ reads the argument `x-queue-type` alone.
@@ -93,8 +128,9 @@ pub(super) struct Queue {
     pub(super) arguments: Arguments,
 }
 
-#[derive(Debug, serde::Deserialize)]
+#[derive(Debug, serde::Deserialize, serde::Serialize)]
 pub(super) struct Binding {
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) vhost: Option<String>,
     pub(super) source: String,
     pub(super) destination: String,
@@ -110,7 +146,9 @@ fn yes() -> bool {
 }
 
 /// What an export says of itself: nothing is lost by not reading it.
-const METADATA: [&str; 9] = [
+const METADATA: [&str; 10] = [
+    // Of a single virtual host, whose parameters have them too.
+    "limits",
     "rabbit_version",
     "rabbitmq_version",
     "rabbitmq_definition_format",
@@ -141,19 +179,24 @@ impl<'de> Visitor<'de> for FileVisitor {
         let mut file = File::default();
         while let Some(section) = map.next_key::<String>()? {
             match section.as_str() {
-                "vhosts" => file.vhosts.append(&mut map.next_value()?),
-                "parameters" => file.parameters.append(&mut map.next_value()?),
-                "policies" => file.policies.append(&mut map.next_value()?),
-                "exchanges" => file.exchanges.append(&mut map.next_value()?),
-                "queues" => file.queues.append(&mut map.next_value()?),
-                "bindings" => file.bindings.append(&mut map.next_value()?),
+                "vhosts" => file.access.vhosts.append(&mut map.next_value()?),
+                "users" => file.access.users.append(&mut map.next_value()?),
+                "permissions" => file.access.permissions.append(&mut map.next_value()?),
+                "topic_permissions" => file.access.topic_permissions.append(&mut map.next_value()?),
+                "global_parameters" => file.access.global_parameters.append(&mut map.next_value()?),
+                "metadata" => file.metadata = map.next_value()?,
+                "parameters" => file.objects.parameters.append(&mut map.next_value()?),
+                "policies" => file.objects.policies.append(&mut map.next_value()?),
+                "exchanges" => file.objects.exchanges.append(&mut map.next_value()?),
+                "queues" => file.objects.queues.append(&mut map.next_value()?),
+                "bindings" => file.objects.bindings.append(&mut map.next_value()?),
                 name if METADATA.contains(&name) => {
                     map.next_value::<IgnoredAny>()?;
                 }
                 _ => {
                     let Counted(count) = map.next_value()?;
                     if count > 0 {
-                        file.others.push((section, count));
+                        file.passed_over.push(PassedOver::section(section, count));
                     }
                 }
             }
@@ -182,6 +225,13 @@ impl<'de> Deserialize<'de> for Counted {
 /// Arguments. None are an empty list to some exporters, RabbitMQ reads that too.
 fn arguments<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arguments, D::Error> {
     deserializer.deserialize_any(ArgumentsVisitor)
+}
+
+/// Any object that may be written as arguments are.
+pub(super) fn object<'de, D: Deserializer<'de>, T: de::DeserializeOwned>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    serde_json::from_value(arguments(deserializer)?.into()).map_err(de::Error::custom)
 }
 
 struct ArgumentsVisitor;

@@ -15,41 +15,54 @@ pub(crate) struct PassedOver {
 
 impl PassedOver {
     /// A whole section that is none of those that are imported.
-    pub(super) fn section((name, count): (String, usize)) -> Self {
-        let why = match name.as_str() {
-            "users" => "not imported yet; see menzil hash-password",
-            "permissions" | "topic_permissions" => "not imported yet; users have all rights",
-            "global_parameters" => NO_READER,
-            _ => "no section of that name is known",
-        };
+    pub(super) fn section(what: String, count: usize) -> Self {
         Self {
-            what: name,
+            what,
             count,
-            why,
+            why: "no section of that name is known",
+        }
+    }
+
+    /// A section that is the whole node's, where one virtual host is imported into.
+    pub(super) fn of_node((section, count): (&str, usize)) -> Self {
+        Self {
+            what: section.to_owned(),
+            count,
+            why: "an import into one virtual host changes nothing outside it",
+        }
+    }
+
+    /// Password and tags of a user that the settings name.
+    pub(super) fn user() -> Self {
+        Self {
+            what: "users".to_owned(),
+            count: 1,
+            why: "the settings decide about their passwords and tags",
+        }
+    }
+
+    /// An object that could be declared when the file was checked.
+    pub(super) fn overtaken() -> Self {
+        Self {
+            what: "objects".to_owned(),
+            count: 1,
+            why: "a client took away what they need while the import ran",
         }
     }
 
     /// A parameter of a component that is not there.
     pub(super) fn parameter(component: &str) -> Self {
         let why = match component {
-            "federation-upstream" | "federation-upstream-set" => "there is no federation yet",
-            "shovel" => "there are no shovels yet",
-            "vhost-limits" => "virtual hosts have no limits yet",
-            _ => NO_READER,
+            "federation-upstream" | "federation-upstream-set" => {
+                "there is no federation yet; kept for exports"
+            }
+            "shovel" => "there are no shovels yet; kept for exports",
+            _ => "nothing here reads them; kept for exports",
         };
         Self {
             what: format!("parameters of {component}"),
             count: 1,
             why,
-        }
-    }
-
-    /// The type of queues that say none; it is the same for all here.
-    pub(super) fn default_queue_type(kind: &str) -> Self {
-        Self {
-            what: format!("default_queue_type {kind} of vhosts"),
-            count: 1,
-            why: "a queue is what its x-queue-type says: declare queues with it",
         }
     }
 
@@ -76,8 +89,6 @@ impl PassedOver {
         }
     }
 }
-
-const NO_READER: &str = "nothing here reads them";
 
 /// Adds one to a list in which each kind stands once.
 pub(super) fn add(list: &mut Vec<PassedOver>, one: PassedOver) {

@@ -4,26 +4,25 @@ use std::collections::BTreeMap;
 
 use menzil_core::{
     Definitions, ExchangeBind, ExchangeDeclare, PolicyMistake, PolicyRequest, QueueBind,
-    QueueDeclare,
+    QueueDeclare, VirtualHostTerms,
 };
 use menzil_model::fact::PolicyDefinition;
 use menzil_model::{Name, Table, Value};
 use serde_json::Value as Json;
 
-use super::ImportError;
+use super::access::Access;
 use super::file::{Arguments, Binding, Exchange, File, Parameter, Policy, PolicyParts, Queue};
 use super::json::{field_of, table_of};
 use super::passed_over::{PassedOver, add};
+use super::{ImportError, Parsed};
 
 /// The component of a parameter that is an operator policy.
-pub(super) const OPERATOR_POLICY: &str = "operator_policy";
+pub(crate) const OPERATOR_POLICY: &str = "operator_policy";
 
 /// What one virtual host is to have, and where each of it stands in the file.
 #[derive(Default)]
 pub(crate) struct Plan {
     pub(crate) definitions: Definitions,
-    /// Where the virtual host itself stands, if it does.
-    vhost: Option<Place>,
     policies: Vec<Place>,
     exchanges: Vec<Place>,
     queues: Vec<Place>,
@@ -54,11 +53,10 @@ impl Plan {
         }
     }
 
-    /// Where a virtual host is named first.
-    pub(super) fn first_place(&self) -> String {
-        match self.vhost {
-            Some(Place(list, number)) => format!("{list}[{number}]"),
-            None => self.place(0),
+    /// Queues that say no type get the default of their virtual host.
+    pub(super) fn give_types(&mut self, terms: VirtualHostTerms) {
+        for queue in &mut self.definitions.queues {
+            terms.give_type(queue);
         }
     }
 
@@ -73,57 +71,61 @@ fn pair(source: &Name, target: &Name) -> String {
     format!("{source} -> {target}")
 }
 
-/// Sorts a file's objects by virtual host; those that name none belong to `vhost`. Beside it what
-/// is passed over.
-pub(super) fn plans(
-    file: File,
-    vhost: Option<&str>,
-) -> Result<(BTreeMap<String, Plan>, Vec<PassedOver>), ImportError> {
+/// Sorts a file's objects by virtual host.
+pub(super) fn plans(file: File) -> Result<Parsed, ImportError> {
+    let objects = serde_json::to_string(&file.objects).ok();
+    let named = file
+        .access
+        .vhosts
+        .iter()
+        .map(|one| (one.name.clone(), Plan::default()));
     let mut plans = Plans {
-        plans: BTreeMap::new(),
-        vhost,
-        passed_over: file.others.into_iter().map(PassedOver::section).collect(),
+        plans: named.collect(),
+        access: file.access,
+        passed_over: file.passed_over,
     };
-    for (number, one) in file.vhosts.into_iter().enumerate() {
-        let place = Place("vhosts", number);
-        if let Some(kind) = one.default_queue_type() {
-            add(&mut plans.passed_over, PassedOver::default_queue_type(kind));
-        }
-        plans.of(Some(one.name), place, "")?.vhost = Some(place);
-    }
-    for (number, one) in file.policies.into_iter().enumerate() {
+    for (number, one) in file.objects.policies.into_iter().enumerate() {
         plans.policy(number, one)?;
     }
-    for (number, one) in file.parameters.into_iter().enumerate() {
+    for (number, one) in file.objects.parameters.into_iter().enumerate() {
         plans.parameter(number, one)?;
     }
-    for (number, one) in file.exchanges.into_iter().enumerate() {
+    for (number, one) in file.objects.exchanges.into_iter().enumerate() {
         plans.exchange(number, one)?;
     }
-    for (number, one) in file.queues.into_iter().enumerate() {
+    for (number, one) in file.objects.queues.into_iter().enumerate() {
         plans.queue(number, one)?;
     }
-    for (number, one) in file.bindings.into_iter().enumerate() {
+    for (number, one) in file.objects.bindings.into_iter().enumerate() {
         plans.binding(number, one)?;
     }
-    Ok((plans.plans, plans.passed_over))
+    let Plans {
+        plans,
+        access,
+        passed_over,
+    } = plans;
+    let objects = objects.filter(|_| plans.values().any(|plan| plan.places().next().is_some()));
+    Ok(Parsed {
+        plans,
+        objects,
+        access,
+        passed_over,
+    })
 }
 
-struct Plans<'a> {
+struct Plans {
     plans: BTreeMap<String, Plan>,
-    /// Of objects that name none.
-    vhost: Option<&'a str>,
+    access: Access,
     passed_over: Vec<PassedOver>,
 }
 
-impl Plans<'_> {
+impl Plans {
     fn of(
         &mut self,
         vhost: Option<String>,
         place: Place,
         name: &str,
     ) -> Result<&mut Plan, ImportError> {
-        let vhost = vhost.or_else(|| self.vhost.map(str::to_owned));
         let vhost = vhost.ok_or_else(|| {
             error(
                 place,
@@ -146,11 +148,12 @@ impl Plans<'_> {
     }
 
     fn parameter(&mut self, number: usize, one: Parameter) -> Result<(), ImportError> {
+        let place = Place("parameters", number);
         if one.component != OPERATOR_POLICY {
-            add(&mut self.passed_over, PassedOver::parameter(&one.component));
+            self.of(one.vhost.clone(), place, &one.name)?;
+            self.access.parameters.push((number, one));
             return Ok(());
         }
-        let place = Place("parameters", number);
         let parts: Result<PolicyParts, _> = serde_json::from_value(one.value);
         let parts = parts.map_err(|what| error(place, &one.name, what.to_string()))?;
         let policy = imported_policy(&one.name, true, &parts);
@@ -188,7 +191,7 @@ impl Plans<'_> {
         let place = Place("queues", number);
         // Where the default of its virtual host made it what it is, no argument says so. A stream
         // is refused by name, however the file says that it is one.
-        if let Some(kind @ (QUORUM | STREAM)) = one.r#type.as_deref()
+        if let Some(kind @ (CLASSIC | QUORUM | STREAM)) = one.r#type.as_deref()
             && !one.arguments.contains_key(QUEUE_TYPE)
         {
             (one.arguments).insert(QUEUE_TYPE.to_owned(), Json::from(kind));
@@ -256,11 +259,12 @@ impl Plans<'_> {
     }
 }
 
-const QUEUE_TYPE: &str = "x-queue-type";
+pub(super) const QUEUE_TYPE: &str = "x-queue-type";
+const CLASSIC: &str = "classic";
 const QUORUM: &str = "quorum";
 const STREAM: &str = "stream";
 
-fn is_passed_over(name: &str) -> bool {
+pub(super) fn is_passed_over(name: &str) -> bool {
     name.is_empty() || name.starts_with("amq.")
 }
 

@@ -3,6 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use menzil_journal::CheckpointError;
+use menzil_model::{Fact, ShardId};
+
 use super::Node;
 use super::recovery::write_checkpoint_fact;
 use super::shard_driver::ShardDriver;
@@ -34,7 +37,8 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, stopped: &std::sync::mpsc::Recei
             .all()
             .map(|shard| shard.checkpoint_bytes())
             .sum();
-        node.journal.expect_checkpoint_bytes(expected);
+        node.journal
+            .expect_checkpoint_bytes(expected + node.catalog.checkpoint_bytes());
         let stopped = stopped.recv_timeout(LOOK_EVERY);
         if stopped != Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
             return;
@@ -83,20 +87,36 @@ impl Last {
 /// A checkpoint of every shard that has changed. One that fails for want of space is tried
 /// again later; the log holds everything until then.
 pub(crate) fn checkpoint_all(node: &Node) {
+    if let Err(error) = checkpoint_others(node) {
+        log::warn(NOT_MADE, &[("why", &error.to_string())]);
+    }
     for shard in node.shards.all() {
         if let Err(error) = checkpoint(node, &shard) {
-            log::warn(
-                "no checkpoint could be made; it will be tried again",
-                &[("virtual_host", &shard.name), ("why", &error)],
-            );
+            log::warn(NOT_MADE, &[("virtual_host", &shard.name), ("why", &error)]);
         }
     }
+}
+
+/// Of the shards that are no virtual hosts: the vacant ones and the catalog's.
+fn checkpoint_others(node: &Node) -> Result<(), CheckpointError> {
+    let mut deleted = Vec::new();
+    write_checkpoint_fact(&Fact::VirtualHostDeleted, &mut deleted);
+    for freeze in node.shards.freeze_vacant(node) {
+        node.journal.install_checkpoint(freeze, &[&deleted])?;
+    }
+    if let Some((freeze, payload)) = node.catalog.freeze(node) {
+        node.wait_appended(ShardId::CATALOG);
+        node.journal.install_checkpoint(freeze, &[&payload])?;
+    }
+    Ok(())
 }
 
 /// The state is frozen while the shard is held; writing it holds nobody.
 fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
     let before_ms = node.clock.uptime_ms();
-    let (frozen, freeze) = shard.freeze(node);
+    let Some((frozen, freeze)) = shard.freeze(node) else {
+        return Ok(());
+    };
     let index = freeze.index();
     let held_ms = node.clock.uptime_ms().saturating_sub(before_ms);
     let mut payload = Vec::new();
@@ -116,6 +136,7 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
         .map_err(|error| error.to_string())
 }
 
+const NOT_MADE: &str = "no checkpoint could be made; it will be tried again";
 const FULL_AGE_MS_MAX: u64 = 1000;
 /// How long what can be set free waits for its checkpoint at most.
 const RECLAIM_AGE_MS: u64 = 3000;

@@ -28,6 +28,8 @@ struct Backlog {
 
 struct Fetch {
     shard: ShardId,
+    /// With the shard, whose it is: see [`ShardDriver::tenancy`].
+    since: u64,
     queue: QueueId,
     wanted: Vec<Wanted>,
     spare: Vec<Arc<Message>>,
@@ -35,7 +37,7 @@ struct Fetch {
 
 impl Fetches {
     /// Takes in an effect of a shard that asks for messages; others are none of its business.
-    pub(crate) fn push(&self, shard: ShardId, effect: Effect) {
+    pub(crate) fn push(&self, (shard, since): (ShardId, u64), effect: Effect) {
         let Effect::Fetch {
             queue,
             wanted,
@@ -46,6 +48,7 @@ impl Fetches {
         };
         let fetch = Fetch {
             shard,
+            since,
             queue,
             wanted,
             spare,
@@ -78,7 +81,11 @@ impl Fetches {
 pub(crate) fn fetch_loop(node: &Node) {
     let mut touched = Touched::new();
     while let Some(mut fetch) = node.fetches.next() {
-        let Some(shard) = node.shards.all().find(|shard| shard.id == fetch.shard) else {
+        let Some(shard) = node
+            .shards
+            .all()
+            .find(|shard| shard.tenancy() == (fetch.shard, fetch.since))
+        else {
             continue;
         };
         let spare = std::mem::take(&mut fetch.spare);

@@ -64,6 +64,8 @@ pub(crate) struct Link {
     refusals: Mutex<Vec<Refused>>,
     has_refusals: AtomicBool,
     identity: Mutex<Option<Identity>>,
+    /// Its user or its virtual host is not what it was.
+    wants_review: AtomicBool,
     shard: OnceLock<Arc<ShardDriver>>,
     /// Set when its client is let in.
     pub(crate) opened: OnceLock<Arc<Opened>>,
@@ -148,6 +150,7 @@ impl Link {
             refusals: Mutex::default(),
             has_refusals: AtomicBool::new(false),
             identity: Mutex::default(),
+            wants_review: AtomicBool::new(false),
             shard: OnceLock::new(),
             opened: OnceLock::new(),
             closing: Mutex::default(),
@@ -192,6 +195,17 @@ impl Link {
     /// At the login, and whenever the client proves itself anew.
     pub(crate) fn set_identity(&self, identity: Identity) {
         *self.identity.lock() = Some(identity);
+        self.wants_review.store(true, Ordering::Release);
+    }
+
+    /// Its own task is to look at its permissions again, before it takes any more input.
+    pub(crate) fn ask_for_review(&self) {
+        self.wants_review.store(true, Ordering::Release);
+        self.wake.notify_one();
+    }
+
+    pub(crate) fn take_review(&self) -> bool {
+        self.wants_review.load(Ordering::Acquire) && self.wants_review.swap(false, Ordering::AcqRel)
     }
 
     /// The shard of the virtual host that the connection opened.

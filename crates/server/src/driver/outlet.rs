@@ -68,7 +68,7 @@ impl Effects for Outlet<'_> {
             }
             Effect::Connection { to, .. } => *to,
             Effect::Fetch { .. } => {
-                self.node.fetches.push(self.driver.id, effect);
+                self.node.fetches.push(self.driver.tenancy(), effect);
                 return;
             }
         };

@@ -4,7 +4,7 @@
 //! checkpoint payload := (length:u32be fact)*
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_core::{Shard, ShardSettings};
 use menzil_journal::{Damage, Replay};
@@ -12,11 +12,15 @@ use menzil_model::fact::Content;
 use menzil_model::wire::Reader;
 use menzil_model::{Class, Fact, Name, Position, ShardId};
 
+use crate::catalog::Catalog;
 use crate::log;
 
 /// Shards in the making.
 pub(crate) struct Recovery {
-    settings: ShardSettings,
+    pub(crate) settings: ShardSettings,
+    pub(crate) catalog: Catalog,
+    /// Those whose virtual host was deleted.
+    pub(crate) vacant: BTreeSet<ShardId>,
     shards: BTreeMap<ShardId, Shard>,
     quarantined: u64,
 }
@@ -33,6 +37,8 @@ impl Recovery {
     pub(crate) fn new(settings: ShardSettings) -> Self {
         Self {
             settings,
+            catalog: Catalog::default(),
+            vacant: BTreeSet::new(),
             shards: BTreeMap::new(),
             quarantined: 0,
         }
@@ -43,13 +49,13 @@ impl Recovery {
         self.quarantined
     }
 
-    /// The recovered shards, and an empty one for each configured name that has none. Virtual
-    /// hosts that are in the folder and not in the settings stay.
-    pub(crate) fn finish(self, configured: &[Name]) -> Vec<Recovered> {
+    /// The recovered shards, and an empty one for each name of settings or catalog that has none.
+    /// Virtual hosts that are in the folder and not in the settings stay.
+    pub(crate) fn finish(&mut self, configured: &[Name]) -> Vec<Recovered> {
         let mut next = self.shards.keys().next_back().map_or(1, |last| last.0 + 1);
-        let mut all: Vec<Recovered> = self
-            .shards
+        let mut all: Vec<Recovered> = std::mem::take(&mut self.shards)
             .into_iter()
+            .filter(|(id, _)| !self.vacant.contains(id))
             .map(|(id, shard)| Recovered {
                 id,
                 name: shard.name().clone(),
@@ -57,7 +63,8 @@ impl Recovery {
                 is_new: false,
             })
             .collect();
-        for name in configured {
+        let described = self.catalog.vhosts.iter().map(|([name], _)| name);
+        for name in configured.iter().chain(described) {
             if all.iter().any(|recovered| recovered.name == *name) {
                 continue;
             }
@@ -72,6 +79,20 @@ impl Recovery {
         all
     }
 
+    fn apply(&mut self, id: ShardId, index: u64, bytes: &[u8]) -> Result<(), String> {
+        let fact = Fact::decode(bytes, Content::Skip).map_err(|error| error.to_string())?;
+        if id == ShardId::CATALOG {
+            return self.catalog.apply(&fact);
+        }
+        if matches!(fact, Fact::VirtualHostDeleted) {
+            self.vacant.insert(id);
+        } else {
+            self.vacant.remove(&id);
+        }
+        self.shard(id).apply(index, fact);
+        Ok(())
+    }
+
     fn shard(&mut self, id: ShardId) -> &mut Shard {
         self.shards
             .entry(id)
@@ -81,20 +102,16 @@ impl Recovery {
 
 impl Replay for Recovery {
     fn checkpoint(&mut self, shard: ShardId, index: u64, payload: &[u8]) -> Result<(), String> {
-        let state = self.shard(shard);
         let mut reader = Reader::new(payload);
         while !reader.is_empty() {
             let bytes = reader.long_string().map_err(|_| "it ends early")?;
-            let fact = Fact::decode(bytes, Content::Skip).map_err(|error| error.to_string())?;
-            state.apply(index, fact);
+            self.apply(shard, index, bytes)?;
         }
         Ok(())
     }
 
     fn record(&mut self, position: Position, _class: Class, payload: &[u8]) -> Result<(), String> {
-        let fact = Fact::decode(payload, Content::Skip).map_err(|error| error.to_string())?;
-        self.shard(position.shard).apply(position.index, fact);
-        Ok(())
+        self.apply(position.shard, position.index, payload)
     }
 
     fn quarantined(&mut self, position: Position, class: Class, what: &Damage) {

@@ -1,14 +1,15 @@
 //! One shard behind one mutex, taken once per batch of commands by whoever has them.
 
+mod access;
 mod watch;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 
 use menzil_core::{
-    Census, ChannelKey, Command, Counters, Definition, Definitions, Delay, DelaySummary, Effective,
-    Frozen, Object, Output, PublishRef, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, Refusal,
-    Shard, Stays, Summary, TopicPublish, Topology,
+    Census, ChannelKey, Command, Counters, Definition, Delay, DelaySummary, Effective, Frozen,
+    Object, Output, PublishRef, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, Refusal, Shard,
+    Stays, Summary, TopicPublish, Topology,
 };
 use menzil_journal::{Freeze, Marks};
 use menzil_model::fact::PolicyDefinition;
@@ -31,6 +32,8 @@ pub(crate) struct ShardDriver {
     pub(crate) marks: Arc<Marks>,
     state: Mutex<State>,
     is_deleted: AtomicBool,
+    /// How far the shard was when this was made.
+    first_index: u64,
     /// Links that hold output back until a commit.
     pub(crate) waiting: Mutex<Vec<Arc<Link>>>,
     /// The shard's next deadline is earlier than its timer knows.
@@ -52,6 +55,8 @@ struct State {
     /// The deadline that the timer knows.
     armed: u64,
     meters: Meters,
+    /// Takes the journal's place once the virtual host is deleted.
+    nowhere: Option<crate::definitions::Nowhere>,
 }
 
 impl ShardDriver {
@@ -59,6 +64,7 @@ impl ShardDriver {
         Self {
             id,
             name,
+            first_index: marks.appended(),
             marks,
             state: Mutex::new(State {
                 shard,
@@ -66,6 +72,7 @@ impl ShardDriver {
                 parked: Vec::new(),
                 armed: u64::MAX,
                 meters: Meters::default(),
+                nowhere: None,
             }),
             is_deleted: AtomicBool::new(false),
             waiting: Mutex::default(),
@@ -155,14 +162,6 @@ impl ShardDriver {
         self.state.lock().shard.queue_summary(queue)
     }
 
-    /// Whether definitions can be carried out; see [`Shard::check_definitions`].
-    pub(crate) fn check_definitions(
-        &self,
-        definitions: &Definitions,
-    ) -> Result<(), Box<(usize, Refusal)>> {
-        self.state.lock().shard.check_definitions(definitions)
-    }
-
     /// All policies.
     pub(crate) fn policies(&self) -> Vec<PolicyDefinition> {
         self.state.lock().shard.policies().cloned().collect()
@@ -197,8 +196,8 @@ impl ShardDriver {
     }
 
     /// The whole durable state, and what the journal knows of this moment. What can be copied
-    /// before it is, in turns between those of others.
-    pub(crate) fn freeze(&self, node: &Node) -> (Frozen, Freeze) {
+    /// before it is, in turns between those of others. `None` once it is deleted.
+    pub(crate) fn freeze(&self, node: &Node) -> Option<(Frozen, Freeze)> {
         let mut draft = self.state.lock().shard.draft();
         loop {
             let mut state = self.state.lock();
@@ -209,11 +208,14 @@ impl ShardDriver {
             }
         }
         let mut state = self.state.lock();
+        if self.is_deleted() {
+            return None;
+        }
         state
             .shard
             .finish(&mut ShardLog::new(&node.journal, self.id));
         let frozen = state.shard.freeze_draft(draft);
-        (frozen, node.journal.freeze(self.id))
+        Some((frozen, node.journal.freeze(self.id)))
     }
 
     /// About how many bytes a checkpoint of it takes.
@@ -251,7 +253,7 @@ pub(crate) struct Batch<'a> {
 /// Links that were handed something and are to be flushed.
 pub(crate) type Touched = Vec<Arc<Link>>;
 
-impl<'a> Batch<'a> {
+impl Batch<'_> {
     pub(crate) fn enter(&mut self, link: &Arc<Link>) {
         self.state.links.insert(link.id, Arc::clone(link));
     }
@@ -409,8 +411,13 @@ impl<'a> Batch<'a> {
     fn parts<'b>(
         &'b mut self,
         touched: &'b mut Touched,
-    ) -> (&'b mut Shard, Outlet<'b>, &'b mut ShardLog<'a>) {
-        let State { shard, links, .. } = &mut *self.state;
+    ) -> (&'b mut Shard, Outlet<'b>, &'b mut dyn menzil_core::Log) {
+        let State {
+            shard,
+            links,
+            nowhere,
+            ..
+        } = &mut *self.state;
         let outlet = Outlet {
             now_ms: self.now_ms,
             node: self.node,
@@ -419,7 +426,10 @@ impl<'a> Batch<'a> {
             open: &mut self.open,
             touched,
         };
-        (shard, outlet, &mut self.log)
+        match nowhere {
+            None => (shard, outlet, &mut self.log),
+            Some(nowhere) => (shard, outlet, nowhere),
+        }
     }
 
     /// The sending side of a connection, held until the batch ends as those of the others that
@@ -471,7 +481,9 @@ impl Drop for Batch<'_> {
             stop_node("a shard failed in the middle of a command: this is a bug, please report it");
         }
         self.open.close();
-        self.state.shard.finish(&mut self.log);
+        if self.state.nowhere.is_none() {
+            self.state.shard.finish(&mut self.log);
+        }
         self.end_visit();
         self.pass_notices_on();
         if !self.state.parked.is_empty() {

@@ -4,6 +4,7 @@
 //! only inside [`Connection::in_batch`], which cannot wait.
 
 mod admission;
+mod standing;
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -39,6 +40,7 @@ pub(crate) struct Connection {
     service: Arc<Service>,
     inbound: Inbound,
     rights: Rights,
+    seat: Option<crate::access::Seat>,
     /// Those of the service when the client was last looked at.
     reloads: u32,
     /// What it has to answer before it is let in.
@@ -85,6 +87,7 @@ impl Connection {
             service: Arc::clone(service),
             inbound: Inbound::new(Arc::clone(&service.config), id, now_ms),
             rights: Rights::before_login(),
+            seat: None,
             reloads: service.reloads(),
             challenge: None,
             login: None,
@@ -125,9 +128,13 @@ impl Connection {
             if let Some(end) = self.end.take() {
                 return end;
             }
-            if let Some(login) = self.login.take() {
+            if let Some(mut login) = self.login.take() {
                 // Its state is large and soon over: an idle task is not to have room for it.
-                Box::pin(self.answer(&login)).await;
+                Box::pin(self.answer(&mut login)).await;
+                continue;
+            }
+            if self.rights.guard().is_some_and(|guard| guard.has_unknown()) {
+                Box::pin(self.look_up()).await;
                 continue;
             }
             wire::arm(timer.as_mut(), self.deadline());
@@ -158,7 +165,11 @@ impl Connection {
     }
 
     fn deadline(&self) -> Instant {
-        let at_ms = self.inbound.deadline().unwrap_or(u64::MAX);
+        let both = [
+            self.inbound.deadline(),
+            self.rights.identity().expires_at_ms,
+        ];
+        let at_ms = both.into_iter().flatten().min().unwrap_or(u64::MAX);
         self.wire.node.clock.instant(at_ms).into()
     }
 
@@ -189,6 +200,9 @@ impl Connection {
         self.review();
         if self.end.is_some() {
             return;
+        }
+        if let Some(guard) = self.rights.guard() {
+            guard.trim(self.wire.node.clock.now_ms());
         }
         match self.websocket.take() {
             None => self.receive(bytes),
@@ -262,7 +276,7 @@ impl Connection {
         let node = Arc::clone(&self.wire.node);
         let link = Arc::clone(&self.wire.link);
         let touched = std::mem::take(&mut self.wire.touched);
-        let mut executor = Executor::new(&node, &link, &self.rights, touched);
+        let mut executor = Executor::new(&node, &link, &mut self.rights, touched);
         work(&mut self.inbound, &mut executor);
         let done = executor.finish();
         if done.login.is_some() {
@@ -311,6 +325,10 @@ impl Connection {
     }
 
     fn on_time(&mut self) {
+        if self.rights.identity().has_expired(&self.wire.node) {
+            self.wire.link.ask_for_review();
+            self.review();
+        }
         let now_ms = self.wire.node.clock.now_ms();
         self.in_batch(|inbound, executor| inbound.timeout(now_ms, executor));
         self.wire.link.rest(now_ms);
@@ -322,6 +340,7 @@ impl Connection {
         if std::mem::replace(&mut self.has_left, true) {
             return;
         }
+        self.seat = None;
         self.wire.count_assembling(0);
         let request = self.inbound.disconnected();
         let Some(shard) = self.wire.link.shard() else {

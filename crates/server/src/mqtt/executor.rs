@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use menzil_core::{Command, SessionRequest, TopicPublish, TopicRights};
+use menzil_core::{Command, Right, SessionRequest, TopicPublish, TopicRights};
 use menzil_mqtt::{Action, CloseReason, Login, Outgoing, Permission, Sink};
 
 use super::rights::Rights;
@@ -16,7 +16,7 @@ use crate::driver::shard_driver::{Batch, Touched};
 pub(super) struct Executor<'a> {
     node: &'a Node,
     link: &'a Arc<Link>,
-    rights: &'a Rights,
+    rights: &'a mut Rights,
     batch: Option<Batch<'a>>,
     said_something: bool,
     /// Its publishes need not look at the alarms any more.
@@ -39,7 +39,7 @@ impl<'a> Executor<'a> {
     pub(super) fn new(
         node: &'a Node,
         link: &'a Arc<Link>,
-        rights: &'a Rights,
+        rights: &'a mut Rights,
         touched: Touched,
     ) -> Self {
         Self {
@@ -151,6 +151,10 @@ impl Sink for Executor<'_> {
 
     fn may_subscribe(&mut self, filter: &[u8]) -> Permission {
         self.rights.may_subscribe(filter)
+    }
+
+    fn can_answer(&mut self, right: Right, text: &[u8]) -> bool {
+        self.rights.is_permitted(right, text).is_some()
     }
 
     fn rights(&mut self) -> Option<Arc<TopicRights>> {

@@ -108,6 +108,16 @@ fn finish_scram(
     from: IpAddr,
 ) -> Result<Progress, Refused> {
     let user = exchange.user().to_vec();
+    let password = Secret::new(step.data.as_ref());
+    let trial = access::Trial::begin(
+        node,
+        &Attempt {
+            user: &user,
+            password,
+            from,
+            door: Door::Mqtt,
+        },
+    );
     let data = exchange
         .finish(&step.data)
         .map_err(|_| LoginRefused::Credentials)?;
@@ -116,6 +126,7 @@ fn finish_scram(
     if identity.stamp != stamp {
         return Err(LoginRefused::Credentials.into());
     }
+    trial.pass()?;
     Ok(Progress::Proved(identity, Some(data)))
 }
 
@@ -131,6 +142,7 @@ fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Progress, R
             advice: "mqtt_anonymous is \"never\": set user and password in the client",
         }),
         Anonymous::Loopback | Anonymous::Always => {
+            node.logins.count(Door::Mqtt, true);
             let user = service.anonymous_user.clone();
             Ok(Progress::Proved(access::anonymous(node, user), None))
         }
@@ -140,7 +152,9 @@ fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Progress, R
 impl From<LoginRefused> for Refused {
     fn from(refused: LoginRefused) -> Self {
         let reason = match refused {
-            LoginRefused::Credentials | LoginRefused::Unproved(_) => ReasonCode::BadCredentials,
+            LoginRefused::Credentials | LoginRefused::Guessing | LoginRefused::Unproved(_) => {
+                ReasonCode::BadCredentials
+            }
             LoginRefused::Unreachable => ReasonCode::ServerUnavailable,
             LoginRefused::NotLoopback | LoginRefused::MqttOnly => ReasonCode::NotAuthorized,
             LoginRefused::Busy => ReasonCode::ServerBusy,

@@ -1,6 +1,7 @@
 //! What a client may publish and subscribe to.
 //!
-//! Without rules that is everything; but what the server says of itself nobody else may say.
+//! Both rules and permissions have to allow it; and what the server says of itself
+//! nobody else may say.
 
 use std::sync::Arc;
 
@@ -9,15 +10,17 @@ use menzil_model::Name;
 use menzil_mqtt::Permission;
 use menzil_mqtt::codec::ReasonCode;
 
+use super::permissions::Permissions;
 use super::service::Terms;
-use crate::access::Identity;
+use crate::access::{Guard, Identity, Right};
 
 /// The rights of a client that was let in.
-#[derive(Debug)]
 pub(super) struct Rights {
     identity: Identity,
     /// `None` where there are no rules.
     topics: Option<Arc<TopicRights>>,
+    /// `None` where its user may do everything.
+    pub(super) permissions: Option<Box<Permissions>>,
 }
 
 impl Rights {
@@ -29,6 +32,7 @@ impl Rights {
                 ..Identity::owner()
             },
             topics: None,
+            permissions: None,
         }
     }
 
@@ -37,7 +41,11 @@ impl Rights {
         let (user, is_anonymous) = (identity.name.as_bytes(), identity.is_anonymous);
         let rules = terms.rules.as_ref();
         let topics = rules.map(|rules| Arc::new(rules.rights_of(client_id, user, is_anonymous)));
-        Self { identity, topics }
+        Self {
+            identity,
+            topics,
+            permissions: None,
+        }
     }
 
     /// Whose they are.
@@ -55,9 +63,21 @@ impl Rights {
         self.topics.clone()
     }
 
+    pub(super) fn guard(&mut self) -> Option<&mut Guard> {
+        Some(&mut self.permissions.as_mut()?.guard)
+    }
+
+    /// See [`Permissions::may`].
+    pub(super) fn is_permitted(&mut self, right: Right, text: &[u8]) -> Option<bool> {
+        self.permissions
+            .as_mut()
+            .map_or(Some(true), |all| all.may(right, text))
+    }
+
     /// Whether the topic is the client's to publish to.
-    pub(super) fn may_publish(&self, topic: &[u8]) -> bool {
+    pub(super) fn may_publish(&mut self, topic: &[u8]) -> bool {
         !is_of_the_server(topic)
+            && self.is_permitted(Right::Write, topic) == Some(true)
             && self
                 .topics
                 .as_ref()
@@ -65,7 +85,10 @@ impl Rights {
     }
 
     /// Whether the client may have that subscription.
-    pub(super) fn may_subscribe(&self, filter: &[u8]) -> Permission {
+    pub(super) fn may_subscribe(&mut self, filter: &[u8]) -> Permission {
+        if self.is_permitted(Right::Read, filter) != Some(true) {
+            return Permission::Denied(ReasonCode::NotAuthorized);
+        }
         match self
             .topics
             .as_ref()
@@ -91,7 +114,7 @@ mod tests {
 
     #[test]
     fn what_the_server_says_of_itself_nobody_else_says() {
-        let rights = Rights::before_login();
+        let mut rights = Rights::before_login();
         for topic in ["$SYS", "$SYS/", "$SYS/broker/uptime"] {
             assert!(!rights.may_publish(topic.as_bytes()), "{topic}");
         }

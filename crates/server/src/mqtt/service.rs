@@ -22,6 +22,10 @@ pub(crate) struct Service {
     pub(crate) config: Arc<MqttConfig>,
     /// Of the virtual host that its clients are in.
     pub(crate) shard: Arc<ShardDriver>,
+    /// The settings name it, so clients cannot choose another.
+    pub(crate) is_confined: bool,
+    /// What their permissions are asked of.
+    pub(crate) exchange: Name,
     /// Where clients without a user name may come from.
     pub(crate) anonymous: Anonymous,
     /// Who they are.
@@ -63,6 +67,8 @@ impl Service {
             name: listener.name.clone(),
             config: Arc::new(config(settings, other_exchange(&node.settings, listener))),
             shard,
+            is_confined: named.is_some(),
+            exchange: Name::cut(settings.mqtt_exchange.as_bytes()),
             anonymous: settings.mqtt_anonymous,
             anonymous_user: Name::cut(settings.mqtt_anonymous_user.as_bytes()),
             unknown_as_anonymous: settings.mqtt_unknown_as_anonymous,

@@ -282,7 +282,7 @@ impl Waiting {
 }
 
 /// Whoever has one IPv6 address has the 2^64 of its network.
-fn lane_of(address: IpAddr) -> IpAddr {
+pub(crate) fn lane_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
             let network = u128::from(address) >> 64 << 64;

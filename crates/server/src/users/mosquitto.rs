@@ -16,7 +16,7 @@ use super::hash::{MEMORY_KIB_MAX, Memory, PASSES_MAX};
 use crate::Secret;
 
 /// See the module.
-pub(super) struct MosquittoHash {
+pub(crate) struct MosquittoHash {
     method: Method,
     salt: Vec<u8>,
     wanted: Output,

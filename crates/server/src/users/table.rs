@@ -6,25 +6,22 @@ use std::collections::{BTreeMap, HashSet};
 use menzil_model::Name;
 use menzil_mqtt::ScramCredentials;
 
-use super::hash::Memory;
 use super::mosquitto::MosquittoHash;
-use super::{PasswordHash, ScramKeys};
-use crate::Secret;
-use crate::access::Tags;
+use super::{Account, GUEST, PasswordHash, ScramKeys};
 use crate::config::{Settings, User, read_lines};
 
 /// See the module.
-pub(super) struct UserTable {
+pub(crate) struct UserTable {
     entries: BTreeMap<Vec<u8>, Entry>,
+    has_guest: bool,
     pub(super) loopback_only: HashSet<Vec<u8>>,
     /// Taken in place of an unknown user's hash, so that both cost the same.
-    nobody: PasswordHash,
+    pub(super) nobody: PasswordHash,
     /// Somebody's, from which those of unknown users are made up: alike after a restart.
     any_scram: Option<ScramKeys>,
 }
 
 enum Entry {
-    Guest,
     Own(User),
     /// Of the password file.
     Imported(MosquittoHash),
@@ -44,10 +41,8 @@ impl UserTable {
         if entries.keys().any(|name| name.len() > Name::BYTES_MAX) {
             return Err("a user's name has more than 255 bytes: shorten it".to_owned());
         }
-        if settings.guest {
-            entries.entry(b"guest".to_vec()).or_insert(Entry::Guest);
-        }
         Ok(Self {
+            has_guest: settings.guest,
             entries,
             loopback_only: settings
                 .loopback_users
@@ -62,56 +57,20 @@ impl UserTable {
         })
     }
 
-    pub(super) fn is_guest(&self, user: &[u8]) -> bool {
-        matches!(self.entries.get(user), Some(Entry::Guest))
+    /// Whether it is for the settings to say what that user is, or that there is none.
+    pub(crate) fn decides(&self, user: &[u8]) -> bool {
+        self.entries.contains_key(user) || !self.has_guest && user == GUEST.as_bytes()
     }
 
-    pub(super) fn tags(&self, user: &[u8]) -> Tags {
-        match self.entries.get(user) {
-            Some(Entry::Guest) => Tags::from_iter(["administrator"]),
-            Some(Entry::Own(user)) => user.tags.iter().collect(),
-            Some(Entry::Imported(_)) | None => Tags::default(),
-        }
-    }
-
-    pub(super) fn is_mqtt_only(&self, user: &[u8]) -> bool {
-        matches!(
-            self.entries.get(user),
-            Some(
-                Entry::Imported(_)
-                    | Entry::Own(User {
-                        mqtt_only: true,
-                        ..
-                    })
-            )
-        )
-    }
-
-    /// What is stored of that user's password, each way; `None` of an unknown one.
-    pub(super) fn stored(&self, user: &[u8]) -> Option<[&[u8]; 2]> {
+    pub(super) fn account(&self, user: &[u8]) -> Option<Account<'_>> {
         Some(match self.entries.get(user)? {
-            Entry::Guest => [&[], &[]],
-            Entry::Imported(hash) => [hash.as_bytes(), &[]],
-            Entry::Own(user) => {
-                let keys = user.scram_sha_256.as_ref();
-                [
-                    user.password_hash.as_bytes(),
-                    keys.map_or(&[], |keys| &keys.0.stored_key),
-                ]
-            }
+            Entry::Own(user) => Account::Settings(user),
+            Entry::Imported(hash) => Account::PasswordFile(hash),
         })
     }
 
-    pub(super) fn matches(&self, user: &[u8], password: &Secret, memory: &mut Memory) -> bool {
-        match self.entries.get(user) {
-            Some(Entry::Own(user)) => user.password_hash.matches(password, memory),
-            Some(Entry::Imported(hash)) if hash.matches(password, memory) => true,
-            // Most imported hashes are quick, and a quick no would tell that the user is there.
-            Some(Entry::Imported(_) | Entry::Guest) | None => {
-                std::hint::black_box(self.nobody.matches(password, memory));
-                false
-            }
-        }
+    pub(super) fn names(&self) -> impl Iterator<Item = &[u8]> {
+        self.entries.keys().map(Vec::as_slice)
     }
 
     pub(super) fn has_scram(&self) -> bool {

@@ -10,17 +10,16 @@ use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{Admission, Login};
 
 use super::super::login::{self, Progress, Refused};
-use super::super::rights::Rights;
 use super::super::service::Terms;
 use super::Connection;
-use crate::access::Identity;
+use crate::access::{Ask, why_unseated};
 use crate::log;
 use crate::views;
 use crate::websocket::WebSocket;
 
 impl Connection {
     /// Answers the session, which then goes on with the input that it kept meanwhile.
-    pub(super) async fn answer(&mut self, login: &Login) {
+    pub(super) async fn answer(&mut self, login: &mut Login) {
         let terms = self.service.terms();
         if let Some(reason) = terms.redirect {
             self.send_away(reason, &terms);
@@ -30,16 +29,21 @@ impl Connection {
             self.send_on(ReasonCode::ServerUnavailable);
             return;
         }
-        let admission = match self.check_login(login).await {
+        let vhost = self.virtual_host_of(login);
+        let mut progress = self.check_login(login).await;
+        // Who proves itself anew keeps its rights, or is another and has to go.
+        if let Some(Ok(Progress::Proved(identity, _))) = &progress
+            && !login.is_renewal
+            && let Err(refused) = self.take_on(identity.clone(), &vhost).await
+        {
+            progress = Some(Err(refused));
+        }
+        let admission = match progress {
             None => return,
-            Some(Ok(Progress::Proved(identity, data))) => {
-                let user = identity.name.clone();
-                // Who proves itself anew keeps its rights, or is another and has to go.
-                if !login.is_renewal {
-                    self.take_on(identity);
-                }
-                Admission::Granted { user, data }
-            }
+            Some(Ok(Progress::Proved(identity, data))) => Admission::Granted {
+                user: identity.name,
+                data,
+            },
             Some(Ok(Progress::Challenged(challenge, data))) => {
                 self.challenge = Some(challenge);
                 Admission::Challenge { data }
@@ -62,6 +66,7 @@ impl Connection {
             };
             self.wire.show(self.inbound.user().clone(), terms);
         }
+        self.review();
         self.receive(&[]);
     }
 
@@ -80,18 +85,13 @@ impl Connection {
         None
     }
 
-    fn take_on(&mut self, identity: Identity) {
-        self.wire.link.set_identity(identity.clone());
-        self.rights = Rights::of(identity, self.inbound.client_id(), &self.service.terms());
-        self.wire.link.set_shard(Arc::clone(&self.service.shard));
-    }
-
-    /// Where there was a reload, the client has what it would have if it came now.
+    /// After a reload or a change of its user, the client has what it would have if it came now.
     pub(super) fn review(&mut self) {
-        let reloads = self.service.reloads();
-        if reloads == self.reloads || self.wire.link.shard().is_none() {
+        let (node, link, reloads) = (&self.wire.node, &self.wire.link, self.service.reloads());
+        let is_reloaded = reloads != self.reloads;
+        let Some(shard) = link.shard().filter(|_| link.take_review() || is_reloaded) else {
             return;
-        }
+        };
         self.reloads = reloads;
         let (terms, identity) = (self.service.terms(), self.rights.identity().clone());
         let user = identity.name.as_bytes();
@@ -99,14 +99,27 @@ impl Connection {
         let holds = identity
             .stamp
             .map(|stamp| users.still_holds(user, stamp, self.address()));
-        let end = if let Some(Err(refused)) = holds {
-            self.warn("login holds no more", user, ("why", &refused.advice()));
+        let refused = holds
+            .and_then(Result::err)
+            .map(|refused| refused.advice().to_owned());
+        let may_stay = identity
+            .authority
+            .answer(Ask::virtual_host(shard.name.as_bytes()))
+            != Some(false);
+        let why = refused
+            .or_else(|| why_unseated(node, link, &identity))
+            .or_else(|| (!may_stay).then(|| "its permissions are cleared".to_owned()));
+        let end = if let Some(why) = why {
+            self.warn("login holds no more", user, ("why", &why));
             Some(ReasonCode::NotAuthorized)
         } else {
             terms.redirect
         };
-        self.rights = Rights::of(identity, self.inbound.client_id(), &terms);
-        self.in_batch(|inbound, executor| inbound.rights_changed(executor));
+        self.set_rights(identity);
+        if is_reloaded {
+            self.in_batch(|inbound, executor| inbound.rights_changed(executor));
+        }
+        self.review_subscriptions();
         if let Some(reason) = end {
             self.send_away(reason, &terms);
         }

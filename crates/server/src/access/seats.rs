@@ -1,0 +1,148 @@
+//! Coming into a virtual host and staying there: permission, limits, and what ends a stay.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use menzil_amqp::OpenError;
+use menzil_model::{ChannelId, Name};
+use parking_lot::Mutex;
+
+use super::{Ask, Identity};
+use crate::catalog::Limits;
+use crate::driver::Node;
+use crate::driver::link::Link;
+
+/// What the limits of users and virtual hosts are compared with.
+#[derive(Default)]
+pub(crate) struct Seats(Mutex<Taken>);
+
+#[derive(Default)]
+struct Taken {
+    vhosts: Counts,
+    users: Counts,
+    channels: Counts,
+}
+
+/// Has no zeros.
+#[derive(Default)]
+struct Counts(HashMap<Name, u64>);
+
+impl Counts {
+    /// The error is the limit.
+    fn check(&self, name: &Name, limit: Option<u64>) -> Result<(), u64> {
+        let count = self.0.get(name).copied().unwrap_or(0);
+        limit.filter(|limit| count >= *limit).map_or(Ok(()), Err)
+    }
+
+    fn add(&mut self, name: &Name) {
+        *self.0.entry(name.clone()).or_default() += 1;
+    }
+
+    fn subtract(&mut self, name: &Name, less: u64) {
+        match self.0.get_mut(name) {
+            Some(count) if *count > less => *count -= less,
+            _ => drop(self.0.remove(name)),
+        }
+    }
+}
+
+/// One connection's part of them, until it is dropped.
+pub(crate) struct Seat {
+    node: Arc<Node>,
+    user: Name,
+    vhost: Name,
+    channels: BTreeSet<ChannelId>,
+}
+
+impl Seat {
+    /// Lets a connection into the virtual host that is asked about, if it may come.
+    pub(crate) async fn take(
+        node: &Arc<Node>,
+        link: &Link,
+        identity: &Identity,
+        ask: Ask<'_>,
+    ) -> Result<Self, OpenError> {
+        let shard = node.shards.get(ask.vhost).ok_or(OpenError::NotFound)?;
+        if !identity.may(ask).await {
+            return Err(OpenError::Refused);
+        }
+        let (user, vhost) = (identity.name.clone(), shard.name.clone());
+        let of_vhost = node
+            .catalog
+            .read()
+            .vhost(ask.vhost)
+            .limits
+            .of(Limits::CONNECTIONS);
+        let of_user = user_limit(node, &user, Limits::CONNECTIONS);
+        let mut taken = node.seats.0.lock();
+        taken
+            .vhosts
+            .check(&vhost, of_vhost)
+            .map_err(OpenError::VhostLimit)?;
+        taken
+            .users
+            .check(&user, of_user)
+            .map_err(OpenError::UserLimit)?;
+        taken.vhosts.add(&vhost);
+        taken.users.add(&user);
+        link.set_shard(shard);
+        Ok(Self {
+            node: Arc::clone(node),
+            user,
+            vhost,
+            channels: BTreeSet::new(),
+        })
+    }
+
+    /// The error is RabbitMQ's text.
+    pub(crate) fn open_channel(&mut self, channel: ChannelId) -> Result<(), String> {
+        self.close_channel(channel);
+        let user = &self.user;
+        let limit = user_limit(&self.node, user, Limits::CHANNELS);
+        let counts = &mut self.node.seats.0.lock().channels;
+        counts.check(user, limit).map_err(|limit| {
+            format!("number of channels opened for user '{user}' has reached the maximum allowed user limit of {limit}")
+        })?;
+        counts.add(user);
+        self.channels.insert(channel);
+        Ok(())
+    }
+
+    pub(crate) fn close_channel(&mut self, channel: ChannelId) {
+        if self.channels.remove(&channel) {
+            self.node.seats.0.lock().channels.subtract(&self.user, 1);
+        }
+    }
+}
+
+impl Drop for Seat {
+    fn drop(&mut self) {
+        let mut taken = self.node.seats.0.lock();
+        taken.vhosts.subtract(&self.vhost, 1);
+        taken.users.subtract(&self.user, 1);
+        taken
+            .channels
+            .subtract(&self.user, self.channels.len() as u64);
+    }
+}
+
+fn user_limit(node: &Node, user: &Name, limit: &str) -> Option<u64> {
+    node.catalog.read().user_limits.get([user])?.of(limit)
+}
+
+/// Why a connection has to go, if it has, in RabbitMQ's words.
+pub(crate) fn why_unseated(node: &Node, link: &Link, identity: &Identity) -> Option<String> {
+    if let Some(shard) = link.shard().filter(|shard| shard.is_deleted()) {
+        return Some(format!("vhost '{}' is deleted", shard.name));
+    }
+    if identity.stamp.is_some()
+        && node
+            .users
+            .look(|all| all.account(identity.name.as_bytes()).is_none())
+    {
+        return Some(format!("user '{}' is deleted", identity.name));
+    }
+    identity
+        .has_expired(node)
+        .then(|| "credential expired".to_owned())
+}

@@ -1,0 +1,114 @@
+//! What the node knows beside its virtual hosts' contents: users, permissions, limits, parameters.
+//!
+//! Readers take the [`Catalog`] of the moment and never wait. Who changes it works on a [`Draft`],
+//! whose differences are one record of the journal, and seen by others once that is on disk
+//! (ADR 0019).
+
+mod audit;
+mod draft;
+mod entries;
+mod expression;
+mod section;
+mod store;
+mod users;
+mod vhosts;
+
+use menzil_model::{Fact, Name};
+use serde_json::Value;
+
+pub(crate) use draft::{ChangeError, Draft, change};
+pub(crate) use entries::{Limits, Permission, TagList, TopicPermission, User, VirtualHost};
+pub(crate) use expression::Expression;
+pub(crate) use store::{Store, Turn};
+pub(crate) use vhosts::{Description, VHOST_LIMITS, delete_vhost};
+
+use section::{Section, Stored};
+
+/// The catalog at one moment. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct Catalog {
+    pub(crate) users: Section<1, User>,
+    /// Deleted users whose names would have rights without any entry: `guest`, and whom anonymous
+    /// clients count as.
+    pub(crate) retired: Section<1, ()>,
+    pub(crate) user_limits: Section<1, Limits>,
+    /// By user and virtual host. `None` takes away what a user of the settings has by itself.
+    pub(crate) permissions: Section<2, Option<Permission>>,
+    /// By user, virtual host and exchange.
+    pub(crate) topic_permissions: Section<3, TopicPermission>,
+    /// One of the settings is here only once something was said of it.
+    pub(crate) vhosts: Section<1, VirtualHost>,
+    /// By virtual host, component and name: kept for exports, and nothing acts on them.
+    pub(crate) parameters: Section<3, Value>,
+    pub(crate) global_parameters: Section<1, Value>,
+    /// Definitions that are being imported, for the next start to finish.
+    pub(crate) import: Section<0, String>,
+}
+
+impl Catalog {
+    /// What was said of a virtual host, if only nothing.
+    pub(crate) fn vhost(&self, name: &[u8]) -> &VirtualHost {
+        static PLAIN: std::sync::LazyLock<VirtualHost> =
+            std::sync::LazyLock::new(VirtualHost::default);
+        self.vhosts.get([name]).unwrap_or(&PLAIN)
+    }
+
+    /// What clients and tools are told that this broker is called.
+    pub(crate) fn cluster_name(&self) -> &str {
+        let set = self.global_parameters.get([CLUSTER_NAME]);
+        set.and_then(Value::as_str).unwrap_or("menzil")
+    }
+
+    /// Applies a recovered fact.
+    pub(crate) fn apply(&mut self, fact: &Fact) -> Result<(), String> {
+        for part in fact.parts() {
+            let Fact::Catalogued {
+                section,
+                key,
+                value,
+            } = part
+            else {
+                return Err("this fact is none of the catalog".to_owned());
+            };
+            let mut all = self.sections().into_iter();
+            let (_, stored) = all.find(|(name, _)| name.as_bytes() == section.as_bytes()).ok_or_else(|| {
+                format!("the catalog has no section {section}: start a newer menzil on this data folder")
+            })?;
+            stored.apply(key, value.as_deref())?;
+        }
+        Ok(())
+    }
+
+    /// What was set and removed since the last time.
+    fn take_changes(&mut self) -> Vec<Fact> {
+        let all = self.sections().into_iter();
+        all.flat_map(|(name, stored)| stored.take_changes(&Name::from(name)))
+            .collect()
+    }
+
+    /// All of it.
+    fn into_facts(mut self) -> Vec<Fact> {
+        for (_, stored) in self.sections() {
+            stored.touch_all();
+        }
+        self.take_changes()
+    }
+
+    /// By their names in the journal.
+    fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 9] {
+        [
+            ("user", &mut self.users),
+            ("retired", &mut self.retired),
+            ("user-limits", &mut self.user_limits),
+            ("vhost", &mut self.vhosts),
+            ("permission", &mut self.permissions),
+            ("topic-permission", &mut self.topic_permissions),
+            ("parameter", &mut self.parameters),
+            ("global-parameter", &mut self.global_parameters),
+            ("import", &mut self.import),
+        ]
+    }
+}
+
+/// The global parameter of [`Catalog::cluster_name`].
+pub(crate) const CLUSTER_NAME: &str = "cluster_name";

@@ -1,0 +1,88 @@
+//! Letting a connection into a virtual host, and looking at it again when its user has changed.
+
+use menzil_amqp::OpenError;
+use menzil_model::Name;
+
+use super::Connection;
+use crate::access::{Ask, Guard, Seat, Tag, why_unseated};
+use crate::views::Terms;
+
+/// What a connection is and may do in its virtual host.
+#[derive(Default)]
+pub(crate) struct Standing {
+    pub(crate) seat: Option<Seat>,
+    pub(crate) guard: Option<Box<Guard>>,
+    pub(super) expires_at_ms: Option<u64>,
+    is_impersonator: bool,
+}
+
+impl Connection {
+    /// Answers `connection.open`. Nothing that came behind it is looked at before there is a guard.
+    pub(super) async fn open(&mut self, virtual_host: &Name) {
+        let (node, link) = (&self.wire.node, &self.wire.link);
+        let ask = Ask::virtual_host(virtual_host.as_bytes());
+        let seat = match link.identity() {
+            Some(identity) => Seat::take(node, link, &identity, ask).await,
+            None => Err(OpenError::Refused),
+        };
+        let verdict = seat.map(|seat| self.standing.seat = Some(seat));
+        if verdict.is_ok() {
+            self.wire
+                .show(self.user.clone(), Terms::Amqp(self.inbound.negotiated()));
+        }
+        self.inbound
+            .opened(node.clock.now_ms(), verdict, &mut self.actions);
+        self.carry_out();
+        self.review();
+    }
+
+    pub(super) fn review_if_asked(&mut self) {
+        if self.wire.link.take_review() {
+            self.review();
+        }
+    }
+
+    /// The connection has what it would have if it came now.
+    pub(super) fn review(&mut self) {
+        let (node, link) = (&self.wire.node, &self.wire.link);
+        let Some((identity, shard)) = link.identity().zip(link.shard()) else {
+            return;
+        };
+        let now_ms = node.clock.now_ms();
+        self.standing.guard = Guard::of(&identity, &shard.name, None, now_ms);
+        if let Some(why) = why_unseated(node, link, &identity) {
+            self.standing.expires_at_ms = None;
+            self.close(&why);
+            return;
+        }
+        self.standing.expires_at_ms = identity.expires_at_ms;
+        self.standing.is_impersonator = identity.tags_now().has(Tag::Impersonator);
+        self.review_consumers();
+    }
+
+    /// Waits for the back-end's answers. What needed them was held back, and goes on after this.
+    pub(super) async fn look_up(&mut self) {
+        if let Some(guard) = &mut self.standing.guard {
+            guard.look_up().await;
+        }
+        self.review_consumers();
+    }
+
+    /// One whose permission is not known yet stays until it is.
+    fn review_consumers(&mut self) {
+        let Some(shard) = self.wire.link.shard() else {
+            return;
+        };
+        let Standing {
+            guard,
+            is_impersonator,
+            ..
+        } = &mut self.standing;
+        shard.batch(&self.wire.node).review_connection(
+            (self.wire.link.id, *is_impersonator),
+            &mut |subject| guard.as_mut().and_then(|guard| guard.may(subject)) != Some(false),
+            &mut self.wire.touched,
+        );
+        self.wire.node.flush(&mut self.wire.touched);
+    }
+}

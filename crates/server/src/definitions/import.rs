@@ -1,0 +1,190 @@
+//! An import as one transaction.
+//!
+//! All is checked first. Then one record of the catalog has its users, virtual hosts and the like,
+//! and with them the objects that are still to be declared. Those follow some at a time, so that no
+//! shard is held for long; what a crash leaves undone the next start does before anybody comes.
+
+use menzil_core::{Definition, Refusal, Shard, ShardSettings, VirtualHostTerms};
+use menzil_model::Name;
+use serde::Serialize;
+
+use super::passed_over::PassedOver;
+use super::{ImportError, Nowhere, Parsed, Plan, finish, new_shard, text_of, unknown};
+use crate::catalog::{Draft, Turn};
+use crate::driver::Node;
+use crate::driver::shard_driver::{ShardDriver, Touched};
+use crate::log;
+
+/// What an import did.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct Imported {
+    /// What was not there before, or was changed.
+    new: u64,
+    /// What was there already.
+    kept: u64,
+    /// What of the file has no use here.
+    passed_over: Vec<PassedOver>,
+}
+
+/// Hears how many objects are done, of how many.
+pub(crate) type Progress<'a> = &'a mut dyn FnMut(u64, u64);
+
+/// Returns when all of it is on disk and policies have reached every object. Not for tasks.
+pub(crate) fn import(
+    node: &Node,
+    by: &Name,
+    mut parsed: Parsed,
+    progress: Progress<'_>,
+) -> Result<Imported, ImportError> {
+    let turn = node.catalog.turn(node, by);
+    let mut draft = turn.draft();
+    let mut imported = prepare(&mut draft, &mut parsed, |vhost, check| {
+        Some(node.shards.get(vhost)?.look(check))
+    })?;
+    if let Some(objects) = parsed.objects.take() {
+        // Once as they are, and once as facts.
+        turn.check_room(2 * objects.len() as u64)?;
+        draft.catalog.import.set([], objects);
+    }
+    turn.commit(draft)?;
+    for PassedOver { what, count, why } in &imported.passed_over {
+        log::info(
+            "definitions have something that is passed over",
+            &[("what", what), ("count", count), ("why", why)],
+        );
+    }
+    declare_all(node, &turn, &parsed, &mut imported, progress)?;
+    Ok(imported)
+}
+
+type Checked = Result<(), ImportError>;
+
+/// Enters the catalog's part into the draft and checks the rest. `in_shard` runs a check on a
+/// virtual host, if it is there yet.
+pub(super) fn prepare(
+    draft: &mut Draft<'_>,
+    parsed: &mut Parsed,
+    in_shard: impl Fn(&[u8], &dyn Fn(&Shard) -> Checked) -> Option<Checked>,
+) -> Result<Imported, ImportError> {
+    let entered = parsed.access.enter(draft)?;
+    let fresh = new_shard(
+        ShardSettings::default(),
+        &Name::from("new"),
+        &mut Nowhere::default(),
+    );
+    for (vhost, plan) in &mut parsed.plans {
+        if !draft.vhosts.contains(vhost.as_bytes()) {
+            return Err(ImportError::new(plan.place(0), unknown(vhost)));
+        }
+        let terms = draft.catalog.vhost(vhost.as_bytes()).terms();
+        plan.give_types(terms);
+        let check = |shard: &Shard| check(shard, vhost, plan, terms);
+        in_shard(vhost.as_bytes(), &check).unwrap_or_else(|| check(&fresh))?;
+    }
+    Ok(Imported {
+        new: entered.new,
+        kept: entered.kept,
+        passed_over: [entered.passed_over, parsed.passed_over.clone()].concat(),
+    })
+}
+
+fn check(shard: &Shard, vhost: &str, plan: &Plan, terms: VirtualHostTerms) -> Checked {
+    let checked = shard.check_definitions(&plan.definitions);
+    checked
+        .and_then(|()| shard.check_queue_count(&plan.definitions, terms))
+        .map_err(|refused| {
+            let (number, refusal) = *refused;
+            let mut text = text_of(&refusal, vhost);
+            if matches!(refusal, Refusal::Inequivalent { .. }) {
+                text.push_str("; delete it first, or let the file say what is there");
+            }
+            ImportError::new(plan.place(number), text)
+        })
+}
+
+/// The second half, after which the catalog forgets the objects.
+pub(super) fn declare_all(
+    node: &Node,
+    turn: &Turn<'_>,
+    parsed: &Parsed,
+    imported: &mut Imported,
+    progress: Progress<'_>,
+) -> Checked {
+    let objects: usize = parsed
+        .plans
+        .values()
+        .map(|plan| plan.definitions.iter().count())
+        .sum();
+    let total = imported.new + imported.kept + objects as u64;
+    let mut told = 0;
+    let mut tell = |done: u64| {
+        if done >= told + TOLD_EVERY {
+            told = done;
+            log::info(
+                "importing definitions",
+                &[("done", &done), ("total", &total)],
+            );
+            progress(done, total);
+        }
+    };
+    let plans = parsed
+        .plans
+        .iter()
+        .filter_map(|(vhost, plan)| Some((node.shards.get(vhost.as_bytes())?, plan)));
+    for (shard, plan) in plans.clone() {
+        declare(node, (&shard, plan), imported, &mut tell)?;
+    }
+    plans.for_each(|(shard, _)| finish(node, &shard));
+    let mut draft = turn.draft();
+    draft.catalog.import.remove_where(|_| true);
+    turn.commit(draft)?;
+    log::info(
+        "definitions imported",
+        &[("new", &imported.new), ("kept", &imported.kept)],
+    );
+    Ok(())
+}
+
+fn declare(
+    node: &Node,
+    (shard, plan): (&ShardDriver, &Plan),
+    imported: &mut Imported,
+    tell: &mut dyn FnMut(u64),
+) -> Checked {
+    let all: Vec<Definition<'_>> = plan.definitions.iter().collect();
+    let cut_short =
+        |why: &str| ImportError::not_now(format!("{why}; the next start finishes the import"));
+    for some in all.chunks(OBJECTS_AT_ONCE) {
+        if *node.stopping.borrow() {
+            return Err(cut_short("the server stops"));
+        }
+        let mut touched = Touched::new();
+        let mut batch = shard.batch(node);
+        let done: Vec<_> = some
+            .iter()
+            .map(|one| batch.define(*one, &mut touched))
+            .collect();
+        drop(batch);
+        shard.give_way();
+        node.flush(&mut touched);
+        for one in done {
+            match one {
+                Ok(true) => imported.new += 1,
+                Ok(false) => imported.kept += 1,
+                Err(Refusal::NoRoom) => return Err(cut_short("the disk is full")),
+                Err(_) => {
+                    super::passed_over::add(&mut imported.passed_over, PassedOver::overtaken())
+                }
+            }
+        }
+        tell(imported.new + imported.kept);
+        if node.journal.pending_bytes() >= node.settings.journal_pending_bytes_max.0 {
+            node.wait_appended(shard.id);
+        }
+    }
+    Ok(())
+}
+
+/// Objects that the shard is held for at once.
+const OBJECTS_AT_ONCE: usize = 200;
+const TOLD_EVERY: u64 = 10_000;

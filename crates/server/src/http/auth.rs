@@ -1,0 +1,75 @@
+//! Counts of logins, and hashes of passwords.
+
+use super::catalog::change;
+use super::prelude::*;
+use crate::users::StoredPassword;
+use crate::{Secret, host};
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(attempts, reset_attempts))
+        .routes(routes!(hash_password))
+}
+
+/// Logins since the start, by protocol.
+#[utoipa::path(get, path = "/api/auth/attempts/{node}", tag = "users")]
+async fn attempts(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(name): Path<String>,
+    query: Query,
+) -> Reply {
+    caller.monitor()?;
+    check_node(&name)?;
+    let counts = node
+        .logins
+        .counts()
+        .into_iter()
+        .map(|(protocol, succeeded, failed)| {
+            json!({
+                "protocol": protocol,
+                "auth_attempts": succeeded + failed,
+                "auth_attempts_succeeded": succeeded,
+                "auth_attempts_failed": failed,
+            })
+        });
+    query.list(counts.collect())
+}
+
+/// Counts from zero, and lets those try again who had to wait.
+#[utoipa::path(delete, path = "/api/auth/attempts/{node}", tag = "users")]
+async fn reset_attempts(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(name): Path<String>,
+) -> Reply {
+    caller.administrator()?;
+    check_node(&name)?;
+    node.logins.reset();
+    no_content()
+}
+
+fn check_node(name: &str) -> Result<(), ApiError> {
+    (name == host::node_name())
+        .then_some(())
+        .ok_or_else(ApiError::not_found)
+}
+
+/// A `password_hash` of the kind that the setting `password_hashing` names.
+#[utoipa::path(get, path = "/api/auth/hash_password/{password}", tag = "users")]
+async fn hash_password(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(password): Path<String>,
+) -> Reply {
+    caller.administrator()?;
+    // Nothing is changed; the catalog's turn sees to it that one is made at a time.
+    let hash = change(node, caller, move |draft| {
+        Ok(StoredPassword::of(
+            &Secret::new(password),
+            draft.settings.password_hashing,
+        )?)
+    })
+    .await?;
+    ok(&json!({ "ok": hash }))
+}

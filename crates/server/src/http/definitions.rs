@@ -1,0 +1,154 @@
+//! Export and import of definitions.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use axum::http::header;
+use axum::response::IntoResponse as _;
+use bytes::Bytes;
+use hyper::body::Frame;
+use tokio::sync::mpsc;
+
+use super::catalog::vhost_not_found;
+use super::prelude::*;
+use crate::control::CONTENT_BYTES_MAX;
+use crate::definitions::export::Export;
+use crate::definitions::{self, ImportError};
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .route(
+            "/api/all-configuration",
+            axum::routing::get(export).post(import),
+        )
+        .routes(routes!(export, import))
+        .routes(routes!(export_vhost, import_vhost))
+}
+
+/// Everything but messages, as RabbitMQ exports it.
+#[utoipa::path(get, path = "/api/definitions", tag = "definitions")]
+async fn export(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
+    caller.administrator()?;
+    blocking(move || ok(&Export::of_node(&node, &caller.identity.name))).await
+}
+
+/// Imports all of a file or nothing. With `?progress=true` the answer is lines of JSON.
+#[utoipa::path(post, path = "/api/definitions", tag = "definitions")]
+async fn import(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    query: Query,
+    body: axum::body::Body,
+) -> Reply {
+    caller.administrator()?;
+    run(node, caller, None, query.flag("progress"), body).await
+}
+
+/// Those of one virtual host.
+#[utoipa::path(get, path = "/api/definitions/{vhost}", tag = "definitions")]
+async fn export_vhost(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+) -> Reply {
+    caller.administrator()?;
+    let shard = node
+        .shards
+        .get(vhost.as_bytes())
+        .ok_or_else(|| ApiError::bad_request("vhost_not_found"))?;
+    blocking(move || ok(&Export::of_vhost(&node, &caller.identity.name, &shard))).await
+}
+
+/// Imports into one virtual host, whichever the file names.
+#[utoipa::path(post, path = "/api/definitions/{vhost}", tag = "definitions")]
+async fn import_vhost(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+    query: Query,
+    body: axum::body::Body,
+) -> Reply {
+    caller.administrator()?;
+    node.shards
+        .get(vhost.as_bytes())
+        .ok_or_else(vhost_not_found)?;
+    run(node, caller, Some(vhost), query.flag("progress"), body).await
+}
+
+async fn run(
+    node: Arc<Node>,
+    caller: Caller,
+    vhost: Option<String>,
+    tells: bool,
+    body: axum::body::Body,
+) -> Reply {
+    let bytes = read_body(body, CONTENT_BYTES_MAX).await?;
+    let import = move |progress: &mut dyn FnMut(u64, u64)| {
+        let file = uploaded(&bytes).unwrap_or(&bytes);
+        let parsed = match &vhost {
+            Some(vhost) => definitions::parse_into(file, vhost),
+            None => definitions::parse(file, None),
+        };
+        definitions::import(&node, &caller.identity.name, parsed?, progress)
+    };
+    if !tells {
+        blocking(move || Ok(import(&mut |_, _| ())?)).await?;
+        return no_content();
+    }
+    // A line for each 10,000 objects of a bounded body: a client that reads none holds nobody up.
+    let (sender, lines) = mpsc::unbounded_channel();
+    tokio::task::spawn_blocking(move || {
+        let tell = |line| drop(sender.send(line));
+        tell(
+            match import(&mut |done, total| tell(json!({ "done": done, "total": total }))) {
+                Ok(imported) => json!(imported),
+                Err(error) => json!({ "error": "not_imported", "reason": error.to_string() }),
+            },
+        );
+    });
+    Ok((
+        [(header::CONTENT_TYPE, "application/x-ndjson")],
+        axum::body::Body::new(Lines(lines)),
+    )
+        .into_response())
+}
+
+/// The part `file` of a form (RFC 7578), as `curl -F file=@…` sends it.
+fn uploaded(body: &[u8]) -> Option<&[u8]> {
+    let (boundary, parts) = str::from_utf8(body.strip_prefix(b"--")?)
+        .ok()?
+        .split_once("\r\n")?;
+    parts.split(&format!("\r\n--{boundary}")).find_map(|part| {
+        let (head, content) = part.split_once("\r\n\r\n")?;
+        head.contains(" name=\"file\"")
+            .then_some(content.as_bytes())
+    })
+}
+
+/// A body that is sent as it comes.
+struct Lines(mpsc::UnboundedReceiver<Value>);
+
+impl hyper::body::Body for Lines {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        self.0
+            .poll_recv(cx)
+            .map(|line| Some(Ok(Frame::data(format!("{}\n", line?).into()))))
+    }
+}
+
+impl From<ImportError> for ApiError {
+    fn from(error: ImportError) -> Self {
+        if error.is_temporary {
+            Self::unavailable(error)
+        } else {
+            Self::bad_request(error)
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Users.
+
+use super::catalog::change;
+use super::prelude::*;
+use crate::Secret;
+use crate::catalog::{ChangeError, Draft, Limits, TagList};
+use crate::definitions::export;
+use crate::users::{Hashing, StoredPassword};
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(list))
+        .routes(routes!(without_permissions))
+        .routes(routes!(show, put, delete))
+        .routes(routes!(bulk_delete))
+}
+
+/// All users.
+#[utoipa::path(get, path = "/api/users", tag = "users")]
+async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
+    caller.administrator()?;
+    blocking(move || {
+        query.list(
+            node.users
+                .look(|all| all.accounts().map(|one| export::user(all, one)).collect()),
+        )
+    })
+    .await
+}
+
+/// Those who may come into no virtual host.
+#[utoipa::path(get, path = "/api/users/without-permissions", tag = "users")]
+async fn without_permissions(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
+    caller.administrator()?;
+    blocking(move || {
+        node.users.look(|all| {
+            let without = all
+                .accounts()
+                .filter(|(name, _)| export::permissions(&node, all, name).is_empty());
+            query.list(without.map(|one| export::user(all, one)).collect())
+        })
+    })
+    .await
+}
+
+/// One user.
+#[utoipa::path(get, path = "/api/users/{user}", tag = "users")]
+async fn show(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(user): Path<String>,
+    query: Query,
+) -> Reply {
+    caller.administrator()?;
+    let name = user.as_bytes();
+    let found = node
+        .users
+        .look(|all| Some(export::user(all, (name, all.account(name)?))));
+    query.one(found.ok_or_else(ApiError::not_found)?)
+}
+
+/// With neither `password` nor `password_hash`, no password lets the user in.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct UserBody {
+    password: Option<String>,
+    password_hash: Option<String>,
+    /// For `password`, where it is not to be that of the setting `password_hashing`.
+    #[schema(value_type = Option<String>)]
+    hashing_algorithm: Option<Hashing>,
+    /// A list, or one text with commas.
+    #[schema(value_type = Vec<String>)]
+    tags: Option<TagList>,
+    #[schema(value_type = Option<Object>)]
+    limits: Option<Limits>,
+    /// Tools send back what they were given; the path counts.
+    #[serde(rename = "name")]
+    _name: Option<String>,
+    #[serde(rename = "username")]
+    _username: Option<String>,
+}
+
+/// Makes a user, or sets its password and tags.
+#[utoipa::path(put, path = "/api/users/{user}", tag = "users", request_body = UserBody)]
+async fn put(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(user): Path<String>,
+    Body(body): Body<UserBody>,
+) -> Reply {
+    caller.administrator()?;
+    let tags = body
+        .tags
+        .ok_or_else(|| ApiError::bad_request("tags_not_present"))?;
+    let is_owner = caller.identity.is_owner;
+    // Hashed in the catalog's turn, so one at a time: each takes 19 MiB.
+    let is_new = change(node, caller, move |draft| {
+        check_unprotected(draft, &user, is_owner)?;
+        let hashing = body
+            .hashing_algorithm
+            .unwrap_or(draft.settings.password_hashing);
+        let password =
+            StoredPassword::given(body.password.map(Secret::new), body.password_hash, hashing)?;
+        let is_new = draft.put_user(&user, password, tags.names())?;
+        draft.change_user_limits(&user, |limits| {
+            limits.0.extend(body.limits.unwrap_or_default().0)
+        })?;
+        Ok(is_new)
+    });
+    created(is_new.await?)
+}
+
+/// Deletes a user and closes its connections.
+#[utoipa::path(delete, path = "/api/users/{user}", tag = "users")]
+async fn delete(State(node): State<Arc<Node>>, caller: Caller, Path(user): Path<String>) -> Reply {
+    caller.administrator()?;
+    let is_owner = caller.identity.is_owner;
+    change(node, caller, move |draft| {
+        check_unprotected(draft, &user, is_owner)?;
+        draft.delete_user(&user)
+    })
+    .await?;
+    no_content()
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct UserNames {
+    users: Vec<String>,
+}
+
+/// Deletes those of them that are there and not protected.
+#[utoipa::path(post, path = "/api/users/bulk-delete", tag = "users", request_body = UserNames)]
+async fn bulk_delete(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Body(body): Body<UserNames>,
+) -> Reply {
+    caller.administrator()?;
+    let is_owner = caller.identity.is_owner;
+    change(node, caller, move |draft| {
+        for user in &body.users {
+            let is_there = draft.directory().account(user.as_bytes()).is_some();
+            if is_there && check_unprotected(draft, user, is_owner).is_ok() {
+                draft.delete_user(user)?;
+            }
+        }
+        Ok(())
+    })
+    .await?;
+    no_content()
+}
+
+/// A user with the tag `protected` is changed over the data folder's socket only.
+fn check_unprotected(draft: &Draft<'_>, user: &str, is_owner: bool) -> Result<(), ChangeError> {
+    let user = draft.catalog.users.get([user]).filter(|_| !is_owner);
+    if user.is_some_and(|user| user.tags.iter().any(|tag| tag == "protected")) {
+        return Err("Protected users cannot be modified via the HTTP API"
+            .to_owned()
+            .into());
+    }
+    Ok(())
+}

@@ -1,0 +1,178 @@
+//! Virtual hosts.
+
+use menzil_model::text_of;
+
+use super::catalog::change;
+use super::prelude::*;
+use crate::catalog::{self, Description, Permission, TagList};
+use crate::definitions::export;
+use crate::driver::shard_driver::ShardDriver;
+use crate::host;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(list))
+        .routes(routes!(show, put, delete))
+        .routes(routes!(protect, unprotect))
+        .routes(routes!(start))
+}
+
+/// The virtual hosts that the caller may see.
+#[utoipa::path(get, path = "/api/vhosts", tag = "virtual hosts")]
+async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
+    blocking(move || {
+        query.list(
+            caller
+                .seen_shards(&node)
+                .iter()
+                .map(|shard| shown(&node, shard))
+                .collect(),
+        )
+    })
+    .await
+}
+
+/// One virtual host.
+#[utoipa::path(get, path = "/api/vhosts/{vhost}", tag = "virtual hosts")]
+async fn show(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+    query: Query,
+) -> Reply {
+    caller.administrator()?;
+    let shard = caller.shard(&node, &vhost)?;
+    blocking(move || query.one(shown(&node, &shard))).await
+}
+
+fn shown(node: &Node, shard: &ShardDriver) -> Value {
+    let catalog = node.catalog.read();
+    let vhost = catalog.vhost(shard.name.as_bytes());
+    json!({
+        "name": text_of(shard.name.as_bytes()),
+        "metadata": export::metadata(vhost),
+        "description": vhost.description,
+        "tags": vhost.tags,
+        "default_queue_type": vhost.default_queue_type(),
+        "protected_from_deletion": vhost.protected_from_deletion,
+        "tracing": vhost.tracing,
+        "cluster_state": { host::node_name(): "running" },
+    })
+}
+
+/// What is left out stays as it is.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct VirtualHostBody {
+    description: Option<String>,
+    /// A list, or one text with commas.
+    #[schema(value_type = Option<Vec<String>>)]
+    tags: Option<TagList>,
+    /// `classic` or `quorum`.
+    #[serde(alias = "defaultqueuetype")]
+    default_queue_type: Option<String>,
+    protected_from_deletion: Option<bool>,
+    tracing: Option<bool>,
+    /// Tools send back what they were given; the path counts.
+    #[serde(rename = "name")]
+    _name: Option<String>,
+}
+
+/// Makes a virtual host, in which the caller may then do everything; or changes it.
+#[utoipa::path(
+    put,
+    path = "/api/vhosts/{vhost}",
+    tag = "virtual hosts",
+    request_body = VirtualHostBody
+)]
+async fn put(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+    Body(body): Body<VirtualHostBody>,
+) -> Reply {
+    caller.administrator()?;
+    let said = Description {
+        description: body.description,
+        tags: body.tags,
+        default_queue_type: body.default_queue_type,
+        protected_from_deletion: body.protected_from_deletion,
+        tracing: body.tracing,
+    };
+    let own_user = caller.identity.stamp.map(|_| caller.name());
+    let is_new = change(node, caller, move |draft| {
+        let is_new = draft.add_vhost(&vhost)?;
+        draft.describe_vhost(&vhost, &said)?;
+        if let Some(user) = own_user.filter(|_| is_new) {
+            draft.set_permission(&user, &vhost, Permission::everything())?;
+        }
+        Ok(is_new)
+    });
+    created(is_new.await?)
+}
+
+/// Deletes a virtual host with all its messages, and closes its connections.
+#[utoipa::path(delete, path = "/api/vhosts/{vhost}", tag = "virtual hosts")]
+async fn delete(State(node): State<Arc<Node>>, caller: Caller, Path(vhost): Path<String>) -> Reply {
+    caller.administrator()?;
+    blocking(move || Ok(catalog::delete_vhost(&node, &caller.identity.name, &vhost)?)).await?;
+    no_content()
+}
+
+/// Protects a virtual host from deletion.
+#[utoipa::path(
+    post,
+    path = "/api/vhosts/{vhost}/deletion/protection",
+    tag = "virtual hosts"
+)]
+async fn protect(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+) -> Reply {
+    set_protection(node, caller, vhost, true).await
+}
+
+/// Lifts that protection.
+#[utoipa::path(
+    delete,
+    path = "/api/vhosts/{vhost}/deletion/protection",
+    tag = "virtual hosts"
+)]
+async fn unprotect(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+) -> Reply {
+    set_protection(node, caller, vhost, false).await
+}
+
+async fn set_protection(
+    node: Arc<Node>,
+    caller: Caller,
+    vhost: String,
+    is_protected: bool,
+) -> Reply {
+    caller.administrator()?;
+    change(node, caller, move |draft| {
+        draft.change_vhost(&vhost, |vhost| vhost.protected_from_deletion = is_protected)
+    })
+    .await?;
+    no_content()
+}
+
+/// Has nothing to do: a virtual host runs as long as its node does.
+#[utoipa::path(post, path = "/api/vhosts/{vhost}/start/{node}", tag = "virtual hosts")]
+async fn start(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, name)): Path<(String, String)>,
+) -> Reply {
+    caller.administrator()?;
+    caller.shard(&node, &vhost)?;
+    if name == host::node_name() {
+        no_content()
+    } else {
+        Err(ApiError::not_found())
+    }
+}

@@ -1,0 +1,66 @@
+//! Topics and filters as the permissions that RabbitMQ asks of an MQTT client.
+
+use menzil_core::plain_filter;
+use menzil_model::Name;
+
+use crate::access::{Guard, Right, Subject};
+
+/// Of a client that may not do everything.
+pub(super) struct Permissions {
+    pub(super) guard: Box<Guard>,
+    exchange: Name,
+    /// The queues that RabbitMQ would make for its subscriptions.
+    queues: [Vec<u8>; 2],
+    key: Vec<u8>,
+}
+
+impl Permissions {
+    pub(super) fn new(guard: Box<Guard>, exchange: Name, client_id: &[u8]) -> Box<Self> {
+        let queues = [b"qos1", b"qos0"].map(|qos| [b"mqtt-subscription-", client_id, qos].concat());
+        Box::new(Self {
+            guard,
+            exchange,
+            queues,
+            key: Vec::new(),
+        })
+    }
+
+    /// Whether it may write that topic, or read that filter; `None` until the guard has looked it up.
+    pub(super) fn may(&mut self, right: Right, mut text: &[u8]) -> Option<bool> {
+        if right == Right::Read {
+            text = plain_filter(text);
+            if !self.may_have_queue()? {
+                return Some(false);
+            }
+        } else if self.guard.is_open(self.exchange.as_bytes()) {
+            return Some(true);
+        }
+        self.key.clear();
+        self.key.extend(text.iter().map(|byte| match byte {
+            b'/' => b'.',
+            b'.' => b'/',
+            b'+' => b'*',
+            other => *other,
+        }));
+        let (exchange, key) = (self.exchange.as_bytes(), self.key.as_slice());
+        Some(
+            self.guard.may(Subject::exchange(exchange, right))?
+                && self.guard.may(Subject::Topic {
+                    exchange,
+                    key,
+                    right,
+                })?,
+        )
+    }
+
+    /// A session is one queue here, so either name will do.
+    fn may_have_queue(&mut self) -> Option<bool> {
+        for queue in &self.queues {
+            let mut may = |right| self.guard.may(Subject::Queue(queue, right));
+            if may(Right::Configure)? && may(Right::Write)? && may(Right::Read)? {
+                return Some(true);
+            }
+        }
+        Some(false)
+    }
+}
