@@ -107,9 +107,7 @@ impl Shard {
             return;
         };
         // It remembers that a `user_id` passed.
-        if let Some(route) = &mut channel.route {
-            route.holds_once();
-        }
+        channel.route = None;
         for (consumer_tag, id) in channel.consumers.clone() {
             let queue = self
                 .consumers
