@@ -22,7 +22,7 @@ def add_ada(api, vhost="%2F", tags="management"):
 
 
 def journal(menzil, verb):
-    return subprocess.check_output([os.environ["INTEROP_BINARY"], "journal", verb, "--data-dir", menzil.data], text=True)
+    return subprocess.check_output([os.environ["INTEROP_BINARY"], "journal", verb, menzil.data], text=True)
 
 
 def logs_in(menzil, user, password):
@@ -132,7 +132,7 @@ def test_mqtt_clients_have_their_users_permissions(node):
     menzil = node()
     api, own = menzil.api(), r"^own\.{client_id}(\.|$)"
     add_ada(api)
-    source, client, away = menzil.mqtt("s"), menzil.mqtt("c", 5, **ADA), menzil.mqtt("d", 5, **ADA, **durable(5))
+    source, client, away = menzil.mqtt("s"), menzil.mqtt("c", 5, **ADA), menzil.mqtt("d", **ADA, **durable(5))
     assert client.subscribe(("news", 1), ("own/c/#", 1)) + away.subscribe(("news", 1)) == [1, 1, 1]
     away.disconnect()
     api.put("topic-permissions/%2F/ada", {"exchange": "amq.topic", "write": own, "read": own})
@@ -141,7 +141,7 @@ def test_mqtt_clients_have_their_users_permissions(node):
     assert menzil.mqtt("#", 5, **ADA).subscribe(("own/#", 1)) == [0x87]
     assert menzil.mqtt(".", 5, **ADA).subscribe(("own/c", 1)) == [0x87]
     assert menzil.knock("w", will=("news", "gone", 0, False), **ADA).reason == 0x87
-    back = menzil.mqtt("d", 5, **ADA, **durable(5))
+    back = menzil.mqtt("d", **ADA, **durable(5))
     assert puback(back, "own/d") == 0x10
     source.publish("news", b"no more", 1)
     source.publish("own/c", b"still", 1)
@@ -161,7 +161,7 @@ def test_an_mqtt_user_name_may_say_the_virtual_host(node):
     add_ada(api, "new")
     api.put("vhost-limits/new/max-connections", {"value": 1})
     menzil.mqtt("s").publish("t", b"of another", 1, retain=True)
-    client = menzil.mqtt("c", 5, will=("t", "gone", 1, True), **there, **durable(5))
+    client = menzil.mqtt("c", will=("t", "gone", 1, True), **there, **durable(5))
     client.subscribe(("t", 1))
     client.silence()
     assert menzil.knock("other", **there).reason == 0x97

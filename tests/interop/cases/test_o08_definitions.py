@@ -30,7 +30,7 @@ def definitions(vhost):
         "parameters": there({"component": "operator_policy", "name": "cap", "value": policy | {"definition": {"max-length": 9}}},
                             {"component": "vhost-limits", "name": "limits", "value": {"max-queues": 9}}),
         "policies": there({"name": "p", **policy, "definition": {"message-ttl": 600_000, "overflow": "reject-publish"}}),
-        "exchanges": there({"name": "sorter", "type": "headers", **lasting, "internal": True, "arguments": {}}),
+        "exchanges": there({"name": "sorter", "type": "headers", **lasting, "internal": False, "arguments": {}}),
         "queues": there(*[{"name": f"q-{kind}", "type": kind, **lasting,
                            "arguments": {"x-queue-type": kind, "x-max-length": 7, "owners": ["a", 1]}}
                           for kind in ("classic", "quorum")]),
@@ -63,10 +63,12 @@ def test_an_export_is_what_was_imported_and_starts_another_node(node, tmp_path):
     first.mqtt("c", **durable(4)).subscribe(("t", 1), ("$share/g/t", 1))
     api.put("users/ada", {"password": "pw", "tags": "management"})
     shovel = {"vhost": "/", "component": "shovel", "name": "s", "value": {"src-uri": "amqp://"}}
-    api.post("definitions", {"parameters": [shovel]})
+    inner = definitions("/")["exchanges"][0] | {"internal": True}
+    api.post("definitions", {"parameters": [shovel], "exchanges": [inner]})
     export = api.get("definitions")
     assert part_of(export, "shop") == definitions("shop")
-    assert len(export["queues"]) == len(export["bindings"]) == 2 and shovel in export["parameters"]
+    assert len(export["queues"]) == len(export["bindings"]) == 2
+    assert shovel in export["parameters"] and inner in export["exchanges"]
     assert json.loads(api.request("POST", "definitions", export, progress="true").body)["new"] == 0
     (tmp_path / "export.json").write_text(json.dumps(export))
     second = node(definitions=tmp_path / "export.json")
@@ -99,8 +101,7 @@ def test_an_export_of_menzil_goes_into_the_broker_under_test_and_back(node, api,
         api.as_user(f"{vhost}-sha512", "pw").get("whoami")
         back, other = api.get("definitions"), node().api()
         other.post("definitions", back | part_of(back, vhost))
-        # RabbitMQ's export does not say which exchanges are internal.
-        assert other.get("definitions") | {"exchanges": []} == export | {"exchanges": []}
+        assert other.get("definitions") == export
     finally:
         api.request("DELETE", f"vhosts/{vhost}")
         api.request("DELETE", f"global-parameters/{vhost}")
@@ -129,7 +130,7 @@ def test_an_import_that_a_crash_cuts_short_is_finished_at_the_start(node, until)
     menzil = node(segment_bytes="1 MiB", journal_pending_bytes_max="64 KiB")
     api, count = menzil.api(), 5000
     file = {"vhosts": [{"name": "many"}], "queues": [{"vhost": "many", "name": f"{number:0250}"} for number in range(count)]}
-    with menzil.fault(WRITES, "delay_enter=150ms"):
+    with menzil.fault(WRITES, "delay_enter=50ms"):
         importer = api.connect()
         importer.request("POST", "/api/definitions", json.dumps(file), {"Authorization": "Basic Z3Vlc3Q6Z3Vlc3Q="})
         until(lambda: api.request("GET", "vhost-limits/many").status == 200, pause=0.01)
