@@ -18,7 +18,7 @@ use menzil_core::{
 };
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Message, Name};
 
-use crate::access::Identity;
+use crate::access::{Guard, Identity, Tag};
 use crate::driver::Node;
 use crate::driver::shard_driver::{Batch, ShardDriver, Touched};
 
@@ -27,6 +27,7 @@ pub(crate) struct Errand<'a> {
     pub(crate) node: &'a Node,
     pub(crate) shard: &'a ShardDriver,
     key: ChannelKey,
+    guard: Option<Box<Guard>>,
     outputs: mpsc::Receiver<Output>,
     unsettled: Vec<DeliveryTag>,
 }
@@ -85,6 +86,7 @@ impl<'a> Errand<'a> {
             node,
             shard,
             key,
+            guard: Guard::of(identity, &shard.name, None, node.clock.now_ms()),
             outputs,
             unsettled: Vec::new(),
         };
@@ -94,6 +96,8 @@ impl<'a> Errand<'a> {
             user,
             cancel_notify: false,
         });
+        let who = (connection, identity.tags.has(Tag::Impersonator));
+        errand.in_batch(|batch, touched| batch.review_connection(who, &mut |_| true, touched));
         errand.execute(Command::ChannelOpened(key));
         errand.next_output()?;
         Ok(errand)
@@ -104,9 +108,31 @@ impl<'a> Errand<'a> {
         if *self.node.stopping.borrow() {
             return Err(Failure::Unavailable("the server stops"));
         }
-        let channel = self.key;
-        self.execute(Command::Request { channel, request });
+        let (channel, mut touched) = (self.key, Touched::new());
+        self.permitted(&request)?
+            .execute(Command::Request { channel, request }, &mut touched);
+        self.node.flush(&mut touched);
         self.next_output()
+    }
+
+    /// The shard, held since it was found that the user may ask for that.
+    fn permitted(&mut self, request: &Request) -> Result<Batch<'a>, Failure> {
+        let Some(guard) = &mut self.guard else {
+            return Ok(self.shard.batch(self.node));
+        };
+        guard.trim(self.node.clock.now_ms());
+        loop {
+            let batch = self.shard.batch(self.node);
+            let verdict = batch.shard().permit(self.key, request, &mut |subject| {
+                guard.may(subject).unwrap_or(false)
+            });
+            match verdict {
+                Ok(()) => return Ok(batch),
+                Err(refusal) if !guard.has_unknown() => return Err(self.refused(&refusal)),
+                Err(_) => drop(batch),
+            }
+            tokio::runtime::Handle::current().block_on(guard.look_up());
+        }
     }
 
     /// One that is mandatory.

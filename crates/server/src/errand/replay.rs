@@ -1,7 +1,8 @@
 //! Sending what a queue captured through its exchanges again.
 
-use menzil_core::Stays;
-use menzil_model::Name;
+use bytes::Bytes;
+use menzil_core::{Publish, Request, Stays};
+use menzil_model::{Message, Name};
 use serde::Serialize;
 
 use super::{Errand, Failure, Settle};
@@ -31,6 +32,10 @@ impl Errand<'_> {
             let Some(got) = self.get(queue.clone())? else {
                 break;
             };
+            if self.guard.is_some() && self.permitted(&as_publish(&got.message)).is_err() {
+                done.denied += 1;
+                continue;
+            }
             let delivery = (self.key, got.delivery_tag);
             match self.in_batch(|batch, touched| batch.reroute(delivery, &got.message, touched)) {
                 Ok(()) => {
@@ -60,6 +65,17 @@ impl Errand<'_> {
         );
         Ok(done)
     }
+}
+
+/// As much of it as permissions look at.
+fn as_publish(message: &Message) -> Request {
+    Request::Publish(Publish {
+        exchange: Name::cut(message.exchange()),
+        routing_key: Name::cut(message.routing_key()),
+        mandatory: false,
+        properties: Bytes::copy_from_slice(message.properties()),
+        body: Vec::new(),
+    })
 }
 
 const HELD_MAX: usize = 100_000;

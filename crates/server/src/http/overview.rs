@@ -52,7 +52,7 @@ fn overview_of(survey: &Survey, figures: &Figures<'_>) -> Value {
     let mut churn = figures.sum(&readings, Group::Churn);
     churn.extend(figures.sum(&[Reading::of_node(node)], Group::Churn));
     let mut object = json!({
-        "cluster_name": "menzil",
+        "cluster_name": node.catalog.read().cluster_name(),
         "management_version": RABBITMQ_VERSION,
         "erlang_version": "",
         "erlang_full_version": "",

@@ -3,7 +3,9 @@
 use menzil_model::text_of;
 
 use super::catalog::change;
+use super::figures::Figures;
 use super::prelude::*;
+use super::survey::Survey;
 use crate::catalog::{self, Description, Permission, TagList};
 use crate::definitions::export;
 use crate::driver::shard_driver::ShardDriver;
@@ -19,36 +21,35 @@ pub(super) fn routes() -> Routes {
 
 /// The virtual hosts that the caller may see.
 #[utoipa::path(get, path = "/api/vhosts", tag = "virtual hosts")]
-async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
-    blocking(move || {
-        query.list(
-            caller
-                .seen_shards(&node)
+async fn list(survey: Survey) -> Reply {
+    survey
+        .answer(|survey, figures| {
+            let all = survey
+                .shards
                 .iter()
-                .map(|shard| shown(&node, shard))
-                .collect(),
-        )
-    })
-    .await
+                .map(|shard| shown(&survey.node, shard, figures));
+            survey.query.list(all.collect())
+        })
+        .await
 }
 
 /// One virtual host.
 #[utoipa::path(get, path = "/api/vhosts/{vhost}", tag = "virtual hosts")]
-async fn show(
-    State(node): State<Arc<Node>>,
-    caller: Caller,
-    Path(vhost): Path<String>,
-    query: Query,
-) -> Reply {
-    caller.administrator()?;
-    let shard = caller.shard(&node, &vhost)?;
-    blocking(move || query.one(shown(&node, &shard))).await
+async fn show(survey: Survey) -> Reply {
+    survey.caller.administrator()?;
+    survey
+        .answer(|survey, figures| {
+            survey
+                .query
+                .one(shown(&survey.node, survey.shard()?, figures))
+        })
+        .await
 }
 
-fn shown(node: &Node, shard: &ShardDriver) -> Value {
+fn shown(node: &Node, shard: &ShardDriver, figures: &Figures<'_>) -> Value {
     let catalog = node.catalog.read();
     let vhost = catalog.vhost(shard.name.as_bytes());
-    json!({
+    let mut object = json!({
         "name": text_of(shard.name.as_bytes()),
         "metadata": export::metadata(vhost),
         "description": vhost.description,
@@ -57,7 +58,9 @@ fn shown(node: &Node, shard: &ShardDriver) -> Value {
         "protected_from_deletion": vhost.protected_from_deletion,
         "tracing": vhost.tracing,
         "cluster_state": { host::node_name(): "running" },
-    })
+    });
+    figures.add_of_virtual_host(&mut object, shard);
+    object
 }
 
 /// What is left out stays as it is.

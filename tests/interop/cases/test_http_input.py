@@ -1,0 +1,144 @@
+"""What the management API does with wrong, large, slow and forged requests, and with missing rights."""
+
+import socket
+
+import management
+import pytest
+from management import message, path
+from mqtt_node import node  # noqa: F401
+
+QUEUE, PUBLISH = "queues/%2F/wrong", "exchanges/%2F/amq.default/publish"
+
+
+@pytest.mark.parametrize("method, at, body, named", [
+    ("PUT", QUEUE, "{", "not_json"),
+    ("PUT", QUEUE, "[true]", "not_json"),
+    ("PUT", QUEUE, "{} {}", "not_json"),
+    ("PUT", QUEUE, '{"arguments":' * 200, "not_json"),
+    ("PUT", QUEUE, {"durable": 3}, "durable"),
+    ("PUT", QUEUE, {"durabel": True}, "durabel"),
+    ("PUT", QUEUE, {"arguments": "x"}, "arguments"),
+    ("PUT", QUEUE, {"arguments": {"x-max-length": "x"}}, "x-max-length"),
+    ("PUT", QUEUE + "g" * 251, {}, "255"),
+    ("PUT", QUEUE + "%0A", {}, "name"),
+    ("PUT", QUEUE + "%FF", {}, "name"),
+    ("PUT", "exchanges/%2F/wrong", {"type": "tropic"}, "tropic"),
+    ("PUT", "policies/%2F/wrong", {"pattern": "(", "definition": {"max-length": 1}}, "pattern"),
+    ("POST", PUBLISH, {"routing_key": ""}, "payload"),
+    ("POST", PUBLISH, message("", priority=256), "properties.priority"),
+    ("POST", PUBLISH, message("", headers={"a": "x" * 200_000}), "properties"),
+    ("POST", PUBLISH, message("", "?") | {"payload_encoding": "base64"}, "payload"),
+    ("POST", QUEUE + "/get", {"count": 1, "ackmode": "maybe"}, "ackmode"),
+    ("GET", "queues?page=1&use_regex=true&name=(", None, "name"),
+    ("GET", "overview?lengths_age=60&lengths_incr=0", None, "lengths_incr"),
+], ids=lambda value: str(value)[:20])
+def test_the_reason_names_the_field(api, method, at, body, named):
+    answer = api.request(method, at, body)
+    assert answer.status == 400 and named in answer.json["reason"]
+    assert api.request("GET", QUEUE).status == 404
+
+
+def test_bodies_and_heads_are_bounded(api):
+    assert api.request("PUT", QUEUE, headers={"Content-Length": 1 << 40}).status == 413
+    assert api.request("PUT", QUEUE, iter([b" " * 65536] * 17)).status == 413
+    assert api.request("GET", "whoami", headers={"X-Long": "x" * 200_000}).status == 431
+
+
+def test_slow_clients_are_dropped_while_others_are_served(node):
+    api, slow = node(handshake_timeout_seconds=1, connections_max=2).api(), []
+    head = b"POST /api/login HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n"
+    for sent in [b"", head[:3], head[:30], head + b"{"] * 25:
+        slow.append(socket.create_connection((api.host, api.port), 60))
+        slow[-1].sendall(sent)
+    assert api.get("whoami")["name"] == "guest"
+    last_words = [one.makefile("rb").read()[:12] for one in slow]
+    assert last_words == [b"", b"", b"", b"HTTP/1.1 408"] * 25
+
+
+@pytest.mark.parametrize("headers", [{"Origin": "https://evil.example"}, {"Origin": "null"}, {"Sec-Fetch-Site": "same-site"}])
+def test_a_page_of_another_site_changes_nothing(api, headers):
+    assert api.request("POST", PUBLISH, message(""), headers).status == 403
+    assert api.request("POST", PUBLISH, message(""), {"Origin": f"http://{api.host}:{api.port}"}).status == 200
+
+
+@pytest.mark.parametrize("headers", [{"Host": "rebound.example"}, {"X-Forwarded-For": "192.0.2.1"}])
+def test_guest_is_not_reached_by_a_borrowed_loopback(api, headers):
+    assert api.request("GET", "whoami", headers=headers).status == 401
+
+
+@pytest.mark.parametrize("at, kind", [("docs", "text/html"), ("whoami", "application/json"), (path("<b>"), "application/json")])
+def test_every_answer_protects_the_browser(api, at, kind):
+    headers = api.request("GET", at).headers
+    assert (headers.get_content_type(), headers["X-Frame-Options"], headers["X-Content-Type-Options"]) == (kind, "DENY", "nosniff")
+    assert "default-src 'self'" in headers["Content-Security-Policy"]
+
+
+def test_all_that_is_described_wants_a_login(api):
+    nobody, without = api.as_user(None), set()
+    for at, methods in nobody.get("openapi.json")["paths"].items():
+        for method, operation in methods.items():
+            assert operation["summary"]
+            if nobody.request(method.upper(), at.replace("{", "").replace("}", "")).status != 401:
+                without.add(at)
+    assert without == {"/api/login"}
+    assert nobody.request("GET", "overview").headers["WWW-Authenticate"].startswith("Basic")
+
+
+def test_the_socket_needs_none_and_mqtt_shares_the_port(node):
+    one = node()
+    assert "administrator" in management.Api(one.data / "menzil.sock", user=None).get("whoami")["tags"]
+    upgrade = {"Upgrade": "websocket", "Connection": "Upgrade", "Sec-WebSocket-Version": 13,
+               "Sec-WebSocket-Key": "A" * 22 + "==", "Sec-WebSocket-Protocol": "mqtt"}
+    assert one.api().request("GET", "/mqtt", headers=upgrade).status == 101
+
+
+def session(api):
+    token = api.as_user(None).post("login", f"username={api.user}&password={api.password}")["token"]["value"]
+    return lambda method="GET", at="whoami": api.request(method, at, headers={"Authorization": f"Bearer {token}"}).status
+
+
+def user(api, called, tags, **permissions):
+    api.put(path("users", called), {"password": "pw", "tags": tags})
+    if permissions:
+        api.put(path("permissions", "/", called), permissions)
+    return api.as_user(called, "pw")
+
+
+def test_sessions_end(api, node, until):
+    assert api.request("POST", "login", {"username": "guest", "password": "no"}).status == 401
+    somebody = user(api, "somebody", "management")
+    first, second = session(somebody), session(somebody)
+    assert (first(), first("DELETE", "login"), first(), second()) == (200, 204, 401, 200)
+    api.put("users/somebody", {"password": "other", "tags": "management"})
+    assert second() == 401
+    short = session(node(http_session_seconds=1).api())
+    until(lambda: short() == 401)
+
+
+def test_tags_and_permissions_bound_what_is_seen_and_done(node):
+    one = node()
+    api, conn = one.api(), one.amqp()
+    conn.channel()
+    for at in "vhosts/other", "queues/other/q", "queues/%2F/theirs":
+        api.put(at)
+    plain = user(api, "plain", "management", configure="^mine", write="^mine", read="^mine")
+    watcher, untagged = user(api, "watcher", "monitoring,policymaker"), user(api, "untagged", "")
+    connection = path("connections", watcher.get("connections")[0]["name"])
+    policy = {"pattern": "", "definition": {"max-length": 1}}
+    for who, *request in [
+        (untagged, "GET", "overview"), (plain, "GET", "nodes"), (plain, "GET", "queues/other"),
+        (plain, "GET", connection), (watcher, "DELETE", connection), (watcher, "DELETE", "connections/username/guest"),
+        (plain, "PUT", "policies/%2F/p", policy), (watcher, "PUT", "policies/%2F/p", policy),
+        (watcher, "PUT", "queues/%2F/mine"), (plain, "PUT", "queues/%2F/yours"), (plain, "DELETE", "queues/%2F/theirs"),
+        (plain, "DELETE", "queues/%2F/theirs/contents"), (plain, "POST", PUBLISH, message("theirs")),
+        (plain, "POST", "queues/%2F/theirs/get", {"count": 1, "ackmode": "ack_requeue_true"}),
+        (plain, "POST", "bindings/%2F/e/amq.topic/q/theirs"),
+        (plain, "PUT", "queues/%2F/mine", {"arguments": {"x-dead-letter-exchange": "amq.topic"}}),
+    ]:
+        assert who.request(*request).status == 401, (who.user, request)
+    plain.put("queues/%2F/mine")
+    assert (len(plain.get("queues")), len(watcher.get("queues"))) == (2, 3)
+    assert plain.get("connections") == plain.get("channels") == []
+    api.post(PUBLISH, message("mine"))
+    assert plain.post("queues/%2F/mine/replay")["denied"] == 1
+    conn.abort()
