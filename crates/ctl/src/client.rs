@@ -10,7 +10,7 @@ use serde_json::Value;
 use ureq::Agent;
 use ureq::http::{Request, StatusCode, request::Builder};
 
-pub use target::Target;
+pub use target::{Target, of_folder};
 
 use crate::error::{Error, Exit};
 use crate::output::{escaped, field, text};
@@ -38,6 +38,17 @@ impl Client {
     /// The body of an answer of any length, as it comes. `path` is what follows `/api/`.
     pub fn stream(&self, path: &str) -> Result<impl Read + use<>, Error> {
         self.answer(self.request("GET", path), &[])
+    }
+
+    /// One of the questions of `/api/control`. `vhost` is that of definitions that name none.
+    pub fn control(
+        &self,
+        question: &str,
+        vhost: Option<&str>,
+        content: &[u8],
+    ) -> Result<Value, Error> {
+        let target = format!("control/{question}?vhost={}", path(vhost.as_slice()));
+        self.send(self.request("POST", &target), content)
     }
 
     pub(crate) fn get(&self, names: &[&str]) -> Result<Value, Error> {

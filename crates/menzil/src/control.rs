@@ -1,8 +1,6 @@
 //! Questions to a running server over the socket in its data folder, and `menzil policy` and
 //! `menzil definitions`, which ask.
 
-use std::io::{Read as _, Write as _};
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
@@ -85,9 +83,7 @@ pub(crate) fn definitions(command: &DefinitionsCommand) -> Result<(), Failure> {
     } = command;
     let content = std::fs::read(file)
         .map_err(|error| Failure::new(format!("{}: {error}", file.display())))?;
-    let vhost = vhost.as_ref().map(|vhost| format!(" {vhost}"));
-    let question = format!("import {}{}", content.len(), vhost.unwrap_or_default());
-    let answer = asked_with(data_dir, &question, &content);
+    let answer = asked_in(data_dir, "import", vhost.as_deref(), &content);
     let answer =
         answer.map_err(|failure| Failure::new(format!("{}: {}", file.display(), failure.text)))?;
     let count = |name| answer.get(name).and_then(Value::as_u64).unwrap_or_default();
@@ -111,42 +107,23 @@ pub(crate) fn print_each(list: Option<&Value>) {
 
 /// The answer to a question, or the server's reason to refuse it.
 pub(crate) fn asked(data_dir: &Path, word: &str, content: &[u8]) -> Result<Value, Failure> {
-    asked_with(data_dir, &format!("{word} {}", content.len()), content)
+    asked_in(data_dir, word, None, content)
 }
 
-fn asked_with(data_dir: &Path, question: &str, content: &[u8]) -> Result<Value, Failure> {
-    let answer = ask(data_dir, question, content)?;
-    let value: Value = serde_json::from_str(&answer)
-        .map_err(|error| Failure::new(format!("the server's answer does not read: {error}")))?;
-    match value.get("error").and_then(Value::as_str) {
-        Some(error) => Err(Failure::new(error)),
-        None => Ok(value),
-    }
-}
-
-/// The answer of the server that runs on that data folder: a line of JSON.
-pub(crate) fn ask(data_dir: &Path, question: &str, content: &[u8]) -> Result<String, Failure> {
-    let path = menzil_server::stats_socket(data_dir);
-    exchange(&path, question, content).map_err(|error| {
-        Failure::new(format!(
-            "{}: {error}; is a server running on this data folder?",
-            path.display()
-        ))
+fn asked_in(
+    data_dir: &Path,
+    word: &str,
+    vhost: Option<&str>,
+    content: &[u8],
+) -> Result<Value, Failure> {
+    let answer = menzil_ctl::of_folder(data_dir, PATIENCE).control(word, vhost, content);
+    answer.map_err(|error| {
+        if error.exit == menzil_ctl::Exit::Unavailable {
+            Failure::new(format!("{error}; is a server running on this data folder?"))
+        } else {
+            Failure::new(error.to_string())
+        }
     })
-}
-
-fn exchange(path: &Path, question: &str, content: &[u8]) -> std::io::Result<String> {
-    let mut stream = UnixStream::connect(path)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
-    stream.write_all(format!("{question}\n").as_bytes())?;
-    stream.write_all(content)?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    if answer.is_empty() {
-        return Err(std::io::ErrorKind::UnexpectedEof.into());
-    }
-    Ok(answer)
 }
 
 /// An import of very many objects waits for a slow disk.

@@ -4,7 +4,7 @@ pub(crate) mod tables;
 
 use std::io::IsTerminal as _;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::cli::StatsArguments;
 use crate::{Failure, control, print};
@@ -13,14 +13,12 @@ pub(crate) fn run(arguments: &StatsArguments) -> Result<(), Failure> {
     if let Some(queue) = &arguments.queue {
         return one_queue(arguments, queue);
     }
-    let answer = control::ask(&arguments.data_dir, "stats", b"")?;
+    let answer = control::asked(&arguments.data_dir, "stats", b"")?;
     if arguments.json {
-        print(&answer);
+        print(&format!("{answer}\n"));
         return Ok(());
     }
-    let value: Value = serde_json::from_str(&answer)
-        .map_err(|error| Failure::new(format!("the server's answer does not read: {error}")))?;
-    print(&tables::tables(&value, width()));
+    print(&tables::tables(&answer, width()));
     Ok(())
 }
 

@@ -1,10 +1,4 @@
-//! What a running server is asked over the Unix socket in its data folder.
-//!
-//! ```text
-//! question := word [ " " rest ] "\n" [ content ]      content has as many bytes of JSON as rest says
-//! answer   := one line of JSON; { "error": text } where it was refused
-//! ```
-//! Only the owner of the folder may connect.
+//! What Menzil's own commands ask a running server, at `/api/control`.
 
 use std::sync::Arc;
 
@@ -23,31 +17,15 @@ use crate::{delays, policies, stats};
 /// The most bytes of a question's content.
 pub(crate) const CONTENT_BYTES_MAX: usize = 256 << 20;
 
-/// The words that have content.
-const WITH_CONTENT: [&str; 8] = [
-    "queue",
-    "explain",
-    "set-policy",
-    "clear-policy",
-    "effective",
-    "import",
-    "delays",
-    "cancel-delays",
-];
-
-/// How many bytes of content follow a question: the first word of its rest.
-pub(crate) fn length_of(word: &str, rest: &str) -> usize {
-    if WITH_CONTENT.contains(&word) {
-        let length = rest.split(' ').next().unwrap_or_default();
-        length.parse().unwrap_or(0)
-    } else {
-        0
-    }
-}
-
 /// Answers a question. It may wait for the disk: not for tasks.
-pub(crate) fn answer(node: &Node, word: &str, rest: &str, content: &[u8]) -> Value {
-    let done = match word {
+pub(crate) fn answer(
+    node: &Node,
+    by: &Name,
+    word: &str,
+    vhost: Option<&str>,
+    content: &[u8],
+) -> Result<Value, String> {
+    match word {
         "stats" => Ok(stats::all(node)),
         "queue" => read(content).and_then(|asked| queue(node, &asked)),
         "explain" => read(content).and_then(|asked| explained(node, &asked)),
@@ -55,15 +33,14 @@ pub(crate) fn answer(node: &Node, word: &str, rest: &str, content: &[u8]) -> Val
         "set-policy" => read(content).and_then(|asked| set_policy(node, &asked)),
         "clear-policy" => read(content).and_then(|asked| clear_policy(node, &asked)),
         "effective" => read(content).and_then(|asked| effective(node, &asked)),
-        "import" => import(node, rest, content),
+        "import" => import(node, by, vhost, content),
         "delays" => read(content).and_then(|asked| delays::list(node, &asked)),
         "cancel-delays" => read(content).and_then(|asked| delays::cancel(node, &asked)),
         _ => Err(format!(
             "ask for stats, queue, explain, policies, set-policy, clear-policy, effective, import, \
              delays or cancel-delays, not {word:?}"
         )),
-    };
-    done.unwrap_or_else(|error| json!({ "error": error }))
+    }
 }
 
 fn read<'a, T: Deserialize<'a>>(content: &'a [u8]) -> Result<T, String> {
@@ -75,12 +52,10 @@ fn explained(node: &Node, asked: &Question) -> Result<Value, String> {
     serde_json::to_value(answer).map_err(|error| error.to_string())
 }
 
-/// Behind the length may stand the virtual host of what names none.
-fn import(node: &Node, rest: &str, content: &[u8]) -> Result<Value, String> {
-    let vhost = rest.split_once(' ').map(|(_, vhost)| vhost);
+/// `vhost` is that of what names none.
+fn import(node: &Node, by: &Name, vhost: Option<&str>, content: &[u8]) -> Result<Value, String> {
     let parsed = definitions::parse(content, vhost).map_err(|error| error.to_string())?;
-    let by = crate::access::Identity::owner().name;
-    let imported = definitions::import(node, &by, parsed, &mut |_, _| ());
+    let imported = definitions::import(node, by, parsed, &mut |_, _| ());
     Ok(json!(imported.map_err(|error| error.to_string())?))
 }
 

@@ -18,6 +18,7 @@ mod change;
 mod channels;
 mod connections;
 mod consumers;
+mod control;
 mod definitions;
 mod docs;
 mod error;
@@ -39,6 +40,7 @@ mod queues;
 mod reply;
 mod serve;
 mod sessions;
+mod socket;
 mod stream;
 mod survey;
 mod users;
@@ -54,6 +56,7 @@ use axum::response::IntoResponse as _;
 
 pub(crate) use serve::{Peer, Service, is_mqtt, opening};
 pub(crate) use sessions::Sessions;
+pub(crate) use socket::Socket;
 
 use crate::driver::Node;
 use error::ApiError;
@@ -92,6 +95,7 @@ pub(crate) fn router(node: &Arc<Node>) -> Router {
         channels::routes(),
         connections::routes(),
         consumers::routes(),
+        control::routes(),
         exchanges::routes(),
         messages::routes(),
         overview::routes(),

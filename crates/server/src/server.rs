@@ -34,7 +34,7 @@ use crate::scratch::ScratchFile;
 use crate::systemd::notify;
 use crate::tls::{self, Tls};
 use crate::users::{Users, is_loopback};
-use crate::{access, definitions, log, mqtt, sasl, stats};
+use crate::{access, definitions, log, mqtt, sasl};
 
 /// A body over this size is journaled in parts of it.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -176,12 +176,12 @@ impl Server {
         } = self;
         let socket = runtime.block_on(async {
             let mut stop = Signals::new()?;
-            let statistics = stats::Socket::bind(&node.settings.data_dir);
+            let statistics = crate::http::Socket::bind(&node.settings.data_dir);
             let mut tasks = background_tasks(&node);
             tasks.push(tokio::spawn(tls::watch(Arc::clone(&node))));
             tasks.push(tokio::spawn(crate::history::sample_loop(Arc::clone(&node))));
             let api = crate::http::router(&node);
-            let path = statistics.as_ref().map(stats::Socket::path);
+            let path = statistics.as_ref().map(crate::http::Socket::path);
             if let Some(statistics) = statistics {
                 tasks.push(tokio::spawn(
                     statistics.serve(Arc::clone(&node), api.clone()),

@@ -1,147 +1,14 @@
-//! The Unix socket in the data folder of a running server, and the counters that it tells.
-//!
-//! One question, one answer; [`control`](crate::control) has the questions. Only the owner of the
-//! folder may connect.
+//! The counters that `menzil stats` shows.
 
-use std::io;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use menzil_model::text_of;
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{UnixListener, UnixStream};
 
 use crate::alarms::Alarm;
-use crate::control::{self, CONTENT_BYTES_MAX};
 use crate::driver::Node;
 use crate::driver::link::Protocol;
 use crate::driver::shard_driver::ShardDriver;
-use crate::http;
-use crate::log;
-use crate::server::stats_socket;
-
-/// The listening socket.
-pub(crate) struct Socket {
-    listener: UnixListener,
-    path: PathBuf,
-}
-
-impl Socket {
-    /// Binds it; a server without it is still a server. The folder is locked, so one that is
-    /// there was left by a crash.
-    pub(crate) fn bind(data_dir: &Path) -> Option<Self> {
-        let path = stats_socket(data_dir);
-        match listen(&path) {
-            Ok(listener) => Some(Self { listener, path }),
-            Err(error) => {
-                log::warn(
-                    "`menzil stats` will not work: its socket cannot be made",
-                    &[("path", &path.display()), ("why", &error)],
-                );
-                None
-            }
-        }
-    }
-
-    pub(crate) fn path(&self) -> PathBuf {
-        self.path.clone()
-    }
-
-    /// Answers, some at once, until the server stops.
-    pub(crate) async fn serve(self, node: Arc<Node>, api: axum::Router) {
-        let mut stopping = node.stopping.subscribe();
-        let api = http::Service::new(api);
-        loop {
-            let accepted = tokio::select! {
-                accepted = self.listener.accept() => accepted,
-                _ = stopping.wait_for(|stopping| *stopping) => return,
-            };
-            let Ok((stream, _)) = accepted else {
-                tokio::time::sleep(PATIENCE).await;
-                continue;
-            };
-            let Some(seat) = api.seat() else { continue };
-            let (node, api) = (Arc::clone(&node), api.clone());
-            tokio::spawn(async move {
-                // One that asks and does not listen costs a seat for a while, no more.
-                let _ = answer(node, &api, stream).await;
-                drop(seat);
-            });
-        }
-    }
-}
-
-fn listen(path: &Path) -> io::Result<UnixListener> {
-    if let Err(error) = std::fs::remove_file(path)
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        return Err(error);
-    }
-    // Nobody finds it under its name before its mode is right.
-    let unfinished = path.with_extension("tmp");
-    let _ = std::fs::remove_file(&unfinished);
-    let listener = UnixListener::bind(&unfinished)?;
-    std::fs::set_permissions(&unfinished, std::fs::Permissions::from_mode(0o600))?;
-    std::fs::rename(&unfinished, path)?;
-    Ok(listener)
-}
-
-async fn answer(node: Arc<Node>, api: &http::Service, mut stream: UnixStream) -> io::Result<()> {
-    let first = tokio::time::timeout(PATIENCE, stream.read_u8()).await??;
-    // Methods of HTTP are in capitals, questions are not.
-    if first.is_ascii_uppercase() {
-        api.serve(&node, stream, http::Peer::Owner, vec![first])
-            .await;
-        return Ok(());
-    }
-    let read = tokio::time::timeout(PATIENCE, question(&mut stream, first)).await;
-    let (word, rest, mut content) = read.map_err(|_| io::ErrorKind::TimedOut)??;
-    let length = control::length_of(&word, &rest);
-    let line = if length > CONTENT_BYTES_MAX {
-        let refused = json!({"error": format!("more than {CONTENT_BYTES_MAX} bytes")});
-        format!("{refused}\n")
-    } else {
-        let missing = length.saturating_sub(content.len());
-        let mut missing = (&mut stream).take(missing as u64);
-        tokio::time::timeout(CONTENT_PATIENCE, missing.read_to_end(&mut content))
-            .await
-            .map_err(|_| io::ErrorKind::TimedOut)??;
-        if content.len() < length {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        // It may wait for the disk, and as a line it may be long: of 100,000 queues, say.
-        let answer = move || format!("{}\n", control::answer(&node, &word, &rest, &content));
-        tokio::task::spawn_blocking(answer).await?
-    };
-    let write = tokio::time::timeout(PATIENCE, stream.write_all(line.as_bytes()));
-    write.await.map_err(|_| io::ErrorKind::TimedOut)??;
-    stream.shutdown().await
-}
-
-/// The word of a question, the rest of its line, and what of its content came with it.
-async fn question(stream: &mut UnixStream, first: u8) -> io::Result<(String, String, Vec<u8>)> {
-    let mut bytes = vec![first];
-    let end = loop {
-        if let Some(end) = bytes.iter().position(|byte| *byte == b'\n') {
-            break end;
-        }
-        let mut some = [0; QUESTION_BYTES_MAX];
-        let count = stream.read(&mut some).await?;
-        if count == 0 || bytes.len() >= QUESTION_BYTES_MAX {
-            break bytes.len();
-        }
-        bytes.extend_from_slice(some.get(..count).unwrap_or_default());
-    };
-    let content = bytes.get(end + 1..).unwrap_or_default().to_vec();
-    bytes.truncate(end);
-    let line = String::from_utf8_lossy(&bytes);
-    let (word, rest) = line.split_once(' ').unwrap_or((&line, ""));
-    Ok((word.trim().to_owned(), rest.trim().to_owned(), content))
-}
 
 pub(crate) fn all(node: &Node) -> Value {
     let journal = node.journal.counters();
@@ -306,8 +173,3 @@ pub(crate) fn of_queue(queue: &menzil_core::QueueSummary) -> Value {
         "refused": queue.counters.refused,
     })
 }
-
-const PATIENCE: Duration = Duration::from_secs(1);
-/// For a file of definitions over a slow disk.
-const CONTENT_PATIENCE: Duration = Duration::from_mins(1);
-const QUESTION_BYTES_MAX: usize = 512;

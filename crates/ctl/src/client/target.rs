@@ -180,7 +180,8 @@ fn certificates(pem: &[u8]) -> Vec<Certificate<'static>> {
         .collect()
 }
 
-fn of_folder(dir: &Path, timeout: Duration) -> Client {
+/// The server that runs on that data folder. It may be silent for `timeout`.
+pub fn of_folder(dir: &Path, timeout: Duration) -> Client {
     let socket = dir.join(SOCKET);
     Client {
         place: socket.display().to_string(),

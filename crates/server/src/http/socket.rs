@@ -1,0 +1,82 @@
+//! The API on the Unix socket in the data folder. Only the owner of the folder may connect.
+
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::UnixListener;
+
+use super::{Peer, Service};
+use crate::driver::Node;
+use crate::log;
+use crate::server::stats_socket;
+
+/// The listening socket.
+pub(crate) struct Socket {
+    listener: UnixListener,
+    path: PathBuf,
+}
+
+impl Socket {
+    /// Binds it; a server without it is still a server. The folder is locked, so one that is
+    /// there was left by a crash.
+    pub(crate) fn bind(data_dir: &Path) -> Option<Self> {
+        let path = stats_socket(data_dir);
+        match listen(&path) {
+            Ok(listener) => Some(Self { listener, path }),
+            Err(error) => {
+                log::warn(
+                    "`menzil stats` will not work: its socket cannot be made",
+                    &[("path", &path.display()), ("why", &error)],
+                );
+                None
+            }
+        }
+    }
+
+    pub(crate) fn path(&self) -> PathBuf {
+        self.path.clone()
+    }
+
+    /// Answers, some at once, until the server stops.
+    pub(crate) async fn serve(self, node: Arc<Node>, api: axum::Router) {
+        let mut stopping = node.stopping.subscribe();
+        let api = Service::new(api);
+        loop {
+            let accepted = tokio::select! {
+                accepted = self.listener.accept() => accepted,
+                _ = stopping.wait_for(|stopping| *stopping) => return,
+            };
+            let Ok((stream, _)) = accepted else {
+                tokio::time::sleep(PAUSE_AFTER_ERROR).await;
+                continue;
+            };
+            let Some(seat) = api.seat() else { continue };
+            let (node, api) = (Arc::clone(&node), api.clone());
+            tokio::spawn(async move {
+                // One that asks and does not listen costs a seat for a while, no more.
+                api.serve(&node, stream, Peer::Owner, Vec::new()).await;
+                drop(seat);
+            });
+        }
+    }
+}
+
+fn listen(path: &Path) -> io::Result<UnixListener> {
+    if let Err(error) = std::fs::remove_file(path)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(error);
+    }
+    // Nobody finds it under its name before its mode is right.
+    let unfinished = path.with_extension("tmp");
+    let _ = std::fs::remove_file(&unfinished);
+    let listener = UnixListener::bind(&unfinished)?;
+    std::fs::set_permissions(&unfinished, std::fs::Permissions::from_mode(0o600))?;
+    std::fs::rename(&unfinished, path)?;
+    Ok(listener)
+}
+
+const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
