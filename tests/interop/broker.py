@@ -19,6 +19,8 @@ import tempfile
 import time
 import urllib.parse
 
+import management
+
 READY_SECONDS = 120
 RETRY_SECONDS = 15  # a process that ends at once is started again for that long: its port may still be taken
 
@@ -120,6 +122,9 @@ class Menzil(Broker):
         self.ports = dict.fromkeys(self.ports, 0)
         self.start()
 
+    def api(self, user="guest", password="guest"):
+        return management.Api(self.host, self.ports["http"], user, password)
+
     @property
     def mqtt_port(self):
         return self.ports["mqtt"]
@@ -143,6 +148,7 @@ class Menzil(Broker):
         words = dict(word.split("=", 1) for word in line.split() if "=" in word)
         self.ports = {name: int(words[name].rsplit(":", 1)[1]) for name in self.ports}
         self.port = self.ports["amqp"]
+        self.listening = words
         self.mqtt_listeners = {name[5:]: int(address.rsplit(":", 1)[1]) for name, address in words.items()
                                if name.startswith("mqtt.")}
 

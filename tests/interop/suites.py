@@ -51,6 +51,7 @@ class Suite:
         if broker.name == "menzil":
             environment["INTEROP_BINARY"] = str(broker.binary)
             environment["INTEROP_DATA"] = str(broker.data)
+            environment["HTTP_PORT"] = str(broker.ports["http"])
             environment["MQTT_PORT"] = str(broker.ports["mqtt"])
             environment["MQTT_WS_PORT"] = str(broker.ports["mqtt-ws"])
         return environment
@@ -165,10 +166,16 @@ class CargoSuite(Suite):
 
 # What single cases need of the machine.
 NEEDS = {
+    "test_o10_clock_steps": (("faketime", "faketime"),),
     "test_failed_sync": (("strace", "strace"),),
+    "test_http_replay": (("strace", "strace"),),
     "test_mqtt_article": (("mosquitto_pub", "mosquitto-clients"),),
     "test_mqtt_flaws": (("strace", "strace"),),
     "test_mqtt_slow_disk": (("strace", "strace"),),
+    "test_o06_tls_handshakes": (("openssl", "openssl"),),
+    "test_oauth2": (("openssl", "openssl"),),
+    "test_tls": (("openssl", "openssl"),),
+    "test_tls_logins": (("openssl", "openssl"),),
 }
 
 

@@ -1,6 +1,7 @@
 //! The one clock of the process: wall time taken once, then only what has passed since, so that
 //! a step of the system's clock moves no timer.
 
+use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Milliseconds since 1970 that never go back while the process lives.
@@ -40,6 +41,18 @@ impl Clock {
             .checked_add(since)
             .unwrap_or_else(|| self.started + Duration::from_hours(365 * 24))
     }
+}
+
+/// Nanoseconds since this was first asked, to measure by.
+pub(crate) fn nanoseconds() -> u64 {
+    static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
+    u64::try_from(FIRST.elapsed().as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// What the system's clock says now, steps and all: people name a time to restore to by it.
+pub(crate) fn system_seconds() -> u32 {
+    let since = UNIX_EPOCH.elapsed().unwrap_or_default();
+    since.as_secs().try_into().unwrap_or(0)
 }
 
 fn millis(duration: Duration) -> u64 {

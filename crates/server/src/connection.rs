@@ -4,6 +4,8 @@
 //! [`Connection::in_batch`], which cannot wait. The task wakes for bytes, for room in a socket
 //! that was full, for its timers and for the end of the server, never for a message.
 
+mod standing;
+
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -12,26 +14,30 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use menzil_amqp::{
-    Action, AuthError, CloseReason, Inbound, OpenError, Outgoing, Sink as _, Violation,
+    Action, AuthError, CloseReason, Inbound, Outgoing, SessionConfig, Sink as _, Violation,
 };
 use menzil_model::{ConnectionId, Escaped, Name, text_of};
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use crate::Secret;
+use crate::access::Guard;
 use crate::driver::Node;
 use crate::driver::link::{Link, Protocol, Refused};
 use crate::driver::outbound::Outbound;
 use crate::entropy::entropy;
 use crate::executor::{Executor, Question};
 use crate::log;
+use crate::sasl::{self, Response};
+use crate::transport::Stream;
 use crate::wire::{self, Wire};
+
+pub(crate) use standing::Standing;
 
 /// One connection, from accept to the end of its socket.
 pub(crate) struct Connection {
     wire: Wire,
     inbound: Inbound,
     user: Name,
+    standing: Standing,
     /// Kept between batches for their memory.
     actions: Vec<Action>,
     /// What the protocol session waits for; it is not fed meanwhile.
@@ -58,17 +64,19 @@ impl Connection {
     pub(crate) fn new(
         node: &Arc<Node>,
         id: ConnectionId,
-        stream: TcpStream,
+        stream: Stream,
         peer: SocketAddr,
     ) -> Self {
         let (reader, socket) = stream.into_split();
         let now_ms = node.clock.now_ms();
         let outbound = Outbound::Amqp(menzil_amqp::Outbound::new(now_ms));
         let link = Link::new((id, peer, Protocol::Amqp), socket, outbound);
+        let config = sasl::session_config(node, &link);
         Self {
             wire: Wire::new(node, link, reader),
-            inbound: Inbound::new(Arc::clone(&node.session), id, now_ms),
+            inbound: Inbound::new(with_cluster_name(node, config), id, now_ms),
             user: Name::empty(),
+            standing: Standing::default(),
             actions: Vec::new(),
             question: None,
             end: None,
@@ -108,6 +116,16 @@ impl Connection {
                 self.answer(question).await;
                 continue;
             }
+            self.tell_of_alarms();
+            if self
+                .standing
+                .guard
+                .as_deref()
+                .is_some_and(Guard::has_unknown)
+            {
+                Box::pin(self.look_up()).await;
+                continue;
+            }
             if !self.actions.is_empty() && self.has_room() {
                 self.carry_out();
                 tokio::task::yield_now().await;
@@ -130,7 +148,7 @@ impl Connection {
                 () = timer.as_mut() => self.on_time(),
                 _ = stopping.wait_for(|stopping| *stopping), if !told_to_stop => {
                     told_to_stop = true;
-                    self.on_stop();
+                    self.close(STOP_TEXT);
                 }
             }
             if was_woken {
@@ -148,7 +166,10 @@ impl Connection {
             .outbound()
             .amqp()
             .and_then(|outbound| outbound.heartbeat_due());
-        let at_ms = [inbound, outbound].into_iter().flatten().min();
+        let at_ms = [inbound, outbound, self.standing.expires_at_ms]
+            .into_iter()
+            .flatten()
+            .min();
         self.wire
             .node
             .clock
@@ -183,16 +204,17 @@ impl Connection {
 
     fn take_in(&mut self, bytes: &[u8]) {
         self.hear_refusals();
+        if let Some(guard) = &mut self.standing.guard {
+            guard.trim(self.wire.node.clock.now_ms());
+        }
         self.receive(bytes);
         if !self.wire.count_assembling(self.inbound.assembling_bytes()) {
             self.end = Some(End::PeerGone("no memory for its message".to_owned()));
         }
-        if self.wire.node.why_blocked().is_some() {
-            self.tell_of_the_disk();
-        }
     }
 
     fn receive(&mut self, bytes: &[u8]) {
+        self.review_if_asked();
         let now_ms = self.wire.node.clock.now_ms();
         if !self.actions.is_empty() {
             // What was read before goes first.
@@ -209,7 +231,12 @@ impl Connection {
         for refused in self.wire.link.take_refusals() {
             match refused {
                 Refused::ClosedByClient(channel) => self.inbound.channel_closed(channel),
-                Refused::Channel(channel) => self.inbound.channel_refused(channel),
+                Refused::Channel(channel) => {
+                    if let Some(seat) = &mut self.standing.seat {
+                        seat.close_channel(channel);
+                    }
+                    self.inbound.channel_refused(channel);
+                }
                 Refused::Connection => {
                     self.is_closing = true;
                     self.inbound.connection_refused();
@@ -230,7 +257,11 @@ impl Connection {
             self.wire.link.broken.store(true, Ordering::Release);
         }
         let actions = std::mem::take(&mut self.actions);
+        let is_ending = self.is_closing || actions.iter().any(is_forced_end);
         self.in_batch(|_, executor| {
+            if is_ending {
+                executor.pass_alarms();
+            }
             for action in actions {
                 executor.action(action);
             }
@@ -242,7 +273,12 @@ impl Connection {
     fn in_batch(&mut self, work: impl FnOnce(&mut Inbound, &mut Executor<'_>)) {
         let node = Arc::clone(&self.wire.node);
         let link = Arc::clone(&self.wire.link);
-        let mut executor = Executor::new(&node, &link, std::mem::take(&mut self.wire.touched));
+        let mut executor = Executor::new(
+            &node,
+            &link,
+            &mut self.standing,
+            std::mem::take(&mut self.wire.touched),
+        );
         work(&mut self.inbound, &mut executor);
         let done = executor.finish();
         self.is_closing |= done.is_closing;
@@ -255,16 +291,28 @@ impl Connection {
         self.actions.extend(done.held);
         self.wire.touched = done.touched;
         node.flush(&mut self.wire.touched);
+        if let Some(violation) = done.violation {
+            self.inbound
+                .fail(node.clock.now_ms(), violation, &mut self.actions);
+            self.carry_out();
+        }
     }
 
     /// Somebody woke the task: the socket is full or broken, something was refused or failed,
     /// or reading may go on.
     fn look_around(&mut self) {
+        if self.wire.node.maintenance.closes_connections() {
+            self.close(crate::maintenance::CLOSE_TEXT);
+        }
         if self.wire.link.broken.load(Ordering::Acquire) {
             self.end = Some(End::PeerGone("writing to the socket failed".to_owned()));
             return;
         }
         self.hear_refusals();
+        if let Some(reason) = self.wire.link.take_closing() {
+            self.close(&reason);
+        }
+        self.review_if_asked();
         let failure = self
             .wire
             .link
@@ -276,75 +324,72 @@ impl Connection {
             self.inbound.fail(now_ms, violation, &mut self.actions);
             self.carry_out();
         }
-        self.tell_of_the_disk();
         self.wire.flush();
     }
 
     /// `connection.blocked` and `connection.unblocked`, to publishers that asked for it.
-    fn tell_of_the_disk(&mut self) {
-        let why = self.wire.node.why_blocked();
-        let blocked = why.filter(|_| self.wire.link.publisher.load(Ordering::Relaxed));
+    fn tell_of_alarms(&mut self) {
+        let blocked = self.wire.node.alarms.blocks(&self.wire.link);
         if blocked.is_some() == self.blocked_sent {
             return;
         }
         self.blocked_sent = blocked.is_some();
-        self.actions.push(Action::Send(match blocked {
+        let outgoing = match blocked {
             Some(why) => Outgoing::Blocked {
                 reason: Name::from(why),
             },
             None => Outgoing::Unblocked,
-        }));
-        self.carry_out();
+        };
+        // Ahead of what is held.
+        self.in_batch(|_, executor| executor.action(Action::Send(outgoing)));
     }
 
     fn on_time(&mut self) {
         let now_ms = self.wire.node.clock.now_ms();
+        if self
+            .standing
+            .expires_at_ms
+            .is_some_and(|at_ms| at_ms <= now_ms)
+        {
+            self.review();
+        }
         self.inbound.timeout(now_ms, &mut self.actions);
         self.wire.link.rest(now_ms);
         self.carry_out();
         self.wire.flush();
     }
 
-    fn on_stop(&mut self) {
+    fn close(&mut self, text: &str) {
         let now_ms = self.wire.node.clock.now_ms();
-        self.inbound.close(now_ms, STOP_TEXT, &mut self.actions);
+        self.inbound.close(now_ms, text, &mut self.actions);
         self.carry_out();
     }
 
     /// Answers the session, which then goes on with the input that it kept meanwhile.
     async fn answer(&mut self, question: Question) {
         match question {
-            Question::Login { user, password } => {
-                let Some(verdict) = self.check_login(&user, password).await else {
+            Question::Login(response) => {
+                let Some(verdict) = self.check_login(response).await else {
                     return;
                 };
                 let now_ms = self.wire.node.clock.now_ms();
                 self.inbound
                     .authenticated(now_ms, verdict, &mut self.actions);
             }
-            Question::Open { virtual_host } => {
-                let verdict = match self.wire.node.shards.get(&virtual_host) {
-                    Some(shard) => {
-                        self.wire.link.set_shard(Arc::clone(shard));
-                        Ok(())
-                    }
-                    None => Err(OpenError::NotFound),
-                };
-                let now_ms = self.wire.node.clock.now_ms();
-                self.inbound.opened(now_ms, verdict, &mut self.actions);
+            Question::Open { .. } if self.wire.node.maintenance.is_draining() => {
+                self.close(crate::maintenance::CLOSE_TEXT);
             }
+            Question::Open { virtual_host } => Box::pin(self.open(&virtual_host)).await,
         }
         self.receive(&[]);
     }
 
     /// `None` where the connection ended meanwhile, such as for taking too long.
-    async fn check_login(
-        &mut self,
-        user: &[u8],
-        password: Secret,
-    ) -> Option<Result<Name, AuthError>> {
-        let users = Arc::clone(&self.wire.node.users);
-        let mut login = pin!(users.login(user, password, self.wire.link.peer.ip()));
+    async fn check_login(&mut self, response: Response) -> Option<Result<Name, AuthError>> {
+        let node = Arc::clone(&self.wire.node);
+        let link = Arc::clone(&self.wire.link);
+        let user = &response.user(&node, &link);
+        let mut login = Box::pin(response.check(&node, &link));
         let verdict = loop {
             tokio::select! {
                 verdict = login.as_mut() => break verdict,
@@ -367,13 +412,18 @@ impl Connection {
             );
         }
         Some(match verdict {
-            Ok(()) => Ok(self.user.clone()),
+            Ok(identity) => {
+                self.user = identity.name.clone();
+                self.wire.link.set_identity(identity);
+                Ok(self.user.clone())
+            }
             Err(refused) => Err(refused.into()),
         })
     }
 
     /// The connection is over: what it held goes back, if the shard does not know yet.
     fn leave(&mut self) {
+        self.standing.seat = None;
         self.wire.count_assembling(0);
         let Some(command) = self.inbound.disconnected() else {
             return;
@@ -440,10 +490,30 @@ impl From<crate::LoginRefused> for AuthError {
         match refused {
             crate::LoginRefused::Credentials
             | crate::LoginRefused::Busy
+            | crate::LoginRefused::Unproved(_)
+            | crate::LoginRefused::Unreachable
+            | crate::LoginRefused::Guessing
             | crate::LoginRefused::MqttOnly => Self::Refused,
             crate::LoginRefused::NotLoopback => Self::NotLocal,
         }
     }
+}
+
+/// Whether the server ends the connection by it.
+fn is_forced_end(action: &Action) -> bool {
+    matches!(action, Action::Send(Outgoing::ConnectionException { .. }))
+        || matches!(action, Action::Close { reason } if !matches!(reason, CloseReason::Closed))
+}
+
+/// With the name that the cluster has now.
+fn with_cluster_name(node: &Node, mut config: Arc<SessionConfig>) -> Arc<SessionConfig> {
+    let catalog = node.catalog.read();
+    if config.cluster_name != catalog.cluster_name() {
+        catalog
+            .cluster_name()
+            .clone_into(&mut Arc::make_mut(&mut config).cluster_name);
+    }
+    config
 }
 
 /// What a client did wrong, in the words that it was told.

@@ -1,53 +1,31 @@
-//! What a running server is asked over the Unix socket in its data folder.
-//!
-//! ```text
-//! question := word [ " " rest ] "\n" [ content ]      content has as many bytes of JSON as rest says
-//! answer   := one line of JSON; { "error": text } where it was refused
-//! ```
-//! Only the owner of the folder may connect.
+//! What Menzil's own commands ask a running server, at `/api/control`.
 
 use std::sync::Arc;
 
-use menzil_core::{Object, PolicyReach, Refusal, SettingOrigin, SettingValue};
+use menzil_core::{Object, PolicyReach, SettingOrigin, SettingValue};
 use menzil_model::fact::PolicyDefinition;
-use menzil_model::{Escaped, Name, Table, Value as Field, text_of};
+use menzil_model::{Escaped, Name, text_of};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::definitions::{self, PolicyParts};
 use crate::driver::Node;
-use crate::driver::shard_driver::{ShardDriver, Touched};
+use crate::driver::shard_driver::ShardDriver;
 use crate::explain::{self, Question};
-use crate::{delays, log, stats};
+use crate::{delays, policies, stats};
 
 /// The most bytes of a question's content.
 pub(crate) const CONTENT_BYTES_MAX: usize = 256 << 20;
 
-/// The words that have content.
-const WITH_CONTENT: [&str; 8] = [
-    "queue",
-    "explain",
-    "set-policy",
-    "clear-policy",
-    "effective",
-    "import",
-    "delays",
-    "cancel-delays",
-];
-
-/// How many bytes of content follow a question: the first word of its rest.
-pub(crate) fn length_of(word: &str, rest: &str) -> usize {
-    if WITH_CONTENT.contains(&word) {
-        let length = rest.split(' ').next().unwrap_or_default();
-        length.parse().unwrap_or(0)
-    } else {
-        0
-    }
-}
-
 /// Answers a question. It may wait for the disk: not for tasks.
-pub(crate) fn answer(node: &Node, word: &str, rest: &str, content: &[u8]) -> Value {
-    let done = match word {
+pub(crate) fn answer(
+    node: &Node,
+    by: &Name,
+    word: &str,
+    vhost: Option<&str>,
+    content: &[u8],
+) -> Result<Value, String> {
+    match word {
         "stats" => Ok(stats::all(node)),
         "queue" => read(content).and_then(|asked| queue(node, &asked)),
         "explain" => read(content).and_then(|asked| explained(node, &asked)),
@@ -55,15 +33,14 @@ pub(crate) fn answer(node: &Node, word: &str, rest: &str, content: &[u8]) -> Val
         "set-policy" => read(content).and_then(|asked| set_policy(node, &asked)),
         "clear-policy" => read(content).and_then(|asked| clear_policy(node, &asked)),
         "effective" => read(content).and_then(|asked| effective(node, &asked)),
-        "import" => import(node, rest, content),
+        "import" => import(node, by, vhost, content),
         "delays" => read(content).and_then(|asked| delays::list(node, &asked)),
         "cancel-delays" => read(content).and_then(|asked| delays::cancel(node, &asked)),
         _ => Err(format!(
             "ask for stats, queue, explain, policies, set-policy, clear-policy, effective, import, \
              delays or cancel-delays, not {word:?}"
         )),
-    };
-    done.unwrap_or_else(|error| json!({ "error": error }))
+    }
 }
 
 fn read<'a, T: Deserialize<'a>>(content: &'a [u8]) -> Result<T, String> {
@@ -75,16 +52,11 @@ fn explained(node: &Node, asked: &Question) -> Result<Value, String> {
     serde_json::to_value(answer).map_err(|error| error.to_string())
 }
 
-/// Behind the length may stand the virtual host of what names none.
-fn import(node: &Node, rest: &str, content: &[u8]) -> Result<Value, String> {
-    let vhost = rest.split_once(' ').map(|(_, vhost)| vhost);
+/// `vhost` is that of what names none.
+fn import(node: &Node, by: &Name, vhost: Option<&str>, content: &[u8]) -> Result<Value, String> {
     let parsed = definitions::parse(content, vhost).map_err(|error| error.to_string())?;
-    let imported = definitions::import(node, parsed).map_err(|error| error.to_string())?;
-    Ok(json!({
-        "new": imported.new,
-        "kept": imported.kept,
-        "passed_over": imported.passed_over,
-    }))
+    let imported = definitions::import(node, by, parsed, &mut |_, _| ());
+    Ok(json!(imported.map_err(|error| error.to_string())?))
 }
 
 /// The virtual host of who names none.
@@ -127,8 +99,10 @@ struct EffectiveOf {
     exchange: Option<String>,
 }
 
-pub(crate) fn shard<'a>(node: &'a Node, vhost: &str) -> Result<&'a Arc<ShardDriver>, String> {
-    definitions::find(&node.shards, vhost).ok_or_else(|| definitions::unknown(vhost))
+pub(crate) fn shard(node: &Node, vhost: &str) -> Result<Arc<ShardDriver>, String> {
+    node.shards
+        .get(vhost.as_bytes())
+        .ok_or_else(|| definitions::unknown(vhost))
 }
 
 /// One queue in numbers.
@@ -146,49 +120,19 @@ fn absent(kind: &str, name: &str, vhost: &str) -> String {
 
 fn set_policy(node: &Node, asked: &SetPolicy) -> Result<Value, String> {
     let shard = shard(node, &asked.vhost)?;
-    let policy = definitions::policy_of(&asked.name, asked.operator, &asked.parts);
-    let policy = policy.map_err(|mistakes| {
-        let plain: Vec<String> = mistakes.into_iter().map(|mistake| mistake.plain).collect();
-        plain.join("; ")
-    })?;
-    let mut set = of_policy(&asked.vhost, &policy);
+    let policy = policies::set(node, &shard, (&asked.name, asked.operator), &asked.parts)?;
+    let mut set = of_policy(&shard.name, &policy);
     let reach = PolicyReach::of(&policy);
     if let Some(fields) = set.as_object_mut() {
         fields.insert("exchanges".to_owned(), json!(reach.exchanges));
         fields.insert("queues".to_owned(), json!(reach.queues));
     }
-    let mut touched = Touched::new();
-    let done = shard.batch(node).set_policy(policy, &mut touched);
-    node.flush(&mut touched);
-    done.map_err(|refusal| plain(&refusal, &asked.vhost))?;
-    definitions::finish(node, shard);
-    log::info(
-        "policy set",
-        &[
-            ("virtual_host", &asked.vhost),
-            ("name", &asked.name),
-            ("operator", &asked.operator),
-        ],
-    );
     Ok(json!({ "set": set }))
-}
-
-/// A refusal without the code that it has for clients.
-fn plain(refusal: &Refusal, vhost: &str) -> String {
-    let text = definitions::text_of(refusal, vhost);
-    let without_code = text.split_once(" - ").map(|(_, text)| text.to_owned());
-    without_code.unwrap_or(text)
 }
 
 fn clear_policy(node: &Node, asked: &ClearPolicy) -> Result<Value, String> {
     let shard = shard(node, &asked.vhost)?;
-    let name = Name::cut(asked.name.as_bytes());
-    let mut touched = Touched::new();
-    let was_there = shard
-        .batch(node)
-        .clear_policy(&name, asked.operator, &mut touched);
-    node.flush(&mut touched);
-    if !was_there {
+    if !policies::clear(node, &shard, (&asked.name, asked.operator)) {
         return Err(format!(
             "there is no {} {:?} in virtual host {:?}",
             kind(asked.operator),
@@ -196,15 +140,6 @@ fn clear_policy(node: &Node, asked: &ClearPolicy) -> Result<Value, String> {
             asked.vhost
         ));
     }
-    definitions::finish(node, shard);
-    log::info(
-        "policy cleared",
-        &[
-            ("virtual_host", &asked.vhost),
-            ("name", &asked.name),
-            ("operator", &asked.operator),
-        ],
-    );
     Ok(json!({ "cleared": asked.name }))
 }
 
@@ -217,42 +152,19 @@ fn kind(is_operator: bool) -> &'static str {
 }
 
 fn policies(node: &Node) -> Value {
-    let mut shards: Vec<_> = node.shards.values().collect();
-    shards.sort_by(|a, b| a.name.cmp(&b.name));
-    let all = shards.into_iter().flat_map(|shard| {
-        let vhost = text_of(shard.name.as_bytes());
+    let all = node.shards.all().flat_map(|shard| {
         let policies = shard.policies().into_iter();
-        policies.map(move |policy| of_policy(&vhost, &policy))
+        policies.map(move |policy| of_policy(&shard.name, &policy))
     });
     json!({ "policies": all.collect::<Vec<_>>() })
 }
 
-fn of_policy(vhost: &str, policy: &PolicyDefinition) -> Value {
-    json!({
-        "vhost": vhost,
-        "name": text_of(policy.name.as_bytes()),
-        "operator": policy.is_operator,
-        "pattern": text_of(&policy.pattern),
-        "apply-to": policy.apply_to.name(),
-        "priority": policy.priority,
-        "definition": of_definition(&policy.definition),
-    })
-}
-
-/// Texts, whole numbers and flags are all that a policy has.
-fn of_definition(definition: &Table) -> Value {
-    let fields = definition.fields().map(|(key, value)| {
-        let key = text_of(key);
-        let number = value.as_integer().and_then(|n| i64::try_from(n).ok());
-        let value = match (value, number) {
-            (_, Some(number)) => json!(number),
-            (Field::LongString(text), None) => json!(text_of(text)),
-            (Field::Bool(flag), None) => json!(flag),
-            (_, None) => Value::Null,
-        };
-        (key, value)
-    });
-    Value::Object(fields.collect())
+fn of_policy(vhost: &Name, policy: &PolicyDefinition) -> Value {
+    let mut shown = policies::json(vhost, policy);
+    if let Some(fields) = shown.as_object_mut() {
+        fields.insert("operator".to_owned(), policy.is_operator.into());
+    }
+    shown
 }
 
 fn effective(node: &Node, asked: &EffectiveOf) -> Result<Value, String> {

@@ -13,24 +13,30 @@ pub(crate) mod outbound;
 mod outlet;
 pub(crate) mod recovery;
 pub(crate) mod shard_driver;
+pub(crate) mod shards;
 pub(crate) mod timer;
 
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use menzil_core::{Command, Log};
 use menzil_journal::{Journal, OsDisk, Space};
 use menzil_model::fact::PublishedRef;
-use menzil_model::{Class, ConnectionId, Fact, Map, Name, ShardId};
+use menzil_model::{Class, ConnectionId, Fact, ShardId};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
 
+use crate::alarms::{Alarm, Alarms};
+use crate::backends::Backends;
 use crate::clock::Clock;
 use crate::config::Settings;
+use crate::events::Events;
 use crate::log;
+use crate::metrics::Metrics;
+use crate::tls::Tls;
 use crate::users::Users;
 use fetcher::Fetches;
 use link::Link;
@@ -55,10 +61,17 @@ pub const EXIT_STORAGE: i32 = 70;
 /// Everything that the tasks and threads of a server share.
 pub(crate) struct Node {
     pub(crate) settings: Settings,
+    pub(crate) tls: Tls,
+    pub(crate) backends: Backends,
     pub(crate) clock: Clock,
+    pub(crate) maintenance: crate::maintenance::Maintenance,
     pub(crate) users: Arc<Users>,
+    pub(crate) catalog: Arc<crate::catalog::Store>,
+    pub(crate) logins: crate::access::Logins,
+    pub(crate) rehashes: crate::access::Rehashes,
+    pub(crate) seats: crate::access::Seats,
     pub(crate) journal: Journal<OsDisk>,
-    pub(crate) shards: Map<Name, Arc<ShardDriver>>,
+    pub(crate) shards: shards::Shards,
     pub(crate) fetches: Fetches,
     pub(crate) session: Arc<menzil_amqp::SessionConfig>,
     pub(crate) links: Mutex<HashMap<ConnectionId, Arc<Link>>>,
@@ -78,10 +91,13 @@ pub(crate) struct Node {
     /// Notified after each commit.
     pub(crate) committed: Mutex<()>,
     pub(crate) commits: Condvar,
-    /// The disk has no room for more messages.
-    pub(crate) disk_full: AtomicBool,
-    /// The disk has not answered for a while.
-    pub(crate) disk_stalled: AtomicBool,
+    pub(crate) alarms: Alarms,
+    pub(crate) events: Events,
+    pub(crate) metrics: Metrics,
+    pub(crate) history: crate::history::History,
+    /// Listeners, by the names that RabbitMQ has for their protocols.
+    pub(crate) listening: Mutex<Vec<(&'static str, std::net::SocketAddr)>>,
+    pub(crate) http_sessions: crate::http::Sessions,
     /// True once the server stops.
     pub(crate) stopping: watch::Sender<bool>,
 }
@@ -146,8 +162,18 @@ impl Node {
 
     /// Waits until the index is on disk. Not for tasks.
     pub(crate) fn wait_committed(&self, shard: &ShardDriver, index: u64) {
+        self.wait_for(&shard.marks, index);
+    }
+
+    /// The same, for all that was appended to a shard so far.
+    pub(crate) fn wait_appended(&self, shard: ShardId) {
+        let marks = self.journal.marks(shard);
+        self.wait_for(&marks, marks.appended());
+    }
+
+    fn wait_for(&self, marks: &menzil_journal::Marks, index: u64) {
         let mut committed = self.committed.lock();
-        while shard.marks.committed() < index {
+        while marks.committed() < index {
             self.commits.wait_for(&mut committed, LOOK_EVERY);
         }
     }
@@ -203,17 +229,11 @@ impl Node {
 
     /// Why publishers are not read, as `connection.blocked` says it.
     pub(crate) fn why_blocked(&self) -> Option<&'static str> {
-        if self.is_disk_full() {
-            Some("low on disk")
-        } else if self.disk_stalled.load(Ordering::Acquire) {
-            Some("the disk does not answer")
-        } else {
-            None
-        }
+        self.alarms.reason()
     }
 
     pub(crate) fn is_disk_full(&self) -> bool {
-        self.disk_full.load(Ordering::Acquire)
+        self.alarms.is_raised(Alarm::DiskFull)
     }
 }
 
@@ -223,6 +243,8 @@ pub(crate) struct ShardLog<'a> {
     journal: &'a Journal<OsDisk>,
     shard: ShardId,
     batch: RefCell<Option<menzil_journal::Batch<'a>>>,
+    /// The last index of this batch that somebody may wait for; 0 is none.
+    awaited: u64,
 }
 
 impl<'a> ShardLog<'a> {
@@ -231,6 +253,7 @@ impl<'a> ShardLog<'a> {
             journal,
             shard,
             batch: RefCell::new(None),
+            awaited: 0,
         }
     }
 
@@ -249,6 +272,7 @@ impl Log for ShardLog<'_> {
         let shard = self.shard;
         let encode = |bytes: &mut Vec<u8>| fact.encode(bytes);
         let position = self.batch().append(shard, fact.class(), references, encode);
+        self.awaited = position.index;
         position.index
     }
 
@@ -258,6 +282,7 @@ impl Log for ShardLog<'_> {
         let position = self
             .batch()
             .append(shard, Class::Message, references, encode);
+        self.awaited = position.index;
         position.index
     }
 

@@ -13,8 +13,10 @@ use crate::config::Address;
 use crate::connection;
 use crate::driver::Node;
 use crate::driver::link::Protocol;
+use crate::http;
 use crate::log;
 use crate::mqtt;
+use crate::transport::{Entrance, Stream};
 
 /// What is spoken where a listener listens.
 #[derive(Clone)]
@@ -23,6 +25,21 @@ pub(crate) enum Speaks {
     Amqp,
     /// MQTT, over TCP or over WebSocket.
     Mqtt(Arc<mqtt::Service>, Protocol),
+    /// HTTP, and maybe MQTT over WebSocket at `/mqtt`.
+    Http(http::Service, Option<Arc<mqtt::Service>>),
+}
+
+impl Speaks {
+    /// As in RabbitMQ's list of listeners.
+    pub(crate) fn name(&self, is_tls: bool) -> &'static str {
+        let (plain, secured) = match self {
+            Self::Amqp => ("amqp", "amqp/ssl"),
+            Self::Mqtt(_, Protocol::MqttWs) => ("http/web-mqtt", "https/web-mqtt"),
+            Self::Mqtt(..) => ("mqtt", "mqtt/ssl"),
+            Self::Http(..) => ("http", "https"),
+        };
+        if is_tls { secured } else { plain }
+    }
 }
 
 /// Binds the address of that setting, where it has one; the error names what to do.
@@ -36,6 +53,8 @@ pub(crate) async fn bind(setting: &str, address: &Address) -> Result<Option<TcpL
     };
     let means = if setting.contains('.') {
         format!("address in [{setting}]")
+    } else if setting.ends_with("_tls") || setting.ends_with("_wss") {
+        format!("--set {setting}=ADDR")
     } else {
         let (flag, variable) = (setting.replace('_', "-"), setting.to_ascii_uppercase());
         format!("--{flag} ADDR or MENZIL_{variable}")
@@ -57,7 +76,12 @@ pub(crate) async fn bind(setting: &str, address: &Address) -> Result<Option<TcpL
 }
 
 /// Accepts until the server stops.
-pub(crate) async fn accept_loop(node: Arc<Node>, listener: TcpListener, speaks: Speaks) {
+pub(crate) async fn accept_loop(
+    node: Arc<Node>,
+    listener: TcpListener,
+    entrance: Option<Arc<Entrance>>,
+    speaks: Speaks,
+) {
     let mut stopping = node.stopping.subscribe();
     loop {
         let accepted = tokio::select! {
@@ -65,7 +89,7 @@ pub(crate) async fn accept_loop(node: Arc<Node>, listener: TcpListener, speaks: 
             _ = stopping.wait_for(|stopping| *stopping) => return,
         };
         match accepted {
-            Ok((stream, peer)) => admit(&node, &speaks, stream, peer),
+            Ok((stream, peer)) => admit(&node, entrance.as_ref(), &speaks, stream, peer),
             Err(error) => {
                 // Mostly the process has too many files open: connections wait in the
                 // kernel's list meanwhile. One that was reset before it was accepted is normal.
@@ -78,19 +102,13 @@ pub(crate) async fn accept_loop(node: Arc<Node>, listener: TcpListener, speaks: 
     }
 }
 
-fn admit(node: &Arc<Node>, speaks: &Speaks, stream: TcpStream, peer: SocketAddr) {
-    let number = node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1;
-    if let Some(most) = limit_reached(node, speaks) {
-        let refused = node.connections_refused.fetch_add(1, Ordering::Relaxed);
-        if refused.is_multiple_of(LOG_EVERY) {
-            log::warn(
-                "connection refused: there are as many as connections_max allows; raise it, or \
-                 see who opens so many",
-                &[("peer", &peer), ("connections_max", &most)],
-            );
-        }
-        return;
-    }
+fn admit(
+    node: &Arc<Node>,
+    entrance: Option<&Arc<Entrance>>,
+    speaks: &Speaks,
+    stream: TcpStream,
+    peer: SocketAddr,
+) {
     // Frames are written as batches already; waiting for more would only delay them.
     if let Err(error) = stream.set_nodelay(true) {
         log::debug(
@@ -99,23 +117,93 @@ fn admit(node: &Arc<Node>, speaks: &Speaks, stream: TcpStream, peer: SocketAddr)
         );
         return;
     }
-    let id = ConnectionId(number);
+    let Some(entrance) = entrance.cloned() else {
+        return begin(node, speaks, Stream::Plain(stream), peer);
+    };
+    // A task of its own, so that the connection's has no room for a handshake.
+    let (node, speaks) = (Arc::clone(node), speaks.clone());
+    tokio::spawn(async move {
+        if let Some((stream, client)) = entrance.pass(&node, stream, peer).await {
+            begin(&node, &speaks, stream, client);
+        }
+    });
+}
+
+fn begin(node: &Arc<Node>, speaks: &Speaks, stream: Stream, peer: SocketAddr) {
     match speaks {
         Speaks::Amqp => {
-            let connection = connection::Connection::new(node, id, stream, peer);
-            tokio::spawn(connection.run());
+            if let Some(id) = number(node, None, peer) {
+                tokio::spawn(connection::Connection::new(node, id, stream, peer).run());
+            }
         }
         Speaks::Mqtt(service, protocol) => {
-            let id = (id, *protocol);
-            let connection = mqtt::Connection::new(node, service, id, stream, peer);
-            tokio::spawn(connection.run());
+            if let Some(id) = number(node, Some(service), peer) {
+                let connection =
+                    mqtt::Connection::new(node, service, (id, *protocol), stream, peer);
+                tokio::spawn(connection.run());
+            }
+        }
+        Speaks::Http(service, mqtt) => {
+            tokio::spawn(serve_http(
+                Arc::clone(node),
+                service.clone(),
+                mqtt.clone(),
+                stream,
+                peer,
+            ));
         }
     }
 }
 
+/// Requests do not count against `connections_max`: a node that is full can still be managed.
+async fn serve_http(
+    node: Arc<Node>,
+    service: http::Service,
+    mqtt: Option<Arc<mqtt::Service>>,
+    mut stream: Stream,
+    peer: SocketAddr,
+) {
+    let Some(_seat) = service.seat() else {
+        node.connections_accepted.fetch_add(1, Ordering::Relaxed);
+        node.connections_refused.fetch_add(1, Ordering::Relaxed);
+        return;
+    };
+    let Some(mut first) = http::opening(&node, &mut stream).await else {
+        return;
+    };
+    let Some(mqtt) = mqtt.filter(|_| http::is_mqtt(&first)) else {
+        return service
+            .serve(&node, stream, http::Peer::Tcp(peer), first)
+            .await;
+    };
+    if let Some(id) = number(&node, Some(&mqtt), peer) {
+        let mut connection =
+            mqtt::Connection::new(&node, &mqtt, (id, Protocol::MqttWs), stream, peer);
+        connection.take_in(&mut first);
+        tokio::spawn(connection.run());
+    }
+}
+
+/// Counts a connection. `None` where it is one too many.
+fn number(node: &Node, service: Option<&mqtt::Service>, peer: SocketAddr) -> Option<ConnectionId> {
+    let number = node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1;
+    if let Some(most) = limit_reached(node, service) {
+        let refused = node.connections_refused.fetch_add(1, Ordering::Relaxed);
+        if refused.is_multiple_of(LOG_EVERY) {
+            log::warn(
+                "connection refused: there are as many as connections_max allows; raise it, or \
+                 see who opens so many",
+                &[("peer", &peer), ("connections_max", &most)],
+            );
+        }
+        return None;
+    }
+    Some(ConnectionId(number))
+}
+
 /// The node's or the listener's `connections_max`, where there are so many.
-fn limit_reached(node: &Node, speaks: &Speaks) -> Option<usize> {
-    if let Speaks::Mqtt(service, _) = speaks
+fn limit_reached(node: &Node, service: Option<&mqtt::Service>) -> Option<usize> {
+    if let Some(service) = service
         && service.open.load(Ordering::Relaxed) >= service.connections_max
     {
         return Some(service.connections_max);

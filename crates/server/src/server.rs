@@ -5,29 +5,36 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
 use menzil_amqp::SessionConfig;
 use menzil_core::ShardSettings;
-use menzil_journal::{Journal, OpenError, Options, OsDisk, Space};
-use menzil_model::{Map, Name};
+use menzil_journal::{Journal, OpenError, Options, OsDisk};
+use menzil_model::Name;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use crate::alarms::{self, Alarms};
+use crate::backends::Backends;
 use crate::clock::Clock;
 use crate::config::{Anonymous, Settings, Sources};
 use crate::driver::recovery::Recovery;
 use crate::driver::shard_driver::ShardDriver;
-use crate::driver::{Node, checkpointer, commit_loop, fetcher, stop_node, timer};
+use crate::driver::shards::Shards;
+use crate::driver::{Node, checkpointer, commit_loop, fetcher, shards, stop_node};
+use crate::events::{self, Events};
 use crate::listeners::Listeners;
+use crate::metrics::Metrics;
 use crate::reload::reload;
 use crate::scratch::ScratchFile;
+use crate::systemd::notify;
+use crate::tls::{self, Tls};
 use crate::users::{Users, is_loopback};
-use crate::{definitions, log, mqtt, stats};
+use crate::{access, definitions, log, mqtt, sasl};
 
 /// A body over this size is journaled in parts of it.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -73,9 +80,10 @@ impl Server {
     /// before [`Server::run`]; a port that is taken leaves no half-made folder.
     pub fn start(settings: Settings) -> Result<Self, StartError> {
         let clock = Clock::start();
-        let definitions = definitions::at_start::read(&settings, || shard_settings(&settings))
-            .map_err(StartError)?;
         let users = Users::new(&settings).map_err(StartError)?;
+        let backends = Backends::new(&settings).map_err(StartError)?;
+        let tls = Tls::new(&settings).map_err(StartError)?;
+        let mut definitions = definitions::at_start::read(&settings, &users).map_err(StartError)?;
         raise_file_limit(settings.connections_max);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
@@ -89,10 +97,22 @@ impl Server {
         let mut recovery = Recovery::new(shard_settings(&settings));
         let journal = open_journal(&settings, &mut recovery)?;
         let (stopping, _) = watch::channel(false);
-        let shards = start_shards(&settings, &clock, &journal, recovery, definitions.as_ref())?;
+        users.catalog.recovered(recovery.catalog.clone());
+        let shards = start_shards(
+            (&settings, &users),
+            &clock,
+            &journal,
+            recovery,
+            definitions.as_mut(),
+        )?;
         let node = Arc::new(Node {
             session: Arc::new(session_config(&settings)),
             clock,
+            maintenance: crate::maintenance::Maintenance::default(),
+            catalog: Arc::clone(&users.catalog),
+            logins: access::Logins::default(),
+            rehashes: access::Rehashes::default(),
+            seats: access::Seats::default(),
             users: Arc::new(users),
             journal,
             shards,
@@ -108,11 +128,18 @@ impl Server {
             publisher_waits: tokio::sync::Notify::new(),
             committed: parking_lot::Mutex::new(()),
             commits: parking_lot::Condvar::new(),
-            disk_full: AtomicBool::new(false),
-            disk_stalled: AtomicBool::new(false),
+            alarms: Alarms::new(&settings),
+            events: Events::new(&settings, clock),
+            metrics: Metrics::default(),
+            history: crate::history::History::default(),
+            listening: parking_lot::Mutex::default(),
+            http_sessions: crate::http::Sessions::default(),
+            backends,
+            tls,
             stopping,
             settings,
         });
+        alarms::watermarks::look(&node);
         let watched = Arc::downgrade(&node);
         node.journal.on_room(move || {
             if let Some(node) = watched.upgrade() {
@@ -122,18 +149,14 @@ impl Server {
         let threads = Threads::start(&node)
             .map_err(|error| StartError(format!("cannot start threads: {error}")))?;
         // New virtual hosts are there once their first facts are on disk.
-        for shard in node.shards.values() {
-            node.wait_committed(shard, node.journal.appended(shard.id));
+        for shard in node.shards.all() {
+            node.wait_committed(&shard, node.journal.appended(shard.id));
         }
-        if let Some(parsed) = definitions
-            && let Err(error) = definitions::carry_out(&node, parsed)
-        {
+        if let Err(error) = definitions::at_start::carry_out(&node, definitions) {
             threads.stop(&node);
-            return Err(StartError(definitions::at_start::told(
-                &node.settings,
-                &error,
-            )));
+            return Err(StartError(error));
         }
+        warn_about_users(&node);
         Ok(Self {
             node,
             runtime,
@@ -153,22 +176,30 @@ impl Server {
         } = self;
         let socket = runtime.block_on(async {
             let mut stop = Signals::new()?;
-            let statistics = stats::Socket::bind(&node.settings.data_dir);
+            let statistics = crate::http::Socket::bind(&node.settings.data_dir);
             let mut tasks = background_tasks(&node);
-            let path = statistics.as_ref().map(stats::Socket::path);
+            tasks.push(tokio::spawn(tls::watch(Arc::clone(&node))));
+            tasks.push(tokio::spawn(crate::history::sample_loop(Arc::clone(&node))));
+            let api = crate::http::router(&node);
+            let path = statistics.as_ref().map(crate::http::Socket::path);
             if let Some(statistics) = statistics {
-                tasks.push(tokio::spawn(statistics.serve(Arc::clone(&node))));
+                tasks.push(tokio::spawn(
+                    statistics.serve(Arc::clone(&node), api.clone()),
+                ));
             }
             let listening = Ready {
                 listeners: listeners
                     .each()
+                    .filter(|(name, address, _)| address.is_some() || !node.settings.is_tls(name))
                     .map(|(name, address, _)| (name.to_owned(), address))
                     .collect(),
                 data_dir: node.settings.data_dir.clone(),
             };
-            let services = listeners.serve(&node, &mut tasks);
+            let services = listeners.serve(&node, &api, &mut tasks);
             ready(&listening);
+            notify("READY=1");
             let signal = stop.next(|| reload(&node, &services, sources)).await;
+            notify("STOPPING=1");
             log::info("stopping", &[("signal", &signal)]);
             tokio::select! {
                 () = stop_serving(&node, tasks) => {}
@@ -195,22 +226,33 @@ impl Server {
     }
 }
 
-/// Says what the settings make of who can log in from where.
-fn warn_about(settings: &Settings, listeners: &Listeners) {
-    let has_file = !settings.mqtt_password_file.as_os_str().is_empty();
-    if !settings.guest && settings.users.is_empty() && !has_file {
+fn warn_about_users(node: &Node) {
+    if node.settings.auth_backends == ["internal"]
+        && node.users.look(|all| all.accounts().next().is_none())
+    {
         log::warn(
             "nobody can log in: guest is false and there are no users; `menzil hash-password` \
              makes an entry for the settings file",
             &[],
         );
     }
+}
+
+/// Says what the settings make of who can log in from where.
+fn warn_about(settings: &Settings, listeners: &Listeners) {
     for (listener, address, of_mqtt) in listeners.each() {
         let Some(address) = address.filter(|address| !is_loopback(address.ip())) else {
             continue;
         };
         let fields: &[log::Field<'_>] = &[("listener", &listener), ("address", &address)];
-        log::warn(exposed(settings), fields);
+        if !settings.is_tls(listener) {
+            log::warn(exposed(settings), fields);
+        } else if settings.guest && !settings.loopback_users.iter().any(|user| user == "guest") {
+            log::warn(
+                "guest may log in from anywhere, for loopback_users does not name it",
+                fields,
+            );
+        }
         if of_mqtt.is_some_and(|own| own.mqtt_anonymous == Anonymous::Always) {
             log::warn(
                 "MQTT clients of other machines need no user name, for mqtt_anonymous is \"always\"",
@@ -293,6 +335,8 @@ fn shard_settings(settings: &Settings) -> ShardSettings {
         index_page_entries: settings.index_page_entries,
         index_bytes_max: settings.index_bytes_max.0,
         scratch: Some(Arc::new(ScratchFile::new(settings.data_dir.clone()))),
+        event_virtual_host: events::virtual_host(settings),
+        nanoseconds: Some(crate::clock::nanoseconds),
         credit_bytes: settings.delivery_credit_bytes.0,
         transaction_bytes_max: settings.tx_bytes_max.0,
         dead_letter_counts_client_headers: settings.dead_letter_counts_client_headers,
@@ -305,6 +349,7 @@ fn shard_settings(settings: &Settings) -> ShardSettings {
 fn session_config(settings: &Settings) -> SessionConfig {
     SessionConfig {
         product: settings.product.clone(),
+        mechanisms: sasl::offered(settings, false),
         channel_max: settings.channel_max,
         frame_bytes_max: settings.frame_max.as_u32(),
         heartbeat_seconds: settings.heartbeat_seconds,
@@ -326,6 +371,7 @@ fn journal_options(settings: &Settings) -> Options {
         checkpoint_reserve_bytes: (settings.segment_bytes.0 / 8).min(1 << 20),
         log_reserve_bytes: (settings.segment_bytes.0 / 8).min(8 << 20),
         evacuation_reserve_bytes: (settings.segment_bytes.0 / 8).min(8 << 20),
+        clock: crate::clock::system_seconds,
         ..Options::default()
     }
 }
@@ -339,6 +385,11 @@ fn open_journal(
     let path = &settings.data_dir;
     let error =
         |what: &dyn fmt::Display| StartError(format!("data folder {}: {what}", path.display()));
+    if path.join(menzil_journal::backup::MANIFEST).exists() {
+        return Err(error(
+            &"it is a backup, or a restore that was cut off: `menzil restore` makes a data folder",
+        ));
+    }
     if let Some(foreign) = foreign_file(path) {
         return Err(error(&format_args!(
             "it holds {foreign:?} and no journal: set data_dir to an empty folder, or a new one"
@@ -393,12 +444,12 @@ pub fn format_advice(data_dir: &Path, error: &OpenError) -> Option<String> {
 
 /// Completes the recovered shards and says what was recovered.
 fn start_shards(
-    settings: &Settings,
+    (settings, users): (&Settings, &Users),
     clock: &Clock,
     journal: &Journal<OsDisk>,
-    recovery: Recovery,
-    definitions: Option<&definitions::Parsed>,
-) -> Result<Map<Name, Arc<ShardDriver>>, StartError> {
+    mut recovery: Recovery,
+    definitions: Option<&mut definitions::Parsed>,
+) -> Result<Shards, StartError> {
     let mut configured = Vec::new();
     for name in &settings.virtual_hosts {
         let name = Name::new(name.as_bytes())
@@ -406,12 +457,10 @@ fn start_shards(
         configured.push(name);
     }
     let quarantined = recovery.quarantined();
-    let mut shards = Map::default();
+    let mut shards = Vec::new();
     let recovered = recovery.finish(&configured);
     if let Some(parsed) = definitions {
-        let of_shards = || shard_settings(settings);
-        definitions::at_start::check_recovered(settings, parsed, &recovered, of_shards)
-            .map_err(StartError)?;
+        definitions::at_start::check(settings, users, parsed, &recovered).map_err(StartError)?;
     }
     let took_ms = clock.uptime_ms();
     for one in &recovered {
@@ -459,7 +508,8 @@ fn start_shards(
             ],
         );
         let driver = ShardDriver::new(one.id, one.name.clone(), one.shard, journal.marks(one.id));
-        shards.insert(one.name, Arc::new(driver));
+        driver.describe(recovery.catalog.vhost(one.name.as_bytes()));
+        shards.push(Arc::new(driver));
     }
     let report = journal.report();
     log::info(
@@ -490,7 +540,7 @@ fn start_shards(
     for damage in &report.harmless {
         log::warn("damage that cost no record", &[("what", damage)]);
     }
-    Ok(shards)
+    Ok(Shards::new(shards, recovery.vacant, recovery.settings))
 }
 
 impl Threads {
@@ -524,7 +574,7 @@ impl Threads {
         }
         drop(self.stop_checkpointer);
         join(self.checkpointer);
-        for shard in node.shards.values() {
+        for shard in node.shards.all() {
             shard.stop(node);
         }
         checkpointer::checkpoint_all(node);
@@ -550,84 +600,15 @@ fn join(thread: thread::JoinHandle<()>) {
 }
 
 fn background_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
-    let mut tasks: Vec<_> = node
-        .shards
-        .values()
-        .map(|shard| tokio::spawn(timer::timer_loop(Arc::clone(node), Arc::clone(shard))))
-        .collect();
-    for shard in node.shards.values() {
-        tasks.push(tokio::spawn(mqtt::system_loop(
-            Arc::clone(node),
-            Arc::clone(shard),
-        )));
+    let mut tasks = vec![tokio::spawn(shards::tend(Arc::clone(node)))];
+    if node.settings.password_rehash {
+        tasks.push(tokio::spawn(access::rehash_loop(Arc::clone(node))));
     }
-    tasks.push(tokio::spawn(watch_the_disk(Arc::clone(node))));
+    tasks.push(tokio::spawn(alarms::journal::watch(Arc::clone(node))));
+    tasks.push(tokio::spawn(alarms::watermarks::watch(Arc::clone(node))));
+    tasks.push(tokio::spawn(events::announce_loop(Arc::clone(node))));
     tasks
 }
-
-/// Tells publishers when the disk fills up and when it has room again.
-async fn watch_the_disk(node: Arc<Node>) {
-    let mut stopping = node.stopping.subscribe();
-    let mut stall = Stall::default();
-    loop {
-        // Segments are prepared between commits too, and publishers wait for them: the journal
-        // tells of each.
-        tokio::select! {
-            () = tokio::time::sleep(DISK_LOOK_EVERY) => {}
-            () = node.publisher_waits.notified() => {}
-            _ = stopping.wait_for(|stopping| *stopping) => return,
-        }
-        node.let_publishers_go_on();
-        let full = node.journal.space() == Space::Full;
-        let stalled = stall.looks_stalled(&node) && !full;
-        let was_full = node.disk_full.swap(full, Ordering::AcqRel);
-        let was_stalled = node.disk_stalled.swap(stalled, Ordering::AcqRel);
-        let data_dir = node.settings.data_dir.display();
-        match (was_full, full) {
-            (false, true) => log::error(
-                "the disk is full: publishers wait, consumers go on; free some space",
-                &[("data_dir", &data_dir)],
-            ),
-            (true, false) => log::info("the disk has room again", &[]),
-            _ => {}
-        }
-        match (was_stalled, stalled) {
-            (false, true) => log::error(
-                "the disk stalls: a write takes longer than a second; publishers wait",
-                &[("data_dir", &data_dir)],
-            ),
-            (true, false) => log::info("the disk answers again", &[]),
-            _ => {}
-        }
-        if (was_full, was_stalled) == (full, stalled) {
-            continue;
-        }
-        for link in node.links.lock().values() {
-            link.wake.notify_one();
-        }
-    }
-}
-
-/// What the journal had committed when that was last seen to change.
-#[derive(Default)]
-struct Stall {
-    batches: u64,
-    since_ms: u64,
-}
-
-impl Stall {
-    /// True where something has waited for the disk, and nothing was committed, for so long.
-    fn looks_stalled(&mut self, node: &Node) -> bool {
-        let batches = node.journal.counters().batches;
-        let now_ms = node.clock.uptime_ms();
-        if batches != self.batches || node.journal.pending_bytes() == 0 {
-            (self.batches, self.since_ms) = (batches, now_ms);
-        }
-        now_ms.saturating_sub(self.since_ms) >= STALLED_MS
-    }
-}
-
-const STALLED_MS: u64 = 1000;
 
 /// Connections say goodbye, a bounded time long.
 async fn stop_serving(node: &Node, tasks: Vec<JoinHandle<()>>) {
@@ -695,7 +676,6 @@ pub fn stats_socket(data_dir: &Path) -> PathBuf {
     data_dir.join("menzil.sock")
 }
 
-const DISK_LOOK_EVERY: Duration = Duration::from_millis(100);
 const STOP_LOOK_EVERY: Duration = Duration::from_millis(10);
 
 #[cfg(test)]

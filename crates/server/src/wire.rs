@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use menzil_model::Name;
 use tokio::io::{AsyncRead as _, ReadBuf};
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::time::{Instant, Sleep};
@@ -17,6 +18,7 @@ use crate::driver::Node;
 use crate::driver::link::Link;
 use crate::driver::shard_driver::Touched;
 use crate::log;
+use crate::views::{Opened, Terms};
 
 /// See the module.
 pub(crate) struct Wire {
@@ -61,17 +63,42 @@ impl Wire {
         }
     }
 
+    /// The client is let in: operators see the connection from now on.
+    pub(crate) fn show(&self, user: Name, terms: Terms) {
+        if let Ok(local) = self.link.socket().local_addr() {
+            let at_ms = self.node.clock.now_ms();
+            let is_new = self.link.opened.get().is_none();
+            self.link.opened.get_or_init(|| {
+                Arc::new(Opened {
+                    at_ms,
+                    local,
+                    user,
+                    terms,
+                })
+            });
+            if is_new {
+                self.node
+                    .events
+                    .raise_of_connection("connection.created", &self.link);
+            }
+        }
+    }
+
     /// Reads once into the buffer. An error says why the peer is gone.
     pub(crate) fn poll_read<'b>(
         &mut self,
         cx: &mut Context<'_>,
         buffer: &'b mut [u8],
     ) -> Poll<Result<&'b mut [u8], String>> {
-        let mut read = ReadBuf::new(buffer);
-        if let Err(error) = ready!(Pin::new(&mut self.reader).poll_read(cx, &mut read)) {
-            return Poll::Ready(Err(error.to_string()));
-        }
-        let count = read.filled().len();
+        let read = if let Some(records) = self.link.records() {
+            records.poll_read(cx, &mut self.reader, buffer)
+        } else {
+            let mut read = ReadBuf::new(buffer);
+            Pin::new(&mut self.reader)
+                .poll_read(cx, &mut read)
+                .map_ok(|()| read.filled().len())
+        };
+        let count = ready!(read).map_err(|error| error.to_string())?;
         if count == 0 {
             return Poll::Ready(Err("closed by the peer".to_owned()));
         }
@@ -92,7 +119,9 @@ impl Wire {
         if !link.publisher.load(Ordering::Relaxed) {
             return true;
         }
-        self.node.why_blocked().is_none() && !self.node.hold_back(link)
+        self.node.alarms.blocks(link).is_none()
+            && !link.pace.is_slowed()
+            && !self.node.hold_back(link)
     }
 
     /// Writes what it has to, and what others have through what it did.
@@ -142,6 +171,9 @@ impl Wire {
         };
         let _ = tokio::time::timeout(LINGER_MAX, sent).await;
         let socket = link.socket().as_ref();
+        if let Some(records) = link.records() {
+            records.close(socket);
+        }
         if rustix::net::shutdown(socket, rustix::net::Shutdown::Write).is_err() {
             return;
         }
@@ -169,6 +201,7 @@ impl Drop for Wire {
         node.assembling_bytes
             .fetch_sub(self.assembling_bytes, Ordering::Relaxed);
         node.links.lock().remove(&link.id);
+        node.events.raise_of_connection("connection.closed", link);
         let add = |sum: &AtomicU64, part: &AtomicU64| {
             sum.fetch_add(part.load(Ordering::Relaxed), Ordering::Relaxed);
         };
@@ -177,7 +210,7 @@ impl Drop for Wire {
     }
 }
 
-const READ_BYTES: usize = 64 * 1024;
+pub(crate) const READ_BYTES: usize = 64 * 1024;
 const LINGER_MAX: Duration = Duration::from_secs(30);
 const DISCARD_MAX: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(50);

@@ -102,10 +102,8 @@ impl Inbound {
             return Err(Violation::new(Code::CommandInvalid, text));
         };
         let Some((user, password)) = mechanism.read(start.response) else {
-            let text = match mechanism {
-                // The response is not shown: it may hold most of a password.
-                Mechanism::Plain | Mechanism::AmqPlain => format!("{mechanism} response invalid"),
-            };
+            // The response is not shown: it may hold most of a password.
+            let text = format!("{mechanism} response invalid");
             return Err(Violation::new(Code::SyntaxError, text));
         };
         self.phase = Phase::Authenticating(mechanism);
@@ -126,7 +124,8 @@ impl Inbound {
     ) {
         self.now_ms = now_ms;
         match (&self.phase, result) {
-            (Phase::Authenticating(_), Ok(user)) => {
+            (Phase::Authenticating(mechanism), Ok(user)) => {
+                self.mechanism = *mechanism;
                 self.user = user;
                 self.phase = Phase::Tune;
                 send(out, handshake::tune(&self.config));

@@ -20,6 +20,7 @@ impl Shard {
         let credit = i64::try_from(self.settings.credit_bytes).unwrap_or(i64::MAX);
         let state = Connection {
             user,
+            is_impersonator: false,
             cancel_notify,
             credit,
             channels: BTreeSet::new(),
@@ -86,9 +87,11 @@ impl Shard {
             return;
         };
         connection.channels.insert(key.channel);
+        self.counters.channels_opened += 1;
         self.last_channel = None;
         self.channels.insert(key, Channel::default());
         turn.reply(key, false, 0, Reply::ChannelOpened);
+        self.note_channel("channel.created", key);
     }
 
     pub(super) fn close_channel(&mut self, turn: &mut Turn<'_>, key: ChannelKey) {
@@ -106,7 +109,9 @@ impl Shard {
             connection.channels.remove(&key.channel);
         }
         self.parked.retain(|parked| *parked != key);
+        self.counters.channels_closed += 1;
         self.letters.forget(key);
+        self.note_channel("channel.closed", key);
         if let Some(at) = channel.got.as_ref().and_then(|got| got.timer) {
             self.channel_timers.remove(&(at, key));
         }

@@ -72,6 +72,7 @@ impl Shard {
         } else {
             self.declare_actively(turn, key, declare)?
         };
+        self.counters.queues_declared += 1;
         let counts = self.queues.get(&id).map(|queue| {
             let consumers = queue.line.count() as u64;
             (count(queue.index.ready_count()), count(consumers))
@@ -122,19 +123,11 @@ impl Shard {
         key: ChannelKey,
         mut declare: QueueDeclare,
     ) -> Result<(QueueId, Name), Refusal> {
-        let prefix = take_name_prefix(&mut declare.arguments);
-        if declare.queue.is_empty() {
-            if is_quorum(&declare.arguments) {
-                return Err(Refusal::ServerNamed { kind: "quorum" });
-            }
-            let prefix = prefix.as_deref().unwrap_or(b"amq.gen");
-            if prefix.len() > NAME_PREFIX_BYTES_MAX {
-                return Err(Refusal::NamePrefixTooLong(Name::cut(prefix)));
-            }
-            declare.queue = generated_name([prefix, b"-"].concat(), declare.entropy);
+        if name_for_client(&mut declare)? {
             let id = self.create_queue(turn, key, &declare)?;
             return Ok((id, declare.queue));
         }
+        self.terms.give_type(&mut declare);
         let name = declare.queue.clone();
         let Some(id) = self.queue_id(name.as_bytes()) else {
             if name.as_bytes().starts_with(b"amq.") {
@@ -176,11 +169,14 @@ impl Shard {
         declare: &QueueDeclare,
     ) -> Result<QueueId, Refusal> {
         check_new_queue(declare)?;
+        self.terms
+            .check_queue_room(self.topology.queue_count(), &declare.queue)?;
         let id = QueueId(self.next_queue);
         let definition = new_definition(id, declare);
         let durable = definition.durable;
         ensure_room(turn, durable, &declare.arguments)?;
         self.record(turn, Fact::QueueDeclared(definition), durable);
+        self.counters.queues_created += 1;
         if let Some(queue) = self.queues.get_mut(&id) {
             queue.unused_since = turn.now;
         }
@@ -230,6 +226,7 @@ impl Shard {
         let Some(queue) = self.queues.get(&id) else {
             return;
         };
+        self.counters.queues_deleted += u64::from(queue.is_named());
         let durable = queue.definition.durable;
         if let Some(connection) = queue
             .owner
@@ -363,6 +360,23 @@ impl Shard {
         turn.reply(key, false, self.topology_index, Reply::QueueUnbindOk);
         Ok(())
     }
+}
+
+/// Makes a name up where the client gave none, and says whether it did.
+pub(super) fn name_for_client(declare: &mut QueueDeclare) -> Result<bool, Refusal> {
+    let prefix = take_name_prefix(&mut declare.arguments);
+    if !declare.queue.is_empty() {
+        return Ok(false);
+    }
+    if is_quorum(&declare.arguments) {
+        return Err(Refusal::ServerNamed { kind: "quorum" });
+    }
+    let prefix = prefix.as_deref().unwrap_or(b"amq.gen");
+    if prefix.len() > NAME_PREFIX_BYTES_MAX {
+        return Err(Refusal::NamePrefixTooLong(Name::cut(prefix)));
+    }
+    declare.queue = generated_name([prefix, b"-"].concat(), declare.entropy);
+    Ok(true)
 }
 
 /// Takes `x-name-prefix` out, which only says how a name is made up; empty is none, and what is no

@@ -58,13 +58,14 @@ impl Shard {
         publish: &PublishRef<'_>,
         route: &mut Route,
     ) -> Result<(), Refusal> {
-        let Some(exchange) = self.topology.exchange(publish.exchange) else {
+        let Some((exchange, place)) = self.topology.placed_exchange(publish.exchange) else {
             let name = Name::cut(publish.exchange);
             return Err(Refusal::NotFound(Object::Exchange(name)));
         };
         if exchange.internal {
             return Err(Refusal::InternalExchange(Name::cut(publish.exchange)));
         }
+        route.exchange = place;
         route.atomic = is_atomic(&exchange.arguments);
         let exchange = exchange.id;
         let properties = Properties::parse(publish.properties).unwrap_or_default();
@@ -88,7 +89,9 @@ impl Shard {
         }
         let mut targets = std::mem::take(&mut self.targets);
         let way = (exchange, &keys, &properties);
-        let grounds = self.find_targets(way, publish.mandatory, route, &mut targets);
+        let grounds = self.costed(exchange, &mut targets, |shard, targets| {
+            shard.find_targets(way, publish.mandatory, route, targets)
+        });
         self.find_subscribers(&targets, (&keys, &properties), route);
         self.targets = targets;
         let known = self.look_at_queues(route);
@@ -153,6 +156,7 @@ impl Shard {
     /// one.
     fn look_at_queues(&self, route: &mut Route) -> Way {
         let mut known = Way {
+            exchange: route.exchange,
             queue: QueueId(0),
             place: Place::default(),
             is_unlimited: true,
@@ -183,6 +187,7 @@ impl Shard {
         match self
             .connections
             .get(&key.connection)
+            .filter(|connection| !connection.is_impersonator)
             .map(|connection| &connection.user)
         {
             Some(user) if user.as_bytes() != given => Err(Refusal::UserId {

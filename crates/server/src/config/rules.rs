@@ -8,7 +8,8 @@ use std::fmt;
 
 use toml::Value;
 
-use super::{Address, MQTT_VERSIONS, Size};
+use super::watermark::{FORMS, Watermark};
+use super::{Address, MQTT_VERSIONS, Size, TLS_VERSIONS};
 use crate::mqtt::Pattern;
 use crate::users::{PasswordHash, ScramKeys};
 
@@ -24,6 +25,7 @@ pub(super) enum Rule {
     Number(u64, u64),
     /// Bytes, likewise.
     Bytes(u64, u64),
+    Watermark,
     Truth,
     Text,
     Names,
@@ -45,6 +47,8 @@ pub(super) enum Rule {
     TopicRules,
     /// A table for each user.
     Users,
+    /// One table, whose type knows its keys.
+    Table,
 }
 
 const RULES: &[(&str, Rule)] = &[
@@ -53,12 +57,20 @@ const RULES: &[(&str, Rule)] = &[
     ("mqtt", Rule::Listener),
     ("mqtt_ws", Rule::Listener),
     ("http", Rule::Listener),
+    ("http_session_seconds", Rule::Number(1, 2_592_000)),
+    ("history_bytes_max", Rule::Bytes(0, 4096 * MIB)),
     ("definitions", Rule::Text),
     ("virtual_hosts", Rule::Names),
     ("product", Rule::OneOf(&["Menzil", "RabbitMQ"])),
     ("guest", Rule::Truth),
     ("loopback_users", Rule::Names),
     ("password_checks_max", Rule::Number(1, 256)),
+    (
+        "password_hashing",
+        Rule::OneOf(&["argon2id", "sha256", "sha512"]),
+    ),
+    ("password_rehash", Rule::Truth),
+    ("login_failures_max", Rule::Number(0, 1000)),
     ("connections_max", Rule::Number(1, 1 << 20)),
     ("channel_max", Rule::Number(1, 65_535)),
     ("frame_max", Rule::Bytes(4 * KIB, 16 * MIB)),
@@ -131,6 +143,43 @@ const RULES: &[(&str, Rule)] = &[
     ("mqtt_retained_bytes_max", Rule::Bytes(0, 1024 * GIB)),
     ("mqtt_reason_strings", Rule::Truth),
     ("mqtt_dollar_topics", Rule::Truth),
+    ("amqp_tls", Rule::Listener),
+    ("mqtt_tls", Rule::Listener),
+    ("mqtt_wss", Rule::Listener),
+    ("http_tls", Rule::Listener),
+    ("metrics_tls", Rule::Listener),
+    ("tls_certificate", Rule::Text),
+    ("tls_key", Rule::Text),
+    ("tls_client_ca", Rule::Text),
+    ("tls_client_crl", Rule::Text),
+    ("tls_client_optional", Rule::Names),
+    ("tls_versions", Rule::SomeOf(&TLS_VERSIONS)),
+    ("tls_ciphers", Rule::Names),
+    ("tls_watch_seconds", Rule::Number(0, 86_400)),
+    (
+        "tls_login_from",
+        Rule::OneOf(&[
+            "distinguished_name",
+            "common_name",
+            "subject_alternative_name",
+        ]),
+    ),
+    (
+        "tls_login_san_type",
+        Rule::OneOf(&["dns", "ip", "email", "uri", "other_name"]),
+    ),
+    ("tls_login_san_index", Rule::Number(0, 255)),
+    ("mqtt_certificate_login", Rule::Truth),
+    (
+        "amqp_mechanisms",
+        Rule::SomeOf(&["AMQPLAIN", "PLAIN", "ANONYMOUS", "EXTERNAL"]),
+    ),
+    ("amqp_anonymous_user", Rule::Text),
+    ("proxy_listeners", Rule::Names),
+    ("proxy_trusted", Rule::Names),
+    ("auth_backends", Rule::Names),
+    ("auth_ca", Rule::Text),
+    ("auth_timeout_seconds", Rule::Number(1, 600)),
     ("segment_bytes", Rule::Bytes(64 * KIB, 2 * GIB)),
     ("journal_pending_bytes_max", Rule::Bytes(64 * KIB, 16 * GIB)),
     ("checkpoint_bytes", Rule::Bytes(64 * KIB, 1024 * GIB)),
@@ -139,12 +188,18 @@ const RULES: &[(&str, Rule)] = &[
     ("index_page_entries", Rule::Number(4, 65_536)),
     ("index_bytes_max", Rule::Bytes(0, 1024 * GIB)),
     ("read_threads", Rule::Number(1, 64)),
+    ("memory_high_watermark", Rule::Watermark),
+    ("disk_free_limit", Rule::Watermark),
+    ("event_virtual_host", Rule::Text),
     ("stop_seconds", Rule::Number(0, 3600)),
     (
         "log_level",
         Rule::OneOf(&["error", "warn", "info", "debug"]),
     ),
     ("log_format", Rule::OneOf(&["text", "json"])),
+    ("oauth2", Rule::Table),
+    ("auth_http", Rule::Table),
+    ("ldap", Rule::Table),
     ("mqtt_listeners", Rule::Listeners),
     ("mqtt_topics", Rule::TopicRules),
     ("users", Rule::Users),
@@ -182,6 +237,11 @@ impl Rule {
                 }
                 out_of_range(&size, &format_args!("from {least} to {most}"))
             }
+            (Self::Watermark, _) => value
+                .clone()
+                .try_into::<Watermark>()
+                .map(drop)
+                .or_else(|_| kind()),
             (Self::Listener, Value::String(text)) => {
                 text.parse::<Address>().map(drop).or_else(|_| kind())
             }
@@ -209,7 +269,7 @@ impl Rule {
             | (Self::Text, Value::String(_))
             | (Self::SubAckCode, Value::Integer(0x80 | 0x83 | 0x87 | 0x8F))
             | (Self::TopicRules, Value::Array(_))
-            | (Self::Users | Self::Listeners, Value::Table(_)) => Ok(()),
+            | (Self::Users | Self::Listeners | Self::Table, Value::Table(_)) => Ok(()),
             _ => kind(),
         }
     }
@@ -238,6 +298,7 @@ impl fmt::Display for Rule {
                 Size(*least),
                 Size(*most)
             ),
+            Self::Watermark => f.write_str(FORMS),
             Self::Truth => f.write_str("true or false, without quotes"),
             Self::Text => f.write_str("a text in quotes"),
             Self::Names => f.write_str("a list of names, such as [\"a\", \"b\"]"),
@@ -250,6 +311,7 @@ impl fmt::Display for Rule {
                 f,
                 "a text of at most {PACKET_TEXT_BYTES_MAX} bytes without control characters"
             ),
+            Self::Table => f.write_str("a table: its name in brackets, and its keys below"),
             Self::Filter => f.write_str("a topic filter in quotes"),
             Self::SubAckCode => f.write_str("0x80, 0x83, 0x87 or 0x8F"),
             Self::Listeners => f.write_str("a table for each listener, [mqtt_listeners.NAME]"),

@@ -3,9 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use menzil_journal::CheckpointError;
+use menzil_model::{Fact, ShardId};
+
 use super::Node;
 use super::recovery::write_checkpoint_fact;
 use super::shard_driver::ShardDriver;
+use crate::alarms::Alarm;
 use crate::log;
 
 /// When the last checkpoint of all shards was made.
@@ -30,10 +34,11 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, stopped: &std::sync::mpsc::Recei
     loop {
         let expected: u64 = node
             .shards
-            .values()
+            .all()
             .map(|shard| shard.checkpoint_bytes())
             .sum();
-        node.journal.expect_checkpoint_bytes(expected);
+        node.journal
+            .expect_checkpoint_bytes(expected + node.catalog.checkpoint_bytes());
         let stopped = stopped.recv_timeout(LOOK_EVERY);
         if stopped != Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
             return;
@@ -54,7 +59,7 @@ impl Last {
         let bytes = node.journal.counters().bytes.saturating_sub(self.bytes);
         let age_ms = node.clock.now_ms().saturating_sub(self.at_ms);
         // On a full disk each checkpoint may set segments free that consumers have drained.
-        let age_ms_max = if node.is_disk_full() {
+        let age_ms_max = if node.alarms.is_disk_raised() {
             FULL_AGE_MS_MAX
         } else {
             node.settings.checkpoint_seconds.saturating_mul(1000)
@@ -70,7 +75,8 @@ impl Last {
     /// Gives back the space of segments that the traffic of late had no use for.
     fn trim(&mut self, node: &Node) {
         let now_ms = node.clock.now_ms();
-        if now_ms.saturating_sub(self.trimmed_ms) >= TRIM_EVERY_MS {
+        let is_wanted = node.alarms.is_raised(Alarm::DiskLow);
+        if now_ms.saturating_sub(self.trimmed_ms) >= TRIM_EVERY_MS || is_wanted {
             self.trimmed_ms = now_ms;
             // A failure of the journal stops the node elsewhere.
             drop(node.journal.trim_spares());
@@ -81,20 +87,36 @@ impl Last {
 /// A checkpoint of every shard that has changed. One that fails for want of space is tried
 /// again later; the log holds everything until then.
 pub(crate) fn checkpoint_all(node: &Node) {
-    for shard in node.shards.values() {
-        if let Err(error) = checkpoint(node, shard) {
-            log::warn(
-                "no checkpoint could be made; it will be tried again",
-                &[("virtual_host", &shard.name), ("why", &error)],
-            );
+    if let Err(error) = checkpoint_others(node) {
+        log::warn(NOT_MADE, &[("why", &error.to_string())]);
+    }
+    for shard in node.shards.all() {
+        if let Err(error) = checkpoint(node, &shard) {
+            log::warn(NOT_MADE, &[("virtual_host", &shard.name), ("why", &error)]);
         }
     }
+}
+
+/// Of the shards that are no virtual hosts: the vacant ones and the catalog's.
+fn checkpoint_others(node: &Node) -> Result<(), CheckpointError> {
+    let mut deleted = Vec::new();
+    write_checkpoint_fact(&Fact::VirtualHostDeleted, &mut deleted);
+    for freeze in node.shards.freeze_vacant(node) {
+        node.journal.install_checkpoint(freeze, &[&deleted])?;
+    }
+    if let Some((freeze, payload)) = node.catalog.freeze(node) {
+        node.wait_appended(ShardId::CATALOG);
+        node.journal.install_checkpoint(freeze, &[&payload])?;
+    }
+    Ok(())
 }
 
 /// The state is frozen while the shard is held; writing it holds nobody.
 fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
     let before_ms = node.clock.uptime_ms();
-    let (frozen, freeze) = shard.freeze(node);
+    let Some((frozen, freeze)) = shard.freeze(node) else {
+        return Ok(());
+    };
     let index = freeze.index();
     let held_ms = node.clock.uptime_ms().saturating_sub(before_ms);
     let mut payload = Vec::new();
@@ -114,6 +136,7 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
         .map_err(|error| error.to_string())
 }
 
+const NOT_MADE: &str = "no checkpoint could be made; it will be tried again";
 const FULL_AGE_MS_MAX: u64 = 1000;
 /// How long what can be set free waits for its checkpoint at most.
 const RECLAIM_AGE_MS: u64 = 3000;

@@ -5,6 +5,7 @@
 //! is being sent, then outbound, then the shard's list of those that wait.
 //! Nothing here is held across an await.
 
+use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -18,7 +19,12 @@ use tokio::sync::Notify;
 use super::Node;
 use super::outbound::Outbound;
 use super::shard_driver::ShardDriver;
+use crate::access::Identity;
+use crate::alarms::Pace;
+use crate::tls::{Certificate, Details, Records};
+use crate::transport::Writer;
 use crate::turnstile::Turnstile;
+use crate::views::Opened;
 use crate::websocket::{Frames, Saying};
 
 /// The sending side of a connection.
@@ -26,7 +32,7 @@ pub(crate) struct Link {
     pub(crate) id: ConnectionId,
     pub(crate) peer: SocketAddr,
     pub(crate) protocol: Protocol,
-    socket: OwnedWriteHalf,
+    writer: Writer,
     outbound: Arc<Mutex<Outbound>>,
     /// What is on its way into the socket, for whom the turnstile let in.
     sending: Mutex<Leaving>,
@@ -55,10 +61,18 @@ pub(crate) struct Link {
     pub(crate) parked: AtomicBool,
     /// It is in the list of publishers that wait until the journal has caught up.
     pub(crate) held_back: AtomicBool,
+    pub(crate) pace: Pace,
     /// What the shard refused, for the receiving side to hear before its next input.
     refusals: Mutex<Vec<Refused>>,
     has_refusals: AtomicBool,
+    identity: Mutex<Option<Identity>>,
+    /// Its user or its virtual host is not what it was.
+    wants_review: AtomicBool,
     shard: OnceLock<Arc<ShardDriver>>,
+    /// Set when its client is let in.
+    pub(crate) opened: OnceLock<Arc<Opened>>,
+    /// Why an operator wants it closed.
+    closing: Mutex<Option<Box<str>>>,
     pub(crate) bytes_in: AtomicU64,
     pub(crate) bytes_out: AtomicU64,
 }
@@ -109,14 +123,14 @@ pub(crate) enum Protocol {
 impl Link {
     pub(crate) fn new(
         (id, peer, protocol): (ConnectionId, SocketAddr, Protocol),
-        socket: OwnedWriteHalf,
+        writer: Writer,
         outbound: Outbound,
     ) -> Self {
         Self {
             id,
             peer,
             protocol,
-            socket,
+            writer,
             outbound: Arc::new(Mutex::new(outbound)),
             sending: Mutex::new(Leaving {
                 bytes: Sending::default(),
@@ -135,9 +149,14 @@ impl Link {
             wake: Notify::new(),
             parked: AtomicBool::new(false),
             held_back: AtomicBool::new(false),
+            pace: Pace::default(),
             refusals: Mutex::default(),
             has_refusals: AtomicBool::new(false),
+            identity: Mutex::default(),
+            wants_review: AtomicBool::new(false),
             shard: OnceLock::new(),
+            opened: OnceLock::new(),
+            closing: Mutex::default(),
             bytes_in: AtomicU64::new(0),
             bytes_out: AtomicU64::new(0),
         }
@@ -153,7 +172,43 @@ impl Link {
     }
 
     pub(crate) fn socket(&self) -> &OwnedWriteHalf {
-        &self.socket
+        &self.writer.socket
+    }
+
+    /// What the socket's bytes go through, where it has TLS.
+    pub(crate) fn records(&self) -> Option<&Records> {
+        self.writer.records.as_deref()
+    }
+
+    /// What its handshake came to.
+    pub(crate) fn tls(&self) -> Option<&Details> {
+        Some(&self.records()?.details)
+    }
+
+    /// The client's, verified.
+    pub(crate) fn certificate(&self) -> Option<&Certificate> {
+        self.tls()?.peer.as_ref()
+    }
+
+    /// Who has logged in on it.
+    pub(crate) fn identity(&self) -> Option<Identity> {
+        self.identity.lock().clone()
+    }
+
+    /// At the login, and whenever the client proves itself anew.
+    pub(crate) fn set_identity(&self, identity: Identity) {
+        *self.identity.lock() = Some(identity);
+        self.wants_review.store(true, Ordering::Release);
+    }
+
+    /// Its own task is to look at its permissions again, before it takes any more input.
+    pub(crate) fn ask_for_review(&self) {
+        self.wants_review.store(true, Ordering::Release);
+        self.wake.notify_one();
+    }
+
+    pub(crate) fn take_review(&self) -> bool {
+        self.wants_review.load(Ordering::Acquire) && self.wants_review.swap(false, Ordering::AcqRel)
     }
 
     /// The shard of the virtual host that the connection opened.
@@ -165,6 +220,16 @@ impl Link {
     pub(crate) fn set_shard(&self, shard: Arc<ShardDriver>) {
         // A second opening is refused by the protocol session.
         let _ = self.shard.set(shard);
+    }
+
+    /// Has its own task close it: AMQP with 320 and that text, MQTT as an administrative action.
+    pub(crate) fn close(&self, reason: &str) {
+        *self.closing.lock() = Some(reason.into());
+        self.wake.notify_one();
+    }
+
+    pub(crate) fn take_closing(&self) -> Option<Box<str>> {
+        self.closing.lock().take()
     }
 
     /// Notes it as to be flushed; false where somebody will do so anyway.
@@ -237,6 +302,9 @@ impl Link {
             if let Some((outbound, shard)) = outbound.mqtt().zip(self.shard()) {
                 *shard.mqtt_sent.lock() += outbound.take_traffic();
             }
+            if let Some(outbound) = outbound.mqtt() {
+                node.metrics.count_reasons(outbound.reasons());
+            }
             let waits = outbound.pending_bytes() + sending.pending_bytes();
             let failed = outbound.has_failed();
             if outbound.has_requests() {
@@ -289,7 +357,7 @@ impl Link {
         while sending.pending_bytes() > 0 {
             let mut slices = Vec::with_capacity(SLICES);
             sending.transmit(&mut slices);
-            let written = self.socket.try_write_vectored(&slices);
+            let written = self.writer.try_write(&slices);
             drop(slices);
             let Some(count) = self.written(written) else {
                 break;
@@ -310,7 +378,7 @@ impl Link {
             if next.is_empty() {
                 return has_sent;
             }
-            let Some(count) = self.written(self.socket.try_write(next)) else {
+            let Some(count) = self.written(self.writer.try_write(&[IoSlice::new(next)])) else {
                 return has_sent;
             };
             has_sent |= count > 0;

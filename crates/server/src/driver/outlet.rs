@@ -34,6 +34,14 @@ impl Outlet<'_> {
         }
     }
 
+    /// An errand has no link, and waits for the journal by itself.
+    #[cold]
+    fn tell_errand(&self, to: ConnectionId, output: Output) {
+        if let Some(mailbox) = self.driver.errands.lock().get(&to) {
+            let _ = mailbox.send(output);
+        }
+    }
+
     fn open_outbound(&mut self, to: ConnectionId) -> Option<&mut OutboundGuard> {
         let link = self.links.get(&to)?;
         self.open.outbound(link, self.touched)
@@ -61,12 +69,14 @@ impl Effects for Outlet<'_> {
             }
             Effect::Connection { to, .. } => *to,
             Effect::Fetch { .. } => {
-                self.node.fetches.push(self.driver.id, effect);
+                self.node.fetches.push(self.driver.tenancy(), effect);
                 return;
             }
         };
         if let Some(outbound) = self.outbound(to) {
             outbound.handle(effect);
+        } else if let Effect::Channel { output, .. } = effect {
+            self.tell_errand(to, output);
         }
     }
 
@@ -85,6 +95,8 @@ impl Effects for Outlet<'_> {
     fn confirm(&mut self, to: ChannelKey, after: u64, sequence: u64, accepted: bool) {
         if let Some(outbound) = self.outbound(to.connection) {
             outbound.confirm(to, after, sequence, accepted);
+        } else {
+            self.tell_errand(to.connection, Output::Confirm { sequence, accepted });
         }
     }
 }

@@ -1,16 +1,19 @@
 //! One shard behind one mutex, taken once per batch of commands by whoever has them.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+mod access;
+mod watch;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 
 use menzil_core::{
-    Census, ChannelKey, Command, Counters, Definition, Definitions, Delay, DelaySummary, Effective,
-    Frozen, Object, PublishRef, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, Refusal, Shard,
-    Summary, TopicPublish, Topology,
+    Census, ChannelKey, Command, Counters, Definition, Delay, DelaySummary, Effective, Frozen,
+    Object, Output, PublishRef, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, Refusal, Shard,
+    Stays, Summary, TopicPublish, Topology,
 };
 use menzil_journal::{Freeze, Marks};
 use menzil_model::fact::PolicyDefinition;
-use menzil_model::{ConnectionId, DeliveryTag, Map, Name, Sequence, ShardId};
+use menzil_model::{ConnectionId, DeliveryTag, Map, Message, Name, Sequence, ShardId};
 use menzil_mqtt::Traffic;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -18,6 +21,8 @@ use tokio::sync::Notify;
 use super::link::{Link, OutboundGuard};
 use super::outlet::{Open, Outlet};
 use super::{Node, ShardLog, stop_node};
+use crate::metrics::histogram::BYTES;
+use crate::metrics::meters::{Latencies, Meters};
 
 /// A virtual host's state and who waits for it.
 pub(crate) struct ShardDriver {
@@ -26,10 +31,16 @@ pub(crate) struct ShardDriver {
     /// How far the journal is with it.
     pub(crate) marks: Arc<Marks>,
     state: Mutex<State>,
+    is_deleted: AtomicBool,
+    /// How far the shard was when this was made.
+    first_index: u64,
     /// Links that hold output back until a commit.
     pub(crate) waiting: Mutex<Vec<Arc<Link>>>,
     /// The shard's next deadline is earlier than its timer knows.
     pub(crate) timer: Notify,
+    pub(crate) latencies: Mutex<Latencies>,
+    /// Where answers go for clients within the process.
+    pub(crate) errands: Mutex<Map<ConnectionId, mpsc::Sender<Output>>>,
     /// What its MQTT clients sent.
     pub(crate) mqtt_received: Mutex<Traffic>,
     /// What they were sent.
@@ -43,6 +54,9 @@ struct State {
     parked: Vec<Arc<Link>>,
     /// The deadline that the timer knows.
     armed: u64,
+    meters: Meters,
+    /// Takes the journal's place once the virtual host is deleted.
+    nowhere: Option<crate::definitions::Nowhere>,
 }
 
 impl ShardDriver {
@@ -50,18 +64,29 @@ impl ShardDriver {
         Self {
             id,
             name,
+            first_index: marks.appended(),
             marks,
             state: Mutex::new(State {
                 shard,
                 links: Map::default(),
                 parked: Vec::new(),
                 armed: u64::MAX,
+                meters: Meters::default(),
+                nowhere: None,
             }),
+            is_deleted: AtomicBool::new(false),
             waiting: Mutex::default(),
             timer: Notify::new(),
+            latencies: Mutex::default(),
+            errands: Mutex::default(),
             mqtt_received: Mutex::default(),
             mqtt_sent: Mutex::default(),
         }
+    }
+
+    /// Whether its virtual host is no more: who still has it is to let go.
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.is_deleted.load(Ordering::Acquire)
     }
 
     /// Takes the shard for some commands. Nothing may be awaited while the batch lives.
@@ -74,6 +99,8 @@ impl ShardDriver {
             state,
             log: ShardLog::new(&node.journal, self.id),
             open: Open::default(),
+            visit: None,
+            left: None,
         }
     }
 
@@ -83,6 +110,14 @@ impl ShardDriver {
     /// holds until it ends.
     pub(crate) fn give_way(&self) {
         MutexGuard::unlock_fair(self.state.lock());
+    }
+
+    /// Holds the shard for a look, which is to be short, and lets whoever waits have it next.
+    pub(crate) fn look<T>(&self, at: impl FnOnce(&Shard) -> T) -> T {
+        let state = self.state.lock();
+        let seen = at(&state.shard);
+        MutexGuard::unlock_fair(state);
+        seen
     }
 
     /// What there is, in numbers, the queues by name. They are looked at some at a time, with
@@ -127,14 +162,6 @@ impl ShardDriver {
         self.state.lock().shard.queue_summary(queue)
     }
 
-    /// Whether definitions can be carried out; see [`Shard::check_definitions`].
-    pub(crate) fn check_definitions(
-        &self,
-        definitions: &Definitions,
-    ) -> Result<(), Box<(usize, Refusal)>> {
-        self.state.lock().shard.check_definitions(definitions)
-    }
-
     /// All policies.
     pub(crate) fn policies(&self) -> Vec<PolicyDefinition> {
         self.state.lock().shard.policies().cloned().collect()
@@ -169,8 +196,8 @@ impl ShardDriver {
     }
 
     /// The whole durable state, and what the journal knows of this moment. What can be copied
-    /// before it is, in turns between those of others.
-    pub(crate) fn freeze(&self, node: &Node) -> (Frozen, Freeze) {
+    /// before it is, in turns between those of others. `None` once it is deleted.
+    pub(crate) fn freeze(&self, node: &Node) -> Option<(Frozen, Freeze)> {
         let mut draft = self.state.lock().shard.draft();
         loop {
             let mut state = self.state.lock();
@@ -181,11 +208,14 @@ impl ShardDriver {
             }
         }
         let mut state = self.state.lock();
+        if self.is_deleted() {
+            return None;
+        }
         state
             .shard
             .finish(&mut ShardLog::new(&node.journal, self.id));
         let frozen = state.shard.freeze_draft(draft);
-        (frozen, node.journal.freeze(self.id))
+        Some((frozen, node.journal.freeze(self.id)))
     }
 
     /// About how many bytes a checkpoint of it takes.
@@ -214,19 +244,24 @@ pub(crate) struct Batch<'a> {
     now_ms: u64,
     log: ShardLog<'a>,
     open: Open,
+    visit: Option<watch::Visit<'a>>,
+    /// The connection that left in it.
+    left: Option<Arc<Link>>,
     state: MutexGuard<'a, State>,
 }
 
 /// Links that were handed something and are to be flushed.
 pub(crate) type Touched = Vec<Arc<Link>>;
 
-impl<'a> Batch<'a> {
+impl Batch<'_> {
     pub(crate) fn enter(&mut self, link: &Arc<Link>) {
         self.state.links.insert(link.id, Arc::clone(link));
     }
 
     pub(crate) fn leave(&mut self, id: ConnectionId) {
-        self.state.links.remove(&id);
+        if let Some(link) = self.state.links.remove(&id) {
+            self.left = Some(link);
+        }
     }
 
     /// Gives back what the link has sent since the last time.
@@ -240,6 +275,9 @@ impl<'a> Batch<'a> {
 
     /// Decides one command and hands out its effects.
     pub(crate) fn execute(&mut self, command: Command, touched: &mut Touched) {
+        if let Some(visit) = &mut self.visit {
+            visit.count(&command);
+        }
         let (shard, mut outlet, log) = self.parts(touched);
         shard.execute(outlet.now_ms, command, log, &mut outlet);
     }
@@ -253,6 +291,8 @@ impl<'a> Batch<'a> {
     ) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.publish_in_place(outlet.now_ms, channel, publish, log, &mut outlet);
+        let sizes = &mut self.state.meters.amqp_sizes;
+        sizes.observe(&BYTES, publish.body_bytes(), 1);
     }
 
     /// As [`Batch::execute`], for a message of a topic that lies in the read buffer.
@@ -264,6 +304,19 @@ impl<'a> Batch<'a> {
     ) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.publish_topic(outlet.now_ms, connection, publish, log, &mut outlet);
+        let sizes = &mut self.state.meters.mqtt_sizes;
+        sizes.observe(&BYTES, publish.payload_bytes(), 1);
+    }
+
+    /// See [`Shard::reroute`].
+    pub(crate) fn reroute(
+        &mut self,
+        delivery: (ChannelKey, DeliveryTag),
+        message: &Arc<Message>,
+        touched: &mut Touched,
+    ) -> Result<(), Stays> {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.reroute(outlet.now_ms, delivery, message, log, &mut outlet)
     }
 
     /// See [`Shard::tell`].
@@ -358,8 +411,13 @@ impl<'a> Batch<'a> {
     fn parts<'b>(
         &'b mut self,
         touched: &'b mut Touched,
-    ) -> (&'b mut Shard, Outlet<'b>, &'b mut ShardLog<'a>) {
-        let State { shard, links, .. } = &mut *self.state;
+    ) -> (&'b mut Shard, Outlet<'b>, &'b mut dyn menzil_core::Log) {
+        let State {
+            shard,
+            links,
+            nowhere,
+            ..
+        } = &mut *self.state;
         let outlet = Outlet {
             now_ms: self.now_ms,
             node: self.node,
@@ -368,7 +426,10 @@ impl<'a> Batch<'a> {
             open: &mut self.open,
             touched,
         };
-        (shard, outlet, &mut self.log)
+        match nowhere {
+            None => (shard, outlet, &mut self.log),
+            Some(nowhere) => (shard, outlet, nowhere),
+        }
     }
 
     /// The sending side of a connection, held until the batch ends as those of the others that
@@ -420,7 +481,11 @@ impl Drop for Batch<'_> {
             stop_node("a shard failed in the middle of a command: this is a bug, please report it");
         }
         self.open.close();
-        self.state.shard.finish(&mut self.log);
+        if self.state.nowhere.is_none() {
+            self.state.shard.finish(&mut self.log);
+        }
+        self.end_visit();
+        self.pass_notices_on();
         if !self.state.parked.is_empty() {
             self.unpark();
         }

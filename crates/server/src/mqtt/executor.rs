@@ -3,9 +3,8 @@
 //! As with AMQP the shard is taken with the first request and held until the end of the read.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use menzil_core::{Command, SessionRequest, TopicPublish, TopicRights};
+use menzil_core::{Command, Right, SessionRequest, TopicPublish, TopicRights};
 use menzil_mqtt::{Action, CloseReason, Login, Outgoing, Permission, Sink};
 
 use super::rights::Rights;
@@ -17,9 +16,11 @@ use crate::driver::shard_driver::{Batch, Touched};
 pub(super) struct Executor<'a> {
     node: &'a Node,
     link: &'a Arc<Link>,
-    rights: &'a Rights,
+    rights: &'a mut Rights,
     batch: Option<Batch<'a>>,
     said_something: bool,
+    /// Its publishes need not look at the alarms any more.
+    is_past_alarms: bool,
     done: Done,
 }
 
@@ -38,7 +39,7 @@ impl<'a> Executor<'a> {
     pub(super) fn new(
         node: &'a Node,
         link: &'a Arc<Link>,
-        rights: &'a Rights,
+        rights: &'a mut Rights,
         touched: Touched,
     ) -> Self {
         Self {
@@ -47,6 +48,7 @@ impl<'a> Executor<'a> {
             rights,
             batch: None,
             said_something: false,
+            is_past_alarms: false,
             done: Done {
                 touched,
                 ..Done::default()
@@ -75,7 +77,7 @@ impl<'a> Executor<'a> {
     fn batch(&mut self) -> Option<(&mut Batch<'a>, &mut Touched)> {
         let touched = &mut self.done.touched;
         if self.batch.is_none() {
-            let mut batch = self.link.shard()?.batch(self.node);
+            let mut batch = self.link.shard()?.batch_of(self.node, self.link);
             batch.give_back(self.link, touched);
             self.batch = Some(batch);
         }
@@ -132,9 +134,13 @@ impl Sink for Executor<'_> {
     }
 
     fn publish(&mut self, publish: &TopicPublish<'_>) {
+        if !self.is_past_alarms {
+            self.is_past_alarms = true;
+            // What was read is taken; the next read waits.
+            self.node.alarms.catches(self.link);
+        }
         let link = self.link;
         if let Some((batch, touched)) = self.batch() {
-            link.publisher.store(true, Ordering::Relaxed);
             batch.publish_topic(link.id, publish, touched);
         }
     }
@@ -145,6 +151,10 @@ impl Sink for Executor<'_> {
 
     fn may_subscribe(&mut self, filter: &[u8]) -> Permission {
         self.rights.may_subscribe(filter)
+    }
+
+    fn can_answer(&mut self, right: Right, text: &[u8]) -> bool {
+        self.rights.is_permitted(right, text).is_some()
     }
 
     fn rights(&mut self) -> Option<Arc<TopicRights>> {

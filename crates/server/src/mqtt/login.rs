@@ -2,23 +2,17 @@
 
 use std::net::IpAddr;
 
-use menzil_model::Name;
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{AuthStep, Login, SCRAM_SHA_256, ScramExchange, ScramFirst};
 
 use super::Service;
 use crate::Secret;
+use crate::access::{self, Attempt, Door, Identity};
 use crate::config::Anonymous;
+use crate::driver::Node;
 use crate::entropy::entropy;
+use crate::tls::Certificate;
 use crate::users::{LoginRefused, Stamp, Users, is_loopback};
-
-/// Who a client has proved to be.
-#[derive(Clone, Debug)]
-pub(super) struct Identity {
-    pub(super) user: Name,
-    /// Of the credentials that it was checked against; `None` where it is anonymous.
-    pub(super) stamp: Option<Stamp>,
-}
 
 /// How far a login is, and what its method says to the client.
 pub(super) enum Progress {
@@ -41,25 +35,35 @@ pub(super) struct Refused {
 
 /// Which user the client is. Waits for its turn where many come at once.
 pub(super) async fn admit(
-    users: &Users,
+    node: &Node,
     service: &Service,
     (login, challenge): (&Login, Option<Box<Challenge>>),
-    from: IpAddr,
+    (from, certificate): (IpAddr, Option<&Certificate>),
 ) -> Result<Progress, Refused> {
+    if let Some(certificate) = certificate.filter(|_| service.certificate_login) {
+        if login.step.is_some() {
+            return Err(Refused {
+                reason: ReasonCode::BadAuthenticationMethod,
+                advice: "mqtt_certificate_login is set: who has a certificate uses no other method",
+            });
+        }
+        let user = certificate.user(&node.settings)?;
+        let identity = access::login_proved(node, user.as_bytes(), from, Door::Mqtt).await?;
+        return Ok(Progress::Proved(identity, None));
+    }
     if let Some(step) = &login.step {
         return match challenge {
-            None => begin_scram(users, step),
-            Some(challenge) => finish_scram(users, *challenge, step, from),
+            None => begin_scram(&node.users, step),
+            Some(challenge) => finish_scram(node, *challenge, step, from),
         };
     }
     let Some(user) = &login.user else {
         // A password alone (5.0) says nothing of who it is.
-        return anonymous(service, from);
+        return anonymous(node, service, from);
     };
-    let stamp = users.stamp(user);
-    if stamp.is_none()
+    if node.users.stamp(user).is_none()
         && service.unknown_as_anonymous
-        && let Ok(progress) = anonymous(service, from)
+        && let Ok(progress) = anonymous(node, service, from)
     {
         return Ok(progress);
     }
@@ -67,10 +71,13 @@ pub(super) async fn admit(
         .password
         .as_ref()
         .map_or(&[][..], |one| one.as_bytes());
-    users
-        .login_over_mqtt(user, Secret::new(password), from)
-        .await?;
-    Ok(Progress::Proved(identity(users, user, stamp, from)?, None))
+    let attempt = Attempt {
+        user,
+        password: Secret::new(password),
+        from,
+        door: Door::Mqtt,
+    };
+    Ok(Progress::Proved(access::login(node, attempt).await?, None))
 }
 
 fn begin_scram(users: &Users, step: &AuthStep) -> Result<Progress, Refused> {
@@ -95,34 +102,35 @@ fn begin_scram(users: &Users, step: &AuthStep) -> Result<Progress, Refused> {
 }
 
 fn finish_scram(
-    users: &Users,
+    node: &Node,
     Challenge { exchange, stamp }: Challenge,
     step: &AuthStep,
     from: IpAddr,
 ) -> Result<Progress, Refused> {
     let user = exchange.user().to_vec();
+    let password = Secret::new(step.data.as_ref());
+    let trial = access::Trial::begin(
+        node,
+        &Attempt {
+            user: &user,
+            password,
+            from,
+            door: Door::Mqtt,
+        },
+    );
     let data = exchange
         .finish(&step.data)
         .map_err(|_| LoginRefused::Credentials)?;
-    Ok(Progress::Proved(
-        identity(users, &user, stamp, from)?,
-        Some(data),
-    ))
+    let identity = access::known(node, &user, from, Door::Mqtt)?;
+    // The user may have changed since the challenge.
+    if identity.stamp != stamp {
+        return Err(LoginRefused::Credentials.into());
+    }
+    trial.pass()?;
+    Ok(Progress::Proved(identity, Some(data)))
 }
 
-/// The stamp is from before the check, during which the users may have been read anew.
-fn identity(
-    users: &Users,
-    user: &[u8],
-    stamp: Option<Stamp>,
-    from: IpAddr,
-) -> Result<Identity, LoginRefused> {
-    users.still_holds(user, stamp.ok_or(LoginRefused::Credentials)?, from)?;
-    let user = Name::cut(user);
-    Ok(Identity { user, stamp })
-}
-
-fn anonymous(service: &Service, from: IpAddr) -> Result<Progress, Refused> {
+fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Progress, Refused> {
     match service.anonymous {
         Anonymous::Loopback if !is_loopback(from) => Err(Refused {
             reason: ReasonCode::NotAuthorized,
@@ -134,8 +142,9 @@ fn anonymous(service: &Service, from: IpAddr) -> Result<Progress, Refused> {
             advice: "mqtt_anonymous is \"never\": set user and password in the client",
         }),
         Anonymous::Loopback | Anonymous::Always => {
+            node.logins.count(Door::Mqtt, true);
             let user = service.anonymous_user.clone();
-            Ok(Progress::Proved(Identity { user, stamp: None }, None))
+            Ok(Progress::Proved(access::anonymous(node, user), None))
         }
     }
 }
@@ -143,7 +152,10 @@ fn anonymous(service: &Service, from: IpAddr) -> Result<Progress, Refused> {
 impl From<LoginRefused> for Refused {
     fn from(refused: LoginRefused) -> Self {
         let reason = match refused {
-            LoginRefused::Credentials => ReasonCode::BadCredentials,
+            LoginRefused::Credentials | LoginRefused::Guessing | LoginRefused::Unproved(_) => {
+                ReasonCode::BadCredentials
+            }
+            LoginRefused::Unreachable => ReasonCode::ServerUnavailable,
             LoginRefused::NotLoopback | LoginRefused::MqttOnly => ReasonCode::NotAuthorized,
             LoginRefused::Busy => ReasonCode::ServerBusy,
         };

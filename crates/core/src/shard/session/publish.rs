@@ -68,6 +68,15 @@ impl Shard {
         }
         self.counters.published += 1;
         let route = self.topic_route(at, publish);
+        if let Some(exchange) = route.exchange {
+            let copies = route.sessions.len() + route.queues.len() + route.groups.len();
+            // What is retained is not dropped.
+            self.topology
+                .count_publish(exchange, copies.max(publish.retain.into()), false);
+        }
+        if self.watch.wants_publishes() {
+            self.watch_topic((connection, at.0), publish, &route);
+        }
         let publisher = Publisher {
             session: at.0,
             client: Some((at.1, connection)),
@@ -150,6 +159,10 @@ impl Shard {
     ) {
         self.next_route += 1;
         route.number = self.next_route;
+        if route.exchange.is_none() || route.generation != self.topology.generation() {
+            let exchange = self.topology.placed_exchange(self.bridge_of(publisher));
+            route.exchange = exchange.map(|(_, place)| place);
+        }
         route.restart(self.topology.generation(), &publish.notes());
         route.queues = self.bridged_queues(publisher, publish);
         let sessions = &mut self.sessions;
@@ -218,6 +231,16 @@ impl Shard {
         if route.queues.is_empty() && route.groups.is_empty() {
             return publish.message(chunk_bytes);
         }
+        self.bridged_message(publisher, publish)
+    }
+
+    /// The message with all that AMQP sees of it.
+    pub(in super::super) fn bridged_message(
+        &self,
+        publisher: QueueId,
+        publish: &TopicPublish<'_>,
+    ) -> Message {
+        let chunk_bytes = self.settings.chunk_bytes;
         let key = self.key_of_topic(publish.topic).unwrap_or_default();
         let properties = self.amqp_properties(publish, Some(publisher));
         let exchange = self.bridge_of(publisher);

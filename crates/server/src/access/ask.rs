@@ -1,0 +1,82 @@
+//! A question of permission, and who answers it.
+
+use std::pin::Pin;
+
+use menzil_core::{Right, Subject};
+
+/// May the user do this?
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Ask<'a> {
+    pub(crate) vhost: &'a [u8],
+    pub(crate) subject: Subject<'a>,
+    /// Of an MQTT client.
+    pub(crate) client_id: Option<&'a [u8]>,
+}
+
+impl<'a> Ask<'a> {
+    pub(crate) fn virtual_host(vhost: &'a [u8]) -> Self {
+        Self::about(vhost, Subject::VirtualHost)
+    }
+
+    pub(crate) fn queue(vhost: &'a [u8], name: &'a [u8], right: Right) -> Self {
+        Self::about(vhost, Subject::Queue(name, right))
+    }
+
+    /// The default exchange is asked about as `amq.default`.
+    pub(crate) fn exchange(vhost: &'a [u8], name: &'a [u8], right: Right) -> Self {
+        Self::about(vhost, Subject::exchange(name, right))
+    }
+
+    pub(crate) fn topic(vhost: &'a [u8], exchange: &'a [u8], key: &'a [u8], right: Right) -> Self {
+        Self::about(
+            vhost,
+            Subject::Topic {
+                exchange,
+                key,
+                right,
+            },
+        )
+    }
+
+    fn about(vhost: &'a [u8], subject: Subject<'a>) -> Self {
+        Self {
+            vhost,
+            subject,
+            client_id: None,
+        }
+    }
+}
+
+/// An answer that has to come from elsewhere.
+pub(crate) type Lookup<'a> = Pin<Box<dyn Future<Output = bool> + Send + 'a>>;
+
+/// Knows what one user may do. Connections remember its answers.
+pub(crate) trait Authority: Send + Sync {
+    /// The answer, if it is at hand. A shard may be held meanwhile.
+    fn answer(&self, ask: Ask<'_>) -> Option<bool>;
+
+    /// The answer where [`Authority::answer`] had none, in bounded time; a failure is a no.
+    fn look_up<'a>(&'a self, _ask: Ask<'a>) -> Lookup<'a> {
+        Box::pin(std::future::ready(false))
+    }
+
+    /// The user's tags, where they can change after the login.
+    fn tags(&self) -> Option<super::Tags> {
+        None
+    }
+
+    /// True where [`Authority::answer`] always has one.
+    fn is_at_hand(&self) -> bool {
+        false
+    }
+
+    /// True where every answer about that virtual host is yes, so that nobody need ask.
+    fn allows_everything(&self, _vhost: &[u8]) -> bool {
+        false
+    }
+
+    /// The same of every key of one exchange.
+    fn allows_every_topic(&self, _vhost: &[u8], _exchange: &[u8]) -> bool {
+        false
+    }
+}
