@@ -133,14 +133,14 @@ fn begin(node: &Arc<Node>, speaks: &Speaks, stream: Stream, peer: SocketAddr) {
     match speaks {
         Speaks::Amqp => {
             if let Some(id) = number(node, None, peer) {
-                tokio::spawn(connection::Connection::new(node, id, stream, peer).run());
+                connection::Connection::new(node, id, stream, peer).spawn();
             }
         }
         Speaks::Mqtt(service, protocol) => {
             if let Some(id) = number(node, Some(service), peer) {
                 let connection =
                     mqtt::Connection::new(node, service, (id, *protocol), stream, peer);
-                tokio::spawn(connection.run());
+                connection.spawn();
             }
         }
         Speaks::Http(service, mqtt) => {
@@ -180,7 +180,7 @@ async fn serve_http(
         let mut connection =
             mqtt::Connection::new(&node, &mqtt, (id, Protocol::MqttWs), stream, peer);
         connection.take_in(&mut first);
-        tokio::spawn(connection.run());
+        connection.spawn();
     }
 }
 

@@ -55,9 +55,11 @@ impl Writer {
     /// Writes what the socket takes now. What it did not take is to be offered again, unchanged.
     #[inline]
     pub(crate) fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        match &self.records {
-            None => self.socket.try_write_vectored(slices),
-            Some(records) => records.try_write(self.socket.as_ref(), slices),
+        match (&self.records, slices) {
+            // `send` is spared the way through the file system that `writev` takes.
+            (None, [only]) => self.socket.try_write(only),
+            (None, _) => self.socket.try_write_vectored(slices),
+            (Some(records), _) => records.try_write(self.socket.as_ref(), slices),
         }
     }
 }

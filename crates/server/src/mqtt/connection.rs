@@ -98,7 +98,12 @@ impl Connection {
         }
     }
 
-    pub(crate) async fn run(mut self) {
+    /// Gives it a task, which would have room for it twice if `run` took it by value.
+    pub(crate) fn spawn(mut self) {
+        tokio::spawn(async move { self.run().await });
+    }
+
+    async fn run(&mut self) {
         log::debug(
             "connected",
             &[
