@@ -111,7 +111,7 @@ class Menzil(Broker):
         self.data = None
         self.rounds = 0
         self.mqtt_listeners = {}  # ports of those that the settings name
-        self.ports = {"amqp": 0, "mqtt": 0, "mqtt-ws": 0, "http": 0}
+        self.ports = {"amqp": 0, "mqtt": 0, "mqtt-ws": 0, "http": 0, "metrics": 0}
 
     def fresh(self):
         self.stop()

@@ -130,6 +130,24 @@ def npm():
     return folder
 
 
+def promtool():
+    """Debian's, unpacked and not installed: before Debian 13 its package would start a server."""
+    found = shutil.which("promtool")
+    folder = STORE / "prometheus"
+    program = folder / "usr" / "bin" / "promtool"
+    with _Lock():
+        if not found and not program.exists():
+            folder.mkdir(exist_ok=True)
+            if not os.geteuid():
+                _quiet(["apt-get", "-qq", "update"], "the Debian package lists")
+            try:
+                _quiet(["apt-get", "download", "promtool"], "promtool", cwd=folder)
+            except Missing:
+                _quiet(["apt-get", "download", "prometheus"], "promtool", cwd=folder)
+            _quiet(["dpkg", "-x", next(folder.glob("*.deb")), folder], "promtool")
+    return found or program
+
+
 def debian(*needs):
     """Debian packages by (a file or program that proves it is there, package)."""
     absent = [package for proof, package in needs

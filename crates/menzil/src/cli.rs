@@ -78,6 +78,9 @@ pub(crate) struct ServerArguments {
     /// HTTP at HOST:PORT, or off: WebSocket at /mqtt
     #[arg(long, value_name = "ADDR")]
     pub(crate) http: Option<String>,
+    /// Prometheus at HOST:PORT, or off
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) metrics: Option<String>,
     /// RabbitMQ's JSON, imported before the first client
     #[arg(long, value_name = "FILE")]
     pub(crate) definitions: Option<String>,

@@ -48,6 +48,7 @@ fn sources(arguments: &ServerArguments) -> Result<Sources, Failure> {
         ("mqtt", &arguments.mqtt),
         ("mqtt_ws", &arguments.mqtt_ws),
         ("http", &arguments.http),
+        ("metrics", &arguments.metrics),
         ("definitions", &arguments.definitions),
         ("log_level", &arguments.log_level),
         ("log_format", &arguments.log_format),

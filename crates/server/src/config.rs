@@ -56,6 +56,8 @@ pub struct Settings {
     /// The port of the management API, likewise, with MQTT over WebSocket at `/mqtt`. Default
     /// `127.0.0.1:15672`.
     pub http: Address,
+    /// Where Prometheus scrapes, without a login, likewise. Default `127.0.0.1:15692`.
+    pub metrics: Address,
     /// Seconds that a token of `/api/login` is good for. Default 28 800.
     pub http_session_seconds: u64,
     /// Memory for the history of rates and lengths; 0 keeps none. Default 32 MiB.
@@ -353,6 +355,7 @@ impl Default for Settings {
             mqtt: Address::on("127.0.0.1:1883"),
             mqtt_ws: Address::off(),
             http: Address::on("127.0.0.1:15672"),
+            metrics: Address::on("127.0.0.1:15692"),
             http_session_seconds: 28_800,
             history_bytes_max: Size::mib(32),
             definitions: PathBuf::new(),

@@ -25,11 +25,13 @@ mod error;
 mod exchanges;
 mod fields;
 mod figures;
+mod health;
 mod limits;
 mod list;
 mod login;
 mod maintenance;
 mod messages;
+mod metrics;
 mod overview;
 mod parameters;
 mod permissions;
@@ -54,6 +56,7 @@ use axum::Router;
 use axum::http::{Method, StatusCode};
 use axum::response::IntoResponse as _;
 
+pub(crate) use metrics::metrics_router;
 pub(crate) use serve::{Peer, Service, is_mqtt, opening};
 pub(crate) use sessions::Sessions;
 pub(crate) use socket::Socket;
@@ -103,6 +106,8 @@ pub(crate) fn router(node: &Arc<Node>) -> Router {
         queues::routes(),
         login::routes(),
         watermarks::routes(),
+        health::routes(),
+        metrics::routes(),
         auth::routes(),
         definitions::routes(),
         limits::routes(),

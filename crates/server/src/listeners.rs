@@ -19,6 +19,8 @@ use crate::transport::Entrance;
 pub(crate) struct Listeners {
     amqp: Option<TcpListener>,
     amqp_tls: Option<TcpListener>,
+    metrics: Option<TcpListener>,
+    metrics_tls: Option<TcpListener>,
     mqtt: Vec<(MqttListener, Option<TcpListener>)>,
     rules: Option<Arc<TopicRules>>,
 }
@@ -36,6 +38,8 @@ impl Listeners {
         Ok(Self {
             amqp,
             amqp_tls,
+            metrics: listener::bind("metrics", &settings.metrics).await?,
+            metrics_tls: listener::bind("metrics_tls", &settings.metrics_tls).await?,
             mqtt,
             rules,
         })
@@ -52,7 +56,11 @@ impl Listeners {
             .map(move |(one, socket)| (one.name.as_str(), address(socket), Some(&one.settings)));
         std::iter::once(("amqp", address(&self.amqp), None))
             .chain(mqtt)
-            .chain([("amqp_tls", address(&self.amqp_tls), None)])
+            .chain([
+                ("amqp_tls", address(&self.amqp_tls), None),
+                ("metrics", address(&self.metrics), None),
+                ("metrics_tls", address(&self.metrics_tls), None),
+            ])
     }
 
     /// Starts to accept. Returns what a reload has to reach.
@@ -64,7 +72,11 @@ impl Listeners {
     ) -> Vec<Arc<Service>> {
         let mut start = |setting: &str, socket: TcpListener, protocol: &str, speaks: Speaks| {
             if let Ok(address) = socket.local_addr() {
-                let name = speaks.name(node.settings.is_tls(setting));
+                let name = match setting {
+                    "metrics" => "http/prometheus",
+                    "metrics_tls" => "https/prometheus",
+                    _ => speaks.name(node.settings.is_tls(setting)),
+                };
                 node.listening.lock().push((name, address));
                 log::info(
                     "listening",
@@ -85,6 +97,12 @@ impl Listeners {
         for (setting, socket) in [("amqp", self.amqp), ("amqp_tls", self.amqp_tls)] {
             if let Some(socket) = socket {
                 start(setting, socket, "amqp 0-9-1", Speaks::Amqp);
+            }
+        }
+        for (setting, socket) in [("metrics", self.metrics), ("metrics_tls", self.metrics_tls)] {
+            if let Some(socket) = socket {
+                let service = http::Service::new(http::metrics_router(node));
+                start(setting, socket, "metrics", Speaks::Http(service, None));
             }
         }
         let mut services = Vec::new();

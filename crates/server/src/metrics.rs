@@ -2,16 +2,39 @@
 //!
 //! There is no registry: counts lie with what they count, and a scrape goes and reads them.
 
+mod clients;
+mod exchanges;
 pub(crate) mod histogram;
+mod hosts;
+mod journal;
 pub(crate) mod meters;
+mod page;
+mod process;
+mod queues;
+mod totals;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use menzil_mqtt::Reasons;
 use parking_lot::Mutex;
 
+pub(crate) use page::{Detail, Scope};
+
+use crate::driver::Node;
+use page::Page;
+use totals::Ledger;
+
 /// What belongs to no virtual host.
 #[derive(Default)]
 pub(crate) struct Metrics {
+    /// Connections that were let in.
+    pub(crate) opened: AtomicU64,
+    /// Of these, those that have ended.
+    pub(crate) closed: AtomicU64,
     mqtt_reasons: Mutex<Reasons>,
+    /// Held for a whole scrape: however many ask, they take one thread.
+    ledger: Arc<tokio::sync::Mutex<Ledger>>,
 }
 
 impl Metrics {
@@ -21,4 +44,28 @@ impl Metrics {
             self.mqtt_reasons.lock().absorb(reasons);
         }
     }
+}
+
+/// The families of that scope, as of now.
+pub(crate) async fn scrape(
+    node: Arc<Node>,
+    scope: Scope,
+) -> Result<String, tokio::task::JoinError> {
+    let mut ledger = Arc::clone(&node.metrics.ledger).lock_owned().await;
+    let write = move || {
+        let shards = node
+            .shards
+            .all()
+            .filter(|shard| scope.has_host(&shard.name));
+        let shards: Vec<_> = shards.collect();
+        let mut page = Page::new(&scope);
+        process::write(&mut page, &node);
+        hosts::write(&mut page, &node, &mut ledger.totals(&node));
+        journal::write(&mut page, &node);
+        queues::write(&mut page, &shards);
+        exchanges::write(&mut page, &shards);
+        clients::write(&mut page, &node, &shards);
+        page.finish()
+    };
+    tokio::task::spawn_blocking(write).await
 }

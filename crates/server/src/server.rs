@@ -245,7 +245,12 @@ fn warn_about(settings: &Settings, listeners: &Listeners) {
             continue;
         };
         let fields: &[log::Field<'_>] = &[("listener", &listener), ("address", &address)];
-        if !settings.is_tls(listener) {
+        if listener.starts_with("metrics") {
+            log::warn(
+                "other machines can read metrics, and names of queues, without a login",
+                fields,
+            );
+        } else if !settings.is_tls(listener) {
             log::warn(exposed(settings), fields);
         } else if settings.guest && !settings.loopback_users.iter().any(|user| user == "guest") {
             log::warn(

@@ -6,7 +6,7 @@
 mod connection;
 
 use menzil_core::{
-    BindingView, Bindings, ChannelView, ConsumerView, ExchangeView, QueueView, Shard,
+    BindingView, Bindings, ChannelView, ConsumerView, ExchangeView, QueueView, RoutingCost, Shard,
     VIEWED_AT_ONCE,
 };
 
@@ -20,6 +20,22 @@ pub(crate) fn queues(shard: &ShardDriver) -> impl Iterator<Item = QueueView> {
 
 pub(crate) fn exchanges(shard: &ShardDriver) -> impl Iterator<Item = ExchangeView> {
     in_slices(shard, |shard, from| shard.topology().view_exchanges(from))
+}
+
+pub(crate) fn costed_exchanges(
+    shard: &ShardDriver,
+) -> impl Iterator<Item = (ExchangeView, RoutingCost)> {
+    in_slices(shard, |shard, from| {
+        let costed = shard
+            .topology()
+            .view_exchanges(from)?
+            .into_iter()
+            .map(|view| {
+                let cost = shard.routing_cost_of(view.definition.id);
+                (view, cost)
+            });
+        Some(costed.collect())
+    })
 }
 
 pub(crate) fn bindings(shard: &ShardDriver, which: &Bindings) -> impl Iterator<Item = BindingView> {

@@ -77,6 +77,7 @@ impl Wire {
                 })
             });
             if is_new {
+                self.node.metrics.opened.fetch_add(1, Ordering::Relaxed);
                 self.node
                     .events
                     .raise_of_connection("connection.created", &self.link);
@@ -201,7 +202,10 @@ impl Drop for Wire {
         node.assembling_bytes
             .fetch_sub(self.assembling_bytes, Ordering::Relaxed);
         node.links.lock().remove(&link.id);
-        node.events.raise_of_connection("connection.closed", link);
+        if link.opened.get().is_some() {
+            node.metrics.closed.fetch_add(1, Ordering::Relaxed);
+            node.events.raise_of_connection("connection.closed", link);
+        }
         let add = |sum: &AtomicU64, part: &AtomicU64| {
             sum.fetch_add(part.load(Ordering::Relaxed), Ordering::Relaxed);
         };

@@ -69,7 +69,7 @@ def test_a_mistake_is_named_by_its_line_and_nothing_starts(menzil, tmp_path):
                                   ("acl", "group a", "user NAME")):
         (tmp_path / "bad").write_text(f"\n{line}\n")
         command = ["env", f"MENZIL_MQTT_{setting.upper()}_FILE={tmp_path}/bad", os.environ["INTEROP_BINARY"], "server",
-                   "--data-dir", tmp_path / "data", "--amqp", "off", "--mqtt", "off", "--http", "off"]
+                   "--data-dir", tmp_path / "data", "--amqp", "off", "--mqtt", "off", "--http", "off", "--metrics", "off"]
         done = subprocess.run(command, capture_output=True, text=True, timeout=60)
         assert done.returncode == 1 and "bad:2: " in done.stderr and advice in done.stderr, done.stderr
         assert "hunter2" not in done.stderr and not (tmp_path / "data").exists()

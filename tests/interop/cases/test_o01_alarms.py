@@ -1,9 +1,7 @@
 """O01: an alarm blocks who publishes and nobody else, until the last one ends. Before that, who publishes to a
 queue that grows is slowed."""
 
-import contextlib
 import select
-import threading
 
 import pytest
 import rawmqtt
@@ -14,7 +12,7 @@ MIB = 1 << 20
 NO_DISK_HAS = "1000000 TiB"
 
 
-def test_blocked_once_and_unblocked_when_the_last_alarm_ends(node):
+def test_blocked_once_and_unblocked_when_the_last_alarm_ends(node, until):
     publisher, untold = node.amqp("q", "held", confirms=True), node.amqp(confirms=True, capabilities={})
     consumer, idle = node.amqp(confirms=True), node.amqp()
     for _ in range(5):
@@ -35,6 +33,7 @@ def test_blocked_once_and_unblocked_when_the_last_alarm_ends(node):
     assert node.watermarks(memory_high_watermark=0.6)["alarms"] == ["disk_low"]
     assert publisher.drain(0.3) == untold.drain(0.01) == consumer.drain(0.01) == []
     assert ready_count(idle, 1, "held") == 0
+    until(lambda: node.metrics()["menzil_connections_blocked"] == 2)
 
     node.watermarks(disk_free_limit="50MB")
     publisher.expect(0, "connection.unblocked")
@@ -70,13 +69,24 @@ def test_mqtt_publishers_are_not_read_and_subscribers_are(node):
     assert subscriber.payloads(1) == [b"waits"]
 
 
-def flood(conn, queue, count, size):
-    """Publishes from another thread, which ends with the broker at the latest."""
-    def send():
-        with contextlib.suppress(OSError):
-            conn.sock.settimeout(120)
-            conn.sock.sendall(conn.publish_frames(1, "", queue, b"x" * size) * count)
-    threading.Thread(target=send, daemon=True).start()
+def test_near_a_watermark_only_who_feeds_a_growing_queue_is_slowed(node, until):
+    culprit, innocent = node.amqp("grows", confirms=True), node.amqp("drained", confirms=True)
+    marks = node.watermarks(disk_free_limit=node.watermarks()["disk_free"] * 2 // 3)
+    assert marks["alarms"] == [] and node.metrics()["menzil_watermark_near"] == 1
+
+    def publish(conn, queue):
+        settled_publish(conn, 1, "", queue, b"x" * 4 * MIB)
+        return node.metrics()["menzil_connections_slowed"]
+
+    innocent.call(1, "basic.consume", queue="drained", no_ack=True)
+    for _ in range(3):
+        assert publish(innocent, "drained") == 0
+        innocent.expect(1, "basic.deliver")
+    until(lambda: publish(culprit, "grows") == 1, "the one whose queue grows waits")
+    assert publish(innocent, "drained") <= 1
+    assert culprit.drain(0.01) == [], "slowed is not blocked"
+    node.watermarks(disk_free_limit=0)
+    assert publish(culprit, "grows") == 0
 
 
 def test_memory_that_a_backlog_took_comes_back(node, until):

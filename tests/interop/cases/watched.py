@@ -1,8 +1,12 @@
 """A Menzil of the case's own whose alarms, metrics and events nobody else touches."""
 
+import subprocess
+
+import install
 import pytest
 import rawamqp
 import rawmqtt
+from management import Api
 from own_menzil import OwnMenzil
 
 
@@ -32,11 +36,30 @@ class Watched(OwnMenzil):
             self.api().put("watermarks", marks)
         return self.api().get("watermarks")
 
+    def page(self, scope="", **options):
+        answer = Api(self.host, self.ports["metrics"], None).request("GET", f"/metrics{scope}", **options)
+        assert answer.status == 200
+        return answer.body.decode()
+
+    def metrics(self, scope="", **options):
+        """Values by series, as it is written."""
+        lines = [line.rsplit(" ", 1) for line in self.page(scope, **options).split("\n") if line and line[0] != "#"]
+        assert len(dict(lines)) == len(lines), "a series is there twice"
+        return {series: float(value) for series, value in lines}
+
     def close(self):
         self.kill9()
         for client in self.clients:
             client.sock.close()
         super().close()
+
+
+def promtool(*words, text=None):
+    try:
+        done = subprocess.run([install.promtool(), *words], input=text, capture_output=True, text=True)
+    except install.Missing as missing:
+        pytest.skip(str(missing))
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 @pytest.fixture

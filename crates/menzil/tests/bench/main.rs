@@ -29,6 +29,7 @@ impl Server {
                 "127.0.0.1:0",
                 "--mqtt",
                 "off",
+                "--metrics=off",
                 "--http",
                 "off",
                 "--set",

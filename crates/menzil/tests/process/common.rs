@@ -54,6 +54,7 @@ impl Server {
             "127.0.0.1:0",
             "--mqtt",
             "127.0.0.1:0",
+            "--metrics=off",
             "--http",
             "off",
             "--set",

@@ -15,7 +15,7 @@ fn the_ready_line_names_the_port_the_folder_and_the_version() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path(), &[]);
     let expected = format!(
-        "menzil ready amqp=127.0.0.1:{} mqtt=127.0.0.1:{} mqtt-ws=off http=off data={} version={}\n",
+        "menzil ready amqp=127.0.0.1:{} mqtt=127.0.0.1:{} mqtt-ws=off http=off metrics=off data={} version={}\n",
         server.port,
         server.mqtt_port,
         dir.path().display(),
@@ -56,6 +56,7 @@ fn a_second_server_on_the_folder_is_refused_and_the_first_goes_on() {
         "off",
         "--mqtt",
         "off",
+        "--metrics=off",
         "--http",
         "off",
         "--data-dir",
@@ -83,10 +84,19 @@ fn a_port_that_is_taken_is_named() {
         ("--mqtt", "MENZIL_MQTT"),
         ("--mqtt-ws", "MENZIL_MQTT_WS"),
         ("--http", "MENZIL_HTTP"),
+        ("--metrics", "MENZIL_METRICS"),
     ] {
         let output = menzil(&["server", listener, &address, "--data-dir"])
             .arg(&data)
-            .envs(["MENZIL_AMQP", "MENZIL_MQTT", "MENZIL_HTTP"].map(|name| (name, "off")))
+            .envs(
+                [
+                    "MENZIL_AMQP",
+                    "MENZIL_MQTT",
+                    "MENZIL_HTTP",
+                    "MENZIL_METRICS",
+                ]
+                .map(|name| (name, "off")),
+            )
             .output()
             .unwrap();
         assert_eq!(output.status.code(), Some(1));
@@ -638,6 +648,7 @@ fn a_folder_without_its_format_file_says_how_to_put_it_back() {
             "off",
             "--mqtt",
             "off",
+            "--metrics=off",
             "--http",
             "off",
             "--data-dir",

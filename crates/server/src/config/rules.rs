@@ -57,6 +57,7 @@ const RULES: &[(&str, Rule)] = &[
     ("mqtt", Rule::Listener),
     ("mqtt_ws", Rule::Listener),
     ("http", Rule::Listener),
+    ("metrics", Rule::Listener),
     ("http_session_seconds", Rule::Number(1, 2_592_000)),
     ("history_bytes_max", Rule::Bytes(0, 4096 * MIB)),
     ("definitions", Rule::Text),

@@ -76,8 +76,15 @@ pub(crate) struct Wait {
 pub(crate) struct Latencies {
     /// In the order of their indexes.
     waits: VecDeque<Wait>,
-    /// In the order of [`Answer`].
-    pub(super) histograms: [Histogram; 4],
+    pub(super) histograms: ByAnswer,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ByAnswer {
+    pub(super) amqp_confirm: Histogram,
+    pub(super) mqtt_confirm: Histogram,
+    pub(super) declare: Histogram,
+    pub(super) bind: Histogram,
 }
 
 impl Latencies {
@@ -97,9 +104,13 @@ impl Latencies {
 
     fn end(&mut self, wait: &Wait, now: Instant) {
         let took = u64::try_from(now.duration_since(wait.since).as_micros()).unwrap_or(u64::MAX);
-        if let Some(histogram) = self.histograms.get_mut(wait.answer as usize) {
-            histogram.observe(&MICROSECONDS, took, wait.count);
-        }
+        let histogram = match wait.answer {
+            Answer::AmqpConfirm => &mut self.histograms.amqp_confirm,
+            Answer::MqttConfirm => &mut self.histograms.mqtt_confirm,
+            Answer::Declare => &mut self.histograms.declare,
+            Answer::Bind => &mut self.histograms.bind,
+        };
+        histogram.observe(&MICROSECONDS, took, wait.count);
     }
 }
 
