@@ -1,0 +1,133 @@
+"""The six failures of the article on exchange routing. A broker is brought into each and scraped as
+monitoring/prometheus.yml does; promtool takes the scrapes to be 15 s apart, and says which alerts fire."""
+
+import itertools
+import json
+
+import install
+import pytest
+from conftest import ready_count
+from watched import node, promtool  # noqa: F401
+
+OBJECTS = ["menzil_queues", "menzil_exchanges"]
+
+
+class Scene:
+    def __init__(self, node, folder):
+        self.node, self.folder, self.scrapes, self.checks = node, folder, [], []
+        self.conn = node.amqp("billing")
+
+    def exchange(self, kind, *bindings):
+        self.conn.call(1, "exchange.declare", exchange="orders", type=kind)
+        for queue, key in bindings:
+            self.conn.send(1, "queue.bind", queue=queue, exchange="orders", routing_key=key, nowait=True)
+
+    def queue(self, name, **arguments):
+        self.conn.send(1, "queue.declare", queue=name, exclusive=True, arguments=arguments, nowait=True)
+
+    def publish(self, key, count=1):
+        self.conn.send_bytes(self.conn.publish_frames(1, "orders", key) * count)
+
+    def play(self, rounds, work, *firing):
+        """A scrape after each round; then these alerts fire, and no other."""
+        for _ in range(rounds):
+            work()
+            ready_count(self.conn, 1, "billing")
+            self.scrapes.append(self.node.metrics() | self.node.metrics("/detailed", family=OBJECTS))
+        self.checks.append({
+            "expr": 'count by(alertname, queue, exchange, reason) (ALERTS{alertstate="firing"})',
+            "eval_time": f"{15 * (len(self.scrapes) - 1)}s",
+            "exp_samples": [{"labels": "{alertname=%s}" % labels, "value": 1} for labels in firing]})
+
+    def judge(self):
+        series = [{"series": name, "values": " ".join(str(scrape.get(name, "_")) for scrape in self.scrapes)}
+                  for name in self.scrapes[-1]]
+        (self.folder / "test").write_text(json.dumps({
+            "rule_files": [str(install.ROOT / "monitoring" / "alerts.yml")], "evaluation_interval": "15s",
+            "tests": [{"interval": "15s", "input_series": series, "promql_expr_test": self.checks}]}))
+        promtool("test", "rules", self.folder / "test")
+
+
+@pytest.fixture
+def scene(node, tmp_path):
+    return Scene(node, tmp_path)
+
+
+def test_silent_loss_shows_in_one_scrape_and_not_after_42_minutes(scene, node):
+    scene.exchange("topic", ("billing", "order.created"))
+    scene.conn.call(1, "confirm.select")
+
+    def confirmed(key):
+        scene.publish(key)
+        scene.conn.expect(1, "basic.ack")
+
+    scene.play(2, lambda: confirmed("order.created"))
+    scene.play(1, lambda: node.mqtt("c").publish("nobody", qos=1))
+    scene.play(1, lambda: confirmed("orders.created"), '"MenzilSilentLoss"')
+    assert scene.scrapes[-1]['rabbitmq_global_messages_unroutable_dropped_total{protocol="amqp091"}'] == 1
+    assert scene.scrapes[-1]['menzil_exchange_unroutable_total{vhost="/",exchange="orders"}'] == 1
+    scene.conn.call(1, "queue.bind", queue="billing", exchange="orders", routing_key="orders.created")
+    scene.play(9, lambda: confirmed("orders.created"))
+    scene.judge()
+
+
+def test_topology_churn(scene):
+    def come_and_go(count):
+        for _ in range(count):
+            scene.queue("brief")
+            scene.conn.send(1, "queue.delete", queue="brief", nowait=True)
+
+    scene.play(6, lambda: come_and_go(10))
+    scene.play(9, lambda: come_and_go(450), '"MenzilTopologyChurn"')
+    scene.judge()
+
+
+def test_a_queue_that_grows_until_an_alarm(scene, node):
+    scene.queue("limited", **{"x-max-length": 10})
+    scene.exchange("fanout", ("billing", ""), ("limited", ""))
+    grows = '"MenzilQueueGrows",queue="billing"'
+    scene.play(2, lambda: scene.publish("", 4900))
+    scene.play(6, lambda: scene.publish("", 300), grows)
+    node.watermarks(memory_high_watermark=0)
+    scene.play(5, lambda: None, grows, '"MenzilWatermarkNear"', '"MenzilPublishersBlocked"')
+    scene.judge()
+
+
+def test_partial_routing(scene):
+    scene.queue("audit", **{"x-max-length": 3, "x-overflow": "reject-publish"})
+    scene.exchange("fanout", ("billing", ""), ("audit", ""))
+    scene.play(3, lambda: scene.publish(""))
+    scene.play(1, lambda: scene.publish(""), '"MenzilPartialRouting",queue="audit",reason="max_length"')
+    scene.judge()
+
+
+def test_a_hot_queue_behind_a_hash_exchange(scene):
+    queues = [f"part{number}" for number in range(3)]
+    for queue in queues:
+        scene.queue(queue)
+    scene.exchange("x-consistent-hash", *((queue, "1") for queue in queues))
+    scene.publish("tenant")
+    [hot] = [queue for queue in queues if ready_count(scene.conn, 1, queue)]
+
+    def traffic(each, of_tenant):
+        for key in range(60):
+            scene.publish(str(key), each)
+        scene.publish("tenant", of_tenant)
+
+    scene.play(9, lambda: traffic(10, 10))
+    scene.play(9, lambda: traffic(3, 400), f'"MenzilHotQueue",exchange="orders",queue="{hot}"')
+    scene.judge()
+
+
+def test_routing_that_costs_much(scene):
+    wild = (("billing", ".".join(words) + ".#") for words in itertools.product("a*", repeat=9))
+    scene.exchange("topic", ("billing", "b.*"), *wild)
+    numbers = itertools.count()
+
+    def traffic(start):
+        for _ in range(20):
+            scene.publish(f"{start}{next(numbers)}")
+
+    scene.play(9, lambda: traffic("b."))
+    scene.play(9, lambda: traffic("a." * 9), '"MenzilRoutingCpu",exchange="orders"')
+    scene.judge()
