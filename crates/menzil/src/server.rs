@@ -15,7 +15,7 @@ pub(crate) fn run(arguments: &ServerArguments) -> Result<(), Failure> {
         print(&settings.to_toml());
         return Ok(());
     }
-    menzil_server::log::init(&settings);
+    menzil_server::log::init(&settings).map_err(Failure::usage)?;
     let server = Server::start(settings).map_err(Failure::new)?;
     server.run(&sources, say_ready).map_err(Failure::new)
 }

@@ -7,7 +7,7 @@ mod http;
 #[cfg(feature = "auth-ldap")]
 mod ldap;
 mod oauth2;
-mod remote;
+pub(crate) mod remote;
 mod scopes;
 
 use std::net::IpAddr;

@@ -307,6 +307,8 @@ pub struct Settings {
     pub log_level: LogLevel,
     /// `text` or `json`. Default `text`.
     pub log_format: LogFormat,
+    /// Where an OpenTelemetry collector takes the log too; needs the feature `otlp`. Default none.
+    pub log_otlp_url: String,
 
     /// The table of the back-end `oauth2`: see `authentication.md`.
     pub oauth2: OAuth2Settings,
@@ -462,6 +464,7 @@ impl Default for Settings {
             stop_seconds: 5,
             log_level: LogLevel::Info,
             log_format: LogFormat::Text,
+            log_otlp_url: String::new(),
             oauth2: OAuth2Settings::default(),
             auth_http: AuthHttpSettings::default(),
             ldap: LdapSettings::default(),

@@ -5,6 +5,8 @@
 //! forge a line. Nothing logs per message.
 
 mod event;
+#[cfg(feature = "otlp")]
+mod otlp;
 mod subscriber;
 
 use std::fmt::{Display, Write as _};
@@ -91,8 +93,21 @@ impl Loggable for ReadError {}
 impl Loggable for CheckpointError {}
 
 /// Makes our subscriber that of the process, unless it has one.
-pub fn init(settings: &Settings) {
+pub fn init(settings: &Settings) -> Result<(), String> {
     let _ = tracing::subscriber::set_global_default(subscriber::Lines::new(settings));
+    if settings.log_otlp_url.is_empty() {
+        return Ok(());
+    }
+    #[cfg(feature = "otlp")]
+    return otlp::start(settings);
+    #[cfg(not(feature = "otlp"))]
+    Err("log_otlp_url is set, and this build cannot: build with `--features otlp`".to_owned())
+}
+
+/// Waits a moment for lines that are on their way to a collector.
+pub fn flush() {
+    #[cfg(feature = "otlp")]
+    otlp::flush();
 }
 
 /// Something failed that a person has to mend.

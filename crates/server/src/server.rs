@@ -222,6 +222,7 @@ impl Server {
         runtime.shutdown_timeout(Duration::from_secs(1));
         threads.stop(&node);
         log::info("stopped", &[("uptime_ms", &node.clock.uptime_ms())]);
+        log::flush();
         Ok(())
     }
 }

@@ -21,10 +21,10 @@ use crate::tls::{self, PemFile};
 use crate::{LoginRefused, log};
 
 /// Why there is no answer. For the log, so it never has the question in it.
-pub(super) type Failure = Box<dyn Error + Send + Sync>;
+pub(crate) type Failure = Box<dyn Error + Send + Sync>;
 
 /// See the module.
-pub(super) struct Remote {
+pub(crate) struct Remote {
     backend: &'static str,
     pub(super) tls: Arc<ClientConfig>,
     pub(super) patience: Duration,
@@ -34,7 +34,7 @@ pub(super) struct Remote {
 }
 
 impl Remote {
-    pub(super) fn new(backend: &'static str, settings: &Settings) -> Result<Self, String> {
+    pub(crate) fn new(backend: &'static str, settings: &Settings) -> Result<Self, String> {
         let roots = match PemFile::read("auth_ca", &settings.auth_ca)? {
             Some(file) => file.roots()?,
             None => roots_of_the_system(),
@@ -79,11 +79,20 @@ impl Remote {
 
     /// The body that a GET gets, or a POST of that form. No redirection is followed.
     pub(super) async fn fetch(&self, url: &Uri, form: Option<String>) -> Result<Bytes, Failure> {
+        self.send(url, "application/x-www-form-urlencoded", form)
+            .await
+    }
+
+    /// As [`Remote::fetch`], with a body of any type.
+    pub(crate) async fn send(
+        &self,
+        url: &Uri,
+        content_type: &str,
+        body: Option<String>,
+    ) -> Result<Bytes, Failure> {
         let target = url.path_and_query().map_or("/", |target| target.as_str());
-        let request = match form {
-            Some(_) => {
-                Request::post(target).header(CONTENT_TYPE, "application/x-www-form-urlencoded")
-            }
+        let request = match body {
+            Some(_) => Request::post(target).header(CONTENT_TYPE, content_type),
             None => Request::get(target),
         };
         let request = request
@@ -92,7 +101,7 @@ impl Remote {
                 url.authority().map_or("", |authority| authority.as_str()),
             )
             .header(USER_AGENT, "menzil")
-            .body(form.unwrap_or_default())?;
+            .body(body.unwrap_or_default())?;
         let port = url
             .port_u16()
             .unwrap_or_else(|| if is_https(url) { 443 } else { 80 });
@@ -135,7 +144,7 @@ async fn exchange(
 }
 
 /// The URL that a setting has. The complaint does not show it: it may have a password.
-pub(super) fn url(setting: &str, text: &str) -> Result<Uri, String> {
+pub(crate) fn url(setting: &str, text: &str) -> Result<Uri, String> {
     let url = text.parse::<Uri>().ok();
     url.filter(|url| matches!(url.scheme_str(), Some("http" | "https")))
         .filter(|url| {

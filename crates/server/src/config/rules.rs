@@ -198,6 +198,7 @@ const RULES: &[(&str, Rule)] = &[
         Rule::OneOf(&["error", "warn", "info", "debug"]),
     ),
     ("log_format", Rule::OneOf(&["text", "json"])),
+    ("log_otlp_url", Rule::Text),
     ("oauth2", Rule::Table),
     ("auth_http", Rule::Table),
     ("ldap", Rule::Table),

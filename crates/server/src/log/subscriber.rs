@@ -69,6 +69,8 @@ impl Subscriber for Lines {
         };
         // One write per line keeps lines of several threads whole; a closed stderr is no failure.
         let _ = std::io::stderr().write_all(text.as_bytes());
+        #[cfg(feature = "otlp")]
+        super::otlp::post(since, level, &said.message, &fields);
     }
 
     fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
