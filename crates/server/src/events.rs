@@ -4,6 +4,7 @@
 //! Nobody ever waits for that: what does not fit is dropped and counted.
 
 use std::collections::VecDeque;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -14,6 +15,7 @@ use menzil_model::{Name, Value};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::access::Door;
 use crate::clock::Clock;
 use crate::config::Settings;
 use crate::driver::Node;
@@ -83,6 +85,19 @@ impl Events {
             };
             self.post_event(fields.iter().fold(Notice::event(routing_key), add), None);
         }
+    }
+
+    /// Tells of a login; over HTTP, where each request is one, only if it failed.
+    pub(crate) fn raise_of_login(&self, user: &Name, from: IpAddr, door: Door, has_passed: bool) {
+        let routing_key = match (has_passed, door) {
+            (true, Door::Http) => return,
+            (true, _) => "user.authentication.success",
+            (false, _) => "user.authentication.failure",
+        };
+        self.raise(
+            routing_key,
+            &[("name", user), ("peer_host", &from.to_string())],
+        );
     }
 
     /// Tells of a connection, if it was let in.

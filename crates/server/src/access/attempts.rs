@@ -5,7 +5,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher as _, RandomState};
+use std::net::IpAddr;
 
+use menzil_model::Name;
 use parking_lot::Mutex;
 
 use super::{Attempt, Door};
@@ -59,6 +61,8 @@ impl Logins {
 pub(crate) struct Trial<'a> {
     node: &'a Node,
     door: Door,
+    user: Name,
+    from: IpAddr,
     /// `None` of a token, which is not guessed, and of which many expire at once.
     who: Option<u64>,
     password: u64,
@@ -74,6 +78,8 @@ impl<'a> Trial<'a> {
         Self {
             node,
             door: attempt.door,
+            user: Name::cut(attempt.user),
+            from: attempt.from,
             who: is_limited.then(|| hasher.hash_one((lane_of(attempt.from), attempt.user))),
             password: hasher.hash_one(attempt.password.reveal()),
             has_passed: false,
@@ -110,6 +116,9 @@ impl Drop for Trial<'_> {
             ..
         } = self.node;
         logins.count(self.door, self.has_passed);
+        self.node
+            .events
+            .raise_of_login(&self.user, self.from, self.door, self.has_passed);
         let Some(who) = self.who.filter(|_| !self.has_passed) else {
             return;
         };

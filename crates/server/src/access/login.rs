@@ -62,6 +62,8 @@ pub(crate) async fn login_proved(
     };
     let verdict = node.backends.identify(node, claim).await;
     node.logins.count(door, verdict.is_ok());
+    node.events
+        .raise_of_login(&Name::cut(user), from, door, verdict.is_ok());
     verdict
 }
 
