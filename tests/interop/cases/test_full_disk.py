@@ -7,7 +7,7 @@ import time
 
 import pytest
 import rawamqp
-from conftest import settled_publish
+from conftest import put, settled_publish
 from own_menzil import OwnMenzil
 
 PERSISTENT = {"delivery_mode": 2}
@@ -274,3 +274,15 @@ def test_what_falls_due_at_a_start_on_a_full_disk_leaves_room_for_consumers(node
     found = drain(node, count)
     # A letter that found no room stands apart, and others may pass it.
     assert (found if how == "delayed" else sorted(found)) == list(range(count))
+
+
+def test_deleting_a_virtual_host_makes_room(node, until):
+    node.api().put("vhosts/old")
+    conn = open_to(node, vhost="old")
+    conn.call(conn.channel(), "queue.declare", queue="q", durable=True)
+    put(conn, "q", *[BODY] * 600, props=PERSISTENT)
+    declare(node)
+    publisher = Publisher(node)
+    publisher.fill()
+    node.api().delete("vhosts/old")
+    until(lambda: publisher.hear(0.1) or not publisher.blocked, "publishers go on")
