@@ -68,13 +68,14 @@ impl Recovery {
             if all.iter().any(|recovered| recovered.name == *name) {
                 continue;
             }
+            let id = self.vacant.pop_first().unwrap_or(ShardId(next));
             all.push(Recovered {
-                id: ShardId(next),
+                id,
                 name: name.clone(),
                 shard: Shard::new(self.settings.clone()),
                 is_new: true,
             });
-            next += 1;
+            next = next.max(id.0 + 1);
         }
         all
     }
