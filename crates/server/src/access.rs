@@ -13,7 +13,9 @@ mod rehash;
 mod seats;
 mod tags;
 
-pub(crate) use ask::{Ask, Authority, Lookup};
+#[cfg(feature = "auth-http")]
+pub(crate) use ask::Lookup;
+pub(crate) use ask::{Ask, Authority};
 pub(crate) use attempts::{Logins, Trial};
 pub(crate) use guard::Guard;
 pub(crate) use identity::Identity;

@@ -82,7 +82,7 @@ def test_websocket_is_at_a_further_listener_and_on_the_http_port(node):
         web = http.client.HTTPConnection(*address, timeout=rawmqtt.PATIENCE_SECONDS)
         web.request(verb, "/api/overview")
         answer = web.getresponse()
-        assert answer.status == 404 and b"/mqtt" in answer.read()
+        assert answer.status == {"GET": 401, "PUT": 405}[verb], "the API has all other paths"
 
 
 def test_a_listener_is_drained_by_a_reload_and_all_are_by_a_stop(node):

@@ -2,7 +2,7 @@
 
 use std::pin::Pin;
 
-use menzil_core::{Right, Subject};
+use menzil_core::Subject;
 
 /// May the user do this?
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -15,33 +15,9 @@ pub(crate) struct Ask<'a> {
 
 impl<'a> Ask<'a> {
     pub(crate) fn virtual_host(vhost: &'a [u8]) -> Self {
-        Self::about(vhost, Subject::VirtualHost)
-    }
-
-    pub(crate) fn queue(vhost: &'a [u8], name: &'a [u8], right: Right) -> Self {
-        Self::about(vhost, Subject::Queue(name, right))
-    }
-
-    /// The default exchange is asked about as `amq.default`.
-    pub(crate) fn exchange(vhost: &'a [u8], name: &'a [u8], right: Right) -> Self {
-        Self::about(vhost, Subject::exchange(name, right))
-    }
-
-    pub(crate) fn topic(vhost: &'a [u8], exchange: &'a [u8], key: &'a [u8], right: Right) -> Self {
-        Self::about(
-            vhost,
-            Subject::Topic {
-                exchange,
-                key,
-                right,
-            },
-        )
-    }
-
-    fn about(vhost: &'a [u8], subject: Subject<'a>) -> Self {
         Self {
             vhost,
-            subject,
+            subject: Subject::VirtualHost,
             client_id: None,
         }
     }

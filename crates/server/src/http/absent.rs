@@ -39,7 +39,11 @@ const EMPTY: [&str; 14] = [
     "stream/consumers/{vhost}",
 ];
 
-const REASONS: [(&str, &[&str]); 9] = [
+const REASONS: [(&str, &[&str]); 10] = [
+    (
+        "logins are counted by protocol; the log has the address of each refused one",
+        &["auth/attempts/{node}/source"],
+    ),
     (
         "settings are shown by `menzil config`",
         &["config/effective"],
