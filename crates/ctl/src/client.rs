@@ -130,8 +130,7 @@ impl Client {
         match status.as_u16() {
             401 | 403 | 429 => Exit::Denied.because(format!("{}: {reason}", self.place)),
             404 => Exit::Data.because(format!("{path}: {reason}")),
-            503 => Exit::Unavailable.because(reason),
-            _ => Exit::Refused.because(reason),
+            _ => Exit::Unavailable.because(reason),
         }
     }
 

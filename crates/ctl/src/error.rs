@@ -9,10 +9,12 @@ pub enum Exit {
     Usage = 64,
     /// What was named is not there, or a file does not read.
     Data = 65,
-    /// No server answers, or a check failed.
+    /// There is no such user.
+    NoUser = 67,
+    /// No server answers, it refuses, or a check failed.
     Unavailable = 69,
-    /// The server refused it.
-    Refused = 70,
+    /// The user is there already.
+    Exists = 70,
     /// It took too long.
     Timeout = 75,
     /// The login failed, or lacks a right.

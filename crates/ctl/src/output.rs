@@ -76,6 +76,7 @@ impl Output {
         let cells = |row: &Vec<Value>| row.iter().map(|cell| escaped(&text(cell))).collect();
         let texts = header.into_iter().chain(rows.iter().map(cells));
         let lines: Vec<String> = match self.formatter {
+            Formatter::Json if rows.is_empty() => vec!["[]".to_owned()],
             Formatter::Json => json(columns, rows),
             Formatter::Table => texts.map(|row: Vec<String>| row.join("\t")).collect(),
             Formatter::Csv => texts.map(|row| csv(&row)).collect(),

@@ -105,13 +105,13 @@ impl Context {
     fn user(&self, name: &str) -> Result<Value, Error> {
         self.client
             .get(&["users", name])
-            .or_missing(Exit::Data, &format!("user {name:?}"))
+            .or_missing(Exit::NoUser, &format!("user {name:?}"))
     }
 
     fn virtual_host(&self, name: &str) -> Result<Value, Error> {
         self.client
             .get(&["vhosts", name])
-            .or_missing(Exit::Data, &format!("vhost {name:?}"))
+            .or_missing(Exit::Unavailable, &format!("vhost {name:?}"))
     }
 }
 

@@ -17,13 +17,13 @@ pub(crate) enum Verb {
     /// Fail unless the server answers
     #[command(aliases = ["is_running", "node_health_check"])]
     CheckRunning,
-    /// The same
+    /// Fail unless the server answers
     Ping,
     /// Fail if it is drained
     CheckInService,
     /// Fail if an alarm stands
     CheckAlarms,
-    /// The same
+    /// Fail if an alarm stands
     CheckLocalAlarms,
     /// Fail unless all virtual hosts run
     CheckVirtualHosts,

@@ -41,11 +41,11 @@ pub(crate) enum Verb {
     ListUsers,
     /// Who may do what in a virtual host
     ListPermissions,
-    /// The same of routing keys
+    /// Who may use which routing keys
     ListTopicPermissions,
     /// What a user may do where
     ListUserPermissions { user: String },
-    /// The same of routing keys
+    /// Which routing keys a user may use
     ListUserTopicPermissions { user: String },
     /// Policies of a virtual host
     ListPolicies,
@@ -106,7 +106,7 @@ impl Verb {
                 &Columns::only(columns),
                 &usual,
             )
-            .or_missing(Exit::Data, &whose)
+            .or_missing(Exit::Unavailable, &whose)
         };
         match self {
             Self::ListQueues(chosen) => {
@@ -215,7 +215,10 @@ fn limits(context: &Context, owner: &str, name: &str) -> Result<(), Error> {
     context
         .output
         .banner(&format!("Listing limits for {owner} {name:?}"));
-    line(&limits_of(context, owner, name)?.to_string());
+    let limits = limits_of(context, owner, name)?;
+    if limits != json!({}) || context.output.is_json() {
+        line(&limits.to_string());
+    }
     Ok(())
 }
 

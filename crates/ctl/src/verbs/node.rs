@@ -15,14 +15,14 @@ pub(crate) enum Verb {
     /// How the server is
     #[command(alias = "cluster_status")]
     Status,
-    /// Where it listens
+    /// Where the server listens
     Listeners,
     /// Which alarms stand
     Alarms,
-    /// Its version
+    /// The server's version
     #[command(alias = "version")]
     ServerVersion,
-    /// Wait until it answers
+    /// Wait until the server answers
     #[command(alias = "wait")]
     AwaitStartup {
         /// Of `rabbitmqctl wait`; not read.

@@ -48,7 +48,7 @@ pub(crate) enum Verb {
         /// What its client is told
         reason: String,
     },
-    /// Close those of a virtual host
+    /// Close the connections of a virtual host
     CloseAllConnections {
         /// What their clients are told
         reason: String,
@@ -62,14 +62,14 @@ pub(crate) enum Verb {
         #[arg(long = "per-connection-delay", value_name = "MS", default_value_t = 0)]
         delay_ms: u64,
     },
-    /// Close those of a user
+    /// Close the connections of a user
     CloseAllUserConnections { user: String, reason: String },
     /// Write all but the messages as JSON
     ExportDefinitions {
         /// - is standard output
         file: PathBuf,
     },
-    /// Read such a file, all of it or nothing
+    /// Read definitions, all of them or nothing
     ImportDefinitions {
         /// - is standard input
         #[arg(default_value = "-")]

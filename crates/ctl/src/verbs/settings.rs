@@ -18,7 +18,7 @@ pub(crate) enum Verb {
     DeleteVhost { name: String },
     /// Copy messages to amq.rabbitmq.trace
     TraceOn,
-    /// End that
+    /// Stop copying to amq.rabbitmq.trace
     TraceOff,
     /// Set a policy
     SetPolicy(Policy),
@@ -26,7 +26,7 @@ pub(crate) enum Verb {
     ClearPolicy { name: String },
     /// Set a policy that bounds the others
     SetOperatorPolicy(Policy),
-    /// Clear such a policy
+    /// Clear an operator policy
     ClearOperatorPolicy { name: String },
     /// Replace the limits of a virtual host
     SetVhostLimits {
@@ -34,7 +34,7 @@ pub(crate) enum Verb {
         #[arg(value_parser = parse_limits)]
         definition: Map<String, Value>,
     },
-    /// Clear them all
+    /// Clear the limits of a virtual host
     ClearVhostLimits,
     /// Set limits of a user
     SetUserLimits {
@@ -43,7 +43,7 @@ pub(crate) enum Verb {
         #[arg(value_parser = parse_limits)]
         definition: Map<String, Value>,
     },
-    /// Clear one of them, or all
+    /// Clear a limit of a user, or all
     ClearUserLimits {
         user: String,
         #[arg(value_parser = ["max-connections", "max-channels", "all"])]
@@ -57,7 +57,7 @@ pub(crate) enum Verb {
         #[arg(value_parser = parse_json)]
         value: Value,
     },
-    /// Clear it
+    /// Clear a parameter of a virtual host
     ClearParameter { component: String, name: String },
     /// Set a parameter of the server
     SetGlobalParameter {
@@ -66,7 +66,7 @@ pub(crate) enum Verb {
         #[arg(value_parser = parse_json)]
         value: Value,
     },
-    /// Clear it
+    /// Clear a parameter of the server
     ClearGlobalParameter { name: String },
     /// Set the name that clients are told
     SetClusterName { name: String },
@@ -93,8 +93,7 @@ pub(crate) struct Policy {
     /// Regular expression that names match
     pattern: String,
     /// A JSON object, such as '{"max-length": 1000}'
-    #[arg(value_parser = parse_json)]
-    definition: Value,
+    definition: String,
     /// The highest one that matches applies
     #[arg(
         long,
@@ -106,9 +105,10 @@ pub(crate) struct Policy {
     #[arg(
         long,
         value_name = "KIND",
-        help = "all, exchanges, queues, classic_queues, quorum_queues"
+        default_value = "all",
+        help = "Such as exchanges or queues"
     )]
-    apply_to: Option<String>,
+    apply_to: String,
 }
 
 impl Verb {
@@ -122,7 +122,7 @@ impl Verb {
         match self {
             Self::AddVhost(metadata) => {
                 output.banner(&format!("Adding vhost {:?}", metadata.name));
-                match context.virtual_host(&metadata.name).found()? {
+                match client.get(&["vhosts", &metadata.name]).found()? {
                     Some(_) => Ok(()),
                     None => client.put(&["vhosts", &metadata.name], &metadata.given()),
                 }
@@ -138,8 +138,8 @@ impl Verb {
             }
             Self::TraceOn => update(context, vhost, &json!({"tracing": true})),
             Self::TraceOff => update(context, vhost, &json!({"tracing": false})),
-            Self::SetPolicy(policy) => policy.set(context, "policies", "all"),
-            Self::SetOperatorPolicy(policy) => policy.set(context, "operator-policies", "queues"),
+            Self::SetPolicy(policy) => policy.set(context, "policies"),
+            Self::SetOperatorPolicy(policy) => policy.set(context, "operator-policies"),
             Self::ClearPolicy { name } => {
                 clear(context.named("policy", &name), &["policies", vhost, &name])
             }
@@ -202,24 +202,26 @@ impl Metadata {
 }
 
 impl Policy {
-    fn set(&self, context: &Context, kind: &str, apply_to: &str) -> Result<(), Error> {
+    fn set(&self, context: &Context, kind: &str) -> Result<(), Error> {
         let Self {
             name,
             pattern,
             definition,
             priority,
-            ..
+            apply_to,
         } = self;
         let vhost = context.vhost();
         context.output.banner(&format!(
             "Setting policy {name:?} for pattern \"{pattern}\" to \"{definition}\" with priority \
              \"{priority}\" for vhost {vhost:?}"
         ));
+        let definition = parse_json(definition)
+            .map_err(|why| Exit::Unavailable.because(format!("definition: {why}")))?;
         let body = json!({
             "pattern": pattern,
             "definition": definition,
             "priority": priority,
-            "apply-to": self.apply_to.as_deref().unwrap_or(apply_to),
+            "apply-to": apply_to,
         });
         context
             .client
@@ -262,7 +264,7 @@ fn change_limits(
     ];
     // Each is a request of its own, and a mistake is to leave none half done.
     if let Some(limit) = new.keys().find(|limit| !known.contains(&limit.as_str())) {
-        return Err(Exit::Refused.because(format!(
+        return Err(Exit::Unavailable.because(format!(
             "a {owner} has no limit {limit:?}, but {}",
             known.join(" and ")
         )));

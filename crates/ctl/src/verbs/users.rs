@@ -34,7 +34,7 @@ pub(crate) enum Verb {
     },
     /// Let a user into a virtual host
     SetPermissions(Permissions),
-    /// The same for all that there are now
+    /// Let a user into all virtual hosts
     SetPermissionsGlobally(Permissions),
     /// Keep a user out of a virtual host
     ClearPermissions { user: String },
@@ -48,7 +48,7 @@ pub(crate) enum Verb {
         /// Regular expression: keys to bind with
         read: String,
     },
-    /// Lift that, of one exchange or of all
+    /// Lift the bounds of a user's routing keys
     ClearTopicPermissions {
         user: String,
         exchange: Option<String>,
@@ -153,8 +153,8 @@ impl Login {
             "password"
         };
         let body = json!({key: self.password(context)?, "tags": ""});
-        if context.user(user).found()?.is_some() {
-            return Err(Exit::Refused.because(format!("User {user:?} already exists")));
+        if context.client.get(&["users", user]).found()?.is_some() {
+            return Err(Exit::Exists.because(format!("User {user:?} already exists")));
         }
         context.client.put(&["users", user], &body)?;
         context
