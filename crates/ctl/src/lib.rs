@@ -88,7 +88,11 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         | Verb::Node(_)
         | Verb::Checks(_) => vhost = vhost.or(p),
     }
-    let timeout = Duration::from_secs(timeout.unwrap_or(60).into());
+    let timeout = Duration::from_secs(
+        timeout
+            .unwrap_or_else(|| verb.usual_timeout_seconds())
+            .into(),
+    );
     let client = if verb.awaits_the_server() {
         target.await_server(timeout)?
     } else {

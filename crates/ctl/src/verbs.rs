@@ -49,6 +49,15 @@ impl Verb {
         matches!(self, Self::Node(node::Verb::AwaitStartup { .. }))
     }
 
+    /// A replay answers after its last message, of however many millions.
+    pub(crate) fn usual_timeout_seconds(&self) -> u32 {
+        if matches!(self, Self::Objects(objects::Verb::ReplayQueue { .. })) {
+            24 * 3600
+        } else {
+            60
+        }
+    }
+
     pub(crate) fn run(self, context: &Context) -> Result<(), Error> {
         match self {
             Self::Lists(verb) => verb.run(context),

@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::{Context, read_file};
 use crate::client::path;
 use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, items, text};
+use crate::output::{field, items, joined, text};
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -159,17 +159,30 @@ fn replay(context: &Context, queue: &str, count: Option<u64>) -> Result<(), Erro
         .client
         .post(&["queues", context.vhost(), queue, "replay"], &body)
         .or_missing(Exit::Data, &what)?;
-    let [replayed, unroutable, remaining] =
-        ["replayed", "unroutable", "remaining"].map(|key| field(&done, key));
+    let [replayed, remaining] = ["replayed", "remaining"].map(|key| field(&done, key));
     context
         .output
         .result(&done, &[format!("{replayed} replayed, {remaining} remain")]);
-    if unroutable == 0 {
-        return Ok(());
+    let reasons = [
+        (
+            "unroutable",
+            "still reach no queue (`menzil explain route` says why)",
+        ),
+        ("refused", "were refused"),
+        ("denied", "are not this user's to publish"),
+    ];
+    let reasons = reasons
+        .into_iter()
+        .filter(|(key, _)| field(&done, key) != 0);
+    match joined(
+        reasons.map(|(key, why)| format!("{} {why}", field(&done, key))),
+        ", ",
+    )
+    .as_str()
+    {
+        "" => Ok(()),
+        reasons => Err(Exit::Data.because(format!("{reasons}; they stay"))),
     }
-    Err(Exit::Data.because(format!(
-        "{unroutable} still reach no queue and stay; `menzil explain route` says why"
-    )))
 }
 
 /// Of one virtual host only where one is named.
