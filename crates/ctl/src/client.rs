@@ -125,7 +125,8 @@ impl Client {
         let reason = if reason.is_null() {
             status.to_string()
         } else {
-            escaped(&text(reason))
+            // RabbitMQ's have a heading, and an empty line below it.
+            escaped(&text(reason).trim_end().replacen("\n\n", ": ", 1))
         };
         match status.as_u16() {
             401 | 403 | 429 => Exit::Denied.because(format!("{}: {reason}", self.place)),

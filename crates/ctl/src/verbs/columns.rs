@@ -114,9 +114,8 @@ fn typed(value: &Value) -> (&'static str, Value) {
 pub(super) const QUEUES: Columns = Columns {
     usual: "name messages",
     others: "type state durable auto_delete exclusive arguments policy operator_policy \
-             effective_policy_definition messages_ready messages_unacknowledged message_bytes \
-             message_bytes_ready head_message_timestamp consumers consumer_utilisation memory \
-             exclusive_consumer_tag owner_pid=owner_pid_details.name",
+             effective_policy_definition messages_ready messages_unacknowledged consumers \
+             message_bytes_ready",
 };
 pub(super) const EXCHANGES: Columns = Columns {
     usual: "name type",
