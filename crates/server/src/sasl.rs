@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use menzil_amqp::{Mechanism, SessionConfig};
 
-use crate::access::{self, Attempt, Door, Identity};
+use crate::access::{self, Ask, Attempt, Door, Identity};
 use crate::config::Settings;
 use crate::driver::Node;
 use crate::driver::link::Link;
@@ -59,6 +59,13 @@ impl Response {
             .is_some_and(|before| before.name != identity.name)
         {
             return Err(LoginRefused::Unproved("the new secret is another user's"));
+        }
+        if let Some(shard) = link.shard()
+            && !identity.may(Ask::virtual_host(shard.name.as_bytes())).await
+        {
+            return Err(LoginRefused::Unproved(
+                "the new secret is not for this virtual host",
+            ));
         }
         Ok(identity)
     }

@@ -111,7 +111,12 @@ impl Connection {
             .or_else(|| (!may_stay).then(|| "its permissions are cleared".to_owned()));
         let end = if let Some(why) = why {
             self.warn("login holds no more", user, ("why", &why));
-            Some(ReasonCode::NotAuthorized)
+            // So that the client knows that a new token will do.
+            Some(if identity.has_expired(node) {
+                ReasonCode::MaximumConnectTime
+            } else {
+                ReasonCode::NotAuthorized
+            })
         } else {
             terms.redirect
         };
