@@ -80,7 +80,7 @@ impl<'a> Trial<'a> {
             door: attempt.door,
             user: Name::cut(attempt.user),
             from: attempt.from,
-            who: is_limited.then(|| hasher.hash_one((lane_of(attempt.from), attempt.user))),
+            who: is_limited.then(|| hasher.hash_one((lane_of(attempt.from), folded(attempt.user)))),
             password: hasher.hash_one(attempt.password.reveal()),
             has_passed: false,
         }
@@ -138,6 +138,14 @@ impl Drop for Trial<'_> {
         }
         all.insert(who, own);
     }
+}
+
+/// To a directory `Alice` and ` alice` are one user, so they share their guesses.
+fn folded(user: &[u8]) -> Vec<u8> {
+    user.iter()
+        .filter(|byte| !byte.is_ascii_whitespace())
+        .map(u8::to_ascii_lowercase)
+        .collect()
 }
 
 /// Those who guessed least are forgotten first.
