@@ -1,0 +1,154 @@
+"""The back-ends behind features, against a web service and OpenLDAP. See CONTRIBUTING.md.
+
+Of a binary without the feature all that is seen is that it says so.
+"""
+
+import os
+import shutil
+import socket
+import subprocess
+import threading
+
+import pytest
+from mqtt_node import node, puback, user_entry  # noqa: F401
+from tls_fixtures import complaint, dial, logs_in, may, pki, until  # noqa: F401
+from web_service import web_service
+
+import rawamqp
+
+ROOT = os.environ.get("SLAPD_ROOT", "")
+PATTERN = 'user_dn_pattern = "uid=${username},o=acme"\n'
+RIGHTS = """scopes = ["configure:*/{username}.*"]
+groups."cn=ops,o=acme" = ["tag:monitoring", "configure:*/*"]
+groups."cn=gone,o=acme" = ["tag:administrator"]
+"""
+ENTRIES = "dn: o=acme\nobjectClass: organization\n\n" + "".join(
+    f"dn: uid={uid},o=acme\nobjectClass: account\nobjectClass: simpleSecurityObject\nuserPassword: secret\n\n"
+    for uid in ["alice", "bob", "guest", r"doe\, j (x)"]
+) + "dn: cn=ops,o=acme\nobjectClass: groupOfNames\nmember: uid=alice,o=acme\n"
+
+
+def needs(backend, folder):
+    if "built without" in complaint(folder, f'auth_backends = ["{backend}"]'):
+        pytest.skip(f"built without auth-{backend}")
+
+
+@pytest.mark.parametrize("backend, table", [("http", "[auth_http]"), ("ldap", "ldap.servers")])
+def test_what_is_missing_is_named(tmp_path, backend, table):
+    said = complaint(tmp_path, f'auth_backends = ["internal", "{backend}"]')
+    assert f"--features auth-{backend}" in said or table in said
+
+
+@pytest.mark.parametrize("method", ["post", "get"])
+def test_a_web_service_decides(node, pki, tmp_path, method):
+    needs("http", tmp_path)
+    asked, over, alice = [], threading.Event(), {"user": "alice", "password": "p&w =ü"}
+    odd = {"fails": (500, "allow"), "mumbles": "allowed", "floods": "allow" + " " * 2**20, "hangs": "allow"}
+
+    def answer(path, form):
+        asked.append((path, form))
+        if form["username"] == "hangs":
+            over.wait()
+        if path == "/user":
+            is_right = form.get("password") in (None, alice["password"])
+            return odd.get(form["username"], "allow management" if is_right else "deny wrong")
+        return "deny" if "secret" in form.values() else "allow"
+
+    with web_service(pki, answer) as url:
+        paths = "".join(f'{kind}_path = "{url}/{kind}"\n' for kind in ["user", "vhost", "resource", "topic"])
+        broker = node(f'[auth_http]\nhttp_method = "{method}"\n{paths}', auth_backends="http,internal", auth_ca=pki.ca,
+                      auth_timeout_seconds=2, virtual_hosts="/,secret")
+        with broker.amqp(**alice) as conn:
+            assert [may(conn, "queue.declare", queue=name, durable=True) for name in ("q", "secret")] == [True, False]
+            assert [may(conn, "queue.bind", queue="q", exchange="amq.topic", routing_key=key)
+                    for key in ("open", "secret")] == [True, False]
+            channel, before = conn.channel(), len(asked)
+            for _ in range(100):
+                conn.publish(channel, "", "q")
+            assert conn.call(channel, "queue.declare", queue="q", durable=True).message_count == 100
+            assert len(asked) == before + 1
+        common = {"username": "alice", "vhost": "/", "tags": "management"}
+        assert ("/vhost", common | {"ip": "127.0.0.1"}) in asked
+        assert ("/resource", common | {"resource": "queue", "name": "q", "permission": "configure"}) in asked
+        with pytest.raises(rawamqp.ConnectionClosed, match="530"):
+            broker.amqp(**alice, vhost="secret")
+        client = broker.mqtt("c", 5, **alice)
+        assert [puback(client, topic) for topic in ("open", "secret")] == [0, 0x87]
+        assert list(client.subscribe(("open", 0), ("secret", 0))) == [0, 0x87]
+        client.publish("open", b"heard")
+        assert client.message().payload == b"heard"
+        assert broker.api().as_user(*alice.values()).get("whoami")["tags"] == ["management"]
+        for user, password in [("alice", "wrong"), ("alice", ""), *((user, "x") for user in odd)]:
+            assert not logs_in(broker, user=user, password=password), user
+        over.set()
+    assert logs_in(broker), "the next of the chain, while the first is away"
+    assert broker.knock(**alice).reason == 0x88
+    assert "p&w" not in broker.logged() and "p%26w" not in broker.logged()
+
+
+@pytest.fixture
+def slapd(pki, tmp_path):
+    """Its URLs, without TLS and with. It takes a name with an empty password, as Active Directory does."""
+    needs("ldap", tmp_path)
+    program = shutil.which(f"{ROOT}/usr/sbin/slapd") or pytest.skip("needs the package slapd")
+    (tmp_path / "entries").mkdir()
+    (tmp_path / "slapd.conf").write_text(
+        f"include {ROOT}/etc/ldap/schema/core.schema\ninclude {ROOT}/etc/ldap/schema/cosine.schema\n"
+        f"TLSCertificateFile {pki.folder}/server.pem\nTLSCertificateKeyFile {pki.folder}/server.key\n"
+        f"allow bind_anon_dn\ndatabase ldif\nsuffix o=acme\ndirectory {tmp_path}/entries\n"
+        "access to * by users read by anonymous auth\n")
+    subprocess.run([program, "-T", "add", "-f", tmp_path / "slapd.conf"], input=ENTRIES, text=True, check=True)
+    with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
+        urls = f"ldap://127.0.0.1:{one.getsockname()[1]}", f"ldaps://127.0.0.1:{other.getsockname()[1]}"
+        last = other.getsockname()
+
+    def listens():
+        with socket.socket() as sock:
+            return sock.connect_ex(last) == 0
+
+    with subprocess.Popen([program, "-d", "0", "-f", tmp_path / "slapd.conf", "-h", " ".join(urls)]) as process:
+        try:
+            until(listens)
+            yield urls
+        finally:
+            process.kill()
+
+
+def searching(folder):
+    (folder / "password").write_text("secret\n")
+    return f'dn_lookup_base = "o=acme"\nbind_dn = "uid=bob,o=acme"\nbind_password_file = "{folder}/password"\n'
+
+
+@pytest.mark.parametrize("way", ["plain", "starttls", "ldaps"])
+def test_a_directory_decides(node, pki, slapd, tmp_path, way):
+    how = {"plain": PATTERN, "starttls": PATTERN + "use_starttls = true\n", "ldaps": searching(tmp_path)}[way]
+    settings = f'[ldap]\nservers = ["ldap://127.0.0.1:1", "{slapd[way == "ldaps"]}"]\n{how}{RIGHTS}'
+    broker = node(settings, auth_backends="ldap,internal", auth_ca=pki.ca)
+    for user, rights in [("alice", [True, True]), ("bob", [True, False]), ("doe, j (x)", [False, False])]:
+        with broker.amqp(user=user, password="secret") as conn:
+            assert [may(conn, "queue.declare", queue=name, durable=True) for name in ("bob.q", "q")] == rights
+    assert broker.api().as_user("alice", "secret").get("whoami")["tags"] == ["monitoring"]
+    assert broker.knock(user="alice", password="secret").reason == 0
+    for user, password in [("alice", "wrong"), ("alice", ""), ("al*", "secret"), ("alice)(uid=*", "secret"), ("", "")]:
+        assert not logs_in(broker, user=user, password=password), user
+    assert logs_in(broker)
+    assert logs_in(node(settings, auth_backends="ldap"), user="bob", password="secret") == (way == "plain"), \
+        "without auth_ca its certificate is a stranger's"
+
+
+def test_proof_and_rights_from_different_places(node, pki, slapd, tmp_path):
+    settings = f'[ldap]\nservers = ["{slapd[0]}"]\n{searching(tmp_path)}{RIGHTS}' + user_entry("bob")
+    broker = node(settings, auth_backends="ldap+internal,internal+ldap")
+    assert not logs_in(broker, user="alice", password="secret")
+    for password, is_allowed in [("secret", True), ("pw", False)]:
+        with broker.amqp(user="bob", password=password) as conn:
+            assert may(conn, "queue.declare", queue="q", durable=True) == is_allowed
+    broker = node(settings, **pki.settings, auth_backends="ldap", tls_client_ca=pki.ca, tls_login_from="common_name",
+                  amqp_mechanisms="EXTERNAL")
+    assert logs_in(broker, sock=dial(broker, "amqp-tls", pki.context(pki.guest)), mechanism="EXTERNAL")
+
+
+def test_other_spellings_of_a_name_bring_no_more_guesses(node, slapd):
+    broker = node(f'[ldap]\nservers = ["{slapd[0]}"]\n{PATTERN}{RIGHTS}', auth_backends="ldap", login_failures_max=2)
+    tries = [("BOB", "secret"), ("Bob", "1"), ("bob ", "2"), ("boB", "secret")]
+    assert [logs_in(broker, user=user, password=password) for user, password in tries] == [True, False, False, False]
