@@ -125,13 +125,13 @@ impl Client {
         let reason = if reason.is_null() {
             status.to_string()
         } else {
-            escaped(&text(reason))
+            // RabbitMQ's have a heading, and an empty line below it.
+            escaped(&text(reason).trim_end().replacen("\n\n", ": ", 1))
         };
         match status.as_u16() {
             401 | 403 | 429 => Exit::Denied.because(format!("{}: {reason}", self.place)),
             404 => Exit::Data.because(format!("{path}: {reason}")),
-            503 => Exit::Unavailable.because(reason),
-            _ => Exit::Refused.because(reason),
+            _ => Exit::Unavailable.because(reason),
         }
     }
 

@@ -49,6 +49,15 @@ impl Verb {
         matches!(self, Self::Node(node::Verb::AwaitStartup { .. }))
     }
 
+    /// A replay answers after its last message, of however many millions.
+    pub(crate) fn usual_timeout_seconds(&self) -> u32 {
+        if matches!(self, Self::Objects(objects::Verb::ReplayQueue { .. })) {
+            24 * 3600
+        } else {
+            60
+        }
+    }
+
     pub(crate) fn run(self, context: &Context) -> Result<(), Error> {
         match self {
             Self::Lists(verb) => verb.run(context),
@@ -105,13 +114,13 @@ impl Context {
     fn user(&self, name: &str) -> Result<Value, Error> {
         self.client
             .get(&["users", name])
-            .or_missing(Exit::Data, &format!("user {name:?}"))
+            .or_missing(Exit::NoUser, &format!("user {name:?}"))
     }
 
     fn virtual_host(&self, name: &str) -> Result<Value, Error> {
         self.client
             .get(&["vhosts", name])
-            .or_missing(Exit::Data, &format!("vhost {name:?}"))
+            .or_missing(Exit::Unavailable, &format!("vhost {name:?}"))
     }
 }
 

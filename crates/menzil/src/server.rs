@@ -15,7 +15,7 @@ pub(crate) fn run(arguments: &ServerArguments) -> Result<(), Failure> {
         print(&settings.to_toml());
         return Ok(());
     }
-    menzil_server::log::init(&settings);
+    menzil_server::log::init(&settings).map_err(Failure::usage)?;
     let server = Server::start(settings).map_err(Failure::new)?;
     server.run(&sources, say_ready).map_err(Failure::new)
 }
@@ -48,6 +48,7 @@ fn sources(arguments: &ServerArguments) -> Result<Sources, Failure> {
         ("mqtt", &arguments.mqtt),
         ("mqtt_ws", &arguments.mqtt_ws),
         ("http", &arguments.http),
+        ("metrics", &arguments.metrics),
         ("definitions", &arguments.definitions),
         ("log_level", &arguments.log_level),
         ("log_format", &arguments.log_format),
