@@ -51,7 +51,6 @@ const REASONS: [(&str, &[&str]); 10] = [
     (
         "this is a single node, and queues have no replicas",
         &[
-            "rebalance/queues",
             "queues/{vhost}/{name}/actions",
             "queues/quorum/{vhost}/{name}/status",
             "queues/quorum/{vhost}/{name}/replicas/{action}",

@@ -110,7 +110,11 @@ impl TryFrom<Map<String, Value>> for Rest {
     }
 }
 
-const REPEATED: [&str; 9] = [
+const REPEATED: [&str; 13] = [
+    "user",
+    "username",
+    "component",
+    "kind",
     "name",
     "vhost",
     "node",

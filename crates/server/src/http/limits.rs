@@ -3,6 +3,7 @@
 use menzil_model::text_of;
 
 use super::catalog::change;
+use super::fields::Rest;
 use super::prelude::*;
 use crate::driver::shard_driver::ShardDriver;
 use crate::users::Directory;
@@ -18,19 +19,11 @@ pub(super) fn routes() -> Routes {
 }
 
 #[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
 struct LimitBody {
     /// A negative one is no limit.
     value: i64,
-    /// Tools send back what they were given; the path counts.
-    #[serde(rename = "name")]
-    _name: Option<String>,
-    #[serde(rename = "kind")]
-    _kind: Option<String>,
-    #[serde(rename = "vhost")]
-    _vhost: Option<String>,
-    #[serde(rename = "user")]
-    _user: Option<String>,
+    #[serde(flatten)]
+    _rest: Rest,
 }
 
 /// The limits of the virtual hosts that the caller may see.

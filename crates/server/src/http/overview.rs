@@ -1,5 +1,5 @@
-//! `/api/overview` and `/api/nodes`. Figures of an Erlang runtime are left out; its versions, which
-//! typed clients insist on, are empty.
+//! `/api/overview` and `/api/nodes`. Figures of an Erlang runtime are left out; its versions and
+//! its limit of processes, which typed clients insist on, are empty and 0.
 
 use menzil_core::Shard;
 use menzil_model::fact::ExchangeKind;
@@ -23,6 +23,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(show))
         .routes(routes!(memory))
         .routes(routes!(aliveness))
+        .routes(routes!(rebalance))
         .routes(routes!(reset))
         .routes(routes!(reset_node))
 }
@@ -147,6 +148,8 @@ fn node_of(node: &Node, figures: &Figures<'_>) -> Value {
         "mem_alarm": node.alarms.is_raised(crate::alarms::Alarm::Memory),
         "disk_free_limit": limits.disk_free_limit,
         "disk_free_alarm": node.alarms.is_disk_raised(),
+        "run_queue": tokio::runtime::Handle::current().metrics().global_queue_depth(),
+        "proc_total": 0,
         "partitions": [],
         "cluster_links": [],
         "enabled_plugins": [],
@@ -177,6 +180,13 @@ async fn memory(survey: Survey, Path(name): Path<String>) -> Reply {
 #[utoipa::path(get, path = "/api/aliveness-test/{vhost}", tag = "node")]
 async fn aliveness(change: Change) -> Reply {
     change.carry_out(|_| ok(&json!({ "status": "ok" }))).await
+}
+
+/// Has nothing to do on a single node.
+#[utoipa::path(post, path = "/api/rebalance/queues", tag = "node")]
+async fn rebalance(caller: Caller) -> Reply {
+    caller.administrator()?;
+    no_content()
 }
 
 /// Forgets the history of rates and lengths. Counters go on.

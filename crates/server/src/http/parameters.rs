@@ -1,6 +1,7 @@
 //! Parameters of virtual hosts, global ones, and the cluster's name.
 
 use super::catalog::{change, removed, vhost_not_found};
+use super::fields::Rest;
 use super::prelude::*;
 use crate::catalog::{CLUSTER_NAME, VHOST_LIMITS};
 use crate::definitions::{OPERATOR_POLICY, export};
@@ -17,16 +18,10 @@ pub(super) fn routes() -> Routes {
 }
 
 #[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
 struct ParameterBody {
     value: Value,
-    /// Tools send back what they were given; the path counts.
-    #[serde(rename = "name")]
-    _name: Option<String>,
-    #[serde(rename = "vhost")]
-    _vhost: Option<String>,
-    #[serde(rename = "component")]
-    _component: Option<String>,
+    #[serde(flatten)]
+    _rest: Rest,
 }
 
 /// All parameters; limits of virtual hosts and operator policies are among them.

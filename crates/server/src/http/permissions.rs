@@ -1,6 +1,7 @@
 //! Permissions and topic permissions.
 
 use super::catalog::{change, removed};
+use super::fields::Rest;
 use super::prelude::*;
 use crate::catalog::{ChangeError, Expression, Permission, TopicPermission};
 use crate::definitions::export;
@@ -92,18 +93,12 @@ async fn show(
 
 /// Regular expressions over the names of queues and exchanges.
 #[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
 struct PermissionBody {
     configure: String,
     write: String,
     read: String,
-    /// Tools send back what they were given; the path counts.
-    #[serde(rename = "vhost")]
-    _vhost: Option<String>,
-    #[serde(rename = "user")]
-    _user: Option<String>,
-    #[serde(rename = "username")]
-    _username: Option<String>,
+    #[serde(flatten)]
+    _rest: Rest,
 }
 
 /// Sets it, for connections that are open too.
@@ -173,18 +168,12 @@ async fn show_topics(
 
 /// Regular expressions over routing keys and binding keys.
 #[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
 struct TopicPermissionBody {
     exchange: String,
     write: String,
     read: String,
-    /// Tools send back what they were given; the path counts.
-    #[serde(rename = "vhost")]
-    _vhost: Option<String>,
-    #[serde(rename = "user")]
-    _user: Option<String>,
-    #[serde(rename = "username")]
-    _username: Option<String>,
+    #[serde(flatten)]
+    _rest: Rest,
 }
 
 /// Sets that of one exchange.

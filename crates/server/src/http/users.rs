@@ -1,6 +1,7 @@
 //! Users.
 
 use super::catalog::change;
+use super::fields::Rest;
 use super::prelude::*;
 use crate::Secret;
 use crate::catalog::{ChangeError, Draft, Limits, TagList};
@@ -61,7 +62,6 @@ async fn show(
 
 /// With neither `password` nor `password_hash`, no password lets the user in.
 #[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
 struct UserBody {
     password: Option<String>,
     password_hash: Option<String>,
@@ -73,11 +73,8 @@ struct UserBody {
     tags: Option<TagList>,
     #[schema(value_type = Option<Object>)]
     limits: Option<Limits>,
-    /// Tools send back what they were given; the path counts.
-    #[serde(rename = "name")]
-    _name: Option<String>,
-    #[serde(rename = "username")]
-    _username: Option<String>,
+    #[serde(flatten)]
+    _rest: Rest,
 }
 
 /// Makes a user, or sets its password and tags.

@@ -3,6 +3,7 @@
 use menzil_model::text_of;
 
 use super::catalog::change;
+use super::fields::{Flag, Rest};
 use super::figures::Figures;
 use super::prelude::*;
 use super::survey::Survey;
@@ -65,7 +66,6 @@ fn shown(node: &Node, shard: &ShardDriver, figures: &Figures<'_>) -> Value {
 
 /// What is left out stays as it is.
 #[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
 struct VirtualHostBody {
     description: Option<String>,
     /// A list, or one text with commas.
@@ -75,10 +75,10 @@ struct VirtualHostBody {
     #[serde(alias = "defaultqueuetype")]
     default_queue_type: Option<String>,
     protected_from_deletion: Option<bool>,
-    tracing: Option<bool>,
-    /// Tools send back what they were given; the path counts.
-    #[serde(rename = "name")]
-    _name: Option<String>,
+    #[schema(value_type = Option<bool>)]
+    tracing: Option<Flag>,
+    #[serde(flatten)]
+    _rest: Rest,
 }
 
 /// Makes a virtual host, in which the caller may then do everything; or changes it.
@@ -100,7 +100,7 @@ async fn put(
         tags: body.tags,
         default_queue_type: body.default_queue_type,
         protected_from_deletion: body.protected_from_deletion,
-        tracing: body.tracing,
+        tracing: body.tracing.map(|flag| flag.0),
     };
     let own_user = caller.identity.stamp.map(|_| caller.name());
     let is_new = change(node, caller, move |draft| {
