@@ -26,7 +26,7 @@ pub(super) fn tell(node: &Node, by: &Name, before: &Catalog, changed: &Catalog) 
         match old {
             None => tell("user.created", &[("name", name)]),
             Some(old) if old.serial != user.serial => {
-                tell("user.password.changed", &[("name", name)])
+                tell("user.password.changed", &[("name", name)]);
             }
             Some(_) => {}
         }

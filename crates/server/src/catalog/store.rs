@@ -119,7 +119,7 @@ impl<'a> Turn<'a> {
         let mut appended = store.appended.lock();
         node.journal
             .append(ShardId::CATALOG, Class::Topology, 0, |bytes| {
-                bytes.extend_from_slice(&record)
+                bytes.extend_from_slice(&record);
             });
         *appended = Arc::clone(&catalog);
         drop(appended);

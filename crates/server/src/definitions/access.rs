@@ -171,7 +171,7 @@ impl VirtualHost {
         draft.describe_vhost(&self.name, &self.beside)?;
         draft.describe_vhost(&self.name, &self.metadata)?;
         draft.change_vhost(&self.name, |vhost| {
-            vhost.limits.0.extend(self.limits.0.clone())
+            vhost.limits.0.extend(self.limits.0.clone());
         })
     }
 }

@@ -173,7 +173,7 @@ fn declare(
                 Ok(false) => imported.kept += 1,
                 Err(Refusal::NoRoom) => return Err(cut_short("the disk is full")),
                 Err(_) => {
-                    super::passed_over::add(&mut imported.passed_over, PassedOver::overtaken())
+                    super::passed_over::add(&mut imported.passed_over, PassedOver::overtaken());
                 }
             }
         }

@@ -100,7 +100,7 @@ async fn put(
             StoredPassword::given(body.password.map(Secret::new), body.password_hash, hashing)?;
         let is_new = draft.put_user(&user, password, tags.names())?;
         draft.change_user_limits(&user, |limits| {
-            limits.0.extend(body.limits.unwrap_or_default().0)
+            limits.0.extend(body.limits.unwrap_or_default().0);
         })?;
         Ok(is_new)
     });

@@ -15,14 +15,14 @@ pub(super) struct Permissions {
 }
 
 impl Permissions {
-    pub(super) fn new(guard: Box<Guard>, exchange: Name, client_id: &[u8]) -> Box<Self> {
+    pub(super) fn new(guard: Box<Guard>, exchange: Name, client_id: &[u8]) -> Self {
         let queues = [b"qos1", b"qos0"].map(|qos| [b"mqtt-subscription-", client_id, qos].concat());
-        Box::new(Self {
+        Self {
             guard,
             exchange,
             queues,
             key: Vec::new(),
-        })
+        }
     }
 
     /// Whether it may write that topic, or read that filter; `None` until the guard has looked it up.

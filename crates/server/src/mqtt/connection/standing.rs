@@ -83,8 +83,9 @@ impl Connection {
             self.inbound.ask_ahead();
         }
         self.rights = Rights::of(identity, &client_id, &self.service.terms());
-        self.rights.permissions =
-            guard.map(|guard| Permissions::new(guard, self.service.exchange.clone(), &client_id));
+        self.rights.permissions = guard
+            .map(|guard| Permissions::new(guard, self.service.exchange.clone(), &client_id))
+            .map(Box::new);
     }
 
     /// Waits for the back-end's answers, and goes on with what needed them.
