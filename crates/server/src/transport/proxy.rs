@@ -45,7 +45,7 @@ async fn read_line(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<S
                 (address.is_ipv4() == (family == "TCP4")).then_some(address)
             };
             address(target, target_port)
-                .and(address(source, source_port))
+                .and_then(|_| address(source, source_port))
                 .map(Some)
                 .ok_or_else(malformed)
         }
