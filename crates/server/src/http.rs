@@ -89,7 +89,7 @@ type Routes = utoipa_axum::router::OpenApiRouter<Arc<Node>>;
 
 /// The whole API of that node.
 pub(crate) fn router(node: &Arc<Node>) -> Router {
-    let resources = [
+    let resources = vec![
         backup::routes(),
         maintenance::routes(),
         verify::routes(),

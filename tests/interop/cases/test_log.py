@@ -15,7 +15,7 @@ FORGED = 'x"\n{"level":"error"}'
 
 def test_a_user_name_forges_no_line(node):
     with pytest.raises((rawamqp.ConnectionClosed, rawamqp.Closed)):
-        node.amqp(user=FORGED)
+        node.amqp(user=FORGED, capabilities={"authentication_failure_close": True})
     lines = [json.loads(line) for line in node.log_tail(100).splitlines()]
     [refused] = [line for line in lines if line["message"] == "login refused"]
     assert (refused["level"], refused["user"], type(refused["connection"])) == ("warn", FORGED, int)

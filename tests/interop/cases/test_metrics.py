@@ -71,6 +71,9 @@ def test_counts_are_those_of_what_happened(node):
                    "menzil_index_pages_out_total", "menzil_index_pages_in_total", "menzil_journal_syncs_total"):
         assert found[series] > 0, series
     assert node.metrics()["rabbitmq_queue_messages_ready"] == 150
+    node.api().post("exchanges/%2F/amq.topic/publish",
+                    {"routing_key": "k.1", "payload": "abc", "payload_encoding": "string", "properties": {}})
+    assert node.metrics()["menzil_published_bytes_total"] == 10104
 
 
 def test_every_page_is_clean_whatever_things_are_called(node):

@@ -4,8 +4,10 @@ queue that grows is slowed."""
 import select
 
 import pytest
+import rawamqp
 import rawmqtt
 from conftest import get_all, ready_count, settled_publish
+from management import path
 from watched import node  # noqa: F401
 
 MIB = 1 << 20
@@ -52,6 +54,24 @@ def test_a_blocked_publisher_outlives_its_heartbeats_and_hears_of_a_stop(node):
     assert [publisher.read().name for _ in range(5)] == ["heartbeat"] * 5
     node.process.terminate()
     publisher.expect_connection_close(320)
+
+
+def test_a_close_waits_behind_its_publish_but_not_that_of_an_operator(node):
+    node.watermarks(memory_high_watermark=0)
+    brief, unwanted, idle = node.amqp("q"), node.amqp(), node.amqp()
+    unwanted.publish(1, "", "nowhere")
+    unwanted.expect(0, "connection.blocked")
+    [name] = [one["name"] for one in node.api().get("connections") if one["state"] == "blocked"]
+    node.api().delete(path("connections", name))
+    unwanted.expect_connection_close(320)
+    close = rawamqp.encode_frame(1, 0, rawamqp.encode_method("connection.close", reply_code=200))
+    brief.send_bytes(brief.publish_frames(1, "", "q") + close)
+    brief.expect(0, "connection.blocked")
+    assert ready_count(idle, 1, "q") == 0
+    node.watermarks(memory_high_watermark=0.6)
+    brief.expect(0, "connection.unblocked")
+    brief.expect(0, "connection.close-ok")
+    assert ready_count(idle, 1, "q") == 1
 
 
 def test_mqtt_publishers_are_not_read_and_subscribers_are(node):

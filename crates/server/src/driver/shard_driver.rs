@@ -275,9 +275,7 @@ impl Batch<'_> {
 
     /// Decides one command and hands out its effects.
     pub(crate) fn execute(&mut self, command: Command, touched: &mut Touched) {
-        if let Some(visit) = &mut self.visit {
-            visit.count(&command);
-        }
+        self.count(&command);
         let (shard, mut outlet, log) = self.parts(touched);
         shard.execute(outlet.now_ms, command, log, &mut outlet);
     }

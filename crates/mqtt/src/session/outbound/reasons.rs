@@ -40,7 +40,7 @@ impl Reasons {
             | Answer::Opened { .. }
             | Answer::Packet(_) => {}
             Answer::Published { qos: 2, reason, .. } => {
-                self.count(PacketType::PubRec, &[reason.number()])
+                self.count(PacketType::PubRec, &[reason.number()]);
             }
             Answer::Published { reason, .. } => self.count(PacketType::PubAck, &[reason.number()]),
             Answer::Release { .. } => self.count(PacketType::PubRel, &[unknown]),

@@ -8,6 +8,7 @@ use super::{Batch, ShardDriver, Touched};
 use crate::driver::Node;
 use crate::driver::link::{Link, Protocol};
 use crate::events::signed;
+use crate::metrics::histogram::BYTES;
 use crate::metrics::meters::{Answer, Fates, Meters, Wait};
 use crate::views::ConnectionView;
 
@@ -18,21 +19,6 @@ pub(super) struct Visit<'a> {
     before: Fates,
     declares: u64,
     binds: u64,
-}
-
-impl Visit<'_> {
-    pub(super) fn count(&mut self, command: &Command) {
-        if let Command::Request { request, .. } = command {
-            self.declares += u64::from(matches!(
-                request,
-                Request::QueueDeclare(_) | Request::ExchangeDeclare(_)
-            ));
-            self.binds += u64::from(matches!(
-                request,
-                Request::QueueBind(_) | Request::ExchangeBind(_)
-            ));
-        }
-    }
 }
 
 impl ShardDriver {
@@ -70,6 +56,23 @@ impl Batch<'_> {
     pub(crate) fn announce(&mut self, notice: Notice, touched: &mut Touched) -> bool {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.announce(outlet.now_ms, notice, log, &mut outlet)
+    }
+
+    pub(super) fn count(&mut self, command: &Command) {
+        let Command::Request { request, .. } = command else {
+            return;
+        };
+        match (request, &mut self.visit) {
+            (Request::QueueDeclare(_) | Request::ExchangeDeclare(_), Some(visit)) => {
+                visit.declares += 1;
+            }
+            (Request::QueueBind(_) | Request::ExchangeBind(_), Some(visit)) => visit.binds += 1,
+            (Request::Publish(publish), _) => {
+                let sizes = &mut self.state.meters.amqp_sizes;
+                sizes.observe(&BYTES, publish.borrowed().body_bytes(), 1);
+            }
+            _ => {}
+        }
     }
 
     pub(super) fn end_visit(&mut self) {
