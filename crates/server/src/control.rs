@@ -120,7 +120,11 @@ fn absent(kind: &str, name: &str, vhost: &str) -> String {
 
 fn set_policy(node: &Node, asked: &SetPolicy) -> Result<Value, String> {
     let shard = shard(node, &asked.vhost)?;
-    let policy = policies::set(node, &shard, (&asked.name, asked.operator), &asked.parts)?;
+    let policy = policies::set(node, &shard, (&asked.name, asked.operator), &asked.parts);
+    let policy = policy.map_err(|mistakes| {
+        let plain: Vec<String> = mistakes.into_iter().map(|mistake| mistake.plain).collect();
+        plain.join("; ")
+    })?;
     let mut set = of_policy(&shard.name, &policy);
     let reach = PolicyReach::of(&policy);
     if let Some(fields) = set.as_object_mut() {

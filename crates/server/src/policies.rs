@@ -1,7 +1,7 @@
 //! Setting and clearing policies. Both return once it is on disk and has reached every object:
 //! not for tasks.
 
-use menzil_core::Refusal;
+use menzil_core::{PolicyMistake, Refusal};
 use menzil_model::fact::PolicyDefinition;
 use menzil_model::{Name, text_of};
 use serde_json::{Value, json};
@@ -17,15 +17,12 @@ pub(crate) fn set(
     shard: &ShardDriver,
     (name, is_operator): (&str, bool),
     parts: &PolicyParts,
-) -> Result<PolicyDefinition, String> {
-    let policy = definitions::policy_of(name, is_operator, parts).map_err(|mistakes| {
-        let plain: Vec<String> = mistakes.into_iter().map(|mistake| mistake.plain).collect();
-        plain.join("; ")
-    })?;
+) -> Result<PolicyDefinition, Vec<PolicyMistake>> {
+    let policy = definitions::policy_of(name, is_operator, parts)?;
     let mut touched = Touched::new();
     let done = shard.batch(node).set_policy(policy.clone(), &mut touched);
     node.flush(&mut touched);
-    done.map_err(|refusal| plain(&refusal, shard))?;
+    done.map_err(|refusal| vec![mistake_of(&refusal, shard)])?;
     finish(node, shard, "policy set", (name, is_operator));
     Ok(policy)
 }
@@ -70,6 +67,10 @@ fn finish(node: &Node, shard: &ShardDriver, what: &str, (name, is_operator): (&s
 }
 
 /// A refusal without the code that it has for clients.
-fn plain(refusal: &Refusal, shard: &ShardDriver) -> String {
-    text_of(&menzil_amqp::refusal::violation(refusal, shard.name.as_bytes()).detail)
+fn mistake_of(refusal: &Refusal, shard: &ShardDriver) -> PolicyMistake {
+    let text = text_of(&menzil_amqp::refusal::violation(refusal, shard.name.as_bytes()).detail);
+    PolicyMistake {
+        plain: text.clone(),
+        text,
+    }
 }

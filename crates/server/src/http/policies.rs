@@ -1,5 +1,7 @@
 //! `/api/policies` and `/api/operator-policies`.
 
+use menzil_core::PolicyMistake;
+
 use super::change::Change;
 use super::fields::Rest;
 use super::prelude::*;
@@ -139,9 +141,18 @@ fn set(change: &Change, name: &str, is_operator: bool, body: NewPolicy) -> Reply
         definition: body.definition,
     };
     let is_new = find(&change.shard, name, is_operator).is_err();
-    policies::set(&change.node, &change.shard, (name, is_operator), &parts)
-        .map_err(|why| ApiError::bad_request(format_args!("Validation failed\n\n{why}\n")))?;
+    policies::set(&change.node, &change.shard, (name, is_operator), &parts).map_err(invalid)?;
     created(is_new)
+}
+
+/// Each in RabbitMQ's words, which tools look for, and in plain ones.
+fn invalid(mistakes: Vec<PolicyMistake>) -> ApiError {
+    let mut lines: Vec<_> = mistakes
+        .into_iter()
+        .flat_map(|one| [one.text, one.plain])
+        .collect();
+    lines.dedup();
+    ApiError::bad_request(format_args!("Validation failed\n\n{}\n", lines.join("\n")))
 }
 
 fn clear(change: &Change, name: &str, is_operator: bool) -> Reply {
