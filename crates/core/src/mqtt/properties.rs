@@ -122,7 +122,7 @@ pub(crate) fn to_amqp(
     if let Some(data) = correlation.filter(|_| correlation_id.is_none()) {
         let data = Value::LongString(data);
         is_whole &= put_if_it_fits(&mut headers, |out| {
-            put_header(CORRELATION_HEADER, data, out)
+            put_header(CORRELATION_HEADER, data, out);
         });
     }
     if !is_whole {
