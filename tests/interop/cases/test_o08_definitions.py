@@ -139,6 +139,7 @@ def test_an_import_that_a_crash_cuts_short_is_finished_at_the_start(node, until)
     menzil.start()
     assert "finishing an import" in menzil.log_tail()
     assert len(api.get("definitions")["queues"]) == count
+    api.put("permissions/many/guest", {"configure": ".*", "write": "", "read": ""})
     api.delete(f"queues/many/{0:0250}")
     menzil.crash()
     assert len(api.get("definitions")["queues"]) == count - 1, "and only once"
