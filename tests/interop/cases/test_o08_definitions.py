@@ -90,7 +90,7 @@ def test_one_virtual_host_goes_into_another_also_as_an_upload(node):
     assert api.get("definitions/copy") == export | {"original_vhost_name": "copy"}
 
 
-def test_an_export_of_menzil_goes_into_the_broker_under_test_and_back(node, api, connect, name):
+def test_an_export_of_menzil_goes_into_the_broker_under_test_and_back(node, api, broker, connect, name):
     vhost, own = "access" + name()[-8:], node().api()
     own.post("definitions", definitions(vhost))
     own.put(f"users/{vhost}-argon", {"password": "pw", "tags": ""})
@@ -99,6 +99,8 @@ def test_an_export_of_menzil_goes_into_the_broker_under_test_and_back(node, api,
         api.post("definitions", export | part_of(export, vhost))
         assert_routes(connect(vhost=vhost, user=f"{vhost}-md5", password="pw"))
         api.as_user(f"{vhost}-sha512", "pw").get("whoami")
+        # Differs: RabbitMQ gives the importer all permissions in a new virtual host, Menzil only what the file says.
+        assert api.request("DELETE", f"permissions/{vhost}/{api.user}").status == (404 if broker.menzil else 204)
         back, other = api.get("definitions"), node().api()
         other.post("definitions", back | part_of(back, vhost))
         assert other.get("definitions") == export
