@@ -102,7 +102,7 @@ impl Connection {
         let end = self.serve().await;
         self.leave();
         if let End::Closed(_) = end {
-            self.wire.linger().await;
+            Box::pin(self.wire.linger()).await;
         }
         self.report(&end);
     }

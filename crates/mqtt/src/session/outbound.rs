@@ -561,6 +561,8 @@ impl Outbound {
         } else if let Answer::Opened { .. } = answer {
             self.stage = Stage::Open;
             self.release_answers();
+            // Many a client never has another answer that waits.
+            self.answers.shrink_to_fit();
             self.release_copies();
         }
     }

@@ -118,7 +118,7 @@ impl Connection {
                 // Behind the last packet.
                 self.say([Saying::Close(NORMAL)]);
             }
-            self.wire.linger().await;
+            Box::pin(self.wire.linger()).await;
         }
         self.report(&end);
     }
