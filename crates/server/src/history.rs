@@ -42,6 +42,10 @@ impl History {
     /// By how much a second the sum of that figure of those objects changed between the last rounds.
     pub(crate) fn rate(&self, keys: &[Key], figure: usize) -> f64 {
         let kept = self.0.read();
+        let mut known = keys.iter().filter_map(|key| kept.series.get(key));
+        if known.all(|series| series.changed < kept.latest) {
+            return 0.0;
+        }
         let at = |second| kept.sum(keys, figure, second).map(|sum| (second, sum));
         let both = at(kept.previous).zip(at(kept.latest));
         both.map_or(0.0, |(earlier, later)| slope(earlier, later))

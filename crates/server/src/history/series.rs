@@ -7,6 +7,9 @@ pub(super) struct Series {
     began_at_zero: bool,
     /// The last second at which the object was there.
     pub(super) recorded: u64,
+    /// The second of the last sample, and its size: most looks need no more than these.
+    pub(super) changed: u64,
+    sample_bytes: usize,
 }
 
 type Sample = (u64, Box<[u64]>);
@@ -17,11 +20,15 @@ impl Series {
             samples: Vec::new(),
             began_at_zero,
             recorded: 0,
+            changed: 0,
+            sample_bytes: 0,
         }
     }
 
     pub(super) fn record(&mut self, second: u64, values: Box<[u64]>) {
         if self.samples.last().is_none_or(|(_, last)| *last != values) {
+            self.changed = second;
+            self.sample_bytes = size_of::<Sample>() + size_of_val(&*values);
             self.samples.reserve_exact(1);
             self.samples.push((second, values));
         }
@@ -44,11 +51,7 @@ impl Series {
     }
 
     pub(super) fn bytes(&self) -> u64 {
-        let of_values = self
-            .samples
-            .first()
-            .map_or(0, |(_, values)| size_of_val(&**values));
-        (size_of::<Self>() + self.len() * (size_of::<Sample>() + of_values)) as u64
+        (size_of::<Self>() + self.len() * self.sample_bytes) as u64
     }
 
     pub(super) fn keep_last(&mut self, count: usize) {

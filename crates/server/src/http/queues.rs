@@ -1,6 +1,7 @@
 //! `/api/queues`.
 
 use std::borrow::Cow;
+use std::ops::Range;
 
 use menzil_core::{ConsumerView, PoliciesView, QueueDeclare, QueueView, Request, Shard};
 use menzil_model::{Table, TableBuilder};
@@ -45,23 +46,30 @@ async fn list_in(survey: Survey) -> Reply {
 }
 
 fn all(survey: &Survey, figures: &Figures<'_>) -> Reply {
-    let copy = |shard: &Arc<ShardDriver>| {
-        (
-            shard.look(Shard::view_policies),
-            views::queues(shard).collect(),
-        )
-    };
-    let copies: Vec<(_, Vec<_>)> = survey.shards.iter().map(copy).collect();
+    let copies: Vec<_> = survey
+        .shards
+        .iter()
+        .map(|shard| Copied::of(shard))
+        .collect();
     let mut items = Vec::new();
-    for (shard, (policies, queues)) in survey.shards.iter().zip(&copies) {
-        let mut named: Vec<_> = queues
+    for (
+        shard,
+        Copied {
+            policies,
+            queues,
+            names,
+        },
+    ) in survey.shards.iter().zip(&copies)
+    {
+        let named = queues
             .iter()
-            .map(|one| (one.definition.name.as_bytes(), one))
-            .collect();
+            .filter_map(|(name, queue)| Some((names.get(name.clone())?, queue)));
+        let mut named: Vec<_> = named.collect();
         named.sort_unstable_by_key(|(name, _)| *name);
         // Deleted and declared again meanwhile.
         named.dedup_by_key(|(name, _)| *name);
-        items.extend(named.into_iter().map(|(_, queue)| Item {
+        items.extend(named.into_iter().map(|(name, queue)| Item {
+            name,
             shard,
             policies,
             queue,
@@ -69,6 +77,30 @@ fn all(survey: &Survey, figures: &Figures<'_>) -> Reply {
         }));
     }
     survey.query.list(items)
+}
+
+/// The queues of a virtual host.
+struct Copied {
+    policies: PoliciesView,
+    queues: Vec<(Range<usize>, QueueView)>,
+    /// Side by side, where sorting and filtering find them in a cache.
+    names: String,
+}
+
+impl Copied {
+    fn of(shard: &ShardDriver) -> Self {
+        let (mut queues, mut names) = (Vec::new(), String::new());
+        for queue in views::queues(shard) {
+            let start = names.len();
+            names.push_str(&text(&queue.definition.name));
+            queues.push((start..names.len(), queue));
+        }
+        Self {
+            policies: shard.look(Shard::view_policies),
+            queues,
+            names,
+        }
+    }
 }
 
 /// One queue, with its consumers.
@@ -88,6 +120,7 @@ fn one(survey: &Survey, figures: &Figures<'_>, name: &Short) -> Reply {
     let (node, shard) = (&survey.node, survey.shard()?);
     let (queue, policies) = (&find(shard, name)?, &shard.look(Shard::view_policies));
     let mut object = Item {
+        name: &text(&queue.definition.name),
         shard,
         policies,
         queue,
@@ -201,6 +234,7 @@ pub(super) fn find(shard: &ShardDriver, name: &Short) -> Result<QueueView, ApiEr
 }
 
 struct Item<'a> {
+    name: &'a str,
     shard: &'a ShardDriver,
     policies: &'a PoliciesView,
     queue: &'a QueueView,
@@ -209,7 +243,7 @@ struct Item<'a> {
 
 impl Listed for Item<'_> {
     fn name(&self) -> Cow<'_, str> {
-        String::from_utf8_lossy(self.queue.definition.name.as_bytes())
+        self.name.into()
     }
 
     fn json(&self) -> Value {
@@ -239,7 +273,7 @@ type Field = (&'static str, fn(&Item<'_>) -> Value);
 
 /// One by one, for there may be 50,000 queues to sort by any of them.
 const PLAIN: [Field; 11] = [
-    ("name", |item| text(&item.queue.definition.name).into()),
+    ("name", |item| item.name.into()),
     ("vhost", |item| text(&item.shard.name).into()),
     ("node", |_| host::node_name().into()),
     ("state", |_| "running".into()),
