@@ -32,8 +32,8 @@ pub(crate) use frozen::{FrozenSession, session_bytes};
 pub(crate) use group::{
     GROUP_ARGUMENT, GROUP_PREFIX, Group, Groups, Link, Member, group_filter, name_of_group,
 };
-pub(crate) use properties::{RETAIN_HEADER, Sender, from_amqp, to_amqp};
-pub(crate) use retained::{Piece, RetainedTopics};
+pub(crate) use properties::{RETAIN_HEADER, Sender, from_amqp, plain_text, to_amqp};
+pub(crate) use retained::{Allowance, Piece, RetainedTopics, Search};
 pub(crate) use session::{Grant, Sending, Session, SessionLink};
 pub(crate) use subscriptions::{Ids, Subscribed, shared_filter};
 pub(crate) use topic_route::{SessionTarget, TopicRoute};

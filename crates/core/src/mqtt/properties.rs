@@ -162,12 +162,17 @@ fn put_header(name: &[u8], value: Value<'_>, out: &mut Vec<u8>) {
     write_value(out, value);
 }
 
+/// Headers that say who published or where a message goes, which no rights of topics would cover.
+fn is_reserved(name: &[u8]) -> bool {
+    name.starts_with(OWN_PREFIX) || matches!(name, b"CC" | b"BCC" | b"x-death")
+}
+
 /// One header for each name, in the order of their first.
 fn put_user_properties(user: &[(&[u8], &[u8])], out: &mut Vec<u8>) {
     let mut seen: Vec<&[u8]> = Vec::new();
     for (name, value) in user {
         let is_name = (1..=Name::BYTES_MAX).contains(&name.len());
-        if !is_name || name.starts_with(OWN_PREFIX) || seen.contains(name) {
+        if !is_name || is_reserved(name) || seen.contains(name) {
             continue;
         }
         seen.push(name);
@@ -189,7 +194,7 @@ fn put_user_properties(user: &[(&[u8], &[u8])], out: &mut Vec<u8>) {
 /// What subscribers see of the properties of a message of AMQP.
 pub(crate) fn from_amqp(properties: &Properties<'_>, translation: Translation) -> Vec<u8> {
     let mut out = Vec::new();
-    if let Some(content_type) = properties.content_type.and_then(utf8) {
+    if let Some(content_type) = properties.content_type.and_then(plain_text) {
         put(CONTENT_TYPE, content_type, &mut out);
     }
     let header = |wanted: &[u8]| {
@@ -199,6 +204,7 @@ pub(crate) fn from_amqp(properties: &Properties<'_>, translation: Translation) -
     };
     if let Some(key) = header(RESPONSE_HEADER)
         && let Some(topic) = translation.topic_of(key)
+        && plain_text(&topic).is_some()
     {
         put(RESPONSE_TOPIC, &topic, &mut out);
     }
@@ -211,7 +217,7 @@ pub(crate) fn from_amqp(properties: &Properties<'_>, translation: Translation) -
     for (name, value) in properties.header_fields().take(HEADERS_MAX) {
         let is_own =
             [CORRELATION_HEADER, RESPONSE_HEADER].contains(&name) || name.starts_with(OWN_PREFIX);
-        if !is_own && let Some(name) = utf8(name) {
+        if !is_own && let Some(name) = plain_text(name) {
             put_user_property(name, &value, &mut out);
         }
     }
@@ -238,7 +244,7 @@ fn put_user_property(name: &[u8], value: &Value<'_>, out: &mut Vec<u8>) {
         return;
     }
     if let Some(text) = text_of(value)
-        && utf8(text.as_bytes()).is_some()
+        && plain_text(text.as_bytes()).is_some()
         && out.len() < PROPERTY_BYTES_MAX
     {
         out.put_u8(USER_PROPERTY);
@@ -273,10 +279,16 @@ fn text_of(value: &Value<'_>) -> Option<String> {
     }
 }
 
-/// The bytes, where they are a text that MQTT can have (MQTT-1.5.4-1, -2).
-fn utf8(bytes: &[u8]) -> Option<&[u8]> {
+/// The bytes, where they are a text that every client takes: at a control character or a
+/// non-character it may close its connection (MQTT 5.0 §1.5.4), and mosquitto's do.
+pub(crate) fn plain_text(bytes: &[u8]) -> Option<&[u8]> {
     let text = std::str::from_utf8(bytes).ok()?;
-    (!text.contains('\0') && u16::try_from(bytes.len()).is_ok()).then_some(bytes)
+    let is_odd = |one: char| {
+        one.is_control()
+            || matches!(one, '\u{FDD0}'..='\u{FDEF}')
+            || u32::from(one) & 0xFFFE == 0xFFFE
+    };
+    (!text.contains(is_odd) && u16::try_from(bytes.len()).is_ok()).then_some(bytes)
 }
 
 fn put(id: u8, value: &[u8], out: &mut Vec<u8>) {

@@ -31,6 +31,22 @@ pub(crate) struct RetainedTopics {
     bytes: u64,
 }
 
+/// What a search may still spend. It gets on by one topic at least.
+pub(crate) struct Allowance {
+    pub(crate) topics: usize,
+    /// Of their payloads.
+    pub(crate) bytes: u64,
+    /// Topics that are looked at in vain: behind a `+` that may be all.
+    pub(crate) leaps: usize,
+}
+
+/// What a search came to.
+pub(crate) struct Search {
+    pub(crate) found: Vec<(Vec<u8>, Kept)>,
+    /// The topic to go on behind; `None` at the end.
+    pub(crate) behind: Option<Vec<u8>>,
+}
+
 fn key_of(topic: &[u8]) -> Key {
     topic
         .iter()
@@ -123,33 +139,45 @@ impl RetainedTopics {
         Some(kept)
     }
 
-    /// Finds topics that a filter matches, in order, behind one: at most so many, and where to go
-    /// on behind, unless all are found. Topics that begin with `$` are found by name only.
+    /// Finds topics that a filter matches, in order, behind one.
+    /// Topics that begin with `$` are found by name only.
     pub(crate) fn find(
         &self,
         filter: &[u8],
         behind: Option<&[u8]>,
-        most: usize,
-    ) -> (Vec<(Vec<u8>, Kept)>, bool) {
+        left: &mut Allowance,
+    ) -> Search {
         let levels: Vec<&[u8]> = filter.split(|byte| *byte == b'/').collect();
         let behind = behind.map(key_of);
         let mut from = match &behind {
             Some(behind) => Bound::Excluded(behind.to_vec()),
             None => Bound::Included(Vec::new()),
         };
-        let mut found = Vec::new();
-        while let Some((key, kept)) = self.first_from(&from) {
+        let mut found: Vec<(Vec<u8>, Kept)> = Vec::new();
+        let behind = loop {
+            let Some((key, kept)) = self.first_from(&from) else {
+                break None;
+            };
             match next_step(&levels, key) {
-                Step::Match if found.len() >= most => return (found, false),
                 Step::Match => {
+                    let fits = left.topics > 0 && kept.extent.body_bytes <= left.bytes;
+                    if !fits && let Some((last, _)) = found.last() {
+                        break Some(last.clone());
+                    }
+                    left.topics = left.topics.saturating_sub(1);
+                    left.bytes = left.bytes.saturating_sub(kept.extent.body_bytes);
                     found.push((topic_of(key), kept));
                     from = Bound::Excluded(key.to_vec());
                 }
-                Step::Leap(to) => from = Bound::Included(to),
-                Step::End => break,
+                Step::Leap(_) if left.leaps == 0 => break Some(topic_of(key)),
+                Step::Leap(to) => {
+                    left.leaps -= 1;
+                    from = Bound::Included(to);
+                }
+                Step::End => break None,
             }
-        }
-        (found, true)
+        };
+        Search { found, behind }
     }
 
     /// The first topic at or behind a key.
@@ -313,6 +341,7 @@ mod tests {
             steps in prop::collection::vec((topics(), any::<bool>()), 0..400),
             filter in filters(),
             most in 1..9_usize,
+            leaps in 0..9_usize,
         ) {
             let mut retained = RetainedTopics::default();
             let mut twin = BTreeMap::new();
@@ -328,13 +357,15 @@ mod tests {
                 prop_assert_eq!(retained.get(topic), twin.get(topic).copied());
             }
             retained.check_invariants();
-            let mut all = Vec::new();
+            let (mut all, mut last) = (Vec::new(), None);
             loop {
-                let last = all.last().map(|(topic, _): &(Vec<u8>, _)| topic.clone());
-                let (found, is_end) = retained.find(filter.as_bytes(), last.as_deref(), most);
-                prop_assert!(is_end || found.len() == most);
+                let mut left = Allowance { topics: most, bytes: 0, leaps };
+                let Search { found, behind } = retained.find(filter.as_bytes(), last.as_deref(), &mut left);
+                prop_assert!(found.len() <= most);
+                prop_assert!(behind.is_none() || found.len() == most || left.leaps == 0);
                 all.extend(found);
-                if is_end {
+                last = behind;
+                if last.is_none() {
                     break;
                 }
             }

@@ -59,6 +59,7 @@ impl Shard {
         self.time_out_consumers(&mut turn);
         self.time_out_gets(&mut turn);
         self.expire_retained(&mut turn);
+        self.go_on_searching(&mut turn);
         self.resume_moves();
         self.advance_replays(&mut turn);
         self.settle_down(&mut turn);

@@ -13,7 +13,7 @@ use menzil_model::{ExchangeId, Message, Name, Properties, QueueId, Value};
 use super::super::Shard;
 use crate::mqtt::{
     Found, RETAIN_HEADER, Sender, SessionTarget, TopicNotes, TopicPublish, TopicRoute, from_amqp,
-    to_amqp,
+    plain_text, to_amqp,
 };
 use crate::route::Route;
 use crate::slots::Place;
@@ -164,7 +164,10 @@ impl Shard {
         let mut route = TopicRoute::default();
         let mut first: Option<Cow<'_, [u8]>> = None;
         for key in keys.iter() {
-            let Some(topic) = translation.topic_of(key) else {
+            let Some(topic) = translation
+                .topic_of(key)
+                .filter(|topic| is_open_to_amqp(topic))
+            else {
                 continue;
             };
             let before = route.sessions.len() + found.groups.len();
@@ -238,6 +241,11 @@ pub(in super::super) fn with_topic(message: Message, notes: &[u8]) -> Message {
     let others = others.as_slice();
     TopicNotes { others, ..of_topic }.write(&mut written);
     message.with_notes(&written)
+}
+
+/// `$SYS` is the broker's alone.
+fn is_open_to_amqp(topic: &[u8]) -> bool {
+    plain_text(topic).is_some() && topic != b"$SYS" && !topic.starts_with(b"$SYS/")
 }
 
 fn asks_to_be_retained(properties: &Properties<'_>) -> bool {

@@ -131,6 +131,7 @@ pub(super) struct Sessions {
     /// Kept between publishes for its memory.
     steps: Vec<pass::Step>,
     retained: RetainedTopics,
+    searches: retain::Searches,
     /// Bytes of the messages.
     retained_bytes: u64,
     /// Those of them that end by themselves.

@@ -3,6 +3,8 @@
 //! They enter the session's queue by reference, some at a time, as the client takes them: a
 //! subscription to all of a million topics costs the memory of a few hundred entries.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use menzil_model::fact::{Kept, Packed, SessionChange, StoredEntry};
 use menzil_model::{Fact, QueueId};
@@ -11,7 +13,9 @@ use super::super::Shard;
 use super::super::publish::Intake;
 use super::apply::item_of;
 use crate::channel::HeldPublish;
-use crate::mqtt::{Grant, Options, Piece, RetainedTopics, Sending, TopicNotes, shared_filter};
+use crate::mqtt::{
+    Allowance, Grant, Options, Piece, RetainedTopics, Search, Sending, TopicNotes, shared_filter,
+};
 use crate::queue::{needs_of, place_in_session};
 use crate::slots::Place;
 use crate::turn::Turn;
@@ -21,6 +25,38 @@ const KEPT_BYTES: u64 = 40;
 
 /// Entries that wait in a session's queue while more are to come.
 const AHEAD: u64 = 256;
+
+/// Leaps of all searches in one millisecond, or one turn of the timer.
+const LEAPS_AT_ONCE: usize = 2048;
+/// Leaps to see at once that a filter matches nothing, which saves its records.
+const LEAPS_AT_A_GLANCE: usize = 8;
+
+/// Searches among the retained topics, which leave time for everybody else.
+#[derive(Debug, Default)]
+pub(super) struct Searches {
+    /// Leaps that were made at that time.
+    spent: (u64, usize),
+    /// Sessions whose search goes on with the timer, and the last that had its turn.
+    waiting: BTreeSet<QueueId>,
+    last: Option<QueueId>,
+}
+
+impl Searches {
+    fn leaps_left(&self, now: u64) -> usize {
+        let (at, spent) = self.spent;
+        LEAPS_AT_ONCE - if at == now { spent } else { 0 }
+    }
+
+    fn take_next(&mut self) -> Option<QueueId> {
+        let behind = |last| self.waiting.range(last..).find(|other| **other != last);
+        let next = *self
+            .last
+            .and_then(behind)
+            .or_else(|| self.waiting.first())?;
+        self.last = self.waiting.take(&next);
+        self.last
+    }
+}
 
 impl Shard {
     /// Decides of a message that is to be retained, with which the journal has to take `bytes`.
@@ -55,9 +91,10 @@ impl Shard {
         let (rules, sessions) = (&self.settings.sessions, &self.sessions);
         let before = sessions.retained.get(topic);
         let bytes_before = before.map_or(0, |kept| kept.extent.total_bytes);
-        let count = sessions.retained.len() as u64 + u64::from(before.is_none());
         let bytes = sessions.retained_bytes - bytes_before + total_bytes;
-        count <= rules.retained_max && bytes <= rules.retained_bytes_max
+        // Below limits that were lowered since, what is there can still be replaced.
+        (before.is_some() || (sessions.retained.len() as u64) < rules.retained_max)
+            && bytes <= rules.retained_bytes_max.max(sessions.retained_bytes)
     }
 
     /// The retained messages that a new subscription is to get are on their way to it: the fact
@@ -72,8 +109,13 @@ impl Shard {
         if shared_filter(filter).is_some() || retained.len() == 0 {
             return None;
         }
-        let (found, _) = retained.find(filter, None, 1);
-        (!found.is_empty()).then(|| Fact::Session {
+        let mut left = Allowance {
+            topics: 1,
+            bytes: 0,
+            leaps: LEAPS_AT_A_GLANCE,
+        };
+        let Search { found, behind } = retained.find(filter, None, &mut left);
+        (!found.is_empty() || behind.is_some()).then(|| Fact::Session {
             session,
             change: SessionChange::RetainedBehind {
                 filter: filter.clone(),
@@ -105,10 +147,22 @@ impl Shard {
         let ready = Some(queue.index.ready_count()).filter(|ready| *ready <= ahead / 2)?;
         let (filter, sending) = queue.session.as_deref()?.sending.first_key_value()?;
         let (filter, Sending { options, behind }) = (filter.clone(), sending.clone());
-        let most = usize::try_from(ahead - ready).unwrap_or(usize::MAX);
+        let bytes_ahead = self.settings.sessions.bytes_max / 2;
+        let bytes = Some(queue.index.ready_bytes()).filter(|bytes| *bytes <= bytes_ahead / 2)?;
+        let searches = &mut self.sessions.searches;
+        let mut left = Allowance {
+            topics: usize::try_from(ahead - ready).unwrap_or(usize::MAX),
+            bytes: bytes_ahead - bytes,
+            leaps: searches.leaps_left(turn.now),
+        };
+        if left.leaps == 0 {
+            searches.waiting.insert(session);
+            return None;
+        }
         let retained = &self.sessions.retained;
         let behind = Some(behind.as_ref()).filter(|behind| !behind.is_empty());
-        let (found, is_end) = retained.find(&filter, behind, most);
+        let Search { found, behind } = retained.find(&filter, behind, &mut left);
+        searches.spent = (turn.now, LEAPS_AT_ONCE - left.leaps);
         let first = queue.next_sequence;
         let living = found
             .iter()
@@ -138,10 +192,9 @@ impl Shard {
         });
         let entries = Packed::pack(entries);
         let durable = queue.definition.durable;
-        let last = found.into_iter().next_back();
-        let change = match last.filter(|_| !is_end) {
+        let change = match behind {
             None => SessionChange::RetainedCame { filter },
-            Some((topic, _)) => SessionChange::RetainedBehind {
+            Some(topic) => SessionChange::RetainedBehind {
                 filter,
                 options: options.0,
                 topic: topic.into(),
@@ -153,6 +206,18 @@ impl Shard {
         self.record(turn, Fact::Group(facts), durable);
         self.touch(session);
         Some(())
+    }
+
+    /// Searches that ran out of leaps go on, each in its turn.
+    pub(in super::super) fn go_on_searching(&mut self, turn: &mut Turn<'_>) {
+        self.sessions.searches.spent = (turn.now, 0);
+        while self.sessions.searches.leaps_left(turn.now) > 0
+            && let Some(session) = self.sessions.searches.take_next()
+        {
+            if let Some(place) = self.queues.place(&session) {
+                self.refill_session(turn, (session, place));
+            }
+        }
     }
 
     /// All of them at this moment.
@@ -188,8 +253,11 @@ impl Shard {
         }
     }
 
-    /// When the next of them goes.
+    /// When the next of them goes, or a search goes on.
     pub(in super::super) fn retained_deadline(&self) -> Option<u64> {
+        if !self.sessions.searches.waiting.is_empty() {
+            return Some(0);
+        }
         self.sessions.retained_expiry.first().map(|(at, _)| *at)
     }
 }
