@@ -68,6 +68,8 @@ pub enum SessionRequest {
 /// CONNECT.
 #[derive(Clone, Debug)]
 pub struct SessionOpen {
+    /// Its client cannot be told that a publish is refused, as before 5.0, and sends it again.
+    pub repeats_refused: bool,
     /// Who it is; not empty.
     pub client_id: Bytes,
     /// The user it logged in as.

@@ -56,6 +56,8 @@ pub(crate) struct SessionLink {
     pub(crate) place: Place,
     /// How many entries of QoS 1 and 2 it takes at once.
     pub(crate) receive_max: u16,
+    /// It sends a refused publish again, not knowing of the refusal.
+    pub(crate) repeats_refused: bool,
 }
 
 /// Retained messages that are on their way to a subscription.

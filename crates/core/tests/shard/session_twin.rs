@@ -438,6 +438,7 @@ impl Twin {
         session.connection = Some(connection);
         session.receive_max = receive_max.into();
         let open = SessionOpen {
+            repeats_refused: false,
             client_id: Bytes::from(format!("c{client}")),
             user: name("guest"),
             clean_start: clean,

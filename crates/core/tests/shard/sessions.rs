@@ -169,6 +169,7 @@ impl Clients {
     /// The client's identifier is `c` and its number, less hundreds.
     pub(crate) fn connect(&mut self, client: u64, connect: Connect) -> Vec<String> {
         let open = SessionOpen {
+            repeats_refused: false,
             client_id: Bytes::from(format!("c{}", client % 100)),
             user: name("guest"),
             clean_start: connect.clean,

@@ -47,6 +47,7 @@ impl Shard {
                 connection,
                 place,
                 receive_max: open.receive_max.max(1),
+                repeats_refused: open.repeats_refused,
             });
         }
         let output = SessionOutput::Opened {

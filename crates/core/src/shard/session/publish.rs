@@ -190,14 +190,28 @@ impl Shard {
             self.counters.unroutable_dropped += 1;
             return (Verdict::NoMatch, 0);
         }
-        let sessions = self.overtake(turn, publish, route);
+        // What will come again is exactly once only if nobody has it before all take it.
+        let link = |(place, _)| self.session((publisher.session, place))?.link;
+        let is_atomic = publish.qos == 2
+            && publisher
+                .client
+                .and_then(link)
+                .is_some_and(|link| link.repeats_refused);
+        let sessions = if is_atomic && !route.queues.is_empty() {
+            route.sessions.clone()
+        } else {
+            self.overtake(turn, publish, route)
+        };
         let has_overtaken = sessions.len() < route.sessions.len();
         let message = Arc::new(self.message_of_topic(publisher.session, publish, route));
         let held = HeldPublish::of_topic(message, publish, sessions, route);
         let mut pending = Pending::default();
-        let mut intake = self.intake(turn, &held, false, &mut pending);
+        let mut intake = self.intake(turn, &held, is_atomic, &mut pending);
         let is_refused = intake.is_refused();
         self.counters.refused += u64::from(is_refused);
+        if is_refused && is_atomic {
+            return (Verdict::Full, 0);
+        }
         let has_any = has_overtaken || intake.reaches_a_queue();
         self.counters.routed += u64::from(has_any);
         let is_recorded = publisher

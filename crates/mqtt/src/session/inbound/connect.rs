@@ -187,6 +187,7 @@ impl Inbound {
         let copy = |bytes: Option<&[u8]>| bytes.map(Bytes::copy_from_slice);
         Draft {
             open: SessionOpen {
+                repeats_refused: !connect.version.is_5(),
                 client_id: self.client_id.clone(),
                 user: Name::empty(),
                 clean_start: connect.clean_start,
