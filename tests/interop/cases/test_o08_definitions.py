@@ -110,6 +110,16 @@ def test_an_export_of_menzil_goes_into_the_broker_under_test_and_back(node, api,
         api.post("users/bulk-delete", {"users": [one["name"] for one in part_of(export, vhost)["users"]]})
 
 
+def test_a_queue_limit_holds_against_every_file_but_its_own(node):
+    api, other = node().api(), node().api()
+    api.post("definitions", definitions("shop"))
+    api.put("vhost-limits/shop/max-queues", {"value": 1})
+    other.post("definitions", api.get("definitions"))
+    answer = other.request("POST", "definitions/shop", {"queues": [{"name": "more"}]})
+    assert answer.status == 400 and "queue limit in vhost 'shop' (1)" in answer.json["reason"]
+    assert other.get("definitions") == api.get("definitions")
+
+
 def test_a_bad_file_changes_nothing(node):
     api = node().api()
     before = api.get("definitions")
@@ -119,7 +129,6 @@ def test_a_bad_file_changes_nothing(node):
         ("users", {"password_hash": "!"}, 'users[2] "shop-sha512": password_hash'),
         ("permissions", {"read": "("}, 'permissions[0] "shop-md5": read'),
         ("topic_permissions", {"user": "nobody"}, 'no user "nobody"'),
-        ("parameters", {"value": {"max-queues": 1}}, "queue limit in vhost 'shop' (1)"),
     ]:
         file = definitions("shop")
         file[section][-1].update(wrong)

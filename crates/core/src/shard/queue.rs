@@ -150,6 +150,10 @@ impl Shard {
         key: ChannelKey,
         declare: &QueueDeclare,
     ) -> Result<QueueId, Refusal> {
+        // A mistake in it is told before the limit.
+        check_new_queue(declare)?;
+        self.terms
+            .check_queue_room(self.topology.queue_count(), &declare.queue)?;
         let id = self.new_queue(turn, declare)?;
         if declare.exclusive
             && let Some(queue) = self.queues.get_mut(&id)
@@ -162,15 +166,13 @@ impl Shard {
         Ok(id)
     }
 
-    /// Makes a queue that is not there.
+    /// Makes a queue that is not there. Whether `max-queues` allows it the caller has checked.
     pub(super) fn new_queue(
         &mut self,
         turn: &mut Turn<'_>,
         declare: &QueueDeclare,
     ) -> Result<QueueId, Refusal> {
         check_new_queue(declare)?;
-        self.terms
-            .check_queue_room(self.topology.queue_count(), &declare.queue)?;
         let id = QueueId(self.next_queue);
         let definition = new_definition(id, declare);
         let durable = definition.durable;

@@ -96,6 +96,16 @@ impl Entered {
 }
 
 impl Access {
+    /// Whether the file itself says how many queues that virtual host may have.
+    pub(super) fn limits_queues_of(&self, vhost: &str) -> bool {
+        self.vhosts
+            .iter()
+            .any(|one| one.name == vhost && one.limits.of(Limits::QUEUES).is_some())
+            || self.parameters.iter().any(|(_, one)| {
+                one.component == VHOST_LIMITS && one.vhost.as_deref() == Some(vhost)
+            })
+    }
+
     /// What the file has takes the place of what has its name; nothing is removed.
     pub(super) fn enter(&self, draft: &mut Draft<'_>) -> Result<Entered, ImportError> {
         let mut entered = Entered::default();

@@ -76,7 +76,11 @@ pub(super) fn prepare(
         if !draft.vhosts.contains(vhost.as_bytes()) {
             return Err(ImportError::new(plan.place(0), unknown(vhost)));
         }
-        let terms = draft.catalog.vhost(vhost.as_bytes()).terms();
+        let mut terms = draft.catalog.vhost(vhost.as_bytes()).terms();
+        if parsed.access.limits_queues_of(vhost) {
+            // Where the file comes from, its queues may have been there before its limit.
+            terms.queues_max = None;
+        }
         plan.give_types(terms);
         let check = |shard: &Shard| check(shard, vhost, plan, terms);
         in_shard(vhost.as_bytes(), &check).unwrap_or_else(|| check(&fresh))?;

@@ -289,7 +289,13 @@ fn imported_policy(
 ) -> Result<PolicyDefinition, String> {
     policy_of(name, is_operator, parts).map_err(|mistakes| {
         let texts: Vec<String> = mistakes.into_iter().map(|mistake| mistake.text).collect();
-        format!("Validation failed: {}", texts.join("; "))
+        let keys = parts.definition.as_ref().and_then(Json::as_object);
+        let fix = if keys.is_some_and(|all| all.keys().any(|key| key.starts_with("ha-"))) {
+            "; queues are not mirrored: remove the ha-* keys, and a policy that has no others"
+        } else {
+            ""
+        };
+        format!("Validation failed: {}{fix}", texts.join("; "))
     })
 }
 
