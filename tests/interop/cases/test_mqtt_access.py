@@ -38,6 +38,17 @@ def test_a_denied_publish_is_told_counted_logged_once_and_goes_nowhere(node):
     assert menzil.knock(will=("inbox/a", "gone", 0, False)).reason == 0
 
 
+def test_a_denied_subscription_is_logged_once_with_what_it_needs(node, until):
+    menzil = node(RULES)
+    menzil.api().put("permissions/%2F/guest", {"configure": "", "write": ".*", "read": ".*"})
+    for client in menzil.mqtt("c"), menzil.mqtt("g", **GUEST):
+        for _ in range(2):
+            client.subscribe(("news/secret/a", 0))
+    until(lambda: "mqtt-subscription-" in menzil.log_tail())
+    by_rule, _ = [line for line in menzil.log_tail().splitlines() if "subscription denied" in line]
+    assert "mqtt_topics" in by_rule and "news/secret/a" in by_rule
+
+
 def test_before_5_a_denied_publish_closes_or_is_not_answered(node):
     menzil = node(RULES + '[mqtt_listeners.calm]\naddress = "127.0.0.1:0"\ndenied_before_5 = "silent"')
     with pytest.raises(rawmqtt.Closed):

@@ -53,8 +53,7 @@ pub(crate) struct Connection {
     is_held: bool,
     /// The shard knows that it is over.
     has_left: bool,
-    /// A denied publish was logged.
-    is_denial_told: bool,
+    denials_told: admission::DenialsTold,
 }
 
 /// How a connection ends.
@@ -94,7 +93,7 @@ impl Connection {
             end: None,
             is_held: false,
             has_left: false,
-            is_denial_told: false,
+            denials_told: admission::DenialsTold::default(),
         }
     }
 
@@ -294,6 +293,9 @@ impl Connection {
         node.flush(&mut self.wire.touched);
         if let Some(shard) = link.shard() {
             *shard.mqtt_received.lock() += self.inbound.take_traffic();
+        }
+        if let Some(filter) = &done.denied_filter {
+            self.tell_of_denied_filter(filter);
         }
         if done.denied > 0 {
             self.tell_of_denial(done.denied, &done.denied_topic);

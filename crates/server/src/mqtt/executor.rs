@@ -33,6 +33,8 @@ pub(super) struct Done {
     /// Publishes that were denied, and the topic of the last.
     pub(super) denied: u64,
     pub(super) denied_topic: bytes::Bytes,
+    /// Of the first subscription that was denied.
+    pub(super) denied_filter: Option<Vec<u8>>,
 }
 
 impl<'a> Executor<'a> {
@@ -150,7 +152,13 @@ impl Sink for Executor<'_> {
     }
 
     fn may_subscribe(&mut self, filter: &[u8]) -> Permission {
-        self.rights.may_subscribe(filter)
+        let permission = self.rights.may_subscribe(filter);
+        if matches!(permission, Permission::Denied(_)) {
+            self.done
+                .denied_filter
+                .get_or_insert_with(|| filter.to_vec());
+        }
+        permission
     }
 
     fn can_answer(&mut self, right: Right, text: &[u8]) -> bool {

@@ -53,6 +53,19 @@ impl Permissions {
         )
     }
 
+    /// Which permission a subscription lacks that was denied.
+    pub(super) fn lacking(&mut self) -> &'static str {
+        if self.may_have_queue() != Some(true) {
+            return "configure, write and read on the queue mqtt-subscription-CLIENTIDqos1";
+        }
+        let exchange = Subject::exchange(self.exchange.as_bytes(), Right::Read);
+        if self.guard.may(exchange) == Some(true) {
+            "the topic permission read"
+        } else {
+            "read on the exchange that mqtt_exchange names"
+        }
+    }
+
     /// A session is one queue here, so either name will do.
     fn may_have_queue(&mut self) -> Option<bool> {
         for queue in &self.queues {

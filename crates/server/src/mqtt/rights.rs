@@ -84,6 +84,15 @@ impl Rights {
                 .is_none_or(|topics| topics.may_write(topic))
     }
 
+    /// What the client would need for a subscription that was denied.
+    pub(super) fn lacking(&mut self, filter: &[u8]) -> &'static str {
+        let is_permitted = self.is_permitted(Right::Read, filter) == Some(true);
+        match self.permissions.as_mut().filter(|_| !is_permitted) {
+            Some(permissions) => permissions.lacking(),
+            None => "read by the rules of mqtt_topics or mqtt_acl_file",
+        }
+    }
+
     /// Whether the client may have that subscription.
     pub(super) fn may_subscribe(&mut self, filter: &[u8]) -> Permission {
         if self.is_permitted(Right::Read, filter) != Some(true) {

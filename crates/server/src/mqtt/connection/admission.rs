@@ -164,13 +164,30 @@ impl Connection {
     pub(super) fn tell_of_denial(&mut self, count: u64, topic: &[u8]) {
         let node = &self.wire.node;
         node.mqtt_denied.fetch_add(count, Ordering::Relaxed);
-        if !self.is_denial_told && self.service.may_log_denial(node.clock.uptime_ms()) {
-            self.is_denial_told = true;
+        if !self.denials_told.publish && self.service.may_log_denial(node.clock.uptime_ms()) {
+            self.denials_told.publish = true;
             let what = "publish denied; no other of this connection is logged";
             self.warn(
                 what,
                 self.rights.user().as_bytes(),
                 ("topic", &shown(topic)),
+            );
+        }
+    }
+
+    /// Logs as [`Self::tell_of_denial`] does.
+    pub(super) fn tell_of_denied_filter(&mut self, filter: &[u8]) {
+        let now_ms = self.wire.node.clock.uptime_ms();
+        if !self.denials_told.subscription && self.service.may_log_denial(now_ms) {
+            self.denials_told.subscription = true;
+            let what = format!(
+                "subscription denied: it needs {}",
+                self.rights.lacking(filter)
+            );
+            self.warn(
+                &what,
+                self.rights.user().as_bytes(),
+                ("filter", &shown(filter)),
             );
         }
     }
@@ -187,6 +204,13 @@ impl Connection {
             ],
         );
     }
+}
+
+/// Which kinds of denial the log has of a connection.
+#[derive(Default)]
+pub(super) struct DenialsTold {
+    publish: bool,
+    subscription: bool,
 }
 
 /// As much of a name that a client chose as a log line has room for.
