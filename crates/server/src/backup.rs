@@ -5,8 +5,10 @@ use std::time::Duration;
 use std::{io, thread};
 
 use menzil_journal::backup::{BackupError, Next};
+use menzil_model::text_of;
 use tokio::sync::{Semaphore, mpsc};
 
+use crate::access::{Identity, Tag};
 use crate::driver::Node;
 use crate::log;
 
@@ -15,18 +17,19 @@ use crate::log;
 pub(crate) fn start(
     node: Arc<Node>,
     follows: bool,
-    user: String,
+    reader: Identity,
 ) -> io::Result<mpsc::Receiver<Vec<u8>>> {
     static SEATS: Semaphore = Semaphore::const_new(4);
     let seat = SEATS
         .try_acquire()
         .map_err(|_| io::Error::other("four backups are under way: wait for one of them"))?;
+    let user = text_of(reader.name.as_bytes());
     let (mailbox, pieces) = mpsc::channel(2);
     thread::Builder::new()
         .name("backup".to_owned())
         .spawn(move || {
             log::info("backup begun", &[("user", &user), ("follows", &follows)]);
-            match send(&node, follows, &mailbox) {
+            match send(&node, &reader, follows, &mailbox) {
                 Ok(()) => log::info("backup sent", &[("user", &user)]),
                 Err(why) => log::warn(
                     "backup ended",
@@ -38,8 +41,17 @@ pub(crate) fn start(
     Ok(pieces)
 }
 
-fn send(node: &Node, follows: bool, mailbox: &mpsc::Sender<Vec<u8>>) -> Result<(), BackupError> {
+fn send(
+    node: &Node,
+    reader: &Identity,
+    follows: bool,
+    mailbox: &mpsc::Sender<Vec<u8>>,
+) -> Result<(), BackupError> {
     let post = |bytes| {
+        let now = reader.renewed(node);
+        if !now.is_some_and(|now| now.tags.has(Tag::Administrator)) {
+            return Err(io::Error::other("its reader's login holds no more"));
+        }
         mailbox
             .blocking_send(bytes)
             .map_err(|_| io::Error::other("its reader left or stalled"))

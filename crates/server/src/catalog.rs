@@ -8,6 +8,7 @@ mod audit;
 mod draft;
 mod entries;
 mod expression;
+mod parameters;
 mod section;
 mod store;
 mod users;

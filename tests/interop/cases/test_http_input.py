@@ -1,5 +1,6 @@
 """What the management API does with wrong, large, slow and forged requests, and with missing rights."""
 
+import base64
 import socket
 
 import management
@@ -30,6 +31,10 @@ QUEUE, PUBLISH = "queues/%2F/wrong", "exchanges/%2F/amq.default/publish"
     ("POST", PUBLISH, message("", "?") | {"payload_encoding": "base64"}, "payload"),
     ("POST", QUEUE + "/get", {"count": 1, "ackmode": "maybe"}, "ackmode"),
     ("GET", "queues?page=1&use_regex=true&name=(", None, "name"),
+    ("GET", "queues?columns=" + "," * 100, None, "columns"),
+    ("PUT", "queues/%2F/amq.rabbitmq.reply-to", {}, "name"),
+    ("PUT", "global-parameters/deep", '{"value":' + "[" * 99 + "]" * 99 + "}", "nested"),
+    ("POST", "definitions/%2F", {"policies": [{"name": "p", "pattern": "", "definition": {"ha-mode": "all"}}]}, "remove the ha-*"),
     ("GET", "overview?lengths_age=60&lengths_incr=0", None, "lengths_incr"),
 ], ids=lambda value: str(value)[:20])
 def test_the_reason_names_the_field(api, method, at, body, named):
@@ -143,3 +148,49 @@ def test_tags_and_permissions_bound_what_is_seen_and_done(node):
     api.post(PUBLISH, message("mine"))
     assert plain.post("queues/%2F/mine/replay")["denied"] == 1
     conn.abort()
+
+
+@pytest.mark.parametrize("change", [("DELETE", "users/adm"), ("PUT", "users/adm", {"password": "pw", "tags": "management"})])
+def test_requests_under_way_end_with_the_rights_of_their_user(node, change):
+    api, held = node().api(), []
+    user(api, "adm", "administrator")
+    login = {"Authorization": "Basic " + base64.b64encode(b"adm:pw").decode()}
+    follower = api.connect()
+    follower.request("GET", "/api/backup?follow=true", headers=login)
+    backup = follower.getresponse()
+    for method, at in ("PUT", "users/back"), ("POST", "definitions"), ("POST", "control/import"):
+        held.append(api.connect())
+        held[-1].request(method, f"/api/{at}", headers=login | {"Content-Length": 11, "Expect": "100-continue"})
+        assert held[-1].sock.recv(99).startswith(b"HTTP/1.1 100")
+    assert api.request(*change).status == 204
+    api.put("queues/%2F/afterwards", {"durable": True})
+    for one in held:
+        one.send(b'{"tags":""}')
+        assert one.getresponse().status == 401
+    assert backup.status == 200 and b"afterwards" not in backup.read()
+
+
+def test_parameters_are_bounded_together(node):
+    api, large = node().api(), {"value": [{"": 0}] * 10_000}
+    assert [api.request("PUT", f"global-parameters/{name}", large).status for name in "aab"] == [201, 204, 400]
+
+
+def test_what_other_tools_send_is_taken(node):
+    api, queue = node().api(), "queues/%2F/q"
+    api.put(queue, dict.fromkeys("disk_reads disk_writes memory message_bytes_ram messages_ram consumers".split(), -1))
+    api.post(PUBLISH, message("q") | {"delivery_mode": "1", "headers": {}, "props": {}, "mandatory": True})
+    assert api.post(queue + "/get", {"count": 1, "ackmode": "ack_requeue_true", "requeue": True})
+    for at in queue, "vhosts/%2F":
+        api.put(at, api.get(at))
+    api.put("users/z", {"password": "a&username=b", "tags": "management", "hashing_algorithm": ""})
+    api.post("login", {"username": "z", "password": "a&username=b"})
+
+
+def test_patterns_say_not(node):
+    api = node().api()
+    for name in "a", "a.dlq", "dlq.a":
+        api.put(path("queues", "/", name))
+    for pattern, names in ("^(?!dlq).*", ["a", "a.dlq"]), ("^((?!dlq).)*$", ["a"]), (r".*(?<!\.dlq)$", ["a", "dlq.a"]):
+        page = api.request("GET", "queues", page=1, use_regex="true", name=pattern.upper()).json
+        api.put("policies/%2F/p", {"pattern": pattern, "definition": {"max-length": 1}})
+        assert [one["name"] for one in page["items"]] == [one["name"] for one in api.get("queues") if "policy" in one] == names

@@ -2,7 +2,8 @@
 //!
 //! Matching takes time by pattern and name, whatever they are: nothing is tried twice. So there
 //! are no back references and no look-around, save the one that policies are known to begin with:
-//! `^(?!amq\.)…` and `^(?=…)…`, where two expressions say the same.
+//! `^(?!amq\.)…` and `^(?=…)…`, where two expressions say the same. So it is with the usual ways to
+//! say "not": `^((?!…).)*$` and `.*(?<!…)$`.
 
 use std::borrow::Cow;
 
@@ -17,11 +18,11 @@ pub enum Pattern {
     Never,
     /// Names that the expression is found in.
     Found(Regex),
-    /// Of those the ones that begin, or do not begin, with another.
+    /// Of those the ones that another is found in, or is not.
     Ahead {
         /// The other.
         ahead: Regex,
-        /// Whether names are to begin with it.
+        /// Whether names are to have it.
         is_wanted: bool,
         /// The expression.
         rest: Regex,
@@ -37,10 +38,27 @@ const COMPILED_BYTES_MAX: usize = 64 << 10;
 impl Pattern {
     /// Compiles a pattern; the error says what is wrong with it.
     pub fn new(pattern: &[u8]) -> Result<Self, String> {
+        Self::compiled(pattern, false)
+    }
+
+    /// The same, where the case of ASCII letters does not matter.
+    pub fn caseless(pattern: &[u8]) -> Result<Self, String> {
+        Self::compiled(pattern, true)
+    }
+
+    fn compiled(pattern: &[u8], is_caseless: bool) -> Result<Self, String> {
+        let compile = |text: &str| compile(text, is_caseless);
         if matches!(pattern, b"" | b".*" | b"^" | b"^.*") {
             return Ok(Self::Always);
         }
         let text = text_of(pattern);
+        if let Some((unwanted, rest)) = negation(&text) {
+            return Ok(Self::Ahead {
+                ahead: compile(&unwanted)?,
+                is_wanted: false,
+                rest: compile(rest)?,
+            });
+        }
         let Some((ahead, is_wanted, rest)) = look_ahead(&text) else {
             return Ok(Self::Found(compile(&text)?));
         };
@@ -69,8 +87,9 @@ impl Pattern {
     }
 }
 
-fn compile(text: &str) -> Result<Regex, String> {
+fn compile(text: &str, is_caseless: bool) -> Result<Regex, String> {
     let mut builder = RegexBuilder::new(text);
+    builder.case_insensitive(is_caseless);
     let regex = builder.size_limit(COMPILED_BYTES_MAX).build();
     regex.map_err(|error| error.to_string())
 }
@@ -98,6 +117,22 @@ fn look_ahead(text: &str) -> Option<(&str, bool, &str)> {
     closing(rest, '|')
         .is_none()
         .then_some((ahead, is_wanted, rest))
+}
+
+/// Of "does not contain" and "does not end with": what is not to be found, and what is.
+fn negation(text: &str) -> Option<(String, &'static str)> {
+    let forms = [
+        ("^((?!", ").)*$", "", "^.*$"),
+        ("^(?:(?!", ").)*$", "", "^.*$"),
+        ("^.*(?<!", ")$", "$", "^.*$"),
+        (".*(?<!", ")$", "$", ""),
+        ("(?<!", ")$", "$", ""),
+    ];
+    forms.into_iter().find_map(|(before, after, anchor, rest)| {
+        let inner = text.strip_prefix(before)?;
+        let (unwanted, end) = inner.split_at_checked(closing(inner, ')')?)?;
+        (end == after).then(|| (format!("(?:{unwanted}){anchor}"), rest))
+    })
 }
 
 /// The first place of a character that stands in no group and no class.

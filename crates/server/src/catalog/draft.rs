@@ -95,6 +95,7 @@ impl Draft<'_> {
         name: &str,
         value: Value,
     ) -> Result<bool, ChangeError> {
+        super::parameters::check_depth(&value)?;
         if name == CLUSTER_NAME {
             // It goes into a frame of the handshake.
             name_of(CLUSTER_NAME, value.as_str().unwrap_or_default())?;

@@ -99,6 +99,7 @@ impl Draft<'_> {
             name_of("component", component)?,
             name_of("name", name)?,
         ];
+        super::parameters::check_depth(value)?;
         self.catalog.parameters.set(key, value.clone());
         Ok(())
     }

@@ -45,7 +45,7 @@ const REASONS: [(&str, &[&str]); 10] = [
         &["auth/attempts/{node}/source"],
     ),
     (
-        "settings are shown by `menzil config`",
+        "settings are shown by `menzil server --print-config`",
         &["config/effective"],
     ),
     (

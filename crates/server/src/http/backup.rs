@@ -21,7 +21,7 @@ pub(super) fn routes() -> Routes {
 #[utoipa::path(get, path = "/api/backup", tag = "service")]
 async fn stream(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
     caller.administrator()?;
-    let pieces = backup::start(node, query.flag("follow"), caller.name());
+    let pieces = backup::start(node, query.flag("follow"), caller.identity);
     let body = axum::body::Body::new(Pieces(pieces.map_err(ApiError::unavailable)?));
     Ok(([(CONTENT_TYPE, "application/octet-stream")], body).into_response())
 }

@@ -1,5 +1,6 @@
 //! Bodies of requests, bounded in size and in time.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::HttpBody as _;
@@ -10,17 +11,19 @@ use http_body_util::BodyExt as _;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
+use super::caller::Caller;
 use super::error::ApiError;
+use crate::driver::Node;
 
 /// A JSON object of at most 1 MiB. No body is `{}`. The content type is not looked at, for
 /// `curl -d` says that it sends a form.
 pub(crate) struct Body<T>(pub(crate) T);
 
-impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Body<T> {
+impl<T: DeserializeOwned> FromRequest<Arc<Node>> for Body<T> {
     type Rejection = ApiError;
 
-    async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
-        parse(&read_body(request.into_body(), JSON_BYTES_MAX).await?).map(Self)
+    async fn from_request(request: Request, node: &Arc<Node>) -> Result<Self, ApiError> {
+        parse(&read_body(node, request, JSON_BYTES_MAX).await?).map(Self)
     }
 }
 
@@ -47,8 +50,22 @@ fn not_json(error: &serde_json::Error) -> ApiError {
     ApiError::bad_request(format_args!("not_json: {error}"))
 }
 
-/// A whole body: 413 where it has more bytes than that, 408 where it trickles.
+/// [`read_bounded`], and 401 where the caller has lost its rights while it took its time.
 pub(crate) async fn read_body(
+    node: &Node,
+    request: Request,
+    bytes_max: usize,
+) -> Result<Bytes, ApiError> {
+    let (parts, body) = request.into_parts();
+    let bytes = read_bounded(body, bytes_max).await?;
+    if let Some(caller) = parts.extensions.get::<Caller>() {
+        caller.confirm(node)?;
+    }
+    Ok(bytes)
+}
+
+/// A whole body: 413 where it has more bytes than that, 408 where it trickles.
+pub(super) async fn read_bounded(
     mut body: axum::body::Body,
     bytes_max: usize,
 ) -> Result<Bytes, ApiError> {

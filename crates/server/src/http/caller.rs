@@ -145,12 +145,21 @@ impl Caller {
         }
         Ok(Self { identity, granted })
     }
-}
 
-impl FromRequestParts<Arc<Node>> for Caller {
-    type Rejection = ApiError;
+    /// 401 where the login holds no more, or a tag was taken away since.
+    pub(super) fn confirm(&self, node: &Node) -> Result<(), ApiError> {
+        let now = self
+            .identity
+            .renewed(node)
+            .ok_or_else(ApiError::login_refused)?;
+        let mut before = self.identity.tags.names().iter();
+        allowed(
+            before.all(|tag| now.tags.names().contains(tag)),
+            "User has lost a tag",
+        )
+    }
 
-    async fn from_request_parts(parts: &mut Parts, node: &Arc<Node>) -> Result<Self, ApiError> {
+    async fn of_request(parts: &Parts, node: &Node) -> Result<Self, ApiError> {
         if let Some(Peer::Owner) = parts.extensions.get() {
             return Self::of(node, Identity::owner()).await;
         }
@@ -170,6 +179,17 @@ impl FromRequestParts<Arc<Node>> for Caller {
             .zip(halves.next())
             .ok_or_else(ApiError::login_refused)?;
         Self::log_in(node, parts, user, Secret::new(password)).await
+    }
+}
+
+impl FromRequestParts<Arc<Node>> for Caller {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, node: &Arc<Node>) -> Result<Self, ApiError> {
+        let caller = Self::of_request(parts, node).await?;
+        // For `read_body`.
+        parts.extensions.insert(caller.clone());
+        Ok(caller)
     }
 }
 

@@ -16,10 +16,10 @@ async fn ask(
     caller: Caller,
     Path(question): Path<String>,
     query: Query,
-    body: axum::body::Body,
+    request: axum::extract::Request,
 ) -> Reply {
     caller.administrator()?;
-    let content = read_body(body, CONTENT_BYTES_MAX).await?;
+    let content = read_body(&node, request, CONTENT_BYTES_MAX).await?;
     blocking(move || {
         let answer = control::answer(
             &node,

@@ -39,10 +39,10 @@ async fn import(
     State(node): State<Arc<Node>>,
     caller: Caller,
     query: Query,
-    body: axum::body::Body,
+    request: axum::extract::Request,
 ) -> Reply {
     caller.administrator()?;
-    run(node, caller, None, query.flag("progress"), body).await
+    run(node, caller, None, query.flag("progress"), request).await
 }
 
 /// Those of one virtual host.
@@ -67,13 +67,13 @@ async fn import_vhost(
     caller: Caller,
     Path(vhost): Path<String>,
     query: Query,
-    body: axum::body::Body,
+    request: axum::extract::Request,
 ) -> Reply {
     caller.administrator()?;
     node.shards
         .get(vhost.as_bytes())
         .ok_or_else(vhost_not_found)?;
-    run(node, caller, Some(vhost), query.flag("progress"), body).await
+    run(node, caller, Some(vhost), query.flag("progress"), request).await
 }
 
 async fn run(
@@ -81,9 +81,9 @@ async fn run(
     caller: Caller,
     vhost: Option<String>,
     tells: bool,
-    body: axum::body::Body,
+    request: axum::extract::Request,
 ) -> Reply {
-    let bytes = read_body(body, CONTENT_BYTES_MAX).await?;
+    let bytes = read_body(&node, request, CONTENT_BYTES_MAX).await?;
     let import = move |progress: &mut dyn FnMut(u64, u64)| {
         let file = uploaded(&bytes).unwrap_or(&bytes);
         let parsed = match &vhost {

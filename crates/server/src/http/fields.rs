@@ -94,7 +94,8 @@ impl TryFrom<Value> for Arguments {
     }
 }
 
-/// The other fields of a body. Tools repeat there what the path says; any more is a mistake.
+/// The other fields of a body. Tools repeat there what the path says and what a `GET` gave; any
+/// more is a mistake.
 #[derive(Deserialize, ToSchema)]
 #[serde(try_from = "Map<String, Value>")]
 pub(super) struct Rest {}
@@ -103,12 +104,42 @@ impl TryFrom<Map<String, Value>> for Rest {
     type Error = String;
 
     fn try_from(fields: Map<String, Value>) -> Result<Self, String> {
-        match fields.keys().find(|key| !REPEATED.contains(&key.as_str())) {
+        match fields.keys().find(|key| !is_passed_over(key)) {
             Some(key) => Err(format!("unknown field `{key}`")),
             None => Ok(Self {}),
         }
     }
 }
+
+fn is_passed_over(key: &str) -> bool {
+    REPEATED.contains(&key)
+        || OBSERVED.contains(&key)
+        || key.ends_with("_details")
+        || FIGURES.iter().any(|start| key.starts_with(start))
+}
+
+/// How the names of figures begin.
+const FIGURES: [&str; 5] = [
+    "messages",
+    "message_bytes",
+    "message_stats",
+    "recv_",
+    "send_",
+];
+
+const OBSERVED: [&str; 11] = [
+    "cluster_state",
+    "consumers",
+    "disk_reads",
+    "disk_writes",
+    "effective_policy_definition",
+    "exclusive_consumer_tag",
+    "memory",
+    "operator_policy",
+    "policy",
+    "single_active_consumer_tag",
+    "state",
+];
 
 const REPEATED: [&str; 13] = [
     "user",

@@ -4,9 +4,10 @@
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
+use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
-use regex_lite::RegexBuilder;
+use menzil_core::Pattern;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 
@@ -59,13 +60,14 @@ impl<F: Fn() -> Value> Listed for Lazy<F> {
 impl Query {
     /// One object, with the columns that are asked for.
     pub(crate) fn one(&self, object: Value) -> Reply {
-        ok(&self.columns_of(object))
+        ok(&self.columns()?.of(object))
     }
 
     /// The items, which come in the order that they have unless another is asked for.
     pub(crate) fn list<T: Listed>(&self, mut items: Vec<T>) -> Reply {
+        let columns = self.columns()?;
         let Some((page, page_size)) = self.page()? else {
-            return ok(&Items(self, &self.sorted(items)));
+            return ok(&Items(columns, &self.sorted(items)));
         };
         let total_count = items.len();
         self.filter(&mut items)?;
@@ -85,7 +87,7 @@ impl Query {
         ok(&Page {
             filtered_count,
             item_count: shown.len(),
-            items: Items(self, shown),
+            items: Items(columns, shown),
             page,
             page_count: filtered_count.div_ceil(page_size),
             page_size,
@@ -117,12 +119,16 @@ impl Query {
             return Ok(());
         };
         if self.flag("use_regex") {
-            let pattern = RegexBuilder::new(name)
-                .case_insensitive(true)
-                .size_limit(REGEX_BYTES_MAX)
-                .build()
+            let pattern = Pattern::caseless(name.as_bytes())
                 .map_err(|error| ApiError::bad_request(format_args!("name: {error}")))?;
-            items.retain(|item| pattern.is_match(&item.name()));
+            let began = Instant::now();
+            let is_late = || began.elapsed() > MATCHING_MAX;
+            items.retain(|item| !is_late() && pattern.is_match(item.name().as_bytes()));
+            if is_late() {
+                return Err(ApiError::bad_request(
+                    "name: the pattern takes too long: use a simpler one",
+                ));
+            }
         } else {
             let part = name.to_lowercase();
             items.retain(|item| item.name().to_lowercase().contains(&part));
@@ -146,10 +152,30 @@ impl Query {
         items
     }
 
-    fn columns_of(&self, object: Value) -> Value {
-        match self.text("columns") {
-            Some(columns) => only(object, &columns.split(',').collect::<Vec<_>>()),
-            None => object,
+    fn columns(&self) -> Result<Columns<'_>, ApiError> {
+        let paths = self
+            .text("columns")
+            .into_iter()
+            .flat_map(|all| all.split(','));
+        let paths: Vec<_> = paths.collect();
+        if paths.len() > COLUMNS_MAX {
+            return Err(ApiError::bad_request(format_args!(
+                "columns: {COLUMNS_MAX} at most"
+            )));
+        }
+        Ok(Columns(paths))
+    }
+}
+
+/// Paths of fields; none means all.
+struct Columns<'a>(Vec<&'a str>);
+
+impl Columns<'_> {
+    fn of(&self, object: Value) -> Value {
+        if self.0.is_empty() {
+            object
+        } else {
+            only(object, &self.0)
         }
     }
 }
@@ -165,12 +191,12 @@ struct Page<I> {
     total_count: usize,
 }
 
-struct Items<'a, T>(&'a Query, &'a [T]);
+struct Items<'a, T>(Columns<'a>, &'a [T]);
 
 impl<T: Listed> Serialize for Items<'_, T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let whole = self.1.iter().map(Listed::json);
-        serializer.collect_seq(whole.map(|item| self.0.columns_of(item)))
+        serializer.collect_seq(whole.map(|item| self.0.of(item)))
     }
 }
 
@@ -212,5 +238,6 @@ fn compare(a: &Value, b: &Value) -> Ordering {
 
 const PAGE_SIZE: usize = 100;
 const PAGE_SIZE_MAX: usize = 500;
-/// The time of a match grows with it.
-const REGEX_BYTES_MAX: usize = 64 << 10;
+const COLUMNS_MAX: usize = 100;
+/// For all names of a list.
+const MATCHING_MAX: Duration = Duration::from_secs(1);

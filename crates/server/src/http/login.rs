@@ -33,9 +33,10 @@ struct Login {
 #[utoipa::path(post, path = "/api/login", tag = "login", request_body = Login, security(()))]
 async fn log_in(State(node): State<Arc<Node>>, request: Request) -> Reply {
     let (parts, body) = request.into_parts();
-    let body = read_body(body, LOGIN_BYTES_MAX).await?;
+    let body = super::body::read_bounded(body, LOGIN_BYTES_MAX).await?;
     let form = Query::parse(&body);
-    let Login { username, password } = match form.text("username") {
+    let is_form = !body.trim_ascii().starts_with(b"{");
+    let Login { username, password } = match form.text("username").filter(|_| is_form) {
         Some(username) => Login {
             username: username.to_owned(),
             password: form.text("password").unwrap_or_default().to_owned(),

@@ -28,6 +28,18 @@ struct NewMessage {
     #[serde(default)]
     #[schema(value_type = Object)]
     properties: properties::Given,
+    /// Has no effect: see `properties`.
+    #[serde(default, rename = "delivery_mode")]
+    _delivery_mode: Value,
+    /// Has no effect: see `properties`.
+    #[serde(default, rename = "headers")]
+    _headers: Value,
+    /// Has no effect: see `properties`.
+    #[serde(default, rename = "props")]
+    _props: Value,
+    /// Has no effect: the answer always has `routed`.
+    #[serde(default, rename = "mandatory")]
+    _mandatory: Value,
     #[serde(flatten)]
     _rest: Rest,
 }
@@ -49,9 +61,9 @@ enum PayloadEncoding {
 async fn publish(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
-    body: axum::body::Body,
+    request: axum::extract::Request,
 ) -> Reply {
-    let body = read_body(body, MESSAGES_BYTES_MAX).await?;
+    let body = read_body(&change.node, request, MESSAGES_BYTES_MAX).await?;
     let work = move |errand: &mut Errand<'_>| {
         exchanges::find(errand.shard, &name).map_err(|_| missing("exchange_not_found"))?;
         match errand.publish(publish_of(errand.node, &name, body::parse(&body)?)?)? {
@@ -107,6 +119,9 @@ struct Wanted {
     /// Bytes of each payload that are shown.
     #[schema(value_type = Option<u64>)]
     truncate: Option<Count>,
+    /// Has no effect: `ackmode` decides.
+    #[serde(default, rename = "requeue")]
+    _requeue: Value,
     #[serde(flatten)]
     _rest: Rest,
 }

@@ -123,6 +123,7 @@ async fn put(
     let is_new = change(node, caller, move |draft| {
         let is_new = draft.catalog.vhost(vhost.as_bytes()).limits.0.is_empty();
         draft.set_parameter([&vhost, &component, &name], &body.value)?;
+        draft.catalog.parameters.check_size()?;
         Ok(is_new)
     });
     created(is_new.await?)
@@ -212,7 +213,9 @@ async fn put_global(
     caller.policymaker()?;
     created(
         change(node, caller, move |draft| {
-            draft.set_global_parameter(&name, body.value)
+            let is_new = draft.set_global_parameter(&name, body.value)?;
+            draft.catalog.global_parameters.check_size()?;
+            Ok(is_new)
         })
         .await?,
     )

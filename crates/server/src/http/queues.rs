@@ -177,6 +177,11 @@ async fn declare(
     Body(body): Body<NewQueue>,
 ) -> Reply {
     name.check_new()?;
+    if name.as_bytes().starts_with(menzil_core::DIRECT_REPLY_TO) {
+        return Err(ApiError::bad_request(
+            "name: it is reserved for direct replies",
+        ));
+    }
     let request = Request::QueueDeclare(QueueDeclare {
         queue: name.name(),
         passive: false,

@@ -67,6 +67,7 @@ struct UserBody {
     password_hash: Option<String>,
     /// For `password`, where it is not to be that of the setting `password_hashing`.
     #[schema(value_type = Option<String>)]
+    #[serde(default, deserialize_with = "unless_empty")]
     hashing_algorithm: Option<Hashing>,
     /// A list, or one text with commas.
     #[schema(value_type = Vec<String>)]
@@ -75,6 +76,12 @@ struct UserBody {
     limits: Option<Limits>,
     #[serde(flatten)]
     _rest: Rest,
+}
+
+/// Some clients send an empty text for what is not set.
+fn unless_empty<'de, D: serde::Deserializer<'de>>(given: D) -> Result<Option<Hashing>, D::Error> {
+    let name = Option::<String>::deserialize(given)?.filter(|name| !name.is_empty());
+    serde_json::from_value(name.into()).map_err(serde::de::Error::custom)
 }
 
 /// Makes a user, or sets its password and tags.

@@ -77,6 +77,9 @@ struct VirtualHostBody {
     protected_from_deletion: Option<bool>,
     #[schema(value_type = Option<bool>)]
     tracing: Option<Flag>,
+    /// The same fields, as a `GET` has them. Those beside it win.
+    #[schema(value_type = Option<Object>)]
+    metadata: Option<Description>,
     #[serde(flatten)]
     _rest: Rest,
 }
@@ -105,6 +108,7 @@ async fn put(
     let own_user = caller.identity.stamp.map(|_| caller.name());
     let is_new = change(node, caller, move |draft| {
         let is_new = draft.add_vhost(&vhost)?;
+        draft.describe_vhost(&vhost, &body.metadata.unwrap_or_default())?;
         draft.describe_vhost(&vhost, &said)?;
         if let Some(user) = own_user.filter(|_| is_new) {
             draft.set_permission(&user, &vhost, Permission::everything())?;
