@@ -10,7 +10,7 @@ use serde_json::Value;
 use ureq::Agent;
 use ureq::http::{Request, StatusCode, request::Builder};
 
-pub use target::{Target, of_folder};
+pub use target::{Target, of_folder, usual_folder};
 
 use crate::error::{Error, Exit};
 use crate::output::{escaped, field, text};
@@ -28,9 +28,12 @@ pub struct Client {
 /// The path of these names, each of which may have any characters.
 pub(crate) fn path(names: &[&str]) -> String {
     const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
-    let encoded = names
-        .iter()
-        .map(|name| utf8_percent_encode(name, RESERVED).to_string());
+    let encoded = names.iter().map(|name| match *name {
+        // Spelled plainly, these are paths of their own beside the names of users and virtual hosts.
+        "detailed" => "%64etailed".to_owned(),
+        "bulk-delete" | "without-permissions" => name.replace('-', "%2D"),
+        _ => utf8_percent_encode(name, RESERVED).to_string(),
+    });
     encoded.collect::<Vec<_>>().join("/")
 }
 
@@ -143,9 +146,7 @@ impl Client {
             ));
         }
         let why = error.to_string();
-        Exit::Unavailable.because(format!(
-            "no answer from {place}: {}",
-            why.trim_start_matches("io: ")
-        ))
+        let why = why.trim_start_matches("io: ");
+        Error::unanswered(format!("no answer from {place}: {why}"))
     }
 }

@@ -26,13 +26,26 @@ pub enum Exit {
 pub struct Error {
     /// The code.
     pub exit: Exit,
+    /// No server was reached, so this is not its refusal.
+    pub is_unanswered: bool,
     text: String,
+}
+
+impl Error {
+    pub(crate) fn unanswered(text: String) -> Self {
+        Self {
+            exit: Exit::Unavailable,
+            is_unanswered: true,
+            text,
+        }
+    }
 }
 
 impl Exit {
     pub(crate) fn because(self, text: impl fmt::Display) -> Error {
         Error {
             exit: self,
+            is_unanswered: false,
             text: text.to_string(),
         }
     }

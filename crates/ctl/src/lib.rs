@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-pub use client::{Client, Target, of_folder};
+pub use client::{Client, Target, of_folder, usual_folder};
 pub use error::{Error, Exit};
 use output::Output;
 use verbs::{Context, Verb};

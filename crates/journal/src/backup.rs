@@ -53,7 +53,10 @@ impl fmt::Display for BackupError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Overtaken => f.write_str("the disk is full and needs what was not copied yet"),
-            Self::NotEmpty(name) => write!(f, "it holds {name:?}: name a new or empty folder"),
+            Self::NotEmpty(name) => write!(
+                f,
+                "it is not empty ({name:?} is there): name a new or empty folder"
+            ),
             Self::Malformed => f.write_str("what the server sent is no backup of this version"),
             Self::Unfinished => f.write_str("it is no backup, or one that was never finished"),
             Self::Incomplete => f.write_str("files of it are missing, cut off or damaged"),

@@ -35,7 +35,7 @@ pub(crate) enum Command {
     /// List and cancel messages that wait until they are due
     #[command(subcommand)]
     Delays(DelaysCommand),
-    /// Import exchanges, queues, bindings and policies
+    /// Import users, permissions, queues, policies and the like
     #[command(subcommand)]
     Definitions(DefinitionsCommand),
     /// Tell where messages would go, and why
@@ -81,8 +81,9 @@ pub(crate) struct ServerArguments {
     /// Prometheus at HOST:PORT, or off
     #[arg(long, value_name = "ADDR")]
     pub(crate) metrics: Option<String>,
-    /// RabbitMQ's JSON, imported before the first client
-    #[arg(long, value_name = "FILE")]
+    /// RabbitMQ's JSON, imported at every start: it
+    /// replaces its users' passwords and permissions
+    #[arg(verbatim_doc_comment, long, value_name = "FILE")]
     pub(crate) definitions: Option<String>,
     /// error, warn, info or debug
     #[arg(long, value_name = "LEVEL")]
@@ -128,9 +129,9 @@ pub(crate) struct StatsArguments {
     /// Virtual host of --queue
     #[arg(long, value_name = "NAME", default_value = "/", requires = "queue")]
     pub(crate) vhost: String,
-    /// The server's data folder
-    #[arg(long, value_name = "DIR", default_value = "./data")]
-    pub(crate) data_dir: PathBuf,
+    /// The server's data folder; else found as by ctl
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data_dir: Option<PathBuf>,
     /// As one JSON object, for programs
     #[arg(long)]
     pub(crate) json: bool,
@@ -139,9 +140,9 @@ pub(crate) struct StatsArguments {
 /// Which server, and which of its virtual hosts.
 #[derive(Debug, Args)]
 pub(crate) struct Which {
-    /// The server's data folder
-    #[arg(long, value_name = "DIR", default_value = "./data")]
-    pub(crate) data_dir: PathBuf,
+    /// The server's data folder; else found as by ctl
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data_dir: Option<PathBuf>,
     /// Virtual host
     #[arg(long, value_name = "NAME", default_value = "/")]
     pub(crate) vhost: String,
@@ -187,9 +188,9 @@ pub(crate) enum PolicyCommand {
         /// A line of JSON for each, for programs
         #[arg(long)]
         json: bool,
-        /// The server's data folder
-        #[arg(long, value_name = "DIR", default_value = "./data")]
-        data_dir: PathBuf,
+        /// The server's data folder; else found as by ctl
+        #[arg(long, value_name = "DIR")]
+        data_dir: Option<PathBuf>,
     },
     /// Print what an exchange or queue is set to, and who says so
     Effective {
@@ -250,8 +251,9 @@ pub(crate) enum DelaysCommand {
 pub(crate) enum DefinitionsCommand {
     /// Import a file of definitions, or nothing of it where it has a mistake
     ///
-    /// What is there already stays as it is, and must be what the file says; policies
-    /// are replaced. What has no use here is named and passed over.
+    /// Users with their passwords, permissions and policies are replaced. Exchanges
+    /// and queues that are there stay, and must be what the file says.
+    /// What has no use here is named and passed over.
     #[command(verbatim_doc_comment)]
     Import {
         /// The file, RabbitMQ's JSON
@@ -260,9 +262,9 @@ pub(crate) enum DefinitionsCommand {
         /// an export of a single one
         #[arg(long, value_name = "NAME", verbatim_doc_comment)]
         vhost: Option<String>,
-        /// The server's data folder
-        #[arg(long, value_name = "DIR", default_value = "./data")]
-        data_dir: PathBuf,
+        /// The server's data folder; else found as by ctl
+        #[arg(long, value_name = "DIR")]
+        data_dir: Option<PathBuf>,
     },
 }
 
@@ -274,6 +276,7 @@ pub(crate) enum ExplainCommand {
     /// bindings over the socket in its data folder; --definitions answers for a file,
     /// as exported by RabbitMQ, as a server would that has imported it. Ends with 1 if
     /// the message, or one of the keys of --keys, would reach no queue.
+    /// MQTT subscribers are not counted.
     #[command(verbatim_doc_comment)]
     Route(RouteArguments),
 }
@@ -317,9 +320,9 @@ pub(crate) struct RouteArguments {
     /// Definitions (JSON), in place of a running server
     #[arg(long, value_name = "FILE")]
     pub(crate) definitions: Option<PathBuf>,
-    /// The server's data folder
-    #[arg(long, value_name = "DIR", default_value = "./data")]
-    pub(crate) data_dir: PathBuf,
+    /// The server's data folder; else found as by ctl
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data_dir: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]

@@ -34,7 +34,7 @@ pub(crate) fn policy(command: &PolicyCommand) -> Result<(), Failure> {
                 "operator": operator,
             });
             let content = content.to_string();
-            let answer = asked(&which.data_dir, "set-policy", content.as_bytes())?;
+            let answer = asked(which.data_dir.as_deref(), "set-policy", content.as_bytes())?;
             print(&policies::line(answer.get("set").unwrap_or(&Value::Null)));
             Ok(())
         }
@@ -45,7 +45,11 @@ pub(crate) fn policy(command: &PolicyCommand) -> Result<(), Failure> {
         } => {
             let content = json!({"vhost": which.vhost, "name": name, "operator": operator});
             let content = content.to_string();
-            asked(&which.data_dir, "clear-policy", content.as_bytes())?;
+            asked(
+                which.data_dir.as_deref(),
+                "clear-policy",
+                content.as_bytes(),
+            )?;
             let (kind, vhost) = (policies::kind(*operator), &which.vhost);
             let (name, vhost) = (shown(name), shown(vhost));
             print(&format!(
@@ -54,7 +58,7 @@ pub(crate) fn policy(command: &PolicyCommand) -> Result<(), Failure> {
             Ok(())
         }
         PolicyCommand::List { json, data_dir } => {
-            let answer = asked(data_dir, "policies", b"")?;
+            let answer = asked(data_dir.as_deref(), "policies", b"")?;
             let policies = answer.get("policies");
             if *json {
                 print_each(policies);
@@ -83,7 +87,7 @@ pub(crate) fn definitions(command: &DefinitionsCommand) -> Result<(), Failure> {
     } = command;
     let content = std::fs::read(file)
         .map_err(|error| Failure::new(format!("{}: {error}", file.display())))?;
-    let answer = asked_in(data_dir, "import", vhost.as_deref(), &content);
+    let answer = asked_in(data_dir.as_deref(), "import", vhost.as_deref(), &content);
     let answer =
         answer.map_err(|failure| Failure::new(format!("{}: {}", file.display(), failure.text)))?;
     let count = |name| answer.get(name).and_then(Value::as_u64).unwrap_or_default();
@@ -106,19 +110,20 @@ pub(crate) fn print_each(list: Option<&Value>) {
 }
 
 /// The answer to a question, or the server's reason to refuse it.
-pub(crate) fn asked(data_dir: &Path, word: &str, content: &[u8]) -> Result<Value, Failure> {
+pub(crate) fn asked(data_dir: Option<&Path>, word: &str, content: &[u8]) -> Result<Value, Failure> {
     asked_in(data_dir, word, None, content)
 }
 
 fn asked_in(
-    data_dir: &Path,
+    data_dir: Option<&Path>,
     word: &str,
     vhost: Option<&str>,
     content: &[u8],
 ) -> Result<Value, Failure> {
-    let answer = menzil_ctl::of_folder(data_dir, PATIENCE).control(word, vhost, content);
+    let data_dir = data_dir.map_or_else(menzil_ctl::usual_folder, Path::to_path_buf);
+    let answer = menzil_ctl::of_folder(&data_dir, PATIENCE).control(word, vhost, content);
     answer.map_err(|error| {
-        if error.exit == menzil_ctl::Exit::Unavailable {
+        if error.is_unanswered {
             Failure::new(format!("{error}; is a server running on this data folder?"))
         } else {
             Failure::new(error.to_string())

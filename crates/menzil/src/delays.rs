@@ -24,7 +24,11 @@ pub(crate) fn run(command: &DelaysCommand) -> Result<(), Failure> {
                 "limit": limit,
                 "after": after,
             });
-            let answer = asked(&which.data_dir, "delays", content.to_string().as_bytes())?;
+            let answer = asked(
+                which.data_dir.as_deref(),
+                "delays",
+                content.to_string().as_bytes(),
+            )?;
             if *json {
                 print_each(answer.get("delays"));
             } else {
@@ -39,7 +43,11 @@ pub(crate) fn run(command: &DelaysCommand) -> Result<(), Failure> {
         } => {
             let content = json!({"vhost": which.vhost, "exchange": exchange, "ids": ids});
             let content = content.to_string();
-            let answer = asked(&which.data_dir, "cancel-delays", content.as_bytes())?;
+            let answer = asked(
+                which.data_dir.as_deref(),
+                "cancel-delays",
+                content.as_bytes(),
+            )?;
             let cancelled = list(&answer, "cancelled").len();
             print(&format!("{cancelled} cancelled\n"));
             let absent = list(&answer, "absent").iter().filter_map(Value::as_str);

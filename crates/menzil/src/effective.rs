@@ -9,7 +9,7 @@ use crate::{Failure, print};
 
 pub(crate) fn run(name: &str, kind: &str, as_json: bool, which: &Which) -> Result<(), Failure> {
     let content = json!({"vhost": which.vhost, kind: name}).to_string();
-    let answer = asked(&which.data_dir, "effective", content.as_bytes())?;
+    let answer = asked(which.data_dir.as_deref(), "effective", content.as_bytes())?;
     let settings = answer.get("settings");
     if as_json {
         print_each(settings);

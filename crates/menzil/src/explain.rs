@@ -31,7 +31,7 @@ fn ask(arguments: &RouteArguments, question: &Question) -> Result<Answer, Failur
         return told.map_err(|why| Failure::new(format!("{}: {why}", file.display())));
     }
     let content = serde_json::to_vec(question).map_err(Failure::new)?;
-    let answer = control::asked(&arguments.data_dir, "explain", &content)?;
+    let answer = control::asked(arguments.data_dir.as_deref(), "explain", &content)?;
     serde_json::from_value(answer)
         .map_err(|error| Failure::new(format!("the server's answer does not read: {error}")))
 }
@@ -55,7 +55,11 @@ fn text(file: &Path) -> Result<String, Failure> {
 fn question(arguments: &RouteArguments) -> Result<Question, String> {
     let mut question = Question {
         vhost: arguments.vhost.clone(),
-        exchange: arguments.exchange.clone(),
+        exchange: if arguments.exchange == "amq.default" {
+            String::new()
+        } else {
+            arguments.exchange.clone()
+        },
         key: arguments.key.clone(),
         cc: arguments.cc.clone(),
         ..Question::default()

@@ -13,7 +13,7 @@ pub(crate) fn run(arguments: &StatsArguments) -> Result<(), Failure> {
     if let Some(queue) = &arguments.queue {
         return one_queue(arguments, queue);
     }
-    let answer = control::asked(&arguments.data_dir, "stats", b"")?;
+    let answer = control::asked(arguments.data_dir.as_deref(), "stats", b"")?;
     if arguments.json {
         print(&format!("{answer}\n"));
         return Ok(());
@@ -24,7 +24,7 @@ pub(crate) fn run(arguments: &StatsArguments) -> Result<(), Failure> {
 
 fn one_queue(arguments: &StatsArguments, queue: &str) -> Result<(), Failure> {
     let content = json!({"vhost": arguments.vhost, "queue": queue}).to_string();
-    let answer = control::asked(&arguments.data_dir, "queue", content.as_bytes())?;
+    let answer = control::asked(arguments.data_dir.as_deref(), "queue", content.as_bytes())?;
     if arguments.json {
         print(&format!("{answer}\n"));
         return Ok(());

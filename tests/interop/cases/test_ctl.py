@@ -138,6 +138,25 @@ def test_ways_to_the_server(ctl, tmp_path):
     subprocess.run([tmp_path / "rabbitmqctl", "-n", "rabbit@localhost", "ping"], cwd=ctl.node.data.parent, check=True)
 
 
+def test_names_that_are_paths_too_and_verbs_with_nothing_to_do(ctl):
+    ctl("declare", "queue", "name=q")
+    ctl("add_vhost", "detailed")
+    assert ctl.rows("list_queues", "-p", "detailed") == []
+    for name in "without-permissions", "bulk-delete":
+        ctl("add_user", name, "pw")
+    ctl("enable_feature_flag", "all")
+    done = subprocess.run([binary(), "ctl", "--data-dir", ctl.node.data, "delete_user", "gust"], capture_output=True, check=True)
+    assert b'no user "gust"' in done.stderr
+
+
+def test_the_other_commands_find_the_folder_too(ctl):
+    env = os.environ | {"MENZIL_DATA_DIR": str(ctl.node.data)}
+    ctl("declare", "queue", "name=q")
+    for words in "stats", "policy list", "delays list", "explain route --exchange amq.default --key q":
+        menzil(*words.split(), env=env)
+    assert "server running" not in menzil("policy", "effective", "nosuch", env=env, code=1)
+
+
 def test_completions_and_the_manual_have_the_verbs():
     subprocess.run(["bash", "-n"], input=menzil("completions", "bash"), text=True, check=True)
     assert all("set_vhost_limits" in menzil(*words) for words in (["man"], ["completions", "zsh"]))

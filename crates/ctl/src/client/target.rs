@@ -54,6 +54,26 @@ pub struct Target {
     cert_file: Option<PathBuf>,
 }
 
+/// Of `make run`, and of the package.
+const USUAL_FOLDERS: [&str; 2] = ["./data", "/var/lib/menzil"];
+
+/// The data folder where no flag names one: `MENZIL_DATA_DIR`, else the first usual one whose
+/// server answers or is somebody else's, else `./data`.
+pub fn usual_folder() -> PathBuf {
+    let is_served = |dir: &&str| {
+        let failure = UnixStream::connect(Path::new(dir).join(SOCKET)).err();
+        failure.is_none_or(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
+    };
+    let found = || {
+        USUAL_FOLDERS
+            .into_iter()
+            .find(is_served)
+            .unwrap_or(USUAL_FOLDERS[0])
+            .into()
+    };
+    env::var_os("MENZIL_DATA_DIR").map_or_else(found, PathBuf::from)
+}
+
 impl Target {
     /// The server that flags or variables name, or the one of this machine. It may be silent
     /// for `timeout`.
@@ -90,7 +110,7 @@ impl Target {
 
     fn find(&self, timeout: Duration) -> Result<Client, Error> {
         let mut tried = Vec::new();
-        for dir in ["./data", "/var/lib/menzil"] {
+        for dir in USUAL_FOLDERS {
             match UnixStream::connect(Path::new(dir).join(SOCKET)) {
                 Ok(_) => return Ok(of_folder(Path::new(dir), timeout)),
                 Err(error) => tried.push(format!("no answer from {dir}/{SOCKET}: {error}")),

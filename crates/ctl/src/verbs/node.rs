@@ -39,6 +39,8 @@ pub(crate) enum Verb {
     },
     /// Serve clients again
     Revive,
+    /// Does nothing: there are no feature flags
+    EnableFeatureFlag { name: String },
     /// Memory at which publishers wait
     SetVmMemoryHighWatermark {
         /// A share such as 0.6, or `absolute 2GiB`; until a restart
@@ -57,6 +59,9 @@ impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let Context { client, output, .. } = context;
         match self {
+            Self::EnableFeatureFlag { name } => output.remark(&format!(
+                "Nothing to do for {name:?}: there are no feature flags"
+            )),
             Self::Status => status(context)?,
             Self::Listeners => {
                 let listeners = listeners(&client.get(&["overview"])?);

@@ -166,7 +166,7 @@ fn replay(context: &Context, queue: &str, count: Option<u64>) -> Result<(), Erro
     let reasons = [
         (
             "unroutable",
-            "still reach no queue (`menzil explain route` says why)",
+            "still reach no queue, or would come back to this one (`menzil explain route` says why)",
         ),
         ("refused", "were refused"),
         ("denied", "are not this user's to publish"),

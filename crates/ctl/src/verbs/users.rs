@@ -1,5 +1,7 @@
 //! Users, and what they may do.
 
+use std::io::Write as _;
+
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
@@ -82,7 +84,11 @@ impl Verb {
             Self::AddUser { login, is_hashed } => login.add(context, is_hashed),
             Self::DeleteUser { user } => {
                 output.banner(&format!("Deleting user {user:?}"));
-                client.delete(&["users", &user]).found().map(drop)
+                if client.delete(&["users", &user]).found()?.is_none() {
+                    // No failure, as with rabbitmqctl; but it may be a slip of the hand.
+                    let _ = writeln!(std::io::stderr(), "menzil: note: there is no user {user:?}");
+                }
+                Ok(())
             }
             Self::ChangePassword(login) => {
                 output.banner(&format!("Changing password for user {:?}", login.user));
