@@ -119,7 +119,7 @@ fn a_lost_expiry_is_caught() {
 
 #[test]
 fn a_failed_sync_that_is_ignored_is_caught() {
-    is_caught(Sabotage::FailedSyncIgnored, 158, 600, "lost");
+    is_caught(Sabotage::FailedSyncIgnored, 224, 600, "lost");
 }
 
 #[test]
