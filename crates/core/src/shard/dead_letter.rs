@@ -650,10 +650,12 @@ impl Shard {
             if Notes::of(message).is_lost() {
                 return Address::Round;
             }
-            held.targets.retain(|id| {
+            let is_onward = |id: &QueueId| {
                 let name = self.queues.get(id).map(|queue| &queue.definition.name);
                 id.is_store() || name.is_some_and(|name| !death::is_cycle(&properties, name))
-            });
+            };
+            held.targets.retain(is_onward);
+            held.groups.retain(|(id, _)| is_onward(id));
             if held.is_for_nobody() {
                 return Address::Round;
             }
