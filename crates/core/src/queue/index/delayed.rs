@@ -87,6 +87,14 @@ impl Index {
         self.returned.insert(held.sequence(), held);
     }
 
+    /// Makes that entry ready, if it waits.
+    pub(crate) fn end_delay(&mut self, sequence: Sequence) {
+        let delayed = self.delayed.as_deref_mut();
+        if let Some(held) = delayed.and_then(|delayed| delayed.remove(sequence)) {
+            self.make_ready(held);
+        }
+    }
+
     /// Makes entries ready whose time has come, at most so many.
     pub(crate) fn end_delays(&mut self, now: u64, most: usize, mut each: impl FnMut(Sequence)) {
         for _ in 0..most {

@@ -125,6 +125,8 @@ impl Shard {
         };
         for lent in entries {
             if !queue.index.is_out(lent.there) {
+                // No fact says that a delay has ended, so after a start it may still wait.
+                queue.index.end_delay(lent.there);
                 queue.index.take_out(lent.there);
             }
         }
