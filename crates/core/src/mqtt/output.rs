@@ -83,6 +83,8 @@ pub enum EndReason {
     LimitReached,
     /// Somebody ended the session.
     Administrative,
+    /// Its user is deleted.
+    UserDeleted,
 }
 
 /// A PUBLISH to a client, on its way.

@@ -299,6 +299,7 @@ impl Outbound {
                 EndReason::TooManyAtOnce => ReasonCode::ReceiveMaximumExceeded,
                 EndReason::WrongAck => ReasonCode::ProtocolError,
                 EndReason::LimitReached => ReasonCode::QuotaExceeded,
+                EndReason::UserDeleted => ReasonCode::NotAuthorized,
                 EndReason::Administrative => ReasonCode::AdministrativeAction,
             };
             self.reasons

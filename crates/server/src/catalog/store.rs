@@ -115,6 +115,8 @@ impl<'a> Turn<'a> {
         Fact::Group(facts).encode(&mut record);
         let added = draft.vhosts.len().saturating_sub(node.shards.all().count());
         self.check_room((record.len() + added * NEW_VHOST_BYTES) as u64)?;
+        // First, so that no crash leaves them to the next user of that name.
+        self.end_sessions_of_deleted(&draft.catalog);
         let catalog = Arc::new(catalog);
         let mut appended = store.appended.lock();
         node.journal
@@ -129,9 +131,25 @@ impl<'a> Turn<'a> {
         node.wait_appended(ShardId::CATALOG);
         *store.in_force.lock() = catalog;
         let changed = draft.catalog;
+        // Of clients that came meanwhile.
+        self.end_sessions_of_deleted(&changed);
         self.publish(&changed);
         super::audit::tell(node, self.by, &before, &changed);
         Ok(())
+    }
+
+    fn end_sessions_of_deleted(&self, changed: &Catalog) {
+        let removed = changed.users.changes().filter(|(_, now)| now.is_none());
+        let retired = changed.retired.changes().filter(|(_, now)| now.is_some());
+        let users: BTreeSet<&Name> = removed
+            .map(|([user], _)| user)
+            .chain(retired.map(|([user], _)| user))
+            .collect();
+        if !users.is_empty() {
+            for shard in self.node.shards.all() {
+                shard.revoke_sessions(self.node, &users);
+            }
+        }
     }
 
     /// Tells shards and connections of what has changed for them.

@@ -5,10 +5,10 @@
 //! Permissions speak of filters and not of messages, so under them it is the subscription that goes.
 
 use menzil_model::fact::SessionChange;
-use menzil_model::{ConnectionId, Fact, QueueId};
+use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::super::Shard;
-use crate::mqtt::{TopicNotes, TopicRights, shared_filter};
+use crate::mqtt::{EndReason, SessionOutput, TopicNotes, TopicRights, shared_filter};
 use crate::slots::Place;
 use crate::turn::Turn;
 use crate::{Effects, Log, Right};
@@ -42,6 +42,36 @@ impl Shard {
             self.give_up(&mut turn, at, may);
             self.settle_down(&mut turn);
         }
+    }
+
+    /// The sessions of those users, with a client or without.
+    pub fn sessions_of(&self, is_meant: impl Fn(&Name) -> bool) -> Vec<QueueId> {
+        let meant = self.queues.iter().filter(|(_, queue)| {
+            let session = queue.session.as_deref();
+            session.is_some_and(|session| is_meant(&session.user))
+        });
+        meant.map(|(id, _)| *id).collect()
+    }
+
+    /// Ends a session whose user is deleted, without its will.
+    pub fn revoke_session(
+        &mut self,
+        now: u64,
+        id: QueueId,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let mut turn = Turn { now, log, effects };
+        let Some(session) = self.session_by_id(id) else {
+            return;
+        };
+        if let Some(link) = session.link {
+            let output = SessionOutput::Ended(EndReason::UserDeleted);
+            turn.send_session(link.connection, 0, output);
+            self.leave_session(&mut turn, link.connection, (false, None));
+        }
+        self.end_session(&mut turn, id, false);
+        self.settle_down(&mut turn);
     }
 
     fn give_up(

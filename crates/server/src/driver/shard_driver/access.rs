@@ -1,9 +1,10 @@
 //! What the catalog, permissions and exports need of a shard.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use menzil_core::{ChannelKey, Log as _, Outline, Refusal, Request, Right, Shard, Subject};
-use menzil_model::{ConnectionId, Fact, ShardId};
+use menzil_model::{ConnectionId, Fact, Name, ShardId};
 use parking_lot::MutexGuard;
 
 use super::{Batch, ShardDriver, Touched};
@@ -15,6 +16,28 @@ impl ShardDriver {
     /// Tells it from other virtual hosts that had, or will have, the same shard.
     pub(crate) fn tenancy(&self) -> (ShardId, u64) {
         (self.id, self.first_index)
+    }
+
+    /// Ends the MQTT sessions of those users, and returns once that is on disk. Not for tasks.
+    pub(crate) fn revoke_sessions(&self, node: &Node, users: &BTreeSet<&Name>) {
+        let sessions = self
+            .state
+            .lock()
+            .shard
+            .sessions_of(|user| users.contains(user));
+        let mut touched = Touched::default();
+        for id in &sessions {
+            {
+                let mut batch = self.batch(node);
+                let (shard, mut outlet, log) = batch.parts(&mut touched);
+                shard.revoke_session(outlet.now_ms, *id, log, &mut outlet);
+            }
+            node.flush(&mut touched);
+            self.give_way();
+        }
+        if !sessions.is_empty() {
+            node.wait_appended(self.id);
+        }
     }
 
     /// What the catalog says of it holds from now on.
