@@ -44,6 +44,30 @@ impl Shard {
         }
     }
 
+    /// Before that client of that user is let in, its session leaves the groups that it may not
+    /// read: once it is there it would be lent what is for the others.
+    pub fn review_groups(
+        &mut self,
+        now: u64,
+        (client_id, user): (&[u8], &Name),
+        may_read: &mut dyn FnMut(&[u8]) -> bool,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let mut turn = Turn { now, log, effects };
+        if let Some(id) = self.sessions.clients.get(client_id).copied()
+            && let Some(place) = self.queues.place(&id)
+            && self
+                .session((id, place))
+                .is_some_and(|session| session.user == *user)
+        {
+            self.give_up(&mut turn, (id, place), &mut |right, text| {
+                right != Right::Read || shared_filter(text).is_none() || may_read(text)
+            });
+            self.settle_down(&mut turn);
+        }
+    }
+
     /// The sessions of those users, with a client or without.
     pub fn sessions_of(&self, is_meant: impl Fn(&Name) -> bool) -> Vec<QueueId> {
         let meant = self.queues.iter().filter(|(_, queue)| {

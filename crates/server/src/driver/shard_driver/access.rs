@@ -95,6 +95,17 @@ impl Batch<'_> {
         shard.review_connection(outlet.now_ms, who, may, log, &mut outlet);
     }
 
+    /// See [`Shard::review_groups`].
+    pub(crate) fn review_groups(
+        &mut self,
+        who: (&[u8], &Name),
+        may_read: &mut dyn FnMut(&[u8]) -> bool,
+        touched: &mut Touched,
+    ) {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.review_groups(outlet.now_ms, who, may_read, log, &mut outlet);
+    }
+
     /// See [`Shard::review_session`].
     pub(crate) fn review_session(
         &mut self,

@@ -67,7 +67,27 @@ impl Connection {
                 permissions.guard.look_up().await;
             }
         }
+        self.review_groups().await;
         Ok(())
+    }
+
+    /// Those of the session that it comes back to, with all the answers that this needs.
+    async fn review_groups(&mut self) {
+        let user = self.rights.user().clone();
+        while let Some(permissions) = &mut self.rights.permissions
+            && let Some(shard) = self.wire.link.shard()
+        {
+            shard.batch(&self.wire.node).review_groups(
+                (&self.inbound.client_id()[..], &user),
+                &mut |filter| permissions.may(Right::Read, filter) != Some(false),
+                &mut self.wire.touched,
+            );
+            self.wire.node.flush(&mut self.wire.touched);
+            if !permissions.guard.has_unknown() {
+                break;
+            }
+            permissions.guard.look_up().await;
+        }
     }
 
     /// Those that the rules and permissions give it now.
