@@ -99,15 +99,19 @@ impl Shard {
         }
     }
 
-    fn apply_queue_declared(&mut self, definition: QueueDefinition) {
+    fn apply_queue_declared(&mut self, mut definition: QueueDefinition) {
         let id = definition.id;
         if self.queues.contains_key(&id) {
             return;
         }
         self.next_queue = self.next_queue.max(id.0 + 1);
+        let group = group_filter(&definition);
+        if let Some(filter) = &group {
+            definition.arguments = self.arguments_of_group(filter);
+        }
         let settings = Arc::new(settings_of(&definition, &self.policies));
         let (entries, shelf) = (self.settings.index_page_entries, Arc::clone(&self.shelf));
-        if let Some(filter) = group_filter(&definition) {
+        if let Some(filter) = group {
             let queue = Queue::of_group(definition, settings, filter.clone(), entries, shelf);
             self.apply_group_declared(queue, &filter);
             return;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use menzil_model::fact::{GivenBack, Lent, Origin, QueueDefinition, SessionChange, Why};
-use menzil_model::{Fact, QueueId, Sequence, TableBuilder, Value};
+use menzil_model::{Fact, QueueId, Sequence, Table, TableBuilder, Value};
 
 use super::super::Shard;
 use crate::mqtt::{
@@ -34,20 +34,14 @@ impl Shard {
         }
     }
 
-    /// A group's queue has the limits of a session's.
-    fn queue_for_group(&self, id: QueueId, filter: &Bytes) -> QueueDefinition {
+    /// A group's queue has the limits that a session's has now, whatever they were when it was made.
+    pub(in super::super) fn arguments_of_group(&self, filter: &[u8]) -> Table {
         let rules = &self.settings.sessions;
         let number = |number: u64| Value::I64(i64::try_from(number).unwrap_or(i64::MAX));
         let overflow: &[u8] = match rules.limit {
             super::SessionLimit::DropOldest => b"drop-head",
             super::SessionLimit::DropNewest | super::SessionLimit::Disconnect => b"reject-publish",
         };
-        let mut name = name_of_group(filter);
-        if self.queue_id(name.as_bytes()).is_some() {
-            // Of a filter with the same hash.
-            let other = [filter.as_ref(), &id.0.to_be_bytes()].concat();
-            name = name_of_group(&other);
-        }
         let arguments = TableBuilder::new()
             .field("x-max-length", number(rules.messages_max))
             .field("x-max-length-bytes", number(rules.bytes_max))
@@ -56,13 +50,23 @@ impl Shard {
                 &String::from_utf8_lossy(GROUP_ARGUMENT),
                 Value::LongString(filter),
             );
+        arguments.build()
+    }
+
+    fn queue_for_group(&self, id: QueueId, filter: &Bytes) -> QueueDefinition {
+        let mut name = name_of_group(filter);
+        if self.queue_id(name.as_bytes()).is_some() {
+            // Of a filter with the same hash.
+            let other = [filter.as_ref(), &id.0.to_be_bytes()].concat();
+            name = name_of_group(&other);
+        }
         QueueDefinition {
             id,
             name,
             durable: true,
             exclusive: false,
             auto_delete: false,
-            arguments: arguments.build(),
+            arguments: self.arguments_of_group(filter),
         }
     }
 
