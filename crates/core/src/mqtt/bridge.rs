@@ -30,6 +30,22 @@ const IN_KEYS: [Escape; 2] = [(b'.', *b"2E"), (b'*', *b"2A")];
 const IN_TOPICS: [Escape; 3] = [(b'/', *b"2F"), (b'+', *b"2B"), (b'#', *b"23")];
 
 impl Translation {
+    /// Appends the routing key of a topic or the binding key of a filter, however long it is.
+    pub fn write_key(self, text: &[u8], out: &mut Vec<u8>) {
+        if self == Self::Plain {
+            out.extend(text.iter().copied().map(swapped));
+            return;
+        }
+        for level in text.split(|byte| *byte == b'/') {
+            match level {
+                b"+" => out.push(b'*'),
+                _ => escape(&unescape(level, &IN_TOPICS), &IN_KEYS, out),
+            }
+            out.push(b'.');
+        }
+        out.pop();
+    }
+
     /// The routing key of a topic; `None` where it is longer than 255 bytes.
     pub fn key_of(self, topic: &[u8]) -> Option<Cow<'_, [u8]>> {
         let is_plain = |byte: &u8| !matches!(byte, b'/' | b'.' | b'*' | b'+' | b'%');

@@ -1,6 +1,6 @@
 //! Topics and filters as the permissions that RabbitMQ asks of an MQTT client.
 
-use menzil_core::plain_filter;
+use menzil_core::{Translation, plain_filter};
 use menzil_model::Name;
 
 use crate::access::{Guard, Right, Subject};
@@ -9,17 +9,24 @@ use crate::access::{Guard, Right, Subject};
 pub(super) struct Permissions {
     pub(super) guard: Box<Guard>,
     exchange: Name,
+    translation: Translation,
     /// The queues that RabbitMQ would make for its subscriptions.
     queues: [Vec<u8>; 2],
     key: Vec<u8>,
 }
 
 impl Permissions {
-    pub(super) fn new(guard: Box<Guard>, exchange: Name, client_id: &[u8]) -> Self {
+    pub(super) fn new(
+        guard: Box<Guard>,
+        exchange: Name,
+        translation: Translation,
+        client_id: &[u8],
+    ) -> Self {
         let queues = [b"qos1", b"qos0"].map(|qos| [b"mqtt-subscription-", client_id, qos].concat());
         Self {
             guard,
             exchange,
+            translation,
             queues,
             key: Vec::new(),
         }
@@ -36,12 +43,7 @@ impl Permissions {
             return Some(true);
         }
         self.key.clear();
-        self.key.extend(text.iter().map(|byte| match byte {
-            b'/' => b'.',
-            b'.' => b'/',
-            b'+' => b'*',
-            other => *other,
-        }));
+        self.translation.write_key(text, &mut self.key);
         let (exchange, key) = (self.exchange.as_bytes(), self.key.as_slice());
         Some(
             self.guard.may(Subject::exchange(exchange, right))?

@@ -103,8 +103,16 @@ impl Connection {
             self.inbound.ask_ahead();
         }
         self.rights = Rights::of(identity, &client_id, &self.service.terms());
+        let translation = self.wire.node.settings.mqtt_translation.into();
         self.rights.permissions = guard
-            .map(|guard| Permissions::new(guard, self.service.exchange.clone(), &client_id))
+            .map(|guard| {
+                Permissions::new(
+                    guard,
+                    self.service.exchange.clone(),
+                    translation,
+                    &client_id,
+                )
+            })
             .map(Box::new);
     }
 
