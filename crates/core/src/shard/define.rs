@@ -166,7 +166,7 @@ impl Shard {
         }
         let mut new = Set::default();
         for (number, definition) in definitions.iter().enumerate() {
-            let count = self.topology.queue_count() + new.len();
+            let count = self.counted_queues() + new.len();
             if let Some(QueueDeclare { queue, .. }) = definition.queue()
                 && self.topology.queue(queue.as_bytes()).is_none()
                 && new.insert(queue)

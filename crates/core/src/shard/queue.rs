@@ -153,7 +153,7 @@ impl Shard {
         // A mistake in it is told before the limit.
         check_new_queue(declare)?;
         self.terms
-            .check_queue_room(self.topology.queue_count(), &declare.queue)?;
+            .check_queue_room(self.counted_queues(), &declare.queue)?;
         let id = self.new_queue(turn, declare)?;
         if declare.exclusive
             && let Some(queue) = self.queues.get_mut(&id)

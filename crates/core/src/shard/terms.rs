@@ -11,7 +11,7 @@ use crate::refusal::Refusal;
 /// Limits and defaults of a virtual host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VirtualHostTerms {
-    /// The limit `max-queues`. MQTT sessions do not count.
+    /// The limit `max-queues`. MQTT sessions do not count, their groups do.
     pub queues_max: Option<u64>,
     /// Its default queue type is `quorum`.
     pub prefers_quorum: bool,
@@ -45,6 +45,11 @@ impl VirtualHostTerms {
 }
 
 impl Shard {
+    /// Those that count against `max-queues`.
+    pub(super) fn counted_queues(&self) -> usize {
+        self.topology.queue_count() + self.group_count()
+    }
+
     /// For what is declared from now on.
     pub fn set_terms(&mut self, terms: VirtualHostTerms) {
         self.terms = terms;

@@ -339,7 +339,7 @@ impl Shard {
     }
 
     /// Groups whose queues are in the tree of subscriptions.
-    pub(super) fn group_count(&self) -> usize {
+    pub(in super::super) fn group_count(&self) -> usize {
         self.sessions.groups.count()
     }
 

@@ -7,14 +7,42 @@ use menzil_model::fact::{SessionChange, Subscription};
 use menzil_model::{ConnectionId, Fact, QueueId};
 
 use super::super::Shard;
-use crate::mqtt::{Filter, SessionOutput};
+use crate::mqtt::{Filter, SessionOutput, shared_filter};
 use crate::slots::Place;
 use crate::turn::Turn;
 
 /// Quota exceeded (MQTT 5.0 §3.9.3).
 const QUOTA_EXCEEDED: u8 = 0x97;
 
+/// Groups that a session may be in: each is looked at whenever its client can take more.
+const GROUPS_MAX: usize = 256;
+
+/// What the filters of a SUBSCRIBE come to so far.
+struct Shares {
+    /// The session's groups.
+    joined: BTreeSet<Bytes>,
+    /// Groups whose queues are to be made.
+    made: BTreeSet<Bytes>,
+}
+
 impl Shard {
+    /// Counts a shared filter in. False where that would be too many groups, or queues.
+    fn admit_share(&self, filter: &Bytes, shares: &mut Shares) -> bool {
+        if shares.joined.len() >= GROUPS_MAX && !shares.joined.contains(filter) {
+            return false;
+        }
+        let group = self.sessions.groups.get(filter);
+        if group.is_none_or(|group| group.queue.is_none()) && !shares.made.contains(filter) {
+            let count = (self.counted_queues() + shares.made.len()) as u64;
+            if self.terms.queues_max.is_some_and(|limit| count >= limit) {
+                return false;
+            }
+            shares.made.insert(filter.clone());
+        }
+        shares.joined.insert(filter.clone());
+        true
+    }
+
     pub(super) fn subscribe(
         &mut self,
         turn: &mut Turn<'_>,
@@ -29,6 +57,10 @@ impl Shard {
         let mut facts = Vec::new();
         let (mut wanted, mut of_system) = (Vec::new(), Vec::new());
         let mut bytes = 0;
+        let mut shares = Shares {
+            joined: session.subscriptions.shared().cloned().collect(),
+            made: BTreeSet::new(),
+        };
         let mut room =
             (self.settings.sessions.subscriptions_max).saturating_sub(session.subscriptions.len());
         for Filter {
@@ -45,7 +77,9 @@ impl Shard {
             // What a full disk has left is not for a checkpoint that grows.
             bytes += filter.len() as u64;
             let is_kept = self.is_session_recorded(at);
-            if is_new && (room == 0 || is_kept && !turn.log.has_room(bytes)) {
+            if is_new && (room == 0 || is_kept && !turn.log.has_room(bytes))
+                || shared_filter(&filter).is_some() && !self.admit_share(&filter, &mut shares)
+            {
                 codes.push(QUOTA_EXCEEDED);
                 continue;
             }
