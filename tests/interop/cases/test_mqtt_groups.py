@@ -60,7 +60,7 @@ def test_a_deleted_users_sessions_end_without_their_wills(node):
     here = menzil.mqtt("here", will=will, **ADA, **durable(5))
     menzil.mqtt("other", **durable(5))
     menzil.api().delete("users/ada")
-    here.closed()
+    assert here.closed() == 0x87
     menzil.crash()
     add_ada(menzil.api())
     for client_id in ("away", "here"):

@@ -59,15 +59,22 @@ impl Effects for Outlet<'_> {
                 }
                 to.connection
             }
-            Effect::Session { to, output, .. } => {
-                if let SessionOutput::Ended(reason) = output
-                    && let Some(link) = self.links.get(to)
-                {
-                    link.refused(Refused::Session(*reason));
+            Effect::Session {
+                to,
+                output: SessionOutput::Ended(reason),
+                ..
+            } => {
+                let (to, reason) = (*to, *reason);
+                // First the DISCONNECT: the task that is woken closes with what is there.
+                if let Some(outbound) = self.outbound(to) {
+                    outbound.handle(effect);
                 }
-                *to
+                if let Some(link) = self.links.get(&to) {
+                    link.refused(Refused::Session(reason));
+                }
+                return;
             }
-            Effect::Connection { to, .. } => *to,
+            Effect::Session { to, .. } | Effect::Connection { to, .. } => *to,
             Effect::Fetch { .. } => {
                 self.node.fetches.push(self.driver.tenancy(), effect);
                 return;
