@@ -30,11 +30,8 @@ DEBIANS_MOSQUITTO = pathlib.Path("/usr/sbin/mosquitto")
 class Menzil(brokers.Menzil):
     """A server with settings of its own, and the time its start took."""
 
-    def __init__(self, binary, settings=None, mqtt=False):
+    def __init__(self, binary, settings=None):
         super().__init__(binary)
-        self.mqtt_port = brokers.free_port() if mqtt else 0
-        if mqtt:
-            self.settings = [*self.settings, "--mqtt", f"{self.host}:{self.mqtt_port}"]
         self.environment = {f"MENZIL_{name.upper()}": value for name, value in (settings or {}).items()}
         self.ready_seconds = None
 
@@ -158,9 +155,8 @@ class Runner:
     @contextlib.contextmanager
     def node(self, case, peer):
         kind = CLASSIC if peer == QUORUM else peer
-        mqtt = case.kind.startswith("mqtt")
         if case.fresh:
-            node = self.make(kind, case.settings, self.definitions(case, peer), mqtt, case.stored)
+            node = self.make(kind, case.settings, self.definitions(case, peer), case.stored)
             try:
                 node.fresh()
                 yield node
@@ -169,7 +165,7 @@ class Runner:
             return
         key = (kind, case.stored and kind == MOSQUITTO)
         if key not in self.shared:
-            self.shared[key] = self.make(kind, {}, None, mqtt, case.stored)
+            self.shared[key] = self.make(kind, {}, None, case.stored)
             self.shared[key].fresh()
         try:
             yield self.shared[key]
@@ -178,9 +174,9 @@ class Runner:
             self.shared.pop(key).close()
             raise
 
-    def make(self, kind, settings, definitions, mqtt, stored):
+    def make(self, kind, settings, definitions, stored):
         if kind == MENZIL:
-            return Menzil(self.binary, settings | ({"definitions": definitions} if definitions else {}), mqtt)
+            return Menzil(self.binary, settings | ({"definitions": definitions} if definitions else {}))
         if kind == MOSQUITTO:
             return Mosquitto(stored)
         return RabbitMq(definitions)
