@@ -59,8 +59,17 @@ pub(super) struct Letters {
     /// Publishers who are told of a refusal once the copies are written.
     verdicts: BTreeMap<u64, HeldVerdict>,
     next_verdict: u64,
-    /// Queues that refused a letter, with the queue that has it still.
-    waiting: Vec<(QueueId, QueueId)>,
+    waiting: Vec<Waiting>,
+}
+
+/// A queue refused a letter that its source has still.
+#[derive(Debug)]
+struct Waiting {
+    by: QueueId,
+    source: QueueId,
+    /// Tried again before there is room for these, a queue that refuses its own letters would
+    /// wake itself for ever.
+    body_bytes: u64,
 }
 
 /// A message that a queue refused and is to be dead-lettered.
@@ -283,7 +292,12 @@ impl Shard {
                     self.letters.spend(&message);
                     match self.move_out(turn, (id, place), (sequence, reason), &message) {
                         Move::Done => self.moved_out(id, place),
-                        Move::Refused(by) => self.put_off(turn, (id, place), sequence, by),
+                        Move::Refused(by) => {
+                            self.put_off(turn, (id, place), sequence);
+                            if let Some(by) = by {
+                                self.wait_for(by, id, message.body_bytes());
+                            }
+                        }
                     }
                     moved = true;
                 }
@@ -302,13 +316,7 @@ impl Shard {
     }
 
     /// The front one stays where it is for a while.
-    fn put_off(
-        &mut self,
-        turn: &Turn<'_>,
-        (id, place): (QueueId, Place),
-        sequence: Sequence,
-        by: Option<QueueId>,
-    ) {
+    fn put_off(&mut self, turn: &Turn<'_>, (id, place): (QueueId, Place), sequence: Sequence) {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return;
         };
@@ -319,36 +327,30 @@ impl Shard {
         {
             self.settling.add_dying(id, sequence, reason.why());
         }
-        if let Some(by) = by {
-            self.wait_for(by, id);
-        }
     }
 
-    /// What a queue refused of another is tried again when it has room.
-    pub(super) fn wait_for(&mut self, by: QueueId, source: QueueId) {
-        let waiting = &self.letters.waiting;
-        if waiting.len() < WAITING_MAX && !waiting.contains(&(by, source)) {
-            self.letters.waiting.push((by, source));
+    /// What a queue refused of another is tried again when it has room for so many bytes.
+    pub(super) fn wait_for(&mut self, by: QueueId, source: QueueId, body_bytes: u64) {
+        let waiting = &mut self.letters.waiting;
+        let is_known = waiting
+            .iter()
+            .any(|one| (one.by, one.source) == (by, source));
+        if waiting.len() < WAITING_MAX && !is_known {
+            waiting.push(Waiting {
+                by,
+                source,
+                body_bytes,
+            });
         }
     }
 
     /// A queue changed: where it has room now, what it refused is tried again.
     pub(super) fn wake_refused(&mut self, id: QueueId) {
-        let is_full = self
-            .queues
-            .get(&id)
-            .is_some_and(|queue| queue.is_over(1, 0));
-        if is_full || !self.letters.waiting.iter().any(|(by, _)| *by == id) {
-            return;
-        }
-        let mut woken = Vec::new();
-        self.letters.waiting.retain(|(by, source)| {
-            let wakes = *by == id;
-            if wakes {
-                woken.push(*source);
-            }
-            !wakes
-        });
+        let queue = self.queues.get(&id);
+        let fits = |bytes| queue.is_none_or(|queue| !queue.is_over(1, bytes));
+        let woken =
+            (self.letters.waiting).extract_if(.., |one| one.by == id && fits(one.body_bytes));
+        let woken: Vec<QueueId> = woken.map(|one| one.source).collect();
         for source in woken {
             let Some(queue) = self.queues.get_mut(&source) else {
                 continue;

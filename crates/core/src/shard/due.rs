@@ -204,12 +204,12 @@ impl Shard {
             for sequence in overdue.put_off(by, retry_at) {
                 queue.index.strip_dying(sequence);
             }
-            self.wait_for(by, id);
+            self.wait_for(by, id, 0);
         } else if let Some(other) = first {
             overdue.remove(by, sequence);
             overdue.add(other, sequence, retry_at);
             queue.index.strip_dying(sequence);
-            self.wait_for(other, id);
+            self.wait_for(other, id, 0);
         }
     }
 
@@ -292,7 +292,7 @@ impl Shard {
         queue.index.strip_dying(sequence);
         let overdue = queue.overdue.get_or_insert_default();
         overdue.add(*by, sequence, turn.now + RETRY_AFTER);
-        self.wait_for(*by, id);
+        self.wait_for(*by, id, 0);
     }
 
     /// Sends one message on.

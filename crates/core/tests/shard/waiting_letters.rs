@@ -276,3 +276,18 @@ fn at_least_once_a_message_that_would_go_round_waits() {
         assert_eq!(world.shard.counters().dead_letters_dropped, 0, "{how:?}");
     }
 }
+
+#[test]
+fn a_queue_without_bytes_for_its_own_letter_comes_to_rest() {
+    let mut world = World::new();
+    let five_bytes = ("x-max-length-bytes", Value::I32(5));
+    world.declare_dead_lettering("work", "work", &[REFUSES, five_bytes]);
+    world.publish("", "work", "one");
+    let (tag, _) = world.take("work", false).unwrap();
+    world.publish("", "work", "two");
+    world.reject(key(1, 1), tag);
+    assert_eq!((world.ready("work"), world.dying("work")), (1, 1));
+    assert_ne!(world.shard.deadline(), Some(0), "it tries without a pause");
+    world.take("work", true).unwrap();
+    assert_eq!((world.ready("work"), world.dying("work")), (1, 0));
+}
