@@ -577,6 +577,10 @@ fn a_virtual_host_counts_from_the_start_and_its_queues_from_the_journal() {
     world.drain("q");
     assert_eq!(world.shard.counters().acknowledged, 2);
     world.restart();
-    assert_eq!(world.shard.counters(), Counters::default());
+    let of_the_new_channel = Counters {
+        channels_opened: 1,
+        ..Counters::default()
+    };
+    assert_eq!(world.shard.counters(), of_the_new_channel);
     assert_eq!(world.shard.queues()[0].counters.acknowledged, 2);
 }
