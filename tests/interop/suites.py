@@ -168,6 +168,8 @@ class CargoSuite(Suite):
 NEEDS = {
     "test_o10_clock_steps": (("faketime", "faketime"),),
     "test_failed_sync": (("strace", "strace"),),
+    "test_catalog": (("strace", "strace"),),
+    "test_o08_definitions": (("strace", "strace"),),
     "test_http_replay": (("strace", "strace"),),
     "test_mqtt_article": (("mosquitto_pub", "mosquitto-clients"),),
     "test_mqtt_flaws": (("strace", "strace"),),
