@@ -52,8 +52,8 @@ pub use effect::{
 pub use log::Log;
 pub use mqtt::{
     Copy, CopyContent, EndReason, Filter, Options, OwnedCopy, SessionOpen, SessionOutput,
-    SessionRequest, TopicNotes, TopicPublish, TopicRights, Translation, Verdict, matches,
-    plain_filter,
+    SessionRequest, TopicNotes, TopicPublish, TopicRights, Translation, Verdict,
+    is_plain_character, matches, plain_filter,
 };
 pub use outbox::{Outbox, Sending};
 pub use permission::{Right, Subject};

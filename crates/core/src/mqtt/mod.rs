@@ -22,6 +22,7 @@ mod tree;
 pub use bridge::Translation;
 pub use notes::TopicNotes;
 pub use output::{Copy, CopyContent, EndReason, OwnedCopy, SessionOutput, Verdict};
+pub use properties::is_plain_character;
 pub use request::{Filter, SessionOpen, SessionRequest, TopicPublish};
 pub use rights::TopicRights;
 pub use subscriptions::plain_filter;

@@ -279,16 +279,18 @@ fn text_of(value: &Value<'_>) -> Option<String> {
     }
 }
 
-/// The bytes, where they are a text that every client takes: at a control character or a
-/// non-character it may close its connection (MQTT 5.0 §1.5.4), and mosquitto's do.
+/// Whether it is neither a control character nor a non-character, at which a receiver may close
+/// its connection (MQTT 5.0 §1.5.4), as mosquitto's clients do.
+#[inline]
+pub fn is_plain_character(character: char) -> bool {
+    let code = u32::from(character);
+    !(character.is_control() || code & 0xFFFE == 0xFFFE || (0xFDD0..=0xFDEF).contains(&code))
+}
+
+/// The bytes, where they are a text that every client takes.
 pub(crate) fn plain_text(bytes: &[u8]) -> Option<&[u8]> {
     let text = std::str::from_utf8(bytes).ok()?;
-    let is_odd = |one: char| {
-        one.is_control()
-            || matches!(one, '\u{FDD0}'..='\u{FDEF}')
-            || u32::from(one) & 0xFFFE == 0xFFFE
-    };
-    (!text.contains(is_odd) && u16::try_from(bytes.len()).is_ok()).then_some(bytes)
+    (text.chars().all(is_plain_character) && u16::try_from(bytes.len()).is_ok()).then_some(bytes)
 }
 
 fn put(id: u8, value: &[u8], out: &mut Vec<u8>) {

@@ -78,17 +78,11 @@ pub(super) fn check_unusual_text(bytes: &[u8], policy: TextPolicy) -> Result<(),
         if character == '\0' {
             return Err(Rule::TextWithNul);
         }
-        if policy == TextPolicy::Plain && (character.is_control() || is_non_character(character)) {
+        if policy == TextPolicy::Plain && !menzil_core::is_plain_character(character) {
             return Err(Rule::TextNotPlain);
         }
     }
     Ok(())
-}
-
-/// The code points that Unicode keeps for nobody.
-fn is_non_character(character: char) -> bool {
-    let code = u32::from(character);
-    code & 0xFFFE == 0xFFFE || (0xFDD0..=0xFDEF).contains(&code)
 }
 
 #[cfg(test)]
