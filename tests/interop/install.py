@@ -10,15 +10,18 @@ import hashlib
 import json
 import os
 import pathlib
+import platform
 import shutil
 import subprocess
 import sys
 import tarfile
+import tempfile
 
 HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 STORE = ROOT / "target" / "interop"
 STEP_SECONDS = 900
+DEBIAN_KEYS = "/usr/share/keyrings/debian-archive-keyring.gpg"
 
 
 class Missing(Exception):
@@ -26,7 +29,7 @@ class Missing(Exception):
 
 
 def _quiet(command, what, **options):
-    """Runs a command; its last words are shown only if it fails."""
+    """What a command printed; its last words are shown only if it fails."""
     try:
         done = subprocess.run([str(word) for word in command], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
                               stderr=subprocess.STDOUT, text=True, errors="replace", timeout=STEP_SECONDS, **options)
@@ -35,6 +38,7 @@ def _quiet(command, what, **options):
     if done.returncode:
         tail = " / ".join(line[:300] for line in done.stdout.strip().splitlines()[-3:])
         raise Missing(f"{what} could not be installed: {tail}")
+    return done.stdout
 
 
 def _once(name, *sources):
@@ -146,6 +150,37 @@ def promtool():
                 _quiet(["apt-get", "download", "prometheus"], "promtool", cwd=folder)
             _quiet(["dpkg", "-x", next(folder.glob("*.deb")), folder], "promtool")
     return found or program
+
+
+def debian_source(suite, package, version):
+    """The authors' archive in a Debian source package, from the machine's own mirror, checked by Debian's keys.
+
+    apt gets sources and lists of its own: those of the system stay as they are."""
+    archive = STORE / f"{package}_{version}.orig.tar.gz"
+    what = f"{package} {version} of Debian {suite}"
+    with _Lock(), tempfile.TemporaryDirectory(dir=STORE) as scratch:
+        if not archive.exists():
+            folder = pathlib.Path(scratch)
+            (folder / "lists" / "partial").mkdir(parents=True)
+            (folder / "own.list").write_text(f"deb-src [signed-by={DEBIAN_KEYS}] {_mirror(what)} {suite} main\n")
+            apt = ["apt-get", "-qq", f"-oDir::Etc::SourceList={folder}/own.list", "-oDir::Etc::SourceParts=-",
+                   f"-oDir::State::Lists={folder}/lists", f"-oDir::Cache={folder}"]
+            _quiet([*apt, "update"], what)
+            _quiet([*apt, "source", "--download-only", package], what, cwd=folder)
+            if not (folder / archive.name).exists():
+                raise Missing(f"{what} is gone: the suite has another version now")
+            (folder / archive.name).rename(archive)
+    return archive
+
+
+def _mirror(what):
+    """Where apt gets this machine's own release from."""
+    release = platform.freedesktop_os_release().get("VERSION_CODENAME")
+    mirrors = _quiet(["apt-get", "indextargets", "--no-release-info", "--format", "$(REPO_URI)",
+                      f"Release: {release}", "Component: main"], what).split()
+    if not mirrors:
+        raise Missing(f"{what} could not be installed: apt knows no mirror of {release}")
+    return mirrors[0]
 
 
 def debian(*needs):

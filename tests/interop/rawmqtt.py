@@ -248,16 +248,16 @@ class Client:
         return body
 
     def read(self):
-        head = self._take(1)
+        head = self.take(1)
         length, shift = 0, 0
         while True:
-            digit = self._take(1)[0]
+            digit = self.take(1)[0]
             length |= (digit & 0x7F) << shift
             shift += 7
             if not digit & 0x80:
-                return head[0], self._take(length)
+                return head[0], self.take(length)
 
-    def _take(self, count):
+    def take(self, count):
         while len(self.buffer) < count:
             data = self.sock.recv(max(4096, count))
             if not data:
