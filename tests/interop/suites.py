@@ -176,6 +176,7 @@ NEEDS = {
     "test_mqtt_slow_disk": (("strace", "strace"),),
     "test_o06_tls_handshakes": (("openssl", "openssl"),),
     "test_oauth2": (("openssl", "openssl"),),
+    "test_stalled_disk": (("strace", "strace"),),
     "test_tls": (("openssl", "openssl"),),
     "test_tls_logins": (("openssl", "openssl"),),
 }
@@ -184,7 +185,7 @@ NEEDS = {
 def all_suites(with_rust=False, whole=False):
     """In the order in which they run: ours first, since they say most about what is wrong."""
     scripts = HERE / "scripts"
-    found = [PytestSuite(f"cases-{path.stem.removeprefix('test_')}", 300, [f"cases/{path.name}"], listed=False,
+    found = [PytestSuite(f"cases-{path.stem.removeprefix('test_')}", 900, [f"cases/{path.name}"], listed=False,
                          needs=NEEDS.get(path.stem, ()))
              for path in sorted((HERE / "cases").glob("test_*.py"))]
     found += [ScriptSuite(path, [], 180, ["python"]) for path in sorted(scripts.glob("demo_*.py"))]

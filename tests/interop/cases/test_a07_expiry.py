@@ -3,6 +3,7 @@
 from conftest import arrival, dead_letters_to, deaths, declare, get_all, put, ready_count
 
 import pytest
+from rawamqp import FRAME_METHOD, encode_frame, encode_method
 
 
 @pytest.fixture
@@ -72,8 +73,10 @@ def test_a07_what_expires_behind_a_held_head_is_dead_lettered_in_order(conn, nam
     channel, queue, dead = conn.channel(), name(), name("dead")
     declare(conn, channel, dead, arguments={"x-expires": 120000})
     declare(conn, channel, queue, arguments=dead_letters_to(dead, **{"x-message-ttl": 500, "x-expires": 120000}))
-    conn.publish(channel, "", queue, b"m0")
-    held = conn.call(channel, "basic.get", queue=queue)
+    # In one write: it is to be taken before its time is over.
+    get = encode_frame(FRAME_METHOD, channel, encode_method("basic.get", queue=queue))
+    conn.send_bytes(conn.publish_frames(channel, "", queue, b"m0") + get)
+    held = conn.expect(channel, "basic.get-ok")
     for number in range(1, 6):
         conn.publish(channel, "", queue, f"m{number}".encode())
     assert held.body == b"m0"

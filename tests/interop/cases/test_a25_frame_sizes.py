@@ -6,7 +6,7 @@ import time
 import pytest
 
 import rawamqp
-from conftest import arrival, dead_letters_to, deaths, declare
+from conftest import arrival, dead_letters_to, deaths, declare, put
 
 
 def tune_ok(target, frame_max):
@@ -62,7 +62,7 @@ def test_a25_bodies_are_cut_to_the_consumers_frame_max(conn, small, name):
     channel, queue = conn.channel(), name()
     declare(conn, channel, queue, arguments={"x-expires": 120000})
     body = bytes(range(256)) * 250
-    conn.publish(channel, "", queue, body)
+    put(conn, queue, body)
     reader = small.channel()
     assert small.call(reader, "basic.get", queue=queue, no_ack=True).body == body
     small.call(reader, "basic.consume", queue=queue, no_ack=True)
@@ -104,7 +104,7 @@ def test_a25_a_header_that_fits_exactly_is_delivered(conn, small, name):
     channel, queue = conn.channel(), name()
     declare(conn, channel, queue, arguments={"x-expires": 120000})
     room = small.frame_max - 8 - 14 - 4 - len("k") - 1 - 5
-    conn.publish(channel, "", queue, b"fits", {"headers": {"k": "v" * room}})
+    put(conn, queue, b"fits", props={"headers": {"k": "v" * room}})
     event = small.call(small.channel(), "basic.get", queue=queue, no_ack=True)
     assert event.body == b"fits"
     assert struct.calcsize(">BHI") + len(event.header_payload) + 1 == small.frame_max == small.largest
@@ -122,12 +122,9 @@ def test_a25_a_header_that_grows_out_of_the_frame_by_dying(conn, small, broker, 
     conn.publish(channel, "", work, b"grows", {"headers": {"k": "v" * room}})
     event = small.expect(reader, "basic.deliver")
     assert (event.body, small.largest) == (b"grows", small.frame_max)
+    put(conn, work, b"next")
     small.send(reader, "basic.reject", delivery_tag=event.delivery_tag, requeue=False)
-    conn.publish(channel, "", work, b"next")
     event = small.expect(reader, "basic.deliver")
-    if not broker.menzil and event.body == b"grows":
-        small.send(reader, "basic.ack", delivery_tag=event.delivery_tag)
-        event = small.expect(reader, "basic.deliver")
     assert event.body == b"next", "the queue goes on"
     if not broker.menzil:
         return  # Differs: RabbitMQ sends the oversized header frame all the same.

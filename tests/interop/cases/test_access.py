@@ -1,6 +1,7 @@
 """Permissions and limits as a client of AMQP meets them. RabbitMQ 4.3 passes the same."""
 
 import base64
+import contextlib
 import hashlib
 
 import pytest
@@ -148,7 +149,7 @@ def test_rabbitmqs_hashes_are_checked_and_kept(tenant, api, digest):
     assert stored.items() <= api.get(f"users/{tenant.name}").items()
 
 
-def test_a_virtual_host_needs_a_permission_and_a_free_place(tenant, api):
+def test_a_virtual_host_needs_a_permission_and_a_free_place(tenant, api, until):
     name = tenant.name
     refusal = f"NOT_ALLOWED - access to vhost '{name}' refused for user '{name}'"
     assert tenant.turned_away() == refusal
@@ -161,7 +162,12 @@ def test_a_virtual_host_needs_a_permission_and_a_free_place(tenant, api):
     assert tenant.turned_away() == f"NOT_ALLOWED - connection refused for user '{name}': user connection limit (1) is reached"
     first.close()
     api.get(f"user-limits/{name}")
-    tenant.connect()
+
+    def gets_in():
+        with contextlib.suppress(rawamqp.ConnectionClosed):
+            return tenant.connect()
+
+    until(gets_in, "the place is free once the broker has seen the socket go")
 
 
 def test_channels_of_a_user_count_together(tenant, api):

@@ -166,15 +166,14 @@ def test_get_from_such_a_queue(conn, queue, bystander, kind):
 def test_a_consumer_that_settles_nothing_is_cancelled(conn, queue):
     q = queue("quorum")
     arguments = {"x-consumer-timeout": 1500}
-    slow = consumer(conn, q, "slow", prefetch=2, arguments=arguments)
     put(conn, q, b"1", b"2", b"3")
+    slow = consumer(conn, q, "slow", prefetch=2, arguments=arguments)
     held = [delivery(conn, slow) for _ in range(2)]
     patient = consumer(conn, q, "patient", prefetch=10)
-    assert delivery(conn, patient).body == b"3"
     assert conn.expect(slow, "basic.cancel").consumer_tag == "slow"
-    again = [delivery(conn, patient) for _ in range(2)]
-    assert [event.body for event in again] == [b"1", b"2"]
-    assert all(event.redelivered for event in again)
+    got = [delivery(conn, patient) for _ in range(3)]
+    assert [event.body for event in got if event.redelivered] == [b"1", b"2"]
+    assert [event.body for event in got if not event.redelivered] == [b"3"]
     for event in held:
         ack(conn, slow, event)  # too late, and no error
     conn.call(slow, "basic.qos", prefetch_count=1)

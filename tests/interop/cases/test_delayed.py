@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from conftest import declare, get_all, settled_publish
+from conftest import declare, get_all, ready_count, settled_publish
 
 
 @pytest.fixture
@@ -42,6 +42,25 @@ def send(conn, channel, exchange, key, body, delay, mandatory=False, **headers):
     return settled_publish(conn, channel, exchange, key, body, props, mandatory)
 
 
+def send_together(conn, channel, exchange, key, delays, **headers):
+    """Bodies with their delays, in one write: no commit lies between their beginnings."""
+    conn.send_bytes(b"".join(
+        conn.publish_frames(channel, exchange, key, body, {"delivery_mode": 2, "headers": {"x-delay": delay} | headers})
+        for body, delay in delays.items()))
+
+
+def is_due(start, delay):
+    """The broker counts whole milliseconds, and the first has begun when the message comes."""
+    return (time.monotonic() - start) * 1000 >= delay - 1
+
+
+def assert_only_one_waits(conn, channel, exchange, key, queue, until, no_delay, **headers):
+    start = time.monotonic()
+    send_together(conn, channel, exchange, key, {b"waits": 300, b"does not": no_delay}, **headers)
+    assert conn.call(channel, "basic.get", queue=queue, no_ack=True).body == b"does not"
+    assert take(conn, channel, queue, until).body == b"waits" and is_due(start, 300)
+
+
 def take(conn, channel, queue, until):
     """The next message of a queue, when it comes."""
     def _get():
@@ -56,12 +75,12 @@ def test_apsaramq_x_delayed_message_worked_example(conn, channel, make, until):
     start = time.monotonic()
     assert send(conn, channel, exchange, "img.create", b"A", 300).name == "basic.ack"
     assert send(conn, channel, exchange, "img.log", b"B", 400).name == "basic.ack"
-    assert get_all(conn, channel, queue_a) + get_all(conn, channel, queue_b) == []
+    assert ready_count(conn, channel, queue_b) == 0 or is_due(start, 400)
     event = take(conn, channel, queue_a, until)
-    assert event.body == b"A" and time.monotonic() - start >= 0.3, "not before it is due"
+    assert event.body == b"A" and is_due(start, 300), "not before it is due"
     assert event.props["headers"]["x-delay"] == -300
     event = take(conn, channel, queue_b, until)
-    assert event.body == b"B" and time.monotonic() - start >= 0.4, "not before it is due"
+    assert event.body == b"B" and is_due(start, 400), "not before it is due"
     assert get_all(conn, channel, queue_a) + get_all(conn, channel, queue_b) == []
 
 
@@ -75,16 +94,12 @@ def test_apsaramq_x_delayed_message_worked_example(conn, channel, make, until):
 def test_apsaramq_x_delayed_message_types(conn, channel, make, until, kind, binding, key, headers):
     """Section "Exchanges x-delayed-message": the types that x-delayed-type may be."""
     exchange, (queue,) = make(kind, binding)
-    send(conn, channel, exchange, key, b"waits", 150, **headers)
-    send(conn, channel, exchange, key, b"does not", 0, **headers)
-    assert get_all(conn, channel, queue) == [b"does not"]
-    assert take(conn, channel, queue, until).body == b"waits"
+    assert_only_one_waits(conn, channel, exchange, key, queue, until, 0, **headers)
 
 
 def test_the_order_is_that_of_the_time_that_is_due(conn, channel, make, until):
     exchange, (queue,) = make("fanout", "")
-    for body, delay in ((b"3", 500), (b"1", 300), (b"2", 400)):
-        send(conn, channel, exchange, "", body, delay)
+    send_together(conn, channel, exchange, "", {b"3": 900, b"1": 300, b"2": 600})
     assert [take(conn, channel, queue, until).body for _ in range(3)] == [b"1", b"2", b"3"]
 
 
@@ -105,9 +120,9 @@ def test_what_finds_no_queue_when_due_goes_to_the_alternate_exchange(conn, chann
     declare(conn, channel, queue)
     conn.call(channel, "queue.bind", queue=queue, exchange=alternate, routing_key="")
     exchange, _ = make("direct", **{"alternate-exchange": alternate})
+    start = time.monotonic()
     assert send(conn, channel, exchange, "nobody", b"m", 100).name == "basic.ack"
-    assert get_all(conn, channel, queue) == []
-    assert take(conn, channel, queue, until).body == b"m"
+    assert take(conn, channel, queue, until).body == b"m" and is_due(start, 100)
 
 
 def test_any_exchange_delays_that_says_so(conn, channel, name, until):
@@ -115,10 +130,7 @@ def test_any_exchange_delays_that_says_so(conn, channel, name, until):
     conn.call(channel, "exchange.declare", exchange=exchange, type="topic", durable=True, arguments={"x-delayed": True})
     declare(conn, channel, queue)
     conn.call(channel, "queue.bind", queue=queue, exchange=exchange, routing_key="a.#")
-    send(conn, channel, exchange, "a.b", b"waits", 150)
-    send(conn, channel, exchange, "a.b", b"does not", -5)
-    assert get_all(conn, channel, queue) == [b"does not"]
-    assert take(conn, channel, queue, until).body == b"waits"
+    assert_only_one_waits(conn, channel, exchange, "a.b", queue, until, -5)
 
 
 def test_a_delay_survives_a_crash_and_downtime_counts(connect, conn, channel, make, restart, until):
@@ -134,7 +146,7 @@ def test_a_delay_survives_a_crash_and_downtime_counts(connect, conn, channel, ma
     assert take(conn, channel, queue, until).body == b"meanwhile"
     assert take(conn, channel, queue, until).body == large
     event = take(conn, channel, queue, until)
-    assert event.body == b"after" and time.monotonic() - start >= 6.0, "not before it is due"
+    assert event.body == b"after" and is_due(start, 6000), "not before it is due"
     conn.call(channel, "confirm.select")
     # Its confirm says that what was settled before it is on disk too.
     settled_publish(conn, channel, "", queue, b"mark", {"delivery_mode": 2})

@@ -98,6 +98,16 @@ def test_a_number_of_any_width_is_one_group(conn, queue):
     assert [conn.call(on, "basic.get", queue=queue).body for _ in range(2)] == [b"1", b"3"]
 
 
+def give_back_all(conn, channel, queue, tag, has_room):
+    """To a consumer with room more may be on its way; cancel-ok tells that from what comes anew."""
+    if has_room:
+        conn.call(channel, "basic.cancel", consumer_tag=tag)
+        conn.inbox.clear()
+    conn.send(channel, "basic.nack", delivery_tag=0, multiple=True, requeue=True)
+    if has_room:
+        conn.call(channel, "basic.consume", queue=queue)
+
+
 def test_each_group_is_processed_in_order_whatever_consumers_do(conn, connect, queue):
     """Random settles, requeues and lost connections; every group's acknowledged messages ascend."""
     dice = random.Random(5)
@@ -109,7 +119,7 @@ def test_each_group_is_processed_in_order_whatever_consumers_do(conn, connect, q
     conns = [connect() for _ in range(3)]
     channels = [consumer(one, queue, prefetch=3) for one in conns]
     held = [[] for _ in conns]
-    while sum(map(len, done.values())) < count:
+    while sum(len(set(numbers)) for numbers in done.values()) < count:
         for at, one in enumerate(conns):
             held[at] += [event for event in one.drain(0.01) if event.name == "basic.deliver"]
             groups = [{int(event.body) % 7 for event in of} for of in held]
@@ -123,7 +133,7 @@ def test_each_group_is_processed_in_order_whatever_consumers_do(conn, connect, q
                 group = int(event.body) % 7
                 if dice.random() < 0.1:
                     # What follows it was delivered too: all of it goes back.
-                    one.send(channels[at], "basic.nack", delivery_tag=0, multiple=True, requeue=True)
+                    give_back_all(one, channels[at], queue, event.consumer_tag, has_room=len(held[at]) < 2)
                     held[at] = []
                 else:
                     one.send(channels[at], "basic.ack", delivery_tag=event.delivery_tag)
@@ -189,9 +199,9 @@ def test_a_group_goes_on_when_what_it_waits_for_expires(conn, name, until):
     declare(conn, on, queue, arguments={
         "x-group-header": "account", "x-delayed-retry-type": "all", "x-delayed-retry-min": 600000,
         "x-dead-letter-exchange": "", "x-dead-letter-routing-key": dead})
+    channel = consumer(conn, queue)
     publish(conn, on, queue, b"brief", 1, expiration="1500")
     publish(conn, on, queue, b"next", 1)
-    channel = consumer(conn, queue)
     got = conn.expect(channel, "basic.deliver")
     assert got.body == b"brief"
     conn.send(channel, "basic.reject", delivery_tag=got.delivery_tag, requeue=True)

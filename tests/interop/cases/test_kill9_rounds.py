@@ -172,7 +172,9 @@ def take_all(conn, queue):
         if event.name == "basic.get-empty":
             break
         entries.append((event.body, event.redelivered))
-    conn.call(channel, "queue.purge", queue=queue)
+    # Its commit takes the gets along; a purge of nothing would wait for none.
+    conn.call(channel, "queue.declare", queue="witness", durable=True)
+    conn.call(channel, "queue.delete", queue="witness")
     conn.call(channel, "channel.close", reply_code=200)
     return entries
 

@@ -47,8 +47,9 @@ def test_blocked_once_and_unblocked_when_the_last_alarm_ends(node, until):
 
 
 def test_a_blocked_publisher_outlives_its_heartbeats_and_hears_of_a_stop(node):
+    node.amqp("q")
     node.watermarks(memory_high_watermark=0, disk_free_limit=NO_DISK_HAS)
-    publisher = node.amqp("q", heartbeat=1, confirms=True)
+    publisher = node.amqp(heartbeat=1, confirms=True)
     publisher.publish(1, "", "q")
     assert publisher.expect(0, "connection.blocked").reason == "low on disk & memory"
     assert [publisher.read().name for _ in range(5)] == ["heartbeat"] * 5
@@ -56,12 +57,12 @@ def test_a_blocked_publisher_outlives_its_heartbeats_and_hears_of_a_stop(node):
     publisher.expect_connection_close(320)
 
 
-def test_a_close_waits_behind_its_publish_but_not_that_of_an_operator(node):
+def test_a_close_waits_behind_its_publish_but_not_that_of_an_operator(node, until):
     node.watermarks(memory_high_watermark=0)
     brief, unwanted, idle = node.amqp("q"), node.amqp(), node.amqp()
     unwanted.publish(1, "", "nowhere")
     unwanted.expect(0, "connection.blocked")
-    [name] = [one["name"] for one in node.api().get("connections") if one["state"] == "blocked"]
+    [name] = until(lambda: [one["name"] for one in node.api().get("connections") if one["state"] == "blocked"])
     node.api().delete(path("connections", name))
     unwanted.expect_connection_close(320)
     close = rawamqp.encode_frame(1, 0, rawamqp.encode_method("connection.close", reply_code=200))

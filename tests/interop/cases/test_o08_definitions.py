@@ -141,7 +141,7 @@ def test_an_import_that_a_crash_cuts_short_is_finished_at_the_start(node, until)
     menzil = node(segment_bytes="1 MiB", journal_pending_bytes_max="64 KiB")
     api, count = menzil.api(), 5000
     file = {"vhosts": [{"name": "many"}], "queues": [{"vhost": "many", "name": f"{number:0250}"} for number in range(count)]}
-    with menzil.fault(WRITES, "delay_enter=50ms"):
+    with menzil.fault(WRITES, "delay_enter=250ms"):
         importer = api.connect()
         importer.request("POST", "/api/definitions", json.dumps(file), {"Authorization": "Basic Z3Vlc3Q6Z3Vlc3Q="})
         until(lambda: api.request("GET", "vhost-limits/many").status == 200, pause=0.01)

@@ -56,13 +56,16 @@ def test_a_queue_that_is_declared_later_has_the_policy(conn, policies, name):
     conn.call(channel, "queue.delete", queue=queue)
 
 
-def test_a_time_to_live_is_that_of_messages_that_come(conn, policies, name, until):
+def test_a_time_to_live_is_that_of_messages_that_come(conn, broker, policies, name, until):
     channel = conn.channel()
     queue = queue_of(conn, channel, name)
     put(conn, queue, b"before", props=PERSISTENT)
     policies.set(queue, exactly(queue), {"message-ttl": 1})
     put(conn, queue, b"after", props=PERSISTENT)
-    assert until(lambda: get_all(conn, channel, queue)) == [b"before"]
+    if broker.menzil:
+        # Differs: RabbitMQ expires at the head only.
+        until(lambda: ready_count(conn, channel, queue) == 1, "the later one expires")
+    assert conn.call(channel, "basic.get", queue=queue, no_ack=True).body == b"before"
     until(lambda: ready_count(conn, channel, queue) == 0)
     conn.call(channel, "queue.delete", queue=queue)
 
@@ -91,9 +94,9 @@ def test_an_exchange_gets_an_alternate_one_without_being_declared_again(conn, po
     conn.call(channel, "exchange.declare", exchange=spill, type="fanout", durable=True)
     queue = queue_of(conn, channel, name)
     conn.call(channel, "queue.bind", queue=queue, exchange=spill)
-    conn.publish(channel, exchange, "k", b"lost")
-    policies.set(exchange, exactly(exchange), {"alternate-exchange": spill}, priority=10, apply_to="exchanges")
     conn.call(channel, "confirm.select")
+    settled_publish(conn, channel, exchange, "k", b"lost")
+    policies.set(exchange, exactly(exchange), {"alternate-exchange": spill}, priority=10, apply_to="exchanges")
     assert settled_publish(conn, channel, exchange, "k", b"kept", PERSISTENT, mandatory=True).name == "basic.ack"
     assert until(lambda: get_all(conn, channel, queue)) == [b"kept"]
     policies.clear(exchange)

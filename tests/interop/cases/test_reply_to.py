@@ -33,8 +33,9 @@ def wait_for_replies(conn, tag="replies"):
 def ask(conn, channel, requests, server, body=b"ask", **props):
     """Sends a request; the request as the server takes it."""
     conn.publish(channel, "", requests, body, {"reply_to": PSEUDO, **props})
+    taking = server.channel()
     while True:
-        event = server.call(server.channel(), "basic.get", queue=requests, no_ack=True)
+        event = server.call(taking, "basic.get", queue=requests, no_ack=True)
         if event.name == "basic.get-ok":
             return event
 

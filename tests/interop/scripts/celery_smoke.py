@@ -81,9 +81,9 @@ def over_amqp(folder):
         asked = time.time()
         assert tasks.now.apply_async(countdown=2).get(timeout=PATIENCE) >= asked + 2, "an ETA is waited for"
 
-        replies = tasks.app.control.ping(timeout=5)
+        replies = tasks.app.control.ping(timeout=PATIENCE, limit=1)
         assert [list(reply.values())[0] for reply in replies] == [{"ok": "pong"}], replies
-        registered = tasks.app.control.inspect(timeout=5).registered()
+        registered = tasks.app.control.inspect(timeout=PATIENCE, limit=1).registered()
         assert any("celery_app.add" in names for names in registered.values()), registered
 
         late = tasks.survives.delay(folder)
