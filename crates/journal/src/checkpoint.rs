@@ -13,16 +13,15 @@
 
 use std::fmt;
 use std::io;
-use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
 
 use menzil_model::ShardId;
 
 use crate::disk::{Disk, DiskFile, is_full, read_all};
 use crate::error::StorageError;
-use crate::folder::{CHECKPOINT_RESERVES, EVACUATION_RESERVE, LOG_RESERVE, Name, fill, temporary};
+use crate::folder::{Name, write_whole};
 use crate::journal::{Journal, locked, reading, writing};
-use crate::layout::{PAGE, put, u32_at, u64_at};
+use crate::layout::{put, u32_at, u64_at};
 use crate::preparer::folder;
 use crate::space::Space;
 
@@ -205,14 +204,11 @@ impl<D: Disk> Journal<D> {
             .into_iter()
             .chain(payload.iter().copied())
             .collect();
-        let temporary = temporary(&name);
-        let written = self.write_temporary(&temporary, &parts).and_then(|()| {
-            self.disk.rename(&temporary, &name)?;
-            self.disk.sync_folder()
-        });
+        let written = match write_whole(&self.disk, &name, &parts) {
+            Err(error) if is_full(&error) => self.write_in_reserve(&name, &parts),
+            written => written,
+        };
         written.map_err(|error| {
-            // Space is short; a name left over is removed at the next open.
-            drop(self.disk.remove(&temporary));
             if is_full(&error) {
                 CheckpointError::Full
             } else {
@@ -221,125 +217,39 @@ impl<D: Disk> Journal<D> {
         })
     }
 
-    /// Writes the file, into the space of the reserve if there is no other.
-    fn write_temporary(&self, temporary: &str, parts: &[&[u8]]) -> io::Result<()> {
-        let written = self
-            .disk
-            .create(temporary)
-            .and_then(|file| fill(&file, parts));
-        match written {
-            Err(error) if is_full(&error) => {
-                drop(self.disk.remove(temporary));
-                let mut reserves = CHECKPOINT_RESERVES.iter();
-                if !reserves.any(|reserve| self.disk.rename(reserve, temporary).is_ok()) {
-                    return Err(error);
-                }
-                fill(&self.disk.open(temporary)?, parts)
-            }
-            written => written,
-        }
-    }
-
-    /// Whether all space that was kept aside for checkpoints has been used.
-    pub(crate) fn lacks_checkpoint_reserve(&self) -> bool {
-        let is_gone = |name: &&str| self.disk.open(name).is_err();
-        self.options.checkpoint_reserve_bytes > 0 && CHECKPOINT_RESERVES.iter().all(is_gone)
-    }
-
-    /// Where the last reserve was used, the checkpoint that is replaced becomes the next: space
-    /// that comes free is taken by whoever else fills the disk. Several shards need it free all
-    /// the same, since a file serves only one of them.
     fn remove_older(&self, shard: ShardId, index: u64) -> io::Result<()> {
-        let is_alone = locked(&self.checkpoints).len() == 1;
-        let keeps = is_alone && self.lacks_checkpoint_reserve();
-        let mut wanted = CHECKPOINT_RESERVES.last().filter(|_| keeps);
         for name in self.disk.list()? {
             if matches!(Name::parse(&name), Name::Checkpoint(of, at) if of == shard && at < index) {
-                match wanted.take() {
-                    Some(reserve) => self.disk.rename(&name, reserve)?,
-                    None => self.disk.remove(&name)?,
-                }
+                self.retire_checkpoint(&name)?;
             }
         }
         self.disk.sync_folder()
     }
 }
 
-/// Keeps space aside for the short segment.
-pub(crate) fn keep_log_reserve<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
-    let wanted = journal.options.log_reserve_bytes;
-    set_aside(journal, LOG_RESERVE, wanted..=wanted, wanted)
+/// How much of its file a checkpoint takes; `None` where its header is damaged.
+pub(crate) fn used_bytes(file: &impl DiskFile) -> Option<u64> {
+    let mut header = [0; HEADER];
+    file.read_at(&mut header, 0).ok()?;
+    payload_bytes(&header)?.checked_add(HEADER as u64)
 }
 
-/// Keeps space aside for a step of evacuation.
-pub(crate) fn keep_evacuation_reserve<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
-    let wanted = journal.options.evacuation_reserve_bytes;
-    let made = wanted.next_multiple_of(PAGE);
-    set_aside(journal, EVACUATION_RESERVE, wanted..=u64::MAX, made)
-}
-
-/// Keeps space aside for the next checkpoint: at least what the options say and what the owner
-/// expects; as long as nobody has said what to expect, twice the largest there is. If `trim`,
-/// also not much more. In whole pages, whose zeros need not go through the system's cache.
-pub(crate) fn keep_reserve<D: Disk>(journal: &Journal<D>, trim: bool) -> io::Result<()> {
-    if journal.options.checkpoint_reserve_bytes == 0 {
-        return Ok(());
-    }
-    let mut wanted = journal.options.checkpoint_reserve_bytes;
-    let expected = journal.expected_checkpoint_bytes();
-    wanted = wanted.max(expected);
-    for name in journal.disk.list()? {
-        if expected == 0 && matches!(Name::parse(&name), Name::Checkpoint(..)) {
-            wanted = wanted.max(journal.disk.open(&name)?.len()?.saturating_mul(2));
-        }
-    }
-    // In steps, so that a growing backlog does not write it again for each segment.
-    let made = wanted.saturating_add(expected / 2);
-    let made = (made.checked_next_multiple_of(PAGE)).unwrap_or(made);
-    let most = if trim { made } else { u64::MAX };
-    for reserve in CHECKPOINT_RESERVES {
-        set_aside(journal, reserve, wanted..=most, made)?;
-    }
-    Ok(())
-}
-
-/// A file of that many bytes is there under that name; if it has to be made, it has `bytes`.
-fn set_aside<D: Disk>(
-    journal: &Journal<D>,
-    name: &str,
-    enough: RangeInclusive<u64>,
-    bytes: u64,
-) -> io::Result<()> {
-    let kept = journal.disk.open(name).and_then(|file| file.len());
-    if enough.contains(&kept.unwrap_or(0)) || bytes == 0 {
-        return Ok(());
-    }
-    let temporary = temporary(name);
-    let made = journal.disk.create(&temporary).and_then(|file| {
-        file.zero_fill(bytes)?;
-        journal.counts.zeroed(bytes);
-        file.sync_data()?;
-        journal.disk.rename(&temporary, name)
-    });
-    if made.is_err() {
-        drop(journal.disk.remove(&temporary));
-    }
-    made
+/// What a header says, if it is sound.
+fn payload_bytes(header: &[u8]) -> Option<u64> {
+    let mut blank = [0; HEADER];
+    put(&mut blank, 0, header);
+    put(&mut blank, HEADER_CRC, &[0; 4]);
+    let is_sound = header.get(..4)? == MAGIC
+        && u32_at(header, 4)? == VERSION
+        && u32_at(header, HEADER_CRC)? == crate::layout::checksum(&blank);
+    u64_at(header, 24).filter(|_| is_sound)
 }
 
 /// The payload of a checkpoint file, `None` if it is damaged or of another shard or record.
 pub(crate) fn decode(bytes: &[u8], shard: ShardId, index: u64) -> Option<&[u8]> {
     let header = bytes.get(..HEADER)?;
-    let mut blank = [0; HEADER];
-    put(&mut blank, 0, header);
-    put(&mut blank, HEADER_CRC, &[0; 4]);
-    let sound = header.get(..4)? == MAGIC
-        && u32_at(header, 4)? == VERSION
-        && u32_at(header, HEADER_CRC)? == crate::layout::checksum(&blank)
-        && u32_at(header, 8)? == shard.0
-        && u64_at(header, 16)? == index;
-    sound.then_some(())?;
-    let length = usize::try_from(u64_at(header, 24)?).ok()?;
+    let length = usize::try_from(payload_bytes(header)?).ok()?;
+    (u32_at(header, 8)? == shard.0 && u64_at(header, 16)? == index).then_some(())?;
     // In the space of a reserve there may be more bytes than were written.
     let payload = bytes.get(HEADER..HEADER.checked_add(length)?)?;
     (crate::layout::checksum(payload) == u32_at(header, PAYLOAD_CRC)?).then_some(payload)

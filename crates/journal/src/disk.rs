@@ -32,6 +32,10 @@ pub trait Disk: Send + Sync {
     fn lock(&self, name: &str) -> io::Result<Self::Lock>;
     /// A number that a client cannot guess and that no earlier call gave.
     fn entropy(&self) -> u64;
+    /// How many bytes more it would take now, if it can tell.
+    fn free_bytes(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// A file of a [`Disk`]. Handles stay valid when the file is renamed.
@@ -69,6 +73,8 @@ pub trait DiskFile: Send + Sync {
     fn forget(&self, _offset: u64) {}
     /// Writes zeros over the first `length` bytes, allocating them.
     fn zero_fill(&self, length: u64) -> io::Result<()>;
+    /// Gives back what lies past `length`, which is less than the file has.
+    fn truncate(&self, length: u64) -> io::Result<()>;
 }
 
 /// Whether the error says that there is no space, which is a state and not a failure.

@@ -107,10 +107,13 @@ pub(crate) const EVACUATION_RESERVE: &str = "evacuation-reserve";
 /// Space kept aside for a short segment on a full disk: in it the log goes on while a checkpoint
 /// sets the one before it free.
 pub(crate) const LOG_RESERVE: &str = "log-reserve";
-/// Space kept aside for checkpoints on a full disk. Two, because one checkpoint may set nothing
-/// free, and the next must have its space all the same; from then on each sets the one before
-/// it free.
-pub(crate) const CHECKPOINT_RESERVES: [&str; 2] = ["checkpoint-reserve", "checkpoint-reserve-2"];
+/// Space kept aside for checkpoints on a full disk. One more than there are shards, as far as
+/// they go: a checkpoint may set nothing free, and the next must have its space all the same.
+pub(crate) const CHECKPOINT_RESERVES: [&str; 3] = [
+    "checkpoint-reserve",
+    "checkpoint-reserve-2",
+    "checkpoint-reserve-3",
+];
 const TEMPORARY: &str = ".tmp";
 /// What a repair or a recovery set aside begins with.
 const QUARANTINE: &str = "quarantine-";

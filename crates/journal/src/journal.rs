@@ -52,6 +52,10 @@ pub struct Journal<D: Disk> {
     pub(crate) checkpoint_told_at: AtomicU64,
     /// The last word on it.
     pub(crate) checkpoint_told: AtomicU64,
+    /// What was admitted since.
+    pub(crate) checkpoint_added: AtomicU64,
+    /// What each of its reserves held when they were last complete.
+    pub(crate) checkpoint_kept: AtomicU64,
     /// What a record adds to it, as learnt.
     pub(crate) checkpoint_record_bytes: AtomicU64,
     pub(crate) failure: OnceLock<StorageError>,
@@ -131,6 +135,11 @@ impl<D: Disk> Journal<D> {
         self.marks.of(shard)
     }
 
+    /// What an ordinary user may still write to its disk, if that can tell.
+    pub fn free_bytes(&self) -> Option<u64> {
+        self.disk.free_bytes()
+    }
+
     /// Whether segments can be prepared.
     pub fn space(&self) -> Space {
         self.room.space()
@@ -152,6 +161,14 @@ impl<D: Disk> Journal<D> {
     /// As [`has_room`](Self::has_room), the reserve included: for what makes room by and by.
     pub fn has_reserve(&self, bytes: u64) -> bool {
         self.failure.get().is_none() && self.room.has_reserve(bytes)
+    }
+
+    /// Whether the reserve of a full disk is used up. Little more can be committed, and a
+    /// checkpoint waits for all that was appended before it: so appends are to pause for two
+    /// rounds of checkpoints, each followed by [`renew_reserve`](Self::renew_reserve). The first
+    /// sets the reserve's segment free, the second the short one.
+    pub fn is_overdrawn(&self) -> bool {
+        self.room.is_overdrawn()
     }
 
     /// Bytes appended and not yet committed.

@@ -64,6 +64,7 @@ mod releases;
 mod remains;
 mod repair;
 mod report;
+mod reserve;
 mod run;
 mod scan;
 mod segment;

@@ -57,6 +57,12 @@ impl AllMarks {
         shards.get(&shard).map(Arc::clone)
     }
 
+    /// How many shards have records.
+    pub(crate) fn count(&self) -> usize {
+        let shards = self.shards.read().unwrap_or_else(PoisonError::into_inner);
+        shards.values().filter(|marks| marks.appended() > 0).count()
+    }
+
     /// What recovery found is both appended and committed.
     pub(crate) fn recovered(&self, shard: ShardId, index: u64) {
         let marks = self.of(shard);

@@ -296,6 +296,13 @@ impl DiskFile for MemoryFile {
         Ok(state.inode(self.inode)?.current.len() as u64)
     }
 
+    fn truncate(&self, length: u64) -> io::Result<()> {
+        let mut state = self.state()?;
+        state.operate()?;
+        state.inode(self.inode)?.current.truncate(to_usize(length));
+        Ok(())
+    }
+
     fn zero_fill(&self, length: u64) -> io::Result<()> {
         let mut state = self.state()?;
         state.operate()?;

@@ -110,6 +110,11 @@ impl Disk for OsDisk {
             .map(|file| self.file(file))
     }
 
+    fn free_bytes(&self) -> Option<u64> {
+        let disk = rustix::fs::statvfs(&self.path).ok()?;
+        Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.path)? {
@@ -346,6 +351,10 @@ impl DiskFile for OsFile {
     fn forget(&self, offset: u64) {
         // A hint; without it the figures are worse and the bytes the same.
         let _ = fadvise(&self.file, offset, None, Advice::DontNeed);
+    }
+
+    fn truncate(&self, length: u64) -> io::Result<()> {
+        self.changing(|| self.file.set_len(length))
     }
 
     fn zero_fill(&self, length: u64) -> io::Result<()> {

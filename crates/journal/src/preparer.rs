@@ -16,13 +16,13 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
-use crate::checkpoint;
 use crate::directory::{Entry, Kind};
 use crate::disk::{Disk, DiskFile, is_full};
 use crate::error::StorageError;
 use crate::folder::{LOG_RESERVE, Name, temporary, write_whole};
 use crate::journal::{Journal, locked, reading};
 use crate::layout::PAGE;
+use crate::reserve;
 use crate::segment::{HEADER_BYTES, Segment, SegmentHeader};
 use crate::sidecar;
 use crate::space::Space;
@@ -34,7 +34,7 @@ pub(crate) struct Preparer<F> {
     state: Mutex<State<F>>,
     wake: Condvar,
     /// Held by whoever prepares.
-    busy: Mutex<()>,
+    pub(crate) busy: Mutex<()>,
     /// Whether a thread prepares by itself.
     pub(crate) background: AtomicBool,
 }
@@ -92,12 +92,14 @@ impl<D: Disk> Journal<D> {
         self.describe_sealed();
         if locked(&self.preparer.state).reserve_due {
             // It is short and comes before the segments; whether it is there is seen below.
-            drop(checkpoint::keep_log_reserve(self));
+            drop(reserve::keep_log_reserve(self));
         }
         while locked(&self.preparer.state).ready.len() < count {
             // First the space for the checkpoint that what the segment takes will need: a small
-            // disk may fill before anybody says what to expect.
-            if self.keep_grown_reserve() == Space::Full {
+            // disk may fill before anybody says what to expect. The reserve's own segment
+            // takes no messages.
+            let is_reserve = self.room.is_short() && !self.has_prepared();
+            if !is_reserve && self.keep_grown_reserve() == Space::Full {
                 self.room.set_space(Space::Full);
                 return Ok(Space::Full);
             }
@@ -127,8 +129,8 @@ impl<D: Disk> Journal<D> {
                 return Ok(Space::Full);
             }
             let keep = || {
-                checkpoint::keep_log_reserve(self)?;
-                checkpoint::keep_evacuation_reserve(self)
+                reserve::keep_log_reserve(self)?;
+                reserve::keep_evacuation_reserve(self)
             };
             while let Err(error) = keep() {
                 if !is_full(&error) {
@@ -190,11 +192,12 @@ impl<D: Disk> Journal<D> {
     pub fn trim_spares(&self) -> Result<(), StorageError> {
         let used = {
             let mut state = locked(&self.preparer.state);
-            std::mem::take(&mut state.taken)
+            // Without a prepared segment one is the reserve, on its way back.
+            std::mem::take(&mut state.taken).max(state.ready.is_empty().into())
         };
         let busy = locked(&self.preparer.busy);
         // What is there stays where there is no space for less beside it.
-        drop(checkpoint::keep_reserve(self, true));
+        drop(reserve::keep_reserve(self, true));
         drop(busy);
         let mut removed = false;
         while locked(&self.preparer.state).spares.len() > used {
@@ -286,7 +289,7 @@ impl<D: Disk> Journal<D> {
 
     /// Without room for a checkpoint a full disk could never be drained.
     fn keep_grown_reserve(&self) -> Space {
-        match checkpoint::keep_reserve(self, false) {
+        match reserve::keep_reserve(self, false) {
             Err(error) if is_full(&error) && self.expected_checkpoint_bytes() > 0 => Space::Full,
             _ => Space::Ample,
         }
@@ -299,6 +302,7 @@ impl<D: Disk> Journal<D> {
         let records = self.counts.read().records;
         let told_at = self.checkpoint_told_at.swap(records, Ordering::Relaxed);
         let told = self.checkpoint_told.swap(bytes, Ordering::Relaxed);
+        self.checkpoint_added.store(0, Ordering::Relaxed);
         let since = records.saturating_sub(told_at);
         if since >= LEARNT_FROM_RECORDS {
             let each = bytes.saturating_sub(told).div_ceil(since);
@@ -330,7 +334,8 @@ impl<D: Disk> Journal<D> {
         let record_bytes = (counters.bytes / counters.records.max(1)).max(RECORD_BYTES_LIKELY);
         let records = counters.records.saturating_sub(told_at) + self.room.free() / record_bytes;
         let each = self.checkpoint_record_bytes.load(Ordering::Relaxed);
-        told.saturating_add(records.saturating_mul(each.max(CHECKPOINT_RECORD_BYTES_LEAST)))
+        let known = told + self.checkpoint_added.load(Ordering::Relaxed);
+        known.saturating_add(records.saturating_mul(each.max(CHECKPOINT_RECORD_BYTES_LEAST)))
     }
 
     /// The checkpoints' reserve was used or has to grow.
@@ -362,6 +367,7 @@ impl<D: Disk> Journal<D> {
             } else if length == self.options.log_reserve_bytes && kind != Kind::Cold {
                 // Others would have the space before it could be set aside again.
                 self.disk.rename(&name, LOG_RESERVE)?;
+                self.reserve_later();
             } else {
                 self.disk.remove(&name)?;
             }
@@ -520,6 +526,7 @@ impl<D: Disk> Journal<D> {
             cold: false,
         };
         let file = Arc::new(self.reuse(LOG_RESERVE, header)?);
+        self.room.set_lacks_short(true);
         self.counts.prepared();
         self.reserve_later();
         Ok(Some(Segment {

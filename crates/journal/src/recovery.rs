@@ -135,6 +135,8 @@ impl<D: Disk> Journal<D> {
             debt: AtomicU64::new(0),
             checkpoint_told_at: AtomicU64::new(0),
             checkpoint_told: AtomicU64::new(0),
+            checkpoint_added: AtomicU64::new(0),
+            checkpoint_kept: AtomicU64::new(0),
             checkpoint_record_bytes: AtomicU64::new(0),
             failure: OnceLock::new(),
             report,

@@ -37,6 +37,7 @@ pub(crate) struct Room {
     unwritten: AtomicU64,
     full: AtomicBool,
     short: AtomicBool,
+    lacks_short: AtomicBool,
 }
 
 impl Room {
@@ -63,6 +64,17 @@ impl Room {
     /// The log goes on in the short segment.
     pub(crate) fn is_short(&self) -> bool {
         self.short.load(Ordering::Acquire)
+    }
+
+    /// No space is kept aside for a short segment: it is in use, or was not to be had.
+    pub(crate) fn set_lacks_short(&self, lacks: bool) {
+        self.lacks_short.store(lacks, Ordering::Release);
+    }
+
+    /// See [`Journal::is_overdrawn`](crate::Journal::is_overdrawn).
+    pub(crate) fn is_overdrawn(&self) -> bool {
+        self.space() == Space::Full
+            && (self.lacks_short.load(Ordering::Acquire) || self.unwritten() > self.free())
     }
 
     /// Bytes left in the active segment.

@@ -127,11 +127,24 @@ impl<D: Disk> Journal<D> {
         self.write_batch(writer, target)
     }
 
-    fn commit(&self, writer: &mut Writer<D::File>) -> Result<Option<Commit>, StorageError> {
+    /// Takes what checkpoints have set free into use, without waiting for the journal's threads;
+    /// see [`is_overdrawn`](Self::is_overdrawn).
+    pub fn renew_reserve(&self) -> Result<(), StorageError> {
+        self.prepare()?;
+        let left = self.leave_short(&mut locked(&self.writer));
+        left.map_err(|error| self.fail(error))
+    }
+
+    /// What is left of the short segment is for the next time.
+    fn leave_short(&self, writer: &mut Writer<D::File>) -> Result<(), StorageError> {
         if self.room.is_short() && self.has_prepared() {
-            // What is left of the short segment is for the next time.
             self.roll(writer, 0)?;
         }
+        Ok(())
+    }
+
+    fn commit(&self, writer: &mut Writer<D::File>) -> Result<Option<Commit>, StorageError> {
+        self.leave_short(writer)?;
         let Taken {
             records,
             awaited,

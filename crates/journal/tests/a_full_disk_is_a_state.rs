@@ -406,3 +406,105 @@ fn evacuation_takes_no_free_space_while_checkpoints_have_no_reserve() {
     journal.prepare().unwrap();
     assert!(journal.evacuate_step().unwrap().is_some());
 }
+
+/// A full disk whose reserves were made for so many shards.
+fn full_disk_of_shards(shards: u32) -> (MemoryDisk, Journal<MemoryDisk>) {
+    let disk = MemoryDisk::new(1);
+    let (journal, _) = open_with(&disk, with_log_reserve()).unwrap();
+    for shard in 0..shards {
+        append(&journal, shard, b"first");
+    }
+    journal.step().unwrap();
+    journal.trim_spares().unwrap();
+    disk.set_capacity(Some(disk.used()));
+    (disk, journal)
+}
+
+/// A record, and a checkpoint behind it that says the round.
+fn change(journal: &Journal<MemoryDisk>, shard: u32, round: u8) -> bool {
+    append(journal, shard, b"more");
+    journal.step().is_ok() && checkpoint(journal, shard, &[round; 3000], &[]).is_ok()
+}
+
+#[test]
+fn more_shards_than_reserves_have_their_checkpoints() {
+    let (disk, journal) = full_disk_of_shards(8);
+    for round in 0..10 {
+        for shard in 0..8 {
+            assert!(change(&journal, shard, round), "{round} {shard}");
+            disk.set_capacity(Some(disk.used()));
+        }
+    }
+    drop(journal);
+    disk.crash(&mut |_| 0);
+    let (_, kept) = open_with(&disk, with_log_reserve()).unwrap();
+    assert!((0..8).all(|shard| kept.checkpoints[&ShardId(shard)].1 == [9; 3000]));
+}
+
+#[test]
+fn no_power_failure_costs_a_checkpoint_in_a_reserve_or_the_room_for_the_next() {
+    for operations in 0.. {
+        let (disk, journal) = full_disk_of_shards(5);
+        disk.power_off_after(operations);
+        let all = (0..3).flat_map(|round| (0..5).map(move |shard| (shard, round)));
+        let made: Vec<_> = all
+            .take_while(|(shard, round)| change(&journal, *shard, *round))
+            .collect();
+        drop(journal);
+        let mut random = common::Random(operations);
+        disk.crash(&mut |bound| random.next() % bound.max(1));
+        let (journal, kept) = open_with(&disk, with_log_reserve()).unwrap();
+        assert!(
+            journal.report().checkpoints_damaged.is_empty(),
+            "{operations}"
+        );
+        for (shard, round) in &made {
+            assert!(
+                kept.checkpoints[&ShardId(*shard)].1[0] >= *round,
+                "{operations}"
+            );
+        }
+        assert!(
+            (0..5).all(|shard| change(&journal, shard, 9)),
+            "{operations}"
+        );
+        if made.len() == 15 {
+            break;
+        }
+        assert!(operations < 1000);
+    }
+}
+
+#[test]
+fn two_checkpoints_renew_a_reserve_that_is_overdrawn() {
+    let (_disk, journal) = full_disk(with_log_reserve());
+    let needed = fill_with_messages(&journal);
+    // Reserves that cannot follow the state are no reason to do without that of the log.
+    journal.expect_checkpoint_bytes(1 << 20);
+    for _ in 0..3 {
+        assert!(fill(&journal, || !journal.is_overdrawn()) >= SEGMENT / 2048);
+        for _ in 0..2 {
+            checkpoint(&journal, 1, b"state", &needed).unwrap();
+            journal.trim_spares().unwrap();
+            journal.renew_reserve().unwrap();
+        }
+        assert!(!journal.has_room(1));
+    }
+}
+
+#[test]
+fn the_state_grows_as_far_as_its_reserve_can() {
+    let (disk, journal) = full_disk(with_log_reserve());
+    journal.expect_checkpoint_bytes(2 << 10);
+    assert!(journal.admit_checkpoint_bytes(20 << 10));
+    assert!(!journal.admit_checkpoint_bytes(20 << 10));
+    assert!(!journal.grow_checkpoint_reserve(20 << 10));
+    assert_eq!(journal.space(), Space::Full);
+    disk.set_capacity(None);
+    journal.prepare().unwrap();
+    assert!(journal.grow_checkpoint_reserve(100 << 10));
+    disk.set_capacity(Some(disk.used()));
+    append(&journal, 1, b"grown");
+    journal.step().unwrap();
+    checkpoint(&journal, 1, &vec![1; 122 << 10], &[]).unwrap();
+}

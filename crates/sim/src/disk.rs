@@ -106,6 +106,10 @@ impl DiskFile for SimFile {
         self.file.len()
     }
 
+    fn truncate(&self, length: u64) -> io::Result<()> {
+        self.file.truncate(length)
+    }
+
     fn zero_fill(&self, length: u64) -> io::Result<()> {
         self.file.zero_fill(length)
     }
