@@ -23,6 +23,12 @@ pub trait Log {
     /// full: publishes that need the journal are refused.
     fn has_room(&self, bytes: u64) -> bool;
 
+    /// As [`Log::has_room`], of what is state itself and so in each checkpoint from now on: a
+    /// definition, a subscription, a will. A yes is counted; ask once for each.
+    fn may_grow(&self, bytes: u64) -> bool {
+        self.has_room(bytes)
+    }
+
     /// That many entries that needed the record are gone.
     fn release(&mut self, index: u64, count: u32);
 

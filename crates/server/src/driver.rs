@@ -11,6 +11,7 @@ pub(crate) mod fetcher;
 pub(crate) mod link;
 pub(crate) mod outbound;
 mod outlet;
+pub(crate) mod pause;
 pub(crate) mod recovery;
 pub(crate) mod shard_driver;
 pub(crate) mod shards;
@@ -71,6 +72,7 @@ pub(crate) struct Node {
     pub(crate) rehashes: crate::access::Rehashes,
     pub(crate) seats: crate::access::Seats,
     pub(crate) journal: Journal<OsDisk>,
+    pub(crate) pause: pause::Pause,
     pub(crate) shards: shards::Shards,
     pub(crate) fetches: Fetches,
     pub(crate) session: Arc<menzil_amqp::SessionConfig>,
@@ -267,6 +269,9 @@ impl<'a> ShardLog<'a> {
 /// More than envelope, entries and headers of a record take.
 const RECORD_OVERHEAD_BYTES: u64 = 4096;
 
+/// What a checkpoint says of an object beside what was asked for, about.
+const OBJECT_BYTES: u64 = 128;
+
 impl Log for ShardLog<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
         let shard = self.shard;
@@ -322,6 +327,17 @@ impl Log for ShardLog<'_> {
         match space {
             Space::Ample => self.journal.make_room(bytes),
             Space::Full => self.journal.has_room(bytes),
+        }
+    }
+
+    fn may_grow(&self, bytes: u64) -> bool {
+        if !self.has_room(bytes) {
+            return false;
+        }
+        let bytes = bytes + OBJECT_BYTES;
+        self.journal.admit_checkpoint_bytes(bytes) || {
+            self.batch.take();
+            self.journal.grow_checkpoint_reserve(bytes)
         }
     }
 }

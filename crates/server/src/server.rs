@@ -22,6 +22,8 @@ use crate::alarms::{self, Alarms};
 use crate::backends::Backends;
 use crate::clock::Clock;
 use crate::config::{Anonymous, Settings, Sources};
+use crate::driver::checkpointer::Call;
+use crate::driver::pause::Pause;
 use crate::driver::recovery::Recovery;
 use crate::driver::shard_driver::ShardDriver;
 use crate::driver::shards::Shards;
@@ -72,7 +74,7 @@ struct Threads {
     commit: thread::JoinHandle<()>,
     fetchers: Vec<thread::JoinHandle<()>>,
     checkpointer: thread::JoinHandle<()>,
-    stop_checkpointer: mpsc::Sender<()>,
+    stop_checkpointer: mpsc::Sender<Call>,
 }
 
 impl Server {
@@ -105,6 +107,7 @@ impl Server {
             recovery,
             definitions.as_mut(),
         )?;
+        let (call, calls) = mpsc::channel();
         let node = Arc::new(Node {
             session: Arc::new(session_config(&settings)),
             clock,
@@ -115,6 +118,7 @@ impl Server {
             seats: access::Seats::default(),
             users: Arc::new(users),
             journal,
+            pause: Pause::new(call.clone()),
             shards,
             fetches: fetcher::Fetches::default(),
             links: parking_lot::Mutex::default(),
@@ -146,12 +150,9 @@ impl Server {
                 node.publisher_waits.notify_one();
             }
         });
-        let threads = Threads::start(&node)
+        let threads = Threads::start(&node, call, calls)
             .map_err(|error| StartError(format!("cannot start threads: {error}")))?;
-        // New virtual hosts are there once their first facts are on disk.
-        for shard in node.shards.all() {
-            node.wait_committed(&shard, node.journal.appended(shard.id));
-        }
+        commit_start(&node);
         if let Err(error) = definitions::at_start::carry_out(&node, definitions) {
             threads.stop(&node);
             return Err(StartError(error));
@@ -224,6 +225,19 @@ impl Server {
         log::info("stopped", &[("uptime_ms", &node.clock.uptime_ms())]);
         log::flush();
         Ok(())
+    }
+}
+
+/// New virtual hosts are there once their first facts are on disk.
+fn commit_start(node: &Node) {
+    if node.journal.is_overdrawn() {
+        log::warn(
+            "the disk is full: if the start waits here, free some space",
+            &[],
+        );
+    }
+    for shard in node.shards.all() {
+        node.wait_appended(shard.id);
     }
 }
 
@@ -550,7 +564,11 @@ fn start_shards(
 }
 
 impl Threads {
-    fn start(node: &Arc<Node>) -> io::Result<Self> {
+    fn start(
+        node: &Arc<Node>,
+        stop_checkpointer: mpsc::Sender<Call>,
+        calls: mpsc::Receiver<Call>,
+    ) -> io::Result<Self> {
         let spawn = |name: &str, work: Box<dyn FnOnce(Arc<Node>) + Send>| {
             let node = Arc::clone(node);
             thread::Builder::new().name(name.to_owned()).spawn(move || {
@@ -558,7 +576,6 @@ impl Threads {
                 work(node);
             })
         };
-        let (stop_checkpointer, stopped) = mpsc::channel();
         Ok(Self {
             commit: spawn("journal", Box::new(|node| commit_loop(&node)))?,
             fetchers: (0..node.settings.read_threads)
@@ -566,7 +583,7 @@ impl Threads {
                 .collect::<io::Result<_>>()?,
             checkpointer: spawn(
                 "checkpoint",
-                Box::new(move |node| checkpointer::checkpoint_loop(&node, &stopped)),
+                Box::new(move |node| checkpointer::checkpoint_loop(&node, &calls)),
             )?,
             stop_checkpointer,
         })
@@ -578,7 +595,8 @@ impl Threads {
         for fetcher in self.fetchers {
             join(fetcher);
         }
-        drop(self.stop_checkpointer);
+        // One that is gone has stopped the node.
+        let _ = self.stop_checkpointer.send(Call::Stop);
         join(self.checkpointer);
         for shard in node.shards.all() {
             shard.stop(node);

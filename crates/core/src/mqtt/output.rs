@@ -85,6 +85,8 @@ pub enum EndReason {
     Administrative,
     /// Its user is deleted.
     UserDeleted,
+    /// Instead of [`SessionOutput::Opened`]: the disk has no room for its session or its will.
+    NoRoom,
 }
 
 /// A PUBLISH to a client, on its way.

@@ -376,7 +376,7 @@ pub(super) fn ensure_room(
     arguments: &Table,
 ) -> Result<(), Refusal> {
     let bytes = arguments.as_bytes().len() as u64;
-    if durable && !turn.log.has_room(bytes) {
+    if durable && !turn.log.may_grow(bytes) {
         return Err(Refusal::NoRoom);
     }
     Ok(())

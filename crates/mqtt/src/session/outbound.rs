@@ -268,14 +268,18 @@ impl Outbound {
             Outgoing::Last(packet) => {
                 // Nothing goes before CONNACK (MQTT-3.2.0-1).
                 if matches!(self.stage, Stage::Before | Stage::Open) {
-                    self.reasons.count_last(&packet);
-                    self.traffic.packets += 1;
-                    self.outbox.write(|out| out.put(&packet));
+                    self.write_last(&packet);
                 }
                 self.failure = None;
                 self.fall_silent();
             }
         }
+    }
+
+    fn write_last(&mut self, packet: &[u8]) {
+        self.reasons.count_last(packet);
+        self.traffic.packets += 1;
+        self.outbox.write(|out| out.put(packet));
     }
 
     /// A packet that overtakes all but CONNACK.
@@ -293,12 +297,14 @@ impl Outbound {
         if matches!(self.stage, Stage::Over) {
             return;
         }
-        if self.version.is_5() && self.is_open() {
+        if reason == EndReason::NoRoom {
+            self.write_last(&answer::no_room(self.version, self.packet_bytes_max));
+        } else if self.version.is_5() && self.is_open() {
             let reason = match reason {
                 EndReason::TakenOver => ReasonCode::SessionTakenOver,
                 EndReason::TooManyAtOnce => ReasonCode::ReceiveMaximumExceeded,
                 EndReason::WrongAck => ReasonCode::ProtocolError,
-                EndReason::LimitReached => ReasonCode::QuotaExceeded,
+                EndReason::LimitReached | EndReason::NoRoom => ReasonCode::QuotaExceeded,
                 EndReason::UserDeleted => ReasonCode::NotAuthorized,
                 EndReason::Administrative => ReasonCode::AdministrativeAction,
             };

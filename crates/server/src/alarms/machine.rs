@@ -8,12 +8,6 @@ pub(crate) fn resident_bytes() -> Option<u64> {
     bytes_of(Path::new("/proc/self/status"), "VmRSS:")
 }
 
-/// What an ordinary user may still write to the disk of that folder.
-pub(super) fn free_bytes(folder: &Path) -> Option<u64> {
-    let disk = rustix::fs::statvfs(folder).ok()?;
-    Some(disk.f_bavail.saturating_mul(disk.f_frsize))
-}
-
 /// The least of the machine's memory and the limits of the control groups that the process is in.
 pub(super) fn memory_bytes() -> Option<u64> {
     memory_under(Path::new("/"))

@@ -44,7 +44,7 @@ impl Watermarks {
             self.total_due = Instant::now() + TOTAL_EVERY;
             self.memory_total = machine::memory_bytes().unwrap_or_default();
         }
-        let (alarms, data_dir) = (&node.alarms, &node.settings.data_dir);
+        let alarms = &node.alarms;
         let memory_limit = self.memory.bytes(self.memory_total);
         let disk_free_limit = self.disk.bytes(self.memory_total);
         let memory_tight = memory_limit / 5 * 4;
@@ -53,7 +53,7 @@ impl Watermarks {
             .saturating_add(node.settings.segment_bytes.0)
             .saturating_mul(2);
         let memory_used = self.memory_used(memory_tight);
-        let free = machine::free_bytes(data_dir);
+        let free = node.journal.free_bytes();
         let disk_free = free.unwrap_or_default();
         *alarms.reading.lock() = Reading {
             memory_used,

@@ -1,6 +1,7 @@
 //! Makes checkpoints, so that the start reads little and segments can be used again.
 
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use menzil_journal::CheckpointError;
@@ -11,6 +12,13 @@ use super::recovery::write_checkpoint_fact;
 use super::shard_driver::ShardDriver;
 use crate::alarms::Alarm;
 use crate::log;
+
+/// What does not wait for the checkpointer's next look.
+pub(crate) enum Call {
+    /// Everybody pauses until the reserve is renewed.
+    Renew,
+    Stop,
+}
 
 /// When the last checkpoint of all shards was made.
 struct Last {
@@ -24,7 +32,7 @@ struct Last {
 }
 
 /// Looks now and then whether it is time, until the server stops.
-pub(crate) fn checkpoint_loop(node: &Arc<Node>, stopped: &std::sync::mpsc::Receiver<()>) {
+pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<Call>) {
     let mut last = Last {
         bytes: node.journal.counters().bytes,
         size: 0,
@@ -39,9 +47,13 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, stopped: &std::sync::mpsc::Recei
             .sum();
         node.journal
             .expect_checkpoint_bytes(expected + node.catalog.checkpoint_bytes());
-        let stopped = stopped.recv_timeout(LOOK_EVERY);
-        if stopped != Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
-            return;
+        match calls.recv_timeout(LOOK_EVERY) {
+            Ok(Call::Renew) => node.pause.end(renew_reserve(node)),
+            Err(RecvTimeoutError::Timeout) => {}
+            Ok(Call::Stop) | Err(RecvTimeoutError::Disconnected) => return,
+        }
+        if !node.journal.is_overdrawn() {
+            node.pause.rearm();
         }
         if last.is_due(node) {
             let before = node.journal.counters();
@@ -82,6 +94,14 @@ impl Last {
             drop(node.journal.trim_spares());
         }
     }
+}
+
+/// See [`menzil_journal::Journal::is_overdrawn`]. False where it still is.
+fn renew_reserve(node: &Node) -> bool {
+    (0..RENEWAL_ROUNDS).any(|_| {
+        checkpoint_all(node);
+        node.journal.renew_reserve().is_ok() && !node.journal.is_overdrawn()
+    })
 }
 
 /// A checkpoint of every shard that has changed. One that fails for want of space is tried
@@ -137,6 +157,8 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
 }
 
 const NOT_MADE: &str = "no checkpoint could be made; it will be tried again";
+/// The two that it takes, and two that may begin before the writer has changed its segment.
+const RENEWAL_ROUNDS: usize = 4;
 const FULL_AGE_MS_MAX: u64 = 1000;
 /// How long what can be set free waits for its checkpoint at most.
 const RECLAIM_AGE_MS: u64 = 3000;

@@ -91,6 +91,7 @@ impl ShardDriver {
 
     /// Takes the shard for some commands. Nothing may be awaited while the batch lives.
     pub(crate) fn batch<'a>(&'a self, node: &'a Node) -> Batch<'a> {
+        node.pause.keep(&node.journal);
         let state = self.state.lock();
         Batch {
             node,
@@ -304,6 +305,11 @@ impl Batch<'_> {
         shard.publish_topic(outlet.now_ms, connection, publish, log, &mut outlet);
         let sizes = &mut self.state.meters.mqtt_sizes;
         sizes.observe(&BYTES, publish.payload_bytes(), 1);
+    }
+
+    /// See [`Shard::clears_retained`].
+    pub(crate) fn clears_retained(&self, publish: &TopicPublish<'_>) -> bool {
+        self.state.shard.clears_retained(publish)
     }
 
     /// See [`Shard::reroute`].

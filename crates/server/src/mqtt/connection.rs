@@ -371,6 +371,15 @@ impl Connection {
     fn report(&self, end: &End) {
         let (level, why): (fn(&str, &[log::Field<'_>]), String) = match end {
             End::Closed(CloseReason::Goodbye(_)) => (log::debug, "closed by the client".to_owned()),
+            End::Closed(CloseReason::Violated(fault))
+                if fault.reason == ReasonCode::QuotaExceeded =>
+            {
+                (log::info, format!("refused: {fault}"))
+            }
+            End::Closed(CloseReason::Ended(EndReason::NoRoom)) => (
+                log::info,
+                "refused: the disk has no room for its session or will".to_owned(),
+            ),
             End::Closed(CloseReason::Violated(fault)) => {
                 (log::info, format!("violated the protocol: {fault}"))
             }

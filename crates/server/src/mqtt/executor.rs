@@ -86,6 +86,12 @@ impl<'a> Executor<'a> {
         self.batch.as_mut().map(|batch| (batch, touched))
     }
 
+    /// Who only takes retained messages away is no publisher to the alarms.
+    fn makes_room(&mut self, publish: &TopicPublish<'_>) -> bool {
+        self.batch()
+            .is_some_and(|(batch, _)| batch.clears_retained(publish))
+    }
+
     fn send(&mut self, outgoing: Outgoing) {
         self.said_something = true;
         match &mut self.batch {
@@ -136,7 +142,7 @@ impl Sink for Executor<'_> {
     }
 
     fn publish(&mut self, publish: &TopicPublish<'_>) {
-        if !self.is_past_alarms {
+        if !self.is_past_alarms && !self.makes_room(publish) {
             self.is_past_alarms = true;
             // What was read is taken; the next read waits.
             self.node.alarms.catches(self.link);

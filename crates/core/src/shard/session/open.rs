@@ -11,6 +11,9 @@ use crate::turn::Turn;
 /// A session that is there for ever.
 pub(super) const NEVER: u32 = u32::MAX;
 
+/// A will of this size has room in what is kept for its session's part of a checkpoint.
+const SMALL_WILL_BYTES: u64 = 512;
+
 impl Shard {
     /// CONNECT. Who was connected with that client identifier is told to go.
     pub(super) fn open_session(
@@ -19,6 +22,10 @@ impl Shard {
         connection: ConnectionId,
         open: &SessionOpen,
     ) {
+        if !self.has_room_to_open(turn, open) {
+            turn.send_session(connection, 0, SessionOutput::Ended(EndReason::NoRoom));
+            return;
+        }
         self.open_connection(connection, open.user.clone(), false);
         if let Some(id) = self.sessions.clients.get(&open.client_id).copied() {
             // What waits there was let in by another user's rights.
@@ -57,6 +64,23 @@ impl Shard {
         self.session_came(at.0);
         self.touch(at.0);
         self.reset_timer(at.0);
+    }
+
+    /// On a full disk a client gets back to its session, to drain it or to end it. What would
+    /// make checkpoints grow is refused.
+    fn has_room_to_open(&self, turn: &Turn<'_>, open: &SessionOpen) -> bool {
+        let will = open.will.as_ref().map(|will| will.message.total_bytes());
+        let known = self.sessions.clients.get(&open.client_id);
+        let known = known.and_then(|id| self.queues.get(id));
+        let is_free = if known.is_some_and(|queue| queue.definition.durable) {
+            will.is_none_or(|bytes| bytes <= SMALL_WILL_BYTES)
+        } else {
+            will.is_none() && open.expiry.min(self.settings.sessions.expiry_max) == 0
+        };
+        is_free
+            || turn
+                .log
+                .may_grow(open.client_id.len() as u64 + will.unwrap_or(0))
     }
 
     /// Another connection comes for the session, or for its end.
@@ -254,7 +278,21 @@ impl Shard {
             let leaves_now = |state: &SessionState| state.left_at.is_none_or(|at| at > turn.now);
             if let Some(state) = state.filter(leaves_now) {
                 let left_at = Some(turn.now);
-                self.set_state(turn, (id, place), SessionState { left_at, ..state });
+                let will_bytes = state
+                    .will
+                    .as_ref()
+                    .map_or(0, |will| will.message.total_bytes());
+                let change = SessionChange::State(SessionState { left_at, ..state });
+                // On a full disk the next checkpoint says it, or else the next start once more.
+                let is_written = turn.log.has_room(will_bytes);
+                self.record(
+                    turn,
+                    Fact::Session {
+                        session: id,
+                        change,
+                    },
+                    is_written,
+                );
             }
             self.session_left(turn, id);
             self.reset_timer(id);

@@ -14,7 +14,8 @@ use super::super::publish::Intake;
 use super::apply::item_of;
 use crate::channel::HeldPublish;
 use crate::mqtt::{
-    Allowance, Grant, Options, Piece, RetainedTopics, Search, Sending, TopicNotes, shared_filter,
+    Allowance, Grant, Options, Piece, RetainedTopics, Search, Sending, TopicNotes, TopicPublish,
+    shared_filter,
 };
 use crate::queue::{needs_of, place_in_session};
 use crate::slots::Place;
@@ -77,13 +78,25 @@ impl Shard {
             qos: notes.qos,
             ..Kept::default()
         });
-        let is_within = kept.is_none() || self.may_retain(notes.topic, held.message.total_bytes());
-        if is_within && turn.log.has_room(bytes) {
+        let is_new = self.sessions.retained.get(notes.topic).is_none();
+        // What takes one away makes room: the reserve of a full disk is for that.
+        let is_taken = kept.is_none()
+            || self.may_retain(notes.topic, held.message.total_bytes())
+                && turn.log.has_room(bytes)
+                && (!is_new || turn.log.may_grow(notes.topic.len() as u64));
+        if is_taken {
             let topic = Bytes::copy_from_slice(notes.topic);
             intake.companions.push(Fact::Retained { topic, kept });
         } else {
             intake.is_not_retained = true;
         }
+    }
+
+    /// Whether the PUBLISH takes away a retained message that there is.
+    pub fn clears_retained(&self, publish: &TopicPublish<'_>) -> bool {
+        publish.retain
+            && publish.payload_bytes() == 0
+            && self.sessions.retained.get(publish.topic).is_some()
     }
 
     /// Whether the limits of retained messages allow one of that size.

@@ -77,7 +77,8 @@ impl Shard {
             // What a full disk has left is not for a checkpoint that grows.
             bytes += filter.len() as u64;
             let is_kept = self.is_session_recorded(at);
-            if is_new && (room == 0 || is_kept && !turn.log.has_room(bytes))
+            let fits = || turn.log.has_room(bytes) && turn.log.may_grow(filter.len() as u64);
+            if is_new && (room == 0 || is_kept && !fits())
                 || shared_filter(&filter).is_some() && !self.admit_share(&filter, &mut shares)
             {
                 codes.push(QUOTA_EXCEEDED);

@@ -204,6 +204,29 @@ pub(super) fn conn_ack(session_present: bool, accepted: &Accepted, out: &mut Vec
         .is_ok()
 }
 
+/// The CONNACK for a client whose session cannot be stored: quota exceeded, before 5.0 server
+/// unavailable (MQTT 3.1.1 §3.2.2.3).
+pub(super) fn no_room(version: Version, packet_bytes_max: u32) -> Vec<u8> {
+    const SERVER_UNAVAILABLE: u8 = 3;
+    const TEXT: &[u8] = b"the disk is full: try later, or without session expiry and will";
+    let mut properties = PropertyList::default();
+    let code = if version.is_5() {
+        properties.push(Property::Text(PropertyId::ReasonString, TEXT));
+        ReasonCode::QuotaExceeded.number()
+    } else {
+        SERVER_UNAVAILABLE
+    };
+    let packet = Packet::ConnAck(ConnAck {
+        is_session_present: false,
+        code,
+        properties: properties.as_properties(),
+    });
+    let mut out = Vec::new();
+    // Who takes none of that size is told nothing.
+    let _ = packet.encode_within(version, packet_bytes_max, &mut out);
+    out
+}
+
 /// What a code means here, for people.
 fn explanation(reason: ReasonCode) -> Option<&'static str> {
     const TEXTS: [(ReasonCode, &str); 3] = [
