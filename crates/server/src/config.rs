@@ -190,7 +190,7 @@ pub struct Settings {
     pub mqtt_session_expiry_max: u32,
     /// Messages that may wait in an MQTT session. Default 100 000.
     pub mqtt_session_messages_max: u64,
-    /// Bytes of their payloads. Default 1 GiB.
+    /// Bytes of their payloads, topics and properties. Default 1 GiB.
     pub mqtt_session_bytes_max: Size,
     /// What happens when there are more: `drop-oldest`, `drop-newest`, or `disconnect`, which
     /// drops the newest and ends the connection. Default `drop-oldest`.

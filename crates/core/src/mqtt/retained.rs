@@ -34,7 +34,7 @@ pub(crate) struct RetainedTopics {
 /// What a search may still spend. It gets on by one topic at least.
 pub(crate) struct Allowance {
     pub(crate) topics: usize,
-    /// Of their payloads.
+    /// Of their messages.
     pub(crate) bytes: u64,
     /// Topics that are looked at in vain: behind a `+` that may be all.
     pub(crate) leaps: usize,
@@ -160,12 +160,12 @@ impl RetainedTopics {
             };
             match next_step(&levels, key) {
                 Step::Match => {
-                    let fits = left.topics > 0 && kept.extent.body_bytes <= left.bytes;
+                    let fits = left.topics > 0 && kept.extent.total_bytes <= left.bytes;
                     if !fits && let Some((last, _)) = found.last() {
                         break Some(last.clone());
                     }
                     left.topics = left.topics.saturating_sub(1);
-                    left.bytes = left.bytes.saturating_sub(kept.extent.body_bytes);
+                    left.bytes = left.bytes.saturating_sub(kept.extent.total_bytes);
                     found.push((topic_of(key), kept));
                     from = Bound::Excluded(key.to_vec());
                 }

@@ -58,9 +58,10 @@ const IDLE_TAIL_BYTES: usize = 64;
 pub(crate) struct Index {
     ready_count: u64,
     ready_bytes: u64,
+    ready_total_bytes: u64,
     /// Memory that messages take, wherever their entries are, that can be read again.
     content_bytes: u64,
-    page_entries: usize,
+    page_entries: u32,
     /// The journal has the entries of its stored messages.
     durable: bool,
     /// What went out stays until it is settled, whatever its time or the limit is.
@@ -116,7 +117,7 @@ impl Recovered {
 impl Index {
     pub(crate) fn new(page_entries: usize, durable: bool, shelf: Arc<Shelf>) -> Self {
         Self {
-            page_entries: page_entries.max(1),
+            page_entries: u32::try_from(page_entries.max(1)).unwrap_or(u32::MAX),
             durable,
             keeps_sent: false,
             shelf,
@@ -128,6 +129,7 @@ impl Index {
             unsettled: Unsettled::default(),
             ready_count: 0,
             ready_bytes: 0,
+            ready_total_bytes: 0,
             content_bytes: 0,
             recovered: Recovered::default(),
             expiry: expiry::Bound::default(),
@@ -172,6 +174,16 @@ impl Index {
     /// Bytes of their bodies.
     pub(crate) fn ready_bytes(&self) -> u64 {
         self.ready_bytes
+    }
+
+    /// Bytes of their whole messages.
+    pub(crate) fn ready_total_bytes(&self) -> u64 {
+        self.ready_total_bytes
+    }
+
+    #[inline]
+    fn page_entries(&self) -> usize {
+        self.page_entries as usize
     }
 
     /// Entries that are out with a consumer.
@@ -240,6 +252,7 @@ impl Index {
         let content = if keeps { content() } else { None };
         self.ready_count += 1;
         self.ready_bytes += item.extent.body_bytes;
+        self.ready_total_bytes += item.extent.total_bytes;
         self.expiry.note(item.expires_at);
         if content.is_some() && item.is_stored() {
             self.content_bytes += item.content_cost();
@@ -266,6 +279,7 @@ impl Index {
     fn count_in(&mut self, held: &Held) {
         self.ready_count += 1;
         self.ready_bytes += held.item.extent.body_bytes;
+        self.ready_total_bytes += held.item.extent.total_bytes;
     }
 
     /// The last sequence of head, pages and tail.
@@ -281,12 +295,12 @@ impl Index {
         let is_packable = content.is_none() && item.is_stored();
         if is_packable && !self.packed_tail.is_empty() {
             self.packed_tail.add(&item.to_stored());
-            if self.packed_tail.len() >= self.page_entries {
+            if self.packed_tail.len() >= self.page_entries() {
                 self.seal_tail();
             }
             return;
         }
-        let room = if is_packable { 1 } else { self.page_entries };
+        let room = if is_packable { 1 } else { self.page_entries() };
         if self.pages.is_empty() && self.tail_len() == 0 && self.head.len() < room {
             self.head.push_back(Held::new(item, content));
         } else if is_packable && self.tail.is_empty() {
@@ -295,7 +309,7 @@ impl Index {
             self.unpack_tail();
             self.tail.push_back(Held::new(item, content));
         }
-        if self.tail_len() >= self.page_entries {
+        if self.tail_len() >= self.page_entries() {
             self.seal_tail();
         }
         if self.head.is_empty() {
@@ -524,6 +538,7 @@ impl Index {
     fn count_out(&mut self, held: &Held) {
         self.ready_count -= 1;
         self.ready_bytes -= held.item.extent.body_bytes;
+        self.ready_total_bytes -= held.item.extent.total_bytes;
     }
 
     /// Puts an entry that was out back in its place.
@@ -638,6 +653,7 @@ impl Index {
         let page = Page::packed(packed, summary, &self.shelf);
         self.ready_count += page.count;
         self.ready_bytes += page.body_bytes;
+        self.ready_total_bytes += page.total_bytes;
         if page.expires_first.is_some() {
             for item in page.items(self.durable) {
                 self.expiry.note(item.expires_at);
@@ -690,6 +706,8 @@ impl Index {
         assert_eq!(self.ready_count, ready.len() as u64);
         let bytes: u64 = ready.iter().map(|item| item.extent.body_bytes).sum();
         assert_eq!(self.ready_bytes, bytes);
+        let bytes: u64 = ready.iter().map(|item| item.extent.total_bytes).sum();
+        assert_eq!(self.ready_total_bytes, bytes);
         assert!(ready.is_sorted_by(|a, b| a.sequence < b.sequence));
         let expires = ready.iter().filter_map(|item| self.expiry_of(item));
         let expires_first = expires.min();

@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_model::fact::{ExchangeDefinition, QueueDefinition, Range, Ranges, Returned, Why};
-use menzil_model::{ConnectionId, QueueId, Sequence, StorePurpose, Table};
+use menzil_model::{ConnectionId, Message, QueueId, Sequence, StorePurpose, Table};
 
 use crate::content::Holding;
 use crate::counters::Counters;
@@ -512,10 +512,37 @@ impl Queue {
         self.settings.length_max.is_some() || self.settings.bytes_max.is_some()
     }
 
+    /// What counts against its limit of bytes: bodies in AMQP, as in RabbitMQ. For MQTT it is whole
+    /// messages, whose topics and properties may be far larger than their payloads.
+    #[inline]
+    fn weight(&self, body_bytes: u64, total_bytes: u64) -> u64 {
+        if matches!(self.order, Order::Session) {
+            total_bytes
+        } else {
+            body_bytes
+        }
+    }
+
+    /// The [weight](Queue::weight) of a message.
+    pub(crate) fn weight_of(&self, message: &Message) -> u64 {
+        self.weight(message.body_bytes(), message.total_bytes())
+    }
+
+    /// That of an entry.
+    pub(crate) fn weight_of_item(&self, item: &Item) -> u64 {
+        self.weight(item.extent.body_bytes, item.extent.total_bytes)
+    }
+
+    /// That of all entries that wait.
+    #[inline]
+    pub(crate) fn ready_weight(&self) -> u64 {
+        self.weight(self.index.ready_bytes(), self.index.ready_total_bytes())
+    }
+
     /// Whether one more entry, after `pending` others of `pending_bytes`, passes a limit.
     pub(crate) fn is_over(&self, pending: u64, pending_bytes: u64) -> bool {
         let count = self.index.ready_count() + pending;
-        let bytes = self.index.ready_bytes() + pending_bytes;
+        let bytes = self.ready_weight() + pending_bytes;
         self.settings.is_over(count, bytes)
     }
 

@@ -21,6 +21,7 @@ pub(crate) struct Page {
     pub(crate) last: Sequence,
     pub(crate) count: u64,
     pub(crate) body_bytes: u64,
+    pub(crate) total_bytes: u64,
     pub(crate) expires_first: Option<u64>,
     /// Memory that messages take which are here and can be read again.
     pub(crate) content_bytes: u64,
@@ -54,6 +55,7 @@ impl Page {
             last: entries.last()?.sequence(),
             count: entries.len() as u64,
             body_bytes: entries.iter().map(|e| e.item.extent.body_bytes).sum(),
+            total_bytes: entries.iter().map(|e| e.item.extent.total_bytes).sum(),
             expires_first: entries.iter().filter_map(|e| e.item.expires_at).min(),
             content_bytes: entries.iter().map(Held::held_bytes).sum(),
             form: Form::Plain(Arc::new(entries)),
@@ -72,6 +74,7 @@ impl Page {
             last: summary.last,
             count: summary.count,
             body_bytes: summary.body_bytes,
+            total_bytes: summary.total_bytes,
             expires_first: summary.expires_first,
             content_bytes: 0,
             form: Form::Packed(Amended::new(packed, shelf)),

@@ -69,7 +69,7 @@ struct Waiting {
     source: QueueId,
     /// Tried again before there is room for these, a queue that refuses its own letters would
     /// wake itself for ever.
-    body_bytes: u64,
+    weight: u64,
 }
 
 /// A message that a queue refused and is to be dead-lettered.
@@ -239,7 +239,7 @@ impl Shard {
         if room == 0 || !queue.dead_letters() || !queue.sheds() || !queue.is_over(0, 0) {
             return false;
         }
-        let (mut count, mut bytes) = (queue.index.ready_count(), queue.index.ready_bytes());
+        let (mut count, mut bytes) = (queue.index.ready_count(), queue.ready_weight());
         let mut gone = Vec::new();
         for item in queue.index.ready().take(room) {
             if !queue.settings.is_over(count, bytes) {
@@ -247,7 +247,7 @@ impl Shard {
             }
             gone.push(item.sequence);
             count -= 1;
-            bytes -= item.extent.body_bytes;
+            bytes -= queue.weight_of_item(&item);
         }
         let sheds = !gone.is_empty();
         self.doom_ready(id, gone, Reason::MaxLength);
@@ -295,7 +295,8 @@ impl Shard {
                         Move::Refused(by) => {
                             self.put_off(turn, (id, place), sequence);
                             if let Some(by) = by {
-                                self.wait_for(by, id, message.body_bytes());
+                                let weight = self.queues.get(&by).map(|by| by.weight_of(&message));
+                                self.wait_for(by, id, weight.unwrap_or_default());
                             }
                         }
                     }
@@ -330,17 +331,13 @@ impl Shard {
     }
 
     /// What a queue refused of another is tried again when it has room for so many bytes.
-    pub(super) fn wait_for(&mut self, by: QueueId, source: QueueId, body_bytes: u64) {
+    pub(super) fn wait_for(&mut self, by: QueueId, source: QueueId, weight: u64) {
         let waiting = &mut self.letters.waiting;
         let is_known = waiting
             .iter()
             .any(|one| (one.by, one.source) == (by, source));
         if waiting.len() < WAITING_MAX && !is_known {
-            waiting.push(Waiting {
-                by,
-                source,
-                body_bytes,
-            });
+            waiting.push(Waiting { by, source, weight });
         }
     }
 
@@ -348,8 +345,7 @@ impl Shard {
     pub(super) fn wake_refused(&mut self, id: QueueId) {
         let queue = self.queues.get(&id);
         let fits = |bytes| queue.is_none_or(|queue| !queue.is_over(1, bytes));
-        let woken =
-            (self.letters.waiting).extract_if(.., |one| one.by == id && fits(one.body_bytes));
+        let woken = (self.letters.waiting).extract_if(.., |one| one.by == id && fits(one.weight));
         let woken: Vec<QueueId> = woken.map(|one| one.source).collect();
         for source in woken {
             let Some(queue) = self.queues.get_mut(&source) else {

@@ -16,7 +16,7 @@ use crate::command::{ChannelKey, PublishRef};
 use crate::consumer::Taker;
 use crate::death::notes_of_bcc;
 use crate::effect::Output;
-use crate::queue::{Overflow, Queue};
+use crate::queue::Overflow;
 use crate::refusal::Refusal;
 use crate::route::Route;
 use crate::settling::ranges_of;
@@ -41,9 +41,9 @@ pub(super) struct Pending {
 /// What one queue is to get.
 #[derive(Debug, Default)]
 struct Added {
-    /// Place, bytes of the body, and whether the journal has it.
+    /// Place, bytes as the queue's limit counts them, and whether the journal has it.
     entries: SmallVec<[(Sequence, u64, bool); 1]>,
-    body_bytes: u64,
+    weight: u64,
 }
 
 impl Pending {
@@ -60,27 +60,19 @@ impl Pending {
             .map_or(&[], |added| &added.entries)
     }
 
-    /// How many entries that queue is to get, and the bytes of their bodies.
+    /// How many entries that queue is to get, and their weight.
     pub(super) fn load_of(&self, queue: QueueId) -> (u64, u64) {
         let added = self.by_queue.get(&queue);
-        added.map_or((0, 0), |added| {
-            (added.entries.len() as u64, added.body_bytes)
-        })
+        added.map_or((0, 0), |added| (added.entries.len() as u64, added.weight))
     }
 
-    pub(super) fn add(
-        &mut self,
-        queue: QueueId,
-        sequence: Sequence,
-        body_bytes: u64,
-        durable: bool,
-    ) {
+    pub(super) fn add(&mut self, queue: QueueId, sequence: Sequence, weight: u64, durable: bool) {
         let added = self.by_queue.entry(queue).or_default();
         if added.entries.is_empty() {
             self.order.push(queue);
         }
-        added.entries.push((sequence, body_bytes, durable));
-        added.body_bytes += body_bytes;
+        added.entries.push((sequence, weight, durable));
+        added.weight += weight;
     }
 }
 
@@ -324,7 +316,6 @@ impl Shard {
     ) -> Intake {
         let mut intake = Intake::default();
         let mut keys = SmallVec::new();
-        let body_bytes = held.message.body_bytes();
         let bytes = pending.durable_bytes + held.message.total_bytes();
         for id in &held.targets {
             let Some(queue) = self.queues.get(id) else {
@@ -345,7 +336,8 @@ impl Shard {
                 continue;
             }
             let overflow = queue.settings.overflow;
-            let is_full = overflow != Overflow::DropHead && self.is_full(*id, pending, body_bytes);
+            let is_full =
+                overflow != Overflow::DropHead && self.is_full(*id, pending, &held.message);
             let is_disk_full = !is_full && durable && !turn.log.has_room(bytes);
             if is_full || is_disk_full {
                 intake.is_disk_full |= is_disk_full;
@@ -393,25 +385,24 @@ impl Shard {
             pending.durable_bytes = bytes;
         }
         for entry in &intake.entries {
-            if pending.is_transaction || self.is_limited(entry.queue) {
-                pending.add(entry.queue, entry.sequence, body_bytes, entry.durable);
+            if let Some(queue) = self.queues.get(&entry.queue)
+                && (pending.is_transaction || queue.is_limited())
+            {
+                let weight = queue.weight_of(&held.message);
+                pending.add(entry.queue, entry.sequence, weight, entry.durable);
             }
         }
         intake.keys = keys_of(turn.now, keys);
         intake
     }
 
-    fn is_limited(&self, id: QueueId) -> bool {
-        self.queues.get(&id).is_some_and(Queue::is_limited)
-    }
-
     /// Whether one more entry would be over a limit and nobody takes it at once.
-    fn is_full(&self, id: QueueId, pending: &Pending, body_bytes: u64) -> bool {
+    fn is_full(&self, id: QueueId, pending: &Pending, message: &Message) -> bool {
         let Some(queue) = self.queues.get(&id) else {
             return false;
         };
         let (count, bytes) = pending.load_of(id);
-        queue.is_over(count + 1, bytes + body_bytes) && self.appetite(id) <= count
+        queue.is_over(count + 1, bytes + queue.weight_of(message)) && self.appetite(id) <= count
     }
 
     /// Puts the message into its queues: one record, whatever their number, with the entries
@@ -540,12 +531,12 @@ impl Shard {
             .min(added.len());
         let added = added.get(taken..).unwrap_or_default();
         let mut count = queue.index.ready_count() + added.len() as u64;
-        let mut bytes = queue.index.ready_bytes() + added.iter().map(|(_, b, _)| b).sum::<u64>();
+        let mut bytes = queue.ready_weight() + added.iter().map(|(_, b, _)| b).sum::<u64>();
         let ready = queue
             .index
             .ready()
             .filter(|item| !queue.index.stays(item))
-            .map(|i| (i.sequence, i.extent.body_bytes, i.durable));
+            .map(|i| (i.sequence, queue.weight_of_item(&i), i.durable));
         let mut ready = ready.peekable();
         let mut added = added.iter().copied().peekable();
         let in_order = std::iter::from_fn(|| match (ready.peek(), added.peek()) {
@@ -555,14 +546,14 @@ impl Shard {
         });
         let mut gone = Vec::new();
         let mut durable = false;
-        for (sequence, body_bytes, is_durable) in in_order {
+        for (sequence, weight, is_durable) in in_order {
             if !queue.settings.is_over(count, bytes) || gone.len() >= at_once {
                 break;
             }
             gone.push(sequence);
             durable |= is_durable;
             count -= 1;
-            bytes -= body_bytes;
+            bytes -= weight;
         }
         (!gone.is_empty()).then(|| (ranges_of(gone), durable))
     }

@@ -58,6 +58,8 @@ pub struct PackedSummary {
     pub last: Sequence,
     /// Bytes of their bodies.
     pub body_bytes: u64,
+    /// Bytes of their whole messages.
+    pub total_bytes: u64,
     /// When the first of them expires.
     pub expires_first: Option<u64>,
 }
@@ -125,6 +127,7 @@ impl Packed {
             first: Sequence(0),
             last: Sequence(0),
             body_bytes: 0,
+            total_bytes: 0,
             expires_first: None,
         })
     }
@@ -154,7 +157,11 @@ impl Packed {
         runs_of(columns.bodies, count, |bytes, times| {
             body_bytes = body_bytes.saturating_add(bytes.saturating_mul(times));
         })?;
-        let plain = [Some(columns.records), Some(columns.around), columns.parts];
+        let mut total_bytes = body_bytes;
+        runs_of(columns.around, count, |symbol, times| {
+            total_bytes = total_bytes.wrapping_add(unzigzag(0, symbol).wrapping_mul(times));
+        })?;
+        let plain = [Some(columns.records), columns.parts];
         let chunks = columns
             .chunks
             .iter()
@@ -178,6 +185,7 @@ impl Packed {
             first: Sequence(first.ok_or(invalid)?),
             last: Sequence(last),
             body_bytes,
+            total_bytes,
             expires_first,
         })
     }

@@ -70,19 +70,19 @@ impl Index {
         }
         self.unpack_tail();
         insert_sorted(&mut self.tail, held);
-        if self.tail.len() >= self.page_entries {
+        if self.tail.len() >= self.page_entries() {
             self.seal_tail();
         }
     }
 
     /// A head that grows goes back to pages, all but what goes out soon.
     fn cut_head(&mut self) {
-        let keep = 2 * self.page_entries.max(HEAD_ENTRIES);
+        let keep = 2 * self.page_entries().max(HEAD_ENTRIES);
         if self.head.len() < 2 * keep {
             return;
         }
         while self.head.len() > keep {
-            let at = keep.max(self.head.len() - self.page_entries);
+            let at = keep.max(self.head.len() - self.page_entries());
             let mut entries: Vec<Held> = self.head.split_off(at).into();
             // Their messages may be under way: they will not be found here any more.
             for held in &mut entries {
@@ -98,8 +98,8 @@ impl Index {
     /// Puts an entry into the page `at`, before whose last it goes, or behind the last of the one
     /// before, if that is open and grows there.
     fn insert_into_page(&mut self, at: usize, held: Held) {
-        let (entries_max, sequence) = (2 * self.page_entries, held.sequence());
-        let beside_max = (self.page_entries / BESIDE_SHARE).max(BESIDE_LEAST);
+        let (entries_max, sequence) = (2 * self.page_entries(), held.sequence());
+        let beside_max = (self.page_entries() / BESIDE_SHARE).max(BESIDE_LEAST);
         let is_behind = (self.pages.get(at)).is_some_and(|page| page.first > sequence);
         let before = at.checked_sub(1).filter(|_| is_behind);
         let has_room = |at: &usize| {
@@ -128,9 +128,9 @@ impl Index {
         if page.count > entries_max as u64 {
             let grows_here = known.is_some_and(|spot| page.count_up_to(spot.newest) == place);
             let (cut, closes_front) = if grows_here {
-                (place + 1, place + 1 >= self.page_entries)
+                (place + 1, place + 1 >= self.page_entries())
             } else {
-                (self.page_entries, true)
+                (self.page_entries(), true)
             };
             last = self.split_page(at, cut, closes_front).unwrap_or(last);
         }
@@ -190,9 +190,9 @@ impl Index {
             assert!(known.iter().any(|spot| spot.last == page.last));
         }
         assert!(known.len() <= OPEN_PAGES_MAX);
-        let entries_max = 2 * self.page_entries as u64;
+        let entries_max = 2 * self.page_entries() as u64;
         assert!(self.pages.iter().all(|page| page.count <= entries_max));
-        let beside_max = (self.page_entries / BESIDE_SHARE).max(BESIDE_LEAST);
+        let beside_max = (self.page_entries() / BESIDE_SHARE).max(BESIDE_LEAST);
         for page in &self.pages {
             if let Form::Packed(page) = &page.form {
                 assert!(page.added_count() <= beside_max);
@@ -246,6 +246,7 @@ impl Page {
     fn count_in(&mut self, held: &Held) {
         self.count += 1;
         self.body_bytes += held.item.extent.body_bytes;
+        self.total_bytes += held.item.extent.total_bytes;
         self.content_bytes += held.held_bytes();
         let expiries = [self.expires_first, held.item.expires_at];
         self.expires_first = expiries.into_iter().flatten().min();

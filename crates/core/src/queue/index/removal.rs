@@ -178,6 +178,7 @@ impl Index {
     fn count_left(&mut self, left: &Left) {
         self.ready_count -= left.count;
         self.ready_bytes -= left.body_bytes;
+        self.ready_total_bytes -= left.total_bytes;
         self.content_bytes -= left.content_bytes;
     }
 
@@ -262,6 +263,7 @@ impl Index {
 struct Left {
     count: u64,
     body_bytes: u64,
+    total_bytes: u64,
     content_bytes: u64,
 }
 
@@ -269,12 +271,14 @@ impl Left {
     fn note(&mut self, held: &Held) {
         self.count += 1;
         self.body_bytes += held.item.extent.body_bytes;
+        self.total_bytes += held.item.extent.total_bytes;
         self.content_bytes += held.held_bytes();
     }
 
     fn note_page(&mut self, page: &Page) {
         self.count += page.count;
         self.body_bytes += page.body_bytes;
+        self.total_bytes += page.total_bytes;
         self.content_bytes += page.content_bytes;
     }
 }

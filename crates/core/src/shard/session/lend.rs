@@ -316,7 +316,7 @@ impl Shard {
             return None;
         }
         let (before, bytes_before) = pending.load_of(id);
-        let is_over = queue.is_over(before + 1, bytes_before + held.message.body_bytes());
+        let is_over = queue.is_over(before + 1, bytes_before + held.message.total_bytes());
         if is_over && queue.settings.overflow != Overflow::DropHead {
             self.counters.session_limit_dropped += 1;
             if let Some(queue) = self.queues.at_mut(place, id) {

@@ -48,7 +48,7 @@ pub struct SessionSettings {
     pub translation: Translation,
     /// Entries that may wait in a session's queue.
     pub messages_max: u64,
-    /// Bytes of their bodies.
+    /// Bytes of their messages, with topics and properties.
     pub bytes_max: u64,
     /// What happens when there are more.
     pub limit: SessionLimit,

@@ -138,7 +138,7 @@ impl Shard {
             Some(link) if grant.qos == 0 => Some(Step::Through(link)),
             Some(link) => Some(Step::Out(link, entry(true))),
             None if !waits() => Some(Step::Dropped),
-            None if queue.is_over(1, publish.body_bytes()) => None,
+            None if queue.is_over(1, publish.total_bytes()) => None,
             None => Some(Step::Waits(entry(false))),
         }
     }

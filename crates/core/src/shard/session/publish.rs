@@ -339,7 +339,7 @@ impl Shard {
         let place = queue.place(grant.bits(), turn.now, before);
         let is_next = before == 0 && self.taker_of(queue, place).is_some();
         let is_over =
-            !is_next && queue.is_over(before + 1, bytes_before + held.message.body_bytes());
+            !is_next && queue.is_over(before + 1, bytes_before + held.message.total_bytes());
         if is_over && queue.settings.overflow != Overflow::DropHead {
             let link = session.link;
             if let Some(queue) = self.queues.at_mut(target.place, target.session) {

@@ -161,7 +161,7 @@ impl Shard {
         let (filter, sending) = queue.session.as_deref()?.sending.first_key_value()?;
         let (filter, Sending { options, behind }) = (filter.clone(), sending.clone());
         let bytes_ahead = self.settings.sessions.bytes_max / 2;
-        let bytes = Some(queue.index.ready_bytes()).filter(|bytes| *bytes <= bytes_ahead / 2)?;
+        let bytes = Some(queue.ready_weight()).filter(|bytes| *bytes <= bytes_ahead / 2)?;
         let searches = &mut self.sessions.searches;
         let mut left = Allowance {
             topics: usize::try_from(ahead - ready).unwrap_or(usize::MAX),

@@ -110,7 +110,7 @@ impl Shard {
         // No message of a client is pushed out for one of these.
         intake.entries.retain(|entry| {
             let queue = self.queues.get(&entry.queue);
-            queue.is_some_and(|queue| !queue.is_over(1, publish.body_bytes()))
+            queue.is_some_and(|queue| !queue.is_over(1, publish.total_bytes()))
         });
         self.enter_queues(turn, held.message, intake, &pending, (Vec::new(), false));
     }
