@@ -74,6 +74,8 @@ pub(crate) struct Session {
     pub(crate) client_id: Bytes,
     pub(crate) user: Name,
     pub(crate) state: SessionState,
+    /// So the journal knows of it, durable or not, and has to hear of its end.
+    pub(crate) had_will: bool,
     pub(crate) link: Option<SessionLink>,
     pub(crate) subscriptions: Subscriptions,
     /// Entries that came from groups.
@@ -107,6 +109,7 @@ impl Session {
             client_id,
             user,
             state: SessionState::default(),
+            had_will: false,
             link: None,
             subscriptions: Subscriptions::default(),
             retained_ids: Vec::new(),

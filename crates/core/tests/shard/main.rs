@@ -31,6 +31,7 @@ mod returns;
 mod runs;
 mod session_transactions;
 mod session_twin;
+mod session_wills;
 mod session_windows;
 mod sessions;
 mod shared;

@@ -52,7 +52,7 @@ impl Connect {
         }
     }
 
-    fn will(self, topic: &str, delay: u32) -> Self {
+    pub(crate) fn will(self, topic: &str, delay: u32) -> Self {
         let notes = TopicNotes {
             qos: 1,
             topic: topic.as_bytes(),

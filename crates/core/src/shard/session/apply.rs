@@ -30,6 +30,7 @@ impl Shard {
                     let due = [ends_at(&state), will_at(&state)];
                     session.due_at = due.into_iter().flatten().min();
                     let has_moved = session.state.exchange != state.exchange;
+                    session.had_will |= state.will.is_some();
                     session.state = state;
                     if has_moved {
                         self.topology.forget_ways();

@@ -218,7 +218,7 @@ impl Shard {
         let will = self
             .session(at)
             .and_then(|session| session.state.will.clone());
-        let had_will = will.is_some();
+        let had_will = self.session(at).is_some_and(|session| session.had_will);
         if let Some(will) = will.filter(|_| with_will) {
             self.publish_will(turn, id, &will);
         }

@@ -122,7 +122,7 @@ impl Shard {
         turn.send_session(connection, after, output);
     }
 
-    /// Publishes what nobody waits for, in the name of a session.
+    /// Publishes the will of a session, for which nobody waits.
     pub(super) fn publish_for(
         &mut self,
         turn: &mut Turn<'_>,
@@ -225,7 +225,13 @@ impl Shard {
                 },
             });
         }
-        let after = self.enter_queues(turn, held.message, intake, &pending, (Vec::new(), false));
+        // A restart would publish a will again, to those who outlive it.
+        let is_lasting_will = publisher.client.is_none()
+            && intake.is_taken()
+            && (route.has_durable || !route.queues.is_empty());
+        let gone = is_lasting_will.then(|| self.will_is_gone(publisher.session));
+        let also = (Vec::from_iter(gone.flatten()), is_lasting_will);
+        let after = self.enter_queues(turn, held.message, intake, &pending, also);
         let verdict = match (is_refused, has_any || publish.retain) {
             (true, _) => Verdict::Full,
             (false, true) => Verdict::Accepted,

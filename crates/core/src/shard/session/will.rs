@@ -1,7 +1,7 @@
 //! Wills.
 
-use menzil_model::QueueId;
-use menzil_model::fact::Will;
+use menzil_model::fact::{SessionChange, Will};
+use menzil_model::{Fact, QueueId};
 
 use super::super::Shard;
 use crate::command::Body;
@@ -29,5 +29,14 @@ impl Shard {
         };
         self.counters.published += 1;
         self.publish_for(turn, session, &publish);
+    }
+
+    /// That the session has its will no more. It is one record with the message, whose copies wait
+    /// for it as those of a dead letter do: so a crash neither loses a will nor repeats it.
+    pub(super) fn will_is_gone(&self, session: QueueId) -> Option<Fact> {
+        let mut state = self.queues.get(&session)?.session.as_deref()?.state.clone();
+        state.will = None;
+        let change = SessionChange::State(state);
+        Some(Fact::Session { session, change })
     }
 }
