@@ -546,7 +546,7 @@ fn before_5_the_clauses_are_those_of_3_1_1() {
 fn who_does_not_speak_mqtt_or_has_said_goodbye_is_not_told() {
     let told = |bytes: &[u8]| refusal(bytes, Version::V5, &client()).wants_answer();
     assert!(told(&[0x00, 0]) && told(&[0x41, 2]) && told(&[0x40, 3, 0, 1, 1]));
-    assert!(!told(&[0xC0, 1]) && !told(&[0x30, 0xFF, 0xFF, 0xFF, 0xFF]));
+    assert!(!told(&[0xC0, 1]) && told(&[0x30, 0xFF, 0xFF, 0xFF, 0xFF]));
     assert!(!told(&[0xE0, 1, 1]));
     let unknown = decode_connect(&connect(6, 2, &[&field(b"p")]), &client()).unwrap_err();
     assert!(unknown.wants_answer());

@@ -75,3 +75,11 @@ def test_a_retained_message_is_replaced_below_a_lowered_limit(node):
     own.crash()
     client = own.mqtt(level=5)
     assert [puback(client, topic, b"new", retain=True) for topic in "ac"] == [0, 0x97]
+
+
+def test_a_remaining_length_of_five_bytes_is_told_to_be_malformed(node):
+    own = node()
+    for level, code in ((5, 0x81), (4, None)):
+        client = own.mqtt(level=level)
+        client.sock.sendall(bytes.fromhex("30 ff ff ff ff 01"))
+        assert client.closed() == code

@@ -243,7 +243,7 @@ impl Violation {
     pub fn wants_answer(&self) -> bool {
         let is_no_mqtt = matches!(
             self.rule,
-            Rule::NotConnect | Rule::ProtocolName | Rule::LengthTooLong | Rule::PingLength
+            Rule::NotConnect | Rule::ProtocolName | Rule::PingLength
         );
         let is_goodbye = matches!(self.rule, Rule::ReasonUnknown(_))
             && self.packet == Some(PacketType::Disconnect);
