@@ -7,7 +7,9 @@ from mqtt_node import node  # noqa: F401
 import rawmqtt
 
 PAYLOAD_BYTES, COUNT, BURST, KEPT = 32 << 10, 3000, 20, 100
-BOUNDS = {"messages": {"mqtt_session_messages_max": KEPT}, "bytes": {"mqtt_session_bytes_max": KEPT * PAYLOAD_BYTES}}
+# With its topic, the length of that, and its QoS.
+MESSAGE_BYTES = PAYLOAD_BYTES + 3
+BOUNDS = {"messages": {"mqtt_session_messages_max": KEPT}, "bytes": {"mqtt_session_bytes_max": KEPT * MESSAGE_BYTES}}
 # Sockets and the outbox take some more, which count until they are acknowledged.
 IN_FLIGHT = 50
 
@@ -45,3 +47,43 @@ def test_others_get_everything_and_each_drop_is_counted(node, qos, session, boun
         assert got[:KEPT] == list(range(KEPT))
     publisher.publish("t", b"caught up", qos)
     assert slow.payloads(1) == [b"caught up"]
+
+
+def publish_heavy(own, numbers, **options):
+    """Each has a little over 10,000 bytes, nearly all in its topic and a property."""
+    publisher = own.mqtt(level=5)
+    for number in numbers:
+        publisher.publish(f"t/{number:05000}", b"%d" % number, 1, properties=rawmqtt.prop(0x03, "p" * 5000, "t"), **options)
+
+
+@pytest.mark.parametrize("policy, kept", [("drop-oldest", range(26, 36)), ("drop-newest", range(10))])
+def test_topics_and_properties_count_in_sessions_and_groups_and_after_recovery(node, policy, kept):
+    own = node(mqtt_session_bytes_max=105_000, mqtt_session_limit=policy, index_page_entries=4)
+    filters = {"alone": "t/#", "member": "$share/g/t/#"}
+    for name, wanted in filters.items():
+        client = own.mqtt(name, **durable(5))
+        client.subscribe((wanted, 1))
+        client.send(0xE0)
+        client.closed()
+    publish_heavy(own, range(30))
+    own.crash()
+    publish_heavy(own, range(30, 33))
+    own.stop()
+    own.start()
+    publish_heavy(own, range(33, 36))
+    for name in filters:
+        client = own.mqtt(name, **durable(5))
+        assert client.payloads(10) == [b"%d" % number for number in kept]
+        client.silence()
+
+
+def test_topics_and_properties_count_in_retained_messages_and_in_their_copies(node):
+    own = node(mqtt_session_bytes_max=55_000, mqtt_retained_bytes_max=205_000, mqtt_in_flight_max=1)
+    publish_heavy(own, range(15), retain=True)
+    own.crash()
+    publish_heavy(own, range(15, 25), retain=True)
+    client = own.mqtt(level=5)
+    client.subscribe(("t/#", 1))
+    assert own.virtual_host()["session_messages"] <= 5
+    assert client.payloads(20) == [b"%d" % number for number in range(20)]
+    client.silence()
