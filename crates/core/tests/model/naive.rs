@@ -122,6 +122,8 @@ pub(crate) struct Host {
     bindings: BTreeSet<(Exchange, u8, u8)>,
     channels: BTreeMap<u16, Channel>,
     next: u64,
+    /// Messages and queues so far: the same in all hosts that went through the same steps.
+    made: u64,
     /// What is left to be seen of a step.
     events: VecDeque<Event>,
     /// Queues in which entries die, in the order in which that began.
@@ -129,9 +131,6 @@ pub(crate) struct Host {
     /// Messages that a queue refused and dead-letters.
     refused: VecDeque<(u8, Letter)>,
     waiting: Vec<Waiting>,
-    /// A queue refused a message that was due. It is not followed when that is tried again:
-    /// `shard/due.rs` is about it.
-    is_refused_when_due: bool,
     /// Time passed, and leases that are over are to end.
     leases_end: bool,
     policies: Vec<Policy>,
@@ -166,11 +165,11 @@ impl Host {
             bindings: BTreeSet::new(),
             channels: BTreeMap::new(),
             next: 1,
+            made: 0,
             events: VecDeque::new(),
             dying: VecDeque::new(),
             refused: VecDeque::new(),
             waiting: Vec::new(),
-            is_refused_when_due: false,
             leases_end: false,
             policies: Vec::new(),
             back: BTreeSet::new(),
@@ -197,13 +196,13 @@ impl Host {
 
     /// The body of the message that is published next.
     pub(crate) fn next_body(&self, padding: u8) -> String {
-        format!("{}:{}", self.next + 1, "x".repeat(padding.into()))
+        format!("{}:{}", self.made + 1, "x".repeat(padding.into()))
     }
 
     /// As [`Host::next_body`], for several.
     pub(crate) fn take_body(&mut self, padding: u8) -> String {
         let body = self.next_body(padding);
-        self.number();
+        self.made += 1;
         body
     }
 
@@ -325,14 +324,14 @@ impl Host {
                 continue;
             }
             open.extend(host.unstuck());
-            if pending.is_empty() && !host.is_refused_when_due {
+            if pending.is_empty() {
                 match host.finish() {
                     Ok(()) => done.push(host),
                     Err(text) => why = text,
                 }
                 continue;
             }
-            if known.len() > ORDERS_MAX || host.is_refused_when_due {
+            if known.len() > ORDERS_MAX {
                 return Ok(None);
             }
             for source in pending {
@@ -358,9 +357,9 @@ impl Host {
                 durable,
                 arguments,
             } => {
-                let number = self.number();
+                self.made += 1;
                 let new = Queue {
-                    number,
+                    number: self.made,
                     durable: *durable,
                     arguments: arguments.clone(),
                     settings: self.settings_of(*queue, arguments),
@@ -575,8 +574,7 @@ impl Host {
     }
 
     fn publish(&mut self, channel: u16, mail: &Mail) -> Checked {
-        let body = self.next_body(mail.padding);
-        self.number();
+        let body = self.take_body(mail.padding);
         let letter = Letter::new(mail, &body);
         let exchange = Exchange::of(mail.to);
         let targets = self.route(exchange, &letter.key);
@@ -733,8 +731,7 @@ impl Host {
         let mut kept: Vec<(Exchange, Letter)> = Vec::new();
         let (mut returned, mut refused) = (Vec::new(), false);
         for mail in mails {
-            let body = self.next_body(mail.padding);
-            self.number();
+            let body = self.take_body(mail.padding);
             let letter = Letter::new(mail, &body);
             let exchange = Exchange::of(mail.to);
             let targets = self.route(exchange, &letter.key);
@@ -999,6 +996,7 @@ impl Host {
     fn advance(&mut self) -> Vec<Source> {
         self.deliver_all();
         self.expire();
+        self.leave_lines();
         self.pending()
     }
 
@@ -1173,6 +1171,7 @@ impl Host {
     fn restart(&mut self) {
         let now = self.now;
         self.queues.retain(|_, queue| queue.durable);
+        self.forget_refusals();
         let queues = &self.queues;
         self.bindings.retain(|(_, _, to)| queues.contains_key(to));
         for queue in self.queues.values_mut() {
@@ -1267,7 +1266,8 @@ impl Host {
 
     /// Whether somebody who takes these one by one gets them: what is stuck may come between.
     pub(crate) fn is_left(&self, left: &BTreeMap<u8, Vec<String>>) -> bool {
-        let is_stuck = self.queues.values().any(|queue| !queue.stuck.is_empty());
+        let is_stuck =
+            self.queues.values().any(|queue| !queue.stuck.is_empty()) || self.has_overdue();
         self.all_ready().into_iter().all(|(id, ready)| {
             let mut ready = ready.into_iter().peekable();
             for body in &left[&id] {

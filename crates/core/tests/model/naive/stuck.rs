@@ -60,9 +60,9 @@ impl Host {
         Some(next)
     }
 
-    /// What may come of one more try of any that is stuck.
+    /// What may come of one more try of any that is stuck, or overdue.
     pub(super) fn unstuck(&self) -> Vec<Self> {
-        let mut all = Vec::new();
+        let mut all = self.overdue_tried();
         for (id, queue) in &self.queues {
             for (at, (entry, reason)) in queue.stuck.iter().enumerate() {
                 let mut next = self.clone();
