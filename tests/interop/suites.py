@@ -173,6 +173,7 @@ NEEDS = {
     "test_http_replay": (("strace", "strace"),),
     "test_mqtt_article": (("mosquitto_pub", "mosquitto-clients"),),
     "test_mqtt_flaws": (("strace", "strace"),),
+    "test_mqtt_operator": (("strace", "strace"),),
     "test_mqtt_slow_disk": (("strace", "strace"),),
     "test_o06_tls_handshakes": (("openssl", "openssl"),),
     "test_oauth2": (("openssl", "openssl"),),

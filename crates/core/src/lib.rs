@@ -66,8 +66,9 @@ pub use scratch::Scratch;
 pub use shard::{
     Census, ChannelView, ConsumerView, Definition, Definitions, Delay, DelaySummary, Draft,
     Effective, Frozen, Outline, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, QueueView,
-    SessionLimit, SessionSettings, SessionSummary, Setting, SettingOrigin, SettingValue, Shard,
-    ShardSettings, Stays, Stray, Summary, VIEWED_AT_ONCE, VirtualHostTerms,
+    RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionSummary, Setting,
+    SettingOrigin, SettingValue, Shard, ShardSettings, Stays, Stray, Summary, VIEWED_AT_ONCE,
+    VirtualHostTerms,
 };
 pub use shard::{Notice, NoticeKind, RoutingCost};
 pub use topology::{

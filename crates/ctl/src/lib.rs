@@ -86,6 +86,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         | Verb::Settings(_)
         | Verb::Objects(_)
         | Verb::Node(_)
+        | Verb::Mqtt(_)
         | Verb::Checks(_) => vhost = vhost.or(p),
     }
     let timeout = Duration::from_secs(

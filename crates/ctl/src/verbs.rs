@@ -4,6 +4,7 @@ mod admin;
 mod checks;
 mod columns;
 mod lists;
+mod mqtt;
 mod node;
 mod objects;
 mod settings;
@@ -32,6 +33,8 @@ pub(crate) enum Verb {
     #[command(flatten)]
     Objects(objects::Verb),
     #[command(flatten)]
+    Mqtt(mqtt::Verb),
+    #[command(flatten)]
     Node(node::Verb),
     #[command(flatten)]
     Checks(checks::Verb),
@@ -49,9 +52,13 @@ impl Verb {
         matches!(self, Self::Node(node::Verb::AwaitStartup { .. }))
     }
 
-    /// A replay answers after its last message, of however many millions.
+    /// These answer after their last message, of however many millions.
     pub(crate) fn usual_timeout_seconds(&self) -> u32 {
-        if matches!(self, Self::Objects(objects::Verb::ReplayQueue { .. })) {
+        if matches!(
+            self,
+            Self::Objects(objects::Verb::ReplayQueue { .. })
+                | Self::Mqtt(mqtt::Verb::DeleteRetained { .. })
+        ) {
             24 * 3600
         } else {
             60
@@ -64,6 +71,7 @@ impl Verb {
             Self::Users(verb) => verb.run(context),
             Self::Settings(verb) => verb.run(context),
             Self::Objects(verb) => verb.run(context),
+            Self::Mqtt(verb) => verb.run(context),
             Self::Node(verb) => verb.run(context),
             Self::Checks(verb) => verb.run(context),
             Self::Admin(verb) => verb.run(context),

@@ -32,6 +32,8 @@ mod login;
 mod maintenance;
 mod messages;
 mod metrics;
+mod mqtt_retained;
+mod mqtt_sessions;
 mod overview;
 mod parameters;
 mod permissions;
@@ -101,6 +103,8 @@ pub(crate) fn router(node: &Arc<Node>) -> Router {
         control::routes(),
         exchanges::routes(),
         messages::routes(),
+        mqtt_retained::routes(),
+        mqtt_sessions::routes(),
         overview::routes(),
         policies::routes(),
         queues::routes(),

@@ -6,8 +6,8 @@
 mod connection;
 
 use menzil_core::{
-    BindingView, Bindings, ChannelView, ConsumerView, ExchangeView, QueueView, RoutingCost, Shard,
-    VIEWED_AT_ONCE,
+    BindingView, Bindings, ChannelView, ConsumerView, ExchangeView, QueueView, RetainedView,
+    RoutingCost, SessionSummary, Shard, VIEWED_AT_ONCE,
 };
 
 pub(crate) use connection::{ConnectionView, Opened, Terms, connection, connections};
@@ -57,6 +57,26 @@ pub(crate) fn consumers_of(
     queue: &[u8],
 ) -> impl Iterator<Item = ConsumerView> {
     in_slices(shard, |shard, from| shard.view_consumers_of(queue, from))
+}
+
+pub(crate) fn sessions(shard: &ShardDriver) -> impl Iterator<Item = SessionSummary> {
+    in_slices(shard, Shard::view_sessions)
+}
+
+/// Those that a filter matches, behind a topic. These do come in order.
+pub(crate) fn retained(
+    driver: &ShardDriver,
+    filter: &[u8],
+    behind: &[u8],
+) -> impl Iterator<Item = RetainedView> {
+    let mut next = Some(behind.to_vec());
+    let slices = std::iter::from_fn(move || {
+        let behind = next.take()?;
+        let slice = driver.look(|shard| shard.view_retained(filter, Some(&behind)));
+        next = slice.behind;
+        Some(slice.found)
+    });
+    slices.flatten()
 }
 
 fn in_slices<T>(

@@ -76,7 +76,9 @@ pub use delays::{Delay, DelaySummary, Stray};
 pub use effective::{Effective, Setting, SettingOrigin, SettingValue};
 pub use outline::Outline;
 pub use reroute::Stays;
-pub use session::{Census, SessionLimit, SessionSettings, SessionSummary};
+pub use session::{
+    Census, RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionSummary,
+};
 pub use summary::{QUEUES_COUNTED, QueueSummary, Summary};
 pub use terms::VirtualHostTerms;
 pub use view::{ChannelView, ConsumerView, QueueView, VIEWED_AT_ONCE};

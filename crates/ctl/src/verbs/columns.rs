@@ -148,3 +148,13 @@ pub(super) const VHOSTS: Columns = Columns {
 };
 pub(super) const POLICIES: Columns =
     Columns::only("vhost name pattern apply-to definition priority");
+pub(super) const MQTT_SESSIONS: Columns = Columns {
+    usual: "client_id connected subscriptions queued expiry_seconds",
+    others: "user durable queued_bytes in_flight dropped will disconnected_at expires_at",
+};
+pub(super) const MQTT_SUBSCRIPTIONS: Columns =
+    Columns::only("filter qos no_local retain_as_published identifier");
+pub(super) const RETAINED: Columns = Columns {
+    usual: "topic qos payload_bytes",
+    others: "bytes expires_at",
+};

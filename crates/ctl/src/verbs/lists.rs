@@ -78,7 +78,7 @@ pub(crate) enum Verb {
 pub(crate) struct Chosen {
     /// What to show of each
     #[arg(value_name = "COLUMN", value_delimiter = ',')]
-    columns: Vec<String>,
+    pub(super) columns: Vec<String>,
     /// All are.
     #[arg(long, alias = "local", hide = true)]
     online: bool,
@@ -164,7 +164,7 @@ impl Verb {
     }
 }
 
-fn list(
+pub(super) fn list(
     context: &Context,
     what: &str,
     names: &[&str],
@@ -180,7 +180,11 @@ fn list(
     Ok(())
 }
 
-fn show<'v>(context: &Context, columns: &[Column], objects: impl Iterator<Item = &'v Value>) {
+pub(super) fn show<'v>(
+    context: &Context,
+    columns: &[Column],
+    objects: impl Iterator<Item = &'v Value>,
+) {
     let is_json = context.output.is_json();
     let row = |object| {
         columns

@@ -1,6 +1,7 @@
 //! One shard behind one mutex, taken once per batch of commands by whoever has them.
 
 mod access;
+mod mqtt;
 mod watch;
 
 use std::sync::atomic::{AtomicBool, Ordering};

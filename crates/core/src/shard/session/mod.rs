@@ -8,6 +8,7 @@ mod apply;
 mod bridge;
 mod deliver;
 mod lend;
+mod manage;
 mod open;
 mod pass;
 mod publish;
@@ -33,6 +34,7 @@ use crate::topology::TrieScratch;
 use crate::turn::Turn;
 
 pub(super) use bridge::{Subscribers, with_topic};
+pub use manage::{RetainedSlice, RetainedView, SessionSummary};
 pub use system::Census;
 
 /// What MQTT sessions may do.
@@ -96,27 +98,6 @@ impl Default for SessionSettings {
             queue_qos0: false,
         }
     }
-}
-
-/// A session in numbers.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SessionSummary {
-    /// The client's identifier.
-    pub client_id: Bytes,
-    /// Survives a restart.
-    pub durable: bool,
-    /// Its client's connection.
-    pub connection: Option<ConnectionId>,
-    /// Subscriptions.
-    pub subscriptions: u64,
-    /// Entries that wait.
-    pub ready: u64,
-    /// Entries that are out.
-    pub in_flight: u64,
-    /// Entries that a limit dropped or kept out.
-    pub dropped: u64,
-    /// Messages of QoS 0 that came while its client was away.
-    pub dropped_offline: u64,
 }
 
 /// What a shard knows of all sessions.
@@ -210,26 +191,6 @@ impl Shard {
     fn is_session_recorded(&self, (id, place): (QueueId, Place)) -> bool {
         let queue = self.queues.at(place, id);
         queue.is_some_and(|queue| queue.definition.durable)
-    }
-
-    /// Every session, by client identifier.
-    pub fn sessions(&self) -> Vec<SessionSummary> {
-        let with_session = self.queues.values().filter_map(|queue| {
-            let session = queue.session.as_deref()?;
-            Some(SessionSummary {
-                client_id: session.client_id.clone(),
-                durable: queue.definition.durable,
-                connection: session.link.map(|link| link.connection),
-                subscriptions: session.subscriptions.len() as u64,
-                ready: queue.index.ready_count(),
-                in_flight: session.in_flight.len() as u64,
-                dropped: queue.counters.overflowed + queue.counters.refused,
-                dropped_offline: session.dropped_offline,
-            })
-        });
-        let mut all: Vec<_> = with_session.collect();
-        all.sort_unstable_by(|a, b| a.client_id.cmp(&b.client_id));
-        all
     }
 
     /// What is out is known to be, no two packet identifiers are the same, and subscriptions are

@@ -25,15 +25,11 @@ impl ShardDriver {
             .lock()
             .shard
             .sessions_of(|user| users.contains(user));
-        let mut touched = Touched::default();
         for id in &sessions {
-            {
-                let mut batch = self.batch(node);
-                let (shard, mut outlet, log) = batch.parts(&mut touched);
+            self.in_one_turn(node, |batch, touched| {
+                let (shard, mut outlet, log) = batch.parts(touched);
                 shard.revoke_session(outlet.now_ms, *id, log, &mut outlet);
-            }
-            node.flush(&mut touched);
-            self.give_way();
+            });
         }
         if !sessions.is_empty() {
             node.wait_appended(self.id);

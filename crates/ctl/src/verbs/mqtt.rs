@@ -1,0 +1,129 @@
+//! MQTT sessions and retained messages.
+
+use clap::Subcommand;
+
+use super::Context;
+use super::columns::{MQTT_SESSIONS, MQTT_SUBSCRIPTIONS, RETAINED};
+use super::lists::{Chosen, list, show};
+use crate::client::path;
+use crate::error::{Error, Exit, Found as _};
+use crate::output::{field, items};
+
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(crate) enum Verb {
+    /// MQTT sessions, connected or stored
+    #[command(after_help = MQTT_SESSIONS.help())]
+    ListMqttSessions(Chosen),
+    /// Subscriptions of an MQTT session
+    ListMqttSubscriptions { client_id: String },
+    /// End an MQTT session, with its messages
+    DeleteMqttSession { client_id: String },
+    /// End the sessions of clients that are away
+    DeleteMqttSessions {
+        /// For at least so long
+        #[arg(long = "away-seconds", value_name = "N")]
+        away_seconds: u64,
+    },
+    /// Retained messages of a virtual host
+    #[command(after_help = RETAINED.help())]
+    ListRetained {
+        /// Those that this topic filter matches
+        #[arg(long, default_value = "#")]
+        filter: String,
+        #[command(flatten)]
+        chosen: Chosen,
+    },
+    /// Delete retained messages by topic filter
+    DeleteRetained { filter: String },
+}
+
+impl Verb {
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        let (client, vhost) = (&context.client, context.vhost());
+        let mut named = format!("vhost {vhost:?}");
+        let done = match self {
+            Self::ListMqttSessions(chosen) => {
+                let what = format!("MQTT sessions for vhost {vhost}");
+                list(
+                    context,
+                    &what,
+                    &["mqtt", "sessions", vhost],
+                    &MQTT_SESSIONS,
+                    &chosen,
+                )
+            }
+            Self::ListMqttSubscriptions { client_id } => {
+                named = context.named("MQTT session", &client_id);
+                context
+                    .output
+                    .banner(&format!("Listing subscriptions of {named}"));
+                subscriptions(context, &client_id)
+            }
+            Self::DeleteMqttSession { client_id } => {
+                named = context.named("MQTT session", &client_id);
+                context.output.banner(&format!("Deleting {named}"));
+                client.delete(&["mqtt", "sessions", vhost, &client_id])
+            }
+            Self::DeleteMqttSessions { away_seconds } => {
+                delete(context, "sessions", &format!("away_seconds={away_seconds}"))
+            }
+            Self::ListRetained { filter, chosen } => retained(context, &filter, &chosen),
+            Self::DeleteRetained { filter } => {
+                delete(context, "retained", &format!("filter={}", path(&[&filter])))
+            }
+        };
+        done.or_missing(Exit::Data, &named)
+    }
+}
+
+fn subscriptions(context: &Context, client_id: &str) -> Result<(), Error> {
+    let session = context
+        .client
+        .get(&["mqtt", "sessions", context.vhost(), client_id])?;
+    let shown = items(field(&session, "subscription_details"));
+    show(context, &MQTT_SUBSCRIPTIONS.choose(&[])?, shown.iter());
+    let count = field(&session, "subscriptions");
+    if *count != shown.len() {
+        context
+            .output
+            .remark(&format!("These are the first of {count}."));
+    }
+    Ok(())
+}
+
+fn retained(context: &Context, filter: &str, chosen: &Chosen) -> Result<(), Error> {
+    let (client, vhost) = (&context.client, context.vhost());
+    let columns = RETAINED.choose(&chosen.columns)?;
+    context
+        .output
+        .banner(&format!("Listing retained messages for vhost {vhost}"));
+    let target = format!(
+        "mqtt/retained/{}?filter={}",
+        path(&[vhost]),
+        path(&[filter])
+    );
+    let (mut pages, mut next) = (Vec::new(), Some(String::new()));
+    while let Some(after) = next {
+        let page = client.send(
+            client.request("GET", &format!("{target}&after={after}")),
+            &[],
+        )?;
+        next = field(&page, "next").as_str().map(|topic| path(&[topic]));
+        pages.push(page);
+    }
+    show(
+        context,
+        &columns,
+        pages.iter().flat_map(|page| items(field(page, "items"))),
+    );
+    Ok(())
+}
+
+fn delete(context: &Context, kind: &str, query: &str) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    let target = format!("{}?{query}", path(&["mqtt", kind, context.vhost()]));
+    let done = client.send(client.request("DELETE", &target), &[])?;
+    output.result(&done, &[format!("Deleted: {}", field(&done, "deleted"))]);
+    Ok(())
+}

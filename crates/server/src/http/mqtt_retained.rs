@@ -1,0 +1,97 @@
+//! `/api/mqtt/retained`. There may be millions, so a page is asked for by the topic before it.
+
+use menzil_core::RetainedView;
+use menzil_model::{Name, text_of};
+use menzil_mqtt::codec::{TextPolicy, TopicFilter};
+
+use super::change::Change;
+use super::prelude::*;
+use super::survey::Survey;
+use crate::{log, views};
+
+pub(super) fn routes() -> Routes {
+    Routes::default().routes(routes!(list, delete))
+}
+
+/// Retained messages, without their content. Needs the tag `monitoring`.
+#[utoipa::path(get, path = "/api/mqtt/retained/{vhost}", tag = "mqtt", params(
+    ("filter" = Option<String>, Query, description = "A topic filter; else `#`"),
+    ("after" = Option<String>, Query, description = "The `next` of the page before"),
+    ("page_size" = Option<u64>, Query, description = "From 1 to 10000; else 1000"),
+))]
+async fn list(survey: Survey) -> Reply {
+    survey.caller.monitor()?;
+    survey.answer(|survey, _| page(survey)).await
+}
+
+/// Takes away the retained messages that a filter matches. Needs the tag `administrator`.
+#[utoipa::path(delete, path = "/api/mqtt/retained/{vhost}", tag = "mqtt", params(
+    ("filter" = String, Query, description = "A topic filter"),
+))]
+async fn delete(change: Change, query: Query) -> Reply {
+    change.caller.administrator()?;
+    blocking(move || {
+        let filter = checked(query.text("filter").unwrap_or_default())?;
+        let count = change.shard.delete_retained(&change.node, filter);
+        let count = count.ok_or_else(|| ApiError::unavailable("the server stops"))?;
+        log::info(
+            "retained messages deleted by an operator",
+            &[
+                ("vhost", &change.shard.name),
+                ("filter", &Name::cut(filter)),
+                ("count", &count),
+                ("by", &change.caller.name()),
+            ],
+        );
+        ok(&json!({ "deleted": count }))
+    })
+    .await
+}
+
+fn page(survey: &Survey) -> Reply {
+    let query = &survey.query;
+    let filter = checked(query.text("filter").unwrap_or("#"))?;
+    let size @ 1..=PAGE_SIZE_MAX = query.number("page_size")?.unwrap_or(PAGE_SIZE) else {
+        return Err(ApiError::bad_request(format_args!(
+            "page_size: from 1 to {PAGE_SIZE_MAX}"
+        )));
+    };
+    let after = query.text("after").unwrap_or_default().as_bytes();
+    let (mut items, mut bytes, mut next) = (Vec::<RetainedView>::new(), 0, None);
+    for one in views::retained(survey.shard()?, filter, after) {
+        if items.len() as u64 == size || bytes > PAGE_TOPIC_BYTES {
+            next = items.last().map(|last| text_of(&last.topic));
+            break;
+        }
+        bytes += one.topic.len();
+        items.push(one);
+    }
+    let items: Value = items.iter().map(json).collect();
+    ok(&json!({ "items": items, "next": next }))
+}
+
+fn checked(filter: &str) -> Result<&[u8], ApiError> {
+    match TopicFilter::parse(filter.as_bytes(), TextPolicy::Any, LEVELS_MAX) {
+        Ok(filter) if filter.group().is_none() => Ok(filter.as_bytes()),
+        Ok(_) | Err(_) => Err(ApiError::bad_request(
+            "filter: expected a topic filter such as a/+/# (in a URL + is %2B and # is %23)",
+        )),
+    }
+}
+
+fn json(retained: &RetainedView) -> Value {
+    json!({
+        "topic": text_of(&retained.topic),
+        "qos": retained.qos,
+        "payload_bytes": retained.payload_bytes,
+        "bytes": retained.total_bytes,
+        "expires_at": retained.expires_at,
+    })
+}
+
+const PAGE_SIZE: u64 = 1000;
+const PAGE_SIZE_MAX: u64 = 10_000;
+/// A page of long topics ends early.
+const PAGE_TOPIC_BYTES: usize = 4 << 20;
+/// The most that `mqtt_topic_levels_max` may be.
+const LEVELS_MAX: u16 = 1000;
