@@ -156,10 +156,9 @@ impl Wire {
     /// with unread bytes in it takes back what the peer has not read yet.
     pub(crate) async fn linger(&mut self) {
         let link = Arc::clone(&self.link);
+        link.flush(&self.node);
         let sent = async {
-            while link.pending_bytes.load(Ordering::Acquire) > 0
-                && !link.broken.load(Ordering::Acquire)
-            {
+            while link.has_unsent() && !link.broken.load(Ordering::Acquire) {
                 tokio::select! {
                     _ = link.socket().writable(), if link.blocked.load(Ordering::Acquire) => {
                         link.blocked.store(false, Ordering::Release);

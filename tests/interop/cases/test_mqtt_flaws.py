@@ -80,6 +80,16 @@ def test_a_clean_session_wipes_what_is_on_disk(node, level):
     assert new.payloads(1) == [b"the identifier is free"]
 
 
+def test_the_last_word_is_sent_though_another_thread_is_at_the_socket(node):
+    own = node()
+    first = own.mqtt("client", **durable(5))
+    # The journal's thread sends the SUBACK, and has not come back from that at the take-over.
+    with own.fault("writev,sendto,sendmsg", "delay_exit=300ms"):
+        first.subscribe(("t", 1))
+        own.mqtt("client", **durable(5))
+        assert first.closed() == 0x8E
+
+
 def test_a_message_for_many_durable_sessions_is_one_write(node):
     own, payload = node(), bytes(range(256)) * 64
     sessions = [(f"client-{number}", durable(4 + number % 2)) for number in range(50)]

@@ -245,6 +245,13 @@ impl Link {
             .enter(|| self.pump(node), || self.leave_to_own_task());
     }
 
+    /// Whether bytes wait for the socket or a commit now: `pending_bytes` does not know of those
+    /// that a flush left to the thread that is at it. Not within a batch.
+    pub(crate) fn has_unsent(&self) -> bool {
+        let sending = self.sending.lock();
+        sending.pending_bytes() + self.outbound.lock().pending_bytes() > 0
+    }
+
     /// Whether that many bytes of deliveries left since the shard was told.
     pub(crate) fn has_drained(&self, least: u64) -> bool {
         self.drained.load(Ordering::Relaxed) >= least.max(1)
