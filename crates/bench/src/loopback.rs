@@ -411,7 +411,7 @@ mod tests {
 
     #[test]
     fn what_is_sent_comes_back_on_the_other_connection() {
-        let options = parse("--rate 2000 --seconds 0.1 --warmup 0.02 --size 20 --quiet").unwrap();
+        let options = parse("--rate 2000 --seconds 1 --warmup 0.02 --size 20 --quiet").unwrap();
         for load in [Load::Calm, Load::Stream] {
             let mut thread: Option<JoinHandle<()>> = None;
             let row = measure(&options, load, |_, input, output| {

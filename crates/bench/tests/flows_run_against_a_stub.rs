@@ -172,7 +172,7 @@ fn run(words: &str) -> (String, HashMap<(u8, u8), u64>) {
     let times = if words.contains("--messages") {
         ""
     } else {
-        "--seconds 0.5 --warmup 0.05"
+        "--seconds 1 --warmup 0.05"
     };
     let line = format!(
         "amqp --uri amqp://127.0.0.1:{port} {times} --json --quiet --pid {} {words}",
@@ -272,14 +272,13 @@ fn a_backlog_is_loaded_and_drained_to_the_last_message() {
 
 #[test]
 fn an_address_where_nobody_answers_is_named() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    drop(listener);
+    // Not one that was free a moment ago: another test's stub may get that.
+    let address = "127.0.0.1:1";
     let words = [
         "amqp".to_owned(),
         "--uri".to_owned(),
         format!("amqp://{address}"),
     ];
     let error = menzil_bench::report(words).unwrap_err();
-    assert!(error.to_string().contains(&address), "{error}");
+    assert!(error.to_string().contains(address), "{error}");
 }

@@ -325,7 +325,7 @@ fn messages_of_every_qos_and_version_are_counted_and_none_is_lost() {
         ] {
             let (rows, _) = run(
                 Stub::default(),
-                &format!("{words} --version {version} --seconds 0.2 --warmup 0.05"),
+                &format!("{words} --version {version} --seconds 1 --warmup 0.05"),
             );
             assert!(field(&rows[0], "done").unwrap() > 0.0, "{words}: {rows:?}");
             assert_eq!(field(&rows[0], "lost"), Some(0.0), "{words}: {rows:?}");
@@ -351,7 +351,7 @@ fn what_a_broker_loses_is_told() {
 fn latencies_are_of_deliveries_where_messages_have_their_time() {
     let (rows, _) = run(
         Stub::default(),
-        "--scenario latency --rate 200 --seconds 0.5 --size 8",
+        "--scenario latency --rate 200 --seconds 1 --size 8",
     );
     assert!(field(&rows[0], "latency_p50_ns").unwrap() > 0.0, "{rows:?}");
     // No more than half a minute's worth, which is far less than without a rate.
@@ -438,11 +438,10 @@ fn a_refusal_and_an_address_where_nobody_answers_are_named() {
     };
     let text = answer(format!("mqtt --connect 127.0.0.1:{port}"));
     assert!(text.contains("CONNECT") && text.contains("0x03"), "{text}");
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    drop(listener);
+    // Not one that was free a moment ago: another test's stub may get that.
+    let address = "127.0.0.1:1";
     for words in ["", "--scenario storm", "--scenario idle-connections"] {
         let text = answer(format!("mqtt --connect {address} {words}"));
-        assert!(text.contains(&address), "{text}");
+        assert!(text.contains(address), "{text}");
     }
 }

@@ -169,7 +169,10 @@ fn lazy_records_gather_until_somebody_waits_there_are_many_or_the_journal_is_clo
         eventually("what somebody waits for", || {
             journal.committed(ShardId(2)) == 1
         });
-        assert_eq!(journal.committed(ShardId(1)), 9);
+        // The marks of one batch are moved one after another.
+        eventually("what it takes along", || {
+            journal.committed(ShardId(1)) == 9 && journal.counters().batches > before
+        });
         assert_eq!(journal.counters().batches, before + 1);
         let mut last = 0;
         for _ in 0..20 {

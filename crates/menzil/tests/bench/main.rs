@@ -166,7 +166,7 @@ fn a_flow_for_a_time_needs_no_count() {
     let server = Server::start();
     let data_dir = server.data_dir();
     let row = &server.bench(&format!(
-        "--scenario latency --seconds 0.2 --warmup 0 --data-dir {}",
+        "--scenario latency --seconds 2 --warmup 0 --data-dir {}",
         data_dir.display()
     ))[0];
     assert!(count(row, "delivered") > 0, "{row}");
@@ -225,7 +225,7 @@ fn idle_and_churning_things_are_counted_and_gone_afterwards() {
 fn the_bare_machine_is_measured_through_an_echo_of_its_own() {
     let output = menzil()
         .args(["bench", "loopback", "--json", "--quiet", "--bandwidth"])
-        .args(["--seconds", "0.2", "--warmup", "0.1", "--pin", "0,0"])
+        .args(["--seconds", "1", "--warmup", "0.1", "--pin", "0,0"])
         .output()
         .unwrap();
     let error = String::from_utf8_lossy(&output.stderr);

@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 use menzil_amqp::frame::{self, Split, split, write_frame};
 use menzil_amqp::method::MethodId;
 use menzil_amqp::methods::{
-    BasicAck, BasicConsume, BasicConsumeOk, BasicPublish, BasicQos, BasicQosOk, ChannelOpen,
-    ConfirmSelect, ConnectionOpen, ConnectionStartOk, ConnectionTuneOk, Method, QueueDeclare,
+    BasicAck, BasicConsume, BasicConsumeOk, BasicPublish, BasicQos, BasicQosOk, ChannelClose,
+    ChannelCloseOk, ChannelOpen, ConfirmSelect, ConnectionOpen, ConnectionStartOk,
+    ConnectionTuneOk, Method, QueueDeclare,
 };
 use menzil_model::Properties;
 use menzil_model::wire::Writer as _;
@@ -376,6 +377,18 @@ impl Client {
             multiple,
         };
         self.send(1, &Method::BasicAck(ack));
+    }
+
+    /// Returns once what it held is back in its queues.
+    pub(crate) fn close_channel(&mut self) {
+        let close = ChannelClose {
+            reply_code: 200,
+            reply_text: b"",
+            class_id: 0,
+            method_id: 0,
+        };
+        self.send(1, &Method::ChannelClose(close));
+        self.expect(ChannelCloseOk::ID);
     }
 
     pub(crate) fn expect(&mut self, id: MethodId) {

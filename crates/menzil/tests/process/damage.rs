@@ -42,7 +42,9 @@ fn fill(server: &Server) {
 fn bodies(server: &Server, count: usize) -> Vec<String> {
     let mut client = Client::open(server.port);
     client.consume("a-queue-to-find", 0);
-    (0..count).map(|_| text(&client.delivery().2)).collect()
+    let bodies = (0..count).map(|_| text(&client.delivery().2)).collect();
+    client.close_channel();
+    bodies
 }
 
 const LEFT: [&str; 6] = ["first", "between", "between", "third", "between", "last"];

@@ -99,8 +99,8 @@ fn what_waits_is_listed_page_by_page() {
     let (server, mut client) = with_exchanges(path, &["x", "y"]);
     // In several frames and several records: its key is in one of them.
     let large = vec![b'l'; 1 << 20];
-    client.publish_delayed(("x", "third"), LATER + 2000, b"333");
-    client.publish_delayed(("y", "second"), LATER + 1000, &large);
+    client.publish_delayed(("x", "third"), 3 * LATER, b"333");
+    client.publish_delayed(("y", "second"), 2 * LATER, &large);
     client.publish_delayed(("x", "first"), LATER, b"1");
     client.await_confirms(3);
 
@@ -111,7 +111,7 @@ fn what_waits_is_listed_page_by_page() {
     assert_eq!(listed[1]["exchange"], "y");
     assert_eq!(listed[1]["body_bytes"], 1 << 20);
     let due_in = listed[1]["due_in_ms"].as_i64().unwrap();
-    assert!((1..=LATER + 1000).contains(&due_in), "{due_in}");
+    assert!((1..=2 * LATER).contains(&due_in), "{due_in}");
     let mut paged = keys(path, &["--limit", "2"]);
     paged.extend(keys(path, &["--limit", "2", "--after", id(&listed[1])]));
     assert_eq!(paged, all);

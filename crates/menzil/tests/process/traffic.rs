@@ -138,6 +138,8 @@ fn checkpoints_set_segments_free_under_load() {
     let port = server.port;
     let publisher = thread::spawn(move || publish_all(port, 0, 20_000));
     consume(&mut client, MESSAGES);
+    // Its answer says that the last acknowledgement was read, before the stop.
+    assert_eq!(client.declare("q"), 0);
     publisher.join().unwrap();
     let until = std::time::Instant::now() + crate::common::PATIENCE;
     let segments = || {
