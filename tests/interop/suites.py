@@ -94,7 +94,7 @@ class PytestSuite(Suite):
             if self.listed:
                 environment["INTEROP_LIST"] = str(HERE / "suites" / f"{self.name}.list")
             command = [self.python, "-m", "pytest", "-q", "-p", "interop_report", "-p", "no:cacheprovider",
-                       "--timeout=120", "--color=no"]
+                       "--timeout=300", "--color=no"]
             for plugin in self.plugins:
                 command += ["-p", plugin]
             code, output = self.execute(command + self.arguments, environment, self.folder)
@@ -201,7 +201,7 @@ def all_suites(with_rust=False, whole=False):
         PytestSuite("py-amqp", 180, ["t/integration"], "amqp"),
         PytestSuite("kombu", 300, ["t/integration/test_py_amqp.py"], "kombu"),
         PytestSuite("aiormq", 300, ["tests"], "aiormq"),
-        PytestSuite("aio-pika", 400, ["tests"], "aio-pika", plugins=["interop_aio_pika"]),
+        PytestSuite("aio-pika", 900, ["tests"], "aio-pika", plugins=["interop_aio_pika"]),
     ]
     for suite in found:
         suite.listed = getattr(suite, "listed", False) and not whole

@@ -29,7 +29,7 @@ PERSISTENT = {"delivery_mode": 2}
 
 
 @pytest.mark.timeout(60 + 60 * ROUNDS)
-def test_nothing_confirmed_is_lost_over_many_kills(target, restart, capsys):
+def test_nothing_confirmed_is_lost_over_many_kills(target, restart, until, capsys):
     rng = random.Random(SEED)
     setup(target)
     totals = dict(published=0, confirmed=0, delivered=0, acked=0)
@@ -38,6 +38,8 @@ def test_nothing_confirmed_is_lost_over_many_kills(target, restart, capsys):
         workers += [Limited(target, number), Worker(target, number)]
         for worker in workers:
             worker.start()
+        if number % 2 == 0:  # On a slow disk all kills might come before the first answer.
+            until(lambda: workers[3].acked and workers[0].verdicts, "the load has begun", pause=0.01)
         time.sleep(rng.uniform(0.02, 0.6))
         restart()
         for worker in workers:
