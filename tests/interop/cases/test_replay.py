@@ -40,7 +40,9 @@ def publish_all(conn, channel, exchange, routing_key, bodies, first=0):
 
 def replay(conn, channel, queue, exchange, routing_key, begin):
     arguments = {"x-replay-from": begin}
-    conn.call(channel, "queue.bind", queue=queue, exchange=exchange, routing_key=routing_key, arguments=arguments)
+    # Answered once all is replayed: where nothing stays in memory, after thousands of reads.
+    conn.call(channel, "queue.bind", queue=queue, exchange=exchange, routing_key=routing_key, arguments=arguments,
+              timeout=240)
 
 
 def numbers(first, last):
@@ -88,6 +90,7 @@ def test_what_is_kept_is_bounded_by_count_bytes_and_age(conn, name, until):
         conn.call(channel, "queue.delete", queue=queue)
 
 
+@pytest.mark.timeout(600)
 def test_what_is_published_meanwhile_comes_behind_without_a_gap_or_a_double(conn, connect, name):
     channel, exchange = confirmed(conn), name("x")
     keeping(conn, channel, exchange, messages=1_000_000)
