@@ -87,3 +87,17 @@ def test_topics_and_properties_count_in_retained_messages_and_in_their_copies(no
     assert own.virtual_host()["session_messages"] <= 5
     assert client.payloads(20) == [b"%d" % number for number in range(20)]
     client.silence()
+
+
+@pytest.mark.parametrize("wanted", ["t/#", "$share/g/t/#"])
+def test_who_reads_and_does_not_acknowledge_is_held_to_the_bytes_too(node, wanted):
+    own = node(mqtt_session_bytes_max=35_000)
+    client = own.mqtt("c", **durable(5))
+    client.subscribe((wanted, 1))
+    publish_heavy(own, range(20))
+    out = [client.message() for _ in range(4)]
+    client.silence()
+    for message, number in zip(out, (17, 18, 19)):
+        client.send_ack(rawmqtt.PUBACK, message.packet_id)
+        assert client.message().payload == b"%d" % number
+        client.silence()

@@ -17,6 +17,8 @@ use crate::queue::SESSION_FLAG_BITS;
 #[derive(Debug, Default)]
 pub(crate) struct Flight {
     out: VecDeque<InFlight>,
+    /// Of their messages.
+    bytes: u64,
     shifts: Vec<Shift>,
     /// The record that has them.
     shifts_index: u64,
@@ -26,6 +28,7 @@ pub(crate) struct Flight {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct InFlight {
     pub(crate) sequence: Sequence,
+    bytes: u32,
     packet_id: u16,
     /// Its PUBREC came, and its PUBREL is out.
     pub(crate) is_released: bool,
@@ -36,12 +39,19 @@ impl Flight {
         self.out.len()
     }
 
-    /// An entry goes out. Returns its packet identifier.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// An entry of so many bytes goes out. Returns its packet identifier.
     #[inline]
-    pub(crate) fn send(&mut self, sequence: Sequence, is_released: bool) -> u16 {
+    pub(crate) fn send(&mut self, sequence: Sequence, bytes: u64, is_released: bool) -> u16 {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        self.bytes += u64::from(bytes);
         let packet_id = packet_id(sequence, self.shift_at(sequence));
         self.out.push_back(InFlight {
             sequence,
+            bytes,
             packet_id,
             is_released,
         });
@@ -63,15 +73,17 @@ impl Flight {
     /// The one that stands there is answered.
     #[inline]
     pub(crate) fn land(&mut self, at: usize) {
-        if at == 0 {
-            self.out.pop_front();
+        let landed = if at == 0 {
+            self.out.pop_front()
         } else {
-            self.out.remove(at);
-        }
+            self.out.remove(at)
+        };
+        self.bytes -= landed.map_or(0, |one| u64::from(one.bytes));
     }
 
     /// The client is gone: all come back.
     pub(crate) fn take(&mut self) -> VecDeque<InFlight> {
+        self.bytes = 0;
         std::mem::take(&mut self.out)
     }
 
@@ -128,6 +140,8 @@ impl Flight {
 
     /// For tests; `is_out` is what the queue says.
     pub(crate) fn check_invariants(&self, is_out: impl Fn(Sequence) -> bool) {
+        let bytes = self.out.iter().map(|one| u64::from(one.bytes));
+        assert_eq!(self.bytes, bytes.sum::<u64>());
         let mut packets = BTreeSet::new();
         for one in &self.out {
             assert!(is_out(one.sequence));
@@ -180,7 +194,7 @@ mod tests {
                     flight.renumber(flight.shifts_for(sequence), 0);
                     prop_assert!(flight.shifts().len() <= flight.len() + 1);
                 }
-                flight.send(sequence, false);
+                flight.send(sequence, 1, false);
                 flight.check_invariants(|_| true);
                 if let Some(at) = answered {
                     flight.land(at);

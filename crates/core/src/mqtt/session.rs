@@ -56,6 +56,8 @@ pub(crate) struct SessionLink {
     pub(crate) place: Place,
     /// How many entries of QoS 1 and 2 it takes at once.
     pub(crate) receive_max: u16,
+    /// With so many bytes of them out it gets no more.
+    pub(crate) bytes_max: u32,
     /// It sends a refused publish again, not knowing of the refusal.
     pub(crate) repeats_refused: bool,
 }
@@ -135,6 +137,7 @@ impl Session {
     #[inline]
     pub(crate) fn is_window_full(&self, link: &SessionLink) -> bool {
         self.in_flight.len() >= usize::from(link.receive_max)
+            || self.in_flight.bytes() >= u64::from(link.bytes_max)
     }
 
     /// An entry took that place in its queue.

@@ -158,7 +158,7 @@ impl Shard {
             Some(session) if grant.qos > 0 => {
                 let flight = &mut session.in_flight;
                 (
-                    flight.send(item.sequence, is_released),
+                    flight.send(item.sequence, item.extent.total_bytes, is_released),
                     after.max(flight.waits_for()),
                 )
             }
@@ -249,13 +249,18 @@ fn mark_below(queue: &Queue, link: &SessionLink, mut credit: i64) -> Sequence {
     let session = queue.session.as_deref();
     let out = session.map_or(0, |session| session.in_flight.len());
     let mut room = usize::from(link.receive_max).saturating_sub(out);
+    let mut bytes_out = session.map_or(0, |session| session.in_flight.bytes());
     let mut last = queue.index.head().map(|head| head.sequence);
     for item in queue.index.here().take(MARKED_AT_ONCE) {
-        let needs_room = usize::from(Grant::of(item.sequence).qos > 0);
-        if credit <= 0 || room < needs_room {
+        let needs_room = Grant::of(item.sequence).qos > 0;
+        let is_full = room == 0 || bytes_out >= u64::from(link.bytes_max);
+        if credit <= 0 || needs_room && is_full {
             break;
         }
-        room -= needs_room;
+        if needs_room {
+            room -= 1;
+            bytes_out += item.extent.total_bytes;
+        }
         let bytes = item.extent.total_bytes + DELIVERY_OVERHEAD_BYTES;
         credit = credit.saturating_sub(i64::try_from(bytes).unwrap_or(i64::MAX));
         last = last.max(Some(item.sequence));

@@ -130,6 +130,8 @@ impl Shard {
             .iter()
             .map(|loan| loan.entry.extent.total_bytes)
             .sum();
+        let fits =
+            session.in_flight.bytes() + queue.ready_weight() + bytes < u64::from(link.bytes_max);
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let waiting = queue.index.ready_count() + pending.len() as u64;
         let out = session.in_flight.len() as u64;
@@ -137,7 +139,7 @@ impl Shard {
         let passes = Grant::of(head.sequence).qos == 0 && waiting == 0;
         connection.is_some_and(|connection| connection.credit > bytes)
             && waiting < AHEAD
-            && (passes || out + waiting < u64::from(link.receive_max))
+            && (passes || fits && out + waiting < u64::from(link.receive_max))
     }
 
     /// The head goes to a member. Of what the journal has to know the record is still to be made.

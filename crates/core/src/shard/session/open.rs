@@ -49,11 +49,13 @@ impl Shard {
         if let Some(state) = self.connections.at_mut(place, connection) {
             state.session = Some(at);
         }
+        let bytes_max = u32::try_from(self.settings.sessions.bytes_max).unwrap_or(u32::MAX);
         if let Some(session) = self.session_mut(at) {
             session.link = Some(SessionLink {
                 connection,
                 place,
                 receive_max: open.receive_max.max(1),
+                bytes_max,
                 repeats_refused: open.repeats_refused,
             });
         }

@@ -220,7 +220,11 @@ impl Shard {
         queue.content.warm();
         queue.index.insert_out(item, message);
         let session = queue.session.as_deref_mut();
-        session.map_or(0, |session| session.in_flight.send(item.sequence, false))
+        session.map_or(0, |session| {
+            session
+                .in_flight
+                .send(item.sequence, item.extent.total_bytes, false)
+        })
     }
 
     /// An entry takes its place in the queue.
