@@ -67,8 +67,8 @@ pub use shard::{
     Census, ChannelView, ConsumerView, Definition, Definitions, Delay, DelaySummary, Draft,
     Effective, Frozen, Outline, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, QueueView,
     RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionSummary, Setting,
-    SettingOrigin, SettingValue, Shard, ShardSettings, Stays, Stray, Summary, VIEWED_AT_ONCE,
-    VirtualHostTerms,
+    SettingOrigin, SettingValue, Shard, ShardSettings, SharedStrategy, Stays, Stray, Summary,
+    VIEWED_AT_ONCE, VirtualHostTerms,
 };
 pub use shard::{Notice, NoticeKind, RoutingCost};
 pub use topology::{

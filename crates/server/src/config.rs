@@ -25,7 +25,8 @@ pub use backends::{AuthHttpSettings, LdapSettings, OAuth2Settings};
 pub use layers::{ConfigError, Flag, Sources, load};
 pub use size::Size;
 pub use text::{
-    Address, Anonymous, LogFormat, LogLevel, Redirect, SessionLimit, Translation, Unanswered,
+    Address, Anonymous, LogFormat, LogLevel, Redirect, SessionLimit, SharedStrategy, Translation,
+    Unanswered,
 };
 pub use topics::{Access, TopicRule};
 pub use transport::{LoginFrom, Network, SanType};
@@ -197,6 +198,9 @@ pub struct Settings {
     pub mqtt_session_limit: SessionLimit,
     /// Messages of QoS 0 wait, in memory, for a client that is away. Default false.
     pub mqtt_queue_qos0: bool,
+    /// Who of a shared subscription gets a message: `round-robin`, `least-in-flight` or `sticky`.
+    /// Default `round-robin`.
+    pub mqtt_shared_strategy: SharedStrategy,
     /// Subscriptions of an MQTT session. Default 10 000.
     pub mqtt_subscriptions_max: usize,
     /// Topics that may have a retained message. Default 10 000 000.
@@ -418,6 +422,7 @@ impl Default for Settings {
             mqtt_session_bytes_max: Size::mib(1024),
             mqtt_session_limit: SessionLimit::default(),
             mqtt_queue_qos0: false,
+            mqtt_shared_strategy: SharedStrategy::default(),
             mqtt_subscriptions_max: 10_000,
             mqtt_retained_max: 10_000_000,
             mqtt_sys_interval_seconds: 10,

@@ -116,3 +116,35 @@ def test_a_session_is_in_a_bounded_number_of_groups(node):
     client = node().mqtt("c", 5)
     assert client.subscribe(*[(f"$share/{number}/t", 0) for number in range(257)]) == [0] * 256 + [0x97]
     assert client.subscribe(("$share/0/t", 1), ("$share/more/t", 1), ("t", 1)) == [1, 0x97, 1]
+
+
+def members(menzil, count):
+    joined = [menzil.mqtt(f"m{number}", **durable(5)) for number in range(count)]
+    for member in joined:
+        member.subscribe(("$share/g/t", 1))
+    return joined
+
+
+def test_least_in_flight_passes_over_who_has_not_answered(node):
+    menzil = node(mqtt_shared_strategy="least-in-flight")
+    slow, *quick = members(menzil, 3)
+    sender = menzil.mqtt()
+    sender.publish("t", b"held", 1)
+    assert slow.message().payload == b"held"
+    for member in quick * 3:
+        sender.publish("t", b"x", 1)
+        assert member.payloads(1) == [b"x"]
+        member.silence()
+    slow.silence()
+
+
+def test_sticky_waits_for_its_member_until_that_leaves_or_unsubscribes(node):
+    menzil = node(mqtt_shared_strategy="sticky", mqtt_in_flight_max=1)
+    first, second, third = members(menzil, 3)
+    menzil.mqtt().publish_all([("t", b"%d" % number) for number in range(5)])
+    assert first.payloads(2) + [first.message().payload] == [b"0", b"1", b"2"]
+    second.silence()
+    first.abort()
+    assert second.message().payload == b"3"
+    second.send(0xA2, b"\0\x09\0" + rawmqtt.text("$share/g/t"))
+    assert third.payloads(1) == [b"4"]

@@ -78,6 +78,7 @@ pub use outline::Outline;
 pub use reroute::Stays;
 pub use session::{
     Census, RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionSummary,
+    SharedStrategy,
 };
 pub use summary::{QUEUES_COUNTED, QueueSummary, Summary};
 pub use terms::VirtualHostTerms;

@@ -139,6 +139,10 @@ const RULES: &[(&str, Rule)] = &[
     ),
     ("mqtt_sys_interval_seconds", Rule::Number(0, 86_400)),
     ("mqtt_subscriptions_max", Rule::Number(1, 1 << 24)),
+    (
+        "mqtt_shared_strategy",
+        Rule::OneOf(&["round-robin", "least-in-flight", "sticky"]),
+    ),
     ("mqtt_queue_qos0", Rule::Truth),
     ("mqtt_retained_max", Rule::Number(0, 1 << 32)),
     ("mqtt_retained_bytes_max", Rule::Bytes(0, 1024 * GIB)),

@@ -129,6 +129,29 @@ pub enum Anonymous {
     Always,
 }
 
+/// Which connected member of a shared subscription gets a message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SharedStrategy {
+    /// The next in turn that has room.
+    #[default]
+    RoundRobin,
+    /// The one with the fewest that it has not acknowledged; equal ones take turns.
+    LeastInFlight,
+    /// The one that has been there longest, with room or when it has some.
+    Sticky,
+}
+
+impl From<SharedStrategy> for menzil_core::SharedStrategy {
+    fn from(strategy: SharedStrategy) -> Self {
+        match strategy {
+            SharedStrategy::RoundRobin => Self::RoundRobin,
+            SharedStrategy::LeastInFlight => Self::LeastInFlight,
+            SharedStrategy::Sticky => Self::Sticky,
+        }
+    }
+}
+
 /// What happens when too much waits for an MQTT session's client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

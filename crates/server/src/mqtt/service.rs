@@ -137,6 +137,7 @@ pub(crate) fn session_settings(settings: &Settings) -> SessionSettings {
         retained_bytes_max: settings.mqtt_retained_bytes_max.0,
         expiry_max: settings.mqtt_session_expiry_max,
         queue_qos0: settings.mqtt_queue_qos0,
+        shared_strategy: settings.mqtt_shared_strategy.into(),
     }
 }
 

@@ -24,6 +24,21 @@ const AHEAD: u64 = 32;
 /// Entries that are lent with one record.
 const LENT_AT_ONCE: usize = 256;
 
+/// Members whose loads are compared for one message: the next in turn.
+const COMPARED_MAX: usize = 32;
+
+/// Which connected member of a shared subscription gets a message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SharedStrategy {
+    /// The next in turn that has room.
+    #[default]
+    RoundRobin,
+    /// The one with the fewest that it has not acknowledged; equal ones take turns.
+    LeastInFlight,
+    /// The one that has been there longest, with room or when it has some.
+    Sticky,
+}
+
 /// An entry on its way to a member.
 #[derive(Debug)]
 struct Loan {
@@ -74,7 +89,9 @@ impl Shard {
             let Some((at, session, member)) = self.next_taker(filter, &head, &loans) else {
                 break;
             };
-            if let Some(group) = self.sessions.groups.get_mut(filter) {
+            if self.settings.sessions.shared_strategy != SharedStrategy::Sticky
+                && let Some(group) = self.sessions.groups.get_mut(filter)
+            {
                 group.has_turn(at);
             }
             self.lend_head(turn, (id, place), (session, member), &mut loans);
@@ -93,7 +110,7 @@ impl Shard {
             && living.is_some_and(|head| self.next_taker(filter, head, &Loans::new()).is_some())
     }
 
-    /// The first member in the group's line that can take that entry, and where it stands.
+    /// The member that is to take that entry now, and where it stands in the group's line.
     fn next_taker(
         &self,
         filter: &Bytes,
@@ -101,11 +118,22 @@ impl Shard {
         loans: &Loans,
     ) -> Option<(usize, QueueId, Member)> {
         let group = self.sessions.groups.get(filter)?;
+        let pending = |id: &QueueId| loans.get(id).map_or(&[][..], Vec::as_slice);
+        let has_room = |(_, (id, member)): &(usize, (QueueId, Member))| {
+            self.has_room_to_lend((*id, member.place), head, pending(id))
+        };
         let mut line = group.line().enumerate();
-        let found = line.find(|(_, (id, member))| {
-            let pending = loans.get(id).map_or(&[][..], Vec::as_slice);
-            self.has_room_to_lend((*id, member.place), head, pending)
-        });
+        let found = match self.settings.sessions.shared_strategy {
+            SharedStrategy::RoundRobin => line.find(has_room),
+            SharedStrategy::Sticky => line.next().filter(has_room),
+            SharedStrategy::LeastInFlight => {
+                let compared = line.filter(has_room).take(COMPARED_MAX);
+                compared.min_by_key(|(_, (id, member))| {
+                    let queue = self.queues.at(member.place, *id);
+                    queue.map_or(0, |queue| queue.index.len()) + pending(id).len() as u64
+                })
+            }
+        };
         found.map(|(at, (id, member))| (at, id, member))
     }
 

@@ -34,6 +34,7 @@ use crate::topology::TrieScratch;
 use crate::turn::Turn;
 
 pub(super) use bridge::{Subscribers, with_topic};
+pub use lend::SharedStrategy;
 pub use manage::{RetainedSlice, RetainedView, SessionSummary};
 pub use system::Census;
 
@@ -66,6 +67,8 @@ pub struct SessionSettings {
     pub expiry_max: u32,
     /// Messages of QoS 0 are kept for a client that is away.
     pub queue_qos0: bool,
+    /// Who of a group gets a message.
+    pub shared_strategy: SharedStrategy,
 }
 
 /// What happens when too much waits for a session's client.
@@ -96,6 +99,7 @@ impl Default for SessionSettings {
             retained_bytes_max: 4 << 30,
             expiry_max: u32::MAX,
             queue_qos0: false,
+            shared_strategy: SharedStrategy::default(),
         }
     }
 }

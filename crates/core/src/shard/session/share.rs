@@ -296,6 +296,7 @@ impl Shard {
             !was_sent && Some(from) == queue
         });
         self.end_groups(turn);
+        self.touch_group(filter);
     }
 
     /// The session ends: what came to it from groups, and is not done with, goes back. What was
@@ -315,10 +316,15 @@ impl Shard {
     pub(super) fn session_came(&mut self, id: QueueId) {
         for filter in self.shared_filters(id) {
             self.sessions.groups.came(&filter, id);
-            let group = self.sessions.groups.get(&filter);
-            if let Some(queue) = group.and_then(|group| group.queue) {
-                self.touch(queue);
-            }
+            self.touch_group(&filter);
+        }
+    }
+
+    /// Its line changed, so what waits may have a taker now.
+    fn touch_group(&mut self, filter: &[u8]) {
+        let group = self.sessions.groups.get(filter);
+        if let Some(queue) = group.and_then(|group| group.queue) {
+            self.touch(queue);
         }
     }
 
@@ -326,6 +332,7 @@ impl Shard {
     pub(super) fn session_left(&mut self, turn: &mut Turn<'_>, id: QueueId) {
         for filter in self.shared_filters(id) {
             self.sessions.groups.left(&filter, id);
+            self.touch_group(&filter);
         }
         if let Some(place) = self.queues.place(&id) {
             self.give_back(turn, (id, place), |_, was_sent, _| !was_sent);
