@@ -13,6 +13,6 @@ mod session;
 
 pub use session::{
     Accepted, Action, Admission, AuthStep, CloseReason, Denied, Fault, Inbound, Login, MqttConfig,
-    Outbound, Outgoing, OwnedPublish, Permission, Reasons, SCRAM_SHA_256, ScramCredentials,
+    Outbound, Outgoing, OwnedPublish, Permission, Rate, Reasons, SCRAM_SHA_256, ScramCredentials,
     ScramError, ScramExchange, ScramFirst, Secret, Sink, Traffic,
 };

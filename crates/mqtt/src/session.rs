@@ -20,6 +20,7 @@ mod config;
 mod fault;
 mod inbound;
 mod outbound;
+mod rate;
 mod scram;
 mod traffic;
 
@@ -31,5 +32,6 @@ pub use config::{Denied, MqttConfig};
 pub use fault::Fault;
 pub use inbound::Inbound;
 pub use outbound::{Outbound, Reasons};
+pub use rate::Rate;
 pub use scram::{SCRAM_SHA_256, ScramCredentials, ScramError, ScramExchange, ScramFirst};
 pub use traffic::Traffic;

@@ -145,6 +145,14 @@ pub struct Settings {
     pub mqtt_receive_max: u16,
     /// Messages of QoS 1 and 2 on their way to an MQTT client, if it takes so many. Default 1000.
     pub mqtt_in_flight_max: u16,
+    /// Clients that a listener of MQTT lets log in a second. Default 0, which is any number.
+    pub mqtt_connects_per_second: u32,
+    /// Messages that are read from an MQTT connection in a second, likewise.
+    pub mqtt_publishes_per_second: u32,
+    /// Bytes that are, likewise.
+    pub mqtt_bytes_per_second: Size,
+    /// MQTT sessions of a virtual host, connected or stored, likewise.
+    pub mqtt_sessions_max: u64,
     /// Topic aliases of an MQTT connection, each way. Default 10.
     pub mqtt_topic_alias_max: u16,
     /// Most seconds that an MQTT 5.0 client may set as keep alive; 0 is any, and none. Default 0.
@@ -399,6 +407,10 @@ impl Default for Settings {
             mqtt_packet_bytes_max: Size::mib(16),
             mqtt_receive_max: 1000,
             mqtt_in_flight_max: 1000,
+            mqtt_connects_per_second: 0,
+            mqtt_publishes_per_second: 0,
+            mqtt_bytes_per_second: Size(0),
+            mqtt_sessions_max: 0,
             mqtt_topic_alias_max: 10,
             mqtt_keep_alive_max: 0,
             mqtt_versions: MQTT_VERSIONS.map(str::to_owned).to_vec(),

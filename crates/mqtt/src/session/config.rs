@@ -27,6 +27,10 @@ pub struct MqttConfig {
     /// Messages of QoS 1 and 2 that are on their way to a client at once, whatever it would take.
     /// Not 0.
     pub in_flight_max: u16,
+    /// PUBLISH packets that are taken of one connection in a second; 0 is any number.
+    pub publishes_per_second: u32,
+    /// Bytes of all its packets, likewise.
+    pub bytes_per_second: u32,
     /// Aliases that a client may set (§3.2.2.3.8).
     pub topic_alias_max: u16,
     /// Aliases that are used to a client, if it allows so many.
@@ -95,6 +99,8 @@ impl Default for MqttConfig {
             message_bytes_max: 16 << 20,
             chunk_bytes: 1 << 20,
             receive_max: 1000,
+            publishes_per_second: 0,
+            bytes_per_second: 0,
             in_flight_max: 1000,
             topic_alias_max: 10,
             topic_alias_out_max: 10,

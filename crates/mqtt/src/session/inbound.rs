@@ -19,6 +19,7 @@ mod connect;
 mod end;
 mod packet;
 mod publish;
+mod throttle;
 
 use std::sync::Arc;
 
@@ -31,10 +32,11 @@ use self::alias::TopicAliases;
 use self::assembly::Assembly;
 use self::auth::Authentication;
 use self::connect::Draft;
+use self::throttle::Throttle;
 use super::action::{CloseReason, Sink};
 use super::config::MqttConfig;
 use super::traffic::Traffic;
-use crate::codec::{Peer, Rules, Version};
+use crate::codec::{PacketType, Peer, Rules, Version};
 
 /// The receiving half of one connection. Belongs to the connection's task.
 #[derive(Debug)]
@@ -73,6 +75,7 @@ pub struct Inbound {
     last_heard_ms: u64,
     is_held: bool,
     asking: ahead::Asking,
+    throttle: Option<Box<Throttle>>,
     /// When the client must have been let in, or the socket ends.
     patience_until_ms: Option<u64>,
     /// The core has this connection.
@@ -109,6 +112,7 @@ impl Inbound {
         };
         Self {
             patience_until_ms: Some(now_ms + config.connect_ms),
+            throttle: Throttle::of(&config),
             config,
             connection,
             phase: Phase::Connect,
@@ -193,6 +197,14 @@ impl Inbound {
     ) -> usize {
         let mut used = 0;
         while let Some(rest) = input.get(used..).filter(|rest| !rest.is_empty()) {
+            let mut is_publish = false;
+            if let Some(throttle) = &mut self.throttle {
+                let next = rest.first().copied().and_then(PacketType::of);
+                is_publish = self.assembly.is_none() && next == Some(PacketType::Publish);
+                if throttle.holds(self.now_ms, is_publish) {
+                    break;
+                }
+            }
             if self.asking != ahead::Asking::No && self.must_wait(rest, out) {
                 break;
             }
@@ -211,6 +223,9 @@ impl Inbound {
             });
             if length == 0 {
                 break;
+            }
+            if let Some(throttle) = &mut self.throttle {
+                throttle.count(self.now_ms, is_publish, length);
             }
             used += length;
         }
@@ -278,9 +293,11 @@ impl Inbound {
         }
     }
 
-    /// False while input waits for an answer of the driver, which should then not read.
+    /// False while input waits for its time, or for an answer of the driver, which should not read.
     pub fn wants_bytes(&self) -> bool {
-        !self.is_paused() && self.asking != ahead::Asking::Waits
+        !self.is_paused()
+            && self.asking != ahead::Asking::Waits
+            && self.throttled_until_ms().is_none()
     }
 
     fn is_paused(&self) -> bool {

@@ -462,3 +462,23 @@ fn a_large_message_goes_through_in_parts_however_it_comes() {
         talk.ack(to, Packet::PubAck, id.parse().unwrap());
     }
 }
+
+#[test]
+fn a_client_over_its_rate_waits_packet_by_packet() {
+    for (publishes, bytes) in [(2, 0), (0, 14)] {
+        let mut talk = quiet_with(|config| {
+            (config.publishes_per_second, config.bytes_per_second) = (publishes, bytes);
+        });
+        let from = talk.connect(&v4("from"));
+        talk.world.pass(10_000);
+        let packets = [1, 2, 3, 4].map(|id| [0x32, 5, 0, 1, b't', 0, id]);
+        assert_eq!(talk.send(from, &packets.concat()).len(), 2);
+        for next in ["PUBACK 3", "PUBACK 4"] {
+            assert!(!talk.world.inbound(from).wants_bytes());
+            assert!(talk.send(from, &[]).is_empty());
+            talk.world.pass(500);
+            assert_eq!(talk.send(from, &[]), [next]);
+        }
+        assert!(talk.world.inbound(from).wants_bytes());
+    }
+}

@@ -169,18 +169,19 @@ impl Connection {
     }
 
     fn deadline(&self) -> Instant {
-        let both = [
+        let all = [
+            self.inbound.throttled_until_ms(),
             self.inbound.deadline(),
             self.rights.identity().expires_at_ms,
         ];
-        let at_ms = both.into_iter().flatten().min().unwrap_or(u64::MAX);
+        let at_ms = all.into_iter().flatten().min().unwrap_or(u64::MAX);
         self.wire.node.clock.instant(at_ms).into()
     }
 
     /// False while what was read could not be taken further. Silence of a peer that is not
     /// read means nothing.
     fn may_read(&mut self) -> bool {
-        let may = self.wire.has_room();
+        let may = self.wire.has_room() && self.inbound.throttled_until_ms().is_none();
         if may == self.is_held {
             self.is_held = !may;
             self.inbound.hold(self.wire.node.clock.now_ms(), !may);
@@ -215,6 +216,10 @@ impl Connection {
                 self.websocket = Some(websocket);
             }
         }
+        self.count_kept();
+    }
+
+    fn count_kept(&mut self) {
         let assembling = self.inbound.assembling_bytes();
         if !self.wire.count_assembling(assembling) {
             self.end = Some(End::PeerGone("no memory for its packet".to_owned()));
@@ -338,6 +343,10 @@ impl Connection {
         }
         let now_ms = self.wire.node.clock.now_ms();
         self.in_batch(|inbound, executor| inbound.timeout(now_ms, executor));
+        if self.inbound.throttled_until_ms().is_some() {
+            self.receive(&[]);
+            self.count_kept();
+        }
         self.wire.link.rest(now_ms);
         self.wire.flush();
     }

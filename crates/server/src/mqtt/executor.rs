@@ -63,6 +63,17 @@ impl<'a> Executor<'a> {
         self.done.end.is_some()
     }
 
+    /// Whether that client has a session, or there may be one more. The shard is held from here
+    /// on, so that no other takes the place.
+    pub(super) fn has_place_for(&mut self, client_id: &[u8]) -> bool {
+        let most = self.node.settings.mqtt_sessions_max;
+        most == 0
+            || self.batch().is_none_or(|(batch, _)| {
+                let shard = batch.shard();
+                shard.session_count() < most || shard.view_session(client_id).is_some()
+            })
+    }
+
     /// Lets the shard go.
     pub(super) fn finish(self) -> Done {
         let Self {

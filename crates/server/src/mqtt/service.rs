@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
 use menzil_core::SessionSettings;
 use menzil_model::Name;
-use menzil_mqtt::MqttConfig;
 use menzil_mqtt::codec::{Qos, ReasonCode, TextPolicy, Version};
+use menzil_mqtt::{MqttConfig, Rate};
 use parking_lot::Mutex;
 
 use super::TopicRules;
@@ -38,6 +38,7 @@ pub(crate) struct Service {
     pub(crate) open: AtomicUsize,
     pub(crate) connections_max: usize,
     terms: Mutex<Arc<Terms>>,
+    connects: Mutex<Rate>,
     reloads: AtomicU32,
     denials_logged: Ration,
 }
@@ -76,6 +77,7 @@ impl Service {
             open: AtomicUsize::new(0),
             connections_max: settings.connections_max,
             terms: Mutex::new(Arc::new(Terms::new(settings, rules))),
+            connects: Mutex::new(Rate::new(settings.mqtt_connects_per_second)),
             reloads: AtomicU32::new(0),
             denials_logged: Ration::default(),
         })
@@ -94,6 +96,14 @@ impl Service {
     /// How often that was done.
     pub(super) fn reloads(&self) -> u32 {
         self.reloads.load(Ordering::Acquire)
+    }
+
+    /// Counts a CONNECT. False where it is one too many.
+    pub(super) fn takes_connect(&self, now_ms: u64) -> bool {
+        let mut connects = self.connects.lock();
+        let is_taken = connects.ready_at_ms() <= now_ms;
+        connects.take(now_ms, is_taken.into());
+        is_taken
     }
 
     /// A client that is closed for a denied publish comes back at once and does it again.
@@ -158,6 +168,8 @@ fn config(settings: &Settings, exchange: Option<Name>) -> MqttConfig {
         chunk_bytes: crate::server::chunk_bytes(settings),
         receive_max: settings.mqtt_receive_max,
         in_flight_max: settings.mqtt_in_flight_max,
+        publishes_per_second: settings.mqtt_publishes_per_second,
+        bytes_per_second: settings.mqtt_bytes_per_second.as_u32(),
         topic_alias_max: settings.mqtt_topic_alias_max,
         topic_alias_out_max: settings.mqtt_topic_alias_max,
         keep_alive_max_s: settings.mqtt_keep_alive_max,

@@ -76,6 +76,11 @@ impl Shard {
         all
     }
 
+    /// How many there are.
+    pub fn session_count(&self) -> u64 {
+        self.sessions.clients.len() as u64
+    }
+
     /// As [`Shard::view_queues`].
     pub fn view_sessions(&self, from: usize) -> Option<Vec<SessionSummary>> {
         let some = self.queues.some(from, VIEWED_AT_ONCE)?;

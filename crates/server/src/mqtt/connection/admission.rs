@@ -29,6 +29,16 @@ impl Connection {
             self.send_on(ReasonCode::ServerUnavailable);
             return;
         }
+        // Before the password is looked at, which is what a storm of clients costs.
+        let is_connect = !login.is_renewal && self.challenge.is_none();
+        if is_connect && !self.service.takes_connect(self.wire.node.clock.now_ms()) {
+            self.refuse_by_limit(
+                login,
+                ReasonCode::ConnectionRateExceeded,
+                "mqtt_connects_per_second",
+            );
+            return;
+        }
         let vhost = self.virtual_host_of(login);
         let mut progress = self.check_login(login).await;
         // Who proves itself anew keeps its rights, or is another and has to go.
@@ -55,7 +65,18 @@ impl Connection {
             }
         };
         let now_ms = self.wire.node.clock.now_ms();
-        self.in_batch(|inbound, executor| inbound.authenticated(now_ms, admission, executor));
+        let opens = !login.is_renewal && matches!(admission, Admission::Granted { .. });
+        let mut is_full = false;
+        self.in_batch(|inbound, executor| {
+            is_full = opens && !executor.has_place_for(inbound.client_id());
+            if !is_full {
+                inbound.authenticated(now_ms, admission, executor);
+            }
+        });
+        if is_full {
+            self.refuse_by_limit(login, ReasonCode::QuotaExceeded, "mqtt_sessions_max");
+            return;
+        }
         if self.wire.link.shard().is_some()
             && let Some(version) = self.inbound.version()
         {
@@ -68,6 +89,16 @@ impl Connection {
         }
         self.review();
         self.receive(&[]);
+    }
+
+    fn refuse_by_limit(&mut self, login: &Login, reason: ReasonCode, setting: &str) {
+        let clock = self.wire.node.clock;
+        if self.service.may_log_denial(clock.uptime_ms()) {
+            let user = login.user.as_deref().unwrap_or_default();
+            self.warn("client refused by a limit", user, ("setting", &setting));
+        }
+        let (now_ms, refused) = (clock.now_ms(), Admission::Refused { reason });
+        self.in_batch(|inbound, executor| inbound.authenticated(now_ms, refused, executor));
     }
 
     /// `None` where the connection ended meanwhile, such as for taking too long.

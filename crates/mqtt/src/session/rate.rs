@@ -1,0 +1,62 @@
+//! So much a second, of which one second's worth may come at once.
+
+/// See the module.
+#[derive(Clone, Copy, Debug)]
+pub struct Rate {
+    per_second: u32,
+    /// When all that was taken would be through at that rate, in nanoseconds.
+    through_ns: u64,
+}
+
+impl Rate {
+    /// 0 is no limit.
+    pub fn new(per_second: u32) -> Self {
+        Self {
+            per_second,
+            through_ns: 0,
+        }
+    }
+
+    /// From when on one more may be taken.
+    pub fn ready_at_ms(&self) -> u64 {
+        let through_ns = self.through_ns.saturating_add(self.cost_ns(1));
+        through_ns
+            .saturating_sub(SECOND_NS)
+            .div_ceil(MILLISECOND_NS)
+    }
+
+    /// What is more than there was is waited for afterwards.
+    pub fn take(&mut self, now_ms: u64, count: u64) {
+        let from_ns = self.through_ns.max(now_ms.saturating_mul(MILLISECOND_NS));
+        self.through_ns = from_ns.saturating_add(self.cost_ns(count));
+    }
+
+    fn cost_ns(&self, count: u64) -> u64 {
+        let cost = count
+            .saturating_mul(SECOND_NS)
+            .checked_div(self.per_second.into());
+        cost.unwrap_or(0)
+    }
+}
+
+const MILLISECOND_NS: u64 = 1_000_000;
+const SECOND_NS: u64 = 1000 * MILLISECOND_NS;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_is_saved_up_and_no_more() {
+        for per_second in [1, 3, 1000, 20_000] {
+            let (mut rate, mut count) = (Rate::new(per_second), 0);
+            for now_ms in 60_000..=62_000 {
+                while rate.ready_at_ms() <= now_ms {
+                    rate.take(now_ms, 1);
+                    count += 1;
+                }
+            }
+            assert_eq!(count, 3 * per_second);
+        }
+    }
+}

@@ -1,0 +1,35 @@
+"""Limits of rates, and of the number of sessions."""
+
+from mqtt_fixtures import durable
+from mqtt_node import node  # noqa: F401
+from test_mqtt_listeners import listener
+
+
+def test_a_storm_of_clients_is_refused_at_its_listener_alone(node):
+    menzil = node(listener("connects_per_second = 1"))
+    menzil.mqtt(at="own")
+    for level, code in ((5, 0x9F), (4, 3)):
+        assert any(menzil.knock(level=level, at="own").reason == code for _ in range(100))
+    assert [menzil.knock().reason for _ in range(5)] == [0] * 5
+
+
+def test_a_client_over_its_rates_loses_nothing(node):
+    menzil = node(listener("publishes_per_second = 500", 'bytes_per_second = "2 MiB"'))
+    subscriber = menzil.mqtt()
+    subscriber.subscribe(("t", 0))
+    for sent in ([b"%d" % number for number in range(650)], [bytes(2500 << 10), b"behind"]):
+        menzil.mqtt(at="own").publish_all([("t", payload) for payload in sent])
+        assert subscriber.payloads(len(sent)) == sent
+
+
+def test_with_the_most_sessions_only_their_clients_come_in(node):
+    menzil = node(mqtt_sessions_max=2)
+    menzil.mqtt("stored", **durable(5)).abort()
+    menzil.crash()
+    live = menzil.mqtt("live", 5)
+    assert [menzil.knock("new", level).reason for level in (5, 4)] == [0x97, 3]
+    menzil.mqtt("stored", present=True, **durable(5))
+    again = menzil.mqtt("live")
+    assert live.closed() == 0x8E
+    menzil.api().delete("mqtt/sessions/%2F/stored")
+    assert menzil.knock("new").reason == 0 and again.ping()
