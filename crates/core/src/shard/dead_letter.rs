@@ -467,6 +467,9 @@ impl Shard {
                 }
                 self.pump(turn, *id, place);
                 self.expire_now(turn, *id);
+                if self.shed(*id, place) {
+                    self.touch_at(*id, place);
+                }
             }
         }
     }

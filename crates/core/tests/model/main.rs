@@ -92,6 +92,11 @@ fn setting(name: &str, default: u64) -> u64 {
 }
 
 #[test]
+fn what_is_over_a_limit_goes_before_the_next_due_message_comes() {
+    check(1393, features());
+}
+
+#[test]
 fn a_virtual_host_does_what_its_naive_twin_does() {
     let operations = setting("MENZIL_MODEL_OPERATIONS", 8_000);
     let first = setting("MENZIL_MODEL_SEED", 1);
