@@ -334,12 +334,28 @@ impl Shard {
             self.counters.undelayed += 1;
             (vec![gone], item.durable)
         } else {
+            if item.durable {
+                self.keep_ids(turn, &left);
+            }
             let rest = way.held.message.as_ref().clone().with_notes(&notes);
             let (rest, durable) = self.wait_on(turn, (id, item), rest);
             (vec![rest, gone], item.durable || durable)
         };
         self.enter_queues(turn, way.held.message, intake, &pending, also);
         Sent::Gone
+    }
+
+    /// Notes name queues by their ids, and that of one which the journal does not know would be
+    /// given to another after a crash.
+    fn keep_ids(&mut self, turn: &mut Turn<'_>, ids: &[QueueId]) {
+        if !ids
+            .iter()
+            .filter_map(|id| self.queues.get(id))
+            .all(Queue::is_durable)
+        {
+            let (exchange, queue) = (self.next_exchange, self.next_queue);
+            self.record(turn, Fact::Numbering { exchange, queue }, true);
+        }
     }
 
     /// The queues that are still to get a message. One that refused it and has it dead-lettered

@@ -387,3 +387,22 @@ proptest! {
         prop_assert_eq!(waiting(&world), (0, 0));
     }
 }
+
+#[test]
+fn what_waited_for_a_queue_that_a_crash_ended_goes_to_no_new_one() {
+    let mut world = one_of_two_full(|world| {
+        delayed(world, "fanout");
+        let fields = [
+            ("x-max-length", Value::I64(0)),
+            ("x-overflow", Value::LongString(b"reject-publish")),
+        ];
+        world.declare_with("transient", false, arguments(&fields));
+        world.bind("transient", "x", "");
+    });
+    world.restart();
+    world.tick(0);
+    world.declare("stranger");
+    world.tick(5000);
+    assert_eq!(world.drain("stranger"), Vec::<String>::new());
+    assert_eq!(world.drain("full"), ["first", "m"]);
+}

@@ -456,7 +456,7 @@ pub enum Fact {
     },
     /// Facts that hold together or not at all.
     Group(Vec<Self>),
-    /// Checkpoint: the next ids to give out.
+    /// The next ids to give out: in a checkpoint, and before a message names a transient queue.
     Numbering {
         /// The next exchange.
         exchange: u64,
