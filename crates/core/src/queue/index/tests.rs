@@ -288,7 +288,7 @@ fn fetch(index: &mut Index, messages: usize, works: bool) -> Result<(), TestCase
 /// A checkpoint and back.
 fn reloaded(index: &Index) -> Result<Index, TestCaseError> {
     let (pages, plain, packed_tail) = index.freeze();
-    let mut again = Index::new(index.page_entries, true, Arc::clone(&index.shelf));
+    let mut again = Index::new(index.page_entries(), true, Arc::clone(&index.shelf));
     let mut load = |packed: Option<Packed>| {
         if let Some(packed) = packed {
             let (read, summary) = Packed::read(packed.as_bytes()).unwrap();
