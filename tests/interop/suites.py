@@ -166,7 +166,7 @@ class CargoSuite(Suite):
 
 # What single cases need of the machine.
 NEEDS = {
-    "test_o10_clock_steps": (("faketime", "faketime"),),
+    "test_o10_clock_steps": (("faketime", "faketime"), ("openssl", "openssl")),
     "test_failed_sync": (("strace", "strace"),),
     "test_catalog": (("strace", "strace"),),
     "test_o08_definitions": (("strace", "strace"),),

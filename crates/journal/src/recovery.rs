@@ -198,6 +198,7 @@ fn open_report<F>(survey: &Survey<F>, walk: &Walk) -> OpenReport {
         checkpoints_damaged: found.checkpoints_damaged,
         records: walk.replayed,
         bytes: walk.replayed_bytes,
+        last_seconds: walk.last_seconds,
         torn: found.torn,
         quarantined: found.quarantined,
         harmless,

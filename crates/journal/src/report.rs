@@ -24,6 +24,8 @@ pub struct OpenReport {
     pub records: u64,
     /// Bytes of their payloads.
     pub bytes: u64,
+    /// When the last batch was written, in seconds since 1970; 0 where that is not known.
+    pub last_seconds: u32,
     /// What was cut off the end of the log.
     pub torn: Option<TornTail>,
     /// Records that are damaged or lost.

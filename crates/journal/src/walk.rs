@@ -49,6 +49,7 @@ pub(crate) struct Walk {
     pub(crate) replayed: u64,
     pub(crate) replayed_bytes: u64,
     pub(crate) last_number: u64,
+    pub(crate) last_seconds: u32,
     /// What each used segment holds, in their order.
     pub(crate) contents: Vec<Contents>,
 }
@@ -79,6 +80,7 @@ impl Walk {
             replayed: 0,
             replayed_bytes: 0,
             last_number: 0,
+            last_seconds: 0,
             contents: Vec::new(),
         }
     }
@@ -208,7 +210,10 @@ impl Walk {
         visitor: &mut dyn Visitor,
     ) -> Result<(), OpenError> {
         match event {
-            Event::Batch(_) => Ok(()),
+            Event::Batch(header) => {
+                self.last_seconds = header.seconds;
+                Ok(())
+            }
             Event::Harmless(damage) => {
                 self.report.harmless.push(*damage);
                 Ok(())

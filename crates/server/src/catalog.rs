@@ -44,6 +44,8 @@ pub(crate) struct Catalog {
     pub(crate) global_parameters: Section<1, Value>,
     /// Definitions that are being imported, for the next start to finish.
     pub(crate) import: Section<0, String>,
+    /// The time of the node's clock, while it is not the system's.
+    pub(crate) clock: Section<0, u64>,
 }
 
 impl Catalog {
@@ -96,7 +98,7 @@ impl Catalog {
     }
 
     /// By their names in the journal.
-    fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 9] {
+    fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 10] {
         [
             ("user", &mut self.users),
             ("retired", &mut self.retired),
@@ -107,6 +109,7 @@ impl Catalog {
             ("parameter", &mut self.parameters),
             ("global-parameter", &mut self.global_parameters),
             ("import", &mut self.import),
+            ("clock", &mut self.clock),
         ]
     }
 }

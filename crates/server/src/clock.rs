@@ -1,26 +1,51 @@
 //! The one clock of the process: wall time taken once, then only what has passed since, so that
-//! a step of the system's clock moves no timer.
+//! a step of the system's clock moves no timer. Where a start finds the system's clock set back,
+//! this one goes on where it was, ahead of the calendar.
+
+pub(crate) mod note;
 
 use std::sync::LazyLock;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 /// Milliseconds since 1970 that never go back while the process lives.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     started: Instant,
     started_ms: u64,
+    lead_ms: u64,
 }
 
 impl Clock {
     /// Reads the system's clock, once.
     pub(crate) fn start() -> Self {
-        let since = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
         Self {
             started: Instant::now(),
-            started_ms: millis(since),
+            started_ms: system_ms(),
+            lead_ms: 0,
         }
+    }
+
+    /// Makes now that time, if it is a later one.
+    fn advance_to(&mut self, at_ms: u64) {
+        let step_ms = at_ms.saturating_sub(self.now_ms());
+        self.started_ms += step_ms;
+        self.lead_ms += step_ms;
+    }
+
+    /// By how much it is ahead of what the system's clock said at the start.
+    pub(crate) fn lead_ms(&self) -> u64 {
+        self.lead_ms
+    }
+
+    /// A time of this clock as people are told it.
+    pub(crate) fn by_calendar(&self, at_ms: u64) -> u64 {
+        at_ms.saturating_sub(self.lead_ms)
+    }
+
+    /// What this clock will say when the system's says that.
+    pub(crate) fn at_system_ms(&self, at_ms: u64) -> u64 {
+        self.now_ms()
+            .saturating_add(at_ms.saturating_sub(system_ms()))
     }
 
     /// Now.
@@ -49,10 +74,14 @@ pub(crate) fn nanoseconds() -> u64 {
     u64::try_from(FIRST.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// What the system's clock says now, steps and all: people name a time to restore to by it.
+/// What the system's clock says now, steps and all: tokens and certificates end by it.
+pub(crate) fn system_ms() -> u64 {
+    millis(UNIX_EPOCH.elapsed().unwrap_or_default())
+}
+
+/// The same: people name a time to restore to by it.
 pub(crate) fn system_seconds() -> u32 {
-    let since = UNIX_EPOCH.elapsed().unwrap_or_default();
-    since.as_secs().try_into().unwrap_or(0)
+    (system_ms() / 1000).try_into().unwrap_or(0)
 }
 
 fn millis(duration: Duration) -> u64 {

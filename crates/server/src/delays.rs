@@ -82,7 +82,7 @@ pub(crate) fn list(node: &Node, asked: &ListOf) -> Result<Value, String> {
         "refused": exchanges.iter().map(|one| one.refused).sum::<u64>(),
         "waiting_bytes": exchanges.iter().map(|one| one.body_bytes).sum::<u64>(),
         "next": next.map(|one| one.delay.id.0.to_string()),
-        "delays": listed.iter().map(|one| of_listed(one, now)).collect::<Vec<_>>(),
+        "delays": listed.iter().map(|one| of_listed(node, one, now)).collect::<Vec<_>>(),
     }))
 }
 
@@ -94,14 +94,14 @@ fn whole_places(listed: &[Listed], count: usize) -> usize {
     listed.partition_point(|one| one.delay.id <= last.delay.id)
 }
 
-fn of_listed(one: &Listed, now: u64) -> Value {
+fn of_listed(node: &Node, one: &Listed, now: u64) -> Value {
     let delay = &one.delay;
     json!({
         // As text: it has more digits than the numbers of many programs.
         "id": delay.id.0.to_string(),
         "exchange": text_of(one.exchange.as_bytes()),
         "routing_key": one.routing_key.as_ref().map(|key| text_of(key.as_bytes())),
-        "due_at": timestamp(delay.due_at),
+        "due_at": timestamp(node.clock.by_calendar(delay.due_at)),
         "due_in_ms": delay.due_at.saturating_sub(now),
         "body_bytes": delay.body_bytes,
         "refused": delay.refused,

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::access::Door;
-use crate::clock::Clock;
+use crate::clock::system_ms;
 use crate::config::Settings;
 use crate::driver::Node;
 use crate::driver::link::Link;
@@ -28,7 +28,6 @@ use crate::views::{ConnectionView, Terms};
 /// See the module.
 pub(crate) struct Events {
     virtual_host: Option<Name>,
-    clock: Clock,
     mailbox: Mutex<Mailbox>,
     posted: Notify,
     pub(crate) events_dropped: AtomicU64,
@@ -62,10 +61,9 @@ pub(crate) fn virtual_host(settings: &Settings) -> Option<Name> {
 }
 
 impl Events {
-    pub(crate) fn new(settings: &Settings, clock: Clock) -> Self {
+    pub(crate) fn new(settings: &Settings) -> Self {
         Self {
             virtual_host: virtual_host(settings),
-            clock,
             mailbox: Mutex::default(),
             posted: Notify::new(),
             events_dropped: AtomicU64::new(0),
@@ -140,10 +138,7 @@ impl Events {
 
     fn post_event(&self, notice: Notice, after: Option<(Arc<Marks>, u64)>) {
         if let Some(virtual_host) = self.virtual_host.clone() {
-            let notice = notice.with(
-                "timestamp_in_ms",
-                Value::I64(self.clock.now_ms().cast_signed()),
-            );
+            let notice = notice.with("timestamp_in_ms", Value::I64(system_ms().cast_signed()));
             self.post(Letter {
                 notice,
                 virtual_host,

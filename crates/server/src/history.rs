@@ -129,12 +129,15 @@ pub(crate) async fn sample_loop(node: Arc<Node>) {
         return;
     }
     loop {
-        let second = node.clock.now_ms() / 1000 / STEP_SECONDS * STEP_SECONDS;
+        let second =
+            node.clock.by_calendar(node.clock.now_ms()) / 1000 / STEP_SECONDS * STEP_SECONDS;
         let own = Arc::clone(&node);
         let _ =
             tokio::task::spawn_blocking(move || own.history.record(second, round(&own), bytes_max))
                 .await;
-        let next = node.clock.instant((second + STEP_SECONDS) * 1000);
+        let next = node
+            .clock
+            .instant((second + STEP_SECONDS) * 1000 + node.clock.lead_ms());
         tokio::select! {
             () = tokio::time::sleep_until(next.into()) => {}
             _ = stopping.wait_for(|stopping| *stopping) => return,

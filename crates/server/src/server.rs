@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 
 use crate::alarms::{self, Alarms};
 use crate::backends::Backends;
-use crate::clock::Clock;
+use crate::clock::{Clock, note};
 use crate::config::{Anonymous, Settings, Sources};
 use crate::driver::checkpointer::Call;
 use crate::driver::pause::Pause;
@@ -81,7 +81,7 @@ impl Server {
     /// Binds the listeners, recovers the data folder and starts the threads. Nobody is served
     /// before [`Server::run`]; a port that is taken leaves no half-made folder.
     pub fn start(settings: Settings) -> Result<Self, StartError> {
-        let clock = Clock::start();
+        let mut clock = Clock::start();
         let users = Users::new(&settings).map_err(StartError)?;
         let backends = Backends::new(&settings).map_err(StartError)?;
         let tls = Tls::new(&settings).map_err(StartError)?;
@@ -98,6 +98,7 @@ impl Server {
         warn_about(&settings, &listeners);
         let mut recovery = Recovery::new(shard_settings(&settings));
         let journal = open_journal(&settings, &mut recovery)?;
+        note::resume(&mut clock, &mut recovery, journal.report().last_seconds);
         let (stopping, _) = watch::channel(false);
         users.catalog.recovered(recovery.catalog.clone());
         let shards = start_shards(
@@ -133,7 +134,7 @@ impl Server {
             committed: parking_lot::Mutex::new(()),
             commits: parking_lot::Condvar::new(),
             alarms: Alarms::new(&settings),
-            events: Events::new(&settings, clock),
+            events: Events::new(&settings),
             metrics: Metrics::default(),
             history: crate::history::History::default(),
             listening: parking_lot::Mutex::default(),
@@ -153,6 +154,7 @@ impl Server {
         let threads = Threads::start(&node, call, calls)
             .map_err(|error| StartError(format!("cannot start threads: {error}")))?;
         commit_start(&node);
+        note::renew(&node);
         if let Err(error) = definitions::at_start::carry_out(&node, definitions) {
             threads.stop(&node);
             return Err(StartError(error));
@@ -630,6 +632,7 @@ fn background_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
     }
     tasks.push(tokio::spawn(alarms::journal::watch(Arc::clone(node))));
     tasks.push(tokio::spawn(alarms::watermarks::watch(Arc::clone(node))));
+    tasks.push(tokio::spawn(note::renew_loop(Arc::clone(node))));
     tasks.push(tokio::spawn(events::announce_loop(Arc::clone(node))));
     tasks
 }

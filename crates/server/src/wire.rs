@@ -66,7 +66,7 @@ impl Wire {
     /// The client is let in: operators see the connection from now on.
     pub(crate) fn show(&self, user: Name, terms: Terms) {
         if let Ok(local) = self.link.socket().local_addr() {
-            let at_ms = self.node.clock.now_ms();
+            let at_ms = crate::clock::system_ms();
             let is_new = self.link.opened.get().is_none();
             self.link.opened.get_or_init(|| {
                 Arc::new(Opened {

@@ -1,14 +1,16 @@
 """O10: the system's clock steps. To a process, a suspend of its machine is a step forward too."""
 
 import glob
+import time
 
 import pytest
 from conftest import declare, put, ready_count
 from mqtt_node import Node
+from test_oauth2 import bearer, issuer  # noqa: F401
 
 import rawmqtt
 
-HOUR, LONG = 3600, 55
+HOUR, LONG, YEARS = 3600, 55, 10**8
 
 
 class Shifted(Node):
@@ -99,9 +101,46 @@ def test_a_restart_in_the_past_lengthens_no_session_will_delay_or_lease(server, 
     until(lambda: (now := state(server))[1] == 0 and "will/1" in now[2] and "lease-1" not in now[0])
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError,
-                   reason="a message keeps when it expires, and not how long it had: docs/service.md")
-def test_a_restart_in_the_past_lengthens_no_message(server):
+def keeps_its_time(server):
+    return 0 < retained(server)[f"news/{LONG}"] <= LONG and state(server)[0][f"ttl-{LONG}"] == 1
+
+
+def test_a_restart_in_the_past_lengthens_no_message_and_mending_it_expires_none(server, until):
     set_timers(server, LONG)
-    server.restart(-HOUR)
-    assert retained(server)[f"news/{LONG}"] <= LONG
+    set_timers(server, 1)
+    for shift in -YEARS, -YEARS, -HOUR, 0:
+        server.restart(shift)
+        assert keeps_its_time(server)
+        until(lambda: state(server)[0]["ttl-1"] == 0)
+
+
+@pytest.mark.parametrize("at_start, later", [(YEARS, 0), (0, YEARS)])
+def test_a_step_before_the_restart_changes_no_message(server, until, at_start, later):
+    server.restart(at_start)
+    records = server.stats()["journal"]["records"]
+    server.shift(later)
+    until(lambda: server.stats()["journal"]["records"] > records, "the step is noted")
+    set_timers(server, LONG)
+    server.restart(0)
+    assert keeps_its_time(server)
+
+
+def test_a_clock_that_was_far_ahead_once_shows_nowhere_and_is_forgotten(server, issuer):
+    server.configure(issuer.settings)
+    server.restart(YEARS)
+    conn = server.amqp()
+    declare(conn, conn.channel(), "q", arguments={"x-message-ttl": HOUR * 1000})
+    put(conn, "q", b"old", props={"delivery_mode": 2})
+    server.restart(0)
+    assert bearer(server, issuer.token(scope="mq.tag:management")).status == 200
+    conn = server.amqp()
+    declare(conn, conn.channel(), "dies",
+            arguments={"x-max-length": 0, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "q"})
+    put(conn, "dies", b"new")
+    _, letter = server.api().post("queues/%2F/q/get", {"count": 2, "ackmode": "ack_requeue_false"})
+    assert abs(letter["properties"]["headers"]["x-death"][0]["time"] - time.time()) < HOUR
+    server.api().delete("queues/%2F/q")
+    server.restart(0)
+    set_timers(server, LONG)
+    server.restart(HOUR)
+    assert f"news/{LONG}" not in retained(server), "the time between two runs counts again"

@@ -634,7 +634,7 @@ impl Shard {
         let death = Death {
             queue: &queue.definition.name,
             reason,
-            now: turn.now,
+            now: self.by_calendar(turn.now),
             exchange,
             routing_key: routing_key.as_ref(),
             counts_client_headers: self.settings.dead_letter_counts_client_headers,

@@ -33,6 +33,27 @@ impl Shard {
         all.chain(of_channels).chain(self.retained_deadline()).min()
     }
 
+    /// Whether a message or a key that it has recovered would stay longer if time went back.
+    pub fn depends_on_time(&self) -> bool {
+        self.retained_deadline().is_some()
+            || self.queues.values().any(|queue| {
+                queue.index.next_expiry().is_some()
+                    || queue.index.delayed_count() > 0
+                    || queue.keys_remembered() > 0
+                    || queue.definition.id.is_store() && queue.index.len() > 0
+            })
+    }
+
+    /// Sets [`crate::ShardSettings::clock_lead_ms`], which is known only after recovery.
+    pub fn set_clock_lead(&mut self, lead_ms: u64) {
+        self.settings.clock_lead_ms = lead_ms;
+    }
+
+    /// A time as clients are told it.
+    pub(super) fn by_calendar(&self, at: u64) -> u64 {
+        at.saturating_sub(self.settings.clock_lead_ms)
+    }
+
     /// Does what is due. Work is bounded; where more is due [`Shard::deadline`] says so.
     pub fn expire(&mut self, now: u64, log: &mut dyn Log, effects: &mut dyn Effects) {
         let mut turn = Turn { now, log, effects };

@@ -112,6 +112,8 @@ pub struct ShardSettings {
     pub event_virtual_host: Option<Name>,
     /// A clock for [`RoutingCost`]. No decision depends on it.
     pub nanoseconds: Option<fn() -> u64>,
+    /// By how much `now` is ahead of the calendar, in which clients read and name times.
+    pub clock_lead_ms: u64,
     /// Consumers of one channel.
     pub consumers_per_channel_max: usize,
     /// `x-death` headers that a client wrote go on counting, as before RabbitMQ 4.
@@ -133,6 +135,7 @@ impl Default for ShardSettings {
             reply_bytes_max: 64 << 20,
             event_virtual_host: None,
             nanoseconds: None,
+            clock_lead_ms: 0,
             consumers_per_channel_max: 65_535,
             dead_letter_counts_client_headers: false,
             sessions: SessionSettings::default(),

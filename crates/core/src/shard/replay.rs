@@ -30,7 +30,12 @@ impl Shard {
             return Ok(None);
         };
         let keeps = self.topology.keeps(exchange.id);
-        let from = From::read(&binding.arguments, exchange, keeps, now)?;
+        let from = From::read(&binding.arguments, exchange, keeps, self.by_calendar(now))?;
+        if let Some(From::Time(at)) = from {
+            return Ok(Some(From::Time(
+                at.saturating_add(self.settings.clock_lead_ms),
+            )));
+        }
         let is_history = exchange.kind == ExchangeKind::RecentHistory;
         Ok(from.or_else(|| is_history.then_some(From::First)))
     }

@@ -15,7 +15,7 @@ use crate::users::Stamp;
 pub(crate) struct Identity {
     pub(crate) name: Name,
     pub(crate) tags: Tags,
-    /// When the proof holds no more, in milliseconds since 1970.
+    /// When the proof holds no more, by the node's clock.
     pub(crate) expires_at_ms: Option<u64>,
     pub(crate) authority: Arc<dyn Authority>,
     /// Of a user of this node: stands for the password that it had at the login.

@@ -116,9 +116,14 @@ impl Backend for OAuth2 {
             let token = Signed::read(password.reveal()).ok_or(Credentials)?;
             self.verify(&token).await?;
             let claims = json(token.payload).ok_or(Unproved("the token's claims are no JSON"))?;
-            self.expectations
-                .identity(&claims, node.clock.now_ms())
-                .map_err(Unproved)
+            let mut identity = self
+                .expectations
+                .identity(&claims, crate::clock::system_ms())
+                .map_err(Unproved)?;
+            identity.expires_at_ms = identity
+                .expires_at_ms
+                .map(|at_ms| node.clock.at_system_ms(at_ms));
+            Ok(identity)
         })
     }
 }

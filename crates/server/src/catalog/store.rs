@@ -172,6 +172,9 @@ impl<'a> Turn<'a> {
                     .map(|([user, ..], _)| user),
             )
             .collect();
+        if users.is_empty() {
+            return;
+        }
         for link in node.links.lock().values() {
             if link.identity().is_some_and(|who| users.contains(&who.name)) {
                 link.ask_for_review();

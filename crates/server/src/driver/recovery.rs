@@ -49,6 +49,19 @@ impl Recovery {
         self.quarantined
     }
 
+    /// See [`Shard::depends_on_time`].
+    pub(crate) fn depends_on_time(&self) -> bool {
+        self.shards.values().any(Shard::depends_on_time)
+    }
+
+    /// For the shards that there are, and those to come.
+    pub(crate) fn set_clock_lead(&mut self, lead_ms: u64) {
+        self.settings.clock_lead_ms = lead_ms;
+        for shard in self.shards.values_mut() {
+            shard.set_clock_lead(lead_ms);
+        }
+    }
+
     /// The recovered shards, and an empty one for each name of settings or catalog that has none.
     /// Virtual hosts that are in the folder and not in the settings stay.
     pub(crate) fn finish(&mut self, configured: &[Name]) -> Vec<Recovered> {

@@ -67,7 +67,7 @@ fn do_what_is_due(node: &Node, shard: &ShardDriver, told_ms: &mut u64) -> u64 {
                 ("virtual_host", &shard.name),
                 ("exchange", &stray.exchange),
                 ("routing_key", &stray.routing_key),
-                ("due_at_ms", &stray.due_at),
+                ("due_at_ms", &node.clock.by_calendar(stray.due_at)),
                 ("body_bytes", &stray.body_bytes),
             ],
         );

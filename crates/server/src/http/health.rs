@@ -130,7 +130,7 @@ async fn check_certificates(
         "years" => 365,
         _ => return Err(ApiError::bad_request(NO_UNIT)),
     };
-    let then = node.clock.now_ms() / 1000 + u64::from(within) * days * 86_400;
+    let then = crate::clock::system_ms() / 1000 + u64::from(within) * days * 86_400;
     let ending = node
         .tls
         .certificates()
