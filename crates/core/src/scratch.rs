@@ -128,6 +128,11 @@ impl Shelved {
         }
     }
 
+    /// Whether it is in memory.
+    pub(crate) fn is_here(&self) -> bool {
+        matches!(self.0.at, At::Here(_))
+    }
+
     /// Bytes that it takes, wherever it is.
     pub(crate) fn bytes(&self) -> u64 {
         match &self.0.at {

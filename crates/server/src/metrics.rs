@@ -62,7 +62,7 @@ pub(crate) async fn scrape(
         process::write(&mut page, &node);
         hosts::write(&mut page, &node, &mut ledger.totals(&node));
         journal::write(&mut page, &node);
-        queues::write(&mut page, &shards);
+        queues::write(&mut page, &shards, node.clock.now_ms());
         exchanges::write(&mut page, &shards);
         clients::write(&mut page, &node, &shards);
         page.finish()

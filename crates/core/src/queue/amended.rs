@@ -85,6 +85,16 @@ impl Amended {
         self.page.bytes() + PAGE_OVERHEAD_BYTES + added * ENTRY_PACKED_BYTES
     }
 
+    /// Of these, those in memory.
+    pub(crate) fn bytes_here(&self) -> u64 {
+        self.bytes()
+            - if self.page.is_here() {
+                0
+            } else {
+                self.page.bytes()
+            }
+    }
+
     /// It is wanted soon.
     pub(crate) fn announce(&self) {
         self.page.announce();

@@ -22,6 +22,7 @@ mod expiry;
 mod fetch;
 mod removal;
 mod scan;
+mod size;
 #[cfg(test)]
 mod tests;
 
@@ -69,6 +70,8 @@ pub(crate) struct Index {
     /// The other form of the tail.
     packed_tail: Packing,
     expiry: expiry::Bound,
+    /// Memory that messages take that are nowhere else.
+    transient_bytes: u64,
     head: VecDeque<Held>,
     pages: VecDeque<Page>,
     tail: VecDeque<Held>,
@@ -131,6 +134,7 @@ impl Index {
             ready_bytes: 0,
             ready_total_bytes: 0,
             content_bytes: 0,
+            transient_bytes: 0,
             recovered: Recovered::default(),
             expiry: expiry::Bound::default(),
             fetching: fetch::Fetching::default(),
@@ -254,7 +258,9 @@ impl Index {
         self.ready_bytes += item.extent.body_bytes;
         self.ready_total_bytes += item.extent.total_bytes;
         self.expiry.note(item.expires_at);
-        if content.is_some() && item.is_stored() {
+        if !item.is_stored() {
+            self.transient_bytes += item.content_cost();
+        } else if content.is_some() {
             self.content_bytes += item.content_cost();
         }
         match self.last_in_order() {
@@ -529,7 +535,9 @@ impl Index {
     /// cannot be had elsewhere.
     #[inline]
     pub(crate) fn insert_out(&mut self, item: Item, content: Option<Arc<Message>>) {
-        if content.is_some() && item.is_stored() {
+        if !item.is_stored() {
+            self.transient_bytes += item.content_cost();
+        } else if content.is_some() {
             self.content_bytes += item.content_cost();
         }
         self.unsettled.insert(Held::new(item, content));
@@ -725,6 +733,7 @@ impl Index {
             "content bytes are off"
         );
         self.check_pages();
+        self.check_sizes();
         for page in &self.pages {
             let items: Vec<Item> = page.items(self.durable).collect();
             assert_eq!(page.count, items.len() as u64);

@@ -81,6 +81,16 @@ impl Item {
         self.origin.index != 0
     }
 
+    /// Memory that its message takes where it is nowhere else.
+    #[inline]
+    pub(crate) fn transient_bytes(&self) -> u64 {
+        if self.is_stored() {
+            0
+        } else {
+            self.content_cost()
+        }
+    }
+
     /// Memory that its message takes.
     pub(crate) fn content_cost(&self) -> u64 {
         self.extent.total_bytes.saturating_add(HELD_OVERHEAD_BYTES)

@@ -7,6 +7,7 @@ mod groups;
 mod index;
 mod item;
 mod key;
+mod lag;
 mod line;
 mod mark;
 mod moved;
@@ -42,6 +43,7 @@ pub(crate) use groups::{Group, Groups, Next};
 pub(crate) use index::{Body, Gone, Index, Remains, RunMax, Scanned, needs_of};
 pub(crate) use item::Item;
 pub(crate) use key::key_of;
+pub(crate) use lag::Lag;
 pub(crate) use line::Line;
 pub(crate) use order::{Order, SESSION_FLAG_BITS, place_at, place_in_session, time_of};
 pub(crate) use overdue::Overdue;
@@ -97,6 +99,8 @@ pub(crate) struct Queue {
     pub(crate) session: Option<Box<Session>>,
     /// The filter of the group of MQTT sessions whose it is.
     pub(crate) group: Option<Box<Bytes>>,
+    /// Once entries have waited for its consumers.
+    pub(crate) lag: Option<Box<Lag>>,
 }
 
 /// Who is to hear of entries that are settled.
@@ -190,6 +194,7 @@ impl Queue {
             moved: Moved::default(),
             session: None,
             group: None,
+            lag: None,
         }
     }
 
@@ -283,6 +288,13 @@ impl Queue {
     pub(crate) fn keys_remembered(&self) -> u64 {
         let windows = self.windows.as_ref();
         windows.map_or(0, |windows| windows.durable.len())
+    }
+
+    /// Memory that it takes with its entries, messages and keys, about.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        let windows = self.windows.as_deref();
+        let keys = windows.map_or(0, |both| both.durable.len() + both.transient.len());
+        size_of::<Self>() as u64 + self.index.memory_bytes() + keys * size_of::<Seen>() as u64
     }
 
     /// Reads a little of each line of memory that an entry which is put in needs.

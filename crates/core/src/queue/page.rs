@@ -25,6 +25,8 @@ pub(crate) struct Page {
     pub(crate) expires_first: Option<u64>,
     /// Memory that messages take which are here and can be read again.
     pub(crate) content_bytes: u64,
+    /// And those which are nowhere else.
+    pub(crate) transient_bytes: u64,
     pub(crate) form: Form,
 }
 
@@ -58,6 +60,7 @@ impl Page {
             total_bytes: entries.iter().map(|e| e.item.extent.total_bytes).sum(),
             expires_first: entries.iter().filter_map(|e| e.item.expires_at).min(),
             content_bytes: entries.iter().map(Held::held_bytes).sum(),
+            transient_bytes: entries.iter().map(|e| e.item.transient_bytes()).sum(),
             form: Form::Plain(Arc::new(entries)),
         })
     }
@@ -77,6 +80,7 @@ impl Page {
             total_bytes: summary.total_bytes,
             expires_first: summary.expires_first,
             content_bytes: 0,
+            transient_bytes: 0,
             form: Form::Packed(Amended::new(packed, shelf)),
         }
     }

@@ -19,6 +19,7 @@ const SLACK: usize = 32;
 pub(crate) struct Unsettled {
     slots: VecDeque<(Sequence, Option<Held>)>,
     live: usize,
+    body_bytes: u64,
     late: BTreeMap<Sequence, Held>,
 }
 
@@ -27,9 +28,14 @@ impl Unsettled {
         (self.live + self.late.len()) as u64
     }
 
+    pub(crate) fn body_bytes(&self) -> u64 {
+        self.body_bytes
+    }
+
     #[inline]
     pub(crate) fn insert(&mut self, held: Held) {
         let sequence = held.sequence();
+        self.body_bytes += held.item.extent.body_bytes;
         match self.slots.back() {
             Some((last, _)) if *last >= sequence => self.insert_late(held),
             _ => {
@@ -81,6 +87,7 @@ impl Unsettled {
             && let Some((first, Some(held))) = self.slots.front_mut()
             && *first == sequence
         {
+            self.body_bytes -= held.item.extent.body_bytes;
             let seen = look(held);
             self.slots.pop_front();
             self.live -= 1;
@@ -101,10 +108,17 @@ impl Unsettled {
             .filter(|(place, _)| *place == sequence);
         if let Some(held) = slot.and_then(|(_, held)| held.take()) {
             self.live -= 1;
+            self.body_bytes -= held.item.extent.body_bytes;
             self.sweep();
             return Some(held);
         }
-        self.late.remove(&sequence)
+        self.remove_late(sequence)
+    }
+
+    fn remove_late(&mut self, sequence: Sequence) -> Option<Held> {
+        let held = self.late.remove(&sequence)?;
+        self.body_bytes -= held.item.extent.body_bytes;
+        Some(held)
     }
 
     /// Removes those in the ranges, which ascend.
@@ -115,14 +129,14 @@ impl Unsettled {
             for (_, held) in self.slots.range_mut(from..to) {
                 if let Some(held) = held.take() {
                     self.live -= 1;
+                    self.body_bytes -= held.item.extent.body_bytes;
                     removed(held);
                 }
             }
             let late = self.late.range(range.first..=range.last);
             let late: Vec<Sequence> = late.map(|(sequence, _)| *sequence).collect();
             for sequence in late {
-                self.late
-                    .remove(&sequence)
+                self.remove_late(sequence)
                     .into_iter()
                     .for_each(&mut removed);
             }

@@ -559,9 +559,10 @@ impl Shard {
         self.pump(turn, id, place);
         self.lend(turn, id, place);
         self.pump_session(turn, id, place);
-        let Some(queue) = self.queues.at(place, id) else {
+        let Some(queue) = self.queues.at_mut(place, id) else {
             return;
         };
+        queue.note_lag(turn.now);
         if id.is_store() && self.grown.last() != Some(&id) {
             self.grown.push(id);
         }
@@ -570,6 +571,9 @@ impl Shard {
                 self.pump(turn, id, place);
                 self.lend(turn, id, place);
                 self.pump_session(turn, id, place);
+                if let Some(queue) = self.queues.at_mut(place, id) {
+                    queue.note_lag(turn.now);
+                }
             }
             if self.bury(turn, id, place) {
                 self.resume_parked(turn, id);

@@ -8,7 +8,7 @@ use crate::channel::{Channel, Mode};
 use crate::command::ChannelKey;
 use crate::consumer::{Consumer, ConsumerId};
 use crate::policy::PoliciesView;
-use crate::queue::{Queue, QueueCounters};
+use crate::queue::{Lag, Queue, QueueCounters};
 use crate::traffic::{Consumed, Publishes};
 
 /// A queue that has a name: no session, and no store of an exchange.
@@ -26,12 +26,28 @@ pub struct QueueView {
     pub ready_bytes: u64,
     /// Entries that are out, or wait for a retry or to be dead-lettered.
     pub unsettled: u64,
+    /// Bytes of their bodies.
+    pub unsettled_bytes: u64,
+    /// Memory that it takes, about. A message that several queues hold counts in each.
+    pub memory_bytes: u64,
     /// Consumers.
     pub consumers: u64,
     /// What became of its entries.
     pub counters: QueueCounters,
     /// How they were taken.
     pub consumed: Consumed,
+    lag: Option<Lag>,
+}
+
+impl QueueView {
+    /// The share of recent time in which no entry waited for its consumers; 0 without any.
+    pub fn consumer_capacity(&self, now: u64) -> f64 {
+        if self.consumers == 0 {
+            return 0.0;
+        }
+        let lag = self.lag.map_or(0.0, |lag| lag.share_at(now));
+        ((1.0 - lag) * 1000.0).round() / 1000.0
+    }
 }
 
 /// An open channel.
@@ -170,6 +186,9 @@ fn queue_view(queue: &Queue) -> QueueView {
         ready: queue.index.ready_count(),
         ready_bytes: queue.index.ready_bytes(),
         unsettled: queue.index.unsettled_count() + queue.index.delayed_count(),
+        unsettled_bytes: queue.index.unsettled_bytes(),
+        memory_bytes: queue.memory_bytes(),
+        lag: queue.lag.as_deref().copied(),
         consumers: queue.line.count() as u64,
         counters,
         consumed: queue

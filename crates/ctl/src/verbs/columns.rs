@@ -115,7 +115,8 @@ pub(super) const QUEUES: Columns = Columns {
     usual: "name messages",
     others: "type state durable auto_delete exclusive arguments policy operator_policy \
              effective_policy_definition messages_ready messages_unacknowledged consumers \
-             message_bytes_ready",
+             message_bytes message_bytes_ready message_bytes_unacknowledged memory \
+             consumer_capacity consumer_utilisation",
 };
 pub(super) const EXCHANGES: Columns = Columns {
     usual: "name type",

@@ -127,8 +127,10 @@ const FIGURES: [&str; 5] = [
     "send_",
 ];
 
-const OBSERVED: [&str; 11] = [
+const OBSERVED: [&str; 13] = [
     "cluster_state",
+    "consumer_capacity",
+    "consumer_utilisation",
     "consumers",
     "disk_reads",
     "disk_writes",

@@ -13,6 +13,8 @@ use crate::views;
 /// How one request wants them.
 pub(super) struct Figures<'a> {
     node: &'a Node,
+    /// One moment for the whole answer.
+    pub(super) now_ms: u64,
     /// Age and step in seconds.
     ranges: Vec<(Group, (u64, u64))>,
     has_details: bool,
@@ -44,6 +46,7 @@ impl<'a> Figures<'a> {
         }
         Ok(Self {
             node,
+            now_ms: node.clock.now_ms(),
             ranges,
             has_details: !query.flag("disable_stats") && node.settings.history_bytes_max.0 > 0,
             samples_left: Cell::new(SAMPLES_OF_AN_ANSWER),

@@ -274,10 +274,14 @@ impl Listed for Item<'_> {
     }
 }
 
+fn capacity(item: &Item<'_>) -> Value {
+    item.queue.consumer_capacity(item.figures.now_ms).into()
+}
+
 type Field = (&'static str, fn(&Item<'_>) -> Value);
 
 /// One by one, for there may be 50,000 queues to sort by any of them.
-const PLAIN: [Field; 11] = [
+const PLAIN: [Field; 16] = [
     ("name", |item| item.name.into()),
     ("vhost", |item| text(&item.shard.name).into()),
     ("node", |_| host::node_name().into()),
@@ -290,6 +294,15 @@ const PLAIN: [Field; 11] = [
     ("exclusive", |item| item.queue.definition.exclusive.into()),
     ("consumers", |item| item.queue.consumers.into()),
     ("message_bytes_ready", |item| item.queue.ready_bytes.into()),
+    ("message_bytes_unacknowledged", |item| {
+        item.queue.unsettled_bytes.into()
+    }),
+    ("message_bytes", |Item { queue, .. }| {
+        (queue.ready_bytes + queue.unsettled_bytes).into()
+    }),
+    ("memory", |item| item.queue.memory_bytes.into()),
+    ("consumer_capacity", capacity),
+    ("consumer_utilisation", capacity),
     ("arguments", |Item { queue, .. }| {
         json_of(&with_type(
             queue.definition.arguments.clone(),

@@ -8,7 +8,7 @@ use super::page::{Family, Labels, Page};
 use crate::driver::shard_driver::ShardDriver;
 use crate::views;
 
-pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>]) {
+pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>], now_ms: u64) {
     let mut queues = Vec::new();
     for shard in shards {
         let asked =
@@ -34,6 +34,16 @@ pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>]) {
         .table(PUBLISHES, &queues);
     if !page.scope.has_objects() {
         return;
+    }
+    page.group(&["queue_metrics"]);
+    for name in [
+        "rabbitmq_queue_consumer_capacity",
+        "rabbitmq_queue_consumer_utilisation",
+    ] {
+        page.family(name, "Share of recent time in which its consumers kept up.");
+        for (labels, queue) in &queues {
+            page.sample(labels, queue.consumer_capacity(now_ms));
+        }
     }
     page.group(&[
         "queue_coarse_metrics",
@@ -79,6 +89,12 @@ const CONSUMERS: &[Family<QueueView>] = &[
 const BYTES: &[Family<QueueView>] = &[
     ("rabbitmq_queue_messages_ready_bytes", |queue| queue.ready_bytes,
         "Bodies that wait."),
+    ("rabbitmq_queue_messages_unacked_bytes", |queue| queue.unsettled_bytes,
+        "Bodies that are out."),
+    ("rabbitmq_queue_messages_bytes", |queue| queue.ready_bytes + queue.unsettled_bytes,
+        "Bodies, ready or out."),
+    ("rabbitmq_queue_process_memory_bytes", |queue| queue.memory_bytes,
+        "Memory of entries and their messages, about."),
 ];
 
 #[rustfmt::skip]

@@ -248,6 +248,7 @@ impl Page {
         self.body_bytes += held.item.extent.body_bytes;
         self.total_bytes += held.item.extent.total_bytes;
         self.content_bytes += held.held_bytes();
+        self.transient_bytes += held.item.transient_bytes();
         let expiries = [self.expires_first, held.item.expires_at];
         self.expires_first = expiries.into_iter().flatten().min();
         self.first = self.first.min(held.sequence());

@@ -16,10 +16,12 @@ pub(super) struct Delayed {
     times: BTreeSet<(u64, Sequence)>,
     /// Of those that expire.
     expiries: BTreeSet<(u64, Sequence)>,
+    pub(super) body_bytes: u64,
 }
 
 impl Delayed {
     fn insert(&mut self, ready_at: u64, held: Held) {
+        self.body_bytes += held.item.extent.body_bytes;
         self.times.insert((ready_at, held.sequence()));
         let expiry = held.item.expires_at.map(|at| (at, held.sequence()));
         self.expiries.extend(expiry);
@@ -28,6 +30,7 @@ impl Delayed {
 
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<Held> {
         let (ready_at, held) = self.entries.remove(&sequence)?;
+        self.body_bytes -= held.item.extent.body_bytes;
         self.times.remove(&(ready_at, sequence));
         if let Some(at) = held.item.expires_at {
             self.expiries.remove(&(at, sequence));
@@ -163,6 +166,7 @@ impl Index {
             for sequence in inside {
                 if let Some(held) = delayed.remove(sequence) {
                     self.content_bytes -= held.held_bytes();
+                    self.transient_bytes -= held.item.transient_bytes();
                     gone(&held);
                 }
             }

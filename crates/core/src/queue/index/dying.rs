@@ -56,6 +56,7 @@ impl Index {
         sequences.sort_unstable();
         for held in taken.entries {
             self.content_bytes += held.held_bytes();
+            self.transient_bytes += held.item.transient_bytes();
             self.unsettled.insert(held);
         }
         sequences

@@ -51,6 +51,7 @@ impl Index {
     pub(crate) fn remove(&mut self, sequence: Sequence, gone: &mut impl Gone) {
         if let Some(held) = self.unsettled.remove(sequence) {
             self.content_bytes -= held.held_bytes();
+            self.transient_bytes -= held.item.transient_bytes();
             gone.entry(&held.item);
             if self.is_idle() {
                 self.give_room_back();
@@ -60,6 +61,7 @@ impl Index {
         if let Some(held) = self.take(sequence) {
             self.count_out(&held);
             self.content_bytes -= held.held_bytes();
+            self.transient_bytes -= held.item.transient_bytes();
             self.refill();
             gone.held(&held);
             return;
@@ -79,9 +81,9 @@ impl Index {
         releases: &mut Releases,
         spare: &mut Spare,
     ) -> Option<bool> {
-        let content_bytes = &mut self.content_bytes;
         let durable = self.unsettled.remove_with(sequence, |held| {
-            *content_bytes -= held.held_bytes();
+            self.content_bytes -= held.held_bytes();
+            self.transient_bytes -= held.item.transient_bytes();
             releases.entry(&held.item);
             spare.keep(held.content.take());
             held.item.durable
@@ -135,9 +137,9 @@ impl Index {
         self.remove_delayed(ranges, |held| gone.held(held));
         let mut left = Left::default();
         if self.unsettled.len() > 0 {
-            let content_bytes = &mut self.content_bytes;
             self.unsettled.remove_ranges(ranges, |held| {
-                *content_bytes -= held.held_bytes();
+                self.content_bytes -= held.held_bytes();
+                self.transient_bytes -= held.item.transient_bytes();
                 gone.entry(&held.item);
             });
         }
@@ -180,6 +182,7 @@ impl Index {
         self.ready_bytes -= left.body_bytes;
         self.ready_total_bytes -= left.total_bytes;
         self.content_bytes -= left.content_bytes;
+        self.transient_bytes -= left.transient_bytes;
     }
 
     fn remove_returned(&mut self, ranges: &[Range], gone: &mut impl Gone) {
@@ -265,6 +268,7 @@ struct Left {
     body_bytes: u64,
     total_bytes: u64,
     content_bytes: u64,
+    transient_bytes: u64,
 }
 
 impl Left {
@@ -273,6 +277,7 @@ impl Left {
         self.body_bytes += held.item.extent.body_bytes;
         self.total_bytes += held.item.extent.total_bytes;
         self.content_bytes += held.held_bytes();
+        self.transient_bytes += held.item.transient_bytes();
     }
 
     fn note_page(&mut self, page: &Page) {
@@ -280,6 +285,7 @@ impl Left {
         self.body_bytes += page.body_bytes;
         self.total_bytes += page.total_bytes;
         self.content_bytes += page.content_bytes;
+        self.transient_bytes += page.transient_bytes;
     }
 }
 

@@ -1,0 +1,47 @@
+//! How large a queue is, for operators. No answer takes longer for a longer queue.
+
+use super::Index;
+use crate::queue::item::Held;
+use crate::queue::page::{Form, Page};
+
+impl Index {
+    /// Bytes of the bodies of all entries that are not ready.
+    pub(crate) fn unsettled_bytes(&self) -> u64 {
+        let delayed = self.delayed.as_deref();
+        self.unsettled.body_bytes() + delayed.map_or(0, |delayed| delayed.body_bytes)
+    }
+
+    /// Memory that entries and their messages take, about.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        let listed = self.head.capacity() + self.tail.capacity() + self.returned.len();
+        let entries = listed as u64 + self.unsettled_count() + self.delayed_count();
+        let lists = self.pages.capacity() * size_of::<Page>() + self.packed_tail.capacity();
+        let index = entries * size_of::<Held>() as u64 + lists as u64 + self.page_bytes();
+        index + self.content_bytes + self.transient_bytes
+    }
+
+    /// Of packed pages, judged by some of them. Entries of others count with their messages.
+    fn page_bytes(&self) -> u64 {
+        let step = self.pages.len().div_ceil(PAGES_LOOKED_AT).max(1);
+        let some = self.pages.iter().step_by(step);
+        let count = some.len().max(1) as u64;
+        let bytes = some.map(|page| match &page.form {
+            Form::Packed(page) => page.bytes_here(),
+            Form::Plain(_) => 0,
+        });
+        bytes.sum::<u64>() * self.pages.len() as u64 / count
+    }
+
+    /// Checks the sums; for tests.
+    pub(super) fn check_sizes(&self) {
+        let (mut bodies, mut transient) = (0, 0);
+        for item in self.items() {
+            bodies += item.extent.body_bytes;
+            transient += item.transient_bytes();
+        }
+        assert_eq!(self.ready_bytes + self.unsettled_bytes(), bodies);
+        assert_eq!(self.transient_bytes, transient);
+    }
+}
+
+const PAGES_LOOKED_AT: usize = 8;

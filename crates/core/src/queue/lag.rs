@@ -1,0 +1,63 @@
+//! For how much of the time entries waited for a queue's consumers. It changes where such a wait
+//! begins or ends, and not with every message.
+
+use super::{Body, Queue};
+
+/// See the module.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Lag {
+    is_waiting: bool,
+    since: u64,
+    /// As of then.
+    share: f64,
+}
+
+impl Lag {
+    /// From 0 to 1; what is longer ago counts less.
+    pub(crate) fn share_at(&self, now: u64) -> f64 {
+        let elapsed = u32::try_from(now.saturating_sub(self.since)).unwrap_or(u32::MAX);
+        if elapsed == 0 {
+            return self.share;
+        }
+        let present = f64::from(self.is_waiting);
+        present + (self.share - present) * (-f64::from(elapsed) / HALF_LIFE_MS).exp2()
+    }
+
+    fn turn(&mut self, now: u64) {
+        *self = Self {
+            is_waiting: !self.is_waiting,
+            since: now,
+            share: self.share_at(now),
+        };
+    }
+}
+
+impl Queue {
+    /// After it has delivered what it can. A wait for the disk is not the consumers' doing.
+    #[inline]
+    pub(crate) fn note_lag(&mut self, now: u64) {
+        let is_waiting = !self.line.is_unused()
+            && matches!(self.index.next(), Some((_, Body::Here | Body::Away)));
+        if is_waiting != self.lag.as_deref().is_some_and(|lag| lag.is_waiting) {
+            self.lag.get_or_insert_default().turn(now);
+        }
+    }
+}
+
+const HALF_LIFE_MS: f64 = 5000.0;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_is_the_share_of_recent_time() {
+        let mut lag = Lag::default();
+        for now in (0..60_000).step_by(40) {
+            lag.turn(now);
+            lag.turn(now + 10);
+        }
+        assert!((lag.share_at(60_000) - 0.25).abs() < 0.01);
+        assert!((lag.share_at(65_000) - 0.125).abs() < 0.01);
+    }
+}

@@ -1,0 +1,43 @@
+"""Bytes, memory and consumer capacity of a queue."""
+
+import pytest
+from conftest import put
+from watched import node  # noqa: F401
+
+BODY = 50_000
+
+
+def figures(node, *names):
+    queue = node.api().get("queues/%2F/q")
+    return [queue[name] for name in names]
+
+
+@pytest.mark.parametrize("mode, in_memory", [(1, range(10, 11)), (2, range(2))])
+def test_bytes_follow_their_messages(node, mode, in_memory):
+    conn, names = node.amqp("q"), ["message_bytes", "message_bytes_ready", "message_bytes_unacknowledged"]
+    put(conn, "q", *[bytes(BODY)] * 10, props={"delivery_mode": mode})
+    assert figures(node, "memory")[0] // BODY in in_memory
+    conn.call(1, "basic.get", queue="q")
+    assert figures(node, *names) == [10 * BODY, 9 * BODY, BODY]
+    sums = node.metrics()
+    assert [sums[f"rabbitmq_queue_messages_{end}"] for end in ("bytes", "unacked_bytes")] == [10 * BODY, BODY]
+    conn.close()
+    assert figures(node, *names) == [10 * BODY, 10 * BODY, 0]
+    node.api().delete("queues/%2F/q/contents")
+    assert figures(node, *names) == [0, 0, 0] and 0 < figures(node, "memory")[0] < BODY
+
+
+def test_capacity_falls_while_messages_wait_for_a_consumer(node, until):
+    def capacity():
+        return node.metrics("/per-object")['rabbitmq_queue_consumer_capacity{vhost="/",queue="q"}']
+
+    conn = node.amqp("q")
+    assert capacity() == 0
+    conn.call(1, "basic.qos", prefetch_count=1)
+    conn.call(1, "basic.consume", queue="q")
+    assert figures(node, "consumer_capacity", "consumer_utilisation") == [1, 1]
+    put(node.amqp(), "q", b"out", b"waits")
+    until(lambda: capacity() < 0.97)
+    node.api().delete("queues/%2F/q/contents")
+    lowest = capacity()
+    until(lambda: capacity() > lowest)
