@@ -4,6 +4,7 @@ mod socket;
 mod target;
 
 use std::io::Read;
+use std::path::PathBuf;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
@@ -23,6 +24,8 @@ pub struct Client {
     /// The server as people know it; without a password.
     place: String,
     authorization: Option<String>,
+    /// Its data folder, where it is reached through that.
+    pub(crate) folder: Option<PathBuf>,
 }
 
 /// The path of these names, each of which may have any characters.

@@ -40,8 +40,8 @@ pub(crate) enum Verb {
     Checks(checks::Verb),
     #[command(flatten)]
     Admin(admin::Verb),
-    #[command(name = "stop", hide = true, aliases = [
-        "shutdown", "stop_app", "start_app", "reset", "force_reset", "force_boot", "join_cluster",
+    #[command(name = "stop_app", hide = true, aliases = [
+        "start_app", "reset", "force_reset", "force_boot", "join_cluster",
         "forget_cluster_node", "eval",
     ])]
     Absent { words: Vec<String> },
@@ -82,8 +82,8 @@ impl Verb {
 
 pub(crate) fn absent() -> Error {
     Exit::Usage.because(
-        "this verb is about Erlang or a cluster, and Menzil is one process: SIGTERM or \
-         `systemctl stop menzil` stops it, `drain` and `revive` take it out of service and back",
+        "this verb is about Erlang or a cluster, and Menzil is one process: `stop` ends it, \
+         `drain` and `revive` take it out of service and back",
     )
 }
 

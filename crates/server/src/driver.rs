@@ -65,6 +65,8 @@ pub(crate) struct Node {
     pub(crate) tls: Tls,
     pub(crate) backends: Backends,
     pub(crate) clock: Clock,
+    /// Does what SIGTERM does.
+    pub(crate) stop_asked: Notify,
     pub(crate) maintenance: crate::maintenance::Maintenance,
     pub(crate) users: Arc<Users>,
     pub(crate) catalog: Arc<crate::catalog::Store>,

@@ -38,6 +38,7 @@ mod overview;
 mod parameters;
 mod permissions;
 mod policies;
+mod process;
 mod properties;
 mod query;
 mod queues;
@@ -107,6 +108,7 @@ pub(crate) fn router(node: &Arc<Node>) -> Router {
         mqtt_sessions::routes(),
         overview::routes(),
         policies::routes(),
+        process::routes(),
         queues::routes(),
         login::routes(),
         watermarks::routes(),

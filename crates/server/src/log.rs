@@ -16,6 +16,8 @@ use menzil_model::{ConnectionId, Escaped, Name, Position, text_of};
 use serde_json::Value;
 use tracing::Level;
 
+pub(crate) use subscriber::set_level;
+
 use crate::config::{LogLevel, Settings};
 
 /// A named value of a line.

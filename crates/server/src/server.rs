@@ -112,6 +112,7 @@ impl Server {
         let node = Arc::new(Node {
             session: Arc::new(session_config(&settings)),
             clock,
+            stop_asked: tokio::sync::Notify::new(),
             maintenance: crate::maintenance::Maintenance::default(),
             catalog: Arc::clone(&users.catalog),
             logins: access::Logins::default(),
@@ -168,7 +169,7 @@ impl Server {
         })
     }
 
-    /// Serves until SIGTERM or SIGINT, then stops cleanly. `ready` is called once clients can
+    /// Serves until it is asked to stop, and does so cleanly. `ready` is called once clients can
     /// connect; `sources` are those of the settings, which SIGHUP reads again.
     pub fn run(self, sources: &Sources, ready: impl FnOnce(&Ready)) -> Result<(), StartError> {
         let Self {
@@ -201,7 +202,10 @@ impl Server {
             let services = listeners.serve(&node, &api, &mut tasks);
             ready(&listening);
             notify("READY=1");
-            let signal = stop.next(|| reload(&node, &services, sources)).await;
+            let signal = tokio::select! {
+                signal = stop.next(|| reload(&node, &services, sources)) => signal,
+                () = node.stop_asked.notified() => "ctl",
+            };
             notify("STOPPING=1");
             log::info("stopping", &[("signal", &signal)]);
             tokio::select! {

@@ -162,5 +162,25 @@ def test_completions_and_the_manual_have_the_verbs():
     assert all("set_vhost_limits" in menzil(*words) for words in (["man"], ["completions", "zsh"]))
 
 
+def test_stop_ends_when_the_folder_is_free_and_is_not_for_the_network(ctl):
+    assert ctl.node.api().request("POST", "stop").status == 403
+    ctl("shutdown")
+    assert " stopped " in ctl.node.logged()
+    menzil("journal", "verify", ctl.node.data)
+    assert ctl.node.process.wait(60) == 0
+    ctl("stop", code=69)
+
+
+def test_the_log_level_changes_at_once(ctl, until):
+    for level, lines in ("error", 0), ("warning", 0), ("debug", 1):
+        ctl("set_log_level", level)
+        ctl("revive")
+        assert ctl.node.logged().count("revived") == lines
+    ctl.node.amqp().close()
+    until(lambda: "Z debug " in ctl.node.logged())
+    assert ctl.node.logged().count("log level set") == 3
+    ctl("set_log_level", "loud", code=64)
+
+
 if __name__ == "__main__":
     TRANSCRIPT.write_text(transcript(*sys.argv[1:]))

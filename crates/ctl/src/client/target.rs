@@ -157,6 +157,7 @@ impl Target {
             base: format!("{scheme}://{rest}"),
             place: format!("{scheme}://{user}@{rest}"),
             authorization: Some(format!("Basic {login}")),
+            folder: None,
         })
     }
 
@@ -212,6 +213,7 @@ pub fn of_folder(dir: &Path, timeout: Duration) -> Client {
         ),
         base: "http://127.0.0.1".to_owned(),
         authorization: None,
+        folder: Some(dir.to_owned()),
     }
 }
 

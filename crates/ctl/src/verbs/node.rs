@@ -1,5 +1,7 @@
 //! The server as a whole: how it is, its watermarks, and maintenance.
 
+use std::fs::File;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -39,6 +41,26 @@ pub(crate) enum Verb {
     },
     /// Serve clients again
     Revive,
+    /// Stop the server of this machine cleanly
+    ///
+    /// Ends when the data folder is free for the next one.
+    #[command(visible_alias = "shutdown")]
+    Stop {
+        /// End as soon as it is asked
+        #[arg(long)]
+        no_wait: bool,
+        /// Of `rabbitmqctl shutdown`; it is the default.
+        #[arg(long, hide = true, conflicts_with = "no_wait")]
+        wait: bool,
+        /// Of `rabbitmqctl stop`; not read.
+        #[arg(hide = true)]
+        pid_file: Option<String>,
+    },
+    /// What is logged, until a restart
+    SetLogLevel {
+        #[arg(value_parser = ["debug", "info", "warn", "warning", "error", "critical"])]
+        level: String,
+    },
     /// Does nothing: there are no feature flags
     EnableFeatureFlag { name: String },
     /// Memory at which publishers wait
@@ -81,6 +103,16 @@ impl Verb {
             }
             Self::AwaitStartup { .. } => {}
             Self::Drain { grace } => drain(context, Duration::from_secs(grace))?,
+            Self::Stop { no_wait, .. } => stop(context, !no_wait)?,
+            Self::SetLogLevel { level } => {
+                let level = match level.as_str() {
+                    "warning" => "warn",
+                    "critical" => "error",
+                    ours => ours,
+                };
+                output.banner(&format!("Setting log level to {level}"));
+                client.put(&["log-level"], &json!({"level": level}))?;
+            }
             Self::Revive => {
                 output.banner("Serving clients again");
                 client.delete(&["maintenance"])?;
@@ -131,6 +163,24 @@ fn drain(context: &Context, grace: Duration) -> Result<(), Error> {
     }
     output.remark("Drained. `revive` or a restart ends that.");
     Ok(())
+}
+
+/// The server holds the folder's lock until its last checkpoint is written.
+fn stop(context: &Context, waits: bool) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    output.banner("Stopping the server");
+    client.post(&["stop"], &json!({}))?;
+    let Some(folder) = client.folder.as_ref().filter(|_| waits) else {
+        return Ok(());
+    };
+    let (lock, (sender, freed)) = (folder.join("lock"), mpsc::channel());
+    std::thread::spawn(move || sender.send(File::open(lock).and_then(|file| file.lock_shared())));
+    freed
+        .recv_timeout(context.timeout)
+        .map_err(|_| Exit::Timeout.because("the server is still stopping"))?
+        .map_err(|error| {
+            Exit::Unavailable.because(format!("it stops, and cannot be waited for: {error}"))
+        })
 }
 
 fn overview_and_node(context: &Context) -> Result<(Value, Value), Error> {

@@ -3,6 +3,7 @@
 use std::io::Write as _;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use parking_lot::RwLock;
 use serde_json::Value;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
@@ -12,22 +13,28 @@ use super::event::TARGET;
 use super::{Loggable, as_json, as_text, timestamp};
 use crate::config::{LogFormat, LogLevel, Settings};
 
+static LEAST: RwLock<Level> = RwLock::new(Level::INFO);
+
 /// See the module.
 pub(super) struct Lines {
-    least: Level,
     format: LogFormat,
+}
+
+/// From now on less important lines are left out.
+pub(crate) fn set_level(level: LogLevel) {
+    *LEAST.write() = match level {
+        LogLevel::Error => Level::ERROR,
+        LogLevel::Warn => Level::WARN,
+        LogLevel::Info => Level::INFO,
+        LogLevel::Debug => Level::DEBUG,
+    };
+    tracing::callsite::rebuild_interest_cache();
 }
 
 impl Lines {
     pub(super) fn new(settings: &Settings) -> Self {
-        let least = match settings.log_level {
-            LogLevel::Error => Level::ERROR,
-            LogLevel::Warn => Level::WARN,
-            LogLevel::Info => Level::INFO,
-            LogLevel::Debug => Level::DEBUG,
-        };
+        set_level(settings.log_level);
         Self {
-            least,
             format: settings.log_format,
         }
     }
@@ -38,12 +45,12 @@ impl Subscriber for Lines {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         let level = *metadata.level();
         metadata.is_event()
-            && level <= self.least
+            && level <= *LEAST.read()
             && (level <= Level::WARN || metadata.target() == TARGET)
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        Some(self.least.into())
+        Some(LevelFilter::from_level(*LEAST.read()))
     }
 
     fn event(&self, event: &Event<'_>) {
