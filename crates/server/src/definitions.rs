@@ -7,6 +7,7 @@
 
 mod access;
 pub(crate) mod at_start;
+mod exact;
 pub(crate) mod export;
 mod file;
 mod import;

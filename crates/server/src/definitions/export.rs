@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::access::{Granted, OnExchange};
+use super::exact;
 use super::file::{Arguments, Binding, Exchange, Objects, Parameter, Policy, PolicyParts, Queue};
 use super::json::json_of;
 use super::plan::{OPERATOR_POLICY, QUEUE_TYPE, is_passed_over};
@@ -119,6 +120,7 @@ impl Export {
             auto_delete: one.auto_delete,
             internal: one.internal,
             arguments: object_of(&one.arguments),
+            exact: exact::write(&one.arguments),
         });
         objects
             .exchanges
@@ -136,6 +138,7 @@ impl Export {
                 durable: one.durable,
                 auto_delete: one.auto_delete,
                 arguments,
+                exact: exact::write(&one.arguments),
             }
         }));
         outline.each_binding(&mut |source, destination, binding| {
@@ -150,6 +153,7 @@ impl Export {
                 destination_type: kind.to_owned(),
                 routing_key: text(&binding.key),
                 arguments: object_of(&binding.arguments),
+                exact: exact::write_of_binding(&binding.arguments),
             });
         });
     }

@@ -111,6 +111,8 @@ pub(super) struct Exchange {
     pub(super) internal: bool,
     #[serde(default, deserialize_with = "arguments")]
     pub(super) arguments: Arguments,
+    #[serde(rename = "menzil_arguments", skip_serializing_if = "Option::is_none")]
+    pub(super) exact: Option<String>,
 }
 
 #[derive(Debug, serde::Deserialize, serde::Serialize)]
@@ -126,6 +128,8 @@ pub(super) struct Queue {
     pub(super) auto_delete: bool,
     #[serde(default, deserialize_with = "arguments")]
     pub(super) arguments: Arguments,
+    #[serde(rename = "menzil_arguments", skip_serializing_if = "Option::is_none")]
+    pub(super) exact: Option<String>,
 }
 
 #[derive(Debug, serde::Deserialize, serde::Serialize)]
@@ -139,6 +143,8 @@ pub(super) struct Binding {
     pub(super) routing_key: String,
     #[serde(default, deserialize_with = "arguments")]
     pub(super) arguments: Arguments,
+    #[serde(rename = "menzil_arguments", skip_serializing_if = "Option::is_none")]
+    pub(super) exact: Option<String>,
 }
 
 fn yes() -> bool {

@@ -65,7 +65,7 @@ pub(crate) fn json_of(table: &Table) -> Json {
     json_of_value(Value::Table(table.fields()))
 }
 
-fn json_of_value(value: Value<'_>) -> Json {
+pub(super) fn json_of_value(value: Value<'_>) -> Json {
     match value {
         Value::Void => Json::Null,
         Value::Bool(flag) => flag.into(),

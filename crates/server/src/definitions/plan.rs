@@ -12,9 +12,9 @@ use serde_json::Value as Json;
 
 use super::access::Access;
 use super::file::{Arguments, Binding, Exchange, File, Parameter, Policy, PolicyParts, Queue};
-use super::json::{field_of, table_of};
+use super::json::field_of;
 use super::passed_over::{PassedOver, add};
-use super::{ImportError, Parsed};
+use super::{ImportError, Parsed, exact};
 
 /// The component of a parameter that is an operator policy.
 pub(crate) const OPERATOR_POLICY: &str = "operator_policy";
@@ -175,7 +175,7 @@ impl Plans {
             auto_delete: one.auto_delete,
             internal: one.internal,
             nowait: true,
-            arguments: arguments_of(place, &one.name, &one.arguments)?,
+            arguments: arguments_of(place, &one.name, &one.arguments, one.exact.as_deref())?,
         };
         let plan = self.of(one.vhost, place, &one.name)?;
         if is_passed_over(&one.name) {
@@ -203,7 +203,7 @@ impl Plans {
             exclusive: false,
             auto_delete: one.auto_delete,
             nowait: true,
-            arguments: arguments_of(place, &one.name, &one.arguments)?,
+            arguments: arguments_of(place, &one.name, &one.arguments, one.exact.as_deref())?,
             entropy: 0,
         };
         let plan = self.of(one.vhost, place, &one.name)?;
@@ -222,7 +222,7 @@ impl Plans {
         let source = name_of(place, &one.source)?;
         let target = name_of(place, &one.destination)?;
         let routing_key = name_of(place, &one.routing_key)?;
-        let arguments = arguments_of(place, &between, &one.arguments)?;
+        let arguments = arguments_of(place, &between, &one.arguments, one.exact.as_deref())?;
         let plan = self.of(one.vhost, place, &between)?;
         match one.destination_type.as_str() {
             "queue" if one.source.is_empty() || is_passed_over(&one.destination) => {
@@ -277,8 +277,13 @@ fn name_of(place: Place, name: &str) -> Result<Name, ImportError> {
     Name::new(name.as_bytes()).ok_or_else(|| error(place, &shown, "it has more than 255 bytes"))
 }
 
-fn arguments_of(place: Place, name: &str, arguments: &Arguments) -> Result<Table, ImportError> {
-    table_of(arguments).map_err(|what| error(place, name, what))
+fn arguments_of(
+    place: Place,
+    name: &str,
+    arguments: &Arguments,
+    exact: Option<&str>,
+) -> Result<Table, ImportError> {
+    exact::read(arguments, exact).map_err(|what| error(place, name, what))
 }
 
 /// A policy from its parts, or RabbitMQ's text of what is wrong with it.
