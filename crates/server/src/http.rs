@@ -12,6 +12,7 @@ mod backup;
 mod bindings;
 mod body;
 mod browser;
+mod budget;
 mod caller;
 mod catalog;
 mod change;

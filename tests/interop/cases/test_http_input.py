@@ -1,5 +1,6 @@
 """What the management API does with wrong, large, slow and forged requests, and with missing rights."""
 
+import json
 import base64
 import socket
 
@@ -194,3 +195,27 @@ def test_patterns_say_not(node):
         page = api.request("GET", "queues", page=1, use_regex="true", name=pattern.upper()).json
         api.put("policies/%2F/p", {"pattern": pattern, "definition": {"max-length": 1}})
         assert [one["name"] for one in page["items"]] == [one["name"] for one in api.get("queues") if "policy" in one] == names
+
+
+def test_json_is_weighed_before_it_is_parsed(node):
+    server, dense = node(), ",".join(['{"":0}'] * 149_000)
+    api, before = server.api(), server.resident_bytes()
+    for method, target in ("PUT", "queues/%2F/q"), ("POST", PUBLISH), ("POST", "definitions"):
+        answer = api.request(method, target, '{"arguments":{"\\"":[%s]}}' % dense)
+        assert answer.status == 413 and "too many objects" in answer.json["reason"]
+    assert server.resident_bytes() - before < 32 << 20
+    api.post(PUBLISH, message("q", dense))
+
+
+def test_large_bodies_are_bounded_together_and_keep_no_small_one_out(node, until):
+    api, body = node().api(), json.dumps({"value": [{"": 0}] * 11_000}).encode()
+    headers = {"Authorization": "Basic Z3Vlc3Q6Z3Vlc3Q=", "Content-Length": str(len(body))}
+    unfinished = []
+    while api.request("PUT", "global-parameters/a", body + b"?").status != 503:
+        assert len(unfinished) < 100
+        unfinished.append(api.connect())
+        unfinished[-1].request("PUT", "/api/global-parameters/a", body[:-1], headers)
+    api.put("queues/%2F/q", {"durable": True})
+    for connection in unfinished:
+        connection.close()
+    until(lambda: api.request("PUT", "global-parameters/a", body).status == 201)

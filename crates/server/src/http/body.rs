@@ -1,6 +1,6 @@
 //! Bodies of requests, bounded in size and in time.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::body::HttpBody as _;
@@ -11,6 +11,7 @@ use http_body_util::BodyExt as _;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
+use super::budget::Share;
 use super::caller::Caller;
 use super::error::ApiError;
 use crate::driver::Node;
@@ -24,6 +25,22 @@ impl<T: DeserializeOwned> FromRequest<Arc<Node>> for Body<T> {
 
     async fn from_request(request: Request, node: &Arc<Node>) -> Result<Self, ApiError> {
         parse(&read_body(node, request, JSON_BYTES_MAX).await?).map(Self)
+    }
+}
+
+/// Holds a request's body until the answer, for what was parsed of it takes memory as long.
+#[derive(Clone, Default)]
+pub(super) struct Kept(Arc<OnceLock<Bytes>>);
+
+/// A body with its share of memory.
+struct Counted {
+    bytes: Vec<u8>,
+    _share: Share,
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 
@@ -61,10 +78,13 @@ pub(crate) async fn read_body(
     if let Some(caller) = parts.extensions.get::<Caller>() {
         caller.confirm(node)?;
     }
+    if let Some(Kept(kept)) = parts.extensions.get() {
+        kept.get_or_init(|| bytes.clone());
+    }
     Ok(bytes)
 }
 
-/// A whole body: 413 where it has more bytes than that, 408 where it trickles.
+/// A whole body: 413 where it has more bytes than that, 408 where it trickles. See [`Share`] too.
 pub(super) async fn read_bounded(
     mut body: axum::body::Body,
     bytes_max: usize,
@@ -78,16 +98,21 @@ pub(super) async fn read_bounded(
         return Err(too_large());
     }
     let (began, mut bytes) = (Instant::now(), Vec::new());
+    let mut share = Share::new(bytes_max);
     loop {
         let earned = Duration::from_secs(bytes.len() as u64 / BYTES_A_SECOND_MIN);
         let deadline = (began + earned).min(Instant::now()) + PATIENCE;
         let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(too_slow)? else {
-            return Ok(bytes.into());
+            return Ok(Bytes::from_owner(Counted {
+                bytes,
+                _share: share,
+            }));
         };
         if let Some(data) = frame.map_err(ApiError::bad_request)?.data_ref() {
             if bytes.len() + data.len() > bytes_max {
                 return Err(too_large());
             }
+            share.grow(data)?;
             bytes.extend_from_slice(data);
         }
     }

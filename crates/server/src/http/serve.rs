@@ -17,6 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tower_service::Service as _;
 
+use super::body::Kept;
 use super::browser;
 use super::stream::Stream;
 use crate::driver::Node;
@@ -95,6 +96,8 @@ async fn answer(
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
     request.extensions_mut().insert(peer);
+    let kept = Kept::default();
+    request.extensions_mut().insert(kept.clone());
     if let Some(uri) = without_last_slash(request.uri()) {
         *request.uri_mut() = uri;
     }

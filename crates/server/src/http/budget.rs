@@ -1,0 +1,107 @@
+//! The memory that bodies take, each and together, reckoned as they come and before any is parsed.
+//!
+//! The length of JSON says little of that: `{"":0},` has 7 bytes and takes a hundred times as many.
+
+use axum::http::StatusCode;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use super::error::ApiError;
+use crate::control::CONTENT_BYTES_MAX;
+
+/// Of the process, as memory is.
+static BYTES: Semaphore = Semaphore::const_new(TOGETHER_BYTES_MAX);
+/// Definitions may need more than that, and have their own: other users keep no import out.
+static BYTES_OF_DEFINITIONS: Semaphore = Semaphore::const_new(TOGETHER_BYTES_MAX);
+
+/// What one body has of the budget, until it is dropped.
+#[derive(Default)]
+pub(super) struct Share {
+    is_of_definitions: bool,
+    text_bytes: usize,
+    tree_bytes: usize,
+    within: Within,
+    permit: Option<SemaphorePermit<'static>>,
+}
+
+#[derive(Clone, Copy, Default)]
+enum Within {
+    #[default]
+    Structure,
+    Text,
+    Escape,
+}
+
+impl Share {
+    /// For a body that may be so long.
+    pub(super) fn new(bytes_max: usize) -> Self {
+        Self {
+            is_of_definitions: bytes_max == CONTENT_BYTES_MAX,
+            ..Self::default()
+        }
+    }
+
+    /// More of the body: 413 where it is too much by itself, 503 where it is with the others.
+    pub(super) fn grow(&mut self, data: &[u8]) -> Result<(), ApiError> {
+        self.weigh(data);
+        let (budget, earned) = if self.is_of_definitions {
+            (
+                &BYTES_OF_DEFINITIONS,
+                self.text_bytes.saturating_mul(TREE_PER_BYTE_OF_DEFINITIONS),
+            )
+        } else {
+            (&BYTES, 0)
+        };
+        if self.tree_bytes.saturating_sub(earned) > TREE_BYTES_MAX {
+            return Err(ApiError::new(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "payload_too_large",
+                "the body has too many objects, lists and values: send it in parts",
+            ));
+        }
+        let needed = self
+            .tree_bytes
+            .saturating_add(self.text_bytes * COPIES_OF_TEXT);
+        // What is larger than the budget takes all of it, and is alone.
+        let needed = needed.saturating_sub(FREE_BYTES).min(TOGETHER_BYTES_MAX);
+        let more = needed - self.permit.as_ref().map_or(0, SemaphorePermit::num_permits);
+        let more = budget
+            .try_acquire_many(u32::try_from(more).unwrap_or(u32::MAX))
+            .map_err(|_| ApiError::unavailable("too many large bodies at once: try again"))?;
+        match &mut self.permit {
+            Some(permit) => permit.merge(more),
+            None => self.permit = Some(more),
+        }
+        Ok(())
+    }
+
+    fn weigh(&mut self, data: &[u8]) {
+        self.text_bytes += data.len();
+        for byte in data {
+            let (within, bytes) = match (self.within, byte) {
+                // No text has a line end, so the head of a form hides nothing of its file.
+                (_, b'\n') | (Within::Text, b'"') => (Within::Structure, 0),
+                (Within::Text, b'\\') => (Within::Escape, 0),
+                (Within::Text | Within::Escape, _) | (_, b'"') => (Within::Text, 0),
+                (_, b'{') => (Within::Structure, OBJECT_BYTES),
+                (_, b'[') => (Within::Structure, 2 * VALUE_BYTES),
+                (_, b',') => (Within::Structure, VALUE_BYTES),
+                _ => (Within::Structure, 0),
+            };
+            self.within = within;
+            self.tree_bytes = self.tree_bytes.saturating_add(bytes);
+        }
+    }
+}
+
+/// A node of a `BTreeMap`, however empty.
+const OBJECT_BYTES: usize = 640;
+/// A place in a list that has just doubled.
+const VALUE_BYTES: usize = 64;
+/// As it came, parsed, and decoded.
+const COPIES_OF_TEXT: usize = 3;
+const TREE_BYTES_MAX: usize = 8 << 20;
+/// An export without spaces is reckoned at about 15, and takes less: most of it is in structs.
+const TREE_PER_BYTE_OF_DEFINITIONS: usize = 32;
+const TOGETHER_BYTES_MAX: usize = 128 << 20;
+/// Usual requests are never refused for others; the number of connections bounds them.
+const FREE_BYTES: usize = 32 << 10;
