@@ -212,5 +212,7 @@ def test_bad_input_names_its_field_and_changes_nothing(node):
         assert menzil.api(**ADA).request(*request).status == 401, request
     assert api.request("POST", "definitions", headers={"Content-Length": str(1 << 30)}).status == 413
     assert api.get("definitions") == before
-    api.put(management.path("users", "a\nforged"), {"tags": "b\nforged"})
+    assert "control" in api.request("PUT", management.path("users", "a\nforged"), {"tags": ""}).json["reason"]
+    api.put("users/a", {"tags": "b\nforged"})
+    api.put(management.path("global-parameters", "a\nforged"), {"value": 1})
     assert "\nforged" not in menzil.log_tail()

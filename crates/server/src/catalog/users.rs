@@ -23,6 +23,11 @@ impl Draft<'_> {
         }
         let is_new = before.is_none();
         self.check_changeable(name)?;
+        if is_new && name.contains(char::is_control) {
+            return Err("name: a user's name may have no control characters"
+                .to_owned()
+                .into());
+        }
         if is_new {
             // A user of that name may have been taken out of the settings.
             self.forget_user(name);

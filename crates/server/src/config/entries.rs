@@ -28,6 +28,12 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), Complaint> {
         })
     };
     for entry in entries("users") {
+        if entry.own_name().contains(char::is_control) {
+            return Err(at(
+                entry.line,
+                "users: a user's name may have no control characters".to_owned(),
+            ));
+        }
         let way_out = format!(
             "`menzil hash-password {}` prints the whole entry",
             entry.own_name()
