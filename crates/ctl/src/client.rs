@@ -135,6 +135,10 @@ impl Client {
             escaped(&text(reason).trim_end().replacen("\n\n", ": ", 1))
         };
         match status.as_u16() {
+            401 if reason == "Not management user" => Exit::Denied.because(format!(
+                "{}: {reason}; an administrator lets it in with `set_user_tags USER management`",
+                self.place
+            )),
             401 | 403 | 429 => Exit::Denied.because(format!("{}: {reason}", self.place)),
             404 => Exit::Data.because(format!("{path}: {reason}")),
             _ => Exit::Unavailable.because(reason),

@@ -182,5 +182,10 @@ def test_the_log_level_changes_at_once(ctl, until):
     ctl("set_log_level", "loud", code=64)
 
 
+def test_a_user_without_a_tag_is_told_the_verb(ctl):
+    ctl("add_user", "ada", "pw")
+    assert "set_user_tags" in menzil("ctl", "--url", f"http://ada:pw@{ctl.node.listening['http']}", "list_queues", code=77)
+
+
 if __name__ == "__main__":
     TRANSCRIPT.write_text(transcript(*sys.argv[1:]))
