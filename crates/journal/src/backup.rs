@@ -55,7 +55,7 @@ impl fmt::Display for BackupError {
             Self::Overtaken => f.write_str("the disk is full and needs what was not copied yet"),
             Self::NotEmpty(name) => write!(
                 f,
-                "it is not empty ({name:?} is there): name a new or empty folder"
+                "it has files already, such as {name:?}: name a new or empty folder"
             ),
             Self::Malformed => f.write_str("what the server sent is no backup of this version"),
             Self::Unfinished => f.write_str("it is no backup, or one that was never finished"),

@@ -82,6 +82,14 @@ pub enum Dumped<'a> {
 /// Tells everything in the folder, in the order of the log. It takes the lock.
 pub fn dump<D: Disk>(disk: &D, tell: &mut dyn FnMut(&Dumped<'_>)) -> Result<(), OpenError> {
     let _lock = enter_known(disk)?;
+    dump_unlocked(disk, tell)
+}
+
+/// As [`dump`], of a folder that is only read: a backup.
+pub fn dump_unlocked<D: Disk>(
+    disk: &D,
+    tell: &mut dyn FnMut(&Dumped<'_>),
+) -> Result<(), OpenError> {
     let survey = survey(disk)?;
     for (shard, index, payload) in &survey.checkpoints.newest {
         tell(&Dumped::Checkpoint {

@@ -81,7 +81,7 @@ pub use counters::{BATCH_RECORDS_BOUNDS, COMMIT_BOUNDS_US, Counters};
 pub use damage::{Damage, DamageKind};
 pub use directory::SegmentUse;
 pub use disk::{Disk, DiskFile};
-pub use dump::{Dumped, dump};
+pub use dump::{Dumped, dump, dump_unlocked};
 pub use error::{OpenError, ReadError, StorageError};
 pub use evacuation::Evacuated;
 pub use folder::is_own_name;

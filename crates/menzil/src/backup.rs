@@ -57,9 +57,14 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
         .map_err(Failure::new)?;
     let disk = OsDisk::new(folder).map_err(|error| failed(folder, error))?;
     let mut receiver = Receiver::new(&disk).map_err(|error| failed(folder, error))?;
+    let is_gone = || {
+        client
+            .stream("whoami")
+            .is_err_and(|error| error.is_unanswered)
+    };
     let bytes = receiver
         .round(&mut stream)
-        .map_err(|error| ended(folder, &error, "it is unfinished: remove it"))?;
+        .map_err(|error| ended(folder, &error, is_gone, "it is unfinished: remove it"))?;
     print(&format!("{}: {bytes} bytes copied\n", folder.display()));
     if !follow {
         return journal::check(folder);
@@ -68,7 +73,7 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
     loop {
         receiver
             .round(&mut stream)
-            .map_err(|error| ended(folder, &error, "what was copied can be restored"))?;
+            .map_err(|error| ended(folder, &error, is_gone, "what was copied can be restored"))?;
     }
 }
 
@@ -80,7 +85,7 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
         print(&format!(
             "{} can be restored to{}\n",
             folder.display(),
-            choices(&span)
+            choices(&source, &span)
         ));
         return Ok(());
     };
@@ -95,7 +100,7 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
         Err(BackupError::Outside(span)) => {
             return Err(failed(
                 folder,
-                format!("it can only be restored to{}", choices(&span)),
+                format!("it can only be restored to{}", choices(&source, &span)),
             ));
         }
         Err(error @ (BackupError::NotEmpty(_) | BackupError::Io(_))) => {
@@ -111,7 +116,10 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     journal::check(data_dir)
 }
 
-fn choices(span: &Span) -> String {
+fn choices(backup: &OsDisk, span: &Span) -> String {
+    let mut names = journal::Names::default();
+    // It was just read; and positions hold without their names.
+    let _ = menzil_journal::dump_unlocked(backup, &mut |dumped| drop(names.follow(dumped)));
     let mut lines = "\n  its end".to_owned();
     if let Some(seconds) = &span.seconds {
         let (first, last) = (time(*seconds.start()), time(*seconds.end()));
@@ -119,7 +127,11 @@ fn choices(span: &Span) -> String {
     }
     for (shard, indexes) in &span.indexes {
         let (first, last) = (indexes.start(), indexes.end());
-        let _ = write!(lines, "\n  --to-position {shard}:{first} to {shard}:{last}");
+        let _ = write!(
+            lines,
+            "\n  --to-position {shard}:{first} to {shard}:{last} ({})",
+            names.of_shard(*shard)
+        );
     }
     lines
 }
@@ -148,12 +160,14 @@ fn parse_position(text: &str) -> Result<Position, &'static str> {
     position.ok_or("write it like 1:1042")
 }
 
-fn ended(folder: &Path, error: &BackupError, outcome: &str) -> Failure {
+fn ended(folder: &Path, error: &BackupError, is_gone: impl Fn() -> bool, outcome: &str) -> Failure {
     if matches!(error, BackupError::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof) {
-        return failed(
-            folder,
-            format!("the server ended it, and its log says why; {outcome}"),
-        );
+        let why = if is_gone() {
+            "the server was stopped or killed, or cannot be reached"
+        } else {
+            "the server ended it, and its log says why"
+        };
+        return failed(folder, format!("{why}; {outcome}"));
     }
     failed(folder, format!("{error}; {outcome}"))
 }

@@ -17,6 +17,7 @@ use crate::{Failure, print};
 use fact_line::fact_line;
 use findings::{counted, describe};
 use lost::Lost;
+pub(crate) use lost::Names;
 use needed::Needed;
 
 pub(crate) fn run(command: &JournalCommand) -> Result<(), Failure> {
@@ -28,7 +29,8 @@ pub(crate) fn run(command: &JournalCommand) -> Result<(), Failure> {
         }
         JournalCommand::Repair { dir } => repair(dir, &disk(dir)?),
         JournalCommand::Dump { dir } => {
-            menzil_journal::dump(&disk(dir)?, &mut |dumped| print(&line(dumped)))
+            let mut names = Names::default();
+            menzil_journal::dump(&disk(dir)?, &mut |dumped| print(&line(dumped, &mut names)))
                 .map_err(|error| failed(dir, &error))
         }
     }
@@ -148,7 +150,8 @@ fn sound(dir: &Path, report: &Report, missing: usize) -> Result<(), Failure> {
     ))
 }
 
-fn line(dumped: &Dumped<'_>) -> String {
+fn line(dumped: &Dumped<'_>, names: &mut Names) -> String {
+    let deleted = names.follow(dumped).concat();
     match dumped {
         Dumped::Checkpoint {
             shard,
@@ -180,7 +183,7 @@ fn line(dumped: &Dumped<'_>) -> String {
             payload,
             ..
         } => match dropped {
-            0 => format!("{position} {}\n", fact_line(Some(*class), payload)),
+            0 => format!("{position} {}{deleted}\n", fact_line(Some(*class), payload)),
             count => format!(
                 "{position} to {}: taken out by a repair\n",
                 Position {

@@ -107,8 +107,8 @@ def test_a_mistake_is_undone_by_time_and_by_position(node, tmp_path, until):
         ctl("delete_vhost", "shop")
         put(conn, "orders", b"3", props=PERSISTENT)
         ctl("delete_queue", "orders")
-        shard, index = until(lambda: re.search(r"(\d+):(\d+) .*QueueDeleted", menzil("journal", "dump", backup))).groups()
-        until(lambda: f"to {shard}:{index}" in menzil("restore", backup, "--list"))
+        shard, index = until(lambda: re.search(r"(\d+):(\d+) .*QueueDeleted.* was .\w", menzil("journal", "dump", backup))).groups()
+        until(lambda: f'to {shard}:{index} (virtual host "/")' in menzil("restore", backup, "--list"))
         conn.close()
         server.stop()
         assert "what was copied can be restored" in follower.stderr.read()
@@ -140,3 +140,12 @@ def test_what_would_do_harm_is_refused(node, tmp_path):
         for number in range(4):
             followers.enter_context(following(server, tmp_path / str(number)))
         assert "four backups" in menzil("backup", tmp_path / "fifth", "--data-dir", server.data, code=1)
+
+
+def test_who_follows_a_killed_server_is_not_sent_to_its_log(node, tmp_path):
+    server = node()
+    command = [binary(), "backup", tmp_path / "backup", "--follow", "--data-dir", server.data]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as follower:
+        follower.stdout.readline()
+        server.kill9()
+        assert "stopped or killed" in follower.communicate(timeout=60)[1]

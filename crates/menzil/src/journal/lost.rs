@@ -5,8 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use menzil_journal::{Disk, Report, remains};
+use menzil_journal::{Disk, Dumped, Report, remains};
 use menzil_model::fact::{Content, Destination};
+use menzil_model::wire::Reader;
 use menzil_model::{Class, Escaped, ExchangeId, Fact, Name, Position, QueueId, ShardId};
 
 use super::fact_line::describe;
@@ -19,6 +20,8 @@ pub(crate) type Lost = BTreeMap<Position, String>;
 pub(crate) struct Names {
     queues: BTreeMap<(ShardId, QueueId), Name>,
     exchanges: BTreeMap<(ShardId, ExchangeId), Name>,
+    /// A shard may have had several, one after the other.
+    virtual_hosts: BTreeMap<ShardId, BTreeSet<Name>>,
 }
 
 impl Names {
@@ -33,8 +36,13 @@ impl Names {
                 self.exchanges.insert((shard, exchange.id), name);
             }
             Fact::Group(facts) => facts.iter().for_each(|fact| self.learn(shard, fact)),
-            Fact::VirtualHostCreated { .. }
-            | Fact::ExchangeDeleted { .. }
+            Fact::VirtualHostCreated { name } => {
+                self.virtual_hosts
+                    .entry(shard)
+                    .or_default()
+                    .insert(name.clone());
+            }
+            Fact::ExchangeDeleted { .. }
             | Fact::QueueDeleted { .. }
             | Fact::Bound(_)
             | Fact::Unbound(_)
@@ -55,6 +63,54 @@ impl Names {
             | Fact::Session { .. }
             | Fact::Retained { .. }
             | Fact::Seen { .. } => {}
+        }
+    }
+
+    /// Learns from what a dump has come to. Returns words for what that deletes.
+    pub(crate) fn follow(&mut self, dumped: &Dumped<'_>) -> Vec<String> {
+        let read = |bytes| Fact::decode(bytes, Content::Skip).ok();
+        if let Dumped::Checkpoint { shard, payload, .. } = *dumped {
+            let mut reader = Reader::new(payload);
+            while let Some(fact) = reader.long_string().ok().and_then(read) {
+                self.learn(shard, &fact);
+            }
+        } else if let Dumped::Record {
+            position,
+            class: Class::Topology,
+            payload,
+            ..
+        } = *dumped
+            && let Some(fact) = read(payload)
+        {
+            self.learn(position.shard, &fact);
+            let parts = fact.parts().iter();
+            return parts
+                .filter_map(|part| self.deleted(position.shard, part))
+                .collect();
+        }
+        Vec::new()
+    }
+
+    fn deleted(&self, shard: ShardId, fact: &Fact) -> Option<String> {
+        let (what, name) = if let Fact::QueueDeleted { id } = fact {
+            (format!("queue {id}"), self.queues.get(&(shard, *id))?)
+        } else if let Fact::ExchangeDeleted { id } = fact {
+            (format!("exchange {id}"), self.exchanges.get(&(shard, *id))?)
+        } else {
+            return None;
+        };
+        Some(format!(" ({what} was {})", quoted(name.as_bytes())))
+    }
+
+    /// Whose records those of a shard are.
+    pub(crate) fn of_shard(&self, shard: ShardId) -> String {
+        match self.virtual_hosts.get(&shard) {
+            Some(names) => {
+                let names: Vec<_> = names.iter().map(|name| quoted(name.as_bytes())).collect();
+                format!("virtual host {}", names.join(" or "))
+            }
+            None if shard == ShardId::CATALOG => "users, permissions and parameters".to_owned(),
+            None => "a virtual host whose name is gone".to_owned(),
         }
     }
 
