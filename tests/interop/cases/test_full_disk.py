@@ -119,7 +119,7 @@ def ready(node):
 def take_all_space(small_disk):
     """Somebody else does, with the file that is returned."""
     filler = small_disk / "filler"
-    with open(filler, "wb", buffering=0) as file:
+    with open(filler, "ab", buffering=0) as file:
         try:
             while file.write(b"\0" * 65536):
                 pass

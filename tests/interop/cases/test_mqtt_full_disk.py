@@ -1,7 +1,6 @@
 """O02 for MQTT: whatever clients do on a full disk, subscribers can drain it, after kill -9 too."""
 
 import contextlib
-import itertools
 
 import pytest
 from conftest import put
@@ -34,18 +33,30 @@ def publish_alone(node, topic, payload, **options):
         return puback(client, topic, payload, **options)
 
 
-def fill(node, under="backlog", **options):
-    """Publishes 8 MiB; then somebody takes the rest of the disk, and publishing goes on until nothing fits.
-    Returns how many were acknowledged."""
-    body = BODY
-    for number in itertools.count():
-        if number == 500:
-            take_all_space(node.data.parent)
-        while (reason := publish_alone(node, f"{under}/{number}", b"%d:" % number + body, **options)) != 0:
-            assert reason == QUOTA_EXCEEDED and number >= 500
-            if not body:
-                return number
-            body = b""
+def checkpoints_pass(node, until):
+    """Each virtual host and the catalog have had one, and somebody took what that gave back to the disk."""
+    before = node.stats()
+    node.api().put("global-parameters/now", {"value": before["uptime_ms"]})
+    due = before["journal"]["checkpoints"] + len(before["virtual_hosts"]) + 1
+    until(lambda: node.stats()["journal"]["checkpoints"] >= due, "checkpoints on a full disk")
+    take_all_space(node.data.parent)
+
+
+def fill(node, until, under="backlog", **options):
+    """Publishes 8 MiB; then somebody takes the rest of the disk, and publishing goes on until nothing fits, not even
+    after a checkpoint. Returns how many were acknowledged."""
+    count, before = 0, None
+    while count != before:
+        before = count
+        for body in (BODY, b""):
+            while (reason := publish_alone(node, f"{under}/{count}", b"%d:" % count + body, **options)) == 0:
+                count += 1
+                if count == 500:
+                    take_all_space(node.data.parent)
+            assert reason == QUOTA_EXCEEDED and count >= 500
+        if count != before:
+            checkpoints_pass(node, until)
+    return count
 
 
 def drains(node, count, until):
@@ -61,7 +72,7 @@ def goes_on(node, until):
 
 
 def test_new_sessions_and_wills_are_refused_by_connack(node, until):
-    count = fill(node)
+    count = fill(node, until)
     name = "n" * 200
     assert node.knock(name, 4, clean=False).reason == SERVER_UNAVAILABLE
     assert node.knock(name, will=WILL).reason == QUOTA_EXCEEDED
@@ -76,7 +87,7 @@ def test_new_sessions_and_wills_are_refused_by_connack(node, until):
 
 def test_reconnects_write_the_reserve_several_times_over(node, until):
     node.mqtt("restless", clean=False).disconnect()
-    count = fill(node)
+    count = fill(node, until)
     for _ in range(2):
         with node.journal_costs() as costs:
             for _ in range(2200):
@@ -89,7 +100,7 @@ def test_reconnects_write_the_reserve_several_times_over(node, until):
 def test_what_nobody_waits_for_does_not_outrun_the_reserve(node, until):
     client, wanted = node.mqtt("restless", clean=False), "f" * 1000
     client.subscribe((wanted, 1))
-    count = fill(node)
+    count = fill(node, until)
     again = rawmqtt.packet(0x82, b"\0\1" + rawmqtt.text(wanted) + b"\1")
     client.sock.sendall(again * 6000)
     assert all(client.expect(rawmqtt.SUBACK) == b"\0\1\1" for _ in range(6000))
@@ -110,7 +121,7 @@ def test_wills_grow_no_larger_than_a_checkpoint_has_room_for(node, small_disk, u
 
 def test_a_start_has_no_need_of_room_for_those_who_were_connected(node, until):
     connected = [node.mqtt(f"with-will-{number}", clean=False, will=LARGE_WILL) for number in range(22)]
-    count = fill(node)
+    count = fill(node, until)
     node.crash()
     drains(node, count, until)
     for client in connected:
@@ -118,7 +129,7 @@ def test_a_start_has_no_need_of_room_for_those_who_were_connected(node, until):
 
 
 def test_one_connection_clears_the_retained_messages_that_fill_the_disk(node, until):
-    count = fill(node, "kept", retain=True)
+    count = fill(node, until, "kept", retain=True)
     node.crash()
     client = node.mqtt()
     for number in range(count):
@@ -137,9 +148,10 @@ def test_many_virtual_hosts_share_the_reserves_of_checkpoints(node, until):
         with node.amqp(vhost=name) as conn:
             conn.call(conn.channel(), "queue.declare", queue="q", durable=True)
             put(conn, "q", b"x", props=PERSISTENT)
-    count = fill(node)
+    count = fill(node, until)
     node.crash()
     for name in others:
         with node.amqp(vhost=name) as conn:
             assert conn.call(conn.channel(), "queue.purge", queue="q").message_count == 1
+    checkpoints_pass(node, until)
     drains(node, count, until)
