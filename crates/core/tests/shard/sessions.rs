@@ -1148,10 +1148,13 @@ fn a_retained_message_that_the_disk_has_no_room_for_is_not_acknowledged_as_kept(
         |clients: &mut Clients, body| clients.publish_as(3, (1, 7), "r", body, (true, None));
     assert_eq!(publish(&mut clients, "before"), ["3: puback 7"]);
     clients.world.log.full = true;
-    for body in ["after", ""] {
-        assert_eq!(publish(&mut clients, body), ["3: puback 7 full"], "{body}");
-        assert_eq!(clients.world.shard.retained_count(), 1);
-    }
+    assert_eq!(publish(&mut clients, "after"), ["3: puback 7 full"]);
+    assert_eq!(clients.world.shard.retained_count(), 1);
+    // Taking one away is what the reserve is for.
+    assert_eq!(publish(&mut clients, ""), ["3: puback 7"]);
+    let (kept, checkpoint) = (clients.world.log.records.len(), None);
+    clients.world.crash(Crash { kept, checkpoint });
+    assert_eq!(clients.world.shard.retained_count(), 0);
 }
 
 #[test]
