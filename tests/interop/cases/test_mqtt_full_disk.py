@@ -141,6 +141,13 @@ def test_one_connection_clears_the_retained_messages_that_fill_the_disk(node, un
     client.silence()
 
 
+def test_an_operator_deletes_the_session_and_the_retained_messages_that_fill_the_disk(node, until):
+    count = fill(node, until, retain=True)
+    node.api().delete("mqtt/sessions/%2F/reader")
+    assert node.api().delete("mqtt/retained/%2F", filter="backlog/#") == {"deleted": count}
+    until(lambda: publish_alone(node, "more", BODY, retain=True) == 0, "there is room again")
+
+
 def test_many_virtual_hosts_share_the_reserves_of_checkpoints(node, until):
     others = [f"other-{number}" for number in range(6)]
     for name in others:
