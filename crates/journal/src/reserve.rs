@@ -20,22 +20,28 @@ use crate::journal::{Journal, locked};
 use crate::layout::PAGE;
 use crate::space::Space;
 
-/// With so many times the checkpoints' size free, their reserves will have space to follow.
-const PLENTY: u64 = 8;
+/// With that much free, and so many times the checkpoints' size, nobody waits for their reserves
+/// to follow: a disk does not lose it in the moment that this takes.
+const PLENTY_BYTES: u64 = 1 << 30;
+const PLENTY_TIMES: u64 = 8;
 
 impl<D: Disk> Journal<D> {
-    /// Counts bytes by which the next checkpoints grow, if there will surely be space for them.
+    /// Counts bytes by which the next checkpoints grow, if there will be space for them.
     /// Where not, [`grow_checkpoint_reserve`](Self::grow_checkpoint_reserve) may make it.
     pub fn admit_checkpoint_bytes(&self, bytes: u64) -> bool {
         let all = self.checkpoint_told.load(Ordering::Relaxed)
             + self.checkpoint_added.load(Ordering::Relaxed)
             + bytes;
-        let is_admitted = all <= self.checkpoint_kept.load(Ordering::Relaxed)
-            || (self.disk.free_bytes()).is_some_and(|free| all <= free / PLENTY);
-        if is_admitted {
-            self.checkpoint_added.fetch_add(bytes, Ordering::Relaxed);
+        let is_kept = all <= self.checkpoint_kept.load(Ordering::Relaxed);
+        let is_plenty = |free| PLENTY_BYTES <= free && all <= free / PLENTY_TIMES;
+        if !is_kept && !self.free_bytes().is_some_and(is_plenty) {
+            return false;
         }
-        is_admitted
+        self.checkpoint_added.fetch_add(bytes, Ordering::Relaxed);
+        if !is_kept {
+            self.reserve_later();
+        }
+        true
     }
 
     /// Counts such bytes and sets space aside for them, on the calling thread. False where there
