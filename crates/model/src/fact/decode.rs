@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use super::{
     Binding, Chunks, Content, Destination, Entries, Entry, ExchangeDefinition, ExchangeKind,
     Extent, FORMAT_VERSION, Fact, Kept, Keys, MessageKey, Packed, PolicyDefinition, Published,
-    QueueDefinition, Range, Ranges, Returned, SeenKey, SessionChange, Why, tag,
+    QueueDefinition, Range, Ranges, SeenKey, SessionChange, Why, returned, tag,
 };
 use crate::table::TableError;
 use crate::wire::{Reader, Truncated};
@@ -135,9 +135,9 @@ fn decode_body(mut reader: Reader<'_>, content: Content, depth: u8) -> Result<Fa
             queue: QueueId(reader.varint()?),
             below: Sequence(reader.varint()?),
         },
-        found @ (tag::RETURNED | tag::RETURNED_GROUPED) => Fact::Returned {
+        found @ (tag::RETURNED | tag::RETURNED_GROUPED | tag::RETURNED_RUNS) => Fact::Returned {
             queue: QueueId(reader.varint()?),
-            entries: decode_returned(&mut reader, found == tag::RETURNED_GROUPED)?,
+            entries: returned::decode(&mut reader, found)?,
         },
         tag::GROUP if depth < GROUP_DEPTH_MAX => {
             let count = reader.varint()?;
@@ -382,27 +382,6 @@ pub(super) fn decode_time(reader: &mut Reader<'_>) -> Result<Option<u64>, FactEr
         1 => Ok(Some(reader.varint()?)),
         _ => Err(FactError::Invalid("time flag")),
     }
-}
-
-fn decode_returned(reader: &mut Reader<'_>, is_grouped: bool) -> Result<Vec<Returned>, FactError> {
-    let count = reader.varint()?;
-    let mut entries = Vec::new();
-    for _ in 0..count {
-        let sequence = Sequence(reader.varint()?);
-        let times = |number| u16::try_from(number).map_err(|_| FactError::Invalid("a count"));
-        entries.push(Returned {
-            sequence,
-            failed: times(reader.varint()?)?,
-            acquired: times(reader.varint()?)?,
-            ready_at: decode_time(reader)?,
-            group: if is_grouped {
-                decode_time(reader)?
-            } else {
-                None
-            },
-        });
-    }
-    Ok(entries)
 }
 
 fn decode_ranges(reader: &mut Reader<'_>) -> Result<Ranges, FactError> {

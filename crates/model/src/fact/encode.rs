@@ -2,7 +2,7 @@
 
 use super::{
     Binding, Destination, Entries, ExchangeDefinition, Extent, FORMAT_VERSION, Fact, Packed,
-    Published, PublishedRef, QueueDefinition, Ranges, Returned, SeenKey, tag,
+    Published, PublishedRef, QueueDefinition, Ranges, SeenKey, returned, tag,
 };
 use crate::wire::Writer;
 use crate::{Message, QueueId};
@@ -90,16 +90,7 @@ impl Fact {
                 out.put_varint(queue.0);
                 out.put_varint(below.0);
             }
-            Self::Returned { queue, entries } => {
-                let is_grouped = entries.iter().any(|entry| entry.group.is_some());
-                out.put_u8(if is_grouped {
-                    tag::RETURNED_GROUPED
-                } else {
-                    tag::RETURNED
-                });
-                out.put_varint(queue.0);
-                encode_returned(entries, is_grouped, out);
-            }
+            Self::Returned { queue, entries } => returned::encode(*queue, entries, out),
             Self::Dying { queue, why, ranges } => {
                 out.put_u8(tag::DYING);
                 out.put_varint(queue.0);
@@ -298,20 +289,6 @@ fn encode_entries(entries: &Entries, out: &mut Vec<u8>) {
         out.put_varint(entry.queue.0);
         out.put_varint(entry.sequence.0);
         encode_time(entry.expires_at, out);
-    }
-}
-
-/// Groups are written only where an entry has one.
-fn encode_returned(entries: &[Returned], is_grouped: bool, out: &mut Vec<u8>) {
-    out.put_varint(entries.len() as u64);
-    for entry in entries {
-        out.put_varint(entry.sequence.0);
-        out.put_varint(entry.failed.into());
-        out.put_varint(entry.acquired.into());
-        encode_time(entry.ready_at, out);
-        if is_grouped {
-            encode_time(entry.group, out);
-        }
     }
 }
 

@@ -17,6 +17,7 @@ mod keyed;
 mod packed;
 mod packing;
 mod policy;
+mod returned;
 mod runs;
 mod session;
 mod tag;

@@ -25,6 +25,8 @@ pub(super) const NOTED: u8 = 24;
 pub(super) const DYING: u8 = 25;
 /// As [`RETURNED`], of entries in groups.
 pub(super) const RETURNED_GROUPED: u8 = 26;
+/// As [`RETURNED`], in runs of entries that are alike.
+pub(super) const RETURNED_RUNS: u8 = 27;
 pub(super) const NUMBERING: u8 = 32;
 pub(super) const QUEUE_STATE: u8 = 33;
 // 34 was a message that queues still hold, in format version 1.

@@ -1,0 +1,143 @@
+//! Entries that came back, as bytes.
+//!
+//! A consumer that goes gives back all that it has at once, and asks nobody for room: entries that
+//! are alike and evenly apart are written as one run.
+
+use super::decode::decode_time;
+use super::encode::encode_time;
+use super::{FactError, Returned, tag};
+use crate::wire::{Reader, Writer};
+use crate::{QueueId, Sequence};
+
+/// Entries of a fact in runs, so that a few bytes never ask for much memory.
+const IN_RUNS_MAX: usize = 1024;
+
+/// With its tag. Groups are written only where an entry has one.
+pub(super) fn encode(queue: QueueId, entries: &[Returned], out: &mut Vec<u8>) {
+    let found = if entries.iter().any(|entry| entry.group.is_some()) {
+        tag::RETURNED_GROUPED
+    } else if entries.len() <= IN_RUNS_MAX && 2 * runs(entries).count() < entries.len() {
+        tag::RETURNED_RUNS
+    } else {
+        tag::RETURNED
+    };
+    out.put_u8(found);
+    out.put_varint(queue.0);
+    out.put_varint(entries.len() as u64);
+    if found == tag::RETURNED_RUNS {
+        for (first, more, step) in runs(entries) {
+            encode_entry(first, out);
+            out.put_varint(more as u64);
+            out.put_varint(step);
+        }
+        return;
+    }
+    for entry in entries {
+        encode_entry(entry, out);
+        if found == tag::RETURNED_GROUPED {
+            encode_time(entry.group, out);
+        }
+    }
+}
+
+/// What follows that tag and the queue.
+pub(super) fn decode(reader: &mut Reader<'_>, found: u8) -> Result<Vec<Returned>, FactError> {
+    let count = reader.varint()?;
+    let mut entries = Vec::new();
+    while (entries.len() as u64) < count {
+        let mut entry = decode_entry(reader)?;
+        if found == tag::RETURNED_GROUPED {
+            entry.group = decode_time(reader)?;
+        }
+        entries.push(entry);
+        if found == tag::RETURNED_RUNS {
+            let (more, step) = (reader.varint()?, reader.varint()?);
+            if count > IN_RUNS_MAX as u64 || more > count - entries.len() as u64 {
+                return Err(FactError::Invalid("a run"));
+            }
+            entries.extend((1..=more).map(|nth| behind(&entry, nth, step)));
+        }
+    }
+    Ok(entries)
+}
+
+/// The first of each run, how many follow it, and how far apart.
+fn runs(mut entries: &[Returned]) -> impl Iterator<Item = (&Returned, usize, u64)> {
+    std::iter::from_fn(move || {
+        let (first, rest) = entries.split_first()?;
+        let step = rest
+            .first()
+            .map_or(0, |next| next.sequence.0.wrapping_sub(first.sequence.0));
+        let numbered = rest.iter().zip(1..);
+        let more = numbered
+            .take_while(|(entry, nth)| **entry == behind(first, *nth, step))
+            .count();
+        entries = rest.get(more..)?;
+        Some((first, more, step))
+    })
+}
+
+fn behind(first: &Returned, nth: u64, step: u64) -> Returned {
+    let sequence = Sequence(first.sequence.0.wrapping_add(nth.wrapping_mul(step)));
+    Returned { sequence, ..*first }
+}
+
+fn encode_entry(entry: &Returned, out: &mut Vec<u8>) {
+    out.put_varint(entry.sequence.0);
+    out.put_varint(entry.failed.into());
+    out.put_varint(entry.acquired.into());
+    encode_time(entry.ready_at, out);
+}
+
+fn decode_entry(reader: &mut Reader<'_>) -> Result<Returned, FactError> {
+    let times = |number| u16::try_from(number).map_err(|_| FactError::Invalid("a count"));
+    Ok(Returned {
+        sequence: Sequence(reader.varint()?),
+        failed: times(reader.varint()?)?,
+        acquired: times(reader.varint()?)?,
+        ready_at: decode_time(reader)?,
+        group: None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::Fact;
+    use crate::fact::Content;
+
+    proptest! {
+        #[test]
+        fn runs_come_back_and_take_the_room_of_a_few_entries(
+            runs in prop::collection::vec((any::<u64>(), -3..4_i64, 1..300_u64, 0..2_u16), 0..6)
+        ) {
+            let mut entries = Vec::new();
+            for &(mut at, step, count, failed) in &runs {
+                for _ in 0..count {
+                    let (sequence, ready_at, group) = (Sequence(at), None, None);
+                    entries.push(Returned { sequence, failed, acquired: 1, ready_at, group });
+                    at = at.wrapping_add_signed(step);
+                }
+            }
+            let is_short = entries.len() <= IN_RUNS_MAX;
+            let (fact, mut bytes) = (Fact::Returned { queue: QueueId(1), entries }, Vec::new());
+            fact.encode(&mut bytes);
+            prop_assert!(!is_short || bytes.len() <= 8 + 32 * runs.len());
+            prop_assert_eq!(Fact::decode(&bytes, Content::Keep), Ok(fact));
+        }
+    }
+
+    #[test]
+    fn a_run_is_no_longer_than_its_fact() {
+        let decoded = |more| {
+            decode(
+                &mut Reader::new(&[3, 7, 0, 1, 0, more, 1]),
+                tag::RETURNED_RUNS,
+            )
+        };
+        assert_eq!(decoded(2).map(|entries| entries.len()), Ok(3));
+        assert_eq!(decoded(3), Err(FactError::Invalid("a run")));
+    }
+}
