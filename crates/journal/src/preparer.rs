@@ -13,7 +13,7 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use crate::directory::{Entry, Kind};
@@ -37,6 +37,8 @@ pub(crate) struct Preparer<F> {
     pub(crate) busy: Mutex<()>,
     /// Whether a thread prepares by itself.
     pub(crate) background: AtomicBool,
+    /// How often more the writer may wait for space.
+    waits_left: AtomicI64,
 }
 
 #[derive(Debug)]
@@ -75,6 +77,7 @@ impl<F> Preparer<F> {
             wake: Condvar::new(),
             busy: Mutex::new(()),
             background: AtomicBool::new(false),
+            waits_left: AtomicI64::new(i64::MAX),
         }
     }
 }
@@ -232,8 +235,18 @@ impl<D: Disk> Journal<D> {
         }
     }
 
+    /// Before a stop: a writer without space tries so many times more, and then fails with
+    /// [`StorageError::Full`].
+    pub fn limit_waiting(&self, tries: u32) {
+        self.preparer
+            .waits_left
+            .store(tries.into(), Ordering::Relaxed);
+    }
+
     fn may_wait_for_space(&self) -> bool {
-        self.preparer.background.load(Ordering::Acquire) && !locked(&self.pending).closed
+        self.preparer.background.load(Ordering::Acquire)
+            && !locked(&self.pending).closed
+            && self.preparer.waits_left.fetch_sub(1, Ordering::Relaxed) > 0
     }
 
     fn try_take_prepared(&self, length: u64) -> Result<Segment<D::File>, StorageError> {

@@ -23,7 +23,7 @@ use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
 use crate::evacuation::Evacuation;
 use crate::flight::Cut;
-use crate::folder::Name;
+use crate::folder::{LOG_RESERVE, Name};
 use crate::journal::{Journal, locked};
 use crate::layout::to_usize;
 use crate::marks::AllMarks;
@@ -106,7 +106,7 @@ impl<D: Disk> Journal<D> {
             number: walk.last_number + 1,
             cut: Cut::default(),
         };
-        let next_id = survey.next_id;
+        let (next_id, older) = (survey.next_id, survey.checkpoints.older.clone());
         let checkpoints = survey.checkpoints.indexes();
         let (mut directory, mut sealed) = directory(survey, walk);
         for file in cold {
@@ -142,13 +142,18 @@ impl<D: Disk> Journal<D> {
             report,
             _lock: lock,
         };
-        journal.get_ready()?;
+        journal.get_ready(&older)?;
         Ok(journal)
     }
 
     /// Makes sure of a segment to write to and of the reserve, and marks the end of what was
     /// recovered, so that damage in it can never be taken for a torn tail again.
-    fn get_ready(&self) -> Result<(), OpenError> {
+    fn get_ready(&self, older_checkpoints: &[(ShardId, u64)]) -> Result<(), OpenError> {
+        for (shard, index) in older_checkpoints {
+            self.retire_checkpoint(&Name::Checkpoint(*shard, *index).to_string())
+                .and_then(|()| self.disk.sync_folder())
+                .map_err(OpenError::io("cleaning up the data folder"))?;
+        }
         let mut writer = locked(&self.writer);
         self.refresh_prepared();
         match &writer.active {
@@ -207,7 +212,7 @@ fn open_report<F>(survey: &Survey<F>, walk: &Walk) -> OpenReport {
 
 type Ready<F> = (VecDeque<Segment<F>>, Vec<u64>);
 
-/// Removes what is unfinished or replaced; returns the segments and spares that can be used.
+/// Removes what is unfinished; returns the segments and spares that can be used.
 fn clean_up<D: Disk>(
     disk: &D,
     survey: &Survey<D::File>,
@@ -216,9 +221,6 @@ fn clean_up<D: Disk>(
 ) -> io::Result<Ready<D::File>> {
     for name in &survey.temporaries {
         disk.remove(name)?;
-    }
-    for (shard, index) in &survey.checkpoints.older {
-        disk.remove(&Name::Checkpoint(*shard, *index).to_string())?;
     }
     for (shard, index) in &survey.checkpoints.damaged {
         let name = Name::Checkpoint(*shard, *index).to_string();
@@ -254,6 +256,8 @@ fn clean_up<D: Disk>(
             disk.rename(&name, &format!("quarantine-{name}"))?;
         } else if length == options.segment_bytes {
             ready.push_back(surveyed.segment.clone());
+        } else if length == options.log_reserve_bytes {
+            disk.rename(&name, LOG_RESERVE)?;
         } else {
             disk.remove(&name)?;
         }

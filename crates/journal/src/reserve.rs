@@ -60,6 +60,13 @@ impl<D: Disk> Journal<D> {
         is_kept
     }
 
+    /// Whether a checkpoint of that size has space that the one after it will have too.
+    pub fn holds_checkpoint(&self, bytes: u64) -> bool {
+        let longest = self.checkpoint_reserves().pop().unwrap_or_default().0;
+        bytes <= longest.max(self.checkpoint_kept.load(Ordering::Relaxed))
+            || self.free_bytes().is_none_or(|free| bytes <= free / 2)
+    }
+
     /// Writes a checkpoint for which the disk has no free space.
     pub(crate) fn write_in_reserve(&self, name: &str, parts: &[&[u8]]) -> io::Result<()> {
         // An attempt at a segment takes all that is free for a moment.

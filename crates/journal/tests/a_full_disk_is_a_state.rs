@@ -508,3 +508,39 @@ fn the_state_grows_as_far_as_its_reserve_can() {
     journal.step().unwrap();
     checkpoint(&journal, 1, &vec![1; 122 << 10], &[]).unwrap();
 }
+
+#[test]
+fn a_start_gives_no_reserve_away_wherever_the_process_was_killed() {
+    let (full, journal) = full_disk(with_log_reserve());
+    let needed = fill_with_messages(&journal);
+    go_on(&journal, &needed, 15);
+    fill(&journal, || journal.has_reserve(1000));
+    drop(journal);
+    for operations in 0..150 {
+        let disk = full.fork();
+        let (journal, _) = open_with(&disk, with_log_reserve()).unwrap();
+        disk.power_off_after(operations);
+        while journal.step().is_ok() && checkpoint(&journal, 1, b"state", &needed).is_ok() {
+            append(&journal, 1, &[7; 1000]);
+        }
+        drop(journal);
+        disk.kill();
+        // Somebody takes all that comes free.
+        disk.set_capacity(Some(0));
+        let (journal, _) = open_with(&disk, with_log_reserve()).unwrap();
+        go_on(&journal, &needed, 20);
+    }
+}
+
+#[test]
+fn a_journal_that_is_to_stop_waits_for_space_only_so_long() {
+    let (_disk, journal) = full_disk(Options {
+        full_retry: Duration::from_millis(1),
+        ..small()
+    });
+    for _ in 0..400 {
+        append(&journal, 1, &[7; 4096]);
+    }
+    journal.limit_waiting(3);
+    assert!(matches!(journal.run(|_| {}), Err(StorageError::Full)));
+}
