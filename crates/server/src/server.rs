@@ -597,6 +597,7 @@ impl Threads {
 
     /// In order: no more reads, a last checkpoint, then the journal is closed.
     fn stop(self, node: &Node) {
+        node.journal.limit_waiting(STOP_TRIES);
         node.fetches.close();
         for fetcher in self.fetchers {
             join(fetcher);
@@ -707,6 +708,8 @@ pub fn stats_socket(data_dir: &Path) -> PathBuf {
     data_dir.join("menzil.sock")
 }
 
+/// Five seconds of waiting for space. What is not written by then was never acknowledged.
+const STOP_TRIES: u32 = 20;
 const STOP_LOOK_EVERY: Duration = Duration::from_millis(10);
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ import time
 import pytest
 import rawamqp
 from conftest import put, settled_publish
-from own_menzil import OwnMenzil
+from mqtt_node import Node
 
 PERSISTENT = {"delivery_mode": 2}
 BODY = b"x" * 16384
@@ -31,7 +31,7 @@ def small_disk(tmp_path):
 @pytest.fixture
 def node(small_disk, request):
     """Without the watermark, unless a case sets one: the disk fills to its end."""
-    node = OwnMenzil(small_disk / "data", ["disk_free_limit=0", *getattr(request, "param", SETTINGS)])
+    node = Node(small_disk / "data", ["disk_free_limit=0", *getattr(request, "param", SETTINGS)])
     node.start()
     yield node
     node.close()
@@ -286,3 +286,35 @@ def test_deleting_a_virtual_host_makes_room(node, until):
     publisher.fill()
     node.api().delete("vhosts/old")
     until(lambda: publisher.hear(0.1) or not publisher.blocked, "publishers go on")
+
+
+def test_deliveries_that_come_back_do_not_outgrow_the_checkpoint(node, small_disk, until):
+    """A quorum queue counts them, here each otherwise than the last."""
+    count = 120_000
+    with open_to(node) as conn:
+        channel = conn.channel()
+        conn.call(channel, "queue.declare", queue="counted", durable=True, arguments={"x-queue-type": "quorum"})
+        conn.send_bytes(conn.publish_frames(channel, "", "counted", b"", PERSISTENT) * (count - 1))
+        put(conn, "counted", b"", props=PERSISTENT)
+    declare(node)
+    publisher = Publisher(node)
+    publisher.fill()
+    publisher.conn.abort()
+    take_all_space(small_disk)
+    with open_to(node) as conn:
+        channel = conn.channel()
+        conn.call(channel, "basic.consume", queue="counted", consumer_tag="c")
+        tags = [conn.expect(channel, "basic.deliver").delivery_tag for _ in range(count)]
+        conn.call(channel, "basic.cancel", consumer_tag="c")
+        for tag in tags[::2]:
+            conn.send(channel, "basic.nack", delivery_tag=tag, requeue=True)
+    for _ in range(3):
+        before = node.stats()["journal"]["checkpoints"]
+        drain(node, 1)
+        until(lambda: node.stats()["journal"]["checkpoints"] > before, "checkpoints go on")
+    node.crash()
+    with open_to(node) as conn:
+        assert conn.call(conn.channel(), "queue.purge", queue="counted").message_count == count
+        conn.call(conn.channel(), "queue.purge", queue="q")
+    until(lambda: not node.api().get("watermarks")["alarms"], "purged space comes back")
+    assert "no checkpoint" not in node.logged()

@@ -1,5 +1,6 @@
 //! Makes checkpoints, so that the start reads little and segments can be used again.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
@@ -139,8 +140,14 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
     };
     let index = freeze.index();
     let held_ms = node.clock.uptime_ms().saturating_sub(before_ms);
-    let mut payload = Vec::new();
-    frozen.write(&mut |fact| write_checkpoint_fact(fact, &mut payload));
+    let (mut payload, mut counts) = (Vec::new(), Vec::new());
+    frozen.write(&mut |fact| {
+        let start = payload.len();
+        write_checkpoint_fact(fact, &mut payload);
+        if matches!(fact, Fact::Returned { .. }) {
+            counts.push(start..payload.len());
+        }
+    });
     log::debug(
         "checkpoint",
         &[
@@ -151,11 +158,29 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
         ],
     );
     node.wait_committed(shard, index);
+    // They alone grow without asking for room, and no message depends on them.
+    if counts.is_empty() || node.journal.holds_checkpoint(payload.len() as u64) {
+        counts.clear();
+    } else {
+        log::warn(WITHOUT_COUNTS, &[("virtual_host", &shard.name)]);
+    }
     node.journal
-        .install_checkpoint(freeze, &[&payload])
+        .install_checkpoint(freeze, &without(&payload, &counts))
         .map_err(|error| error.to_string())
 }
 
+/// What lies around these ranges, which ascend.
+fn without<'a>(bytes: &'a [u8], ranges: &[Range<usize>]) -> Vec<&'a [u8]> {
+    let starts = [0].into_iter().chain(ranges.iter().map(|range| range.end));
+    let ends = ranges.iter().map(|range| range.start).chain([bytes.len()]);
+    let around = starts.zip(ends).filter(|(start, end)| start < end);
+    around
+        .filter_map(|(start, end)| bytes.get(start..end))
+        .collect()
+}
+
+const WITHOUT_COUNTS: &str =
+    "no space for delivery counts and retry delays in a checkpoint: a restart now would reset them";
 const NOT_MADE: &str = "no checkpoint could be made; it will be tried again";
 /// The two that it takes, and two that may begin before the writer has changed its segment.
 const RENEWAL_ROUNDS: usize = 4;
