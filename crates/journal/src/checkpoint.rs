@@ -182,14 +182,18 @@ impl<D: Disk> Journal<D> {
         self.count_releases(&counted);
     }
 
-    /// Whether this very checkpoint is there, and sound.
+    /// Whether this very checkpoint is there, and sound. Where space is short any after that record
+    /// will do: they differ only in what no record says, and a crash may forget.
     fn is_written(&self, shard: ShardId, index: u64, payload: &[&[u8]]) -> bool {
         let Ok(Some(written)) = read(&self.disk, shard, index) else {
             return false;
         };
         let mut parts = payload.iter();
         let rest = parts.try_fold(written.as_slice(), |rest, part| rest.strip_prefix(*part));
+        let lacks_space = |free| free < written.len() as u64 + self.options.segment_bytes;
         rest.is_some_and(<[u8]>::is_empty)
+            || self.space() == Space::Full
+            || self.free_bytes().is_some_and(lacks_space)
     }
 
     fn write_checkpoint(

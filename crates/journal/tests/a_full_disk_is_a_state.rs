@@ -377,9 +377,9 @@ fn checkpoints_go_on_though_others_take_all_space_that_comes_free() {
     for round in 0..8 {
         journal.append_lazy(SHARD, Class::Message, |bytes| bytes.extend(b"delivered"));
         journal.step().unwrap();
-        // The second is of a shard in which nothing has happened.
-        for _ in 0..2 {
-            checkpoint(&journal, 1, &[round; 5000], &needed).unwrap();
+        // The second is of a shard in which nothing has happened, the third nothing durable.
+        for state in [round, round, u8::MAX] {
+            checkpoint(&journal, 1, &[state; 5000], &needed).unwrap();
             disk.set_capacity(Some(disk.used()));
         }
     }
