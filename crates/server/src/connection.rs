@@ -136,8 +136,9 @@ impl Connection {
                 tokio::task::yield_now().await;
                 continue;
             }
-            wire::arm(timer.as_mut(), self.deadline());
+            // First: the deadline of a peer that is read again is another.
             let reads = self.may_read();
+            wire::arm(timer.as_mut(), self.deadline());
             let writes = link.blocked.load(Ordering::Acquire);
             let mut was_woken = false;
             tokio::select! {

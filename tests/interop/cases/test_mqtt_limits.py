@@ -4,6 +4,8 @@ from mqtt_fixtures import durable
 from mqtt_node import node  # noqa: F401
 from test_mqtt_listeners import listener
 
+import rawmqtt
+
 
 def test_a_storm_of_clients_is_refused_at_its_listener_alone(node):
     menzil = node(listener("connects_per_second = 1"))
@@ -33,3 +35,15 @@ def test_with_the_most_sessions_only_their_clients_come_in(node):
     assert live.closed() == 0x8E
     menzil.api().delete("mqtt/sessions/%2F/stored")
     assert menzil.knock("new").reason == 0 and again.ping()
+
+
+def watched_with_will(menzil, **options):
+    watcher = menzil.mqtt()
+    watcher.subscribe(("#", 0))
+    return watcher, menzil.mqtt("hasty", will=("gone", b"will", 0, False), **options)
+
+
+def test_keep_alive_counts_again_once_a_client_has_waited_for_its_rate(node):
+    watcher, client = watched_with_will(node(mqtt_publishes_per_second=5), keep_alive=2)
+    client.sock.sendall(rawmqtt.packet(0x30, b"\0\1tx") * 25)
+    assert watcher.payloads(26) == [b"x"] * 25 + [b"will"]
