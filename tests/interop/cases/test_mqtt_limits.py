@@ -47,3 +47,13 @@ def test_keep_alive_counts_again_once_a_client_has_waited_for_its_rate(node):
     watcher, client = watched_with_will(node(mqtt_publishes_per_second=5), keep_alive=2)
     client.sock.sendall(rawmqtt.packet(0x30, b"\0\1tx") * 25)
     assert watcher.payloads(26) == [b"x"] * 25 + [b"will"]
+
+
+def test_what_a_client_sent_before_it_went_is_taken_though_answers_cannot_be_written(node):
+    menzil = node(mqtt_publishes_per_second=20)
+    watcher, client = watched_with_will(menzil)
+    client.sock.sendall(b"".join(rawmqtt.packet(0x32, b"\0\1t\0%cx" % number) for number in range(1, 41)) + b"\xe0\0")
+    client.abort()
+    assert watcher.payloads(40) == [b"x"] * 40
+    menzil.mqtt("hasty").publish("t", b"no will before this")
+    assert watcher.payloads(1) == [b"no will before this"]

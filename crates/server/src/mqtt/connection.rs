@@ -141,6 +141,14 @@ impl Connection {
                 Box::pin(self.look_up()).await;
                 continue;
             }
+            if link.broken.load(Ordering::Acquire) {
+                if !self.wire.has_room() {
+                    return End::PeerGone("writing to the socket failed".to_owned());
+                }
+                // What it sent before it went is still read, up to this end: a DISCONNECT among it
+                // takes the will back (MQTT-3.14.4-3).
+                let _ = rustix::net::shutdown(link.socket().as_ref(), rustix::net::Shutdown::Read);
+            }
             // First: the deadline of a peer that is read again is another.
             let reads = self.may_read();
             wire::arm(timer.as_mut(), self.deadline());
@@ -313,10 +321,6 @@ impl Connection {
     fn look_around(&mut self) {
         if self.wire.node.maintenance.closes_connections() {
             self.on_stop();
-        }
-        if self.wire.link.broken.load(Ordering::Acquire) {
-            self.end = Some(End::PeerGone("writing to the socket failed".to_owned()));
-            return;
         }
         self.hear_refusals();
         self.review();
