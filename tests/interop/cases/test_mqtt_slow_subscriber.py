@@ -101,3 +101,13 @@ def test_who_reads_and_does_not_acknowledge_is_held_to_the_bytes_too(node, wante
         client.send_ack(rawmqtt.PUBACK, message.packet_id)
         assert client.message().payload == b"%d" % number
         client.silence()
+
+
+@pytest.mark.parametrize("wanted", ["t", "$share/g/t"])
+def test_a_message_that_could_never_wait_pushes_no_other_out(node, wanted):
+    own = node(mqtt_session_bytes_max=10_000)
+    client = own.mqtt("away", **durable(4))
+    client.subscribe((wanted, 1))
+    client.disconnect()
+    own.mqtt().publish_all(("t", payload) for payload in (b"before", b"x" * 20_000, b"after"))
+    assert own.mqtt("away", **durable(4)).payloads(2) == [b"before", b"after"]

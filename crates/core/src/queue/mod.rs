@@ -558,6 +558,12 @@ impl Queue {
         self.settings.is_over(count, bytes)
     }
 
+    /// Whether older entries of a session or group go for a message of that size: not for one that
+    /// would have no room alone.
+    pub(crate) fn sheds_for(&self, bytes: u64) -> bool {
+        self.settings.overflow == Overflow::DropHead && !self.settings.is_over(1, bytes)
+    }
+
     /// Whether its oldest entries go where there are too many.
     pub(crate) fn sheds(&self) -> bool {
         self.settings.overflow == Overflow::DropHead && self.is_limited()

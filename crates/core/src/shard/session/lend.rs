@@ -14,7 +14,7 @@ use super::super::Shard;
 use super::super::publish::Pending;
 use crate::channel::HeldPublish;
 use crate::mqtt::{Grant, Group, Link, Member, Session, TopicNotes};
-use crate::queue::{Item, Overflow, needs_of, place_in_session};
+use crate::queue::{Item, needs_of, place_in_session};
 use crate::slots::Place;
 use crate::turn::Turn;
 
@@ -347,7 +347,7 @@ impl Shard {
         }
         let (before, bytes_before) = pending.load_of(id);
         let is_over = queue.is_over(before + 1, bytes_before + held.message.total_bytes());
-        if is_over && queue.settings.overflow != Overflow::DropHead {
+        if is_over && !queue.sheds_for(held.message.total_bytes()) {
             self.counters.session_limit_dropped += 1;
             if let Some(queue) = self.queues.at_mut(place, id) {
                 queue.counters.refused += 1;

@@ -14,7 +14,6 @@ use crate::mqtt::{
     EndReason, Found, Grant, Group, SessionOutput, SessionTarget, TopicNotes, TopicPublish,
     TopicRoute, Verdict,
 };
-use crate::queue::Overflow;
 use crate::slots::Place;
 use crate::turn::Turn;
 
@@ -346,7 +345,7 @@ impl Shard {
         let is_next = before == 0 && self.taker_of(queue, place).is_some();
         let is_over =
             !is_next && queue.is_over(before + 1, bytes_before + held.message.total_bytes());
-        if is_over && queue.settings.overflow != Overflow::DropHead {
+        if is_over && !queue.sheds_for(held.message.total_bytes()) {
             let link = session.link;
             if let Some(queue) = self.queues.at_mut(target.place, target.session) {
                 queue.counters.refused += 1;
