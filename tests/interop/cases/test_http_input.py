@@ -219,3 +219,13 @@ def test_large_bodies_are_bounded_together_and_keep_no_small_one_out(node, until
     for connection in unfinished:
         connection.close()
     until(lambda: api.request("PUT", "global-parameters/a", body).status == 201)
+
+
+def test_unfinished_logins_keep_no_large_body_out(node):
+    api = node().api()
+    unfinished = [api.connect() for _ in range(100)]
+    for connection in unfinished:
+        connection.request("POST", "/api/login", b"{" * 4000, {"Content-Length": "4001"})
+    api.put("global-parameters/a", {"value": [{"": 0}] * 11_000})
+    for connection in unfinished:
+        connection.close()

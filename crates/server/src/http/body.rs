@@ -35,7 +35,7 @@ pub(super) struct Kept(Arc<OnceLock<Bytes>>);
 /// A body with its share of memory.
 struct Counted {
     bytes: Vec<u8>,
-    _share: Share,
+    _share: Option<Share>,
 }
 
 impl AsRef<[u8]> for Counted {
@@ -74,7 +74,7 @@ pub(crate) async fn read_body(
     bytes_max: usize,
 ) -> Result<Bytes, ApiError> {
     let (parts, body) = request.into_parts();
-    let bytes = read_bounded(body, bytes_max).await?;
+    let bytes = read_bounded(body, bytes_max, Some(Share::new(bytes_max))).await?;
     if let Some(caller) = parts.extensions.get::<Caller>() {
         caller.confirm(node)?;
     }
@@ -88,6 +88,7 @@ pub(crate) async fn read_body(
 pub(super) async fn read_bounded(
     mut body: axum::body::Body,
     bytes_max: usize,
+    mut share: Option<Share>,
 ) -> Result<Bytes, ApiError> {
     let too_large = || {
         let reason = format!("the body may have {bytes_max} bytes at most");
@@ -98,7 +99,6 @@ pub(super) async fn read_bounded(
         return Err(too_large());
     }
     let (began, mut bytes) = (Instant::now(), Vec::new());
-    let mut share = Share::new(bytes_max);
     loop {
         let earned = Duration::from_secs(bytes.len() as u64 / BYTES_A_SECOND_MIN);
         let deadline = (began + earned).min(Instant::now()) + PATIENCE;
@@ -112,7 +112,9 @@ pub(super) async fn read_bounded(
             if bytes.len() + data.len() > bytes_max {
                 return Err(too_large());
             }
-            share.grow(data)?;
+            if let Some(share) = &mut share {
+                share.grow(data)?;
+            }
             bytes.extend_from_slice(data);
         }
     }

@@ -33,7 +33,8 @@ struct Login {
 #[utoipa::path(post, path = "/api/login", tag = "login", request_body = Login, security(()))]
 async fn log_in(State(node): State<Arc<Node>>, request: Request) -> Reply {
     let (parts, body) = request.into_parts();
-    let body = super::body::read_bounded(body, LOGIN_BYTES_MAX).await?;
+    // It is short and becomes no tree: a stranger takes nothing of what users share.
+    let body = super::body::read_bounded(body, LOGIN_BYTES_MAX, None).await?;
     let form = Query::parse(&body);
     let is_form = !body.trim_ascii().starts_with(b"{");
     let Login { username, password } = match form.text("username").filter(|_| is_form) {
