@@ -45,9 +45,11 @@ impl Transport for Connected {
         self.stream
             .set_write_timeout(timeout.not_zero().map(|after| *after))?;
         let output = self.buffers.output().get(..amount).unwrap_or_default();
-        self.stream
-            .write_all(output)
-            .map_err(|error| failed(error, timeout))
+        match self.stream.write_all(output) {
+            // A server that needs no body may have answered and closed: reading will tell.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+            written => written.map_err(|error| failed(error, timeout)),
+        }
     }
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {

@@ -49,9 +49,12 @@ pub struct Target {
     /// Whom https trusts (PEM) [default: the system's]
     #[arg(long, global = true, value_name = "FILE")]
     ca_file: Option<PathBuf>,
-    /// Own certificate and its key (PEM), for https
+    /// Own certificate (PEM), for https
     #[arg(long, global = true, value_name = "FILE")]
     cert_file: Option<PathBuf>,
+    /// Its key, if that is in another file
+    #[arg(long, global = true, value_name = "FILE", requires = "cert_file")]
+    key_file: Option<PathBuf>,
 }
 
 /// Of `make run`, and of the package.
@@ -167,10 +170,11 @@ impl Target {
             Some(file) => certificates(&read_file(file)?),
             None => roots_of_the_system(),
         };
+        let own = |file| own_certificate(file, self.key_file.as_deref().unwrap_or(file));
         Ok(TlsConfig::builder()
             .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .root_certs(RootCerts::new_with_certs(&roots))
-            .client_cert(self.cert_file.as_deref().map(own_certificate).transpose()?)
+            .client_cert(self.cert_file.as_deref().map(own).transpose()?)
             .build())
     }
 }
@@ -183,10 +187,14 @@ fn roots_of_the_system() -> Vec<Certificate<'static>> {
         .collect()
 }
 
-fn own_certificate(file: &Path) -> Result<ClientCert, Error> {
+fn own_certificate(file: &Path, key_file: &Path) -> Result<ClientCert, Error> {
     let pem = read_file(file)?;
-    let key = PrivateKey::from_pem(&pem)
-        .map_err(|error| Exit::Data.because(format!("{}: {error}", file.display())))?;
+    let key = PrivateKey::from_pem(&read_file(key_file)?).map_err(|error| {
+        Exit::Data.because(format!(
+            "{}: {error}; --key-file names the key",
+            key_file.display()
+        ))
+    })?;
     Ok(ClientCert::new_with_certs(&certificates(&pem), key))
 }
 

@@ -25,7 +25,7 @@ async fn stop(
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
             "forbidden",
-            "a server is stopped on its own machine: `menzil ctl --data-dir DIR stop`",
+            "a server is stopped through its data folder, not a port: `menzil ctl --data-dir DIR stop`",
         ));
     }
     node.stop_asked.notify_one();
