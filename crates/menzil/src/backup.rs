@@ -38,6 +38,9 @@ pub(crate) struct RestoreArguments {
     /// Up to that record of `menzil journal dump`
     #[arg(long, value_name = "SHARD:INDEX", value_parser = parse_position, conflicts_with = "to_time")]
     to_position: Option<Position>,
+    /// All before that record, of every virtual host
+    #[arg(long, value_name = "SHARD:INDEX", value_parser = parse_position, conflicts_with_all = ["to_time", "to_position", "list"])]
+    before: Option<Position>,
     /// Only say which times and positions it has
     #[arg(long, conflicts_with_all = ["data_dir", "to_time", "to_position"])]
     list: bool,
@@ -92,7 +95,7 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     let until = match (arguments.to_time, arguments.to_position) {
         (Some(seconds), _) => Until::Time(seconds),
         (None, Some(position)) => Until::Position(position),
-        (None, None) => Until::End,
+        (None, None) => arguments.before.map_or(Until::End, Until::Before),
     };
     let target = OsDisk::new(data_dir).map_err(|error| failed(data_dir, error))?;
     let last = match backup::restore(&source, &target, until) {

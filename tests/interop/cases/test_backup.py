@@ -106,6 +106,7 @@ def test_a_mistake_is_undone_by_time_and_by_position(node, tmp_path, until):
         ctl("delete_user", "ada")
         ctl("delete_vhost", "shop")
         put(conn, "orders", b"3", props=PERSISTENT)
+        ctl("add_user", "late", "secret")
         ctl("delete_queue", "orders")
         shard, index = until(lambda: re.search(r"(\d+):(\d+) .*QueueDeleted.* was .\w", menzil("journal", "dump", backup))).groups()
         until(lambda: f'to {shard}:{index} (virtual host "/")' in menzil("restore", backup, "--list"))
@@ -122,6 +123,9 @@ def test_a_mistake_is_undone_by_time_and_by_position(node, tmp_path, until):
     put(conn, "orders", b"4", props=PERSISTENT)
     assert get_all(*switch(server, server.data), "orders") == [b"1", b"2", b"3", b"4"]
     assert ctl.rows("list_vhosts") == [["/"]]
+
+    assert get_all(*restored(server, backup, "before", "--before", f"{shard}:{index}"), "orders") == [b"1", b"2", b"3"]
+    ctl("authenticate_user", "late", "secret")
 
     for outside in ("2001-01-01T00:00:00Z", "2099-01-01T00:00:00Z"):
         said = menzil("restore", backup, "--data-dir", tmp_path / "none", "--to-time", outside, code=1)

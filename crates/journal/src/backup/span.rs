@@ -24,6 +24,8 @@ pub enum Until {
     Time(u32),
     /// That record, and what was appended before it to any shard.
     Position(Position),
+    /// The same without that record.
+    Before(Position),
 }
 
 /// What a backup can be restored to, besides its end.
@@ -48,6 +50,8 @@ pub(super) struct Search {
     here: Option<BatchHeader>,
     /// Behind the last batch.
     last: Option<BatchHeader>,
+    /// Behind the last record that can be the end.
+    latest: Option<BatchHeader>,
     found: Option<BatchHeader>,
     /// The latest time so far: a clock may have been set back.
     seconds: u32,
@@ -66,6 +70,7 @@ pub(super) fn search<D: Disk>(
         checkpoints: survey.checkpoints.indexes(),
         here: None,
         last: None,
+        latest: None,
         found: None,
         seconds: 0,
         span: Span::default(),
@@ -154,13 +159,17 @@ impl Search {
         }
         if self.until == Until::Position(found.position()) {
             self.found = self.here;
+        } else if self.until == Until::Before(found.position()) {
+            self.found = self.latest;
         }
+        self.latest = self.here;
         let indexes = self.span.indexes.entry(shard).or_insert(index..=index);
         *indexes = *indexes.start()..=index;
     }
 
     /// No place before this one will do.
     fn begin_anew(&mut self) {
+        self.latest = None;
         self.found = None;
         self.span = Span::default();
     }
