@@ -308,11 +308,6 @@ impl Batch<'_> {
         sizes.observe(&BYTES, publish.payload_bytes(), 1);
     }
 
-    /// See [`Shard::clears_retained`].
-    pub(crate) fn clears_retained(&self, publish: &TopicPublish<'_>) -> bool {
-        self.state.shard.clears_retained(publish)
-    }
-
     /// See [`Shard::reroute`].
     pub(crate) fn reroute(
         &mut self,

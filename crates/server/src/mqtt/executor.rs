@@ -100,7 +100,7 @@ impl<'a> Executor<'a> {
     /// Who only takes retained messages away is no publisher to the alarms.
     fn makes_room(&mut self, publish: &TopicPublish<'_>) -> bool {
         self.batch()
-            .is_some_and(|(batch, _)| batch.clears_retained(publish))
+            .is_some_and(|(batch, _)| batch.shard().clears_retained(publish))
     }
 
     fn send(&mut self, outgoing: Outgoing) {

@@ -78,12 +78,13 @@ impl Shard {
             qos: notes.qos,
             ..Kept::default()
         });
-        let is_new = self.sessions.retained.get(notes.topic).is_none();
+        let before = self.sessions.retained.get(notes.topic);
+        let before = before.map(|kept| kept.extent.total_bytes);
         // What takes one away makes room: the reserve of a full disk is for that.
         let is_taken = kept.is_none()
-            || self.may_retain(notes.topic, held.message.total_bytes())
+            || self.may_retain(before, held.message.total_bytes())
                 && turn.log.has_room(bytes)
-                && (!is_new || turn.log.may_grow(notes.topic.len() as u64));
+                && (before.is_some() || turn.log.may_grow(notes.topic.len() as u64));
         if is_taken {
             let topic = Bytes::copy_from_slice(notes.topic);
             intake.companions.push(Fact::Retained { topic, kept });
@@ -99,12 +100,10 @@ impl Shard {
             && self.sessions.retained.get(publish.topic).is_some()
     }
 
-    /// Whether the limits of retained messages allow one of that size.
-    fn may_retain(&self, topic: &[u8], total_bytes: u64) -> bool {
+    /// Whether the limits of retained messages allow one of that size, in place of one of `before`.
+    fn may_retain(&self, before: Option<u64>, total_bytes: u64) -> bool {
         let (rules, sessions) = (&self.settings.sessions, &self.sessions);
-        let before = sessions.retained.get(topic);
-        let bytes_before = before.map_or(0, |kept| kept.extent.total_bytes);
-        let bytes = sessions.retained_bytes - bytes_before + total_bytes;
+        let bytes = sessions.retained_bytes - before.unwrap_or(0) + total_bytes;
         // Below limits that were lowered since, what is there can still be replaced.
         (before.is_some() || (sessions.retained.len() as u64) < rules.retained_max)
             && bytes <= rules.retained_bytes_max.max(sessions.retained_bytes)
