@@ -117,12 +117,18 @@ impl<D: Disk> Journal<D> {
 
     /// A checkpoint that is replaced takes the place of a reserve that is gone or smaller.
     pub(crate) fn retire_checkpoint(&self, name: &str) -> io::Result<()> {
-        match self.checkpoint_reserves().first() {
-            Some((length, reserve)) if *length < self.length_of(name) => {
-                self.disk.rename(name, reserve)
+        let smaller = || {
+            let (length, reserve) = *self.checkpoint_reserves().first()?;
+            (length < self.length_of(name)).then_some(reserve)
+        };
+        // That reserve may be growing. Mostly there is none, and no segment is waited for.
+        if smaller().is_some() {
+            let _busy = locked(&self.preparer.busy);
+            if let Some(reserve) = smaller() {
+                return self.disk.rename(name, reserve);
             }
-            _ => self.disk.remove(name),
         }
+        self.disk.remove(name)
     }
 
     /// Whether the space that was kept aside for checkpoints has been used.
