@@ -8,6 +8,7 @@
 
 pub(crate) mod journal;
 pub(crate) mod machine;
+pub(crate) mod vigil;
 pub(crate) mod watermarks;
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -18,6 +19,7 @@ use crate::config::Settings;
 use crate::driver::Node;
 use crate::driver::link::Link;
 use crate::log;
+use crate::ration::Ration;
 use watermarks::{Reading, Watermarks};
 
 /// Why publishers are blocked.
@@ -92,6 +94,8 @@ pub(crate) struct Alarms {
     /// Held for a whole look, so that an older one never has the last word.
     watermarks: Mutex<Watermarks>,
     reading: Mutex<Reading>,
+    /// Of connections that ended while they were blocked.
+    lines: Ration,
 }
 
 impl Alarms {
@@ -102,6 +106,7 @@ impl Alarms {
             has_debtors: AtomicBool::new(false),
             watermarks: Mutex::new(Watermarks::new(settings)),
             reading: Mutex::default(),
+            lines: Ration::default(),
         }
     }
 
@@ -123,6 +128,11 @@ impl Alarms {
     /// Whether a watermark is passed.
     pub(crate) fn is_past_watermark(&self) -> bool {
         self.is_raised(Alarm::Memory) || self.is_raised(Alarm::DiskLow)
+    }
+
+    /// Whether one stands that may last until queues are drained; a stall ends by itself.
+    fn needs_consumers(&self) -> bool {
+        self.raised.load(Ordering::Acquire) & !(Alarm::DiskStalled as u8) != 0
     }
 
     /// Whether a watermark is near.

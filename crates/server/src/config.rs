@@ -313,6 +313,9 @@ pub struct Settings {
     /// none.
     pub event_virtual_host: String,
 
+    /// Seconds that what a blocked publisher sent before it went waits for the end of the alarm;
+    /// its will and its unacknowledged deliveries wait as long. Default 5.
+    pub blocked_linger_seconds: u64,
     /// Seconds that clients have at a clean stop to answer `connection.close`. Default 5.
     pub stop_seconds: u64,
     /// Least important line that is logged: `error`, `warn`, `info` or `debug`. Default `info`.
@@ -478,6 +481,7 @@ impl Default for Settings {
             memory_high_watermark: Watermark::Relative(0.6),
             disk_free_limit: Watermark::Absolute(50_000_000),
             event_virtual_host: String::new(),
+            blocked_linger_seconds: 5,
             stop_seconds: 5,
             log_level: LogLevel::Info,
             log_format: LogFormat::Text,

@@ -4,6 +4,7 @@
 //! [`Connection::in_batch`], which cannot wait. The task wakes for bytes, for room in a socket
 //! that was full, for its timers and for the end of the server, never for a message.
 
+mod blocked;
 mod standing;
 
 use std::future::poll_fn;
@@ -14,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use menzil_amqp::{
-    Action, AuthError, CloseReason, Inbound, Outgoing, SessionConfig, Sink as _, Violation,
+    Action, AuthError, CloseReason, Code, Inbound, Outgoing, SessionConfig, Sink as _, Violation,
 };
 use menzil_model::{ConnectionId, Escaped, Name, text_of};
 use tokio::time::Instant;
@@ -121,7 +122,9 @@ impl Connection {
                 self.answer(question).await;
                 continue;
             }
-            self.tell_of_alarms();
+            if let Some(end) = self.heed_alarms() {
+                return end;
+            }
             if self
                 .standing
                 .guard
@@ -172,10 +175,15 @@ impl Connection {
             .outbound()
             .amqp()
             .and_then(|outbound| outbound.heartbeat_due());
-        let at_ms = [inbound, outbound, self.standing.expires_at_ms]
-            .into_iter()
-            .flatten()
-            .min();
+        let at_ms = [
+            inbound,
+            outbound,
+            self.standing.expires_at_ms,
+            self.wire.vigil.deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .min();
         self.wire
             .node
             .clock
@@ -333,23 +341,6 @@ impl Connection {
         self.wire.flush();
     }
 
-    /// `connection.blocked` and `connection.unblocked`, to publishers that asked for it.
-    fn tell_of_alarms(&mut self) {
-        let blocked = self.wire.node.alarms.blocks(&self.wire.link);
-        if blocked.is_some() == self.blocked_sent {
-            return;
-        }
-        self.blocked_sent = blocked.is_some();
-        let outgoing = match blocked {
-            Some(why) => Outgoing::Blocked {
-                reason: Name::from(why),
-            },
-            None => Outgoing::Unblocked,
-        };
-        // Ahead of what is held.
-        self.in_batch(|_, executor| executor.action(Action::Send(outgoing)));
-    }
-
     fn on_time(&mut self) {
         let now_ms = self.wire.node.clock.now_ms();
         if self
@@ -367,6 +358,8 @@ impl Connection {
 
     fn close(&mut self, text: &str) {
         let now_ms = self.wire.node.clock.now_ms();
+        // Also where the session has nothing to add to a close of the client that is held.
+        self.is_closing = true;
         self.inbound.close(now_ms, text, &mut self.actions);
         self.carry_out();
     }
@@ -431,7 +424,7 @@ impl Connection {
     fn leave(&mut self) {
         self.standing.seat = None;
         self.wire.count_assembling(0);
-        let Some(command) = self.inbound.disconnected() else {
+        let Some(command) = self.inbound.disconnected().or_else(|| self.drop_held()) else {
             return;
         };
         let Some(shard) = self.wire.link.shard() else {
@@ -450,6 +443,11 @@ impl Connection {
             End::Closed(CloseReason::Closed) => (log::debug, "closed by the client".to_owned()),
             End::Closed(CloseReason::Refused(violation)) => {
                 (log::info, told("refused in the handshake", violation))
+            }
+            End::Closed(CloseReason::Violated(violation))
+                if violation.code == Code::ConnectionForced =>
+            {
+                (log::info, told("closed by the server", violation))
             }
             End::Closed(CloseReason::Violated(violation)) => {
                 (log::info, told("violated the protocol", violation))

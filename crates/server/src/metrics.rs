@@ -32,6 +32,8 @@ pub(crate) struct Metrics {
     pub(crate) opened: AtomicU64,
     /// Of these, those that have ended.
     pub(crate) closed: AtomicU64,
+    /// Of these, those that an alarm blocked then.
+    pub(crate) ended_blocked: AtomicU64,
     mqtt_reasons: Mutex<Reasons>,
     /// Held for a whole scrape: however many ask, they take one thread.
     ledger: Arc<tokio::sync::Mutex<Ledger>>,

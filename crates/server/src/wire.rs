@@ -14,6 +14,7 @@ use tokio::io::{AsyncRead as _, ReadBuf};
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::time::{Instant, Sleep};
 
+use crate::alarms::vigil::{self, Vigil};
 use crate::driver::Node;
 use crate::driver::link::Link;
 use crate::driver::shard_driver::Touched;
@@ -28,6 +29,7 @@ pub(crate) struct Wire {
     /// Kept between batches for its memory.
     pub(crate) touched: Touched,
     assembling_bytes: u64,
+    pub(crate) vigil: Vigil,
 }
 
 thread_local! {
@@ -60,6 +62,7 @@ impl Wire {
             reader,
             touched: Touched::new(),
             assembling_bytes: 0,
+            vigil: Vigil::new(node),
         }
     }
 
@@ -112,9 +115,7 @@ impl Wire {
     /// False while what is read could not be taken further.
     pub(crate) fn has_room(&self) -> bool {
         let link = &self.link;
-        if link.pending_bytes.load(Ordering::Acquire) > self.node.outbox_bytes_max()
-            || link.parked.load(Ordering::Acquire)
-        {
+        if self.is_outbox_full() || link.parked.load(Ordering::Acquire) {
             return false;
         }
         if !link.publisher.load(Ordering::Relaxed) {
@@ -123,6 +124,11 @@ impl Wire {
         self.node.alarms.blocks(link).is_none()
             && !link.pace.is_slowed()
             && !self.node.hold_back(link)
+    }
+
+    /// Whether the peer is to take some output before it may ask for more.
+    pub(crate) fn is_outbox_full(&self) -> bool {
+        self.link.pending_bytes.load(Ordering::Acquire) > self.node.outbox_bytes_max()
     }
 
     /// Writes what it has to, and what others have through what it did.
@@ -200,6 +206,7 @@ impl Drop for Wire {
         let (node, link) = (&self.node, &self.link);
         node.assembling_bytes
             .fetch_sub(self.assembling_bytes, Ordering::Relaxed);
+        vigil::report(node, link);
         node.links.lock().remove(&link.id);
         if link.opened.get().is_some() {
             node.metrics.closed.fetch_add(1, Ordering::Relaxed);

@@ -80,9 +80,7 @@ def test_mqtt_publishers_are_not_read_and_subscribers_are(node):
     subscriber.publish("status", b"online", qos=1)
     subscriber.subscribe(("t", 1))
     node.watermarks(memory_high_watermark=0)
-    publisher.publish("t", b"read already", qos=1)
     publisher.publish("t", b"waits", qos=1, wait=False)
-    assert subscriber.payloads(1) == [b"read already"]
     subscriber.ping()
     assert not select.select([publisher.sock, subscriber.sock], [], [], 0.3)[0]
     node.watermarks(memory_high_watermark=0.6)

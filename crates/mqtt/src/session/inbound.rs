@@ -17,6 +17,7 @@ mod assembly;
 mod auth;
 mod connect;
 mod end;
+mod gate;
 mod packet;
 mod publish;
 mod throttle;
@@ -32,6 +33,7 @@ use self::alias::TopicAliases;
 use self::assembly::Assembly;
 use self::auth::Authentication;
 use self::connect::Draft;
+use self::gate::Gate;
 use self::throttle::Throttle;
 use super::action::{CloseReason, Sink};
 use super::config::MqttConfig;
@@ -75,6 +77,7 @@ pub struct Inbound {
     last_heard_ms: u64,
     is_held: bool,
     asking: ahead::Asking,
+    gate: Gate,
     throttle: Option<Box<Throttle>>,
     /// When the client must have been let in, or the socket ends.
     patience_until_ms: Option<u64>,
@@ -136,6 +139,7 @@ impl Inbound {
             last_heard_ms: now_ms,
             is_held: false,
             asking: ahead::Asking::No,
+            gate: Gate::Open,
             is_in_core: false,
             traffic: Traffic::default(),
         }
@@ -215,6 +219,7 @@ impl Inbound {
                 Phase::Challenged | Phase::Running if self.assembly.is_some() => {
                     self.payload(rest, out)
                 }
+                Phase::Running if self.gate != Gate::Open => self.packet_at_gate(rest, out),
                 Phase::Challenged | Phase::Running => self.packet(rest, out),
             };
             let length = length.unwrap_or_else(|fault| {
@@ -293,10 +298,12 @@ impl Inbound {
         }
     }
 
-    /// False while input waits for its time, or for an answer of the driver, which should not read.
+    /// False while input waits for its time, the end of an alarm or an answer of the driver, which
+    /// should not read.
     pub fn wants_bytes(&self) -> bool {
         !self.is_paused()
             && self.asking != ahead::Asking::Waits
+            && !self.is_blocked()
             && self.throttled_until_ms().is_none()
     }
 

@@ -27,6 +27,15 @@ fn config() -> Arc<MqttConfig> {
 
 /// What a connection asks for when these bytes come in pieces of the sizes.
 fn actions(bytes: &[u8], sizes: &[usize]) -> Vec<String> {
+    actions_with(bytes, sizes, |_, _| {})
+}
+
+/// As [`actions`], where the driver does something after each input.
+fn actions_with(
+    bytes: &[u8],
+    sizes: &[usize],
+    driver: fn(&mut Inbound, &mut Vec<Action>),
+) -> Vec<String> {
     let mut inbound = Inbound::new(config(), ConnectionId(1), 0);
     let (mut all, mut rest, mut sizes) = (Vec::new(), bytes, sizes.iter().cycle());
     let mut entropy = || 1;
@@ -36,6 +45,7 @@ fn actions(bytes: &[u8], sizes: &[usize]) -> Vec<String> {
         let mut now = Vec::new();
         inbound.receive(0, piece, &mut entropy, &mut now);
         loop {
+            driver(&mut inbound, &mut now);
             let mut asked = None;
             for action in &now {
                 if let Action::Authenticate(login) = action {
@@ -191,6 +201,40 @@ proptest! {
         let whole = actions(&bytes, &[usize::MAX]);
         prop_assert_eq!(&actions(&bytes, &sizes), &whole);
         prop_assert_eq!(&actions(&bytes, &[1]), &whole);
+    }
+
+    #[test]
+    fn alarms_that_end_change_nothing(
+        bytes in conversation(),
+        sizes in prop::collection::vec(1..90_usize, 1..9),
+    ) {
+        let waited = actions_with(&bytes, &sizes, |inbound, out| {
+            if inbound.is_blocked() {
+                inbound.unblock();
+                inbound.receive(0, &[], &mut || 1, out);
+            }
+            inbound.set_alarm(true);
+        });
+        prop_assert_eq!(waited, actions(&bytes, &[usize::MAX]));
+    }
+
+    #[test]
+    fn skimming_finds_the_goodbye_and_nothing_else(
+        packets in prop::collection::vec(packet(Version::V3_1_1), 0..12),
+        sizes in prop::collection::vec(1..90_usize, 1..9),
+    ) {
+        let (hello, publish) = (v4("gone").encode(), b"\x30\x03\x00\x01t");
+        let all = [&hello[..], publish, &packets.concat()].concat();
+        let skimmed = actions_with(&all, &sizes, |inbound, out| {
+            if inbound.is_blocked() {
+                inbound.skim();
+                inbound.receive(0, &[], &mut || 1, out);
+            }
+            inbound.set_alarm(true);
+        });
+        let goodbye = packets.into_iter().find(|packet| packet.starts_with(&[0xE0]));
+        let bare = [hello, goodbye.unwrap_or_default()].concat();
+        prop_assert_eq!(skimmed, actions(&bare, &[usize::MAX]));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use menzil_model::{ChannelId, Name};
 use parking_lot::Mutex;
 
 use super::{Ask, Identity};
+use crate::alarms::vigil::takes_last_places;
 use crate::catalog::Limits;
 use crate::driver::Node;
 use crate::driver::link::Link;
@@ -28,9 +29,13 @@ struct Taken {
 struct Counts(HashMap<Name, u64>);
 
 impl Counts {
+    fn of(&self, name: &Name) -> u64 {
+        self.0.get(name).copied().unwrap_or(0)
+    }
+
     /// The error is the limit.
     fn check(&self, name: &Name, limit: Option<u64>) -> Result<(), u64> {
-        let count = self.0.get(name).copied().unwrap_or(0);
+        let count = self.of(name);
         limit.filter(|limit| count >= *limit).map_or(Ok(()), Err)
     }
 
@@ -67,12 +72,7 @@ impl Seat {
             return Err(OpenError::Refused);
         }
         let (user, vhost) = (identity.name.clone(), shard.name.clone());
-        let of_vhost = node
-            .catalog
-            .read()
-            .vhost(ask.vhost)
-            .limits
-            .of(Limits::CONNECTIONS);
+        let of_vhost = vhost_limit(node, &vhost);
         let of_user = user_limit(node, &user, Limits::CONNECTIONS);
         let mut taken = node.seats.0.lock();
         taken
@@ -92,6 +92,15 @@ impl Seat {
             vhost,
             channels: BTreeSet::new(),
         })
+    }
+
+    /// Whether its virtual host or its user is near the limit of connections.
+    pub(crate) fn is_crowded(&self) -> bool {
+        let of_vhost = vhost_limit(&self.node, &self.vhost);
+        let of_user = user_limit(&self.node, &self.user, Limits::CONNECTIONS);
+        let taken = self.node.seats.0.lock();
+        of_vhost.is_some_and(|most| takes_last_places(taken.vhosts.of(&self.vhost), most))
+            || of_user.is_some_and(|most| takes_last_places(taken.users.of(&self.user), most))
     }
 
     /// The error is RabbitMQ's text.
@@ -124,6 +133,14 @@ impl Drop for Seat {
             .channels
             .subtract(&self.user, self.channels.len() as u64);
     }
+}
+
+fn vhost_limit(node: &Node, vhost: &Name) -> Option<u64> {
+    let catalog = node.catalog.read();
+    catalog
+        .vhost(vhost.as_bytes())
+        .limits
+        .of(Limits::CONNECTIONS)
 }
 
 fn user_limit(node: &Node, user: &Name, limit: &str) -> Option<u64> {

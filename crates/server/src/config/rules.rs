@@ -200,6 +200,7 @@ const RULES: &[(&str, Rule)] = &[
     ("memory_high_watermark", Rule::Watermark),
     ("disk_free_limit", Rule::Watermark),
     ("event_virtual_host", Rule::Text),
+    ("blocked_linger_seconds", Rule::Number(0, 86_400)),
     ("stop_seconds", Rule::Number(0, 3600)),
     (
         "log_level",

@@ -97,6 +97,8 @@ const CHURN: &[Family<Node>] = &[
         "Connections that were let in."),
     ("rabbitmq_connections_closed_total", |node| node.metrics.closed.load(Ordering::Relaxed),
         "Connections that were let in and have ended."),
+    ("menzil_connections_ended_blocked_total", |node| node.metrics.ended_blocked.load(Ordering::Relaxed),
+        "Connections that ended while an alarm blocked them, maybe with messages that were not taken."),
 ];
 
 #[rustfmt::skip]

@@ -4,6 +4,7 @@
 //! only inside [`Connection::in_batch`], which cannot wait.
 
 mod admission;
+mod blocked;
 mod standing;
 
 use std::future::poll_fn;
@@ -37,6 +38,8 @@ pub(crate) struct Connection {
     wire: Wire,
     /// What the packets come in, where they do not come as they are.
     websocket: Option<Box<WebSocket>>,
+    /// Its end and the answer to it, which wait for the packets that came before.
+    parting: Option<Box<(String, Saying)>>,
     service: Arc<Service>,
     inbound: Inbound,
     rights: Rights,
@@ -83,6 +86,7 @@ impl Connection {
         Self {
             wire: Wire::new(node, link, reader),
             websocket: (protocol == Protocol::MqttWs).then(|| Box::new(WebSocket::new())),
+            parting: None,
             service: Arc::clone(service),
             inbound: Inbound::new(Arc::clone(&service.config), id, now_ms),
             rights: Rights::before_login(),
@@ -141,13 +145,13 @@ impl Connection {
                 Box::pin(self.look_up()).await;
                 continue;
             }
-            if link.broken.load(Ordering::Acquire) {
-                if !self.wire.has_room() {
-                    return End::PeerGone("writing to the socket failed".to_owned());
-                }
-                // What it sent before it went is still read, up to this end: a DISCONNECT among it
-                // takes the will back (MQTT-3.14.4-3).
-                let _ = rustix::net::shutdown(link.socket().as_ref(), rustix::net::Shutdown::Read);
+            if self.heed_alarms() {
+                continue;
+            }
+            if let Some(parting) = self.parting.take_if(|_| self.inbound.wants_bytes()) {
+                let (why, saying) = *parting;
+                self.say([saying]);
+                return End::Transport(why);
             }
             // First: the deadline of a peer that is read again is another.
             let reads = self.may_read();
@@ -181,6 +185,7 @@ impl Connection {
         let all = [
             self.inbound.throttled_until_ms(),
             self.inbound.deadline(),
+            self.wire.vigil.deadline(),
             self.rights.identity().expires_at_ms,
         ];
         let at_ms = all.into_iter().flatten().min().unwrap_or(u64::MAX);
@@ -190,7 +195,8 @@ impl Connection {
     /// False while what was read could not be taken further. Silence of a peer that is not
     /// read means nothing.
     fn may_read(&mut self) -> bool {
-        let may = self.wire.has_room() && self.inbound.throttled_until_ms().is_none();
+        let may =
+            self.inbound.wants_bytes() && (self.inbound.is_skimming() || self.wire.has_room());
         if may == self.is_held {
             self.is_held = !may;
             self.inbound.hold(self.wire.node.clock.now_ms(), !may);
@@ -251,19 +257,14 @@ impl Connection {
                         inbound.receive(now_ms, bytes, &mut entropy, executor);
                     }
                     Came::Answer(saying) => sayings.push(saying),
-                    Came::End(why, saying) => {
-                        sayings.push(saying);
-                        end = Some(End::Transport(why));
-                    }
+                    Came::End(why, saying) => end = Some(Box::new((why, saying))),
                 }
                 if end.is_some() || executor.is_over() {
                     return;
                 }
             }
         });
-        if end.is_some() {
-            self.end = end;
-        }
+        self.parting = end;
         self.say(sayings);
     }
 
@@ -295,8 +296,12 @@ impl Connection {
         let link = Arc::clone(&self.wire.link);
         let touched = std::mem::take(&mut self.wire.touched);
         let mut executor = Executor::new(&node, &link, &mut self.rights, touched);
+        self.inbound.set_alarm(node.alarms.is_past_watermark());
         work(&mut self.inbound, &mut executor);
         let done = executor.finish();
+        if self.inbound.is_blocked() {
+            node.alarms.catches(&link);
+        }
         if done.login.is_some() {
             self.login = done.login;
         }

@@ -155,7 +155,7 @@ impl Sink for Executor<'_> {
     fn publish(&mut self, publish: &TopicPublish<'_>) {
         if !self.is_past_alarms && !self.makes_room(publish) {
             self.is_past_alarms = true;
-            // What was read is taken; the next read waits.
+            // What was begun before an alarm is taken; the next read waits.
             self.node.alarms.catches(self.link);
         }
         let link = self.link;

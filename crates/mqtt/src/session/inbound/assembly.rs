@@ -69,6 +69,11 @@ impl Assembly {
         }
     }
 
+    /// Of the payload.
+    pub(super) fn missing_bytes(&self) -> usize {
+        self.missing
+    }
+
     /// All has come.
     pub(super) fn is_complete(&self) -> bool {
         self.missing == 0

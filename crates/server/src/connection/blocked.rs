@@ -1,0 +1,67 @@
+//! A publisher that an alarm blocks: what it is told, and how it ends meanwhile.
+
+use menzil_amqp::{Action, CloseReason, Code, Outgoing, Sink as _, Violation};
+use menzil_core::Command;
+use menzil_model::Name;
+
+use super::{Connection, End};
+use crate::access::Seat;
+use crate::alarms::vigil::Dismissal;
+
+impl Connection {
+    /// Before each wait. Returns the end of one that is not to wait any longer.
+    pub(super) fn heed_alarms(&mut self) -> Option<End> {
+        let (wire, seat) = (&mut self.wire, self.standing.seat.as_ref());
+        let is_crowded = || seat.is_some_and(Seat::is_crowded);
+        match wire.vigil.look((&wire.node, &wire.link), is_crowded) {
+            Some(Dismissal::Gone) => Some(End::PeerGone("gone while it was blocked".to_owned())),
+            Some(Dismissal::Crowded) => Some(self.make_way()),
+            None => {
+                self.tell_of_alarms();
+                None
+            }
+        }
+    }
+
+    /// `connection.blocked` and `connection.unblocked`, to publishers that asked for it.
+    fn tell_of_alarms(&mut self) {
+        let blocked = self.wire.node.alarms.blocks(&self.wire.link);
+        if blocked.is_some() == self.blocked_sent {
+            return;
+        }
+        self.blocked_sent = blocked.is_some();
+        let outgoing = match blocked {
+            Some(why) => Outgoing::Blocked {
+                reason: Name::from(why),
+            },
+            None => Outgoing::Unblocked,
+        };
+        // Ahead of what is held.
+        self.in_batch(|_, executor| executor.action(Action::Send(outgoing)));
+    }
+
+    /// Its place is wanted now, so `connection.close-ok` is not waited for.
+    fn make_way(&mut self) -> End {
+        match self.drop_held() {
+            // It stays unanswered: `connection.close-ok` would say that all before it was taken.
+            Some(close) => self.actions.push(Action::Command(close)),
+            None => self.close(CROWDED_TEXT),
+        }
+        End::Closed(CloseReason::Violated(Violation::new(
+            Code::ConnectionForced,
+            CROWDED_TEXT,
+        )))
+    }
+
+    /// Forgets what was read and not carried out, but for the client's close: the session takes it
+    /// that the core has heard of that.
+    pub(super) fn drop_held(&mut self) -> Option<Command> {
+        self.actions.drain(..).find_map(|action| match action {
+            Action::Command(close @ Command::ConnectionClosed { .. }) => Some(close),
+            _ => None,
+        })
+    }
+}
+
+const CROWDED_TEXT: &str =
+    "an alarm blocks publishers, and the last connections are kept for consumers: try again later";
