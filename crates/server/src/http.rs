@@ -43,6 +43,7 @@ mod process;
 mod properties;
 mod query;
 mod queues;
+mod quota;
 mod reply;
 mod serve;
 mod sessions;

@@ -2,6 +2,7 @@
 
 import json
 import base64
+import select
 import socket
 
 import management
@@ -207,7 +208,7 @@ def test_json_is_weighed_before_it_is_parsed(node):
     api.post(PUBLISH, message("q", dense))
 
 
-def test_large_bodies_are_bounded_together_and_keep_no_small_one_out(node, until):
+def test_large_bodies_are_bounded_together_and_keep_no_small_one_and_no_other_user_out(node, until):
     api, body = node().api(), json.dumps({"value": [{"": 0}] * 11_000}).encode()
     headers = {"Authorization": "Basic Z3Vlc3Q6Z3Vlc3Q=", "Content-Length": str(len(body))}
     unfinished = []
@@ -216,6 +217,8 @@ def test_large_bodies_are_bounded_together_and_keep_no_small_one_out(node, until
         unfinished.append(api.connect())
         unfinished[-1].request("PUT", "/api/global-parameters/a", body[:-1], headers)
     api.put("queues/%2F/q", {"durable": True})
+    user(api, "other", "policymaker").put("global-parameters/b", body)
+    api.delete("global-parameters/b")
     for connection in unfinished:
         connection.close()
     until(lambda: api.request("PUT", "global-parameters/a", body).status == 201)
@@ -229,3 +232,35 @@ def test_unfinished_logins_keep_no_large_body_out(node):
     api.put("global-parameters/a", {"value": [{"": 0}] * 11_000})
     for connection in unfinished:
         connection.close()
+
+
+def test_answers_that_a_user_leaves_unread_are_few_and_hold_up_nobody_else(node, until):
+    server = node()
+    api, owner = server.api(), management.Api(server.data / "menzil.sock", user=None)
+    user(api, "idle", "policymaker")
+    api.put("global-parameters/long", {"value": "x" * 400_000})
+    login, unread = base64.b64encode(b"idle:pw"), [socket.socket() for _ in range(17)]
+
+    def ask(one):
+        # Or the system's buffers would take the whole answer.
+        one.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 536)
+        one.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024)
+        one.connect((api.host, api.port))
+        one.sendall(b"GET /api/global-parameters HTTP/1.1\r\nAuthorization: Basic %s\r\n\r\n" % login)
+
+    def logins():
+        return owner.get("auth/attempts/" + owner.get("nodes")[0]["name"])[0]["auth_attempts"]
+
+    before = logins()
+    for one in unread[:-1]:
+        ask(one)
+        assert one.recv(12) == b"HTTP/1.1 200"
+    ask(unread[-1])
+    until(lambda: logins() == before + len(unread))
+    assert len(api.get("global-parameters/long")["value"]) == 400_000
+    assert not select.select(unread[-1:], [], [], 0.1)[0]
+    api.delete("users/idle")
+    unread[0].close()
+    assert unread[-1].recv(12) == b"HTTP/1.1 401", "its rights are those of when its turn comes"
+    for one in unread:
+        one.close()

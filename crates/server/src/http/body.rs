@@ -74,10 +74,12 @@ pub(crate) async fn read_body(
     bytes_max: usize,
 ) -> Result<Bytes, ApiError> {
     let (parts, body) = request.into_parts();
-    let bytes = read_bounded(body, bytes_max, Some(Share::new(bytes_max))).await?;
-    if let Some(caller) = parts.extensions.get::<Caller>() {
-        caller.confirm(node)?;
-    }
+    let caller = parts
+        .extensions
+        .get::<Caller>()
+        .ok_or_else(ApiError::login_needed)?;
+    let bytes = read_bounded(body, bytes_max, Some(Share::new(&caller.quota, bytes_max))).await?;
+    caller.confirm(node)?;
     if let Some(Kept(kept)) = parts.extensions.get() {
         kept.get_or_init(|| bytes.clone());
     }

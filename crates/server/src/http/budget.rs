@@ -2,10 +2,13 @@
 //!
 //! The length of JSON says little of that: `{"":0},` has 7 bytes and takes a hundred times as many.
 
+use std::sync::Arc;
+
 use axum::http::StatusCode;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::Semaphore;
 
 use super::error::ApiError;
+use super::quota::Quota;
 use crate::control::CONTENT_BYTES_MAX;
 
 /// Of the process, as memory is.
@@ -14,18 +17,19 @@ static BYTES: Semaphore = Semaphore::const_new(TOGETHER_BYTES_MAX);
 static BYTES_OF_DEFINITIONS: Semaphore = Semaphore::const_new(TOGETHER_BYTES_MAX);
 
 /// What one body has of the budget, until it is dropped.
-#[derive(Default)]
 pub(super) struct Share {
-    is_of_definitions: bool,
+    /// Its user's part of the budget. Definitions have none: only administrators send them.
+    own: Option<Arc<Semaphore>>,
+    together: &'static Semaphore,
     text_bytes: usize,
     tree_bytes: usize,
     within: Within,
-    permit: Option<SemaphorePermit<'static>>,
+    /// Of each of the two.
+    taken_bytes: usize,
 }
 
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 enum Within {
-    #[default]
     Structure,
     Text,
     Escape,
@@ -33,23 +37,32 @@ enum Within {
 
 impl Share {
     /// For a body that may be so long.
-    pub(super) fn new(bytes_max: usize) -> Self {
+    pub(super) fn new(quota: &Quota, bytes_max: usize) -> Self {
+        let (own, together) = if bytes_max == CONTENT_BYTES_MAX {
+            (None, &BYTES_OF_DEFINITIONS)
+        } else {
+            (Some(Arc::clone(&quota.body_bytes)), &BYTES)
+        };
         Self {
-            is_of_definitions: bytes_max == CONTENT_BYTES_MAX,
-            ..Self::default()
+            own,
+            together,
+            text_bytes: 0,
+            tree_bytes: 0,
+            within: Within::Structure,
+            taken_bytes: 0,
         }
     }
 
     /// More of the body: 413 where it is too much by itself, 503 where it is with the others.
     pub(super) fn grow(&mut self, data: &[u8]) -> Result<(), ApiError> {
         self.weigh(data);
-        let (budget, earned) = if self.is_of_definitions {
+        let (most, earned) = if self.own.is_none() {
             (
-                &BYTES_OF_DEFINITIONS,
+                TOGETHER_BYTES_MAX,
                 self.text_bytes.saturating_mul(TREE_PER_BYTE_OF_DEFINITIONS),
             )
         } else {
-            (&BYTES, 0)
+            (OF_A_USER_BYTES_MAX, 0)
         };
         if self.tree_bytes.saturating_sub(earned) > TREE_BYTES_MAX {
             return Err(ApiError::new(
@@ -62,15 +75,16 @@ impl Share {
             .tree_bytes
             .saturating_add(self.text_bytes * COPIES_OF_TEXT);
         // What is larger than the budget takes all of it, and is alone.
-        let needed = needed.saturating_sub(FREE_BYTES).min(TOGETHER_BYTES_MAX);
-        let more = needed - self.permit.as_ref().map_or(0, SemaphorePermit::num_permits);
-        let more = budget
-            .try_acquire_many(u32::try_from(more).unwrap_or(u32::MAX))
-            .map_err(|_| ApiError::unavailable("too many large bodies at once: try again"))?;
-        match &mut self.permit {
-            Some(permit) => permit.merge(more),
-            None => self.permit = Some(more),
+        let needed = needed.saturating_sub(FREE_BYTES).min(most);
+        let more = u32::try_from(needed - self.taken_bytes).unwrap_or(u32::MAX);
+        let busy = |_| ApiError::unavailable("too many large bodies at once: try again");
+        let own = self.own.as_ref().map(|own| own.try_acquire_many(more));
+        let own = own.transpose().map_err(busy)?;
+        self.together.try_acquire_many(more).map_err(busy)?.forget();
+        if let Some(own) = own {
+            own.forget();
         }
+        self.taken_bytes = needed;
         Ok(())
     }
 
@@ -93,6 +107,15 @@ impl Share {
     }
 }
 
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.together.add_permits(self.taken_bytes);
+        if let Some(own) = &self.own {
+            own.add_permits(self.taken_bytes);
+        }
+    }
+}
+
 /// A node of a `BTreeMap`, however empty.
 const OBJECT_BYTES: usize = 640;
 /// A place in a list that has just doubled.
@@ -103,5 +126,7 @@ const TREE_BYTES_MAX: usize = 8 << 20;
 /// An export without spaces is reckoned at about 15, and takes less: most of it is in structs.
 const TREE_PER_BYTE_OF_DEFINITIONS: usize = 32;
 const TOGETHER_BYTES_MAX: usize = 128 << 20;
+/// The largest publish fits, and another user's beside it.
+pub(super) const OF_A_USER_BYTES_MAX: usize = TOGETHER_BYTES_MAX / 2;
 /// Usual requests are never refused for others; the number of connections bounds them.
 const FREE_BYTES: usize = 32 << 10;

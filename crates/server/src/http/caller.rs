@@ -10,6 +10,7 @@ use base64ct::{Base64, Encoding as _};
 use menzil_model::{Name, text_of};
 
 use super::error::ApiError;
+use super::quota::{Party, Place, Quota};
 use super::{Peer, browser, sessions};
 use crate::access::{self, Ask, Attempt, Door, Identity, Tag};
 use crate::driver::Node;
@@ -22,6 +23,7 @@ pub(crate) struct Caller {
     pub(crate) identity: Identity,
     /// Virtual hosts that a back-end had to be asked about, and allowed.
     granted: Vec<Name>,
+    pub(super) quota: Arc<Quota>,
 }
 
 impl Caller {
@@ -143,7 +145,16 @@ impl Caller {
                 }
             }
         }
-        Ok(Self { identity, granted })
+        let quota = Quota::of(if identity.is_owner {
+            Party::Owner
+        } else {
+            Party::User(identity.name.clone())
+        });
+        Ok(Self {
+            identity,
+            granted,
+            quota,
+        })
     }
 
     /// 401 where the login holds no more, or a tag was taken away since.
@@ -187,6 +198,10 @@ impl FromRequestParts<Arc<Node>> for Caller {
 
     async fn from_request_parts(parts: &mut Parts, node: &Arc<Node>) -> Result<Self, ApiError> {
         let caller = Self::of_request(parts, node).await?;
+        if let Some(place) = parts.extensions.get::<Place>() {
+            place.take(&caller.quota, &parts.method).await;
+            caller.confirm(node)?;
+        }
         // For `read_body`.
         parts.extensions.insert(caller.clone());
         Ok(caller)

@@ -1,11 +1,13 @@
 //! `/metrics`: for monitors on the API's port, for everybody on the port of metrics.
 
-use axum::Router;
+use axum::http::Method;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse as _;
 use axum::routing::get;
+use axum::{Extension, Router};
 
 use super::prelude::*;
+use super::quota::{Party, Place, Quota};
 use crate::metrics::{self, Detail, Scope};
 
 pub(super) fn routes() -> Routes {
@@ -17,9 +19,11 @@ pub(super) fn routes() -> Routes {
 /// All that the port of metrics serves.
 pub(crate) fn metrics_router(node: &Arc<Node>) -> Router {
     let summed = async |State(node)| scrape(node, Scope::Aggregated).await;
-    let of_scope = async |State(node), Path(name): Path<String>, query: Query| {
-        scrape(node, scope(&name, &query)?).await
-    };
+    let of_scope =
+        async |State(node), place: Extension<Place>, Path(name): Path<String>, query: Query| {
+            place.take(&Quota::of(Party::Scrapers), &Method::GET).await;
+            scrape(node, scope(&name, &query)?).await
+        };
     Router::new()
         .route("/metrics", get(summed))
         .route("/metrics/{scope}", get(of_scope))

@@ -19,6 +19,7 @@ use tower_service::Service as _;
 
 use super::body::Kept;
 use super::browser;
+use super::quota::Place;
 use super::stream::Stream;
 use crate::driver::Node;
 
@@ -96,7 +97,8 @@ async fn answer(
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
     request.extensions_mut().insert(peer);
-    let kept = Kept::default();
+    let (kept, place) = (Kept::default(), Place::default());
+    request.extensions_mut().insert(place.clone());
     request.extensions_mut().insert(kept.clone());
     if let Some(uri) = without_last_slash(request.uri()) {
         *request.uri_mut() = uri;
@@ -106,7 +108,7 @@ async fn answer(
         Err(refused) => refused.into_response(),
     };
     browser::protect(response.headers_mut());
-    Ok(response)
+    Ok(response.map(|answer| place.keep_for(answer)))
 }
 
 /// Clients ask for `/api/queues/` too.

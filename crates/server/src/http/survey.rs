@@ -1,12 +1,10 @@
 //! A request that looks at objects of virtual hosts.
 
-use std::collections::BTreeMap;
-
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use menzil_core::Applied;
 use menzil_model::{Name, text_of};
-use tokio::sync::{Mutex, OwnedMutexGuard, Semaphore};
+use tokio::sync::Semaphore;
 
 use super::figures::Figures;
 use super::prelude::*;
@@ -56,7 +54,7 @@ impl Survey {
         work: impl FnOnce(&Self, &Figures<'_>) -> Reply + Send + 'static,
     ) -> Reply {
         static TURNS: Semaphore = Semaphore::const_new(2);
-        let own = turn_of(&self.caller.identity.name).await;
+        let own = Arc::clone(&self.caller.quota.surveys).acquire_owned().await;
         let turn = TURNS.acquire().await;
         blocking(move || {
             let _turns = (own, turn);
@@ -79,16 +77,6 @@ impl Survey {
             && (self.caller.has(Tag::Monitoring)
                 || self.caller.identity.name == connection.opened.user)
     }
-}
-
-/// A user's requests wait for each other, so that no user has all turns.
-async fn turn_of(user: &Name) -> OwnedMutexGuard<()> {
-    static LINES: Mutex<BTreeMap<Name, Arc<Mutex<()>>>> = Mutex::const_new(BTreeMap::new());
-    let mut lines = LINES.lock().await;
-    lines.retain(|_, line| Arc::strong_count(line) > 1);
-    let line = Arc::clone(lines.entry(user.clone()).or_default());
-    drop(lines);
-    line.lock_owned().await
 }
 
 /// 404 without it.
