@@ -1,6 +1,7 @@
 """An operator lists and deletes sessions and retained messages."""
 
 from command_line import Ctl
+from management import path
 from mqtt_fixtures import durable
 from mqtt_node import node  # noqa: F401
 from test_catalog import ADA
@@ -76,3 +77,22 @@ def test_without_tags_a_user_has_only_its_own_sessions(node):
     assert ada.delete(SESSIONS, away_seconds=0) == {"deleted": 1}
     assert [one["client_id"] for one in ada.get(SESSIONS)] == ["other"]
     assert ada.request("DELETE", RETAINED, filter="#").status == 401
+
+
+def test_anonymous_clients_are_not_those_of_the_user_that_they_count_as(node, until):
+    menzil, login = node(), {"user": "anonymous", "password": "pw"}
+    api, namesake = menzil.api(), menzil.api().as_user(**login)
+    api.put("users/anonymous", {"password": "pw", "tags": "management"})
+    api.put("permissions/%2F/anonymous", {"configure": ".*", "write": ".*", "read": ".*"})
+    store(menzil, "away")
+    live = menzil.mqtt("live")
+    until(lambda: api.get("connections") and api.get("connections")[0]["client_properties"]["client_id"] == "live")
+    connection = path("connections", api.get("connections")[0]["name"])
+    assert namesake.get(SESSIONS) == namesake.get("connections") == []
+    api.put("users/anonymous", {"password": "pw", "tags": "monitoring"})
+    assert [namesake.request("DELETE", at).status for at in (connection, f"{SESSIONS}/live")] == [401, 404]
+    assert namesake.delete(SESSIONS, away_seconds=0) == {"deleted": 0}
+    own = menzil.mqtt("own", 5, **login)
+    assert own.ping()
+    namesake.delete("connections/username/anonymous")
+    assert own.closed() == 0x98 and live.ping()

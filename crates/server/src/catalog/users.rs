@@ -55,12 +55,7 @@ impl Draft<'_> {
         let user = self.user(name)?;
         self.check_changeable(name)?;
         self.forget_user(name);
-        let listeners = self.settings.listeners_of_mqtt().unwrap_or_default();
-        if name == GUEST
-            || listeners
-                .iter()
-                .any(|one| one.settings.mqtt_anonymous_user == name)
-        {
+        if name == GUEST || self.settings.is_mqtt_anonymous_user(name) {
             self.catalog.retired.set([user], ());
         }
         Ok(())

@@ -54,6 +54,14 @@ impl Settings {
         });
         usual.into_iter().chain(further).collect()
     }
+
+    /// Whether clients without a user name count as that user, on any listener.
+    pub(crate) fn is_mqtt_anonymous_user(&self, name: &str) -> bool {
+        let listeners = self.listeners_of_mqtt().unwrap_or_default();
+        listeners
+            .iter()
+            .any(|one| one.settings.mqtt_anonymous_user == name)
+    }
 }
 
 fn overlay(common: &Settings, name: &str, own: &Table) -> Result<MqttListener, String> {

@@ -15,6 +15,7 @@ use super::{Peer, browser, sessions};
 use crate::access::{self, Ask, Attempt, Door, Identity, Tag};
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
+use crate::views::ConnectionView;
 use crate::{LoginRefused, Secret, log};
 
 /// Somebody who has logged in and has a tag that allows the API.
@@ -48,6 +49,15 @@ impl Caller {
             self.has(Tag::Policymaker),
             "User not authorised to access object",
         )
+    }
+
+    /// That of an anonymous client is nobody's, whichever user it counts as.
+    pub(crate) fn owns(&self, connection: &ConnectionView) -> bool {
+        self.identity.name == connection.opened.user
+            && connection
+                .link
+                .identity()
+                .is_some_and(|who| !who.is_anonymous)
     }
 
     /// Whether it may look into that virtual host.

@@ -64,14 +64,21 @@ async fn show(survey: Survey, Path(name): Path<String>) -> Reply {
 ))]
 async fn close(survey: Survey, Path(name): Path<String>, headers: HeaderMap) -> Reply {
     survey
-        .answer(move |survey, _| close_all(&survey.caller, [find(survey, &name)?], &headers))
+        .answer(move |survey, _| {
+            let connection = find(survey, &name)?;
+            allowed(may_close(&survey.caller, &connection), NOT_OWN)?;
+            close_all(&survey.caller, [connection], &headers)
+        })
         .await
 }
 
 /// Closes the connections of one user.
 #[utoipa::path(delete, path = "/api/connections/username/{user}", tag = "connections")]
 async fn close_of_user(survey: Survey, Path(user): Path<String>, headers: HeaderMap) -> Reply {
-    may_close(&survey.caller, user.as_bytes())?;
+    allowed(
+        survey.caller.has(Tag::Administrator) || survey.caller.name() == user,
+        NOT_OWN,
+    )?;
     survey
         .answer(move |survey, _| close_all(&survey.caller, of_user(survey, &user), &headers))
         .await
@@ -86,8 +93,7 @@ fn close_all(
         .get("x-reason")
         .map(axum::http::HeaderValue::as_bytes);
     let reason = text_of(reason.unwrap_or(b"Closed via management plugin"));
-    for ConnectionView { link, opened, .. } in all {
-        may_close(caller, opened.user.as_bytes())?;
+    for ConnectionView { link, .. } in all.into_iter().filter(|one| may_close(caller, one)) {
         log::info(
             "connection closed by an operator",
             &[("connection", &link.id), ("by", &caller.name())],
@@ -97,11 +103,8 @@ fn close_all(
     no_content()
 }
 
-fn may_close(caller: &Caller, user: &[u8]) -> Result<(), ApiError> {
-    allowed(
-        caller.has(Tag::Administrator) || caller.identity.name.as_bytes() == user,
-        NOT_OWN,
-    )
+fn may_close(caller: &Caller, connection: &ConnectionView) -> bool {
+    caller.has(Tag::Administrator) || caller.owns(connection)
 }
 
 pub(super) fn seen(survey: &Survey) -> impl Iterator<Item = ConnectionView> {

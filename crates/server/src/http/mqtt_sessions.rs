@@ -84,9 +84,8 @@ fn end(
     which: log::Field<'_>,
 ) -> usize {
     let (caller, shard) = (&change.caller, &change.shard);
-    let count = shard.delete_sessions(&change.node, clients, |one| {
-        is_meant(one) && owns_or_has(caller, one, Tag::Administrator)
-    });
+    let may_end = reach(&change.node, caller, Tag::Administrator);
+    let count = shard.delete_sessions(&change.node, clients, |one| is_meant(one) && may_end(one));
     if count > 0 {
         log::info(
             "MQTT sessions deleted by an operator",
@@ -101,15 +100,19 @@ fn end(
     count
 }
 
-fn owns_or_has(caller: &Caller, session: &SessionSummary, tag: Tag) -> bool {
-    caller.has(tag) || caller.identity.name == session.user
+/// With that tag all sessions, else the caller's own. A session does not say whether its client
+/// logged in, so the user that anonymous clients count as owns none.
+fn reach(node: &Node, caller: &Caller, tag: Tag) -> impl Fn(&SessionSummary) -> bool {
+    let has_all = caller.has(tag);
+    let has_own = !has_all && !node.settings.is_mqtt_anonymous_user(&caller.name());
+    move |session| has_all || has_own && caller.identity.name == session.user
 }
 
 fn all(survey: &Survey) -> Reply {
+    let sees = reach(&survey.node, &survey.caller, Tag::Monitoring);
     let mut items = Vec::new();
     for shard in &survey.shards {
-        let seen =
-            views::sessions(shard).filter(|one| owns_or_has(&survey.caller, one, Tag::Monitoring));
+        let seen = views::sessions(shard).filter(&sees);
         items
             .extend(seen.map(|one| Lazy(text_of(&one.client_id), move || json(&shard.name, &one))));
     }
@@ -118,10 +121,11 @@ fn all(survey: &Survey) -> Reply {
 }
 
 fn one(survey: &Survey, client_id: &[u8]) -> Reply {
+    let sees = reach(&survey.node, &survey.caller, Tag::Monitoring);
     let driver = survey.shard()?;
     let (session, subscriptions) = found(driver.look(|shard| {
         let session = shard.view_session(client_id);
-        let session = session.filter(|one| owns_or_has(&survey.caller, one, Tag::Monitoring))?;
+        let session = session.filter(&sees)?;
         Some((
             session,
             shard.view_subscriptions(client_id, SUBSCRIPTIONS_SHOWN)?,

@@ -73,9 +73,7 @@ impl Survey {
         let place = self
             .shards
             .binary_search_by(|one| one.name.cmp(&connection.shard.name));
-        place.is_ok()
-            && (self.caller.has(Tag::Monitoring)
-                || self.caller.identity.name == connection.opened.user)
+        place.is_ok() && (self.caller.has(Tag::Monitoring) || self.caller.owns(connection))
     }
 }
 
