@@ -3,6 +3,7 @@
 import decimal
 
 from conftest import declare
+from management import message
 from mqtt_node import node  # noqa: F401
 
 from rawamqp import V
@@ -34,3 +35,19 @@ def test_the_round_trip_is_exact_and_an_edit_counts(node):
     assert new.api().get("queues/%2F/other")["arguments"] == queue["arguments"]
     queue["menzil_arguments"] = "AAAA"
     assert "menzil_arguments" in new.api().request("POST", "definitions/%2F", exported).json["reason"]
+
+
+def test_a_repeated_key_comes_back_with_all_its_values(node):
+    old, new = node(), node()
+    conn = old.amqp()
+    channel = conn.channel()
+    declare(conn, channel, "q")
+    for colours in ["red", "blue"], ["blue", "blue"], ["blue"]:
+        arguments = [("x-match", "any"), *(("colour", one) for one in colours)]
+        conn.call(channel, "queue.bind", queue="q", exchange="amq.match", arguments=arguments)
+    exported = old.api().get("definitions/%2F")
+    assert [one["arguments"]["colour"] for one in exported["bindings"]] == ["blue"] * 3
+    for server in old, new:
+        server.api().post("definitions/%2F", exported)
+        assert server.api().get("definitions/%2F") == exported
+        assert server.api().post("exchanges/%2F/amq.match/publish", message("", headers={"colour": "red"}))["routed"]

@@ -1,8 +1,10 @@
-//! Arguments that JSON has no type for, such as byte arrays.
+//! Arguments that JSON has no type for, such as byte arrays, or no place for: a repeated key.
 //!
 //! An export has them twice: among `arguments` as well as JSON can say them, and as an AMQP field
 //! table in base64 under `menzil_arguments`, which RabbitMQ passes over. Where somebody has edited
 //! the first, it counts.
+
+use std::collections::BTreeMap;
 
 use base64ct::{Base64, Encoding as _};
 use menzil_model::table::write_value;
@@ -12,6 +14,8 @@ use serde_json::Value as Json;
 
 use super::file::Arguments;
 use super::json::{json_of_value, table_of, table_of_fields};
+
+type Field<'a> = (&'a [u8], Value<'a>);
 
 /// Those that would come back as something else, if there are any.
 /// To a queue or an exchange the width of a whole number means nothing.
@@ -27,9 +31,11 @@ pub(super) fn write_of_binding(arguments: &Table) -> Option<String> {
     write_fields(arguments.fields())
 }
 
-fn write_fields<'a>(fields: impl Iterator<Item = (&'a [u8], Value<'a>)>) -> Option<String> {
-    let changed = fields.filter(|(key, value)| !survives(key, *value));
-    let content = in_order(changed);
+fn write_fields<'a>(fields: impl Iterator<Item = Field<'a>>) -> Option<String> {
+    let changed = by_name(fields)
+        .into_values()
+        .filter(|all| !matches!(all.as_slice(), [(key, value)] if survives(key, *value)));
+    let content = in_order(changed.flatten());
     (!content.is_empty()).then(|| Base64::encode_string(&content))
 }
 
@@ -41,16 +47,24 @@ pub(super) fn read(arguments: &Arguments, exact: Option<&str>) -> Result<Table, 
     let content = Base64::decode_vec(exact).map_err(|_| UNREADABLE)?;
     let exact = Table::copy_from(&content).map_err(|_| UNREADABLE)?;
     let (mut others, mut fields) = (arguments.clone(), Vec::new());
-    for (key, value) in exact.fields() {
-        let name = text_of(key);
-        if others.get(&name) == Some(&reread(value)) {
+    for (name, all) in by_name(exact.fields()) {
+        if others.get(&name) == all.last().map(|(_, value)| reread(*value)).as_ref() {
             others.remove(&name);
-            fields.push((key, value));
+            fields.extend(all);
         }
     }
     let others = table_of(&others)?;
     let content = in_order(fields.into_iter().chain(others.fields()));
     Ok(Table::copy_from(&content).map_err(|_| UNREADABLE)?)
+}
+
+/// Of each name JSON has only the last.
+fn by_name<'a>(fields: impl Iterator<Item = Field<'a>>) -> BTreeMap<String, Vec<Field<'a>>> {
+    let mut named = BTreeMap::<_, Vec<_>>::new();
+    for field in fields {
+        named.entry(text_of(field.0)).or_default().push(field);
+    }
+    named
 }
 
 fn survives(key: &[u8], value: Value<'_>) -> bool {
@@ -64,7 +78,7 @@ fn reread(value: Value<'_>) -> Json {
 }
 
 /// By their keys, as JSON has them.
-fn in_order<'a>(fields: impl Iterator<Item = (&'a [u8], Value<'a>)>) -> Vec<u8> {
+fn in_order<'a>(fields: impl Iterator<Item = Field<'a>>) -> Vec<u8> {
     let mut fields: Vec<_> = fields.collect();
     fields.sort_by_key(|(key, _)| *key);
     fields
