@@ -17,7 +17,7 @@ mod vhosts;
 use menzil_model::{Fact, Name};
 use serde_json::Value;
 
-pub(crate) use draft::{ChangeError, Draft, change};
+pub(crate) use draft::{ChangeError, Draft, change, check_new_name};
 pub(crate) use entries::{Limits, Permission, TagList, TopicPermission, User, VirtualHost};
 pub(crate) use expression::Expression;
 pub(crate) use store::{Store, Turn};

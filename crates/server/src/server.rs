@@ -485,6 +485,11 @@ fn start_shards(
     let quarantined = recovery.quarantined();
     let mut shards = Vec::new();
     let recovered = recovery.finish(&configured);
+    for (text, name) in settings.virtual_hosts.iter().zip(&configured) {
+        if recovered.iter().any(|one| one.is_new && one.name == *name) {
+            crate::catalog::check_new_name("virtual_hosts", text).map_err(StartError)?;
+        }
+    }
     if let Some(parsed) = definitions {
         definitions::at_start::check(settings, users, parsed, &recovered).map_err(StartError)?;
     }

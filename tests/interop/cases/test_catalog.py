@@ -3,6 +3,7 @@
 import os
 import subprocess
 
+import command_line
 import pytest
 from conftest import declare, get_all, put
 from mqtt_fixtures import durable
@@ -216,3 +217,8 @@ def test_bad_input_names_its_field_and_changes_nothing(node):
     api.put("users/a", {"tags": "b\nforged"})
     api.put(management.path("global-parameters", "a\nforged"), {"value": 1})
     assert "\nforged" not in menzil.log_tail()
+
+
+def test_the_settings_make_no_virtual_host_with_a_control_character(tmp_path):
+    words = ["--data-dir", tmp_path, *command_line.NO_PORTS, "--set", "segment_bytes=65536", "--set", "virtual_hosts=a\tb"]
+    assert 'virtual_hosts: "a\\tb"' in command_line.menzil("server", *words, code=1)

@@ -24,6 +24,8 @@ QUEUE, PUBLISH = "queues/%2F/wrong", "exchanges/%2F/amq.default/publish"
     ("PUT", QUEUE, {"arguments": {"x-max-length": "x"}}, "x-max-length"),
     ("PUT", QUEUE + "g" * 251, {}, "255"),
     ("PUT", QUEUE + "%0A", {}, "name"),
+    ("PUT", "vhosts/a%1Bb", {}, "name: "),
+    ("POST", "definitions", {"vhosts": [{"name": "a\x85"}]}, "control characters"),
     ("PUT", QUEUE + "%FF", {}, "name"),
     ("PUT", "exchanges/%2F/wrong", {"type": "tropic"}, "tropic"),
     ("PUT", "policies/%2F/wrong", {"pattern": "(", "definition": {"max-length": 1}}, "pattern"),

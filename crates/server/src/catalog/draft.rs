@@ -107,6 +107,14 @@ impl Draft<'_> {
     }
 }
 
+/// Of a user or a virtual host that is to be made. One that is there keeps whatever name it has.
+pub(crate) fn check_new_name(field: &str, name: &str) -> Result<(), String> {
+    if name.contains(char::is_control) {
+        return Err(format!("{field}: {name:?} may have no control characters"));
+    }
+    Ok(())
+}
+
 pub(super) fn name_of(field: &str, text: &str) -> Result<Name, String> {
     let name = Name::new(text.as_bytes()).filter(|name| !name.is_empty());
     name.ok_or_else(|| format!("{field}: it must be a text of 1 to 255 bytes"))

@@ -3,7 +3,7 @@
 use menzil_core::Right;
 use menzil_model::Name;
 
-use super::draft::name_of;
+use super::draft::{check_new_name, name_of};
 use super::{ChangeError, Draft, Limits, Permission, TopicPermission, User};
 use crate::entropy::entropy;
 use crate::users::{GUEST, StoredPassword};
@@ -23,12 +23,8 @@ impl Draft<'_> {
         }
         let is_new = before.is_none();
         self.check_changeable(name)?;
-        if is_new && name.contains(char::is_control) {
-            return Err("name: a user's name may have no control characters"
-                .to_owned()
-                .into());
-        }
         if is_new {
+            check_new_name("name", name)?;
             // A user of that name may have been taken out of the settings.
             self.forget_user(name);
         }

@@ -4,7 +4,7 @@ use menzil_model::Name;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::draft::name_of;
+use super::draft::{check_new_name, name_of};
 use super::{ChangeError, Draft, Limits, TagList, VirtualHost};
 use crate::driver::Node;
 
@@ -23,11 +23,12 @@ pub(crate) struct Description {
 
 impl Draft<'_> {
     /// Makes it if it is not there, and says whether it did.
-    pub(crate) fn add_vhost(&mut self, name: &str) -> Result<bool, ChangeError> {
-        let name = name_of("name", name)?;
+    pub(crate) fn add_vhost(&mut self, text: &str) -> Result<bool, ChangeError> {
+        let name = name_of("name", text)?;
         if !self.vhosts.insert(name.clone()) {
             return Ok(false);
         }
+        check_new_name("name", text)?;
         if self.vhosts.len() > VHOSTS_MAX {
             return Err(format!("a node has at most {VHOSTS_MAX} virtual hosts").into());
         }
