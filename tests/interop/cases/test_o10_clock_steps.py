@@ -144,3 +144,11 @@ def test_a_clock_that_was_far_ahead_once_shows_nowhere_and_is_forgotten(server, 
     set_timers(server, LONG)
     server.restart(HOUR)
     assert f"news/{LONG}" not in retained(server), "the time between two runs counts again"
+
+
+def test_sessions_and_retained_messages_are_listed_by_the_calendar(server):
+    set_timers(server, LONG)
+    server.restart(-YEARS)
+    (session,), (news,) = server.api().get("mqtt/sessions"), server.api().get("mqtt/retained/%2F")["items"]
+    for at_ms in session["disconnected_at"], session["expires_at"], news["expires_at"]:
+        assert abs(at_ms / 1000 + YEARS - time.time()) < HOUR

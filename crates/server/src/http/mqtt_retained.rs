@@ -66,7 +66,7 @@ fn page(survey: &Survey) -> Reply {
         bytes += one.topic.len();
         items.push(one);
     }
-    let items: Value = items.iter().map(json).collect();
+    let items: Value = items.iter().map(|one| json(&survey.node, one)).collect();
     ok(&json!({ "items": items, "next": next }))
 }
 
@@ -79,13 +79,13 @@ fn checked(filter: &str) -> Result<&[u8], ApiError> {
     }
 }
 
-fn json(retained: &RetainedView) -> Value {
+fn json(node: &Node, retained: &RetainedView) -> Value {
     json!({
         "topic": text_of(&retained.topic),
         "qos": retained.qos,
         "payload_bytes": retained.payload_bytes,
         "bytes": retained.total_bytes,
-        "expires_at": retained.expires_at,
+        "expires_at": retained.expires_at.map(|at| node.clock.by_calendar(at)),
     })
 }
 

@@ -113,8 +113,11 @@ fn all(survey: &Survey) -> Reply {
     let mut items = Vec::new();
     for shard in &survey.shards {
         let seen = views::sessions(shard).filter(&sees);
-        items
-            .extend(seen.map(|one| Lazy(text_of(&one.client_id), move || json(&shard.name, &one))));
+        items.extend(seen.map(|one| {
+            Lazy(text_of(&one.client_id), move || {
+                json(&survey.node, &shard.name, &one)
+            })
+        }));
     }
     items.sort_by(|a, b| a.0.cmp(&b.0));
     survey.query.list(items)
@@ -131,13 +134,13 @@ fn one(survey: &Survey, client_id: &[u8]) -> Reply {
             shard.view_subscriptions(client_id, SUBSCRIPTIONS_SHOWN)?,
         ))
     }))?;
-    let mut object = json(&driver.name, &session);
+    let mut object = json(&survey.node, &driver.name, &session);
     let details: Value = subscriptions.iter().map(of_subscription).collect();
     extend(&mut object, json!({ "subscription_details": details }));
     survey.query.one(object)
 }
 
-fn json(vhost: &Name, session: &SessionSummary) -> Value {
+fn json(node: &Node, vhost: &Name, session: &SessionSummary) -> Value {
     json!({
         "vhost": text(vhost),
         "client_id": text_of(&session.client_id),
@@ -145,8 +148,8 @@ fn json(vhost: &Name, session: &SessionSummary) -> Value {
         "connected": session.connection.is_some(),
         "durable": session.durable,
         "expiry_seconds": session.expiry,
-        "disconnected_at": session.left_at,
-        "expires_at": session.ends_at,
+        "disconnected_at": session.left_at.map(|at| node.clock.by_calendar(at)),
+        "expires_at": session.ends_at.map(|at| node.clock.by_calendar(at)),
         "will": session.has_will,
         "subscriptions": session.subscriptions,
         "queued": session.ready,
