@@ -96,3 +96,9 @@ def test_anonymous_clients_are_not_those_of_the_user_that_they_count_as(node, un
     assert own.ping()
     namesake.delete("connections/username/anonymous")
     assert own.closed() == 0x98 and live.ping()
+
+
+def test_a_page_may_end_on_a_topic_that_no_url_holds(node):
+    menzil, topics = node(), [*(f"a/{number:03}" for number in range(999)), "b/" + "ü" * 30_000, "c"]
+    menzil.mqtt().publish_all([(topic, b"x") for topic in topics], retain=True)
+    assert Ctl(menzil).rows("list_retained", "topic") == [[topic] for topic in topics]

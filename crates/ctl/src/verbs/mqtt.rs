@@ -1,6 +1,7 @@
 //! MQTT sessions and retained messages.
 
 use clap::Subcommand;
+use serde_json::json;
 
 use super::Context;
 use super::columns::{MQTT_SESSIONS, MQTT_SUBSCRIPTIONS, RETAINED};
@@ -99,17 +100,15 @@ fn retained(context: &Context, filter: &str, chosen: &Chosen) -> Result<(), Erro
         .output
         .banner(&format!("Listing retained messages for vhost {vhost}"));
     let target = format!(
-        "mqtt/retained/{}?filter={}",
+        "mqtt/retained/{}/page?filter={}",
         path(&[vhost]),
         path(&[filter])
     );
     let (mut pages, mut next) = (Vec::new(), Some(String::new()));
     while let Some(after) = next {
-        let page = client.send(
-            client.request("GET", &format!("{target}&after={after}")),
-            &[],
-        )?;
-        next = field(&page, "next").as_str().map(|topic| path(&[topic]));
+        let cursor = json!({"after": after}).to_string();
+        let page = client.send(client.request("POST", &target), cursor.as_bytes())?;
+        next = field(&page, "next").as_str().map(str::to_owned);
         pages.push(page);
     }
     show(

@@ -10,7 +10,9 @@ use super::survey::Survey;
 use crate::{log, views};
 
 pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(list, delete))
+    Routes::default()
+        .routes(routes!(list, delete))
+        .routes(routes!(list_after))
 }
 
 /// Retained messages, without their content. Needs the tag `monitoring`.
@@ -20,8 +22,24 @@ pub(super) fn routes() -> Routes {
     ("page_size" = Option<u64>, Query, description = "From 1 to 10000; else 1000"),
 ))]
 async fn list(survey: Survey) -> Reply {
+    let after = survey.query.text("after").unwrap_or_default().to_owned();
+    list_after(survey, Body(Cursor { after })).await
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Cursor {
+    /// The `next` of the page before.
+    after: String,
+}
+
+/// The same list with `after` in the body, for a topic may be longer than a URL.
+#[utoipa::path(post, path = "/api/mqtt/retained/{vhost}/page", tag = "mqtt", request_body = Cursor)]
+async fn list_after(survey: Survey, Body(Cursor { after }): Body<Cursor>) -> Reply {
     survey.caller.monitor()?;
-    survey.answer(|survey, _| page(survey)).await
+    survey
+        .answer(move |survey, _| page(survey, after.as_bytes()))
+        .await
 }
 
 /// Takes away the retained messages that a filter matches. Needs the tag `administrator`.
@@ -48,7 +66,7 @@ async fn delete(change: Change, query: Query) -> Reply {
     .await
 }
 
-fn page(survey: &Survey) -> Reply {
+fn page(survey: &Survey, after: &[u8]) -> Reply {
     let query = &survey.query;
     let filter = checked(query.text("filter").unwrap_or("#"))?;
     let size @ 1..=PAGE_SIZE_MAX = query.number("page_size")?.unwrap_or(PAGE_SIZE) else {
@@ -56,7 +74,6 @@ fn page(survey: &Survey) -> Reply {
             "page_size: from 1 to {PAGE_SIZE_MAX}"
         )));
     };
-    let after = query.text("after").unwrap_or_default().as_bytes();
     let (mut items, mut bytes, mut next) = (Vec::<RetainedView>::new(), 0, None);
     for one in views::retained(survey.shard()?, filter, after) {
         if items.len() as u64 == size || bytes > PAGE_TOPIC_BYTES {
