@@ -154,3 +154,19 @@ def test_a_reload_ends_connections_whose_password_is_gone(node):
     assert (ada.closed(), bob.closed()) == (0x87, 0x87)
     eve.silence()
     assert [menzil.knock(user="ada", password=one).reason for one in ("pw", "new")] == [0x86, 0]
+
+
+def test_a_denied_publish_is_logged_with_what_denied_it(node, until):
+    menzil = node(RULES)
+
+    def is_denied(topic, why, **login):
+        assert puback(menzil.mqtt("c", 5, **login), topic) == 0x87
+        until(lambda: why in menzil.logged(), why)
+
+    is_denied("$SYS/a", "only the server")
+    is_denied("news/a", "needs write by the rules of mqtt_topics")
+    is_denied("news/secret/a", "denies news/secret/")
+    menzil.api().put("topic-permissions/%2F/guest", {"exchange": "amq.topic", "write": "", "read": ""})
+    is_denied("inbox/a", "needs the topic permission write", **GUEST)
+    menzil.api().put("permissions/%2F/guest", {"configure": "", "write": "", "read": ""})
+    is_denied("inbox/a", "needs write on the exchange", **GUEST)

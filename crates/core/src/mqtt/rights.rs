@@ -30,9 +30,14 @@ impl TopicRights {
         self.allows(&self.write, topic)
     }
 
+    /// The first filter that denies that topic.
+    pub fn denying(&self, topic: &[u8]) -> Option<&Bytes> {
+        let mut filters = self.denied.iter().map(|(filter, _)| filter);
+        filters.find(|filter| matches(filter, topic))
+    }
+
     fn allows(&self, filters: &[Bytes], topic: &[u8]) -> bool {
-        filters.iter().any(|filter| matches(filter, topic))
-            && !self.denied.iter().any(|(filter, _)| matches(filter, topic))
+        filters.iter().any(|filter| matches(filter, topic)) && self.denying(topic).is_none()
     }
 
     /// The code with which a subscription is refused (MQTT 5.0 §3.9.3), if it is.

@@ -55,16 +55,17 @@ impl Permissions {
         )
     }
 
-    /// Which permission a subscription lacks that was denied.
-    pub(super) fn lacking(&mut self) -> &'static str {
-        if self.may_have_queue() != Some(true) {
-            return "configure, write and read on the queue mqtt-subscription-CLIENTIDqos1";
+    /// Which permission a subscription or a publish lacks that was denied.
+    pub(super) fn lacking(&mut self, right: Right) -> String {
+        if right == Right::Read && self.may_have_queue() != Some(true) {
+            return "configure, write and read on the queue mqtt-subscription-CLIENTIDqos1"
+                .to_owned();
         }
-        let exchange = Subject::exchange(self.exchange.as_bytes(), Right::Read);
+        let exchange = Subject::exchange(self.exchange.as_bytes(), right);
         if self.guard.may(exchange) == Some(true) {
-            "the topic permission read"
+            format!("the topic permission {}", right.name())
         } else {
-            "read on the exchange that mqtt_exchange names"
+            format!("{} on the exchange that mqtt_exchange names", right.name())
         }
     }
 

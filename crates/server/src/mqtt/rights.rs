@@ -84,12 +84,29 @@ impl Rights {
                 .is_none_or(|topics| topics.may_write(topic))
     }
 
-    /// What the client would need for a subscription that was denied.
-    pub(super) fn lacking(&mut self, filter: &[u8]) -> &'static str {
-        let is_permitted = self.is_permitted(Right::Read, filter) == Some(true);
+    /// What the client would need to read that filter, or write that topic, which was denied.
+    pub(super) fn lacking(&mut self, right: Right, text: &[u8]) -> String {
+        let is_permitted = self.is_permitted(right, text) == Some(true);
         match self.permissions.as_mut().filter(|_| !is_permitted) {
-            Some(permissions) => permissions.lacking(),
-            None => "read by the rules of mqtt_topics or mqtt_acl_file",
+            Some(permissions) => permissions.lacking(right),
+            None => format!(
+                "{} by the rules of mqtt_topics or mqtt_acl_file",
+                right.name()
+            ),
+        }
+    }
+
+    /// Why [`Self::may_publish`] said no. It may hold text that the client chose.
+    pub(super) fn why_not_publish(&mut self, topic: &[u8]) -> String {
+        if is_of_the_server(topic) {
+            return "only the server publishes to $SYS".to_owned();
+        }
+        match self.topics.as_ref().and_then(|all| all.denying(topic)) {
+            Some(filter) => format!(
+                "a rule of mqtt_topics or mqtt_acl_file denies {}",
+                Name::cut(filter)
+            ),
+            None => format!("it needs {}", self.lacking(Right::Write, topic)),
         }
     }
 

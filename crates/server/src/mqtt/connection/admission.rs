@@ -12,7 +12,7 @@ use menzil_mqtt::{Admission, Login};
 use super::super::login::{self, Progress, Refused};
 use super::super::service::Terms;
 use super::Connection;
-use crate::access::{Ask, why_unseated};
+use crate::access::{Ask, Right, why_unseated};
 use crate::log;
 use crate::views;
 use crate::websocket::WebSocket;
@@ -60,7 +60,7 @@ impl Connection {
             }
             Some(Err(Refused { reason, advice })) => {
                 let user = login.user.as_deref().unwrap_or_default();
-                self.warn("login refused", user, ("why", &advice));
+                self.warn("login refused", user, &[("why", &advice)]);
                 Admission::Refused { reason }
             }
         };
@@ -95,7 +95,7 @@ impl Connection {
         let clock = self.wire.node.clock;
         if self.service.may_log_denial(clock.uptime_ms()) {
             let user = login.user.as_deref().unwrap_or_default();
-            self.warn("client refused by a limit", user, ("setting", &setting));
+            self.warn("client refused by a limit", user, &[("setting", &setting)]);
         }
         let (now_ms, refused) = (clock.now_ms(), Admission::Refused { reason });
         self.in_batch(|inbound, executor| inbound.authenticated(now_ms, refused, executor));
@@ -141,7 +141,7 @@ impl Connection {
             .or_else(|| why_unseated(node, link, &identity))
             .or_else(|| (!may_stay).then(|| "its permissions are cleared".to_owned()));
         let end = if let Some(why) = why {
-            self.warn("login holds no more", user, ("why", &why));
+            self.warn("login holds no more", user, &[("why", &why)]);
             // So that the client knows that a new token will do.
             Some(if identity.has_expired(node) {
                 ReasonCode::MaximumConnectTime
@@ -198,10 +198,11 @@ impl Connection {
         if !self.denials_told.publish && self.service.may_log_denial(node.clock.uptime_ms()) {
             self.denials_told.publish = true;
             let what = "publish denied; no other of this connection is logged";
+            let why = self.rights.why_not_publish(topic);
             self.warn(
                 what,
                 self.rights.user().as_bytes(),
-                ("topic", &shown(topic)),
+                &[("topic", &shown(topic)), ("why", &why)],
             );
         }
     }
@@ -213,27 +214,24 @@ impl Connection {
             self.denials_told.subscription = true;
             let what = format!(
                 "subscription denied: it needs {}",
-                self.rights.lacking(filter)
+                self.rights.lacking(Right::Read, filter)
             );
             self.warn(
                 &what,
                 self.rights.user().as_bytes(),
-                ("filter", &shown(filter)),
+                &[("filter", &shown(filter))],
             );
         }
     }
 
-    fn warn(&self, what: &str, user: &[u8], more: log::Field<'_>) {
-        log::warn(
-            what,
-            &[
-                ("connection", &self.wire.link.id),
-                ("peer", &self.wire.link.peer),
-                ("client_id", &shown(self.inbound.client_id())),
-                ("user", &shown(user)),
-                more,
-            ],
-        );
+    fn warn(&self, what: &str, user: &[u8], more: &[log::Field<'_>]) {
+        let who: [log::Field<'_>; 4] = [
+            ("connection", &self.wire.link.id),
+            ("peer", &self.wire.link.peer),
+            ("client_id", &shown(self.inbound.client_id())),
+            ("user", &shown(user)),
+        ];
+        log::warn(what, &[&who, more].concat());
     }
 }
 
