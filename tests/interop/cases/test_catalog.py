@@ -1,5 +1,7 @@
 """Users and virtual hosts of a node of the case's own: beside the settings, over MQTT, after a crash."""
 
+import base64
+import hashlib
 import os
 import subprocess
 
@@ -222,3 +224,13 @@ def test_bad_input_names_its_field_and_changes_nothing(node):
 def test_the_settings_make_no_virtual_host_with_a_control_character(tmp_path):
     words = ["--data-dir", tmp_path, *command_line.NO_PORTS, "--set", "segment_bytes=65536", "--set", "virtual_hosts=a\tb"]
     assert 'virtual_hosts: "a\\tb"' in command_line.menzil("server", *words, code=1)
+
+
+def test_a_guess_that_is_as_long_as_a_token_is_limited_too(node, tmp_path):
+    salt = b"twelve bytes"
+    hashed = b"$".join(map(base64.b64encode, (salt, hashlib.pbkdf2_hmac("sha512", b"pw", salt, 101))))
+    (tmp_path / "passwords").write_bytes(b"ada:$7$101$" + hashed)
+    menzil = node(login_failures_max=2, mqtt_password_file=tmp_path / "passwords")
+    # To HMAC these are the same keys as without their zeros.
+    tried = [one.ljust(128, "\0") for one in ("pw", "one", "two", "pw")]
+    assert [menzil.knock(user="ada", password=one).reason for one in tried] == [0, 0x86, 0x86, 0x86]

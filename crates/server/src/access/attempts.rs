@@ -73,7 +73,7 @@ impl<'a> Trial<'a> {
     pub(crate) fn begin(node: &'a Node, attempt: &Attempt<'_>) -> Self {
         let hasher = &node.logins.hasher;
         let is_limited = !attempt.user.is_empty()
-            && attempt.password.reveal().len() < TOKEN_BYTES
+            && !is_token(attempt.password.reveal())
             && node.settings.login_failures_max > 0;
         Self {
             node,
@@ -140,6 +140,13 @@ impl Drop for Trial<'_> {
     }
 }
 
+/// Long, and of the characters of RFC 6750 §2.1. Length alone would not do, for a guess can be
+/// stretched: one of SCRAM by its nonce, one against PBKDF2 by zeros at its end.
+fn is_token(secret: &[u8]) -> bool {
+    let is_of_a_token = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(byte);
+    secret.len() >= TOKEN_BYTES_MIN && secret.iter().all(is_of_a_token)
+}
+
 /// To a directory `Alice` and ` alice` are one user, so they share their guesses.
 fn folded(user: &[u8]) -> Vec<u8> {
     user.iter()
@@ -157,7 +164,6 @@ fn make_room(all: &mut HashMap<u64, Guesses>, now_ms: u64) {
     }
 }
 
-/// What is this long is taken for a token.
-const TOKEN_BYTES: usize = 128;
+const TOKEN_BYTES_MIN: usize = 128;
 const WINDOW_MS: u64 = 60_000;
 const GUESSERS_MAX: usize = 10_000;
