@@ -266,3 +266,11 @@ def test_answers_that_a_user_leaves_unread_are_few_and_hold_up_nobody_else(node,
     assert unread[-1].recv(12) == b"HTTP/1.1 401", "its rights are those of when its turn comes"
     for one in unread:
         one.close()
+
+
+@pytest.mark.parametrize("kind, condition", [("queues", "if-empty=1"), ("queues", "if-unused"), ("exchanges", "if-unused=yes")])
+def test_a_condition_that_is_not_understood_deletes_nothing(api, kind, condition):
+    at = path(kind, "/", "guarded")
+    api.put(at)
+    assert api.request("DELETE", f"{at}?{condition}").status == 400
+    api.delete(at)

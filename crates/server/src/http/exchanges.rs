@@ -116,7 +116,7 @@ async fn declare(
 async fn delete(change: Change, Path((_, name)): Path<(String, Short)>, query: Query) -> Reply {
     let request = Request::ExchangeDelete {
         exchange: find(&change.shard, &name)?.definition.name,
-        if_unused: query.flag("if-unused"),
+        if_unused: query.condition("if-unused")?,
         nowait: false,
     };
     change.ask(request).await

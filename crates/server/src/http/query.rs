@@ -49,6 +49,21 @@ impl Query {
             .any(|value| value.eq_ignore_ascii_case("true"))
     }
 
+    /// As [`Query::flag`], of one that keeps something from being deleted: a slip is 400, not no.
+    pub(crate) fn condition(&self, key: &str) -> Result<bool, ApiError> {
+        let is_set = self.flag(key);
+        if is_set
+            || self
+                .all(key)
+                .all(|value| value.eq_ignore_ascii_case("false"))
+        {
+            return Ok(is_set);
+        }
+        Err(ApiError::bad_request(format_args!(
+            "{key}: expected true or false"
+        )))
+    }
+
     /// 400 where it is there and no whole number.
     pub(crate) fn number(&self, key: &str) -> Result<Option<u64>, ApiError> {
         let number = self.text(key).map(str::parse).transpose();

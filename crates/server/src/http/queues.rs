@@ -215,8 +215,8 @@ fn with_type(arguments: Table, kind: Option<&str>) -> Table {
 async fn delete(change: Change, Path((_, name)): Path<(String, Short)>, query: Query) -> Reply {
     let request = Request::QueueDelete {
         queue: find(&change.shard, &name)?.definition.name,
-        if_unused: query.flag("if-unused"),
-        if_empty: query.flag("if-empty"),
+        if_unused: query.condition("if-unused")?,
+        if_empty: query.condition("if-empty")?,
         nowait: false,
     };
     change.ask(request).await
