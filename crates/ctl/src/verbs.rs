@@ -110,6 +110,15 @@ impl Context {
         )))
     }
 
+    /// With the node and its listeners, which the server leaves out for who may not see them.
+    fn whole_overview(&self) -> Result<Value, Error> {
+        let overview = self.client.get(&["overview"])?;
+        if field(&overview, "node").is_null() {
+            return Err(Exit::Denied.because("this needs a user with the tag monitoring"));
+        }
+        Ok(overview)
+    }
+
     fn vhost(&self) -> &str {
         self.vhost.as_deref().unwrap_or("/")
     }

@@ -39,6 +39,13 @@ def test_it_answers_as_rabbitmqctl_did(ctl):
     assert transcript(binary(), "ctl", "-q", "--data-dir", ctl.node.data) == TRANSCRIPT.read_text()
 
 
+def test_who_may_not_see_the_node_is_told_so(ctl):
+    api = ctl.node.api()
+    api.put("users/ada", {"password": "pw", "tags": "management"})
+    for verb in "check_port_connectivity", "listeners", "status", "alarms":
+        assert "monitoring" in menzil("ctl", "--url", f"http://ada:pw@{api.host}:{api.port}", verb, code=77)
+
+
 def test_every_column_is_one_that_the_api_has(ctl):
     conn = ctl.node.amqp()
     channel = conn.channel()

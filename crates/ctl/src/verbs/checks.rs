@@ -93,7 +93,7 @@ impl Verb {
 }
 
 fn connect_to_all(context: &Context, host: Option<&str>) -> Result<(), Error> {
-    for listener in listeners(&context.client.get(&["overview"])?) {
+    for listener in listeners(&context.whole_overview()?) {
         let interface = text(field(&listener, "interface"));
         let host = host.unwrap_or(&interface);
         let port: u16 = text(field(&listener, "port")).parse().unwrap_or_default();

@@ -86,7 +86,7 @@ impl Verb {
             )),
             Self::Status => status(context)?,
             Self::Listeners => {
-                let listeners = listeners(&client.get(&["overview"])?);
+                let listeners = listeners(&context.whole_overview()?);
                 let lines: Vec<_> = listeners.iter().map(listener_line).collect();
                 output.result(&json!({"result": "ok", "listeners": listeners}), &lines);
             }
@@ -184,7 +184,7 @@ fn stop(context: &Context, waits: bool) -> Result<(), Error> {
 }
 
 fn overview_and_node(context: &Context) -> Result<(Value, Value), Error> {
-    let overview = context.client.get(&["overview"])?;
+    let overview = context.whole_overview()?;
     let node = context
         .client
         .get(&["nodes", &text(field(&overview, "node"))])?;
