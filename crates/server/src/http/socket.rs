@@ -73,10 +73,13 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
     // Nobody finds it under its name before its mode is right.
     let unfinished = path.with_extension("tmp");
     let _ = std::fs::remove_file(&unfinished);
-    let listener = UnixListener::bind(&unfinished)?;
+    let listener = std::os::unix::net::UnixListener::bind(&unfinished)?;
     std::fs::set_permissions(&unfinished, std::fs::Permissions::from_mode(0o600))?;
+    // Under a wide umask anybody could connect until now, and would count as the owner.
+    listener.set_nonblocking(true)?;
+    while listener.accept().is_ok() {}
     std::fs::rename(&unfinished, path)?;
-    Ok(listener)
+    UnixListener::from_std(listener)
 }
 
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
