@@ -5,7 +5,7 @@ use std::path::Path;
 
 use menzil_model::Name;
 
-use super::import::{Imported, declare_all, prepare};
+use super::import::{finish_last, prepare};
 use super::{ImportError, Parsed, import, parse};
 use crate::catalog::{Catalog, Draft};
 use crate::config::Settings;
@@ -63,7 +63,7 @@ pub(crate) fn check(
 /// Finishes an import that was cut short, then imports the setting's file.
 pub(crate) fn carry_out(node: &Node, parsed: Option<Parsed>) -> Result<(), String> {
     let by = Name::from("menzil");
-    if let Err(why) = finish_last(node, &by) {
+    if let Err(why) = finish_last(node, &node.catalog.turn(node, &by)) {
         // On a full disk, which only a running server can drain.
         log::error(
             "an import that was cut short is still not finished",
@@ -75,25 +75,6 @@ pub(crate) fn carry_out(node: &Node, parsed: Option<Parsed>) -> Result<(), Strin
     done.transpose()
         .map(drop)
         .map_err(|error| told(&node.settings, &error))
-}
-
-fn finish_last(node: &Node, by: &Name) -> Result<(), ImportError> {
-    let catalog = node.catalog.read();
-    let Some((_, objects)) = catalog.import.iter().next() else {
-        return Ok(());
-    };
-    log::info("finishing an import that was cut short", &[]);
-    let mut parsed = parse(objects.as_bytes(), None)?;
-    for (vhost, plan) in &mut parsed.plans {
-        plan.give_types(catalog.vhost(vhost.as_bytes()).terms());
-    }
-    declare_all(
-        node,
-        &node.catalog.turn(node, by),
-        &parsed,
-        &mut Imported::default(),
-        &mut |_, _| (),
-    )
 }
 
 /// A mistake, and the file that it is in.

@@ -9,7 +9,7 @@ use menzil_model::Name;
 use serde::Serialize;
 
 use super::passed_over::PassedOver;
-use super::{ImportError, Nowhere, Parsed, Plan, finish, new_shard, text_of, unknown};
+use super::{ImportError, Nowhere, Parsed, Plan, finish, new_shard, parse, text_of, unknown};
 use crate::catalog::{Draft, Turn};
 use crate::driver::Node;
 use crate::driver::shard_driver::{ShardDriver, Touched};
@@ -37,6 +37,9 @@ pub(crate) fn import(
     progress: Progress<'_>,
 ) -> Result<Imported, ImportError> {
     let turn = node.catalog.turn(node, by);
+    // The catalog has room for one, and this one would make it forget the other.
+    finish_last(node, &turn)
+        .map_err(|why| ImportError::not_now(format!("an earlier import comes first: {why}")))?;
     let mut draft = turn.draft();
     let mut imported = prepare(&mut draft, &mut parsed, |vhost, check| {
         Some(node.shards.get(vhost)?.look(check))
@@ -58,6 +61,26 @@ pub(crate) fn import(
 }
 
 type Checked = Result<(), ImportError>;
+
+/// Declares what is left of an import that a crash or a full disk cut short.
+pub(super) fn finish_last(node: &Node, turn: &Turn<'_>) -> Checked {
+    let catalog = node.catalog.read();
+    let Some((_, objects)) = catalog.import.iter().next() else {
+        return Ok(());
+    };
+    log::info("finishing an import that was cut short", &[]);
+    let mut parsed = parse(objects.as_bytes(), None)?;
+    for (vhost, plan) in &mut parsed.plans {
+        plan.give_types(catalog.vhost(vhost.as_bytes()).terms());
+    }
+    declare_all(
+        node,
+        turn,
+        &parsed,
+        &mut Imported::default(),
+        &mut |_, _| (),
+    )
+}
 
 /// Enters the catalog's part into the draft and checks the rest. `in_shard` runs a check on a
 /// virtual host, if it is there yet.
@@ -107,7 +130,7 @@ fn check(shard: &Shard, vhost: &str, plan: &Plan, terms: VirtualHostTerms) -> Ch
 }
 
 /// The second half, after which the catalog forgets the objects.
-pub(super) fn declare_all(
+fn declare_all(
     node: &Node,
     turn: &Turn<'_>,
     parsed: &Parsed,
