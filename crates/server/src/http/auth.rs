@@ -1,9 +1,10 @@
 //! Counts of logins, and hashes of passwords.
 
 use super::catalog::change;
+use super::overview::check_node;
 use super::prelude::*;
+use crate::Secret;
 use crate::users::StoredPassword;
-use crate::{Secret, host};
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -19,8 +20,7 @@ async fn attempts(
     Path(name): Path<String>,
     query: Query,
 ) -> Reply {
-    caller.monitor()?;
-    check_node(&name)?;
+    check_node(&caller, &name)?;
     let counts = node
         .logins
         .counts()
@@ -44,15 +44,9 @@ async fn reset_attempts(
     Path(name): Path<String>,
 ) -> Reply {
     caller.administrator()?;
-    check_node(&name)?;
+    check_node(&caller, &name)?;
     node.logins.reset();
     no_content()
-}
-
-fn check_node(name: &str) -> Result<(), ApiError> {
-    (name == host::node_name())
-        .then_some(())
-        .ok_or_else(ApiError::not_found)
 }
 
 /// A `password_hash` of the kind that the setting `password_hashing` names.

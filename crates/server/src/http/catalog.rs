@@ -1,5 +1,6 @@
 //! What the resources of the catalog have in common.
 
+use super::change::missing;
 use super::prelude::*;
 use crate::catalog::{self, ChangeError, Draft};
 
@@ -19,7 +20,7 @@ pub(super) fn removed(was_there: bool) -> Result<(), ChangeError> {
 
 /// Where something is to be put into a virtual host that is not there.
 pub(super) fn vhost_not_found() -> ApiError {
-    ApiError::new(StatusCode::NOT_FOUND, "not_found", "vhost_not_found")
+    missing("vhost_not_found")
 }
 
 impl From<ChangeError> for ApiError {

@@ -208,7 +208,8 @@ async fn reset_node(survey: Survey, Path(name): Path<String>) -> Reply {
     reset(survey).await
 }
 
-fn check_node(caller: &Caller, name: &str) -> Result<(), ApiError> {
+/// That the caller may look at nodes, and that this is the one.
+pub(super) fn check_node(caller: &Caller, name: &str) -> Result<(), ApiError> {
     caller.monitor()?;
     found((name == host::node_name()).then_some(()))
 }

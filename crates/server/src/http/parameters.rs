@@ -123,7 +123,6 @@ async fn put(
     let is_new = change(node, caller, move |draft| {
         let is_new = draft.catalog.vhost(vhost.as_bytes()).limits.0.is_empty();
         draft.set_parameter([&vhost, &component, &name], &body.value)?;
-        draft.catalog.parameters.check_size()?;
         Ok(is_new)
     });
     created(is_new.await?)

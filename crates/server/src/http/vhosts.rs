@@ -5,6 +5,7 @@ use menzil_model::text_of;
 use super::catalog::change;
 use super::fields::{Flag, Rest};
 use super::figures::Figures;
+use super::overview::check_node;
 use super::prelude::*;
 use super::survey::Survey;
 use crate::catalog::{self, Description, Permission, TagList};
@@ -177,9 +178,6 @@ async fn start(
 ) -> Reply {
     caller.administrator()?;
     caller.shard(&node, &vhost)?;
-    if name == host::node_name() {
-        no_content()
-    } else {
-        Err(ApiError::not_found())
-    }
+    check_node(&caller, &name)?;
+    no_content()
 }
