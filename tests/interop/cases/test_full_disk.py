@@ -324,7 +324,10 @@ def test_an_import_that_the_disk_cuts_short_is_finished_by_the_next(node, small_
     api, ballast, space = node.api(), small_disk / "ballast", os.statvfs(small_disk)
     ballast.write_bytes(bytes(space.f_bavail * space.f_frsize - (2 << 20)))
     # Zeros take far more room as facts than their JSON lets expect.
-    queues = [{"name": f"q{number}", "durable": True, "arguments": {"a": [0] * 500}} for number in range(600)]
+    queues = [{"name": f"q{number}", "durable": True, "arguments": {"a": [0] * 500}} for number in range(1000)]
+    refused = api.request("POST", "definitions/%2F", {"queues": queues})
+    assert refused.status == 503 and api.get("queues") == [], "longer than a segment, and no space for its file"
+    del queues[600:]
     assert "finishes the import" in api.request("POST", "definitions/%2F", {"queues": queues}).json["reason"]
     ballast.unlink()
     until(lambda: api.request("POST", "definitions/%2F", {"queues": [{"name": "other"}]}).status == 204)
