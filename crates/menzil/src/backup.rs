@@ -73,11 +73,13 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
         return journal::check(folder);
     }
     print("following; it may be ended at any time\n");
-    loop {
+    while !receiver.is_finished() {
         receiver
             .round(&mut stream)
             .map_err(|error| ended(folder, &error, is_gone, "what was copied can be restored"))?;
     }
+    print("the server stops; all that it confirmed is copied\n");
+    Ok(())
 }
 
 pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
@@ -134,6 +136,11 @@ fn choices(backup: &OsDisk, span: &Span) -> String {
             lines,
             "\n  --to-position {shard}:{first} to {shard}:{last} ({})",
             names.of_shard(*shard)
+        );
+    }
+    if !span.indexes.is_empty() {
+        lines.push_str(
+            "\n  --before any of these positions but the oldest, to leave that record out",
         );
     }
     lines

@@ -1,6 +1,7 @@
 //! Reads a backup off the journal, on a thread of its own, as fast as it is taken (ADR 0023).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{io, thread};
 
@@ -12,6 +13,30 @@ use crate::access::{Identity, Tag};
 use crate::driver::Node;
 use crate::log;
 
+/// The backups under way.
+pub(crate) struct Backups {
+    seats: Arc<Semaphore>,
+    is_finishing: AtomicBool,
+}
+
+impl Backups {
+    pub(crate) fn new() -> Self {
+        Self {
+            seats: Arc::new(Semaphore::new(SEATS.into())),
+            is_finishing: AtomicBool::new(false),
+        }
+    }
+
+    /// Once clients are served no more: those that follow get the rest, a bounded time long.
+    pub(crate) async fn finish(&self) {
+        self.is_finishing.store(true, Ordering::Release);
+        let all = self.seats.acquire_many(SEATS.into());
+        if tokio::time::timeout(FINISH_MAX, all).await.is_err() {
+            log::warn("a backup did not take its end in time", &[]);
+        }
+    }
+}
+
 /// The pieces of one round or, if it `follows`, of round after round. Where it fails they end
 /// early, which who takes them can tell; dropping the mailbox ends it.
 pub(crate) fn start(
@@ -19,9 +44,8 @@ pub(crate) fn start(
     follows: bool,
     reader: Identity,
 ) -> io::Result<mpsc::Receiver<Vec<u8>>> {
-    static SEATS: Semaphore = Semaphore::const_new(4);
-    let seat = SEATS
-        .try_acquire()
+    let seat = Arc::clone(&node.backups.seats)
+        .try_acquire_owned()
         .map_err(|_| io::Error::other("four backups are under way: wait for one of them"))?;
     let user = text_of(reader.name.as_bytes());
     let (mailbox, pieces) = mpsc::channel(2);
@@ -57,18 +81,37 @@ fn send(
             .map_err(|_| io::Error::other("its reader left or stalled"))
     };
     let mut sender = node.journal.backup()?;
-    while !*node.stopping.borrow() {
-        match sender.read()? {
-            Next::Part(bytes) => post(bytes)?,
-            Next::Last(bytes) if follows => {
-                post(bytes)?;
-                thread::sleep(BETWEEN_ROUNDS);
+    let mut round = || -> Result<(), BackupError> {
+        while follows || !*node.stopping.borrow() {
+            match sender.read()? {
+                Next::Part(bytes) => post(bytes)?,
+                Next::Last(bytes) => return Ok(post(bytes)?),
             }
-            Next::Last(bytes) => return Ok(post(bytes)?),
         }
+        Err(io::Error::other("the server stops").into())
+    };
+    if !follows {
+        return round();
     }
-    Err(io::Error::other("the server stops").into())
+    while !node.backups.is_finishing.load(Ordering::Acquire) {
+        round()?;
+        thread::sleep(BETWEEN_ROUNDS);
+    }
+    // A request over HTTP may still wait for its commit.
+    for shard in node.shards.all() {
+        node.wait_appended(shard.id);
+    }
+    round()?;
+    // That the reader hung up proves that nothing is left in our buffers, and only a write sees it.
+    let end = sender.finish();
+    while post(end.clone()).is_ok() {
+        thread::sleep(BETWEEN_ENDS);
+    }
+    Ok(())
 }
 
+const SEATS: u8 = 4;
+const FINISH_MAX: Duration = Duration::from_secs(10);
+const BETWEEN_ENDS: Duration = Duration::from_millis(20);
 /// Each round costs the other side a few syncs.
 const BETWEEN_ROUNDS: Duration = Duration::from_millis(500);

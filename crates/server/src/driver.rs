@@ -104,6 +104,7 @@ pub(crate) struct Node {
     pub(crate) http_sessions: crate::http::Sessions,
     /// True once the server stops.
     pub(crate) stopping: watch::Sender<bool>,
+    pub(crate) backups: crate::backup::Backups,
 }
 
 impl Node {

@@ -143,6 +143,7 @@ impl Server {
             backends,
             tls,
             stopping,
+            backups: crate::backup::Backups::new(),
             settings,
         });
         alarms::watermarks::look(&node);
@@ -676,6 +677,7 @@ async fn stop_serving(node: &Node, tasks: Vec<JoinHandle<()>>) {
             &[("connections", &left)],
         );
     }
+    node.backups.finish().await;
 }
 
 /// The signals that ask a server to stop, or to reload.

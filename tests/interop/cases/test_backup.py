@@ -6,6 +6,7 @@ import re
 import subprocess
 import time
 
+import pytest
 from command_line import NO_PORTS, Ctl, binary, menzil
 from conftest import declare, get_all, put
 from mqtt_node import node, user_entry  # noqa: F401
@@ -29,8 +30,8 @@ def restored(server, backup, name, *until):
 
 
 @contextlib.contextmanager
-def following(server, backup):
-    command = [binary(), "backup", backup, "--follow", "--data-dir", server.data]
+def following(server, backup, *way):
+    command = [binary(), "backup", backup, "--follow", *(way or ["--data-dir", server.data])]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as follower:
         try:
             assert "bytes copied" in follower.stdout.readline()
@@ -112,7 +113,7 @@ def test_a_mistake_is_undone_by_time_and_by_position(node, tmp_path, until):
         until(lambda: f'to {shard}:{index} (virtual host "/")' in menzil("restore", backup, "--list"))
         conn.close()
         server.stop()
-        assert "what was copied can be restored" in follower.stderr.read()
+        assert follower.wait(60) == 0
 
     before = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(second))
     assert get_all(*restored(server, backup, "time", "--to-time", before), "orders") == [b"1", b"2"]
@@ -129,7 +130,7 @@ def test_a_mistake_is_undone_by_time_and_by_position(node, tmp_path, until):
 
     for outside in ("2001-01-01T00:00:00Z", "2099-01-01T00:00:00Z"):
         said = menzil("restore", backup, "--data-dir", tmp_path / "none", "--to-time", outside, code=1)
-        assert "--to-time 20" in said and not list((tmp_path / "none").iterdir())
+        assert "--to-time 20" in said and "--before" in said and not list((tmp_path / "none").iterdir())
 
 
 def test_what_would_do_harm_is_refused(node, tmp_path):
@@ -152,4 +153,19 @@ def test_who_follows_a_killed_server_is_not_sent_to_its_log(node, tmp_path):
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as follower:
         follower.stdout.readline()
         server.kill9()
-        assert "stopped or killed" in follower.communicate(timeout=60)[1]
+        said = follower.communicate(timeout=60)[1]
+        assert follower.returncode == 1 and "stopped or killed" in said and "what was copied can be restored" in said
+
+
+@pytest.mark.parametrize("over_port", [False, True])
+def test_who_follows_a_server_to_its_stop_has_all_that_was_confirmed(node, tmp_path, over_port):
+    server, backup = node(segment_bytes="1 MiB"), tmp_path / "backup"
+    bodies = [bytes([number]) * 100_000 for number in range(20)]
+    with following(server, backup, *(["--port", str(server.ports["http"])] if over_port else [])) as follower:
+        with server.amqp() as conn:
+            declare(conn, conn.channel(), "orders")
+            put(conn, "orders", *bodies, props=PERSISTENT)
+        server.stop()
+        assert follower.wait(60) == 0, follower.stderr.read()
+    assert "backup sent" in server.logged()
+    assert get_all(*restored(server, backup, "restored"), "orders") == bodies

@@ -6,7 +6,8 @@
 //! ```text
 //! "mBk1" │ name bytes 4 │ data bytes 4 │ length of the file 8 │ offset 8 │ name │ data
 //! ```
-//! Without a name it says that all is there up to the batch whose number stands for the offset.
+//! Without a name it says that all is there up to the batch whose number stands for the offset,
+//! and with [`FINISHED`] for the length that no more is to come.
 
 use std::io::Read;
 
@@ -15,6 +16,7 @@ use crate::folder::{FORMAT, Name};
 use crate::layout::{to_u32, to_usize, u32_at, u64_at};
 
 pub(super) const DATA_BYTES_MAX: u64 = 1 << 20;
+pub(super) const FINISHED: u64 = 1;
 
 #[derive(Debug, Default)]
 pub(super) struct Piece {

@@ -6,7 +6,7 @@ use std::io::{self, Read};
 
 use super::BackupError;
 use super::manifest::Manifest;
-use super::piece::Piece;
+use super::piece::{FINISHED, Piece};
 use crate::disk::{Disk, DiskFile};
 use crate::folder::FORMAT;
 
@@ -17,6 +17,7 @@ pub struct Receiver<'a, D: Disk> {
     /// The file of the last piece, with its name.
     current: Option<(String, D::File)>,
     files: usize,
+    is_finished: bool,
 }
 
 impl<'a, D: Disk> Receiver<'a, D> {
@@ -27,6 +28,7 @@ impl<'a, D: Disk> Receiver<'a, D> {
             disk,
             current: None,
             files: 0,
+            is_finished: false,
         })
     }
 
@@ -36,6 +38,7 @@ impl<'a, D: Disk> Receiver<'a, D> {
         let batch = loop {
             let piece = Piece::read(source)?;
             if piece.name.is_empty() {
+                self.is_finished = piece.length == FINISHED;
                 break piece.offset;
             }
             bytes += piece.data.len() as u64;
@@ -51,6 +54,11 @@ impl<'a, D: Disk> Receiver<'a, D> {
             .write(self.disk)?;
         }
         Ok(bytes)
+    }
+
+    /// Whether the sender said that the last round was its last.
+    pub fn is_finished(&self) -> bool {
+        self.is_finished
     }
 
     fn write(&mut self, piece: &Piece) -> Result<(), BackupError> {

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::piece::{DATA_BYTES_MAX, Piece};
+use super::piece::{DATA_BYTES_MAX, FINISHED, Piece};
 use super::{BackupError, pins};
 use crate::directory::{Entry, Kind};
 use crate::disk::{Disk, DiskFile};
@@ -109,6 +109,16 @@ impl<D: Disk> Sender<'_, D> {
             self.stretches.push_front(stretch);
         }
         Ok(Next::Part(piece.encode()))
+    }
+
+    /// To follow a [`Next::Last`]: an empty round, which says that there is no other.
+    pub fn finish(self) -> Vec<u8> {
+        let last = Piece {
+            length: FINISHED,
+            offset: self.end.batch,
+            ..Piece::default()
+        };
+        last.encode()
     }
 
     fn begin_round(&mut self) {
