@@ -5,6 +5,8 @@ BIN := target/release/menzil
 TINY_SETTINGS := body_cache_bytes=0;index_page_entries=4;index_bytes_max=0;segment_bytes=65536
 TINY := $(addprefix --set ,$(subst ;, ,$(TINY_SETTINGS)))
 
+PROCESS_TESTS := cargo test --all-features --locked -p menzil --test process
+
 .PHONY: run build deb test lint unit interop conformance backends bench soak differential
 
 run: build
@@ -16,14 +18,14 @@ build:
 deb: build
 	packaging/deb
 
-test: lint unit conformance interop
+test: lint unit backends conformance interop
 
 lint:
 	scripts/lint
 
 unit:
-	cargo test --workspace --locked --no-fail-fast
-	MENZIL_TEST_SETTINGS="$(TINY_SETTINGS)" cargo test --locked -p menzil --test process
+	cargo test --workspace --all-features --locked --no-fail-fast
+	MENZIL_TEST_SETTINGS="$(TINY_SETTINGS)" $(PROCESS_TESTS)
 
 interop: build
 	tests/interop/run --broker menzil --binary $(BIN)
@@ -32,9 +34,10 @@ interop: build
 conformance: build
 	tests/conformance/sequences --binary $(BIN)
 
+# What is behind features. The binary is built as `unit` builds it, so after that nothing is compiled.
 backends:
-	cargo build --locked -p menzil --features auth-http,auth-ldap
-	tests/interop/run --broker menzil --binary target/debug/menzil --only cases-auth_backends
+	$(PROCESS_TESTS) --no-run
+	tests/interop/run --broker menzil --binary target/debug/menzil --only cases-auth_backends cases-log
 
 bench: build
 	scripts/bench

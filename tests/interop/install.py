@@ -134,22 +134,27 @@ def npm():
     return folder
 
 
-def promtool():
-    """Debian's, unpacked and not installed: before Debian 13 its package would start a server."""
-    found = shutil.which("promtool")
-    folder = STORE / "prometheus"
-    program = folder / "usr" / "bin" / "promtool"
-    with _Lock():
-        if not found and not program.exists():
-            folder.mkdir(exist_ok=True)
+def unpacked(*packages):
+    """The root of Debian packages that are unpacked and not installed, for that would start a server."""
+    folder, what = STORE / packages[0], f"Debian package {packages[0]}"
+    with _Lock(), tempfile.TemporaryDirectory(dir=STORE) as scratch:
+        if not folder.exists():
             if not os.geteuid():
                 _quiet(["apt-get", "-qq", "update"], "the Debian package lists")
-            try:
-                _quiet(["apt-get", "download", "promtool"], "promtool", cwd=folder)
-            except Missing:
-                _quiet(["apt-get", "download", "prometheus"], "promtool", cwd=folder)
-            _quiet(["dpkg", "-x", next(folder.glob("*.deb")), folder], "promtool")
-    return found or program
+            _quiet(["apt-get", "download", *packages], what, cwd=scratch)
+            for archive in pathlib.Path(scratch).glob("*.deb"):
+                _quiet(["dpkg", "-x", archive, "root"], what, cwd=scratch)
+            pathlib.Path(scratch, "root").rename(folder)
+    return folder
+
+
+def promtool():
+    """The machine's or Debian's, where it has a package of its own since Debian 13."""
+    found = shutil.which("promtool") or next(STORE.glob("*/usr/bin/promtool"), None)
+    try:
+        return found or unpacked("promtool") / "usr/bin/promtool"
+    except Missing:
+        return unpacked("prometheus") / "usr/bin/promtool"
 
 
 def debian_source(suite, package, version):

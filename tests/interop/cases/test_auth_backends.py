@@ -3,12 +3,11 @@
 Of a binary without the feature all that is seen is that it says so.
 """
 
-import os
-import shutil
 import socket
 import subprocess
 import threading
 
+import install
 import pytest
 from mqtt_node import node, puback, user_entry  # noqa: F401
 from tls_fixtures import complaint, dial, logs_in, may, pki, until  # noqa: F401
@@ -16,7 +15,6 @@ from web_service import web_service
 
 import rawamqp
 
-ROOT = os.environ.get("SLAPD_ROOT", "")
 PATTERN = 'user_dn_pattern = "uid=${username},o=acme"\n'
 RIGHTS = """scopes = ["configure:*/{username}.*"]
 groups."cn=ops,o=acme" = ["tag:monitoring", "configure:*/*"]
@@ -30,7 +28,7 @@ ENTRIES = "dn: o=acme\nobjectClass: organization\n\n" + "".join(
 
 def needs(backend, folder):
     if "built without" in complaint(folder, f'auth_backends = ["{backend}"]'):
-        pytest.skip(f"built without auth-{backend}")
+        pytest.skip(f"built without auth-{backend}: `make backends` runs it")
 
 
 @pytest.mark.parametrize("backend, table", [("http", "[auth_http]"), ("ldap", "ldap.servers")])
@@ -90,14 +88,19 @@ def test_a_web_service_decides(node, pki, tmp_path, method):
 def slapd(pki, tmp_path):
     """Its URLs, without TLS and with. It takes a name with an empty password, as Active Directory does."""
     needs("ldap", tmp_path)
-    program = shutil.which(f"{ROOT}/usr/sbin/slapd") or pytest.skip("needs the package slapd")
+    try:
+        root = install.unpacked("slapd", "libltdl7", "libwrap0")
+    except install.Missing as missing:
+        pytest.skip(str(missing))
+    libraries = ":".join(map(str, root.glob("usr/lib/*-linux-*")))
+    program = ["env", f"LD_LIBRARY_PATH={libraries}", root / "usr/sbin/slapd"]
     (tmp_path / "entries").mkdir()
     (tmp_path / "slapd.conf").write_text(
-        f"include {ROOT}/etc/ldap/schema/core.schema\ninclude {ROOT}/etc/ldap/schema/cosine.schema\n"
+        f"include {root}/etc/ldap/schema/core.schema\ninclude {root}/etc/ldap/schema/cosine.schema\n"
         f"TLSCertificateFile {pki.folder}/server.pem\nTLSCertificateKeyFile {pki.folder}/server.key\n"
         f"allow bind_anon_dn\ndatabase ldif\nsuffix o=acme\ndirectory {tmp_path}/entries\n"
         "access to * by users read by anonymous auth\n")
-    subprocess.run([program, "-T", "add", "-f", tmp_path / "slapd.conf"], input=ENTRIES, text=True, check=True)
+    subprocess.run([*program, "-T", "add", "-f", tmp_path / "slapd.conf"], input=ENTRIES, text=True, check=True)
     with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
         urls = f"ldap://127.0.0.1:{one.getsockname()[1]}", f"ldaps://127.0.0.1:{other.getsockname()[1]}"
         last = other.getsockname()
@@ -106,7 +109,7 @@ def slapd(pki, tmp_path):
         with socket.socket() as sock:
             return sock.connect_ex(last) == 0
 
-    with subprocess.Popen([program, "-d", "0", "-f", tmp_path / "slapd.conf", "-h", " ".join(urls)]) as process:
+    with subprocess.Popen([*program, "-d", "0", "-f", tmp_path / "slapd.conf", "-h", " ".join(urls)]) as process:
         try:
             until(listens)
             yield urls

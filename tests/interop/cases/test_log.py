@@ -7,6 +7,9 @@ import threading
 
 import pytest
 import rawamqp
+from google.protobuf import json_format
+from opentelemetry.proto.collector.logs.v1.logs_service_pb2 import ExportLogsServiceRequest
+from opentelemetry.proto.logs.v1.logs_pb2 import SeverityNumber
 from watched import Watched, node  # noqa: F401
 
 SETTINGS = ["log_format=json"]
@@ -25,13 +28,12 @@ def test_a_collector_gets_every_line_up_to_the_last(node, tmp_path):
     tried = subprocess.run([node.binary, "server", "--set", "log_otlp_url=nonsense"], capture_output=True, text=True)
     assert tried.returncode == 2 and "log_otlp_url" in tried.stderr
     if "--features otlp" in tried.stderr:
-        pytest.skip("built without the feature otlp")
-    records = []
+        pytest.skip("built without the feature otlp: `make backends` runs it")
+    posts = []
 
     class Collector(http.server.BaseHTTPRequestHandler):
         def do_POST(self):
-            body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-            records.extend(body["resourceLogs"][0]["scopeLogs"][0]["logRecords"])
+            posts.append((self.path, self.headers["Content-Type"], self.rfile.read(int(self.headers["Content-Length"]))))
             self.send_response(200)
             self.end_headers()
 
@@ -40,10 +42,28 @@ def test_a_collector_gets_every_line_up_to_the_last(node, tmp_path):
         sender = Watched(tmp_path / "other", [*SETTINGS, f"log_otlp_url=http://127.0.0.1:{collector.server_port}/v1/logs"])
         try:
             sender.start()
+            with pytest.raises((rawamqp.ConnectionClosed, rawamqp.Closed)):
+                sender.amqp(user=FORGED, capabilities={"authentication_failure_close": True})
             sender.stop()
-            written = [json.loads(line)["message"] for line in sender.log_tail(100).splitlines()]
+            written = [json.loads(line) for line in sender.log_tail(100).splitlines()]
         finally:
             sender.close()
             collector.shutdown()
-    assert sorted(record["body"]["stringValue"] for record in records) == sorted(written)
-    assert records[-1]["severityNumber"] == 9 and "intValue" in records[-1]["attributes"][0]["value"]
+    assert {post[:2] for post in posts} == {("/v1/logs", "application/json")}
+    sent = [line for *_, body in posts for line in lines_of(body)]
+    for line in written:
+        del line["time"]
+    assert len(sent) == len(written) and all(line in sent for line in written), (sent, written)
+
+
+def lines_of(body):
+    """By OpenTelemetry's own schema, which refuses a field that it does not know."""
+    def values(attributes):
+        return {one.key: getattr(one.value, one.value.WhichOneof("value")) for one in attributes}
+
+    [logs] = json_format.Parse(body, ExportLogsServiceRequest()).resource_logs
+    assert values(logs.resource.attributes)["service.name"] == "menzil"
+    for record in logs.scope_logs[0].log_records:
+        assert record.time_unix_nano > 10**18
+        assert SeverityNumber.Name(record.severity_number) == f"SEVERITY_NUMBER_{record.severity_text.upper()}"
+        yield {"level": record.severity_text, "message": record.body.string_value, **values(record.attributes)}
