@@ -108,6 +108,23 @@ def test_near_a_watermark_only_who_feeds_a_growing_queue_is_slowed(node, until):
     assert publish(culprit, "grows") == 0
 
 
+@pytest.mark.parametrize("grows", ["unacknowledged", "retained"])
+def test_so_is_who_feeds_what_grows_beside_a_backlog(node, until, grows):
+    conn, client = node.amqp("q", confirms=True), node.mqtt("c")
+    conn.call(1, "basic.consume", queue="q")
+    node.watermarks(disk_free_limit=node.watermarks()["disk_free"] * 2 // 3)
+
+    def publish():
+        if grows == "retained":
+            client.publish(f"t/{client.next_id()}", b"x" * MIB, 1, True)
+        else:
+            settled_publish(conn, 1, "", "q", b"x" * MIB)
+            conn.expect(1, "basic.deliver")
+        return node.metrics()["menzil_connections_slowed"]
+
+    until(publish, "it waits")
+
+
 def test_memory_that_a_backlog_took_comes_back(node, until):
     conn = node.amqp("q", "stays", confirms=True)
     before = node.watermarks(memory_high_watermark=0.6)["memory_used"]

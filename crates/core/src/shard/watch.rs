@@ -28,6 +28,7 @@ pub(super) struct Watch {
     is_tight: bool,
     /// The least that each queue held when something came to it, since that began.
     floors: Map<QueueId, u64>,
+    retained_floor: u64,
     /// See [`Shard::take_growth_bytes`].
     growth_bytes: u64,
     costs: Map<ExchangeId, RoutingCost>,
@@ -99,6 +100,9 @@ impl Shard {
                 queues.clone().chain(sessions).chain(groups),
                 publish.payload_bytes(),
             );
+            if publish.retain {
+                self.weigh_retained(publish.payload_bytes());
+            }
         }
         if self.watch.is_tracing {
             let message = self.bridged_message(session, publish);

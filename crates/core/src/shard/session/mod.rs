@@ -118,7 +118,7 @@ pub(super) struct Sessions {
     retained: RetainedTopics,
     searches: retain::Searches,
     /// Bytes of the messages.
-    retained_bytes: u64,
+    pub(super) retained_bytes: u64,
     /// Those of them that end by themselves.
     retained_expiry: BTreeSet<(u64, Bytes)>,
     /// What was told last of each topic under `$SYS/`.

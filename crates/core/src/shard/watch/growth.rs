@@ -10,6 +10,7 @@ impl Shard {
         if self.watch.is_tight != is_tight {
             self.watch.is_tight = is_tight;
             self.watch.floors = Map::default();
+            self.watch.retained_floor = self.sessions.retained_bytes;
         }
     }
 
@@ -24,13 +25,24 @@ impl Shard {
             let Some(queue) = self.queues.get(&id) else {
                 continue;
             };
-            let held = queue.index.ready_bytes() + queue.index.len() * ENTRY_BYTES;
+            let held = queue.index.ready_bytes()
+                + queue.index.unsettled_bytes()
+                + queue.index.len() * ENTRY_BYTES;
             let floor = self.watch.floors.entry(id).or_insert(held);
             *floor = held.min(*floor);
             growing += u64::from(held - *floor > SLACK_BYTES);
         }
         if growing > 0 {
             self.watch.growth_bytes += bytes + growing * ENTRY_BYTES;
+        }
+    }
+
+    /// All retained messages are as one queue.
+    pub(super) fn weigh_retained(&mut self, bytes: u64) {
+        let (held, floor) = (self.sessions.retained_bytes, &mut self.watch.retained_floor);
+        *floor = held.min(*floor);
+        if held - *floor > SLACK_BYTES {
+            self.watch.growth_bytes += bytes;
         }
     }
 }
