@@ -57,6 +57,10 @@ pub struct Inbound {
     now_ms: u64,
     last_heard_ms: u64,
     is_held: bool,
+    /// No message may begin.
+    has_alarm: bool,
+    /// One waits to: input is kept.
+    is_blocked: bool,
     /// When the handshake must be through, or the socket ends.
     patience_until_ms: Option<u64>,
     /// The core has this connection.
@@ -130,6 +134,8 @@ impl Inbound {
             now_ms,
             last_heard_ms: now_ms,
             is_held: false,
+            has_alarm: false,
+            is_blocked: false,
             is_in_core: false,
         }
     }
@@ -153,7 +159,7 @@ impl Inbound {
         while !kept.is_empty() {
             let used = self.consume(&kept, entropy, out);
             kept.drain(..used);
-            if kept.is_empty() || self.is_paused() {
+            if kept.is_empty() || !self.wants_bytes() {
                 break;
             }
             // What is kept starts with part of a unit: complete it and look again.
@@ -170,6 +176,9 @@ impl Inbound {
             rest = rest.get(used..).unwrap_or_default();
         }
         kept.extend_from_slice(rest);
+        if self.is_blocked {
+            kept.shrink_to_fit();
+        }
         self.kept = kept;
         if self.is_paused() && self.kept.len() > AHEAD_BYTES_MAX {
             self.kept = Vec::new();
@@ -367,9 +376,25 @@ impl Inbound {
         }
     }
 
-    /// False while input waits for an answer of the driver, which should then not read.
+    /// Says whether messages are to wait before their first frame. One that has begun is finished:
+    /// no consumer could free what it holds. One that waits goes on only by [`Inbound::unblock`].
+    pub fn set_alarm(&mut self, stands: bool) {
+        self.has_alarm = stands || self.is_blocked;
+    }
+
+    /// Whether a message waits for the end of an alarm, and all behind it.
+    pub fn is_blocked(&self) -> bool {
+        self.is_blocked
+    }
+
+    /// The alarm or the connection is over; then call [`Inbound::receive`].
+    pub fn unblock(&mut self) {
+        (self.has_alarm, self.is_blocked) = (false, false);
+    }
+
+    /// False while input waits for the driver, which should then not read.
     pub fn wants_bytes(&self) -> bool {
-        !self.is_paused()
+        !self.is_paused() && !self.is_blocked
     }
 
     fn is_paused(&self) -> bool {

@@ -161,14 +161,12 @@ impl Alarms {
         }
     }
 
-    /// The connection publishes. True where a watermark blocks it for that.
-    pub(crate) fn catches(&self, link: &Link) -> bool {
+    /// The connection publishes: past a watermark it is blocked for that.
+    pub(crate) fn catch(&self, link: &Link) {
         link.publisher.store(true, Ordering::Relaxed);
-        let is_caught = self.is_past_watermark();
-        if is_caught {
+        if self.is_past_watermark() {
             link.pace.is_blocked.store(true, Ordering::Relaxed);
         }
-        is_caught
     }
 
     /// The connection published that much to queues that grow.

@@ -15,8 +15,9 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use menzil_amqp::{
-    Action, AuthError, CloseReason, Code, Inbound, Outgoing, SessionConfig, Sink as _, Violation,
+    Action, AuthError, CloseReason, Code, Inbound, SessionConfig, Sink as _, Violation,
 };
+use menzil_core::Command;
 use menzil_model::{ConnectionId, Escaped, Name, text_of};
 use tokio::time::Instant;
 
@@ -59,6 +60,15 @@ pub(crate) enum End {
     Closed(CloseReason),
     /// The peer closed or reset the socket.
     PeerGone(String),
+}
+
+impl End {
+    fn forced(text: &str) -> Self {
+        Self::Closed(CloseReason::Violated(Violation::new(
+            Code::ConnectionForced,
+            text,
+        )))
+    }
 }
 
 impl Connection {
@@ -134,8 +144,13 @@ impl Connection {
                 Box::pin(self.look_up()).await;
                 continue;
             }
-            if !self.actions.is_empty() && self.has_room() {
-                self.carry_out();
+            if self.has_leftovers() && self.has_room() {
+                if self.actions.is_empty() {
+                    self.inbound.unblock();
+                    self.take_in(&[]);
+                } else {
+                    self.carry_out();
+                }
                 tokio::task::yield_now().await;
                 continue;
             }
@@ -194,12 +209,16 @@ impl Connection {
     /// False while what was read could not be taken further. Silence of a peer that is not
     /// read means nothing.
     fn may_read(&mut self) -> bool {
-        let may = self.actions.is_empty() && self.has_room();
+        let may = !self.has_leftovers() && self.has_room();
         if may == self.is_held {
             self.is_held = !may;
             self.inbound.hold(self.wire.node.clock.now_ms(), !may);
         }
         may
+    }
+
+    fn has_leftovers(&self) -> bool {
+        !self.actions.is_empty() || self.inbound.is_blocked()
     }
 
     fn has_room(&self) -> bool {
@@ -230,14 +249,21 @@ impl Connection {
     fn receive(&mut self, bytes: &[u8]) {
         self.review_if_asked();
         let now_ms = self.wire.node.clock.now_ms();
-        if !self.actions.is_empty() {
+        self.inbound
+            .set_alarm(self.wire.node.alarms.is_past_watermark());
+        if self.actions.is_empty() {
+            self.in_batch(|inbound, executor| {
+                inbound.receive(now_ms, bytes, &mut entropy, executor)
+            });
+        } else {
             // What was read before goes first.
             let inbound = &mut self.inbound;
             inbound.receive(now_ms, bytes, &mut entropy, &mut self.actions);
             self.carry_out();
-            return;
         }
-        self.in_batch(|inbound, executor| inbound.receive(now_ms, bytes, &mut entropy, executor));
+        if self.inbound.is_blocked() && self.actions.is_empty() {
+            self.wire.node.alarms.catch(&self.wire.link);
+        }
     }
 
     /// What the shard refused since the last input, by whoever's hand.
@@ -271,11 +297,7 @@ impl Connection {
             self.wire.link.broken.store(true, Ordering::Release);
         }
         let actions = std::mem::take(&mut self.actions);
-        let is_ending = self.is_closing || actions.iter().any(is_forced_end);
         self.in_batch(|_, executor| {
-            if is_ending {
-                executor.pass_alarms();
-            }
             for action in actions {
                 executor.action(action);
             }
@@ -356,10 +378,16 @@ impl Connection {
         self.wire.flush();
     }
 
+    /// What was read and not carried out yet is dropped, like what was not read.
     fn close(&mut self, text: &str) {
+        if self.actions.iter().any(is_end) {
+            // Unanswered: `connection.close-ok` would say that all before it was taken.
+            self.leave();
+            self.end = Some(End::forced(text));
+            return;
+        }
+        self.actions.clear();
         let now_ms = self.wire.node.clock.now_ms();
-        // Also where the session has nothing to add to a close of the client that is held.
-        self.is_closing = true;
         self.inbound.close(now_ms, text, &mut self.actions);
         self.carry_out();
     }
@@ -424,7 +452,14 @@ impl Connection {
     fn leave(&mut self) {
         self.standing.seat = None;
         self.wire.count_assembling(0);
-        let Some(command) = self.inbound.disconnected().or_else(|| self.drop_held()) else {
+        // The session takes it that the core has heard of a close that is still held.
+        let held = self.actions.drain(..).find_map(|action| {
+            let Action::Command(close @ Command::ConnectionClosed { .. }) = action else {
+                return None;
+            };
+            Some(close)
+        });
+        let Some(command) = self.inbound.disconnected().or(held) else {
             return;
         };
         let Some(shard) = self.wire.link.shard() else {
@@ -503,10 +538,12 @@ impl From<crate::LoginRefused> for AuthError {
     }
 }
 
-/// Whether the server ends the connection by it.
-fn is_forced_end(action: &Action) -> bool {
-    matches!(action, Action::Send(Outgoing::ConnectionException { .. }))
-        || matches!(action, Action::Close { reason } if !matches!(reason, CloseReason::Closed))
+/// Whether the connection is over for the session that asked for it.
+fn is_end(action: &Action) -> bool {
+    matches!(
+        action,
+        Action::Close { .. } | Action::Command(Command::ConnectionClosed { .. })
+    )
 }
 
 /// With the name that the cluster has now.

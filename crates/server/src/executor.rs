@@ -4,6 +4,7 @@
 //! all that it brought.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use menzil_amqp::{Action, Code, Outgoing, Sink, Violation};
 use menzil_core::{ChannelKey, Command, PublishRef, Refusal, Request, Shard, Subject};
@@ -23,8 +24,7 @@ pub(crate) struct Executor<'a> {
     standing: &'a mut Standing,
     batch: Option<Batch<'a>>,
     said_something: bool,
-    /// Its publishes need not look at the alarms any more.
-    is_past_alarms: bool,
+    has_published: bool,
     /// What follows is not carried out yet: the client is to take some output first, or a
     /// back-end to say whether it may.
     holds: bool,
@@ -73,18 +73,13 @@ impl<'a> Executor<'a> {
             standing,
             batch: None,
             said_something: false,
-            is_past_alarms: false,
+            has_published: false,
             holds: false,
             done: Done {
                 touched,
                 ..Done::default()
             },
         }
-    }
-
-    /// No publish waits for an alarm: the end of the connection is behind it.
-    pub(crate) fn pass_alarms(&mut self) {
-        self.is_past_alarms = true;
     }
 
     /// Lets the shard go.
@@ -240,9 +235,9 @@ impl Sink for Executor<'_> {
     }
 
     fn publish(&mut self, channel: ChannelKey, publish: &PublishRef<'_>) {
-        if !self.is_past_alarms {
-            self.is_past_alarms = true;
-            self.holds |= self.node.alarms.catches(self.link);
+        if !self.has_published {
+            self.has_published = true;
+            self.link.publisher.store(true, Ordering::Relaxed);
         }
         if let Some(guard) = &mut self.standing.guard
             && !self.holds

@@ -94,10 +94,16 @@ impl Wire {
         cx: &mut Context<'_>,
         buffer: &'b mut [u8],
     ) -> Poll<Result<&'b mut [u8], String>> {
-        let read = if let Some(records) = self.link.records() {
-            records.poll_read(cx, &mut self.reader, buffer)
+        // What lies behind a publish that is blocked stays in memory, where no consumer frees it.
+        let most = if self.node.alarms.is_past_watermark() {
+            ALARM_READ_BYTES
         } else {
-            let mut read = ReadBuf::new(buffer);
+            READ_BYTES
+        };
+        let read = if let Some(records) = self.link.records() {
+            records.poll_read(cx, &mut self.reader, most, buffer)
+        } else {
+            let mut read = ReadBuf::new(buffer.get_mut(..most).unwrap_or_default());
             Pin::new(&mut self.reader)
                 .poll_read(cx, &mut read)
                 .map_ok(|()| read.filled().len())
@@ -221,6 +227,7 @@ impl Drop for Wire {
 }
 
 pub(crate) const READ_BYTES: usize = 64 * 1024;
+const ALARM_READ_BYTES: usize = 2048;
 const LINGER_MAX: Duration = Duration::from_secs(30);
 const DISCARD_MAX: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(50);

@@ -115,10 +115,6 @@ def test_the_last_places_are_kept_for_consumers(node, until, limit):
     with turned_away(amqp(broker)) as conn:
         conn.publish(1, "", "q")
         conn.expect_connection_close(320)
-    with turned_away(amqp(broker)) as conn:
-        conn.send_bytes(conn.publish_frames(1, "", "q") + CLOSE)
-        with pytest.raises(rawamqp.Closed):
-            conn.expect(0, "connection.close-ok")
     with turned_away(broker.mqtt(level=5, user="guest", password="guest")) as client:
         client.publish("t")
         assert client.closed() == SERVER_BUSY
@@ -149,11 +145,35 @@ def test_retained_messages_are_cleared_during_an_alarm(node):
     listening(broker).silence()
 
 
-def test_an_operator_closes_one_whose_own_close_waits(node):
+@pytest.mark.parametrize("behind", [b"", CLOSE, b"\xff" * 20], ids=["nothing", "close", "garbage"])
+def test_a_forced_close_carries_out_nothing_that_waited(node, behind):
     broker = node()
     conn = amqp(broker)
+    put(conn, "q", b"stays")
+    assert ready_count(conn, 1, "q") == 1
     alarm(broker)
-    conn.send_bytes(conn.publish_frames(1, "", "q") + CLOSE)
+    get = rawamqp.encode_frame(1, 1, rawamqp.encode_method("basic.get", queue="q", no_ack=True))
+    conn.send_bytes(conn.publish_frames(1, "", "q") + get + behind)
     conn.expect(0, "connection.blocked")
     broker.api().delete("connections/username/guest")
-    conn.expect(0, "connection.close-ok")
+    conn.expect_connection_close(320)
+    assert get_all(amqp(broker), 1, "q") == [b"stays"]
+
+
+def test_a_message_that_has_begun_is_finished_and_the_next_is_not_read(node, until):
+    broker = node()
+    conn = amqp(broker)
+    conn.channel(2)
+    frames, last = conn.publish_frames(1, "", "q", b"x" * 40_000, chunk=20_000), 20_008
+    conn.send_bytes(frames[:-last])
+    assert ready_count(conn, 2, "q") == 0
+    [before] = broker.api().get("connections")
+    alarm(broker)
+    conn.send_bytes(frames[-last:] + frames)
+    conn.expect(0, "connection.blocked")
+    [after] = broker.api().get("connections")
+    assert last < after["recv_oct"] - before["recv_oct"] < last + 4096
+    other = amqp(broker)
+    assert ready_count(other, 1, "q") == 1
+    alarm(broker, False)
+    until(lambda: ready_count(other, 1, "q") == 2)

@@ -17,7 +17,8 @@ use crate::action::Sink;
 use crate::frame::{BODY, FRAME_END, FRAME_HEADER_BYTES, HEADER, METHOD, payload_bytes_max};
 
 impl Inbound {
-    /// Handles one of the usual units at the start of the input and returns its length.
+    /// Handles one of the usual units at the start of the input and returns its length; 0 where
+    /// it waits for the end of an alarm.
     #[inline]
     pub(super) fn quick(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
         if !matches!(self.phase, Phase::Running) {
@@ -26,6 +27,10 @@ impl Inbound {
         // type, channel, size, class, method
         let start: &[u8; METHOD_START_BYTES] = input.first_chunk()?;
         match start {
+            [METHOD, .., 0, 60, 0, 40] if self.has_alarm => {
+                self.is_blocked = true;
+                Some(0)
+            }
             [METHOD, .., 0, 60, 0, 40] => self.quick_publish(input, out),
             [METHOD, .., 0, 60, 0, 80] => self.quick_acks(input, out),
             _ => None,

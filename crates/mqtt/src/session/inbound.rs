@@ -185,6 +185,9 @@ impl Inbound {
             return;
         }
         kept.extend_from_slice(rest);
+        if self.is_blocked() {
+            kept.shrink_to_fit();
+        }
         self.kept = kept;
         if self.is_paused() && self.kept.len() > AHEAD_BYTES_MAX {
             self.end(CloseReason::Ahead, None, out);

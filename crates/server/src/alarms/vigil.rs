@@ -9,7 +9,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use rustix::net::sockopt;
-use tokio::io::Interest;
+use tokio::io::{Interest, Ready};
 use tokio::net::TcpStream;
 
 use crate::driver::Node;
@@ -128,7 +128,7 @@ pub(crate) fn report(node: &Node, link: &Link) {
 fn has_ended(socket: &TcpStream) -> bool {
     let ready = pin!(socket.ready(Interest::READABLE));
     match ready.poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(ready) => ready.is_ok_and(|ready| ready.is_read_closed()),
+        Poll::Ready(ready) => ready.is_ok_and(Ready::is_read_closed),
         Poll::Pending => false,
     }
 }

@@ -1,7 +1,6 @@
 //! A publisher that an alarm blocks: what it is told, and how it ends meanwhile.
 
-use menzil_amqp::{Action, CloseReason, Code, Outgoing, Sink as _, Violation};
-use menzil_core::Command;
+use menzil_amqp::{Action, Outgoing, Sink as _};
 use menzil_model::Name;
 
 use super::{Connection, End};
@@ -15,7 +14,11 @@ impl Connection {
         let is_crowded = || seat.is_some_and(Seat::is_crowded);
         match wire.vigil.look((&wire.node, &wire.link), is_crowded) {
             Some(Dismissal::Gone) => Some(End::PeerGone("gone while it was blocked".to_owned())),
-            Some(Dismissal::Crowded) => Some(self.make_way()),
+            Some(Dismissal::Crowded) => {
+                // Its place is wanted now, so `connection.close-ok` is not waited for.
+                self.close(CROWDED_TEXT);
+                Some(End::forced(CROWDED_TEXT))
+            }
             None => {
                 self.tell_of_alarms();
                 None
@@ -38,28 +41,6 @@ impl Connection {
         };
         // Ahead of what is held.
         self.in_batch(|_, executor| executor.action(Action::Send(outgoing)));
-    }
-
-    /// Its place is wanted now, so `connection.close-ok` is not waited for.
-    fn make_way(&mut self) -> End {
-        match self.drop_held() {
-            // It stays unanswered: `connection.close-ok` would say that all before it was taken.
-            Some(close) => self.actions.push(Action::Command(close)),
-            None => self.close(CROWDED_TEXT),
-        }
-        End::Closed(CloseReason::Violated(Violation::new(
-            Code::ConnectionForced,
-            CROWDED_TEXT,
-        )))
-    }
-
-    /// Forgets what was read and not carried out, but for the client's close: the session takes it
-    /// that the core has heard of that.
-    pub(super) fn drop_held(&mut self) -> Option<Command> {
-        self.actions.drain(..).find_map(|action| match action {
-            Action::Command(close @ Command::ConnectionClosed { .. }) => Some(close),
-            _ => None,
-        })
     }
 }
 

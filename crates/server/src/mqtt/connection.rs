@@ -300,7 +300,7 @@ impl Connection {
         work(&mut self.inbound, &mut executor);
         let done = executor.finish();
         if self.inbound.is_blocked() {
-            node.alarms.catches(&link);
+            node.alarms.catch(&link);
         }
         if done.login.is_some() {
             self.login = done.login;

@@ -156,7 +156,7 @@ impl Sink for Executor<'_> {
         if !self.is_past_alarms && !self.makes_room(publish) {
             self.is_past_alarms = true;
             // What was begun before an alarm is taken; the next read waits.
-            self.node.alarms.catches(self.link);
+            self.node.alarms.catch(self.link);
         }
         let link = self.link;
         if let Some((batch, touched)) = self.batch() {

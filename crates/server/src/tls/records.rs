@@ -68,9 +68,13 @@ impl Records {
         &self,
         cx: &mut Context<'_>,
         socket: &mut OwnedReadHalf,
+        read_bytes_max: usize,
         plain: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         SEALED.with_borrow_mut(|sealed| {
+            let sealed = sealed
+                .get_mut(..read_bytes_max.min(SEALED_BYTES))
+                .unwrap_or_default();
             // Empty at first: something may have come with the handshake's last message.
             let mut sealed = ReadBuf::new(sealed);
             loop {
