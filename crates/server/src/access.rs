@@ -15,7 +15,7 @@ mod tags;
 
 #[cfg(feature = "auth-http")]
 pub(crate) use ask::Lookup;
-pub(crate) use ask::{Ask, Authority};
+pub(crate) use ask::{Ask, Authority, has_wildcard};
 pub(crate) use attempts::{Logins, Trial};
 pub(crate) use guard::Guard;
 pub(crate) use identity::Identity;

@@ -13,6 +13,7 @@ from web_service import web_service
 
 import rawamqp
 import rawmqtt
+from management import path
 
 EVERYTHING = "mq.configure:*/* mq.write:*/* mq.read:*/*"
 SHARED = b"s" * 64
@@ -120,6 +121,17 @@ def test_scopes_are_rights(node, issuer):
         broker.amqp(password=token, vhost="other")
     client = broker.mqtt("c", 5, user="any", password=token)
     assert [puback(client, topic) for topic in ("news/alice", "news/bob")] == [0, 0x87]
+
+
+def test_no_name_becomes_a_wildcard_of_a_topic(node, issuer):
+    broker = node(issuer.settings)
+    for name in "bob", "*", "#":
+        broker.api().put(path("vhosts", name))
+        for word in "{sub}", "{vhost}":
+            token = issuer.token(sub=name, scope=f"mq.configure:*/q mq.write:*/q mq.read:*/amq.topic/of.{word}.*")
+            with broker.amqp(password=token, vhost=name) as conn:
+                assert may(conn, "queue.declare", queue="q", durable=True)
+                assert may(conn, "queue.bind", queue="q", exchange="amq.topic", routing_key=f"of.{name}.#") == (name == "bob")
 
 
 def test_names_tags_and_aliases_over_http(node, issuer):

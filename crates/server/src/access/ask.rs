@@ -23,6 +23,11 @@ impl<'a> Ask<'a> {
     }
 }
 
+/// Whether a name would stand for others too, as a part of a binding key.
+pub(crate) fn has_wildcard(name: &[u8]) -> bool {
+    name.iter().any(|byte| b"#*".contains(byte))
+}
+
 /// An answer that has to come from elsewhere.
 pub(crate) type Lookup<'a> = Pin<Box<dyn Future<Output = bool> + Send + 'a>>;
 

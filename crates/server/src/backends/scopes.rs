@@ -1,14 +1,15 @@
 //! Rights and tags as RabbitMQ's scopes say them: `read:VHOST/NAME/KEY` and `tag:monitoring`.
 //!
 //! In a part `*` stands for anything, `%2F` for `/`, and `{word}` for the virtual host or something
-//! known of the user. What is put in for a word is never a pattern.
+//! known of the user. What is put in for a word is never a pattern; and in a key, which an
+//! exchange would take for one, a value with a wildcard matches nothing.
 
 use std::sync::Arc;
 
 use menzil_model::Name;
 use percent_encoding::percent_decode_str;
 
-use crate::access::{Ask, Authority, Identity, Right, Subject};
+use crate::access::{Ask, Authority, Identity, Right, Subject, has_wildcard};
 
 /// What a word in braces stands for.
 pub(super) type Words<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -75,7 +76,7 @@ impl Authority for Grants {
                 right,
             } => self
                 .about(vhost, exchange)
-                .any(|grant| grant.right == right && grant.key.matches(key, vhost)),
+                .any(|grant| grant.right == right && grant.key.matches_key(key, vhost)),
         })
     }
 
@@ -98,11 +99,12 @@ impl Grant {
     fn read(scope: &str, words: Words<'_>) -> Option<Self> {
         let (right, parts) = scope.split_once(':')?;
         let mut parts = parts.split('/');
+        let of_key = |word: &str| words(word).filter(|value| !has_wildcard(value.as_bytes()));
         let grant = Self {
             right: RIGHTS.into_iter().find(|one| one.name() == right)?,
             vhost: Pattern::read(parts.next()?, words)?,
             name: Pattern::read(parts.next()?, words)?,
-            key: Pattern::read(parts.next().unwrap_or("*"), words)?,
+            key: Pattern::read(parts.next().unwrap_or("*"), &of_key)?,
         };
         parts.next().is_none().then_some(grant)
     }
@@ -118,6 +120,11 @@ impl Pattern {
 
     fn is_any(&self) -> bool {
         self.0.len() > 1 && self.0.iter().all(|piece| piece.0 == [b""])
+    }
+
+    fn matches_key(&self, key: &[u8], vhost: &[u8]) -> bool {
+        let names_vhost = self.0.iter().any(|piece| piece.0.len() > 1);
+        !(names_vhost && has_wildcard(vhost)) && self.matches(key, vhost)
     }
 
     fn matches(&self, text: &[u8], vhost: &[u8]) -> bool {

@@ -5,6 +5,8 @@ use std::sync::OnceLock;
 use menzil_core::Pattern;
 use serde::{Deserialize, Serialize};
 
+use crate::access::has_wildcard;
+
 /// As it was written; compiled when it is first needed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -65,7 +67,7 @@ impl Expression {
     pub(crate) fn filled(&self, values: [Option<&[u8]>; 3]) -> Self {
         let mut text = self.text.clone();
         for (variable, value) in VARIABLES.into_iter().zip(values) {
-            let value = value.filter(|value| !value.iter().any(|byte| b"#*".contains(byte)));
+            let value = value.filter(|value| !has_wildcard(value));
             let literal = value.map_or_else(
                 || r"\b\B".to_owned(),
                 |value| {
