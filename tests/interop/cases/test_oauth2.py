@@ -141,6 +141,7 @@ def test_names_tags_and_aliases_over_http(node, issuer):
     assert (said["name"], said["tags"]) == ("a@b", ["monitoring"])
     for token in issuer.token(realm={"roles": ["not ops"]}), issuer.token(scope="ops", exp=1), "a.b.c":
         assert bearer(broker, token).status == 401
+    assert 0 < broker.api().post("login", {"username": "", "password": issuer.token(scope="ops")})["expires_in"] <= 3600
 
 
 def test_rights_may_be_the_nodes_own(node, issuer):

@@ -45,15 +45,19 @@ async fn log_in(State(node): State<Arc<Node>>, request: Request) -> Reply {
         None => super::body::parse(&body)?,
     };
     let caller = Caller::log_in(&node, &parts, username.as_bytes(), Secret::new(password)).await?;
-    let (now_ms, seconds) = (node.clock.now_ms(), node.settings.http_session_seconds);
+    let now_ms = node.clock.now_ms();
+    let proof_ends_ms = caller.identity.expires_at_ms.unwrap_or(u64::MAX);
+    let lasts_ms = proof_ends_ms
+        .saturating_sub(now_ms)
+        .min(node.settings.http_session_seconds * 1000);
     let token = node
         .http_sessions
-        .open(caller.identity.clone(), now_ms, seconds * 1000);
+        .open(caller.identity.clone(), now_ms, lasts_ms);
     let token = token.ok_or_else(|| ApiError::unavailable("too many sessions are open"))?;
     ok(&json!({
         "user": user(&caller),
         "token": { "type": "bearer", "value": token },
-        "expires_in": seconds,
+        "expires_in": lasts_ms / 1000,
     }))
 }
 
