@@ -11,6 +11,7 @@ use smallvec::SmallVec;
 
 use crate::mqtt::TopicNotes;
 use crate::queue::parse_expiration;
+use crate::shard::TRACE_EXCHANGE;
 
 /// Why a message is dead-lettered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -87,6 +88,7 @@ const PROPERTIES_BYTES_MAX: usize = (128 << 10) - 20;
 const HISTORY: u8 = 1;
 const LOST: u8 = 2;
 const LEFT: u8 = 4;
+const TRACE: u8 = 8;
 
 /// Ends the keys where queues follow: no key is as long.
 const KEYS_END: [u8; 4] = [0xFF; 4];
@@ -103,6 +105,8 @@ pub(crate) struct Notes<'a> {
     is_history: bool,
     /// There was no room for a history beside the other headers.
     is_lost: bool,
+    /// It was a trace before it died.
+    is_trace: bool,
     /// Keys that its `BCC` header had.
     keys: &'a [u8],
     /// Ids of the queues that are still to get it, of a message that others have.
@@ -125,6 +129,7 @@ impl<'a> Notes<'a> {
                 Self {
                     is_history: *flags & HISTORY != 0,
                     is_lost: *flags & LOST != 0,
+                    is_trace: *flags & TRACE != 0,
                     keys,
                     left,
                 }
@@ -162,7 +167,8 @@ impl<'a> Notes<'a> {
     fn flags(&self) -> u8 {
         let history = if self.is_history { HISTORY } else { 0 };
         let lost = if self.is_lost { LOST } else { 0 };
-        history | lost
+        let trace = if self.is_trace { TRACE } else { 0 };
+        history | lost | trace
     }
 
     /// Routing keys that no header shows.
@@ -222,6 +228,11 @@ fn text(value: Value<'_>) -> Option<&[u8]> {
     Some(text)
 }
 
+/// Whether the firehose made it, however often it has died since.
+pub(crate) fn is_trace(message: &Message) -> bool {
+    message.exchange() == TRACE_EXCHANGE.as_bytes() || Notes::of(message).is_trace
+}
+
 /// The dead letter of a message.
 pub(crate) fn letter(message: &Message, death: &Death<'_>) -> Message {
     let mut properties = Properties::parse(message.properties()).unwrap_or_default();
@@ -229,6 +240,9 @@ pub(crate) fn letter(message: &Message, death: &Death<'_>) -> Message {
     let counts = notes.is_history || death.counts_client_headers;
     properties.expiration = None;
     let (mut flags, mut written) = (HISTORY, Vec::new());
+    if is_trace(message) {
+        flags |= TRACE;
+    }
     for remembered in [DEATHS_MAX, 1, 0] {
         let headers = headers_of(message, death, counts, remembered);
         if remembered == 0 {

@@ -50,6 +50,18 @@ def test_the_firehose_has_each_publish_and_delivery_while_it_is_on(node):
     assert (key, headers["routing_keys"], headers["routed_queues"], body) == ("publish.amq.topic", ["a.b"], [], b"of MQTT")
 
 
+def test_a_trace_is_not_traced_however_often_it_died(node):
+    node.api().put("vhosts/%2F", {"tracing": True})
+    hear, conn = listen(node, "amq.rabbitmq.trace"), node.amqp()
+    for queue, target in ("first", "second"), ("second", "heard"):
+        conn.call(1, "queue.declare", queue=queue, durable=True,
+                  arguments={"x-message-ttl": 0, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": target})
+    conn.call(1, "queue.bind", queue="first", exchange="amq.rabbitmq.trace", routing_key="#")
+    for body in b"1", b"2", b"3":
+        conn.publish(1, "", "nowhere", body)
+        assert hear()[2] == body
+
+
 def test_a_trace_too_large_for_a_frame_is_dropped_and_counted(node):
     node.api().put("vhosts/%2F", {"tracing": True})
     hear = listen(node, "amq.rabbitmq.trace", "#")

@@ -18,6 +18,7 @@ use crate::route::Route;
 
 pub use cost::RoutingCost;
 pub(super) use notice::EVENT_EXCHANGE;
+pub(crate) use notice::TRACE_EXCHANGE;
 pub use notice::{Notice, NoticeKind};
 
 /// See the module.

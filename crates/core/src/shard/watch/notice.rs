@@ -15,7 +15,7 @@ use crate::topology::RoutingKeys;
 use crate::turn::Turn;
 
 pub(in super::super) const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
-pub(super) const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";
+pub(crate) const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";
 
 /// See the module.
 #[derive(Clone, Debug)]

@@ -3,9 +3,9 @@
 use menzil_model::table::Fields;
 use menzil_model::{ConnectionId, Message, Name, Properties, QueueId, Table, TableBuilder, Value};
 
-use super::notice::TRACE_EXCHANGE;
 use super::{Notice, NoticeKind, Shard, Watch};
 use crate::command::ChannelKey;
+use crate::death::is_trace;
 
 impl Shard {
     /// Turns the firehose on or off.
@@ -39,7 +39,7 @@ impl Watch {
         redelivered: bool,
     ) {
         // The trace of a trace would have no end.
-        if message.exchange() == TRACE_EXCHANGE.as_bytes() {
+        if is_trace(message) {
             return;
         }
         let to = (to.connection, to.channel.number());
