@@ -13,6 +13,12 @@ pub struct Counters {
     pub unroutable_dropped: u64,
     /// Publishes returned to their publisher.
     pub unroutable_returned: u64,
+    /// The part of `published` that is wills.
+    pub wills: u64,
+    /// Their part of `routed`.
+    pub wills_routed: u64,
+    /// Their part of `unroutable_dropped`.
+    pub wills_dropped: u64,
     /// Publishes that an exchange keeps until they are due.
     pub delayed: u64,
     /// Of these, those that went on when they were due.

@@ -76,6 +76,22 @@ def test_counts_are_those_of_what_happened(node):
     assert node.metrics()["menzil_published_bytes_total"] == 10104
 
 
+def test_neither_a_will_nor_what_is_retained_is_a_loss_of_amqp(node, until):
+    def fates(protocol):
+        found = node.metrics()
+        return [found[f"rabbitmq_global_messages_{fate}_total{protocol}"] for fate in ("received", "routed", "unroutable_dropped")]
+
+    node.mqtt("s").subscribe(("heard", 0))
+    for topic in "heard", "unheard":
+        node.mqtt(f"cut {topic}", will=(topic, "x", 1, False)).abort()
+        node.mqtt(f"left {topic}", level=5, will=(topic, "x", 1, False)).disconnect(0x04)
+    settled_publish(node.amqp(confirms=True), 1, "amq.topic", "r", b"x", {"headers": {"x-mqtt-retain": True}})
+    until(lambda: fates(MQTT) == [4, 2, 2])
+    assert fates(AMQP) == [1, 0, 0]
+    for kind in "channel", "exchange":
+        assert node.metrics()[f"rabbitmq_{kind}_messages_unroutable_dropped_total"] == 0
+
+
 def test_every_page_is_clean_whatever_things_are_called(node):
     node.amqp('a"} 1\\', "\0", "ş").call(1, "exchange.declare", exchange='x"', type="x-modulus-hash")
     node.api().request("PUT", "vhosts/a%0Ab")

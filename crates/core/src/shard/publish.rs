@@ -191,9 +191,12 @@ impl Shard {
         let Some(channel) = self.channels.at_mut(place, key) else {
             return Ok(());
         };
-        channel.publishes.count(route.copies(), publish.mandatory);
+        // What is retained is not dropped; who asked for a queue still has it returned.
+        let is_kept = route.retains && !publish.mandatory;
+        let copies = route.copies().max(is_kept.into());
+        channel.publishes.count(copies, publish.mandatory);
         self.topology
-            .count_publish(route.exchange, route.copies(), publish.mandatory);
+            .count_publish(route.exchange, copies, publish.mandatory);
         let confirm = match &mut channel.mode {
             Mode::Confirm { last } => {
                 *last += 1;
@@ -219,7 +222,7 @@ impl Shard {
         let is_reply = !route.replies.is_empty();
         let is_answered = is_reply && (transactional || self.reply_with(turn, kept, route));
         let unroutable = route.is_unroutable() && !is_answered;
-        if unroutable && !publish.mandatory {
+        if unroutable && !publish.mandatory && !is_kept {
             self.counters.unroutable_dropped += 1;
         }
         if unroutable && publish.mandatory && !transactional {

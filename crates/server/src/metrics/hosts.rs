@@ -54,7 +54,7 @@ fn write_by_protocol(page: &mut Page<'_>, totals: &mut Totals<'_>) {
     for (name, value, help) in FATES {
         page.family(name, help)
             .sample(amqp, totals.counter(|host| value(&host.amqp())))
-            .sample(mqtt, totals.counter(|host| value(&host.meters.mqtt)));
+            .sample(mqtt, totals.counter(|host| value(&host.mqtt())));
     }
     page.family(
         "rabbitmq_global_messages_unroutable_returned_total",

@@ -12,7 +12,7 @@ use super::histogram::{Histogram, MICROSECONDS};
 pub(crate) struct Meters {
     pub(crate) amqp_sizes: Histogram,
     pub(crate) mqtt_sizes: Histogram,
-    /// MQTT's part of the shard's counters.
+    /// MQTT's part of the shard's counters, without wills.
     pub(crate) mqtt: Fates,
 }
 
@@ -27,13 +27,23 @@ pub(crate) struct Fates {
 }
 
 impl Fates {
+    /// Of all but wills, which go out in anybody's batch.
     pub(crate) fn of(counters: &Counters) -> Self {
         Self {
-            published: counters.published,
-            routed: counters.routed,
-            dropped: counters.unroutable_dropped,
+            published: counters.published - counters.wills,
+            routed: counters.routed - counters.wills_routed,
+            dropped: counters.unroutable_dropped - counters.wills_dropped,
             confirmed: counters.confirmed,
             nacked: counters.nacked,
+        }
+    }
+
+    pub(super) fn of_wills(counters: &Counters) -> Self {
+        Self {
+            published: counters.wills,
+            routed: counters.wills_routed,
+            dropped: counters.wills_dropped,
+            ..Self::default()
         }
     }
 

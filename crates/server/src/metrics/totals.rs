@@ -41,6 +41,10 @@ impl Host {
         })
     }
 
+    pub(super) fn mqtt(&self) -> Fates {
+        Fates::of_wills(&self.counters).combine(self.meters.mqtt, u64::saturating_add)
+    }
+
     /// Of all that did not come by MQTT.
     pub(super) fn amqp(&self) -> Fates {
         Fates::of(&self.counters).combine(self.meters.mqtt, u64::saturating_sub)

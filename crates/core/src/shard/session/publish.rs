@@ -185,8 +185,10 @@ impl Shard {
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
     ) -> (Verdict, u64) {
+        let is_will = publisher.client.is_none();
         if route.is_nowhere() && !publish.retain {
             self.counters.unroutable_dropped += 1;
+            self.counters.wills_dropped += u64::from(is_will);
             return (Verdict::NoMatch, 0);
         }
         // What will come again is exactly once only if nobody has it before all take it.
@@ -213,6 +215,7 @@ impl Shard {
         }
         let has_any = has_overtaken || intake.reaches_a_queue();
         self.counters.routed += u64::from(has_any);
+        self.counters.wills_routed += u64::from(has_any && is_will);
         let is_recorded = publisher
             .client
             .is_some_and(|(place, _)| self.is_session_recorded((publisher.session, place)));
@@ -225,9 +228,8 @@ impl Shard {
             });
         }
         // A restart would publish a will again, to those who outlive it.
-        let is_lasting_will = publisher.client.is_none()
-            && intake.is_taken()
-            && (route.has_durable || !route.queues.is_empty());
+        let is_lasting_will =
+            is_will && intake.is_taken() && (route.has_durable || !route.queues.is_empty());
         let gone = is_lasting_will.then(|| self.will_is_gone(publisher.session));
         let also = (Vec::from_iter(gone.flatten()), is_lasting_will);
         let after = self.enter_queues(turn, held.message, intake, &pending, also);

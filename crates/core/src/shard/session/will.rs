@@ -28,6 +28,7 @@ impl Shard {
             payload,
         };
         self.counters.published += 1;
+        self.counters.wills += 1;
         self.publish_for(turn, session, &publish);
     }
 
