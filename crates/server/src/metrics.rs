@@ -11,6 +11,7 @@ pub(crate) mod meters;
 mod page;
 mod process;
 mod queues;
+mod sums;
 mod totals;
 
 use std::sync::Arc;
@@ -23,6 +24,7 @@ pub(crate) use page::{Detail, Scope};
 
 use crate::driver::Node;
 use page::Page;
+use sums::Sums;
 use totals::Ledger;
 
 /// What belongs to no virtual host.
@@ -36,7 +38,7 @@ pub(crate) struct Metrics {
     pub(crate) ended_blocked: AtomicU64,
     mqtt_reasons: Mutex<Reasons>,
     /// Held for a whole scrape: however many ask, they take one thread.
-    ledger: Arc<tokio::sync::Mutex<Ledger>>,
+    remembered: Arc<tokio::sync::Mutex<(Ledger, Sums)>>,
 }
 
 impl Metrics {
@@ -53,14 +55,15 @@ pub(crate) async fn scrape(
     node: Arc<Node>,
     scope: Scope,
 ) -> Result<String, tokio::task::JoinError> {
-    let mut ledger = Arc::clone(&node.metrics.ledger).lock_owned().await;
+    let mut remembered = Arc::clone(&node.metrics.remembered).lock_owned().await;
     let write = move || {
         let shards = node
             .shards
             .all()
             .filter(|shard| scope.has_host(&shard.name));
         let shards: Vec<_> = shards.collect();
-        let mut page = Page::new(&scope);
+        let (ledger, sums) = &mut *remembered;
+        let mut page = Page::new(&scope, sums);
         process::write(&mut page, &node);
         hosts::write(&mut page, &node, &mut ledger.totals(&node));
         journal::write(&mut page, &node);

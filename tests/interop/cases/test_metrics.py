@@ -133,6 +133,24 @@ def test_counters_do_not_fall_with_a_virtual_host(node):
     assert node.metrics()[received] == node.metrics()[received] == 1
 
 
+def test_no_counter_falls_with_what_it_counted(node, until):
+    for count, total in (3, 3), (1, 4):
+        conn = node.amqp("q", confirms=True)
+        conn.call(1, "exchange.declare", exchange="x", type="fanout", auto_delete=True)
+        conn.call(1, "queue.bind", queue="q", exchange="x")
+        for _ in range(count):
+            settled_publish(conn, 1, "x", "")
+            conn.call(1, "basic.get", queue="q", no_ack=True)
+        node.metrics("/detailed", family="exchange_metrics", vhost="other")
+        before = node.metrics()
+        conn.call(1, "queue.delete", queue="q")
+        conn.close()
+        until(lambda: node.metrics()["rabbitmq_connections"] == 0)
+        after = node.metrics()
+        assert [series for series in before if "_total" in series and after[series] < before[series]] == []
+        assert {after[f"rabbitmq_{kind}_messages_published_total"] for kind in ("channel", "exchange", "queue")} == {total}
+
+
 def test_the_api_wants_a_monitor_and_the_port_of_metrics_has_no_api(node):
     api = node.api()
     api.put("users/plain", {"password": "p", "tags": "management"})

@@ -30,11 +30,11 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, shards: &[Arc<ShardDriver>
         };
         client.channels += 1;
         let number = channel.key.channel;
-        let labels = page.labels(|| client.labels(&client.view.channel_name(number)));
+        let labels = client.labels(&client.view.channel_name(number));
         unconfirmed.push((labels.clone(), client.view.unconfirmed(number)));
         channels.push((labels, channel));
     }
-    let labelled = |client: Client| (page.labels(|| client.labels(&client.view.name())), client);
+    let labelled = |client: Client| (client.labels(&client.view.name()), client);
     let clients: Vec<_> = clients.into_values().map(labelled).collect();
 
     page.group(&["connection_churn_metrics"])

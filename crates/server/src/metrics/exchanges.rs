@@ -23,8 +23,7 @@ pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>]) {
     for shard in shards {
         exchanges.extend(views::costed_exchanges(shard).map(|(view, cost)| {
             let name = view.definition.name.as_bytes();
-            let labels =
-                page.labels(|| Labels::of("vhost", shard.name.as_bytes()).and("exchange", name));
+            let labels = Labels::of("vhost", shard.name.as_bytes()).and("exchange", name);
             let exchange = Exchange {
                 shard: Arc::clone(shard),
                 definition: view.definition,

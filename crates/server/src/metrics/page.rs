@@ -5,6 +5,7 @@ use std::fmt::{Display, Write as _};
 use menzil_model::{Name, text_of};
 
 use super::histogram::Scale;
+use super::sums::Sums;
 
 /// What is asked for.
 pub(crate) enum Scope {
@@ -74,8 +75,12 @@ fn is_among(name: &Name, names: &[String]) -> bool {
 /// Name, value and help. It is a counter if the name ends with `_total`, else a gauge.
 pub(super) type Family<T> = (&'static str, fn(&T) -> u64, &'static str);
 
+fn is_counter(name: &str) -> bool {
+    name.ends_with("_total")
+}
+
 /// What stands between the braces.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, Hash)]
 pub(super) struct Labels(String);
 
 pub(super) const UNLABELLED: &Labels = &Labels(String::new());
@@ -105,6 +110,7 @@ impl Labels {
 /// See the module.
 pub(super) struct Page<'a> {
     pub(super) scope: &'a Scope,
+    sums: &'a mut Sums,
     text: String,
     /// Of the family that is being written.
     name: String,
@@ -114,9 +120,10 @@ pub(super) struct Page<'a> {
 }
 
 impl<'a> Page<'a> {
-    pub(super) fn new(scope: &'a Scope) -> Self {
+    pub(super) fn new(scope: &'a Scope, sums: &'a mut Sums) -> Self {
         Self {
             scope,
+            sums,
             text: String::new(),
             name: String::new(),
             prefix: "rabbitmq_",
@@ -139,11 +146,7 @@ impl<'a> Page<'a> {
 
     /// Begins a family of counters or gauges; see [`Family`].
     pub(super) fn family(&mut self, name: &str, help: &str) -> &mut Self {
-        let kind = if name.ends_with("_total") {
-            "counter"
-        } else {
-            "gauge"
-        };
+        let kind = if is_counter(name) { "counter" } else { "gauge" };
         self.begin(name, kind, help)
     }
 
@@ -190,19 +193,16 @@ impl<'a> Page<'a> {
                 for (labels, object) in objects {
                     self.sample(labels, value(object));
                 }
+            } else if is_counter(name) {
+                let counts = objects
+                    .iter()
+                    .map(|(labels, object)| (labels, value(object)));
+                let sum = self.sums.advance(name, counts);
+                self.sample(UNLABELLED, sum);
             } else {
                 let sum: u64 = objects.iter().map(|(_, object)| value(object)).sum();
                 self.sample(UNLABELLED, sum);
             }
-        }
-    }
-
-    /// The labels of an object, where they will be shown.
-    pub(super) fn labels(&self, make: impl FnOnce() -> Labels) -> Labels {
-        if self.scope.has_objects() {
-            make()
-        } else {
-            Labels::default()
         }
     }
 

@@ -16,7 +16,7 @@ pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>], now_ms: u6
         queues.extend(asked.map(|queue| {
             let name = queue.definition.name.as_bytes();
             (
-                page.labels(|| Labels::of("vhost", shard.name.as_bytes()).and("queue", name)),
+                Labels::of("vhost", shard.name.as_bytes()).and("queue", name),
                 queue,
             )
         }));
