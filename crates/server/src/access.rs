@@ -19,7 +19,7 @@ pub(crate) use ask::{Ask, Authority, has_wildcard};
 pub(crate) use attempts::{Logins, Trial};
 pub(crate) use guard::Guard;
 pub(crate) use identity::Identity;
-pub(crate) use login::{Attempt, Door, anonymous, by_password, known, login, login_proved};
+pub(crate) use login::{Attempt, Door, absent, anonymous, by_password, known, login, login_proved};
 pub(crate) use menzil_core::{Right, Subject};
 pub(crate) use rehash::{Rehashes, rehash_loop};
 pub(crate) use seats::{Seat, Seats, why_unseated};

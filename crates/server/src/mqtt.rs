@@ -1,5 +1,6 @@
 //! MQTT's side of the server: connection tasks, logins and what clients may do.
 
+pub(crate) mod absent;
 mod connection;
 mod executor;
 mod login;

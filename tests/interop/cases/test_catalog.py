@@ -157,6 +157,31 @@ def test_mqtt_clients_have_their_users_permissions(node):
     assert menzil.knock(**ADA).reason == 0x87
 
 
+@pytest.mark.parametrize("how", ["permission", "cleared", "topic", "rule"])
+def test_a_client_that_is_away_loses_what_is_taken_away(node, until, how):
+    menzil = node()
+    api = menzil.api()
+    add_ada(api)
+    for name, login in ("ada", ADA), ("other", {}):
+        client = menzil.mqtt(name, will=("w", name, 1, False, rawmqtt.prop(0x18, 3600, "i")), **login, **durable(5))
+        client.subscribe((name, 1))
+        client.abort()
+    until(lambda: not api.get("connections"))
+    {"permission": lambda: api.put("permissions/%2F/ada", ALL | {"write": "^mqtt", "read": "^mqtt"}),
+     "cleared": lambda: api.delete("permissions/%2F/ada"),
+     "topic": lambda: api.put("topic-permissions/%2F/ada", {"exchange": "amq.topic", "write": "z", "read": "z"}),
+     "rule": lambda: menzil.reload('[[mqtt_topics]]\nfilter = "#"\naccess = "readwrite"\nusers = ["anonymous"]')}[how]()
+    if how == "rule":
+        menzil.mqtt("waits for the disk, as a reload does not", **durable(5))
+    menzil.crash()
+    watcher = menzil.mqtt("w", 5)
+    assert [puback(watcher, "ada"), puback(watcher, "other")] == [0 if how == "rule" else 0x10, 0]
+    watcher.subscribe(("w", 1))
+    for name in "ada", "other":
+        menzil.mqtt(name)
+    assert watcher.payloads(1) == [b"other"], "the end of a session publishes the will that it has"
+
+
 def test_an_mqtt_user_name_may_say_the_virtual_host(node):
     menzil = node()
     api, there = menzil.api(), {"user": "new:ada", "password": "pw"}

@@ -7,6 +7,7 @@ import json
 import time
 
 import pytest
+from mqtt_fixtures import durable
 from mqtt_node import node, puback, user_entry  # noqa: F401
 from tls_fixtures import api_over, complaint, logs_in, may, openssl, pki, until  # noqa: F401
 from web_service import web_service
@@ -142,6 +143,19 @@ def test_names_tags_and_aliases_over_http(node, issuer):
     for token in issuer.token(realm={"roles": ["not ops"]}), issuer.token(scope="ops", exp=1), "a.b.c":
         assert bearer(broker, token).status == 401
     assert 0 < broker.api().post("login", {"username": "", "password": issuer.token(scope="ops")})["expires_in"] <= 3600
+
+
+def test_a_token_that_may_not_read_neither_gets_nor_harms_a_backlog(node, issuer):
+    broker, guest = node(issuer.settings), {"user": "guest", "password": "guest"}
+    weak = {"user": "any", "password": issuer.token(sub="guest", scope="mq.write:*/*")}
+    owner = broker.mqtt("c", **guest, **durable(5))
+    owner.subscribe(("t", 1))
+    owner.disconnect()
+    broker.mqtt("s").publish("t", b"private", 1)
+    assert broker.knock("c", **weak, **durable(5)).reason == 0x87
+    assert broker.mqtt("c", **guest, **durable(5)).message().payload == b"private"
+    broker.mqtt("c", present=False, **weak, **durable(5) | {"clean": True})
+    broker.mqtt("c", present=True, **weak, **durable(5)).silence()
 
 
 def test_rights_may_be_the_nodes_own(node, issuer):

@@ -120,3 +120,9 @@ pub(crate) fn anonymous(node: &Node, user: Name) -> Identity {
         ..Identity::new(user, Tags::default(), authority)
     }
 }
+
+/// One of the node's own users who is not there, to ask what it may do.
+pub(crate) fn absent(node: &Node, user: &Name) -> Identity {
+    let authority = Internal::of(&node.users, user, false);
+    Identity::new(user.clone(), Tags::default(), authority)
+}

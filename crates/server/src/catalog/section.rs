@@ -91,7 +91,7 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
     }
 
     /// What was set or removed in a draft, and what it is now.
-    pub(super) fn changes(&self) -> impl Iterator<Item = (&[Name; N], Option<&T>)> {
+    pub(crate) fn changes(&self) -> impl Iterator<Item = (&[Name; N], Option<&T>)> {
         self.changed
             .iter()
             .map(|key| (key, self.entries.get(key).map(Arc::as_ref)))

@@ -150,6 +150,7 @@ impl<'a> Turn<'a> {
         // Of clients that came meanwhile.
         self.end_sessions_of_deleted(&changed);
         self.publish(&changed);
+        crate::mqtt::absent::apply_permissions(node, &changed);
         super::audit::tell(node, self.by, &before, &changed);
         Ok(())
     }

@@ -69,6 +69,20 @@ impl Permissions {
         }
     }
 
+    /// Whether it may have what waits in its session.
+    pub(super) async fn may_consume(&mut self) -> bool {
+        for queue in &self.queues {
+            let subject = Subject::Queue(queue, Right::Read);
+            if self.guard.may(subject).is_none() {
+                self.guard.look_up().await;
+            }
+            if self.guard.may(subject) == Some(true) {
+                return true;
+            }
+        }
+        false
+    }
+
     /// A session is one queue here, so either name will do.
     fn may_have_queue(&mut self) -> Option<bool> {
         for queue in &self.queues {

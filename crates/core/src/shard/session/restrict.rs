@@ -4,6 +4,7 @@
 //! on the way out: rights that were taken by mistake and given back leave nothing to mend.
 //! Permissions speak of filters and not of messages, so under them it is the subscription that goes.
 
+use bytes::Bytes;
 use menzil_model::fact::SessionChange;
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
@@ -64,6 +65,28 @@ impl Shard {
             self.give_up(&mut turn, (id, place), &mut |right, text| {
                 right != Right::Read || shared_filter(text).is_none() || may_read(text)
             });
+            self.settle_down(&mut turn);
+        }
+    }
+
+    /// As [`Shard::review_session`], of one whose client is away. `rights_of` is told its client
+    /// identifier, its user and its exchange.
+    pub fn review_absent<May: FnMut(Right, &[u8]) -> bool>(
+        &mut self,
+        now: u64,
+        id: QueueId,
+        rights_of: impl FnOnce(&Bytes, &Name, &[u8]) -> May,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let mut turn = Turn { now, log, effects };
+        if let Some(place) = self.queues.place(&id)
+            && let Some(session) = self.session((id, place))
+            && session.link.is_none()
+        {
+            let mut may = rights_of(&session.client_id, &session.user, self.bridge_of(id));
+            self.give_up(&mut turn, (id, place), &mut may);
+            self.reset_timer(id);
             self.settle_down(&mut turn);
         }
     }

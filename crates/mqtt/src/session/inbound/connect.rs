@@ -312,6 +312,13 @@ impl Inbound {
         Some(menzil_core::TopicNotes::read(will.message.notes())?.topic)
     }
 
+    /// Whether the client that waits to be let in asks for the session that it had.
+    pub fn wants_to_resume(&self) -> bool {
+        self.draft
+            .as_ref()
+            .is_some_and(|draft| !draft.open.clean_start)
+    }
+
     /// [`Sink::rights`] are others than they were.
     pub fn rights_changed(&self, out: &mut dyn Sink) {
         if self.is_in_core {

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use menzil_core::{ChannelKey, Log as _, Outline, Refusal, Request, Right, Shard, Subject};
-use menzil_model::{ConnectionId, Fact, Name, ShardId};
+use menzil_model::{ConnectionId, Fact, Name, QueueId, ShardId};
 use parking_lot::MutexGuard;
 
 use super::{Batch, ShardDriver, Touched};
@@ -20,20 +21,40 @@ impl ShardDriver {
 
     /// Ends the MQTT sessions of those users, and returns once that is on disk. Not for tasks.
     pub(crate) fn revoke_sessions(&self, node: &Node, users: &BTreeSet<&Name>) {
-        let sessions = self
-            .state
-            .lock()
-            .shard
-            .sessions_of(|user| users.contains(user));
-        for id in &sessions {
-            self.in_one_turn(node, |batch, touched| {
-                let (shard, mut outlet, log) = batch.parts(touched);
-                shard.revoke_session(outlet.now_ms, *id, log, &mut outlet);
-            });
-        }
-        if !sessions.is_empty() {
+        let is_meant = |user: &Name| users.contains(user);
+        let has_any = self.change_sessions(node, is_meant, |id, batch, touched| {
+            let (shard, mut outlet, log) = batch.parts(touched);
+            shard.revoke_session(outlet.now_ms, id, log, &mut outlet);
+        });
+        if has_any {
             node.wait_appended(self.id);
         }
+    }
+
+    /// [`Shard::review_absent`] for the sessions of those users. False where they have none.
+    pub(crate) fn review_absent<May: FnMut(Right, &[u8]) -> bool>(
+        &self,
+        node: &Node,
+        is_meant: impl Fn(&Name) -> bool,
+        rights_of: impl Fn(&Bytes, &Name, &[u8]) -> May,
+    ) -> bool {
+        self.change_sessions(node, is_meant, |id, batch, touched| {
+            let (shard, mut outlet, log) = batch.parts(touched);
+            shard.review_absent(outlet.now_ms, id, &rights_of, log, &mut outlet);
+        })
+    }
+
+    fn change_sessions(
+        &self,
+        node: &Node,
+        is_meant: impl Fn(&Name) -> bool,
+        change: impl Fn(QueueId, &mut Batch<'_>, &mut Touched),
+    ) -> bool {
+        let sessions = self.look(|shard| shard.sessions_of(is_meant));
+        for id in &sessions {
+            self.in_one_turn(node, |batch, touched| change(*id, batch, touched));
+        }
+        !sessions.is_empty()
     }
 
     /// What the catalog says of it holds from now on.

@@ -77,9 +77,7 @@ impl Connection {
             self.refuse_by_limit(login, ReasonCode::QuotaExceeded, "mqtt_sessions_max");
             return;
         }
-        if self.wire.link.shard().is_some()
-            && let Some(version) = self.inbound.version()
-        {
+        if opens && let Some(version) = self.inbound.version() {
             let terms = views::Terms::Mqtt {
                 version,
                 client_id: self.inbound.client_id().clone(),

@@ -67,8 +67,29 @@ impl Connection {
                 permissions.guard.look_up().await;
             }
         }
+        // Refused and not begun anew, for the no may be a mistake or a back-end's failure.
+        if self.resumes_deliveries()
+            && let Some(permissions) = &mut self.rights.permissions
+            && !permissions.may_consume().await
+        {
+            return Err(Refused {
+                reason: ReasonCode::NotAuthorized,
+                advice: "its session needs read on the queue mqtt-subscription-CLIENTIDqos1: \
+                         give that, or connect with a clean start",
+            });
+        }
         self.review_groups().await;
         Ok(())
+    }
+
+    /// Whether a client whose permissions are limited comes back to messages or subscriptions.
+    fn resumes_deliveries(&self) -> bool {
+        let matters = self.rights.permissions.is_some() && self.inbound.wants_to_resume();
+        let shard = self.wire.link.shard().filter(|_| matters);
+        shard
+            .and_then(|shard| shard.look(|shard| shard.view_session(self.inbound.client_id())))
+            .filter(|session| session.user == *self.rights.user())
+            .is_some_and(|session| session.subscriptions + session.ready + session.in_flight > 0)
     }
 
     /// Those of the session that it comes back to, with all the answers that this needs.
