@@ -253,7 +253,7 @@ impl Connection {
             .set_alarm(self.wire.node.alarms.is_past_watermark());
         if self.actions.is_empty() {
             self.in_batch(|inbound, executor| {
-                inbound.receive(now_ms, bytes, &mut entropy, executor)
+                inbound.receive(now_ms, bytes, &mut entropy, executor);
             });
         } else {
             // What was read before goes first.
