@@ -314,18 +314,21 @@ impl Outbound {
         (self.heartbeat_ms > 0).then_some(self.last_sent_ms + self.heartbeat_ms / 2)
     }
 
-    /// Sends a heartbeat if nothing else was sent for half an interval.
+    /// Sends a heartbeat if nothing else was sent for half an interval. An idle connection keeps
+    /// no buffers, with heartbeats or without.
     pub fn heartbeat(&mut self, now_ms: u64) {
-        if self.heartbeat_due().is_none_or(|due| now_ms < due) {
-            return;
-        }
-        self.last_sent_ms = now_ms;
-        if self.outbox.pending_bytes() == 0 {
+        let is_idle = self.outbox.pending_bytes() == 0;
+        if is_idle {
             self.outbox.shrink();
             self.lanes
                 .values_mut()
                 .for_each(|lane| lane.template = None);
-            self.outbox.write(|out| out.put(&HEARTBEAT_FRAME));
+        }
+        if self.heartbeat_due().is_some_and(|due| due <= now_ms) {
+            self.last_sent_ms = now_ms;
+            if is_idle {
+                self.outbox.write(|out| out.put(&HEARTBEAT_FRAME));
+            }
         }
     }
 

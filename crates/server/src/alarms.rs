@@ -131,7 +131,7 @@ impl Alarms {
     }
 
     /// Whether one stands that may last until queues are drained; a stall ends by itself.
-    fn needs_consumers(&self) -> bool {
+    pub(crate) fn needs_consumers(&self) -> bool {
         self.raised.load(Ordering::Acquire) & !(Alarm::DiskStalled as u8) != 0
     }
 

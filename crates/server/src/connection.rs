@@ -194,7 +194,7 @@ impl Connection {
             inbound,
             outbound,
             self.standing.expires_at_ms,
-            self.wire.vigil.deadline(),
+            self.wire.deadline(),
         ]
         .into_iter()
         .flatten()
@@ -250,7 +250,7 @@ impl Connection {
         self.review_if_asked();
         let now_ms = self.wire.node.clock.now_ms();
         self.inbound
-            .set_alarm(self.wire.node.alarms.is_past_watermark());
+            .set_alarm(self.wire.node.alarms.needs_consumers());
         if self.actions.is_empty() {
             self.in_batch(|inbound, executor| {
                 inbound.receive(now_ms, bytes, &mut entropy, executor);
@@ -372,9 +372,12 @@ impl Connection {
         {
             self.review();
         }
+        let held = self.actions.len();
         self.inbound.timeout(now_ms, &mut self.actions);
         self.wire.link.rest(now_ms);
-        self.carry_out();
+        if self.actions.len() > held {
+            self.carry_out();
+        }
         self.wire.flush();
     }
 

@@ -14,6 +14,7 @@ use tokio::io::{AsyncRead as _, ReadBuf};
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::time::{Instant, Sleep};
 
+use crate::alarms::Alarm;
 use crate::alarms::vigil::{self, Vigil};
 use crate::driver::Node;
 use crate::driver::link::Link;
@@ -116,6 +117,15 @@ impl Wire {
             .bytes_in
             .fetch_add(count as u64, Ordering::Relaxed);
         Poll::Ready(Ok(buffer.get_mut(..count).unwrap_or_default()))
+    }
+
+    /// When alarms want the task's timer to ring. That frees an idle connection's buffers, which
+    /// may be what keeps memory over its watermark.
+    pub(crate) fn deadline(&self) -> Option<u64> {
+        self.vigil.deadline().or_else(|| {
+            let is_short = self.node.alarms.is_raised(Alarm::Memory);
+            is_short.then(|| self.node.clock.now_ms() + REST_EVERY_MS)
+        })
     }
 
     /// False while what is read could not be taken further.
@@ -228,6 +238,7 @@ impl Drop for Wire {
 
 pub(crate) const READ_BYTES: usize = 64 * 1024;
 const ALARM_READ_BYTES: usize = 2048;
+const REST_EVERY_MS: u64 = 2000;
 const LINGER_MAX: Duration = Duration::from_secs(30);
 const DISCARD_MAX: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(50);

@@ -7,7 +7,7 @@ import time
 
 import pytest
 import rawamqp
-from conftest import put, settled_publish
+from conftest import put, ready_count, settled_publish
 from mqtt_node import Node
 
 PERSISTENT = {"delivery_mode": 2}
@@ -141,6 +141,22 @@ def test_consumers_drain_a_full_disk_and_publishers_go_on_without_a_restart(node
     publisher.publish()
     until(lambda: publisher.hear(0.2) or len(publisher.acked) > before, "publishing goes on")
     publisher.conn.abort()
+
+
+def test_who_comes_to_a_full_disk_and_asks_for_no_confirm_waits_too(node, small_disk, until):
+    declare(node)
+    late = open_to(node, capabilities=CAPABILITIES)
+    late.call(late.channel(1), "queue.declare", queue="late", durable=True)
+    filler, publisher = take_all_space(small_disk), Publisher(node)
+    while "disk_full" not in node.api().get("watermarks")["alarms"]:
+        publisher.hear(0.2)
+        publisher.fill()
+    late.publish(1, "", "late", b"x", PERSISTENT)
+    late.expect(0, "connection.blocked")
+    other = open_to(node)
+    assert ready_count(other, other.channel(1), "late") == 0
+    filler.unlink()
+    until(lambda: ready_count(other, 1, "late") == 1)
 
 
 def test_what_was_confirmed_survives_kill_9_on_a_full_disk(node, small_disk):

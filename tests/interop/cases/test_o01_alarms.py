@@ -12,6 +12,8 @@ from watched import node  # noqa: F401
 
 MIB = 1 << 20
 NO_DISK_HAS = "1000000 TiB"
+# Lest that timer free what only an alarm is to.
+SETTINGS = ["handshake_timeout_seconds=3600"]
 
 
 def test_blocked_once_and_unblocked_when_the_last_alarm_ends(node, until):
@@ -135,6 +137,18 @@ def test_memory_that_a_backlog_took_comes_back(node, until):
     until(lambda: ready_count(other, 1, "stays") == 64)
     assert node.watermarks(memory_high_watermark=before + 32 * MIB)["alarms"] == ["memory"]
     other.call(1, "queue.purge", queue="q")
+    until(lambda: not node.watermarks()["alarms"], "the alarm ends")
+
+
+def test_and_what_idle_connections_without_heartbeats_took(node, until):
+    conns, clients = [node.amqp(confirms=True) for _ in range(300)], [node.mqtt("", level=5) for _ in range(60)]
+    before = node.watermarks(memory_high_watermark=0.6)["memory_used"]
+    for conn in conns:
+        settled_publish(conn, 1, "", "nowhere", b"x" * 130_000)
+    padding = (b"\x26" + rawmqtt.text("k") + rawmqtt.text("v" * 60_000)) * 4
+    for client in clients:
+        client.publish("nowhere", qos=1, properties=padding)
+    node.watermarks(memory_high_watermark=before + 16 * MIB)
     until(lambda: not node.watermarks()["alarms"], "the alarm ends")
 
 

@@ -185,7 +185,7 @@ impl Connection {
         let all = [
             self.inbound.throttled_until_ms(),
             self.inbound.deadline(),
-            self.wire.vigil.deadline(),
+            self.wire.deadline(),
             self.rights.identity().expires_at_ms,
         ];
         let at_ms = all.into_iter().flatten().min().unwrap_or(u64::MAX);
