@@ -7,6 +7,7 @@ mod certificate;
 mod details;
 mod material;
 mod records;
+mod revocation;
 
 use std::sync::Arc;
 use std::time::Duration;

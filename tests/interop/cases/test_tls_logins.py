@@ -13,9 +13,12 @@ NAMES = "DNS:one.acme.org,IP:10.1.2.3,DNS:two.acme.org,email:b@acme.org,URI:spif
 
 
 class Authority:
-    def __init__(self, folder):
-        self.folder = folder
-        openssl(*NEW, "-subj", "/CN=clients", "-keyout", "ca.key", "-out", "ca.pem", cwd=folder)
+    def __init__(self, folder, name="clients", above=None):
+        self.folder, self.pem = folder, folder / "ca.pem"
+        folder.mkdir(exist_ok=True)
+        (folder / "number").write_text("7F\n")
+        signer = ["-CA", above.pem, "-CAkey", above.folder / "ca.key"] if above else []
+        openssl(*NEW, *signer, "-subj", f"/CN={name}", "-keyout", "ca.key", "-out", "ca.pem", cwd=folder)
         self.settings = {"tls_client_ca": folder / "ca.pem", "amqp_mechanisms": "PLAIN,EXTERNAL",
                          "mqtt_certificate_login": "true"}
 
@@ -24,11 +27,10 @@ class Authority:
                 "-addext", f"subjectAltName={NAMES}", "-keyout", f"{stem}.key", "-out", f"{stem}.pem", cwd=self.folder)
         return self.folder / stem
 
-    def revoke(self, client):
+    def revoke(self, *clients):
         (self.folder / "index").touch()
-        (self.folder / "number").write_text("01\n")
         (self.folder / "ca.cnf").write_text("[ca]\ndefault_ca=ca\ndatabase=index\ncrlnumber=number\n")
-        for what in (["-revoke", f"{client}.pem"], "-gencrl -crldays 1 -out crl.pem".split()):
+        for what in (*(["-revoke", f"{one}.pem"] for one in clients), "-gencrl -crldays 1 -out crl.pem".split()):
             openssl(*"ca -config ca.cnf -cert ca.pem -keyfile ca.key -md sha256".split(), *what, cwd=self.folder)
         return self.folder / "crl.pem"
 
@@ -70,10 +72,61 @@ def test_who_has_no_good_certificate_stays_out(node, pki, authority):
     assert certified(broker, pki.context(nameless)) == (False, 0x86)
     for listener, client, alert in [("mqtt-tls", None, "REQUIRED"), ("http-tls", None, "REQUIRED"),
                                     ("amqp-tls", pki.guest, "UNKNOWN_CA"), ("amqp-tls", lost, "REVOKED")]:
-        with pytest.raises(ssl.SSLError, match=alert):
-            dial(broker, listener, pki.context(client)).recv(1)
+        assert_alert(broker, pki.context(client), alert, listener)
     with broker.amqp(sock=dial(broker, "amqp-tls", pki.context())) as conn:
         assert conn.start.mechanisms == "PLAIN"
+
+
+@pytest.fixture
+def trusting(node, pki, authority, tmp_path):
+    """A node, and a function that reloads it with these authorities and texts of lists."""
+    bundle, revoked = tmp_path / "bundle", tmp_path / "revoked"
+    bundle.write_text(authority.pem.read_text())
+    revoked.write_text(authority.revoke().read_text())
+    broker = node(**pki.settings, **authority.settings | {"tls_client_ca": bundle}, tls_client_crl=revoked,
+                  tls_login_from="common_name")
+
+    def trust(authorities, lists=None):
+        bundle.write_text("".join(one.pem.read_text() for one in authorities))
+        revoked.write_text("".join(lists or [one.revoke().read_text() for one in authorities]))
+        return broker.reload()
+    return broker, trust
+
+
+def assert_alert(broker, context, alert, listener="amqp-tls"):
+    with pytest.raises(ssl.SSLError, match=alert):
+        dial(broker, listener, context).recv(1)
+
+
+def test_the_newest_list_holds_wherever_it_stands(trusting, pki, authority):
+    broker, trust = trusting
+    good, lost = (authority.issue(stem, "/CN=guest") for stem in "ab")
+    old, new = authority.revoke().read_text(), authority.revoke(lost).read_text()
+    for lists in [old, new], [new, old]:
+        trust([authority], lists)
+        assert_alert(broker, pki.context(lost), "REVOKED")
+        assert certified(broker, pki.context(good)) == (True, 0)
+
+
+def test_a_revoked_authority_in_the_file_lets_nobody_in(trusting, pki, authority, tmp_path):
+    broker, trust = trusting
+    middle = Authority(tmp_path / "middle", "middle", authority)
+    chain = [Authority(tmp_path / "low", "low", middle), middle, authority]
+    *lost, good = (pki.context(one.issue("a", "/CN=guest")) for one in chain)
+    trust(chain)
+    assert [certified(broker, one) for one in lost] == [(True, 0)] * 2
+    authority.revoke(middle.folder / "ca")
+    for authorities in [middle], chain:
+        assert "an authority is revoked" in trust(authorities, [one.revoke().read_text() for one in chain])
+        for one in lost:
+            assert_alert(broker, one, "UNKNOWN_CA")
+    assert certified(broker, good) == (True, 0)
+
+
+def test_two_authorities_of_one_name_cannot_have_lists(trusting, authority, tmp_path):
+    _, trust = trusting
+    assert "another name" not in trust([authority, authority])
+    assert "another name" in trust([authority, Authority(tmp_path / "new")])
 
 
 def test_the_api_tells_of_handshakes_and_of_expiry(node, pki, authority):

@@ -14,6 +14,7 @@ use rustls::{RootCertStore, ServerConfig};
 
 use super::Certificate;
 use super::details::suite_name;
+use super::revocation::Trust;
 use crate::config::{Settings, TLS_VERSIONS};
 use crate::{Secret, log};
 
@@ -77,9 +78,14 @@ impl Material {
                 certificates.push(Certificate::read(&der).map_err(|error| file.wrong(error))?);
             }
         }
+        let trust = files
+            .authorities
+            .as_ref()
+            .map(|file| Trust::of(file, files.revocations.as_ref()))
+            .transpose()?;
         let (usual, lenient) = (
-            files.config(settings, false)?,
-            files.config(settings, true)?,
+            files.config(settings, trust.as_ref(), false)?,
+            files.config(settings, trust.as_ref(), true)?,
         );
         let now = UnixTime::now().as_secs();
         for one in certificates.iter().filter(|one| one.not_after < now) {
@@ -116,7 +122,12 @@ impl Files {
         })
     }
 
-    fn config(&self, settings: &Settings, is_optional: bool) -> Result<Arc<ServerConfig>, String> {
+    fn config(
+        &self,
+        settings: &Settings,
+        trust: Option<&Trust>,
+        is_optional: bool,
+    ) -> Result<Arc<ServerConfig>, String> {
         let provider = provider(&settings.tls_ciphers)?;
         let versions: Vec<_> = TLS_VERSIONS
             .into_iter()
@@ -132,7 +143,7 @@ impl Files {
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&versions)
             .map_err(|_| "none of tls_ciphers is one of tls_versions: name others")?
-            .with_client_cert_verifier(self.verifier(provider, is_optional)?)
+            .with_client_cert_verifier(self.verifier(provider, trust, is_optional)?)
             .with_single_cert(self.chain.certificates()?, key)
             .map_err(|error| {
                 self.key.wrong(format!(
@@ -150,16 +161,15 @@ impl Files {
     fn verifier(
         &self,
         provider: Arc<CryptoProvider>,
+        trust: Option<&Trust>,
         is_optional: bool,
     ) -> Result<Arc<dyn ClientCertVerifier>, String> {
-        let Some(authorities) = &self.authorities else {
+        let Some((authorities, trust)) = self.authorities.as_ref().zip(trust) else {
             return Ok(WebPkiClientVerifier::no_client_auth());
         };
         let mut builder =
-            WebPkiClientVerifier::builder_with_provider(authorities.roots()?.into(), provider);
-        if let Some(file) = &self.revocations {
-            builder = builder.with_crls(file.all("revocation list")?);
-        }
+            WebPkiClientVerifier::builder_with_provider(trust.roots.clone().into(), provider)
+                .with_crls(trust.lists.clone());
         if is_optional {
             builder = builder.allow_unauthenticated();
         }
@@ -192,18 +202,18 @@ impl PemFile {
         Ok(roots)
     }
 
-    fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+    pub(super) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         self.all("certificate")
     }
 
-    fn all<T: PemObject>(&self, what: &str) -> Result<Vec<T>, String> {
+    pub(super) fn all<T: PemObject>(&self, what: &str) -> Result<Vec<T>, String> {
         let all: Result<Vec<T>, _> = T::pem_slice_iter(self.text.reveal()).collect();
         all.ok()
             .filter(|all| !all.is_empty())
             .ok_or_else(|| self.wrong(format!("it has no {what} in PEM, or one that is cut off")))
     }
 
-    fn wrong(&self, what: impl Display) -> String {
+    pub(super) fn wrong(&self, what: impl Display) -> String {
         format!("{}: {what}", self.place)
     }
 }
