@@ -223,6 +223,22 @@ def test_published_keys_are_discovered_rotated_and_seldom_asked_for(node, pki, i
         assert passes("ES256"), "the last keys hold while the issuer fails"
 
 
+def test_a_key_that_is_published_during_a_fetch_is_waited_for(node, pki, issuer):
+    old, new, fetches = issuer.token("ES256"), issuer.token("EdDSA"), []
+
+    def answer(*_):
+        kids = ["p256", "ed"] if fetches else ["p256"]
+        fetches.append(kids)
+        time.sleep(0.3)
+        return json.dumps({"keys": [*map(issuer.jwk, kids)]})
+
+    with web_service(pki, answer) as url, concurrent.futures.ThreadPoolExecutor() as pool:
+        broker = node(f'{HEAD}jwks_uri = "{url}"', auth_ca=pki.ca)
+        first = pool.submit(logs_in, broker, password=old)
+        until(lambda: fetches)
+        assert logs_in(broker, password=new) and first.result()
+
+
 def test_wrong_settings_are_named(issuer, tmp_path):
     for settings, said in [
         ('auth_backends = ["oauth2"]', "resource_server_id"), ('auth_backends = ["pam"]', 'has "pam"'),

@@ -22,10 +22,17 @@ pub(super) struct KeySet {
     source: Source,
     remote: Remote,
     refresh: Duration,
-    /// `None` until a fetch has succeeded; those who wait hear of every one that ends.
-    keys: watch::Sender<Option<Arc<[Key]>>>,
+    fetches: watch::Sender<Fetches>,
     wanted: Notify,
     started: Once,
+}
+
+#[derive(Default)]
+struct Fetches {
+    begun: u64,
+    ended: u64,
+    /// `None` until one has succeeded.
+    keys: Option<Arc<[Key]>>,
 }
 
 enum Source {
@@ -56,7 +63,7 @@ impl KeySet {
             source,
             remote: Remote::new("oauth2", settings)?,
             refresh: Duration::from_secs(own.jwks_refresh_seconds.unwrap_or(300).into()),
-            keys: watch::Sender::new(None),
+            fetches: watch::Sender::default(),
             wanted: Notify::new(),
             started: Once::new(),
         }))
@@ -67,18 +74,27 @@ impl KeySet {
         self: &Arc<Self>,
         is_meant: impl Fn(&Key) -> bool,
     ) -> Result<Arc<[Key]>, LoginRefused> {
-        let mut keys = self.keys.subscribe();
-        let is_known = keys
-            .borrow()
-            .as_ref()
-            .is_some_and(|keys| keys.iter().any(is_meant));
-        if !is_known {
+        let is_known = |now: &Fetches| {
+            now.keys
+                .as_ref()
+                .is_some_and(|keys| keys.iter().any(&is_meant))
+        };
+        let mut fetches = self.fetches.subscribe();
+        // One that is under way may have been answered before the key was published.
+        let next = fetches.borrow().begun + 1;
+        if !is_known(&fetches.borrow()) {
             self.started
                 .call_once(|| drop(tokio::spawn(Arc::clone(self).keep_fresh())));
             self.wanted.notify_one();
-            let _ = keys.changed().await;
+            let _ = fetches
+                .wait_for(|now| now.ended >= next || is_known(now))
+                .await;
         }
-        keys.borrow().clone().ok_or(LoginRefused::Unreachable)
+        fetches
+            .borrow()
+            .keys
+            .clone()
+            .ok_or(LoginRefused::Unreachable)
     }
 
     async fn keep_fresh(self: Arc<Self>) {
@@ -86,9 +102,12 @@ impl KeySet {
             let _ =
                 tokio::time::timeout(self.refresh.saturating_sub(PAUSE), self.wanted.notified())
                     .await;
+            self.fetches.send_modify(|now| now.begun += 1);
             let fetched = self.remote.ask(self.fetch()).await.ok();
-            self.keys
-                .send_modify(|keys| *keys = fetched.or_else(|| keys.take()));
+            self.fetches.send_modify(|now| {
+                now.ended += 1;
+                now.keys = fetched.or_else(|| now.keys.take());
+            });
             tokio::time::sleep(PAUSE).await;
         }
     }
