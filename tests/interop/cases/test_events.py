@@ -71,6 +71,24 @@ def test_a_trace_too_large_for_a_frame_is_dropped_and_counted(node):
     assert hear()[2] == b"second" and node.metrics()["menzil_traces_dropped_total"] == 1
 
 
+def test_an_event_comes_without_a_header_that_could_stop_its_listener(node):
+    hear, conn, deep = listen(node, "amq.rabbitmq.event", "exchange.created"), node.amqp(), 1
+
+    def told(name, value):
+        conn.call(1, "exchange.declare", exchange=name, type="topic", arguments={"a": value})
+        while (headers := hear()[1])["name"] != name:
+            pass
+        return headers
+
+    for _ in range(63):
+        deep = [deep]
+    for why, value in {"too large": "x" * 131_000, "a timestamp is out of range": [rawamqp.V("T", 2**63)],
+                       "a number is not finite": rawamqp.V("f", float("inf")), "nested too deep": deep}.items():
+        headers = told(why[:8], value)
+        assert headers["arguments_omitted"] == why and "arguments" not in headers
+    assert told("usual", {"b": 1})["arguments"] == {"a": {"b": 1}}
+
+
 def test_the_life_of_a_connection_in_another_virtual_host(node):
     node.api().put("vhosts/other")
     hear = listen(node, "amq.rabbitmq.event", "*.*")

@@ -53,10 +53,21 @@ impl Notice {
         }
     }
 
-    /// With one more header.
+    /// With one more header. An event has `NAME_omitted` instead of one that could stop a listener:
+    /// clients of every virtual host choose what is in them.
     #[must_use]
     pub fn with(mut self, name: &str, value: Value<'_>) -> Self {
-        self.headers = self.headers.field(name, value);
+        let flaw = match self.kind {
+            NoticeKind::Event => flaw_of(value, 0),
+            NoticeKind::Trace => None,
+        };
+        self.headers = match flaw {
+            None => self.headers.field(name, value),
+            Some(why) => self.headers.field(
+                &format!("{name}_omitted"),
+                Value::LongString(why.as_bytes()),
+            ),
+        };
         self
     }
 
@@ -155,5 +166,29 @@ impl Shard {
     }
 }
 
+/// Why common clients might fail to read it.
+#[expect(clippy::wildcard_enum_match_arm, reason = "most values are harmless")]
+fn flaw_of(value: Value<'_>, depth: usize) -> Option<&'static str> {
+    match value {
+        _ if depth > HEADER_NESTING_MAX => Some("nested too deep"),
+        Value::LongString(text) if text.len() > HEADER_BYTES_MAX => Some("too large"),
+        Value::Table(fields) if fields.rest().len() > HEADER_BYTES_MAX => Some("too large"),
+        Value::Table(mut fields) => fields.find_map(|(name, value)| match str::from_utf8(name) {
+            Ok(_) => flaw_of(value, depth + 1),
+            Err(_) => Some("a name is not UTF-8"),
+        }),
+        Value::Array(mut items) => items.find_map(|item| flaw_of(item, depth + 1)),
+        Value::Timestamp(YEAR_10000..) => Some("a timestamp is out of range"),
+        Value::F32(number) => flaw_of(Value::F64(number.into()), depth),
+        Value::F64(number) if !number.is_finite() => Some("a number is not finite"),
+        _ => None,
+    }
+}
+
+/// Of one header of an event.
+const HEADER_BYTES_MAX: usize = 4 << 10;
+const HEADER_NESTING_MAX: usize = 8;
+/// In seconds since 1970: the dates of Python and .NET end there.
+const YEAR_10000: u64 = 253_402_300_800;
 /// What fits a frame of the usual size: nobody can end a listener's connection by a long table.
 const PROPERTIES_BYTES_MAX: usize = 127 << 10;
