@@ -4,7 +4,7 @@ mod socket;
 mod target;
 
 use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
@@ -14,7 +14,7 @@ use ureq::http::{Request, StatusCode, request::Builder};
 pub use target::{Target, of_folder, usual_folder};
 
 use crate::error::{Error, Exit};
-use crate::output::{escaped, field, text};
+use crate::output::{escaped, field, items, joined, text};
 
 /// One server, and who asks it.
 pub struct Client {
@@ -41,6 +41,11 @@ pub(crate) fn path(names: &[&str]) -> String {
 }
 
 impl Client {
+    /// The server's data folder, where it is reached through that.
+    pub fn folder(&self) -> Option<&Path> {
+        self.folder.as_deref()
+    }
+
     /// The body of an answer of any length, as it comes. `path` is what follows `/api/`.
     pub fn stream(&self, path: &str) -> Result<impl Read + use<>, Error> {
         self.answer(self.request("GET", path), &[])
@@ -92,15 +97,13 @@ impl Client {
         }
     }
 
-    /// An empty answer is null.
+    /// An empty answer is null; of one that tells its progress, the last line counts.
     pub(crate) fn send(&self, request: Builder, body: &[u8]) -> Result<Value, Error> {
         let mut bytes = Vec::new();
         let read = self.answer(request, body)?.read_to_end(&mut bytes);
         read.map_err(|error| self.unreachable(&error.into()))?;
-        if bytes.is_empty() {
-            return Ok(Value::Null);
-        }
-        serde_json::from_slice(&bytes).map_err(|_| {
+        let mut values = serde_json::Deserializer::from_slice(&bytes).into_iter();
+        values.try_fold(Value::Null, |_, value| value).map_err(|_| {
             Exit::Unavailable.because(format!("{}: what answers is no management API", self.place))
         })
     }
@@ -132,8 +135,14 @@ impl Client {
             status.to_string()
         } else {
             // RabbitMQ's have a heading, and an empty line below it.
-            escaped(&text(reason).trim_end().replacen("\n\n", ": ", 1))
+            escaped(
+                &text(reason)
+                    .trim_end()
+                    .replacen("\n\n", ": ", 1)
+                    .replace('\n', "; "),
+            )
         };
+        let alarms = items(field(said, "alarms"));
         match status.as_u16() {
             401 if reason == "Not management user" => Exit::Denied.because(format!(
                 "{}: {reason}; an administrator lets it in with `set_user_tags USER management`",
@@ -141,6 +150,12 @@ impl Client {
             )),
             401 | 403 | 429 => Exit::Denied.because(format!("{}: {reason}", self.place)),
             404 => Exit::Data.because(format!("{path}: {reason}")),
+            503 if !alarms.is_empty() => {
+                let names = alarms
+                    .iter()
+                    .map(|one| escaped(&text(field(one, "resource"))));
+                Exit::Unavailable.because(format!("{reason}: {}", joined(names, ", ")))
+            }
             _ => Exit::Unavailable.because(reason),
         }
     }
@@ -154,6 +169,11 @@ impl Client {
         }
         let why = error.to_string();
         let why = why.trim_start_matches("io: ");
-        Error::unanswered(format!("no answer from {place}: {why}"))
+        let fix = if why.contains("UnknownIssuer") {
+            "; name the authority that signed it with --ca-file"
+        } else {
+            ""
+        };
+        Error::unanswered(format!("no answer from {place}: {why}{fix}"))
     }
 }

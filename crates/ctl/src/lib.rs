@@ -79,6 +79,9 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         ..
     } = arguments;
     match verb {
+        Verb::Admin(_) if p.is_some() && target.password.is_some() => {
+            return Err(unused_password("--password is given too"));
+        }
         Verb::Admin(_) => target.password = target.password.or(p),
         Verb::Absent { .. } => return Err(verbs::absent()),
         Verb::Lists(_)
@@ -99,6 +102,9 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
     } else {
         target.client(timeout)?
     };
+    if matches!(verb, Verb::Admin(_)) && target.password.is_some() && client.folder().is_some() {
+        return Err(unused_password("the data folder takes none"));
+    }
     let context = Context {
         client,
         output,
@@ -110,6 +116,13 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         context.require_node(&node)?;
     }
     verb.run(&context)
+}
+
+/// Who meant a virtual host by `-p` is not to change `/`.
+fn unused_password(why: &str) -> Error {
+    Exit::Usage.because(format!(
+        "with this verb -p is the password, and {why}: name a virtual host with -V"
+    ))
 }
 
 const AFTER_HELP: &str = "\

@@ -132,6 +132,11 @@ pub(crate) fn line(text: &str) {
     let _ = writeln!(std::io::stdout().lock(), "{text}");
 }
 
+/// On standard error, whatever the flags are.
+pub(crate) fn warning(text: &str) {
+    let _ = writeln!(std::io::stderr().lock(), "{}", escaped(text));
+}
+
 /// What lies at a path such as `queue.name`; null where nothing does.
 pub(crate) fn field<'v>(value: &'v Value, path: &str) -> &'v Value {
     path.split('.')

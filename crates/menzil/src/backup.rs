@@ -55,6 +55,12 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
     let client = server
         .client(Duration::from_mins(1))
         .map_err(Failure::new)?;
+    if client.folder().is_some_and(|data| lies_in(folder, data)) {
+        return Err(failed(
+            folder,
+            "it is in the server's data folder, and would be lost with that: name one outside",
+        ));
+    }
     let mut stream = client
         .stream(&format!("backup?follow={follow}"))
         .map_err(Failure::new)?;
@@ -80,6 +86,15 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
     }
     print("the server stops; all that it confirmed is copied\n");
     Ok(())
+}
+
+/// Of a folder that need not be there yet.
+fn lies_in(folder: &Path, other: &Path) -> bool {
+    let folder = Path::new(".").join(folder);
+    let nearest = folder.ancestors().find_map(|one| one.canonicalize().ok());
+    nearest
+        .zip(other.canonicalize().ok())
+        .is_some_and(|(nearest, other)| nearest.starts_with(other))
 }
 
 pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
@@ -140,7 +155,8 @@ fn choices(backup: &OsDisk, span: &Span) -> String {
     }
     if !span.indexes.is_empty() {
         lines.push_str(
-            "\n  --before any of these positions but the oldest, to leave that record out",
+            "\n  --before any of these positions but the oldest, to leave that record out\n\
+             Each restores all virtual hosts, also those without a position here.",
         );
     }
     lines

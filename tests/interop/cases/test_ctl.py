@@ -88,6 +88,8 @@ def test_rabbitmqadmins_verbs(ctl):
     ctl("delete", "binding", "source=x", "destination_type=queue", "destination=q", "properties_key=k")
     assert "NOT routed" in ctl("publish", "exchange=x", "routing_key=k", "payload=")
     assert "name=" in ctl("delete", "queue", code=64)
+    assert "-V" in ctl("purge", "queue", "-p", "shop", "name=q", code=64)
+    assert "-V" in menzil("ctl", "-P", ctl.node.ports["http"], "--password", "guest", "purge", "queue", "-p", "shop", "name=q", code=64)
     ctl("delete_queue", "q", "--if-empty", code=69)
     ctl("purge", "queue", "name=q")
     ctl("delete_queue", "q", "--if-empty")
@@ -107,6 +109,22 @@ def test_definitions_go_out_and_come_back(ctl, tmp_path):
     assert "queues[0]" in ctl("import_definitions", input='{"queues":[{}]}', code=69)
 
 
+def test_an_import_says_what_it_passed_over(ctl):
+    file = {"queus": [{}], "users": [{"name": "ada", "password": "pw", "tags": []}], "queues": [{"vhost": "shop", "name": "q"}],
+            "parameters": [{"vhost": "/", "component": "shovel", "name": "s", "value": {}}]}
+    done = subprocess.run([binary(), "ctl", "-q", "--data-dir", ctl.node.data, "import_definitions", "-p", "/"],
+                          input=json.dumps(file), capture_output=True, text=True, check=True)
+    assert set(re.findall(r"passed over: (.*) \(1\)", done.stderr)) == {"queus", "users", "the vhost of objects", "parameters of shovel"}
+
+
+def test_mistakes_are_told_with_their_fix(ctl):
+    assert "settings; policies do not have" in ctl("set_policy", "p", ".", '{"x-max-length":1}', code=69)
+    policy = {"vhost": "/", "name": "p", "pattern": ".", "definition": {"federation-upstream-set": "all"}}
+    assert "remove the federation-*" in ctl("import_definitions", input=json.dumps({"policies": [policy]}), code=69)
+    assert "outside" in menzil("backup", "a/b", "--data-dir", ctl.node.data, cwd=ctl.node.data, code=1)
+    assert not (ctl.node.data / "a").exists()
+
+
 def test_connections_are_closed_with_the_reason(ctl, until):
     for words in (["close_connection"], ["close_all_connections"], ["close_all_user_connections", "guest"]):
         conn = ctl.node.amqp()
@@ -124,7 +142,7 @@ def test_checks_pass_and_fail(ctl, until):
     assert ctl.json("status")["pid"] == ctl.node.process.pid
     ctl("set_vm_memory_high_watermark", "absolute", "1MB")
     until(lambda: ctl("alarms") == "Alarms: memory\n")
-    ctl("check_local_alarms", code=69)
+    assert "memory" in ctl("check_local_alarms", code=69)
     ctl.node.kill9()
     ctl("ping", code=69)
     with subprocess.Popen([binary(), "ctl", "await_startup", "--data-dir", ctl.node.data]) as waiting:

@@ -101,14 +101,17 @@ impl Target {
 
     /// As [`client`](Self::client), once it answers.
     pub(crate) fn await_server(&self, timeout: Duration) -> Result<Client, Error> {
-        let answering = || {
-            let client = self.client(timeout)?;
-            client.get(&["whoami"]).map(|_| client)
-        };
         poll(timeout, || {
-            Ok(!answering().is_err_and(|error| error.exit == Exit::Unavailable))
+            // One that is only found and refuses may be another than the one that starts.
+            Ok(match self.client(timeout) {
+                Ok(client) => !client
+                    .get(&["whoami"])
+                    .is_err_and(|error| error.exit == Exit::Unavailable),
+                Err(error) => !matches!(error.exit, Exit::Unavailable | Exit::Denied),
+            })
         })?;
-        answering()
+        let client = self.client(timeout)?;
+        client.get(&["whoami"]).map(|_| client)
     }
 
     fn find(&self, timeout: Duration) -> Result<Client, Error> {
@@ -124,6 +127,11 @@ impl Target {
         tried.push(match client.get(&["maintenance"]).found() {
             Ok(Some(_)) => return Ok(client),
             Ok(None) => format!("{}: it is not Menzil", client.place),
+            Err(error) if error.exit == Exit::Denied => {
+                return Err(Exit::Denied.because(format!(
+                    "{error}\nLog in with --url or MENZIL_URL, or use --data-dir as root or the folder's owner."
+                )));
+            }
             Err(error) => error.to_string(),
         });
         Err(Exit::Unavailable.because(format!(

@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::{Context, read_file};
 use crate::client::path;
 use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, items, joined, text};
+use crate::output::{escaped, field, items, joined, text, warning};
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -216,10 +216,18 @@ pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
 pub(super) fn import(context: &Context, file: &Path) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     output.banner(&format!("Importing definitions from {}", file.display()));
-    client
-        .send(
-            client.request("POST", &definitions(context)),
-            &read_file(file)?,
-        )
-        .map(drop)
+    // Only so the answer has the outcome. RabbitMQ's is empty either way.
+    let path = format!("{}?progress=true", definitions(context));
+    let outcome = client.send(client.request("POST", &path), &read_file(file)?)?;
+    if !outcome.is_null() && field(&outcome, "new").is_null() {
+        let reason = field(&outcome, "reason").as_str();
+        return Err(
+            Exit::Unavailable.because(escaped(reason.unwrap_or("the import was cut short")))
+        );
+    }
+    for one in items(field(&outcome, "passed_over")) {
+        let [what, count, why] = ["what", "count", "why"].map(|key| text(field(one, key)));
+        warning(&format!("passed over: {what} ({count}): {why}"));
+    }
+    Ok(())
 }

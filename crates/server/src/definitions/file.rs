@@ -5,7 +5,7 @@ use std::fmt;
 use serde::de::{self, Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
 use super::access::{Access, VirtualHost};
-use super::passed_over::PassedOver;
+use super::passed_over::{self, PassedOver};
 use crate::catalog::Description;
 
 /// The file: what this broker has a use for, and what it passes over.
@@ -38,7 +38,12 @@ impl File {
             .chain(objects.queues.iter_mut().map(|one| &mut one.vhost))
             .chain(objects.bindings.iter_mut().map(|one| &mut one.vhost));
         for vhost in vhosts.filter(|vhost| moves_all || vhost.is_none()) {
-            *vhost = Some(name.to_owned());
+            if vhost
+                .replace(name.to_owned())
+                .is_some_and(|own| own != name)
+            {
+                passed_over::add(&mut self.passed_over, PassedOver::other_vhost());
+            }
         }
         if let Some(metadata) = self.metadata.take() {
             self.access.vhosts.push(VirtualHost {

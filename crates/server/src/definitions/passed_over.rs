@@ -32,6 +32,15 @@ impl PassedOver {
         }
     }
 
+    /// The virtual host that an object names, where another is imported into.
+    pub(super) fn other_vhost() -> Self {
+        Self {
+            what: "the vhost of objects".to_owned(),
+            count: 1,
+            why: "they name others, and were all put into the one that is imported into",
+        }
+    }
+
     /// Password and tags of a user that the settings name.
     pub(super) fn user() -> Self {
         Self {

@@ -295,8 +295,11 @@ fn imported_policy(
     policy_of(name, is_operator, parts).map_err(|mistakes| {
         let texts: Vec<String> = mistakes.into_iter().map(|mistake| mistake.text).collect();
         let keys = parts.definition.as_ref().and_then(Json::as_object);
-        let fix = if keys.is_some_and(|all| all.keys().any(|key| key.starts_with("ha-"))) {
+        let has = |prefix| keys.is_some_and(|all| all.keys().any(|key| key.starts_with(prefix)));
+        let fix = if has("ha-") {
             "; queues are not mirrored: remove the ha-* keys, and a policy that has no others"
+        } else if has("federation-") {
+            "; there is no federation yet: remove the federation-* keys, and a policy that has no others"
         } else {
             ""
         };
