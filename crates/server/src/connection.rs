@@ -32,7 +32,7 @@ use crate::sasl::{self, Response};
 use crate::transport::Stream;
 use crate::wire::{self, Wire};
 
-pub(crate) use standing::Standing;
+pub(crate) use standing::{Standing, log_refusal};
 
 /// One connection, from accept to the end of its socket.
 pub(crate) struct Connection {
@@ -501,7 +501,13 @@ impl Connection {
             End::Closed(CloseReason::CoreRefused) => {
                 (log::info, "a request ended the connection".to_owned())
             }
-            End::Closed(CloseReason::Forced) => (log::info, "the server stops".to_owned()),
+            End::Closed(CloseReason::Forced) if *self.wire.node.stopping.borrow() => {
+                (log::info, "the server stops".to_owned())
+            }
+            End::Closed(CloseReason::Forced) if self.wire.node.maintenance.is_draining() => {
+                (log::info, "the node is drained".to_owned())
+            }
+            End::Closed(CloseReason::Forced) => (log::info, "closed by the server".to_owned()),
             End::Closed(CloseReason::Ahead) => (
                 log::info,
                 "the client sent too much ahead of an answer".to_owned(),

@@ -68,6 +68,8 @@ pub(crate) struct Node {
     /// Does what SIGTERM does.
     pub(crate) stop_asked: Notify,
     pub(crate) maintenance: crate::maintenance::Maintenance,
+    /// Of AMQP clients that are refused a virtual host or an object.
+    pub(crate) refusals_logged: crate::ration::Ration,
     pub(crate) users: Arc<Users>,
     pub(crate) catalog: Arc<crate::catalog::Store>,
     pub(crate) logins: crate::access::Logins,

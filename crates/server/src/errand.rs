@@ -137,6 +137,11 @@ impl<'a> Errand<'a> {
 
     /// One that is mandatory.
     pub(crate) fn publish(&mut self, publish: Publish) -> Result<Published, Failure> {
+        if self.node.maintenance.is_draining() {
+            return Err(Failure::Unavailable(
+                "the node is drained: `menzil ctl revive` ends that",
+            ));
+        }
         if let Some(why) = self.node.why_blocked() {
             return Err(Failure::Unavailable(why));
         }

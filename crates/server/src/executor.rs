@@ -8,10 +8,10 @@ use std::sync::atomic::Ordering;
 
 use menzil_amqp::{Action, Code, Outgoing, Sink, Violation};
 use menzil_core::{ChannelKey, Command, PublishRef, Refusal, Request, Shard, Subject};
-use menzil_model::{DeliveryTag, Name};
+use menzil_model::{DeliveryTag, Name, text_of};
 
 use crate::Secret;
-use crate::connection::{End, Standing};
+use crate::connection::{End, Standing, log_refusal};
 use crate::driver::Node;
 use crate::driver::link::Link;
 use crate::driver::shard_driver::{Batch, Touched};
@@ -28,6 +28,8 @@ pub(crate) struct Executor<'a> {
     /// What follows is not carried out yet: the client is to take some output first, or a
     /// back-end to say whether it may.
     holds: bool,
+    /// To be logged once the shard is let go.
+    denied: Vec<Refusal>,
     done: Done,
 }
 
@@ -75,6 +77,7 @@ impl<'a> Executor<'a> {
             said_something: false,
             has_published: false,
             holds: false,
+            denied: Vec::new(),
             done: Done {
                 touched,
                 ..Done::default()
@@ -88,6 +91,9 @@ impl<'a> Executor<'a> {
             batch, mut done, ..
         } = self;
         drop(batch);
+        for refusal in &self.denied {
+            log_denial(self.link, refusal);
+        }
         if self.said_something && self.link.touch() {
             done.touched.push(Arc::clone(self.link));
         }
@@ -125,6 +131,9 @@ impl<'a> Executor<'a> {
                 Verdict::Unknown
             }
             Err(refusal) => {
+                if self.node.refusals_logged.take(self.node.clock.uptime_ms()) {
+                    self.denied.push(refusal.clone());
+                }
                 batch.deny(asked, refusal, &mut self.done.touched);
                 Verdict::Denied
             }
@@ -283,6 +292,14 @@ impl Sink for Executor<'_> {
         if let Some(batch) = &self.batch {
             batch.foresee(keys);
         }
+    }
+}
+
+#[cold]
+fn log_denial(link: &Link, refusal: &Refusal) {
+    if let Some(shard) = link.shard() {
+        let told = menzil_amqp::refusal::violation(refusal, shard.name.as_bytes());
+        log_refusal(link, &shard.name, &text_of(&told.detail));
     }
 }
 

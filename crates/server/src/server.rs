@@ -113,6 +113,7 @@ impl Server {
             session: Arc::new(session_config(&settings)),
             clock,
             stop_asked: tokio::sync::Notify::new(),
+            refusals_logged: crate::ration::Ration::default(),
             maintenance: crate::maintenance::Maintenance::default(),
             catalog: Arc::clone(&users.catalog),
             logins: access::Logins::default(),

@@ -24,6 +24,29 @@ def test_a_user_name_forges_no_line(node):
     assert (refused["level"], refused["user"], type(refused["connection"])) == ("warn", FORGED, int)
 
 
+def test_refusals_are_logged_and_rationed(node, until):
+    def refusals():
+        return [line for line in map(json.loads, node.log_tail(1000).splitlines()) if line["message"] == "access refused"]
+
+    with pytest.raises(rawamqp.ConnectionClosed):
+        node.amqp(vhost=FORGED)
+    node.api().put("permissions/%2F/guest", {"configure": "", "write": "", "read": ""})
+    conn = node.amqp()
+    for _ in range(100):
+        with pytest.raises(rawamqp.ChannelClosed):
+            conn.call(conn.channel(), "queue.declare", queue="secret", durable=True)
+    no_host, no_right, *rest = refusals()
+    assert (no_host["virtual_host"], no_host["user"]) == (FORGED, "guest")
+    assert "queue 'secret'" in no_right["why"]
+    # A second of the clock touches two of the ration's.
+    assert len(rest) <= 20 * len({line["time"][:19] for line in rest})
+
+    node.api().put("maintenance")
+    with pytest.raises(rawamqp.Closed):
+        node.amqp()
+    until(lambda: "the node is drained" in node.log_tail(100))
+
+
 def test_a_collector_gets_every_line_up_to_the_last(node, tmp_path):
     tried = subprocess.run([node.binary, "server", "--set", "log_otlp_url=nonsense"], capture_output=True, text=True)
     assert tried.returncode == 2 and "log_otlp_url" in tried.stderr

@@ -177,5 +177,7 @@ def test_health_checks(node):
     assert check("alarms", api.as_user(None)).status == 401
     node.watermarks(memory_high_watermark=0)
     assert (check("alarms").status, check("local-alarms").json["alarms"][0]["resource"]) == (503, "memory")
+    assert "\nmenzil_drained 0\n" in node.page()
     api.put("maintenance")
+    assert "\nmenzil_drained 1\n" in node.page()
     assert check("is-in-service", api.as_user(None)).status == check("ready-to-serve-clients").status == 503

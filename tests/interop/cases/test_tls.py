@@ -53,6 +53,15 @@ def test_stock_clients_on_every_listener(node, pki, version):
     assert b"rabbitmq_" in api_over(broker, "metrics-tls", context).request("GET", "/metrics").body
 
 
+def test_an_operator_hears_of_the_authority_and_of_the_end(node, pki):
+    broker = node(**pki.settings)
+    url = f"https://localhost:{broker.place('http-tls')[1]}"
+    assert "--ca-file" in menzil("ctl", "ping", "--url", url).stderr
+    with dial(broker, "amqp-tls", pki.context()) as sock:
+        end = ssl.cert_time_to_seconds(sock.getpeercert()["notAfter"])
+    assert f"\nmenzil_certificate_expiry_timestamp_seconds {end}\n" in broker.api().request("GET", "/metrics").body.decode()
+
+
 def test_a_reader_whose_socket_was_full_gets_every_byte_and_a_clean_end(node, pki):
     broker = node(**pki.settings)
     reader, writer = (broker.mqtt(name, sock=dial(broker, "mqtt-tls", pki.context())) for name in "rw")

@@ -5,6 +5,8 @@ use menzil_model::Name;
 
 use super::Connection;
 use crate::access::{Ask, Guard, Seat, Tag, why_unseated};
+use crate::driver::link::Link;
+use crate::log;
 use crate::views::Terms;
 
 /// What a connection is and may do in its virtual host.
@@ -26,6 +28,12 @@ impl Connection {
             None => Err(OpenError::Refused),
         };
         let verdict = seat.map(|seat| self.standing.seat = Some(seat));
+        // Now, for many clients hang up without the answer that ends a connection in order.
+        if let Err(error) = verdict
+            && node.refusals_logged.take(node.clock.uptime_ms())
+        {
+            log_refusal(link, virtual_host, why_not_opened(error));
+        }
         if verdict.is_ok() {
             self.wire
                 .show(self.user.clone(), Terms::Amqp(self.inbound.negotiated()));
@@ -84,5 +92,33 @@ impl Connection {
             &mut self.wire.touched,
         );
         self.wire.node.flush(&mut self.wire.touched);
+    }
+}
+
+/// The caller has taken it from the node's ration, and holds no shard.
+pub(crate) fn log_refusal(link: &Link, virtual_host: &Name, why: &str) {
+    let user = link
+        .identity()
+        .map_or_else(Name::empty, |identity| identity.name.clone());
+    log::warn(
+        "access refused",
+        &[
+            ("connection", &link.id),
+            ("peer", &link.peer),
+            ("user", &user),
+            ("virtual_host", virtual_host),
+            ("why", &why),
+        ],
+    );
+}
+
+fn why_not_opened(error: OpenError) -> &'static str {
+    match error {
+        OpenError::NotFound => "there is no such virtual host",
+        OpenError::Refused => "the user has no permissions there",
+        OpenError::Down => "the virtual host is down",
+        OpenError::VhostLimit(_) => "the virtual host is at its limit of connections",
+        OpenError::UserLimit(_) => "the user is at its limit of connections",
+        OpenError::NodeLimit(_) => "the node is at its limit of connections",
     }
 }

@@ -56,7 +56,7 @@ enum PayloadEncoding {
 /// Like a confirm, the answer comes once a persistent message is on disk.
 #[utoipa::path(post, path = "/api/exchanges/{vhost}/{name}/publish", tag = "messages", request_body = NewMessage, responses(
     (status = 200, description = "`routed` says whether a queue took it"),
-    (status = 503, description = "An alarm blocks publishers"),
+    (status = 503, description = "An alarm blocks publishers, or the node is drained"),
 ))]
 async fn publish(
     change: Change,

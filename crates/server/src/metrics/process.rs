@@ -55,6 +55,19 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node) {
     }
 
     page.group(&[]).singles(TROUBLES, node);
+    if let Some(first) = node
+        .tls
+        .certificates()
+        .iter()
+        .map(|one| one.not_after)
+        .min()
+    {
+        page.single(
+            "menzil_certificate_expiry_timestamp_seconds",
+            first,
+            "When the first of the server's chain and the clients' authorities ends.",
+        );
+    }
     page.family("menzil_alarm", "1 while it blocks publishers.");
     for alarm in Alarm::ALL {
         page.sample(
@@ -118,6 +131,8 @@ const TROUBLES: &[Family<Node>] = &[
         "1 while memory is over its watermark."),
     ("rabbitmq_alarms_free_disk_space_watermark", |node| node.alarms.is_disk_raised().into(),
         "1 while the disk is under its limit, or full."),
+    ("menzil_drained", |node| node.maintenance.is_draining().into(),
+        "1 while a drain keeps clients out."),
     ("menzil_watermark_near", |node| node.alarms.is_tight().into(),
         "1 while publishers whose queues grow are slowed."),
     ("menzil_connections_refused_total", |node| node.connections_refused.load(Ordering::Relaxed),
