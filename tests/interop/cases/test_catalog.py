@@ -158,7 +158,7 @@ def test_mqtt_clients_have_their_users_permissions(node):
 
 
 @pytest.mark.parametrize("how", ["permission", "cleared", "topic", "rule"])
-def test_a_client_that_is_away_loses_what_is_taken_away(node, until, how):
+def test_a_client_that_is_away_loses_a_will_that_is_forbidden(node, until, how):
     menzil = node()
     api = menzil.api()
     add_ada(api)
@@ -175,11 +175,27 @@ def test_a_client_that_is_away_loses_what_is_taken_away(node, until, how):
         menzil.mqtt("waits for the disk, as a reload does not", **durable(5))
     menzil.crash()
     watcher = menzil.mqtt("w", 5)
-    assert [puback(watcher, "ada"), puback(watcher, "other")] == [0 if how == "rule" else 0x10, 0]
+    assert [puback(watcher, "ada"), puback(watcher, "other")] == [0, 0], "subscriptions are judged at the return"
     watcher.subscribe(("w", 1))
     for name in "ada", "other":
         menzil.mqtt(name)
     assert watcher.payloads(1) == [b"other"], "the end of a session publishes the will that it has"
+
+
+@pytest.mark.parametrize("wanted", ["t", "$share/g/t"])
+def test_rights_that_are_back_before_the_client_cost_it_no_message(node, wanted):
+    menzil = node()
+    api, publisher = menzil.api(), menzil.mqtt("p")
+    add_ada(api)
+    client = menzil.mqtt("c", **ADA, **durable(5))
+    client.subscribe((wanted, 1))
+    client.disconnect()
+    publisher.publish("t", b"before", 1)
+    api.delete("permissions/%2F/ada")
+    assert menzil.knock("c", **ADA, **durable(5)).reason == 0x87
+    api.put("permissions/%2F/ada", ALL)
+    publisher.publish("t", b"after", 1)
+    assert menzil.mqtt("c", **ADA, **durable(5)).payloads(2) == [b"before", b"after"]
 
 
 def test_an_mqtt_user_name_may_say_the_virtual_host(node):

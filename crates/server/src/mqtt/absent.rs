@@ -13,7 +13,7 @@ use crate::access::{self, Guard, Right};
 use crate::catalog::Catalog;
 use crate::driver::Node;
 
-/// Drops the subscriptions and wills that these changes of permissions forbid, and returns once
+/// Drops the wills that these changes of permissions forbid, and returns once
 /// that is on disk.
 pub(crate) fn apply_permissions(node: &Node, changed: &Catalog) {
     let plain = changed
@@ -38,10 +38,10 @@ pub(crate) fn apply_permissions(node: &Node, changed: &Catalog) {
             let identity = access::absent(node, user);
             let mut permissions = Guard::of(&identity, vhost, Some(client_id.clone()), now_ms)
                 .map(|guard| Permissions::new(guard, Name::cut(exchange), translation, client_id));
-            move |right, text: &[u8]| {
+            move |topic: &[u8]| {
                 permissions
                     .as_mut()
-                    .is_none_or(|all| all.may(right, text) != Some(false))
+                    .is_none_or(|all| all.may(Right::Write, topic) != Some(false))
             }
         });
         if has_any {
@@ -63,9 +63,7 @@ pub(crate) fn apply_rules(node: &Node, services: &[Arc<Service>], rules: &TopicR
                 let may_be_anonymous = services.iter().any(|one| one.anonymous_user == *user);
                 let either = [false, may_be_anonymous]
                     .map(|is_anonymous| rules.rights_of(client_id, user.as_bytes(), is_anonymous));
-                move |right, text: &[u8]| {
-                    right == Right::Read || either.iter().any(|rights| rights.may_write(text))
-                }
+                move |topic: &[u8]| either.iter().any(|rights| rights.may_write(topic))
             },
         );
     }

@@ -69,9 +69,10 @@ impl Shard {
         }
     }
 
-    /// As [`Shard::review_session`], of one whose client is away. `rights_of` is told its client
-    /// identifier, its user and its exchange.
-    pub fn review_absent<May: FnMut(Right, &[u8]) -> bool>(
+    /// A session whose client is away keeps a will whose topic it may write. `rights_of` is told its
+    /// client identifier, its user and its exchange. Subscriptions are judged when it returns: rights
+    /// that are gone for a moment are not to cost a fleet its messages, or a group its queue.
+    pub fn review_absent<May: FnMut(&[u8]) -> bool>(
         &mut self,
         now: u64,
         id: QueueId,
@@ -85,7 +86,9 @@ impl Shard {
             && session.link.is_none()
         {
             let mut may = rights_of(&session.client_id, &session.user, self.bridge_of(id));
-            self.give_up(&mut turn, (id, place), &mut may);
+            self.give_up(&mut turn, (id, place), &mut |right, text| {
+                right == Right::Read || may(text)
+            });
             self.reset_timer(id);
             self.settle_down(&mut turn);
         }

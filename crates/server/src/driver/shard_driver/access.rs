@@ -32,7 +32,7 @@ impl ShardDriver {
     }
 
     /// [`Shard::review_absent`] for the sessions of those users. False where they have none.
-    pub(crate) fn review_absent<May: FnMut(Right, &[u8]) -> bool>(
+    pub(crate) fn review_absent<May: FnMut(&[u8]) -> bool>(
         &self,
         node: &Node,
         is_meant: impl Fn(&Name) -> bool,
