@@ -77,7 +77,7 @@ impl fmt::Debug for Name {
     }
 }
 
-/// Bytes a client chose, made safe for a log line: valid UTF-8 without control characters is
+/// Bytes a client chose, made safe for a log line: valid UTF-8 without controls or line breaks is
 /// shown as it is, everything else as `\xNN`.
 pub struct Escaped<'a>(pub &'a [u8]);
 
@@ -85,7 +85,7 @@ impl fmt::Display for Escaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for chunk in self.0.utf8_chunks() {
             for character in chunk.valid().chars() {
-                if character.is_control() || character == '\\' {
+                if character.is_control() || matches!(character, '\\' | '\u{2028}' | '\u{2029}') {
                     write!(f, "{}", character.escape_default())?;
                 } else {
                     write!(f, "{character}")?;
@@ -113,6 +113,14 @@ mod tests {
     fn text_is_as_it_is_and_bytes_without_text_are_escaped() {
         assert_eq!(text_of(b"a\\d\tb"), "a\\d\tb");
         assert_eq!(text_of(b"a\\\xff"), "a\\\\\\xff");
+    }
+
+    #[test]
+    fn no_line_break_is_shown() {
+        assert_eq!(
+            Escaped("ş\n\u{2028}".as_bytes()).to_string(),
+            r"ş\n\u{2028}"
+        );
     }
 
     #[test]

@@ -30,6 +30,8 @@ QUEUE, PUBLISH = "queues/%2F/wrong", "exchanges/%2F/amq.default/publish"
     ("PUT", "exchanges/%2F/wrong", {"type": "tropic"}, "tropic"),
     ("PUT", "policies/%2F/wrong", {"pattern": "(", "definition": {"max-length": 1}}, "pattern"),
     ("POST", PUBLISH, {"routing_key": ""}, "payload"),
+    ("POST", PUBLISH, {"routing_key": "", "payload": "", "payload_encoding": None}, "payload_encoding"),
+    ("PUT", "policies/%2F/wrong", {"pattern": "a", "definition": {"max-length": 1}, "priority": 2**64 - 1}, "priority"),
     ("POST", PUBLISH, message("", priority=256), "properties.priority"),
     ("POST", PUBLISH, message("", headers={"a": "x" * 200_000}), "properties"),
     ("POST", PUBLISH, message("", "?") | {"payload_encoding": "base64"}, "payload"),

@@ -317,9 +317,14 @@ pub(crate) fn policy_of(
         let plain = what.clone();
         vec![PolicyMistake { text: what, plain }]
     };
-    let part = |value: &Option<Json>| value.as_ref().map(field_of).transpose().map_err(unreadable);
-    let (pattern, apply_to) = (part(&parts.pattern)?, part(&parts.apply_to)?);
-    let (priority, definition) = (part(&parts.priority)?, part(&parts.definition)?);
+    let part = |key: &str, value: &Option<Json>| {
+        let field = value.as_ref().map(field_of).transpose();
+        field.map_err(|what| unreadable(format!("{key}: {what}")))
+    };
+    let pattern = part("pattern", &parts.pattern)?;
+    let apply_to = part("apply-to", &parts.apply_to)?;
+    let priority = part("priority", &parts.priority)?;
+    let definition = part("definition", &parts.definition)?;
     let request = PolicyRequest {
         name: name.as_bytes(),
         is_operator,
