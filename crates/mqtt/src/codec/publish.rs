@@ -77,7 +77,7 @@ pub struct PublishStart<'a> {
 }
 
 const DUP: u8 = 0b1000;
-const RETAIN: u8 = 0b0001;
+pub(crate) const RETAIN: u8 = 0b0001;
 
 /// First byte of a PUBLISH.
 #[inline]

@@ -13,8 +13,7 @@ use crate::access::{self, Guard, Right};
 use crate::catalog::Catalog;
 use crate::driver::Node;
 
-/// Drops the wills that these changes of permissions forbid, and returns once
-/// that is on disk.
+/// Drops the wills that these changes of permissions forbid, and returns once that is on disk.
 pub(crate) fn apply_permissions(node: &Node, changed: &Catalog) {
     let plain = changed
         .permissions
@@ -34,15 +33,11 @@ pub(crate) fn apply_permissions(node: &Node, changed: &Catalog) {
             continue;
         };
         let is_meant = |user: &Name| users.contains(user);
-        let has_any = shard.review_absent(node, is_meant, |client_id, user, exchange| {
+        let has_any = shard.review_absent(node, is_meant, |client_id, user, exchange, topic| {
             let identity = access::absent(node, user);
-            let mut permissions = Guard::of(&identity, vhost, Some(client_id.clone()), now_ms)
-                .map(|guard| Permissions::new(guard, Name::cut(exchange), translation, client_id));
-            move |topic: &[u8]| {
-                permissions
-                    .as_mut()
-                    .is_none_or(|all| all.may(Right::Write, topic) != Some(false))
-            }
+            Guard::of(&identity, vhost, Some(client_id.clone()), now_ms)
+                .map(|guard| Permissions::new(guard, Name::cut(exchange), translation, client_id))
+                .is_none_or(|mut all| all.may(Right::Write, topic) != Some(false))
         });
         if has_any {
             node.wait_appended(shard.id);
@@ -58,12 +53,12 @@ pub(crate) fn apply_rules(node: &Node, services: &[Arc<Service>], rules: &TopicR
         shard.review_absent(
             node,
             |_| true,
-            |client_id, user, _| {
+            |client_id, user, _, topic| {
                 // A session does not say whether its client gave that name or none.
                 let may_be_anonymous = services.iter().any(|one| one.anonymous_user == *user);
                 let either = [false, may_be_anonymous]
                     .map(|is_anonymous| rules.rights_of(client_id, user.as_bytes(), is_anonymous));
-                move |topic: &[u8]| either.iter().any(|rights| rights.may_write(topic))
+                either.iter().any(|rights| rights.may_write(topic))
             },
         );
     }

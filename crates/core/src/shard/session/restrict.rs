@@ -69,14 +69,14 @@ impl Shard {
         }
     }
 
-    /// A session whose client is away keeps a will whose topic it may write. `rights_of` is told its
-    /// client identifier, its user and its exchange. Subscriptions are judged when it returns: rights
-    /// that are gone for a moment are not to cost a fleet its messages, or a group its queue.
-    pub fn review_absent<May: FnMut(&[u8]) -> bool>(
+    /// A session whose client is away keeps a will that it `may_write`, which is told its client
+    /// identifier, its user, its exchange and the topic. Subscriptions are judged when it returns:
+    /// rights that are gone for a moment are not to cost a fleet its messages, or a group its queue.
+    pub fn review_absent(
         &mut self,
         now: u64,
         id: QueueId,
-        rights_of: impl FnOnce(&Bytes, &Name, &[u8]) -> May,
+        may_write: impl FnOnce(&Bytes, &Name, &[u8], &[u8]) -> bool,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
@@ -84,11 +84,16 @@ impl Shard {
         if let Some(place) = self.queues.place(&id)
             && let Some(session) = self.session((id, place))
             && session.link.is_none()
+            && let Some(will) = &session.state.will
+            && let notes = TopicNotes::read(will.message.notes()).unwrap_or_default()
+            && !may_write(
+                &session.client_id,
+                &session.user,
+                self.bridge_of(id),
+                notes.topic,
+            )
         {
-            let mut may = rights_of(&session.client_id, &session.user, self.bridge_of(id));
-            self.give_up(&mut turn, (id, place), &mut |right, text| {
-                right == Right::Read || may(text)
-            });
+            self.give_up(&mut turn, (id, place), &mut |right, _| right == Right::Read);
             self.reset_timer(id);
             self.settle_down(&mut turn);
         }

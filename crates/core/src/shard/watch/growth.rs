@@ -29,8 +29,7 @@ impl Shard {
                 + queue.index.unsettled_bytes()
                 + queue.index.len() * ENTRY_BYTES;
             let floor = self.watch.floors.entry(id).or_insert(held);
-            *floor = held.min(*floor);
-            growing += u64::from(held - *floor > SLACK_BYTES);
+            growing += u64::from(grows(held, floor));
         }
         if growing > 0 {
             self.watch.growth_bytes += bytes + growing * ENTRY_BYTES;
@@ -39,12 +38,16 @@ impl Shard {
 
     /// All retained messages are as one queue.
     pub(super) fn weigh_retained(&mut self, bytes: u64) {
-        let (held, floor) = (self.sessions.retained_bytes, &mut self.watch.retained_floor);
-        *floor = held.min(*floor);
-        if held - *floor > SLACK_BYTES {
+        if grows(self.sessions.retained_bytes, &mut self.watch.retained_floor) {
             self.watch.growth_bytes += bytes;
         }
     }
+}
+
+/// Lowers the floor to what is held, and says whether that is well above it.
+fn grows(held: u64, floor: &mut u64) -> bool {
+    *floor = held.min(*floor);
+    held - *floor > SLACK_BYTES
 }
 
 /// What an entry counts as beside its body.

@@ -1,7 +1,7 @@
 //! Messages that wait while the node has an alarm, and what is left of a client that did not.
 
 use super::Inbound;
-use crate::codec::{Decoded, Packet, PacketType, decode, fixed_header};
+use crate::codec::{Decoded, Packet, PacketType, RETAIN, decode, fixed_header};
 use crate::session::action::Sink;
 use crate::session::fault::Fault;
 
@@ -83,18 +83,18 @@ impl Inbound {
 
     /// Clearing a retained message makes room; what may do that is judged once it is whole.
     fn brings_message(&self, input: &[u8]) -> bool {
+        let is_publish = |first: &u8| PacketType::of(*first) == Some(PacketType::Publish);
+        let Some(first) = input.first().copied().filter(is_publish) else {
+            return false;
+        };
         match decode(input, self.version, &self.rules) {
             Ok(Decoded::Packet(Packet::Publish(publish), _)) => {
                 !(publish.retain && publish.payload.is_empty())
             }
-            Ok(Decoded::Incomplete(needed)) => input.first().is_some_and(|first| {
-                let may_clear = first & RETAIN != 0 && needed <= self.config.chunk_bytes;
-                PacketType::of(*first) == Some(PacketType::Publish) && !may_clear
-            }),
+            Ok(Decoded::Incomplete(needed)) => {
+                first & RETAIN == 0 || needed > self.config.chunk_bytes
+            }
             _ => false,
         }
     }
 }
-
-/// Of the first byte of a PUBLISH (§3.3.1.3).
-const RETAIN: u8 = 1;

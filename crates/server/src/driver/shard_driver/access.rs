@@ -32,15 +32,15 @@ impl ShardDriver {
     }
 
     /// [`Shard::review_absent`] for the sessions of those users. False where they have none.
-    pub(crate) fn review_absent<May: FnMut(&[u8]) -> bool>(
+    pub(crate) fn review_absent(
         &self,
         node: &Node,
         is_meant: impl Fn(&Name) -> bool,
-        rights_of: impl Fn(&Bytes, &Name, &[u8]) -> May,
+        may_write: impl Fn(&Bytes, &Name, &[u8], &[u8]) -> bool,
     ) -> bool {
         self.change_sessions(node, is_meant, |id, batch, touched| {
             let (shard, mut outlet, log) = batch.parts(touched);
-            shard.review_absent(outlet.now_ms, id, &rights_of, log, &mut outlet);
+            shard.review_absent(outlet.now_ms, id, &may_write, log, &mut outlet);
         })
     }
 
