@@ -31,6 +31,14 @@ def free_port():
         return sock.getsockname()[1]
 
 
+def reserve_port(host):
+    """A socket that keeps a free port for a listener with SO_REUSEADDR, so no other process gets it in a restart."""
+    sock = socket.socket()
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    sock.bind((host, 0))
+    return sock
+
+
 def speaks_amqp(host, port, timeout=5):
     """True once connection.start comes back for a protocol header."""
     try:
@@ -112,6 +120,7 @@ class Menzil(Broker):
         self.rounds = 0
         self.mqtt_listeners = {}  # ports of those that the settings name
         self.ports = {"amqp": 0, "mqtt": 0, "mqtt-ws": 0, "http": 0, "metrics": 0}
+        self.reserved = []
 
     def fresh(self):
         self.stop()
@@ -131,6 +140,9 @@ class Menzil(Broker):
 
     def start(self):
         """Starts on the current data folder; on the same ports as before, if there were some."""
+        for name in [name for name, port in self.ports.items() if not port]:
+            self.reserved.append(reserve_port(self.host))
+            self.ports[name] = self.reserved[-1].getsockname()[1]
         listeners = [word for name, port in self.ports.items() for word in (f"--{name}", f"{self.host}:{port}")]
         command = [self.binary, "server", "--data-dir", self.data, *listeners, *self.settings]
         began = time.monotonic()
@@ -151,6 +163,11 @@ class Menzil(Broker):
         self.listening = words
         self.mqtt_listeners = {name[5:]: int(address.rsplit(":", 1)[1]) for name, address in words.items()
                                if name.startswith("mqtt.")}
+
+    def close(self):
+        super().close()
+        for sock in self.reserved:
+            sock.close()
 
     def _ready_line(self, deadline):
         stdout, line = self.process.stdout, b""

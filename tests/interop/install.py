@@ -1,11 +1,12 @@
 """What the suites and scripts need, fetched once through the ordinary clients (pip, npm, apt).
 
 Everything lands below `target/interop`. Each step has a stamp with the hash of what it was made from,
-so that a second run does nothing. A step that fails raises Missing with one clear sentence; the suites
-that need it are then skipped, not failed.
+so that a second run does nothing. A step that fails raises Missing with one clear sentence; `run` counts that
+as a skip, which fails unless suites/allowed-skips lists it.
 """
 
 import fcntl
+import fnmatch
 import hashlib
 import json
 import os
@@ -60,16 +61,16 @@ class _Lock:
         self.file.close()
 
 
-def python():
-    """The venv's interpreter with the pinned Python clients and pytest."""
-    requirements, venv = HERE / "requirements.txt", STORE / "venv"
+def python(name="venv", requirements=HERE / "requirements.txt"):
+    """The interpreter of a venv with pinned packages; by default the Python clients and pytest."""
+    venv = STORE / name
     with _Lock():
-        stamp, digest, needed = _once("venv", requirements)
+        stamp, digest, needed = _once(name, requirements)
         if needed:
             shutil.rmtree(venv, ignore_errors=True)
             _quiet([sys.executable, "-m", "venv", venv], "a Python venv")
             _quiet([venv / "bin" / "pip", "install", "-q", "--disable-pip-version-check", "-r", requirements],
-                   "the Python clients")
+                   f"the Python packages of {requirements.name}")
             stamp.write_text(digest)
     return venv / "bin" / "python"
 
@@ -178,6 +179,33 @@ def debian_source(suite, package, version):
     return archive
 
 
+def mqtt_sequences():
+    """The directory with Eclipse Mosquitto's packet sequences, taken from Debian's source package."""
+    folder = STORE / "mqtt-sequences"
+    if not folder.exists():
+        source = debian_source("trixie", "mosquitto", "2.0.21")  # A stable release, whose version stays.
+        with _Lock(), tempfile.TemporaryDirectory(dir=STORE) as scratch, tarfile.open(source) as archive:
+            unpacking = pathlib.Path(scratch, "data")
+            unpacking.mkdir()
+            for name in fnmatch.filter(archive.getnames(), "*/test/broker/data/*.json"):
+                (unpacking / os.path.basename(name)).write_bytes(archive.extractfile(name).read())
+            if not folder.exists():
+                unpacking.rename(folder)
+    return folder
+
+
+def conda(package, version):
+    """The prefix of a conda-forge package, installed with micromamba."""
+    prefix, stamp = STORE / "conda" / f"{package}-{version}", STORE / f"{package}-{version}.stamp"
+    with _Lock():
+        if not stamp.exists():
+            shutil.rmtree(prefix, ignore_errors=True)
+            _quiet(["micromamba", "create", "-q", "-y", "-p", prefix.resolve(), "--override-channels",
+                    "-c", "conda-forge", f"{package}={version}"], f"{package} {version} of conda-forge")
+            stamp.touch()
+    return prefix.resolve()
+
+
 def _mirror(what):
     """Where apt gets this machine's own release from."""
     release = platform.freedesktop_os_release().get("VERSION_CODENAME")
@@ -202,3 +230,11 @@ def debian(*needs):
         _quiet([*apt, "update"], "the Debian package lists", env=environment)
         _quiet([*apt, "install", "-y", "--no-install-recommends", *absent], f"Debian package {' '.join(absent)}",
                env=environment)
+
+
+if __name__ == "__main__":
+    # For shell scripts: `install.py conda cargo-deny 0.19.0` calls that function and prints its path.
+    try:
+        print({"python": python, "conda": conda, "mqtt-sequences": mqtt_sequences}[sys.argv[1]](*sys.argv[2:]))
+    except Missing as missing:
+        sys.exit(str(missing))

@@ -4,19 +4,23 @@ import dataclasses
 import json
 import os
 import pathlib
+import re
 import shutil
 import signal
 import subprocess
 import tempfile
+import threading
 import time
 
 import broker as brokers
+import client_tls
 import install
 
 HERE = pathlib.Path(__file__).resolve().parent
 # conn_refused is left out: it asks no broker anything.
 LAPIN = ["connection", "publisher_confirms", "runtime_isolation", "smol", "tokio"]
 SKIPPED = 77  # a script's exit code for "does not apply here"; its last line says why
+INTERRUPTED = threading.Event()  # set when `run` is told to stop: every suite then ends its process
 
 
 @dataclasses.dataclass
@@ -26,6 +30,7 @@ class Result:
     outcome: str  # passed, failed or skipped
     seconds: float
     detail: str = ""
+    shared: bool = True  # it uses the broker of `run`, and is repeated with the settings of --again
 
 
 class Suite:
@@ -37,7 +42,10 @@ class Suite:
     def prepare(self):
         """Installs what is needed; raises install.Missing."""
 
-    def run(self, broker, server, pattern):
+    def configure(self, broker):
+        """Adds the settings that the suite needs to a Menzil that has not started yet."""
+
+    def run(self, broker, server, pattern, shared_only=False):
         raise NotImplementedError
 
     def environment(self, broker, server):
@@ -61,10 +69,10 @@ class Suite:
         with tempfile.TemporaryFile() as output:
             process = subprocess.Popen([str(word) for word in command], stdin=subprocess.DEVNULL, stdout=output,
                                        stderr=subprocess.STDOUT, cwd=folder, env=environment, start_new_session=True)
+            deadline = time.monotonic() + self.seconds
             try:
-                code = process.wait(self.seconds)
-            except subprocess.TimeoutExpired:
-                code = None
+                while (code := process.poll()) is None and time.monotonic() < deadline and not INTERRUPTED.wait(0.05):
+                    pass
             finally:
                 brokers.end_group(process, signal.SIGKILL, 10)
             output.seek(0)
@@ -74,9 +82,9 @@ class Suite:
 class PytestSuite(Suite):
     """Tests under pytest; the checked-in list says which run."""
 
-    def __init__(self, name, seconds, arguments, requirement=None, plugins=(), listed=True, needs=()):
+    def __init__(self, name, seconds, arguments, requirement=None, plugins=(), listed=True, needs=(), tls=None):
         super().__init__(name, seconds)
-        self.needs = needs
+        self.needs, self.tls = needs, tls
         self.arguments, self.requirement, self.plugins, self.listed = arguments, requirement, plugins, listed
 
     def prepare(self):
@@ -85,16 +93,27 @@ class PytestSuite(Suite):
             install.debian(*self.needs)
         self.folder = install.sdist(install.pinned(self.requirement)) if self.requirement else HERE
 
-    def run(self, broker, server, pattern):
+    def configure(self, broker):
+        if self.tls:
+            self.folder = self.tls(broker, self.folder)
+
+    def run(self, broker, server, pattern, shared_only=False):
         with tempfile.TemporaryDirectory(prefix="menzil-interop-suite-") as scratch:
             report = pathlib.Path(scratch) / "report"
             environment = self.environment(broker, server)
             environment.update(INTEROP_REPORT=str(report), INTEROP_PATTERN=pattern,
                                PYTHONPATH=f"{HERE / 'suites'}:{HERE}")
+            if shared_only:
+                environment["INTEROP_SHARED_ONLY"] = "1"
+            if self.tls:
+                environment["INTEROP_TLS_TESTS"] = client_tls.TESTS
             if self.listed:
                 environment["INTEROP_LIST"] = str(HERE / "suites" / f"{self.name}.list")
             command = [self.python, "-m", "pytest", "-q", "-p", "interop_report", "-p", "no:cacheprovider",
                        "--timeout=300", "--color=no"]
+            if not self.requirement:  # The plugins of the clients' suites take a second to load.
+                environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+                command += ["-p", "pytest_timeout"]
             for plugin in self.plugins:
                 command += ["-p", plugin]
             code, output = self.execute(command + self.arguments, environment, self.folder)
@@ -124,7 +143,7 @@ class ScriptSuite(Suite):
             else:
                 install.debian(*need)
 
-    def run(self, broker, server, pattern):
+    def run(self, broker, server, pattern, shared_only=False):
         if pattern and pattern not in self.name:
             return []
         began = time.monotonic()
@@ -150,7 +169,7 @@ class CargoSuite(Suite):
             raise install.Missing("cargo is not installed")
         self.folder = install.crate(self.name, self.version)
 
-    def run(self, broker, server, pattern):
+    def run(self, broker, server, pattern, shared_only=False):
         environment = self.environment(broker, server) | {"CARGO_TARGET_DIR": str(install.STORE / "cargo-target")}
         results = []
         for test in self.tests:
@@ -164,30 +183,29 @@ class CargoSuite(Suite):
         return results
 
 
-# What single cases need of the machine.
-NEEDS = {
-    "test_o10_clock_steps": (("faketime", "faketime"), ("openssl", "openssl")),
-    "test_failed_sync": (("strace", "strace"),),
-    "test_catalog": (("strace", "strace"),),
-    "test_o08_definitions": (("strace", "strace"),),
-    "test_http_replay": (("strace", "strace"),),
-    "test_mqtt_article": (("mosquitto_pub", "mosquitto-clients"),),
-    "test_mqtt_flaws": (("strace", "strace"),),
-    "test_mqtt_operator": (("strace", "strace"),),
-    "test_mqtt_slow_disk": (("strace", "strace"),),
-    "test_o06_tls_handshakes": (("openssl", "openssl"),),
-    "test_oauth2": (("openssl", "openssl"),),
-    "test_stalled_disk": (("strace", "strace"),),
-    "test_tls": (("openssl", "openssl"),),
-    "test_tls_logins": (("openssl", "openssl"),),
-}
+# The programs that cases use: (program, Debian package, what a case file that uses it contains).
+PROGRAMS = [
+    ("faketime", "faketime", "faketime"),
+    ("mosquitto_pub", "mosquitto-clients", "mosquitto_[ps]ub"),
+    ("openssl", "openssl", "openssl"),
+    ("strace", "strace", r"strace|\.fault\b|killed_behind_a_slow_disk"),
+]
+
+
+def needs_of(case_file):
+    text = case_file.read_text()
+    return [(program, package) for program, package, sign in PROGRAMS if re.search(sign, text)]
+
+
+# Started first when suites run in parallel, so that the run does not end on one of them alone.
+LONGEST = {"aio-pika", "aiormq", "kombu", "cases-mqtt_kill9_rounds", "cases-kill9_rounds"}
 
 
 def all_suites(with_rust=False, whole=False):
     """In the order in which they run: ours first, since they say most about what is wrong."""
     scripts = HERE / "scripts"
     found = [PytestSuite(f"cases-{path.stem.removeprefix('test_')}", 900, [f"cases/{path.name}"], listed=False,
-                         needs=NEEDS.get(path.stem, ()))
+                         needs=needs_of(path))
              for path in sorted((HERE / "cases").glob("test_*.py"))]
     found += [ScriptSuite(path, [], 180, ["python"]) for path in sorted(scripts.glob("demo_*.py"))]
     php = (("php", "php-cli"), ("/usr/share/php/PhpAmqpLib/autoload.php", "php-amqplib"))
@@ -198,10 +216,10 @@ def all_suites(with_rust=False, whole=False):
         ScriptSuite(scripts / "php_amqplib_smoke.php", ["php"], 120, [php]),
         ScriptSuite(scripts / "bunny_smoke.rb", ["ruby"], 120, [bunny]),
         ScriptSuite(scripts / "amqp_tools_smoke.sh", ["bash"], 120, [(("amqp-publish", "amqp-tools"),)]),
-        PytestSuite("py-amqp", 180, ["t/integration"], "amqp"),
+        PytestSuite("py-amqp", 180, ["t/integration"], "amqp", tls=client_tls.py_amqp),
         PytestSuite("kombu", 300, ["t/integration/test_py_amqp.py"], "kombu"),
-        PytestSuite("aiormq", 300, ["tests"], "aiormq"),
-        PytestSuite("aio-pika", 900, ["tests"], "aio-pika", plugins=["interop_aio_pika"]),
+        PytestSuite("aiormq", 900, ["tests"], "aiormq", tls=client_tls.aiormq),
+        PytestSuite("aio-pika", 900, ["tests"], "aio-pika", plugins=["interop_aio_pika"], tls=client_tls.aio_pika),
     ]
     for suite in found:
         suite.listed = getattr(suite, "listed", False) and not whole

@@ -167,6 +167,13 @@ def until():
     return _until
 
 
+def skip_unless_menzil(conn, reason):
+    """For a handler of a refusal that another broker may give. On Menzil the refusal is raised again."""
+    if Broker(conn.start.server_properties).menzil:
+        raise
+    pytest.skip(reason)
+
+
 def declare(conn, channel, queue, durable=True, **options):
     return conn.call(channel, "queue.declare", queue=queue, durable=durable, **options)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from conftest import declare, get_all
+from conftest import declare, get_all, skip_unless_menzil
 from rawamqp import V
 
 KEYS = [f"key.{number}" for number in range(100)]
@@ -25,7 +25,7 @@ def kind(conn):
         try:
             conn.call(channel, "exchange.declare", exchange="probe-of-kinds", type=which)
         except ChannelClosed:
-            pytest.skip(f"no exchanges of type {which}")
+            skip_unless_menzil(conn, f"no exchanges of type {which}")
         conn.call(channel, "exchange.delete", exchange="probe-of-kinds")
         return which
     return _kind

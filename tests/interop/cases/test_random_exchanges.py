@@ -2,7 +2,7 @@
 
 import pytest
 
-from conftest import declare, get_all, put
+from conftest import declare, get_all, put, skip_unless_menzil
 from rawamqp import ChannelClosed
 
 KINDS = ["x-random", "x-local-random"]
@@ -12,7 +12,7 @@ def declared(conn, channel, exchange, kind):
     try:
         conn.call(channel, "exchange.declare", exchange=exchange, type=kind)
     except ChannelClosed:
-        pytest.skip(f"no exchanges of type {kind}")
+        skip_unless_menzil(conn, f"no exchanges of type {kind}")
 
 
 def spread(conn, channel, exchange, queues):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from conftest import declare, get_all, settled_publish
+from conftest import declare, get_all, settled_publish, skip_unless_menzil
 from rawamqp import ChannelClosed
 
 DURABLE = {"delivery_mode": 2}
@@ -12,7 +12,7 @@ def declared(conn, channel, exchange, **arguments):
     try:
         conn.call(channel, "exchange.declare", exchange=exchange, type="x-recent-history", durable=True, arguments=arguments)
     except ChannelClosed:
-        pytest.skip("no exchanges of type x-recent-history")
+        skip_unless_menzil(conn, "no exchanges of type x-recent-history")
 
 
 def confirmed(conn):

@@ -6,6 +6,7 @@ test_queue_arguments.py have. A declaration that fails leaves no trace. Texts ar
 
 import pytest
 
+from conftest import skip_unless_menzil
 from rawamqp import ChannelClosed, ConnectionClosed, V
 
 DEFAULT = "ACCESS_REFUSED - operation not permitted on the default exchange"
@@ -36,7 +37,7 @@ def needs_type(conn, kind):
     try:
         conn.call(channel, "exchange.declare", exchange="probe-of-types", type=kind)
     except ChannelClosed:
-        pytest.skip(f"no exchanges of type {kind}")
+        skip_unless_menzil(conn, f"no exchanges of type {kind}")
     conn.call(channel, "exchange.delete", exchange="probe-of-types")
 
 

@@ -20,7 +20,7 @@ class NoDocker:
     def run(self, _image, ports, environment=None):
         broker = urllib.parse.urlsplit(os.environ["AMQP_URL"])
         return docker_client.ContainerInfo(id="interop", host=broker.hostname,
-                                           ports={port: broker.port for port in ports})
+                                           ports={port: 5671 if port == "5671/tcp" else broker.port for port in ports})
 
     def kill(self, _container):
         pass

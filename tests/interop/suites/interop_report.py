@@ -3,14 +3,26 @@
 The list (INTEROP_LIST) has one test id per line; an id without its `[parameters]` stands for all of
 them. `- id  # reason` leaves a test out. The longest matching entry wins. A test that the list does not
 know fails, and so does an entry that no test answers to: the list stays complete by itself.
+
+INTEROP_SHARED_ONLY marks the second pass, which has other storage settings. It leaves out the cases that only use
+brokers of their own, and the TLS variants of the clients' tests (ids that match INTEROP_TLS_TESTS).
 """
 
 import json
 import os
+import re
 
 import pytest
 
 RANK = {"passed": 0, "skipped": 1, "failed": 2}
+SHARED_FIXTURES = {"target", "mqtt_address", "restart"}
+SHARED_VARIABLES = re.compile(r"AMQP_(PORT|URL)|(MQTT|MQTT_WS|HTTP)_PORT|INTEROP_DATA|control\.ask")
+
+
+def uses_shared_broker(item):
+    if item.path.parent.name != "cases":
+        return True
+    return bool(SHARED_FIXTURES.intersection(item.fixturenames) or SHARED_VARIABLES.search(item.path.read_text()))
 
 
 def read_list(path):
@@ -46,9 +58,11 @@ class Report:
         self.file = open(os.environ["INTEROP_REPORT"], "a")
         self.found = {}
         self.unknown = []
+        self.shared = set()
 
     def write(self, test, outcome, seconds, detail=""):
-        self.file.write(json.dumps({"test": test, "outcome": outcome, "seconds": seconds, "detail": detail}) + "\n")
+        self.file.write(json.dumps({"test": test, "outcome": outcome, "seconds": seconds, "detail": detail,
+                                    "shared": test in self.shared}) + "\n")
         self.file.flush()
 
     @pytest.hookimpl(trylast=True)
@@ -69,6 +83,13 @@ class Report:
                 self.write(entry, "failed", 0.0, "the list names a test that does not exist")
             items[:] = kept
         items[:] = [item for item in items if pattern in item.nodeid]
+        tls = [item for item in items if re.search(os.environ.get("INTEROP_TLS_TESTS", "^$"), item.nodeid)]
+        if os.environ.get("INTEROP_BROKER") != "menzil":
+            for item in tls:
+                item.add_marker(pytest.mark.skip("this broker was started without a TLS listener"))
+        self.shared = {item.nodeid for item in items if item not in tls and uses_shared_broker(item)}
+        if os.environ.get("INTEROP_SHARED_ONLY"):
+            items[:] = [item for item in items if item.nodeid in self.shared]
 
     def pytest_runtest_logreport(self, report):
         if report.outcome == "rerun":
@@ -87,6 +108,8 @@ class Report:
     def pytest_collectreport(self, report):
         if report.failed:
             self.write(report.nodeid, "failed", 0.0, str(report.longrepr))
+        elif report.skipped:
+            self.write(report.nodeid, "skipped", 0.0, report.longrepr[2])
 
 
 def pytest_configure(config):
