@@ -162,7 +162,7 @@ impl Route {
         self.exchange = way.exchange;
         self.atomic = way.atomic;
         self.is_unlimited = way.is_unlimited;
-        self.is_durable = self.persistent && way.is_durable;
+        self.is_durable = way.persists(self.persistent);
         self.has_terms = self.ttl.is_some() || way.has_terms;
     }
 

@@ -29,10 +29,20 @@ pub(crate) struct Way {
     pub(crate) is_unlimited: bool,
     /// It survives a restart.
     pub(crate) is_durable: bool,
+    /// It is a quorum queue, which persists transient messages too.
+    pub(crate) is_quorum: bool,
     /// It says how long its messages live, or has another order than that of arrival.
     pub(crate) has_terms: bool,
     /// The exchange says so: all queues or none.
     pub(crate) atomic: bool,
+}
+
+impl Way {
+    /// Whether a message with this delivery mode is written to the journal.
+    #[inline]
+    pub(crate) fn persists(&self, is_persistent: bool) -> bool {
+        self.is_quorum || is_persistent && self.is_durable
+    }
 }
 
 /// See the module.
@@ -196,6 +206,7 @@ mod tests {
             place: Place::default(),
             is_unlimited: true,
             is_durable: number.is_multiple_of(2),
+            is_quorum: number.is_multiple_of(4),
             has_terms: number.is_multiple_of(3),
             atomic: false,
             exchange: ExchangePlace::default(),

@@ -97,6 +97,8 @@ pub(crate) struct Deduplication {
 /// A queue's settings, from its arguments.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(crate) struct Settings {
+    /// `x-queue-type=quorum`: every message is written to the journal, whatever its delivery mode.
+    pub(crate) is_quorum: bool,
     /// `x-max-length`: ready entries.
     pub(crate) length_max: Option<u64>,
     /// `x-max-length-bytes`: bytes of ready bodies.

@@ -308,7 +308,7 @@ impl Shard {
             return Sent::Gone;
         };
         let held = &way.held;
-        if held.persistent && !turn.log.has_room(message.total_bytes()) {
+        if self.is_persistent(held) && !turn.log.has_room(message.total_bytes()) {
             return Sent::NoRoom;
         }
         let mut pending = Pending::default();

@@ -255,7 +255,7 @@ impl Shard {
             queue: id,
             sequence,
             expires_at,
-            durable: route.persistent && queue.is_durable(),
+            durable: route.is_durable && queue.is_durable(),
         })
     }
 

@@ -309,6 +309,13 @@ impl Shard {
         turn.effects.confirm(key, after, sequence, accepted);
     }
 
+    /// Whether durable queues write the message to the journal. A message that reaches a quorum
+    /// queue is persistent in all of its queues, so that after a crash all have it or none does.
+    pub(super) fn is_persistent(&self, held: &HeldPublish) -> bool {
+        let mut queues = held.targets.iter().filter_map(|id| self.queues.get(id));
+        held.persistent || queues.any(|queue| queue.settings.is_quorum)
+    }
+
     /// Asks every target whether it takes the message. Nothing is applied yet.
     pub(super) fn intake(
         &mut self,
@@ -320,6 +327,7 @@ impl Shard {
         let mut intake = Intake::default();
         let mut keys = SmallVec::new();
         let bytes = pending.durable_bytes + held.message.total_bytes();
+        let persistent = self.is_persistent(held);
         for id in &held.targets {
             let Some(queue) = self.queues.get(id) else {
                 // Routed there before the commit, and deleted since: not lost in silence.
@@ -329,7 +337,7 @@ impl Shard {
                 continue;
             };
             // What waits lies on disk, whatever is to become of it.
-            let durable = (held.persistent || queue.delays()) && queue.definition.durable;
+            let durable = (persistent || queue.delays()) && queue.definition.durable;
             let key = self.key_in(*id, held);
             let original =
                 key.and_then(|key| self.original_of(turn.now, (*id, key), durable, &pending.keys));

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use menzil_model::fact::{
-    Binding, Destination, Entry, ExchangeDefinition, ExchangeKind, Published,
+    Binding, Chunks, Destination, Entry, ExchangeDefinition, ExchangeKind, Published,
 };
 use menzil_model::{Fact, Message, Name, Properties, QueueId, Sequence, StorePurpose};
 
 use super::Shard;
+use super::publish::extent_of;
 use crate::channel::{Parked, Waiting};
 use crate::effect::{Effect, Wanted};
 use crate::queue::{Item, Order, Overflow, Scanned, time_of};
@@ -437,7 +438,7 @@ impl Shard {
             let facts = (&mut written, &mut volatile);
             bytes += self.facts_of(turn.now, (&mut ahead, class), found, facts);
         }
-        if !written.is_empty() && !turn.log.has_room(bytes) {
+        if (!written.is_empty() || bytes > 0) && !turn.log.has_room(bytes) {
             return Err(Refusal::NoRoom);
         }
         let written = match written.len() {
@@ -449,12 +450,27 @@ impl Shard {
             self.topology_index = self.topology_index.max(index);
         }
         for fact in volatile {
-            self.record(turn, fact, false);
+            self.record_transient(turn, fact);
         }
         for queue in queues {
             self.settle_replayed(turn, queue);
         }
         Ok(())
+    }
+
+    /// Applies a fact about something the journal does not have. A transient message that enters
+    /// a quorum queue gets a record of its own, and the reply to the bind waits for it.
+    fn record_transient(&mut self, turn: &mut Turn<'_>, mut fact: Fact) {
+        let mut durable = false;
+        if let Fact::Published(published) = &mut fact
+            && let Some(message) = &published.message
+            && published.entries.iter().any(|entry| entry.durable)
+        {
+            published.extent = extent_of(turn, message, Chunks::default(), 1);
+            durable = true;
+        }
+        let index = self.record(turn, fact, durable);
+        self.topology_index = self.topology_index.max(index);
     }
 
     /// What was found for one queue, as it enters it. Returns the bytes that are to be written.
@@ -498,11 +514,13 @@ impl Shard {
                 Piece::Volatile(messages) => {
                     for one in messages {
                         ahead.body_bytes += one.extent.body_bytes;
+                        let durable = queue.settings.is_quorum;
+                        bytes += if durable { one.extent.total_bytes } else { 0 };
                         let entry = Entry {
                             queue: id,
                             sequence: next,
                             expires_at: one.expires_at,
-                            durable: false,
+                            durable,
                         };
                         next.0 += 1;
                         volatile.push(Fact::Published(Published {

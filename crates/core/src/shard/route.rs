@@ -96,7 +96,7 @@ impl Shard {
         self.targets = targets;
         let known = self.look_at_queues(route);
         route.is_unlimited = known.is_unlimited;
-        route.is_durable = known.is_durable && route.persistent;
+        route.is_durable = known.persists(route.persistent);
         route.has_terms = known.has_terms || route.ttl.is_some();
         match (grounds, route.targets.as_slice()) {
             (Grounds::Chance, _) => route.holds_once(),
@@ -161,6 +161,7 @@ impl Shard {
             place: Place::default(),
             is_unlimited: true,
             is_durable: false,
+            is_quorum: false,
             has_terms: false,
             atomic: route.atomic,
         };
@@ -175,6 +176,7 @@ impl Shard {
             known.is_unlimited &= !queue.is_limited() && queue.settings.deduplication.is_none();
             known.is_unlimited &= queue.groups.is_none();
             known.is_durable |= queue.is_durable();
+            known.is_quorum |= queue.settings.is_quorum;
             known.has_terms |= queue.settings.message_ttl.is_some();
             known.is_unlimited &= !queue.delays();
             known.has_terms |= queue.order != Order::Arrival;

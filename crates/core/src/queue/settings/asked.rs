@@ -56,6 +56,7 @@ impl Asked {
             Some(limit) => u64::try_from(limit).ok(),
         };
         Settings {
+            is_quorum: self.is_quorum,
             length_max: self.length_max,
             bytes_max: self.bytes_max,
             overflow: self.overflow.unwrap_or_default(),

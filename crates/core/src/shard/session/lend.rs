@@ -363,7 +363,7 @@ impl Shard {
             queue: id,
             sequence: queue.place(grant.bits(), now, before),
             expires_at: queue.expires_at(now, held.ttl),
-            durable: is_stored,
+            durable: is_stored && published.qos > 0,
         })
     }
 }
