@@ -6,6 +6,7 @@
 //! thread once it is there.
 
 pub(crate) mod checkpointer;
+mod chunks;
 mod commit;
 pub(crate) mod fetcher;
 pub(crate) mod link;

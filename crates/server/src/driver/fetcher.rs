@@ -1,8 +1,13 @@
 //! Threads that read message bodies back from the journal, so that neither a shard nor a
 //! socket waits for a disk read.
+//!
+//! Large bodies in memory share a budget of half the memory watermark. A read that would exceed it
+//! waits while others are served. So that stuck consumers cannot starve the rest, one waiting read
+//! is admitted anyway after each [`PATIENCE`] without room.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use menzil_core::{Command, Effect, Wanted};
 use menzil_model::fact::{read_chunk, read_message, read_short_message};
@@ -10,6 +15,7 @@ use menzil_model::{Message, Position, QueueId, Sequence, ShardId};
 use parking_lot::{Condvar, Mutex};
 
 use super::Node;
+use super::chunks::SharedChunks;
 use super::shard_driver::{ShardDriver, Touched};
 use crate::log;
 
@@ -18,11 +24,18 @@ use crate::log;
 pub(crate) struct Fetches {
     backlog: Mutex<Backlog>,
     arrived: Condvar,
+    chunks: SharedChunks,
 }
 
 #[derive(Default)]
 struct Backlog {
     fetches: VecDeque<Fetch>,
+    /// Reads of large bodies that wait for room in the budget.
+    waiting: VecDeque<Fetch>,
+    /// Since when none of them was admitted.
+    stalled_since: Option<Instant>,
+    /// Bytes of the admitted large reads that are not finished.
+    reserved_bytes: u64,
     closed: bool,
 }
 
@@ -33,6 +46,8 @@ struct Fetch {
     queue: QueueId,
     wanted: Vec<Wanted>,
     spare: Vec<Arc<Message>>,
+    /// Its part of [`Backlog::reserved_bytes`].
+    reserved_bytes: u64,
 }
 
 impl Fetches {
@@ -52,6 +67,7 @@ impl Fetches {
             queue,
             wanted,
             spare,
+            reserved_bytes: 0,
         };
         self.backlog.lock().fetches.push_back(fetch);
         self.arrived.notify_one();
@@ -63,33 +79,90 @@ impl Fetches {
         self.arrived.notify_all();
     }
 
-    fn next(&self) -> Option<Fetch> {
+    fn next(&self, node: &Node) -> Option<Fetch> {
         let mut backlog = self.backlog.lock();
         loop {
             if backlog.closed {
                 return None;
             }
-            if let Some(fetch) = backlog.fetches.pop_front() {
+            if let Some(fetch) = self.admit(node, &mut backlog) {
                 return Some(fetch);
             }
-            self.arrived.wait(&mut backlog);
+            match backlog.fetches.pop_front() {
+                Some(fetch) if self.is_large(node, &fetch) => backlog.waiting.push_back(fetch),
+                Some(fetch) => return Some(fetch),
+                None if backlog.waiting.is_empty() => self.arrived.wait(&mut backlog),
+                None => _ = self.arrived.wait_for(&mut backlog, LOOK_EVERY),
+            }
+        }
+    }
+
+    /// The first waiting read that fits into the budget, or the oldest if patience has run out.
+    fn admit(&self, node: &Node, backlog: &mut Backlog) -> Option<Fetch> {
+        backlog.waiting.front()?;
+        let used = self.chunks.bytes() + backlog.reserved_bytes;
+        let room = budget_bytes(node).saturating_sub(used);
+        let fits = |fetch: &Fetch| used == 0 || self.missing_bytes(node, fetch) <= room;
+        let since = *backlog.stalled_since.get_or_insert_with(Instant::now);
+        let overdue = (since.elapsed() >= PATIENCE).then_some(0);
+        let at = overdue.or_else(|| backlog.waiting.iter().position(fits))?;
+        let mut fetch = backlog.waiting.remove(at)?;
+        if at == 0 {
+            backlog.stalled_since = None;
+        }
+        fetch.reserved_bytes = self.missing_bytes(node, &fetch);
+        backlog.reserved_bytes += fetch.reserved_bytes;
+        Some(fetch)
+    }
+
+    fn is_large(&self, node: &Node, fetch: &Fetch) -> bool {
+        let bytes = self.missing_bytes(node, fetch);
+        bytes > 0 && bytes > budget_bytes(node) / LARGE_SHARE
+    }
+
+    /// At most how many bytes of chunks the read adds to memory.
+    fn missing_bytes(&self, node: &Node, fetch: &Fetch) -> u64 {
+        let missing = fetch.wanted.iter().filter(|wanted| {
+            let key = ((fetch.shard, fetch.since), wanted.chunks.first);
+            wanted.chunks.count > 0 && !self.chunks.contains(key)
+        });
+        let count: u64 = missing.map(|wanted| u64::from(wanted.chunks.count)).sum();
+        count * node.shards.settings.chunk_bytes as u64
+    }
+
+    fn release(&self, fetch: &Fetch) {
+        if fetch.reserved_bytes > 0 {
+            self.backlog.lock().reserved_bytes -= fetch.reserved_bytes;
         }
     }
 }
 
+fn budget_bytes(node: &Node) -> u64 {
+    (node.alarms.reading().memory_limit / 2).max(BUDGET_BYTES_MIN)
+}
+
+/// A watermark of 0 blocks publishers, and must not slow down draining.
+const BUDGET_BYTES_MIN: u64 = 128 << 20;
+/// Reads below this fraction of the budget never wait.
+const LARGE_SHARE: u64 = 16;
+const PATIENCE: Duration = Duration::from_secs(10);
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+
 /// Reads what is asked for until the server stops.
 pub(crate) fn fetch_loop(node: &Node) {
     let mut touched = Touched::new();
-    while let Some(mut fetch) = node.fetches.next() {
+    while let Some(mut fetch) = node.fetches.next(node) {
         let Some(shard) = node
             .shards
             .all()
             .find(|shard| shard.tenancy() == (fetch.shard, fetch.since))
         else {
+            node.fetches.release(&fetch);
             continue;
         };
         let spare = std::mem::take(&mut fetch.spare);
         let (messages, unread) = read(node, &fetch, spare);
+        node.fetches.release(&fetch);
         let last = fetch.wanted.last().map(|wanted| wanted.origin.index);
         let queue = fetch.queue;
         let fetched = Command::Fetched { queue, messages };
@@ -173,7 +246,7 @@ fn read_in_order(node: &Node, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Re
 
 /// Bodies in parts, and several messages of one record.
 fn read_any(node: &Node, fetch: &Fetch) -> Read {
-    let mut indexes: Vec<u64> = fetch.wanted.iter().flat_map(records_of).collect();
+    let mut indexes: Vec<u64> = fetch.wanted.iter().map(|one| one.origin.index).collect();
     indexes.sort_unstable();
     indexes.dedup();
     let records = node.journal.read_many(fetch.shard, &indexes);
@@ -188,7 +261,7 @@ fn read_any(node: &Node, fetch: &Fetch) -> Read {
     let mut messages = Vec::with_capacity(fetch.wanted.len());
     let mut unread = Vec::new();
     for wanted in &fetch.wanted {
-        let message = match message_of(wanted, record) {
+        let message = match message_of(node, fetch, wanted, record) {
             Ok(message) => Some(message),
             Err(why) => {
                 unread.push((wanted.origin.index, why));
@@ -200,18 +273,25 @@ fn read_any(node: &Node, fetch: &Fetch) -> Read {
     (messages, unread)
 }
 
-fn records_of(wanted: &Wanted) -> impl Iterator<Item = u64> {
-    wanted.chunks.indexes().chain([wanted.origin.index])
+fn chunk_of(node: &Node, fetch: &Fetch, index: u64) -> Result<bytes::Bytes, String> {
+    let shard = fetch.shard;
+    let key = ((shard, fetch.since), index);
+    node.fetches.chunks.get_or_read(key, || {
+        let record = node.journal.read(Position { shard, index });
+        read_chunk(&record.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
+    })
 }
 
 fn message_of<'a>(
+    node: &Node,
+    fetch: &Fetch,
     wanted: &Wanted,
     record: impl Fn(u64) -> Result<&'a Vec<u8>, String>,
 ) -> Result<Arc<Message>, String> {
     let chunks = wanted
         .chunks
         .indexes()
-        .map(|index| read_chunk(record(index)?).map_err(|error| error.to_string()))
+        .map(|index| chunk_of(node, fetch, index))
         .collect::<Result<_, String>>()?;
     let origin = wanted.origin;
     read_message(record(origin.index)?, origin.part, chunks).map_err(|error| error.to_string())

@@ -1,0 +1,115 @@
+//! The chunks of large bodies that were read from disk and are still in memory.
+//!
+//! Every queue reads its own messages. Without this table, a message that was routed to ten queues
+//! would be in memory ten times. Invariant: the table keeps no chunk alive; an entry is removed
+//! when the last queue or socket drops the chunk.
+
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use menzil_model::{Map, ShardId};
+use parking_lot::Mutex;
+
+/// A virtual host's tenancy, and the index of the chunk's record.
+pub(super) type ChunkKey = ((ShardId, u64), u64);
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct SharedChunks(Arc<Mutex<Table>>);
+
+#[derive(Default)]
+struct Table {
+    chunks: Map<ChunkKey, Weak<Chunk>>,
+    bytes: u64,
+}
+
+struct Chunk {
+    key: ChunkKey,
+    bytes: Bytes,
+    table: Arc<Mutex<Table>>,
+}
+
+/// Keeps a chunk alive for a [`Bytes`].
+struct Owner(Arc<Chunk>);
+
+impl SharedChunks {
+    /// Bytes of all chunks in memory.
+    pub(super) fn bytes(&self) -> u64 {
+        self.0.lock().bytes
+    }
+
+    pub(super) fn contains(&self, key: ChunkKey) -> bool {
+        self.0.lock().chunks.contains_key(&key)
+    }
+
+    /// The chunk, which is read unless it is in memory.
+    pub(super) fn get_or_read<E>(
+        &self,
+        key: ChunkKey,
+        read: impl FnOnce() -> Result<Bytes, E>,
+    ) -> Result<Bytes, E> {
+        let found = self.0.lock().find(key);
+        let chunk = match found {
+            Some(chunk) => chunk,
+            None => self.insert(key, read()?),
+        };
+        Ok(Bytes::from_owner(Owner(chunk)))
+    }
+
+    fn insert(&self, key: ChunkKey, bytes: Bytes) -> Arc<Chunk> {
+        let mut table = self.0.lock();
+        // Another thread may have read it meanwhile.
+        table.find(key).unwrap_or_else(|| {
+            table.bytes += bytes.len() as u64;
+            let chunk = Arc::new(Chunk {
+                key,
+                bytes,
+                table: Arc::clone(&self.0),
+            });
+            table.chunks.insert(key, Arc::downgrade(&chunk));
+            chunk
+        })
+    }
+}
+
+impl Table {
+    fn find(&self, key: ChunkKey) -> Option<Arc<Chunk>> {
+        self.chunks.get(&key)?.upgrade()
+    }
+}
+
+impl Drop for Chunk {
+    fn drop(&mut self) {
+        let mut table = self.table.lock();
+        table.bytes -= self.bytes.len() as u64;
+        // The entry may belong to a newer copy already.
+        let is_dead = |entry: &Weak<Self>| entry.strong_count() == 0;
+        if table.chunks.get(&self.key).is_some_and(is_dead) {
+            table.chunks.remove(&self.key);
+        }
+    }
+}
+
+impl AsRef<[u8]> for Owner {
+    fn as_ref(&self) -> &[u8] {
+        &self.0.bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_chunk_is_read_once_and_forgotten_with_its_last_slice() {
+        let (chunks, key) = (SharedChunks::default(), ((ShardId(1), 0), 7));
+        let read = || Ok::<_, ()>(Bytes::from(vec![1; 100]));
+        let slice = chunks.get_or_read(key, read).unwrap().slice(90..);
+        let again = chunks.get_or_read(key, || Err(())).unwrap();
+        assert_eq!((again.len(), chunks.bytes()), (100, 100));
+        drop(again);
+        assert!(chunks.contains(key));
+        drop(slice);
+        assert_eq!((chunks.contains(key), chunks.bytes()), (false, 0));
+    }
+}
