@@ -8,6 +8,8 @@
 
 pub(crate) mod journal;
 pub(crate) mod machine;
+mod trim;
+mod uncommitted;
 pub(crate) mod vigil;
 pub(crate) mod watermarks;
 

@@ -25,12 +25,13 @@ use crate::access::Guard;
 use crate::driver::Node;
 use crate::driver::link::{Link, Protocol, Refused};
 use crate::driver::outbound::Outbound;
+use crate::driver::shard_driver::Touched;
 use crate::entropy::entropy;
 use crate::executor::{Executor, Question};
 use crate::log;
 use crate::sasl::{self, Response};
 use crate::transport::Stream;
-use crate::wire::{self, Wire};
+use crate::wire::{self, Wire, isolation};
 
 pub(crate) use standing::{Standing, log_refusal};
 
@@ -99,7 +100,7 @@ impl Connection {
 
     /// Gives it a task, which would have room for it twice if `run` took it by value.
     pub(crate) fn spawn(mut self) {
-        tokio::spawn(async move { self.run().await });
+        tokio::spawn(async move { isolation::contain(pin!(self.run())).await });
     }
 
     async fn run(&mut self) {
@@ -315,8 +316,11 @@ impl Connection {
             &mut self.standing,
             std::mem::take(&mut self.wire.touched),
         );
-        work(&mut self.inbound, &mut executor);
+        let survived = isolation::survives(&link, || work(&mut self.inbound, &mut executor));
         let done = executor.finish();
+        if !survived {
+            return self.abandon(done.touched);
+        }
         self.is_closing |= done.is_closing;
         if done.question.is_some() {
             self.question = done.question;
@@ -332,6 +336,18 @@ impl Connection {
                 .fail(node.clock.now_ms(), violation, &mut self.actions);
             self.carry_out();
         }
+    }
+
+    /// Ends the connection after a panic. The state of its session is not trusted any more.
+    #[cold]
+    fn abandon(&mut self, touched: Touched) {
+        self.wire.touched = touched;
+        self.wire.node.flush(&mut self.wire.touched);
+        let _ = self.inbound.disconnected();
+        let connection = self.wire.link.id;
+        self.actions = vec![Action::Command(Command::ConnectionClosed { connection })];
+        self.leave();
+        self.end = Some(End::PeerGone("internal error".to_owned()));
     }
 
     /// Somebody woke the task: the socket is full or broken, something was refused or failed,

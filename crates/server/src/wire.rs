@@ -1,6 +1,8 @@
 //! A connection's socket as its own task has it, of any protocol: reading, whether to read on,
 //! and going away so that the peer gets the last word.
 
+pub(crate) mod isolation;
+
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -29,7 +31,6 @@ pub(crate) struct Wire {
     reader: OwnedReadHalf,
     /// Kept between batches for its memory.
     pub(crate) touched: Touched,
-    assembling_bytes: u64,
     pub(crate) vigil: Vigil,
 }
 
@@ -62,7 +63,6 @@ impl Wire {
             link,
             reader,
             touched: Touched::new(),
-            assembling_bytes: 0,
             vigil: Vigil::new(node),
         }
     }
@@ -113,6 +113,8 @@ impl Wire {
         if count == 0 {
             return Poll::Ready(Err("closed by the peer".to_owned()));
         }
+        #[cfg(test)]
+        isolation::tests::panic_if_planted(&isolation::tests::IN_READ, &self.link);
         self.link
             .bytes_in
             .fetch_add(count as u64, Ordering::Relaxed);
@@ -156,7 +158,8 @@ impl Wire {
     /// Keeps the sum of half-received messages of all connections bounded, of which this one has
     /// so many bytes. False where it is to be dropped.
     pub(crate) fn count_assembling(&mut self, bytes: u64) -> bool {
-        let before = std::mem::replace(&mut self.assembling_bytes, bytes);
+        let before = self.link.assembling_bytes.load(Ordering::Relaxed);
+        self.link.assembling_bytes.store(bytes, Ordering::Relaxed);
         let all = &self.node.assembling_bytes;
         if bytes < before {
             all.fetch_sub(before - bytes, Ordering::Relaxed);
@@ -219,9 +222,8 @@ impl Wire {
 impl Drop for Wire {
     /// However the task ends, by a panic or with the runtime too, nobody keeps anything of it.
     fn drop(&mut self) {
+        self.count_assembling(0);
         let (node, link) = (&self.node, &self.link);
-        node.assembling_bytes
-            .fetch_sub(self.assembling_bytes, Ordering::Relaxed);
         vigil::report(node, link);
         node.links.lock().remove(&link.id);
         if link.opened.get().is_some() {

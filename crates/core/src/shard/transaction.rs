@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use menzil_model::fact::{Chunks, Ranges, Why};
-use menzil_model::{Fact, Map, QueueId, Sequence};
+use menzil_model::{ConnectionId, Fact, Map, QueueId, Sequence};
 
 use super::Shard;
 use super::publish::{Intake, Pending};
@@ -220,6 +220,23 @@ impl Shard {
             Verdict::Reject => !self.dead_letters((delivery.queue, delivery.queue_place)),
             Verdict::Requeue | Verdict::Fail => false,
         }
+    }
+
+    /// Bytes of the messages that the open transactions of a connection hold in memory.
+    pub fn transaction_bytes(&self, connection: ConnectionId) -> u64 {
+        let open = self.connections.get(&connection);
+        let channels = open.into_iter().flat_map(|open| &open.channels);
+        let held = channels.filter_map(|&channel| {
+            let key = ChannelKey {
+                connection,
+                channel,
+            };
+            match &self.channels.get(&key)?.mode {
+                Mode::Transaction(transaction) => Some(transaction.bytes),
+                Mode::Plain | Mode::Confirm { .. } => None,
+            }
+        });
+        held.sum()
     }
 
     /// Keeps a routed publish for the commit.

@@ -8,6 +8,15 @@ pub(crate) fn resident_bytes() -> Option<u64> {
     bytes_of(Path::new("/proc/self/status"), "VmRSS:")
 }
 
+/// CPU time of this process, user and system, in ticks of 10 ms.
+pub(super) fn cpu_ticks() -> Option<u64> {
+    let stat = read_to_string("/proc/self/stat").ok()?;
+    // Fields 14 and 15 of proc_pid_stat(5). Field 2 is in parentheses and may contain spaces.
+    let fields = stat.rsplit_once(')')?.1.split_whitespace();
+    let times = fields.skip(11).take(2);
+    times.map(|ticks| ticks.parse::<u64>().ok()).sum()
+}
+
 /// The least of the machine's memory and the limits of the control groups that the process is in.
 pub(super) fn memory_bytes() -> Option<u64> {
     memory_under(Path::new("/"))

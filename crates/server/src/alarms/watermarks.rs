@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use super::trim::Trimmer;
+use super::uncommitted::Uncommitted;
 use super::{Alarm, BYTES_PER_LOOK, machine, set};
 use crate::config::{Settings, Watermark};
 use crate::driver::Node;
@@ -25,7 +27,8 @@ pub(super) struct Watermarks {
     memory_total: u64,
     /// When that is read again: a container may be resized.
     total_due: Instant,
-    trim_due: Instant,
+    trimmer: Trimmer,
+    uncommitted: Uncommitted,
 }
 
 impl Watermarks {
@@ -35,7 +38,8 @@ impl Watermarks {
             disk: settings.disk_free_limit,
             memory_total: 0,
             total_due: Instant::now(),
-            trim_due: Instant::now(),
+            trimmer: Trimmer::new(),
+            uncommitted: Uncommitted::default(),
         }
     }
 
@@ -52,7 +56,7 @@ impl Watermarks {
         let disk_tight = disk_free_limit
             .saturating_add(node.settings.segment_bytes.0)
             .saturating_mul(2);
-        let memory_used = self.memory_used(memory_tight);
+        let memory_used = (self.trimmer).resident_bytes(memory_tight - margin(memory_tight, true));
         let free = node.journal.free_bytes();
         let disk_free = free.unwrap_or_default();
         *alarms.reading.lock() = Reading {
@@ -94,19 +98,12 @@ impl Watermarks {
                 ),
             ],
         );
-    }
-
-    /// Where it matters, without what the allocator keeps for later.
-    fn memory_used(&mut self, tight_bytes: u64) -> u64 {
-        let resident = || machine::resident_bytes().unwrap_or_default();
-        let (used, began) = (resident(), Instant::now());
-        if used <= tight_bytes - margin(tight_bytes, true) || began < self.trim_due {
-            return used;
+        if of_memory {
+            let ends_at = memory_limit - margin(memory_limit, true);
+            self.uncommitted.look(node, memory_used, ends_at);
+        } else {
+            self.uncommitted = Uncommitted::default();
         }
-        menzil_heap::trim();
-        // Others wait for the allocator meanwhile: for a fiftieth of the time at most.
-        self.trim_due = began + TRIM_EVERY.max(began.elapsed() * 50);
-        resident()
     }
 }
 
@@ -172,5 +169,4 @@ fn forgive(node: &Node) {
 }
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-const TRIM_EVERY: Duration = Duration::from_millis(500);
 const TOTAL_EVERY: Duration = Duration::from_secs(10);

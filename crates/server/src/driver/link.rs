@@ -73,6 +73,8 @@ pub(crate) struct Link {
     pub(crate) opened: OnceLock<Arc<Opened>>,
     /// Why an operator wants it closed.
     closing: Mutex<Option<Box<str>>>,
+    /// Bytes of messages that it has partly received. Written by its own task.
+    pub(crate) assembling_bytes: AtomicU64,
     pub(crate) bytes_in: AtomicU64,
     pub(crate) bytes_out: AtomicU64,
 }
@@ -157,6 +159,7 @@ impl Link {
             shard: OnceLock::new(),
             opened: OnceLock::new(),
             closing: Mutex::default(),
+            assembling_bytes: AtomicU64::new(0),
             bytes_in: AtomicU64::new(0),
             bytes_out: AtomicU64::new(0),
         }

@@ -10,9 +10,9 @@ use std::sync::atomic::Ordering;
 use menzil_core::{ChannelKey, Copy, Delivering, Effect, Effects, Output, Reply, SessionOutput};
 use menzil_model::{ChannelId, ConnectionId, Map};
 
-use super::Node;
 use super::link::{Link, OutboundGuard, Refused};
 use super::shard_driver::{ShardDriver, Touched};
+use super::{Node, stop_node};
 
 /// See the module.
 pub(crate) struct Outlet<'a> {
@@ -45,6 +45,23 @@ impl Outlet<'_> {
     fn open_outbound(&mut self, to: ConnectionId) -> Option<&mut OutboundGuard> {
         let link = self.links.get(&to)?;
         self.open.outbound(link, self.touched)
+    }
+}
+
+impl Drop for Outlet<'_> {
+    /// An outlet lives for one command. A panic during it may leave the shard half changed, so it
+    /// stops the node even where the caller catches panics.
+    #[inline]
+    fn drop(&mut self) {
+        stop_if_panicking();
+    }
+}
+
+/// Stops the node if a panic is unwinding: the journal must not record a half-changed state.
+#[inline]
+pub(super) fn stop_if_panicking() {
+    if std::thread::panicking() {
+        stop_node("a shard failed in the middle of a command: this is a bug, please report it");
     }
 }
 

@@ -20,8 +20,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::link::{Link, OutboundGuard};
-use super::outlet::{Open, Outlet};
-use super::{Node, ShardLog, stop_node};
+use super::outlet::{Open, Outlet, stop_if_panicking};
+use super::{Node, ShardLog};
 use crate::metrics::histogram::BYTES;
 use crate::metrics::meters::{Latencies, Meters};
 
@@ -291,6 +291,7 @@ impl Batch<'_> {
     ) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.publish_in_place(outlet.now_ms, channel, publish, log, &mut outlet);
+        drop(outlet);
         let sizes = &mut self.state.meters.amqp_sizes;
         sizes.observe(&BYTES, publish.body_bytes(), 1);
     }
@@ -304,6 +305,7 @@ impl Batch<'_> {
     ) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.publish_topic(outlet.now_ms, connection, publish, log, &mut outlet);
+        drop(outlet);
         let sizes = &mut self.state.meters.mqtt_sizes;
         sizes.observe(&BYTES, publish.payload_bytes(), 1);
     }
@@ -399,6 +401,7 @@ impl Batch<'_> {
     pub(crate) fn expire(&mut self, touched: &mut Touched) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.expire(outlet.now_ms, log, &mut outlet);
+        drop(outlet);
         // The timer that called sleeps until this one.
         self.state.armed = self.deadline();
     }
@@ -476,10 +479,7 @@ impl Batch<'_> {
 
 impl Drop for Batch<'_> {
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            // The state may be half changed, and the journal must not hear more of it.
-            stop_node("a shard failed in the middle of a command: this is a bug, please report it");
-        }
+        stop_if_panicking();
         self.open.close();
         if self.state.nowhere.is_none() {
             self.state.shard.finish(&mut self.log);

@@ -31,7 +31,7 @@ use crate::entropy::entropy;
 use crate::log;
 use crate::transport::Stream;
 use crate::websocket::{Came, NORMAL, Saying, WebSocket};
-use crate::wire::{self, Wire};
+use crate::wire::{self, Wire, isolation};
 
 /// One connection, from accept to the end of its socket.
 pub(crate) struct Connection {
@@ -103,7 +103,7 @@ impl Connection {
 
     /// Gives it a task, which would have room for it twice if `run` took it by value.
     pub(crate) fn spawn(mut self) {
-        tokio::spawn(async move { self.run().await });
+        tokio::spawn(async move { isolation::contain(pin!(self.run())).await });
     }
 
     async fn run(&mut self) {
@@ -297,7 +297,13 @@ impl Connection {
         let touched = std::mem::take(&mut self.wire.touched);
         let mut executor = Executor::new(&node, &link, &mut self.rights, touched);
         self.inbound.set_alarm(node.alarms.is_past_watermark());
-        work(&mut self.inbound, &mut executor);
+        let survived = isolation::survives(&link, || work(&mut self.inbound, &mut executor));
+        if !survived {
+            // The state of the session is not trusted any more, so the shard is told from here.
+            let _ = self.inbound.disconnected();
+            executor.abandon();
+            self.end = Some(End::PeerGone("internal error".to_owned()));
+        }
         let done = executor.finish();
         if self.inbound.is_blocked() {
             node.alarms.catch(&link);

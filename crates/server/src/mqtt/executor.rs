@@ -74,6 +74,15 @@ impl<'a> Executor<'a> {
             })
     }
 
+    /// Detaches the session as if the socket had closed.
+    #[cold]
+    pub(super) fn abandon(&mut self) {
+        self.request(SessionRequest::Leave {
+            with_will: true,
+            expiry: None,
+        });
+    }
+
     /// Lets the shard go.
     pub(super) fn finish(self) -> Done {
         let Self {
