@@ -1,6 +1,6 @@
 """Memory for large messages: one body for all queues, a budget for reads, and memory returned when idle.
 
-MESSAGE_MB sets the size; `make soak` runs these cases with 100.
+`make soak` runs these cases with messages of 100 MB.
 """
 
 import os
@@ -11,7 +11,7 @@ import pytest
 from conftest import settled_publish
 from watched import node  # noqa: F401
 
-SIZE = int(os.environ.get("MESSAGE_MB", "30")) * 1_000_000
+SIZE = 30_000_000
 SETTINGS = ["segment_bytes=16 MiB"]
 QUEUES = [f"q{number}" for number in range(10)]
 MIB = 1 << 20
