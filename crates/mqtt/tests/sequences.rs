@@ -1,11 +1,14 @@
 //! The packet sequences of the Eclipse Mosquitto project, as far as a codec alone can know. They
 //! are not ours and stay out of the repository: `MENZIL_MQTT_SEQUENCES` names the folder with
-//! their JSON files, and without it nothing is tested here.
+//! their JSON files. The default is where `tests/interop/install.py mqtt-sequences` puts them.
 //!
 //! A sequence whose connection stays open has only packets that read. Of one that is closed the
 //! codec refuses a packet with the reason that the DISCONNECT has, or what closed it takes memory
 //! and is the protocol session's: those are named below.
 #![cfg(test)]
+
+#[path = "session/sequence_files.rs"]
+mod sequence_files;
 
 use menzil_mqtt::codec::{Decoded, ReasonCode, Rules, Version, Violation, decode, decode_connect};
 use serde_json::Value;
@@ -71,7 +74,8 @@ fn sequence(group: &Value, test: &Value) -> Sequence {
 /// Reads all that is sent, in pieces of that many bytes.
 fn play(sequence: &Sequence, size: usize) -> Outcome {
     let rules = Rules::default();
-    let bytes: Vec<u8> = sequence.sent.concat();
+    let mut bytes: Vec<u8> = sequence.sent.concat();
+    bytes.extend(sequence_files::missing_byte(&sequence.name));
     let (mut version, mut kept) = (sequence.version, Vec::new());
     for piece in bytes.chunks(size) {
         kept.extend_from_slice(piece);
@@ -152,13 +156,9 @@ const OF_THE_SESSION: &[&str] = &[
 #[test]
 #[expect(clippy::disallowed_methods, reason = "a test may read data")]
 fn every_sequence_reads_or_is_refused_as_its_answer_says() {
-    let Ok(folder) = std::env::var("MENZIL_MQTT_SEQUENCES") else {
-        eprintln!("left out: MENZIL_MQTT_SEQUENCES does not name the folder of the sequences");
-        return;
-    };
     let (mut count, mut refused, mut rest, mut wrong) = (0, 0, Vec::new(), Vec::new());
-    for entry in std::fs::read_dir(folder).unwrap() {
-        let text = std::fs::read(entry.unwrap().path()).unwrap();
+    for file in sequence_files::all() {
+        let text = std::fs::read(file).unwrap();
         let groups: Value = serde_json::from_slice(&text).unwrap();
         for group in groups.as_array().unwrap() {
             if group["disable"].as_bool().unwrap_or(false) {

@@ -12,5 +12,6 @@ mod client;
 mod connecting;
 mod operations;
 mod publishing;
+mod sequence_files;
 mod sequences;
 mod world;

@@ -1,13 +1,13 @@
 //! The packet sequences of the Eclipse Mosquitto project, all of each: what a client sends, what
 //! it gets, and whether its connection stays. They are not ours and stay out of the repository:
-//! `MENZIL_MQTT_SEQUENCES` names the folder with their JSON files, and without it nothing is
-//! tested here.
+//! `MENZIL_MQTT_SEQUENCES` names the folder with their JSON files (see `sequence_files`).
 
 use std::sync::Arc;
 
 use menzil_mqtt::MqttConfig;
 use serde_json::Value;
 
+use crate::sequence_files::{self, missing_byte};
 use crate::world::World;
 
 fn hex(text: &str) -> Vec<u8> {
@@ -153,7 +153,7 @@ fn play(name: &str, test: &Value, size: usize) -> Result<(), String> {
         let payload = || hex(step["payload"].as_str().unwrap());
         match step["type"].as_str().unwrap() {
             "publish" => player.helper_publish(step),
-            "send" => player.send(&payload(), size),
+            "send" => player.send(&[&payload(), missing_byte(name).as_slice()].concat(), size),
             _ => player.expect(&payload(), step["comment"].as_str().unwrap_or("reply"))?,
         }
     }
@@ -174,16 +174,8 @@ fn play(name: &str, test: &Value, size: usize) -> Result<(), String> {
 
 #[test]
 fn all_are_as_in_mosquitto() {
-    let Ok(folder) = std::env::var("MENZIL_MQTT_SEQUENCES") else {
-        eprintln!("skipped: MENZIL_MQTT_SEQUENCES names no folder");
-        return;
-    };
-    let entries = std::fs::read_dir(folder).unwrap();
-    let mut files: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
-    files.retain(|path| path.extension().is_some_and(|ending| ending == "json"));
-    files.sort();
     let (mut played, mut wrong) = (0, Vec::new());
-    for file in files {
+    for file in sequence_files::all() {
         let groups: Value = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
         for group in groups.as_array().unwrap() {
             if group["disable"].as_bool().unwrap_or(false) {
