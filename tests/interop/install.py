@@ -86,8 +86,8 @@ def sdist(requirement):
             _quiet([pip, "download", "-q", "--disable-pip-version-check", "--no-deps", "--no-binary", name,
                     "-d", folder.parent, requirement], f"the sources of {requirement}")
             archive = next(folder.parent.glob(f"{folder.name}*.tar.gz"))
-            with tarfile.open(archive) as packed:
-                packed.extractall(folder.parent, filter="data")
+            # Debian 12's Python has no extraction filters in tarfile.
+            _quiet(["tar", "-xzf", archive, "--no-same-owner", "-C", folder.parent], f"the sources of {requirement}")
     return folder
 
 
