@@ -565,7 +565,7 @@ def locked(*step):
     return run
 
 
-for text, step in [("declare exclusive", declare(durable=False, exclusive=True)), ("declare not exclusive", declare(durable=False)), ("declare passive", declare(passive=True)), ("bind", bind()), ("unbind", ("queue.unbind", {"queue": "q", "exchange": "x", "routing_key": "k"})),
+for text, step in [("declare exclusive", declare(durable=False, exclusive=True)), ("declare not exclusive", declare(durable=False)), ("declare passive", declare(passive=True)), ("bind", bind()), ("unbind, binding missing", ("queue.unbind", {"queue": "q", "exchange": "x", "routing_key": "k"})),
                    ("purge", ("queue.purge", {"queue": "q"})), ("delete", ("queue.delete", {"queue": "q"})), ("consume", ("basic.consume", {"queue": "q"})), ("get", ("basic.get", {"queue": "q"})), ("publish mandatory (works)", publish(mandatory=True))]:
     qo.entries.append((f"another connection's exclusive q: {text}", locked(*step)))
 

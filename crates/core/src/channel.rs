@@ -27,6 +27,8 @@ pub(crate) struct Channel {
     pub(crate) prefetch_channel: u64,
     /// Deliveries to consumers that are out; `basic.get` does not count.
     pub(crate) consumed_unsettled: u64,
+    /// Queues that each hold one place of the channel's prefetch while a message is read.
+    pub(crate) reserved: Vec<QueueId>,
     pub(crate) mode: Mode,
     /// What an empty queue name means.
     pub(crate) last_queue: Option<Name>,
@@ -150,6 +152,15 @@ impl Channel {
 
     /// Whether the channel-wide prefetch has room for one more.
     pub(crate) fn has_room(&self) -> bool {
-        self.prefetch_channel == 0 || self.consumed_unsettled < self.prefetch_channel
+        self.room() > 0
+    }
+
+    /// How many more deliveries the channel-wide prefetch allows.
+    #[inline]
+    pub(crate) fn room(&self) -> u64 {
+        match self.prefetch_channel {
+            0 => u64::MAX,
+            limit => limit.saturating_sub(self.consumed_unsettled + self.reserved.len() as u64),
+        }
     }
 }

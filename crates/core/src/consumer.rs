@@ -35,6 +35,8 @@ pub(crate) struct Consumer {
     pub(crate) prefetch: u64,
     /// Deliveries that are out.
     pub(crate) unsettled: u64,
+    /// The number of its last turn on its connection; 0 before the first.
+    pub(crate) last_turn: u64,
     /// Where deliveries may be out for so long only.
     pub(crate) stopwatch: Option<Box<Stopwatch>>,
     /// Only to be shown.

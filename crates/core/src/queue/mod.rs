@@ -38,7 +38,7 @@ use moved::Moved;
 
 pub(crate) use amended::Amended;
 pub(crate) use consume_arguments::ConsumeArguments;
-pub(crate) use dying::Dying;
+pub(crate) use dying::{Attempt, Dying};
 pub(crate) use groups::{Group, Groups, Next};
 pub(crate) use index::{Body, Gone, Index, Remains, RunMax, Scanned, needs_of};
 pub(crate) use item::Item;
@@ -73,6 +73,8 @@ pub(crate) struct Queue {
     pub(crate) order: Order,
     pub(crate) index: Index,
     pub(crate) manners: Manners,
+    /// Entries that it had when the process started, which `counters` does not count as entered.
+    pub(crate) entries_at_start: u64,
     /// The deadline that stands in the shard's timers.
     pub(crate) timer: Option<u64>,
     pub(crate) definition: QueueDefinition,
@@ -110,7 +112,7 @@ pub(crate) struct Settled<'a> {
     pub(crate) settling: &'a mut Settling,
 }
 
-/// What happened in a queue since the process started, or since it was recovered.
+/// What happened in a queue since the process started. Recovery is not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueCounters {
     /// Entries that came in.
@@ -186,6 +188,7 @@ impl Queue {
             overdue: None,
             unused_since: 0,
             manners: Manners::default(),
+            entries_at_start: 0,
             timer: None,
             counters: QueueCounters::default(),
             settings,
@@ -345,6 +348,19 @@ impl Queue {
     /// A place was given out.
     pub(crate) fn note_place(&mut self, sequence: Sequence) {
         self.next_sequence = self.order.next_counter(sequence, self.next_sequence);
+    }
+
+    /// After recovery: what was replayed has been counted by an earlier process.
+    pub(crate) fn reset_counters(&mut self) {
+        self.counters = QueueCounters::default();
+        self.entries_at_start = self.index.len();
+    }
+
+    /// Entries go back to where they came from, and do not count as having been here.
+    pub(crate) fn uncount_entered(&mut self, count: u64) {
+        let entered = count.min(self.counters.entered);
+        self.counters.entered -= entered;
+        self.entries_at_start = self.entries_at_start.saturating_sub(count - entered);
     }
 
     /// After recovery: what was noted as delivered may have been.
@@ -674,7 +690,7 @@ impl Queue {
             windows.transient.check_invariants();
         }
         assert_eq!(
-            self.counters.entered,
+            self.entries_at_start + self.counters.entered,
             self.counters.left() + self.index.len(),
             "entries of queue {} do not add up",
             self.definition.name

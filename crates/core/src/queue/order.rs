@@ -74,8 +74,12 @@ impl Order {
             Self::Arrival | Self::Time | Self::Priority(_) | Self::Session => {
                 next.max(counter.saturating_add(1))
             }
-            // Of which only the lower bits are told.
-            Self::Due => next + ((counter + 1).wrapping_sub(next) & TIME_COUNTER_MASK),
+            // A place has only the lower bits of its counter. One that seems far ahead is an old
+            // place, which a message takes again when only some of its queues accepted it.
+            Self::Due => match (counter + 1).wrapping_sub(next) & TIME_COUNTER_MASK {
+                ahead if ahead > TIME_COUNTER_MASK / 2 => next,
+                ahead => next + ahead,
+            },
         }
     }
 

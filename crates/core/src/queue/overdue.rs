@@ -1,12 +1,13 @@
-//! Messages of a store of delays that are due and stay, for a queue refused them and none took
-//! them. They are out with nobody, and hold nothing back that goes elsewhere.
+//! Messages that wait because queues refused them: delayed messages that are due, and dead
+//! letters. They are out with no consumer, and do not block messages for other queues.
 //!
-//! There is a line for each queue that refused, in the order in which its messages were due. When
-//! its time has come, or the queue has room again, the first is tried, and after it the next, until
-//! one is refused. Their messages are read again for that: one, and twice as many each time that
-//! all were taken.
+//! There is an ordered line for each queue that refused, and a message is in the line of every
+//! queue that it waits for. A later message for such a queue joins the line, even if the queue has
+//! room for it. When a line's time has come, or its queue has room again, its messages are tried
+//! in order until one is refused. They are read again for that: first one, then twice as many each
+//! time that all were taken.
 //!
-//! Invariants: a line has some; each has its time among the times; the count is that of all.
+//! Invariants: no line is empty; each line is in `times`; `waits` has the entries of all lines.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,9 +18,9 @@ use menzil_model::{QueueId, Sequence};
 pub(crate) struct Overdue {
     lines: BTreeMap<QueueId, Line>,
     times: BTreeSet<(u64, QueueId)>,
+    waits: BTreeSet<(Sequence, QueueId)>,
     /// Lines whose messages are being read.
     read: Vec<QueueId>,
-    count: usize,
 }
 
 #[derive(Debug)]
@@ -30,28 +31,75 @@ struct Line {
     run: usize,
 }
 
-/// Messages that stand here before no more are sent on.
+/// Entries of all lines together at which no more messages are sent on.
 const COUNT_MAX: usize = 65_536;
 
 /// Messages of a line that are read at once.
 const RUN_MAX: usize = 256;
 
 impl Overdue {
-    pub(crate) fn is_full(&self) -> bool {
-        self.count >= COUNT_MAX
+    /// How many more entries the lines may take.
+    pub(crate) fn room(&self) -> usize {
+        COUNT_MAX.saturating_sub(self.waits.len())
     }
 
-    /// One that this queue refused. It is tried again then, or with those that came before.
-    pub(crate) fn add(&mut self, by: QueueId, sequence: Sequence, try_at: u64) {
-        let line = self.lines.entry(by).or_insert_with(|| {
-            self.times.insert((try_at, by));
-            Line {
-                entries: BTreeSet::new(),
-                try_at,
-                run: 1,
-            }
-        });
-        self.count += usize::from(line.entries.insert(sequence));
+    pub(crate) fn is_full(&self) -> bool {
+        self.room() == 0
+    }
+
+    /// For a message that all targets take or none: those that have a line, if an earlier message
+    /// waits in one of them.
+    pub(crate) fn blocks_all(&self, sequence: Sequence, targets: &[QueueId]) -> Vec<QueueId> {
+        if !targets.iter().any(|by| self.is_behind(*by, sequence)) {
+            return Vec::new();
+        }
+        let with_line = targets.iter().filter(|by| self.lines.contains_key(by));
+        with_line.copied().collect()
+    }
+
+    /// Whether an earlier message waits for this queue.
+    pub(crate) fn is_behind(&self, by: QueueId, sequence: Sequence) -> bool {
+        let first = self.lines.get(&by).and_then(|line| line.entries.first());
+        first.is_some_and(|first| *first < sequence)
+    }
+
+    /// From now on the message waits for exactly these queues; for none where it is gone. A new
+    /// line is tried at `try_at`.
+    pub(crate) fn set(&mut self, sequence: Sequence, queues: &[QueueId], try_at: u64) {
+        let all = (sequence, QueueId(0))..=(sequence, QueueId(u64::MAX));
+        let before = self.waits.range(all).map(|(_, by)| *by);
+        let left: Vec<QueueId> = before.filter(|by| !queues.contains(by)).collect();
+        for by in left {
+            self.remove(by, sequence);
+        }
+        for by in queues {
+            let line = self.lines.entry(*by).or_insert_with(|| {
+                self.times.insert((try_at, *by));
+                Line {
+                    entries: BTreeSet::new(),
+                    try_at,
+                    run: 1,
+                }
+            });
+            line.entries.insert(sequence);
+            self.waits.insert((sequence, *by));
+        }
+    }
+
+    fn remove(&mut self, by: QueueId, sequence: Sequence) {
+        self.waits.remove(&(sequence, by));
+        let Some(line) = self.lines.get_mut(&by) else {
+            return;
+        };
+        line.entries.remove(&sequence);
+        line.run = (2 * line.run).min(RUN_MAX);
+        if line.entries.is_empty() {
+            self.times.remove(&(line.try_at, by));
+            self.lines.remove(&by);
+        } else {
+            // The next one may have waited only for this one.
+            self.wake(by);
+        }
     }
 
     /// The first of a line whose time has come, with the queue that refused it.
@@ -65,19 +113,6 @@ impl Overdue {
     /// When some are to be tried.
     pub(crate) fn try_at(&self) -> Option<u64> {
         self.times.first().map(|(at, _)| *at)
-    }
-
-    /// It stands here no more.
-    pub(crate) fn remove(&mut self, by: QueueId, sequence: Sequence) {
-        let Some(line) = self.lines.get_mut(&by) else {
-            return;
-        };
-        self.count -= usize::from(line.entries.remove(&sequence));
-        line.run = (2 * line.run).min(RUN_MAX);
-        if line.entries.is_empty() {
-            self.times.remove(&(line.try_at, by));
-            self.lines.remove(&by);
-        }
     }
 
     /// The first of a line was refused again. Returns those whose messages may be in memory.
@@ -105,10 +140,15 @@ impl Overdue {
         }
     }
 
+    /// Whether the first of a line is being read.
+    pub(crate) fn is_reading(&self) -> bool {
+        !self.read.is_empty()
+    }
+
     /// Messages were read.
     pub(crate) fn read_came(&mut self) {
         for by in std::mem::take(&mut self.read) {
-            self.set_time(by, 0);
+            self.wake(by);
         }
     }
 
@@ -139,7 +179,7 @@ mod tests {
         while let Some((by, sequence)) = overdue.next(now) {
             if takes(by, sequence.0) {
                 taken.push(sequence.0);
-                overdue.remove(by, sequence);
+                overdue.set(sequence, &[], 0);
             } else {
                 overdue.put_off(by, now + 10);
             }
@@ -151,8 +191,8 @@ mod tests {
     fn each_queue_has_a_line_of_its_own_in_the_order_of_their_times() {
         let mut overdue = Overdue::default();
         for sequence in [5, 1, 3] {
-            overdue.add(A, Sequence(sequence), 10);
-            overdue.add(B, Sequence(sequence + 1), 10);
+            overdue.set(Sequence(sequence), &[A], 10);
+            overdue.set(Sequence(sequence + 1), &[B], 10);
         }
         assert_eq!(overdue.try_at(), Some(10));
         assert!(try_all(&mut overdue, 9, |_, _| true).is_empty());
@@ -164,21 +204,21 @@ mod tests {
             try_all(&mut overdue, 11, |_, sequence| sequence < 4),
             [1, 3]
         );
-        assert_eq!(overdue.count, 1);
-        overdue.remove(A, Sequence(5));
-        assert_eq!((overdue.try_at(), overdue.count), (None, 0));
+        assert_eq!(overdue.room(), COUNT_MAX - 1);
+        overdue.set(Sequence(5), &[], 0);
+        assert_eq!((overdue.try_at(), overdue.room()), (None, COUNT_MAX));
     }
 
     #[test]
     fn more_are_read_while_they_are_taken() {
         let mut overdue = Overdue::default();
         for sequence in 0..100 {
-            overdue.add(A, Sequence(sequence), 10);
+            overdue.set(Sequence(sequence), &[A], 10);
         }
         let mut runs = Vec::new();
         for sequence in 0..4 {
             runs.push(overdue.run(A).len());
-            overdue.remove(A, Sequence(sequence));
+            overdue.set(Sequence(sequence), &[], 0);
         }
         assert_eq!(runs, [1, 2, 4, 8]);
         assert_eq!(overdue.put_off(A, 20).len(), 16);

@@ -23,6 +23,7 @@ impl Shard {
             is_impersonator: false,
             cancel_notify,
             credit,
+            turns: 0,
             channels: BTreeSet::new(),
             owned: BTreeSet::new(),
             session: None,

@@ -101,6 +101,7 @@ impl Shard {
             priority: asked.priority,
             prefetch,
             unsettled: 0,
+            last_turn: 0,
             stopwatch: timeout.map(|timeout| Box::new(Stopwatch::new(timeout))),
             arguments,
         };
@@ -180,12 +181,12 @@ impl Shard {
         self.touch(consumer.queue);
     }
 
-    /// The queue is about to go: its consumers are told, where their connections want to know.
-    pub(super) fn cancel_consumers(&mut self, turn: &mut Turn<'_>, id: QueueId) {
-        let Some(queue) = self.queues.get_mut(&id) else {
-            return;
-        };
-        for taker in queue.line.take_all() {
+    /// Takes the consumers of a queue that is about to be deleted. Returns those whose
+    /// connections want a `basic.cancel`.
+    pub(super) fn take_consumers(&mut self, id: QueueId) -> Vec<Consumer> {
+        let queue = self.queues.get_mut(&id);
+        let mut cancelled = Vec::new();
+        for taker in queue.map(|queue| queue.line.take_all()).unwrap_or_default() {
             let Some(consumer) = self.take_consumer(taker.consumer) else {
                 continue;
             };
@@ -194,16 +195,19 @@ impl Shard {
                 continue;
             };
             channel.consumers.remove(&consumer.tag);
-            if self
-                .connections
-                .get(&key.connection)
-                .is_some_and(|c| c.cancel_notify)
-            {
-                let output = Output::Cancelled {
-                    consumer_tag: consumer.tag,
-                };
-                turn.send(key, self.topology_index, output);
+            if (self.connections.get(&key.connection)).is_some_and(|c| c.cancel_notify) {
+                cancelled.push(consumer);
             }
+        }
+        cancelled
+    }
+
+    /// Sends `basic.cancel` to the consumers of a deleted queue, once the deletion is committed.
+    pub(super) fn send_cancels(&self, turn: &mut Turn<'_>, cancelled: Vec<Consumer>) {
+        for consumer in cancelled {
+            let consumer_tag = consumer.tag;
+            let output = Output::Cancelled { consumer_tag };
+            turn.send(consumer.channel, self.topology_index, output);
         }
     }
 

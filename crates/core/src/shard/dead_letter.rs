@@ -18,8 +18,7 @@ use crate::channel::HeldPublish;
 use crate::command::ChannelKey;
 use crate::death::{self, Death, Notes, Reason};
 use crate::delay::delay_of;
-use crate::effect::Effect;
-use crate::queue::{DeadLetters, Dying, Overflow, Queue, Remains, RunMax};
+use crate::queue::{Attempt, DeadLetters, Dying, Overflow, Queue, Remains, RunMax};
 use crate::settling::ranges_of;
 use crate::slots::Place;
 use crate::topology::Targets;
@@ -126,8 +125,8 @@ enum Address {
 /// What became of a move.
 enum Move {
     Done,
-    /// The queue that refused it, if it was one.
-    Refused(Option<QueueId>),
+    /// It waits for these queues; with none, for a route or for disk space.
+    Refused(Vec<QueueId>),
 }
 
 impl Shard {
@@ -139,8 +138,9 @@ impl Shard {
     }
 
     /// Goes on with what the last turn left.
-    pub(super) fn resume_moves(&mut self) {
+    pub(super) fn resume_moves(&mut self, turn: &mut Turn<'_>) {
         for queue in std::mem::take(&mut self.letters.behind) {
+            self.resume_parked(turn, queue);
             self.touch(queue);
         }
     }
@@ -172,16 +172,10 @@ impl Shard {
         for sequence in &sequences {
             dying.push(*sequence, why);
         }
-        let has_to_wait = dying.retry_at().is_some();
-        let ranges = ranges_of(sequences.clone());
+        let ranges = ranges_of(sequences);
         queue.index.take_to_die(&ranges);
         if let Some(groups) = &mut queue.groups {
             groups.gone(&ranges);
-        }
-        if has_to_wait {
-            for sequence in sequences {
-                queue.index.strip_dying(sequence);
-            }
         }
     }
 
@@ -263,38 +257,42 @@ impl Shard {
 
     fn bury_some(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place) -> bool {
         let mut moved = self.shed(id, place);
+        if let Some(dying) = self.dying_mut(id, place) {
+            dying.read_came();
+        }
         loop {
             let Some(queue) = self.queues.at_mut(place, id) else {
                 return false;
             };
+            queue.dying.take_if(|dying| dying.len() == 0);
             let Some(dying) = queue.dying.as_deref_mut() else {
                 return moved;
             };
-            if !dying.is_due(turn.now) {
-                return moved;
-            }
-            let Some((sequence, reason)) = dying.front() else {
-                queue.dying = None;
+            let Some(attempt) = dying.next(turn.now) else {
                 return moved;
             };
             if !self.letters.has_room() {
                 self.resume_next_turn(id);
                 return false;
             }
-            match queue.index.remains(sequence) {
-                Remains::Gone => dying.pop(),
-                Remains::Asked => return moved,
-                Remains::Away => {
-                    self.ask_dying(turn, id, place);
-                    return moved;
+            match queue.index.remains(attempt.sequence) {
+                Remains::Gone => dying.remove(attempt),
+                remains @ (Remains::Asked | Remains::Away) => {
+                    let goes_on = dying.await_read(attempt, turn.now + RETRY_AFTER);
+                    if matches!(remains, Remains::Away) {
+                        self.ask_dying(turn, (id, place), attempt);
+                    }
+                    if !goes_on {
+                        return moved;
+                    }
                 }
                 Remains::Here(message) => {
                     self.letters.spend(&message);
-                    match self.move_out(turn, (id, place), (sequence, reason), &message) {
-                        Move::Done => self.moved_out(id, place),
+                    match self.move_out(turn, (id, place), attempt, &message) {
+                        Move::Done => self.moved_out((id, place), attempt),
                         Move::Refused(by) => {
-                            self.put_off(turn, (id, place), sequence);
-                            if let Some(by) = by {
+                            self.put_off(turn, (id, place), attempt, &by);
+                            for by in by {
                                 let weight = self.queues.get(&by).map(|by| by.weight_of(&message));
                                 self.wait_for(by, id, weight.unwrap_or_default());
                             }
@@ -306,9 +304,9 @@ impl Shard {
         }
     }
 
-    fn moved_out(&mut self, id: QueueId, place: Place) {
+    fn moved_out(&mut self, (id, place): (QueueId, Place), attempt: Attempt) {
         if let Some(dying) = self.dying_mut(id, place) {
-            dying.pop();
+            dying.remove(attempt);
         }
     }
 
@@ -316,17 +314,25 @@ impl Shard {
         self.queues.at_mut(place, id)?.dying.as_deref_mut()
     }
 
-    /// The front one stays where it is for a while.
-    fn put_off(&mut self, turn: &Turn<'_>, (id, place): (QueueId, Place), sequence: Sequence) {
+    /// The entry stays where it is for a while.
+    fn put_off(
+        &mut self,
+        turn: &Turn<'_>,
+        (id, place): (QueueId, Place),
+        attempt: Attempt,
+        by: &[QueueId],
+    ) {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return;
         };
-        queue.index.strip_dying(sequence);
-        if let Some(dying) = queue.dying.as_deref_mut()
-            && let Some((sequence, reason)) = dying.put_off(turn.now + RETRY_AFTER)
-            && queue.index.is_durable(sequence)
-        {
-            self.settling.add_dying(id, sequence, reason.why());
+        let Some(dying) = queue.dying.as_deref_mut() else {
+            return;
+        };
+        if dying.is_fresh(attempt) && queue.index.is_durable(attempt.sequence) {
+            (self.settling).add_dying(id, attempt.sequence, attempt.reason.why());
+        }
+        for sequence in dying.put_off(attempt, by, turn.now + RETRY_AFTER) {
+            queue.index.strip_dying(sequence);
         }
     }
 
@@ -352,7 +358,7 @@ impl Shard {
                 continue;
             };
             if let Some(dying) = queue.dying.as_deref_mut() {
-                dying.retry();
+                dying.wake(id);
             }
             if let Some(overdue) = queue.overdue.as_deref_mut() {
                 overdue.wake(id);
@@ -367,7 +373,7 @@ impl Shard {
     }
 
     /// Asks for the messages of entries that are to move.
-    fn ask_dying(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place) {
+    fn ask_dying(&mut self, turn: &mut Turn<'_>, (id, place): (QueueId, Place), attempt: Attempt) {
         let max = RunMax {
             messages: RUN_MESSAGES_MAX,
             bytes: self.content.run_bytes(),
@@ -379,14 +385,8 @@ impl Shard {
         let Some(dying) = queue.dying.as_deref() else {
             return;
         };
-        let wanted = queue.index.ask_dying(dying.sequences(), max);
-        if !wanted.is_empty() {
-            turn.effects.effect(Effect::Fetch {
-                queue: id,
-                wanted,
-                spare: Vec::new(),
-            });
-        }
+        let wanted = queue.index.ask_dying(dying.run(attempt).into_iter(), max);
+        self.fetch(turn, id, wanted);
     }
 
     /// Moves one entry.
@@ -394,9 +394,10 @@ impl Shard {
         &mut self,
         turn: &mut Turn<'_>,
         (id, place): (QueueId, Place),
-        (sequence, reason): (Sequence, Reason),
+        attempt: Attempt,
         message: &Message,
     ) -> Move {
+        let (sequence, reason) = (attempt.sequence, attempt.reason);
         let Some(queue) = self.queues.at(place, id) else {
             return Move::Done;
         };
@@ -420,13 +421,18 @@ impl Shard {
         };
         let (held, intake, pending) = match self.address(turn, id, reason, message) {
             Address::Queues { held, atomic } => {
+                let dying = self.dying_mut(id, place).filter(|_| waits);
+                let by = dying.map(|dying| dying.blocked_by(attempt, &held.targets));
+                if let Some(by) = by.filter(|by| !by.is_empty()) {
+                    return Move::Refused(by);
+                }
                 let mut pending = Pending::default();
                 pending.chunks = chunks;
                 self.make_room(turn, &held.targets);
                 let intake = self.intake(turn, &held, atomic, &mut pending);
                 (held, intake, pending)
             }
-            Address::Nowhere | Address::Round if is_strict => return Move::Refused(None),
+            Address::Nowhere | Address::Round if is_strict => return Move::Refused(Vec::new()),
             Address::Nowhere | Address::Round => {
                 self.counters.dead_letters_dropped += 1;
                 self.record_lazy(turn.log, settled, is_durable);
@@ -435,11 +441,11 @@ impl Shard {
         };
         if intake.is_disk_full {
             // It has its place on the disk where it is, and keeps it until there is another.
-            return Move::Refused(None);
+            return Move::Refused(Vec::new());
         }
-        if let Some(by) = intake.refused_by.last().copied() {
+        if !intake.refused_by.is_empty() {
             if waits {
-                return Move::Refused(Some(by));
+                return Move::Refused(intake.refused_by.to_vec());
             }
             self.counters.dead_letters_refused += 1;
         }

@@ -82,7 +82,7 @@ impl Queue {
         let Some((head, body)) = self.index.next() else {
             return Some(Halt::End);
         };
-        if head.expires_at.is_some_and(|at| at < now) {
+        if head.has_expired(now) {
             return Some(Halt::Expired);
         }
         match body {
@@ -112,6 +112,7 @@ struct Outcome<'a> {
 }
 
 impl<'a> Receiver<'a> {
+    /// Looks the consumer up, and notes that it has its turn.
     #[inline]
     fn find(
         taker: Taker,
@@ -121,9 +122,12 @@ impl<'a> Receiver<'a> {
     ) -> Option<Self> {
         let consumer = consumers.at_mut(taker.place, taker.consumer)?;
         let key = consumer.channel;
+        let connection = connections.at_mut(consumer.connection_place, key.connection)?;
+        connection.turns += 1;
+        consumer.last_turn = connection.turns;
         Some(Self {
             taker,
-            connection: connections.at_mut(consumer.connection_place, key.connection)?,
+            connection,
             channel: channels.at_mut(consumer.channel_place, key)?,
             consumer,
         })
@@ -237,10 +241,20 @@ impl Shard {
                 Halt::Ask { waits } => {
                     self.ask(turn, id);
                     if waits {
-                        return;
+                        return self.reserve_for_head(id, place);
                     }
                 }
             }
+        }
+    }
+
+    /// The head is being read: its consumer keeps its turn.
+    fn reserve_for_head(&mut self, id: QueueId, place: Place) {
+        if let Some(queue) = self.queues.at(place, id)
+            && let Some((head, Body::Asked)) = queue.index.next()
+            && let Some((_, taker, _)) = self.takers().find(queue)
+        {
+            self.reserve_for_consumer(taker, head.extent.total_bytes);
         }
     }
 
@@ -418,52 +432,6 @@ impl Shard {
             .and_then(|queue| queue.mark.due(sequence))
         {
             self.record(turn, Fact::Delivering { queue: id, below }, true);
-        }
-    }
-
-    /// Output left a connection: its consumers may have more.
-    pub(super) fn drained(&mut self, turn: &mut Turn<'_>, id: ConnectionId, bytes: u64) {
-        let Some(connection) = self.connections.get_mut(&id) else {
-            return;
-        };
-        let was_blocked = connection.credit <= 0;
-        connection.credit = connection
-            .credit
-            .saturating_add(i64::try_from(bytes).unwrap_or(i64::MAX))
-            .min(i64::try_from(self.settings.credit_bytes).unwrap_or(i64::MAX));
-        if !was_blocked {
-            return;
-        }
-        let keys: Vec<_> = connection
-            .channels
-            .iter()
-            .map(|channel| ChannelKey {
-                connection: id,
-                channel: *channel,
-            })
-            .collect();
-        if let Some((session, place)) = connection.session {
-            self.touch_at(session, place);
-        }
-        for key in keys {
-            self.touch_queues_of(key);
-        }
-        self.resume_connection(turn, id);
-    }
-
-    /// Touches every queue that the channel consumes from.
-    pub(super) fn touch_queues_of(&mut self, key: ChannelKey) {
-        let Some(channel) = self.channels.get(&key) else {
-            return;
-        };
-        let queues: Vec<_> = channel
-            .consumers
-            .values()
-            .filter_map(|consumer| self.consumers.get(consumer))
-            .map(|consumer| consumer.queue)
-            .collect();
-        for queue in queues {
-            self.touch(queue);
         }
     }
 }

@@ -4,11 +4,11 @@
 //! publish would go now, and leaves the store, in one record. Work is bounded: what one turn does
 //! not come to stays due, and [`Shard::deadline`] says so.
 //!
-//! What a queue refuses stays. Where none took it, it stands apart, out with nobody, and is tried
-//! again: see [`Overdue`]. Where some did, the record that moves it to those puts it into the store
-//! anew, with the queues that are left in its notes, so that nobody gets it twice. An exchange
-//! with `atomic-routing` sends it to all of them or none. There is a most of what stands apart:
-//! behind that nothing more is sent on.
+//! What a queue refuses stays in the store, out with no consumer, and is tried again: see
+//! [`Overdue`]. Later messages for that queue wait behind it. Where other queues took it, the record
+//! that moves it to those also puts it back into its place in the store, with the remaining queues
+//! in its notes, so that no queue gets it twice or out of order. An exchange with `atomic-routing`
+//! sends it to all queues or none. When too many wait, nothing more is sent on.
 
 use std::sync::Arc;
 
@@ -70,7 +70,7 @@ impl Room {
 enum Sent {
     /// It left its place in the store.
     Gone,
-    /// These queues refused it, and none took it.
+    /// It stays in its place for these queues.
     Refused(Vec<QueueId>),
     /// The disk has no room for it.
     NoRoom,
@@ -156,7 +156,7 @@ impl Shard {
                 }
                 // It was taken back.
                 Remains::Gone => {
-                    overdue.remove(by, sequence);
+                    overdue.set(sequence, &[], 0);
                     continue;
                 }
             };
@@ -169,10 +169,15 @@ impl Shard {
             match self.send_on(turn, id, item, &message) {
                 Sent::Gone => {
                     if let Some(overdue) = self.overdue_mut(id) {
-                        overdue.remove(by, sequence);
+                        overdue.set(sequence, &[], 0);
                     }
                 }
-                Sent::Refused(left) => self.put_off_due(turn, id, (by, sequence), &left),
+                Sent::Refused(left) => {
+                    self.set_apart(turn, id, sequence, &left);
+                    if left.contains(&by) {
+                        self.put_off_due(turn, id, by);
+                    }
+                }
                 Sent::NoRoom => {
                     self.wait_for_disk(turn, id);
                     return false;
@@ -185,31 +190,14 @@ impl Shard {
         self.queues.get_mut(&id)?.overdue.as_deref_mut()
     }
 
-    /// The first of a line was refused again, by the same queue or by others.
-    fn put_off_due(
-        &mut self,
-        turn: &Turn<'_>,
-        id: QueueId,
-        (by, sequence): (QueueId, Sequence),
-        left: &[QueueId],
-    ) {
-        let Some(queue) = self.queues.get_mut(&id) else {
-            return;
-        };
-        let Some(overdue) = queue.overdue.as_deref_mut() else {
-            return;
-        };
-        let (retry_at, first) = (turn.now + RETRY_AFTER, left.first().copied());
-        if left.contains(&by) {
-            for sequence in overdue.put_off(by, retry_at) {
+    /// The first of a line was refused again.
+    fn put_off_due(&mut self, turn: &Turn<'_>, id: QueueId, by: QueueId) {
+        if let Some(queue) = self.queues.get_mut(&id)
+            && let Some(overdue) = queue.overdue.as_deref_mut()
+        {
+            for sequence in overdue.put_off(by, turn.now + RETRY_AFTER) {
                 queue.index.strip_dying(sequence);
             }
-            self.wait_for(by, id, 0);
-        } else if let Some(other) = first {
-            overdue.remove(by, sequence);
-            overdue.add(other, sequence, retry_at);
-            queue.index.strip_dying(sequence);
-            self.wait_for(other, id, 0);
         }
     }
 
@@ -285,14 +273,18 @@ impl Shard {
 
     /// A message that is due and refused stands where it holds nothing up.
     fn set_apart(&mut self, turn: &Turn<'_>, id: QueueId, sequence: Sequence, left: &[QueueId]) {
-        let (Some(queue), Some(by)) = (self.queues.get_mut(&id), left.first()) else {
+        let Some(queue) = self.queues.get_mut(&id) else {
             return;
         };
-        queue.index.take_to_die(&[one(sequence)]);
+        if !queue.index.is_out(sequence) {
+            queue.index.take_to_die(&[one(sequence)]);
+        }
         queue.index.strip_dying(sequence);
         let overdue = queue.overdue.get_or_insert_default();
-        overdue.add(*by, sequence, turn.now + RETRY_AFTER);
-        self.wait_for(*by, id, 0);
+        overdue.set(sequence, left, turn.now + RETRY_AFTER);
+        for by in left {
+            self.wait_for(*by, id, 0);
+        }
     }
 
     /// Sends one message on.
@@ -303,30 +295,32 @@ impl Shard {
         item: Item,
         message: &Arc<Message>,
     ) -> Sent {
-        let Some(way) = self.way_when_due(id, message) else {
+        let Some(mut way) = self.way_when_due(id, message) else {
             self.drop_stray(turn, id, item, message);
             return Sent::Gone;
         };
-        let held = &way.held;
-        if self.is_persistent(held) && !turn.log.has_room(message.total_bytes()) {
+        if self.is_persistent(&way.held) && !turn.log.has_room(message.total_bytes()) {
             return Sent::NoRoom;
         }
+        let target_count = way.held.targets.len();
+        let mut left = self.take_blocked(id, item.sequence, &mut way);
+        if !left.is_empty() && (way.atomic || way.held.targets.is_empty()) {
+            return Sent::Refused(left);
+        }
+        let held = &way.held;
         let mut pending = Pending::default();
         self.make_room(turn, &held.targets);
         let intake = self.intake(turn, held, way.atomic, &mut pending);
-        let left = self.left_of(&intake, way.atomic);
+        left.extend(self.left_of(&intake, way.atomic));
         let notes = Notes::of(&held.message).with_queues_left(&left);
         let stays = way.atomic
-            || left.len() == held.targets.len()
+            || left.len() == target_count
             || notes.len() > NOTES_BYTES_MAX
             || !turn.log.has_room(2 * message.total_bytes());
         if !left.is_empty() && stays {
             return Sent::Refused(left);
         }
         self.counters.routed += u64::from(!way.is_rest && intake.reaches_a_queue());
-        if !left.is_empty() && !way.is_rest {
-            self.count_refused(id, item, message);
-        }
         pending.chunks = item.extent.chunks;
         self.refuse_letters(&intake.dead_letters, &held.message, None);
         let gone = settled(id, item.sequence, Why::Acknowledged);
@@ -339,10 +333,27 @@ impl Shard {
             }
             let rest = way.held.message.as_ref().clone().with_notes(&notes);
             let (rest, durable) = self.wait_on(turn, (id, item), rest);
-            (vec![rest, gone], item.durable || durable)
+            (vec![gone, rest], item.durable || durable)
         };
         self.enter_queues(turn, way.held.message, intake, &pending, also);
-        Sent::Gone
+        if left.is_empty() {
+            Sent::Gone
+        } else {
+            Sent::Refused(left)
+        }
+    }
+
+    /// Takes the queues that an earlier message waits for out of the targets, and returns them.
+    fn take_blocked(&self, id: QueueId, sequence: Sequence, way: &mut Way) -> Vec<QueueId> {
+        let queue = self.queues.get(&id);
+        let Some(overdue) = queue.and_then(|queue| queue.overdue.as_deref()) else {
+            return Vec::new();
+        };
+        let targets = &mut way.held.targets;
+        if way.atomic {
+            return overdue.blocks_all(sequence, targets);
+        }
+        (targets.extract_if(.., |by| overdue.is_behind(*by, sequence))).collect()
     }
 
     /// Notes name queues by their ids, and that of one which the journal does not know would be
@@ -370,8 +381,8 @@ impl Shard {
         refused.filter(is_left).collect()
     }
 
-    /// The message goes on waiting, for the queues that are left. Tells whether the journal keeps
-    /// it.
+    /// The message goes on waiting in its place, for the queues that are left. Tells whether the
+    /// journal keeps it.
     fn wait_on(
         &self,
         turn: &mut Turn<'_>,
@@ -380,11 +391,10 @@ impl Shard {
     ) -> (Fact, bool) {
         let queue = self.queues.get(&id);
         let durable = queue.is_some_and(Queue::is_durable);
-        let sequence = queue.map(|queue| queue.place(0, time_of(item.sequence), 0));
         let extent = extent_of(turn, &message, item.extent.chunks, durable.into());
         let entry = Entry {
             queue: id,
-            sequence: sequence.unwrap_or(item.sequence),
+            sequence: item.sequence,
             expires_at: None,
             durable,
         };

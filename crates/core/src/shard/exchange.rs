@@ -41,7 +41,7 @@ impl Shard {
     /// where they are missing, and the clock starts for what waits. Call it once, after the
     /// last [`Shard::apply`] and after [`Shard::needs`].
     pub fn start(&mut self, now: u64, name: &Name, log: &mut dyn Log) {
-        // What was replayed has been counted when it happened; queues count it again.
+        // What was replayed has been counted when it happened.
         self.counters = Counters::default();
         self.releases.start();
         self.targets.seed(now);
@@ -80,6 +80,7 @@ impl Shard {
         ids.sort_unstable();
         for id in ids {
             if let Some(queue) = self.queues.get_mut(&id) {
+                queue.reset_counters();
                 if queue.delays() {
                     // What is to be read for it is asked for by the timer: nobody hears it now.
                     self.reset_timer(id);

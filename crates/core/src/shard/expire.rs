@@ -7,12 +7,21 @@ use super::Shard;
 use crate::death::Reason;
 use crate::effect::Effects;
 use crate::log::Log;
-use crate::queue::Queue;
+use crate::queue::{Item, Queue};
 use crate::settling::ranges_of;
 use crate::turn::Turn;
 
 /// Entries, and consumers, that one turn expires; the rest follow in the next.
 pub(super) const EXPIRED_AT_ONCE: usize = 1000;
+
+impl Item {
+    /// Whether it is too late to deliver it. In the millisecond in which it expires it may go out
+    /// for the first time, so that a time to live of 0 reaches a waiting consumer, but not again.
+    #[inline]
+    pub(crate) fn has_expired(&self, now: u64) -> bool {
+        (self.expires_at).is_some_and(|at| at < now || at == now && self.redelivered)
+    }
+}
 
 impl Shard {
     /// When [`Shard::expire`] is due, in milliseconds since 1970.
@@ -81,7 +90,7 @@ impl Shard {
         self.time_out_gets(&mut turn);
         self.expire_retained(&mut turn);
         self.go_on_searching(&mut turn);
-        self.resume_moves();
+        self.resume_moves(&mut turn);
         self.advance_replays(&mut turn);
         self.settle_down(&mut turn);
         self.finish(turn.log);

@@ -12,6 +12,7 @@ use crate::channel::{Parked, Waiting};
 use crate::command::ChannelKey;
 use crate::deliveries::Delivery;
 use crate::effect::{Output, Reply};
+use crate::queue::Body;
 use crate::refusal::Refusal;
 use crate::traffic::Manners;
 use crate::turn::Turn;
@@ -95,6 +96,13 @@ impl Shard {
         } else if self.has_content(turn, id, place) {
             None
         } else {
+            let head = self
+                .queues
+                .at(place, id)
+                .and_then(|queue| queue.index.next());
+            if let Some((head, Body::Asked)) = head {
+                self.reserve_credit(id, key, head.extent.total_bytes);
+            }
             self.park(key, Waiting::Get { queue: id, no_ack });
             return;
         };
@@ -167,7 +175,7 @@ impl Shard {
         let is_over = |at: u64| at <= now;
         let dying = queue.dying.as_deref().filter(|dying| dying.room() == 0)?;
         let is_expired = queue.index.head()?.expires_at.is_some_and(is_over);
-        is_expired.then(|| dying.retry_at().is_some())
+        is_expired.then(|| dying.is_stuck())
     }
 
     pub(super) fn park(&mut self, key: ChannelKey, waiting: Waiting) {

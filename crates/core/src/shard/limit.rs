@@ -10,7 +10,7 @@ use menzil_model::{Fact, QueueId};
 use super::Shard;
 use super::policy::DROPPED_AT_ONCE;
 use super::publish::Pending;
-use crate::queue::Queue;
+use crate::queue::{Dying, Queue};
 use crate::slots::Place;
 use crate::turn::Turn;
 
@@ -111,7 +111,7 @@ impl Queue {
     fn is_to_be_trimmed(&self) -> bool {
         let waits = |queue: &Self| {
             let dying = queue.dying.as_deref();
-            dying.is_some_and(|dying| dying.room() == 0 && dying.retry_at().is_some())
+            dying.is_some_and(Dying::is_stuck)
         };
         self.sheds() && self.is_over(0, 0) && !(self.dead_letters() && waits(self))
     }

@@ -19,6 +19,7 @@ mod due;
 mod effective;
 mod exchange;
 mod expire;
+mod fairness;
 mod fetch;
 mod get;
 mod groups;
@@ -153,6 +154,8 @@ struct Connection {
     cancel_notify: bool,
     /// Bytes that deliveries may still add to its outbox; deliveries stop at zero or below.
     credit: i64,
+    /// Turns that its consumers have had.
+    turns: u64,
     channels: BTreeSet<ChannelId>,
     /// Exclusive queues that die with it.
     owned: BTreeSet<QueueId>,
@@ -205,6 +208,8 @@ pub struct Shard {
     repliers: Map<Name, ChannelKey>,
     /// Channels that wait for the journal.
     parked: Vec<ChannelKey>,
+    /// Room that queues keep on a connection while their messages are read.
+    reservations: Map<QueueId, fairness::Reservation>,
     timers: BTreeSet<(u64, QueueId)>,
     /// When consumers are to be looked at that may not leave deliveries unsettled for ever.
     consumer_timers: BTreeSet<(u64, ConsumerId)>,
@@ -257,6 +262,7 @@ impl Shard {
             strays: Vec::new(),
             repliers: Map::default(),
             parked: Vec::new(),
+            reservations: Map::default(),
             timers: BTreeSet::new(),
             consumer_timers: BTreeSet::new(),
             channel_timers: BTreeSet::new(),
@@ -290,7 +296,10 @@ impl Shard {
         match command {
             Command::Request { channel, request } => self.request(&mut turn, channel, request),
             Command::Drained { connection, bytes } => self.drained(&mut turn, connection, bytes),
-            Command::Fetched { queue, messages } => self.fetched(&mut turn, queue, messages),
+            Command::Fetched { queue, messages } => {
+                self.fetched(&mut turn, queue, messages);
+                self.use_reservation(&mut turn, queue);
+            }
             Command::Session {
                 connection,
                 request,

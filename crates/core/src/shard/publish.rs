@@ -584,11 +584,7 @@ impl Shard {
                 0 => u64::MAX,
                 limit => limit.saturating_sub(consumer.unsettled),
             };
-            let shared = match channel.prefetch_channel {
-                0 => u64::MAX,
-                limit => limit.saturating_sub(channel.consumed_unsettled),
-            };
-            Some(own.min(shared))
+            Some(own.min(channel.room()))
         };
         queue
             .line

@@ -7,6 +7,7 @@ use super::Shard;
 use super::exchange::{Gone, ensure_room};
 use super::reply::is_reply_name;
 use crate::command::{ChannelKey, DIRECT_REPLY_TO, QueueBind, QueueDeclare};
+use crate::consumer::Consumer;
 use crate::effect::Reply;
 use crate::equivalence::{Compared, compare_argument, compare_flag};
 use crate::generated::generated_name;
@@ -73,10 +74,13 @@ impl Shard {
             self.declare_actively(turn, key, declare)?
         };
         self.counters.queues_declared += 1;
-        let counts = self.queues.get(&id).map(|queue| {
+        let counts = self.queues.get_mut(&id).map(|queue| {
+            // Every declaration renews `x-expires`, a passive one too.
+            queue.unused_since = turn.now;
             let consumers = queue.line.count() as u64;
             (count(queue.index.ready_count()), count(consumers))
         });
+        self.touch(id);
         self.answer_declare(turn, key, nowait, (name, counts));
         Ok(())
     }
@@ -136,11 +140,9 @@ impl Shard {
             let id = self.create_queue(turn, key, &declare)?;
             return Ok((id, name));
         };
-        if let Some(queue) = self.queues.get_mut(&id) {
+        if let Some(queue) = self.queues.get(&id) {
             check_equivalent(queue, key, &declare)?;
-            queue.unused_since = turn.now;
         }
-        self.touch(id);
         Ok((id, name))
     }
 
@@ -195,7 +197,7 @@ impl Shard {
         if_empty: bool,
         nowait: bool,
     ) -> Result<(), Refusal> {
-        let message_count = match self.queue_for(key, name) {
+        let (message_count, cancelled) = match self.queue_for(key, name) {
             Ok((id, name)) => {
                 let Some(queue) = self.queues.get(&id) else {
                     return Ok(());
@@ -211,22 +213,29 @@ impl Shard {
                     return Err(Refusal::InUse(Object::Queue(name)));
                 }
                 let ready = queue.index.ready_count();
-                self.delete_queue(turn, id);
-                count(ready)
+                (count(ready), self.remove_queue(turn, id))
             }
-            Err(Refusal::NotFound(_)) => 0,
+            Err(Refusal::NotFound(_)) => (0, Vec::new()),
             Err(refusal) => return Err(refusal),
         };
         let reply = Reply::QueueDeleteOk { message_count };
         turn.reply(key, nowait, self.topology_index, reply);
+        // After the reply: a client may close its connection when its consumer is cancelled.
+        self.send_cancels(turn, cancelled);
         Ok(())
     }
 
-    /// Deletes a queue with its bindings, its entries, and the auto-delete exchanges that it
-    /// leaves without bindings. Its consumers are told.
+    /// Deletes a queue and cancels its consumers.
     pub(super) fn delete_queue(&mut self, turn: &mut Turn<'_>, id: QueueId) {
+        let cancelled = self.remove_queue(turn, id);
+        self.send_cancels(turn, cancelled);
+    }
+
+    /// Deletes a queue with its bindings, its entries, and the auto-delete exchanges that it
+    /// leaves without bindings. Returns the consumers that are to get a `basic.cancel`.
+    fn remove_queue(&mut self, turn: &mut Turn<'_>, id: QueueId) -> Vec<Consumer> {
         let Some(queue) = self.queues.get(&id) else {
-            return;
+            return Vec::new();
         };
         self.counters.queues_deleted += u64::from(queue.is_named());
         let durable = queue.definition.durable;
@@ -237,8 +246,9 @@ impl Shard {
             connection.owned.remove(&id);
         }
         let gone = self.exchanges_gone_with(Gone::Queue(id));
-        self.cancel_consumers(turn, id);
+        let cancelled = self.take_consumers(id);
         self.record_deleted(turn, Some((Fact::QueueDeleted { id }, durable)), &gone);
+        cancelled
     }
 
     pub(super) fn purge(
@@ -353,10 +363,13 @@ impl Shard {
         bind: &QueueBind,
     ) -> Result<(), Refusal> {
         let name = self.bound_queue_name(key, bind)?;
-        // What is not there needs no unbinding; whose the queue is does not matter, as in RabbitMQ.
+        // As in RabbitMQ, unbinding what does not exist succeeds even if another connection owns
+        // the queue. Only the owner may remove a binding that exists.
         if let Some(id) = self.topology.queue(name.as_bytes())
-            && let Ok((binding, _, durable)) = self.binding_of(bind, (id, name))
+            && let Ok((binding, _, durable)) = self.binding_of(bind, (id, name.clone()))
+            && self.topology.has_binding(&binding)
         {
+            self.queue_named(key, name)?;
             self.record_unbound(turn, binding, durable);
         }
         turn.reply(key, false, self.topology_index, Reply::QueueUnbindOk);

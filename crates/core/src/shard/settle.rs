@@ -187,8 +187,9 @@ impl Shard {
             }
             return;
         };
+        let was_full = !channel.has_room();
         channel.consumed_unsettled -= 1;
-        if channel.prefetch_channel != 0 {
+        if was_full {
             self.touch_queues_of(key);
         }
         if let Some(consumer) = self.consumers.at_mut(taker.place, taker.consumer) {

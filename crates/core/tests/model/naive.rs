@@ -996,7 +996,6 @@ impl Host {
     fn advance(&mut self) -> Vec<Source> {
         self.deliver_all();
         self.expire();
-        self.leave_lines();
         self.pending()
     }
 
@@ -1105,9 +1104,12 @@ impl Host {
                 self.channels[channel].last_tag
             ));
         }
-        // What came back after its time is never head; what ends just now may be gone already.
+        // What came back after its time, or just at it, is never head; what ends just now may be
+        // gone already.
         let is_it = |entry: &Entry| {
-            entry.text() == *body && entry.redelivered.is_none_or(|known| known == *redelivered)
+            entry.text() == *body
+                && entry.redelivered.is_none_or(|known| known == *redelivered)
+                && !(entry.expires_at == Some(now) && entry.redelivered == Some(true))
         };
         let is_before = |entry: &Entry| match entry.expires_at {
             Some(at) => at < now || (at == now && !is_it(entry)),

@@ -149,6 +149,94 @@ fn queues_that_took_it_do_not_get_it_twice() {
     }
 }
 
+/// Time passes, and the reads that this asks for are not answered.
+fn reads_after(world: &mut World, milliseconds: u64) -> Vec<Effect> {
+    world.answer_fetches = false;
+    let reads = world.pass_time(milliseconds);
+    world.answer_fetches = true;
+    reads
+}
+
+#[test]
+fn a_later_message_does_not_pass_one_that_is_read_again_for_a_full_queue() {
+    let mut world = behind_a_delay(ShardSettings {
+        content_bytes_max: 0,
+        ..ShardSettings::default()
+    });
+    for body in ["1", "2", "3"] {
+        publish(&mut world, "k", 10, body);
+    }
+    world.restart();
+    // The first enters the queue, the second is refused, and the third is being read.
+    let mut reads = reads_after(&mut world, 10);
+    world.answer_fetches = false;
+    for _ in 0..2 {
+        reads = world.answer(&reads);
+    }
+    assert_eq!(waiting(&world), (2, 1));
+    // The queue has room, so the second is read again. The third arrives before it.
+    let again = world.execute(menzil_core::Command::Request {
+        channel: key(1, 1),
+        request: Request::QueuePurge {
+            queue: name("q"),
+            nowait: true,
+        },
+    });
+    world.answer_fetches = true;
+    world.answer(&reads);
+    world.answer(&again);
+    assert_eq!(world.drain("q"), ["2", "3"]);
+}
+
+#[test]
+fn a_message_that_other_queues_took_keeps_its_place_through_a_crash() {
+    for from_checkpoint in [false, true] {
+        let mut world = World::with(ShardSettings {
+            content_bytes_max: 0,
+            ..ShardSettings::default()
+        });
+        world.declare("all");
+        limited(&mut world, "full", 1);
+        world.publish("", "full", "first");
+        delayed(&mut world, "fanout");
+        for queue in ["all", "full"] {
+            world.bind(queue, "x", "");
+        }
+        for body in ["1", "2", "3"] {
+            publish(&mut world, "", 10, body);
+        }
+        world.restart();
+        // Only the first is sent on before the crash.
+        let reads = reads_after(&mut world, 10);
+        world.answer_fetches = false;
+        world.answer(&reads);
+        world.answer_fetches = true;
+        start_again(&mut world, from_checkpoint);
+        assert_eq!(world.drain("full"), ["first"]);
+        world.tick(0);
+        assert_eq!(world.drain("full"), ["1", "2", "3"]);
+        assert_eq!(world.drain("all"), ["1", "2", "3"]);
+        check_references(&world);
+    }
+}
+
+#[test]
+fn a_message_that_two_queues_refused_keeps_its_place_for_both() {
+    let mut world = World::new();
+    delayed(&mut world, "direct");
+    for queue in ["a", "b"] {
+        limited(&mut world, queue, 1);
+        world.publish("", queue, "first");
+        world.bind(queue, "x", "both");
+    }
+    world.bind("b", "x", "b");
+    publish(&mut world, "both", 10, "1");
+    publish(&mut world, "b", 20, "2");
+    world.tick(20);
+    assert_eq!(world.drain("b"), ["first", "1", "2"]);
+    assert_eq!(world.drain("a"), ["first", "1"]);
+}
+
 #[test]
 fn the_delay_is_negated_once() {
     let mut world = one_of_two_full(|world| delayed(world, "fanout"));
@@ -335,7 +423,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 30, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_queue_gets_every_message_once_however_full_some_are(
+    fn every_queue_gets_every_message_once_and_in_order_however_full_some_are(
         atomic: bool,
         content_bytes_max in prop::sample::select(&[0, 3000, u64::MAX][..]),
         steps in prop::collection::vec(step(), 0..60),
@@ -353,13 +441,14 @@ proptest! {
         for queue in queues {
             world.bind(queue, "x", "");
         }
-        let mut published = 0;
+        let mut due = Vec::new();
         let mut got: [Vec<String>; 3] = Default::default();
         for step in steps {
             match step {
                 Step::Publish(milliseconds) => {
-                    publish(&mut world, "", milliseconds.into(), &format!("{published:03}"));
-                    published += 1;
+                    let body = format!("{:03}", due.len());
+                    publish(&mut world, "", milliseconds.into(), &body);
+                    due.push((world.now + u64::from(milliseconds), body));
                 }
                 Step::Wait(milliseconds) => drop(world.tick(milliseconds.into())),
                 Step::DrainOne => {
@@ -379,9 +468,9 @@ proptest! {
                 got.extend(get_one(&mut world, queue));
             }
         }
-        let all: Vec<String> = (0..published).map(|number| format!("{number:03}")).collect();
-        for mut got in got {
-            got.sort();
+        due.sort();
+        let all: Vec<String> = due.into_iter().map(|(_, body)| body).collect();
+        for got in got {
             prop_assert_eq!(&got, &all);
         }
         prop_assert_eq!(waiting(&world), (0, 0));

@@ -14,6 +14,7 @@ mod dead_letters;
 mod deduplication;
 mod delays;
 mod due;
+mod fairness;
 mod groups;
 mod hashes;
 mod history;

@@ -569,18 +569,23 @@ fn queues_are_counted_in_steps_and_none_is_left_out() {
 }
 
 #[test]
-fn a_virtual_host_counts_from_the_start_and_its_queues_from_the_journal() {
+fn a_virtual_host_and_its_queues_count_from_the_start() {
     let mut world = World::new();
     world.declare("q");
     world.publish("", "q", "1");
     world.publish("", "q", "2");
     world.drain("q");
     assert_eq!(world.shard.counters().acknowledged, 2);
+    world.publish("", "q", "recovered");
     world.restart();
     let of_the_new_channel = Counters {
         channels_opened: 1,
         ..Counters::default()
     };
     assert_eq!(world.shard.counters(), of_the_new_channel);
-    assert_eq!(world.shard.queues()[0].counters.acknowledged, 2);
+    let queue = &world.shard.queues()[0];
+    assert_eq!(
+        (queue.ready, queue.counters),
+        (1, menzil_core::QueueCounters::default())
+    );
 }

@@ -291,3 +291,40 @@ fn a_queue_without_bytes_for_its_own_letter_comes_to_rest() {
     world.take("work", true).unwrap();
     assert_eq!((world.ready("work"), world.dying("work")), (1, 0));
 }
+
+#[test]
+fn a_small_dead_letter_does_not_pass_a_large_one_that_waits() {
+    for how in RESTARTS {
+        let mut world = World::new();
+        let limit = ("x-max-length-bytes", Value::I32(10));
+        world.declare_with("dead", true, arguments(&[limit, REFUSES]));
+        world.declare_dead_lettering("work", "dead", &[AT_LEAST_ONCE]);
+        let bodies = ["1", "2 is large", "3", "4"];
+        for body in bodies {
+            world.publish("", "work", body);
+        }
+        world.reject_all("work");
+        world.tick(5_000);
+        world.restart_by(how);
+        assert_eq!(world.drain("dead"), bodies, "{how:?}");
+    }
+}
+
+#[test]
+fn dead_letters_wait_only_for_their_own_queue() {
+    let mut world = World::new();
+    world.declare_exchange("dlx", "direct", arguments(&[]));
+    let exchange = ("x-dead-letter-exchange", Value::LongString(b"dlx"));
+    world.declare_with("work", true, arguments(&[exchange, AT_LEAST_ONCE]));
+    for queue in ["a", "b"] {
+        world.declare_full(queue);
+        world.bind(queue, "dlx", queue);
+        world.bind("work", "amq.direct", queue);
+    }
+    for body in ["a1", "b1", "a2", "b2"] {
+        world.publish("amq.direct", &body[..1], body);
+    }
+    world.reject_all("work");
+    assert_eq!(world.drain("b"), ["first", "b1", "b2"]);
+    assert_eq!(world.drain("a"), ["first", "a1", "a2"]);
+}

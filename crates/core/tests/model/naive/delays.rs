@@ -1,7 +1,5 @@
 //! What waits in exchanges, as one list.
 
-use std::collections::BTreeSet;
-
 use super::letter::Letter;
 use super::{Host, Taken};
 use crate::plan::{Exchange, Overflow, To};
@@ -15,10 +13,15 @@ pub(super) struct Waiting {
     letter: Letter,
     /// The numbers of the queues that are still to get it, once others have it.
     left: Option<Vec<u64>>,
-    /// All refused it when it was due. When it is tried again is not said.
-    is_overdue: bool,
-    /// The queue that did, where it is one: what waits for the same keeps its order.
-    line: Option<u8>,
+    /// The numbers of the queues that it waits for since it was due. Later messages for these wait
+    /// behind it. When it is tried again is not said.
+    lines: Vec<u64>,
+}
+
+impl Waiting {
+    fn is_overdue(&self) -> bool {
+        !self.lines.is_empty()
+    }
 }
 
 impl Exchange {
@@ -43,25 +46,14 @@ impl Letter {
 impl Host {
     pub(super) fn keep(&mut self, exchange: Exchange, letter: Letter) {
         let delay = u64::try_from(letter.delay.unwrap()).unwrap();
-        self.keep_until(exchange, self.now + delay, letter, None);
-    }
-
-    fn keep_until(
-        &mut self,
-        exchange: Exchange,
-        due_at: u64,
-        letter: Letter,
-        left: Option<Vec<u64>>,
-    ) {
         let number = self.number();
         self.waiting.push(Waiting {
             exchange,
-            due_at,
+            due_at: self.now + delay,
             number,
             letter,
-            left,
-            is_overdue: false,
-            line: None,
+            left: None,
+            lines: Vec::new(),
         });
         self.waiting
             .sort_by_key(|one| (one.exchange, one.due_at, one.number));
@@ -70,7 +62,7 @@ impl Host {
     /// Exchanges with something that is due.
     pub(super) fn due(&self) -> Vec<Exchange> {
         let is_due = |exchange: &Exchange| {
-            let mut waiting = self.waiting.iter().filter(|one| !one.is_overdue);
+            let mut waiting = self.waiting.iter().filter(|one| !one.is_overdue());
             waiting.any(|one| one.exchange == *exchange && one.due_at <= self.now)
         };
         Exchange::DELAYING.into_iter().filter(is_due).collect()
@@ -78,29 +70,38 @@ impl Host {
 
     /// The first one goes where a publish would go now.
     pub(super) fn send_due(&mut self, exchange: Exchange) {
-        let is_it = |one: &Waiting| one.exchange == exchange && !one.is_overdue;
+        let is_it = |one: &Waiting| one.exchange == exchange && !one.is_overdue();
         let at = self.waiting.iter().position(is_it).unwrap();
-        if self.can_go(&self.waiting[at]) {
-            self.send_waiting(at);
-        } else {
-            let targets = self.targets_of(&self.waiting[at]);
-            self.waiting[at].is_overdue = true;
-            self.waiting[at].line = (targets.len() == 1).then_some(targets[0]);
-        }
+        self.try_waiting(at);
     }
 
-    /// It goes to the queues that take it, and waits anew for the others.
-    fn send_waiting(&mut self, at: usize) {
-        let one = self.waiting.remove(at);
+    /// It goes to the queues that take it, and waits in its place for the others.
+    fn try_waiting(&mut self, at: usize) {
+        let one = self.waiting[at].clone();
         let targets = self.targets_of(&one);
-        let left = targets.iter().filter(|id| self.leaves(**id, &one.letter));
-        let left: Vec<u64> = left.map(|id| self.queues[id].number).collect();
-        let mut letter = one.letter.clone();
-        letter.delay = letter.delay.map(|delay| -delay);
-        self.put(&targets, &letter);
-        if !left.is_empty() {
-            self.keep_until(one.exchange, one.due_at, one.letter, Some(left));
+        let number = |id: &u8| self.queues[id].number;
+        let is_open = |id: &u8| !self.is_behind(at, number(id));
+        let open: Vec<u8> = targets.iter().copied().filter(is_open).collect();
+        let is_left = |id: &&u8| !open.contains(id) || self.leaves(**id, &one.letter);
+        let left: Vec<u64> = targets.iter().filter(is_left).map(number).collect();
+        self.waiting[at].lines.clone_from(&left);
+        if left.is_empty() {
+            self.waiting.remove(at);
+        } else if left.len() == targets.len() {
+            return;
+        } else {
+            self.waiting[at].left = Some(left);
         }
+        let mut letter = one.letter;
+        letter.delay = letter.delay.map(|delay| -delay);
+        self.put(&open, &letter);
+    }
+
+    /// Whether an earlier message of its exchange waits for that queue.
+    fn is_behind(&self, at: usize, queue: u64) -> bool {
+        let exchange = self.waiting[at].exchange;
+        let mut earlier = self.waiting[..at].iter();
+        earlier.any(|one| one.exchange == exchange && one.lines.contains(&queue))
     }
 
     fn targets_of(&self, one: &Waiting) -> Vec<u8> {
@@ -112,45 +113,32 @@ impl Host {
             .collect()
     }
 
-    /// Whether a queue takes it, or none is there to wait for.
-    fn can_go(&self, one: &Waiting) -> bool {
-        let targets = self.targets_of(one);
-        targets.is_empty() || !targets.iter().all(|id| self.leaves(*id, &one.letter))
-    }
-
-    /// What may come of one more try of any that is overdue and the first of its line.
+    /// What may come of one more try of any that is the first of a line.
     pub(super) fn overdue_tried(&self) -> Vec<Self> {
-        let (mut all, mut lines) = (Vec::new(), BTreeSet::new());
-        for (at, one) in self.waiting.iter().enumerate() {
-            let is_first = one
-                .line
-                .is_none_or(|line| lines.insert((one.exchange, line)));
-            if one.is_overdue && is_first && self.can_go(one) {
-                let mut next = self.clone();
-                next.send_waiting(at);
-                all.push(next);
-            }
-        }
-        all
-    }
-
-    /// What is not for the queue of its line any more may have been put into any other.
-    pub(super) fn leave_lines(&mut self) {
-        for at in 0..self.waiting.len() {
-            let one = &self.waiting[at];
-            self.waiting[at].line = one.line.filter(|line| self.targets_of(one).contains(line));
-        }
+        let is_first = |at: &usize| {
+            let mut lines = self.waiting[*at].lines.iter();
+            lines.any(|queue| !self.is_behind(*at, *queue))
+        };
+        let tried = (0..self.waiting.len()).filter(is_first).map(|at| {
+            let mut next = self.clone();
+            next.try_waiting(at);
+            next
+        });
+        let before = self.waiting_texts();
+        tried
+            .filter(|next| next.waiting_texts() != before)
+            .collect()
     }
 
     /// After a restart they are due as before.
     pub(super) fn forget_refusals(&mut self) {
         for one in &mut self.waiting {
-            (one.is_overdue, one.line) = (false, None);
+            one.lines.clear();
         }
     }
 
     pub(super) fn has_overdue(&self) -> bool {
-        self.waiting.iter().any(|one| one.is_overdue)
+        self.waiting.iter().any(Waiting::is_overdue)
     }
 
     /// Whether a queue refuses it, and it waits for that one.
@@ -173,12 +161,7 @@ impl Host {
 
     pub(super) fn waiting_texts(&self) -> Vec<(Exchange, u64, String)> {
         let all = self.waiting.iter();
-        let text = |one: &Waiting| {
-            format!(
-                "{:?}",
-                (one.letter.text(), &one.left, one.is_overdue, one.line)
-            )
-        };
+        let text = |one: &Waiting| format!("{:?}", (one.letter.text(), &one.left, &one.lines));
         all.map(|one| (one.exchange, one.due_at, text(one)))
             .collect()
     }

@@ -1,0 +1,172 @@
+//! Turns among queues whose consumers share a connection's credit or a channel's prefetch limit.
+//!
+//! When an exhausted limit has room again, the queue that was served least recently goes first and
+//! may use all of that room. A queue that must read its next message from disk reserves a part of
+//! the room until the read is answered. Otherwise queues with messages in memory would use the
+//! room first every time.
+//!
+//! Invariant: a queue has at most one reservation, and only while a read for it is in progress.
+
+use std::cmp::Reverse;
+
+use menzil_model::{ConnectionId, QueueId};
+use smallvec::SmallVec;
+
+use super::Shard;
+use crate::command::ChannelKey;
+use crate::consumer::{Consumer, Taker};
+use crate::effect::DELIVERY_OVERHEAD_BYTES;
+use crate::turn::Turn;
+
+/// Room that is kept for a queue while its next messages are read.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reservation {
+    channel: ChannelKey,
+    /// Taken from the connection's credit.
+    credit_bytes: u64,
+}
+
+impl Shard {
+    /// Output left a connection: its consumers may have more.
+    pub(super) fn drained(&mut self, turn: &mut Turn<'_>, id: ConnectionId, bytes: u64) {
+        self.add_credit(turn, id, signed(bytes));
+    }
+
+    fn add_credit(&mut self, turn: &mut Turn<'_>, id: ConnectionId, bytes: i64) {
+        let Some(connection) = self.connections.get_mut(&id) else {
+            return;
+        };
+        let was_blocked = connection.credit <= 0;
+        let credit = connection.credit.saturating_add(bytes);
+        connection.credit = credit.min(signed(self.settings.credit_bytes));
+        if !was_blocked || connection.credit <= 0 {
+            return;
+        }
+        if let Some((session, place)) = connection.session {
+            self.touch_at(session, place);
+        }
+        self.touch_in_turn(turns_of(self.consumers_of_connection(id)));
+        self.resume_connection(turn, id);
+    }
+
+    /// Touches every queue that the channel consumes from, the least recently served first.
+    pub(super) fn touch_queues_of(&mut self, key: ChannelKey) {
+        self.touch_in_turn(turns_of(self.consumers_of_channel(key)));
+    }
+
+    /// Puts the queues before those that are already touched, which would otherwise use the room.
+    fn touch_in_turn(&mut self, turns: Turns) {
+        for (id, _) in turns.into_iter().rev() {
+            if let Some(place) = self.queues.place(&id) {
+                self.touched.push_front((id, place));
+            }
+        }
+    }
+
+    fn consumers_of_channel(&self, key: ChannelKey) -> impl Iterator<Item = &Consumer> {
+        let channel = self.channels.get(&key).into_iter();
+        let ids = channel.flat_map(|channel| channel.consumers.values());
+        ids.filter_map(|id| self.consumers.get(id))
+    }
+
+    fn consumers_of_connection(&self, connection: ConnectionId) -> impl Iterator<Item = &Consumer> {
+        let state = self.connections.get(&connection).into_iter();
+        let channels = state.flat_map(|state| state.channels.iter().copied());
+        channels.flat_map(move |channel| {
+            self.consumers_of_channel(ChannelKey {
+                connection,
+                channel,
+            })
+        })
+    }
+
+    /// Keeps the turn of a consumer whose next message, of `next_bytes`, is being read.
+    pub(super) fn reserve_for_consumer(&mut self, taker: Taker, next_bytes: u64) {
+        let Some(consumer) = self.consumers.at(taker.place, taker.consumer) else {
+            return;
+        };
+        let (id, key) = (consumer.queue, consumer.channel);
+        if self.reserve_credit(id, key, next_bytes)
+            && let Some(channel) = self.channels.get_mut(&key)
+            && channel.prefetch_channel != 0
+        {
+            channel.reserved.push(id);
+        }
+    }
+
+    /// Reserves credit for one read of the queue. False where it has a reservation already, or no
+    /// other queue competes for the connection.
+    pub(super) fn reserve_credit(&mut self, id: QueueId, key: ChannelKey, next_bytes: u64) -> bool {
+        let is_shared = (self.consumers_of_connection(key.connection)).any(|one| one.queue != id);
+        if !is_shared || self.reservations.contains_key(&id) {
+            return false;
+        }
+        let connection = self.connections.get_mut(&key.connection);
+        let (Some(connection), Some(queue)) = (connection, self.queues.get(&id)) else {
+            return false;
+        };
+        let index = &queue.index;
+        let ready_bytes = index.ready_total_bytes() + index.ready_count() * DELIVERY_OVERHEAD_BYTES;
+        let credit_bytes = (self.content.run_bytes().min(ready_bytes))
+            .min(u64::try_from(connection.credit).unwrap_or(0))
+            .max(next_bytes + DELIVERY_OVERHEAD_BYTES);
+        connection.spend(credit_bytes);
+        let reservation = Reservation {
+            channel: key,
+            credit_bytes,
+        };
+        self.reservations.insert(id, reservation);
+        true
+    }
+
+    /// A read was answered: the queue uses what it reserved, and the rest goes to the others.
+    pub(super) fn use_reservation(&mut self, turn: &mut Turn<'_>, id: QueueId) {
+        if !self.queues.contains_key(&id) {
+            // It was deleted during the read, and a `basic.get` may still wait for it.
+            self.resume_parked(turn, id);
+        }
+        let Some(reservation) = self.reservations.remove(&id) else {
+            return;
+        };
+        let key = reservation.channel;
+        let Some(connection) = self.connections.get_mut(&key.connection) else {
+            return;
+        };
+        // Other queues may have overdrawn the credit since, so the reserved part stands alone.
+        let rest = std::mem::replace(&mut connection.credit, signed(reservation.credit_bytes));
+        let channel = self.channels.get_mut(&key);
+        let was_full = channel.is_some_and(|channel| {
+            let was_full = !channel.has_room();
+            channel.reserved.retain(|queue| *queue != id);
+            was_full
+        });
+        if let Some(place) = self.queues.place(&id) {
+            self.pump(turn, id, place);
+        }
+        self.resume_parked(turn, id);
+        if was_full {
+            self.touch_queues_of(key);
+        }
+        if let Some(connection) = self.connections.get_mut(&key.connection) {
+            let unused = std::mem::replace(&mut connection.credit, rest);
+            self.add_credit(turn, key.connection, unused);
+        }
+    }
+}
+
+/// Queues, each with the last turn that one of its consumers had.
+type Turns = SmallVec<[(QueueId, u64); 8]>;
+
+/// The queues of these consumers, the least recently served first. A queue counts by its most
+/// recently served consumer, because one that never gets a message would keep it first for ever.
+fn turns_of<'a>(consumers: impl Iterator<Item = &'a Consumer>) -> Turns {
+    let mut turns: Turns = consumers.map(|one| (one.queue, one.last_turn)).collect();
+    turns.sort_unstable_by_key(|(queue, turn)| (*queue, Reverse(*turn)));
+    turns.dedup_by_key(|(queue, _)| *queue);
+    turns.sort_unstable_by_key(|(queue, turn)| (*turn, *queue));
+    turns
+}
+
+fn signed(bytes: u64) -> i64 {
+    i64::try_from(bytes).unwrap_or(i64::MAX)
+}
