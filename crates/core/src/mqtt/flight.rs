@@ -49,13 +49,31 @@ impl Flight {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         self.bytes += u64::from(bytes);
         let packet_id = packet_id(sequence, self.shift_at(sequence));
-        self.out.push_back(InFlight {
+        let one = InFlight {
             sequence,
             bytes,
             packet_id,
             is_released,
-        });
+        };
+        if self.has_after(sequence) {
+            self.insert(one);
+        } else {
+            self.out.push_back(one);
+        }
         packet_id
+    }
+
+    #[cold]
+    fn insert(&mut self, one: InFlight) {
+        let at = self.out.partition_point(|out| out.sequence < one.sequence);
+        self.out.insert(at, one);
+    }
+
+    /// Whether a later entry is out: one of a shared subscription that was sent ahead. No shift may
+    /// begin before it.
+    #[inline]
+    pub(crate) fn has_after(&self, sequence: Sequence) -> bool {
+        self.out.back().is_some_and(|last| last.sequence > sequence)
     }
 
     /// The index that what goes out waits for, or its identifier would be another after a crash.
@@ -102,7 +120,8 @@ impl Flight {
             return false;
         };
         let is_one_round = counter(sequence).abs_diff(counter(first)) < PACKET_IDS
-            && self.shifts.last().is_none_or(|last| last.from <= first);
+            && self.shifts.last().is_none_or(|last| last.from <= first)
+            && !self.has_after(sequence);
         !is_one_round && {
             let wanted = packet_id(sequence, self.shift_at(sequence));
             self.out.iter().any(|one| one.packet_id == wanted)

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use menzil_model::fact::Range;
 use menzil_model::fact::SessionState;
-use menzil_model::{ConnectionId, Name, Sequence};
+use menzil_model::{ConnectionId, Name, QueueId, Sequence};
 
 use super::flight::Flight;
 use super::group::Link;
@@ -82,6 +82,8 @@ pub(crate) struct Session {
     pub(crate) subscriptions: Subscriptions,
     /// Entries that came from groups.
     pub(crate) lent: BTreeMap<Sequence, Link>,
+    /// The queue of the group that lent last.
+    pub(crate) last_group: QueueId,
     /// By the filter of the subscription.
     pub(crate) sending: BTreeMap<Bytes, Sending>,
     /// The places of retained messages in its queue, with the identifier of the subscription that
@@ -116,6 +118,7 @@ impl Session {
             subscriptions: Subscriptions::default(),
             retained_ids: Vec::new(),
             lent: BTreeMap::new(),
+            last_group: QueueId(0),
             sending: BTreeMap::new(),
             in_flight: Flight::default(),
             received: BTreeMap::new(),

@@ -58,6 +58,80 @@ fn a_session_has_its_own_copy_beside_that_of_its_group_with_the_identifier_of_ea
 }
 
 #[test]
+fn the_groups_of_one_member_take_turns() {
+    let mut clients = members(&[]);
+    clients.connect(2, clean().receives(1));
+    let mut seen = Vec::new();
+    for topic in ["a", "b", "c"] {
+        clients.subscribe(2, &format!("$share/g/{topic}"), 1);
+        for _ in 0..4 {
+            seen.extend(clients.publish(50, 1, topic, topic));
+        }
+    }
+    seen.retain(|line| line.contains("copy"));
+    let mut order = String::new();
+    while let [(_, body)] = copies(&seen).as_slice() {
+        order += body;
+        seen = clients.puback(2, packet(&seen));
+    }
+    assert_eq!(order, "abc".repeat(4));
+}
+
+/// Client 2 takes one message at a time. It has 100 of its own, of which one is out, and then its
+/// group gets `shared` ones. Returns what it has seen.
+fn member_with_a_backlog(qos: u8, shared: &[&str]) -> (Clients, Vec<String>) {
+    let mut clients = members(&[]);
+    clients.connect(2, lasting().receives(1));
+    clients.subscribe(2, "own", 1);
+    clients.subscribe(2, "$share/g/t", 1);
+    let mut seen = Vec::new();
+    for _ in 0..100 {
+        seen.extend(clients.publish(50, 1, "own", "-"));
+    }
+    for body in shared {
+        seen.extend(clients.publish(50, qos, "t", body));
+    }
+    seen.retain(|line| line.contains("copy"));
+    (clients, seen)
+}
+
+#[test]
+fn a_shared_subscription_takes_turns_with_the_backlog_of_its_member() {
+    let (mut clients, mut seen) = member_with_a_backlog(1, &["a", "b", "c"]);
+    let mut order = String::new();
+    while let [(_, body)] = copies(&seen).as_slice() {
+        order += body;
+        seen = clients.puback(2, packet(&seen));
+    }
+    assert_eq!(order, format!("-a-b-c{}", "-".repeat(97)));
+    clients.world.restart();
+    assert_eq!(copies(&clients.connect(102, lasting())), []);
+}
+
+#[test]
+fn qos_0_of_a_shared_subscription_is_sent_ahead_of_a_backlog() {
+    let (mut clients, seen) = member_with_a_backlog(0, &["a", "b"]);
+    let got = copies(&clients.puback(2, packet(&seen)));
+    assert_eq!(got, ["a", "b", "-"].map(|body| (2, body.to_owned())));
+}
+
+#[test]
+fn what_was_sent_ahead_returns_to_its_group_after_a_disconnect_or_a_crash() {
+    for round in 0..3 {
+        let (mut clients, seen) = member_with_a_backlog(1, &["a"]);
+        assert_eq!(copies(&clients.puback(2, packet(&seen))), [(2, "a".into())]);
+        if round == 2 {
+            clients.leave(2, false);
+        } else {
+            clients.each_restart(round);
+        }
+        clients.connect(3, clean());
+        let seen = clients.subscribe_as(3, "$share/g/t", 1, 0);
+        assert_eq!(copies(&seen), [(3, "a".into())], "{round}");
+    }
+}
+
+#[test]
 fn a_member_that_takes_nothing_does_not_hoard() {
     let mut clients = members(&[]);
     for number in [2, 3] {

@@ -37,6 +37,7 @@ impl Shard {
         let Some(link) = self.session((id, place)).and_then(|session| session.link) else {
             return;
         };
+        self.serve_next_group(turn, &link, (id, place));
         loop {
             match self.session_halt(turn.now, &link, (id, place)) {
                 Some(Halt::End) => {
@@ -60,7 +61,7 @@ impl Shard {
                         return;
                     }
                 }
-                None => self.deliver_head(turn, &link, (id, place)),
+                None => self.deliver_entry(turn, &link, (id, place), None),
             }
         }
     }
@@ -84,7 +85,9 @@ impl Shard {
         let grant = Grant::of(head.sequence);
         if grant.qos > 0 && !session.has_room_for(link, head.sequence) {
             // What the client may have seen keeps its identifier.
-            let waits = session.is_window_full(link) || queue.index.stays(head);
+            let waits = session.is_window_full(link)
+                || queue.index.stays(head)
+                || session.in_flight.has_after(head.sequence);
             return Some(if waits {
                 Halt::End
             } else {
@@ -123,22 +126,31 @@ impl Shard {
         self.record(turn, fact, self.is_session_recorded(at));
     }
 
-    fn deliver_head(&mut self, turn: &mut Turn<'_>, link: &SessionLink, at: (QueueId, Place)) {
-        let head = self
-            .queues
-            .at(at.1, at.0)
-            .and_then(|queue| queue.index.head());
-        let shared = head
-            .map(|head| head.sequence)
-            .filter(|place| Grant::of(*place).shared);
+    /// Delivers the head, or the entry that goes `ahead` of it. Its message is here.
+    pub(super) fn deliver_entry(
+        &mut self,
+        turn: &mut Turn<'_>,
+        link: &SessionLink,
+        at: (QueueId, Place),
+        ahead: Option<Sequence>,
+    ) {
+        let head = || Some(self.queues.at(at.1, at.0)?.index.head()?.sequence);
+        let Some(sequence) = ahead.or_else(head) else {
+            return;
+        };
+        let shared = Some(sequence).filter(|place| Grant::of(*place).shared);
         let share_id = shared.and_then(|sequence| self.id_of_share(at, sequence));
         let owned = shared.map_or(0, |sequence| self.own_before_sending(turn, at, sequence));
         let Some(queue) = self.queues.at_mut(at.1, at.0) else {
             return;
         };
-        let is_released = (queue.index.head().zip(queue.session.as_deref()))
-            .is_some_and(|(head, session)| session.released.contains(&head.sequence));
-        let Some((item, content)) = queue.index.take_head() else {
+        let session = queue.session.as_deref();
+        let is_released = session.is_some_and(|session| session.released.contains(&sequence));
+        let taken = match ahead {
+            None => queue.index.take_head(),
+            Some(_) => queue.index.take_out(sequence),
+        };
+        let Some((item, content)) = taken else {
             return;
         };
         queue.went_out(&item, &mut self.counters);

@@ -13,13 +13,13 @@ use menzil_model::{Fact, Message, QueueId, Sequence};
 use super::super::Shard;
 use super::super::publish::Pending;
 use crate::channel::HeldPublish;
-use crate::mqtt::{Grant, Group, Link, Member, Session, TopicNotes};
+use crate::mqtt::{Grant, Group, Link, Member, TopicNotes};
 use crate::queue::{Item, needs_of, place_in_session};
 use crate::slots::Place;
 use crate::turn::Turn;
 
 /// Entries that wait in a member's queue, at most, when it is lent more.
-const AHEAD: u64 = 32;
+pub(super) const AHEAD: u64 = 32;
 
 /// Entries that are lent with one record.
 const LENT_AT_ONCE: usize = 256;
@@ -41,7 +41,7 @@ pub enum SharedStrategy {
 
 /// An entry on its way to a member.
 #[derive(Debug)]
-struct Loan {
+pub(super) struct Loan {
     entry: StoredEntry,
     there: Sequence,
     content: Option<Arc<Message>>,
@@ -80,7 +80,7 @@ impl Shard {
             let Some(head) = head else {
                 break;
             };
-            if head.expires_at.is_some_and(|at| at < turn.now) {
+            if head.has_expired(turn.now) {
                 if self.expire_now(turn, id) {
                     continue;
                 }
@@ -94,7 +94,7 @@ impl Shard {
             {
                 group.has_turn(at);
             }
-            self.lend_head(turn, (id, place), (session, member), &mut loans);
+            self.lend_head(turn, (id, place), (session, member), Some(&mut loans));
             count += 1;
         }
         self.record_loans(turn, id, loans);
@@ -105,7 +105,7 @@ impl Shard {
     pub(super) fn can_lend(&self, now: u64, (id, place): (QueueId, Place), filter: &Bytes) -> bool {
         let queue = self.queues.at(place, id);
         let head = queue.and_then(|queue| queue.index.head());
-        let living = head.filter(|head| head.expires_at.is_none_or(|at| at >= now));
+        let living = head.filter(|head| !head.has_expired(now));
         !self.over.has(id)
             && living.is_some_and(|head| self.next_taker(filter, head, &Loans::new()).is_some())
     }
@@ -170,20 +170,17 @@ impl Shard {
             && (passes || fits && out + waiting < u64::from(link.receive_max))
     }
 
-    /// The head goes to a member. Of what the journal has to know the record is still to be made.
-    fn lend_head(
+    /// The head goes to a member, and takes the returned place there. What the journal has to know
+    /// is added to `loans`; without them the entry is to be sent at once, ahead of its place.
+    pub(super) fn lend_head(
         &mut self,
         turn: &mut Turn<'_>,
         (id, place): (QueueId, Place),
         (session, member): (QueueId, Member),
-        loans: &mut Loans,
-    ) {
-        let Some(queue) = self.queues.at_mut(place, id) else {
-            return;
-        };
-        let Some((item, content)) = queue.index.take_head() else {
-            return;
-        };
+        loans: Option<&mut Loans>,
+    ) -> Option<Sequence> {
+        let queue = self.queues.at_mut(place, id)?;
+        let (item, content) = queue.index.take_head()?;
         queue.content.warm();
         let there = item.sequence;
         let content = content.or_else(|| queue.index.content_out(there).cloned());
@@ -191,13 +188,15 @@ impl Shard {
         let grant = Grant {
             qos: published.qos.min(member.options.qos()),
             retain: published.retain && member.options.retain_as_published(),
-            sent: false,
+            sent: loans.is_none(),
             shared: true,
         };
-        let pending = loans.get(&session).map_or(0, |loans| loans.len() as u64);
-        let Some(target) = self.queues.at(member.place, session) else {
-            return;
-        };
+        let pending = loans.as_ref().and_then(|loans| loans.get(&session));
+        let pending = pending.map_or(0, |loans| loans.len() as u64);
+        let target = self.queues.at_mut(member.place, session)?;
+        if let Some(session) = target.session.as_deref_mut() {
+            session.last_group = id;
+        }
         let here = place_in_session(target.next_sequence + pending, grant.bits());
         let entry = StoredEntry {
             sequence: here,
@@ -208,11 +207,12 @@ impl Shard {
             there,
             content,
         };
-        if item.durable && member.durable && grant.qos > 0 {
+        if let Some(loans) = loans.filter(|_| item.durable && member.durable && grant.qos > 0) {
             loans.entry(session).or_default().push(loan);
         } else {
             self.lend_unrecorded(turn, (id, item.durable), (session, member.place), loan);
         }
+        Some(here)
     }
 
     /// Lends an entry that the group's queue or the session has for itself alone. What the
@@ -310,19 +310,22 @@ impl Shard {
         })
     }
 
-    /// The session's client can take more: its groups may have some.
-    pub(super) fn take_from_groups(&mut self, now: u64, (id, place): (QueueId, Place)) {
-        let session = self.session((id, place));
-        let member = session.filter(|session| session.subscriptions.has_shared());
-        let filters = member.map(Session::shared_filters);
-        for filter in filters.unwrap_or_default() {
-            let group = self.sessions.groups.get(&filter);
-            if let Some(queue) = group.and_then(|group| group.queue)
-                && let Some(place) = self.queues.place(&queue)
-                && self.can_lend(now, (queue, place), &filter)
-            {
-                self.touch_at(queue, place);
-            }
+    /// The session's client can take more: its groups may have some. They take turns, beginning
+    /// after the one that lent last.
+    pub(super) fn take_from_groups(&mut self, now: u64, at: (QueueId, Place)) {
+        let session = self.session(at);
+        let Some(member) = session.filter(|session| session.subscriptions.has_shared()) else {
+            return;
+        };
+        let lends = |filter: &Bytes| {
+            let id = self.sessions.groups.get(filter)?.queue?;
+            let group = (id, self.queues.place(&id)?);
+            self.can_lend(now, group, filter).then_some(group)
+        };
+        let mut groups: Vec<_> = member.subscriptions.shared().filter_map(lends).collect();
+        groups.sort_unstable_by_key(|(id, _)| (*id <= member.last_group, *id));
+        for (id, place) in groups {
+            self.touch_at(id, place);
         }
     }
 

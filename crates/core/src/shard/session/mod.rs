@@ -10,6 +10,7 @@ mod deliver;
 mod lend;
 mod manage;
 mod open;
+mod overtake;
 mod pass;
 mod publish;
 mod restrict;

@@ -165,7 +165,7 @@ impl Shard {
     }
 
     #[inline]
-    fn has_credit(&self, link: &SessionLink) -> bool {
+    pub(super) fn has_credit(&self, link: &SessionLink) -> bool {
         let connection = self.connections.at(link.place, link.connection);
         connection.is_some_and(|connection| connection.credit > 0)
     }

@@ -152,8 +152,7 @@ impl Shard {
                 releases: &mut self.releases,
             };
             queue.index.remove(given.sequence, &mut gone);
-            // As if it had never been here.
-            queue.counters.entered -= gone.count;
+            queue.uncount_entered(gone.count);
             let Some(group) = self.queues.get_mut(&link.group) else {
                 continue;
             };
@@ -328,14 +327,16 @@ impl Shard {
         }
     }
 
-    /// A member's client is gone: what it did not get goes back.
+    /// A member's client is gone: what it did not get goes back, and what was sent ahead.
     pub(super) fn session_left(&mut self, turn: &mut Turn<'_>, id: QueueId) {
         for filter in self.shared_filters(id) {
             self.sessions.groups.left(&filter, id);
             self.touch_group(&filter);
         }
         if let Some(place) = self.queues.place(&id) {
-            self.give_back(turn, (id, place), |_, was_sent, _| !was_sent);
+            self.give_back(turn, (id, place), |grant, was_sent, _| {
+                !was_sent || grant.sent
+            });
         }
     }
 

@@ -1,0 +1,106 @@
+//! A member's shared subscriptions take turns with a long backlog in its own session.
+//!
+//! An entry that a group lends takes the last place in the member's queue, where it would wait for
+//! the whole backlog. So on a group's turn its messages are sent at once, ahead of their places.
+//! The journal keeps them in the group's queue only, and they return there when the connection
+//! ends, which MQTT 5.0 §4.8.2 allows for QoS 1. QoS 2 must be resumed with the same client and in
+//! order, so it is never sent ahead.
+
+use bytes::Bytes;
+use menzil_model::QueueId;
+
+use super::super::Shard;
+use super::lend::{AHEAD, SharedStrategy};
+use crate::mqtt::{Grant, Member, SessionLink};
+use crate::queue::place_in_session;
+use crate::slots::Place;
+use crate::turn::Turn;
+
+impl Shard {
+    /// Gives the client's room to the next of its groups, unless it is the session's own turn.
+    pub(super) fn serve_next_group(
+        &mut self,
+        turn: &mut Turn<'_>,
+        link: &SessionLink,
+        at: (QueueId, Place),
+    ) {
+        let Some(queue) = self.queues.at(at.1, at.0) else {
+            return;
+        };
+        let session = queue.session.as_deref();
+        let Some(session) = session.filter(|session| session.subscriptions.has_shared()) else {
+            return;
+        };
+        // With a short backlog the groups lend in order, and what they have lent goes first.
+        if queue.index.ready_count() < AHEAD
+            || session.is_window_full(link)
+            || !self.has_credit(link)
+            || !session.lent.keys().all(|lent| queue.index.is_out(*lent))
+        {
+            return;
+        }
+        let groups = session.subscriptions.shared();
+        let groups = groups.filter_map(|filter| self.group_ahead(turn.now, filter, at.0));
+        let later = groups.filter(|((id, _), _)| *id > session.last_group);
+        if let Some((group, member)) = later.min_by_key(|((id, _), _)| *id) {
+            while self.send_ahead(turn, link, group, (at.0, member)) {}
+            self.touch_at(group.0, group.1);
+        } else if let Some(session) = self.session_mut(at) {
+            session.last_group = QueueId(0);
+        }
+    }
+
+    /// The queue of that group, if its head may be sent ahead to this member.
+    fn group_ahead(
+        &self,
+        now: u64,
+        filter: &Bytes,
+        session: QueueId,
+    ) -> Option<((QueueId, Place), Member)> {
+        let group = self.sessions.groups.get(filter)?;
+        let is_sticky = self.settings.sessions.shared_strategy == SharedStrategy::Sticky;
+        let mut line = group.line().take(if is_sticky { 1 } else { usize::MAX });
+        let id = group.queue?;
+        let queue = (id, self.queues.place(&id)?);
+        // An empty group is not worth a search for the member.
+        self.queues.at(queue.1, id)?.index.head()?;
+        let (_, member) = line.find(|(id, _)| *id == session)?;
+        (self.may_go_ahead(now, queue, member)).then_some((queue, member))
+    }
+
+    /// Whether the group's head may be sent ahead to this member.
+    fn may_go_ahead(&self, now: u64, (id, place): (QueueId, Place), member: Member) -> bool {
+        let queue = self.queues.at(place, id).filter(|_| !self.over.has(id));
+        queue
+            .and_then(|queue| queue.index.head())
+            .is_some_and(|head| {
+                Grant::of(head.sequence).qos.min(member.options.qos()) < 2 && !head.has_expired(now)
+            })
+    }
+
+    /// Sends the head of the group's queue to the member. False where it could not.
+    fn send_ahead(
+        &mut self,
+        turn: &mut Turn<'_>,
+        link: &SessionLink,
+        group: (QueueId, Place),
+        (id, member): (QueueId, Member),
+    ) -> bool {
+        let has_room = self.queues.at(member.place, id).is_some_and(|queue| {
+            let next = place_in_session(queue.next_sequence, 0);
+            (queue.session.as_deref()).is_some_and(|session| session.has_room_for(link, next))
+        });
+        if !self.may_go_ahead(turn.now, group, member)
+            || !self.has_content(turn, group.0, group.1)
+            || !has_room
+            || !self.has_credit(link)
+        {
+            return false;
+        }
+        let lent = self.lend_head(turn, group, (id, member), None);
+        if lent.is_some() {
+            self.deliver_entry(turn, link, (id, member.place), lent);
+        }
+        lent.is_some()
+    }
+}
