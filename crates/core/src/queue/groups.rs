@@ -7,14 +7,18 @@
 //! ```
 //!
 //! Entries are looked at in order, and those that cannot go out are set aside here, by group,
-//! while they stay where they are in the index. A group that has nothing out is free; otherwise
-//! it is its holder's until all of it is settled. Behind one that came back and waits to be tried
-//! again the others of its group wait too; the fact of its return has its group. Nothing else of this is durable: after a restart everything is ready again, and is
-//! looked at again from the start.
+//! while they stay where they are in the index. The first few thousand are noted one by one. Beyond
+//! that a group keeps only ranges in which it has entries, so a long backlog of one group is one
+//! range. When the group reaches a range, each entry in it is looked at again before it goes out.
 //!
-//! Invariant: a ready entry below `seen_below` is waiting or unseen, and not both.
+//! A group that has nothing out is free; otherwise it is its holder's until all of it is settled.
+//! Behind one that came back and waits to be tried again the others of its group wait too; the fact
+//! of its return has its group. Nothing else of this is durable: after a restart everything is
+//! ready again, and is looked at again from the start.
+//!
+//! Invariant: a ready entry below `seen_below` is waiting, unseen, or in a range of its group.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{BuildHasher, Hasher as _};
 
 use menzil_model::fact::Range;
@@ -23,8 +27,13 @@ use menzil_model::{FixedHasher, Map, Message, Name, Properties, Sequence, Value}
 use crate::consumer::ConsumerId;
 use crate::topology::{Side, put_canonical};
 
-/// Entries that may be set aside for others to go on.
-const LOOK_AHEAD: usize = 4096;
+/// Entries that are set aside one by one before groups use ranges. Entries that are requeued or
+/// have a higher priority may double that.
+const WAITING_MAX: usize = 4096;
+
+/// Ranges of all groups, 16 bytes each. Beyond this a group extends its last range over the entries
+/// of other groups, which it then has to read to find its own.
+const RANGES_MAX: usize = 1 << 19;
 
 /// The group of a message: a hash of the header's value, `None` for a message in no group. Two
 /// values with one hash are one group, which keeps what a group is to keep.
@@ -41,6 +50,10 @@ pub(crate) struct Groups {
     /// Came in behind what was looked at.
     unseen: BTreeSet<Sequence>,
     seen_below: u64,
+    /// Ranges of all groups.
+    range_count: usize,
+    /// The entry that was put in a range last. No range ends after it.
+    last_skipped: Option<(Sequence, Group)>,
     /// Those in a group.
     out: BTreeMap<Sequence, Group>,
     /// Those in a group that came back and are not ready yet.
@@ -57,6 +70,8 @@ struct State {
     /// Who has what is out; `None` where it was got.
     holder: Option<ConsumerId>,
     waiting: BTreeSet<Sequence>,
+    /// Ascending ranges with further entries of the group, and perhaps of others.
+    skipped: VecDeque<Range>,
     /// What comes behind one of these waits for it.
     delayed: BTreeSet<Sequence>,
     /// Where its first one is listed.
@@ -79,12 +94,14 @@ pub(crate) enum Next {
         group: Group,
         holder: Option<ConsumerId>,
     },
-    /// This one is to be looked at first.
-    Look(Sequence),
-    /// Whatever is ready from there on is to be looked at.
-    LookFrom(Sequence),
-    /// Nothing: as many are set aside as may be.
-    Nothing,
+    /// The first ready entry in this range, which was not looked at, is to be looked at.
+    Look(Range),
+    /// The group may go on, and its next entry is to be looked for in this range.
+    Resume {
+        range: Range,
+        group: Group,
+        holder: Option<ConsumerId>,
+    },
 }
 
 impl Groups {
@@ -96,6 +113,8 @@ impl Groups {
             waiting: BTreeMap::new(),
             unseen: BTreeSet::new(),
             seen_below: 0,
+            range_count: 0,
+            last_skipped: None,
             out: BTreeMap::new(),
             delayed: BTreeMap::new(),
             free: BTreeSet::new(),
@@ -143,18 +162,27 @@ impl Groups {
 
     /// What is unseen and before it may be of the same group, and goes first.
     fn first_of(&self, ready: Option<(Sequence, Group, Option<ConsumerId>)>) -> Next {
-        match (self.unseen.first(), ready) {
-            (Some(unseen), Some((sequence, ..))) if *unseen < sequence => Next::Look(*unseen),
-            (Some(unseen), None) => Next::Look(*unseen),
-            (_, Some((sequence, group, holder))) => Next::Deliver {
+        let unseen = self.unseen.first().copied();
+        let ready = ready.filter(|(sequence, ..)| unseen.is_none_or(|unseen| *sequence <= unseen));
+        let Some((sequence, group, holder)) = ready else {
+            return Next::Look(Range {
+                first: unseen.unwrap_or(Sequence(self.seen_below)),
+                last: Sequence(u64::MAX),
+            });
+        };
+        let state = self.states.get(&group);
+        let state = state.filter(|state| state.waiting.first() != Some(&sequence));
+        match state.and_then(|state| state.skipped.front().copied()) {
+            Some(range) => Next::Resume {
+                range,
+                group,
+                holder,
+            },
+            None => Next::Deliver {
                 sequence,
                 group,
                 holder,
             },
-            (None, None) if self.waiting.len() < LOOK_AHEAD => {
-                Next::LookFrom(Sequence(self.seen_below))
-            }
-            (None, None) => Next::Nothing,
         }
     }
 
@@ -178,8 +206,74 @@ impl Groups {
     /// An entry was looked at. True where it waits for others of its group.
     pub(crate) fn looked_at(&mut self, sequence: Sequence, group: Group) -> bool {
         self.unseen.remove(&sequence);
-        self.seen_below = self.seen_below.max(sequence.0 + 1);
+        if sequence.0 >= self.seen_below {
+            self.seen_below = sequence.0 + 1;
+            if self.skip(sequence, group) {
+                return true;
+            }
+        }
         self.wait(sequence, group)
+    }
+
+    /// Puts the entry in a range, if its group is busy and too many are set aside.
+    fn skip(&mut self, sequence: Sequence, group: Group) -> bool {
+        let Some(state) = self.states.get_mut(&group) else {
+            return false;
+        };
+        // A group's first entry may go to its holder at once, so it gets some more room.
+        let is_first = state.waiting.is_empty();
+        let waiting_max = WAITING_MAX + usize::from(is_first) * WAITING_MAX / 2;
+        if state.skipped.is_empty() && self.waiting.len() < waiting_max {
+            return false;
+        }
+        let before = self.last_skipped.replace((sequence, group));
+        let follows = before.is_some_and(|(_, before)| before == group);
+        match state.skipped.back_mut() {
+            Some(range) if follows || self.range_count >= RANGES_MAX => range.last = sequence,
+            Some(_) | None => {
+                state.skipped.push_back(Range {
+                    first: sequence,
+                    last: sequence,
+                });
+                self.range_count += 1;
+            }
+        }
+        self.list(group);
+        true
+    }
+
+    /// The first ranges of a group.
+    pub(crate) fn ranges_of(&self, group: Group, most: usize) -> Vec<Range> {
+        let state = self.states.get(&group).into_iter();
+        let ranges = state.flat_map(|state| state.skipped.iter().copied());
+        ranges.take(most).collect()
+    }
+
+    /// The first ready entry in the group's first range was looked at, or there is none.
+    pub(crate) fn resumed(&mut self, group: Group, found: Option<(Sequence, Group)>) {
+        let Some(state) = self.states.get_mut(&group) else {
+            return;
+        };
+        match (state.skipped.front_mut(), found) {
+            (None, _) => {}
+            (Some(range), Some((sequence, _))) if sequence < range.last => {
+                range.first = Sequence(sequence.0 + 1);
+            }
+            (Some(_), _) => {
+                state.skipped.pop_front();
+                self.range_count -= 1;
+                if state.skipped.capacity() > 4 * (state.skipped.len() + 1) {
+                    state.skipped.shrink_to_fit();
+                }
+            }
+        }
+        match found.filter(|(_, own)| *own == group) {
+            Some((sequence, _)) => {
+                self.unseen.remove(&sequence);
+                self.wait(sequence, group);
+            }
+            None => self.list(group),
+        }
     }
 
     fn wait(&mut self, sequence: Sequence, group: Group) -> bool {
@@ -325,7 +419,9 @@ impl Groups {
             return;
         };
         let delayed = state.delayed.first().copied();
-        let first = state.waiting.first();
+        let skipped = state.skipped.front().map(|range| &range.first);
+        let first = state.waiting.first().into_iter().chain(skipped).min();
+        let is_idle = state.out == 0 && first.is_none() && delayed.is_none();
         let first = first.filter(|first| delayed.is_none_or(|delayed| **first < delayed));
         let listed = match (first, state.out, state.holder) {
             (None, ..) | (Some(_), 1.., None) => None,
@@ -338,7 +434,6 @@ impl Groups {
                 holder,
             }),
         };
-        let is_idle = state.out == 0 && state.waiting.is_empty() && state.delayed.is_empty();
         let before = std::mem::replace(&mut state.listed, listed);
         if is_idle {
             self.states.remove(&group);
@@ -373,7 +468,7 @@ impl Groups {
 
     /// Forgets the last of what was looked at where it is too much: it is looked at again.
     fn trim(&mut self) {
-        while self.waiting.len() + self.unseen.len() > 2 * LOOK_AHEAD {
+        while self.waiting.len() + self.unseen.len() > 2 * WAITING_MAX {
             let waiting = self.waiting.last_key_value().map(|(last, _)| *last);
             let Some(last) = waiting.max(self.unseen.last().copied()) else {
                 return;
@@ -381,6 +476,31 @@ impl Groups {
             self.unseen.remove(&last);
             self.forget_waiting(last);
             self.seen_below = last.0;
+            self.forget_ranges_from(last);
+        }
+    }
+
+    fn forget_ranges_from(&mut self, from: Sequence) {
+        if self.last_skipped.is_none_or(|(last, _)| last < from) {
+            return;
+        }
+        let mut changed = Vec::new();
+        let mut last = None;
+        for (group, state) in &mut self.states {
+            let kept = state.skipped.partition_point(|range| range.first < from);
+            if kept < state.skipped.len() {
+                self.range_count -= state.skipped.len() - kept;
+                state.skipped.truncate(kept);
+                changed.push(*group);
+            }
+            if let Some(range) = state.skipped.back_mut() {
+                range.last = range.last.min(Sequence(from.0 - 1));
+                last = last.max(Some((range.last, *group)));
+            }
+        }
+        self.last_skipped = last;
+        for group in changed {
+            self.list(group);
         }
     }
 
@@ -394,12 +514,24 @@ impl Groups {
         let seen = ready.take_while(|sequence| sequence.0 < self.seen_below);
         let mut known: Vec<Sequence> = self.waiting.keys().chain(&self.unseen).copied().collect();
         known.sort_unstable();
-        assert!(seen.eq(known), "entries are set aside that are not ready");
+        let states = self.states.values();
+        let mut ranges: Vec<&Range> = states.flat_map(|state| &state.skipped).collect();
+        assert_eq!(ranges.len(), self.range_count);
+        assert!(ranges.iter().all(|range| range.last.0 < self.seen_below));
+        ranges.sort_unstable_by_key(|range| range.first);
+        let (mut known, mut ranges) = (known.into_iter().peekable(), ranges.into_iter().peekable());
+        for sequence in seen {
+            while ranges.next_if(|range| range.last < sequence).is_some() {}
+            let is_skipped = ranges.peek().is_some_and(|range| range.first <= sequence);
+            let is_known = known.next_if_eq(&sequence).is_some();
+            assert!(is_known || is_skipped, "a ready entry is forgotten");
+        }
+        assert_eq!(known.next(), None, "an entry that waits is not ready");
         assert!(self.out.keys().all(|sequence| is_out(*sequence)));
         assert!(self.delayed.keys().all(|sequence| is_delayed(*sequence)));
         let delayed: usize = self.states.values().map(|state| state.delayed.len()).sum();
         assert_eq!(delayed, self.delayed.len());
-        assert!(self.waiting.len() + self.unseen.len() <= 2 * LOOK_AHEAD);
+        assert!(self.waiting.len() + self.unseen.len() <= 2 * WAITING_MAX + self.states.len());
         let waiting: usize = self.states.values().map(|state| state.waiting.len()).sum();
         let out: u64 = self.states.values().map(|state| state.out).sum();
         assert_eq!((waiting, out), (self.waiting.len(), self.out.len() as u64));

@@ -1,24 +1,28 @@
 //! Handing out the entries of a queue with message groups: the first that may go out, not the
 //! first there is. What is set aside and why, [`Groups`] knows.
 
+use menzil_model::fact::Range;
 use menzil_model::{QueueId, Sequence};
 
 use super::Shard;
 use super::deliver::Takers;
 use super::fetch::RUN_MESSAGES_MAX;
 use crate::consumer::{ConsumerId, Taker};
-use crate::queue::{Body, Group, Groups, Next, Queue, RunMax};
+use crate::queue::{Body, Group, Next, RunMax};
 use crate::slots::Place;
 use crate::turn::Turn;
 
 /// Messages of one group that are asked for at once.
 const GROUP_RUN_MAX: usize = 64;
 
+/// Entries that are looked at for one delivery before other work gets a turn.
+const LOOKED_AT_ONCE: usize = 2048;
+
 /// What came of a look for an entry that may go out.
 pub(super) enum Found {
     /// There is none.
     Nothing,
-    /// Its message, or that of one before it, has to be read first.
+    /// Its message, or that of one before it, has to be read first, or a later turn looks further.
     Waits,
     /// This one, whose message is here.
     Entry(Sequence, Group),
@@ -27,30 +31,63 @@ pub(super) enum Found {
 impl Shard {
     /// Delivers until nothing may go out, nobody can take more, or a message is not here.
     pub(super) fn pump_grouped(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place) {
-        while let Some(next) = self.next_of_groups(id, place) {
-            let is_done = match next {
-                Next::Nothing => true,
-                Next::Look(_) | Next::LookFrom(_) => !self.look(turn, id, place, next),
-                Next::Deliver {
-                    sequence,
-                    group,
-                    holder,
-                } => {
-                    if self.has_expired(turn.now, id, place, sequence) {
-                        !self.expire_now(turn, id)
-                    } else if self.prepare(turn, id, place, next)
-                        && let Some(taker) = self.taker_for(id, place, holder)
-                    {
-                        !self.give(turn, (id, place), (sequence, group), taker)
-                    } else {
-                        true
-                    }
-                }
+        let at = (id, place);
+        let next = |shard: &Self| shard.next_of_groups(id, place);
+        while let (Found::Entry(sequence, group), holder) = self.find_entry(turn, at, next) {
+            let goes_on = if self.has_expired(turn.now, id, place, sequence) {
+                self.expire_now(turn, id)
+            } else if self.prepare(turn, at, sequence, group) {
+                let taker = self.taker_for(id, place, holder);
+                taker.is_some_and(|taker| self.give(turn, at, (sequence, group), taker))
+            } else {
+                self.keep_turn(at, sequence, holder);
+                false
             };
-            if is_done {
+            if !goes_on {
                 return;
             }
         }
+    }
+
+    /// The first entry that `basic.get` may take: its group is free.
+    pub(super) fn find_free(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place) -> Found {
+        let next = |shard: &Self| Some(shard.queues.at(place, id)?.groups.as_deref()?.next_free());
+        match self.find_entry(turn, (id, place), next).0 {
+            Found::Entry(sequence, group) if !self.prepare(turn, (id, place), sequence, group) => {
+                Found::Waits
+            }
+            found @ (Found::Entry(..) | Found::Waits | Found::Nothing) => found,
+        }
+    }
+
+    /// Looks at entries until one may go out. Returns it with the holder of its group.
+    fn find_entry(
+        &mut self,
+        turn: &mut Turn<'_>,
+        at: (QueueId, Place),
+        next: impl Fn(&Self) -> Option<Next>,
+    ) -> (Found, Option<ConsumerId>) {
+        for _ in 0..LOOKED_AT_ONCE {
+            let end = match next(self) {
+                None => Some(Found::Nothing),
+                Some(Next::Deliver {
+                    sequence,
+                    group,
+                    holder,
+                }) => return (Found::Entry(sequence, group), holder),
+                Some(Next::Look(range)) => self.look(turn, at, range),
+                Some(Next::Resume {
+                    range,
+                    group,
+                    holder,
+                }) => self.resume_group(turn, at, range, (group, holder)),
+            };
+            if let Some(found) = end {
+                return (found, None);
+            }
+        }
+        self.resume_next_turn(at.0);
+        (Found::Waits, None)
     }
 
     /// What is to be done next, if anybody has room.
@@ -72,7 +109,7 @@ impl Shard {
     fn has_expired(&mut self, now: u64, id: QueueId, place: Place, sequence: Sequence) -> bool {
         let queue = self.queues.at_mut(place, id);
         let entry = queue.and_then(|queue| queue.index.entry(sequence));
-        entry.is_some_and(|(item, ..)| item.expires_at.is_some_and(|at| at < now))
+        entry.is_some_and(|(item, ..)| item.has_expired(now))
     }
 
     /// Who gets an entry of a group that this consumer holds, or of one that nobody holds.
@@ -96,46 +133,101 @@ impl Shard {
         Some(taker)
     }
 
-    /// Looks at an entry, and knows its group then. False where it has to be read first, or
-    /// there is none.
-    fn look(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place, next: Next) -> bool {
+    /// The consumer that is to get the entry keeps its turn while the message is read.
+    fn keep_turn(
+        &mut self,
+        (id, place): (QueueId, Place),
+        sequence: Sequence,
+        holder: Option<ConsumerId>,
+    ) {
+        let queue = self.queues.at_mut(place, id);
+        let Some((item, _, Body::Asked)) = queue.and_then(|queue| queue.index.entry(sequence))
+        else {
+            return;
+        };
+        let taker = match holder {
+            Some(_) => self.taker_for(id, place, holder),
+            None => {
+                (self.queues.at(place, id)).and_then(|queue| Some(self.takers().find(queue)?.1))
+            }
+        };
+        if let Some(taker) = taker {
+            self.reserve_for_consumer(taker, item.extent.total_bytes);
+        }
+    }
+
+    /// Looks at the first ready entry in the range, and knows its group then. Returns why the
+    /// search ends, if it does.
+    fn look(&mut self, turn: &mut Turn<'_>, at: (QueueId, Place), range: Range) -> Option<Found> {
         let reach = self.content.reach(true);
-        let Some(queue) = self.queues.at_mut(place, id) else {
-            return false;
+        let Some(queue) = self.queues.at_mut(at.1, at.0) else {
+            return Some(Found::Nothing);
         };
-        let sequence = match next {
-            Next::LookFrom(from) => queue.index.ready_from(from),
-            Next::Look(sequence) => Some(sequence),
-            Next::Deliver { .. } | Next::Nothing => None,
-        };
-        let (Some(sequence), Some(groups)) = (sequence, queue.groups.as_deref_mut()) else {
-            return false;
-        };
-        let Some((_, message, body)) = queue.index.entry(sequence) else {
-            return false;
+        queue.index.limit_unpacked();
+        let entry = (queue.index.ready_in(range)).and_then(|found| queue.index.entry(found));
+        let (Some((item, message, body)), Some(groups)) = (entry, &mut queue.groups) else {
+            return Some(Found::Nothing);
         };
         if let Some(message) = message {
             let group = groups.group_of(message);
-            if groups.looked_at(sequence, group) && queue.index.content_bytes() > reach {
-                queue.index.strip_one(sequence);
+            if groups.looked_at(item.sequence, group) && queue.index.content_bytes() > reach {
+                queue.index.strip_one(item.sequence);
             }
-            return true;
+            return None;
         }
         if let Body::Away = body {
-            let run = queue.index.run_from(sequence, RUN_MESSAGES_MAX);
-            self.ask_for(turn, id, place, &run);
+            let run = queue.index.run_in(&[range], RUN_MESSAGES_MAX);
+            self.ask_for(turn, at.0, at.1, &run);
         }
-        false
+        Some(Found::Waits)
+    }
+
+    /// As [`Shard::look`], in a range in which a group has its next entries.
+    fn resume_group(
+        &mut self,
+        turn: &mut Turn<'_>,
+        at: (QueueId, Place),
+        range: Range,
+        (group, holder): (Group, Option<ConsumerId>),
+    ) -> Option<Found> {
+        let reach = self.content.reach(true);
+        let Some(queue) = self.queues.at_mut(at.1, at.0) else {
+            return Some(Found::Nothing);
+        };
+        let Some(groups) = &mut queue.groups else {
+            return Some(Found::Nothing);
+        };
+        queue.index.limit_unpacked();
+        let entry = (queue.index.ready_in(range)).and_then(|found| queue.index.entry(found));
+        let Some((item, message, body)) = entry else {
+            groups.resumed(group, None);
+            return None;
+        };
+        if let Some(message) = message {
+            let own = groups.group_of(message);
+            groups.resumed(group, Some((item.sequence, own)));
+            if own != group && queue.index.content_bytes() > reach {
+                queue.index.strip_one(item.sequence);
+            }
+            return None;
+        }
+        if let Body::Away = body {
+            let ranges = groups.ranges_of(group, GROUP_RUN_MAX);
+            let run = queue.index.run_in(&ranges, GROUP_RUN_MAX);
+            self.ask_for(turn, at.0, at.1, &run);
+        }
+        self.keep_turn(at, item.sequence, holder);
+        Some(Found::Waits)
     }
 
     /// Makes the entry ready to go. False where its message has to be read first.
-    fn prepare(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place, next: Next) -> bool {
-        let Next::Deliver {
-            sequence, group, ..
-        } = next
-        else {
-            return false;
-        };
+    fn prepare(
+        &mut self,
+        turn: &mut Turn<'_>,
+        (id, place): (QueueId, Place),
+        sequence: Sequence,
+        group: Group,
+    ) -> bool {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return false;
         };
@@ -167,39 +259,5 @@ impl Shard {
         let queue = self.queues.at_mut(place, id);
         let wanted = queue.map(|queue| queue.index.ask_for(run, max));
         self.fetch(turn, id, wanted.unwrap_or_default());
-    }
-
-    /// The first entry that `basic.get` may take: its group is free.
-    pub(super) fn find_free(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place) -> Found {
-        loop {
-            let groups = |queue: &Queue| queue.groups.as_deref().map(Groups::next_free);
-            let Some(next) = self.queues.at(place, id).and_then(groups) else {
-                return Found::Nothing;
-            };
-            let (sequence, group) = match next {
-                Next::Nothing => return Found::Nothing,
-                Next::Deliver {
-                    sequence, group, ..
-                } => (sequence, group),
-                Next::Look(_) | Next::LookFrom(_) => {
-                    if self.look(turn, id, place, next) {
-                        continue;
-                    }
-                    let Next::LookFrom(from) = next else {
-                        return Found::Waits;
-                    };
-                    let queue = self.queues.at_mut(place, id);
-                    return match queue.and_then(|queue| queue.index.ready_from(from)) {
-                        Some(_) => Found::Waits,
-                        None => Found::Nothing,
-                    };
-                }
-            };
-            return if self.prepare(turn, id, place, next) {
-                Found::Entry(sequence, group)
-            } else {
-                Found::Waits
-            };
-        }
     }
 }

@@ -156,72 +156,118 @@ fn a_full_queue_drops_what_is_set_aside_first() {
     assert_eq!(ack(&mut world, 2, 1), [to(3, "3")]);
 }
 
-/// Who looks ahead holds a bounded number of entries; the rest is looked at as room comes.
-#[test]
-fn the_look_ahead_has_an_end_and_goes_on() {
+/// A queue with a backlog of these groups, whose bodies are their numbers and are not in memory.
+/// Invariants are checked only by `tick`; after each command that would take minutes.
+fn backlog(groups: impl Iterator<Item = u8>) -> World {
     let mut world = World::with(ShardSettings {
-        content_bytes_max: 1000,
+        content_bytes_max: 100_000,
         index_page_entries: 100,
+        credit_bytes: 1 << 30,
         ..ShardSettings::default()
     });
+    world.checks_each = false;
     world.declare_with("q", true, grouped(&[]));
-    let publish = |world: &mut World, group: u8, body: &str| {
-        let headers = arguments(&[("group", Value::U8(group))]);
-        let properties = menzil_model::Properties {
-            headers: Some(headers.as_bytes()),
-            delivery_mode: Some(2),
-            ..menzil_model::Properties::default()
-        };
-        let mut bytes = Vec::new();
-        properties.write(&mut bytes);
-        let publish = menzil_core::Publish {
-            exchange: name(""),
-            routing_key: name("q"),
-            mandatory: false,
-            properties: bytes.into(),
-            body: vec![bytes::Bytes::copy_from_slice(body.as_bytes())],
-        };
-        // The invariants are looked at less often than otherwise: that would take minutes.
-        world.shard.execute(
-            world.now,
-            Command::Request {
-                channel: key(1, 1),
-                request: Request::Publish(publish),
-            },
-            &mut world.log,
-            &mut Vec::new(),
-        );
+    for (number, group) in groups.enumerate() {
+        publish(&mut world, group, &number.to_string());
+    }
+    world
+}
+
+/// A consumer with a prefetch of 1, and what it gets.
+fn join(world: &mut World, channel: u16) -> Vec<(u16, String)> {
+    world.open(key(1, channel));
+    world.qos(key(1, channel), 1);
+    let request = Request::Consume(world.consume_of("q", "c"));
+    let channel = key(1, channel);
+    run(world, Command::Request { channel, request })
+}
+
+/// Carries out a command and the turns that its search takes. Returns the deliveries.
+fn run(world: &mut World, command: Command) -> Vec<(u16, String)> {
+    let mut all = world.execute(command);
+    while world.shard.deadline().is_some_and(|at| at <= world.now) {
+        let mut effects = Vec::new();
+        world.shard.expire(world.now, &mut world.log, &mut effects);
+        all.extend(world.answered(effects));
+    }
+    given(&all)
+}
+
+/// The consumer acknowledges its first delivery and all that follow, and is cancelled. Returns their
+/// numbers.
+fn work(world: &mut World, channel: u16) -> Vec<usize> {
+    let mut numbers = Vec::new();
+    while let [(to, body)] = ack(world, channel, numbers.len() as u64 + 1).as_slice() {
+        assert_eq!(*to, channel);
+        numbers.push(body.parse().unwrap());
+    }
+    let cancel = Request::Cancel {
+        consumer_tag: name("c"),
+        nowait: true,
     };
-    for number in 0..4200 {
-        publish(&mut world, 1, &number.to_string());
+    world.request(key(1, channel), cancel);
+    world.tick(0);
+    numbers
+}
+
+#[test]
+fn other_groups_are_delivered_behind_a_long_busy_group() {
+    const BUSY: usize = 30_000;
+    let mut world = backlog(std::iter::repeat_n(1, BUSY).chain(2..102));
+    assert_eq!(join(&mut world, 2), [to(2, "0")]);
+    assert_eq!(join(&mut world, 3), [to(3, &BUSY.to_string())]);
+    assert!(work(&mut world, 3).into_iter().eq(BUSY + 1..BUSY + 100));
+    let memory_bytes = world.shard.view_queue(b"q").unwrap().memory_bytes;
+    assert!(memory_bytes < 1 << 20, "{memory_bytes}");
+    assert!(work(&mut world, 2).into_iter().eq(1..BUSY));
+    let reads = world.shard.counters().fetched as usize;
+    assert!(reads <= 2 * (BUSY + 100), "{reads} reads");
+}
+
+#[test]
+fn busy_groups_that_alternate_keep_their_order_and_are_read_twice() {
+    const COUNT: usize = 15_000;
+    let mut world = backlog((1..=3).cycle().take(COUNT).chain([9]));
+    for channel in 2..5 {
+        let first = (channel - 2).to_string();
+        assert_eq!(join(&mut world, channel), [to(channel, &first)]);
     }
-    publish(&mut world, 2, "other");
-    let mut out = Vec::new();
-    for channel in 2..4 {
-        world.open(key(1, channel));
-        world.qos(key(1, channel), 1);
-        let consume = Request::Consume(world.consume_of("q", "c"));
-        let channel = key(1, channel);
-        let request = consume;
-        out.extend(given(&world.execute(Command::Request { channel, request })));
-    }
-    assert_eq!(
-        out,
-        [to(2, "0")],
-        "the other group is beyond the look-ahead"
+    let get = world.get("q");
+    assert!(
+        matches!([get, world.tick(0)].concat().as_slice(), [Seen::Got { body, .. }] if body == "15000")
     );
-    let mut tags = [0, 0, 1, 0];
-    let mut holder = 2;
-    for number in 1..104 {
-        let out = ack(&mut world, holder, tags[usize::from(holder)]);
-        assert_eq!(out.len(), 1, "{out:?}");
-        holder = out[0].0;
-        tags[usize::from(holder)] += 1;
-        assert_eq!(out[0].1, number.to_string());
+    for channel in [4, 2, 3] {
+        let own = (usize::from(channel) + 1..COUNT).step_by(3);
+        assert!(work(&mut world, channel).into_iter().eq(own));
     }
-    let out = ack(&mut world, holder, tags[usize::from(holder)]);
-    assert_eq!(out.len(), 2, "the other group is in sight now: {out:?}");
-    assert!(out.iter().any(|one| one.1 == "other"));
+    let reads = world.shard.counters().fetched as usize;
+    assert!(reads <= 2 * (COUNT + 1), "{reads} reads");
+}
+
+#[test]
+fn a_long_busy_group_survives_a_large_requeue_and_a_purge() {
+    const COUNT: usize = 20_000;
+    let mut world = backlog(std::iter::repeat_n(1, COUNT));
+    world.open(key(1, 2));
+    world.qos(key(1, 2), 9000);
+    assert_eq!(world.consume(key(1, 2), "q", "c").len(), 9001);
+    assert_eq!(join(&mut world, 3), []);
+    let closed = Command::ChannelClosed(key(1, 2));
+    assert_eq!(run(&mut world, closed), [to(3, "0")]);
+    world.tick(0);
+    assert_eq!(join(&mut world, 4), []);
+    assert_eq!(publish(&mut world, 2, "other"), [to(4, "other")]);
+    for number in 1..15_000 {
+        assert_eq!(ack(&mut world, 3, number), [to(3, &number.to_string())]);
+    }
+    let purge = Request::QueuePurge {
+        queue: name("q"),
+        nowait: true,
+    };
+    world.request(key(1, 1), purge);
+    assert_eq!(publish(&mut world, 1, "new"), []);
+    assert_eq!(ack(&mut world, 3, 15_000), [to(3, "new")]);
+    world.tick(0);
 }
 
 #[test]

@@ -1,7 +1,11 @@
 //! Ready entries wherever they stand, not only the next: for queues that set some aside.
+//!
+//! Entries near the head are reached by opening pages into it. Those further back are moved out of
+//! their page, to where requeued entries wait, so that the pages before them stay packed.
 
 use std::sync::Arc;
 
+use menzil_model::fact::Range;
 use menzil_model::{Message, Sequence};
 
 use super::fetch::{Asking, Body, RunMax, find};
@@ -9,28 +13,74 @@ use super::{Held, Index};
 use crate::effect::Wanted;
 use crate::queue::item::Item;
 
+/// Pages' worth of entries at which the head is opened no further.
+const HEAD_PAGES_MAX: usize = 8;
+
+/// Entries that may be outside of their pages before they are packed again.
+const UNPACKED_MAX: usize = 4096;
+
 impl Index {
-    /// The first ready entry from there on.
-    pub(crate) fn ready_from(&mut self, from: Sequence) -> Option<Sequence> {
-        self.open_to(from);
-        let at = self.head.partition_point(|held| held.sequence() < from);
-        let returned = self.returned.range(from..).next();
-        let found = self.head.get(at).map(Held::sequence).into_iter();
-        found.chain(returned.map(|(sequence, _)| *sequence)).min()
+    /// The first ready entry in the range. It is in no page afterwards.
+    pub(crate) fn ready_in(&mut self, Range { first, last }: Range) -> Option<Sequence> {
+        if first > last {
+            return None;
+        }
+        self.open_to(first);
+        let at = self.head.partition_point(|held| held.sequence() < first);
+        let in_head = self.head.get(at).map(Held::sequence);
+        if in_head.is_none() && !self.returned.contains_key(&first) {
+            self.unpack_range(first, last);
+        }
+        let returned = self.returned.range(first..).next();
+        let found = in_head.into_iter().chain(returned.map(|(at, _)| *at));
+        found.min().filter(|found| *found <= last)
     }
 
-    /// Some of the ready entries from there on, in order.
-    pub(crate) fn run_from(&mut self, from: Sequence, most: usize) -> Vec<Sequence> {
-        self.open_to(from);
-        let at = self.head.partition_point(|held| held.sequence() < from);
-        while self.head.len() - at < most && self.open_more() {}
-        let head = self.head.range(at..).take(most).map(Held::sequence);
-        let returned = self.returned.range(from..).take(most);
-        let mut run: Vec<Sequence> = head
-            .chain(returned.map(|(sequence, _)| *sequence))
-            .collect();
-        run.sort_unstable();
-        run.truncate(most);
+    /// Moves the entries of the range out of the first page that has any, unless an earlier entry
+    /// of the range is outside of the pages already.
+    fn unpack_range(&mut self, first: Sequence, last: Sequence) {
+        let at = self.pages.partition_point(|page| page.last < first);
+        if at == self.pages.len() && self.last_in_order() >= Some(first) {
+            self.seal_tail();
+        }
+        let known = self.returned.range(first..=last).next();
+        let limit = known.map_or(last, |(at, _)| *at);
+        if self.pages.get(at).is_none_or(|page| page.first > limit) {
+            return;
+        }
+        let mut taken = Vec::new();
+        self.edit_page(at, |entries| {
+            let inside = |held: &mut Held| (first..=last).contains(&held.sequence());
+            taken.extend(entries.extract_if(.., inside));
+        });
+        let taken = taken.into_iter().map(|held| (held.sequence(), held));
+        self.returned.extend(taken);
+    }
+
+    /// Packs entries again that were moved out of their pages, if there are many.
+    pub(crate) fn limit_unpacked(&mut self) {
+        if self.returned.len() > UNPACKED_MAX {
+            let unsent = self
+                .returned
+                .extract_if(.., |_, held| !held.item.redelivered);
+            for (_, mut held) in unsent.collect::<Vec<_>>() {
+                held.asked = false;
+                self.insert_between(held);
+            }
+        }
+    }
+
+    /// The first ready entries of these ranges, in order.
+    pub(crate) fn run_in(&mut self, ranges: &[Range], most: usize) -> Vec<Sequence> {
+        let mut run = Vec::new();
+        for mut range in ranges.iter().copied() {
+            while run.len() < most
+                && let Some(sequence) = self.ready_in(range)
+            {
+                run.push(sequence);
+                range.first = Sequence(sequence.0.saturating_add(1));
+            }
+        }
         run
     }
 
@@ -76,24 +126,20 @@ impl Index {
     }
 
     fn held(&mut self, sequence: Sequence) -> Option<&mut Held> {
-        if self.returned.contains_key(&sequence) {
-            return self.returned.get_mut(&sequence);
-        }
-        self.open_to(sequence);
-        find(&mut self.head, sequence)
+        self.ready_in(Range {
+            first: sequence,
+            last: sequence,
+        })?;
+        let returned = self.returned.get_mut(&sequence);
+        returned.or_else(|| find(&mut self.head, sequence))
     }
 
-    /// Opens what is behind the head until it reaches that far.
+    /// Opens what is behind the head until it reaches that far, or is at its limit.
     fn open_to(&mut self, sequence: Sequence) {
-        while self
-            .head
-            .back()
-            .is_none_or(|last| last.sequence() < sequence)
-        {
-            if !self.open_more() {
-                return;
-            }
-        }
+        while (self.head.back()).is_none_or(|last| last.sequence() < sequence)
+            && self.head.len() < HEAD_PAGES_MAX * self.page_entries()
+            && self.open_more()
+        {}
     }
 
     /// Adds what follows to the head. False where nothing does.
