@@ -688,6 +688,8 @@ class Conn:
         elif event.name == "body":
             if waiting is None or waiting.header_payload is None:
                 raise Malformed(f"a content body out of order on channel {event.channel}")
+            if not waiting.body_frames:
+                waiting.body = bytearray()
             waiting.body += event.body
             waiting.body_frames.append(len(event.body))
         elif waiting is not None and event.name not in ("channel.close", "connection.close"):
@@ -699,7 +701,10 @@ class Conn:
             return event
         if len(waiting.body) > waiting.body_size:
             raise Malformed("more body than announced")
-        return self.partial.pop(event.channel) if len(waiting.body) == waiting.body_size else None
+        if len(waiting.body) < waiting.body_size:
+            return None
+        waiting.body = bytes(waiting.body)
+        return self.partial.pop(event.channel)
 
     def _closing(self, event, channel, names):
         if event.name == "connection.close" and "connection.close" not in names:
