@@ -52,7 +52,7 @@ pub use effect::{
 pub use log::Log;
 pub use mqtt::{
     Copy, CopyContent, EndReason, Filter, Options, OwnedCopy, SessionOpen, SessionOutput,
-    SessionRequest, TopicNotes, TopicPublish, TopicRights, Translation, Verdict,
+    SessionOwner, SessionRequest, TopicNotes, TopicPublish, TopicRights, Translation, Verdict,
     is_plain_character, matches, plain_filter,
 };
 pub use outbox::{Outbox, Sending};
@@ -70,6 +70,7 @@ pub use shard::{
     SettingOrigin, SettingValue, Shard, ShardSettings, SharedStrategy, Stays, Stray, Summary,
     VIEWED_AT_ONCE, VirtualHostTerms,
 };
+pub use shard::{Discard, DiscardReason, DiscardSource, Permitted, SessionClient};
 pub use shard::{Notice, NoticeKind, RoutingCost};
 pub use topology::{
     BindingView, Bindings, ExchangeView, Grounds, Routed, RoutingKeys, Targets, Topology,

@@ -124,7 +124,7 @@ pub struct Settings {
     /// Where MQTT clients may come from without a user name: `never`, `loopback`, which is this
     /// machine, or `always`. Default `loopback`.
     pub mqtt_anonymous: Anonymous,
-    /// The user that they are then. Default `anonymous`.
+    /// The user whose permissions and limits apply to them. Default none.
     pub mqtt_anonymous_user: String,
     /// An MQTT client with a user name that nobody has counts as one without, whatever its
     /// password. Default false.
@@ -401,7 +401,7 @@ impl Default for Settings {
             mqtt_translation: Translation::default(),
             mqtt_sender_headers: false,
             mqtt_anonymous: Anonymous::default(),
-            mqtt_anonymous_user: "anonymous".to_owned(),
+            mqtt_anonymous_user: String::new(),
             mqtt_unknown_as_anonymous: false,
             mqtt_password_file: PathBuf::new(),
             mqtt_acl_file: PathBuf::new(),
@@ -541,14 +541,14 @@ impl Settings {
                 ),
             ));
         }
-        for (key, name) in [
-            ("mqtt_exchange", &self.mqtt_exchange),
-            ("mqtt_anonymous_user", &self.mqtt_anonymous_user),
+        for (key, name, least) in [
+            ("mqtt_exchange", &self.mqtt_exchange, 1),
+            ("mqtt_anonymous_user", &self.mqtt_anonymous_user, 0),
         ] {
-            if name.is_empty() || name.len() > menzil_model::Name::BYTES_MAX {
+            if !(least..=menzil_model::Name::BYTES_MAX).contains(&name.len()) {
                 return Err((
                     key,
-                    format!("{key} is {name:?}: it has from 1 to 255 bytes"),
+                    format!("{key} is {name:?}: it has from {least} to 255 bytes"),
                 ));
             }
         }

@@ -100,6 +100,8 @@ pub(crate) struct Node {
     pub(crate) commits: Condvar,
     pub(crate) alarms: Alarms,
     pub(crate) events: Events,
+    pub(crate) discards: crate::discards::Discards,
+    pub(crate) subscriber_memory: crate::mqtt::memory::SubscriberMemory,
     pub(crate) metrics: Metrics,
     pub(crate) history: crate::history::History,
     /// Listeners, by the names that RabbitMQ has for their protocols.
@@ -120,7 +122,7 @@ impl Node {
             if link.take_has_requests() {
                 self.ask_for(&link, touched);
             }
-            if !link.has_drained(self.credit_step()) {
+            if !link.has_drained(self.credit_step(&link)) {
                 continue;
             }
             if rounds < ROUNDS_MAX {
@@ -134,13 +136,16 @@ impl Node {
         }
     }
 
-    fn credit_step(&self) -> u64 {
-        self.settings.delivery_credit_bytes.0 / 2
+    fn credit_step(&self, link: &Link) -> u64 {
+        let usual = self.settings.delivery_credit_bytes.0 / 2;
+        let reduced = self.subscriber_memory.credit_step();
+        let reduced = reduced.filter(|_| link.protocol != link::Protocol::Amqp);
+        reduced.map_or(usual, |step| step.min(usual))
     }
 
     /// Gives a link's credit back to its shard once half of it was used up.
     fn give_back(&self, link: &Link, touched: &mut Touched) {
-        let bytes = link.take_drained(self.credit_step());
+        let bytes = link.take_drained(self.credit_step(link));
         if bytes == 0 {
             return;
         }

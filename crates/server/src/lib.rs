@@ -14,6 +14,7 @@ mod connection;
 mod control;
 mod definitions;
 mod delays;
+mod discards;
 mod driver;
 mod entropy;
 mod errand;

@@ -63,6 +63,11 @@ impl Listeners {
             ])
     }
 
+    /// The topic rules that were read at the start.
+    pub(crate) fn rules(&self) -> Option<&TopicRules> {
+        self.rules.as_deref()
+    }
+
     /// Starts to accept. Returns what a reload has to reach.
     pub(crate) fn serve(
         self,

@@ -7,7 +7,7 @@ use toml::{Table, Value};
 use crate::config::{self, Settings, Sources};
 use crate::driver::Node;
 use crate::log;
-use crate::mqtt::{Service, Terms, TopicRules, absent};
+use crate::mqtt::{Service, Terms, TopicRules, review};
 
 /// Reads files, so not for a connection's task. The log says how it went.
 pub(crate) fn reload(node: &Node, services: &[Arc<Service>], sources: &Sources) {
@@ -33,9 +33,7 @@ fn try_reload(node: &Node, services: &[Arc<Service>], sources: &Sources) -> Resu
     for link in node.links.lock().values() {
         link.ask_for_review();
     }
-    if let Some(rules) = &rules {
-        absent::apply_rules(node, services, rules);
-    }
+    review::after_reload(node, rules.as_deref());
     let running = fixed(&node.settings);
     for (key, value) in fixed(&settings) {
         if running.get(&key) != Some(&value) {

@@ -137,6 +137,8 @@ impl Server {
             commits: parking_lot::Condvar::new(),
             alarms: Alarms::new(&settings),
             events: Events::new(&settings),
+            discards: crate::discards::Discards::default(),
+            subscriber_memory: mqtt::memory::SubscriberMemory::default(),
             metrics: Metrics::default(),
             history: crate::history::History::default(),
             listening: parking_lot::Mutex::default(),
@@ -158,10 +160,13 @@ impl Server {
             .map_err(|error| StartError(format!("cannot start threads: {error}")))?;
         commit_start(&node);
         note::renew(&node);
+        mqtt::mark_stored_sessions(&node);
         if let Err(error) = definitions::at_start::carry_out(&node, definitions) {
             threads.stop(&node);
             return Err(StartError(error));
         }
+        mqtt::memory::adjust(&node);
+        mqtt::review::at_start(&node, listeners.rules());
         warn_about_users(&node);
         Ok(Self {
             node,
@@ -230,6 +235,7 @@ impl Server {
         // unsettled is in the journal.
         runtime.shutdown_timeout(Duration::from_secs(1));
         threads.stop(&node);
+        node.discards.flush();
         log::info("stopped", &[("uptime_ms", &node.clock.uptime_ms())]);
         log::flush();
         Ok(())
@@ -646,6 +652,7 @@ fn background_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
     tasks.push(tokio::spawn(alarms::watermarks::watch(Arc::clone(node))));
     tasks.push(tokio::spawn(note::renew_loop(Arc::clone(node))));
     tasks.push(tokio::spawn(events::announce_loop(Arc::clone(node))));
+    tasks.push(tokio::spawn(crate::discards::warn_loop(Arc::clone(node))));
     tasks
 }
 

@@ -175,7 +175,7 @@ def test_a_client_that_is_away_loses_a_will_that_is_forbidden(node, until, how):
         menzil.mqtt("waits for the disk, as a reload does not", **durable(5))
     menzil.crash()
     watcher = menzil.mqtt("w", 5)
-    assert [puback(watcher, "ada"), puback(watcher, "other")] == [0, 0], "subscriptions are judged at the return"
+    assert [puback(watcher, "ada"), puback(watcher, "other")] == [0x10, 0], "a revoked subscription collects nothing"
     watcher.subscribe(("w", 1))
     for name in "ada", "other":
         menzil.mqtt(name)

@@ -5,7 +5,8 @@
 //! and leaves both at once, or it is given back. So a message that nobody has yet is where all
 //! members can have it, and one that a member has keeps its packet identifier.
 //!
-//! Invariants: those in the line are members with a client; an entry that is lent is out.
+//! Invariants: those in the line are members that have a client and are not suspended; an entry
+//! that is lent is out.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -41,6 +42,8 @@ pub(crate) struct Member {
     pub(crate) place: Place,
     pub(crate) options: Options,
     pub(crate) durable: bool,
+    /// Its client may not read the subscription.
+    pub(crate) is_suspended: bool,
 }
 
 /// One group.
@@ -51,9 +54,34 @@ pub(crate) struct Group {
     /// Those with a client, in the order of their turns.
     line: VecDeque<QueueId>,
     durable: usize,
+    suspended: usize,
+    /// Members that subscribed with QoS 1 or 2.
+    acknowledging: usize,
+    /// The last member that left did not give up the backlog, which therefore outlives it.
+    keeps_backlog: bool,
 }
 
 impl Group {
+    /// Whether it has a member, suspended or not.
+    pub(crate) fn has_members(&self) -> bool {
+        !self.members.is_empty()
+    }
+
+    /// Whether new messages are queued for it.
+    pub(crate) fn collects(&self) -> bool {
+        self.members.len() > self.suspended
+    }
+
+    /// Whether that session is a suspended member.
+    pub(crate) fn is_suspended(&self, id: QueueId) -> bool {
+        self.members.get(&id).is_some_and(|one| one.is_suspended)
+    }
+
+    /// Whether a member is connected and all members subscribed with QoS 0.
+    pub(crate) fn is_qos0(&self) -> bool {
+        self.acknowledging == 0 && self.is_attended()
+    }
+
     /// Whether somebody is there who could take something.
     pub(crate) fn is_attended(&self) -> bool {
         !self.line.is_empty()
@@ -80,6 +108,14 @@ impl Group {
         if at < self.line.len() {
             self.line.rotate_left(at + 1);
         }
+    }
+
+    fn remove(&mut self, id: QueueId) -> Option<Member> {
+        let member = self.members.remove(&id)?;
+        self.durable -= usize::from(member.durable);
+        self.suspended -= usize::from(member.is_suspended);
+        self.acknowledging -= usize::from(member.options.qos() > 0);
+        Some(member)
     }
 
     fn is_gone(&self) -> bool {
@@ -120,11 +156,18 @@ impl Groups {
         self.by_filter.iter()
     }
 
-    /// The queues of groups that have no members.
-    pub(crate) fn left_alone(&self) -> Vec<QueueId> {
-        let alone = self.by_filter.values();
-        let alone = alone.filter(|group| group.members.is_empty());
-        alone.filter_map(|group| group.queue).collect()
+    /// The queues of groups that have no members, and whether each keeps its backlog.
+    pub(crate) fn left_alone(&self) -> Vec<(QueueId, bool)> {
+        let alone = self.by_filter.values().filter(|group| !group.has_members());
+        let queue = |group: &Group| Some((group.queue?, group.keeps_backlog));
+        alone.filter_map(queue).collect()
+    }
+
+    /// After recovery it is not known why a group has no members, so each keeps its backlog.
+    pub(crate) fn keep_backlogs(&mut self) {
+        for group in self.by_filter.values_mut() {
+            group.keeps_backlog = true;
+        }
     }
 
     /// A group's queue is there.
@@ -142,11 +185,14 @@ impl Groups {
     /// A session is a member, in the place of what it was before.
     pub(crate) fn join(&mut self, filter: &Bytes, id: QueueId, member: Member, has_client: bool) {
         let group = self.by_filter.entry(filter.clone()).or_default();
+        group.remove(id);
+        group.members.insert(id, member);
         group.durable += usize::from(member.durable);
-        if let Some(before) = group.members.insert(id, member) {
-            group.durable -= usize::from(before.durable);
-        }
-        if has_client {
+        group.suspended += usize::from(member.is_suspended);
+        group.acknowledging += usize::from(member.options.qos() > 0);
+        if member.is_suspended {
+            self.left(filter, id);
+        } else if has_client {
             self.came(filter, id);
         }
     }
@@ -154,8 +200,9 @@ impl Groups {
     /// A session is no member any more.
     pub(crate) fn leave(&mut self, filter: &[u8], id: QueueId) {
         self.change(filter, |group| {
-            let before = group.members.remove(&id);
-            group.durable -= before.map_or(0, |before| usize::from(before.durable));
+            if let Some(member) = group.remove(id) {
+                group.keeps_backlog = member.is_suspended;
+            }
             group.line.retain(|other| *other != id);
         });
     }
@@ -163,7 +210,7 @@ impl Groups {
     /// A member's client is there.
     pub(crate) fn came(&mut self, filter: &[u8], id: QueueId) {
         self.change(filter, |group| {
-            if !group.line.contains(&id) {
+            if !group.is_suspended(id) && !group.line.contains(&id) {
                 group.line.push_back(id);
             }
         });
@@ -190,6 +237,9 @@ impl Groups {
         for group in self.by_filter.values() {
             assert!(!group.is_gone());
             assert!(group.line.iter().all(|id| group.members.contains_key(id)));
+            assert!(!group.line.iter().any(|id| group.is_suspended(*id)));
+            let suspended = group.members.values().filter(|member| member.is_suspended);
+            assert_eq!(suspended.count(), group.suspended);
             let durable = group.members.values().filter(|member| member.durable);
             assert_eq!(durable.count(), group.durable);
         }

@@ -1,6 +1,7 @@
 //! What a session knows beside its queue.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_model::fact::Range;
@@ -9,6 +10,7 @@ use menzil_model::{ConnectionId, Name, QueueId, Sequence};
 
 use super::flight::Flight;
 use super::group::Link;
+use super::rights::TopicRights;
 use super::subscriptions::{Ids, Subscriptions};
 use super::topic_route::TopicRoute;
 use super::tree::Options;
@@ -74,7 +76,12 @@ pub(crate) struct Sending {
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) client_id: Bytes,
+    /// An encoded [`super::SessionOwner`].
     pub(crate) user: Name,
+    /// The topic rules of its client; `None` if there are none.
+    pub(crate) rights: Option<Arc<TopicRights>>,
+    /// Entries before this place may have been queued for a subscription that is suspended now.
+    pub(crate) revoked_below: Sequence,
     pub(crate) state: SessionState,
     /// So the journal knows of it, durable or not, and has to hear of its end.
     pub(crate) had_will: bool,
@@ -112,6 +119,8 @@ impl Session {
         Self {
             client_id,
             user,
+            rights: None,
+            revoked_below: Sequence(0),
             state: SessionState::default(),
             had_will: false,
             link: None,
@@ -191,6 +200,13 @@ impl Session {
             // An empty map keeps its first node, which is a third of an idle session.
             self.sending.clear();
         }
+    }
+
+    /// Whether permissions or topic rules deny the shared subscription with that filter.
+    pub(crate) fn is_suspended(&self, filter: &[u8]) -> bool {
+        let subscribed = self.subscriptions.get(filter);
+        subscribed.is_some_and(|one| one.options.is_suspended())
+            || (self.rights.as_deref()).is_some_and(|rights| rights.refusal(filter).is_some())
     }
 
     /// The filters of its subscriptions that are shared.

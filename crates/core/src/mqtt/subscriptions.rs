@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
 
-use super::tree::Options;
+use super::tree::{Options, matches};
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -75,6 +75,21 @@ impl Subscriptions {
         true
     }
 
+    /// Whether one of them is suspended.
+    pub(crate) fn has_suspended(&self) -> bool {
+        self.iter().any(|(_, one)| one.options.is_suspended())
+    }
+
+    /// Whether the topic matches a suspended subscription and no other.
+    pub(crate) fn is_revoked(&self, topic: &[u8]) -> bool {
+        let any_matches = |is_suspended: bool| {
+            self.iter().any(|(filter, one)| {
+                one.options.is_suspended() == is_suspended && matches(plain_filter(filter), topic)
+            })
+        };
+        any_matches(true) && !any_matches(false)
+    }
+
     /// Whether one of them is shared.
     #[inline]
     pub(crate) fn has_shared(&self) -> bool {
@@ -96,6 +111,7 @@ impl Subscriptions {
             if let Some((filter, subscribed)) = some.first()
                 && filter.len() == length
                 && subscribed.id != 0
+                && !subscribed.options.is_suspended()
                 && shared_filter(filter).is_none()
             {
                 ids.push(subscribed.id);
@@ -163,7 +179,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::mqtt::matches;
 
     proptest! {
         #[test]

@@ -17,13 +17,33 @@ pub(crate) struct Subscriber {
     pub(crate) options: Options,
 }
 
-/// The options of a subscription as on the wire (MQTT 5.0 §3.8.3.1).
+/// The options of a subscription as on the wire (MQTT 5.0 §3.8.3.1). In a stored subscription the
+/// two reserved bits say whether it is suspended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options(pub u8);
 
 impl Options {
     /// QoS 0, and the retain flag stays.
     pub(crate) const RETAIN_AS_PUBLISHED: Self = Self(8);
+
+    /// A suspended subscription that its client has ended. It never resumes.
+    pub(crate) const WITHDRAWN: Self = Self(0xC0);
+
+    const SUSPENDED: u8 = 0x80;
+
+    /// The options without the reserved bits.
+    pub(crate) fn as_requested(self) -> Self {
+        Self(self.0 & !Self::WITHDRAWN.0)
+    }
+
+    /// Whether the client has lost the permission for this subscription.
+    pub fn is_suspended(self) -> bool {
+        self.0 & Self::SUSPENDED != 0
+    }
+
+    pub(crate) fn with_suspended(self, is_suspended: bool) -> Self {
+        Self(self.0 & !Self::SUSPENDED | if is_suspended { Self::SUSPENDED } else { 0 })
+    }
 
     /// The highest quality of service that it takes.
     pub fn qos(self) -> u8 {

@@ -245,9 +245,7 @@ impl Shard {
         if let Some(groups) = &mut queue.groups {
             groups.gone(ranges);
         }
-        if why == Why::Overflow && (lent.is_some() || queue.group.is_some()) {
-            self.counters.session_limit_dropped += count;
-        }
+        let is_session_limit = why == Why::Overflow && (lent.is_some() || queue.group.is_some());
         let (queue, shard) = (&mut queue.counters, &mut self.counters);
         let (of_queue, of_shard) = match why {
             Why::Acknowledged => (&mut queue.acknowledged, &mut shard.acknowledged),
@@ -261,6 +259,9 @@ impl Shard {
         *of_queue += count;
         // No message is lost by what an exchange no longer keeps.
         *of_shard += if is_store { 0 } else { count };
+        if is_session_limit {
+            self.note_session_limit(id, 0, count);
+        }
         for (sequence, _) in lent.unwrap_or_default() {
             self.settle_lent(id, sequence, why);
         }

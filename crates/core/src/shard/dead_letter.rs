@@ -11,9 +11,9 @@ use std::sync::Arc;
 use menzil_model::fact::{Range, Ranges, Why};
 use menzil_model::{Fact, Message, Properties, QueueId, Sequence};
 
-use super::Shard;
 use super::publish::{Intake, Pending};
 use super::route::is_atomic;
+use super::{DiscardReason, Shard};
 use crate::channel::HeldPublish;
 use crate::command::ChannelKey;
 use crate::death::{self, Death, Notes, Reason};
@@ -433,8 +433,8 @@ impl Shard {
                 (held, intake, pending)
             }
             Address::Nowhere | Address::Round if is_strict => return Move::Refused(Vec::new()),
-            Address::Nowhere | Address::Round => {
-                self.counters.dead_letters_dropped += 1;
+            address @ (Address::Nowhere | Address::Round) => {
+                self.drop_letter(id, &address);
                 self.record_lazy(turn.log, settled, is_durable);
                 return Move::Done;
             }
@@ -448,6 +448,7 @@ impl Shard {
                 return Move::Refused(intake.refused_by.to_vec());
             }
             self.counters.dead_letters_refused += 1;
+            self.note_discard(id, DiscardReason::DeadLetterRefused, 1);
         }
         self.refuse_letters(&intake.dead_letters, &held.message, None);
         let settled = (vec![settled], is_durable);
@@ -493,6 +494,7 @@ impl Shard {
             let bytes = letters.refused_bytes + message.total_bytes();
             if letters.refused.len() >= REFUSED_MAX || bytes > REFUSED_BYTES_MAX {
                 self.counters.dead_letters_dropped += 1;
+                self.note_discard(*by, DiscardReason::DeadLetterBacklog, 1);
                 continue;
             }
             letters.refused_bytes = bytes;
@@ -570,7 +572,7 @@ impl Shard {
         let (id, message) = (refused.by, &refused.message);
         let address = self.address(turn, id, Reason::MaxLength, message);
         let Address::Queues { held, atomic } = address else {
-            self.counters.dead_letters_dropped += 1;
+            self.drop_letter(id, &address);
             return 0;
         };
         let mut pending = Pending::default();
@@ -578,10 +580,21 @@ impl Shard {
         let intake = self.intake(turn, &held, atomic, &mut pending);
         if !intake.refused_by.is_empty() {
             self.counters.dead_letters_refused += 1;
+            self.note_discard(id, DiscardReason::DeadLetterRefused, 1);
         }
         self.refuse_letters(&intake.dead_letters, &held.message, refused.verdict);
         let nothing = (Vec::new(), false);
         self.enter_letter(turn, id, held.message, intake, &pending, nothing)
+    }
+
+    /// Counts and reports a dead letter that has no queue to go to.
+    fn drop_letter(&mut self, source: QueueId, address: &Address) {
+        self.counters.dead_letters_dropped += 1;
+        let reason = match address {
+            Address::Round => DiscardReason::DeadLetterCycle,
+            Address::Nowhere | Address::Queues { .. } => DiscardReason::DeadLetterUnroutable,
+        };
+        self.note_discard(source, reason, 1);
     }
 
     /// The letter enters the queues that take it.

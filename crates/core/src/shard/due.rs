@@ -479,6 +479,8 @@ impl Shard {
         if Notes::of(message).queues_left().next().is_none() {
             self.counters.unroutable_delayed += 1;
             self.note_stray(id, item, message, false);
+            let source = super::DiscardSource::Exchange(self.exchange_of_store(id));
+            self.note_discard_of(source, super::DiscardReason::DelayedUnroutable, 1);
         }
         let settled = settled(id, item.sequence, Why::Acknowledged);
         self.record_lazy(turn.log, settled, item.durable);

@@ -43,6 +43,7 @@ impl Shard {
     pub fn start(&mut self, now: u64, name: &Name, log: &mut dyn Log) {
         // What was replayed has been counted when it happened.
         self.counters = Counters::default();
+        self.take_discards();
         self.releases.start();
         self.targets.seed(now);
         let mut effects = Vec::new();

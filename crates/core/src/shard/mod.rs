@@ -81,11 +81,12 @@ pub use session::{
     Census, RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionSummary,
     SharedStrategy,
 };
+pub use session::{Permitted, SessionClient};
 pub use summary::{QUEUES_COUNTED, QueueSummary, Summary};
 pub use terms::VirtualHostTerms;
 pub use view::{ChannelView, ConsumerView, QueueView, VIEWED_AT_ONCE};
 pub(crate) use watch::TRACE_EXCHANGE;
-pub use watch::{Notice, NoticeKind, RoutingCost};
+pub use watch::{Discard, DiscardReason, DiscardSource, Notice, NoticeKind, RoutingCost};
 
 /// What may be tuned of a shard.
 #[derive(Clone, Debug)]
@@ -417,6 +418,7 @@ impl Shard {
     /// Writes what gathered. The driver calls it at the end of each batch of commands.
     pub fn finish(&mut self, log: &mut dyn Log) {
         self.drop_over_limits(log);
+        self.limit_qos0(log);
         self.settling.write(log);
         self.releases.write(log);
     }

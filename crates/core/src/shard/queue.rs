@@ -202,7 +202,7 @@ impl Shard {
                 let Some(queue) = self.queues.get(&id) else {
                     return Ok(());
                 };
-                if queue.group.is_some() {
+                if self.group_has_members(id) {
                     // It goes with the last member.
                     return Err(Refusal::ReservedPrefix(Object::Queue(name)));
                 }

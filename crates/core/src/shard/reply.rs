@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use menzil_model::{Name, Properties};
 
-use super::Shard;
+use super::{DiscardReason, DiscardSource, Shard};
 use crate::channel::Replies;
 use crate::command::{Body, ChannelKey, Consume, DIRECT_REPLY_TO, PublishRef};
 use crate::effect::{Carried, Delivering, Reply};
@@ -155,6 +155,8 @@ impl Shard {
         // Nobody holds replies back, so that there is an end to those that nobody reads.
         let reply_bytes_max = i64::try_from(self.settings.reply_bytes_max).unwrap_or(i64::MAX);
         if connection.credit <= -reply_bytes_max {
+            let source = DiscardSource::Queue(name.clone());
+            self.note_discard_of(source, DiscardReason::ReplyBacklog, 1);
             return None;
         }
         let channel = self.channels.get_mut(&to)?;

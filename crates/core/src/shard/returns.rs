@@ -5,7 +5,7 @@ use menzil_model::table::write_value;
 use menzil_model::wire::Writer;
 use menzil_model::{Message, QueueId, Sequence, Value};
 
-use super::Shard;
+use super::{DiscardReason, Shard};
 use crate::death::{self, Reason};
 use crate::queue::{DelayedRetry, Item, RetryKind};
 use crate::slots::Place;
@@ -50,6 +50,7 @@ impl Shard {
                 self.doom((id, place), sequence, Reason::DeliveryLimit);
             } else {
                 self.settle((id, place), sequence, Why::DeliveryLimit);
+                self.note_discard(id, DiscardReason::DeliveryLimit, 1);
             }
             return false;
         }

@@ -1,9 +1,11 @@
-//! What a shard does for those who look at it: growth, costs of routing, traces and events.
+//! What a shard does for those who look at it: growth, costs of routing, traces, events and
+//! discarded messages.
 //!
 //! Nothing here is durable or changes the fate of a message. While nobody asks, a publish and a
 //! delivery pay one branch each.
 
 mod cost;
+mod discard;
 mod event;
 mod growth;
 mod notice;
@@ -17,6 +19,7 @@ use crate::mqtt::{TopicPublish, TopicRoute};
 use crate::route::Route;
 
 pub use cost::RoutingCost;
+pub use discard::{Discard, DiscardReason, DiscardSource};
 pub(super) use notice::EVENT_EXCHANGE;
 pub(crate) use notice::TRACE_EXCHANGE;
 pub use notice::{Notice, NoticeKind};
@@ -37,6 +40,8 @@ pub(super) struct Watch {
     /// Whose command is being carried out.
     pub(super) actor: Option<ConnectionId>,
     notices: Vec<Notice>,
+    /// See [`Shard::take_discards`].
+    discards: Map<(DiscardSource, DiscardReason), u64>,
 }
 
 impl Watch {

@@ -30,6 +30,7 @@ mod retention_policies;
 mod retries;
 mod returns;
 mod runs;
+mod session_revocation;
 mod session_transactions;
 mod session_twin;
 mod session_wills;

@@ -22,6 +22,8 @@ pub(crate) struct Identity {
     pub(crate) stamp: Option<Stamp>,
     /// Nothing was proved: the name is the one that such clients count as.
     pub(crate) is_anonymous: bool,
+    /// Whether the limits of the user with this name apply.
+    pub(crate) has_user_limits: bool,
     /// It came over the data folder's socket.
     pub(crate) is_owner: bool,
 }
@@ -36,6 +38,7 @@ impl Identity {
             authority,
             stamp: None,
             is_anonymous: false,
+            has_user_limits: true,
             is_owner: false,
         }
     }

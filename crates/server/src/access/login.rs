@@ -112,11 +112,19 @@ pub(crate) fn known(
     })
 }
 
-/// An MQTT client without a user name, which counts as that user.
-pub(crate) fn anonymous(node: &Node, user: Name) -> Identity {
-    let authority = Internal::of(&node.users, &user, true);
+/// An MQTT client without a user name, listed as `user`. It has that user's permissions and limits
+/// only if `has_user`.
+pub(crate) fn anonymous(node: &Node, user: Name, has_user: bool) -> Identity {
+    // No user has the empty name.
+    let account = if has_user {
+        user.clone()
+    } else {
+        Name::empty()
+    };
+    let authority = Internal::of(&node.users, &account, true);
     Identity {
         is_anonymous: true,
+        has_user_limits: has_user,
         ..Identity::new(user, Tags::default(), authority)
     }
 }

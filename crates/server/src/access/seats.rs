@@ -71,7 +71,8 @@ impl Seat {
         if !identity.may(ask).await {
             return Err(OpenError::Refused);
         }
-        let (user, vhost) = (identity.name.clone(), shard.name.clone());
+        let limited = identity.has_user_limits.then(|| identity.name.clone());
+        let (user, vhost) = (limited.unwrap_or_else(Name::empty), shard.name.clone());
         let of_vhost = vhost_limit(node, &vhost);
         let of_user = user_limit(node, &user, Limits::CONNECTIONS);
         let mut taken = node.seats.0.lock();

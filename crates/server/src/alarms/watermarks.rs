@@ -145,7 +145,11 @@ pub(crate) async fn watch(node: Arc<Node>) {
             tokio::time::sleep(LOOK_EVERY).await;
             let looked_at = Arc::clone(&node);
             // One that panics has said so, and the next may not.
-            let _ = tokio::task::spawn_blocking(move || look(&looked_at)).await;
+            let _ = tokio::task::spawn_blocking(move || {
+                look(&looked_at);
+                crate::mqtt::memory::adjust(&looked_at);
+            })
+            .await;
             forgive(&node);
         }
     };

@@ -119,8 +119,9 @@ impl<'a> Turn<'a> {
     }
 
     /// Returns once it is on disk and in force.
-    pub(crate) fn commit(&self, draft: Draft<'_>) -> Result<(), ChangeError> {
+    pub(crate) fn commit(&self, mut draft: Draft<'_>) -> Result<(), ChangeError> {
         let (node, store) = (self.node, &self.node.catalog);
+        draft.catalog.mark_new_anonymous_user(&store.read());
         let (before, mut catalog) = (store.read(), draft.catalog.clone());
         let facts = catalog.take_changes();
         if facts.is_empty() {
@@ -150,7 +151,7 @@ impl<'a> Turn<'a> {
         // Of clients that came meanwhile.
         self.end_sessions_of_deleted(&changed);
         self.publish(&changed);
-        crate::mqtt::absent::apply_permissions(node, &changed);
+        crate::mqtt::review::after_change(node, &changed);
         super::audit::tell(node, self.by, &before, &changed);
         Ok(())
     }

@@ -55,12 +55,13 @@ impl Settings {
         usual.into_iter().chain(further).collect()
     }
 
-    /// Whether clients without a user name count as that user, on any listener.
-    pub(crate) fn is_mqtt_anonymous_user(&self, name: &str) -> bool {
-        let listeners = self.listeners_of_mqtt().unwrap_or_default();
-        listeners
-            .iter()
-            .any(|one| one.settings.mqtt_anonymous_user == name)
+    /// Whether `mqtt_anonymous_user` names that user, on any listener.
+    pub(crate) fn is_mqtt_anonymous_user(&self, name: &[u8]) -> bool {
+        let listeners = self.mqtt_listeners.values();
+        let mut named = listeners
+            .filter_map(|own| own.get("anonymous_user")?.as_str())
+            .chain([self.mqtt_anonymous_user.as_str()]);
+        !name.is_empty() && named.any(|user| user.as_bytes() == name)
     }
 }
 

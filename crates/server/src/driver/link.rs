@@ -296,7 +296,7 @@ impl Link {
     /// take bytes over from it: whoever has something for the connection never waits for a write.
     fn pump(self: &Arc<Self>, node: &Node) {
         let mut sending = self.sending.lock();
-        let mut has_sent = false;
+        let (mut has_sent, mut oversized) = (false, 0);
         let (pending, failed) = loop {
             let mut outbound = self.outbound.lock();
             match self.shard() {
@@ -310,7 +310,9 @@ impl Link {
                 .fetch_add(outbound.take_credit(), Ordering::AcqRel);
             outbound.hand_over(&mut sending.bytes);
             if let Some((outbound, shard)) = outbound.mqtt().zip(self.shard()) {
-                *shard.mqtt_sent.lock() += outbound.take_traffic();
+                let traffic = outbound.take_traffic();
+                oversized += traffic.oversized;
+                *shard.mqtt_sent.lock() += traffic;
             }
             if let Some(outbound) = outbound.mqtt() {
                 node.metrics.count_reasons(outbound.reasons());
@@ -327,6 +329,11 @@ impl Link {
             }
         };
         drop(sending);
+        if oversized > 0
+            && let Some(shard) = self.shard()
+        {
+            shard.report_oversized(node, self.id, oversized);
+        }
         let before = self.pending_bytes.swap(pending, Ordering::AcqRel);
         let most = node.outbox_bytes_max();
         if failed || before > most && pending <= most {

@@ -46,6 +46,7 @@ pub(crate) struct ShardDriver {
     pub(crate) mqtt_received: Mutex<Traffic>,
     /// What they were sent.
     pub(crate) mqtt_sent: Mutex<Traffic>,
+    pub(crate) subscriber_share: crate::mqtt::memory::ShardShare,
 }
 
 struct State {
@@ -82,6 +83,7 @@ impl ShardDriver {
             errands: Mutex::default(),
             mqtt_received: Mutex::default(),
             mqtt_sent: Mutex::default(),
+            subscriber_share: crate::mqtt::memory::ShardShare::default(),
         }
     }
 
@@ -482,6 +484,7 @@ impl Drop for Batch<'_> {
         stop_if_panicking();
         self.open.close();
         if self.state.nowhere.is_none() {
+            self.update_qos0_limit();
             self.state.shard.finish(&mut self.log);
         }
         self.end_visit();

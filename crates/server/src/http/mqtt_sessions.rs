@@ -1,7 +1,7 @@
 //! `/api/mqtt/sessions`, with a client or without. Who may see and end one is as for connections.
 
 use bytes::Bytes;
-use menzil_core::{Options, SessionSummary};
+use menzil_core::{Options, SessionOwner, SessionSummary};
 use menzil_model::fact::Subscription;
 use menzil_model::{Name, text_of};
 
@@ -100,12 +100,19 @@ fn end(
     count
 }
 
-/// With that tag all sessions, else the caller's own. A session does not say whether its client
-/// logged in, so the user that anonymous clients count as owns none.
+/// With that tag all sessions, else the caller's own. A session that version 0.1.0 stored under the
+/// name of anonymous clients is nobody's until it is resumed.
 fn reach(node: &Node, caller: &Caller, tag: Tag) -> impl Fn(&SessionSummary) -> bool {
-    let has_all = caller.has(tag);
-    let has_own = !has_all && !node.settings.is_mqtt_anonymous_user(&caller.name());
-    move |session| has_all || has_own && caller.identity.name == session.user
+    let (has_all, name) = (caller.has(tag), &caller.identity.name);
+    let is_ambiguous = crate::mqtt::is_anonymous_name(node, name);
+    move |session| {
+        has_all
+            || match SessionOwner::decode(&session.user) {
+                SessionOwner::Anonymous(_) => false,
+                SessionOwner::User(user) => user == *name,
+                SessionOwner::Unmarked(user) => user == *name && !is_ambiguous,
+            }
+    }
 }
 
 fn all(survey: &Survey) -> Reply {
@@ -141,10 +148,12 @@ fn one(survey: &Survey, client_id: &[u8]) -> Reply {
 }
 
 fn json(node: &Node, vhost: &Name, session: &SessionSummary) -> Value {
+    let owner = SessionOwner::decode(&session.user);
     json!({
         "vhost": text(vhost),
         "client_id": text_of(&session.client_id),
-        "user": text(&session.user),
+        "user": text(owner.name()),
+        "anonymous": owner.is_anonymous(),
         "connected": session.connection.is_some(),
         "durable": session.durable,
         "expiry_seconds": session.expiry,
@@ -164,6 +173,7 @@ fn of_subscription(subscription: &Subscription) -> Value {
     json!({
         "filter": text_of(&subscription.filter),
         "qos": options.qos(),
+        "suspended": options.is_suspended(),
         "no_local": options.no_local(),
         "retain_as_published": options.retain_as_published(),
         "identifier": Some(subscription.id).filter(|id| *id != 0),

@@ -391,6 +391,7 @@ impl Connection {
         }
         drop(batch);
         self.wire.node.flush(&mut self.wire.touched);
+        self.review_after_leaving();
     }
 
     fn report(&self, end: &End) {

@@ -144,7 +144,10 @@ fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Progress, R
         Anonymous::Loopback | Anonymous::Always => {
             node.logins.count(Door::Mqtt, true);
             let user = service.anonymous_user.clone();
-            Ok(Progress::Proved(access::anonymous(node, user), None))
+            Ok(Progress::Proved(
+                super::anonymous::identity(node, user),
+                None,
+            ))
         }
     }
 }

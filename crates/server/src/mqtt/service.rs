@@ -28,7 +28,7 @@ pub(crate) struct Service {
     pub(crate) exchange: Name,
     /// Where clients without a user name may come from.
     pub(crate) anonymous: Anonymous,
-    /// Who they are.
+    /// The name under which they are listed.
     pub(crate) anonymous_user: Name,
     /// Those whose user name nobody has are among them.
     pub(crate) unknown_as_anonymous: bool,
@@ -71,7 +71,10 @@ impl Service {
             is_confined: named.is_some(),
             exchange: Name::cut(settings.mqtt_exchange.as_bytes()),
             anonymous: settings.mqtt_anonymous,
-            anonymous_user: Name::cut(settings.mqtt_anonymous_user.as_bytes()),
+            anonymous_user: match settings.mqtt_anonymous_user.as_bytes() {
+                [] => Name::from(crate::catalog::ANONYMOUS),
+                user => Name::cut(user),
+            },
             unknown_as_anonymous: settings.mqtt_unknown_as_anonymous,
             certificate_login: settings.mqtt_certificate_login,
             open: AtomicUsize::new(0),

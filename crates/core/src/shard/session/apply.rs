@@ -98,7 +98,10 @@ impl Shard {
     }
 
     fn apply_opened(&mut self, id: QueueId, (client_id, user): (Bytes, Name), durable: bool) {
-        if self.queues.contains_key(&id) {
+        if let Some(queue) = self.queues.get_mut(&id) {
+            if let Some(session) = &mut queue.session {
+                session.user = user;
+            }
             return;
         }
         self.next_queue = self.next_queue.max(id.0 + 1);
@@ -143,6 +146,7 @@ impl Shard {
         if self.sessions.clients.get(&client_id) == Some(&id) {
             self.sessions.clients.remove(&client_id);
         }
+        self.sessions.qos0.forget(id);
         self.apply_queue_deleted(id);
     }
 
@@ -150,19 +154,27 @@ impl Shard {
         let Some(place) = self.queues.place(&id) else {
             return;
         };
-        let Some(session) = self.session_by_id(id) else {
+        let Some(queue) = self.queues.at_mut(place, id) else {
+            return;
+        };
+        let end = queue.place(0, 0, 0);
+        let Some(session) = queue.session.as_deref_mut() else {
             return;
         };
         session.subscriptions.insert(filter.clone(), subscribed);
-        if shared_filter(filter).is_none() {
+        if shared_filter(filter).is_some() {
+            self.apply_joined((id, place), filter);
+        } else if subscribed.options.is_suspended() {
+            session.stop_sending(filter);
+            session.revoked_below = end;
+            self.sessions.tree.unsubscribe(filter, id);
+        } else {
             let subscriber = Subscriber {
                 session: id,
                 place,
                 options: subscribed.options,
             };
             self.sessions.tree.subscribe(filter, subscriber);
-        } else {
-            self.apply_joined((id, place), filter);
         }
         self.topology.forget_ways();
     }

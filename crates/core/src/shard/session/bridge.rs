@@ -10,10 +10,10 @@ use std::borrow::Cow;
 
 use menzil_model::{ExchangeId, Message, Name, Properties, QueueId, Value};
 
-use super::super::Shard;
+use super::super::{DiscardReason, Shard};
 use crate::mqtt::{
-    Found, RETAIN_HEADER, Sender, SessionTarget, TopicNotes, TopicPublish, TopicRoute, from_amqp,
-    plain_text, to_amqp,
+    Found, RETAIN_HEADER, Sender, SessionOwner, SessionTarget, TopicNotes, TopicPublish,
+    TopicRoute, from_amqp, plain_text, to_amqp,
 };
 use crate::route::Route;
 use crate::slots::Place;
@@ -74,11 +74,7 @@ impl Shard {
 
     /// Whether that holds of one of the members of the group with that queue.
     fn any_member(&self, queue: QueueId, holds: impl FnMut(QueueId) -> bool) -> bool {
-        let filter = self
-            .queues
-            .get(&queue)
-            .and_then(|queue| queue.group.as_deref());
-        let group = filter.and_then(|filter| self.sessions.groups.get(filter));
+        let group = self.group_of(queue);
         group.is_some_and(|group| group.members().any(holds))
     }
 
@@ -101,6 +97,7 @@ impl Shard {
         }
         let Some(key) = self.key_of_topic(publish.topic) else {
             self.counters.topics_without_key += 1;
+            self.note_discard(publisher, DiscardReason::TopicLength, 1);
             return Vec::new();
         };
         let properties = self.amqp_properties(publish, None);
@@ -127,9 +124,10 @@ impl Shard {
         let terms = (publish.qos, publish.expiry);
         let publisher = publisher.filter(|_| self.settings.sessions.sender_headers);
         let session = publisher.and_then(|id| self.queues.get(&id)?.session.as_deref());
-        let sender = session.map(|session| Sender {
+        let owner = session.map(|session| SessionOwner::decode(&session.user));
+        let sender = session.zip(owner.as_ref()).map(|(session, owner)| Sender {
             client_id: &session.client_id,
-            user: session.user.as_bytes(),
+            user: owner.name().as_bytes(),
             topic: publish.topic,
         });
         to_amqp(terms, publish.properties, translation, sender)
@@ -192,6 +190,9 @@ impl Shard {
             }
         }
         route.merge();
+        if let Some(topic) = &first {
+            self.retain_permitted(topic, &mut route.sessions, &mut found.groups);
+        }
         found.sessions = route.sessions;
         found.groups.sort_unstable_by_key(|(queue, _)| *queue);
         found.groups.dedup_by_key(|(queue, _)| *queue);

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use menzil_model::fact::{SessionChange, Why};
 use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
-use super::super::Shard;
+use super::super::{DiscardReason, Shard};
+use super::qos0::is_droppable;
 use crate::effect::DELIVERY_OVERHEAD_BYTES;
 use crate::mqtt::{Copy, CopyContent, Grant, Ids, SessionLink, SessionOutput, TopicNotes};
 use crate::queue::{Body, Item, Queue, Settled};
@@ -18,6 +19,8 @@ pub(super) enum Halt {
     End,
     /// Its head is to expire.
     Expired,
+    /// Its head was queued for a subscription that is suspended.
+    Revoked,
     /// It is to be recorded that entries below this place go out.
     Mark(Sequence),
     /// The packet identifier of its head, in that place, is in use and to be skipped.
@@ -50,6 +53,7 @@ impl Shard {
                         return;
                     }
                 }
+                Some(Halt::Revoked) => self.discard_revoked((id, place)),
                 Some(Halt::Mark(below)) => {
                     self.record(turn, Fact::Delivering { queue: id, below }, true);
                 }
@@ -103,6 +107,9 @@ impl Shard {
         }
         match body {
             Body::Here if queue.index.runs_low() => Some(Halt::Ask { waits: false }),
+            Body::Here if head.sequence < session.revoked_below && is_head_revoked(queue) => {
+                Some(Halt::Revoked)
+            }
             Body::Here => {
                 let is_due = head.durable && grant.qos > 0 && !grant.sent;
                 let due = queue.mark.due(head.sequence).filter(|_| is_due);
@@ -110,6 +117,15 @@ impl Shard {
             }
             Body::Away => Some(Halt::Ask { waits: true }),
             Body::Asked => Some(Halt::End),
+        }
+    }
+
+    #[cold]
+    fn discard_revoked(&mut self, at: (QueueId, Place)) {
+        let queue = self.queues.at_mut(at.1, at.0);
+        if let Some((item, _)) = queue.and_then(|queue| queue.index.take_head()) {
+            self.settle_sent(at, &item);
+            self.note_discard(at.0, DiscardReason::Revoked, 1);
         }
     }
 
@@ -194,12 +210,16 @@ impl Shard {
         }
         self.spare.keep(content);
         if grant.qos == 0 {
-            self.settle_sent(at, item.sequence);
+            self.settle_sent(at, &item);
         }
     }
 
     /// What is sent with QoS 0 is done with.
-    fn settle_sent(&mut self, (id, place): (QueueId, Place), sequence: Sequence) {
+    fn settle_sent(&mut self, (id, place): (QueueId, Place), item: &Item) {
+        if is_droppable(item, false) {
+            self.sessions.qos0.remove(id, item);
+        }
+        let sequence = item.sequence;
         let Some(queue) = self.queues.at_mut(place, id) else {
             return;
         };
@@ -215,6 +235,18 @@ impl Shard {
             self.settle_lent(id, sequence, Why::Acknowledged);
         }
     }
+}
+
+/// Whether the head of a session's queue must not be delivered. Entries of shared subscriptions
+/// are returned to their groups instead.
+#[cold]
+fn is_head_revoked(queue: &Queue) -> bool {
+    let head = queue.index.head();
+    let is_own = head.is_some_and(|head| !Grant::of(head.sequence).shared);
+    let message = queue.index.content().filter(|_| is_own);
+    let notes = message.and_then(|message| TopicNotes::read(message.notes()));
+    (queue.session.as_deref().zip(notes))
+        .is_some_and(|(session, notes)| session.subscriptions.is_revoked(notes.topic))
 }
 
 /// Sends an entry's message. Returns what it takes of the connection's credit.

@@ -12,6 +12,7 @@ use menzil_model::{Fact, Message, QueueId, Sequence};
 
 use super::super::Shard;
 use super::super::publish::Pending;
+use super::qos0::is_droppable;
 use crate::channel::HeldPublish;
 use crate::mqtt::{Grant, Group, Link, Member, TopicNotes};
 use crate::queue::{Item, needs_of, place_in_session};
@@ -181,6 +182,9 @@ impl Shard {
     ) -> Option<Sequence> {
         let queue = self.queues.at_mut(place, id)?;
         let (item, content) = queue.index.take_head()?;
+        if is_droppable(&item, member.options.qos() == 0) {
+            self.sessions.qos0.remove(id, &item);
+        }
         queue.content.warm();
         let there = item.sequence;
         let content = content.or_else(|| queue.index.content_out(there).cloned());
@@ -245,6 +249,9 @@ impl Shard {
         let Some(queue) = self.queues.at_mut(place, session) else {
             return;
         };
+        if is_droppable(&item, false) {
+            (self.sessions.qos0).add(queue, item.sequence, item.extent.total_bytes);
+        }
         queue.moved.note(false, marked);
         queue.note_place(item.sequence);
         queue.counters.entered += 1;
@@ -342,6 +349,7 @@ impl Shard {
         let group = queue.group.as_deref();
         let group = group.and_then(|filter| self.sessions.groups.get(filter));
         let is_attended = group.is_some_and(Group::is_attended);
+        let is_qos0_group = group.is_some_and(Group::is_qos0);
         let has_taker = is_attended || !queue.line.is_unused();
         let published = TopicNotes::read(held.message.notes()).unwrap_or_default();
         if published.qos == 0 && !has_taker && !self.settings.sessions.queue_qos0 {
@@ -351,7 +359,7 @@ impl Shard {
         let (before, bytes_before) = pending.load_of(id);
         let is_over = queue.is_over(before + 1, bytes_before + held.message.total_bytes());
         if is_over && !queue.sheds_for(held.message.total_bytes()) {
-            self.counters.session_limit_dropped += 1;
+            self.note_session_limit(id, before, 1);
             if let Some(queue) = self.queues.at_mut(place, id) {
                 queue.counters.refused += 1;
             }
@@ -362,9 +370,13 @@ impl Shard {
             retain: held.retain,
             ..Grant::default()
         };
+        let sequence = queue.place(grant.bits(), now, before);
+        if published.qos == 0 || is_qos0_group && !is_stored {
+            (self.sessions.qos0).add(queue, sequence, held.message.total_bytes());
+        }
         Some(Entry {
             queue: id,
-            sequence: queue.place(grant.bits(), now, before),
+            sequence,
             expires_at: queue.expires_at(now, held.ttl),
             durable: is_stored && published.qos > 0,
         })

@@ -6,7 +6,7 @@ use menzil_model::{ConnectionId, Fact, Name};
 
 use super::super::{Shard, VIEWED_AT_ONCE};
 use super::open::ends_at;
-use crate::mqtt::{Allowance, EndReason, Search, SessionOutput};
+use crate::mqtt::{Allowance, EndReason, Options, Search, SessionOutput};
 use crate::queue::Queue;
 use crate::turn::Turn;
 use crate::{Effects, Log};
@@ -16,7 +16,7 @@ use crate::{Effects, Log};
 pub struct SessionSummary {
     /// The client's identifier.
     pub client_id: Bytes,
-    /// Whose it is.
+    /// Its owner; see [`crate::SessionOwner::decode`].
     pub user: Name,
     /// Survives a restart.
     pub durable: bool,
@@ -95,7 +95,10 @@ impl Shard {
     /// Its first `count` subscriptions, by filter.
     pub fn view_subscriptions(&self, client_id: &[u8], count: usize) -> Option<Vec<Subscription>> {
         let session = self.queue_of_client(client_id)?.session.as_deref()?;
-        let some = session.subscriptions.iter().take(count);
+        let all = session.subscriptions.iter();
+        let some = all
+            .filter(|(_, one)| one.options != Options::WITHDRAWN)
+            .take(count);
         let some = some.map(|(filter, subscribed)| Subscription {
             filter: filter.clone(),
             options: subscribed.options.0,

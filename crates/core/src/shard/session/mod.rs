@@ -13,6 +13,7 @@ mod open;
 mod overtake;
 mod pass;
 mod publish;
+mod qos0;
 mod restrict;
 mod retain;
 mod settle;
@@ -37,6 +38,7 @@ use crate::turn::Turn;
 pub(super) use bridge::{Subscribers, with_topic};
 pub use lend::SharedStrategy;
 pub use manage::{RetainedSlice, RetainedView, SessionSummary};
+pub use restrict::{Permitted, SessionClient};
 pub use system::Census;
 
 /// What MQTT sessions may do.
@@ -131,6 +133,9 @@ pub(super) struct Sessions {
     groups: Groups,
     /// The exchange that MQTT meets AMQP at, as of a generation of the topology.
     bridge: bridge::Bridge,
+    /// A session has had topic rules since the start.
+    has_rules: bool,
+    pub(super) qos0: qos0::Qos0Backlogs,
 }
 
 impl Shard {
@@ -151,7 +156,9 @@ impl Shard {
         };
         match request {
             SessionRequest::Open(_) => {}
-            SessionRequest::Restrict(rights) => self.restrict_session(turn, at, &rights),
+            SessionRequest::Restrict(rights) => {
+                self.restrict_session(turn, at, Some(rights), false);
+            }
             SessionRequest::Leave { with_will, expiry } => {
                 self.leave_session(turn, connection, (with_will, expiry));
             }
@@ -213,9 +220,11 @@ impl Shard {
             let out = &session.in_flight;
             out.check_invariants(|sequence| queue.index.is_out(sequence));
             assert_eq!(out.len() as u64, queue.index.unsettled_count());
-            let filters = session.subscriptions.filters();
-            subscriptions += filters
-                .filter(|filter| shared_filter(filter).is_none())
+            let all = session.subscriptions.iter();
+            subscriptions += all
+                .filter(|(filter, one)| {
+                    shared_filter(filter).is_none() && !one.options.is_suspended()
+                })
                 .count();
             if let Some(link) = session.link {
                 let connection = self.connections.get(&link.connection);

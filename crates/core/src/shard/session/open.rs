@@ -3,7 +3,7 @@
 use menzil_model::fact::{SessionChange, SessionState};
 use menzil_model::{ConnectionId, Fact, QueueId};
 
-use super::super::Shard;
+use super::super::{DiscardReason, Shard};
 use crate::mqtt::{EndReason, SessionLink, SessionOpen, SessionOutput};
 use crate::slots::Place;
 use crate::turn::Turn;
@@ -31,6 +31,9 @@ impl Shard {
             // What waits there was let in by another user's rights.
             let session = self.session_by_id(id);
             let is_foreign = session.is_some_and(|session| session.user != open.user);
+            if is_foreign {
+                self.note_backlog_discard(id, DiscardReason::SessionReplaced);
+            }
             self.take_over(turn, id, open.clean_start || is_foreign);
         }
         // It may have ended with its connection.
@@ -43,11 +46,13 @@ impl Shard {
         let Some((at, after)) = at else {
             return;
         };
+        self.restrict_session(turn, at, open.rights.clone(), true);
         let Some(place) = self.connections.place(&connection) else {
             return;
         };
         if let Some(state) = self.connections.at_mut(place, connection) {
             state.session = Some(at);
+            state.spend(self.sessions.qos0.reserved_credit());
         }
         let bytes_max = u32::try_from(self.settings.sessions.bytes_max).unwrap_or(u32::MAX);
         if let Some(session) = self.session_mut(at) {
@@ -107,8 +112,13 @@ impl Shard {
         open: &SessionOpen,
     ) -> ((QueueId, Place), u64) {
         let state = self.state_of(open);
-        if let Some(rights) = &open.rights {
-            self.restrict_session(turn, at, rights);
+        if let Some(queue) = self.queues.at_mut(at.1, at.0) {
+            // A checkpoint does not record this place.
+            let end = queue.place(0, 0, 0);
+            let session = queue.session.as_deref_mut();
+            if let Some(session) = session.filter(|one| one.subscriptions.has_suspended()) {
+                session.revoked_below = end;
+            }
         }
         (at, self.set_state(turn, at, state))
     }
@@ -250,6 +260,9 @@ impl Shard {
         let state = session.state.clone();
         if ends_at(&state).is_some_and(|end| end <= turn.now) {
             self.counters.sessions_expired += 1;
+            if state.expiry >= self.settings.sessions.expiry_max {
+                self.note_backlog_discard(id, DiscardReason::SessionExpiry);
+            }
             self.end_session(turn, id, true);
             return;
         }
@@ -299,6 +312,7 @@ impl Shard {
             self.session_left(turn, id);
             self.reset_timer(id);
         }
+        self.sessions.groups.keep_backlogs();
         self.end_groups(turn);
     }
 }

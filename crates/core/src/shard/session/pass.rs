@@ -233,6 +233,9 @@ impl Shard {
             return;
         };
         let item = Item::of(entry, passage.origin, passage.extent());
+        if Grant::of(item.sequence).qos == 0 {
+            (self.sessions.qos0).add(queue, item.sequence, item.extent.total_bytes);
+        }
         let is_behind = queue.index.ready_count() > 0;
         queue.note_place(item.sequence);
         queue.counters.entered += 1;

@@ -173,6 +173,7 @@ impl Shard {
                 Found::Session(_) | Found::Group(..) => route.add(found),
             });
         route.merge();
+        self.retain_permitted(publish.topic, &mut route.sessions, &mut route.groups);
         route.has_durable = self.outlive_a_restart(&route.sessions, &route.groups);
     }
 
@@ -312,11 +313,8 @@ impl Shard {
     }
 
     /// Whether what waits for a group is recorded.
-    fn is_group_durable(&self, (id, place): (QueueId, Place)) -> bool {
-        let queue = self.queues.at(place, id);
-        let filter = queue.and_then(|queue| queue.group.as_deref());
-        let group = filter.and_then(|filter| self.sessions.groups.get(filter));
-        group.is_some_and(Group::is_durable)
+    fn is_group_durable(&self, (id, _): (QueueId, Place)) -> bool {
+        self.group_of(id).is_some_and(Group::is_durable)
     }
 
     /// Asks a session, which gets an entry unless it does not wait for such messages or has too
@@ -352,7 +350,7 @@ impl Shard {
             if let Some(queue) = self.queues.at_mut(target.place, target.session) {
                 queue.counters.refused += 1;
             }
-            self.counters.session_limit_dropped += 1;
+            self.note_session_limit(target.session, before, 1);
             let disconnects = self.settings.sessions.limit == super::SessionLimit::Disconnect;
             if let Some(link) = link.filter(|_| disconnects) {
                 self.sessions.ending.push(link.connection);
@@ -361,9 +359,13 @@ impl Shard {
         }
         let sent = is_next && qos > 0;
         let grant = Grant { sent, ..grant };
+        let sequence = queue.place(grant.bits(), turn.now, before);
+        if qos == 0 {
+            (self.sessions.qos0).add(queue, sequence, held.message.total_bytes());
+        }
         Some(Entry {
             queue: target.session,
-            sequence: queue.place(grant.bits(), turn.now, before),
+            sequence,
             expires_at: queue.expires_at(turn.now, held.ttl),
             // What is of QoS 0 comes once or not at all: a crash forgets that it was sent.
             durable: is_stored && qos > 0 && queue.definition.durable,

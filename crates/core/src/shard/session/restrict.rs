@@ -1,102 +1,68 @@
-//! What a session gives up when its client's rights have become less.
+//! Applying changes of permissions and topic rules to sessions, connected or not.
 //!
-//! Under rules of topics its own subscriptions stay, for what the client may not read is withheld
-//! on the way out: rights that were taken by mistake and given back leave nothing to mend.
-//! Permissions speak of filters and not of messages, so under them it is the subscription that goes.
+//! A subscription that its client may no longer read is suspended: it collects nothing, and what
+//! it collected before is not delivered. It resumes when the right is restored. A suspended member
+//! stays in its shared subscription, so the backlog remains for other members.
+//!
+//! Permissions apply to topic filters and may come from a back-end that cannot be asked while the
+//! client is offline, so their outcome is recorded with the subscription. Topic rules apply to
+//! each topic name. They are kept in memory, and the driver sets them again at every start.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
-use menzil_model::fact::SessionChange;
+use menzil_model::fact::{SessionChange, Subscription};
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::super::Shard;
-use crate::mqtt::{EndReason, SessionOutput, TopicNotes, TopicRights, shared_filter};
+use crate::mqtt::{
+    EndReason, Group, Options, SessionOutput, SessionOwner, SessionTarget, Subscribed, TopicNotes,
+    TopicRights, shared_filter,
+};
 use crate::slots::Place;
 use crate::turn::Turn;
 use crate::{Effects, Log, Right};
 
+/// What the rights of a session's client depend on.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct SessionClient {
+    /// The session.
+    pub session: QueueId,
+    /// The client identifier.
+    pub client_id: Bytes,
+    /// The session's owner.
+    pub owner: SessionOwner,
+    /// The exchange that its permissions refer to.
+    pub exchange: Name,
+    /// `None` while the client is offline.
+    pub connection: Option<ConnectionId>,
+}
+
+/// Says whether a client may read a topic filter or write a topic name; `None` if not yet known.
+pub type Permitted<'a> = &'a mut dyn FnMut(Right, &[u8]) -> Option<bool>;
+
 impl Shard {
-    /// The session leaves the groups that it may not be in, and loses a will that it may not have.
-    pub(super) fn restrict_session(
-        &mut self,
-        turn: &mut Turn<'_>,
-        at: (QueueId, Place),
-        rights: &TopicRights,
-    ) {
-        self.give_up(turn, at, &mut |right, text| match right {
-            Right::Read => shared_filter(text).is_none() || rights.refusal(text).is_none(),
-            Right::Write | Right::Configure => rights.may_write(text),
-        });
+    /// The session with that client identifier.
+    pub fn session_id(&self, client_id: &[u8]) -> Option<QueueId> {
+        self.sessions.clients.get(client_id).copied()
     }
 
-    /// The session of that connection keeps the filters that it `may` read, and a will whose topic
-    /// it `may` write.
-    pub fn review_session(
-        &mut self,
-        now: u64,
-        connection: ConnectionId,
-        may: &mut dyn FnMut(Right, &[u8]) -> bool,
-        log: &mut dyn Log,
-        effects: &mut dyn Effects,
-    ) {
-        let mut turn = Turn { now, log, effects };
-        if let Some(at) = self.session_of(connection) {
-            self.give_up(&mut turn, at, may);
-            self.settle_down(&mut turn);
-        }
+    /// The session whose client has that connection.
+    pub fn session_of_connection(&self, connection: ConnectionId) -> Option<QueueId> {
+        self.session_of(connection).map(|(id, _)| id)
     }
 
-    /// Before that client of that user is let in, its session leaves the groups that it may not
-    /// read: once it is there it would be lent what is for the others.
-    pub fn review_groups(
-        &mut self,
-        now: u64,
-        (client_id, user): (&[u8], &Name),
-        may_read: &mut dyn FnMut(&[u8]) -> bool,
-        log: &mut dyn Log,
-        effects: &mut dyn Effects,
-    ) {
-        let mut turn = Turn { now, log, effects };
-        if let Some(id) = self.sessions.clients.get(client_id).copied()
-            && let Some(place) = self.queues.place(&id)
-            && self
-                .session((id, place))
-                .is_some_and(|session| session.user == *user)
-        {
-            self.give_up(&mut turn, (id, place), &mut |right, text| {
-                right != Right::Read || shared_filter(text).is_none() || may_read(text)
-            });
-            self.settle_down(&mut turn);
-        }
-    }
-
-    /// A session whose client is away keeps a will that it `may_write`, which is told its client
-    /// identifier, its user, its exchange and the topic. Subscriptions are judged when it returns:
-    /// rights that are gone for a moment are not to cost a fleet its messages, or a group its queue.
-    pub fn review_absent(
-        &mut self,
-        now: u64,
-        id: QueueId,
-        may_write: impl FnOnce(&Bytes, &Name, &[u8], &[u8]) -> bool,
-        log: &mut dyn Log,
-        effects: &mut dyn Effects,
-    ) {
-        let mut turn = Turn { now, log, effects };
-        if let Some(place) = self.queues.place(&id)
-            && let Some(session) = self.session((id, place))
-            && session.link.is_none()
-            && let Some(will) = &session.state.will
-            && let notes = TopicNotes::read(will.message.notes()).unwrap_or_default()
-            && !may_write(
-                &session.client_id,
-                &session.user,
-                self.bridge_of(id),
-                notes.topic,
-            )
-        {
-            self.give_up(&mut turn, (id, place), &mut |right, _| right == Right::Read);
-            self.reset_timer(id);
-            self.settle_down(&mut turn);
-        }
+    /// The client of that session.
+    pub fn session_client(&self, id: QueueId) -> Option<SessionClient> {
+        let session = self.queues.get(&id)?.session.as_deref()?;
+        Some(SessionClient {
+            session: id,
+            client_id: session.client_id.clone(),
+            owner: SessionOwner::decode(&session.user),
+            exchange: Name::cut(self.bridge_of(id)),
+            connection: session.link.map(|link| link.connection),
+        })
     }
 
     /// The sessions of those users, with a client or without.
@@ -108,7 +74,133 @@ impl Shard {
         meant.map(|(id, _)| *id).collect()
     }
 
-    /// Ends a session whose user is deleted, without its will.
+    /// Records another owner for a session.
+    pub fn set_session_owner(
+        &mut self,
+        now: u64,
+        (id, owner): (QueueId, &SessionOwner),
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let user = owner.encode();
+        let Some(queue) = self.queues.get(&id) else {
+            return;
+        };
+        let Some(session) = queue.session.as_deref().filter(|one| one.user != user) else {
+            return;
+        };
+        let durable = queue.definition.durable;
+        let change = SessionChange::Opened {
+            client_id: session.client_id.clone(),
+            user,
+            durable,
+        };
+        // On a full disk the next checkpoint records it.
+        let is_written = durable && log.has_room(session.client_id.len() as u64);
+        let fact = Fact::Session {
+            session: id,
+            change,
+        };
+        self.record(&mut Turn { now, log, effects }, fact, is_written);
+    }
+
+    /// Suspends and resumes a session's subscriptions, and removes a will that is not permitted.
+    pub fn review_permissions(
+        &mut self,
+        now: u64,
+        (id, may): (QueueId, Permitted<'_>),
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let mut turn = Turn { now, log, effects };
+        let Some(at) = self.queues.place(&id).map(|place| (id, place)) else {
+            return;
+        };
+        let subscriptions = self.session(at).map(|one| one.subscriptions.iter());
+        let subscriptions: Vec<_> = subscriptions.into_iter().flatten().cloned().collect();
+        for (filter, subscribed) in subscriptions {
+            if let Some(is_permitted) = may(Right::Read, &filter) {
+                self.review_subscription(&mut turn, at, (filter, subscribed), is_permitted);
+            }
+        }
+        self.review_will(&mut turn, at, |topic| {
+            may(Right::Write, topic) != Some(false)
+        });
+        self.settle_down(&mut turn);
+    }
+
+    /// Sets the topic rules of a session; with `None` it may read and write every topic.
+    pub fn review_rules(
+        &mut self,
+        now: u64,
+        (id, rights): (QueueId, Option<Arc<TopicRights>>),
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let mut turn = Turn { now, log, effects };
+        if let Some(place) = self.queues.place(&id) {
+            self.restrict_session(&mut turn, (id, place), rights, true);
+            self.settle_down(&mut turn);
+        }
+    }
+
+    /// [`Shard::review_permissions`] for the session of that connection.
+    pub fn review_session(
+        &mut self,
+        now: u64,
+        connection: ConnectionId,
+        may: &mut dyn FnMut(Right, &[u8]) -> bool,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        if let Some((id, _)) = self.session_of(connection) {
+            let mut may = |right, text: &[u8]| Some(may(right, text));
+            self.review_permissions(now, (id, &mut may), log, effects);
+        }
+    }
+
+    /// [`Shard::review_permissions`] for the shared subscriptions of that client of that user.
+    pub fn review_groups(
+        &mut self,
+        now: u64,
+        (client_id, user): (&[u8], &Name),
+        may_read: &mut dyn FnMut(&[u8]) -> bool,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        if let Some(id) = self.session_id(client_id)
+            && self.session_by_id(id).is_some_and(|one| one.user == *user)
+        {
+            let mut may = |right, text: &[u8]| {
+                (right == Right::Read && shared_filter(text).is_some()).then(|| may_read(text))
+            };
+            self.review_permissions(now, (id, &mut may), log, effects);
+        }
+    }
+
+    /// Removes the will of an offline session unless `may_write` accepts its client identifier,
+    /// user, exchange and topic.
+    pub fn review_absent(
+        &mut self,
+        now: u64,
+        id: QueueId,
+        may_write: impl FnOnce(&Bytes, &Name, &[u8], &[u8]) -> bool,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let client = self
+            .session_client(id)
+            .filter(|one| one.connection.is_none());
+        if let Some((client, place)) = client.zip(self.queues.place(&id)) {
+            let (user, exchange) = (client.owner.name(), client.exchange.as_bytes());
+            self.review_will(&mut Turn { now, log, effects }, (id, place), |topic| {
+                may_write(&client.client_id, user, exchange, topic)
+            });
+        }
+    }
+
+    /// Ends a session whose user is deleted, without its will. Its shared subscriptions keep their
+    /// backlogs.
     pub fn revoke_session(
         &mut self,
         now: u64,
@@ -116,6 +208,10 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
+        let mut may = |right, text: &[u8]| {
+            (right == Right::Read && shared_filter(text).is_some()).then_some(false)
+        };
+        self.review_permissions(now, (id, &mut may), log, effects);
         let mut turn = Turn { now, log, effects };
         let Some(session) = self.session_by_id(id) else {
             return;
@@ -129,34 +225,132 @@ impl Shard {
         self.settle_down(&mut turn);
     }
 
-    fn give_up(
+    /// Sets the topic rules of a session. Shared subscriptions resume only if `may_resume`: while
+    /// the connection still has its old rules, it would withhold what they deliver.
+    pub(super) fn restrict_session(
         &mut self,
         turn: &mut Turn<'_>,
         at: (QueueId, Place),
-        may: &mut dyn FnMut(Right, &[u8]) -> bool,
+        rights: Option<Arc<TopicRights>>,
+        may_resume: bool,
     ) {
-        let Some(session) = self.session(at) else {
+        self.sessions.has_rules |= rights.is_some();
+        if !self.sessions.has_rules {
+            return;
+        }
+        let Some(session) = self.session_mut(at) else {
             return;
         };
-        let mut state = session.state.clone();
-        let denied = session
-            .subscriptions
-            .filters()
-            .filter(|filter| !may(Right::Read, filter));
-        for filter in denied.cloned().collect::<Vec<_>>() {
-            let change = SessionChange::Unsubscribed {
-                filter: filter.clone(),
-            };
-            let (session, is_written) = (at.0, self.is_session_recorded(at));
-            self.record(turn, Fact::Session { session, change }, is_written);
-            self.leave_group(turn, at, &filter);
+        let before = std::mem::replace(&mut session.rights, rights.clone());
+        if before != rights && session.subscriptions.len() > 0 {
+            self.topology.forget_ways();
         }
-        let denied = state.will.take_if(|will| {
-            let notes = TopicNotes::read(will.message.notes()).unwrap_or_default();
-            !may(Right::Write, notes.topic)
-        });
-        if denied.is_some() {
+        for filter in self.shared_filters(at.0) {
+            let is_suspended = self
+                .session(at)
+                .is_some_and(|one| one.is_suspended(&filter));
+            let group = self.sessions.groups.get(&filter);
+            let was_suspended = group.is_some_and(|group| group.is_suspended(at.0));
+            if is_suspended != was_suspended && (is_suspended || may_resume) {
+                self.apply_joined(at, &filter);
+                self.topology.forget_ways();
+                self.membership_changed(turn, at, &filter);
+            }
+        }
+        if let Some(rights) = rights {
+            self.review_will(turn, at, |topic| rights.may_write(topic));
+        }
+    }
+
+    /// Removes from a route the sessions whose rules deny the topic, and the groups without a
+    /// permitted member.
+    #[inline]
+    pub(super) fn retain_permitted(
+        &self,
+        topic: &[u8],
+        sessions: &mut Vec<SessionTarget>,
+        groups: &mut Vec<(QueueId, Place)>,
+    ) {
+        if self.sessions.has_rules {
+            sessions.retain(|target| {
+                let session = self.session((target.session, target.place));
+                let rights = session.and_then(|session| session.rights.as_deref());
+                rights.is_none_or(|rights| rights.may_read(topic))
+            });
+        }
+        if !groups.is_empty() {
+            groups.retain(|(id, _)| self.group_of(*id).is_some_and(Group::collects));
+        }
+    }
+
+    /// The change that ends a subscription. A suspended one is kept as withdrawn while messages
+    /// are queued, so that unsubscribing does not release them.
+    pub(super) fn end_of_subscription(&self, at: (QueueId, Place), filter: Bytes) -> SessionChange {
+        let queue = self.queues.at(at.1, at.0);
+        let has_backlog = queue.is_some_and(|queue| queue.index.len() > 0);
+        let subscribed = self
+            .session(at)
+            .and_then(|one| one.subscriptions.get(&filter));
+        let is_suspended = subscribed.is_some_and(|one| one.options.is_suspended());
+        if is_suspended && has_backlog && shared_filter(&filter).is_none() {
+            let (options, id) = (Options::WITHDRAWN.0, 0);
+            return SessionChange::Subscribed(Subscription {
+                filter,
+                options,
+                id,
+            });
+        }
+        SessionChange::Unsubscribed { filter }
+    }
+
+    fn review_subscription(
+        &mut self,
+        turn: &mut Turn<'_>,
+        at: (QueueId, Place),
+        (filter, Subscribed { options, id }): (Bytes, Subscribed),
+        is_permitted: bool,
+    ) {
+        let change = if options == Options::WITHDRAWN {
+            let queue = self.queues.at(at.1, at.0);
+            if !is_permitted && queue.is_some_and(|queue| queue.index.len() > 0) {
+                return;
+            }
+            let filter = filter.clone();
+            SessionChange::Unsubscribed { filter }
+        } else if options.is_suspended() == is_permitted {
+            SessionChange::Subscribed(Subscription {
+                filter: filter.clone(),
+                options: options.with_suspended(!is_permitted).0,
+                id,
+            })
+        } else {
+            return;
+        };
+        let (session, is_written) = (at.0, self.is_session_recorded(at));
+        self.record(turn, Fact::Session { session, change }, is_written);
+        if shared_filter(&filter).is_some() {
+            self.membership_changed(turn, at, &filter);
+        }
+    }
+
+    fn review_will(
+        &mut self,
+        turn: &mut Turn<'_>,
+        at: (QueueId, Place),
+        may_write: impl FnOnce(&[u8]) -> bool,
+    ) {
+        if let Some(session) = self.session(at)
+            && let Some(will) = &session.state.will
+            && !may_write(
+                TopicNotes::read(will.message.notes())
+                    .unwrap_or_default()
+                    .topic,
+            )
+        {
+            let mut state = session.state.clone();
+            state.will = None;
             self.set_state(turn, at, state);
+            self.reset_timer(at.0);
         }
     }
 }

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use menzil_model::fact::{Kept, Packed, SessionChange, StoredEntry};
 use menzil_model::{Fact, QueueId};
 
-use super::super::Shard;
 use super::super::publish::Intake;
+use super::super::{DiscardReason, DiscardSource, Shard};
 use super::apply::item_of;
 use crate::channel::HeldPublish;
 use crate::mqtt::{
@@ -63,7 +63,7 @@ impl Shard {
     /// Decides of a message that is to be retained, with which the journal has to take `bytes`.
     /// One without a body takes the retained one of its topic away (MQTT-3.3.1-6).
     pub(in super::super) fn ask_to_retain(
-        &self,
+        &mut self,
         turn: &Turn<'_>,
         held: &HeldPublish,
         bytes: u64,
@@ -80,9 +80,14 @@ impl Shard {
         });
         let before = self.sessions.retained.get(notes.topic);
         let before = before.map(|kept| kept.extent.total_bytes);
+        let limit = kept.and_then(|_| self.retained_limit(before, held.message.total_bytes()));
+        if let Some(reason) = limit {
+            let topic = Bytes::copy_from_slice(notes.topic);
+            self.note_discard_of(DiscardSource::Topic(topic), reason, 1);
+        }
         // What takes one away makes room: the reserve of a full disk is for that.
         let is_taken = kept.is_none()
-            || self.may_retain(before, held.message.total_bytes())
+            || limit.is_none()
                 && turn.log.has_room(bytes)
                 && (before.is_some() || turn.log.may_grow(notes.topic.len() as u64));
         if is_taken {
@@ -100,13 +105,16 @@ impl Shard {
             && self.sessions.retained.get(publish.topic).is_some()
     }
 
-    /// Whether the limits of retained messages allow one of that size, in place of one of `before`.
-    fn may_retain(&self, before: Option<u64>, total_bytes: u64) -> bool {
+    /// The limit that forbids retaining a message of that size in place of one of `before` bytes.
+    fn retained_limit(&self, before: Option<u64>, total_bytes: u64) -> Option<DiscardReason> {
         let (rules, sessions) = (&self.settings.sessions, &self.sessions);
         let bytes = sessions.retained_bytes - before.unwrap_or(0) + total_bytes;
         // Below limits that were lowered since, what is there can still be replaced.
-        (before.is_some() || (sessions.retained.len() as u64) < rules.retained_max)
-            && bytes <= rules.retained_bytes_max.max(sessions.retained_bytes)
+        if before.is_none() && sessions.retained.len() as u64 >= rules.retained_max {
+            return Some(DiscardReason::RetainedTopics);
+        }
+        let is_over = bytes > rules.retained_bytes_max.max(sessions.retained_bytes);
+        is_over.then_some(DiscardReason::RetainedBytes)
     }
 
     /// The retained messages that a new subscription is to get are on their way to it: the fact

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use menzil_model::fact::{GivenBack, Lent, Origin, QueueDefinition, SessionChange, Why};
 use menzil_model::{Fact, QueueId, Sequence, Table, TableBuilder, Value};
 
-use super::super::Shard;
+use super::super::{DiscardReason, Shard};
 use crate::mqtt::{
-    GROUP_ARGUMENT, Grant, Link, Member, Session, name_of_group, plain_filter, shared_filter,
+    GROUP_ARGUMENT, Grant, Group, Link, Member, Session, name_of_group, plain_filter, shared_filter,
 };
 use crate::queue::{Queue, whole_counter};
 use crate::releases::Counted;
@@ -90,6 +90,7 @@ impl Shard {
         groups.forget_queue(filter, &definition.name);
         let tree = &mut self.sessions.tree;
         tree.unshare(plain_filter(filter), definition.id);
+        self.sessions.qos0.forget(definition.id);
         self.topology.forget_ways();
     }
 
@@ -106,6 +107,7 @@ impl Shard {
             place,
             options: subscribed.map(|one| one.options).unwrap_or_default(),
             durable: queue.definition.durable,
+            is_suspended: session.is_suspended(filter),
         };
         let has_client = session.link.is_some();
         self.sessions.groups.join(filter, id, member, has_client);
@@ -298,17 +300,52 @@ impl Shard {
         self.touch_group(filter);
     }
 
+    /// Its membership of that group was suspended or resumed.
+    pub(super) fn membership_changed(
+        &mut self,
+        turn: &mut Turn<'_>,
+        at: (QueueId, Place),
+        filter: &[u8],
+    ) {
+        let group = self.sessions.groups.get(filter);
+        let queue = group.filter(|group| group.is_suspended(at.0));
+        if let Some(queue) = queue.and_then(|group| group.queue) {
+            // A connected client can still acknowledge what it was sent.
+            let is_offline = self.session(at).is_some_and(|one| one.link.is_none());
+            self.give_back(turn, at, |grant, was_sent, from| {
+                from == queue && (!was_sent || is_offline && grant.qos == 1)
+            });
+        }
+        self.touch_group(filter);
+    }
+
     /// The session ends: what came to it from groups, and is not done with, goes back. What was
     /// sent with QoS 2 is nobody else's (MQTT-4.8.2-5).
     pub(super) fn leave_groups(&mut self, turn: &mut Turn<'_>, at: (QueueId, Place)) {
         self.give_back(turn, at, |grant, was_sent, _| !was_sent || grant.qos == 1);
     }
 
-    /// Groups end that have no members, with what is in their queues.
+    /// Deletes the groups that have no members, except those that keep a backlog.
     pub(super) fn end_groups(&mut self, turn: &mut Turn<'_>) {
-        for queue in self.sessions.groups.left_alone() {
-            self.delete_queue(turn, queue);
+        for (id, keeps_backlog) in self.sessions.groups.left_alone() {
+            let is_empty = self.queues.get(&id).is_none_or(|one| one.index.len() == 0);
+            if is_empty || !keeps_backlog {
+                let ready = self.queues.get(&id).map(|one| one.index.ready_count());
+                self.note_discard(id, DiscardReason::GroupEnded, ready.unwrap_or(0));
+                self.delete_queue(turn, id);
+            }
         }
+    }
+
+    /// The group whose queue that is.
+    pub(super) fn group_of(&self, queue: QueueId) -> Option<&Group> {
+        let filter = self.queues.get(&queue)?.group.as_deref()?;
+        self.sessions.groups.get(filter)
+    }
+
+    /// Whether that is the queue of a group that has members.
+    pub(in super::super) fn group_has_members(&self, queue: QueueId) -> bool {
+        self.group_of(queue).is_some_and(Group::has_members)
     }
 
     /// A member's client is there.
@@ -329,15 +366,16 @@ impl Shard {
 
     /// A member's client is gone: what it did not get goes back, and what was sent ahead.
     pub(super) fn session_left(&mut self, turn: &mut Turn<'_>, id: QueueId) {
+        let Some(place) = self.queues.place(&id) else {
+            return;
+        };
         for filter in self.shared_filters(id) {
             self.sessions.groups.left(&filter, id);
-            self.touch_group(&filter);
+            self.membership_changed(turn, (id, place), &filter);
         }
-        if let Some(place) = self.queues.place(&id) {
-            self.give_back(turn, (id, place), |grant, was_sent, _| {
-                !was_sent || grant.sent
-            });
-        }
+        self.give_back(turn, (id, place), |grant, was_sent, _| {
+            !was_sent || grant.sent
+        });
     }
 
     pub(super) fn shared_filters(&self, id: QueueId) -> Vec<Bytes> {

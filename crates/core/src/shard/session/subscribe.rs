@@ -7,7 +7,7 @@ use menzil_model::fact::{SessionChange, Subscription};
 use menzil_model::{ConnectionId, Fact, QueueId};
 
 use super::super::Shard;
-use crate::mqtt::{Filter, SessionOutput, shared_filter};
+use crate::mqtt::{Filter, Options, SessionOutput, shared_filter};
 use crate::slots::Place;
 use crate::turn::Turn;
 
@@ -69,6 +69,7 @@ impl Shard {
             refused,
         } in filters
         {
+            let options = options.as_requested();
             let is_new = session.subscriptions.get(&filter).is_none();
             if let Some(code) = refused {
                 codes.push(code);
@@ -129,12 +130,16 @@ impl Shard {
             return;
         };
         let mut gone = BTreeSet::new();
+        let is_there = |filter: &Bytes| {
+            let subscribed = session.subscriptions.get(filter);
+            subscribed.is_some_and(|one| one.options != Options::WITHDRAWN)
+        };
         let were_there = (filters.into_iter())
-            .map(|filter| session.subscriptions.get(&filter).is_some() && gone.insert(filter))
+            .map(|filter| is_there(&filter) && gone.insert(filter))
             .collect();
         let fact = |filter| Fact::Session {
             session: at.0,
-            change: SessionChange::Unsubscribed { filter },
+            change: self.end_of_subscription(at, filter),
         };
         let facts: Vec<Fact> = gone.iter().cloned().map(fact).collect();
         let is_written = self.is_session_recorded(at);

@@ -113,6 +113,10 @@ impl Batch<'_> {
     }
 
     pub(super) fn pass_notices_on(&mut self) {
+        let discards = self.state.shard.take_discards();
+        if !discards.is_empty() {
+            self.node.discards.add(&self.driver.name, discards);
+        }
         let (notices, after) = self.state.shard.take_notices();
         let left = self.left.take();
         for mut notice in notices {

@@ -9,6 +9,7 @@ use menzil_model::Escaped;
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{Admission, Login};
 
+use super::super::anonymous;
 use super::super::login::{self, Progress, Refused};
 use super::super::service::Terms;
 use super::Connection;
@@ -51,7 +52,7 @@ impl Connection {
         let admission = match progress {
             None => return,
             Some(Ok(Progress::Proved(identity, data))) => Admission::Granted {
-                user: identity.name,
+                user: anonymous::owner_of(&self.wire.node, &identity).encode(),
                 data,
             },
             Some(Ok(Progress::Challenged(challenge, data))) => {
@@ -83,7 +84,7 @@ impl Connection {
                 client_id: self.inbound.client_id().clone(),
                 keep_alive_seconds: self.inbound.keep_alive_seconds(),
             };
-            self.wire.show(self.inbound.user().clone(), terms);
+            self.wire.show(self.rights.user().clone(), terms);
         }
         self.review();
         self.receive(&[]);

@@ -1,10 +1,12 @@
 //! A client's virtual host, and its permissions there.
 
 use menzil_amqp::OpenError;
+use menzil_core::{SessionClient, Shard};
 use menzil_model::Name;
 use menzil_mqtt::Login;
 use menzil_mqtt::codec::ReasonCode;
 
+use super::super::anonymous;
 use super::super::login::Refused;
 use super::super::permissions::Permissions;
 use super::super::rights::Rights;
@@ -78,7 +80,9 @@ impl Connection {
                          give that, or connect with a clean start",
             });
         }
-        self.review_groups().await;
+        if self.inbound.wants_to_resume() {
+            self.prepare_session().await;
+        }
         Ok(())
     }
 
@@ -86,28 +90,27 @@ impl Connection {
     fn resumes_deliveries(&self) -> bool {
         let matters = self.rights.permissions.is_some() && self.inbound.wants_to_resume();
         let shard = self.wire.link.shard().filter(|_| matters);
-        shard
-            .and_then(|shard| shard.look(|shard| shard.view_session(self.inbound.client_id())))
-            .filter(|session| session.user == *self.rights.user())
-            .is_some_and(|session| session.subscriptions + session.ready + session.in_flight > 0)
+        let session = shard.and_then(|shard| {
+            shard.look(|shard| shard.view_session(&self.own_session(shard)?.client_id))
+        });
+        session.is_some_and(|session| session.subscriptions + session.ready + session.in_flight > 0)
     }
 
-    /// Those of the session that it comes back to, with all the answers that this needs.
-    async fn review_groups(&mut self) {
-        let user = self.rights.user().clone();
-        while let Some(permissions) = &mut self.rights.permissions
-            && let Some(shard) = self.wire.link.shard()
-        {
-            shard.batch(&self.wire.node).review_groups(
-                (&self.inbound.client_id()[..], &user),
-                &mut |filter| permissions.may(Right::Read, filter) != Some(false),
-                &mut self.wire.touched,
-            );
-            self.wire.node.flush(&mut self.wire.touched);
-            if !permissions.guard.has_unknown() {
-                break;
+    /// The session with its client identifier, unless that belongs to somebody else.
+    fn own_session(&self, shard: &Shard) -> Option<SessionClient> {
+        let client = shard.session_client(shard.session_id(self.inbound.client_id())?)?;
+        let owner = anonymous::owner_of(&self.wire.node, self.rights.identity());
+        client.owner.admits(&owner).then_some(client)
+    }
+
+    /// Applies its permissions to the session that it resumes, before anything is delivered.
+    async fn prepare_session(&mut self) {
+        loop {
+            self.review_session(true);
+            match self.rights.guard().filter(|guard| guard.has_unknown()) {
+                Some(guard) => guard.look_up().await,
+                None => return,
             }
-            permissions.guard.look_up().await;
         }
     }
 
@@ -147,19 +150,47 @@ impl Connection {
         self.receive(&[]);
     }
 
-    /// And the will. What is not known yet stays until it is.
+    /// Applies its rights to its session. What the back-end has not answered yet stays as it is.
     pub(super) fn review_subscriptions(&mut self) {
-        let Some((shard, permissions)) =
-            self.wire.link.shard().zip(self.rights.permissions.as_mut())
-        else {
+        self.review_session(false);
+    }
+
+    /// After the connection has ended: applies changes of rights that it had not seen yet, because
+    /// the review of offline sessions may have skipped its session.
+    pub(super) fn review_after_leaving(&mut self) {
+        let is_due = self.wire.link.take_review() || self.service.reloads() != self.reloads;
+        if is_due && self.wire.link.opened.get().is_some() {
+            self.set_rights(self.rights.identity().clone());
+            self.review_session(false);
+        }
+    }
+
+    /// Before it `resumes` the session, that may still have an older connection.
+    fn review_session(&mut self, resumes: bool) {
+        let (node, link) = (&self.wire.node, &self.wire.link);
+        let Some(shard) = link.shard() else {
             return;
         };
-        shard.batch(&self.wire.node).review_session(
-            self.wire.link.id,
-            &mut |right, text| permissions.may(right, text) != Some(false),
-            &mut self.wire.touched,
-        );
-        self.wire.node.flush(&mut self.wire.touched);
+        let mut batch = shard.batch(node);
+        let client = self.own_session(batch.shard());
+        let is_ours = |client: &SessionClient| client.connection.is_none_or(|id| id == link.id);
+        if let Some(client) = client.filter(|client| resumes || is_ours(client)) {
+            let (id, touched) = (client.session, &mut self.wire.touched);
+            if resumes {
+                let owner = anonymous::owner_of(node, self.rights.identity());
+                batch.set_session_owner(id, &owner, touched);
+            } else {
+                batch.review_rules(id, self.rights.topics(), touched);
+            }
+            let rights = &mut self.rights;
+            batch.review_permissions(
+                id,
+                &mut |right, text| rights.is_permitted(right, text),
+                touched,
+            );
+        }
+        drop(batch);
+        node.flush(&mut self.wire.touched);
     }
 }
 

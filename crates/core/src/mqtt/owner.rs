@@ -1,0 +1,60 @@
+//! The owner of a session.
+//!
+//! A session record holds one name. A first byte that cannot occur in UTF-8 distinguishes
+//! anonymous clients from a user who has the name under which they are listed.
+
+use menzil_model::Name;
+
+/// The owner of a session. Only a client of the same owner can resume it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SessionOwner {
+    /// Clients without a user name, which are listed under this name.
+    Anonymous(Name),
+    /// An authenticated user whose name is also used for anonymous clients.
+    User(Name),
+    /// Any other user. Version 0.1.0 stored every owner in this form.
+    Unmarked(Name),
+}
+
+const ANONYMOUS: u8 = 0xFF;
+const USER: u8 = 0xFE;
+
+impl SessionOwner {
+    /// Reads the `user` of a session.
+    pub fn decode(stored: &Name) -> Self {
+        match stored.as_bytes().split_first() {
+            Some((&ANONYMOUS, name)) => Self::Anonymous(Name::cut(name)),
+            Some((&USER, name)) => Self::User(Name::cut(name)),
+            Some(_) | None => Self::Unmarked(stored.clone()),
+        }
+    }
+
+    /// The value for [`crate::SessionOpen::user`].
+    pub fn encode(&self) -> Name {
+        let marked = |mark: u8, name: &Name| Name::cut(&[&[mark], name.as_bytes()].concat());
+        match self {
+            Self::Anonymous(name) => marked(ANONYMOUS, name),
+            Self::User(name) => marked(USER, name),
+            Self::Unmarked(name) => name.clone(),
+        }
+    }
+
+    /// The name that operators see.
+    pub fn name(&self) -> &Name {
+        let (Self::Anonymous(name) | Self::User(name) | Self::Unmarked(name)) = self;
+        name
+    }
+
+    /// Whether the session is known to belong to anonymous clients.
+    pub fn is_anonymous(&self) -> bool {
+        matches!(self, Self::Anonymous(_))
+    }
+
+    /// Whether a client of `other` may resume a session of this owner.
+    pub fn admits(&self, other: &Self) -> bool {
+        let is_unmarked = matches!(self, Self::Unmarked(_));
+        self.encode() == other.encode()
+            || self.name() == other.name()
+                && (is_unmarked || self.is_anonymous() == other.is_anonymous())
+    }
+}

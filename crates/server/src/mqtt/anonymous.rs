@@ -1,0 +1,79 @@
+//! Clients without a user name, and how they are kept apart from users.
+//!
+//! They have their own sessions. They have the permissions and limits of a user only if
+//! `mqtt_anonymous_user` names that user.
+
+use menzil_core::SessionOwner;
+use menzil_model::Name;
+
+use crate::access::{self, Identity};
+use crate::catalog::ANONYMOUS;
+use crate::driver::Node;
+use crate::log;
+
+/// The identity of anonymous clients that are listed under that name.
+pub(super) fn identity(node: &Node, name: Name) -> Identity {
+    let catalog = node.catalog.read();
+    let has_user = catalog.restricts_anonymous(&node.settings, name.as_bytes());
+    access::anonymous(node, name, has_user)
+}
+
+/// Whether anonymous clients are or were listed under that name.
+pub(crate) fn is_anonymous_name(node: &Node, name: &Name) -> bool {
+    let name = name.as_bytes();
+    name == ANONYMOUS.as_bytes() || node.settings.is_mqtt_anonymous_user(name)
+}
+
+/// The owner of the sessions that this client opens.
+pub(super) fn owner_of(node: &Node, identity: &Identity) -> SessionOwner {
+    let name = identity.name.clone();
+    if identity.is_anonymous {
+        SessionOwner::Anonymous(name)
+    } else if is_anonymous_name(node, &name) {
+        SessionOwner::User(name)
+    } else {
+        SessionOwner::Unmarked(name)
+    }
+}
+
+/// Version 0.1.0 stored the sessions of anonymous clients under a plain user name. If no user has
+/// that name, they are marked as anonymous before one can be created. Otherwise a session goes to
+/// whichever of the two resumes it first.
+pub(crate) fn mark_stored_sessions(node: &Node) {
+    let is_unmarked = |stored: &Name| {
+        is_anonymous_name(node, stored)
+            && (node.users).look(|all| all.account(stored.as_bytes()).is_none())
+    };
+    for shard in node.shards.all() {
+        shard.change_sessions(node, is_unmarked, |client, batch, touched| {
+            let owner = SessionOwner::Anonymous(client.owner.name().clone());
+            batch.set_session_owner(client.session, &owner, touched);
+        });
+    }
+}
+
+/// Says what a user named `anonymous` means for anonymous clients, unless the settings say it.
+pub(super) fn warn_about_namesake(node: &Node) {
+    let name = ANONYMOUS.as_bytes();
+    if !node.settings.mqtt_anonymous_user.is_empty() {
+        return;
+    }
+    if node
+        .catalog
+        .read()
+        .restricts_anonymous(&node.settings, name)
+    {
+        log::warn(
+            "anonymous MQTT clients keep the permissions and limits of the user \"anonymous\", as \
+             in the version that wrote this data folder; set mqtt_anonymous_user to confirm or \
+             change that",
+            &[],
+        );
+    } else if node.users.look(|all| all.account(name).is_some()) {
+        log::warn(
+            "the user \"anonymous\" does not restrict anonymous MQTT clients; if it should, set \
+             mqtt_anonymous_user = \"anonymous\"",
+            &[],
+        );
+    }
+}

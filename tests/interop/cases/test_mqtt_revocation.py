@@ -1,0 +1,204 @@
+"""Revoked permissions and topic rules, for offline sessions and shared subscriptions."""
+
+import pytest
+from management import path
+from mqtt_fixtures import durable
+from killed_node import node, stopped_node  # noqa: F401
+from mqtt_node import puback, user_entry
+from test_catalog import ADA, ALL, add_ada
+from test_mqtt_access import GUEST, OF_GUEST, rule
+
+import rawmqtt
+
+GROUP = "$share/g/secret"
+GROUP_QUEUE = path("queues", "/", "mqtt.share/g/secret")
+ONE_AT_A_TIME = rawmqtt.prop(0x21, 1, "h")
+
+
+def revoke(menzil, how):
+    """Takes the topic `secret` from ada. She keeps `open`, except by "cleared" and "deleted"."""
+    api = menzil.api()
+    if how == "topic":
+        api.put("topic-permissions/%2F/ada", {"exchange": "amq.topic", "write": ".*", "read": "^open"})
+    elif how == "cleared":
+        api.delete("permissions/%2F/ada")
+    elif how == "deleted":
+        api.delete("users/ada")
+    elif how == "reload":
+        menzil.reload(OF_GUEST + rule("readwrite", "open"))
+    else:
+        menzil.stop()
+        menzil.configure(OF_GUEST + rule("readwrite", "open"))
+        menzil.start()
+
+
+def restore(menzil, how):
+    if how == "topic":
+        menzil.api().delete("topic-permissions/%2F/ada")
+    elif how == "cleared":
+        menzil.api().put("permissions/%2F/ada", ALL)
+    else:
+        menzil.reload("")
+
+
+def restart(menzil, how):
+    if how:
+        getattr(menzil, how)()
+        menzil.start()
+
+
+def store(menzil, *filters, qos=1):
+    add_ada(menzil.api())
+    client = menzil.mqtt("c", **ADA, **durable(5))
+    client.subscribe(*[(one, qos) for one in filters])
+    client.disconnect()
+
+
+def publish(menzil, topic, *payloads, qos=1):
+    client = menzil.mqtt(level=5, **GUEST)
+    for payload in payloads:
+        client.publish(topic, payload, qos)
+    client.disconnect()
+
+
+def session(menzil):
+    return menzil.api().get("mqtt/sessions/%2F/c")
+
+
+@pytest.mark.parametrize("end", [None, "kill9", "stop"])
+@pytest.mark.parametrize("how", ["topic", "cleared", "reload", "stopped"])
+def test_an_offline_session_collects_nothing_while_its_right_is_revoked(node, how, end):
+    menzil = node()
+    store(menzil, "secret")
+    publish(menzil, "secret", b"before")
+    revoke(menzil, how)
+    restart(menzil, end)
+    assert puback(menzil.mqtt(level=5, **GUEST), "secret", b"meanwhile") == 0x10
+    message = {"routing_key": "secret", "payload": "", "payload_encoding": "string", "properties": {"delivery_mode": 2}}
+    assert menzil.api().post("exchanges/%2F/amq.topic/publish", message) == {"routed": False}
+    assert session(menzil)["queued"] == 1
+    restore(menzil, how)
+    publish(menzil, "secret", b"after")
+    assert menzil.mqtt("c", **ADA, **durable(5)).payloads(2) == [b"before", b"after"]
+
+
+@pytest.mark.parametrize("end", [None, "kill9", "stop"])
+@pytest.mark.parametrize("qos", [1, 2])
+def test_messages_queued_before_the_revocation_are_not_delivered(node, qos, end):
+    menzil = node()
+    store(menzil, "secret", "open", qos=qos)
+    for number in b"1", b"2":
+        publish(menzil, "secret", b"no", b"no", qos=qos)
+        publish(menzil, "open", number, qos=qos)
+    revoke(menzil, "topic")
+    restart(menzil, end)
+    assert [(one["filter"], one["suspended"]) for one in session(menzil)["subscription_details"]] == [
+        ("open", False), ("secret", True)]
+    client = menzil.mqtt("c", **ADA, **durable(5))
+    assert client.payloads(2) == [b"1", b"2"]
+    client.silence()
+    assert session(menzil)["queued"] == 0
+
+
+def test_unsubscribing_does_not_release_revoked_messages(node):
+    menzil = node()
+    store(menzil, "secret", "open")
+    for topic in "open", "secret", "open":
+        publish(menzil, topic, topic.encode())
+    revoke(menzil, "topic")
+    client = menzil.mqtt("c", 5, clean=False, properties=durable(5)["properties"] + ONE_AT_A_TIME, **ADA)
+    assert client.message().payload == b"open"
+    client.send(0xA2, b"\0\1\0" + rawmqtt.text("secret"))
+    assert client.expect(rawmqtt.UNSUBACK)[-1] == 0
+    menzil.crash()
+    client = menzil.mqtt("c", **ADA, **durable(5))
+    assert client.payloads(2) == [b"open", b"open"]
+    restore(menzil, "topic")
+    assert puback(menzil.mqtt(level=5), "secret") == 0x10
+    assert session(menzil)["subscriptions"] == 1
+
+
+def test_a_wide_filter_collects_only_what_the_rules_allow(node):
+    menzil = node()
+    store(menzil, "#")
+    revoke(menzil, "reload")
+    for topic in "secret", "open":
+        publish(menzil, topic, topic.encode())
+    restore(menzil, "reload")
+    assert menzil.mqtt("c", **ADA, **durable(5)).payloads(1) == [b"open"]
+
+
+def test_a_user_removed_from_the_settings_stops_collecting(node):
+    menzil = node(user_entry("ada"))
+    client = menzil.mqtt("c", **ADA, **durable(5))
+    client.subscribe(("secret", 1))
+    client.disconnect()
+    menzil.reload("")
+    assert puback(menzil.mqtt(level=5), "secret") == 0x10
+
+
+@pytest.mark.parametrize("how", ["topic", "cleared", "deleted", "reload"])
+@pytest.mark.parametrize("is_durable, end", [(False, None), (True, None), (True, "kill9"), (True, "stop")])
+def test_the_backlog_outlives_the_last_permitted_member(node, until, how, is_durable, end):
+    menzil = node()
+    add_ada(menzil.api())
+    expiry = durable(5)["properties"] if is_durable else b""
+    member = menzil.mqtt("c", 5, properties=expiry + ONE_AT_A_TIME, **ADA)
+    member.subscribe((GROUP, 1))
+    sent = [b"%d" % number for number in range(20)]
+    publish(menzil, "secret", *sent)
+    assert member.message().payload == b"0"
+    revoke(menzil, how)
+    if how in ("topic", "reload"):
+        member.silence()
+        member.disconnect()
+    else:
+        assert member.closed() == 0x87
+    until(lambda: not menzil.api().get("connections"))
+    restart(menzil, end)
+    heir = menzil.mqtt("heir", 5, **GUEST)
+    assert puback(heir, "secret") == 0x10, "without a permitted member the group collects nothing"
+    heir.subscribe((GROUP, 1))
+    assert heir.payloads(20) == sent
+
+
+def test_an_offline_member_that_is_revoked_hands_back_what_it_had_not_acknowledged(node):
+    menzil = node()
+    add_ada(menzil.api())
+    member = menzil.mqtt("c", **ADA, **durable(5))
+    member.subscribe((GROUP, 1))
+    publish(menzil, "secret", b"job")
+    assert member.message().payload == b"job"
+    member.disconnect()
+    other = menzil.mqtt("other", 5, **GUEST)
+    other.subscribe((GROUP, 1))
+    revoke(menzil, "topic")
+    assert other.payloads(1) == [b"job"]
+    member = menzil.mqtt("c", **ADA, **durable(5))
+    publish(menzil, "secret", b"a", b"b")
+    assert other.payloads(2) == [b"a", b"b"]
+    member.silence()
+
+
+@pytest.mark.parametrize("how", ["topic", "reload"])
+def test_a_connected_member_gets_the_backlog_when_its_right_is_restored(node, how):
+    menzil = node()
+    store(menzil, GROUP)
+    publish(menzil, "secret", b"a", b"b")
+    revoke(menzil, how)
+    member = menzil.mqtt("c", **ADA, **durable(5))
+    member.silence()
+    restore(menzil, how)
+    assert member.payloads(2) == [b"a", b"b"]
+
+
+def test_an_operator_can_delete_a_backlog_that_has_no_members(node):
+    menzil = node()
+    api = menzil.api()
+    store(menzil, GROUP)
+    publish(menzil, "secret", b"job")
+    assert api.request("DELETE", GROUP_QUEUE).status >= 400
+    revoke(menzil, "deleted")
+    assert api.get(GROUP_QUEUE)["messages"] == 1
+    api.delete(GROUP_QUEUE)
+    assert api.get("queues") == []
