@@ -15,7 +15,7 @@ use crate::own_arguments::{Holder, check_own, mistaken};
 use crate::refusal::{Object, Refusal};
 use crate::replay::Asker;
 use crate::store::Retention;
-use crate::topology::{check_binding, check_exchange};
+use crate::topology::{check_binding, check_exchange, is_broker_only};
 use crate::turn::Turn;
 
 /// Exchange types that RabbitMQ or its common plugins have and this broker has not, yet.
@@ -186,6 +186,9 @@ impl Shard {
         bind: &ExchangeBind,
     ) -> Result<(), Refusal> {
         let [source, destination] = self.exchange_pair(bind)?;
+        if is_broker_only(&destination.name) {
+            return Err(Refusal::InternalExchange(destination.name.clone()));
+        }
         let to = Destination::Exchange(destination.id);
         check_binding(source, to, bind.routing_key.as_bytes(), &bind.arguments)?;
         let bound = binding_between(source, destination, bind);

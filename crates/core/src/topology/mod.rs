@@ -41,6 +41,7 @@ mod tests;
 pub(crate) use canonical::{Side, put_canonical};
 pub use carbon_copy::{RoutingKeys, strip_bcc};
 pub use criteria::{check_binding, check_exchange};
+pub(crate) use point::is_broker_only;
 pub(crate) use term::Term;
 pub(crate) use trie::{Scratch as TrieScratch, Syntax, Trie};
 pub(crate) use view::ExchangePlace;

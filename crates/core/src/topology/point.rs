@@ -46,6 +46,13 @@ pub(crate) struct Exchange {
     /// Where it keeps what is not due.
     pub(crate) delays: Option<QueueId>,
     pub(crate) publishes: Publishes,
+    /// See [`is_broker_only`].
+    pub(crate) is_broker_only: bool,
+}
+
+/// Whether only the broker publishes to the exchange of that name: events and traces.
+pub(crate) fn is_broker_only(exchange: &Name) -> bool {
+    exchange.as_bytes().starts_with(b"amq.rabbitmq.")
 }
 
 impl Point {
@@ -117,6 +124,7 @@ impl Exchange {
         let delays =
             (definition.delays()).then(|| QueueId::store_of(definition.id, StorePurpose::Delay));
         let mut exchange = Self {
+            is_broker_only: is_broker_only(&definition.name),
             definition,
             publishes: Publishes::default(),
             index,

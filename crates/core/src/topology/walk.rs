@@ -4,6 +4,9 @@
 //! is visited once, in the order first reached, so cycles end. The alternate exchange is asked
 //! where an exchange itself has no destination for the message; a destination that is an
 //! exchange counts, whatever becomes of the message there.
+//!
+//! The event and trace exchanges route only the broker's own notices. Any other message ends
+//! there, whether it comes by a binding, as an alternate exchange's, or as a dead letter.
 
 use menzil_model::fact::Destination;
 use menzil_model::{ExchangeId, Properties, QueueId, StorePurpose, Value};
@@ -13,7 +16,7 @@ use super::carbon_copy::RoutingKeys;
 use super::chance::Chance;
 use super::index::{End, Index, Scratch};
 use super::marks::Marks;
-use super::point::Exchange;
+use super::point::{Exchange, Point};
 
 /// Whether a message found a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +45,16 @@ pub enum Grounds {
 pub struct Targets {
     reached: Reached,
     scratch: Scratch,
+}
+
+/// The kind of message that is routed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Walk {
+    Plain,
+    /// It stops at an exchange that delays.
+    Delayed,
+    /// It starts at one of the broker's own exchanges.
+    Notice,
 }
 
 /// What a walk has come to.
@@ -82,7 +95,11 @@ impl Targets {
     /// Whether the last message came to that exchange, and does not wait there.
     pub(crate) fn has_passed(&self, topology: &Topology, exchange: ExchangeId) -> bool {
         let point = topology.numbers.get(&Destination::Exchange(exchange));
-        point.is_some_and(|point| self.reached.marks.has(*point))
+        let routes = |point: usize| {
+            let exchange = topology.points.get(point).and_then(Point::exchange);
+            exchange.is_some_and(|exchange| !exchange.is_broker_only)
+        };
+        point.is_some_and(|point| self.reached.marks.has(*point) && routes(*point))
             && !self
                 .delays()
                 .contains(&QueueId::store_of(exchange, StorePurpose::Delay))
@@ -139,7 +156,7 @@ impl Topology {
         properties: &Properties<'_>,
         targets: &mut Targets,
     ) -> Routed {
-        self.walk(from, keys, properties, targets, false)
+        self.walk(from, keys, properties, targets, Walk::Plain)
     }
 
     /// As [`Topology::route`], for a message that is to wait: at an exchange that delays it goes
@@ -151,7 +168,18 @@ impl Topology {
         properties: &Properties<'_>,
         targets: &mut Targets,
     ) -> Routed {
-        self.walk(from, keys, properties, targets, true)
+        self.walk(from, keys, properties, targets, Walk::Delayed)
+    }
+
+    /// As [`Topology::route`], for an event or a trace that the broker publishes.
+    pub(crate) fn route_notice(
+        &self,
+        from: ExchangeId,
+        keys: &RoutingKeys<'_>,
+        properties: &Properties<'_>,
+        targets: &mut Targets,
+    ) -> Routed {
+        self.walk(from, keys, properties, targets, Walk::Notice)
     }
 
     fn walk(
@@ -160,7 +188,7 @@ impl Topology {
         keys: &RoutingKeys<'_>,
         properties: &Properties<'_>,
         targets: &mut Targets,
-        waits: bool,
+        walk: Walk,
     ) -> Routed {
         let Targets { reached, scratch } = targets;
         reached.clear();
@@ -176,7 +204,10 @@ impl Topology {
             let Some(exchange) = self.points.get(point).and_then(|point| point.exchange()) else {
                 continue;
             };
-            match exchange.delays.filter(|_| waits) {
+            if exchange.is_broker_only && (walk != Walk::Notice || next > 1) {
+                continue;
+            }
+            match exchange.delays.filter(|_| walk == Walk::Delayed) {
                 Some(store) => reached.delays.push(store),
                 None => self.leave(exchange, keys, properties, reached, scratch),
             }

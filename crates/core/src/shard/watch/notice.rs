@@ -116,9 +116,9 @@ impl Shard {
             ..Properties::default()
         };
         let keys = RoutingKeys::one(notice.routing_key.as_bytes());
-        let _routed = self
-            .topology
-            .route(exchange.id, &keys, &properties, &mut self.targets);
+        let _routed =
+            self.topology
+                .route_notice(exchange.id, &keys, &properties, &mut self.targets);
         let targets = [self.targets.queues(), self.targets.stores()].concat();
         if targets.is_empty() {
             return true;

@@ -304,6 +304,7 @@ impl Walk<'_, '_, '_> {
         });
         let has_waited = has_waited || matches!(wait, Some(Wait::For(_)));
         let (ends, choice) = match &exchange.index {
+            _ if exchange.is_broker_only => (BTreeMap::new(), None),
             Index::Default => (self.queues_by_name(), None),
             Index::Single(single) => {
                 let choice = single.choice(self.properties);
@@ -338,7 +339,7 @@ impl Walk<'_, '_, '_> {
             matched: matched.collect(),
             near: self.near(number, exchange, &ends),
             choice,
-            alternate: self.alternate(exchange, ends.is_empty()),
+            alternate: self.alternate(exchange, ends.is_empty() && !exchange.is_broker_only),
         };
         for end in ends.values() {
             let from = || Arrival::Exchange(definition.name.clone());
