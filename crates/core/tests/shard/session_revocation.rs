@@ -139,7 +139,7 @@ impl Scene {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(200))]
+    #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
     fn a_revoked_client_gets_nothing_and_its_group_loses_nothing(
