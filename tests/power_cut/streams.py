@@ -24,6 +24,7 @@ class Stream(abc.ABC):
         self.sent: list[bytes] = []
         self.waiting: set[int] = set()
         self.acknowledged: set[int] = set()
+        self.acknowledged_before_cut: set[int] = set()
         self.is_connected = True
 
     def step(self, seconds: float) -> None:
@@ -40,10 +41,10 @@ class Stream(abc.ABC):
         except DISCONNECTED:
             self.is_connected = False
 
-    def lost(self) -> int:
-        """How many acknowledged messages the restarted broker does not deliver, byte for byte."""
+    def lost(self) -> set[int]:
+        """The acknowledged messages that the restarted broker does not deliver, byte for byte."""
         found = set(self.read_back(self.prefix + b"end"))
-        return sum(self.sent[number - 1] not in found for number in self.acknowledged)
+        return {number for number in self.acknowledged if self.sent[number - 1] not in found}
 
     @abc.abstractmethod
     def send(self, number: int, body: bytes) -> None: ...
