@@ -65,7 +65,8 @@ impl Backends {
         steps.collect::<Result<_, _>>().map(Self)
     }
 
-    /// Where all refuse, the first that has more to say than "not mine" says why.
+    /// If all refuse, a temporary refusal wins, because that backend might have accepted the
+    /// login. Otherwise the first specific reason does.
     pub(crate) async fn identify(
         &self,
         node: &Node,
@@ -78,7 +79,9 @@ impl Backends {
                     node.users.may_come(identity.name.as_bytes(), claim.from)?;
                     return Ok(identity);
                 }
-                Err(why) if refused == LoginRefused::Credentials => refused = why,
+                Err(why) if refused == LoginRefused::Credentials || why.is_temporary() => {
+                    refused = why
+                }
                 Err(_) => {}
             }
         }

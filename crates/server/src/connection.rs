@@ -419,8 +419,14 @@ impl Connection {
                     return;
                 };
                 let now_ms = self.wire.node.clock.now_ms();
-                self.inbound
-                    .authenticated(now_ms, verdict, &mut self.actions);
+                let (inbound, out) = (&mut self.inbound, &mut self.actions);
+                inbound.restart_handshake_timer(now_ms);
+                match verdict {
+                    Err(refused) if refused.is_temporary() => {
+                        inbound.refuse_for_now(now_ms, refused.retry_text(), out);
+                    }
+                    verdict => inbound.authenticated(now_ms, verdict.map_err(AuthError::from), out),
+                }
             }
             Question::Open { .. } if self.wire.node.maintenance.is_draining() => {
                 self.close(crate::maintenance::CLOSE_TEXT);
@@ -430,8 +436,12 @@ impl Connection {
         self.receive(&[]);
     }
 
-    /// `None` where the connection ended meanwhile, such as for taking too long.
-    async fn check_login(&mut self, response: Response) -> Option<Result<Name, AuthError>> {
+    /// `None` if the connection ended meanwhile. The wait is not the client's delay, so it does not
+    /// count against the handshake timeout.
+    async fn check_login(
+        &mut self,
+        response: Response,
+    ) -> Option<Result<Name, crate::LoginRefused>> {
         let node = Arc::clone(&self.wire.node);
         let link = Arc::clone(&self.wire.link);
         let user = &response.user(&node, &link);
@@ -439,16 +449,22 @@ impl Connection {
         let verdict = loop {
             tokio::select! {
                 verdict = login.as_mut() => break verdict,
-                () = tokio::time::sleep_until(self.deadline()) => self.on_time(),
+                () = tokio::time::sleep_until(self.deadline()) => {}
             }
+            if link.identity().is_none() && self.wire.has_peer_closed() {
+                self.end = Some(End::PeerGone("closed by the peer".to_owned()));
+                return None;
+            }
+            self.inbound.restart_handshake_timer(node.clock.now_ms());
+            self.on_time();
             if self.end.is_some() {
                 return None;
             }
         };
         self.user = Name::cut(user);
         if let Err(refused) = verdict {
-            log::warn(
-                "login refused",
+            node.logins.log_refusal(
+                node.clock.uptime_ms(),
                 &[
                     ("connection", &self.wire.link.id),
                     ("peer", &self.wire.link.peer),
@@ -457,14 +473,11 @@ impl Connection {
                 ],
             );
         }
-        Some(match verdict {
-            Ok(identity) => {
-                self.user = identity.name.clone();
-                self.wire.link.set_identity(identity);
-                Ok(self.user.clone())
-            }
-            Err(refused) => Err(refused.into()),
-        })
+        Some(verdict.map(|identity| {
+            self.user = identity.name.clone();
+            self.wire.link.set_identity(identity);
+            self.user.clone()
+        }))
     }
 
     /// The connection is over: what it held goes back, if the shard does not know yet.
@@ -495,6 +508,12 @@ impl Connection {
     fn report(&self, end: &End) {
         let (level, why): (fn(&str, &[log::Field<'_>]), String) = match end {
             End::Closed(CloseReason::Closed) => (log::debug, "closed by the client".to_owned()),
+            // Refused logins have their own, rate-limited line.
+            End::Closed(CloseReason::Refused(violation))
+                if matches!(violation.code, Code::AccessRefused | Code::ConnectionForced) =>
+            {
+                (log::debug, told("login refused", violation))
+            }
             End::Closed(CloseReason::Refused(violation)) => {
                 (log::info, told("refused in the handshake", violation))
             }

@@ -32,6 +32,11 @@ impl Response {
 
     /// Who it is.
     pub(crate) async fn check(self, node: &Node, link: &Link) -> Result<Identity, LoginRefused> {
+        // Only a token can be renewed. As in RabbitMQ, `connection.update-secret` succeeds for any
+        // other login and changes nothing.
+        if let Some(identity) = link.identity().filter(|now| now.expires_at_ms.is_none()) {
+            return Ok(identity);
+        }
         let (user, from, door) = (&self.user(node, link), link.peer.ip(), Door::Amqp);
         let password = match self.mechanism {
             Mechanism::Plain | Mechanism::AmqPlain => self.password,
@@ -61,7 +66,10 @@ impl Response {
             return Err(LoginRefused::Unproved("the new secret is another user's"));
         }
         if let Some(shard) = link.shard()
-            && !identity.may(Ask::virtual_host(shard.name.as_bytes())).await
+            && !identity
+                .may(Ask::virtual_host(shard.name.as_bytes()))
+                .await
+                .ok_or(LoginRefused::Unreachable)?
         {
             return Err(LoginRefused::Unproved(
                 "the new secret is not for this virtual host",

@@ -16,6 +16,9 @@ pub(crate) use entrance::Entrance;
 
 use crate::tls::Records;
 
+/// HTTP headers that show that a request came through a reverse proxy.
+pub(crate) const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "x-real-ip"];
+
 /// A socket whose next byte is its protocol's first.
 pub(crate) enum Stream {
     Plain(TcpStream),

@@ -11,10 +11,12 @@ mod mosquitto;
 mod password;
 mod scram;
 mod table;
+mod turns;
 
 use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use blake2::Blake2bMac512;
 use blake2::digest::{FixedOutput, KeyInit, Update};
@@ -29,11 +31,11 @@ pub(crate) use password::StoredPassword;
 pub use scram::ScramKeys;
 pub(crate) use table::UserTable;
 
-use checks::{Answer, Checks};
+use checks::Checks;
 use hash::Memory;
 
 use crate::Secret;
-use crate::access::Tags;
+use crate::access::{Attempt, Door, Tags};
 use crate::catalog::Store;
 use crate::config::Settings;
 
@@ -48,6 +50,10 @@ pub struct Users {
     verified: Mutex<HashSet<Proof>>,
     cache_key: [u8; 64],
     checks: Arc<Checks>,
+    /// Logins that are remembered; when there are more, all are forgotten and checked again.
+    verified_max: usize,
+    /// How long a login waits for its check.
+    wait_max: Duration,
 }
 
 /// Stands for what is stored of a user's password: it is another once that has changed.
@@ -57,10 +63,13 @@ pub(crate) struct Stamp([u8; 8]);
 /// A keyed digest of user, stored hash and password.
 type Proof = [u8; 64];
 
-/// Logins that are remembered; when there are more, all are forgotten and checked again.
-const VERIFIED_MAX: usize = 10_000;
+/// Logins that are remembered however low `connections_max` is.
+const VERIFIED_MIN: usize = 10_000;
 
-/// Why a login was refused. For the log: the client is told one thing for all of them.
+/// A login waits for its check this many times `handshake_timeout_seconds`.
+const WAIT_HANDSHAKES: u64 = 6;
+
+/// Why a login was refused. The client learns little more than whether to try again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoginRefused {
     /// Unknown user or wrong password.
@@ -69,7 +78,7 @@ pub enum LoginRefused {
     NotLoopback,
     /// This user may come over MQTT only.
     MqttOnly,
-    /// Nobody looked: too many other logins wait for their check.
+    /// The password was not checked: its turn did not come in time, or the server is stopping.
     Busy,
     /// A token or a certificate is not good, and why.
     Unproved(&'static str),
@@ -80,6 +89,23 @@ pub enum LoginRefused {
 }
 
 impl LoginRefused {
+    /// Whether the credentials may be right, so that the client should try again. Such a refusal
+    /// is never reported as a wrong password, which clients may take as final.
+    pub(crate) fn is_temporary(self) -> bool {
+        matches!(self, Self::Busy | Self::Unreachable | Self::Guessing)
+    }
+
+    /// What the client is told about a temporary refusal.
+    pub(crate) fn retry_text(self) -> &'static str {
+        if self == Self::Unreachable {
+            "an authentication backend is unavailable, try again later"
+        } else if self == Self::Guessing {
+            "too many login attempts, try again later"
+        } else {
+            "the server is too busy to check the login, try again later"
+        }
+    }
+
     /// The reason and what to do, for the log.
     pub fn advice(self) -> &'static str {
         match self {
@@ -94,8 +120,8 @@ impl LoginRefused {
                 "this user is for MQTT only: make one for AMQP with `menzil hash-password`"
             }
             Self::Busy => {
-                "too many logins wait for their password check, most of them this peer's: if \
-                 they are wanted, raise password_checks_max"
+                "the password check did not get its turn in time: raise password_checks_max, or \
+                 give large fleets a faster password_hashing"
             }
             Self::NotLoopback => {
                 "this user may log in over loopback only: add a user of your own with \
@@ -124,6 +150,12 @@ impl Users {
             verified: Mutex::default(),
             cache_key,
             checks: Arc::new(Checks::new(settings.password_checks_max, Box::new(work))),
+            verified_max: VERIFIED_MIN.max(settings.connections_max.saturating_mul(2)),
+            wait_max: Duration::from_secs(
+                settings
+                    .handshake_timeout_seconds
+                    .saturating_mul(WAIT_HANDSHAKES),
+            ),
         })
     }
 
@@ -156,12 +188,24 @@ impl Users {
         password: Secret,
         from: IpAddr,
     ) -> Result<(), LoginRefused> {
-        let proof = self.proof(user, &password);
+        self.verify(Attempt {
+            user,
+            password,
+            from,
+            door: Door::Amqp,
+        })
+        .await
+    }
+
+    /// As [`Users::login`], taking turns with the logins of the attempt's protocol.
+    pub(crate) async fn verify(&self, attempt: Attempt<'_>) -> Result<(), LoginRefused> {
+        let Attempt { user, from, .. } = attempt;
+        let proof = self.proof(user, &attempt.password);
         let known = if self.look(|all| matches!(all.account(user), Some(Account::Guest))) {
             self.proof(user, &Secret::new("guest")) == proof
         } else {
             let cached = self.verified.lock().contains(&proof);
-            cached || self.check(user, password, proof, from).await?
+            cached || self.check(proof, attempt).await?
         };
         if !known {
             return Err(LoginRefused::Credentials);
@@ -225,20 +269,13 @@ impl Users {
     }
 
     /// The slow check, once it is its turn.
-    async fn check(
-        &self,
-        user: &[u8],
-        password: Secret,
-        proof: Proof,
-        from: IpAddr,
-    ) -> Result<bool, LoginRefused> {
-        match self.checks.ask(proof, user, password, from).await {
-            Answer::Refused => return Err(LoginRefused::Busy),
-            Answer::Wrong => return Ok(false),
-            Answer::Right => {}
+    async fn check(&self, proof: Proof, attempt: Attempt<'_>) -> Result<bool, LoginRefused> {
+        let answer = tokio::time::timeout(self.wait_max, self.checks.ask(proof, attempt)).await;
+        if !answer.ok().flatten().ok_or(LoginRefused::Busy)? {
+            return Ok(false);
         }
         let mut verified = self.verified.lock();
-        if verified.len() >= VERIFIED_MAX {
+        if verified.len() >= self.verified_max {
             verified.clear();
         }
         verified.insert(proof);

@@ -23,7 +23,6 @@ const PATH: &str = "/mqtt";
 /// What comes from a client: first a request, then frames.
 pub(crate) struct WebSocket {
     state: State,
-    /// A page of another machine has it in a browser of this one.
     is_foreign: bool,
 }
 
@@ -67,8 +66,8 @@ impl WebSocket {
         matches!(self.state, State::Frames(_))
     }
 
-    /// Whether it was a page of another machine that asked for the connection: the address of
-    /// its browser says nothing of who it is.
+    /// Whether the request came through a reverse proxy or from a page of another machine. A
+    /// loopback address then says nothing about where the client is.
     pub(crate) fn is_foreign(&self) -> bool {
         self.is_foreign
     }

@@ -5,14 +5,14 @@ pub(crate) mod isolation;
 
 use std::cell::RefCell;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use menzil_model::Name;
-use tokio::io::{AsyncRead as _, ReadBuf};
+use tokio::io::{AsyncRead as _, Interest, ReadBuf};
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::time::{Instant, Sleep};
 
@@ -119,6 +119,16 @@ impl Wire {
             .bytes_in
             .fetch_add(count as u64, Ordering::Relaxed);
         Poll::Ready(Ok(buffer.get_mut(..count).unwrap_or_default()))
+    }
+
+    /// Whether the peer has closed its side, even if bytes are still unread.
+    pub(crate) fn has_peer_closed(&self) -> bool {
+        let ready = pin!(self.reader.ready(Interest::READABLE));
+        match ready.poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(Ok(ready)) => ready.is_read_closed(),
+            Poll::Ready(Err(_)) => true,
+            Poll::Pending => false,
+        }
     }
 
     /// When alarms want the task's timer to ring. That frees an idle connection's buffers, which

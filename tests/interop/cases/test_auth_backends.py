@@ -10,6 +10,7 @@ import threading
 import install
 import pytest
 from mqtt_node import node, puback, user_entry  # noqa: F401
+from test_login_storms import outcomes
 from tls_fixtures import complaint, dial, logs_in, may, pki, until  # noqa: F401
 from web_service import web_service
 
@@ -77,11 +78,20 @@ def test_a_web_service_decides(node, pki, tmp_path, method):
         assert client.message().payload == b"heard"
         assert broker.api().as_user(*alice.values()).get("whoami")["tags"] == ["management"]
         for user, password in [("alice", "wrong"), ("alice", ""), *((user, "x") for user in odd)]:
-            assert not logs_in(broker, user=user, password=password), user
+            assert not logs_in(broker, 320 if user in odd else 403, user=user, password=password), user
         over.set()
     assert logs_in(broker), "the next of the chain, while the first is away"
     assert broker.knock(**alice).reason == 0x88
     assert "p&w" not in broker.logged() and "p%26w" not in broker.logged()
+
+
+@pytest.mark.parametrize("failing", ["/user", "/vhost"])
+def test_a_failing_web_service_is_no_refusal(node, pki, tmp_path, failing):
+    needs("http", tmp_path)
+    with web_service(pki, lambda path, _: (500, "") if path == failing else "allow management") as url:
+        paths = "".join(f'{kind}_path = "{url}/{kind}"\n' for kind in ["user", "vhost", "resource"])
+        broker = node(f"[auth_http]\n{paths}", auth_backends="http", auth_ca=pki.ca)
+        assert outcomes(broker, "ada", "pw") == [320, 3, 503]
 
 
 @pytest.fixture
@@ -135,7 +145,7 @@ def test_a_directory_decides(node, pki, slapd, tmp_path, way):
     for user, password in [("alice", "wrong"), ("alice", ""), ("al*", "secret"), ("alice)(uid=*", "secret"), ("", "")]:
         assert not logs_in(broker, user=user, password=password), user
     assert logs_in(broker)
-    assert logs_in(node(settings, auth_backends="ldap"), user="bob", password="secret") == (way == "plain"), \
+    assert logs_in(node(settings, auth_backends="ldap"), 320, user="bob", password="secret") == (way == "plain"), \
         "without auth_ca its certificate is a stranger's"
 
 
@@ -154,4 +164,5 @@ def test_proof_and_rights_from_different_places(node, pki, slapd, tmp_path):
 def test_other_spellings_of_a_name_bring_no_more_guesses(node, slapd):
     broker = node(f'[ldap]\nservers = ["{slapd[0]}"]\n{PATTERN}{RIGHTS}', auth_backends="ldap", login_failures_max=2)
     tries = [("BOB", "secret"), ("Bob", "1"), ("bob ", "2"), ("boB", "secret")]
-    assert [logs_in(broker, user=user, password=password) for user, password in tries] == [True, False, False, False]
+    assert [logs_in(broker, user=user, password=password) for user, password in tries[:3]] == [True, False, False]
+    assert not logs_in(broker, 320, user=tries[3][0], password=tries[3][1])

@@ -123,7 +123,7 @@ def test_guessing_is_limited_and_counted(node):
     api = menzil.api()
     add_ada(api)
     tried = ["stale", "stale", "stale", "pw", "guess", "pw"]
-    assert [menzil.knock(user="ada", password=one).reason for one in tried] == [0x86, 0x86, 0x86, 0, 0x86, 0x86]
+    assert [menzil.knock(user="ada", password=one).reason for one in tried] == [0x86, 0x86, 0x86, 0, 0x86, 0x9F]
     assert not logs_in(menzil, "ada", "pw")
     attempts = "auth/attempts/" + api.get("nodes")[0]["name"]
     assert {"protocol": "mqtt", "auth_attempts": 6, "auth_attempts_succeeded": 1, "auth_attempts_failed": 5} in api.get(attempts)
@@ -274,4 +274,4 @@ def test_a_guess_that_is_as_long_as_a_token_is_limited_too(node, tmp_path):
     menzil = node(login_failures_max=2, mqtt_password_file=tmp_path / "passwords")
     # To HMAC these are the same keys as without their zeros.
     tried = [one.ljust(128, "\0") for one in ("pw", "one", "two", "pw")]
-    assert [menzil.knock(user="ada", password=one).reason for one in tried] == [0, 0x86, 0x86, 0x86]
+    assert [menzil.knock(user="ada", password=one).reason for one in tried] == [0, 0x86, 0x86, 0x9F]

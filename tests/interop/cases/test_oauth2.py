@@ -204,12 +204,12 @@ def test_published_keys_are_discovered_rotated_and_seldom_asked_for(node, pki, i
         fetches.append(path)
         return json.dumps({"keys": [{"kty": "new"}, *map(issuer.jwk, published)]}) if published else (500, "")
 
-    def passes(alg):
-        return logs_in(broker, user="", password=issuer.token(alg, iss=url))
+    def passes(alg, refusal=403):
+        return logs_in(broker, refusal, user="", password=issuer.token(alg, iss=url))
 
     with web_service(pki, answer) as url:
         broker = node(f'{HEAD}issuer = "{url}"')
-        assert not passes("RS256") and "UnknownIssuer" in broker.logged()
+        assert not passes("RS256", 320) and "UnknownIssuer" in broker.logged()
         broker = node(f'{HEAD}issuer = "{url}"', auth_ca=pki.ca)
         published.remove("ed")
         assert all(map(passes, ["RS256", "ES256", "ES384"])) and len(fetches) == 1

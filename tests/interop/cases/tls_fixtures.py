@@ -98,13 +98,13 @@ def api_over(*way, **options):
     return api
 
 
-def logs_in(broker, **options):
-    """Over AMQP. Any other end than a refused login is raised."""
+def logs_in(broker, refusal=403, **options):
+    """Over AMQP. Any other end than that refusal is raised."""
     try:
         broker.amqp(**options).close()
         return True
     except rawamqp.ConnectionClosed as closed:
-        assert closed.reply_code == 403, closed
+        assert closed.reply_code == refusal, closed
         return False
 
 

@@ -152,6 +152,26 @@ impl Inbound {
         }
     }
 
+    /// Gives the client the whole handshake timeout again, if it waits for the answer to
+    /// [`Action::Authenticate`].
+    pub fn restart_handshake_timer(&mut self, now_ms: u64) {
+        if matches!(self.phase, Phase::Authenticating(_)) {
+            self.patience_until_ms = Some(now_ms + self.config.handshake_ms);
+        }
+    }
+
+    /// The driver cannot answer [`Action::Authenticate`] or [`Action::Open`] now. Closes the
+    /// connection with reply code 320, which invites the client to try again.
+    pub fn refuse_for_now(&mut self, now_ms: u64, text: &str, out: &mut dyn Sink) {
+        self.now_ms = now_ms;
+        let violation = Violation::new(Code::ConnectionForced, text);
+        if matches!(self.phase, Phase::Authenticating(_)) {
+            self.close_handshake(violation, out);
+        } else {
+            self.violated(violation, out);
+        }
+    }
+
     fn tune(&mut self, tune: ConnectionTuneOk, out: &mut dyn Sink) -> Result<(), Violation> {
         handshake::check_tune(&self.config, tune)?;
         self.frame_bytes_max = tune.frame_max;

@@ -28,17 +28,17 @@ pub(crate) fn has_wildcard(name: &[u8]) -> bool {
     name.iter().any(|byte| b"#*".contains(byte))
 }
 
-/// An answer that has to come from elsewhere.
-pub(crate) type Lookup<'a> = Pin<Box<dyn Future<Output = bool> + Send + 'a>>;
+/// An answer that has to come from elsewhere; `None` if the backend is unreachable.
+pub(crate) type Lookup<'a> = Pin<Box<dyn Future<Output = Option<bool>> + Send + 'a>>;
 
 /// Knows what one user may do. Connections remember its answers.
 pub(crate) trait Authority: Send + Sync {
     /// The answer, if it is at hand. A shard may be held meanwhile.
     fn answer(&self, ask: Ask<'_>) -> Option<bool>;
 
-    /// The answer where [`Authority::answer`] had none, in bounded time; a failure is a no.
+    /// The answer where [`Authority::answer`] had none, in bounded time.
     fn look_up<'a>(&'a self, _ask: Ask<'a>) -> Lookup<'a> {
-        Box::pin(std::future::ready(false))
+        Box::pin(std::future::ready(Some(false)))
     }
 
     /// The user's tags, where they can change after the login.

@@ -6,13 +6,16 @@
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use menzil_model::Name;
 use parking_lot::Mutex;
 
 use super::{Attempt, Door};
 use crate::driver::Node;
+use crate::ration::Ration;
 use crate::users::lane_of;
+use crate::{LoginRefused, log};
 
 /// See the module.
 #[derive(Default)]
@@ -21,8 +24,12 @@ pub(crate) struct Logins {
     /// By address and user.
     guesses: Mutex<HashMap<u64, Guesses>>,
     hasher: RandomState,
+    lines: Ration,
+    /// Refusals since the last one that was logged.
+    not_logged: AtomicU64,
 }
 
+#[derive(Default)]
 struct Guesses {
     until_ms: u64,
     passwords: Vec<u64>,
@@ -49,6 +56,20 @@ impl Logins {
         *(if has_succeeded { succeeded } else { failed }) += 1;
     }
 
+    /// Logs a refused login, at most ten a second. The next line counts those that were left out.
+    pub(crate) fn log_refusal(&self, uptime_ms: u64, fields: &[log::Field<'_>]) {
+        if !self.lines.take(uptime_ms) {
+            self.not_logged.fetch_add(1, Ordering::Relaxed);
+            return;
+        }
+        let not_logged = self.not_logged.swap(0, Ordering::Relaxed);
+        let mut fields = fields.to_vec();
+        if not_logged > 0 {
+            fields.push(("not_logged", &not_logged));
+        }
+        log::warn("login refused", &fields);
+    }
+
     /// Counts start at zero, and everybody may try again.
     pub(crate) fn reset(&self) {
         self.counts.lock().clear();
@@ -56,8 +77,8 @@ impl Logins {
     }
 }
 
-/// A login under way. Unless it passes it is a wrong guess, also where the client does not wait to
-/// be told: a right password that is remembered would have been answered at once.
+/// A login under way. Its password counts as a guess from the start until it is found right, so
+/// that neither many attempts at once nor abandoned ones get past the limit.
 pub(crate) struct Trial<'a> {
     node: &'a Node,
     door: Door,
@@ -66,77 +87,86 @@ pub(crate) struct Trial<'a> {
     /// `None` of a token, which is not guessed, and of which many expire at once.
     who: Option<u64>,
     password: u64,
-    has_passed: bool,
 }
 
 impl<'a> Trial<'a> {
-    pub(crate) fn begin(node: &'a Node, attempt: &Attempt<'_>) -> Self {
+    /// Fails if the address has used up its guesses for that user.
+    pub(crate) fn begin(node: &'a Node, attempt: &Attempt<'_>) -> Result<Self, LoginRefused> {
         let hasher = &node.logins.hasher;
         let is_limited = !attempt.user.is_empty()
             && !is_token(attempt.password.reveal())
             && node.settings.login_failures_max > 0;
-        Self {
+        let trial = Self {
             node,
             door: attempt.door,
             user: Name::cut(attempt.user),
             from: attempt.from,
             who: is_limited.then(|| hasher.hash_one((lane_of(attempt.from), folded(attempt.user)))),
             password: hasher.hash_one(attempt.password.reveal()),
-            has_passed: false,
-        }
-    }
-
-    /// Whether its address may still try that user.
-    pub(crate) fn check(&self) -> Result<(), crate::LoginRefused> {
-        let (node, all) = (self.node, self.node.logins.guesses.lock());
-        let own = self
-            .who
-            .and_then(|who| all.get(&who))
-            .filter(|own| own.until_ms > node.clock.now_ms());
-        if own.is_some_and(|own| own.passwords.len() >= node.settings.login_failures_max) {
-            return Err(crate::LoginRefused::Guessing);
-        }
-        Ok(())
-    }
-
-    /// The password was right; but many may have been tried at once.
-    pub(crate) fn pass(mut self) -> Result<(), crate::LoginRefused> {
-        self.check()?;
-        self.has_passed = true;
-        Ok(())
-    }
-}
-
-impl Drop for Trial<'_> {
-    fn drop(&mut self) {
-        let Node {
-            logins,
-            settings,
-            clock,
-            ..
-        } = self.node;
-        logins.count(self.door, self.has_passed);
-        self.node
-            .events
-            .raise_of_login(&self.user, self.from, self.door, self.has_passed);
-        let Some(who) = self.who.filter(|_| !self.has_passed) else {
-            return;
         };
-        let (now_ms, mut all) = (clock.now_ms(), logins.guesses.lock());
+        if trial.who.is_none_or(|who| trial.count_guess(who)) {
+            Ok(trial)
+        } else {
+            trial.end(Err(LoginRefused::Guessing))
+        }
+    }
+
+    /// Records the verdict and returns it.
+    pub(crate) fn end<T>(self, verdict: Result<T, LoginRefused>) -> Result<T, LoginRefused> {
+        if let Some(who) = self.who.filter(|_| verdict.is_ok()) {
+            self.forget_guess(who);
+        }
+        let refused = verdict.as_ref().err().copied();
+        record(self.node, &self.user, (self.from, self.door), refused);
+        verdict
+    }
+
+    /// False if this is a new password and there are too many already.
+    fn count_guess(&self, who: u64) -> bool {
+        let (now_ms, mut all) = (self.node.clock.now_ms(), self.node.logins.guesses.lock());
         if all.len() >= GUESSERS_MAX {
             make_room(&mut all, now_ms);
         }
-        let mut own =
-            (all.remove(&who).filter(|own| own.until_ms > now_ms)).unwrap_or_else(|| Guesses {
-                until_ms: now_ms + WINDOW_MS,
-                passwords: Vec::new(),
-            });
-        if own.passwords.len() < settings.login_failures_max
-            && !own.passwords.contains(&self.password)
-        {
+        let own = all.entry(who).or_default();
+        if own.until_ms <= now_ms {
+            own.until_ms = now_ms + WINDOW_MS;
+            own.passwords.clear();
+        }
+        if own.passwords.contains(&self.password) {
+            return true;
+        }
+        let is_allowed = own.passwords.len() < self.node.settings.login_failures_max;
+        if is_allowed {
             own.passwords.push(self.password);
         }
-        all.insert(who, own);
+        is_allowed
+    }
+
+    fn forget_guess(&self, who: u64) {
+        let mut all = self.node.logins.guesses.lock();
+        if let Some(own) = all.get_mut(&who) {
+            own.passwords.retain(|other| *other != self.password);
+            if own.passwords.is_empty() {
+                all.remove(&who);
+            }
+        }
+    }
+}
+
+/// Counts a login and raises its event. One that the server could not check has not failed.
+pub(super) fn record(
+    node: &Node,
+    user: &Name,
+    (from, door): (IpAddr, Door),
+    refused: Option<LoginRefused>,
+) {
+    if !matches!(
+        refused,
+        Some(LoginRefused::Busy | LoginRefused::Unreachable)
+    ) {
+        node.logins.count(door, refused.is_none());
+        node.events
+            .raise_of_login(user, from, door, refused.is_none());
     }
 }
 

@@ -110,7 +110,7 @@ impl Guard {
                 continue;
             }
             let answer = match read_subject(&key) {
-                Some(subject) => self.authority.look_up(self.ask(subject)).await,
+                Some(subject) => self.authority.look_up(self.ask(subject)).await == Some(true),
                 None => false,
             };
             self.remember(key, answer);

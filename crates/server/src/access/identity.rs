@@ -52,10 +52,10 @@ impl Identity {
         }
     }
 
-    /// May wait for a back-end.
-    pub(crate) async fn may(&self, ask: Ask<'_>) -> bool {
+    /// May wait for a backend; `None` if that is unreachable.
+    pub(crate) async fn may(&self, ask: Ask<'_>) -> Option<bool> {
         match self.authority.answer(ask) {
-            Some(answer) => answer,
+            Some(answer) => Some(answer),
             None => self.authority.look_up(ask).await,
         }
     }

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use menzil_model::Name;
 
 use super::internal::Internal;
-use super::{Identity, Tags, Trial, rehash};
+use super::{Identity, Tags, Trial, attempts, rehash};
 use crate::backends::{Claim, Proof};
 use crate::driver::Node;
 use crate::{LoginRefused, Secret};
 
 /// What a login comes by.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Door {
     Amqp,
     Mqtt,
@@ -30,10 +30,14 @@ pub(crate) struct Attempt<'a> {
 
 /// Who it is. Waits for its turn where many come at once; dropping the future gives the turn up.
 pub(crate) async fn login(node: &Node, attempt: Attempt<'_>) -> Result<Identity, LoginRefused> {
-    let trial = Trial::begin(node, &attempt);
-    trial.check()?;
-    let identity = authenticate(node, attempt).await?;
-    trial.pass().map(|()| identity)
+    let trial = Trial::begin(node, &attempt)?;
+    let mut stopping = node.stopping.subscribe();
+    let verdict = tokio::select! {
+        biased;
+        verdict = authenticate(node, attempt) => verdict,
+        _ = stopping.wait_for(|stopping| *stopping) => Err(LoginRefused::Busy),
+    };
+    trial.end(verdict)
 }
 
 /// Asks the back-ends.
@@ -61,9 +65,12 @@ pub(crate) async fn login_proved(
         door,
     };
     let verdict = node.backends.identify(node, claim).await;
-    node.logins.count(door, verdict.is_ok());
-    node.events
-        .raise_of_login(&Name::cut(user), from, door, verdict.is_ok());
+    attempts::record(
+        node,
+        &Name::cut(user),
+        (from, door),
+        verdict.as_ref().err().copied(),
+    );
     verdict
 }
 
@@ -77,10 +84,10 @@ pub(crate) async fn by_password(
         password,
         from,
         door,
-    } = attempt;
+    } = attempt.clone();
     // From before the check, during which the user may change.
     let stamp = node.users.stamp(user);
-    node.users.login(user, password.clone(), from).await?;
+    node.users.verify(attempt).await?;
     let identity = known(node, user, from, door)?;
     if identity.stamp != stamp {
         return Err(LoginRefused::Credentials);

@@ -61,6 +61,7 @@ pub(crate) struct Seat {
 
 impl Seat {
     /// Lets a connection into the virtual host that is asked about, if it may come.
+    /// [`OpenError::Down`] means that the backend that decides is unreachable.
     pub(crate) async fn take(
         node: &Arc<Node>,
         link: &Link,
@@ -68,7 +69,7 @@ impl Seat {
         ask: Ask<'_>,
     ) -> Result<Self, OpenError> {
         let shard = node.shards.get(ask.vhost).ok_or(OpenError::NotFound)?;
-        if !identity.may(ask).await {
+        if !identity.may(ask).await.ok_or(OpenError::Down)? {
             return Err(OpenError::Refused);
         }
         let limited = identity.has_user_limits.then(|| identity.name.clone());

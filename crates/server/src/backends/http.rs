@@ -160,8 +160,11 @@ impl Authority for Admitted {
                 ("tags", self.tags.as_bytes()),
             ]);
             form.extend(ask.client_id.map(|id| ("client_id", id)));
-            let Some(url) = url else { return false };
-            service.ask(url, form).await.is_ok()
+            let Some(url) = url else { return Some(false) };
+            match service.ask(url, form).await {
+                Err(LoginRefused::Unreachable) => None,
+                answer => Some(answer.is_ok()),
+            }
         })
     }
 

@@ -6,8 +6,8 @@ use menzil_model::Name;
 use super::Connection;
 use crate::access::{Ask, Guard, Seat, Tag, why_unseated};
 use crate::driver::link::Link;
-use crate::log;
 use crate::views::Terms;
+use crate::{LoginRefused, log};
 
 /// What a connection is and may do in its virtual host.
 #[derive(Default)]
@@ -38,8 +38,13 @@ impl Connection {
             self.wire
                 .show(self.user.clone(), Terms::Amqp(self.inbound.negotiated()));
         }
-        self.inbound
-            .opened(node.clock.now_ms(), verdict, &mut self.actions);
+        let now_ms = node.clock.now_ms();
+        if verdict == Err(OpenError::Down) {
+            let text = LoginRefused::Unreachable.retry_text();
+            self.inbound.refuse_for_now(now_ms, text, &mut self.actions);
+        } else {
+            self.inbound.opened(now_ms, verdict, &mut self.actions);
+        }
         self.carry_out();
         self.review();
     }
@@ -116,7 +121,7 @@ fn why_not_opened(error: OpenError) -> &'static str {
     match error {
         OpenError::NotFound => "there is no such virtual host",
         OpenError::Refused => "the user has no permissions there",
-        OpenError::Down => "the virtual host is down",
+        OpenError::Down => "the authentication backend is unreachable",
         OpenError::VhostLimit(_) => "the virtual host is at its limit of connections",
         OpenError::UserLimit(_) => "the user is at its limit of connections",
         OpenError::NodeLimit(_) => "the node is at its limit of connections",

@@ -7,6 +7,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 use super::error::ApiError;
 use crate::host;
+use crate::transport::PROXY_HEADERS;
 
 /// Refuses a change that a browser asks for on behalf of another origin: it would add the
 /// password that it remembers. Programs send neither of the headers that are looked at.
@@ -34,8 +35,7 @@ pub(super) fn is_from_elsewhere(headers: &HeaderMap) -> bool {
             || name.eq_ignore_ascii_case("localhost")
             || name.eq_ignore_ascii_case(host::name())
     };
-    headers.contains_key(header::FORWARDED)
-        || headers.contains_key("x-forwarded-for")
+    PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
         || text(headers, "host").is_some_and(|host| !host.parse().is_ok_and(is_this_machine))
 }
 

@@ -16,7 +16,7 @@ use crate::access::{self, Ask, Attempt, Door, Identity, Tag};
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 use crate::views::ConnectionView;
-use crate::{LoginRefused, Secret, log};
+use crate::{LoginRefused, Secret};
 
 /// Somebody who has logged in and has a tag that allows the API.
 #[derive(Clone)]
@@ -128,8 +128,8 @@ impl Caller {
             Ok(identity) => return Self::of(node, identity).await,
             Err(refused) => refused,
         };
-        log::warn(
-            "login refused",
+        node.logins.log_refusal(
+            node.clock.uptime_ms(),
             &[
                 ("protocol", &"http"),
                 ("peer", &peer.to_string()),
@@ -137,11 +137,7 @@ impl Caller {
                 ("why", &refused.advice()),
             ],
         );
-        Err(if refused == LoginRefused::NotLoopback {
-            ApiError::not_authorised("User can only log in via localhost")
-        } else {
-            ApiError::login_refused()
-        })
+        Err(refused.into())
     }
 
     async fn of(node: &Node, identity: Identity) -> Result<Self, ApiError> {
@@ -150,7 +146,9 @@ impl Caller {
         if !identity.tags.has(Tag::Administrator) {
             for shard in node.shards.all() {
                 let ask = Ask::virtual_host(shard.name.as_bytes());
-                if !identity.may_now(ask) && identity.may(ask).await {
+                if !identity.may_now(ask)
+                    && identity.may(ask).await.ok_or(LoginRefused::Unreachable)?
+                {
                     granted.push(shard.name.clone());
                 }
             }

@@ -7,6 +7,8 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
+use crate::LoginRefused;
+
 /// Why a request was not carried out.
 #[derive(Debug)]
 pub(crate) struct ApiError {
@@ -63,6 +65,18 @@ impl ApiError {
     /// 500: a bug.
     pub(crate) fn internal(reason: impl Display) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "internal_error", reason)
+    }
+}
+
+impl From<LoginRefused> for ApiError {
+    fn from(refused: LoginRefused) -> Self {
+        if refused.is_temporary() {
+            Self::unavailable(refused.retry_text())
+        } else if refused == LoginRefused::NotLoopback {
+            Self::not_authorised("User can only log in via localhost")
+        } else {
+            Self::login_refused()
+        }
     }
 }
 

@@ -29,6 +29,7 @@ async fn verify(State(node): State<Arc<Node>>, caller: Caller, Body(asked): Body
     };
     ok(&match access::login(&node, attempt).await {
         Ok(_) => json!({"authenticated": true}),
+        Err(refused) if refused.is_temporary() => return Err(refused.into()),
         Err(refused) => json!({"authenticated": false, "reason": refused.advice()}),
     })
 }

@@ -413,6 +413,14 @@ impl Connection {
                 log::info,
                 "another connection came with this client identifier".to_owned(),
             ),
+            // Refused logins and limits have their own, rate-limited lines.
+            End::Closed(CloseReason::Refused(
+                reason @ (ReasonCode::BadCredentials
+                | ReasonCode::NotAuthorized
+                | ReasonCode::ServerBusy
+                | ReasonCode::ServerUnavailable
+                | ReasonCode::ConnectionRateExceeded),
+            )) => (log::debug, format!("refused: {reason:?}")),
             End::Closed(reason) => (log::info, format!("{reason:?}")),
             End::PeerGone(why) | End::Transport(why) => (log::debug, why.clone()),
         };

@@ -117,17 +117,17 @@ fn finish_scram(
             from,
             door: Door::Mqtt,
         },
-    );
-    let data = exchange
-        .finish(&step.data)
-        .map_err(|_| LoginRefused::Credentials)?;
-    let identity = access::known(node, &user, from, Door::Mqtt)?;
-    // The user may have changed since the challenge.
-    if identity.stamp != stamp {
-        return Err(LoginRefused::Credentials.into());
-    }
-    trial.pass()?;
-    Ok(Progress::Proved(identity, Some(data)))
+    )?;
+    let data = exchange.finish(&step.data).ok();
+    let verdict = data.ok_or(LoginRefused::Credentials).and_then(|data| {
+        let identity = access::known(node, &user, from, Door::Mqtt)?;
+        // The user may have changed since the challenge.
+        if identity.stamp != stamp {
+            return Err(LoginRefused::Credentials);
+        }
+        Ok(Progress::Proved(identity, Some(data)))
+    });
+    Ok(trial.end(verdict)?)
 }
 
 fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Progress, Refused> {
@@ -155,11 +155,10 @@ fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Progress, R
 impl From<LoginRefused> for Refused {
     fn from(refused: LoginRefused) -> Self {
         let reason = match refused {
-            LoginRefused::Credentials | LoginRefused::Guessing | LoginRefused::Unproved(_) => {
-                ReasonCode::BadCredentials
-            }
+            LoginRefused::Credentials | LoginRefused::Unproved(_) => ReasonCode::BadCredentials,
             LoginRefused::Unreachable => ReasonCode::ServerUnavailable,
             LoginRefused::NotLoopback | LoginRefused::MqttOnly => ReasonCode::NotAuthorized,
+            LoginRefused::Guessing => ReasonCode::ConnectionRateExceeded,
             LoginRefused::Busy => ReasonCode::ServerBusy,
         };
         let advice = refused.advice();

@@ -1,30 +1,31 @@
-//! Password checks under way and those that wait: a bounded number of each.
+//! Password checks: a bounded number run at once, and the others wait their turn.
 //!
-//! ```text
-//!   ask ──> the same login waits or is checked ──> shares its answer
-//!      └──> a place is free ──> waits ──> checked ──> answered
-//!      └──> all are taken ──> the newest login of whoever has most of them is refused
-//! ```
+//! Protocols take turns, within a protocol the peer addresses, and within an address the users.
+//! So a fleet that reconnects over MQTT delays a login over AMQP or HTTP by one check. Identical
+//! logins share one check.
 //!
-//! Peers take turns, and so do the users of each peer: a flood of wrong passwords costs whoever
-//! sends it, and others wait for one check per flooding peer. A worker is one blocking task with
-//! one block of memory, which the next worker takes over: however many threads the runtime
-//! has, no more blocks exist than checks may run at once.
+//! Every waiting login belongs to a connection, so the connection limits bound their number.
+//! Checks that nobody waits for any more are skipped, and removed whenever the queue has doubled.
+//!
+//! A worker is one blocking task with one block of memory, which the next worker takes over:
+//! however many threads the runtime has, no more blocks exist than checks may run at once.
 
-use std::collections::VecDeque;
+use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
+use menzil_model::Name;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::Proof;
 use super::hash::Memory;
+use super::turns::Turns;
 use crate::Secret;
+use crate::access::{Attempt, Door};
 
-/// Logins that may wait for a check, where no two are the same: a few seconds of work for two
-/// at once.
-const WAITING_MAX: usize = 128;
+/// A shorter queue is not searched for abandoned checks.
+const SWEPT_FROM: usize = 128;
 
 /// What checks a password: user, password, and the memory to do it in.
 type Work = dyn Fn(&[u8], &Secret, &mut Memory) -> bool + Send + Sync;
@@ -41,26 +42,27 @@ struct State {
     workers: usize,
     /// Of workers that found nothing more to do.
     memories: Vec<Memory>,
-    running: Vec<(Proof, Listeners)>,
-    waiting: Waiting,
+    running: HashMap<Proof, Listeners>,
+    waiting: HashMap<Proof, Check>,
+    turns: Turns<Step>,
+    /// The number of waiting checks after the last sweep.
+    swept: usize,
 }
 
-type Listeners = Vec<oneshot::Sender<Answer>>;
+/// Each hears whether the password is right.
+type Listeners = Vec<oneshot::Sender<bool>>;
 
-/// What became of a login.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
-    /// The password is the one.
-    Right,
-    /// It is not.
-    Wrong,
-    /// It was not looked at: too many wait.
-    Refused,
+/// One level of a check's path in [`Turns`].
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum Step {
+    Protocol(Door),
+    Peer(IpAddr),
+    User(Name),
+    Login(Proof),
 }
 
 /// A login that is to be checked.
 struct Check {
-    proof: Proof,
     user: Vec<u8>,
     password: Secret,
     listeners: Listeners,
@@ -81,32 +83,20 @@ impl Checks {
         }
     }
 
-    /// Checks a login, once it is its turn. Dropping the future gives the turn up.
-    pub(super) async fn ask(
-        self: &Arc<Self>,
-        proof: Proof,
-        user: &[u8],
-        password: Secret,
-        from: IpAddr,
-    ) -> Answer {
+    /// Whether the password is right, once it is its turn; `None` if the check could not run.
+    /// Dropping the future gives the turn up.
+    pub(super) async fn ask(self: &Arc<Self>, proof: Proof, attempt: Attempt<'_>) -> Option<bool> {
         let (listener, answer) = oneshot::channel();
-        if self.enter(proof, user, password, from, listener) {
+        if self.enter(proof, attempt, listener) {
             let checks = Arc::clone(self);
             // Not waited for: others may want the answers when this login is given up.
             drop(tokio::task::spawn_blocking(move || checks.run()));
         }
-        answer.await.unwrap_or(Answer::Refused)
+        answer.await.ok()
     }
 
     /// True where the caller is to start a worker.
-    fn enter(
-        &self,
-        proof: Proof,
-        user: &[u8],
-        password: Secret,
-        from: IpAddr,
-        listener: oneshot::Sender<Answer>,
-    ) -> bool {
+    fn enter(&self, proof: Proof, attempt: Attempt<'_>, listener: oneshot::Sender<bool>) -> bool {
         let mut state = self.state.lock();
         if let Some(listeners) = state.listeners(&proof) {
             if listeners.len() == listeners.capacity() {
@@ -115,19 +105,21 @@ impl Checks {
             listeners.push(listener);
             return false;
         }
+        state.sweep();
+        state.turns.push(&[
+            Step::Protocol(attempt.door),
+            Step::Peer(lane_of(attempt.from)),
+            Step::User(Name::cut(attempt.user)),
+            Step::Login(proof),
+        ]);
         let check = Check {
-            proof,
-            user: user.to_vec(),
-            password,
+            user: attempt.user.to_vec(),
+            password: attempt.password,
             listeners: vec![listener],
         };
-        let refused = state.waiting.push(lane_of(from), check);
+        state.waiting.insert(proof, check);
         let starts = state.workers < self.running_max;
         state.workers += usize::from(starts);
-        drop(state);
-        if let Some(refused) = refused {
-            tell(refused.listeners, Answer::Refused);
-        }
         starts
     }
 
@@ -135,24 +127,26 @@ impl Checks {
     fn run(&self) {
         let mut memory = self.state.lock().memories.pop().unwrap_or_default();
         while let Some((proof, user, password)) = self.next(&mut memory) {
-            let answer = if (self.work)(&user, &password, &mut memory) {
-                Answer::Right
-            } else {
-                Answer::Wrong
-            };
-            tell(self.state.lock().finish(&proof), answer);
+            let is_right = (self.work)(&user, &password, &mut memory);
+            let listeners = self.state.lock().running.remove(&proof);
+            for listener in listeners.into_iter().flatten() {
+                // The client may have disconnected.
+                let _ = listener.send(is_right);
+            }
         }
     }
 
     /// Gives the memory back where nothing is left to do.
     fn next(&self, memory: &mut Memory) -> Option<(Proof, Vec<u8>, Secret)> {
         let mut state = self.state.lock();
-        while let Some(check) = state.waiting.pop() {
-            if check.is_wanted() {
-                state.running.push((check.proof, check.listeners));
-                return Some((check.proof, check.user, check.password));
+        while let Some(Step::Login(proof)) = state.turns.pop() {
+            if let Some(check) = state.waiting.remove(&proof).filter(Check::is_wanted) {
+                state.running.insert(proof, check.listeners);
+                return Some((proof, check.user, check.password));
             }
         }
+        state.waiting.shrink_to(SWEPT_FROM);
+        state.swept = 0;
         state.workers -= 1;
         state.memories.push(std::mem::take(memory));
         None
@@ -162,122 +156,20 @@ impl Checks {
 impl State {
     /// Who listens to the check of this login, if there is one.
     fn listeners(&mut self, proof: &Proof) -> Option<&mut Listeners> {
-        let running = self.running.iter_mut();
-        let mut running = running.filter(|(other, _)| other == proof);
-        match running.next() {
-            Some((_, listeners)) => Some(listeners),
-            None => self.waiting.listeners(proof),
-        }
+        let waiting = self.waiting.get_mut(proof);
+        let waiting = waiting.map(|check| &mut check.listeners);
+        self.running.get_mut(proof).or(waiting)
     }
 
-    fn finish(&mut self, proof: &Proof) -> Listeners {
-        let place = self.running.iter().position(|(other, _)| other == proof);
-        place.map_or_else(Vec::new, |place| self.running.swap_remove(place).1)
-    }
-}
-
-fn tell(listeners: Listeners, answer: Answer) {
-    for listener in listeners {
-        // One that hung up does not want it.
-        let _ = listener.send(answer);
-    }
-}
-
-/// Who waits: peers in turn, of each the users in turn, of each the logins as they came.
-#[derive(Default)]
-struct Waiting {
-    peers: VecDeque<Peer>,
-}
-
-struct Peer {
-    lane: IpAddr,
-    users: VecDeque<VecDeque<Check>>,
-}
-
-impl Peer {
-    fn count(&self) -> usize {
-        self.users.iter().map(VecDeque::len).sum()
-    }
-}
-
-impl Waiting {
-    fn count(&self) -> usize {
-        self.peers.iter().map(Peer::count).sum()
-    }
-
-    fn listeners(&mut self, proof: &Proof) -> Option<&mut Listeners> {
-        let users = self.peers.iter_mut().flat_map(|peer| &mut peer.users);
-        users
-            .flatten()
-            .find(|check| check.proof == *proof)
-            .map(|check| &mut check.listeners)
-    }
-
-    /// Returns the check that has to go where too many wait.
-    fn push(&mut self, lane: IpAddr, check: Check) -> Option<Check> {
-        if self.count() >= WAITING_MAX {
-            self.forget_unwanted();
-        }
-        let name = check.user.clone();
-        self.add(lane, check);
-        if self.count() <= WAITING_MAX {
-            return None;
-        }
-        // Among equals the newcomer goes.
-        let most = |peer: &&mut Peer| (peer.count(), peer.lane == lane);
-        let peer = self.peers.iter_mut().max_by_key(most)?;
-        let is_newcomer = |user: &VecDeque<Check>| user.iter().any(|check| check.user == name);
-        let most = |user: &&mut VecDeque<Check>| (user.len(), is_newcomer(user));
-        let refused = peer.users.iter_mut().max_by_key(most)?.pop_back();
-        self.forget_empty();
-        refused
-    }
-
-    fn add(&mut self, lane: IpAddr, check: Check) {
-        let place = self.peers.iter().position(|peer| peer.lane == lane);
-        let place = place.unwrap_or_else(|| {
-            let users = VecDeque::new();
-            self.peers.push_back(Peer { lane, users });
-            self.peers.len() - 1
-        });
-        let Some(peer) = self.peers.get_mut(place) else {
+    /// Removes abandoned checks if the queue has doubled since the last time.
+    fn sweep(&mut self) {
+        if self.waiting.len() < SWEPT_FROM.max(2 * self.swept) {
             return;
-        };
-        let is_same = |user: &&mut VecDeque<Check>| {
-            user.front().is_some_and(|other| other.user == check.user)
-        };
-        match peer.users.iter_mut().find(is_same) {
-            Some(user) => user.push_back(check),
-            None => peer.users.push_back(VecDeque::from([check])),
         }
-    }
-
-    /// The next in turn; its peer and its user go to the end of theirs.
-    fn pop(&mut self) -> Option<Check> {
-        let mut peer = self.peers.pop_front()?;
-        let mut user = peer.users.pop_front()?;
-        let check = user.pop_front();
-        if !user.is_empty() {
-            peer.users.push_back(user);
-        }
-        if !peer.users.is_empty() {
-            self.peers.push_back(peer);
-        }
-        check
-    }
-
-    fn forget_unwanted(&mut self) {
-        for user in self.peers.iter_mut().flat_map(|peer| &mut peer.users) {
-            user.retain(Check::is_wanted);
-        }
-        self.forget_empty();
-    }
-
-    fn forget_empty(&mut self) {
-        for peer in &mut self.peers {
-            peer.users.retain(|user| !user.is_empty());
-        }
-        self.peers.retain(|peer| !peer.users.is_empty());
+        self.waiting.retain(|_, check| check.is_wanted());
+        self.turns
+            .retain(&|step| matches!(step, Step::Login(proof) if self.waiting.contains_key(proof)));
+        self.swept = self.waiting.len();
     }
 }
 
@@ -340,12 +232,18 @@ mod tests {
             user: &str,
             password: &str,
             from: IpAddr,
-        ) -> tokio::task::JoinHandle<Answer> {
+        ) -> tokio::task::JoinHandle<Option<bool>> {
             let (checks, user) = (Arc::clone(&self.checks), user.to_owned());
             let password = Secret::new(password);
             tokio::spawn(async move {
                 let proof = [number; 64];
-                checks.ask(proof, user.as_bytes(), password, from).await
+                let attempt = Attempt {
+                    user: user.as_bytes(),
+                    password,
+                    from,
+                    door: Door::Mqtt,
+                };
+                checks.ask(proof, attempt).await
             })
         }
 
@@ -355,13 +253,9 @@ mod tests {
             }
         }
 
-        fn waiting(&self) -> usize {
-            self.checks.state.lock().waiting.count()
-        }
-
         /// Waits until so many run and so many wait.
         async fn settle(&self, running: usize, waiting: usize) {
-            self.until(|state| (state.running.len(), state.waiting.count()) == (running, waiting))
+            self.until(|state| (state.running.len(), state.waiting.len()) == (running, waiting))
                 .await;
         }
 
@@ -386,7 +280,7 @@ mod tests {
             stage.settle(2, 38).await;
             stage.let_go(40);
             for answer in asked {
-                assert_eq!(answer.await.unwrap(), Answer::Wrong);
+                assert_eq!(answer.await.unwrap(), Some(false));
             }
             stage.settle(0, 0).await;
             assert_eq!(stage.done.lock().len(), 40 * (round + 1));
@@ -396,39 +290,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn past_the_limit_logins_are_refused_unseen_and_another_user_still_comes_in() {
+    async fn a_flood_waits_its_turn_and_others_pass_it() {
         let stage = Stage::new(1);
         let running = stage.ask(255, "ada", "wrong", A);
         stage.settle(1, 0).await;
         let flood: Vec<_> = (0..200)
             .map(|number| stage.ask(number, "ada", "wrong", A))
             .collect();
-        let mut refused = 0;
-        for (number, answer) in flood.into_iter().enumerate() {
-            if number < WAITING_MAX {
-                drop(answer);
-            } else {
-                refused += usize::from(answer.await.unwrap() == Answer::Refused);
-            }
-        }
-        assert_eq!(refused, 200 - WAITING_MAX);
         let bob = stage.ask(201, "bob", "right", A);
         let eve = stage.ask(202, "ada", "right", B);
-        stage
-            .until(|state| {
-                let mut is_in = |number| state.listeners(&[number; 64]).is_some();
-                is_in(201) && is_in(202)
-            })
-            .await;
-        assert_eq!(stage.waiting(), WAITING_MAX);
-        // Once what runs is done, they are among the next few, whatever the flood.
-        stage.let_go(5);
-        assert_eq!(bob.await.unwrap(), Answer::Right);
-        assert_eq!(eve.await.unwrap(), Answer::Right);
-        assert_eq!(running.await.unwrap(), Answer::Wrong);
-        stage.let_go(WAITING_MAX);
-        stage.settle(0, 0).await;
-        assert_eq!(stage.waiting(), 0);
+        stage.settle(1, 202).await;
+        stage.let_go(4);
+        assert_eq!(bob.await.unwrap(), Some(true));
+        assert_eq!(eve.await.unwrap(), Some(true));
+        assert_eq!(running.await.unwrap(), Some(false));
+        stage.let_go(199);
+        for answer in flood {
+            assert_eq!(answer.await.unwrap(), Some(false));
+        }
     }
 
     #[tokio::test]
@@ -436,12 +315,12 @@ mod tests {
         let stage = Stage::new(2);
         let asked: Vec<_> = (0..1000).map(|_| stage.ask(1, "ada", "right", A)).collect();
         stage.settle(1, 0).await;
-        while stage.checks.state.lock().running[0].1.len() < 1000 {
+        while stage.checks.state.lock().running[&[1; 64]].len() < 1000 {
             tokio::task::yield_now().await;
         }
         stage.let_go(1);
         for answer in asked {
-            assert_eq!(answer.await.unwrap(), Answer::Right);
+            assert_eq!(answer.await.unwrap(), Some(true));
         }
         assert_eq!(*stage.done.lock(), ["ada"]);
     }
@@ -460,12 +339,12 @@ mod tests {
         for number in 100..128 {
             drop(stage.ask(number, "ada", "wrong", A));
         }
-        stage.settle(1, WAITING_MAX).await;
+        stage.settle(1, SWEPT_FROM).await;
         let last = stage.ask(128, "gone", "right", A);
         stage.settle(1, 29).await;
         stage.let_go(3);
-        assert_eq!(last.await.unwrap(), Answer::Right);
-        assert_eq!(running.await.unwrap(), Answer::Wrong);
+        assert_eq!(last.await.unwrap(), Some(true));
+        assert_eq!(running.await.unwrap(), Some(false));
         assert_eq!(
             stage
                 .done
@@ -475,31 +354,8 @@ mod tests {
                 .count(),
             1
         );
-        stage.let_go(WAITING_MAX);
+        stage.let_go(SWEPT_FROM);
         stage.settle(0, 0).await;
-    }
-
-    #[test]
-    fn peers_take_turns_and_so_do_their_users() {
-        let mut waiting = Waiting::default();
-        let mut listening = Vec::new();
-        for (number, (from, user)) in [(A, "x"), (A, "x"), (A, "x"), (A, "y"), (B, "x"), (B, "z")]
-            .into_iter()
-            .enumerate()
-        {
-            let (listener, answer) = oneshot::channel();
-            listening.push(answer);
-            let check = Check {
-                proof: [u8::try_from(number).unwrap(); 64],
-                user: user.into(),
-                password: Secret::new("p"),
-                listeners: vec![listener],
-            };
-            assert!(waiting.push(from, check).is_none());
-        }
-        let turns: Vec<u8> =
-            std::iter::from_fn(|| waiting.pop().map(|check| check.proof[0])).collect();
-        assert_eq!(turns, [0, 4, 3, 5, 1, 2]);
     }
 
     #[test]

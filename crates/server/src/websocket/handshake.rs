@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use sha1::{Digest as _, Sha1};
 
 use super::PATH;
+use crate::transport::PROXY_HEADERS;
 
 /// What has come of a request.
 #[derive(Debug, Default)]
@@ -16,7 +17,7 @@ pub(super) struct Handshake {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Accepted {
     pub(super) response: Vec<u8>,
-    /// It came from a page of another machine.
+    /// It came through a reverse proxy, or from a page of another machine.
     pub(super) is_foreign: bool,
 }
 
@@ -94,9 +95,12 @@ fn answer(request: &[u8]) -> Result<Accepted, Refused> {
          Sec-WebSocket-Accept: {accept}\r\nSec-WebSocket-Protocol: {protocol}\r\n\r\n"
     );
     let origin = value(parsed.headers, "origin");
+    let is_proxied = PROXY_HEADERS
+        .iter()
+        .any(|name| !tokens(parsed.headers, name).is_empty());
     Ok(Accepted {
         response: response.into_bytes(),
-        is_foreign: origin.is_some_and(|origin| !is_local(origin)),
+        is_foreign: is_proxied || origin.is_some_and(|origin| !is_local(origin)),
     })
 }
 

@@ -306,6 +306,13 @@ impl Inbound {
         }
     }
 
+    /// Gives the client the whole connect timeout again, if it waits for [`Self::authenticated`].
+    pub fn restart_connect_timer(&mut self, now_ms: u64) {
+        if self.phase == Phase::Authenticating {
+            self.patience_until_ms = Some(now_ms + self.config.connect_ms);
+        }
+    }
+
     /// Where the will of a client that waits to be let in would go.
     pub fn will_topic(&self) -> Option<&[u8]> {
         let will = self.draft.as_ref()?.open.will.as_ref()?;

@@ -12,11 +12,13 @@ use menzil_mqtt::{Admission, Login};
 use super::super::anonymous;
 use super::super::login::{self, Progress, Refused};
 use super::super::service::Terms;
-use super::Connection;
+use super::{Connection, End};
 use crate::access::{Ask, Right, why_unseated};
 use crate::log;
+use crate::users::is_loopback;
 use crate::views;
 use crate::websocket::WebSocket;
+use crate::wire::Wire;
 
 impl Connection {
     /// Answers the session, which then goes on with the input that it kept meanwhile.
@@ -61,7 +63,17 @@ impl Connection {
             }
             Some(Err(Refused { reason, advice })) => {
                 let user = login.user.as_deref().unwrap_or_default();
-                self.warn("login refused", user, &[("why", &advice)]);
+                let Wire { node, link, .. } = &self.wire;
+                node.logins.log_refusal(
+                    node.clock.uptime_ms(),
+                    &[
+                        ("connection", &link.id),
+                        ("peer", &link.peer),
+                        ("client_id", &shown(self.inbound.client_id())),
+                        ("user", &shown(user)),
+                        ("why", &advice),
+                    ],
+                );
                 Admission::Refused { reason }
             }
         };
@@ -100,7 +112,8 @@ impl Connection {
         self.in_batch(|inbound, executor| inbound.authenticated(now_ms, refused, executor));
     }
 
-    /// `None` where the connection ended meanwhile, such as for taking too long.
+    /// `None` if the connection ended meanwhile. The wait is not the client's delay, so it does not
+    /// count against the connect timeout.
     async fn check_login(&mut self, login: &Login) -> Option<Result<Progress, Refused>> {
         let (node, service) = (Arc::clone(&self.wire.node), Arc::clone(&self.service));
         let (link, challenge) = (Arc::clone(&self.wire.link), self.challenge.take());
@@ -109,7 +122,13 @@ impl Connection {
         while self.end.is_none() {
             tokio::select! {
                 verdict = admitted.as_mut() => return Some(verdict),
-                () = tokio::time::sleep_until(self.deadline()) => self.on_time(),
+                () = tokio::time::sleep_until(self.deadline()) => {}
+            }
+            if !login.is_renewal && self.wire.has_peer_closed() {
+                self.end = Some(End::PeerGone("closed by the peer".to_owned()));
+            } else {
+                self.inbound.restart_connect_timer(node.clock.now_ms());
+                self.on_time();
             }
         }
         None
@@ -182,11 +201,11 @@ impl Connection {
 
     /// Where the client is, as far as its rights go.
     fn address(&self) -> IpAddr {
-        if self.websocket.as_deref().is_some_and(WebSocket::is_foreign) {
-            // A page of another machine that is open in a browser of this one.
+        let peer = self.wire.link.peer.ip();
+        if is_loopback(peer) && self.websocket.as_deref().is_some_and(WebSocket::is_foreign) {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED)
         } else {
-            self.wire.link.peer.ip()
+            peer
         }
     }
 

@@ -197,7 +197,8 @@ impl Connection {
 impl From<OpenError> for Refused {
     fn from(error: OpenError) -> Self {
         match error {
-            OpenError::NotFound | OpenError::Refused | OpenError::Down => Self {
+            OpenError::Down => crate::LoginRefused::Unreachable.into(),
+            OpenError::NotFound | OpenError::Refused => Self {
                 reason: ReasonCode::NotAuthorized,
                 advice: "the user has no permissions in the virtual host: see set_permissions",
             },
