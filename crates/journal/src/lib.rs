@@ -94,7 +94,7 @@ pub use recovery::Replay;
 pub use remains::remains;
 pub use repair::repair;
 pub use report::{OpenReport, Quarantined, Report, TornTail};
-pub use space::Space;
+pub use space::{Reservation, Space};
 pub use verify::{verify, verify_with};
 pub use writer::Commit;
 

@@ -25,7 +25,7 @@ use crate::layout::PAGE;
 use crate::reserve;
 use crate::segment::{HEADER_BYTES, Segment, SegmentHeader};
 use crate::sidecar;
-use crate::space::Space;
+use crate::space::{Reservation, Space};
 use crate::writer::Active;
 
 /// What is ready and what is to be done.
@@ -298,6 +298,14 @@ impl<D: Disk> Journal<D> {
                 return false;
             }
         }
+    }
+
+    /// As [`make_room`](Self::make_room), and keeps that room from other callers. `None` if the
+    /// disk has none.
+    pub fn reserve_room(&self, bytes: u64) -> Option<Reservation<'_>> {
+        // First without the promise, so that an attempt that fails takes nobody's room.
+        let reservation = self.make_room(bytes).then(|| self.room.promise(bytes))?;
+        self.make_room(0).then_some(reservation)
     }
 
     /// Without room for a checkpoint a full disk could never be drained.

@@ -35,6 +35,8 @@ pub(crate) struct Room {
     prepared: AtomicU64,
     reserve: AtomicU64,
     unwritten: AtomicU64,
+    /// Kept for the holders of a [`Reservation`].
+    promised: AtomicU64,
     full: AtomicBool,
     short: AtomicBool,
     lacks_short: AtomicBool,
@@ -117,7 +119,13 @@ impl Room {
             return self.space() == Space::Ample;
         }
         let left = self.active.load(Ordering::Acquire) + self.prepared.load(Ordering::Acquire);
-        self.unwritten() + need <= left
+        // While segments can be prepared, whoever needs the promised room prepares more.
+        let promised = if self.space() == Space::Full {
+            self.promised()
+        } else {
+            0
+        };
+        self.unwritten() + promised + need <= left
     }
 
     /// Whether records of that many bytes together, none of them longer than a segment, have
@@ -126,7 +134,19 @@ impl Room {
         // What is left at the end of each segment is lost to a record that does not fit there.
         let need = need(bytes.saturating_add(bytes / 4));
         let left = self.active.load(Ordering::Acquire) + self.prepared.load(Ordering::Acquire);
-        self.reserve.load(Ordering::Acquire) > 0 && self.unwritten() + need <= left
+        self.reserve.load(Ordering::Acquire) > 0
+            && self.unwritten() + self.promised() + need <= left
+    }
+
+    /// Keeps the room that [`fits`](Self::fits) asks for from everybody who asks from now on.
+    pub(crate) fn promise(&self, bytes: u64) -> Reservation<'_> {
+        let bytes = bytes.saturating_add(bytes / 4);
+        self.promised.fetch_add(bytes, Ordering::AcqRel);
+        Reservation { room: self, bytes }
+    }
+
+    fn promised(&self) -> u64 {
+        self.promised.load(Ordering::Acquire)
     }
 
     /// Bytes that are ready to be written to.
@@ -139,6 +159,19 @@ impl Room {
     /// As [`has_room`](Self::has_room), the reserve included.
     pub(crate) fn has_reserve(&self, bytes: u64) -> bool {
         self.unwritten() + need(bytes) <= self.free()
+    }
+}
+
+/// Room in prepared segments that its holder may fill without asking, until it is dropped.
+#[derive(Debug)]
+pub struct Reservation<'a> {
+    room: &'a Room,
+    bytes: u64,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.room.promised.fetch_sub(self.bytes, Ordering::AcqRel);
     }
 }
 

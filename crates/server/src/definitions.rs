@@ -15,6 +15,7 @@ mod json;
 mod nowhere;
 mod passed_over;
 mod plan;
+mod space;
 
 use std::collections::BTreeMap;
 use std::fmt;

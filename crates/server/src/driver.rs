@@ -258,6 +258,8 @@ pub(crate) struct ShardLog<'a> {
     batch: RefCell<Option<menzil_journal::Batch<'a>>>,
     /// The last index of this batch that somebody may wait for; 0 is none.
     awaited: u64,
+    /// The caller has reserved the disk space for what it declares.
+    is_reserved: bool,
 }
 
 impl<'a> ShardLog<'a> {
@@ -267,6 +269,7 @@ impl<'a> ShardLog<'a> {
             shard,
             batch: RefCell::new(None),
             awaited: 0,
+            is_reserved: false,
         }
     }
 
@@ -342,6 +345,9 @@ impl Log for ShardLog<'_> {
     }
 
     fn may_grow(&self, bytes: u64) -> bool {
+        if self.is_reserved {
+            return true;
+        }
         if !self.has_room(bytes) {
             return false;
         }

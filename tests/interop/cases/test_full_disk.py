@@ -336,15 +336,14 @@ def test_deliveries_that_come_back_do_not_outgrow_the_checkpoint(node, small_dis
     assert "no checkpoint" not in node.logged()
 
 
-def test_an_import_that_the_disk_cuts_short_is_finished_by_the_next(node, small_disk, until):
+def test_an_import_that_the_disk_has_no_space_for_is_refused_whole(node, small_disk, until):
     api, ballast, space = node.api(), small_disk / "ballast", os.statvfs(small_disk)
     ballast.write_bytes(bytes(space.f_bavail * space.f_frsize - (2 << 20)))
     # Zeros take far more room as facts than their JSON lets expect.
     queues = [{"name": f"q{number}", "durable": True, "arguments": {"a": [0] * 500}} for number in range(1000)]
-    refused = api.request("POST", "definitions/%2F", {"queues": queues})
-    assert refused.status == 503 and api.get("queues") == [], "longer than a segment, and no space for its file"
-    del queues[600:]
-    assert "finishes the import" in api.request("POST", "definitions/%2F", {"queues": queues}).json["reason"]
+    for count in (1000, 600):
+        refused = api.request("POST", "definitions/%2F", {"queues": queues[:count]})
+        assert refused.status == 503 and "disk is full" in refused.json["reason"] and api.get("queues") == []
     ballast.unlink()
-    until(lambda: api.request("POST", "definitions/%2F", {"queues": [{"name": "other"}]}).status == 204)
-    assert api.get("overview")["object_totals"]["queues"] == len(queues) + 1
+    until(lambda: api.request("POST", "definitions/%2F", {"queues": queues[:100]}).status == 204)
+    assert api.get("overview")["object_totals"]["queues"] == 100

@@ -60,6 +60,18 @@ impl<'a> Definition<'a> {
             | Self::QueueBinding(_) => None,
         }
     }
+
+    /// The length of what a record says about it, apart from fields of a fixed size.
+    fn bytes(&self) -> usize {
+        let (name, more, arguments) = match self {
+            Self::Policy(one) => (&one.name, one.pattern.len(), &one.definition),
+            Self::Exchange(one) => (&one.exchange, one.kind.as_bytes().len(), &one.arguments),
+            Self::Queue(one) => (&one.queue, 0, &one.arguments),
+            Self::ExchangeBinding(one) => (&one.routing_key, 0, &one.arguments),
+            Self::QueueBinding(one) => (&one.routing_key, 0, &one.arguments),
+        };
+        name.as_bytes().len() + more + arguments.as_bytes().len()
+    }
 }
 
 impl Definitions {
@@ -177,6 +189,50 @@ impl Shard {
             }
         }
         Ok(())
+    }
+
+    /// For each definition that would add something durable, the bytes of its names and arguments.
+    pub fn durable_additions(&self, definitions: &Definitions) -> Vec<u64> {
+        let queues = definitions.queues.iter().filter(|one| !one.durable);
+        let queues: Set<&Name> = queues.map(|one| &one.queue).collect();
+        let exchanges = definitions.exchanges.iter().filter(|one| !one.durable);
+        let exchanges: Set<&Name> = exchanges.map(|one| &one.exchange).collect();
+        let is_durable = |definition: &Definition<'_>| match definition {
+            Definition::Policy(_) => true,
+            Definition::Exchange(declare) => declare.durable,
+            Definition::Queue(declare) => declare.durable,
+            Definition::ExchangeBinding(bind) => {
+                !exchanges.contains(&bind.source) && !exchanges.contains(&bind.destination)
+            }
+            Definition::QueueBinding(bind) => {
+                !exchanges.contains(&bind.exchange) && !queues.contains(&bind.queue)
+            }
+        };
+        let durable = definitions.iter().filter(is_durable);
+        let new = durable.filter(|one| !self.is_defined(*one));
+        new.map(|one| one.bytes() as u64).collect()
+    }
+
+    fn is_defined(&self, definition: Definition<'_>) -> bool {
+        let topology = &self.topology;
+        match definition {
+            Definition::Policy(policy) => {
+                self.policies.find(&policy.name, policy.is_operator) == Some(policy)
+            }
+            Definition::Exchange(declare) => {
+                topology.exchange(declare.exchange.as_bytes()).is_some()
+            }
+            Definition::Queue(declare) => topology.queue(declare.queue.as_bytes()).is_some(),
+            Definition::ExchangeBinding(bind) => {
+                self.exchange_pair(bind).is_ok_and(|[source, destination]| {
+                    topology.has_binding(&binding_between(source, destination, bind).0)
+                })
+            }
+            Definition::QueueBinding(bind) => topology
+                .queue(bind.queue.as_bytes())
+                .and_then(|id| self.binding_of(bind, (id, bind.queue.clone())).ok())
+                .is_some_and(|(binding, ..)| topology.has_binding(&binding)),
+        }
     }
 
     /// Carries one out. True where something is new.

@@ -21,6 +21,8 @@ pub(crate) struct Store {
     turn: Mutex<()>,
     /// Of the last checkpoint and the records since.
     bytes: AtomicU64,
+    /// What a running import will add to the checkpoints.
+    pub(crate) import_bytes: AtomicU64,
 }
 
 impl Store {
@@ -45,9 +47,9 @@ impl Store {
         }
     }
 
-    /// About how many bytes a checkpoint of it takes.
+    /// About how many bytes a checkpoint of it takes, with the objects of a running import.
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
+        self.bytes.load(Ordering::Relaxed) + self.import_bytes.load(Ordering::Relaxed)
     }
 
     /// A checkpoint's moment and payload; `None` where nothing was ever written.

@@ -1,14 +1,16 @@
 //! An import as one transaction.
 //!
-//! All is checked first. Then one record of the catalog has its users, virtual hosts and the like,
-//! and with them the objects that are still to be declared. Those follow some at a time, so that no
-//! shard is held for long; what a crash leaves undone the next start does before anybody comes.
+//! Everything is checked first, and the disk space for it is reserved. Then one record of the catalog
+//! has its users, virtual hosts and the like, and with them the objects that are still to be declared.
+//! Those follow some at a time, so that no shard is held for long. After a crash the next start
+//! declares the rest before any client can connect.
 
 use menzil_core::{Definition, Refusal, Shard, ShardSettings, VirtualHostTerms};
 use menzil_model::Name;
 use serde::Serialize;
 
 use super::passed_over::PassedOver;
+use super::space::ImportSpace;
 use super::{ImportError, Nowhere, Parsed, Plan, finish, new_shard, parse, text_of, unknown};
 use crate::catalog::{Draft, Turn};
 use crate::driver::Node;
@@ -44,9 +46,8 @@ pub(crate) fn import(
     let mut imported = prepare(&mut draft, &mut parsed, |vhost, check| {
         Some(node.shards.get(vhost)?.look(check))
     })?;
+    let _space = ImportSpace::reserve(node, &parsed)?;
     if let Some(objects) = parsed.objects.take() {
-        // Once as they are, and once as facts.
-        turn.check_room(2 * objects.len() as u64)?;
         draft.catalog.import.set([], objects);
     }
     turn.commit(draft)?;
@@ -62,7 +63,7 @@ pub(crate) fn import(
 
 type Checked = Result<(), ImportError>;
 
-/// Declares what is left of an import that a crash or a full disk cut short.
+/// Declares what is left of an import that a crash or a shutdown interrupted.
 pub(super) fn finish_last(node: &Node, turn: &Turn<'_>) -> Checked {
     let catalog = node.catalog.read();
     let Some((_, objects)) = catalog.import.iter().next() else {
@@ -73,6 +74,9 @@ pub(super) fn finish_last(node: &Node, turn: &Turn<'_>) -> Checked {
     for (vhost, plan) in &mut parsed.plans {
         plan.give_types(catalog.vhost(vhost.as_bytes()).terms());
     }
+    // The catalog has the objects already.
+    parsed.objects = None;
+    let _space = ImportSpace::reserve(node, &parsed)?;
     declare_all(
         node,
         turn,
@@ -164,7 +168,13 @@ fn declare_all(
     plans.for_each(|(shard, _)| finish(node, &shard));
     let mut draft = turn.draft();
     draft.catalog.import.remove_where(|_| true);
-    turn.commit(draft)?;
+    if let Err(why) = turn.commit(draft) {
+        // Everything is declared, so the import has succeeded.
+        log::warn(
+            "the finished import is not marked as such, and the next start or import repeats it",
+            &[("why", &why.to_string())],
+        );
+    }
     log::info(
         "definitions imported",
         &[("new", &imported.new), ("kept", &imported.kept)],
@@ -179,11 +189,10 @@ fn declare(
     tell: &mut dyn FnMut(u64),
 ) -> Checked {
     let all: Vec<Definition<'_>> = plan.definitions.iter().collect();
-    let cut_short =
-        |why: &str| ImportError::not_now(format!("{why}; the next start finishes the import"));
     for some in all.chunks(OBJECTS_AT_ONCE) {
         if *node.stopping.borrow() {
-            return Err(cut_short("the server stops"));
+            let why = "the server stops; the next start finishes the import";
+            return Err(ImportError::not_now(why.to_owned()));
         }
         let mut touched = Touched::new();
         let mut batch = shard.batch(node);
@@ -198,7 +207,6 @@ fn declare(
             match one {
                 Ok(true) => imported.new += 1,
                 Ok(false) => imported.kept += 1,
-                Err(Refusal::NoRoom) => return Err(cut_short("the disk is full")),
                 Err(_) => {
                     super::passed_over::add(&mut imported.passed_over, PassedOver::overtaken());
                 }
@@ -213,5 +221,5 @@ fn declare(
 }
 
 /// Objects that the shard is held for at once.
-const OBJECTS_AT_ONCE: usize = 200;
+pub(super) const OBJECTS_AT_ONCE: usize = 200;
 const TOLD_EVERY: u64 = 10_000;

@@ -329,12 +329,13 @@ impl Batch<'_> {
         shard.tell(outlet.now_ms, (topic, value), log, &mut outlet);
     }
 
-    /// See [`Shard::define`].
+    /// See [`Shard::define`]. The caller has reserved the disk space, so a full disk refuses nothing.
     pub(crate) fn define(
         &mut self,
         definition: Definition<'_>,
         touched: &mut Touched,
     ) -> Result<bool, Refusal> {
+        self.log.is_reserved = true;
         let (shard, mut outlet, log) = self.parts(touched);
         shard.define(outlet.now_ms, definition, log, &mut outlet)
     }
