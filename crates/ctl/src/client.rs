@@ -74,6 +74,38 @@ impl Client {
         .map(drop)
     }
 
+    /// Creates an object. False, and nothing is changed, if it exists.
+    pub(crate) fn create(&self, names: &[&str], body: &Value) -> Result<bool, Error> {
+        let request = self
+            .request("PUT", &path(names))
+            .header("if-none-match", "*");
+        match self.send(request, body.to_string().as_bytes()) {
+            Err(error) if error.status == Some(412) => Ok(false),
+            other => other.map(|_| true),
+        }
+    }
+
+    /// Changes some fields of an object in one step. RabbitMQ has no `PATCH`: there the object is
+    /// read and written back with the changes and the `kept` fields, which is not atomic.
+    pub(crate) fn update(
+        &self,
+        names: &[&str],
+        changes: &Value,
+        kept: &[&str],
+    ) -> Result<(), Error> {
+        match self.send(
+            self.request("PATCH", &path(names)),
+            changes.to_string().as_bytes(),
+        ) {
+            Err(error) if error.status == Some(405) => {}
+            other => return other.map(drop),
+        }
+        let mut whole = self.get(names)?.as_object().cloned().unwrap_or_default();
+        whole.retain(|key, _| kept.contains(&key.as_str()));
+        whole.extend(changes.as_object().cloned().unwrap_or_default());
+        self.put(names, &whole.into())
+    }
+
     pub(crate) fn post(&self, names: &[&str], body: &Value) -> Result<Value, Error> {
         self.send(
             self.request("POST", &path(names)),
@@ -126,7 +158,9 @@ impl Client {
         }
         let said = response.body_mut().read_to_vec().unwrap_or_default();
         let said = serde_json::from_slice(&said).unwrap_or_default();
-        Err(self.refused(response.status(), &path, &said))
+        let mut error = self.refused(response.status(), &path, &said);
+        error.status = Some(response.status().as_u16());
+        Err(error)
     }
 
     fn refused(&self, status: StatusCode, path: &str, said: &Value) -> Error {

@@ -28,6 +28,8 @@ pub struct Error {
     pub exit: Exit,
     /// No server was reached, so this is not its refusal.
     pub is_unanswered: bool,
+    /// The HTTP status, if this is the server's refusal.
+    pub(crate) status: Option<u16>,
     text: String,
 }
 
@@ -36,6 +38,7 @@ impl Error {
         Self {
             exit: Exit::Unavailable,
             is_unanswered: true,
+            status: None,
             text,
         }
     }
@@ -46,6 +49,7 @@ impl Exit {
         Error {
             exit: self,
             is_unanswered: false,
+            status: None,
             text: text.to_string(),
         }
     }

@@ -1,7 +1,8 @@
 //! The management API: RabbitMQ's paths and bodies, as a thin layer over the rest of this crate.
 //!
-//! A resource is a file with a function `routes`. A handler that takes a [`Caller`] needs a login;
-//! what may wait for the disk or walk over many objects runs in [`reply::blocking`]. The same
+//! A resource is a file with a function `routes`. A handler that takes a [`Caller`] needs a login.
+//! Extractors run in order, so the one that checks a tag comes before those that parse the request.
+//! What may wait for the disk or walk over many objects runs in [`reply::blocking`]. The same
 //! router is served on the `http` port and on the data folder's socket (ADR 0020).
 //!
 //! [`Caller`]: caller::Caller
@@ -47,6 +48,7 @@ mod quota;
 mod reply;
 mod serve;
 mod sessions;
+mod slots;
 mod socket;
 mod stream;
 mod survey;
@@ -64,6 +66,7 @@ use axum::response::IntoResponse as _;
 pub(crate) use metrics::metrics_router;
 pub(crate) use serve::{Peer, Service, is_mqtt, opening};
 pub(crate) use sessions::Sessions;
+pub(crate) use slots::Slot;
 pub(crate) use socket::Socket;
 
 use crate::driver::Node;
@@ -82,7 +85,7 @@ mod prelude {
 
     pub(super) use super::Routes;
     pub(super) use super::body::{Body, read_body};
-    pub(super) use super::caller::Caller;
+    pub(super) use super::caller::{Administrator, Caller, Monitor, Policymaker};
     pub(super) use super::error::ApiError;
     pub(super) use super::query::{Path, Query};
     pub(super) use super::reply::{Reply, blocking, created, no_content, ok};

@@ -144,13 +144,16 @@ fn begin(node: &Arc<Node>, speaks: &Speaks, stream: Stream, peer: SocketAddr) {
             }
         }
         Speaks::Http(service, mqtt) => {
-            tokio::spawn(serve_http(
-                Arc::clone(node),
-                service.clone(),
-                mqtt.clone(),
-                stream,
-                peer,
-            ));
+            let Some(slot) = service.slot(peer.ip()) else {
+                node.connections_accepted.fetch_add(1, Ordering::Relaxed);
+                node.connections_refused.fetch_add(1, Ordering::Relaxed);
+                return;
+            };
+            let (node, service, mqtt) = (Arc::clone(node), service.clone(), mqtt.clone());
+            tokio::spawn(async move {
+                slot.hold(serve_http(node, service, mqtt, stream, (peer, &slot)))
+                    .await;
+            });
         }
     }
 }
@@ -161,19 +164,14 @@ async fn serve_http(
     service: http::Service,
     mqtt: Option<Arc<mqtt::Service>>,
     mut stream: Stream,
-    peer: SocketAddr,
+    (peer, slot): (SocketAddr, &Arc<http::Slot>),
 ) {
-    let Some(_seat) = service.seat() else {
-        node.connections_accepted.fetch_add(1, Ordering::Relaxed);
-        node.connections_refused.fetch_add(1, Ordering::Relaxed);
-        return;
-    };
     let Some(mut first) = http::opening(&node, &mut stream).await else {
         return;
     };
     let Some(mqtt) = mqtt.filter(|_| http::is_mqtt(&first)) else {
         return service
-            .serve(&node, stream, http::Peer::Tcp(peer), first)
+            .serve(&node, stream, (http::Peer::Tcp(peer), slot), first)
             .await;
     };
     if let Some(id) = number(&node, Some(&mqtt), peer) {

@@ -239,7 +239,7 @@ def test_unfinished_logins_keep_no_large_body_out(node):
 
 
 def test_answers_that_a_user_leaves_unread_are_few_and_hold_up_nobody_else(node, until):
-    server = node()
+    server = node(handshake_timeout_seconds=3600)
     api, owner = server.api(), management.Api(server.data / "menzil.sock", user=None)
     user(api, "idle", "policymaker")
     api.put("global-parameters/long", {"value": "x" * 400_000})

@@ -145,9 +145,11 @@ impl Verb {
 
 fn close(context: &Context, names: &[&str], reason: &str) -> Result<(), Error> {
     let request = context.client.request("DELETE", &path(names));
+    // As bytes, a header may have any character but a control character.
+    let reason = reason.replace(char::is_control, " ");
     context
         .client
-        .send(request.header("x-reason", reason), &[])
+        .send(request.header("x-reason", reason.as_bytes()), &[])
         .map(drop)
 }
 

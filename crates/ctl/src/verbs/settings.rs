@@ -235,13 +235,9 @@ fn update(context: &Context, vhost: &str, changes: &Value) -> Result<(), Error> 
     context
         .output
         .banner(&format!("Updating vhost {vhost:?} with {changes}"));
-    let before = context.virtual_host(vhost)?;
-    let keys = ["description", "tags", "default_queue_type", "tracing"];
-    let pair = |key| Some((key, changes.get(key).or_else(|| before.get(key))?.clone()));
-    context.client.put(
-        &["vhosts", vhost],
-        &keys.into_iter().filter_map(pair).collect(),
-    )
+    let kept = ["description", "tags", "default_queue_type", "tracing"];
+    let done = context.client.update(&["vhosts", vhost], changes, &kept);
+    done.or_missing(Exit::Unavailable, &format!("vhost {vhost:?}"))
 }
 
 /// Sets the `new` ones; of the others the one named by `cleared` goes, or `all`.
@@ -262,12 +258,21 @@ fn change_limits(
             "max-queues"
         },
     ];
-    // Each is a request of its own, and a mistake is to leave none half done.
+    // Each of a user's is a request of its own, and a mistake is to leave none half done.
     if let Some(limit) = new.keys().find(|limit| !known.contains(&limit.as_str())) {
         return Err(Exit::Unavailable.because(format!(
             "a {owner} has no limit {limit:?}, but {}",
             known.join(" and ")
         )));
+    }
+    if owner == "vhost" {
+        // One request, so that two commands at once cannot leave a mixture.
+        let parameter = ["parameters", "vhost-limits", name, "limits"];
+        return if new.is_empty() {
+            client.delete(&parameter).found().map(drop)
+        } else {
+            client.put(&parameter, &json!({"value": new}))
+        };
     }
     for limit in known {
         if let Some(value) = new.get(limit) {

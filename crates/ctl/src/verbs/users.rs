@@ -104,13 +104,8 @@ impl Verb {
                     "Setting tags for user {user:?} to [{}]",
                     tags.join(", ")
                 ));
-                let before = context.user(&user)?;
-                let body = json!({
-                    "tags": tags.join(","),
-                    "password_hash": field(&before, "password_hash"),
-                    "hashing_algorithm": field(&before, "hashing_algorithm"),
-                });
-                client.put(&["users", &user], &body)
+                let kept = ["password_hash", "hashing_algorithm"];
+                update(context, &user, &json!({"tags": tags.join(",")}), &kept)
             }
             Self::SetPermissions(permissions) => permissions.set(context, vhost),
             Self::SetPermissionsGlobally(permissions) => {
@@ -159,10 +154,11 @@ impl Login {
             "password"
         };
         let body = json!({key: self.password(context)?, "tags": ""});
-        if context.client.get(&["users", user]).found()?.is_some() {
+        // Asked first, because older servers ignore the condition of `create`.
+        let (client, names) = (&context.client, ["users", user]);
+        if client.get(&names).found()?.is_some() || !client.create(&names, &body)? {
             return Err(Exit::Exists.because(format!("User {user:?} already exists")));
         }
-        context.client.put(&["users", user], &body)?;
         context
             .output
             .remark("Done. `set_permissions` lets the user into a virtual host.");
@@ -209,6 +205,10 @@ fn begin(context: &Context, doing: &str, user: &str, vhost: &str) -> Result<(), 
 }
 
 fn set_secret(context: &Context, user: &str, key: &str, secret: &str) -> Result<(), Error> {
-    let body = json!({key: secret, "tags": field(&context.user(user)?, "tags")});
-    context.client.put(&["users", user], &body)
+    update(context, user, &json!({key: secret}), &["tags"])
+}
+
+fn update(context: &Context, user: &str, changes: &Value, kept: &[&str]) -> Result<(), Error> {
+    let done = context.client.update(&["users", user], changes, kept);
+    done.or_missing(Exit::NoUser, &format!("user {user:?}"))
 }

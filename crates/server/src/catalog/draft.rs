@@ -18,6 +18,7 @@ pub(crate) enum ChangeError {
     /// It names the field and the fix.
     Invalid(String),
     NoUser(String),
+    UserExists(String),
     NoVirtualHost(String),
     /// What was to be removed is not there.
     Absent,
@@ -32,6 +33,7 @@ impl fmt::Display for ChangeError {
         match self {
             Self::Invalid(what) => f.write_str(what),
             Self::NoUser(name) => write!(f, "there is no user {name:?}"),
+            Self::UserExists(name) => write!(f, "the user {name:?} already exists"),
             Self::NoVirtualHost(name) => f.write_str(&crate::definitions::unknown(name)),
             Self::Absent => f.write_str("it is not there"),
             Self::Protected(name) => write!(

@@ -16,6 +16,7 @@ pub(super) fn routes() -> Routes {
 #[utoipa::path(get, path = "/api/auth/attempts/{node}", tag = "users")]
 async fn attempts(
     State(node): State<Arc<Node>>,
+    _: Monitor,
     caller: Caller,
     Path(name): Path<String>,
     query: Query,
@@ -40,10 +41,9 @@ async fn attempts(
 #[utoipa::path(delete, path = "/api/auth/attempts/{node}", tag = "users")]
 async fn reset_attempts(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path(name): Path<String>,
 ) -> Reply {
-    caller.administrator()?;
     check_node(&caller, &name)?;
     node.logins.reset();
     no_content()
@@ -53,10 +53,9 @@ async fn reset_attempts(
 #[utoipa::path(get, path = "/api/auth/hash_password/{password}", tag = "users")]
 async fn hash_password(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path(password): Path<String>,
 ) -> Reply {
-    caller.administrator()?;
     // Nothing is changed; the catalog's turn sees to it that one is made at a time.
     let hash = change(node, caller, move |draft| {
         Ok(StoredPassword::of(

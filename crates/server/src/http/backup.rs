@@ -19,8 +19,11 @@ pub(super) fn routes() -> Routes {
 
 /// All that is on disk, for `menzil backup`; with `follow=true` also all that comes.
 #[utoipa::path(get, path = "/api/backup", tag = "service")]
-async fn stream(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
-    caller.administrator()?;
+async fn stream(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    query: Query,
+) -> Reply {
     let pieces = backup::start(node, query.flag("follow"), caller.identity);
     let body = axum::body::Body::new(Pieces(pieces.map_err(ApiError::unavailable)?));
     Ok(([(CONTENT_TYPE, "application/octet-stream")], body).into_response())

@@ -153,11 +153,14 @@ impl Caller {
                 }
             }
         }
-        let quota = Quota::of(if identity.is_owner {
-            Party::Owner
-        } else {
-            Party::User(identity.name.clone())
-        });
+        let quota = Quota::of(
+            node,
+            if identity.is_owner {
+                Party::Owner
+            } else {
+                Party::User(identity.name.clone())
+            },
+        );
         Ok(Self {
             identity,
             granted,
@@ -205,14 +208,56 @@ impl FromRequestParts<Arc<Node>> for Caller {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, node: &Arc<Node>) -> Result<Self, ApiError> {
+        if let Some(caller) = parts.extensions.get::<Self>() {
+            return Ok(caller.clone());
+        }
         let caller = Self::of_request(parts, node).await?;
         if let Some(place) = parts.extensions.get::<Place>() {
+            place.slot.keep();
             place.take(&caller.quota, &parts.method).await;
             caller.confirm(node)?;
         }
-        // For `read_body`.
+        // For `read_body` and further extractors.
         parts.extensions.insert(caller.clone());
         Ok(caller)
+    }
+}
+
+/// A caller with the tag `administrator`.
+pub(crate) struct Administrator(pub(crate) Caller);
+
+impl FromRequestParts<Arc<Node>> for Administrator {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, node: &Arc<Node>) -> Result<Self, ApiError> {
+        let caller = Caller::from_request_parts(parts, node).await?;
+        caller.administrator().map(|()| Self(caller))
+    }
+}
+
+/// Refuses a caller without the tag `monitoring`.
+pub(crate) struct Monitor;
+
+impl FromRequestParts<Arc<Node>> for Monitor {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, node: &Arc<Node>) -> Result<Self, ApiError> {
+        Caller::from_request_parts(parts, node)
+            .await?
+            .monitor()
+            .map(|()| Self)
+    }
+}
+
+/// A caller with the tag `policymaker`.
+pub(crate) struct Policymaker(pub(crate) Caller);
+
+impl FromRequestParts<Arc<Node>> for Policymaker {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, node: &Arc<Node>) -> Result<Self, ApiError> {
+        let caller = Caller::from_request_parts(parts, node).await?;
+        caller.policymaker().map(|()| Self(caller))
     }
 }
 

@@ -29,7 +29,7 @@ impl From<ChangeError> for ApiError {
             ChangeError::Invalid(_) => Self::bad_request(error),
             ChangeError::NoUser(_) | ChangeError::Absent => Self::not_found(),
             ChangeError::NoVirtualHost(_) => vhost_not_found(),
-            ChangeError::Protected(_) => Self::new(
+            ChangeError::Protected(_) | ChangeError::UserExists(_) => Self::new(
                 StatusCode::PRECONDITION_FAILED,
                 "precondition_failed",
                 error,

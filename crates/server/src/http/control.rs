@@ -13,12 +13,11 @@ pub(super) fn routes() -> Routes {
 #[utoipa::path(post, path = "/api/control/{question}", tag = "node")]
 async fn ask(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path(question): Path<String>,
     query: Query,
     request: axum::extract::Request,
 ) -> Reply {
-    caller.administrator()?;
     let content = read_body(&node, request, CONTENT_BYTES_MAX).await?;
     blocking(move || {
         let answer = control::answer(

@@ -28,8 +28,7 @@ pub(super) fn routes() -> Routes {
 
 /// Everything but messages, as RabbitMQ exports it.
 #[utoipa::path(get, path = "/api/definitions", tag = "definitions")]
-async fn export(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
-    caller.administrator()?;
+async fn export(State(node): State<Arc<Node>>, Administrator(caller): Administrator) -> Reply {
     blocking(move || ok(&Export::of_node(&node, &caller.identity.name))).await
 }
 
@@ -37,11 +36,10 @@ async fn export(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
 #[utoipa::path(post, path = "/api/definitions", tag = "definitions")]
 async fn import(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     query: Query,
     request: axum::extract::Request,
 ) -> Reply {
-    caller.administrator()?;
     run(node, caller, None, query.flag("progress"), request).await
 }
 
@@ -49,10 +47,9 @@ async fn import(
 #[utoipa::path(get, path = "/api/definitions/{vhost}", tag = "definitions")]
 async fn export_vhost(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path(vhost): Path<String>,
 ) -> Reply {
-    caller.administrator()?;
     let shard = node
         .shards
         .get(vhost.as_bytes())
@@ -64,12 +61,11 @@ async fn export_vhost(
 #[utoipa::path(post, path = "/api/definitions/{vhost}", tag = "definitions")]
 async fn import_vhost(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path(vhost): Path<String>,
     query: Query,
     request: axum::extract::Request,
 ) -> Reply {
-    caller.administrator()?;
     node.shards
         .get(vhost.as_bytes())
         .ok_or_else(vhost_not_found)?;

@@ -57,6 +57,7 @@ fn completed(mut api: OpenApi) -> OpenApi {
             (&mut item.get, &[("200", "Found")][..]),
             (&mut item.put, &[("201", "Created"), ("204", "Was there")]),
             (&mut item.post, &[("2XX", "Done")]),
+            (&mut item.patch, &[("204", "Done")]),
             (&mut item.delete, &[("204", "Done")]),
         ] {
             if let Some(operation) = operation {

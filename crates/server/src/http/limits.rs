@@ -62,11 +62,10 @@ fn of_vhosts(node: &Node, shards: &[Arc<ShardDriver>]) -> Vec<Value> {
 )]
 async fn put_of_vhost(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path((vhost, name)): Path<(String, String)>,
     Body(body): Body<LimitBody>,
 ) -> Reply {
-    caller.administrator()?;
     change(node, caller, move |draft| {
         draft.change_vhost(&vhost, |vhost| vhost.limits.0.extend([(name, body.value)]))
     })
@@ -78,10 +77,9 @@ async fn put_of_vhost(
 #[utoipa::path(delete, path = "/api/vhost-limits/{vhost}/{name}", tag = "limits")]
 async fn delete_of_vhost(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path((vhost, name)): Path<(String, String)>,
 ) -> Reply {
-    caller.administrator()?;
     change(node, caller, move |draft| {
         draft.change_vhost(&vhost, |vhost| {
             vhost.limits.0.remove(&name);
@@ -93,8 +91,7 @@ async fn delete_of_vhost(
 
 /// The limits of all users.
 #[utoipa::path(get, path = "/api/user-limits", tag = "limits")]
-async fn list_of_users(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
-    caller.administrator()?;
+async fn list_of_users(State(node): State<Arc<Node>>, _: Administrator, query: Query) -> Reply {
     blocking(move || {
         query.list(node.users.look(|all| {
             all.accounts()
@@ -137,11 +134,10 @@ fn of_user(all: Directory<'_>, user: &[u8]) -> Option<Value> {
 )]
 async fn put_of_user(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path((user, name)): Path<(String, String)>,
     Body(body): Body<LimitBody>,
 ) -> Reply {
-    caller.administrator()?;
     change(node, caller, move |draft| {
         let done = draft.change_user_limits(&user, |limits| limits.0.extend([(name, body.value)]));
         // An unknown user is 400 here, as in RabbitMQ.
@@ -155,10 +151,9 @@ async fn put_of_user(
 #[utoipa::path(delete, path = "/api/user-limits/{user}/{name}", tag = "limits")]
 async fn delete_of_user(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path((user, name)): Path<(String, String)>,
 ) -> Reply {
-    caller.administrator()?;
     change(node, caller, move |draft| {
         draft.change_user_limits(&user, |limits| {
             limits.0.remove(&name);

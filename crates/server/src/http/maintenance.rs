@@ -17,8 +17,7 @@ struct Drain {
 
 /// Whether the node is being drained, and how many clients it has.
 #[utoipa::path(get, path = "/api/maintenance", tag = "service")]
-async fn show(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
-    caller.monitor()?;
+async fn show(State(node): State<Arc<Node>>, _: Monitor) -> Reply {
     ok(&json!({
         "being_drained": node.maintenance.is_draining(),
         "connections": maintenance::clients(&node),
@@ -27,8 +26,11 @@ async fn show(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
 
 /// Refuses new clients and sends the others away, until a DELETE or a restart.
 #[utoipa::path(put, path = "/api/maintenance", tag = "service", request_body = Drain)]
-async fn drain(State(node): State<Arc<Node>>, caller: Caller, Body(asked): Body<Drain>) -> Reply {
-    caller.administrator()?;
+async fn drain(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Body(asked): Body<Drain>,
+) -> Reply {
     let closes = asked.close_connections.unwrap_or(true);
     log::warn(
         "draining: clients are refused",
@@ -47,8 +49,7 @@ async fn drain(State(node): State<Arc<Node>>, caller: Caller, Body(asked): Body<
 
 /// Serves clients again.
 #[utoipa::path(delete, path = "/api/maintenance", tag = "service")]
-async fn revive(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
-    caller.administrator()?;
+async fn revive(State(node): State<Arc<Node>>, Administrator(caller): Administrator) -> Reply {
     log::info("revived: clients are served", &[("user", &caller.name())]);
     maintenance::enter(&node, Stage::Serving);
     no_content()

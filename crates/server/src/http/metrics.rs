@@ -19,11 +19,15 @@ pub(super) fn routes() -> Routes {
 /// All that the port of metrics serves.
 pub(crate) fn metrics_router(node: &Arc<Node>) -> Router {
     let summed = async |State(node)| scrape(node, Scope::Aggregated).await;
-    let of_scope =
-        async |State(node), place: Extension<Place>, Path(name): Path<String>, query: Query| {
-            place.take(&Quota::of(Party::Scrapers), &Method::GET).await;
-            scrape(node, scope(&name, &query)?).await
-        };
+    let of_scope = async |State(node): State<Arc<Node>>,
+                          place: Extension<Place>,
+                          Path(name): Path<String>,
+                          query: Query| {
+        place
+            .take(&Quota::of(&node, Party::Scrapers), &Method::GET)
+            .await;
+        scrape(node, scope(&name, &query)?).await
+    };
     Router::new()
         .route("/metrics", get(summed))
         .route("/metrics/{scope}", get(of_scope))
@@ -33,8 +37,7 @@ pub(crate) fn metrics_router(node: &Arc<Node>) -> Router {
 
 /// Metrics for Prometheus, summed over all objects.
 #[utoipa::path(get, path = "/metrics", tag = "health")]
-async fn metrics_summed(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
-    caller.monitor()?;
+async fn metrics_summed(State(node): State<Arc<Node>>, _: Monitor) -> Reply {
     scrape(node, Scope::Aggregated).await
 }
 
@@ -42,11 +45,10 @@ async fn metrics_summed(State(node): State<Arc<Node>>, caller: Caller) -> Reply 
 #[utoipa::path(get, path = "/metrics/{scope}", tag = "health")]
 async fn metrics_of_scope(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    _: Monitor,
     Path(name): Path<String>,
     query: Query,
 ) -> Reply {
-    caller.monitor()?;
     scrape(node, scope(&name, &query)?).await
 }
 

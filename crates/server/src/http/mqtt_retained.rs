@@ -21,9 +21,9 @@ pub(super) fn routes() -> Routes {
     ("after" = Option<String>, Query, description = "The `next` of the page before"),
     ("page_size" = Option<u64>, Query, description = "From 1 to 10000; else 1000"),
 ))]
-async fn list(survey: Survey) -> Reply {
+async fn list(_: Monitor, survey: Survey) -> Reply {
     let after = survey.query.text("after").unwrap_or_default().to_owned();
-    list_after(survey, Body(Cursor { after })).await
+    list_after(Monitor, survey, Body(Cursor { after })).await
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -35,8 +35,7 @@ struct Cursor {
 
 /// The same list with `after` in the body, for a topic may be longer than a URL.
 #[utoipa::path(post, path = "/api/mqtt/retained/{vhost}/page", tag = "mqtt", request_body = Cursor)]
-async fn list_after(survey: Survey, Body(Cursor { after }): Body<Cursor>) -> Reply {
-    survey.caller.monitor()?;
+async fn list_after(_: Monitor, survey: Survey, Body(Cursor { after }): Body<Cursor>) -> Reply {
     survey
         .answer(move |survey, _| page(survey, after.as_bytes()))
         .await
@@ -46,8 +45,7 @@ async fn list_after(survey: Survey, Body(Cursor { after }): Body<Cursor>) -> Rep
 #[utoipa::path(delete, path = "/api/mqtt/retained/{vhost}", tag = "mqtt", params(
     ("filter" = String, Query, description = "A topic filter"),
 ))]
-async fn delete(change: Change, query: Query) -> Reply {
-    change.caller.administrator()?;
+async fn delete(_: Administrator, change: Change, query: Query) -> Reply {
     blocking(move || {
         let filter = checked(query.text("filter").unwrap_or_default())?;
         let count = change.shard.delete_retained(&change.node, filter);

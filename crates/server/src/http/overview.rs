@@ -114,8 +114,7 @@ async fn version(_: Caller) -> Reply {
 
 /// The one node, in a list.
 #[utoipa::path(get, path = "/api/nodes", tag = "node")]
-async fn list(survey: Survey) -> Reply {
-    survey.caller.monitor()?;
+async fn list(_: Monitor, survey: Survey) -> Reply {
     survey
         .answer(|survey, figures| survey.query.list(vec![node_of(&survey.node, figures)]))
         .await
@@ -123,7 +122,7 @@ async fn list(survey: Survey) -> Reply {
 
 /// Memory, disk, files and alarms.
 #[utoipa::path(get, path = "/api/nodes/{node}", tag = "node")]
-async fn show(survey: Survey, Path(name): Path<String>) -> Reply {
+async fn show(_: Monitor, survey: Survey, Path(name): Path<String>) -> Reply {
     check_node(&survey.caller, &name)?;
     survey
         .answer(|survey, figures| survey.query.one(node_of(&survey.node, figures)))
@@ -161,7 +160,7 @@ fn node_of(node: &Node, figures: &Figures<'_>) -> Value {
 
 /// Bytes of memory: in all, of cached messages (`binary`) and of packed index pages (`msg_index`).
 #[utoipa::path(get, path = "/api/nodes/{node}/memory", tag = "node")]
-async fn memory(survey: Survey, Path(name): Path<String>) -> Reply {
+async fn memory(_: Monitor, survey: Survey, Path(name): Path<String>) -> Reply {
     check_node(&survey.caller, &name)?;
     let all: Vec<_> = survey
         .shards
@@ -184,15 +183,13 @@ async fn aliveness(change: Change) -> Reply {
 
 /// Has nothing to do on a single node.
 #[utoipa::path(post, path = "/api/rebalance/queues", tag = "node")]
-async fn rebalance(caller: Caller) -> Reply {
-    caller.administrator()?;
+async fn rebalance(_: Administrator) -> Reply {
     no_content()
 }
 
 /// Forgets the history of rates and lengths. Counters go on.
 #[utoipa::path(delete, path = "/api/reset", tag = "node")]
-async fn reset(survey: Survey) -> Reply {
-    survey.caller.administrator()?;
+async fn reset(_: Administrator, survey: Survey) -> Reply {
     survey
         .answer(|survey, _| {
             survey.node.history.forget();
@@ -203,9 +200,13 @@ async fn reset(survey: Survey) -> Reply {
 
 /// The same as `/api/reset`.
 #[utoipa::path(delete, path = "/api/reset/{node}", tag = "node")]
-async fn reset_node(survey: Survey, Path(name): Path<String>) -> Reply {
+async fn reset_node(
+    administrator: Administrator,
+    survey: Survey,
+    Path(name): Path<String>,
+) -> Reply {
     check_node(&survey.caller, &name)?;
-    reset(survey).await
+    reset(administrator, survey).await
 }
 
 /// That the caller may look at nodes, and that this is the one.

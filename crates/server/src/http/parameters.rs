@@ -26,7 +26,11 @@ struct ParameterBody {
 
 /// All parameters; limits of virtual hosts and operator policies are among them.
 #[utoipa::path(get, path = "/api/parameters", tag = "parameters")]
-async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
+async fn list(
+    State(node): State<Arc<Node>>,
+    Policymaker(caller): Policymaker,
+    query: Query,
+) -> Reply {
     query.list(find(&node, &caller, [None; 3])?)
 }
 
@@ -34,7 +38,7 @@ async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Re
 #[utoipa::path(get, path = "/api/parameters/{component}", tag = "parameters")]
 async fn list_of_component(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Policymaker(caller): Policymaker,
     Path(component): Path<String>,
     query: Query,
 ) -> Reply {
@@ -45,7 +49,7 @@ async fn list_of_component(
 #[utoipa::path(get, path = "/api/parameters/{component}/{vhost}", tag = "parameters")]
 async fn list_of_vhost(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Policymaker(caller): Policymaker,
     Path((component, vhost)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
@@ -64,7 +68,7 @@ async fn list_of_vhost(
 )]
 async fn show(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Policymaker(caller): Policymaker,
     Path((component, vhost, name)): Path<(String, String, String)>,
     query: Query,
 ) -> Reply {
@@ -81,7 +85,6 @@ fn find(
     caller: &Caller,
     [component, vhost, name]: [Option<&str>; 3],
 ) -> Result<Vec<Value>, ApiError> {
-    caller.policymaker()?;
     let shards = match vhost {
         Some(vhost) => vec![caller.shard(node, vhost)?],
         None => node
@@ -110,11 +113,12 @@ fn find(
 )]
 async fn put(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Policymaker(caller): Policymaker,
     Path((component, vhost, name)): Path<(String, String, String)>,
-    Body(body): Body<ParameterBody>,
+    body: Result<Body<ParameterBody>, ApiError>,
 ) -> Reply {
     check_changeable(&node, &caller, &component, &vhost)?;
+    let Body(body) = body?;
     if component != VHOST_LIMITS {
         return Err(ApiError::bad_request(format_args!(
             "Validation failed\n\ncomponent {component} not found\n"
@@ -136,7 +140,7 @@ async fn put(
 )]
 async fn delete(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Policymaker(caller): Policymaker,
     Path((component, vhost, name)): Path<(String, String, String)>,
 ) -> Reply {
     check_changeable(&node, &caller, &component, &vhost)?;
@@ -158,7 +162,6 @@ fn check_changeable(
     component: &str,
     vhost: &str,
 ) -> Result<(), ApiError> {
-    caller.policymaker()?;
     node.shards
         .get(vhost.as_bytes())
         .ok_or_else(vhost_not_found)?;
@@ -174,8 +177,7 @@ fn check_changeable(
 
 /// All global parameters.
 #[utoipa::path(get, path = "/api/global-parameters", tag = "parameters")]
-async fn list_global(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
-    caller.policymaker()?;
+async fn list_global(State(node): State<Arc<Node>>, _: Policymaker, query: Query) -> Reply {
     query.list(export::global_parameters(&node.catalog.read()))
 }
 
@@ -183,11 +185,10 @@ async fn list_global(State(node): State<Arc<Node>>, caller: Caller, query: Query
 #[utoipa::path(get, path = "/api/global-parameters/{name}", tag = "parameters")]
 async fn show_global(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    _: Policymaker,
     Path(name): Path<String>,
     query: Query,
 ) -> Reply {
-    caller.policymaker()?;
     let catalog = node.catalog.read();
     let value = catalog
         .global_parameters
@@ -205,11 +206,10 @@ async fn show_global(
 )]
 async fn put_global(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Policymaker(caller): Policymaker,
     Path(name): Path<String>,
     Body(body): Body<ParameterBody>,
 ) -> Reply {
-    caller.policymaker()?;
     created(
         change(node, caller, move |draft| {
             let is_new = draft.set_global_parameter(&name, body.value)?;
@@ -224,10 +224,9 @@ async fn put_global(
 #[utoipa::path(delete, path = "/api/global-parameters/{name}", tag = "parameters")]
 async fn delete_global(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Policymaker(caller): Policymaker,
     Path(name): Path<String>,
 ) -> Reply {
-    caller.policymaker()?;
     change(node, caller, move |draft| {
         removed(draft.catalog.global_parameters.remove([name]))
     })
@@ -251,10 +250,9 @@ struct ClusterName {
 #[utoipa::path(put, path = "/api/cluster-name", tag = "parameters", request_body = ClusterName)]
 async fn put_cluster_name(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Body(body): Body<ClusterName>,
 ) -> Reply {
-    caller.administrator()?;
     change(node, caller, move |draft| {
         draft.set_global_parameter(CLUSTER_NAME, body.name.into())
     })

@@ -21,7 +21,11 @@ pub(super) fn routes() -> Routes {
 
 /// All permissions.
 #[utoipa::path(get, path = "/api/permissions", tag = "permissions")]
-async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
+async fn list(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    query: Query,
+) -> Reply {
     query.list(find(node, &caller, Kind::Resources, None, None).await?)
 }
 
@@ -29,7 +33,7 @@ async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Re
 #[utoipa::path(get, path = "/api/vhosts/{vhost}/permissions", tag = "permissions")]
 async fn list_of_vhost(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
@@ -40,7 +44,7 @@ async fn list_of_vhost(
 #[utoipa::path(get, path = "/api/users/{user}/permissions", tag = "permissions")]
 async fn list_of_user(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path(user): Path<String>,
     query: Query,
 ) -> Reply {
@@ -49,7 +53,11 @@ async fn list_of_user(
 
 /// All topic permissions.
 #[utoipa::path(get, path = "/api/topic-permissions", tag = "permissions")]
-async fn list_topics(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
+async fn list_topics(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    query: Query,
+) -> Reply {
     query.list(find(node, &caller, Kind::Topics, None, None).await?)
 }
 
@@ -61,7 +69,7 @@ async fn list_topics(State(node): State<Arc<Node>>, caller: Caller, query: Query
 )]
 async fn list_topics_of_vhost(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
@@ -72,7 +80,7 @@ async fn list_topics_of_vhost(
 #[utoipa::path(get, path = "/api/users/{user}/topic-permissions", tag = "permissions")]
 async fn list_topics_of_user(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path(user): Path<String>,
     query: Query,
 ) -> Reply {
@@ -83,7 +91,7 @@ async fn list_topics_of_user(
 #[utoipa::path(get, path = "/api/permissions/{vhost}/{user}", tag = "permissions")]
 async fn show(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path((vhost, user)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
@@ -110,11 +118,10 @@ struct PermissionBody {
 )]
 async fn put(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path((vhost, user)): Path<(String, String)>,
     Body(body): Body<PermissionBody>,
 ) -> Reply {
-    caller.administrator()?;
     let [configure, write, read] = [body.configure, body.write, body.read].map(Expression::new);
     let permission = Permission {
         configure,
@@ -135,10 +142,9 @@ async fn put(
 #[utoipa::path(delete, path = "/api/permissions/{vhost}/{user}", tag = "permissions")]
 async fn delete(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path((vhost, user)): Path<(String, String)>,
 ) -> Reply {
-    caller.administrator()?;
     change(node, caller, move |draft| {
         draft.clear_permission(&user, &vhost)
     })
@@ -154,7 +160,7 @@ async fn delete(
 )]
 async fn show_topics(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path((vhost, user)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
@@ -185,11 +191,10 @@ struct TopicPermissionBody {
 )]
 async fn put_topic(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path((vhost, user)): Path<(String, String)>,
     Body(body): Body<TopicPermissionBody>,
 ) -> Reply {
-    caller.administrator()?;
     // A slip of the pen would leave the exchange that was meant open to all keys.
     let shard = node.shards.get(vhost.as_bytes());
     if shard.is_some_and(|shard| {
@@ -225,10 +230,9 @@ async fn put_topic(
 )]
 async fn delete_topics(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path((vhost, user)): Path<(String, String)>,
 ) -> Reply {
-    caller.administrator()?;
     change(node, caller, move |draft| {
         let all = &mut draft.catalog.topic_permissions;
         removed(all.remove_where(|[whose, place, _]| {
@@ -247,10 +251,9 @@ async fn delete_topics(
 )]
 async fn delete_topic(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path((vhost, user, exchange)): Path<(String, String, String)>,
 ) -> Reply {
-    caller.administrator()?;
     change(node, caller, move |draft| {
         removed(
             draft
@@ -271,7 +274,7 @@ async fn delete_topic(
 )]
 async fn show_topic(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path((vhost, user, exchange)): Path<(String, String, String)>,
     query: Query,
 ) -> Reply {
@@ -298,7 +301,6 @@ async fn find(
     vhost: Option<String>,
     user: Option<String>,
 ) -> Result<Vec<Value>, ApiError> {
-    caller.administrator()?;
     if let Some(vhost) = &vhost {
         caller.shard(&node, vhost)?;
     }

@@ -55,22 +55,24 @@ async fn list_in(survey: Survey) -> Reply {
 
 /// One policy.
 #[utoipa::path(get, path = "/api/policies/{vhost}/{name}", tag = "policies")]
-async fn show(survey: Survey, Path((_, name)): Named) -> Reply {
-    survey.caller.policymaker()?;
+async fn show(_: Policymaker, survey: Survey, Path((_, name)): Named) -> Reply {
     survey.query.one(find(survey.shard()?, &name, false)?)
 }
 
 /// Sets a policy; the answer comes when it has reached every object.
 #[utoipa::path(put, path = "/api/policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy)]
-async fn put(change: Change, Path((_, name)): Named, Body(body): Body<NewPolicy>) -> Reply {
-    change.caller.policymaker()?;
+async fn put(
+    _: Policymaker,
+    change: Change,
+    Path((_, name)): Named,
+    Body(body): Body<NewPolicy>,
+) -> Reply {
     blocking(move || set(&change, &name, false, body)).await
 }
 
 /// Clears a policy.
 #[utoipa::path(delete, path = "/api/policies/{vhost}/{name}", tag = "policies")]
-async fn delete(change: Change, Path((_, name)): Named) -> Reply {
-    change.caller.policymaker()?;
+async fn delete(_: Policymaker, change: Change, Path((_, name)): Named) -> Reply {
     blocking(move || clear(&change, &name, false)).await
 }
 
@@ -88,19 +90,18 @@ async fn list_operators_in(survey: Survey) -> Reply {
 
 /// One operator policy.
 #[utoipa::path(get, path = "/api/operator-policies/{vhost}/{name}", tag = "policies")]
-async fn show_operators(survey: Survey, Path((_, name)): Named) -> Reply {
-    survey.caller.administrator()?;
+async fn show_operators(_: Administrator, survey: Survey, Path((_, name)): Named) -> Reply {
     survey.query.one(find(survey.shard()?, &name, true)?)
 }
 
 /// Sets an operator policy.
 #[utoipa::path(put, path = "/api/operator-policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy)]
 async fn put_operators(
+    _: Administrator,
     change: Change,
     Path((_, name)): Named,
     Body(body): Body<NewPolicy>,
 ) -> Reply {
-    change.caller.administrator()?;
     blocking(move || set(&change, &name, true, body)).await
 }
 
@@ -110,8 +111,7 @@ async fn put_operators(
     path = "/api/operator-policies/{vhost}/{name}",
     tag = "policies"
 )]
-async fn delete_operators(change: Change, Path((_, name)): Named) -> Reply {
-    change.caller.administrator()?;
+async fn delete_operators(_: Administrator, change: Change, Path((_, name)): Named) -> Reply {
     blocking(move || clear(&change, &name, true)).await
 }
 

@@ -17,10 +17,9 @@ pub(super) fn routes() -> Routes {
 #[utoipa::path(post, path = "/api/stop", tag = "service")]
 async fn stop(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    _: Administrator,
     Extension(peer): Extension<Peer>,
 ) -> Reply {
-    caller.administrator()?;
     if !matches!(peer, Peer::Owner) {
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
@@ -42,8 +41,10 @@ struct NewLevel {
 
 /// Changes what is logged, until the server stops.
 #[utoipa::path(put, path = "/api/log-level", tag = "service", request_body = NewLevel)]
-async fn set_log_level(caller: Caller, Body(NewLevel { level }): Body<NewLevel>) -> Reply {
-    caller.administrator()?;
+async fn set_log_level(
+    Administrator(caller): Administrator,
+    Body(NewLevel { level }): Body<NewLevel>,
+) -> Reply {
     // Whatever the level was and will be, the log says who changed it.
     log::set_level(level.max(LogLevel::Warn));
     log::warn(

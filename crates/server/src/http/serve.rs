@@ -1,7 +1,7 @@
 //! HTTP/1.1 on one stream, of whatever kind.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tower_service::Service as _;
 
 use super::body::Kept;
 use super::browser;
 use super::quota::Place;
+use super::slots::{Slot, Slots};
 use super::stream::Stream;
 use crate::driver::Node;
 
@@ -36,18 +36,18 @@ pub(crate) enum Peer {
 #[derive(Clone)]
 pub(crate) struct Service {
     router: Router,
-    seats: Arc<Semaphore>,
+    slots: Arc<Slots>,
 }
 
 impl Service {
     pub(crate) fn new(router: Router) -> Self {
-        let seats = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        Self { router, seats }
+        let slots = Arc::default();
+        Self { router, slots }
     }
 
     /// To be held for a connection from its accept on. `None` where there are too many.
-    pub(crate) fn seat(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.seats).try_acquire_owned().ok()
+    pub(crate) fn slot(&self, peer: IpAddr) -> Option<Arc<Slot>> {
+        self.slots.take(peer)
     }
 
     /// Answers requests until the client goes, stalls, or the server stops. `first` is what was
@@ -56,11 +56,11 @@ impl Service {
         &self,
         node: &Node,
         mut stream: impl AsyncRead + AsyncWrite + Unpin + Send,
-        peer: Peer,
+        (peer, slot): (Peer, &Arc<Slot>),
         first: Vec<u8>,
     ) {
         let lent = Stream::new(&mut stream, first.into(), 3 * patience(node));
-        self.converse(node, lent, peer).await;
+        self.converse(node, lent, peer, Arc::clone(slot)).await;
         // Closing with a refused body unread would take the refusal back.
         let _ = timeout(
             DISCARD_MAX,
@@ -69,10 +69,11 @@ impl Service {
         .await;
     }
 
-    async fn converse(&self, node: &Node, stream: Stream<'_>, peer: Peer) {
+    async fn converse(&self, node: &Node, stream: Stream<'_>, peer: Peer, slot: Arc<Slot>) {
         let router = self.router.clone();
-        let service =
-            hyper::service::service_fn(move |request| answer(router.clone(), peer, request));
+        let service = hyper::service::service_fn(move |request| {
+            answer(router.clone(), peer, Place::new(&slot), request)
+        });
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(patience(node))
@@ -94,10 +95,11 @@ impl Service {
 async fn answer(
     mut router: Router,
     peer: Peer,
+    place: Place,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
     request.extensions_mut().insert(peer);
-    let (kept, place) = (Kept::default(), Place::default());
+    let kept = Kept::default();
     request.extensions_mut().insert(place.clone());
     request.extensions_mut().insert(kept.clone());
     if let Some(uri) = without_last_slash(request.uri()) {
@@ -139,6 +141,5 @@ fn patience(node: &Node) -> Duration {
 }
 
 const MQTT: &[u8] = b"GET /mqtt";
-const CONNECTIONS_MAX: usize = 1024;
 const HEAD_BYTES_MAX: usize = 64 << 10;
 const DISCARD_MAX: Duration = Duration::from_secs(1);

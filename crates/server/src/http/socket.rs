@@ -1,6 +1,7 @@
 //! The API on the Unix socket in the data folder. Only the owner of the folder may connect.
 
 use std::io;
+use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -53,12 +54,13 @@ impl Socket {
                 tokio::time::sleep(PAUSE_AFTER_ERROR).await;
                 continue;
             };
-            let Some(seat) = api.seat() else { continue };
+            let Some(slot) = api.slot(Ipv4Addr::LOCALHOST.into()) else {
+                continue;
+            };
             let (node, api) = (Arc::clone(&node), api.clone());
             tokio::spawn(async move {
-                // One that asks and does not listen costs a seat for a while, no more.
-                api.serve(&node, stream, Peer::Owner, Vec::new()).await;
-                drop(seat);
+                slot.hold(api.serve(&node, stream, (Peer::Owner, &slot), Vec::new()))
+                    .await;
             });
         }
     }

@@ -1,5 +1,8 @@
 //! Users.
 
+use axum::http::HeaderMap;
+use axum::http::header::IF_NONE_MATCH;
+
 use super::catalog::change;
 use super::fields::Rest;
 use super::prelude::*;
@@ -12,14 +15,13 @@ pub(super) fn routes() -> Routes {
     Routes::default()
         .routes(routes!(list))
         .routes(routes!(without_permissions))
-        .routes(routes!(show, put, delete))
+        .routes(routes!(show, put, patch, delete))
         .routes(routes!(bulk_delete))
 }
 
 /// All users.
 #[utoipa::path(get, path = "/api/users", tag = "users")]
-async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
-    caller.administrator()?;
+async fn list(State(node): State<Arc<Node>>, _: Administrator, query: Query) -> Reply {
     blocking(move || {
         query.list(
             node.users
@@ -31,8 +33,11 @@ async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Re
 
 /// Those who may come into no virtual host.
 #[utoipa::path(get, path = "/api/users/without-permissions", tag = "users")]
-async fn without_permissions(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
-    caller.administrator()?;
+async fn without_permissions(
+    State(node): State<Arc<Node>>,
+    _: Administrator,
+    query: Query,
+) -> Reply {
     blocking(move || {
         node.users.look(|all| {
             let without = all
@@ -48,11 +53,10 @@ async fn without_permissions(State(node): State<Arc<Node>>, caller: Caller, quer
 #[utoipa::path(get, path = "/api/users/{user}", tag = "users")]
 async fn show(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    _: Administrator,
     Path(user): Path<String>,
     query: Query,
 ) -> Reply {
-    caller.administrator()?;
     let name = user.as_bytes();
     let found = node
         .users
@@ -60,7 +64,6 @@ async fn show(
     query.one(found.ok_or_else(ApiError::not_found)?)
 }
 
-/// With neither `password` nor `password_hash`, no password lets the user in.
 #[derive(Deserialize, ToSchema)]
 struct UserBody {
     password: Option<String>,
@@ -69,8 +72,8 @@ struct UserBody {
     #[schema(value_type = Option<String>)]
     #[serde(default, deserialize_with = "unless_empty")]
     hashing_algorithm: Option<Hashing>,
-    /// A list, or one text with commas.
-    #[schema(value_type = Vec<String>)]
+    /// A list, or one text with commas. Required by `PUT`.
+    #[schema(value_type = Option<Vec<String>>)]
     tags: Option<TagList>,
     #[schema(value_type = Option<Object>)]
     limits: Option<Limits>,
@@ -85,39 +88,84 @@ fn unless_empty<'de, D: serde::Deserializer<'de>>(given: D) -> Result<Option<Has
 }
 
 /// Makes a user, or sets its password and tags.
+///
+/// With neither `password` nor `password_hash`, no password lets the user in. With the header
+/// `If-None-Match: *` an existing user is not changed, and the answer is 412.
 #[utoipa::path(put, path = "/api/users/{user}", tag = "users", request_body = UserBody)]
 async fn put(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path(user): Path<String>,
+    headers: HeaderMap,
     Body(body): Body<UserBody>,
 ) -> Reply {
-    caller.administrator()?;
-    let tags = body
-        .tags
-        .ok_or_else(|| ApiError::bad_request("tags_not_present"))?;
+    if body.tags.is_none() {
+        return Err(ApiError::bad_request("tags_not_present"));
+    }
+    let must_be_new = headers.get(IF_NONE_MATCH).is_some_and(|value| value == "*");
     let is_owner = caller.identity.is_owner;
-    // Hashed in the catalog's turn, so one at a time: each takes 19 MiB.
     let is_new = change(node, caller, move |draft| {
+        if must_be_new && draft.directory().account(user.as_bytes()).is_some() {
+            return Err(ChangeError::UserExists(user));
+        }
         check_unprotected(draft, &user, is_owner)?;
-        let hashing = body
-            .hashing_algorithm
-            .unwrap_or(draft.settings.password_hashing);
-        let password =
-            StoredPassword::given(body.password.map(Secret::new), body.password_hash, hashing)?;
-        let is_new = draft.put_user(&user, password, tags.names())?;
-        draft.change_user_limits(&user, |limits| {
-            limits.0.extend(body.limits.unwrap_or_default().0);
-        })?;
-        Ok(is_new)
+        body.enter(draft, &user, (StoredPassword::None, Vec::new()))
     });
     created(is_new.await?)
 }
 
+/// Changes the given fields of an existing user, and keeps the others.
+#[utoipa::path(patch, path = "/api/users/{user}", tag = "users", request_body = UserBody)]
+async fn patch(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path(user): Path<String>,
+    Body(body): Body<UserBody>,
+) -> Reply {
+    let is_owner = caller.identity.is_owner;
+    change(node, caller, move |draft| {
+        check_unprotected(draft, &user, is_owner)?;
+        let account = draft.directory().account(user.as_bytes());
+        let account = account.ok_or(ChangeError::Absent)?;
+        let before = (account.password(), account.tags());
+        body.enter(draft, &user, before)
+    })
+    .await?;
+    no_content()
+}
+
+impl UserBody {
+    /// The given password and tags stand for those that the body leaves out. True if the user is
+    /// new. Passwords are hashed in the catalog's turn, so one at a time: each takes 19 MiB.
+    fn enter(
+        self,
+        draft: &mut Draft<'_>,
+        user: &str,
+        (mut password, tags): (StoredPassword, Vec<String>),
+    ) -> Result<bool, ChangeError> {
+        if self.password.is_some() || self.password_hash.is_some() {
+            let hashing = self
+                .hashing_algorithm
+                .unwrap_or(draft.settings.password_hashing);
+            password =
+                StoredPassword::given(self.password.map(Secret::new), self.password_hash, hashing)?;
+        }
+        let tags = self.tags.map_or(tags, |given| given.names());
+        let is_new = draft.put_user(user, password, tags)?;
+        draft.change_user_limits(user, |limits| {
+            limits.0.extend(self.limits.unwrap_or_default().0);
+        })?;
+        Ok(is_new)
+    }
+}
+
 /// Deletes a user and closes its connections.
 #[utoipa::path(delete, path = "/api/users/{user}", tag = "users")]
-async fn delete(State(node): State<Arc<Node>>, caller: Caller, Path(user): Path<String>) -> Reply {
-    caller.administrator()?;
+async fn delete(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path(user): Path<String>,
+) -> Reply {
     let is_owner = caller.identity.is_owner;
     change(node, caller, move |draft| {
         check_unprotected(draft, &user, is_owner)?;
@@ -137,10 +185,9 @@ struct UserNames {
 #[utoipa::path(post, path = "/api/users/bulk-delete", tag = "users", request_body = UserNames)]
 async fn bulk_delete(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Body(body): Body<UserNames>,
 ) -> Reply {
-    caller.administrator()?;
     let is_owner = caller.identity.is_owner;
     change(node, caller, move |draft| {
         for user in &body.users {

@@ -19,8 +19,11 @@ struct Verify {
 
 /// Whether a user could log in with a password from this machine. It counts as an attempt.
 #[utoipa::path(post, path = "/api/auth/verify", tag = "service", request_body = Verify)]
-async fn verify(State(node): State<Arc<Node>>, caller: Caller, Body(asked): Body<Verify>) -> Reply {
-    caller.administrator()?;
+async fn verify(
+    State(node): State<Arc<Node>>,
+    _: Administrator,
+    Body(asked): Body<Verify>,
+) -> Reply {
     let attempt = Attempt {
         user: asked.username.as_bytes(),
         password: Secret::new(asked.password),

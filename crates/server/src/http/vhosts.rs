@@ -8,7 +8,7 @@ use super::figures::Figures;
 use super::overview::check_node;
 use super::prelude::*;
 use super::survey::Survey;
-use crate::catalog::{self, Description, Permission, TagList};
+use crate::catalog::{self, ChangeError, Description, Draft, Permission, TagList};
 use crate::definitions::export;
 use crate::driver::shard_driver::ShardDriver;
 use crate::host;
@@ -16,7 +16,7 @@ use crate::host;
 pub(super) fn routes() -> Routes {
     Routes::default()
         .routes(routes!(list))
-        .routes(routes!(show, put, delete))
+        .routes(routes!(show, put, patch, delete))
         .routes(routes!(protect, unprotect))
         .routes(routes!(start))
 }
@@ -37,8 +37,7 @@ async fn list(survey: Survey) -> Reply {
 
 /// One virtual host.
 #[utoipa::path(get, path = "/api/vhosts/{vhost}", tag = "virtual hosts")]
-async fn show(survey: Survey) -> Reply {
-    survey.caller.administrator()?;
+async fn show(_: Administrator, survey: Survey) -> Reply {
     survey
         .answer(|survey, figures| {
             survey
@@ -94,23 +93,14 @@ struct VirtualHostBody {
 )]
 async fn put(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path(vhost): Path<String>,
     Body(body): Body<VirtualHostBody>,
 ) -> Reply {
-    caller.administrator()?;
-    let said = Description {
-        description: body.description,
-        tags: body.tags,
-        default_queue_type: body.default_queue_type,
-        protected_from_deletion: body.protected_from_deletion,
-        tracing: body.tracing.map(|flag| flag.0),
-    };
     let own_user = caller.identity.stamp.map(|_| caller.name());
     let is_new = change(node, caller, move |draft| {
         let is_new = draft.add_vhost(&vhost)?;
-        draft.describe_vhost(&vhost, &body.metadata.unwrap_or_default())?;
-        draft.describe_vhost(&vhost, &said)?;
+        body.enter(draft, &vhost)?;
         if let Some(user) = own_user.filter(|_| is_new) {
             draft.set_permission(&user, &vhost, Permission::everything())?;
         }
@@ -119,10 +109,44 @@ async fn put(
     created(is_new.await?)
 }
 
+/// Changes the given fields of an existing virtual host, and keeps the others.
+#[utoipa::path(
+    patch,
+    path = "/api/vhosts/{vhost}",
+    tag = "virtual hosts",
+    request_body = VirtualHostBody
+)]
+async fn patch(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path(vhost): Path<String>,
+    Body(body): Body<VirtualHostBody>,
+) -> Reply {
+    change(node, caller, move |draft| body.enter(draft, &vhost)).await?;
+    no_content()
+}
+
+impl VirtualHostBody {
+    fn enter(self, draft: &mut Draft<'_>, vhost: &str) -> Result<(), ChangeError> {
+        let said = Description {
+            description: self.description,
+            tags: self.tags,
+            default_queue_type: self.default_queue_type,
+            protected_from_deletion: self.protected_from_deletion,
+            tracing: self.tracing.map(|flag| flag.0),
+        };
+        draft.describe_vhost(vhost, &self.metadata.unwrap_or_default())?;
+        draft.describe_vhost(vhost, &said)
+    }
+}
+
 /// Deletes a virtual host with all its messages, and closes its connections.
 #[utoipa::path(delete, path = "/api/vhosts/{vhost}", tag = "virtual hosts")]
-async fn delete(State(node): State<Arc<Node>>, caller: Caller, Path(vhost): Path<String>) -> Reply {
-    caller.administrator()?;
+async fn delete(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path(vhost): Path<String>,
+) -> Reply {
     blocking(move || Ok(catalog::delete_vhost(&node, &caller.identity.name, &vhost)?)).await?;
     no_content()
 }
@@ -135,7 +159,7 @@ async fn delete(State(node): State<Arc<Node>>, caller: Caller, Path(vhost): Path
 )]
 async fn protect(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path(vhost): Path<String>,
 ) -> Reply {
     set_protection(node, caller, vhost, true).await
@@ -149,7 +173,7 @@ async fn protect(
 )]
 async fn unprotect(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path(vhost): Path<String>,
 ) -> Reply {
     set_protection(node, caller, vhost, false).await
@@ -161,7 +185,6 @@ async fn set_protection(
     vhost: String,
     is_protected: bool,
 ) -> Reply {
-    caller.administrator()?;
     change(node, caller, move |draft| {
         draft.change_vhost(&vhost, |vhost| vhost.protected_from_deletion = is_protected)
     })
@@ -173,10 +196,9 @@ async fn set_protection(
 #[utoipa::path(post, path = "/api/vhosts/{vhost}/start/{node}", tag = "virtual hosts")]
 async fn start(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    Administrator(caller): Administrator,
     Path((vhost, name)): Path<(String, String)>,
 ) -> Reply {
-    caller.administrator()?;
     caller.shard(&node, &vhost)?;
     check_node(&caller, &name)?;
     no_content()

@@ -22,8 +22,7 @@ struct WatermarksBody {
 
 /// The watermarks, memory and disk in bytes, and the alarms that stand.
 #[utoipa::path(get, path = "/api/watermarks", tag = "health")]
-async fn show_watermarks(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
-    caller.monitor()?;
+async fn show_watermarks(State(node): State<Arc<Node>>, _: Monitor) -> Reply {
     blocking(move || {
         let reading = node.alarms.reading();
         ok(&json!({
@@ -43,10 +42,9 @@ async fn show_watermarks(State(node): State<Arc<Node>>, caller: Caller) -> Reply
 #[utoipa::path(put, path = "/api/watermarks", tag = "health", request_body = WatermarksBody)]
 async fn move_watermarks(
     State(node): State<Arc<Node>>,
-    caller: Caller,
+    _: Administrator,
     Body(body): Body<WatermarksBody>,
 ) -> Reply {
-    caller.administrator()?;
     if let Some(memory) = body.memory_high_watermark {
         memory.check_of_memory().map_err(ApiError::bad_request)?;
     }
