@@ -75,4 +75,4 @@ def test_a_fleet_logs_in(hashing, count):
     assert set(refusals) <= {3}
     # A login is refused only after it has waited for a minute.
     assert refusals.total() <= count * (seconds // 60)
-    assert lines <= 10 * (seconds + 1)
+    assert lines <= 100 * (seconds // 10 + 2)

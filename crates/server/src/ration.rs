@@ -2,18 +2,23 @@
 
 use parking_lot::Mutex;
 
-/// The last second of uptime in which lines were asked for, and how many.
+/// The last period of uptime in which lines were asked for, and how many.
 #[derive(Default)]
 pub(crate) struct Ration(Mutex<(u64, u32)>);
 
 impl Ration {
     /// Whether one more may be written now.
     pub(crate) fn take(&self, uptime_ms: u64) -> bool {
+        self.take_over(1, uptime_ms)
+    }
+
+    /// As [`Ration::take`], at the same rate but counted over so many seconds: for longer bursts.
+    pub(crate) fn take_over(&self, seconds: u32, uptime_ms: u64) -> bool {
         let mut taken = self.0.lock();
-        let second = uptime_ms / 1000;
-        let before = if taken.0 == second { taken.1 } else { 0 };
-        *taken = (second, before.saturating_add(1));
-        before < LINES_A_SECOND
+        let period = uptime_ms / 1000 / u64::from(seconds);
+        let before = if taken.0 == period { taken.1 } else { 0 };
+        *taken = (period, before.saturating_add(1));
+        before < LINES_A_SECOND * seconds
     }
 }
 

@@ -108,9 +108,9 @@ def test_refusals_in_a_storm_get_no_log_line_each(node):
     for _ in range(count):
         assert outcomes(broker, "guest", "outdated") == [403, 0x04, 401]
     lines = [line for line in broker.logged().splitlines() if "refused" in line.lower()]
-    seconds = {line[:19] for line in lines}
-    # The limit counts seconds of uptime, each of which overlaps two of the clock.
-    assert 0 < len(lines) <= 10 * (len(seconds) + 1) and len(lines) < 3 * count
+    periods = {line[:18] for line in lines}
+    # The limit counts periods of ten seconds of uptime, each of which overlaps two of the clock.
+    assert 0 < len(lines) <= 100 * (len(periods) + 1) and len(lines) < 3 * count
 
 
 def test_the_guessing_limit_does_not_tell_right_passwords_from_wrong_ones(node):

@@ -56,9 +56,9 @@ impl Logins {
         *(if has_succeeded { succeeded } else { failed }) += 1;
     }
 
-    /// Logs a refused login, at most ten a second. The next line counts those that were left out.
+    /// Logs a refused login, at most 100 in ten seconds. The next line counts those left out.
     pub(crate) fn log_refusal(&self, uptime_ms: u64, fields: &[log::Field<'_>]) {
-        if !self.lines.take(uptime_ms) {
+        if !self.lines.take_over(10, uptime_ms) {
             self.not_logged.fetch_add(1, Ordering::Relaxed);
             return;
         }
