@@ -7,6 +7,8 @@ import threading
 import pytest
 from test_full_disk import Publisher, declare, node, small_disk  # noqa: F401
 
+PENDING = b"menzil_journal_pending_bytes "
+
 
 def definitions(count):
     names = [f"imported-{number}" for number in range(count)]
@@ -46,13 +48,19 @@ def test_an_import_is_all_or_nothing(node, small_disk, free_mib, count, statuses
     assert imported(node) == expected
 
 
+def is_committing(api):
+    [line] = [line for line in api.request("GET", "/metrics").body.splitlines() if line.startswith(PENDING)]
+    return float(line.split()[-1]) > 100_000
+
+
 def test_an_import_that_has_begun_ends_though_the_disk_fills(node, small_disk, until):
     declare(node)
     api, publisher, answers = node.api(), Publisher(node), []
     importer = threading.Thread(target=lambda: answers.append(api.request("POST", "definitions", definitions(2500))))
-    importer.start()
-    until(lambda: answers or api.request("GET", "users/ada").status == 200, pause=0)
-    leave_free(small_disk, 0)
+    with node.fault("fdatasync", "delay_enter=200ms"):
+        importer.start()
+        until(lambda: answers or is_committing(api), pause=0.01)
+        leave_free(small_disk, 0)
     publisher.fill()
     importer.join()
     assert answers[0].status == 204 and imported(node) == (1, 1, 2500)

@@ -49,7 +49,7 @@ def begin_http(broker, user):
 
 def amqp_code(broker, **options):
     try:
-        broker.amqp(**options).close()
+        rawamqp.Conn.open(f"{broker.host}:{broker.port}", **options).close()
     except rawamqp.ConnectionClosed as closed:
         return closed.reply_code
     return 200
