@@ -10,6 +10,7 @@ import time
 
 import broker as brokers
 import pytest
+import rawamqp
 import rawmqtt
 from test_login_storms import ALL, amqp_code
 
@@ -37,12 +38,19 @@ async def connect_until_accepted(broker, user, refusals):
     raise AssertionError(f"{user} was never let in")
 
 
+def amqp_outcome(broker, user):
+    try:
+        return amqp_code(broker, user=user, password="pw")
+    except (rawamqp.Closed, rawamqp.Timeout):
+        return "no answer"
+
+
 async def storm(broker, fleet, bystanders):
     refusals, others = collections.Counter(), []
     clients = asyncio.gather(*(connect_until_accepted(broker, user, refusals) for user in fleet))
     await asyncio.sleep(1.5)
     for amqp_user, http_user in zip(bystanders[::2], bystanders[1::2], strict=True):
-        others.append(await asyncio.to_thread(amqp_code, broker, user=amqp_user, password="pw"))
+        others.append(await asyncio.to_thread(amqp_outcome, broker, amqp_user))
         others.append((await asyncio.to_thread(broker.api(http_user, "pw").request, "GET", "whoami")).status)
     await clients
     return refusals, others

@@ -48,7 +48,11 @@ pub(crate) async fn bind(setting: &str, address: &Address) -> Result<Option<TcpL
         return Ok(None);
     };
     let error = match TcpListener::bind(address).await {
-        Ok(listener) => return Ok(Some(listener)),
+        Ok(listener) => {
+            // If this fails, the standard library's backlog of 128 stays.
+            let _ = rustix::net::listen(&listener, BACKLOG);
+            return Ok(Some(listener));
+        }
         Err(error) => error,
     };
     let means = if setting.contains('.') {
@@ -209,5 +213,8 @@ fn limit_reached(node: &Node, service: Option<&mqtt::Service>) -> Option<usize> 
     Some(node.settings.connections_max).filter(|most| node.links.lock().len() >= *most)
 }
 
+/// Connections that may wait to be accepted, as when a fleet reconnects. The kernel lowers it to
+/// `net.core.somaxconn`.
+const BACKLOG: i32 = 65_535;
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);
 const LOG_EVERY: u64 = 1000;

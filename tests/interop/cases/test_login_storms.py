@@ -3,6 +3,7 @@
 import base64
 import concurrent.futures
 import contextlib
+import signal
 import socket
 
 import rawamqp
@@ -77,6 +78,17 @@ def test_a_fleet_waits_its_turn_and_nobody_is_refused(node):
     assert operator.recv(12) == b"HTTP/1.1 200"
     assert [client.connack().reason for client in clients] == [0] * len(fleet)
     assert first.connack().reason == 0x86
+    broker.kill9()
+
+
+def test_a_fleet_may_connect_faster_than_it_is_accepted(node):
+    broker = node()
+    broker.process.send_signal(signal.SIGSTOP)
+    try:
+        clients = [begin_mqtt(broker, "guest") for _ in range(400)]
+    finally:
+        broker.process.send_signal(signal.SIGCONT)
+    assert {client.connack().reason for client in clients} == {0x86}
     broker.kill9()
 
 
