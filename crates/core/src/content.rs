@@ -1,19 +1,24 @@
-//! How much memory the messages of a shard take that can be read again. Entries hold their
-//! messages themselves; here is only the sum, and whose turn it is to let go when it is too much.
-//! Messages that are nowhere else do not count: a sum that nobody can bring down would have every
-//! queue looked through, in vain, with every message.
+//! The memory that the queued messages of a shard take, and which queue frees its messages next
+//! when the sum is too large. Entries hold their messages themselves.
 //!
-//! Invariant: every queue that holds such a message is in the line.
+//! Messages that can be neither read again nor paged out do not count: a sum that cannot be
+//! reduced would have every queue searched, in vain, for every message.
+//!
+//! Invariant: every queue that adds to the sum is in the line.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use menzil_model::QueueId;
+
+use crate::queue::{Index, Item, Queue};
 
 /// What is known of one queue.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Holding {
     /// Bytes that are part of the sum.
     bytes: u64,
+    /// Bytes of messages that are only in memory and were not paged out at the last attempt.
+    pinned: u64,
     in_line: bool,
     /// Entries of it went out since its last turn.
     is_warm: bool,
@@ -23,6 +28,26 @@ impl Holding {
     /// Entries go out.
     pub(crate) fn warm(&mut self) {
         self.is_warm = true;
+    }
+
+    /// Whether the queue has grown by messages that are only in memory since it was last counted.
+    /// They are counted in steps, so that most of them cost only this comparison.
+    #[inline]
+    pub(crate) fn is_outdated(&self, index: &Index) -> bool {
+        index.pageable_bytes() > self.bytes + self.pinned + UNCOUNTED_BYTES_MAX
+    }
+
+    /// Whether paging out the queue's messages would free some memory.
+    pub(crate) fn has_pageable(&self, index: &Index) -> bool {
+        index.pageable_bytes() > self.pinned
+    }
+
+    /// The bytes that the queue adds to the sum.
+    #[inline]
+    pub(crate) fn measure(&mut self, index: &Index) -> u64 {
+        let pageable = index.pageable_bytes();
+        self.pinned = self.pinned.min(pageable);
+        index.content_bytes() + pageable - self.pinned
     }
 }
 
@@ -34,6 +59,9 @@ pub(crate) struct ContentMemory {
     line: VecDeque<QueueId>,
     /// Queues in the line that are gone.
     gone: usize,
+    /// Queues for whose messages the pager had no room, and when they try again.
+    refused: BTreeSet<QueueId>,
+    retry_at: Option<u64>,
 }
 
 impl ContentMemory {
@@ -59,6 +87,36 @@ impl ContentMemory {
     #[inline]
     pub(crate) fn reach(&self, has_consumers: bool) -> u64 {
         if has_consumers { self.bytes_max / 2 } else { 0 }
+    }
+
+    /// The [reach](Self::reach) of a queue for a new entry. A message that would have to be
+    /// written to disk first stays in memory without a consumer too, unless the queue is lazy.
+    #[inline]
+    pub(crate) fn reach_for(&self, queue: &Queue, item: &Item, has_consumers: bool) -> u64 {
+        self.reach((!item.is_stored() || has_consumers) && !queue.settings.is_lazy)
+    }
+
+    /// Pages out the messages of a queue; see [`Index::page_out`].
+    pub(crate) fn page_out(&mut self, id: QueueId, queue: &mut Queue, keeps_next: bool) {
+        if !queue.index.page_out(keeps_next) {
+            self.refused.insert(id);
+            self.retry_at.get_or_insert(0);
+        }
+        queue.content.pinned = queue.index.pageable_bytes();
+    }
+
+    /// When queues that the pager refused try again.
+    pub(crate) fn retry_at(&self) -> Option<u64> {
+        self.retry_at
+    }
+
+    /// The queues that the pager refused, if it is time to try again.
+    pub(crate) fn take_refused(&mut self, now: u64) -> BTreeSet<QueueId> {
+        if self.retry_at.is_none_or(|at| at > now) {
+            return BTreeSet::new();
+        }
+        self.retry_at = (!self.refused.is_empty()).then_some(now + RETRY_MS);
+        std::mem::take(&mut self.refused)
     }
 
     /// Bytes that a queue may ask to have read at once.
@@ -134,7 +192,14 @@ impl ContentMemory {
     }
 }
 
-const RUN_BYTES_MAX: u64 = 256 << 10;
+/// Bytes of a queue's messages that may be missing from the sum.
+const UNCOUNTED_BYTES_MAX: u64 = 8 << 10;
+
+/// Time between attempts to page out while the pager has no room.
+const RETRY_MS: u64 = 1000;
+
+/// The most that is read at once for one queue.
+pub(crate) const RUN_BYTES_MAX: u64 = 256 << 10;
 const RUN_BYTES_LEAST: u64 = 16 << 10;
 
 /// Queues that are gone and not worth a look through the line.

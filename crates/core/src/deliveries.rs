@@ -59,6 +59,9 @@ const NO_QUEUE: QueueId = QueueId(0);
 /// Gaps that are not worth a sweep.
 const GAPS_MAX: usize = 64;
 
+/// Slots that a list may keep after a mass settlement: enough for the largest prefetch count.
+const CAPACITY_KEPT: usize = 1 << 16;
+
 impl Deliveries {
     /// Deliveries that are out.
     pub(crate) fn len(&self) -> usize {
@@ -120,6 +123,9 @@ impl Deliveries {
             .collect();
         self.live -= taken.len();
         self.sweep();
+        if self.slots.capacity() > CAPACITY_KEPT.max(16 * self.slots.len()) {
+            self.slots.shrink_to(2 * self.slots.len());
+        }
         taken
     }
 

@@ -150,7 +150,7 @@ impl Delivering<'_> {
     }
 }
 
-/// A message that a queue wants read from the journal.
+/// A message that a queue wants read from the journal or the pager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wanted {
     /// The entry's place in the queue.
@@ -159,6 +159,13 @@ pub struct Wanted {
     pub origin: Origin,
     /// The chunk records that hold its body; none where it is in the record itself.
     pub chunks: Chunks,
+}
+
+impl Wanted {
+    /// Whether the shard's [`crate::Pager`] has the message, and not the journal.
+    pub fn is_paged(&self) -> bool {
+        crate::pager::is_paged(self.origin.index)
+    }
 }
 
 /// Something to send on a channel.

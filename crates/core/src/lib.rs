@@ -21,6 +21,7 @@ mod log;
 mod mqtt;
 mod outbox;
 mod own_arguments;
+mod pager;
 mod permission;
 mod policy;
 mod queue;
@@ -56,6 +57,7 @@ pub use mqtt::{
     is_plain_character, matches, plain_filter,
 };
 pub use outbox::{Outbox, Sending};
+pub use pager::{PAGED, Pager};
 pub use permission::{Right, Subject};
 pub use policy::{
     Applied, Pattern, PoliciesView, PolicyMistake, PolicyRequest, Reach as PolicyReach,

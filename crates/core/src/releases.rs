@@ -1,14 +1,21 @@
-//! Entries that are gone and whose records the journal is not told of yet. It need not hear at
-//! once: a record that is kept too long costs disk for a while, so what many entries at once
+//! Entries that are gone and that the journal or the pager is not told of yet. Neither needs to
+//! hear at once: a record that is kept too long costs disk for a while, so what many entries at once
 //! bring (a purge, a queue's deletion) is told in slices between other work.
 
 use std::collections::VecDeque;
 
+use menzil_model::fact::{Origin, StoredEntry};
+
 use crate::log::Log;
+use crate::pager::is_paged;
 use crate::queue::{Amended, Form, Gone, Item, Page, needs_of};
+use crate::scratch::Shelf;
 
 /// Pages that are told of at once.
 const PAGES_AT_ONCE: usize = 512;
+
+/// Paged messages after which no further page is opened in one call.
+const PAGED_AT_ONCE: usize = 16_384;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -18,6 +25,8 @@ pub(crate) struct Releases {
     /// Consecutive records, each needed by one entry less: the first, and how many.
     runs: Vec<(u64, u64)>,
     pages: VecDeque<Amended>,
+    /// Paged messages, each needed by one entry less.
+    paged: Vec<Origin>,
 }
 
 impl Releases {
@@ -35,8 +44,14 @@ impl Releases {
     }
 
     /// An entry is gone.
+    #[inline]
     pub(crate) fn entry(&mut self, item: &Item) {
-        if self.active {
+        if !item.is_stored() {
+            return;
+        }
+        if item.is_paged() {
+            self.paged.push(item.origin);
+        } else if self.active {
             needs_of(item, &mut |first, count| self.add(first, count));
         }
     }
@@ -54,8 +69,8 @@ impl Releases {
         !self.pages.is_empty()
     }
 
-    /// Tells the journal.
-    pub(crate) fn write(&mut self, log: &mut dyn Log) {
+    /// Tells the journal and the pager.
+    pub(crate) fn write(&mut self, log: &mut dyn Log, shelf: &Shelf) {
         let mut tell = |first, count| match count {
             1 => log.release(first, 1),
             _ => log.release_run(first, count),
@@ -63,9 +78,23 @@ impl Releases {
         for (first, count) in self.runs.drain(..) {
             tell(first, count);
         }
-        let slice = self.pages.len().min(PAGES_AT_ONCE);
-        for page in self.pages.drain(..slice) {
-            page.needs(&mut tell);
+        for _ in 0..PAGES_AT_ONCE {
+            let Some(page) = self.pages.pop_front() else {
+                break;
+            };
+            if page.needs(&mut tell) {
+                page.for_each(|StoredEntry { origin, .. }| {
+                    self.paged.extend(is_paged(origin.index).then_some(origin));
+                });
+                if self.paged.len() >= PAGED_AT_ONCE {
+                    break;
+                }
+            }
+        }
+        if !self.paged.is_empty()
+            && let Some(pager) = shelf.pager()
+        {
+            pager.release(&std::mem::take(&mut self.paged));
         }
         if self.pages.is_empty() && self.pages.capacity() > PAGES_AT_ONCE {
             self.pages = VecDeque::new();

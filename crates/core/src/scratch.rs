@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use menzil_model::fact::Packed;
 
+use crate::pager::Pager;
+
 /// Bytes below which a page is no smaller for being elsewhere.
 const AWAY_LEAST_BYTES: u64 = 128;
 
@@ -25,12 +27,18 @@ pub trait Scratch: fmt::Debug + Send + Sync {
 
     /// The page is not wanted any more.
     fn free(&self, place: u64, bytes: u64);
+
+    /// A pager for a new shard. Without one, messages that are not in the journal stay in memory.
+    fn pager(&self) -> Option<Box<dyn Pager>> {
+        None
+    }
 }
 
 /// Says which pages of a shard stay in memory.
 #[derive(Debug, Default)]
 pub(crate) struct Shelf {
     scratch: Option<Arc<dyn Scratch>>,
+    pager: Option<Box<dyn Pager>>,
     bytes_max: u64,
     here: AtomicU64,
     away: AtomicU64,
@@ -41,10 +49,21 @@ pub(crate) struct Shelf {
 impl Shelf {
     pub(crate) fn new(scratch: Option<Arc<dyn Scratch>>, bytes_max: u64) -> Arc<Self> {
         Arc::new(Self {
+            pager: scratch.as_ref().and_then(|scratch| scratch.pager()),
             scratch,
             bytes_max,
             ..Self::default()
         })
+    }
+
+    /// Where messages that are not in the journal are paged out to.
+    pub(crate) fn pager(&self) -> Option<&dyn Pager> {
+        self.pager.as_deref()
+    }
+
+    /// Whether there is a pager and it has room.
+    pub(crate) fn can_page(&self) -> bool {
+        self.pager().is_some_and(Pager::has_room)
     }
 
     /// Puts a page away. Where memory has its fill the new ones go: they are at the end of their

@@ -46,6 +46,7 @@ pub struct Journal<D: Disk> {
     pub(crate) marks: AllMarks,
     pub(crate) room: Room,
     pub(crate) counts: Counts,
+    pub(crate) offsets: crate::sparse::Offsets,
     /// What the owner expects the next checkpoints to take, 0 where it has not said.
     pub(crate) checkpoint_bytes: AtomicU64,
     /// Records committed when it last said so.

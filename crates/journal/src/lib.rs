@@ -70,6 +70,7 @@ mod scan;
 mod segment;
 mod sidecar;
 mod space;
+mod sparse;
 mod strays;
 mod survey;
 mod verify;

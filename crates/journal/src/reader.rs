@@ -1,6 +1,6 @@
 //! Reading records by their positions, neighbours together.
 //!
-//! Lacks a cache. Invariant: what is returned has the position and the checksum that were asked
+//! Scattered records are left to `sparse` first. Invariant: what is returned has the position and the checksum that were asked
 //! for; a segment that is recycled under a reader fails the salted checksum, and the record is
 //! then looked for again.
 
@@ -18,6 +18,7 @@ use crate::journal::{Journal, locked, reading};
 use crate::layout::{SECTOR, checksum, to_usize};
 use crate::record::{self, DROPPED, RecordHeader};
 use crate::segment::Segment;
+use crate::sparse::is_dense;
 
 /// A record that was read: its header and its payload.
 pub(crate) type Record = (RecordHeader, Vec<u8>);
@@ -25,7 +26,7 @@ pub(crate) type Record = (RecordHeader, Vec<u8>);
 type Read = Result<Record, ReadError>;
 
 /// Hears of each record that was asked for, by its place among them: once, in any order.
-type Each<'a> = dyn FnMut(usize, Result<(RecordHeader, &[u8]), ReadError>) + 'a;
+pub(crate) type Each<'a> = dyn FnMut(usize, Result<(RecordHeader, &[u8]), ReadError>) + 'a;
 
 impl<D: Disk> Journal<D> {
     /// The payload of a record, wherever it is on its way: pending, in flight or on disk.
@@ -93,7 +94,11 @@ impl<D: Disk> Journal<D> {
     }
 
     fn visit_records(&self, shard: ShardId, indexes: &[u64], each: &mut Each<'_>) {
-        let mut wanted: Vec<(usize, u64)> = (0..).zip(indexes.iter().copied()).collect();
+        let mut wanted: Vec<(usize, u64)> = if indexes.len() >= DENSE_LEAST && is_dense(indexes) {
+            (0..).zip(indexes.iter().copied()).collect()
+        } else {
+            self.read_sparse(shard, indexes, each)
+        };
         let mut buffer = Vec::new();
         for attempt in 1..=ATTEMPTS_MAX {
             let mut corrupt = Vec::new();
@@ -302,13 +307,24 @@ impl<F: DiskFile> Group<F> {
 }
 
 /// A stretch of the log in memory.
-struct Walk<'a> {
-    bytes: &'a [u8],
-    start: u64,
-    salt: u64,
+pub(crate) struct Walk<'a> {
+    pub(crate) bytes: &'a [u8],
+    pub(crate) start: u64,
+    pub(crate) salt: u64,
 }
 
 impl Walk<'_> {
+    /// What looks like the next record from `at` on, and where it begins.
+    pub(crate) fn next(&self, mut at: u64) -> Option<(u64, RecordHeader)> {
+        loop {
+            let rest = self.bytes.get(to_usize(at)..)?;
+            match RecordHeader::peek(rest.get(..record::HEADER)?) {
+                Some(header) => return Some((at, header)),
+                None => at = self.after_gap(at, false)?,
+            }
+        }
+    }
+
     /// The record and where it begins, from `at` on. A careful walk believes no length that is
     /// not covered by a checksum.
     fn find(&self, position: Position, at: u64, careful: bool) -> Option<(u64, RecordHeader)> {
@@ -359,7 +375,7 @@ fn span(record: &[u8], header: &RecordHeader) -> u64 {
 }
 
 /// As much of the stretch as is to be read: the record begins in it.
-fn bounded(stretch: &Range<u64>) -> Range<u64> {
+pub(crate) fn bounded(stretch: &Range<u64>) -> Range<u64> {
     let Range { start, end } = *stretch;
     if end - start <= GROUP_BYTES_MAX {
         return start..end;
@@ -380,6 +396,9 @@ fn copy(error: &std::io::Error) -> std::io::Error {
     std::io::Error::new(error.kind(), error.to_string())
 }
 
+/// Fewer records are read one by one, however close they are: the stretches at both ends would
+/// hold more than they do.
+const DENSE_LEAST: usize = 128;
 const GROUP_BYTES_MAX: u64 = 256 << 10;
 /// Each time the file was set free between finding and reading.
 const ATTEMPTS_MAX: usize = 8;

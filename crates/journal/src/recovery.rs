@@ -129,6 +129,7 @@ impl<D: Disk> Journal<D> {
             marks,
             room: Room::default(),
             counts: Counts::default(),
+            offsets: crate::sparse::Offsets::default(),
             checkpoint_bytes: AtomicU64::new(0),
             evacuation: Evacuation::default(),
             room_hook: OnceLock::new(),

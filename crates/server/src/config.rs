@@ -292,8 +292,12 @@ pub struct Settings {
     pub checkpoint_bytes: Size,
     /// Seconds after which a checkpoint is made if anything was written. Default 300.
     pub checkpoint_seconds: u64,
-    /// Bytes of memory for messages that can be read from disk, per virtual host. Default 64 MiB.
+    /// Bytes of memory for queued messages, per virtual host, and at most a third of the memory
+    /// watermark. Default 64 MiB.
     pub body_cache_bytes: Size,
+    /// Bytes of disk for queued messages that are not in the journal; 0 keeps them all in memory.
+    /// Default 1024 GiB.
+    pub paging_bytes_max: Size,
     /// Entries of an index page: what a queue keeps at hand of a long backlog at each end, and
     /// packs together between. Default 256.
     pub index_page_entries: usize,
@@ -475,6 +479,7 @@ impl Default for Settings {
             checkpoint_bytes: Size::mib(64),
             checkpoint_seconds: 300,
             body_cache_bytes: Size::mib(64),
+            paging_bytes_max: Size::mib(1 << 20),
             index_page_entries: 256,
             index_bytes_max: Size::mib(32),
             read_threads: 2,

@@ -80,6 +80,7 @@ pub(crate) struct Node {
     pub(crate) pause: pause::Pause,
     pub(crate) shards: shards::Shards,
     pub(crate) fetches: Fetches,
+    pub(crate) pager: Arc<crate::pager::Pager>,
     pub(crate) session: Arc<menzil_amqp::SessionConfig>,
     pub(crate) links: Mutex<HashMap<ConnectionId, Arc<Link>>>,
     pub(crate) connections_accepted: AtomicU64,
@@ -218,7 +219,7 @@ impl Node {
 
     /// True where publishers should not be read: so much waits for the disk, or the segments
     /// that are ready are nearly used up and the next is not prepared yet, or dead bytes grow
-    /// faster than what lives among them can be evacuated.
+    /// faster than what lives among them can be evacuated, or paged messages wait to be written.
     pub(crate) fn is_journal_behind(&self) -> bool {
         let settings = &self.settings;
         self.journal.pending_bytes() >= settings.journal_pending_bytes_max.0
@@ -226,6 +227,13 @@ impl Node {
                 .journal
                 .has_room(LOW_ROOM_BYTES.min(settings.segment_bytes.0 / 4))
             || self.journal.evacuation_debt_bytes() > DEBT_SEGMENTS_MAX * settings.segment_bytes.0
+            || self.pager.is_behind()
+    }
+
+    /// Writes paged messages until the server stops.
+    pub(crate) fn write_paged(&self) {
+        let is_disk_short = || self.alarms.is_disk_raised();
+        (self.pager).run(is_disk_short, || self.let_publishers_go_on());
     }
 
     /// Wakes the publishers that wait for the journal, if it has caught up.

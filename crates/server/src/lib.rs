@@ -30,6 +30,7 @@ pub mod log;
 mod maintenance;
 mod metrics;
 mod mqtt;
+mod pager;
 mod policies;
 mod ration;
 mod reload;

@@ -11,9 +11,10 @@
 use std::fs::{File, OpenOptions};
 use std::hash::{DefaultHasher, Hasher};
 use std::num::NonZeroU64;
-use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
-use std::sync::OnceLock;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use menzil_core::Scratch;
 use menzil_model::fact::Packed;
@@ -21,6 +22,7 @@ use parking_lot::Mutex;
 
 use crate::driver::stop_node;
 use crate::log;
+use crate::pager::Pager;
 
 /// See the module.
 #[derive(Debug)]
@@ -28,6 +30,7 @@ pub(crate) struct ScratchFile {
     folder: PathBuf,
     file: OnceLock<Option<File>>,
     space: Mutex<Space>,
+    pager: Option<Arc<Pager>>,
 }
 
 /// Which places are free.
@@ -81,17 +84,44 @@ fn check_of(place: u64, page: &[u8]) -> [u8; CHECK_BYTES] {
     hasher.finish().to_be_bytes()
 }
 
+/// Creates a file in the folder's file system that has no name and disappears when it is closed.
+pub(crate) fn nameless_file(folder: &Path) -> std::io::Result<File> {
+    static CREATED: AtomicU64 = AtomicU64::new(0);
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).mode(0o600);
+    let flags = rustix::fs::OFlags::TMPFILE.bits().cast_signed();
+    options
+        .clone()
+        .custom_flags(flags)
+        .open(folder)
+        .or_else(|_| {
+            // Not every file system has `O_TMPFILE`.
+            let number = CREATED.fetch_add(1, Ordering::Relaxed);
+            let path = folder.join(format!("scratch-{}-{number}", std::process::id()));
+            let file = options.create_new(true).open(&path)?;
+            std::fs::remove_file(&path)?;
+            Ok(file)
+        })
+}
+
 impl ScratchFile {
     pub(crate) fn new(folder: PathBuf) -> Self {
         Self {
             folder,
             file: OnceLock::new(),
             space: Mutex::default(),
+            pager: None,
         }
     }
 
+    /// Lets shards page out messages too.
+    pub(crate) fn with_pager(self, pager: &Arc<Pager>) -> Self {
+        let pager = Some(Arc::clone(pager));
+        Self { pager, ..self }
+    }
+
     fn file(&self) -> Option<&File> {
-        let made = self.file.get_or_init(|| match self.make() {
+        let made = self.file.get_or_init(|| match nameless_file(&self.folder) {
             Ok(file) => Some(file),
             Err(error) => {
                 log::warn(
@@ -102,15 +132,6 @@ impl ScratchFile {
             }
         });
         made.as_ref()
-    }
-
-    fn make(&self) -> std::io::Result<File> {
-        let path = self.folder.join("index.scratch");
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(true);
-        let file = options.open(&path)?;
-        std::fs::remove_file(&path)?;
-        Ok(file)
     }
 
     fn read(&self, place: u64, bytes: u64) -> Result<Packed, String> {
@@ -160,6 +181,10 @@ impl Scratch for ScratchFile {
 
     fn free(&self, place: u64, bytes: u64) {
         self.space.lock().give(place, bytes);
+    }
+
+    fn pager(&self) -> Option<Box<dyn menzil_core::Pager>> {
+        self.pager.as_ref()?.for_shard()
     }
 }
 

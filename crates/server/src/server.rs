@@ -31,6 +31,7 @@ use crate::driver::{Node, checkpointer, commit_loop, fetcher, shards, stop_node}
 use crate::events::{self, Events};
 use crate::listeners::Listeners;
 use crate::metrics::Metrics;
+use crate::pager::Pager;
 use crate::reload::reload;
 use crate::scratch::ScratchFile;
 use crate::systemd::notify;
@@ -73,6 +74,7 @@ pub struct Server {
 struct Threads {
     commit: thread::JoinHandle<()>,
     fetchers: Vec<thread::JoinHandle<()>>,
+    pager: thread::JoinHandle<()>,
     checkpointer: thread::JoinHandle<()>,
     stop_checkpointer: mpsc::Sender<Call>,
 }
@@ -96,7 +98,8 @@ impl Server {
             .block_on(Listeners::bind(&settings))
             .map_err(StartError)?;
         warn_about(&settings, &listeners);
-        let mut recovery = Recovery::new(shard_settings(&settings));
+        let pager = Pager::new(settings.data_dir.clone(), settings.paging_bytes_max.0);
+        let mut recovery = Recovery::new(shard_settings(&settings, &pager));
         let journal = open_journal(&settings, &mut recovery)?;
         note::resume(&mut clock, &mut recovery, journal.report().last_seconds);
         let (stopping, _) = watch::channel(false);
@@ -124,6 +127,7 @@ impl Server {
             pause: Pause::new(call.clone()),
             shards,
             fetches: fetcher::Fetches::default(),
+            pager,
             links: parking_lot::Mutex::default(),
             connections_accepted: AtomicU64::new(0),
             connections_refused: AtomicU64::new(0),
@@ -363,12 +367,21 @@ pub(crate) fn chunk_bytes(settings: &Settings) -> usize {
     quarter.min(CHUNK_BYTES)
 }
 
-fn shard_settings(settings: &Settings) -> ShardSettings {
+/// `body_cache_bytes`, but no more than a third of the memory watermark: a cache must not be what
+/// raises the alarm.
+fn body_cache_bytes(settings: &Settings) -> u64 {
+    let memory_bytes = alarms::machine::memory_bytes().unwrap_or(u64::MAX);
+    let watermark_bytes = settings.memory_high_watermark.bytes(memory_bytes);
+    settings.body_cache_bytes.0.min(watermark_bytes / 3)
+}
+
+fn shard_settings(settings: &Settings, pager: &Arc<Pager>) -> ShardSettings {
+    let scratch = ScratchFile::new(settings.data_dir.clone()).with_pager(pager);
     ShardSettings {
-        content_bytes_max: settings.body_cache_bytes.0,
+        content_bytes_max: body_cache_bytes(settings),
         index_page_entries: settings.index_page_entries,
         index_bytes_max: settings.index_bytes_max.0,
-        scratch: Some(Arc::new(ScratchFile::new(settings.data_dir.clone()))),
+        scratch: Some(Arc::new(scratch)),
         event_virtual_host: events::virtual_host(settings),
         nanoseconds: Some(crate::clock::nanoseconds),
         credit_bytes: settings.delivery_credit_bytes.0,
@@ -600,6 +613,7 @@ impl Threads {
             fetchers: (0..node.settings.read_threads)
                 .map(|_| spawn("reader", Box::new(|node| fetcher::fetch_loop(&node))))
                 .collect::<io::Result<_>>()?,
+            pager: spawn("pager", Box::new(|node| node.write_paged()))?,
             checkpointer: spawn(
                 "checkpoint",
                 Box::new(move |node| checkpointer::checkpoint_loop(&node, &calls)),
@@ -615,6 +629,8 @@ impl Threads {
         for fetcher in self.fetchers {
             join(fetcher);
         }
+        node.pager.stop();
+        join(self.pager);
         // One that is gone has stopped the node.
         let _ = self.stop_checkpointer.send(Call::Stop);
         join(self.checkpointer);

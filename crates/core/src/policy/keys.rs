@@ -122,6 +122,7 @@ impl Key {
                 let limit = value.as_integer();
                 asked.delivery_limit = limit.and_then(|limit| i64::try_from(limit).ok());
             }
+            "queue-mode" => asked.is_lazy = text(value) == Some(b"lazy"),
             "overflow" => asked.overflow = text(value).and_then(Overflow::from_name),
             "delayed-retry-type" => asked.retry_kind = text(value).and_then(RetryKind::from_name),
             "dead-letter-strategy" => asked.at_least_once = text(value).and_then(Asked::strategy),

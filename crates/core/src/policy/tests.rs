@@ -605,7 +605,7 @@ fn a_policy_reaches_who_acts_on_one_of_its_keys() {
             ApplyTo::All,
             table(&[("queue-mode", text("lazy"))]),
             false,
-            false,
+            true,
         ),
         (
             ApplyTo::All,

@@ -1,14 +1,16 @@
 //! A packed page, and entries that were put between its own since then. To open a page and pack
 //! it anew costs as much for one entry as for some, so the first few wait beside it.
 //!
-//! Invariant: none has the place of another.
+//! Invariants: none has the place of another, and none waits beside a page with a history.
 
 use std::sync::Arc;
 
 use menzil_model::fact::{Packed, Packing, StoredEntry};
 
+use super::history::History;
 use super::index::needs_of;
 use super::item::Item;
+use crate::pager::is_paged;
 use crate::scratch::{Shelf, Shelved};
 
 /// Bytes that an entry takes in a packed page at the most, mostly.
@@ -23,14 +25,26 @@ pub(crate) struct Amended {
     page: Shelved,
     /// In the order in which they came. Shared with frozen states.
     added: Option<Arc<Packing>>,
+    history: Option<Arc<History>>,
 }
 
 impl Amended {
-    pub(crate) fn new(packed: Packed, shelf: &Arc<Shelf>) -> Self {
+    pub(crate) fn new(packed: Packed, history: Option<History>, shelf: &Arc<Shelf>) -> Self {
         Self {
             page: shelf.put(packed),
             added: None,
+            history: history.map(Arc::new),
         }
+    }
+
+    /// Whether some of its entries were requeued.
+    pub(crate) fn has_history(&self) -> bool {
+        self.history.is_some()
+    }
+
+    /// Entries that have a delivery count.
+    pub(crate) fn counted(&self) -> u64 {
+        self.history.as_deref().map_or(0, History::counted)
     }
 
     /// Puts an entry beside the page.
@@ -61,6 +75,15 @@ impl Amended {
         added.for_each(each);
     }
 
+    /// As [`Amended::for_each`], with their history. `durable` is said of the queue.
+    pub(crate) fn for_each_item(&self, durable: bool, mut each: impl FnMut(Item)) {
+        let Some(history) = &self.history else {
+            return self.for_each(|entry| each(Item::unpacked(entry, durable)));
+        };
+        let mut restore = history.restorer();
+        self.for_each(|entry| each(restore(Item::unpacked(entry, durable))));
+    }
+
     /// All entries as one page.
     pub(crate) fn packed(&self) -> Option<Packed> {
         if self.added.is_none() {
@@ -71,12 +94,21 @@ impl Amended {
         Packed::pack(entries.into_iter())
     }
 
-    /// As [`Packed::needs`], in no order.
-    pub(crate) fn needs(&self, each: &mut dyn FnMut(u64, u64)) {
-        self.page.packed().needs(each);
+    /// As [`Packed::needs`], in no order. Returns whether some entries need the pager instead.
+    pub(crate) fn needs(&self, each: &mut dyn FnMut(u64, u64)) -> bool {
+        let mut has_paged = false;
+        self.page.packed().needs(&mut |first, count| {
+            if is_paged(first) {
+                has_paged = true;
+            } else {
+                each(first, count);
+            }
+        });
         for entry in self.added() {
+            has_paged |= is_paged(entry.origin.index);
             needs_of(&Item::unpacked(entry, true), each);
         }
+        has_paged
     }
 
     /// Bytes that it takes as one page, about, wherever it is.

@@ -9,7 +9,7 @@
 //! comes back stands where it stood. What goes before others: `between`. Head
 //! and tail are of at most a page, almost always; the pages between are not looked into until
 //! they become the head. The head is a plain list. So is the tail, unless it only grows and all
-//! its messages are in the journal alone: then it is packed as it comes.
+//! its messages are only on disk: then it is packed as it comes.
 //!
 //! Invariants: an entry is in exactly one place; all of the head is before all pages, and these
 //! before the tail; the head is empty only if these are; one form of the tail is empty.
@@ -20,7 +20,9 @@ mod delayed;
 mod dying;
 mod expiry;
 mod fetch;
+mod paging;
 mod removal;
+mod returned;
 mod scan;
 mod size;
 #[cfg(test)]
@@ -33,7 +35,7 @@ use menzil_model::fact::{Packed, PackedSummary, Packing, Range, Ranges};
 use menzil_model::{Message, Sequence};
 
 use super::amended::ENTRY_PACKED_BYTES;
-use super::item::{Held, Item};
+use super::item::{HELD_OVERHEAD_BYTES, Held, Item};
 use super::order::class_start;
 use super::page::{Form, Page};
 use super::unsettled::Unsettled;
@@ -72,6 +74,8 @@ pub(crate) struct Index {
     expiry: expiry::Bound,
     /// Memory that messages take that are nowhere else.
     transient_bytes: u64,
+    /// All ones if the shard has a pager, else 0.
+    pageable_mask: u64,
     head: VecDeque<Held>,
     pages: VecDeque<Page>,
     tail: VecDeque<Held>,
@@ -123,6 +127,7 @@ impl Index {
             page_entries: u32::try_from(page_entries.max(1)).unwrap_or(u32::MAX),
             durable,
             keeps_sent: false,
+            pageable_mask: shelf.pager().map_or(0, |_| u64::MAX),
             shelf,
             head: VecDeque::new(),
             pages: VecDeque::new(),
@@ -214,7 +219,7 @@ impl Index {
     /// Bytes that the whole index takes in a checkpoint, about.
     pub(crate) fn packed_bytes(&self) -> u64 {
         let pages = self.pages.iter().map(|page| match &page.form {
-            Form::Packed(page) => page.bytes(),
+            Form::Packed(page) => page.bytes() + page.counted() * ENTRY_PACKED_BYTES,
             Form::Plain(entries) => entries.len() as u64 * ENTRY_PACKED_BYTES,
         });
         let plain = self.head.len() + self.tail.len() + self.returned.len();
@@ -229,9 +234,9 @@ impl Index {
         pages.sum::<u64>() + tail + (plain + returned) * ENTRY_PACKED_BYTES
     }
 
-    /// Puts an entry in its place, almost always the end. Its message stays in memory if it
-    /// cannot be had elsewhere, is the next to go out, or the whole queue takes no more than
-    /// `reach` bytes of memory up to here: what is further back has time to be read again.
+    /// Puts an entry in its place, almost always the end. Its message stays in memory if it is
+    /// the next to go out, or if the whole queue takes no more than `reach` bytes of memory with
+    /// it. Otherwise it is read again in time, and paged out now if it is not in the journal.
     pub(crate) fn insert(&mut self, item: Item, content: Option<Arc<Message>>, reach: u64) {
         self.insert_with(item, reach, || content);
     }
@@ -248,12 +253,19 @@ impl Index {
         reach: u64,
         content: impl FnOnce() -> Option<Arc<Message>>,
     ) {
-        let keeps = !item.is_stored()
-            || self.ready_count == 0
-            || self
-                .content_reach(&item)
-                .is_some_and(|bytes| bytes <= reach);
-        let content = if keeps { content() } else { None };
+        let content = if self.ready_count == 0 || self.content_reach(&item) <= reach {
+            content()
+        } else if item.is_stored() {
+            None
+        } else {
+            return self.insert_paged(item, content());
+        };
+        self.insert_entry(item, content);
+    }
+
+    #[expect(clippy::inline_always, reason = "see `insert_with`")]
+    #[inline(always)]
+    fn insert_entry(&mut self, item: Item, content: Option<Arc<Message>>) {
         self.ready_count += 1;
         self.ready_bytes += item.extent.body_bytes;
         self.ready_total_bytes += item.extent.total_bytes;
@@ -274,12 +286,8 @@ impl Index {
 
     /// Memory that the messages of all ready entries would take, with one more.
     #[inline]
-    fn content_reach(&self, item: &Item) -> Option<u64> {
-        let overhead = item.content_cost() - item.extent.total_bytes;
-        let others = self.ready_count.checked_mul(overhead)?;
-        others
-            .checked_add(self.ready_bytes)?
-            .checked_add(item.content_cost())
+    fn content_reach(&self, item: &Item) -> u64 {
+        self.ready_count * HELD_OVERHEAD_BYTES + self.ready_total_bytes + item.content_cost()
     }
 
     fn count_in(&mut self, held: &Held) {
@@ -633,6 +641,7 @@ impl Index {
             end,
             classes: (!is_one_class).then(|| below.into()),
         };
+        self.pack_returned();
     }
 
     /// Whether that entry is out with a consumer.
@@ -696,7 +705,9 @@ impl Index {
     pub(crate) fn needs(&self, each: &mut dyn FnMut(u64, u64)) {
         for page in &self.pages {
             match &page.form {
-                Form::Packed(page) => page.needs(each),
+                Form::Packed(page) => {
+                    page.needs(each);
+                }
                 Form::Plain(entries) => entries.iter().for_each(|held| needs_of(&held.item, each)),
             }
         }
@@ -754,7 +765,7 @@ const TAIL_OVERHEAD_BYTES: u64 = 80;
 
 /// The records that one entry needs.
 pub(crate) fn needs_of(item: &Item, each: &mut dyn FnMut(u64, u64)) {
-    if !item.is_stored() {
+    if !item.is_journaled() {
         return;
     }
     each(item.origin.index, 1);

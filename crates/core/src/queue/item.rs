@@ -2,19 +2,21 @@
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Entry, Extent, Origin, StoredEntry};
+use menzil_model::fact::{Chunks, Entry, Extent, Origin, Returned, StoredEntry};
 use menzil_model::{Message, Sequence};
 
 use crate::effect::Wanted;
+use crate::pager::is_paged;
+use crate::scratch::Shelf;
 
 /// Memory that an entry and its message take beside the message's own bytes.
-const HELD_OVERHEAD_BYTES: u64 = 250;
+pub(super) const HELD_OVERHEAD_BYTES: u64 = 250;
 
 /// An entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Item {
     pub(crate) sequence: Sequence,
-    /// Where the message was published; index 0 where the journal does not have it.
+    /// Where the journal or the pager has the message; index 0 if it is only in memory.
     pub(crate) origin: Origin,
     pub(crate) extent: Extent,
     pub(crate) expires_at: Option<u64>,
@@ -43,14 +45,15 @@ impl Item {
         }
     }
 
-    /// An entry that was packed.
+    /// An entry that was packed, in a queue that is `durable` or not.
+    #[inline]
     pub(crate) fn unpacked(entry: StoredEntry, durable: bool) -> Self {
         Self {
             sequence: entry.sequence,
             origin: entry.origin,
             extent: entry.extent,
             expires_at: entry.expires_at,
-            durable,
+            durable: durable && !is_paged(entry.origin.index),
             redelivered: false,
             failed: 0,
             acquired: 0,
@@ -67,6 +70,22 @@ impl Item {
         }
     }
 
+    /// Whether it has delivery counts that a checkpoint must keep.
+    pub(crate) fn is_counted(&self) -> bool {
+        self.durable && self.acquired > 0
+    }
+
+    /// Its delivery counts as a checkpoint has them.
+    pub(crate) fn to_returned(self, ready_at: Option<u64>) -> Returned {
+        Returned {
+            sequence: self.sequence,
+            failed: self.failed,
+            acquired: self.acquired,
+            ready_at,
+            group: None,
+        }
+    }
+
     /// What to ask the driver for, to have its message.
     pub(crate) fn wanted(&self) -> Wanted {
         Wanted {
@@ -76,9 +95,21 @@ impl Item {
         }
     }
 
-    /// Whether the message can be read from the journal.
+    /// Whether the message can be read from disk: from the journal or the pager.
     pub(crate) fn is_stored(&self) -> bool {
         self.origin.index != 0
+    }
+
+    /// Whether the pager has the message.
+    #[inline]
+    pub(crate) fn is_paged(&self) -> bool {
+        is_paged(self.origin.index)
+    }
+
+    /// Whether the journal has the message.
+    #[inline]
+    pub(crate) fn is_journaled(&self) -> bool {
+        self.is_stored() && !self.is_paged()
     }
 
     /// Memory that its message takes where it is nowhere else.
@@ -101,7 +132,7 @@ impl Item {
 #[derive(Clone, Debug)]
 pub(crate) struct Held {
     pub(crate) item: Item,
-    /// Always there where the journal does not have it.
+    /// Always there if it cannot be read from disk.
     pub(crate) content: Option<Arc<Message>>,
     /// The driver was asked for it.
     pub(crate) asked: bool,
@@ -137,6 +168,17 @@ impl Held {
             Some(_) => self.item.content_cost(),
             None => 0,
         }
+    }
+
+    /// Hands a message that is only in memory to the pager. Returns the memory that this frees.
+    pub(crate) fn page_out(&mut self, shelf: &Shelf) -> u64 {
+        let message = self.content.as_ref().filter(|_| !self.item.is_stored());
+        let Some(origin) = message.and_then(|message| shelf.pager()?.store(message)) else {
+            return 0;
+        };
+        self.item.origin = origin;
+        self.item.extent.chunks = Chunks::default();
+        self.strip()
     }
 
     /// Takes a message out that can be read again.

@@ -4,6 +4,7 @@ mod amended;
 mod consume_arguments;
 mod dying;
 mod groups;
+mod history;
 mod index;
 mod item;
 mod key;
@@ -14,6 +15,7 @@ mod moved;
 mod order;
 mod overdue;
 mod page;
+mod returning;
 mod settings;
 mod unsettled;
 mod window;
@@ -48,6 +50,7 @@ pub(crate) use line::Line;
 pub(crate) use order::{Order, SESSION_FLAG_BITS, place_at, place_in_session, time_of};
 pub(crate) use overdue::Overdue;
 pub(crate) use page::{Form, Page};
+pub(crate) use returning::{Return, Returning};
 pub(crate) use settings::{
     Arguments, Asked, DeadLetters, DelayedRetry, Overflow, RetryKind, Settings, compared,
     interval_of, is_quorum, parse_expiration,
@@ -89,6 +92,8 @@ pub(crate) struct Queue {
     pub(crate) exclusive_consumer: bool,
     /// Entries on their way to the dead-letter exchange.
     pub(crate) dying: Option<Box<Dying>>,
+    /// Deliveries that are requeued and not back in their places yet, in order.
+    pub(crate) returning: Option<Box<Returning>>,
     /// Messages of a store of delays that a queue refused when they were due, out with nobody.
     pub(crate) overdue: Option<Box<Overdue>>,
     /// What it remembers of messages, if it deduplicates and had some.
@@ -185,6 +190,7 @@ impl Queue {
                 .map(|header| Box::new(Groups::new(header))),
             exclusive_consumer: false,
             dying: None,
+            returning: None,
             overdue: None,
             unused_since: 0,
             manners: Manners::default(),

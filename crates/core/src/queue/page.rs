@@ -11,6 +11,7 @@ use menzil_model::Sequence;
 use menzil_model::fact::{Packed, PackedSummary};
 
 use super::amended::Amended;
+use super::history::History;
 use super::item::{Held, Item};
 use crate::scratch::Shelf;
 
@@ -33,10 +34,24 @@ pub(crate) struct Page {
 /// How the entries are kept.
 #[derive(Clone, Debug)]
 pub(crate) enum Form {
-    /// All can be read from the journal and none is here.
+    /// All can be read from disk and none is here.
     Packed(Amended),
     /// Some have their message with them.
     Plain(Arc<Vec<Held>>),
+}
+
+impl Form {
+    /// The durable entries that have a delivery count, in order.
+    pub(crate) fn counted(&self) -> Vec<Item> {
+        let mut items = Vec::new();
+        let mut add = |item: Item| items.extend(item.is_counted().then_some(item));
+        match self {
+            Self::Packed(page) if page.counted() == 0 => {}
+            Self::Packed(page) => page.for_each_item(true, add),
+            Self::Plain(entries) => entries.iter().for_each(|held| add(held.item)),
+        }
+        items
+    }
 }
 
 impl Page {
@@ -45,7 +60,8 @@ impl Page {
         if entries.iter().all(Self::is_packable) {
             let packed = Packed::pack(entries.iter().map(|held| held.item.to_stored()))?;
             let summary = packed.summary();
-            return Some(Self::packed(packed, summary, shelf));
+            let history = History::of(entries.iter().map(|held| &held.item));
+            return Some(Self::of(Amended::new(packed, history, shelf), summary));
         }
         Self::plain(entries)
     }
@@ -65,13 +81,17 @@ impl Page {
         })
     }
 
-    /// Whether the journal alone has the message.
+    /// Whether the message is only on disk.
     pub(crate) fn is_packable(held: &Held) -> bool {
         held.content.is_none() && held.item.is_stored()
     }
 
     /// A page of a checkpoint.
     pub(crate) fn packed(packed: Packed, summary: PackedSummary, shelf: &Arc<Shelf>) -> Self {
+        Self::of(Amended::new(packed, None, shelf), summary)
+    }
+
+    fn of(page: Amended, summary: PackedSummary) -> Self {
         Self {
             first: summary.first,
             last: summary.last,
@@ -81,7 +101,7 @@ impl Page {
             expires_first: summary.expires_first,
             content_bytes: 0,
             transient_bytes: 0,
-            form: Form::Packed(Amended::new(packed, shelf)),
+            form: Form::Packed(page),
         }
     }
 
@@ -96,9 +116,7 @@ impl Page {
         match &mut self.form {
             Form::Packed(page) => {
                 let mut entries = Vec::with_capacity(count);
-                page.for_each(|entry| {
-                    entries.push(Held::new(Item::unpacked(entry, durable), None));
-                });
+                page.for_each_item(durable, |item| entries.push(Held::new(item, None)));
                 entries
             }
             Form::Plain(entries) => Arc::unwrap_or_clone(std::mem::take(entries)),
@@ -109,9 +127,9 @@ impl Page {
     pub(crate) fn open_behind(self, list: &mut VecDeque<Held>, durable: bool) {
         list.reserve(usize::try_from(self.count).unwrap_or_default());
         match self.form {
-            Form::Packed(page) => page.for_each(|entry| {
-                list.push_back(Held::new(Item::unpacked(entry, durable), None));
-            }),
+            Form::Packed(page) => {
+                page.for_each_item(durable, |item| list.push_back(Held::new(item, None)))
+            }
             Form::Plain(entries) => list.extend(Arc::unwrap_or_clone(entries)),
         }
     }
@@ -121,7 +139,7 @@ impl Page {
         match &self.form {
             Form::Packed(page) => {
                 let mut items = Vec::new();
-                page.for_each(|entry| items.push(Item::unpacked(entry, durable)));
+                page.for_each_item(durable, |item| items.push(item));
                 Box::new(items.into_iter())
             }
             Form::Plain(entries) => Box::new(entries.iter().map(|held| held.item)),

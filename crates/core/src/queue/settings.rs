@@ -113,6 +113,8 @@ pub(crate) struct Settings {
     pub(crate) priority_max: u8,
     /// `x-single-active-consumer`.
     pub(crate) single_active_consumer: bool,
+    /// `x-queue-mode=lazy`: only the next message stays in memory.
+    pub(crate) is_lazy: bool,
     /// How often an entry comes back is counted, and its consumers are told.
     pub(crate) counts_returns: bool,
     /// `x-delivery-limit`: failed deliveries after which a message is dead-lettered.

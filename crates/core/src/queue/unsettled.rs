@@ -164,6 +164,24 @@ impl Unsettled {
         }
     }
 
+    /// Frees the memory of a list that was much longer.
+    pub(crate) fn shrink(&mut self) {
+        if self.slots.capacity() > 16 * (self.slots.len() + SLACK) {
+            self.slots.shrink_to(2 * self.slots.len());
+        }
+    }
+
+    /// The entry that went out last, unless that one went out again behind later ones.
+    pub(crate) fn last(&self) -> Option<&Held> {
+        self.slots.back()?.1.as_ref()
+    }
+
+    /// All entries, roughly from the last that went out to the first.
+    pub(crate) fn newest_first(&mut self) -> impl Iterator<Item = &mut Held> {
+        let slots = self.slots.iter_mut().filter_map(|(_, held)| held.as_mut());
+        slots.chain(self.late.values_mut()).rev()
+    }
+
     /// In no order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Held> {
         let slots = self.slots.iter().filter_map(|(_, held)| held.as_ref());

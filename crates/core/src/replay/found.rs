@@ -46,7 +46,7 @@ impl Found {
     /// Adds one behind the others, or with `before` always before them.
     pub(crate) fn add(&mut self, item: Item, content: Option<Arc<Message>>, before: bool) {
         self.count += 1;
-        let content = content.filter(|_| !item.is_stored());
+        let content = content.filter(|_| !item.is_journaled());
         if before {
             self.open.push_front((item, content));
         } else {

@@ -174,10 +174,10 @@ impl Shard {
             } else {
                 message.clone()
             };
-            let reach = if queue.delays() {
+            let reach = if queue.delays() && item.is_stored() {
                 queue.reach_of_delay(item.sequence)
             } else {
-                self.content.reach(queue.has_taker())
+                self.content.reach_for(queue, &item, queue.has_taker())
             };
             if let Some(session) = &mut queue.session {
                 session.note_waiting(item.sequence);

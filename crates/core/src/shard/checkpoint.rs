@@ -13,6 +13,7 @@ use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Sequence, Set};
 use super::Shard;
 use crate::log::Log;
 use crate::mqtt::{FrozenSession, Piece, RetainedTopics, session_bytes};
+use crate::pager::without_paged;
 use crate::queue::{Form, FrozenWindow, Item, Queue};
 use crate::topology::FrozenBindings;
 
@@ -150,7 +151,7 @@ impl FrozenQueue {
                 sink(&Fact::Page { queue, entries });
             }
         };
-        let mut pages = self.pages.into_iter().filter_map(pack).peekable();
+        let mut pages = self.pages.iter().filter_map(pack).peekable();
         let first = pages.peek().map(|page| page.summary().first);
         let split = first.map_or(self.plain.len(), |first| {
             self.plain.partition_point(|item| item.sequence < first)
@@ -165,11 +166,8 @@ impl FrozenQueue {
         for plain in after.chunks(page_entries) {
             put(Packed::pack(plain.iter().map(|item| item.to_stored())));
         }
-        put(self.packed_tail.pack());
-        for entries in self.returned.chunks(RETURNED_AT_ONCE) {
-            let entries = entries.to_vec();
-            sink(&Fact::Returned { queue, entries });
-        }
+        put(self.packed_tail.pack().and_then(without_paged));
+        write_counts(queue, self.returned, &self.pages, sink);
         for (why, ranges) in self.dying {
             sink(&Fact::Dying { queue, why, ranges });
         }
@@ -179,9 +177,29 @@ impl FrozenQueue {
     }
 }
 
-fn pack(page: Form) -> Option<Packed> {
+/// Writes the delivery counts of the entries outside and inside of pages, in their order: recovery
+/// then finds each at the head.
+fn write_counts(queue: QueueId, plain: Vec<Returned>, pages: &[Form], sink: &mut dyn FnMut(&Fact)) {
+    let mut plain = plain.into_iter().peekable();
+    let packed = pages.iter().flat_map(Form::counted);
+    let mut packed = packed.map(|item| item.to_returned(None)).peekable();
+    let mut all = std::iter::from_fn(|| {
+        let next = packed.peek().map(|next| next.sequence);
+        let first = plain.next_if(|plain| next.is_none_or(|next| plain.sequence < next));
+        first.or_else(|| packed.next())
+    });
+    loop {
+        let entries: Vec<Returned> = all.by_ref().take(RETURNED_AT_ONCE).collect();
+        if entries.is_empty() {
+            return;
+        }
+        sink(&Fact::Returned { queue, entries });
+    }
+}
+
+fn pack(page: &Form) -> Option<Packed> {
     match page {
-        Form::Packed(page) => page.packed(),
+        Form::Packed(page) => page.packed().and_then(without_paged),
         Form::Plain(entries) => {
             let durable = entries.iter().filter(|held| held.item.durable);
             let stored: Vec<StoredEntry> = durable.map(|held| held.item.to_stored()).collect();
@@ -315,6 +333,7 @@ impl Shard {
     /// Before a clean stop: writes how far deliveries really went, so that after the restart
     /// nothing is flagged redelivered that never went out.
     pub fn stop(&mut self, log: &mut dyn Log) {
+        self.finish_all_returns();
         self.note_dying();
         self.finish(log);
         for id in self.durable_queues() {

@@ -103,7 +103,7 @@ impl Shard {
         for consumer in consumers {
             self.remove_consumer(turn, consumer);
         }
-        let Some(mut channel) = self.channels.remove(&key) else {
+        let Some(channel) = self.channels.remove(&key) else {
             return;
         };
         if let Some(connection) = self.connections.get_mut(&key.connection) {
@@ -122,12 +122,13 @@ impl Shard {
         if let Some(parked) = &channel.parked {
             self.leave_replay(parked);
         }
-        let mut out = channel.deliveries.take_all();
-        if let Mode::Transaction(transaction) = channel.mode {
-            out.extend(transaction.settles.iter().map(|held| held.delivery));
+        for delivery in channel.deliveries.iter() {
+            self.carry_out(turn, delivery, Verdict::Fail);
         }
-        for delivery in out {
-            self.carry_out(turn, &delivery, Verdict::Fail);
+        if let Mode::Transaction(transaction) = channel.mode {
+            for held in transaction.settles {
+                self.carry_out(turn, &held.delivery, Verdict::Fail);
+            }
         }
     }
 }

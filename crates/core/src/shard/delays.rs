@@ -134,7 +134,11 @@ impl Shard {
             due_at: time_of(item.sequence),
             body_bytes: item.extent.body_bytes,
             refused,
-            origin: item.origin,
+            origin: if item.is_paged() {
+                Origin::default()
+            } else {
+                item.origin
+            },
         };
         let out = queue.index.all_out();
         let out = out.filter(|item| item.sequence > after);

@@ -39,7 +39,8 @@ impl Shard {
         let of_queues = self.timers.first().map(|(at, _)| *at);
         let of_channels = self.channel_timers.first().map(|(at, _)| *at);
         let all = of_queues.into_iter().chain(of_consumers);
-        all.chain(of_channels).chain(self.retained_deadline()).min()
+        let all = all.chain(of_channels).chain(self.content.retry_at());
+        all.chain(self.retained_deadline()).min()
     }
 
     /// Whether a message or a key that it has recovered would stay longer if time went back.
@@ -91,6 +92,7 @@ impl Shard {
         self.expire_retained(&mut turn);
         self.go_on_searching(&mut turn);
         self.resume_moves(&mut turn);
+        self.retry_paging(now);
         self.advance_replays(&mut turn);
         self.settle_down(&mut turn);
         self.finish(turn.log);

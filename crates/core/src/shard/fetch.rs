@@ -8,12 +8,20 @@ use menzil_model::{Fact, Message, QueueId, Sequence, StorePurpose};
 use super::Shard;
 use super::due::read_up_to;
 use crate::effect::{Effect, Wanted};
-use crate::queue::{Body, RunMax};
+use crate::queue::{Body, Queue, RunMax};
 use crate::slots::Place;
 use crate::turn::Turn;
 
 /// Messages that are asked for at once.
 pub(super) const RUN_MESSAGES_MAX: usize = 512;
+
+/// A shorter run has fewer messages: small ones take several times their size in memory, and many
+/// queues would evict what the others have just read.
+const RUN_BYTES_PER_MESSAGE: u64 = 512;
+const RUN_MESSAGES_LEAST: usize = 32;
+
+/// A queue does not page out its own messages while they take no more than this.
+const OWN_BYTES_LEAST: u64 = 64 << 10;
 
 impl Shard {
     /// Whether the message of the head is in memory; asks the driver for it, and some behind
@@ -39,9 +47,11 @@ impl Shard {
     }
 
     pub(super) fn ask(&mut self, turn: &mut Turn<'_>, id: QueueId) {
+        let bytes = self.content.run_bytes();
+        let messages = usize::try_from(bytes / RUN_BYTES_PER_MESSAGE).unwrap_or(usize::MAX);
         let max = RunMax {
-            messages: RUN_MESSAGES_MAX,
-            bytes: self.content.run_bytes(),
+            messages: messages.clamp(RUN_MESSAGES_LEAST, RUN_MESSAGES_MAX),
+            bytes,
             below: if matches!(id.store(), Some((_, StorePurpose::Delay))) {
                 read_up_to(turn.now)
             } else {
@@ -67,7 +77,7 @@ impl Shard {
         }
     }
 
-    /// Takes in a run of messages that was read from the journal.
+    /// Takes in a run of messages that was read from disk.
     pub(super) fn fetched(
         &mut self,
         turn: &mut Turn<'_>,
@@ -121,16 +131,23 @@ impl Shard {
         self.record(turn, fact, durable);
     }
 
-    /// At the end of a turn: takes note of what the queue holds in memory, and has others let
-    /// go of theirs where all together hold too much, first those from which nothing goes out.
+    /// At the end of a turn: takes note of what the queue holds in memory, and frees memory if all
+    /// queues together hold too much.
+    #[inline]
     pub(super) fn note_content(&mut self, id: QueueId, place: Place) {
         if let Some(queue) = self.queues.at_mut(place, id) {
-            let bytes = queue.index.content_bytes();
+            let bytes = queue.content.measure(&queue.index);
             self.content.note(id, &mut queue.content, bytes);
         }
-        if !self.content.is_over() {
-            return;
+        if self.content.is_over() {
+            self.evict(id);
         }
+    }
+
+    /// Other queues free their messages, first those from which nothing goes out. If that is not
+    /// enough, the queue `id` pages out its own.
+    #[cold]
+    fn evict(&mut self, id: QueueId) {
         let mut turns = 2 * self.content.line_len();
         while self.content.is_over() && turns > 0 {
             turns -= 1;
@@ -145,9 +162,36 @@ impl Shard {
                 self.content.put_back(id);
             } else if !self.content.spare(next, &mut queue.content) {
                 queue.index.strip();
-                let bytes = queue.index.content_bytes();
+                if queue.content.has_pageable(&queue.index) {
+                    self.content.page_out(next, queue, false);
+                }
+                let bytes = queue.content.measure(&queue.index);
                 self.content.stripped(next, &mut queue.content, bytes);
             }
+        }
+        let is_large = |queue: &Queue| {
+            queue.content.has_pageable(&queue.index)
+                && queue.index.pageable_bytes() > OWN_BYTES_LEAST
+        };
+        if self.content.is_over() && self.queues.get(&id).is_some_and(is_large) {
+            self.page_out(id);
+        }
+    }
+
+    /// Pages out the messages of a queue, except one that a consumer is about to take.
+    fn page_out(&mut self, id: QueueId) {
+        if let Some(queue) = self.queues.get_mut(&id) {
+            self.content.page_out(id, queue, queue.has_taker());
+            let bytes = queue.content.measure(&queue.index);
+            self.content.note(id, &mut queue.content, bytes);
+        }
+    }
+
+    /// Pages out messages for which the pager had no room, so that a memory alarm ends once the
+    /// disk has room again.
+    pub(super) fn retry_paging(&mut self, now: u64) {
+        for id in self.content.take_refused(now) {
+            self.page_out(id);
         }
     }
 }

@@ -14,10 +14,14 @@ use crate::queue::{Dying, Queue};
 use crate::slots::Place;
 use crate::turn::Turn;
 
+/// Requeued deliveries that one turn puts back.
+const RETURNED_AT_ONCE: usize = 2048;
+
 /// What is to be done about a queue to which something came back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Over {
-    /// It is over its limit, and nothing goes to consumers for now.
+    /// It is over its limit, or requeued deliveries are still going back, and nothing goes to
+    /// consumers for now.
     Limit,
     /// It was, and who waits for that goes on when its turn comes.
     NoMore,
@@ -29,12 +33,32 @@ pub(super) struct OverLimit {
     queues: BTreeMap<QueueId, Over>,
     /// Entries that this turn may drop still.
     drops: usize,
+    /// Requeued deliveries that it may still put back.
+    returns: usize,
 }
 
 impl OverLimit {
     /// A turn begins.
     pub(super) fn allow(&mut self) {
         self.drops = DROPPED_AT_ONCE;
+        self.returns = RETURNED_AT_ONCE;
+    }
+
+    /// Counts one requeued delivery. False if this turn may put back no more.
+    pub(super) fn take_return(&mut self) -> bool {
+        let left = self.returns.checked_sub(1);
+        self.returns = left.unwrap_or_default();
+        left.is_some()
+    }
+
+    /// The queue delivers nothing until [`Shard::trim`] is done with it.
+    pub(super) fn suspend(&mut self, id: QueueId) {
+        self.queues.insert(id, Over::Limit);
+    }
+
+    /// The queues that are suspended, or were in this turn.
+    pub(super) fn suspended(&self) -> Vec<QueueId> {
+        self.queues.keys().copied().collect()
     }
 
     /// Whether the queue is over its limit.
@@ -58,15 +82,19 @@ impl Shard {
     pub(super) fn note_over(&mut self, id: QueueId, place: Place) {
         let queue = self.queues.at(place, id);
         if queue.is_some_and(|queue| queue.sheds() && queue.is_over(0, 0)) {
-            self.over.queues.insert(id, Over::Limit);
+            self.over.suspend(id);
         }
     }
 
-    /// Takes some of what is over the limit from the head of a queue to which it came back. False
-    /// where more is left, which follows.
+    /// Puts requeued deliveries back, then takes some of what is over the limit from the head of
+    /// the queue. False if more is left, which follows.
     pub(super) fn trim(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place) -> bool {
         if !self.over.has(id) {
             return true;
+        }
+        if !self.return_slice(id, place) {
+            self.resume_next_turn(id);
+            return false;
         }
         self.expire_now(turn, id);
         let Some(queue) = self.queues.at(place, id) else {

@@ -91,8 +91,8 @@ pub use watch::{Discard, DiscardReason, DiscardSource, Notice, NoticeKind, Routi
 /// What may be tuned of a shard.
 #[derive(Clone, Debug)]
 pub struct ShardSettings {
-    /// Bytes of durable message content kept in memory; what is over is read from the journal
-    /// again when it is due.
+    /// Bytes of queued messages kept in memory; what is over is read from the journal or the
+    /// [`crate::Pager`] again when it is due.
     pub content_bytes_max: u64,
     /// Entries of an index page: what a queue keeps at hand of a long backlog at each end, and
     /// packs together between.
@@ -420,7 +420,7 @@ impl Shard {
         self.drop_over_limits(log);
         self.limit_qos0(log);
         self.settling.write(log);
-        self.releases.write(log);
+        self.releases.write(log, &self.shelf);
     }
 
     fn request(&mut self, turn: &mut Turn<'_>, key: ChannelKey, request: Request) {
@@ -574,6 +574,10 @@ impl Shard {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return;
         };
+        // A queue with groups keeps the entries that it is reading beside the requeued ones.
+        if queue.groups.is_none() {
+            queue.index.pack_returned();
+        }
         queue.note_lag(turn.now);
         if id.is_store() && self.grown.last() != Some(&id) {
             self.grown.push(id);

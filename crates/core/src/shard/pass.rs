@@ -216,8 +216,10 @@ impl Shard {
             queue.next_sequence = entry.sequence.0 + 1;
         }
         queue.counters.entered += 1;
-        let reach = self.content.reach(!queue.line.is_unused());
         let item = passage.item(entry);
+        let reach = self
+            .content
+            .reach_for(queue, &item, !queue.line.is_unused());
         queue
             .index
             .insert_with(item, reach, || Some(passage.message(&mut self.spare)));
@@ -229,7 +231,7 @@ impl Shard {
         let is_behind = had_ready && queue.settings.priority_max == 0;
         if is_behind && entry.expires_at.is_none() && !id.is_store() {
             // Whoever could take one would have taken the one before it.
-            if item.is_stored() {
+            if item.is_stored() || queue.content.is_outdated(&queue.index) {
                 self.note_content(id, place);
             }
         } else {
@@ -373,6 +375,9 @@ impl Shard {
         if let Some(queue) = self.queues.at_mut(place, id) {
             queue.content.warm();
             queue.index.insert_out(item, message);
+            if queue.content.is_outdated(&queue.index) {
+                self.note_content(id, place);
+            }
         }
         let delivery = Delivery {
             tag,

@@ -78,7 +78,7 @@ impl Shard {
             // Every declaration renews `x-expires`, a passive one too.
             queue.unused_since = turn.now;
             let consumers = queue.line.count() as u64;
-            (count(queue.index.ready_count()), count(consumers))
+            (count(queue.message_count()), count(consumers))
         });
         self.touch(id);
         self.answer_declare(turn, key, nowait, (name, counts));
@@ -206,13 +206,13 @@ impl Shard {
                     // It goes with the last member.
                     return Err(Refusal::ReservedPrefix(Object::Queue(name)));
                 }
-                if if_empty && queue.index.ready_count() > 0 {
+                if if_empty && queue.message_count() > 0 {
                     return Err(Refusal::NotEmpty(name));
                 }
                 if if_unused && !queue.line.is_unused() {
                     return Err(Refusal::InUse(Object::Queue(name)));
                 }
-                let ready = queue.index.ready_count();
+                let ready = queue.message_count();
                 (count(ready), self.remove_queue(turn, id))
             }
             Err(Refusal::NotFound(_)) => (0, Vec::new()),
@@ -264,6 +264,7 @@ impl Shard {
             return Ok(());
         }
         let (id, _) = self.queue_for(key, name)?;
+        self.finish_returns(id);
         let Some(queue) = self.queues.get(&id) else {
             return Ok(());
         };

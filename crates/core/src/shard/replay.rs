@@ -11,6 +11,7 @@ use menzil_model::{Fact, Message, Name, Properties, QueueId, Sequence, StorePurp
 use super::Shard;
 use super::publish::extent_of;
 use crate::channel::{Parked, Waiting};
+use crate::content::RUN_BYTES_MAX;
 use crate::effect::{Effect, Wanted};
 use crate::queue::{Item, Order, Overflow, Scanned, time_of};
 use crate::refusal::{Object, Refusal};
@@ -206,12 +207,20 @@ impl Shard {
 
     /// Notes which of the entries match, or asks for messages that this takes.
     fn look_at_or_ask(&mut self, turn: &mut Turn<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
+        // A fact cannot refer to a paged message, so that is always read.
+        let has_paged = entries.iter().any(|entry| entry.item.is_paged());
         let is_away = |entry: &Scanned| entry.content.is_none();
-        if !replay.reads || !entries.iter().any(is_away) {
+        if !(replay.reads || has_paged) || !entries.iter().any(is_away) {
             self.look_at(turn, replay, entries);
             return;
         }
-        let entries = within(entries, self.content.run_bytes(), replay.back.is_some());
+        // The replay keeps paged messages in memory, so shorter runs would save none.
+        let run_bytes = if has_paged {
+            RUN_BYTES_MAX
+        } else {
+            self.content.run_bytes()
+        };
+        let entries = within(entries, run_bytes, replay.back.is_some());
         let wanted: Vec<Wanted> = (entries.iter().filter(|entry| is_away(entry)))
             .map(|entry| Wanted {
                 sequence: entry.item.sequence,
@@ -306,6 +315,7 @@ impl Shard {
         };
         let targets = match &entry.content {
             Some(message) => self.targets_of(replay, message),
+            None if item.is_paged() => Vec::new(),
             None => match (&replay.probe, replay.binding.destination) {
                 (None, Destination::Queue(queue)) => vec![queue],
                 // The record of the message is gone.

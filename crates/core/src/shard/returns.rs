@@ -1,4 +1,5 @@
-//! Entries that come back: how often, what then, and what their consumers are told.
+//! Requeueing: in slices, with delivery counts, limits and delays, and the headers that tell
+//! consumers the counts.
 
 use menzil_model::fact::{Returned, Why};
 use menzil_model::table::write_value;
@@ -7,9 +8,9 @@ use menzil_model::{Message, QueueId, Sequence, Value};
 
 use super::{DiscardReason, Shard};
 use crate::death::{self, Reason};
-use crate::queue::{DelayedRetry, Item, RetryKind};
+use crate::deliveries::Delivery;
+use crate::queue::{DelayedRetry, Item, RetryKind, Return};
 use crate::slots::Place;
-use crate::turn::Turn;
 
 /// Entries that become ready again at once; the rest follow in the next turn.
 const READY_AT_ONCE: usize = 1000;
@@ -29,10 +30,87 @@ impl DelayedRetry {
 }
 
 impl Shard {
+    /// Puts a delivery back in its queue: now, or in a later slice if this turn has had its share.
+    pub(super) fn requeue(&mut self, now: u64, delivery: &Delivery, has_failed: bool) {
+        let (id, place) = (delivery.queue, delivery.queue_place);
+        let Some(queue) = self.queues.at_mut(place, id) else {
+            return;
+        };
+        let one = Return {
+            sequence: delivery.sequence,
+            has_failed,
+        };
+        if queue.returning.is_some() {
+            queue.defer_return(one, now);
+            return;
+        }
+        if self.over.take_return() {
+            self.put_back(now, (id, place), one);
+        } else {
+            queue.defer_return(one, now);
+            self.over.suspend(id);
+        }
+        self.touch_at(id, place);
+    }
+
+    /// Puts back this turn's share of a queue's requeued deliveries. False if more are left.
+    pub(super) fn return_slice(&mut self, id: QueueId, place: Place) -> bool {
+        while let Some(queue) = self.queues.at_mut(place, id)
+            && queue.returning.is_some()
+        {
+            if !self.over.take_return() {
+                queue.index.pack_returned();
+                return false;
+            }
+            if let Some((one, at)) = queue.next_return() {
+                self.put_back(at, (id, place), one);
+            }
+        }
+        true
+    }
+
+    /// Puts back all requeued deliveries of a queue.
+    pub(super) fn finish_returns(&mut self, id: QueueId) {
+        let Some(place) = self.queues.place(&id) else {
+            return;
+        };
+        while let Some(queue) = self.queues.at_mut(place, id)
+            && let Some((one, at)) = queue.next_return()
+        {
+            queue.index.pack_returned();
+            self.put_back(at, (id, place), one);
+        }
+    }
+
+    /// Before a clean stop, so that the delivery counts are written.
+    pub(super) fn finish_all_returns(&mut self) {
+        for id in self.over.suspended() {
+            self.finish_returns(id);
+        }
+    }
+
+    fn put_back(&mut self, now: u64, (id, place): (QueueId, Place), one: Return) {
+        let Some(queue) = self.queues.at_mut(place, id) else {
+            return;
+        };
+        let is_back = if queue.settings.counts_returns {
+            self.count_return(now, (id, place), one.sequence, one.has_failed)
+        } else {
+            queue.put_back(one.sequence)
+        };
+        if is_back {
+            if let Some(queue) = self.queues.at_mut(place, id) {
+                queue.counters.requeued += 1;
+            }
+            self.counters.requeued += 1;
+            self.note_over(id, place);
+        }
+    }
+
     /// An entry comes back to a queue that counts. False where it left it instead.
-    pub(super) fn count_return(
+    fn count_return(
         &mut self,
-        turn: &mut Turn<'_>,
+        now: u64,
         (id, place): (QueueId, Place),
         sequence: Sequence,
         has_failed: bool,
@@ -59,7 +137,7 @@ impl Shard {
             sequence,
             failed,
             acquired: item.acquired.saturating_add(1),
-            ready_at: delay.map(|delay| turn.now.saturating_add(delay)),
+            ready_at: delay.map(|delay| now.saturating_add(delay)),
             group: match &queue.groups {
                 Some(groups) if delay.is_some() => groups.of_out(sequence),
                 Some(_) | None => None,

@@ -208,34 +208,14 @@ impl Shard {
                 self.doom(place, delivery.sequence, Reason::Rejected);
             }
             Verdict::Reject => self.settle(place, delivery.sequence, Why::Rejected),
-            Verdict::Requeue => self.put_back(turn, delivery, false),
-            Verdict::Fail => self.put_back(turn, delivery, true),
+            Verdict::Requeue => self.requeue(turn.now, delivery, false),
+            Verdict::Fail => self.requeue(turn.now, delivery, true),
         }
     }
 
     pub(super) fn dead_letters(&self, (id, place): (QueueId, Place)) -> bool {
         let queue = self.queues.at(place, id);
         queue.is_some_and(Queue::dead_letters)
-    }
-
-    fn put_back(&mut self, turn: &mut Turn<'_>, delivery: &Delivery, has_failed: bool) {
-        let (id, place) = (delivery.queue, delivery.queue_place);
-        let Some(queue) = self.queues.at_mut(place, id) else {
-            return;
-        };
-        let is_back = if queue.settings.counts_returns {
-            self.count_return(turn, (id, place), delivery.sequence, has_failed)
-        } else {
-            queue.put_back(delivery.sequence)
-        };
-        if is_back {
-            if let Some(queue) = self.queues.at_mut(place, id) {
-                queue.counters.requeued += 1;
-            }
-            self.counters.requeued += 1;
-            self.note_over(id, place);
-        }
-        self.touch(id);
     }
 
     pub(super) fn recover(

@@ -207,7 +207,7 @@ impl Shard {
             .queues
             .values()
             .filter(|queue| !queue.delays() && queue.session.is_none())
-            .map(|q| q.index.unsettled_count() - q.dying_count())
+            .map(|q| q.index.unsettled_count() - q.dying_count() - q.returning_count())
             .sum();
         let elsewhere = unsettled - self.lent_count();
         assert_eq!(out.len() as u64, elsewhere, "entries are out on no channel");

@@ -5,7 +5,6 @@ mod policies;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use menzil_core::testing::MemoryScratch;
 use menzil_core::{
     ChannelKey, Command, Consume, Delay, Effect, Output, Publish, QueueBind, QueueDeclare,
     Rejection, Reply, Request, Shard, ShardSettings,
@@ -51,7 +50,7 @@ impl Pair {
             content_bytes_max: content,
             index_page_entries: random.pick(&[1, 4, 256]),
             index_bytes_max: content,
-            scratch: Some(MemoryScratch::shared()),
+            scratch: Some(crate::pager::paging_scratch()),
             chunk_bytes: random.pick(&[8, 1 << 20]),
             ..ShardSettings::default()
         };

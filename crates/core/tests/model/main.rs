@@ -16,6 +16,8 @@
 
 mod drive;
 mod naive;
+#[path = "../shard/pager.rs"]
+mod pager;
 mod plan;
 #[expect(dead_code, reason = "more is in it than this test asks for")]
 #[path = "../shard/support.rs"]

@@ -2,7 +2,6 @@
 //! a naive list.
 
 use crate::support::{Seen, World, arguments, key, name, references_of};
-use menzil_core::testing::MemoryScratch;
 use menzil_core::{Command, Request, Shard, ShardSettings};
 use menzil_model::fact::{Content, StoredEntry};
 use menzil_model::{ConnectionId, DeliveryTag, Fact, Properties, QueueId, Table, Value};
@@ -110,7 +109,7 @@ fn settings(content_bytes_max: u64, index_page_entries: usize) -> ShardSettings 
         content_bytes_max,
         index_page_entries,
         index_bytes_max: content_bytes_max,
-        scratch: Some(MemoryScratch::shared()),
+        scratch: Some(crate::pager::paging_scratch()),
         credit_bytes: 400,
         chunk_bytes: 16,
         ..ShardSettings::default()

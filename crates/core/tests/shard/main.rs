@@ -20,6 +20,7 @@ mod hashes;
 mod history;
 mod outcomes;
 mod over_limits;
+mod pager;
 mod policies;
 mod priorities;
 mod queues;

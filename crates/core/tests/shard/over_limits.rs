@@ -180,6 +180,11 @@ fn overfilled(dead_letters: bool, count: usize, max: i32) -> World {
 fn a_turn_drops_no_more_than_a_slice_of_what_came_back() {
     let mut world = overfilled(false, 10_400, 200);
     world.execute(Command::ChannelClosed(key(1, 2)));
+    // They come back in slices too, and none is dropped before the last is back.
+    for back in [4096, 6144, 8192, 10_240] {
+        assert_eq!(world.ready("work"), 200 + back);
+        (world.shard).expire(world.now, &mut world.log, &mut Vec::new());
+    }
     assert_eq!(world.ready("work"), 600);
     let late = world.take("work", true).map(|(_, letter)| letter.body);
     assert_eq!(late.as_deref(), Some("late 0"));

@@ -2,7 +2,6 @@
 
 use crate::stores::{check_references, keeping, retaining};
 use crate::support::{Seen, World, arguments, key, name, seen};
-use menzil_core::testing::MemoryScratch;
 use menzil_core::{Command, Effect, ExchangeBind, Object, Refusal, Reply, Request, ShardSettings};
 use menzil_model::{ConnectionId, Name, Properties, Table, Value};
 use proptest::prelude::*;
@@ -701,7 +700,7 @@ proptest! {
             content_bytes_max: cache,
             index_page_entries: page,
             index_bytes_max: cache,
-            scratch: Some(MemoryScratch::shared()),
+            scratch: Some(crate::pager::paging_scratch()),
             ..ShardSettings::default()
         });
         let limits = [

@@ -336,6 +336,7 @@ impl Twin {
         };
         if from_disk {
             settings.content_bytes_max = 1;
+            settings.scratch = Some(crate::pager::paging_scratch());
         }
         if !is_strict {
             settings.credit_bytes = 100;

@@ -387,6 +387,7 @@ fn every_prefix_of_the_journal_has_each_message_once() {
 fn a_backlog_that_is_on_disk_is_shared_out() {
     let settings = ShardSettings {
         content_bytes_max: 1,
+        scratch: Some(crate::pager::paging_scratch()),
         index_page_entries: 8,
         ..ShardSettings::default()
     };

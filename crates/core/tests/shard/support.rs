@@ -34,6 +34,9 @@ impl Records {
         wanted: &Wanted,
         spare: Option<Arc<Message>>,
     ) -> Option<Arc<Message>> {
+        if wanted.is_paged() {
+            return crate::pager::paged_message(wanted.origin);
+        }
         let mut records = wanted.chunks.indexes().chain([wanted.origin.index]);
         if records.any(|index| self.references[index as usize - 1] == 0) {
             return None;

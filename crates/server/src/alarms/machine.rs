@@ -18,7 +18,7 @@ pub(super) fn cpu_ticks() -> Option<u64> {
 }
 
 /// The least of the machine's memory and the limits of the control groups that the process is in.
-pub(super) fn memory_bytes() -> Option<u64> {
+pub(crate) fn memory_bytes() -> Option<u64> {
     memory_under(Path::new("/"))
 }
 

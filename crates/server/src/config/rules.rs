@@ -194,6 +194,7 @@ const RULES: &[(&str, Rule)] = &[
     ("checkpoint_bytes", Rule::Bytes(64 * KIB, 1024 * GIB)),
     ("checkpoint_seconds", Rule::Number(1, 1 << 32)),
     ("body_cache_bytes", Rule::Bytes(0, 1024 * GIB)),
+    ("paging_bytes_max", Rule::Bytes(0, 1024 * 1024 * GIB)),
     ("index_page_entries", Rule::Number(4, 65_536)),
     ("index_bytes_max", Rule::Bytes(0, 1024 * GIB)),
     ("read_threads", Rule::Number(1, 64)),

@@ -1,5 +1,5 @@
-//! Threads that read message bodies back from the journal, so that neither a shard nor a
-//! socket waits for a disk read.
+//! Threads that read message bodies back from the journal and the pager, so that neither a shard
+//! nor a socket waits for a disk read.
 //!
 //! Large bodies in memory share a budget of half the memory watermark. A read that would exceed it
 //! waits while others are served. So that stuck consumers cannot starve the rest, one waiting read
@@ -18,6 +18,7 @@ use super::Node;
 use super::chunks::SharedChunks;
 use super::shard_driver::{ShardDriver, Touched};
 use crate::log;
+use crate::pager::{ReadRecord, shared_bytes};
 
 /// What is to be read. Shards bound how much they ask for.
 #[derive(Default)]
@@ -127,7 +128,12 @@ impl Fetches {
             wanted.chunks.count > 0 && !self.chunks.contains(key)
         });
         let count: u64 = missing.map(|wanted| u64::from(wanted.chunks.count)).sum();
-        count * node.shards.settings.chunk_bytes as u64
+        let paged = fetch.wanted.iter().filter(|wanted| wanted.is_paged());
+        let paged = paged.filter_map(|Wanted { origin, .. }| {
+            let key = ((fetch.shard, fetch.since), origin.index);
+            shared_bytes(*origin).filter(|_| !self.chunks.contains(key))
+        });
+        count * node.shards.settings.chunk_bytes as u64 + paged.sum::<u64>()
     }
 
     fn release(&self, fetch: &Fetch) {
@@ -161,9 +167,13 @@ pub(crate) fn fetch_loop(node: &Node) {
             continue;
         };
         let spare = std::mem::take(&mut fetch.spare);
-        let (messages, unread) = read(node, &fetch, spare);
+        let last = read_ahead_from(&fetch.wanted);
+        let (messages, unread) = if fetch.wanted.iter().any(Wanted::is_paged) {
+            read_with_paged(node, &fetch, spare)
+        } else {
+            read(node, &fetch, spare)
+        };
         node.fetches.release(&fetch);
-        let last = fetch.wanted.last().map(|wanted| wanted.origin.index);
         let queue = fetch.queue;
         let fetched = Command::Fetched { queue, messages };
         let mut batch = shard.batch(node);
@@ -181,6 +191,18 @@ pub(crate) fn fetch_loop(node: &Node) {
             node.journal.read_ahead(fetch.shard, last);
         }
     }
+}
+
+/// The last record of a run of neighbours in the journal. What follows scattered records is
+/// mostly not this queue's, and is not read ahead.
+fn read_ahead_from(wanted: &[Wanted]) -> Option<u64> {
+    let (first, last) = (wanted.first()?, wanted.last()?);
+    let span = last.origin.index.checked_sub(first.origin.index)?;
+    let records: u64 = wanted
+        .iter()
+        .map(|one| 1 + u64::from(one.chunks.count))
+        .sum();
+    (!last.is_paged() && span < 2 * records).then_some(last.origin.index)
 }
 
 fn report(shard: &ShardDriver, unread: &[(u64, String)]) {
@@ -203,9 +225,37 @@ fn report(shard: &ShardDriver, unread: &[(u64, String)]) {
 }
 
 /// What was read for each entry, and the records of those that could not be, with the reason.
+/// A paged message has record 0.
 type Read = (Vec<(Sequence, Option<Arc<Message>>)>, Vec<(u64, String)>);
 
-/// Reads a run: all records of it at once, for most are neighbours.
+/// Reads a run of which the pager has some messages, or all.
+fn read_with_paged(node: &Node, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {
+    let all = &fetch.wanted;
+    let (paged, wanted): (Vec<Wanted>, _) = all.iter().partition(|wanted| wanted.is_paged());
+    let origins: Vec<_> = paged.iter().map(|wanted| wanted.origin).collect();
+    let share = |index, read: &ReadRecord<'_>| {
+        let key = ((fetch.shard, fetch.since), index);
+        node.fetches.chunks.get_or_read(key, read)
+    };
+    let mut paged = node.pager.read(&origins, &mut spare, share).into_iter();
+    let of_journal = Fetch {
+        wanted,
+        spare: Vec::new(),
+        ..*fetch
+    };
+    let (journaled, mut unread) = read(node, &of_journal, spare);
+    let mut journaled = journaled.into_iter();
+    let messages = all.iter().filter_map(|wanted| {
+        if !wanted.is_paged() {
+            return journaled.next();
+        }
+        let message = paged.next()?.map_err(|why| unread.push((0, why)));
+        Some((wanted.sequence, message.ok()))
+    });
+    (messages.collect(), unread)
+}
+
+/// Reads a run from the journal: its records at once, for most are neighbours.
 fn read(node: &Node, fetch: &Fetch, spare: Vec<Arc<Message>>) -> Read {
     let mut wanted = fetch.wanted.iter();
     let is_ascending = fetch

@@ -200,7 +200,7 @@ const GAUGES: &[Family<Host>] = &[
     ("menzil_mqtt_retained_topics", |host| host.objects.retained_topics,
         "Topics with a retained message."),
     ("menzil_body_cache_bytes", |host| host.objects.content_bytes,
-        "Messages in memory that the journal has too."),
+        "Queued messages in memory that count against body_cache_bytes."),
     ("menzil_index_memory_bytes", |host| host.objects.index_bytes,
         "Packed index pages in memory."),
     ("menzil_index_scratch_bytes", |host| host.objects.index_scratch_bytes,

@@ -1,15 +1,17 @@
-//! Families of the journal.
+//! Families of the journal and the pager.
 
 use menzil_journal::{BATCH_RECORDS_BOUNDS, COMMIT_BOUNDS_US, Counters};
 
 use super::histogram::Scale;
 use super::page::{Family, Labels, Page, UNLABELLED};
 use crate::driver::Node;
+use crate::pager::Usage;
 
 pub(super) fn write(page: &mut Page<'_>, node: &Node) {
     let counters = node.journal.counters();
     page.group(&[]).singles(COUNTERS, &counters);
     page.singles(GAUGES, node);
+    page.singles(PAGING, &node.pager.usage());
     page.family(
         "menzil_journal_written_bytes_total",
         "What was written to the disk.",
@@ -57,6 +59,16 @@ const COMMIT: Scale = Scale {
     bounds: &COMMIT_BOUNDS_US,
     per_unit: 1_000_000,
 };
+
+#[rustfmt::skip]
+const PAGING: &[Family<Usage>] = &[
+    ("menzil_paging_bytes", |usage| usage.used_bytes,
+        "Disk space of queued messages that are not in the journal."),
+    ("menzil_paging_written_bytes_total", |usage| usage.written_bytes,
+        "Bytes that were written to paging files."),
+    ("menzil_paging_read_bytes_total", |usage| usage.read_bytes,
+        "Bytes that were read from paging files."),
+];
 
 #[rustfmt::skip]
 const COUNTERS: &[Family<Counters>] = &[

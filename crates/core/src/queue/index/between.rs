@@ -230,7 +230,9 @@ impl Page {
     /// Whether the entry can wait beside a page that is packed.
     fn has_room_beside(&self, held: &Held, most: usize) -> bool {
         match &self.form {
-            Form::Packed(page) => page.added_count() < most && Self::is_packable(held),
+            Form::Packed(page) => {
+                page.added_count() < most && !page.has_history() && Self::is_packable(held)
+            }
             Form::Plain(_) => false,
         }
     }

@@ -42,6 +42,10 @@ impl Delayed {
         self.entries.values().map(|(_, held)| held)
     }
 
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Held> {
+        self.entries.values_mut().map(|(_, held)| held)
+    }
+
     fn len(&self) -> u64 {
         self.entries.len() as u64
     }
@@ -173,25 +177,17 @@ impl Index {
         }
     }
 
-    /// What is known of entries that came back, for a checkpoint.
+    /// The delivery counts of entries that are not in a page, for a checkpoint.
     pub(crate) fn freeze_returned(&self) -> Vec<Returned> {
-        let returned = |item: &Item, ready_at| Returned {
-            sequence: item.sequence,
-            failed: item.failed,
-            acquired: item.acquired,
-            ready_at,
-            group: None,
-        };
-        let is_counted = |held: &&Held| held.item.durable && held.item.acquired > 0;
-        let ready = self.returned.values().filter(is_counted);
-        let out = self.unsettled.iter().filter(is_counted);
-        let mut all: Vec<Returned> = (ready.chain(out))
-            .map(|held| returned(&held.item, None))
+        let ready = self.returned.values().chain(&self.head).chain(&self.tail);
+        let mut all: Vec<Returned> = (ready.chain(self.unsettled.iter()))
+            .filter(|held| held.item.is_counted())
+            .map(|held| held.item.to_returned(None))
             .collect();
         let delayed = self.delayed.as_deref().into_iter();
         let entries = delayed.flat_map(|delayed| delayed.entries.values());
         let durable = entries.filter(|(_, held)| held.item.durable);
-        all.extend(durable.map(|(at, held)| returned(&held.item, Some(*at))));
+        all.extend(durable.map(|(at, held)| held.item.to_returned(Some(*at))));
         all.sort_unstable_by_key(|returned| returned.sequence);
         all
     }

@@ -37,7 +37,7 @@ pub(crate) enum Remains {
     Here(Arc<Message>),
     /// On its way.
     Asked,
-    /// In the journal only.
+    /// Only on disk.
     Away,
     /// The entry is gone.
     Gone,

@@ -18,7 +18,7 @@ pub(crate) enum Body {
     Here,
     /// On its way.
     Asked,
-    /// In the journal only.
+    /// Only on disk.
     Away,
 }
 

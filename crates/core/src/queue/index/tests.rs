@@ -52,6 +52,9 @@ enum Step {
     InsertMany(u64, u64, u64),
     TakeHead,
     PutBack(u64),
+    /// All that are out and whose sequences are multiples of this.
+    PutBackMany(u64),
+    TakeMany(usize),
     Remove(u64),
     RemoveRanges(Vec<(u64, u64)>),
     Expire(u64, usize),
@@ -75,6 +78,8 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(first, count, apart)| Step::InsertMany(first, count, apart)),
         4 => Just(Step::TakeHead),
         2 => (0..90_u64).prop_map(Step::PutBack),
+        1 => (1..4_u64).prop_map(Step::PutBackMany),
+        1 => (1..30_usize).prop_map(Step::TakeMany),
         2 => (0..90_u64).prop_map(Step::Remove),
         1 => ranges.prop_map(Step::RemoveRanges),
         1 => (0..50_u64, 1..20_usize).prop_map(|(now, count)| Step::Expire(now, count)),
@@ -179,6 +184,8 @@ fn run(steps: Vec<Step>, page: usize, reach: u64, shelf_bytes: u64) -> Result<()
                     item.redelivered = true;
                 }
             }
+            Step::PutBackMany(every) => put_back_many(&mut index, &mut naive, every),
+            Step::TakeMany(count) => take_many(&mut index, &mut naive, count),
             Step::Remove(sequence) => {
                 let mut left = Left::default();
                 index.remove(Sequence(sequence), &mut left);
@@ -227,6 +234,25 @@ fn run(steps: Vec<Step>, page: usize, reach: u64, shelf_bytes: u64) -> Result<()
     drop(index);
     prop_assert_eq!((scratch.pages(), shelf.bytes_here()), (0, 0));
     Ok(())
+}
+
+fn take_many(index: &mut Index, naive: &mut Naive, count: usize) {
+    let ready = naive.entries.values_mut().filter(|(_, out)| !out);
+    for (item, out) in ready.take(count) {
+        assert_eq!(index.take_head().map(|(item, _)| item), Some(*item));
+        *out = true;
+    }
+}
+
+fn put_back_many(index: &mut Index, naive: &mut Naive, every: u64) {
+    for (sequence, (item, out)) in &mut naive.entries {
+        if *out && sequence % every == 0 {
+            assert!(index.put_back(item.sequence));
+            (item.redelivered, *out) = (true, false);
+        }
+    }
+    index.pack_returned();
+    assert!(index.returned.len() < index.page_entries());
 }
 
 fn expire(

@@ -358,6 +358,7 @@ impl<'a> Arguments<'a> {
 
     /// What RabbitMQ takes without a look, and what it does not know.
     fn read_unchecked(&self, asked: &mut Asked) -> Result<(), Refusal> {
+        asked.is_lazy = matches!(self.find("x-queue-mode"), Some(Value::LongString(b"lazy")));
         asked.delivery_limit = self.own(
             "x-delivery-limit",
             |value| i64::try_from(value.as_integer()?).ok(),

@@ -20,6 +20,7 @@ pub(crate) struct Asked {
     pub(crate) expires: Option<u64>,
     pub(crate) priority_max: u8,
     pub(crate) single_active_consumer: bool,
+    pub(crate) is_lazy: bool,
     /// Negative is none.
     pub(crate) delivery_limit: Option<i64>,
     pub(crate) consumer_timeout: Option<u64>,
@@ -64,6 +65,7 @@ impl Asked {
             expires: self.expires,
             priority_max: self.priority_max,
             single_active_consumer: self.single_active_consumer,
+            is_lazy: self.is_lazy,
             counts_returns: self.is_quorum
                 || delivery_limit.is_some()
                 || delayed_retry.kind != RetryKind::Disabled,

@@ -246,6 +246,9 @@ impl Shard {
         };
         let item = Item::unpacked(loan.entry, false);
         needs_of(&item, &mut |first, count| turn.log.retain_run(first, count));
+        if let Some(pager) = self.shelf.pager().filter(|_| item.is_paged()) {
+            pager.retain(item.origin);
+        }
         let Some(queue) = self.queues.at_mut(place, session) else {
             return;
         };

@@ -204,6 +204,7 @@ impl Shard {
             for one in out {
                 queue.put_back(one.sequence);
             }
+            queue.index.pack_returned();
         }
         let is_over = state.expiry == 0;
         let is_due = state.will.as_ref().is_some_and(|will| will.delay == 0);

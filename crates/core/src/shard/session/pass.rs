@@ -239,7 +239,7 @@ impl Shard {
         let is_behind = queue.index.ready_count() > 0;
         queue.note_place(item.sequence);
         queue.counters.entered += 1;
-        let reach = self.content.reach(queue.has_taker());
+        let reach = self.content.reach_for(queue, &item, queue.has_taker());
         (queue.index).insert_with(item, reach, || Some(passage.message(&mut self.spare)));
         if let Some(session) = &mut queue.session {
             session.note_waiting(item.sequence);

@@ -1,0 +1,49 @@
+//! The interface to disk space for messages that are not in the journal (ADR 0005).
+//!
+//! An entry whose message is paged out has an [`Origin`] that the pager chose, and from then on it
+//! is packed and fetched like any other. Invariant: such an origin never reaches the journal or a
+//! checkpoint.
+
+use std::fmt;
+use std::sync::Arc;
+
+use menzil_model::Message;
+use menzil_model::fact::{Origin, Packed};
+
+/// The bit that is set in [`Origin::index`] of a paged message, and of no journal record.
+pub const PAGED: u64 = 1 << 63;
+
+/// Whether an [`Origin::index`] is the pager's.
+#[inline]
+pub(crate) fn is_paged(index: u64) -> bool {
+    index >= PAGED
+}
+
+/// The entries of a page whose messages are in the journal; `None` if there are none.
+pub(crate) fn without_paged(page: Packed) -> Option<Packed> {
+    let mut has_paged = false;
+    page.needs(&mut |first, _| has_paged |= is_paged(first));
+    if !has_paged {
+        return Some(page);
+    }
+    Packed::pack(page.entries().filter(|entry| !is_paged(entry.origin.index)))
+}
+
+/// Stores the messages of one shard for as long as the process runs. It is called while the shard
+/// is locked, so it must not wait for the disk. Dropping it frees everything that it stores.
+///
+/// The shard asks for a message with [`crate::Effect::Fetch`]; see [`crate::Wanted::is_paged`].
+pub trait Pager: fmt::Debug + Send + Sync {
+    /// Whether [`Pager::store`] is likely to succeed.
+    fn has_room(&self) -> bool;
+
+    /// Stores a message for one entry. The index of the result has the bit [`PAGED`]. `None` if
+    /// there is no room.
+    fn store(&self, message: &Arc<Message>) -> Option<Origin>;
+
+    /// One more entry refers to a stored message.
+    fn retain(&self, origin: Origin);
+
+    /// One entry fewer refers to each of these messages.
+    fn release(&self, origins: &[Origin]);
+}

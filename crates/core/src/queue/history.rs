@@ -1,0 +1,61 @@
+//! What a packed page keeps of entries that were requeued: the redelivered flag and the delivery
+//! counts. They are equal for long runs of entries, and stored as runs.
+
+use super::item::Item;
+
+/// See the module. Invariant: the runs cover the entries of the page, in order.
+#[derive(Debug)]
+pub(crate) struct History(Vec<(u32, Deliveries)>);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Deliveries {
+    redelivered: bool,
+    failed: u16,
+    acquired: u16,
+}
+
+impl Deliveries {
+    fn of(item: &Item) -> Self {
+        Self {
+            redelivered: item.redelivered,
+            failed: item.failed,
+            acquired: item.acquired,
+        }
+    }
+}
+
+impl History {
+    /// `None` if no entry was delivered before.
+    pub(crate) fn of<'a>(items: impl Iterator<Item = &'a Item>) -> Option<Self> {
+        let mut runs: Vec<(u32, Deliveries)> = Vec::new();
+        for deliveries in items.map(Deliveries::of) {
+            match runs.last_mut() {
+                Some((count, last)) if *last == deliveries => *count += 1,
+                Some(_) | None => runs.push((1, deliveries)),
+            }
+        }
+        let is_empty = runs.iter().all(|(_, run)| *run == Deliveries::default());
+        (!is_empty).then_some(Self(runs))
+    }
+
+    /// Returns a function that restores the history of each entry of the page, in order.
+    pub(crate) fn restorer(&self) -> impl FnMut(Item) -> Item {
+        let runs = self.0.iter();
+        let mut each = runs.flat_map(|(count, run)| (0..*count).map(move |_| *run));
+        move |item| {
+            let run = each.next().unwrap_or_default();
+            Item {
+                redelivered: run.redelivered,
+                failed: run.failed,
+                acquired: run.acquired,
+                ..item
+            }
+        }
+    }
+
+    /// Entries that have a delivery count.
+    pub(crate) fn counted(&self) -> u64 {
+        let counted = self.0.iter().filter(|(_, run)| run.acquired > 0);
+        counted.map(|(count, _)| u64::from(*count)).sum()
+    }
+}

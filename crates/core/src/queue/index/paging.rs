@@ -1,0 +1,71 @@
+//! Paging out the messages of a queue that are not in the journal.
+
+use std::sync::Arc;
+
+use menzil_model::Message;
+
+use super::Index;
+use crate::queue::item::{Held, Item};
+use crate::queue::page::Page;
+
+impl Index {
+    /// Memory that messages take which are only in memory and could be paged out.
+    #[inline]
+    pub(crate) fn pageable_bytes(&self) -> u64 {
+        self.transient_bytes & self.pageable_mask
+    }
+
+    /// Inserts an entry that is too far from the head to keep its message in memory. If the pager
+    /// has no room, the message stays.
+    #[cold]
+    pub(super) fn insert_paged(&mut self, item: Item, content: Option<Arc<Message>>) {
+        let mut held = Held::new(item, content);
+        held.page_out(&self.shelf);
+        self.insert_entry(held.item, held.content);
+    }
+
+    /// Pages out all messages, except the last one delivered, which is probably still being sent,
+    /// and with `keeps_next` the next one to be delivered. False if the pager ran out of room.
+    pub(crate) fn page_out(&mut self, keeps_next: bool) -> bool {
+        if self.pageable_bytes() == 0 {
+            return true;
+        }
+        if !self.shelf.can_page() {
+            return false;
+        }
+        let next = self.head().copied().filter(|_| keeps_next);
+        let last = self.unsettled.last().map(|held| held.item);
+        let kept = [next, last];
+        let kept_bytes: u64 = kept.iter().flatten().map(Item::transient_bytes).sum();
+        let kept = kept.map(|item| item.map(|item| item.sequence));
+        let shelf = Arc::clone(&self.shelf);
+        let page_out = |held: &mut Held| {
+            if kept.contains(&Some(held.sequence())) {
+                0
+            } else {
+                held.page_out(&shelf)
+            }
+        };
+        let front = self.returned.values_mut().chain(&mut self.head);
+        self.transient_bytes -= front.map(page_out).sum::<u64>();
+        for page in &mut self.pages {
+            if page.transient_bytes > 0 {
+                let mut entries = page.take_entries(self.durable);
+                self.transient_bytes -= entries.iter_mut().map(page_out).sum::<u64>();
+                if let Some(sealed) = Page::seal(entries, &shelf) {
+                    *page = sealed;
+                }
+            }
+        }
+        self.transient_bytes -= self.tail.iter_mut().map(page_out).sum::<u64>();
+        // The oldest were paged out before, so the walk can end early.
+        let delayed = self.delayed.iter_mut().flat_map(|all| all.iter_mut());
+        for held in self.unsettled.newest_first().chain(delayed) {
+            if self.transient_bytes == kept_bytes {
+                break;
+            }
+            self.transient_bytes -= page_out(held);
+        }
+        self.transient_bytes == kept_bytes
+    }
+}

@@ -1,0 +1,72 @@
+//! Packing requeued entries.
+//!
+//! A few of them wait in a map beside the order, because they are usually delivered again at
+//! once. Many are merged into the pages, where they take as little memory as any backlog.
+
+use menzil_model::Sequence;
+
+use super::Index;
+use crate::queue::item::Held;
+use crate::queue::page::Page;
+
+/// Requeued entries that are merged with one page in one step.
+const MERGED_AT_ONCE: usize = 8192;
+
+impl Index {
+    /// Merges the requeued entries into the order if they fill a page.
+    #[inline]
+    pub(crate) fn pack_returned(&mut self) {
+        if self.returned.len() >= self.page_entries() {
+            self.merge_returned();
+        }
+    }
+
+    #[cold]
+    fn merge_returned(&mut self) {
+        let returned = std::mem::take(&mut self.returned);
+        let first = returned.first_key_value().map(|(first, _)| *first);
+        if first < self.head.back().map(Held::sequence) {
+            let head = std::mem::take(&mut self.head);
+            self.insert_pages(0, head.into());
+        }
+        let last = returned.last_key_value().map(|(last, _)| *last);
+        if last > self.pages.back().map(|page| page.last) {
+            self.seal_tail();
+        }
+        let mut returned = returned.into_values().peekable();
+        while let Some(first) = returned.peek().map(Held::sequence) {
+            let at = self.pages.partition_point(|page| page.last < first);
+            let page = self.pages.remove(at);
+            let last = page.as_ref().map_or(Sequence(u64::MAX), |page| page.last);
+            let next = || returned.next_if(|held| held.sequence() <= last);
+            let mut entries: Vec<Held> = std::iter::from_fn(next).take(MERGED_AT_ONCE).collect();
+            let expires_at = entries.iter().find_map(|held| held.item.expires_at);
+            self.expiry.note_between(expires_at);
+            if let Some(page) = page {
+                entries.extend(page.open(self.durable));
+                entries.sort_by_key(Held::sequence);
+            }
+            self.insert_pages(at, entries);
+        }
+        self.unsettled.shrink();
+        self.refill();
+    }
+
+    /// Inserts sorted entries as pages of equal size before the page `at`.
+    fn insert_pages(&mut self, at: usize, mut entries: Vec<Held>) {
+        // An answer to a read would not find them in a page.
+        for held in &mut entries {
+            held.asked = false;
+        }
+        let pages = (entries.len() / self.page_entries()).max(1);
+        let size = entries.len().div_ceil(pages);
+        self.pages.rotate_left(at);
+        while !entries.is_empty() {
+            let page = entries.split_off(entries.len().saturating_sub(size));
+            if let Some(page) = Page::seal(page, &self.shelf) {
+                self.pages.push_front(page);
+            }
+        }
+        self.pages.rotate_right(at);
+    }
+}

@@ -1,0 +1,310 @@
+//! Reading records that are scattered among others, without reading those others.
+//!
+//! The directory knows where a stretch of up to 64 records starts, not where each of them does.
+//! If they are of one size, the offset is calculated. Otherwise the stretch is read once, and the
+//! offsets are remembered for its other records. Invariant: an offset is only a guess until the
+//! record's checksums hold; whatever fails here is left to `reader`, which reports the reason.
+
+use std::ops::Range;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use menzil_model::{Map, Position, ShardId};
+
+use crate::disk::{Disk, DiskFile};
+use crate::journal::{Journal, locked, reading};
+use crate::layout::{checksum, range, to_usize};
+use crate::reader::{Each, Walk, bounded};
+use crate::record::{self, DROPPED, RecordHeader};
+use crate::segment::Segment;
+
+/// Stretches whose offsets are remembered: some 20 MiB at most, for 3 to 4 million records.
+const STRETCHES_MAX: usize = 1 << 16;
+
+/// Bytes of adjacent records that are read with one call.
+const READ_BYTES_MAX: u64 = 256 << 10;
+
+/// A stretch is read in pieces of this size, which go through the system's cache: its other
+/// records are then found there.
+const PIECE_BYTES: usize = 4 << 10;
+
+/// Records are aligned to this.
+const UNIT_BYTES: u64 = 8;
+
+/// The offsets of the records of stretches, by segment and start.
+#[derive(Debug, Default)]
+pub(crate) struct Offsets {
+    layouts: Mutex<Map<(u64, u64), Layout>>,
+    /// The newest segment of which a stretch was read.
+    newest: AtomicU64,
+}
+
+#[derive(Debug)]
+struct Layout {
+    /// Start within the stretch and size of each record of the shard, in units.
+    records: Box<[(u16, u16)]>,
+    /// Reads after which every record has probably been read, and the layout is forgotten.
+    reads_left: usize,
+}
+
+/// What the directory knows of the stretch that a record is in.
+struct Stretch<F> {
+    segment: Segment<F>,
+    bytes: Range<u64>,
+    /// Which of the shard's records in the stretch it is.
+    nth: u32,
+    records: u32,
+    /// The sum of their sizes.
+    record_bytes: u32,
+}
+
+/// A record that is asked for.
+struct Wanted<F> {
+    target: usize,
+    position: Position,
+    stretch: Stretch<F>,
+}
+
+/// Whether ascending indexes are so close that reading all between them wastes little.
+pub(crate) fn is_dense(indexes: &[u64]) -> bool {
+    let (Some(first), Some(last)) = (indexes.first(), indexes.last()) else {
+        return true;
+    };
+    indexes.len() as u64 * 4 >= (last.saturating_sub(*first) + 1).saturating_mul(3)
+}
+
+impl<D: Disk> Journal<D> {
+    /// Reads what it can of the records. Returns the others, with their places among the indexes.
+    pub(crate) fn read_sparse(
+        &self,
+        shard: ShardId,
+        indexes: &[u64],
+        each: &mut Each<'_>,
+    ) -> Vec<(usize, u64)> {
+        let (mut wanted, mut left) = (Vec::with_capacity(indexes.len()), Vec::new());
+        for (target, &index) in indexes.iter().enumerate() {
+            let position = Position { shard, index };
+            match self.stretch_of(position) {
+                Some(stretch) => wanted.push(Wanted {
+                    target,
+                    position,
+                    stretch,
+                }),
+                None => left.push((target, index)),
+            }
+        }
+        let mut buffer = Vec::new();
+        let missed = self.read_guessed(wanted, &mut buffer, each);
+        for some in missed.chunk_by(|one, next| one.stretch.key() == next.stretch.key()) {
+            self.read_stretch(some, &mut buffer, each, &mut left);
+        }
+        left.sort_unstable();
+        left
+    }
+
+    fn stretch_of(&self, position: Position) -> Option<Stretch<D::File>> {
+        let directory = reading(&self.directory);
+        let place = directory.find(position)?;
+        let contents = &directory.entry(place.segment.id)?.contents;
+        let run = contents.runs.get(&position.shard)?;
+        let after = run
+            .marks
+            .partition_point(|mark| mark.index <= position.index);
+        let mark = run.marks.get(after.checked_sub(1)?)?;
+        let end = run.marks.get(after).map_or(run.records, |next| next.rank);
+        Some(Stretch {
+            segment: place.segment,
+            bytes: bounded(&place.stretch),
+            nth: run.rank(position.index)? - mark.rank,
+            records: end - mark.rank,
+            record_bytes: mark.bytes,
+        })
+    }
+
+    /// Reads the records whose offsets are known or can be calculated. Returns the others, in order.
+    fn read_guessed(
+        &self,
+        wanted: Vec<Wanted<D::File>>,
+        buffer: &mut Vec<u8>,
+        each: &mut Each<'_>,
+    ) -> Vec<Wanted<D::File>> {
+        let (mut guessed, mut missed) = (Vec::with_capacity(wanted.len()), Vec::new());
+        for one in wanted {
+            match (self.offsets.take(&one.stretch)).or_else(|| one.stretch.calculate()) {
+                Some(bytes) => guessed.push((one, bytes)),
+                None => missed.push(one),
+            }
+        }
+        let mut guessed = guessed.into_iter().peekable();
+        let mut group = Vec::new();
+        while let Some((first, bytes)) = guessed.next() {
+            let (segment, mut all) = (first.stretch.segment.clone(), bytes.clone());
+            group.push((first, bytes));
+            while let Some((next, bytes)) = guessed.next_if(|(next, bytes)| {
+                let is_adjacent = next.stretch.segment.id == segment.id && bytes.start == all.end;
+                is_adjacent && bytes.end - all.start <= READ_BYTES_MAX
+            }) {
+                all.end = bytes.end;
+                group.push((next, bytes));
+            }
+            buffer.resize(to_usize(all.end - all.start), 0);
+            let is_read = segment.file.read_at(buffer, all.start).is_ok();
+            let mut found = 0;
+            for (one, bytes) in group.drain(..) {
+                if is_read && one.deliver(buffer, all.start, bytes.start, each) {
+                    found += 1;
+                } else {
+                    missed.push(one);
+                }
+            }
+            self.counts.read_group(found, all.end - all.start);
+        }
+        missed.sort_unstable_by_key(|one| one.target);
+        missed
+    }
+
+    /// Forgets the layouts of files that are gone, once for each new segment that is read.
+    fn forget_freed(&self, segment: u64) {
+        if self.offsets.newest.fetch_max(segment, Ordering::Relaxed) < segment {
+            let mut all = locked(&self.offsets.layouts);
+            let directory = reading(&self.directory);
+            all.retain(|(segment, _), _| directory.entry(*segment).is_some());
+        }
+    }
+
+    /// Reads a whole stretch for some of its records, and remembers where the others are.
+    fn read_stretch(
+        &self,
+        wanted: &[Wanted<D::File>],
+        buffer: &mut Vec<u8>,
+        each: &mut Each<'_>,
+        left: &mut Vec<(usize, u64)>,
+    ) {
+        let Some(Wanted {
+            stretch, position, ..
+        }) = wanted.first()
+        else {
+            return;
+        };
+        let start = stretch.bytes.start;
+        let records = stretch.scan(position.shard, buffer);
+        let before = left.len();
+        for one in wanted {
+            let bytes = bytes_of(&records, &one.stretch);
+            if !bytes.is_some_and(|bytes| one.deliver(buffer, start, bytes.start, each)) {
+                left.push((one.target, one.position.index));
+            }
+        }
+        let found = wanted.len() - (left.len() - before);
+        self.counts.read_group(found as u64, buffer.len() as u64);
+        let reads_left = records.len().saturating_sub(wanted.len());
+        if reads_left > 0 {
+            self.forget_freed(stretch.segment.id);
+            let records = records.into();
+            self.offsets.insert(
+                stretch.key(),
+                Layout {
+                    records,
+                    reads_left,
+                },
+            );
+        }
+    }
+}
+
+impl<F> Wanted<F> {
+    /// Hands the record to `each` if it is at `offset`. The bytes are the file's from `start` on.
+    fn deliver(&self, bytes: &[u8], start: u64, offset: u64, each: &mut Each<'_>) -> bool {
+        let rest = range(bytes, offset - start, bytes.len() as u64).unwrap_or_default();
+        let header = RecordHeader::check(rest, offset, self.stretch.segment.salt);
+        let header = header.filter(|one| one.position == self.position && one.flags & DROPPED == 0);
+        let record = header.and_then(|header| Some((header, record::payload(rest, &header)?)));
+        let record = record.filter(|(header, payload)| checksum(payload) == header.payload_crc);
+        record.map(|record| each(self.target, Ok(record))).is_some()
+    }
+}
+
+impl<F: DiskFile> Stretch<F> {
+    fn key(&self) -> (u64, u64) {
+        (self.segment.id, self.bytes.start)
+    }
+
+    /// Where the record is if all of the stretch have one size and follow each other.
+    fn calculate(&self) -> Option<Range<u64>> {
+        let size = u64::from(self.record_bytes.checked_div(self.records)?);
+        let is_even = self.record_bytes.is_multiple_of(self.records);
+        let start = self.bytes.start + u64::from(self.nth) * size;
+        (is_even && size.is_multiple_of(UNIT_BYTES)).then_some(start..start + size)
+    }
+
+    /// Reads the stretch into `buffer`, as far as the shard's records go, and lists them.
+    fn scan(&self, shard: ShardId, buffer: &mut Vec<u8>) -> Vec<(u16, u16)> {
+        let mut records = Vec::with_capacity(self.records as usize);
+        let (start, mut at) = (self.bytes.start, 0);
+        buffer.clear();
+        while records.len() < self.records as usize {
+            let walk = Walk {
+                bytes: buffer,
+                start,
+                salt: self.segment.salt,
+            };
+            let is_whole =
+                |(at, header): &(u64, RecordHeader)| at + header.size() <= buffer.len() as u64;
+            let Some((offset, header)) = walk.next(at).filter(is_whole) else {
+                if self.read_piece(buffer) {
+                    continue;
+                }
+                break;
+            };
+            at = offset + header.size();
+            if header.position.shard == shard && header.flags == 0 {
+                let units = |bytes: u64| u16::try_from(bytes / UNIT_BYTES).unwrap_or(u16::MAX);
+                records.push((units(offset), units(header.size())));
+            }
+        }
+        records
+    }
+
+    /// Appends the next piece of the stretch. False at its end, or if the read fails.
+    fn read_piece(&self, buffer: &mut Vec<u8>) -> bool {
+        let have = buffer.len();
+        let length = to_usize(self.bytes.end - self.bytes.start).min(have + PIECE_BYTES);
+        buffer.resize(length, 0);
+        let piece = buffer.get_mut(have..).unwrap_or_default();
+        let offset = self.bytes.start + have as u64;
+        length > have && self.segment.file.read_at(piece, offset).is_ok()
+    }
+}
+
+fn bytes_of<F>(records: &[(u16, u16)], stretch: &Stretch<F>) -> Option<Range<u64>> {
+    let (start, size) = *records.get(stretch.nth as usize)?;
+    let start = stretch.bytes.start + u64::from(start) * UNIT_BYTES;
+    Some(start..start + u64::from(size) * UNIT_BYTES)
+}
+
+impl Offsets {
+    /// Where a record is, if that is remembered; counts as one read of its stretch.
+    fn take<F: DiskFile>(&self, stretch: &Stretch<F>) -> Option<Range<u64>> {
+        let mut all = locked(&self.layouts);
+        let layout = all.get_mut(&stretch.key())?;
+        let bytes = bytes_of(&layout.records, stretch)?;
+        layout.reads_left -= 1;
+        if layout.reads_left == 0 {
+            all.remove(&stretch.key());
+            if all.is_empty() {
+                *all = Map::default();
+            }
+        }
+        Some(bytes)
+    }
+
+    /// Remembers a layout. When there are too many, an arbitrary eighth is forgotten.
+    fn insert(&self, key: (u64, u64), layout: Layout) {
+        let mut all = locked(&self.layouts);
+        if all.len() >= STRETCHES_MAX {
+            let mut keeps = (0..8).cycle().map(|nth| nth > 0);
+            all.retain(|_, _| keeps.next().unwrap_or_default());
+        }
+        all.insert(key, layout);
+    }
+}

@@ -1,0 +1,209 @@
+//! One paging file: which of its blocks are in use, and which messages are not written yet.
+//!
+//! Each block counts the entries whose records overlap it. Invariant: a block whose count has
+//! dropped to zero is never used again, so its space can be given back at any later time.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use menzil_core::PAGED;
+use menzil_model::Message;
+use menzil_model::fact::Origin;
+
+/// The unit in which disk space is given back.
+const BLOCK_BYTES: u64 = 64 << 10;
+
+/// No record starts at or after this offset.
+const FILE_BYTES_MAX: u64 = 1 << 30;
+
+const OFFSET_BITS: u32 = 32;
+const FILE_MASK: u64 = (1 << 31) - 1;
+
+/// Memory that an unwritten message takes beside its record.
+const PENDING_OVERHEAD_BYTES: u64 = 200;
+
+/// Where a record is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Address {
+    pub(super) file: u64,
+    pub(super) offset: u64,
+    pub(super) bytes: u32,
+}
+
+impl Address {
+    pub(super) fn of(origin: Origin) -> Self {
+        Self {
+            file: origin.index >> OFFSET_BITS & FILE_MASK,
+            offset: origin.index & ((1 << OFFSET_BITS) - 1),
+            bytes: origin.part,
+        }
+    }
+
+    pub(super) fn origin(self) -> Origin {
+        Origin {
+            index: PAGED | self.file << OFFSET_BITS | self.offset,
+            part: self.bytes,
+        }
+    }
+
+    pub(super) fn end(self) -> u64 {
+        self.offset + u64::from(self.bytes)
+    }
+
+    /// The next file number that is not taken. Numbers wrap around.
+    pub(super) fn file_after(number: u64, is_taken: impl Fn(u64) -> bool) -> u64 {
+        let mut numbers = (1..=FILE_MASK).map(|step| (number + step) & FILE_MASK);
+        numbers.find(|number| !is_taken(*number)).unwrap_or(number)
+    }
+
+    fn blocks(self) -> Range<usize> {
+        let block = |number| usize::try_from(number).unwrap_or(usize::MAX);
+        block(self.offset / BLOCK_BYTES)..block(self.end().div_ceil(BLOCK_BYTES))
+    }
+}
+
+/// Memory that an unwritten record of that size takes.
+pub(super) fn pending_cost(bytes: u32) -> u64 {
+    u64::from(bytes) + PENDING_OVERHEAD_BYTES
+}
+
+/// The open file. The writer creates it when it writes the first record.
+pub(super) type Handle = Arc<OnceLock<File>>;
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct PagingFile {
+    pub(super) owner: u64,
+    pub(super) handle: Handle,
+    end: u64,
+    references: Vec<u32>,
+    used_blocks: u64,
+    /// Free space that is not given back yet.
+    holes: Vec<Range<u64>>,
+    /// By offset.
+    pending: VecDeque<(Address, Arc<Message>)>,
+    pending_bytes: u64,
+}
+
+impl PagingFile {
+    pub(super) fn new(owner: u64) -> Self {
+        Self {
+            owner,
+            handle: Handle::default(),
+            end: 0,
+            references: Vec::new(),
+            used_blocks: 0,
+            holes: Vec::new(),
+            pending: VecDeque::new(),
+            pending_bytes: 0,
+        }
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.end < FILE_BYTES_MAX
+    }
+
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.used_blocks * BLOCK_BYTES
+    }
+
+    pub(super) fn pending_bytes(&self) -> u64 {
+        self.pending_bytes
+    }
+
+    /// Reserves space for a message, with one reference.
+    pub(super) fn append(&mut self, file: u64, message: &Arc<Message>, bytes: u32) -> Address {
+        let offset = self.end;
+        let address = Address {
+            file,
+            offset,
+            bytes,
+        };
+        self.end = address.end();
+        let blocks = address.blocks();
+        self.references.resize(blocks.end, 0);
+        for count in self.references.get_mut(blocks).unwrap_or_default() {
+            self.used_blocks += u64::from(*count == 0);
+            *count += 1;
+        }
+        self.pending.push_back((address, Arc::clone(message)));
+        self.pending_bytes += pending_cost(bytes);
+        address
+    }
+
+    /// Whether all blocks of the record are in use, so that it is, or will be, readable.
+    fn is_kept(&self, address: Address) -> bool {
+        let counts = self.references.get(address.blocks());
+        counts.is_some_and(|counts| !counts.contains(&0))
+    }
+
+    /// Adds a reference to a record. False if it is gone.
+    pub(super) fn retain(&mut self, address: Address) -> bool {
+        let is_kept = self.is_kept(address);
+        let counts = self.references.get_mut(address.blocks());
+        for count in counts.filter(|_| is_kept).unwrap_or_default() {
+            *count += 1;
+        }
+        is_kept
+    }
+
+    /// Removes a reference to a record. Returns the bytes that this frees.
+    pub(super) fn release(&mut self, address: Address) -> u64 {
+        let before = self.used_bytes();
+        let counts = self.references.get_mut(address.blocks());
+        for (block, count) in (address.offset / BLOCK_BYTES..).zip(counts.unwrap_or_default()) {
+            *count -= 1;
+            if *count > 0 {
+                continue;
+            }
+            let (start, end) = (block * BLOCK_BYTES, (block + 1) * BLOCK_BYTES);
+            self.used_blocks -= 1;
+            self.end = self.end.max(end);
+            match self.holes.last_mut() {
+                Some(hole) if hole.end == start => hole.end = end,
+                Some(_) | None => self.holes.push(start..end),
+            }
+        }
+        before - self.used_bytes()
+    }
+
+    pub(super) fn take_holes(&mut self) -> Vec<Range<u64>> {
+        std::mem::take(&mut self.holes)
+    }
+
+    /// The message of a record that is not written yet.
+    pub(super) fn unwritten(&self, address: Address) -> Option<&Arc<Message>> {
+        let at = (self.pending).binary_search_by_key(&address, |(address, _)| *address);
+        self.pending.get(at.ok()?).map(|(_, message)| message)
+    }
+
+    /// The next records to write, about `bytes_max` of them, and how many pending ones they stand
+    /// for: those that nobody needs any more are left out.
+    pub(super) fn next_write(&self, bytes_max: u64) -> (Vec<(Address, Arc<Message>)>, usize) {
+        let (mut records, mut count, mut bytes) = (Vec::new(), 0, 0);
+        for (address, message) in &self.pending {
+            if bytes >= bytes_max {
+                break;
+            }
+            count += 1;
+            bytes += pending_cost(address.bytes);
+            if self.is_kept(*address) {
+                records.push((*address, Arc::clone(message)));
+            }
+        }
+        (records, count)
+    }
+
+    /// The first `count` pending records are done with. Returns the memory that this frees.
+    pub(super) fn written(&mut self, count: usize) -> u64 {
+        let done = self.pending.drain(..count);
+        let bytes = done.map(|(address, _)| pending_cost(address.bytes)).sum();
+        self.pending_bytes -= bytes;
+        if self.pending.is_empty() {
+            self.pending = VecDeque::new();
+        }
+        bytes
+    }
+}

@@ -1,0 +1,91 @@
+//! A message in a paging file. The format is private to one process.
+//!
+//! ```text
+//! record := piece(head) piece(chunk)*
+//! piece  := length:u32 bytes crc32c:u32
+//! head   := exchange:u8 routing_key:u8 properties:u32 notes:u32      their lengths
+//!           exchange routing_key properties notes inline_body
+//! ```
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_model::wire::{Reader, Writer};
+use menzil_model::{Message, Name};
+
+const PIECE_OVERHEAD_BYTES: u64 = 8;
+const LENGTHS_BYTES: u64 = 10;
+
+/// The size of a message's record; `None` if it is too large for one.
+pub(super) fn bytes_of(message: &Message) -> Option<u32> {
+    let pieces = 1 + message.chunks().len() as u64;
+    u32::try_from(message.total_bytes() + LENGTHS_BYTES + pieces * PIECE_OVERHEAD_BYTES).ok()
+}
+
+/// Appends the first piece of a message's record.
+pub(super) fn put_head(out: &mut Vec<u8>, message: &Message) {
+    let [exchange, routing_key, properties] = message.envelope_lengths();
+    let short = |length| u8::try_from(length).unwrap_or(u8::MAX);
+    let parts = [
+        &[short(exchange), short(routing_key)][..],
+        &length_of(properties).to_be_bytes(),
+        &length_of(message.notes().len()).to_be_bytes(),
+        message.envelope(),
+        message.notes(),
+        message.inline_body(),
+    ];
+    put_piece(out, &parts);
+}
+
+/// Appends a piece.
+pub(super) fn put_piece(out: &mut Vec<u8>, parts: &[&[u8]]) {
+    out.put_u32(length_of(parts.iter().map(|part| part.len()).sum()));
+    let start = out.len();
+    for part in parts {
+        out.put(part);
+    }
+    out.put_u32(checksum(out.get(start..).unwrap_or_default()));
+}
+
+/// The message of a record; `None` if that is damaged. A large body shares the record's memory.
+pub(super) fn decode(record: &Bytes, spare: Option<Arc<Message>>) -> Option<Arc<Message>> {
+    let mut pieces = Reader::new(record);
+    let mut head = Reader::new(piece(&mut pieces)?);
+    let short = [head.u8().ok()?, head.u8().ok()?].map(usize::from);
+    let long = [head.u32().ok()?, head.u32().ok()?].map(|length| length as usize);
+    let [exchange, routing_key] = short.map(|length| head.bytes(length).ok());
+    let [properties, notes] = long.map(|length| head.bytes(length).ok());
+    let (exchange, routing_key, properties) = (exchange?, routing_key?, properties?);
+    let (notes, body) = (notes?, head.rest());
+    if pieces.is_empty() && notes.is_empty() {
+        let message = Message::copied_into(spare, exchange, routing_key, properties, body);
+        return Some(message);
+    }
+    let mut chunks = Vec::new();
+    while !pieces.is_empty() {
+        chunks.push(record.slice_ref(piece(&mut pieces)?));
+    }
+    let message = if chunks.is_empty() {
+        Message::copied(exchange, routing_key, properties, body)
+    } else {
+        let (exchange, routing_key) = (Name::new(exchange)?, Name::new(routing_key)?);
+        Message::new(&exchange, &routing_key, properties, chunks, 0)
+    };
+    Some(Arc::new(message.with_notes(notes)))
+}
+
+fn piece<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
+    let length = reader.u32().ok()?;
+    let bytes = reader.bytes(length as usize).ok()?;
+    (reader.u32().ok()? == checksum(bytes)).then_some(bytes)
+}
+
+/// Inverted, so that the zeros of a hole are not an empty piece.
+fn checksum(bytes: &[u8]) -> u32 {
+    !crc_fast::crc32_iscsi(bytes)
+}
+
+/// [`bytes_of`] has shown that it fits.
+fn length_of(length: usize) -> u32 {
+    u32::try_from(length).unwrap_or(u32::MAX)
+}
