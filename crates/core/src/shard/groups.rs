@@ -179,6 +179,7 @@ impl Shard {
             let run = queue.index.run_in(&[range], RUN_MESSAGES_MAX);
             self.ask_for(turn, at.0, at.1, &run);
         }
+        self.keep_turn(at, item.sequence, None);
         Some(Found::Waits)
     }
 

@@ -67,6 +67,7 @@ impl Index {
                 held.asked = false;
                 self.insert_between(held);
             }
+            self.refill();
         }
     }
 
