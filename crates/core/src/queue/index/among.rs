@@ -59,15 +59,8 @@ impl Index {
 
     /// Packs entries again that were moved out of their pages, if there are many.
     pub(crate) fn limit_unpacked(&mut self) {
-        if self.returned.len() > UNPACKED_MAX {
-            let unsent = self
-                .returned
-                .extract_if(.., |_, held| !held.item.redelivered);
-            for (_, mut held) in unsent.collect::<Vec<_>>() {
-                held.asked = false;
-                self.insert_between(held);
-            }
-            self.refill();
+        if self.returned.len() > UNPACKED_MAX.max(4 * self.page_entries()) {
+            self.pack_returned();
         }
     }
 
