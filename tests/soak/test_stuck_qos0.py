@@ -15,5 +15,5 @@ COUNT = 100_000
 ])
 def test_stuck_subscribers_raise_no_alarm(node, filters):
     outcome = flood(node(memory_high_watermark="100 MiB"), filters, COUNT)
-    print(f"\n{len(filters)} stuck: peak {outcome.peak_bytes >> 20} MiB, {outcome.dropped} of {COUNT} messages dropped")
+    print(f"\n{len(filters)} stuck: peak {outcome.peak_bytes >> 20} MiB, {outcome.dropped} copies dropped")
     assert outcome.peak_bytes < 80 << 20 and outcome.dropped > 0

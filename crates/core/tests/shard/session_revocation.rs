@@ -115,7 +115,8 @@ impl Scene {
     fn publish(&mut self, qos: u8, topic: &str, body: String) {
         self.clients.world.shard.set_qos0_bytes_max(1500);
         let mut seen = self.clients.publish(PUBLISHER, qos, topic, &body);
-        assert!(self.clients.world.shard.qos0_bytes() <= 1500);
+        // New backlogs are spared: two messages of at most 365 bytes in each session.
+        assert!(self.clients.world.shard.qos0_bytes() <= 1500 + 4 * 365);
         seen.extend(self.clients.pass(0));
         let is_permitted = self.members.iter().any(|member| !member.is_revoked);
         if qos > 0 {

@@ -24,6 +24,10 @@ const PASS_BYTES_MAX: u64 = 4 << 20;
 /// Batches after which a backlog without a delivery counts as stalled.
 const STALLED_AFTER_BATCHES: u64 = 3;
 
+/// A backlog up to this size is left alone until it could count as stalled. All such backlogs
+/// together hold only the messages of a few batches, however many sessions share them.
+const NEW_BACKLOG_BYTES_MAX: u64 = 512 << 10;
+
 /// The queued QoS 0 messages of a shard.
 #[derive(Debug, Default)]
 pub(in super::super) struct Qos0Backlogs {
@@ -36,6 +40,8 @@ pub(in super::super) struct Qos0Backlogs {
     /// Counts the batches that queued something.
     batch: u64,
     has_batch_added: bool,
+    /// Bytes of the new backlogs that the last pass left alone, until the next batch adds some.
+    spared_bytes: u64,
     /// The overflow that is being applied is caused by this limit.
     pub(in super::super) is_dropping: bool,
     /// The part of its delivery credit that no session's connection may use.
@@ -50,6 +56,8 @@ struct Backlog {
     after: Sequence,
     /// The queue's [`progress_of`], and the batch that first saw this value.
     progress: (u64, u64),
+    /// The batch in which it was last empty.
+    began: u64,
 }
 
 impl Backlog {
@@ -68,12 +76,13 @@ impl Qos0Backlogs {
             bytes: 0,
             after,
             progress: (progress_of(queue), self.batch),
+            began: self.batch,
         };
         let backlog = self.by_queue.entry(queue.definition.id).or_insert(empty);
         backlog.note_progress(queue, self.batch);
         self.has_batch_added = true;
         if backlog.bytes == 0 {
-            backlog.after = after;
+            (backlog.after, backlog.began) = (after, self.batch);
         }
         let bytes = total_bytes + ENTRY_BYTES;
         backlog.bytes += bytes;
@@ -142,8 +151,12 @@ impl Shard {
     #[inline]
     pub(in super::super) fn limit_qos0(&mut self, log: &mut dyn Log) {
         let backlogs = &mut self.sessions.qos0;
-        backlogs.batch += u64::from(std::mem::take(&mut backlogs.has_batch_added));
-        if let Some(bytes_max) = backlogs.bytes_max.filter(|max| backlogs.bytes > *max) {
+        if std::mem::take(&mut backlogs.has_batch_added) {
+            backlogs.batch += 1;
+            backlogs.spared_bytes = 0;
+        }
+        let bytes = backlogs.bytes.saturating_sub(backlogs.spared_bytes);
+        if let Some(bytes_max) = backlogs.bytes_max.filter(|max| bytes > *max) {
             self.shorten_backlogs(log, bytes_max);
         }
     }
@@ -152,7 +165,7 @@ impl Shard {
     fn shorten_backlogs(&mut self, log: &mut dyn Log, bytes_max: u64) {
         let backlogs = &mut self.sessions.qos0;
         let (mut moving, mut stalled) = (Vec::new(), Vec::new());
-        let batch = backlogs.batch;
+        let (batch, mut spared_bytes) = (backlogs.batch, 0);
         backlogs.by_queue.retain(|id, backlog| {
             let Some(queue) = self.queues.get(id) else {
                 return false;
@@ -161,7 +174,10 @@ impl Shard {
             backlog.bytes = backlog.bytes.min(held);
             backlog.note_progress(queue, batch);
             let is_stalled = batch - backlog.progress.1 >= STALLED_AFTER_BATCHES;
-            if backlog.bytes > 0 {
+            let is_new = batch - backlog.began < STALLED_AFTER_BATCHES;
+            if is_new && !is_stalled && backlog.bytes <= NEW_BACKLOG_BYTES_MAX {
+                spared_bytes += backlog.bytes;
+            } else if backlog.bytes > 0 {
                 let class = if is_stalled {
                     &mut stalled
                 } else {
@@ -173,11 +189,12 @@ impl Shard {
         });
         let sum = |sizes: &[(u64, QueueId)]| sizes.iter().map(|(bytes, _)| bytes).sum::<u64>();
         let stalled_bytes = sum(&stalled);
-        backlogs.bytes = sum(&moving) + stalled_bytes;
+        let bytes = sum(&moving) + stalled_bytes;
+        (backlogs.bytes, backlogs.spared_bytes) = (bytes + spared_bytes, spared_bytes);
         let dropped_max = std::mem::take(&mut backlogs.added_bytes) + PASS_BYTES_MAX;
         // Leave some room, so that the next message does not cause another pass.
         let wanted = bytes_max - (bytes_max / 16).min(PASS_BYTES_MAX);
-        let room = wanted.max(backlogs.bytes.saturating_sub(dropped_max));
+        let room = wanted.max(bytes.saturating_sub(dropped_max));
         // A client that only pauses does not lose everything to one that reads slowly.
         let reserved = stalled_bytes.min(room / 4);
         let unused = self.share_room(log, moving, room - reserved);
