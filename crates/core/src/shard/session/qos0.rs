@@ -278,7 +278,7 @@ impl Shard {
 /// on disk, and are queued a few at a time.
 pub(super) fn is_droppable(item: &Item, is_qos0_group: bool) -> bool {
     let grant = Grant::of(item.sequence);
-    let is_retained = grant.retain && item.is_stored();
+    let is_retained = grant.retain && item.is_journaled();
     !is_retained && (grant.qos == 0 || is_qos0_group && !item.durable)
 }
 
