@@ -233,7 +233,7 @@ impl Server {
         })?;
         if let Some(path) = socket {
             // What is left of it is removed at the next start.
-            let _ = std::fs::remove_file(path);
+            let _ = crate::http::Socket::remove(&path);
         }
         // Connections that did not go by themselves go with the runtime; what they held
         // unsettled is in the journal.

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::Ipv4Addr;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +37,19 @@ impl Socket {
         }
     }
 
+    /// Removes the socket at `path`, if there is one. Any other kind of file is not ours and stays.
+    pub(crate) fn remove(path: &Path) -> io::Result<()> {
+        match std::fs::symlink_metadata(path) {
+            Ok(metadata) if metadata.file_type().is_socket() => std::fs::remove_file(path),
+            Ok(_) => Err(io::Error::other(format!(
+                "{} is not a socket: move it away and restart",
+                path.display()
+            ))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     pub(crate) fn path(&self) -> PathBuf {
         self.path.clone()
     }
@@ -67,14 +80,10 @@ impl Socket {
 }
 
 fn listen(path: &Path) -> io::Result<UnixListener> {
-    if let Err(error) = std::fs::remove_file(path)
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        return Err(error);
-    }
+    Socket::remove(path)?;
     // Nobody finds it under its name before its mode is right.
     let unfinished = path.with_extension("tmp");
-    let _ = std::fs::remove_file(&unfinished);
+    Socket::remove(&unfinished)?;
     let listener = std::os::unix::net::UnixListener::bind(&unfinished)?;
     std::fs::set_permissions(&unfinished, std::fs::Permissions::from_mode(0o600))?;
     // Under a wide umask anybody could connect until now, and would count as the owner.
