@@ -23,6 +23,12 @@ pub trait Log {
     /// full: publishes that need the journal are refused.
     fn has_room(&self, bytes: u64) -> bool;
 
+    /// As [`Log::has_room`], for one record of at most that many bytes, however long. Ask once,
+    /// just before the append.
+    fn has_room_for_record(&self, _bytes: u64) -> bool {
+        true
+    }
+
     /// As [`Log::has_room`], of what is state itself and so in each checkpoint from now on: a
     /// definition, a subscription, a will. A yes is counted; ask once for each.
     fn may_grow(&self, bytes: u64) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! Lacks any idea of the payload. Invariant: a checkpoint is current only after `committed`
 //! reached it and its file and name are durable; only then the one before it goes, and only
-//! then the segments that neither needs.
+//! then the segments that neither needs. Each checkpoint is written twice, except on a full disk.
 //!
 //! ```text
 //!  0       4       8        12  16       24       32            40           44   48
@@ -136,9 +136,22 @@ impl<D: Disk> Journal<D> {
             return Err(CheckpointError::Older { current });
         }
         // Written over itself it would take a reserve of a full disk, and leave no file for one.
-        if current != Some(index) || !self.is_written(shard, index, payload) {
+        let is_new = current != Some(index) || !self.is_written(shard, index, payload);
+        if is_new {
             self.write_checkpoint(shard, index, payload)?;
         }
+        let [first, copy] = Name::checkpoint_files(shard, index);
+        let has_copy = !is_new && matches!(read(&self.disk, copy), Ok(Some(_)))
+            || self
+                .write_second_copy(copy, payload)
+                .map_err(CheckpointError::Io)?;
+        self.update_inventory(|names| {
+            names.retain(|name| !is_older(*name, shard, index));
+            names.insert(first);
+            names.extend(has_copy.then_some(copy));
+        })
+        .map_err(|error| self.fail(folder("installing a checkpoint", error)))
+        .map_err(CheckpointError::Storage)?;
         checkpoints.insert(shard, index);
         drop(checkpoints);
         let bytes = payload.iter().map(|part| part.len() as u64).sum();
@@ -185,7 +198,7 @@ impl<D: Disk> Journal<D> {
     /// Whether this very checkpoint is there, and sound. Where space is short any after that record
     /// will do: they differ only in what no record says, and a crash may forget.
     fn is_written(&self, shard: ShardId, index: u64, payload: &[&[u8]]) -> bool {
-        let Ok(Some(written)) = read(&self.disk, shard, index) else {
+        let Ok(Some(written)) = read(&self.disk, Name::Checkpoint(shard, index)) else {
             return false;
         };
         let mut parts = payload.iter();
@@ -221,14 +234,36 @@ impl<D: Disk> Journal<D> {
         })
     }
 
+    /// Writes one file of a checkpoint whose other file is intact. False if that would take space
+    /// that the next checkpoints need; a later checkpoint tries again.
+    pub(crate) fn write_second_copy(&self, name: Name, payload: &[&[u8]]) -> io::Result<bool> {
+        let bytes: u64 = payload.iter().map(|part| part.len() as u64).sum();
+        let wanted = bytes + self.checkpoint_kept.load(Ordering::Relaxed);
+        let is_short =
+            self.space() == Space::Full && self.free_bytes().is_none_or(|free| free < wanted);
+        if is_short {
+            return Ok(false);
+        }
+        match write(&self.disk, name, payload) {
+            Err(error) if is_full(&error) => Ok(false),
+            written => written.map(|()| true),
+        }
+    }
+
     fn remove_older(&self, shard: ShardId, index: u64) -> io::Result<()> {
         for name in self.disk.list()? {
-            if matches!(Name::parse(&name), Name::Checkpoint(of, at) if of == shard && at < index) {
+            if is_older(Name::parse(&name), shard, index) {
                 self.retire_checkpoint(&name)?;
             }
         }
         self.disk.sync_folder()
     }
+}
+
+/// Whether the file belongs to an earlier checkpoint of the shard.
+fn is_older(name: Name, shard: ShardId, index: u64) -> bool {
+    name.checkpoint()
+        .is_some_and(|(of, at)| of == shard && at < index)
 }
 
 /// How much of its file a checkpoint takes; `None` where its header is damaged.
@@ -259,10 +294,23 @@ pub(crate) fn decode(bytes: &[u8], shard: ShardId, index: u64) -> Option<&[u8]> 
     (crate::layout::checksum(payload) == u32_at(header, PAYLOAD_CRC)?).then_some(payload)
 }
 
-/// Reads a checkpoint file; `None` if it is damaged.
-pub(crate) fn read<D: Disk>(disk: &D, shard: ShardId, index: u64) -> io::Result<Option<Vec<u8>>> {
-    let bytes = read_all(&disk.open(&Name::Checkpoint(shard, index).to_string())?)?;
+/// What follows the header of a damaged checkpoint file.
+pub(crate) fn unchecked_payload(bytes: &[u8]) -> &[u8] {
+    bytes.get(HEADER..).unwrap_or_default()
+}
+
+/// Reads either file of a checkpoint; `None` if it is damaged.
+pub(crate) fn read<D: Disk>(disk: &D, name: Name) -> io::Result<Option<Vec<u8>>> {
+    let (shard, index) = name.checkpoint().ok_or(io::ErrorKind::InvalidInput)?;
+    let bytes = read_all(&disk.open(&name.to_string())?)?;
     Ok(decode(&bytes, shard, index).map(<[u8]>::to_vec))
+}
+
+/// Writes either file of a checkpoint, in free space.
+pub(crate) fn write<D: Disk>(disk: &D, name: Name, payload: &[&[u8]]) -> io::Result<()> {
+    let (shard, index) = name.checkpoint().ok_or(io::ErrorKind::InvalidInput)?;
+    let header = encode_header(shard, index, payload);
+    write_whole(disk, &name.to_string(), &[&[&header[..]], payload].concat())
 }
 
 fn encode_header(shard: ShardId, index: u64, payload: &[&[u8]]) -> [u8; HEADER] {

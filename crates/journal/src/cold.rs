@@ -20,7 +20,8 @@ use crate::batch::{self, BatchHeader, Classes};
 use crate::contents::Contents;
 use crate::damage::{Damage, DamageKind};
 use crate::disk::{Disk, DiskFile, is_full};
-use crate::folder::{EVACUATION_RESERVE, Name, temporary, write_whole};
+use crate::error::OpenError;
+use crate::folder::{EVACUATION_RESERVE, Name, quarantine, temporary, write_whole};
 use crate::layout::{put, range, sectors, to_u32, to_usize};
 use crate::reader::Record;
 use crate::record;
@@ -195,7 +196,7 @@ pub(crate) fn mend<D: Disk>(
             Event::Batch(_) | Event::Record(_) => {}
             Event::Payload(..) | Event::Missing(_) | Event::Harmless(_) => damaged = true,
         });
-    if !damaged && !surveyed.headless {
+    if !damaged && !surveyed.headless && !is_lost(surveyed) && !is_cut_off(surveyed) {
         abandon(disk, &cold);
         return Ok(Vec::new());
     }
@@ -204,7 +205,7 @@ pub(crate) fn mend<D: Disk>(
         abandon(disk, &cold);
     }
     let (_, contents) = finished?;
-    let aside = format!("quarantine-{old}");
+    let aside = quarantine(disk, &old)?;
     disk.rename(&old, &aside)?;
     disk.sync_folder()?;
     let kept = contents.records();
@@ -224,7 +225,15 @@ pub(crate) struct FoundCold<F> {
 
 /// Whether nothing of the file can be told.
 pub(crate) fn is_lost<F>(surveyed: &Surveyed<F>) -> bool {
-    surveyed.headless && surveyed.contents.is_none() && surveyed.number == 0
+    let is_empty = !surveyed.headless && surveyed.segment.length == segment::HEADER_BYTES;
+    surveyed.contents.is_none() && surveyed.number == 0 && !is_empty
+}
+
+/// Whether the file is shorter than it was written.
+pub(crate) fn is_cut_off<F>(surveyed: &Surveyed<F>) -> bool {
+    let length = surveyed.segment.length;
+    let known = surveyed.contents.as_ref();
+    length < known.map_or_else(|| sectors(length), |known| known.end)
 }
 
 /// All cold files with what they hold. One is read only if its sidecar is damaged or missing;
@@ -233,16 +242,10 @@ pub(crate) fn read_all<F: DiskFile>(
     survey: &Survey<F>,
     visitor: &mut dyn Visitor,
     report: &mut Report,
-) -> io::Result<Vec<FoundCold<F>>> {
+) -> Result<Vec<FoundCold<F>>, OpenError> {
     let mut found = Vec::new();
     for surveyed in &survey.cold {
         if is_lost(surveyed) {
-            report.harmless.push(Damage {
-                segment: surveyed.segment.id,
-                offset: 0,
-                length: surveyed.segment.length,
-                kind: DamageKind::SegmentHeader,
-            });
             continue;
         }
         let is_rebuilt = surveyed.contents.is_none();
@@ -264,8 +267,17 @@ pub(crate) fn rebuild<F: DiskFile>(
     surveyed: &Surveyed<F>,
     visitor: &mut dyn Visitor,
     report: &mut Report,
-) -> io::Result<Contents> {
-    let bytes = surveyed.read()?;
+) -> Result<Contents, OpenError> {
+    let name = Name::Cold(surveyed.segment.id);
+    let bytes = surveyed.read().map_err(OpenError::io(name.to_string()))?;
+    if surveyed.headless {
+        report.harmless.push(Damage {
+            segment: surveyed.segment.id,
+            offset: 0,
+            length: segment::HEADER_BYTES,
+            kind: DamageKind::SegmentHeader,
+        });
+    }
     let mut contents = Contents::default();
     let scan = surveyed.source(&bytes).scan(false, &mut |event| {
         let found = match event {
@@ -282,7 +294,6 @@ pub(crate) fn rebuild<F: DiskFile>(
             }
             // Which records are lost shows where they are needed.
             Event::Missing(missing) => {
-                let name = Name::Cold(surveyed.segment.id);
                 let line = format!("{name} has lost records: {}", missing.damage);
                 return report.segments_damaged.push(line);
             }

@@ -30,6 +30,10 @@ pub trait Disk: Send + Sync {
     /// Takes the exclusive lock on the file of that name, creating it if need be.
     /// `WouldBlock` says that somebody else has it.
     fn lock(&self, name: &str) -> io::Result<Self::Lock>;
+    /// As [`lock`](Self::lock), but `None` instead of creating the file.
+    fn lock_existing(&self, name: &str) -> io::Result<Option<Self::Lock>> {
+        self.lock(name).map(Some)
+    }
     /// A number that a client cannot guess and that no earlier call gave.
     fn entropy(&self) -> u64;
     /// How many bytes more it would take now, if it can tell.

@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use menzil_model::{Position, ShardId};
 
+use crate::folder::Name;
+
 /// The journal is out of order and stays so: nothing will be committed any more. The node stops.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -67,7 +69,7 @@ impl fmt::Display for StorageError {
 
 impl std::error::Error for StorageError {}
 
-/// Why a folder was not opened. Nothing was changed in it but unfinished files and a torn tail.
+/// Why a data directory was not opened. Unless writing to it failed, nothing in it was changed.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -96,6 +98,11 @@ pub enum OpenError {
         /// What is wrong.
         what: String,
     },
+    /// Required files are missing or unreadable.
+    Files {
+        /// One line for each, with its name.
+        problems: Vec<String>,
+    },
     /// The log does not hang together.
     Corrupt {
         /// Number in the segment's file name.
@@ -123,7 +130,7 @@ pub enum OpenError {
         /// The last that is there: number in its file name.
         segment: u64,
     },
-    /// The newest checkpoint of a shard is damaged, and what is left cannot stand in for it.
+    /// The newest checkpoint of a shard has no intact copy, and the log cannot replace it.
     CorruptCheckpoint {
         /// Whose state it was.
         shard: ShardId,
@@ -162,7 +169,7 @@ impl OpenError {
     pub(crate) fn what(&self) -> String {
         let text = self.to_string();
         let advised = |advice: &&str| text.ends_with(*advice);
-        let advice = [REPAIR, RESTORE, BRING_BACK].into_iter().find(advised);
+        let advice = [REPAIR, SALVAGE, BRING_BACK].into_iter().find(advised);
         advice
             .and_then(|advice| text.strip_suffix(advice))
             .map_or(text.as_str(), |what| what.trim_end_matches("; "))
@@ -176,7 +183,7 @@ impl fmt::Display for OpenError {
             Self::Locked => f.write_str("another process has this data folder open"),
             Self::NewerFormat { found, known } => write!(
                 f,
-                "the data folder has format {found}, this version understands up to {known}"
+                "the format file says format {found}, this version understands up to {known}"
             ),
             Self::Format { what } => write!(f, "not a journal folder: {what}"),
             Self::CorruptTopology {
@@ -185,7 +192,7 @@ impl fmt::Display for OpenError {
                 offset,
                 what,
             } => {
-                f.write_str("topology record ")?;
+                write!(f, "{}: topology record ", Name::Segment(*segment))?;
                 match position {
                     Some(position) => write!(f, "{position}")?,
                     None => f.write_str("(position unknown)")?,
@@ -195,35 +202,50 @@ impl fmt::Display for OpenError {
                     " in segment {segment} at byte {offset} is corrupt: {what}; {REPAIR}"
                 )
             }
+            Self::Files { problems } => {
+                for problem in problems.iter().take(FILES_NAMED_MAX) {
+                    write!(f, "{problem}; ")?;
+                }
+                if problems.len() > FILES_NAMED_MAX {
+                    let more = problems.len() - FILES_NAMED_MAX;
+                    write!(f, "`menzil journal verify DIR` names {more} more; ")?;
+                }
+                f.write_str(BRING_BACK)
+            }
             Self::Corrupt {
                 segment,
                 offset,
                 what,
             } => {
-                write!(
-                    f,
-                    "segment {segment} is corrupt at byte {offset}: {what}; {REPAIR}"
-                )
+                let name = Name::Segment(*segment);
+                write!(f, "{name} is corrupt at byte {offset}: {what}; {REPAIR}")
             }
             Self::Incomplete {
                 shard,
                 first,
                 last,
                 segment,
-            } => write!(
-                f,
-                "records {first} to {last} of shard {shard}, before segment {segment}, are missing: \
-                 no segment and no checkpoint has them; {RESTORE}"
-            ),
+            } => {
+                write!(
+                    f,
+                    "records {first} to {last} of shard {shard} are missing: "
+                )?;
+                if *first == 1 {
+                    write!(f, "checkpoint-{shard}-* or ")?;
+                }
+                let next = Name::Segment(*segment);
+                write!(f, "a segment before {next} is gone; {BRING_BACK}")
+            }
             Self::EndMissing { segment } => write!(
                 f,
-                "the log went on after segment {segment}, and no later segment is there; \
-                 {BRING_BACK}"
+                "the log went on after segment {segment}, and the segment after {} is missing; \
+                 {BRING_BACK}",
+                Name::Segment(*segment)
             ),
-            Self::CorruptCheckpoint { shard, index, name } => write!(
+            Self::CorruptCheckpoint { shard, name, .. } => write!(
                 f,
-                "checkpoint {name} of shard {shard} at {index} is corrupt and the log before it \
-                 is not there any more; {RESTORE}"
+                "{name} is damaged, it has no intact copy, and the log no longer has all records \
+                 of shard {shard}; {SALVAGE}"
             ),
             Self::Replay {
                 position: Some(position),
@@ -306,5 +328,7 @@ impl std::error::Error for ReadError {}
 
 const REPAIR: &str = "`menzil journal repair DIR` sets it aside and names what is lost";
 const BRING_BACK: &str =
-    "bring the missing files back, or give them up with `menzil journal repair DIR`";
-const RESTORE: &str = "restore the data folder from a backup";
+    "put the files back, or run `menzil journal repair DIR` to continue without them";
+const SALVAGE: &str = "restore a backup, or run `menzil journal repair DIR` to keep the other \
+     virtual hosts and export the messages that can still be read";
+const FILES_NAMED_MAX: usize = 20;

@@ -19,6 +19,7 @@ use crate::cold::{self, ColdFile};
 use crate::directory::{Directory, Entry, Kind};
 use crate::disk::{Disk, is_full};
 use crate::error::StorageError;
+use crate::folder::Name;
 use crate::journal::{Journal, locked, reading, writing};
 use crate::options::Options;
 use crate::preparer::folder;
@@ -246,6 +247,7 @@ impl<D: Disk> Journal<D> {
                 return Err(error);
             }
         };
+        self.add_to_inventory(Name::Cold(segment.id))?;
         let (records, bytes) = (contents.records(), contents.end);
         let mut directory = writing(&self.directory);
         let file = segment.id;

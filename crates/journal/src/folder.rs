@@ -7,24 +7,32 @@ use std::io;
 
 use menzil_model::ShardId;
 
+use crate::backup::MANIFEST;
 use crate::disk::{Disk, DiskFile};
 
 /// What a file in the folder is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Name {
     Segment(u64),
     Cold(u64),
     Directory(u64),
     Spare(u64),
     Checkpoint(ShardId, u64),
+    CheckpointCopy(ShardId, u64),
+    /// One of the journal's own names with `.tmp` after it.
     Temporary,
     Other,
 }
 
 impl Name {
     pub(crate) fn parse(name: &str) -> Self {
-        if name.ends_with(TEMPORARY) {
-            return Self::Temporary;
+        if let Some(finished) = name.strip_suffix(TEMPORARY) {
+            let is_ours = !finished.ends_with(TEMPORARY) && is_own_name(finished);
+            return if is_ours || finished == MANIFEST {
+                Self::Temporary
+            } else {
+                Self::Other
+            };
         }
         let number = |text: &str| text.parse::<u64>().ok();
         let parsed = match name.split_once('-') {
@@ -33,16 +41,33 @@ impl Name {
             Some(("directory", rest)) => number(rest).map(Self::Directory),
             Some(("spare", rest)) => number(rest).map(Self::Spare),
             Some(("checkpoint", rest)) => rest.split_once('-').and_then(|(shard, index)| {
-                Some(Self::Checkpoint(
-                    ShardId(shard.parse().ok()?),
-                    number(index)?,
-                ))
+                let shard = ShardId(shard.parse().ok()?);
+                Some(match index.strip_suffix(COPY) {
+                    Some(index) => Self::CheckpointCopy(shard, number(index)?),
+                    None => Self::Checkpoint(shard, number(index)?),
+                })
             }),
             _ => None,
         };
         parsed
             .filter(|parsed| parsed.to_string() == name)
             .unwrap_or(Self::Other)
+    }
+
+    /// The two files of a checkpoint.
+    pub(crate) fn checkpoint_files(shard: ShardId, index: u64) -> [Self; 2] {
+        [
+            Self::Checkpoint(shard, index),
+            Self::CheckpointCopy(shard, index),
+        ]
+    }
+
+    /// Shard and index, if this is either file of a checkpoint.
+    pub(crate) fn checkpoint(self) -> Option<(ShardId, u64)> {
+        if let Self::Checkpoint(shard, index) | Self::CheckpointCopy(shard, index) = self {
+            return Some((shard, index));
+        }
+        None
     }
 }
 
@@ -54,6 +79,7 @@ impl std::fmt::Display for Name {
             Self::Directory(id) => write!(f, "directory-{id:010}"),
             Self::Spare(id) => write!(f, "spare-{id:010}"),
             Self::Checkpoint(shard, index) => write!(f, "checkpoint-{shard}-{index}"),
+            Self::CheckpointCopy(shard, index) => write!(f, "checkpoint-{shard}-{index}{COPY}"),
             Self::Temporary => f.write_str(TEMPORARY),
             Self::Other => f.write_str("other"),
         }
@@ -66,7 +92,28 @@ pub fn is_own_name(name: &str) -> bool {
     Name::parse(name) != Name::Other
         || kept.contains(&name)
         || CHECKPOINT_RESERVES.contains(&name)
-        || name.starts_with(QUARANTINE)
+        || INVENTORIES.contains(&name)
+        || name.strip_prefix(QUARANTINE).is_some_and(is_quarantined)
+}
+
+/// Whether the rest of a quarantine file's name is one that a repair gives: two numbers, or the
+/// name of a journal file with or without a number after it.
+fn is_quarantined(rest: &str) -> bool {
+    let is_number = |text: &str| text.parse::<u64>().is_ok();
+    let is_file = |text: &str| !matches!(Name::parse(text), Name::Other | Name::Temporary);
+    is_file(rest)
+        || rest
+            .rsplit_once('-')
+            .is_some_and(|(start, end)| is_number(end) && (is_number(start) || is_file(start)))
+}
+
+/// An unused name for a file that is set aside: a directory may be repaired many times.
+pub(crate) fn quarantine<D: Disk>(disk: &D, name: &str) -> io::Result<String> {
+    let names = disk.list()?;
+    let plain = format!("{QUARANTINE}{name}");
+    let numbered = (2_u64..).map(|number| format!("{plain}-{number}"));
+    let mut all = std::iter::once(plain.clone()).chain(numbered);
+    Ok(all.find(|name| !names.contains(name)).unwrap_or(plain))
 }
 
 /// Writes a file whole: under a temporary name, synced, renamed, the name synced.
@@ -102,6 +149,8 @@ pub(crate) fn temporary(name: &str) -> String {
 
 pub(crate) const LOCK: &str = "lock";
 pub(crate) const FORMAT: &str = "format";
+/// The two files of the inventory.
+pub(crate) const INVENTORIES: [&str; 2] = ["inventory", "inventory.copy"];
 /// Space kept aside for one step of evacuation on a full disk.
 pub(crate) const EVACUATION_RESERVE: &str = "evacuation-reserve";
 /// Space kept aside for a short segment on a full disk: in it the log goes on while a checkpoint
@@ -114,6 +163,7 @@ pub(crate) const CHECKPOINT_RESERVES: [&str; 3] = [
     "checkpoint-reserve-2",
     "checkpoint-reserve-3",
 ];
+const COPY: &str = ".copy";
 const TEMPORARY: &str = ".tmp";
 /// What a repair or a recovery set aside begins with.
 const QUARANTINE: &str = "quarantine-";
@@ -132,7 +182,17 @@ mod tests {
             assert!(is_own_name(name), "{name}");
         }
         assert!(is_own_name("quarantine-0000000003-512"));
-        assert!(!is_own_name("holiday.jpg"));
+        assert!(is_own_name("quarantine-checkpoint-1-7.copy-2.tmp"));
+        for name in [
+            "holiday.jpg",
+            "notes.tmp",
+            ".tmp",
+            "format.tmp.tmp",
+            "segment-7.tmp",
+            "quarantine-notes.tmp",
+        ] {
+            assert!(!is_own_name(name), "{name}");
+        }
     }
 
     #[test]
@@ -143,6 +203,7 @@ mod tests {
             Name::Directory(7),
             Name::Spare(0),
             Name::Checkpoint(ShardId(3), 1042),
+            Name::CheckpointCopy(ShardId(3), 1042),
         ] {
             assert_eq!(Name::parse(&name.to_string()), name);
         }

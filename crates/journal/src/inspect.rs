@@ -31,7 +31,7 @@ pub struct Inspection<D: Disk> {
     pub spares: u64,
     /// Bytes of all files.
     pub folder_bytes: u64,
-    _lock: D::Lock,
+    _lock: Option<D::Lock>,
 }
 
 impl<D: Disk> Inspection<D> {
@@ -54,8 +54,7 @@ impl<D: Disk> Inspection<D> {
             classes: BTreeMap::new(),
         };
         walk.run(&survey, &mut counting)?;
-        let cold = cold::read_all(&survey, &mut counting, &mut walk.report)
-            .map_err(OpenError::io("reading cold files"))?;
+        let cold = cold::read_all(&survey, &mut counting, &mut walk.report)?;
         let classes = counting.classes;
         let folder_bytes = folder_bytes(disk)?;
         let (prepared, spares) = (survey.unused.len() as u64, survey.spares.len() as u64);

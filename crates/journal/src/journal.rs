@@ -14,6 +14,7 @@ use crate::directory::{Directory, SegmentUse};
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::evacuation::Evacuation;
+use crate::inventory::Inventory;
 use crate::marks::{AllMarks, Marks};
 use crate::options::Options;
 use crate::pending::{Backlog, Kind, Pending};
@@ -41,6 +42,8 @@ pub struct Journal<D: Disk> {
     pub(crate) debt: AtomicU64,
     /// The newest checkpoint of each shard.
     pub(crate) checkpoints: Mutex<Map<ShardId, u64>>,
+    /// Locked last: no other lock is taken while it is held.
+    pub(crate) inventory: Mutex<Inventory>,
     /// Who needs what was in the folder is known.
     pub(crate) needs_known: AtomicBool,
     pub(crate) marks: AllMarks,
@@ -61,6 +64,7 @@ pub struct Journal<D: Disk> {
     pub(crate) checkpoint_record_bytes: AtomicU64,
     pub(crate) failure: OnceLock<StorageError>,
     pub(crate) report: OpenReport,
+    pub(crate) warnings: Vec<String>,
     pub(crate) _lock: D::Lock,
 }
 
@@ -199,6 +203,11 @@ impl<D: Disk> Journal<D> {
     /// What opening found.
     pub fn report(&self) -> &OpenReport {
         &self.report
+    }
+
+    /// What else opening found that the operator should know, one line each.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     /// How much of each segment is still needed.

@@ -10,16 +10,18 @@
 //! ```text
 //! folder:
 //!   lock                    held while a journal is open
-//!   format                  "menzil journal 2"
+//!   format                  "menzil journal 3"; 2 until the directory has an inventory
+//!   inventory, inventory.copy     the files that must be there     see inventory.rs
 //!   segment-0000000007      header │ batch │ batch │ …       see segment.rs, batch.rs, record.rs
 //!   cold-0000000009         records saved out of dead segments     see cold.rs, evacuation.rs
 //!   directory-0000000007    where the records of a sealed segment or cold file lie: sidecar.rs
 //!   spare-0000000005        a dead segment that waits for its next use
 //!   checkpoint-3-1042       state of shard 3 after its record 1042     see checkpoint.rs
+//!   checkpoint-3-1042.copy  the same again
 //!   quarantine-…            bytes that `repair` took out of the way
 //!   checkpoint-reserve      space for a checkpoint on a full disk
 //!   evacuation-reserve      space for a step of evacuation on a full disk
-//!   *.tmp                   unfinished, removed at the next open
+//!   any of these + .tmp     unfinished, removed at the next open
 //! ```
 //!
 //! A record lies in one file, or, while it is evacuated, in two that say the same. The file that
@@ -49,10 +51,13 @@ mod evacuation;
 mod flight;
 mod folder;
 mod inspect;
+mod inventory;
 mod journal;
 mod layout;
+mod long;
 mod marks;
 mod memory_disk;
+mod missing;
 mod options;
 mod os_disk;
 mod pending;
@@ -66,6 +71,7 @@ mod repair;
 mod report;
 mod reserve;
 mod run;
+mod salvage;
 mod scan;
 mod segment;
 mod sidecar;
@@ -93,8 +99,9 @@ pub use options::Options;
 pub use os_disk::{OsDisk, OsFile};
 pub use recovery::Replay;
 pub use remains::remains;
-pub use repair::repair;
+pub use repair::{repair, repair_with};
 pub use report::{OpenReport, Quarantined, Report, TornTail};
+pub use salvage::{LostShard, Salvage};
 pub use space::{Reservation, Space};
 pub use verify::{verify, verify_with};
 pub use writer::Commit;

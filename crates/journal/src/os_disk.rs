@@ -150,6 +150,11 @@ impl Disk for OsDisk {
         Ok(file)
     }
 
+    fn lock_existing(&self, name: &str) -> io::Result<Option<File>> {
+        let exists = self.path.join(name).try_exists()?;
+        exists.then(|| self.lock(name)).transpose()
+    }
+
     fn entropy(&self) -> u64 {
         RandomState::new().hash_one(std::process::id())
     }

@@ -1,7 +1,8 @@
 //! Segments ahead of their use: zero-filled or recycled, synced, named.
 //!
 //! Lacks the commit path: it runs beside it. Invariant: a segment is handed out only after its
-//! bytes and its name are durable, so a commit never extends a file and never syncs a folder.
+//! bytes and its name are durable and the inventory lists it, so a commit never extends a file and
+//! never syncs a folder.
 //!
 //! ```text
 //! (new)  x.tmp ── zeros, header, sync ──┐
@@ -22,6 +23,7 @@ use crate::error::StorageError;
 use crate::folder::{LOG_RESERVE, Name, temporary, write_whole};
 use crate::journal::{Journal, locked, reading};
 use crate::layout::PAGE;
+use crate::long::Long;
 use crate::reserve;
 use crate::segment::{HEADER_BYTES, Segment, SegmentHeader};
 use crate::sidecar;
@@ -35,6 +37,8 @@ pub(crate) struct Preparer<F> {
     wake: Condvar,
     /// Held by whoever prepares.
     pub(crate) busy: Mutex<()>,
+    /// Segments that wait for records longer than a regular segment.
+    pub(crate) long: Mutex<Vec<Long<F>>>,
     /// Whether a thread prepares by itself.
     pub(crate) background: AtomicBool,
     /// How often more the writer may wait for space.
@@ -76,6 +80,7 @@ impl<F> Preparer<F> {
             state: Mutex::new(state),
             wake: Condvar::new(),
             busy: Mutex::new(()),
+            long: Mutex::new(Vec::new()),
             background: AtomicBool::new(false),
             waits_left: AtomicI64::new(i64::MAX),
         }
@@ -180,7 +185,7 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Gives the space of a file that waits to be used again back to the disk.
-    fn drop_spare(&self) -> bool {
+    pub(crate) fn drop_spare(&self) -> bool {
         let Some(id) = locked(&self.preparer.state).spares.pop() else {
             return false;
         };
@@ -202,6 +207,8 @@ impl<D: Disk> Journal<D> {
         // What is there stays where there is no space for less beside it.
         drop(reserve::keep_reserve(self, true));
         drop(busy);
+        self.remove_unused_long()
+            .map_err(|error| self.fail(folder("removing a segment", error)))?;
         let mut removed = false;
         while locked(&self.preparer.state).spares.len() > used {
             removed |= self.drop_spare();
@@ -376,6 +383,11 @@ impl<D: Disk> Journal<D> {
         if dead.is_empty() {
             return Ok(());
         }
+        self.update_inventory(|names| {
+            for entry in &dead {
+                names.remove(&name_of(entry.segment.id, entry.kind));
+            }
+        })?;
         let mut spares = Vec::new();
         let kept = locked(&self.preparer.state).spares.len();
         for Entry { segment, kind, .. } in dead {
@@ -449,11 +461,13 @@ impl<D: Disk> Journal<D> {
 
     fn pop_prepared(&self, length: u64) -> Option<Segment<D::File>> {
         let mut state = locked(&self.preparer.state);
-        let at = state
-            .ready
-            .iter()
-            .position(|segment| segment.length >= length)?;
-        let segment = state.ready.remove(at)?;
+        let segment = if let Some(long) = self.take_long(length) {
+            long
+        } else {
+            let fits = |segment: &Segment<D::File>| segment.length >= length;
+            let at = state.ready.iter().position(fits)?;
+            state.ready.remove(at)?
+        };
         state.taken += 1;
         self.refresh_room(&state);
         let left = segment.length.saturating_sub(HEADER_BYTES);
@@ -494,7 +508,7 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Makes a segment of that length out of a spare one or of new space.
-    fn make(&self, length: u64) -> io::Result<Segment<D::File>> {
+    pub(crate) fn make(&self, length: u64) -> io::Result<Segment<D::File>> {
         let (id, spare) = {
             let mut state = locked(&self.preparer.state);
             state.next_id += 1;
@@ -585,6 +599,7 @@ impl<D: Disk> Journal<D> {
         self.disk
             .rename(source, &Name::Segment(header.id).to_string())?;
         self.disk.sync_folder()?;
+        self.add_to_inventory(Name::Segment(header.id))?;
         Ok(file)
     }
 }

@@ -5,7 +5,8 @@
 //! before it is called committed, because after a mere kill it may never have been.
 //!
 //! ```text
-//! lock, format → survey → checkpoints → walk → cut the torn tail → clean up → prepare → mark
+//! read:  format, lock → survey → required files → checkpoints → walk
+//! write: cut the torn tail → inventory → clean up → prepare → mark → second copies
 //! ```
 
 use std::collections::VecDeque;
@@ -15,15 +16,14 @@ use std::sync::{Condvar, Mutex, OnceLock, RwLock};
 
 use menzil_model::{Class, Position, ShardId};
 
-use crate::cold;
 use crate::counters::Counts;
-use crate::damage::{Damage, DamageKind};
+use crate::damage::Damage;
 use crate::directory::{Directory, Kind};
 use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
 use crate::evacuation::Evacuation;
 use crate::flight::Cut;
-use crate::folder::{LOG_RESERVE, Name};
+use crate::folder::{LOG_RESERVE, Name, quarantine};
 use crate::journal::{Journal, locked};
 use crate::layout::to_usize;
 use crate::marks::AllMarks;
@@ -33,9 +33,11 @@ use crate::preparer::Preparer;
 use crate::report::{OpenReport, TornTail};
 use crate::segment::{self, Segment};
 use crate::space::{Room, Space};
-use crate::survey::{Survey, Surveyed, enter, survey};
+use crate::survey::{Checkpoints, Survey, Surveyed, enter, hold, survey};
+use crate::verify::unused_with_damaged_header;
 use crate::walk::{Visitor, Walk};
 use crate::writer::{Active, Writer};
+use crate::{cold, missing};
 
 /// Who takes over what was stored: first all checkpoints, then the records after them.
 pub trait Replay {
@@ -45,6 +47,14 @@ pub trait Replay {
     fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String>;
     /// A record that is damaged or lost. It may also be one that a checkpoint still refers to.
     fn quarantined(&mut self, position: Position, class: Class, what: &Damage);
+    /// After the replay of a directory without an inventory: calls `each` with the shard, the first
+    /// index and the length of each run of records that the state refers to.
+    fn needed_records(&self, _each: &mut dyn FnMut(ShardId, u64, u64)) {}
+    /// After the replay of a directory without an inventory: the shards that must have existed,
+    /// judging by the others.
+    fn missing_shards(&self) -> Vec<ShardId> {
+        Vec::new()
+    }
 }
 
 impl Visitor for &mut dyn Replay {
@@ -66,27 +76,34 @@ impl<D: Disk> Journal<D> {
         // on them, such as the removal of what they replace, must not outlive them.
         disk.sync_folder()
             .map_err(OpenError::io("syncing the data folder"))?;
-        let survey = survey(&disk)?;
-        for (shard, index, payload) in &survey.checkpoints.newest {
-            replay
-                .checkpoint(*shard, *index, payload)
-                .map_err(|message| OpenError::Replay {
-                    position: None,
-                    message,
-                })?;
-        }
+        let mut survey = survey(&disk)?;
         let mut walk = Walk::new(&survey, false);
+        walk.refuse_files(missing::required(&survey)?)?;
+        walk.replay_checkpoints(&survey, replay)?;
         let mut visitor = replay;
-        walk.run(&survey, &mut visitor)?;
+        let walked = walk.run(&survey, &mut visitor);
+        walked.map_err(|error| missing::name_file(&survey, error))?;
         walk.check_last(&survey)?;
-        let torn = walk.report.torn;
+        let cold = cold::read_all(&survey, &mut visitor, &mut walk.report)?;
+        let contents: Vec<_> = cold.iter().map(|file| &file.contents).collect();
+        walk.refuse_files(missing::inferred(&survey, &walk, &contents, visitor))?;
+
+        let lock = hold(&disk, lock)?;
         let last = survey.used.last();
         if let Some(surveyed) = last {
-            settle_tail(surveyed, torn).map_err(OpenError::io("cutting the end of the log"))?;
+            let name = Name::Segment(surveyed.segment.id).to_string();
+            settle_tail(surveyed, walk.report.torn).map_err(OpenError::io(name))?;
         }
-        let cold = cold::read_all(&survey, &mut visitor, &mut walk.report)
-            .map_err(OpenError::io("reading cold files"))?;
         let mut report = open_report(&survey, &walk);
+        let warnings = missing::warnings(&survey, &walk);
+        for name in &survey.temporaries {
+            disk.remove(name).map_err(OpenError::io(name))?;
+        }
+        let required = survey.required(|unused| is_ready(unused, &options));
+        let mut inventory = std::mem::take(&mut survey.inventory);
+        inventory
+            .start(&disk, required)
+            .map_err(OpenError::io("writing the inventory"))?;
         let (ready, spares) = clean_up(&disk, &survey, &options, &mut report)
             .map_err(OpenError::io("cleaning up the data folder"))?;
 
@@ -106,8 +123,8 @@ impl<D: Disk> Journal<D> {
             number: walk.last_number + 1,
             cut: Cut::default(),
         };
-        let (next_id, older) = (survey.next_id, survey.checkpoints.older.clone());
-        let checkpoints = survey.checkpoints.indexes();
+        let next_id = survey.next_id;
+        let found = std::mem::take(&mut survey.checkpoints);
         let (mut directory, mut sealed) = directory(survey, walk);
         for file in cold {
             if file.is_rebuilt {
@@ -124,7 +141,8 @@ impl<D: Disk> Journal<D> {
             writer: Mutex::new(writer),
             directory: RwLock::new(directory),
             preparer: Preparer::new(ready, spares, sealed, next_id),
-            checkpoints: Mutex::new(checkpoints),
+            checkpoints: Mutex::new(found.indexes()),
+            inventory: Mutex::new(inventory),
             needs_known: AtomicBool::new(false),
             marks,
             room: Room::default(),
@@ -141,17 +159,36 @@ impl<D: Disk> Journal<D> {
             checkpoint_record_bytes: AtomicU64::new(0),
             failure: OnceLock::new(),
             report,
+            warnings,
             _lock: lock,
         };
-        journal.get_ready(&older)?;
+        journal.get_ready(&found.older)?;
+        journal.complete_checkpoints(&found)?;
         Ok(journal)
+    }
+
+    /// Writes the checkpoint files that are absent or damaged from their intact copies.
+    fn complete_checkpoints(&self, found: &Checkpoints) -> Result<(), OpenError> {
+        let mut written = Vec::new();
+        for (shard, index, payload) in &found.newest {
+            for name in Name::checkpoint_files(*shard, *index) {
+                let write = || self.write_second_copy(name, &[payload]);
+                if found.lacking.contains(&name)
+                    && write().map_err(OpenError::io(name.to_string()))?
+                {
+                    written.push(name);
+                }
+            }
+        }
+        self.update_inventory(|names| names.extend(written))
+            .map_err(OpenError::io("restoring checkpoints"))
     }
 
     /// Makes sure of a segment to write to and of the reserve, and marks the end of what was
     /// recovered, so that damage in it can never be taken for a torn tail again.
-    fn get_ready(&self, older_checkpoints: &[(ShardId, u64)]) -> Result<(), OpenError> {
-        for (shard, index) in older_checkpoints {
-            self.retire_checkpoint(&Name::Checkpoint(*shard, *index).to_string())
+    fn get_ready(&self, older_checkpoints: &[Name]) -> Result<(), OpenError> {
+        for name in older_checkpoints {
+            self.retire_checkpoint(&name.to_string())
                 .and_then(|()| self.disk.sync_folder())
                 .map_err(OpenError::io("cleaning up the data folder"))?;
         }
@@ -185,18 +222,10 @@ fn settle_tail<F: DiskFile>(last: &Surveyed<F>, torn: Option<TornTail>) -> io::R
     file.sync_data()
 }
 
-fn open_report<F>(survey: &Survey<F>, walk: &Walk) -> OpenReport {
+fn open_report<F: DiskFile>(survey: &Survey<F>, walk: &Walk) -> OpenReport {
     let found = walk.report.clone();
     let mut harmless = found.harmless;
-    for surveyed in survey.unused.iter().filter(|surveyed| surveyed.headless) {
-        let (segment, length) = (surveyed.segment.id, segment::HEADER_BYTES);
-        harmless.push(Damage {
-            segment,
-            offset: 0,
-            length,
-            kind: DamageKind::SegmentHeader,
-        });
-    }
+    harmless.extend(unused_with_damaged_header(survey));
     OpenReport {
         segments: found.segments,
         segments_read: walk.segments_read,
@@ -213,19 +242,21 @@ fn open_report<F>(survey: &Survey<F>, walk: &Walk) -> OpenReport {
 
 type Ready<F> = (VecDeque<Segment<F>>, Vec<u64>);
 
-/// Removes what is unfinished; returns the segments and spares that can be used.
+/// Whether an unused segment stays, to be written to.
+fn is_ready<F>(unused: &Surveyed<F>, options: &Options) -> bool {
+    !unused.headless && unused.segment.length == options.segment_bytes
+}
+
+/// Removes what is not needed; returns the segments and spares that can be used.
 fn clean_up<D: Disk>(
     disk: &D,
     survey: &Survey<D::File>,
     options: &Options,
     report: &mut OpenReport,
 ) -> io::Result<Ready<D::File>> {
-    for name in &survey.temporaries {
-        disk.remove(name)?;
-    }
-    for (shard, index) in &survey.checkpoints.damaged {
-        let name = Name::Checkpoint(*shard, *index).to_string();
-        disk.rename(&name, &format!("quarantine-{name}"))?;
+    for name in survey.damaged_checkpoint_files() {
+        let name = name.to_string();
+        disk.rename(&name, &quarantine(disk, &name)?)?;
     }
     // The last segment is written to again, so what a sidecar says of it would become untrue.
     let sealed = survey
@@ -238,14 +269,6 @@ fn clean_up<D: Disk>(
             disk.remove(&Name::Directory(*id).to_string())?;
         }
     }
-    for surveyed in survey
-        .cold
-        .iter()
-        .filter(|surveyed| cold::is_lost(surveyed))
-    {
-        let name = Name::Cold(surveyed.segment.id).to_string();
-        disk.rename(&name, &format!("quarantine-{name}"))?;
-    }
     // A sidecar of the last segment must not outlive the unused ones: see `Survey::false_end`.
     disk.sync_folder()?;
     let mut ready = VecDeque::new();
@@ -253,9 +276,8 @@ fn clean_up<D: Disk>(
         let Segment { id, length, .. } = surveyed.segment;
         let name = Name::Segment(id).to_string();
         if surveyed.headless {
-            // Most likely nothing was in it; but who can tell.
-            disk.rename(&name, &format!("quarantine-{name}"))?;
-        } else if length == options.segment_bytes {
+            disk.rename(&name, &quarantine(disk, &name)?)?;
+        } else if is_ready(surveyed, options) {
             ready.push_back(surveyed.segment.clone());
         } else if length == options.log_reserve_bytes {
             disk.rename(&name, LOG_RESERVE)?;

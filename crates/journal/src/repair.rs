@@ -15,7 +15,6 @@ use std::io;
 use menzil_model::{Class, Map, Position, ShardId};
 
 use crate::batch::{self, BatchHeader, Classes};
-use crate::cold;
 use crate::continuity::Lost;
 use crate::damage::{Damage, DamageKind};
 use crate::disk::{Disk, DiskFile};
@@ -24,32 +23,44 @@ use crate::folder::{Name, write_whole};
 use crate::layout::{SECTOR, range, sectors, to_u32, to_usize};
 use crate::record::{self, DROPPED, FILLER, RecordHeader};
 use crate::report::Report;
+use crate::salvage::{Salvage, give_up};
 use crate::scan::{Event, Found, Missing, Scan};
 use crate::segment::{self, SegmentHeader};
-use crate::strays::{end_log, made_length, misfits, rename_back};
-use crate::survey::{Surveyed, enter_known, survey};
+use crate::strays::{made_length, rename_back};
+use crate::survey::{Surveyed, enter_known, hold, survey};
 use crate::walk::{Visitor, Walk};
+use crate::{cold, missing};
 
 /// Sets aside what is damaged and names what is lost by it. The report tells what was found
 /// and, in its actions, what was done; opening the folder afterwards tells whether it is enough.
+/// A shard that has lost its checkpoint needs [`repair_with`].
 pub fn repair<D: Disk>(disk: &D) -> Result<Report, OpenError> {
-    let _lock = enter_known(disk)?;
+    repair_all(disk, None)
+}
+
+/// As [`repair`], and a shard whose state is lost continues with the state that `salvage` returns.
+pub fn repair_with<D: Disk>(disk: &D, salvage: &mut Salvage<'_>) -> Result<Report, OpenError> {
+    repair_all(disk, Some(salvage))
+}
+
+fn repair_all<D: Disk>(disk: &D, salvage: Option<&mut Salvage<'_>>) -> Result<Report, OpenError> {
+    let _lock = hold(disk, enter_known(disk)?)?;
     let renamed = rename_back(disk)?;
     let survey = survey(disk)?;
     let mut walk = Walk::new(&survey, true);
     let mut plan = Plan::default();
+    walk.refuse_files(missing::required(&survey)?)?;
     walk.run(&survey, &mut plan)?;
     walk.check_last(&survey)?;
     let last = walk.last_number;
     let mut report = walk.into_report();
-    report.segments_damaged = misfits(&survey)?;
     report.actions = renamed;
     let numbers: Vec<u64> = survey.used.iter().skip(1).map(|next| next.number).collect();
     for (at, surveyed) in survey.used.iter().enumerate() {
         let before_next = numbers.get(at).map_or(last, |next| next.saturating_sub(1));
         let id = surveyed.segment.id;
         let done = mend(disk, surveyed, &plan, before_next)
-            .map_err(OpenError::io(format!("mending segment {id}")))?;
+            .map_err(OpenError::io(Name::Segment(id).to_string()))?;
         report.actions.extend(done.actions);
         report.unmended.extend(done.unmended);
     }
@@ -59,11 +70,7 @@ pub fn repair<D: Disk>(disk: &D) -> Result<Report, OpenError> {
         report.actions.extend(actions);
     }
     report.actions.extend(name_lost(&plan));
-    report.actions.extend(end_log(disk)?);
-    let checkpoints = survey.checkpoints.damaged.iter();
-    report.unmended.extend(
-        checkpoints.map(|(shard, index)| format!("checkpoint {index} of shard {shard} is damaged")),
-    );
+    give_up(disk, &missing::absent(&survey), salvage, &mut report)?;
     Ok(report)
 }
 
@@ -388,35 +395,7 @@ impl<F> Mended<'_, F> {
 
     /// A record of that size which stands for a run, or for nothing.
     fn note(&mut self, offset: u64, size: u64, run: Option<Run>) {
-        let length = size.saturating_sub(record::HEADER_BYTES);
-        let nothing = Run {
-            first: NOWHERE,
-            count: 1,
-            class: Class::Message,
-        };
-        let Run {
-            first: position,
-            count,
-            class,
-        } = run.unwrap_or(nothing);
-        let header = RecordHeader {
-            position,
-            class,
-            flags: if run.is_some() { DROPPED } else { FILLER },
-            term: 0,
-            length: to_u32(to_usize(length)),
-            payload_crc: 0,
-        };
-        let mut bytes = header.encode(0).to_vec();
-        bytes.resize(to_usize(size), 0);
-        if length >= 8 {
-            crate::layout::put(
-                &mut bytes,
-                to_usize(record::HEADER_BYTES),
-                &count.to_le_bytes(),
-            );
-        }
-        record::seal(&mut bytes, offset, self.surveyed.segment.salt);
+        let bytes = encode_note(run, size, offset, self.surveyed.segment.salt);
         self.write(offset, &bytes);
     }
 
@@ -459,12 +438,46 @@ impl<F> Mended<'_, F> {
     }
 }
 
+/// A record of that size, sealed for that offset, which stands for a run or for nothing.
+pub(crate) fn encode_note(run: Option<Run>, size: u64, offset: u64, salt: u64) -> Vec<u8> {
+    let length = size.saturating_sub(record::HEADER_BYTES);
+    let nothing = Run {
+        first: NOWHERE,
+        count: 1,
+        class: Class::Message,
+    };
+    let Run {
+        first: position,
+        count,
+        class,
+    } = run.unwrap_or(nothing);
+    let header = RecordHeader {
+        position,
+        class,
+        flags: if run.is_some() { DROPPED } else { FILLER },
+        term: 0,
+        length: to_u32(to_usize(length)),
+        payload_crc: 0,
+    };
+    let mut bytes = header.encode(0).to_vec();
+    bytes.resize(to_usize(size), 0);
+    if length >= 8 {
+        crate::layout::put(
+            &mut bytes,
+            to_usize(record::HEADER_BYTES),
+            &count.to_le_bytes(),
+        );
+    }
+    record::seal(&mut bytes, offset, salt);
+    bytes
+}
+
 /// Consecutive records of a shard that are lost.
 #[derive(Clone, Copy, Debug)]
-struct Run {
-    first: Position,
-    count: u64,
-    class: Class,
+pub(crate) struct Run {
+    pub(crate) first: Position,
+    pub(crate) count: u64,
+    pub(crate) class: Class,
 }
 
 impl Run {
@@ -477,7 +490,7 @@ impl Run {
     }
 
     /// What its note takes at least.
-    fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         if self.count == 1 {
             record::HEADER_BYTES
         } else {

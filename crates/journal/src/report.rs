@@ -128,7 +128,7 @@ pub struct Report {
     pub checkpoints: Vec<(ShardId, u64)>,
     /// Damaged checkpoints, by file name.
     pub checkpoints_damaged: Vec<String>,
-    /// Segment files that are not as they were made: cut off, unreadable or renamed. A line each.
+    /// Files that are damaged or missing and do not prevent a start. A line each.
     pub segments_damaged: Vec<String>,
     /// The unfinished end of the log.
     pub torn: Option<TornTail>,
@@ -141,7 +141,7 @@ pub struct Report {
     pub held: BTreeMap<ShardId, Vec<RangeInclusive<u64>>>,
     /// What keeps the folder from being opened.
     pub refusals: Vec<String>,
-    /// Whether one of them is about bytes that are nowhere, so that no repair can mend it.
+    /// Whether one of them is about data that is gone, which a repair can only give up.
     pub past_repair: bool,
     /// What a repair did, one line each.
     pub actions: Vec<String>,

@@ -66,6 +66,16 @@ impl SegmentHeader {
         bytes
     }
 
+    /// Whether at least two of magic number, id and length are as they should be.
+    pub(crate) fn resembles(bytes: &[u8], id: u64, length: u64) -> bool {
+        let fields = [
+            bytes.starts_with(&MAGIC),
+            u64_at(bytes, 8) == Some(id),
+            u64_at(bytes, 24) == Some(length),
+        ];
+        length > HEADER_BYTES && fields.into_iter().filter(|is_right| *is_right).count() >= 2
+    }
+
     /// The header of segment `id`, `None` if it is damaged or of another one.
     pub(crate) fn decode(bytes: &[u8], id: u64) -> Option<Self> {
         let sound = bytes.get(..4)? == MAGIC

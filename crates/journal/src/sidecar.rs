@@ -14,6 +14,7 @@
 use menzil_model::ShardId;
 
 use crate::contents::{Contents, Mark, Run, marks_max};
+use crate::folder::Name;
 use crate::layout::{checksum, range, to_u32, u32_at, u64_at};
 
 pub(crate) fn encode(segment: u64, salt: u64, contents: &Contents) -> Vec<u8> {
@@ -79,6 +80,14 @@ pub(crate) fn decode(
     }
     let version = u32_at(bytes, 4)?;
     (at == body as u64 && version == self::version(&contents)).then_some(contents)
+}
+
+/// The name and the contents of a file of which only the sidecar is left.
+pub(crate) fn decode_orphan(bytes: &[u8], id: u64) -> Option<(Name, Contents)> {
+    let contents = decode(bytes, id, u64_at(bytes, 16)?, u32::MAX.into())?;
+    let is_cold = contents.runs.values().any(|run| !run.gaps.is_empty());
+    let name = if is_cold { Name::Cold } else { Name::Segment };
+    Some((name(id), contents))
 }
 
 fn version(contents: &Contents) -> u32 {

@@ -8,24 +8,10 @@ use std::io;
 
 use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
-use crate::folder::Name;
+use crate::folder::{Name, quarantine};
 use crate::layout::{to_usize, u64_at};
-use crate::recovery::Replay;
 use crate::segment::{self, SegmentHeader};
 use crate::survey::{Survey, Surveyed, survey};
-use crate::verify::Nobody;
-use crate::walk::Walk;
-
-/// A line for each segment file that is not as it was made.
-pub(crate) fn misfits<F: DiskFile>(survey: &Survey<F>) -> Result<Vec<String>, OpenError> {
-    let mut lines = Vec::new();
-    for surveyed in survey.used.iter().chain(&survey.unused) {
-        let name = Name::Segment(surveyed.segment.id).to_string();
-        let what = misfit(surveyed, surveyed.number > 0).map_err(OpenError::io(name.as_str()))?;
-        lines.extend(what.map(|what| format!("{name} {what}")));
-    }
-    Ok(lines)
-}
 
 /// What is wrong with the file as a whole. A used one without a header is the walk's to name.
 pub(crate) fn misfit<F: DiskFile>(
@@ -50,6 +36,13 @@ pub(crate) fn misfit<F: DiskFile>(
             segment.length
         ),
     }))
+}
+
+/// Whether the header is damaged in a few bytes only. An unused segment then has lost nothing,
+/// whereas one that was overwritten may have held the end of the log.
+pub(crate) fn has_flipped_header<F: DiskFile>(surveyed: &Surveyed<F>) -> io::Result<bool> {
+    let (head, segment) = (read_head(surveyed)?, &surveyed.segment);
+    Ok(id_of(&head).is_none() && SegmentHeader::resembles(&head, segment.id, segment.length))
 }
 
 /// The number that the segment was made with, if its header is sound.
@@ -119,18 +112,12 @@ pub(crate) fn rename_back<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError> {
     Ok(made_as.iter().map(line).collect())
 }
 
-/// Where the log hangs together without them, segment files of which nothing can be read are set
-/// aside: it ends, or goes on, as if they had never been. Where it does not, they stay where
-/// they are: whoever can bring their bytes back has then brought back the log.
-pub(crate) fn end_log<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError> {
-    let survey = survey(disk)?;
-    let mut walk = Walk::new(&survey, true);
-    let mut visitor: &mut dyn Replay = &mut Nobody;
-    walk.run(&survey, &mut visitor)?;
+/// Sets aside the segment files of which nothing can be read.
+pub(crate) fn set_aside_unreadable<D: Disk>(
+    disk: &D,
+    survey: &Survey<D::File>,
+) -> Result<Vec<String>, OpenError> {
     let mut actions = Vec::new();
-    if !walk.report.refusals.is_empty() {
-        return Ok(actions);
-    }
     for surveyed in &survey.unused {
         let name = Name::Segment(surveyed.segment.id).to_string();
         let set_aside = || -> io::Result<Option<String>> {
@@ -144,12 +131,11 @@ pub(crate) fn end_log<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError> {
         };
         actions.extend(set_aside().map_err(OpenError::io(name.as_str()))?);
     }
-    actions.extend(accept_end(disk)?);
     Ok(actions)
 }
 
 /// Where all later segments are gone, the log goes on in the last that is there.
-fn accept_end<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
+pub(crate) fn accept_end<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
     let Some(id) = survey(disk)?.false_end() else {
         return Ok(None);
     };
@@ -159,13 +145,4 @@ fn accept_end<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
     Ok(Some(format!(
         "the log ends with {name} now: what came after it is lost"
     )))
-}
-
-/// A name for what is set aside that nothing has yet: a folder may be mended many times.
-fn quarantine<D: Disk>(disk: &D, name: &str) -> io::Result<String> {
-    let names = disk.list()?;
-    let plain = format!("quarantine-{name}");
-    let numbered = (2_u64..).map(|number| format!("{plain}-{number}"));
-    let mut all = std::iter::once(plain.clone()).chain(numbered);
-    Ok(all.find(|name| !names.contains(name)).unwrap_or(plain))
 }

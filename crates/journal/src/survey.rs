@@ -4,6 +4,7 @@
 //! Lacks judgement and changes nothing. Invariant: segments are ordered by the number of their
 //! first batch, since their file names only tell them apart.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -14,7 +15,8 @@ use crate::checkpoint;
 use crate::contents::Contents;
 use crate::disk::{Disk, DiskFile, read_all};
 use crate::error::OpenError;
-use crate::folder::{FORMAT, LOCK, Name, write_whole};
+use crate::folder::{FORMAT, LOCK, Name, is_own_name, write_whole};
+use crate::inventory::Inventory;
 use crate::layout::{SECTOR, range, sectors, to_usize};
 use crate::scan::Source;
 use crate::segment::{self, Segment, SegmentHeader};
@@ -23,6 +25,11 @@ use crate::sidecar;
 /// What the folder holds.
 #[derive(Debug)]
 pub(crate) struct Survey<F> {
+    /// Everything in the directory.
+    pub(crate) names: BTreeSet<String>,
+    pub(crate) inventory: Inventory,
+    /// Segments and cold files that are gone while their sidecars are not, with what they held.
+    pub(crate) orphans: BTreeMap<Name, Contents>,
     /// Segments with batches, in the order of their use.
     pub(crate) used: Vec<Surveyed<F>>,
     /// Segments without, by number.
@@ -56,18 +63,65 @@ pub(crate) struct Surveyed<F> {
 pub(crate) struct Checkpoints {
     /// The newest sound one of each shard, with its payload, by shard.
     pub(crate) newest: Vec<(ShardId, u64, Vec<u8>)>,
-    /// Those that a sound one replaces.
-    pub(crate) older: Vec<(ShardId, u64)>,
-    /// Damaged ones that are newer than the newest sound one of their shard.
+    /// Files of these that are damaged or absent; the other file of each is intact.
+    pub(crate) lacking: Vec<Name>,
+    /// Files of those that a sound one replaces.
+    pub(crate) older: Vec<Name>,
+    /// Those without an intact file that are newer than the newest sound one of their shard.
     pub(crate) damaged: Vec<(ShardId, u64)>,
 }
 
 impl<F> Survey<F> {
+    pub(crate) fn has(&self, name: Name) -> bool {
+        self.names.contains(&name.to_string())
+    }
+
+    pub(crate) fn is_listed(&self, name: Name) -> bool {
+        let listed = self.inventory.listed();
+        listed.is_some_and(|listed| listed.contains(&name))
+    }
+
+    /// The files for the inventory, with those unused segments that are kept.
+    pub(crate) fn required(&self, is_kept: impl Fn(&Surveyed<F>) -> bool) -> BTreeSet<Name> {
+        let unused = self.unused.iter().filter(|surveyed| is_kept(surveyed));
+        let segments = self.used.iter().chain(unused);
+        let cold = self.cold.iter().map(|file| Name::Cold(file.segment.id));
+        let checkpoints = self.checkpoints.newest.iter();
+        checkpoints
+            .flat_map(|(shard, index, _)| Name::checkpoint_files(*shard, *index))
+            .filter(|name| !self.checkpoints.lacking.contains(name))
+            .chain(segments.map(|file| Name::Segment(file.segment.id)))
+            .chain(cold)
+            .collect()
+    }
+
+    /// The files of the checkpoints that have no intact one.
+    pub(crate) fn damaged_checkpoint_files(&self) -> impl Iterator<Item = Name> {
+        let damaged = self.checkpoints.damaged.iter();
+        damaged
+            .flat_map(|(shard, index)| Name::checkpoint_files(*shard, *index))
+            .filter(|name| self.has(*name))
+    }
+
+    /// The absent file that had this record, if its sidecar is left.
+    pub(crate) fn orphan_with(&self, shard: ShardId, index: u64) -> Option<Name> {
+        self.orphans.iter().rev().find_map(|(name, contents)| {
+            contents.runs.get(&shard)?.rank(index)?;
+            Some(*name)
+        })
+    }
+
     /// The last segment, where it cannot have been the last: a segment gets its sidecar once the
     /// log has gone on to another, which is there from then on, if only empty.
     pub(crate) fn false_end(&self) -> Option<u64> {
         let last = self.used.last()?;
-        (last.contents.is_some() && self.unused.is_empty()).then_some(last.segment.id)
+        let is_gone = |id| !self.has(Name::Segment(id)) && !self.has(Name::Cold(id));
+        let is_next_gone = self.unused.first().is_none_or(|unused| {
+            // Without an inventory, a skipped file number is the only sign.
+            self.inventory.listed().is_none()
+                && (last.segment.id + 1..unused.segment.id).any(is_gone)
+        });
+        (last.contents.is_some() && is_next_gone).then_some(last.segment.id)
     }
 }
 
@@ -109,56 +163,68 @@ impl<F: DiskFile> Surveyed<F> {
     }
 }
 
-/// As [`enter`], for a folder that must be a journal's already.
-pub(crate) fn enter_known<D: Disk>(disk: &D) -> Result<D::Lock, OpenError> {
-    if check_format(disk)? {
-        return enter(disk);
+/// Checks the format of a directory that must be a journal's, and takes its lock. A directory
+/// without a lock file has no server, and the file is not created.
+pub(crate) fn enter_known<D: Disk>(disk: &D) -> Result<Option<D::Lock>, OpenError> {
+    if check_format(disk)?.is_none() {
+        return Err(OpenError::Format {
+            what: "there is no format file".to_owned(),
+        });
     }
-    Err(OpenError::Format {
-        what: "there is no format file".to_owned(),
-    })
+    disk.lock_existing(LOCK).map_err(lock_error)
 }
 
-/// Takes the lock and checks the format, creating a folder's format file if it has nothing yet.
-pub(crate) fn enter<D: Disk>(disk: &D) -> Result<D::Lock, OpenError> {
-    // Before the lock, which creates a file: nothing of a newer version is touched.
-    let known = check_format(disk)?;
-    let lock = disk.lock(LOCK).map_err(|error| {
-        if error.kind() == io::ErrorKind::WouldBlock {
-            OpenError::Locked
-        } else {
-            OpenError::io("locking the data folder")(error)
-        }
-    })?;
-    if !known && !check_format(disk)? {
-        let text = format!("{FORMAT_NAME}{FORMAT_VERSION}\n");
+/// As [`enter_known`], but an empty directory becomes a journal's.
+pub(crate) fn enter<D: Disk>(disk: &D) -> Result<Option<D::Lock>, OpenError> {
+    if check_format(disk)?.is_some() {
+        return enter_known(disk);
+    }
+    let lock = disk.lock(LOCK).map_err(lock_error)?;
+    if check_format(disk)?.is_none() {
+        let text = format_text(FORMAT_WITHOUT_INVENTORY);
         write_whole(disk, FORMAT, &[text.as_bytes()])
             .map_err(OpenError::io("writing the format file"))?;
     }
-    Ok(lock)
+    Ok(Some(lock))
 }
 
-/// Whether the folder has a format that is understood; `false` if it is new.
-pub(crate) fn check_format<D: Disk>(disk: &D) -> Result<bool, OpenError> {
+/// Makes sure of the lock before the first change, creating the lock file if there was none.
+pub(crate) fn hold<D: Disk>(disk: &D, lock: Option<D::Lock>) -> Result<D::Lock, OpenError> {
+    match lock {
+        Some(lock) => Ok(lock),
+        // Another process created it meanwhile, so what was read may be out of date.
+        None if disk.open(LOCK).is_ok() => Err(OpenError::Locked),
+        None => disk.lock(LOCK).map_err(lock_error),
+    }
+}
+
+fn lock_error(error: io::Error) -> OpenError {
+    if error.kind() == io::ErrorKind::WouldBlock {
+        OpenError::Locked
+    } else {
+        OpenError::io(LOCK)(error)
+    }
+}
+
+/// The content of the format file.
+pub(crate) fn format_text(version: u64) -> String {
+    format!("{FORMAT_NAME}{version}\n")
+}
+
+/// The format version of the directory, if it is a supported one; `None` if the directory is new.
+pub(crate) fn check_format<D: Disk>(disk: &D) -> Result<Option<u64>, OpenError> {
     let names = disk
         .list()
-        .map_err(OpenError::io("listing the data folder"))?;
+        .map_err(OpenError::io("listing the data directory"))?;
     if !names.iter().any(|name| name == FORMAT) {
-        let ours = names.iter().find(|name| {
-            matches!(
-                Name::parse(name),
-                Name::Segment(_)
-                    | Name::Cold(_)
-                    | Name::Checkpoint(..)
-                    | Name::Spare(_)
-                    | Name::Directory(_)
-            )
-        });
-        return match ours {
+        // Only these are created before the format file.
+        let is_early = |name: &str| name == LOCK || Name::parse(name) == Name::Temporary;
+        let ours = names.iter().filter(|name| is_own_name(name));
+        return match ours.filter(|name| !is_early(name)).min() {
             Some(name) => Err(OpenError::Format {
                 what: format!("{name} but no format file"),
             }),
-            None => Ok(false),
+            None => Ok(None),
         };
     }
     let bytes = disk
@@ -170,13 +236,13 @@ pub(crate) fn check_format<D: Disk>(disk: &D) -> Result<bool, OpenError> {
         .strip_prefix(FORMAT_NAME)
         .and_then(|rest| rest.trim_end().parse().ok());
     match version {
-        Some(FORMAT_VERSION) => Ok(true),
+        Some(FORMAT_WITHOUT_INVENTORY | FORMAT_VERSION) => Ok(version),
         Some(found) if found > FORMAT_VERSION => Err(OpenError::NewerFormat {
             found,
             known: FORMAT_VERSION,
         }),
         Some(found) => Err(OpenError::Format {
-            what: format!("version {found}, which no release wrote"),
+            what: format!("the format file says version {found}, which no release wrote"),
         }),
         None => Err(OpenError::Format {
             what: "the format file is damaged".to_owned(),
@@ -188,9 +254,13 @@ pub(crate) fn check_format<D: Disk>(disk: &D) -> Result<bool, OpenError> {
 pub(crate) fn survey<D: Disk>(disk: &D) -> Result<Survey<D::File>, OpenError> {
     let mut names = disk
         .list()
-        .map_err(OpenError::io("listing the data folder"))?;
+        .map_err(OpenError::io("listing the data directory"))?;
     names.sort();
+    let has_inventory = check_format(disk)? == Some(FORMAT_VERSION);
     let mut survey = Survey {
+        names: names.iter().cloned().collect(),
+        inventory: Inventory::read(disk, has_inventory).map_err(OpenError::io("inventory"))?,
+        orphans: BTreeMap::new(),
         used: Vec::new(),
         unused: Vec::new(),
         cold: Vec::new(),
@@ -200,7 +270,7 @@ pub(crate) fn survey<D: Disk>(disk: &D) -> Result<Survey<D::File>, OpenError> {
         checkpoints: Checkpoints::default(),
         next_id: 1,
     };
-    let mut checkpoints = Vec::new();
+    let mut checkpoints = BTreeSet::new();
     for name in names {
         let parsed = Name::parse(&name);
         match parsed {
@@ -220,7 +290,9 @@ pub(crate) fn survey<D: Disk>(disk: &D) -> Result<Survey<D::File>, OpenError> {
             }
             Name::Spare(id) => survey.spares.push(id),
             Name::Directory(id) => survey.sidecars.push(id),
-            Name::Checkpoint(shard, index) => checkpoints.push((shard, index)),
+            Name::Checkpoint(shard, index) | Name::CheckpointCopy(shard, index) => {
+                checkpoints.insert((shard, std::cmp::Reverse(index)));
+            }
             Name::Temporary => survey.temporaries.push(name),
             Name::Other => {}
         }
@@ -229,32 +301,60 @@ pub(crate) fn survey<D: Disk>(disk: &D) -> Result<Survey<D::File>, OpenError> {
         }
     }
     survey.used.sort_by_key(|surveyed| surveyed.number);
-    survey.checkpoints = survey_checkpoints(disk, checkpoints)?;
+    for (shard, std::cmp::Reverse(index)) in checkpoints {
+        survey_checkpoint(disk, &mut survey, shard, index)?;
+    }
+    for id in &survey.sidecars {
+        if !survey.has(Name::Segment(*id)) && !survey.has(Name::Cold(*id)) {
+            let file = disk.open(&Name::Directory(*id).to_string());
+            let bytes = file.and_then(|file| read_all(&file)).unwrap_or_default();
+            survey.orphans.extend(sidecar::decode_orphan(&bytes, *id));
+        }
+    }
+    // The number of a missing file is not given to another one.
+    for name in survey.inventory.listed().into_iter().flatten() {
+        if let Name::Segment(id) | Name::Cold(id) = name {
+            survey.next_id = survey.next_id.max(id.saturating_add(1));
+        }
+    }
     Ok(survey)
 }
 
-fn survey_checkpoints<D: Disk>(
+/// Reads both files of a checkpoint. The checkpoints of a shard come newest first.
+fn survey_checkpoint<D: Disk>(
     disk: &D,
-    mut found: Vec<(ShardId, u64)>,
-) -> Result<Checkpoints, OpenError> {
-    found.sort_by_key(|(shard, index)| (*shard, std::cmp::Reverse(*index)));
-    let mut checkpoints = Checkpoints::default();
-    for (shard, index) in found {
-        if checkpoints
-            .newest
-            .last()
-            .is_some_and(|(newest, ..)| *newest == shard)
-        {
-            checkpoints.older.push((shard, index));
-            continue;
-        }
-        let name = Name::Checkpoint(shard, index).to_string();
-        match checkpoint::read(disk, shard, index).map_err(OpenError::io(name))? {
-            Some(payload) => checkpoints.newest.push((shard, index, payload)),
-            None => checkpoints.damaged.push((shard, index)),
+    survey: &mut Survey<D::File>,
+    shard: ShardId,
+    index: u64,
+) -> Result<(), OpenError> {
+    let files = Name::checkpoint_files(shard, index);
+    let newest = survey.checkpoints.newest.last();
+    if newest.is_some_and(|(newest, ..)| *newest == shard) {
+        let present: Vec<Name> = files.into_iter().filter(|name| survey.has(*name)).collect();
+        survey.checkpoints.older.extend(present);
+        return Ok(());
+    }
+    let (mut payload, mut lacking, mut refused) = (None, Vec::new(), None);
+    for name in files {
+        match checkpoint::read(disk, name) {
+            Ok(Some(intact)) => payload = payload.or(Some(intact)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                refused = Some(OpenError::io(name.to_string())(error));
+                lacking.push(name);
+            }
+            Ok(None) | Err(_) => lacking.push(name),
         }
     }
-    Ok(checkpoints)
+    let checkpoints = &mut survey.checkpoints;
+    match (payload, refused) {
+        (Some(payload), _) => {
+            checkpoints.newest.push((shard, index, payload));
+            checkpoints.lacking.extend(lacking);
+        }
+        (None, Some(error)) => return Err(error),
+        (None, None) => checkpoints.damaged.push((shard, index)),
+    }
+    Ok(())
 }
 
 fn survey_segment<D: Disk>(disk: &D, name: Name, id: u64) -> io::Result<Surveyed<D::File>> {
@@ -277,7 +377,11 @@ fn survey_segment<D: Disk>(disk: &D, name: Name, id: u64) -> io::Result<Surveyed
         .open(&Name::Directory(id).to_string())
         .and_then(|file| read_all(&file))
         .ok()
-        .and_then(|bytes| sidecar::decode(&bytes, id, salt, length));
+        // Not limited by the length of a cold file: only its sidecar shows that it is cut off.
+        .and_then(|bytes| {
+            let length = if is_cold { u32::MAX.into() } else { length };
+            sidecar::decode(&bytes, id, salt, length)
+        });
     let number = contents.as_ref().map(|contents| contents.first_number);
     Ok(Surveyed {
         segment: Segment {
@@ -310,4 +414,6 @@ fn is_untouched(head: &[u8], header: Option<SegmentHeader>) -> bool {
 }
 
 const FORMAT_NAME: &str = "menzil journal ";
-const FORMAT_VERSION: u64 = 2;
+pub(crate) const FORMAT_VERSION: u64 = 3;
+/// The format of 0.1.0 and of backups: the same files, without an inventory.
+pub(crate) const FORMAT_WITHOUT_INVENTORY: u64 = 2;

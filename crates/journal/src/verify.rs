@@ -5,16 +5,15 @@
 
 use menzil_model::{Class, Position, ShardId};
 
-use crate::cold;
-use crate::damage::Damage;
-use crate::disk::Disk;
+use crate::damage::{Damage, DamageKind};
+use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
-use crate::folder::Name;
 use crate::recovery::Replay;
 use crate::report::Report;
-use crate::strays::misfits;
-use crate::survey::{enter_known, survey};
+use crate::strays::has_flipped_header;
+use crate::survey::{Survey, enter_known, survey};
 use crate::walk::Walk;
+use crate::{cold, missing, segment};
 
 /// Reads the whole folder. It takes the lock, so it is refused while a journal is open.
 pub fn verify<D: Disk>(disk: &D) -> Result<Report, OpenError> {
@@ -27,31 +26,43 @@ pub fn verify_with<D: Disk>(disk: &D, replay: &mut dyn Replay) -> Result<Report,
     let _lock = enter_known(disk)?;
     let survey = survey(disk)?;
     let mut walk = Walk::new(&survey, true);
-    for (shard, index, payload) in &survey.checkpoints.newest {
-        if let Err(message) = replay.checkpoint(*shard, *index, payload) {
-            walk.refuse(OpenError::Replay {
-                position: None,
-                message,
-            })?;
-        }
-    }
+    walk.refuse_files(missing::required(&survey)?)?;
+    walk.replay_checkpoints(&survey, replay)?;
     let mut visitor = replay;
     walk.run(&survey, &mut visitor)?;
     walk.check_last(&survey)?;
-    let mut report = walk.into_report();
-    report.segments_damaged = misfits(&survey)?;
-    for surveyed in &survey.cold {
-        let name = Name::Cold(surveyed.segment.id).to_string();
-        if cold::is_lost(surveyed) {
-            let what = format!("{name} cannot be read: what it held is not known");
-            report.segments_damaged.push(what);
-            continue;
-        }
-        let contents = cold::rebuild(surveyed, &mut visitor, &mut report)
-            .map_err(OpenError::io(name.as_str()))?;
-        report.count_cold(&contents);
+    let mut cold = Vec::new();
+    for surveyed in survey.cold.iter().filter(|file| !cold::is_lost(file)) {
+        cold.push(cold::rebuild(surveyed, &mut visitor, &mut walk.report)?);
     }
+    // As at a start, a record counts as present if the sidecar has it, damaged or not.
+    let mut nobody: &mut dyn Replay = &mut Nobody;
+    let known = cold::read_all(&survey, &mut nobody, &mut Report::default())?;
+    let known: Vec<_> = known.iter().map(|file| &file.contents).collect();
+    walk.refuse_files(missing::inferred(&survey, &walk, &known, visitor))?;
+    let mut report = walk.into_report();
+    for contents in &cold {
+        report.count_cold(contents);
+    }
+    report.harmless.extend(unused_with_damaged_header(&survey));
+    let replaceable = missing::replaceable(&survey).into_iter();
+    let line = |problem| format!("{problem}; its second copy is intact");
+    report.segments_damaged.extend(replaceable.map(line));
     Ok(report)
+}
+
+/// Segments that were never written to and whose header has a few wrong bytes.
+pub(crate) fn unused_with_damaged_header<F: DiskFile>(
+    survey: &Survey<F>,
+) -> impl Iterator<Item = Damage> {
+    let unused = survey.unused.iter().filter(|surveyed| surveyed.headless);
+    let flipped = unused.filter(|surveyed| has_flipped_header(surveyed).unwrap_or(false));
+    flipped.map(|surveyed| Damage {
+        segment: surveyed.segment.id,
+        offset: 0,
+        length: segment::HEADER_BYTES,
+        kind: DamageKind::SegmentHeader,
+    })
 }
 
 /// Has no use for what was stored.

@@ -14,6 +14,7 @@ use crate::error::OpenError;
 use crate::folder::Name;
 use crate::layout::{range, to_u32, to_usize};
 use crate::record;
+use crate::recovery::Replay;
 use crate::report::{Quarantined, Report, TornTail};
 use crate::scan::{Event, Found, Missing, Scan};
 use crate::segment;
@@ -35,6 +36,16 @@ pub(crate) trait Visitor {
     fn lost(&mut self, _lost: &Lost) {}
 }
 
+/// Records that no file has and no damage explains.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Gap {
+    pub(crate) shard: ShardId,
+    pub(crate) first: u64,
+    pub(crate) last: u64,
+    /// The segment with the next record of the shard.
+    pub(crate) segment: u64,
+}
+
 /// The walk and what it gathers.
 #[derive(Debug)]
 pub(crate) struct Walk {
@@ -52,6 +63,7 @@ pub(crate) struct Walk {
     pub(crate) last_seconds: u32,
     /// What each used segment holds, in their order.
     pub(crate) contents: Vec<Contents>,
+    pub(crate) gaps: Vec<Gap>,
 }
 
 impl Walk {
@@ -65,11 +77,8 @@ impl Walk {
                 .collect(),
             ..Report::default()
         };
-        for (shard, index) in &checkpoints.damaged {
-            report
-                .checkpoints_damaged
-                .push(Name::Checkpoint(*shard, *index).to_string());
-        }
+        let damaged = survey.damaged_checkpoint_files();
+        report.checkpoints_damaged = damaged.map(|name| name.to_string()).collect();
         Self {
             continuity: Continuity::new(checkpoints.indexes()),
             damaged_checkpoints: checkpoints.damaged.clone(),
@@ -82,6 +91,7 @@ impl Walk {
             last_number: 0,
             last_seconds: 0,
             contents: Vec::new(),
+            gaps: Vec::new(),
         }
     }
 
@@ -137,6 +147,15 @@ impl Walk {
         self.continuity.last_indexes()
     }
 
+    /// Whether every batch since the first is still there.
+    pub(crate) fn has_whole_log(&self) -> bool {
+        let mut written = self.contents.iter().filter(|file| file.last_number > 0);
+        let last = written.try_fold(0, |last, file| {
+            (file.first_number <= last + 1).then_some(file.last_number)
+        });
+        last.is_some()
+    }
+
     /// Whether all records of the segment lie below the checkpoints of their shards.
     fn is_covered(&self, contents: &Contents) -> bool {
         let mut runs = contents.runs.iter();
@@ -153,7 +172,7 @@ impl Walk {
         let mut bytes = std::mem::take(&mut self.buffer);
         surveyed
             .read_into(&mut bytes)
-            .map_err(OpenError::io(format!("reading segment {id}")))?;
+            .map_err(OpenError::io(Name::Segment(id).to_string()))?;
         let mut contents = Contents::default();
         let mut outcome = Ok(());
         let scan = surveyed.source(&bytes).scan(next.is_none(), &mut |event| {
@@ -232,7 +251,7 @@ impl Walk {
                 }
                 let offset = to_u32(to_usize(found.offset));
                 contents.push(found.position(), offset, found.header.size());
-                self.replay(found, bytes, visitor)
+                self.replay(found, segment, bytes, visitor)
             }
             Event::Payload(found, damage) => {
                 self.follow(found, segment, visitor)?;
@@ -246,6 +265,7 @@ impl Walk {
     fn replay(
         &mut self,
         found: &Found,
+        segment: u64,
         bytes: &[u8],
         visitor: &mut dyn Visitor,
     ) -> Result<(), OpenError> {
@@ -263,7 +283,7 @@ impl Walk {
             Ok(()) => Ok(()),
             Err(message) => self.refuse(OpenError::Replay {
                 position: Some(position),
-                message,
+                message: format!("{message} ({})", Name::Segment(segment)),
             }),
         }
     }
@@ -374,12 +394,19 @@ impl Walk {
 
     fn broken(&mut self, broken: Broken, place: Place) -> Result<(), OpenError> {
         let Place { segment, offset } = place;
-        self.refuse(match broken {
+        let error = match broken {
             Broken::Gap {
                 shard,
                 first,
                 found,
             } => {
+                let last = found.saturating_sub(1);
+                self.gaps.push(Gap {
+                    shard,
+                    first,
+                    last,
+                    segment,
+                });
                 let damaged = |(of, _): &&(ShardId, u64)| *of == shard;
                 if let Some((_, index)) = self.damaged_checkpoints.iter().find(damaged) {
                     corrupt_checkpoint(shard, *index)
@@ -387,7 +414,7 @@ impl Walk {
                     OpenError::Incomplete {
                         shard,
                         first,
-                        last: found.saturating_sub(1),
+                        last,
                         segment,
                     }
                 }
@@ -417,7 +444,36 @@ impl Walk {
                 offset: damage.offset,
                 what: format!("{damage}, and the records lost by it cannot be named"),
             },
-        })
+        };
+        self.refuse(error)
+    }
+
+    /// Hands the checkpoints to their owner.
+    pub(crate) fn replay_checkpoints<F>(
+        &mut self,
+        survey: &Survey<F>,
+        replay: &mut dyn Replay,
+    ) -> Result<(), OpenError> {
+        for (shard, index, payload) in &survey.checkpoints.newest {
+            if let Err(message) = replay.checkpoint(*shard, *index, payload) {
+                self.refuse(OpenError::Replay {
+                    position: None,
+                    message: format!("{message} ({})", Name::Checkpoint(*shard, *index)),
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a directory for these files, if there are any.
+    pub(crate) fn refuse_files(&mut self, problems: Vec<String>) -> Result<(), OpenError> {
+        if self.lenient {
+            self.report.past_repair |= !problems.is_empty();
+            self.report.refusals.extend(problems);
+        } else if !problems.is_empty() {
+            return Err(OpenError::Files { problems });
+        }
+        Ok(())
     }
 
     /// The walk ends here, or goes on with the refusal noted, without advice: that depends on

@@ -544,3 +544,37 @@ fn a_journal_that_is_to_stop_waits_for_space_only_so_long() {
     journal.limit_waiting(3);
     assert!(matches!(journal.run(|_| {}), Err(StorageError::Full)));
 }
+
+#[test]
+fn a_record_longer_than_a_segment_gets_its_space_before_it_is_appended() {
+    let (disk, journal) = full_disk(small());
+    let long = vec![7; 3 * usize::try_from(SEGMENT).unwrap()];
+    assert!(journal.make_room_for_record(SHARD, SEGMENT / 2));
+    assert!(!journal.make_room_for_record(SHARD, 3 * SEGMENT));
+    disk.set_capacity(None);
+    assert!(journal.make_room_for_record(SHARD, 3 * SEGMENT));
+    disk.set_capacity(Some(disk.used()));
+    // The record before it starts a new segment, and must not take the long one.
+    for payload in [&[7; 40_000], &[7; 40_000], &long[..]] {
+        append(&journal, 1, payload);
+    }
+    assert_eq!(journal.step().unwrap().unwrap().records, 3);
+}
+
+#[test]
+fn long_segments_that_no_record_takes_do_not_pile_up() {
+    let (disk, journal) = full_disk(small());
+    disk.set_capacity(None);
+    let before = disk.used();
+    for _ in 0..5 {
+        assert!(journal.make_room_for_record(SHARD, 3 * SEGMENT));
+        journal.trim_spares().unwrap();
+        assert_eq!(disk.used() - before, 3 * SEGMENT + 4096);
+        append(&journal, 1, b"shorter than its estimate");
+        journal.step().unwrap();
+    }
+    journal.trim_spares().unwrap();
+    assert_eq!(disk.used(), before);
+    drop(journal);
+    open_with(&disk, small()).unwrap();
+}

@@ -469,6 +469,9 @@ fn a_damaged_checkpoint_is_refused_by_name_unless_the_log_can_stand_in_for_it() 
         let mut bytes = disk.bytes("checkpoint-1-300").unwrap();
         bytes[50] ^= 1;
         disk.set_bytes("checkpoint-1-300", &bytes);
+        if disk.bytes("checkpoint-1-300.copy").is_some() {
+            disk.set_bytes("checkpoint-1-300.copy", &bytes);
+        }
     };
     let checkpoint = disk.bytes("checkpoint-1-300").unwrap();
     damage(&disk);

@@ -294,6 +294,15 @@ fn a_log_whose_later_segments_are_all_gone_is_refused_until_a_repair_ends_it() {
         }
     }
     let refused = common::open(&disk).map(drop).unwrap_err().to_string();
+    assert!(
+        refused.contains("segment-0000000002 is missing"),
+        "{refused}"
+    );
+    // Without an inventory, as 0.1.0 wrote it.
+    disk.remove("inventory").unwrap();
+    disk.remove("inventory.copy").unwrap();
+    disk.set_bytes("format", b"menzil journal 2\n");
+    let refused = common::open(&disk).map(drop).unwrap_err().to_string();
     assert!(refused.contains("went on after segment 1"), "{refused}");
     assert_eq!(verify(&disk).unwrap().refusals.len(), 1);
     let actions = repair(&disk).unwrap().actions.concat();

@@ -135,12 +135,12 @@ fn a_second_journal_on_the_folder_is_refused() {
 #[test]
 fn a_newer_format_is_refused_without_touching_anything() {
     let disk = MemoryDisk::new(6);
-    disk.set_bytes("format", b"menzil journal 3\n");
+    disk.set_bytes("format", b"menzil journal 4\n");
     disk.set_bytes("segment-9999999999.tmp", b"theirs");
     let refused = open(&disk).map(|_| ()).unwrap_err();
     assert!(matches!(
         refused,
-        OpenError::NewerFormat { found: 3, known: 2 }
+        OpenError::NewerFormat { found: 4, known: 3 }
     ));
     assert_eq!(disk.bytes("segment-9999999999.tmp").unwrap(), b"theirs");
     disk.set_bytes("format", b"menzil jo");

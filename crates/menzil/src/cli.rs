@@ -327,7 +327,7 @@ pub(crate) struct RouteArguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum JournalCommand {
-    /// Read everything and say what is damaged; changes nothing
+    /// Read everything and say what is damaged or missing; changes nothing
     Verify {
         /// The data folder
         dir: PathBuf,
@@ -342,13 +342,12 @@ pub(crate) enum JournalCommand {
         /// The data folder
         dir: PathBuf,
     },
-    /// Set damaged parts aside, so that a server starts, and name the lost
+    /// Set damaged parts aside, so that a server starts, and name the losses
     ///
-    /// It is needed when a server refuses to start and says so: a record of an
-    /// exchange, a queue or a binding is damaged, or the log does not hang together.
-    /// A damaged message alone does not keep a server from starting. Stop the server
-    /// and copy the folder first; what is taken out is kept in quarantine files
-    /// beside the journal.
+    /// Run it when a server refuses to start and says so. It gives up missing files
+    /// for good, so put back any that you still have, and copy the directory first.
+    /// Damaged bytes are kept in quarantine files in the directory. If a virtual host
+    /// has lost its checkpoint, its messages are exported to such a file.
     #[command(verbatim_doc_comment)]
     Repair {
         /// The data folder

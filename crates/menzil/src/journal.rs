@@ -1,4 +1,4 @@
-//! `menzil journal`: looks at a data folder that no server runs on, and mends it.
+//! `menzil journal`: inspects and repairs the data directory of a stopped server.
 
 mod fact_line;
 mod findings;
@@ -51,53 +51,66 @@ pub(crate) fn check(dir: &Path) -> Result<(), Failure> {
 
 fn verify(dir: &Path, disk: &OsDisk) -> Result<(Report, Needed), Failure> {
     let mut needed = Needed::default();
-    let report =
+    let mut report =
         menzil_journal::verify_with(disk, &mut needed).map_err(|error| failed(dir, &error))?;
+    needed.classify(&mut report.quarantined);
     Ok((report, needed))
 }
 
-/// Mends, then looks whether it was enough.
+/// Repairs, then verifies the result.
 fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
-    // Afterwards nothing of what is lost can be read any more; a folder that cannot be looked
-    // at may still be mended.
-    let lost = verify(dir, disk).map_or_else(
-        |_| Lost::new(),
-        |(before, needed)| needed.names().lost(disk, &before),
-    );
-    let report = menzil_journal::repair(disk).map_err(|error| failed(dir, &error))?;
+    // Afterwards nothing of what is lost can be read any more. A directory that cannot be verified
+    // may still be repaired.
+    let (mut lost, mut refusals) = (Lost::new(), Vec::new());
+    if let Ok((before, needed)) = verify(dir, disk) {
+        if before.is_sound() {
+            let missing = needed.missing(&before);
+            print(&describe(&before, &missing, &needed.virtual_hosts(), &lost));
+            print("nothing had to be repaired, and nothing was changed\n");
+            return sound(dir, &before, missing.len());
+        }
+        lost = needed.names().lost(disk, &before);
+        refusals = before.refusals;
+    }
+    let mut summaries = Vec::new();
+    let repaired = menzil_journal::repair_with(disk, &mut |shard| {
+        let salvaged = menzil_server::salvage(dir, shard)?;
+        summaries.push(salvaged.summary);
+        Ok(salvaged.checkpoint)
+    });
+    let mut report = repaired.map_err(|error| failed(dir, &error))?;
+    if !refusals.is_empty() {
+        // Only these include what the contents of the records reveal.
+        report.refusals = refusals;
+    }
     let (after, needed) = verify(dir, disk)?;
     let missing = needed.missing(&after);
     print(&describe(&report, &missing, &needed.virtual_hosts(), &lost));
-    if after.refusals.is_empty() && report.unmended.is_empty() {
-        if report.actions.is_empty() && !missing.is_empty() {
-            // What is lost with a record that was set aside is mended as far as it can be; here
-            // nothing was.
-            return sound(dir, &after, missing.len());
-        }
-        if report.actions.is_empty() {
-            print("nothing had to be mended, and nothing was changed\n");
-        }
-        return Ok(());
+    for summary in &summaries {
+        print(&format!("effect: {summary}\n"));
     }
-    if after.refusals.is_empty() {
+    if !report.refusals.is_empty() && after.refusals.is_empty() {
+        print(
+            "A server can start now. Lost records may have included changes to users and \
+             permissions: check `menzil ctl list_users` before clients connect\n",
+        );
+    }
+    if !after.refusals.is_empty() {
         return Err(Failure::new(format!(
-            "{}: not all could be mended: {}. A server starts on it all the same, and the \
-             checkpoints that it makes take the place of a damaged one",
+            "{}: no server starts on it, and no repair can change that: {}. Restore it from a \
+             backup with `menzil restore`",
+            dir.display(),
+            after.refusals.join("; ")
+        )));
+    }
+    if !report.unmended.is_empty() {
+        return Err(Failure::new(format!(
+            "{}: a server starts on it, but not everything could be repaired: {}",
             dir.display(),
             report.unmended.join("; ")
         )));
     }
-    let changed = if report.actions.is_empty() {
-        "Nothing was changed"
-    } else {
-        "What was changed is listed above"
-    };
-    Err(Failure::new(format!(
-        "{}: no server starts on it, and no repair can bring back what is missing: {}. {changed}. \
-         Restore the whole folder from a backup, or put the missing files back",
-        dir.display(),
-        after.refusals.join("; ")
-    )))
+    Ok(())
 }
 
 /// A folder that is to be looked at is never made.
@@ -122,32 +135,30 @@ fn sound(dir: &Path, report: &Report, missing: usize) -> Result<(), Failure> {
         return Ok(());
     }
     let dir = dir.display();
-    // A repair gives misnamed files their names again and notes what a cut-off one lost.
-    Err(Failure::new(
-        if report.past_repair && report.segments_damaged.is_empty() {
-            format!(
-                "{dir}: damaged, see above, no server starts on it, and no repair can bring back \
-             what is missing. Restore the whole folder from a backup, or put the missing files back"
-            )
-        } else if !report.refusals.is_empty() {
-            format!(
-                "{dir}: damaged, see above, and no server starts on it; keep a copy, then \
+    Err(Failure::new(if report.past_repair {
+        format!(
+            "{dir}: no server starts on it: {}. Put the files back or restore a backup; or \
+                 keep a copy and run `menzil journal repair {dir}` to continue without them",
+            report.refusals.first().map_or("see above", String::as_str)
+        )
+    } else if !report.refusals.is_empty() {
+        format!(
+            "{dir}: damaged, see above, and no server starts on it; keep a copy, then \
              `menzil journal repair {dir}`"
-            )
-        } else if missing > 0 {
-            format!(
-                "{dir}: {} of messages {} missing, see above; a server starts on it without them. \
+        )
+    } else if missing > 0 {
+        format!(
+            "{dir}: {} of messages {} missing, see above; a server starts on it without them. \
              Only a backup, or the missing files put back, has them",
-                counted(missing as u64, "record"),
-                if missing == 1 { "is" } else { "are" }
-            )
-        } else {
-            format!(
-                "{dir}: damaged, see above; a server starts on it all the same. To have it named no \
+            counted(missing as u64, "record"),
+            if missing == 1 { "is" } else { "are" }
+        )
+    } else {
+        format!(
+            "{dir}: damaged, see above; a server starts on it all the same. To have it named no \
              more, keep a copy, then `menzil journal repair {dir}`"
-            )
-        },
-    ))
+        )
+    }))
 }
 
 fn line(dumped: &Dumped<'_>, names: &mut Names) -> String {

@@ -5,6 +5,7 @@
 //! sockets and timers, never by messages; what waits for the disk is sent by the journal's own
 //! thread once it is there.
 
+pub(crate) mod census;
 pub(crate) mod checkpointer;
 mod chunks;
 mod commit;
@@ -350,6 +351,16 @@ impl Log for ShardLog<'_> {
             Space::Ample => self.journal.make_room(bytes),
             Space::Full => self.journal.has_room(bytes),
         }
+    }
+
+    fn has_room_for_record(&self, bytes: u64) -> bool {
+        if !self.has_room(bytes) {
+            return false;
+        }
+        if self.journal.is_longer_than_segment(bytes) {
+            self.batch.take();
+        }
+        self.journal.make_room_for_record(self.shard, bytes)
     }
 
     fn may_grow(&self, bytes: u64) -> bool {

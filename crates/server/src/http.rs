@@ -41,7 +41,7 @@ mod parameters;
 mod permissions;
 mod policies;
 mod process;
-mod properties;
+pub(crate) mod properties;
 mod query;
 mod queues;
 mod quota;

@@ -34,6 +34,7 @@ mod pager;
 mod policies;
 mod ration;
 mod reload;
+mod salvage;
 mod sasl;
 mod scratch;
 mod secret;
@@ -49,6 +50,8 @@ mod websocket;
 mod wire;
 
 pub use driver::EXIT_STORAGE;
+pub use driver::census::Census;
+pub use salvage::{Salvaged, salvage};
 pub use secret::Secret;
 pub use server::{Ready, Server, StartError, format_advice, stats_socket};
 pub use users::{Hashing, LoginRefused, PasswordHash, ScramKeys, Users};

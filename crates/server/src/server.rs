@@ -454,9 +454,28 @@ fn open_journal(
                 &"another server runs on it: stop that one, or set data_dir to another folder",
             );
         }
-        let advice = format_advice(path, &e).unwrap_or_default();
-        error(&format_args!("{e}{advice}"))
+        let advice = format_advice(path, &e).unwrap_or_else(|| next_step(&e).to_owned());
+        let command_end = format!(" {}`", path.display());
+        error(&format!("{e}{advice}").replace(" DIR`", &command_end))
     })
+}
+
+/// What to do about an error whose own text does not say so.
+fn next_step(error: &OpenError) -> &'static str {
+    if let OpenError::Io { error, .. } = error
+        && error.kind() == io::ErrorKind::PermissionDenied
+    {
+        "; give it to the user that runs the server: `chown -R USER DIR`"
+    } else if matches!(error, OpenError::NewerFormat { .. }) {
+        "; start the newer Menzil that wrote it, or run `menzil restore` on a backup from before \
+         the upgrade"
+    } else if matches!(error, OpenError::Full) {
+        "; free some space, see `df -h DIR`"
+    } else if error.to_string().contains("`menzil ") {
+        ""
+    } else {
+        "; correct that, then check it with `menzil journal verify DIR`"
+    }
 }
 
 /// Something in a folder without a journal that Menzil would not have put there: the folder is
@@ -485,7 +504,7 @@ pub fn format_advice(data_dir: &Path, error: &OpenError) -> Option<String> {
     let dir = data_dir.display();
     Some(format!(
         "; if Menzil made this folder and its format file was deleted or damaged, put it back: \
-         `echo menzil journal 2 > {dir}/format`; if not, name another folder"
+         `echo menzil journal 3 > {dir}/format`; if not, name another folder"
     ))
 }
 
@@ -588,6 +607,9 @@ fn start_shards(
             "a checkpoint is damaged; the log from the one before it, or from its start, was replayed",
             &[("file", name)],
         );
+    }
+    for warning in journal.warnings() {
+        log::warn("check the data directory", &[("what", warning)]);
     }
     for damage in &report.harmless {
         log::warn("damage that cost no record", &[("what", damage)]);

@@ -18,6 +18,19 @@ use crate::turn::Turn;
 /// What a place of a held publish counts as.
 const HELD_PLACE_BYTES: u64 = 64;
 
+/// An upper bound for the record of a transaction; `None` if it stores no message, because
+/// settles are never refused.
+fn record_bytes_max(transaction: &Transaction, intakes: &[Intake]) -> Option<u64> {
+    let publishes = transaction.publishes.iter().zip(intakes);
+    let written = publishes.filter(|(_, intake)| intake.is_written());
+    let bytes = written.map(|(held, intake)| {
+        let places = (1 + intake.entries.len() + intake.companions.len()) as u64;
+        held.message.total_bytes() + places * HELD_PLACE_BYTES
+    });
+    let settles = transaction.settles.len() as u64 * HELD_PLACE_BYTES;
+    Some(bytes.reduce(u64::saturating_add)? + settles)
+}
+
 impl Shard {
     pub(super) fn select_transaction(
         &mut self,
@@ -81,6 +94,12 @@ impl Shard {
                 return Err(Refusal::TransactionRefused);
             }
             intakes.push(intake);
+        }
+        let bytes = record_bytes_max(&transaction, &intakes);
+        if bytes.is_some_and(|bytes| !turn.log.has_room_for_record(bytes)) {
+            self.counters.refused += 1;
+            self.restore_settles(key, &transaction);
+            return Err(Refusal::TransactionRefused);
         }
         let index = self.record_transaction(turn, &transaction, intakes, &pending);
         for held in transaction.publishes.iter().filter(|held| held.unroutable) {

@@ -9,9 +9,11 @@ use super::BackupError;
 use super::manifest::{MANIFEST, Manifest};
 use super::span::{Until, search};
 use crate::batch::BatchHeader;
+use crate::checkpoint;
 use crate::disk::{Disk, read_all};
 use crate::folder::{FORMAT, Name, fill};
 use crate::layout::{put, to_usize};
+use crate::salvage::write_inventory;
 use crate::survey::Surveyed;
 
 /// Fills the empty folder `target`. When the last batch of it was written, in seconds since 1970,
@@ -22,8 +24,10 @@ pub fn restore<D: Disk>(backup: &D, target: &D, until: Until) -> Result<Option<u
     Manifest::begin(target)?;
     let copy = |name: &str| fill(&target.create(name)?, &[&read_all(&backup.open(name)?)?]);
     copy(FORMAT)?;
-    for (shard, index, _) in &survey.checkpoints.newest {
-        copy(&Name::Checkpoint(*shard, *index).to_string())?;
+    for (shard, index, payload) in &survey.checkpoints.newest {
+        for name in Name::checkpoint_files(*shard, *index) {
+            checkpoint::write(target, name, &[payload])?;
+        }
     }
     for cold in &survey.cold {
         copy(&Name::Cold(cold.segment.id).to_string())?;
@@ -38,6 +42,7 @@ pub fn restore<D: Disk>(backup: &D, target: &D, until: Until) -> Result<Option<u
         }
     }
     target.sync_folder()?;
+    write_inventory(target)?;
     target.remove(MANIFEST)?;
     target.sync_folder()?;
     Ok(cut.map(|cut| cut.seconds).filter(|seconds| *seconds > 0))

@@ -8,12 +8,14 @@ use std::sync::Arc;
 
 use super::piece::{DATA_BYTES_MAX, FINISHED, Piece};
 use super::{BackupError, pins};
+use crate::checkpoint;
 use crate::directory::{Entry, Kind};
 use crate::disk::{Disk, DiskFile};
 use crate::folder::{FORMAT, Name};
 use crate::journal::{Journal, locked, reading, writing};
 use crate::layout::to_usize;
 use crate::preparer::name_of;
+use crate::survey::{FORMAT_WITHOUT_INVENTORY, format_text};
 
 /// A backup under way. Until it is dropped, segments that it has not read stay on the disk,
 /// unless that is full.
@@ -21,6 +23,7 @@ pub struct Sender<'a, D: Disk> {
     journal: &'a Journal<D>,
     pin: u64,
     stretches: VecDeque<Stretch<D::File>>,
+    has_sent_format: bool,
     is_in_round: bool,
     /// Where the last round that was begun ends.
     end: End,
@@ -59,12 +62,17 @@ impl<D: Disk> Journal<D> {
     pub fn backup(&self) -> Result<Sender<'_, D>, BackupError> {
         // While no checkpoint is installed, no file goes that the current ones need.
         let checkpoints = locked(&self.checkpoints);
-        let names = checkpoints
-            .iter()
-            .map(|(shard, index)| Name::Checkpoint(*shard, *index).to_string());
         let mut stretches = VecDeque::new();
-        for name in names.chain([FORMAT.to_owned()]) {
-            let file = Arc::new(self.disk.open(&name)?);
+        for (shard, index) in checkpoints.iter() {
+            let files = Name::checkpoint_files(*shard, *index);
+            let is_intact =
+                |name: &Name| matches!(checkpoint::read(&self.disk, *name), Ok(Some(_)));
+            let name = Name::Checkpoint(*shard, *index);
+            let source = files.into_iter().find(is_intact).unwrap_or(name);
+            let (name, file) = (
+                name.to_string(),
+                Arc::new(self.disk.open(&source.to_string())?),
+            );
             let length = file.len()?;
             stretches.push_back(Stretch {
                 name,
@@ -81,6 +89,7 @@ impl<D: Disk> Journal<D> {
             journal: self,
             pin: directory.pins.add(),
             stretches,
+            has_sent_format: false,
             is_in_round: false,
             end: End::default(),
         })
@@ -92,6 +101,18 @@ impl<D: Disk> Sender<'_, D> {
     pub fn read(&mut self) -> Result<Next, BackupError> {
         if !self.is_in_round {
             self.begin_round();
+        }
+        if !std::mem::replace(&mut self.has_sent_format, true) {
+            self.advance(0)?;
+            // A backup has a manifest in place of an inventory.
+            let data = format_text(FORMAT_WITHOUT_INVENTORY).into_bytes();
+            let format = Piece {
+                name: FORMAT.to_owned(),
+                length: data.len() as u64,
+                offset: 0,
+                data,
+            };
+            return Ok(Next::Part(format.encode()));
         }
         let Some(mut stretch) = self.stretches.pop_front() else {
             self.is_in_round = false;

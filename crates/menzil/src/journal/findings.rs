@@ -16,7 +16,7 @@ pub(crate) fn describe(
 ) -> String {
     let damaged_checkpoints = match report.checkpoints_damaged.len() {
         0 => String::new(),
-        count => format!(" and {count} damaged"),
+        count => format!(" and {} damaged", counted(count as u64, "checkpoint file")),
     };
     let mut text = format!(
         "{}, {}, {} ({}), {} dropped by earlier repairs, {}{damaged_checkpoints}\n",
@@ -70,7 +70,7 @@ pub(crate) fn describe(
         tell(format!("done: {action}"));
     }
     for what in &report.unmended {
-        tell(format!("cannot be mended: {what}"));
+        tell(format!("cannot be repaired: {what}"));
     }
     text
 }

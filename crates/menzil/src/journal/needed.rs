@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 
 use menzil_core::{Shard, ShardSettings};
-use menzil_journal::{Damage, Replay, Report};
+use menzil_journal::{Damage, Quarantined, Replay, Report};
 use menzil_model::fact::Content;
 use menzil_model::wire::Reader;
 use menzil_model::{Class, Fact, Name, Position, ShardId};
+use menzil_server::Census;
 
 use super::lost::Names;
 
@@ -21,6 +22,7 @@ pub(crate) type VirtualHosts = BTreeMap<ShardId, Name>;
 pub(crate) struct Needed {
     shards: BTreeMap<ShardId, Shard>,
     names: Names,
+    census: Census,
 }
 
 impl Needed {
@@ -51,6 +53,23 @@ impl Needed {
         self.shards.iter().flat_map(of_shard).collect()
     }
 
+    /// A damaged record that a queue needs is a message, even if its header is gone.
+    pub(crate) fn classify(&self, damaged: &mut [Quarantined]) {
+        let mut of_shards = BTreeMap::new();
+        for one in damaged
+            .iter_mut()
+            .filter(|one| one.class == Class::Topology)
+        {
+            let Position { shard, index } = one.position;
+            let indexes = of_shards
+                .entry(shard)
+                .or_insert_with(|| self.shards.get(&shard).map(needed).unwrap_or_default());
+            if indexes.binary_search(&index).is_ok() {
+                one.class = Class::Message;
+            }
+        }
+    }
+
     /// What each shard needs, as [`Shard::needs`] tells it.
     pub(crate) fn needs(&self, each: &mut dyn FnMut(ShardId, u64, u64, u32)) {
         for (id, state) in &self.shards {
@@ -58,9 +77,16 @@ impl Needed {
         }
     }
 
-    fn apply(&mut self, shard: ShardId, index: u64, bytes: &[u8]) -> Result<(), String> {
+    fn apply(
+        &mut self,
+        shard: ShardId,
+        index: u64,
+        bytes: &[u8],
+        is_checkpoint: bool,
+    ) -> Result<(), String> {
         let fact = Fact::decode(bytes, Content::Skip).map_err(|error| error.to_string())?;
         self.names.learn(shard, &fact);
+        self.census.learn(shard, &fact, is_checkpoint);
         self.shards
             .entry(shard)
             .or_insert_with(|| Shard::new(ShardSettings::default()))
@@ -85,13 +111,21 @@ impl Replay for Needed {
         let mut reader = Reader::new(payload);
         while !reader.is_empty() {
             let bytes = reader.long_string().map_err(|_| "it ends early")?;
-            self.apply(shard, index, bytes)?;
+            self.apply(shard, index, bytes, true)?;
         }
         Ok(())
     }
 
     fn record(&mut self, position: Position, _: Class, payload: &[u8]) -> Result<(), String> {
-        self.apply(position.shard, position.index, payload)
+        self.apply(position.shard, position.index, payload, false)
+    }
+
+    fn needed_records(&self, each: &mut dyn FnMut(ShardId, u64, u64)) {
+        self.needs(&mut |shard, first, count, _| each(shard, first, count));
+    }
+
+    fn missing_shards(&self) -> Vec<ShardId> {
+        self.census.missing_shards()
     }
 
     fn quarantined(&mut self, _: Position, _: Class, _: &Damage) {}

@@ -268,7 +268,7 @@ fn journal(verb: &str, dir: &Path) -> (Option<i32>, String) {
 }
 
 #[test]
-fn a_damaged_checkpoint_is_told_and_a_repair_that_cannot_mend_it_fails() {
+fn a_checkpoint_with_both_copies_damaged_is_replaced_by_a_complete_log() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path(), &[]);
     fill(&server);
@@ -286,19 +286,19 @@ fn a_damaged_checkpoint_is_told_and_a_repair_that_cannot_mend_it_fails() {
     }
     let (code, said) = journal("verify", dir.path());
     assert_eq!(code, Some(1), "{said}");
-    assert!(said.contains("0 checkpoints and 1 damaged\n"), "{said}");
-    assert!(!said.contains("no damage was found"), "{said}");
-    let (code, said) = journal("repair", dir.path());
-    assert_eq!(code, Some(1), "{said}");
-    assert!(said.contains("cannot be mended: checkpoint "), "{said}");
     assert!(
-        said.contains("A server starts on it all the same"),
+        said.contains("0 checkpoints and 2 checkpoint files damaged\n"),
+        "{said}"
+    );
+    assert!(!said.contains("no damage was found"), "{said}");
+    assert!(
+        said.contains("a server starts on it all the same"),
         "{said}"
     );
     let server = Server::start(dir.path(), &[]);
     assert_eq!(Client::open(server.port).declare("a-queue-to-find"), 7);
     let (_, log) = server.stop();
-    assert!(log.contains("checkpoints_damaged=1"), "{log}");
+    assert!(log.contains("checkpoints_damaged=2"), "{log}");
     // The checkpoint of the stop took its place.
     let (code, said) = journal("verify", dir.path());
     assert_eq!(code, Some(0), "{said}");
@@ -365,10 +365,11 @@ fn messages_below_the_checkpoint_whose_segment_is_gone_are_named_by_verify() {
             "message records 1:",
             "of virtual host \"/\" are missing",
             "records that queues need are missing",
-            "a server starts on it without them",
+            "no server starts on it",
         ] {
             assert!(said.contains(part), "{name}: {said}");
         }
+        assert!(start_is_refused(dir.path()).contains("segment-000000000"));
         if name == "swapped" {
             let part = "segment-0000000002 is the file that was made as segment-0000000003";
             assert!(said.contains(part), "{said}");
@@ -378,12 +379,13 @@ fn messages_below_the_checkpoint_whose_segment_is_gone_are_named_by_verify() {
             assert!(said.contains(part), "{said}");
             let (code, said) = journal("verify", dir.path());
             assert_eq!(code, Some(0), "{said}");
-        } else if name == "deleted" {
+        } else {
             let (code, said) = journal("repair", dir.path());
-            assert_eq!(code, Some(1), "there was nothing to mend: {said}");
+            assert_eq!(code, Some(0), "{said}");
+            let (_, log) = Server::start(dir.path(), &SMALL).stop();
             assert!(
-                said.contains("Only a backup, or the missing files"),
-                "{said}"
+                log.contains("records that queues need are missing"),
+                "{log}"
             );
         }
     }
@@ -407,65 +409,44 @@ fn messages_that_were_consumed_are_not_missed() {
 }
 
 #[test]
-fn repair_of_a_log_with_a_segment_missing_in_its_midst_says_that_it_cannot() {
+fn a_segment_missing_in_the_midst_of_the_log_is_given_up_only_by_repair() {
     let harms: [fn(&Path); 2] = [|path| fs::remove_file(path).unwrap(), |path| cut(path, 0)];
     for harm in harms {
         let dir = deep(false);
         harm(&files(dir.path(), "segment-")[2]);
-        let names = |dir: &Path| files(dir, "");
-        let before = names(dir.path());
-        let (code, said) = journal("repair", dir.path());
-        assert_eq!(code, Some(1), "{said}");
-        for part in [
-            "records 3",
-            "of shard 1, before segment 4, are missing",
-            "no repair can bring back what is missing",
-            "Nothing was changed",
-            "Restore the whole folder from a backup",
-        ] {
-            assert!(said.contains(part), "{said}");
-        }
-        assert!(!said.contains("journal repair"), "{said}");
-        assert_eq!(names(dir.path()), before);
         let refused = start_is_refused(dir.path());
-        assert!(
-            refused.contains("restore the data folder from a backup"),
-            "{refused}"
-        );
-        assert!(!refused.contains("journal repair"), "{refused}");
+        assert!(refused.contains("segment-0000000003 "), "{refused}");
+        assert!(refused.contains("menzil journal repair"), "{refused}");
+        let (code, said) = journal("repair", dir.path());
+        assert_eq!(code, Some(0), "{said}");
+        assert!(said.contains("done: dropped records 1:3"), "{said}");
+        let server = Server::start(dir.path(), &SMALL);
+        let mut client = Client::open(server.port);
+        assert_eq!(client.declare("deep"), 30);
+        client.consume("deep", 0);
+        for number in (0..20).chain(30..40) {
+            assert_eq!(client.delivery().2, vec![number; 100_000]);
+        }
     }
 }
 
 #[test]
-fn repair_of_a_folder_without_its_checkpoint_says_that_it_cannot() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(dir.path(), &SMALL);
-    fill_deep(&server);
-    assert_eq!(server.stop().0.code(), Some(0));
-    // As if the first segments had long been used again.
+fn repair_without_checkpoint_and_first_segment_exports_the_other_messages() {
+    let dir = deep(true);
     fs::remove_file(&files(dir.path(), "segment-")[0]).unwrap();
     for checkpoint in files(dir.path(), "checkpoint-1-") {
-        let mut bytes = fs::read(&checkpoint).unwrap();
-        bytes.truncate(bytes.len() - 1);
-        fs::write(&checkpoint, bytes).unwrap();
-        let (code, said) = journal("verify", dir.path());
-        assert_eq!(code, Some(1), "{said}");
-        assert!(said.contains("no repair can bring back"), "{said}");
-        assert!(!said.contains("journal repair"), "{said}");
-        fs::remove_file(checkpoint).unwrap();
+        cut(&checkpoint, fs::metadata(&checkpoint).unwrap().len() - 1);
     }
     let (code, said) = journal("verify", dir.path());
     assert_eq!(code, Some(1), "{said}");
-    assert!(!said.contains("journal repair"), "{said}");
+    assert!(said.contains("it has no intact copy"), "{said}");
     let (code, said) = journal("repair", dir.path());
-    assert_eq!(code, Some(1), "{said}");
-    assert!(said.contains("records 1 to "), "{said}");
-    assert!(
-        said.contains("Restore the whole folder from a backup"),
-        "{said}"
-    );
-    assert!(!said.contains("journal repair"), "{said}");
-    assert!(!start_is_refused(dir.path()).contains("journal repair"));
+    assert_eq!(code, Some(0), "{said}");
+    assert!(said.contains("virtual host \"/\" has lost"), "{said}");
+    let export = fs::read_to_string(&files(dir.path(), "quarantine-messages-")[0]).unwrap();
+    assert_eq!(export.matches("\"queues\":[\"deep\"]").count(), 30);
+    let server = Server::start(dir.path(), &SMALL);
+    assert_eq!(Client::open(server.port).declare("deep"), 0);
 }
 
 #[test]

@@ -105,21 +105,6 @@ impl<'a> Turn<'a> {
         has_room.then_some(()).ok_or(ChangeError::NoRoom)
     }
 
-    /// A record that fits no prepared segment gets a file of its own, for whose space the writer
-    /// would wait, and everybody behind it. The checkpoints' reserves grow by it meanwhile.
-    fn check_room_beyond_segments(&self, bytes: u64) -> Result<(), ChangeError> {
-        let (settings, journal) = (&self.node.settings, &self.node.journal);
-        let is_short = bytes + SEGMENT_HEADERS_BYTES > settings.segment_bytes.0
-            && journal
-                .free_bytes()
-                .is_some_and(|free| free < COPIES_OF_A_RECORD * bytes);
-        if is_short {
-            Err(ChangeError::NoRoom)
-        } else {
-            Ok(())
-        }
-    }
-
     /// Returns once it is on disk and in force.
     pub(crate) fn commit(&self, mut draft: Draft<'_>) -> Result<(), ChangeError> {
         let (node, store) = (self.node, &self.node.catalog);
@@ -133,7 +118,12 @@ impl<'a> Turn<'a> {
         Fact::Group(facts).encode(&mut record);
         let added = draft.vhosts.len().saturating_sub(node.shards.all().count());
         self.check_room((record.len() + added * NEW_VHOST_BYTES) as u64)?;
-        self.check_room_beyond_segments(record.len() as u64)?;
+        if !node
+            .journal
+            .make_room_for_record(ShardId::CATALOG, record.len() as u64)
+        {
+            return Err(ChangeError::NoRoom);
+        }
         // First, so that no crash leaves them to the next user of that name.
         self.end_sessions_of_deleted(&draft.catalog);
         let catalog = Arc::new(catalog);
@@ -204,9 +194,6 @@ impl<'a> Turn<'a> {
 }
 
 const SMALL_BYTES: u64 = 4096;
-const SEGMENT_HEADERS_BYTES: u64 = 16 << 10;
-/// Itself, and three reserves.
-const COPIES_OF_A_RECORD: u64 = 4;
 const RECORD_BYTES_MAX: u64 = 400 << 20;
 /// The records of its predeclared exchanges.
 const NEW_VHOST_BYTES: usize = 1024;

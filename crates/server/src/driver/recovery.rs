@@ -12,6 +12,7 @@ use menzil_model::fact::Content;
 use menzil_model::wire::Reader;
 use menzil_model::{Class, Fact, Name, Position, ShardId};
 
+use super::census::Census;
 use crate::catalog::Catalog;
 use crate::log;
 
@@ -22,6 +23,7 @@ pub(crate) struct Recovery {
     /// Those whose virtual host was deleted.
     pub(crate) vacant: BTreeSet<ShardId>,
     shards: BTreeMap<ShardId, Shard>,
+    census: Census,
     quarantined: u64,
 }
 
@@ -40,6 +42,7 @@ impl Recovery {
             catalog: Catalog::default(),
             vacant: BTreeSet::new(),
             shards: BTreeMap::new(),
+            census: Census::default(),
             quarantined: 0,
         }
     }
@@ -93,8 +96,7 @@ impl Recovery {
         all
     }
 
-    fn apply(&mut self, id: ShardId, index: u64, bytes: &[u8]) -> Result<(), String> {
-        let fact = Fact::decode(bytes, Content::Skip).map_err(|error| error.to_string())?;
+    fn apply(&mut self, id: ShardId, index: u64, fact: Fact) -> Result<(), String> {
         if id == ShardId::CATALOG {
             return self.catalog.apply(&fact);
         }
@@ -119,13 +121,27 @@ impl Replay for Recovery {
         let mut reader = Reader::new(payload);
         while !reader.is_empty() {
             let bytes = reader.long_string().map_err(|_| "it ends early")?;
-            self.apply(shard, index, bytes)?;
+            let fact = decode(bytes)?;
+            self.census.learn(shard, &fact, true);
+            self.apply(shard, index, fact)?;
         }
         Ok(())
     }
 
     fn record(&mut self, position: Position, _class: Class, payload: &[u8]) -> Result<(), String> {
-        self.apply(position.shard, position.index, payload)
+        let fact = decode(payload)?;
+        self.census.learn(position.shard, &fact, false);
+        self.apply(position.shard, position.index, fact)
+    }
+
+    fn needed_records(&self, each: &mut dyn FnMut(ShardId, u64, u64)) {
+        for (id, shard) in &self.shards {
+            shard.needs(&mut |first, count, _| each(*id, first, count));
+        }
+    }
+
+    fn missing_shards(&self) -> Vec<ShardId> {
+        self.census.missing_shards()
     }
 
     fn quarantined(&mut self, position: Position, class: Class, what: &Damage) {
@@ -136,6 +152,10 @@ impl Replay for Recovery {
             &[("record", &position), ("class", &class), ("what", what)],
         );
     }
+}
+
+fn decode(bytes: &[u8]) -> Result<Fact, String> {
+    Fact::decode(bytes, Content::Skip).map_err(|error| error.to_string())
 }
 
 /// Appends one fact of a checkpoint to its payload.

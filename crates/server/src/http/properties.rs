@@ -54,7 +54,7 @@ impl Given {
 }
 
 /// Those that are set. None is `[]`, as from RabbitMQ.
-pub(super) fn json(encoded: &[u8]) -> Value {
+pub(crate) fn json(encoded: &[u8]) -> Value {
     let all = Properties::parse(encoded).unwrap_or_default();
     let text = |bytes: &[u8]| Value::from(text_of(bytes));
     let headers = all.headers.and_then(|bytes| Table::copy_from(bytes).ok());

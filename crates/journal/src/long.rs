@@ -1,0 +1,106 @@
+//! Segments for single records that are longer than a regular segment, such as a large transaction.
+//!
+//! Invariant: the segment exists before its record is appended, and no shorter record starts it,
+//! so the writer never waits for its space.
+
+use std::io;
+
+use menzil_model::ShardId;
+
+use crate::disk::{Disk, is_full};
+use crate::folder::Name;
+use crate::journal::{Journal, locked};
+use crate::layout::PAGE;
+use crate::preparer::folder;
+use crate::segment::{self, Segment};
+use crate::{batch, record};
+
+/// A segment that waits for its record.
+#[derive(Debug)]
+pub(crate) struct Long<F> {
+    segment: Segment<F>,
+    shard: ShardId,
+    /// The last index of the shard before the record.
+    after: u64,
+}
+
+impl<D: Disk> Journal<D> {
+    /// Makes sure that the writer will not wait for space because of the shard's next record, whose
+    /// payload has at most that many bytes. A record that is longer than a segment needs a segment
+    /// of its own, which is prepared on the calling thread; false if the disk has no room for it.
+    /// The caller then holds no [`Batch`](crate::Batch).
+    pub fn make_room_for_record(&self, shard: ShardId, bytes: u64) -> bool {
+        if !self.is_longer_than_segment(bytes) {
+            return true;
+        }
+        let _busy = locked(&self.preparer.busy);
+        let made = self.remove_unused_long().and_then(|()| {
+            let length = length_for(bytes);
+            while self.free_bytes().is_some_and(|free| free < length) {
+                if !self.drop_spare() {
+                    return Err(io::ErrorKind::StorageFull.into());
+                }
+            }
+            self.make(length)
+        });
+        match made {
+            Ok(segment) => {
+                let after = self.appended(shard);
+                locked(&self.preparer.long).push(Long {
+                    segment,
+                    shard,
+                    after,
+                });
+                true
+            }
+            Err(error) => {
+                if !is_full(&error) {
+                    self.fail(folder("preparing a segment", error));
+                }
+                false
+            }
+        }
+    }
+
+    /// Whether a record with a payload of that many bytes needs a segment of its own.
+    pub fn is_longer_than_segment(&self, bytes: u64) -> bool {
+        length_for(bytes) > self.options.segment_bytes
+    }
+
+    /// The shortest waiting segment of at least that length, so that each long record finds one.
+    pub(crate) fn take_long(&self, length: u64) -> Option<Segment<D::File>> {
+        if length <= self.options.segment_bytes {
+            return None;
+        }
+        let mut waiting = locked(&self.preparer.long);
+        let lengths = waiting.iter().map(|long| long.segment.length).zip(0..);
+        let (_, at) = lengths.filter(|(own, _)| length <= *own).min()?;
+        Some(waiting.swap_remove(at).segment)
+    }
+
+    /// Removes the segments whose records turned out to fit into a regular one: their shards have
+    /// gone on, and no long record waits for the writer.
+    pub(crate) fn remove_unused_long(&self) -> io::Result<()> {
+        let mut waiting = locked(&self.preparer.long);
+        let is_due = |long: &mut Long<D::File>| {
+            long.after < self.committed(long.shard)
+                && !self.is_longer_than_segment(self.room.unwritten())
+        };
+        let unused = waiting.extract_if(.., is_due);
+        let unused: Vec<Name> = unused.map(|long| Name::Segment(long.segment.id)).collect();
+        drop(waiting);
+        for name in unused {
+            self.update_inventory(|names| {
+                names.remove(&name);
+            })?;
+            self.disk.remove(&name.to_string())?;
+        }
+        Ok(())
+    }
+}
+
+/// The length of a segment for one record with a payload of that many bytes.
+fn length_for(bytes: u64) -> u64 {
+    let headers = segment::HEADER_BYTES + batch::HEADER_BYTES + record::HEADER_BYTES;
+    (headers + bytes.min(1 << 40)).next_multiple_of(PAGE)
+}

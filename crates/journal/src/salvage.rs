@@ -1,0 +1,299 @@
+//! The last step of a repair: makes a directory usable without the files that are lost.
+//!
+//! Invariant: a shard's state is replaced only after its owner was given every record that can
+//! still be read, and the inventory is written last, so an interrupted repair can be run again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use menzil_model::{Class, Position, ShardId};
+
+use crate::backup::MANIFEST;
+use crate::batch::{self, BatchHeader, Classes};
+use crate::contents::Contents;
+use crate::disk::{Disk, DiskFile, read_all};
+use crate::error::OpenError;
+use crate::folder::{Name, quarantine, write_whole};
+use crate::layout::{sectors, to_u32, to_usize};
+use crate::recovery::Replay;
+use crate::repair::{Run, encode_note};
+use crate::report::Report;
+use crate::scan::Event;
+use crate::segment::{self, SegmentHeader};
+use crate::survey::{Survey, survey};
+use crate::verify::Nobody;
+use crate::walk::{Gap, Walk};
+use crate::{checkpoint, cold, missing, record, strays};
+
+/// A shard whose state cannot be recovered: it has no intact checkpoint, and the log no longer
+/// has all of its records.
+#[non_exhaustive]
+pub struct LostShard<'a> {
+    /// The shard.
+    pub shard: ShardId,
+    /// Its last known record. The replacement checkpoint gets this index.
+    pub index: u64,
+    /// The payload of a damaged checkpoint, or nothing. At least one byte of it is wrong.
+    pub damaged_checkpoint: &'a [u8],
+    /// The indexes of its intact records, ascending.
+    pub records: &'a [u64],
+    /// Reads the payload of one of these records.
+    pub read: &'a dyn Fn(u64) -> io::Result<Vec<u8>>,
+}
+
+/// Saves what it can of a lost shard, durably, and returns the payload of the checkpoint that the
+/// shard continues with. That state must not refer to any record.
+pub type Salvage<'a> = dyn FnMut(&LostShard<'_>) -> io::Result<Vec<u8>> + 'a;
+
+/// Gives up the `absent` files and all that depends on them. Without `salvage`, a directory with
+/// a lost shard is left as it is.
+pub(crate) fn give_up<D: Disk>(
+    disk: &D,
+    absent: &[Name],
+    salvage: Option<&mut Salvage<'_>>,
+    report: &mut Report,
+) -> Result<(), OpenError> {
+    let found = survey(disk)?;
+    let mut walk = Walk::new(&found, true);
+    let mut visitor: &mut dyn Replay = &mut Nobody;
+    walk.run(&found, &mut visitor)?;
+    let cold = cold::read_all(&found, &mut visitor, &mut Report::default())?;
+    let cold: Vec<&Contents> = cold.iter().map(|file| &file.contents).collect();
+    let lost = lost_shards(&found, &walk, &cold);
+    let actions = &mut report.actions;
+    if let Some(salvage) = salvage {
+        for (shard, index) in &lost {
+            let replaced = replace_state(disk, &found, (*shard, *index), salvage);
+            actions.extend(replaced.map_err(OpenError::io(format!("saving shard {shard}")))?);
+        }
+    } else if !lost.is_empty() {
+        let line = |shard| format!("shard {shard} has no intact checkpoint");
+        report.unmended.extend(lost.keys().map(line));
+        return Ok(());
+    }
+    actions.extend(absent.iter().map(|name| match name.checkpoint() {
+        Some((shard, _)) if !lost.contains_key(&shard) => {
+            format!("{name} is no longer required: the log still has all of its records")
+        }
+        Some(_) | None => format!("given up: {}", missing::describe(&found, *name)),
+    }));
+    actions.extend(strays::set_aside_unreadable(disk, &found)?);
+    let gaps = walk
+        .gaps
+        .iter()
+        .filter(|gap| !lost.contains_key(&gap.shard));
+    let bridged = bridge(disk, &found, &walk, gaps);
+    actions.extend(bridged.map_err(OpenError::io("replacing a missing segment"))?);
+    actions.extend(strays::accept_end(disk)?);
+    if !found.names.contains(MANIFEST) {
+        let restored = restore_checkpoints(disk, &survey(disk)?);
+        actions.extend(restored.map_err(OpenError::io("restoring checkpoints"))?);
+        actions.extend(write_inventory(disk)?);
+    }
+    Ok(())
+}
+
+/// Lists the files that the directory has now, unless the inventory has just these.
+pub(crate) fn write_inventory<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
+    let mut found = survey(disk)?;
+    let names = found.required(|_| true);
+    let is_damaged = found.inventory.listed().is_none() || !found.inventory.problems().is_empty();
+    if !is_damaged && found.inventory.listed() == Some(&names) {
+        return Ok(None);
+    }
+    let written = found.inventory.start(disk, names);
+    written.map_err(OpenError::io("writing the inventory"))?;
+    Ok(is_damaged.then(|| "the inventory was rebuilt from the files that are there".to_owned()))
+}
+
+/// The lost shards, each with its last known index.
+fn lost_shards<F>(survey: &Survey<F>, walk: &Walk, cold: &[&Contents]) -> BTreeMap<ShardId, u64> {
+    let known = walk.last_indexes();
+    let last = |shard: ShardId| known.get(&shard).copied().unwrap_or(0);
+    let has_checkpoint = |shard| survey.checkpoints.indexes().contains_key(&shard);
+    let has_start = |shard| {
+        let mut runs = walk
+            .contents
+            .iter()
+            .filter_map(|file| file.runs.get(&shard));
+        has_checkpoint(shard) || runs.any(|run| run.rank(1).is_some())
+    };
+    let has_gap = |shard| walk.gaps.iter().any(|gap| gap.shard == shard);
+    let absent = missing::absent(survey);
+    let unusable = absent.iter().filter_map(|name| name.checkpoint());
+    let mut found: Vec<(ShardId, u64)> = unusable
+        .chain(survey.checkpoints.damaged.iter().copied())
+        .filter(|(shard, index)| last(*shard) < *index || has_gap(*shard) || !has_start(*shard))
+        .collect();
+    let without_start = walk.gaps.iter().filter(|gap| gap.first == 1);
+    found.extend(without_start.map(|gap| (gap.shard, gap.last)));
+    found.extend(missing::vanished_shards(walk, cold));
+    if found.is_empty() && survey.inventory.listed().is_none() {
+        found.extend(missing::uncounted_shard(survey, walk).map(|shard| (shard, 1)));
+    }
+    let mut lost = BTreeMap::new();
+    for (shard, index) in found {
+        let highest = lost.entry(shard).or_insert_with(|| last(shard));
+        *highest = index.max(*highest);
+    }
+    lost
+}
+
+/// Hands the readable records of a lost shard to its owner, and writes the new checkpoint.
+fn replace_state<D: Disk>(
+    disk: &D,
+    survey: &Survey<D::File>,
+    (shard, index): (ShardId, u64),
+    salvage: &mut Salvage<'_>,
+) -> io::Result<Vec<String>> {
+    let mut places = BTreeMap::new();
+    for surveyed in survey.used.iter().chain(&survey.cold) {
+        let bytes = surveyed.read()?;
+        surveyed.source(&bytes).scan(false, &mut |event| {
+            if let Event::Record(found) = event
+                && found.position().shard == shard
+                && !found.is_dropped()
+            {
+                let place = (&surveyed.segment.file, found.offset, found.header.length);
+                places.insert(found.position().index, place);
+            }
+        });
+    }
+    let read = |index: u64| {
+        let (file, offset, length) = places.get(&index).ok_or(io::ErrorKind::NotFound)?;
+        let mut payload = vec![0; *length as usize];
+        file.read_at(&mut payload, offset + record::HEADER_BYTES)?;
+        Ok(payload)
+    };
+    let mut actions = Vec::new();
+    let mut damaged = Vec::new();
+    for name in survey.damaged_checkpoint_files() {
+        if name.checkpoint().is_none_or(|(of, _)| of != shard) {
+            continue;
+        }
+        let name = name.to_string();
+        let bytes = disk.open(&name).and_then(|file| read_all(&file));
+        let bytes = bytes.unwrap_or_default();
+        // A copy, not a rename: until it is replaced, the file keeps a server from starting.
+        let target = quarantine(disk, &name)?;
+        write_whole(disk, &target, &[&bytes])?;
+        actions.push(format!("{name} is damaged and was copied to {target}"));
+        if bytes.len() > damaged.len() {
+            damaged = bytes;
+        }
+    }
+    let payload = salvage(&LostShard {
+        shard,
+        index,
+        damaged_checkpoint: checkpoint::unchecked_payload(&damaged),
+        records: &places.keys().copied().collect::<Vec<_>>(),
+        read: &read,
+    })?;
+    for name in Name::checkpoint_files(shard, index) {
+        checkpoint::write(disk, name, &[&payload])?;
+    }
+    let name = Name::Checkpoint(shard, index);
+    actions.push(format!("{name} replaces the lost state of shard {shard}"));
+    Ok(actions)
+}
+
+/// Notes the records of each gap as dropped, in a new segment that takes the place of the missing
+/// ones in the order of the log.
+fn bridge<'a, D: Disk>(
+    disk: &D,
+    survey: &Survey<D::File>,
+    walk: &Walk,
+    gaps: impl Iterator<Item = &'a Gap>,
+) -> io::Result<Vec<String>> {
+    // For each segment, the last unused batch number before it.
+    let mut unused = BTreeMap::new();
+    let (mut free, mut before) = (None, 0);
+    for (surveyed, contents) in survey.used.iter().zip(&walk.contents) {
+        if before + 1 < surveyed.number {
+            free = Some(surveyed.number - 1);
+        }
+        before = contents.last_number;
+        unused.extend(free.map(|number| (surveyed.segment.id, number)));
+    }
+    let mut bridges: BTreeMap<u64, Vec<&Gap>> = BTreeMap::new();
+    for gap in gaps {
+        if let Some(number) = unused.get(&gap.segment) {
+            bridges.entry(*number).or_default().push(gap);
+        }
+    }
+    let mut actions = Vec::new();
+    let first_id = survey.next_id;
+    for ((number, gaps), id) in bridges.into_iter().zip(first_id..) {
+        let bytes = encode_bridge(id, disk.entropy(), number, &gaps);
+        write_whole(disk, &Name::Segment(id).to_string(), &[&bytes])?;
+        actions.extend(gaps.iter().map(|gap| {
+            let Gap {
+                shard, first, last, ..
+            } = gap;
+            format!("dropped records {shard}:{first} to {shard}:{last}, which no file has")
+        }));
+    }
+    Ok(actions)
+}
+
+/// A segment of one batch, with a note for each gap.
+fn encode_bridge(id: u64, salt: u64, number: u64, gaps: &[&Gap]) -> Vec<u8> {
+    let start = segment::HEADER_BYTES + batch::HEADER_BYTES;
+    let mut records = Vec::new();
+    for gap in gaps {
+        let run = Run {
+            first: Position {
+                shard: gap.shard,
+                index: gap.first,
+            },
+            count: gap.last + 1 - gap.first,
+            class: Class::Topology,
+        };
+        let offset = start + records.len() as u64;
+        records.extend(encode_note(Some(run), run.bytes(), offset, salt));
+    }
+    let batch = BatchHeader {
+        classes: Classes::ALL,
+        salt,
+        segment: id,
+        number,
+        previous: 0,
+        length: to_u32(to_usize(batch::HEADER_BYTES) + records.len()),
+        count: to_u32(gaps.len()),
+        offset: segment::HEADER_BYTES,
+        seconds: 0,
+    };
+    let header = SegmentHeader {
+        id,
+        salt,
+        length: sectors(start + records.len() as u64),
+        fresh: true,
+        cold: false,
+    };
+    let mut bytes = [&header.encode()[..], &batch.encode(), &records].concat();
+    bytes.resize(to_usize(header.length), 0);
+    bytes
+}
+
+/// Rewrites checkpoint files from their intact copies, and sets aside those that the log replaces.
+fn restore_checkpoints<D: Disk>(disk: &D, survey: &Survey<D::File>) -> io::Result<Vec<String>> {
+    let mut actions = Vec::new();
+    let lacking: BTreeSet<&Name> = survey.checkpoints.lacking.iter().collect();
+    for (shard, index, payload) in &survey.checkpoints.newest {
+        for name in Name::checkpoint_files(*shard, *index) {
+            if lacking.contains(&name) && (survey.has(name) || survey.is_listed(name)) {
+                checkpoint::write(disk, name, &[payload])?;
+                actions.push(format!("{name} was restored from its second copy"));
+            }
+        }
+    }
+    for name in survey.damaged_checkpoint_files() {
+        let (name, target) = (name.to_string(), quarantine(disk, &name.to_string())?);
+        disk.rename(&name, &target)?;
+        disk.sync_folder()?;
+        actions.push(format!(
+            "{name} set aside as {target}: the log still has all of its records"
+        ));
+    }
+    Ok(actions)
+}

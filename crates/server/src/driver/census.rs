@@ -1,0 +1,53 @@
+//! Infers which virtual hosts are missing from a data directory that has no inventory.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use menzil_model::{Fact, Name, ShardId};
+
+/// The virtual hosts that the replayed facts mention.
+#[derive(Debug, Default)]
+pub struct Census {
+    /// `None` for a shard whose virtual host was deleted.
+    shards: BTreeMap<ShardId, Option<Name>>,
+    /// Those in the catalog's checkpoint. One that only the log adds may have no shard yet.
+    described: BTreeSet<Name>,
+}
+
+impl Census {
+    /// Takes note of a replayed fact.
+    pub fn learn(&mut self, shard: ShardId, fact: &Fact, is_checkpoint: bool) {
+        for fact in fact.parts() {
+            if let Fact::VirtualHostCreated { name } = fact {
+                self.shards.insert(shard, Some(name.clone()));
+            } else if matches!(fact, Fact::VirtualHostDeleted) {
+                self.shards.insert(shard, None);
+            } else if let Fact::Catalogued {
+                section,
+                key,
+                value,
+            } = fact
+                && section.as_bytes() == b"vhost"
+                && let [name] = key.as_slice()
+            {
+                if value.is_none() {
+                    self.described.remove(name);
+                } else if is_checkpoint {
+                    self.described.insert(name.clone());
+                }
+            }
+        }
+    }
+
+    /// Shards are numbered from 1 without gaps, and each virtual host in the catalog has one.
+    pub fn missing_shards(&self) -> Vec<ShardId> {
+        let last = self.shards.keys().next_back().map_or(0, |last| last.0);
+        let all = (1..last).map(ShardId);
+        let mut missing: Vec<ShardId> = all.filter(|id| !self.shards.contains_key(id)).collect();
+        // A crash during a deletion leaves the name in the catalog and the shard vacant.
+        let names: Option<BTreeSet<Name>> = self.shards.values().cloned().collect();
+        if missing.is_empty() && names.is_some_and(|names| !self.described.is_subset(&names)) {
+            missing.push(ShardId(last + 1));
+        }
+        missing
+    }
+}
