@@ -15,6 +15,8 @@ pub(crate) struct Continuity {
     /// The last index seen of each shard.
     last: Map<ShardId, u64>,
     missing: Vec<Missing>,
+    /// Damage that cost an unknown number of records, with `last` as it was there.
+    uncounted: Vec<(Damage, Map<ShardId, u64>)>,
 }
 
 /// A run of records that is lost, now that its name is known.
@@ -50,6 +52,7 @@ impl Continuity {
             checkpoints,
             last: Map::default(),
             missing: Vec::new(),
+            uncounted: Vec::new(),
         }
     }
 
@@ -60,6 +63,9 @@ impl Continuity {
     }
 
     pub(crate) fn missing(&mut self, missing: Missing) {
+        if missing.count.is_none() {
+            self.uncounted.push((missing.damage, self.last.clone()));
+        }
         self.missing.push(missing);
     }
 
@@ -93,6 +99,20 @@ impl Continuity {
                     damage,
                 }));
             }
+        }
+        // Such damage may have cost records of every shard, not only of the first that shows a gap.
+        let mut uncounted = self.uncounted.iter().rev();
+        let since = uncounted.find(|(_, last)| last.get(&position.shard).copied() == seen);
+        if let Some((damage, _)) = since.filter(|_| base > 0) {
+            return Ok(Some(Lost {
+                first: Position {
+                    index: base + 1,
+                    ..position
+                },
+                count: position.index - 1 - base,
+                class: Class::Topology,
+                damage: *damage,
+            }));
         }
         Err(Broken::Gap {
             shard: position.shard,

@@ -217,7 +217,15 @@ fn bridge<'a, D: Disk>(
     }
     let mut bridges: BTreeMap<u64, Vec<&Gap>> = BTreeMap::new();
     for gap in gaps {
-        if let Some(number) = unused.get(&gap.segment) {
+        // The note must come after the earlier records of its shard.
+        let has_earlier = |file: &&Contents| {
+            let run = file.runs.get(&gap.shard);
+            run.is_some_and(|run| run.first < gap.first)
+        };
+        let earlier = walk.contents.iter().rev().find(has_earlier);
+        if let Some(number) = unused.get(&gap.segment)
+            && earlier.is_none_or(|file| file.last_number < *number)
+        {
             bridges.entry(*number).or_default().push(gap);
         }
     }

@@ -154,7 +154,7 @@ fn a_delayed_message_that_comes_nowhere_is_caught() {
 
 #[test]
 fn a_delivery_limit_that_counts_nothing_is_caught() {
-    is_caught_with_all(Sabotage::LimitIgnored, 98, 3000, "queue v0");
+    is_caught_with_all(Sabotage::LimitIgnored, 46, 3000, "queue v0");
 }
 
 #[test]

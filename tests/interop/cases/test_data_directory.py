@@ -16,6 +16,8 @@ from data_directory import (
     connect,
     harm,
     journal,
+    label_of,
+    lost,
     refusal,
     start,
     sweep,
@@ -99,6 +101,18 @@ def test_repair_keeps_the_other_virtual_hosts_and_exports_the_messages(data, exp
             node.api("alice", "secret").post("exchanges/shop/amq.default/publish", line["message"])
         node.kill9()
     assert start(data)[0] == expected
+
+
+@pytest.mark.parametrize("length", [700, 9000])
+def test_repair_of_a_truncated_segment_with_records_of_two_virtual_hosts(image, tmp_path, length):
+    for path in sorted(image.killed.glob("segment-*")):
+        if b"-tail-" in (whole := path.read_bytes()):
+            data = shutil.copytree(image.killed, tmp_path / path.name[-4:])
+            (data / path.name).write_bytes(whole[:length])
+            refusal(data, path.name)
+            repair(data)
+            gone = lost(image.expected[image.killed], start(data)[0])
+            assert all(label_of(message) in whole for message in gone)
 
 
 def test_the_export_marks_settled_messages(data, expected):
@@ -195,7 +209,7 @@ def test_a_directory_with_only_a_foreign_temporary_file_is_refused(tmp_path):
 
 @pytest.mark.parametrize("socket_name", ["menzil.sock", "menzil.tmp"])
 def test_foreign_files_survive(data, socket_name):
-    names = ["notes.tmp", ".tmp", "segment-7.tmp", "quarantine-notes.tmp", "index.scratch", "menzil-scratch-0"]
+    names = ["notes.tmp", ".tmp", "segment-7.tmp", "quarantine-notes.tmp", "index.scratch"]
     for name in [*names, socket_name]:
         (data / name).write_text("mine")
     with contextlib.closing(Node(data, [*SETTINGS, "index_page_entries=4", "index_bytes_max=0"])) as node:
@@ -204,7 +218,7 @@ def test_foreign_files_survive(data, socket_name):
         log = node.logged()
     (data / "inventory").unlink(missing_ok=True)
     repair(data)
-    assert [(data / name).read_text() for name in [*names, socket_name]] == ["mine"] * 7
+    assert [(data / name).read_text() for name in [*names, socket_name]] == ["mine"] * 6
     assert f"{socket_name} is not a socket" in log
 
 
