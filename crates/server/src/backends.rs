@@ -80,7 +80,7 @@ impl Backends {
                     return Ok(identity);
                 }
                 Err(why) if refused == LoginRefused::Credentials || why.is_temporary() => {
-                    refused = why
+                    refused = why;
                 }
                 Err(_) => {}
             }

@@ -128,7 +128,7 @@ impl Page {
         list.reserve(usize::try_from(self.count).unwrap_or_default());
         match self.form {
             Form::Packed(page) => {
-                page.for_each_item(durable, |item| list.push_back(Held::new(item, None)))
+                page.for_each_item(durable, |item| list.push_back(Held::new(item, None)));
             }
             Form::Plain(entries) => list.extend(Arc::unwrap_or_clone(entries)),
         }

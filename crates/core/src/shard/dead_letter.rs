@@ -445,7 +445,7 @@ impl Shard {
         }
         if !intake.refused_by.is_empty() {
             if waits {
-                return Move::Refused(intake.refused_by.to_vec());
+                return Move::Refused(intake.refused_by.clone());
             }
             self.counters.dead_letters_refused += 1;
             self.note_discard(id, DiscardReason::DeadLetterRefused, 1);

@@ -69,13 +69,13 @@ impl Pager for MemoryPager {
     }
 
     fn retain(&self, origin: Origin) {
-        STORED.with_borrow_mut(|stored| stored.get_mut(&origin).expect("it was released").1 += 1);
+        STORED.with_borrow_mut(|stored| stored.get_mut(&origin).unwrap().1 += 1);
     }
 
     fn release(&self, origins: &[Origin]) {
         STORED.with_borrow_mut(|stored| {
             for origin in origins {
-                let (_, references) = stored.get_mut(origin).expect("released too often");
+                let (_, references) = stored.get_mut(origin).unwrap();
                 *references -= 1;
                 if *references == 0 {
                     stored.remove(origin);

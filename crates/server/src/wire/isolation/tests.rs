@@ -113,7 +113,7 @@ fn a_panic_on_one_connection_ends_only_that_connection() {
     let (sender, ready) = mpsc::channel();
     std::thread::spawn(move || {
         server.run(&sources, |ready| {
-            sender.send(ready.listeners.clone()).unwrap()
+            sender.send(ready.listeners.clone()).unwrap();
         })
     });
     let listeners = ready.recv().unwrap();
