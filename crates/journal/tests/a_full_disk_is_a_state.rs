@@ -555,7 +555,7 @@ fn a_record_longer_than_a_segment_gets_its_space_before_it_is_appended() {
     assert!(journal.make_room_for_record(SHARD, 3 * SEGMENT));
     disk.set_capacity(Some(disk.used()));
     // The record before it starts a new segment, and must not take the long one.
-    for payload in [&[7; 40_000], &[7; 40_000], &long[..]] {
+    for payload in [&vec![7; 40_000], &vec![7; 40_000], &long[..]] {
         append(&journal, 1, payload);
     }
     assert_eq!(journal.step().unwrap().unwrap().records, 3);

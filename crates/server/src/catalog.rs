@@ -4,7 +4,6 @@
 //! whose differences are one record of the journal, and seen by others once that is on disk
 //! (ADR 0019).
 
-mod anonymous;
 mod audit;
 mod draft;
 mod entries;
@@ -18,7 +17,6 @@ mod vhosts;
 use menzil_model::{Fact, Name};
 use serde_json::Value;
 
-pub(crate) use anonymous::ANONYMOUS;
 pub(crate) use draft::{ChangeError, Draft, change, check_new_name};
 pub(crate) use entries::{Limits, Permission, TagList, TopicPermission, User, VirtualHost};
 pub(crate) use expression::Expression;
@@ -34,8 +32,6 @@ pub(crate) struct Catalog {
     /// Deleted users whose names would have rights without any entry: `guest`, and whom anonymous
     /// clients count as.
     pub(crate) retired: Section<1, ()>,
-    /// Set if the user `anonymous` does not restrict anonymous MQTT clients by its name alone.
-    pub(crate) anonymous_apart: Section<0, ()>,
     pub(crate) user_limits: Section<1, Limits>,
     /// By user and virtual host. `None` takes away what a user of the settings has by itself.
     pub(crate) permissions: Section<2, Option<Permission>>,
@@ -102,11 +98,10 @@ impl Catalog {
     }
 
     /// By their names in the journal.
-    fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 11] {
+    fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 10] {
         [
             ("user", &mut self.users),
             ("retired", &mut self.retired),
-            ("anonymous-apart", &mut self.anonymous_apart),
             ("user-limits", &mut self.user_limits),
             ("vhost", &mut self.vhosts),
             ("permission", &mut self.permissions),

@@ -124,7 +124,8 @@ pub struct Settings {
     /// Where MQTT clients may come from without a user name: `never`, `loopback`, which is this
     /// machine, or `always`. Default `loopback`.
     pub mqtt_anonymous: Anonymous,
-    /// The user whose permissions and limits apply to them. Default none.
+    /// The user whose permissions and limits apply to them, if it exists; empty for none. Default
+    /// `anonymous`.
     pub mqtt_anonymous_user: String,
     /// An MQTT client with a user name that nobody has counts as one without, whatever its
     /// password. Default false.
@@ -368,6 +369,9 @@ pub fn users_to_toml(users: &BTreeMap<String, User>) -> String {
     toml::to_string(&table).unwrap_or_default()
 }
 
+/// The name under which anonymous MQTT clients are listed, unless `mqtt_anonymous_user` gives another.
+pub(crate) const ANONYMOUS: &str = "anonymous";
+
 impl Default for Settings {
     fn default() -> Self {
         Self {
@@ -405,7 +409,7 @@ impl Default for Settings {
             mqtt_translation: Translation::default(),
             mqtt_sender_headers: false,
             mqtt_anonymous: Anonymous::default(),
-            mqtt_anonymous_user: String::new(),
+            mqtt_anonymous_user: ANONYMOUS.to_owned(),
             mqtt_unknown_as_anonymous: false,
             mqtt_password_file: PathBuf::new(),
             mqtt_acl_file: PathBuf::new(),

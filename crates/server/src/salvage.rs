@@ -19,7 +19,7 @@ use menzil_model::wire::Reader;
 use menzil_model::{Fact, Name, QueueId, Sequence, ShardId, text_of};
 use serde_json::{Value, json};
 
-use crate::catalog::ANONYMOUS;
+use crate::config::ANONYMOUS;
 use crate::driver::recovery::write_checkpoint_fact;
 use crate::http::properties;
 use crate::users::GUEST;

@@ -37,7 +37,7 @@ def upgraded(name, tmp_path):
         menzil.kill9()
 
 
-@pytest.mark.parametrize("settings", [{}, {"mqtt_anonymous_user": "anonymous"}])
+@pytest.mark.parametrize("settings", [{}, {"mqtt_anonymous_user": ""}])
 @pytest.mark.parametrize("owner, other", [({}, NAMESAKE), (NAMESAKE, {})])
 def test_neither_resumes_the_session_of_the_other(node, settings, owner, other):
     menzil = node(**settings)
@@ -49,13 +49,12 @@ def test_neither_resumes_the_session_of_the_other(node, settings, owner, other):
     assert menzil.mqtt("kept", present=True, **durable(5), **owner).payloads(1) == [b"stored"]
 
 
-def test_the_permissions_limits_and_deletion_of_the_user_leave_anonymous_clients_alone(node):
-    menzil = node()
+def test_with_an_empty_setting_the_user_does_not_affect_anonymous_clients(node):
+    menzil = node(mqtt_anonymous_user="")
     api = menzil.api()
     store(menzil, "device")
     add_namesake(api, ALL | {"write": "", "read": ""})
     api.put("user-limits/anonymous/max-connections", {"value": 1})
-    assert 'mqtt_anonymous_user' in menzil.logged()
     menzil.crash()
     clients = [menzil.mqtt(level=5) for _ in range(2)]
     assert puback(clients[0], "t", b"second") == 0
@@ -65,8 +64,8 @@ def test_the_permissions_limits_and_deletion_of_the_user_leave_anonymous_clients
     assert menzil.mqtt("device", present=True, **durable(5)).payloads(3) == [b"stored", b"second", b"third"]
 
 
-def test_the_setting_lends_permissions_and_limits_but_not_sessions(node):
-    menzil = node(mqtt_anonymous_user="anonymous")
+def test_by_default_the_user_lends_permissions_and_limits_but_owns_no_sessions(node):
+    menzil = node()
     api = menzil.api()
     add_namesake(api, ALL | {"write": "^mqtt-"})
     store(menzil, "device")
@@ -117,4 +116,3 @@ def test_a_user_of_release_0_1_0_keeps_its_session_and_still_restricts_anonymous
         assert puback(menzil.mqtt(level=5), "t") == 0x87
         menzil.mqtt("device", present=False, **durable(4), **NAMESAKE)
         menzil.mqtt("named", present=False, **durable(4))
-        assert "keep the permissions and limits of the user" in menzil.logged()

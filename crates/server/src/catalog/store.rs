@@ -106,9 +106,8 @@ impl<'a> Turn<'a> {
     }
 
     /// Returns once it is on disk and in force.
-    pub(crate) fn commit(&self, mut draft: Draft<'_>) -> Result<(), ChangeError> {
+    pub(crate) fn commit(&self, draft: Draft<'_>) -> Result<(), ChangeError> {
         let (node, store) = (self.node, &self.node.catalog);
-        draft.catalog.mark_new_anonymous_user(&store.read());
         let (before, mut catalog) = (store.read(), draft.catalog.clone());
         let facts = catalog.take_changes();
         if facts.is_empty() {

@@ -50,10 +50,8 @@ impl Draft<'_> {
     pub(crate) fn delete_user(&mut self, name: &str) -> Result<(), ChangeError> {
         let user = self.user(name)?;
         self.check_changeable(name)?;
-        let restricts_anonymous =
-            (self.catalog).restricts_anonymous(self.settings, name.as_bytes());
         self.forget_user(name);
-        if name == GUEST || restricts_anonymous {
+        if name == GUEST || self.settings.is_mqtt_anonymous_user(name.as_bytes()) {
             self.catalog.retired.set([user], ());
         }
         Ok(())

@@ -7,14 +7,12 @@ use menzil_core::SessionOwner;
 use menzil_model::Name;
 
 use crate::access::{self, Identity};
-use crate::catalog::ANONYMOUS;
+use crate::config::ANONYMOUS;
 use crate::driver::Node;
-use crate::log;
 
 /// The identity of anonymous clients that are listed under that name.
 pub(super) fn identity(node: &Node, name: Name) -> Identity {
-    let catalog = node.catalog.read();
-    let has_user = catalog.restricts_anonymous(&node.settings, name.as_bytes());
+    let has_user = node.settings.is_mqtt_anonymous_user(name.as_bytes());
     access::anonymous(node, name, has_user)
 }
 
@@ -49,31 +47,5 @@ pub(crate) fn mark_stored_sessions(node: &Node) {
             let owner = SessionOwner::Anonymous(client.owner.name().clone());
             batch.set_session_owner(client.session, &owner, touched);
         });
-    }
-}
-
-/// Says what a user named `anonymous` means for anonymous clients, unless the settings say it.
-pub(super) fn warn_about_namesake(node: &Node) {
-    let name = ANONYMOUS.as_bytes();
-    if !node.settings.mqtt_anonymous_user.is_empty() {
-        return;
-    }
-    if node
-        .catalog
-        .read()
-        .restricts_anonymous(&node.settings, name)
-    {
-        log::warn(
-            "anonymous MQTT clients keep the permissions and limits of the user \"anonymous\", as \
-             in the version that wrote this data folder; set mqtt_anonymous_user to confirm or \
-             change that",
-            &[],
-        );
-    } else if node.users.look(|all| all.account(name).is_some()) {
-        log::warn(
-            "the user \"anonymous\" does not restrict anonymous MQTT clients; if it should, set \
-             mqtt_anonymous_user = \"anonymous\"",
-            &[],
-        );
     }
 }

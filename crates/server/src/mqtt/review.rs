@@ -17,9 +17,6 @@ use crate::driver::shard_driver::{Batch, Touched};
 
 /// Reviews the sessions that a change of the catalog affects, and returns once that is on disk.
 pub(crate) fn after_change(node: &Node, changed: &Catalog) {
-    if changed.anonymous_apart.changes().next().is_some() {
-        anonymous::warn_about_namesake(node);
-    }
     let plain = changed
         .permissions
         .changes()
@@ -34,7 +31,7 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
     }
     // Creating or deleting the user of anonymous clients changes their permissions everywhere.
     for ([user], _) in changed.users.changes() {
-        if changed.restricts_anonymous(&node.settings, user.as_bytes()) {
+        if node.settings.is_mqtt_anonymous_user(user.as_bytes()) {
             for shard in node.shards.all() {
                 by_vhost.entry(shard.name.clone()).or_default().insert(user);
             }
@@ -58,7 +55,6 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
 
 /// Reviews all sessions before any message can reach them.
 pub(crate) fn at_start(node: &Node, rules: Option<&TopicRules>) {
-    anonymous::warn_about_namesake(node);
     after_reload(node, rules);
 }
 

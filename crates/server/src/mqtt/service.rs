@@ -72,7 +72,7 @@ impl Service {
             exchange: Name::cut(settings.mqtt_exchange.as_bytes()),
             anonymous: settings.mqtt_anonymous,
             anonymous_user: match settings.mqtt_anonymous_user.as_bytes() {
-                [] => Name::from(crate::catalog::ANONYMOUS),
+                [] => Name::from(crate::config::ANONYMOUS),
                 user => Name::cut(user),
             },
             unknown_as_anonymous: settings.mqtt_unknown_as_anonymous,
