@@ -72,6 +72,11 @@ impl ContentMemory {
         }
     }
 
+    /// Changes the limit. Returns whether it was another.
+    pub(crate) fn set_bytes_max(&mut self, bytes_max: u64) -> bool {
+        std::mem::replace(&mut self.bytes_max, bytes_max) != bytes_max
+    }
+
     /// Bytes that messages take.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes

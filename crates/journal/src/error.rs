@@ -230,9 +230,7 @@ impl fmt::Display for OpenError {
                     f,
                     "records {first} to {last} of shard {shard} are missing: "
                 )?;
-                if *first == 1 {
-                    write!(f, "checkpoint-{shard}-* or ")?;
-                }
+                write!(f, "checkpoint-{shard}-* or ")?;
                 let next = Name::Segment(*segment);
                 write!(f, "a segment before {next} is gone; {BRING_BACK}")
             }

@@ -67,7 +67,7 @@ pub(crate) fn replaceable<F>(survey: &Survey<F>) -> Vec<String> {
 
 /// What a start that goes ahead has to tell the operator.
 pub(crate) fn warnings<F>(survey: &Survey<F>, walk: &Walk) -> Vec<String> {
-    let line = |problem| format!("{problem}; its second copy was used");
+    let line = |problem| format!("{problem}; the other copy was used");
     let mut lines: Vec<String> = replaceable(survey).into_iter().map(line).collect();
     let has_catalog = walk.last_indexes().contains_key(&ShardId::CATALOG);
     if survey.inventory.listed().is_none() && !has_catalog && !walk.has_whole_log() {

@@ -6,6 +6,7 @@
 //! Both are done by not reading a socket. Invariant: a connection that is blocked stays so until
 //! no alarm at all is left.
 
+pub(crate) mod body_cache;
 pub(crate) mod journal;
 pub(crate) mod machine;
 mod trim;

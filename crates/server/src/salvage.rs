@@ -75,7 +75,7 @@ pub fn salvage(data_dir: &Path, lost: &LostShard<'_>) -> io::Result<Salvaged> {
     write_checkpoint_fact(&Fact::VirtualHostDeleted, &mut checkpoint);
     let summary = format!(
         "{host} has lost its exchanges, queues, bindings, policies and sessions, and starts \
-         empty. {exported} messages were exported to {} ({settled} of them are known to be \
+         empty; if `menzil ctl list_vhosts` does not show it, create it again. {exported} messages were exported to {} ({settled} of them are known to be \
          settled); {incomplete} could not be, because a part of the body is gone",
         path.display()
     );

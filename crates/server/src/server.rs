@@ -170,6 +170,7 @@ impl Server {
             return Err(StartError(error));
         }
         mqtt::memory::adjust(&node);
+        alarms::body_cache::adjust(&node);
         mqtt::review::at_start(&node, listeners.rules());
         warn_about_users(&node);
         Ok(Self {
@@ -367,18 +368,10 @@ pub(crate) fn chunk_bytes(settings: &Settings) -> usize {
     quarter.min(CHUNK_BYTES)
 }
 
-/// `body_cache_bytes`, but no more than a third of the memory watermark: a cache must not be what
-/// raises the alarm.
-fn body_cache_bytes(settings: &Settings) -> u64 {
-    let memory_bytes = alarms::machine::memory_bytes().unwrap_or(u64::MAX);
-    let watermark_bytes = settings.memory_high_watermark.bytes(memory_bytes);
-    settings.body_cache_bytes.0.min(watermark_bytes / 3)
-}
-
 fn shard_settings(settings: &Settings, pager: &Arc<Pager>) -> ShardSettings {
     let scratch = ScratchFile::new(settings.data_dir.clone()).with_pager(pager);
     ShardSettings {
-        content_bytes_max: body_cache_bytes(settings),
+        content_bytes_max: settings.body_cache_bytes.0,
         index_page_entries: settings.index_page_entries,
         index_bytes_max: settings.index_bytes_max.0,
         scratch: Some(Arc::new(scratch)),

@@ -210,3 +210,26 @@ def test_over_paging_bytes_max_messages_stay_in_memory(start, tmp_path):
     assert 0 < broker.metrics()["menzil_paging_bytes"] <= 2 * MIB + 64 * KIB
     assert_never_blocked(broker, conn)
     assert_arrive(consume(conn, "q", 1000), range(1000), SIZE)
+
+
+def test_the_cache_follows_a_watermark_that_is_lowered(start, tmp_path, until):
+    node = start(tmp_path / "data")
+    conn = node.amqp("q")
+    fill(conn, "q", 2500, SIZE)
+    assert ready_count(conn, 1, "q") == 2500
+    assert paged_bytes(node) == 0
+    node.watermarks(memory_high_watermark="60 MiB")
+    until(lambda: paged_bytes(node) > 0 and node.watermarks()["alarms"] == [])
+    assert_arrive(consume(conn, "q", 2500), range(2500), SIZE)
+
+
+def test_the_caches_of_all_virtual_hosts_share_a_third_of_the_watermark(start, tmp_path, until):
+    node = start(tmp_path / "data", "memory_high_watermark=150 MiB")
+    for vhost in "abcdefgh":
+        node.api().put(f"vhosts/{vhost}")
+        node.api().put(f"permissions/{vhost}/guest", {"configure": ".*", "write": ".*", "read": ".*"})
+        conn = node.amqp("q", vhost=vhost)
+        fill(conn, "q", 2000, SIZE)
+        assert ready_count(conn, 1, "q") == 2000
+    until(lambda: paged_bytes(node) >= 8 * 2000 * SIZE - 50 * MIB)
+    assert node.watermarks()["alarms"] == []

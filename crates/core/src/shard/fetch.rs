@@ -144,6 +144,19 @@ impl Shard {
         }
     }
 
+    /// Bytes of the queued messages in memory that count against the limit.
+    pub fn content_bytes(&self) -> u64 {
+        self.content.bytes()
+    }
+
+    /// Replaces [`super::ShardSettings::content_bytes_max`], and frees what is over the new limit.
+    pub fn set_content_bytes_max(&mut self, bytes_max: u64) {
+        if self.content.set_bytes_max(bytes_max) {
+            // No queue has this id, so none is spared.
+            self.evict(QueueId(0));
+        }
+    }
+
     /// Other queues free their messages, first those from which nothing goes out. If that is not
     /// enough, the queue `id` pages out its own.
     #[cold]

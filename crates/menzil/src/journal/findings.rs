@@ -132,7 +132,8 @@ fn effect(class: Class) -> &'static str {
     match class {
         Class::Topology => {
             "of each damaged topology record an exchange, a queue with its messages, a binding, \
-             or the deletion of one is lost"
+             or the deletion of one is lost. A record whose class cannot be read, as in a \
+             truncated file, is listed as topology but may have been a message"
         }
         Class::Message => {
             "of each damaged message record the message is lost, from every queue it was in, and \

@@ -148,6 +148,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
             let _ = tokio::task::spawn_blocking(move || {
                 look(&looked_at);
                 crate::mqtt::memory::adjust(&looked_at);
+                super::body_cache::adjust(&looked_at);
             })
             .await;
             forgive(&node);

@@ -4,7 +4,7 @@ mod access;
 mod mqtt;
 mod watch;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 
 use menzil_core::{
@@ -47,6 +47,8 @@ pub(crate) struct ShardDriver {
     /// What they were sent.
     pub(crate) mqtt_sent: Mutex<Traffic>,
     pub(crate) subscriber_share: crate::mqtt::memory::ShardShare,
+    /// By how much its body cache is smaller than `body_cache_bytes`.
+    pub(crate) cache_cut_bytes: AtomicU64,
 }
 
 struct State {
@@ -84,6 +86,7 @@ impl ShardDriver {
             mqtt_received: Mutex::default(),
             mqtt_sent: Mutex::default(),
             subscriber_share: crate::mqtt::memory::ShardShare::default(),
+            cache_cut_bytes: AtomicU64::new(0),
         }
     }
 

@@ -52,6 +52,11 @@ impl ShardDriver {
 }
 
 impl Batch<'_> {
+    /// See [`menzil_core::Shard::set_content_bytes_max`].
+    pub(crate) fn set_content_bytes_max(&mut self, bytes_max: u64) {
+        self.state.shard.set_content_bytes_max(bytes_max);
+    }
+
     /// See [`menzil_core::Shard::announce`].
     pub(crate) fn announce(&mut self, notice: Notice, touched: &mut Touched) -> bool {
         let (shard, mut outlet, log) = self.parts(touched);

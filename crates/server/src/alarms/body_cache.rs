@@ -1,0 +1,32 @@
+//! Keeps the body caches of all virtual hosts within a third of the memory watermark, so that a
+//! cache is never what raises the alarm.
+
+use std::sync::atomic::Ordering;
+
+use menzil_core::Shard;
+
+use crate::driver::Node;
+
+/// Adjusts the limits to the current watermark. Not for tasks.
+pub(crate) fn adjust(node: &Node) {
+    let pool_bytes = node.alarms.reading().memory_limit / 3;
+    // A watermark of 0 only blocks publishers.
+    if pool_bytes == 0 {
+        return;
+    }
+    let full_bytes = node.settings.body_cache_bytes.0;
+    let mut users = node.shards.all().count() as u64;
+    if users.saturating_mul(full_bytes) > pool_bytes {
+        let shards = node.shards.all();
+        let using = shards.filter(|shard| shard.look(Shard::content_bytes) > 0);
+        // A power of two changes rarely.
+        users = (using.count() as u64).next_power_of_two();
+    }
+    let cut_bytes = full_bytes.saturating_sub(pool_bytes / users.max(1));
+    for shard in node.shards.all() {
+        if shard.cache_cut_bytes.swap(cut_bytes, Ordering::Relaxed) != cut_bytes {
+            let mut batch = shard.batch(node);
+            batch.set_content_bytes_max(full_bytes - cut_bytes);
+        }
+    }
+}
