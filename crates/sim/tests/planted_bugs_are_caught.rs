@@ -154,12 +154,12 @@ fn a_delayed_message_that_comes_nowhere_is_caught() {
 
 #[test]
 fn a_delivery_limit_that_counts_nothing_is_caught() {
-    is_caught_with_all(Sabotage::LimitIgnored, 46, 3000, "queue v0");
+    is_caught_with_all(Sabotage::LimitIgnored, 84, 3000, "queue v0");
 }
 
 #[test]
 fn a_message_that_forgets_its_group_is_caught() {
-    is_caught_with_all(Sabotage::GroupForgotten, 46, 700, "of its group is out");
+    is_caught_with_all(Sabotage::GroupForgotten, 221, 700, "of its group is out");
 }
 
 #[test]
