@@ -294,8 +294,11 @@ impl Source<'_> {
     }
 
     fn is_padding(&self, offset: u64, end: u64) -> bool {
-        end - offset < SECTOR
-            && range(self.bytes, offset, end).is_some_and(|rest| rest.iter().all(|byte| *byte == 0))
+        match range(self.bytes, offset, end) {
+            Some(rest) => end - offset < SECTOR && rest.iter().all(|byte| *byte == 0),
+            // Beyond the end of a truncated file, only what is too short for a record.
+            None => end - offset < record::HEADER_BYTES,
+        }
     }
 
     fn damage(&self, offset: u64, length: u64, kind: DamageKind) -> Damage {
@@ -338,3 +341,21 @@ pub(crate) fn assumed_class(missing: &Missing) -> Class {
 const PAGE: usize = 4096;
 /// A header is mended by trying; where more are damaged, naming them is hopeless anyway.
 const HINTS_MAX: usize = 16;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn beyond_a_truncation_only_a_gap_shorter_than_a_record_is_padding() {
+        let source = Source {
+            bytes: &[0; 100],
+            segment: 1,
+            salt: 1,
+            fresh: true,
+            known_end: None,
+        };
+        assert!(source.is_padding(SECTOR - 8, SECTOR));
+        assert!(!source.is_padding(SECTOR - record::HEADER_BYTES, SECTOR));
+    }
+}
