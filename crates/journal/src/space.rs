@@ -119,7 +119,7 @@ impl Room {
             return self.space() == Space::Ample;
         }
         let left = self.active.load(Ordering::Acquire) + self.prepared.load(Ordering::Acquire);
-        // While segments can be prepared, whoever needs the promised room prepares more.
+        // While segments can be prepared, a caller that needs the promised room prepares more.
         let promised = if self.space() == Space::Full {
             self.promised()
         } else {
