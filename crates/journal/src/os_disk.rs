@@ -1,7 +1,7 @@
 //! A folder of the operating system.
 //!
 //! Lacks rings. Batches, zeros and long reads go past the system's cache where that can be had
-//! (`docs/adr/0007`). Invariant: `sync_data` is the real sync of the platform (`fdatasync`;
+//! (ADR 0007). Invariant: `sync_data` is the real sync of the platform (`fdatasync`;
 //! `F_FULLFSYNC` on macOS, which the standard library does).
 
 use std::fs::{self, DirBuilder, File};

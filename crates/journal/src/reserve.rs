@@ -1,4 +1,4 @@
-//! Files that keep space aside for what drains a full disk (`docs/adr/0003`).
+//! Files that keep space aside for what drains a full disk (ADR 0003).
 //!
 //! Lacks the last prepared segment, which is in `space`. Invariant: space stays in a file for as
 //! long as that can be: what comes free is taken by whoever else fills the disk.

@@ -1,7 +1,7 @@
 //! The loop of the writer thread and its sleep.
 //!
 //! Lacks a delay where few wait: a batch is then whatever arrived during the last sync. Many who
-//! wait at once share one (`docs/adr/0007`). Invariant: an append that somebody waits for never
+//! wait at once share one (ADR 0007). Invariant: an append that somebody waits for never
 //! sleeps with the writer for longer than half of what the last commit took.
 
 use std::sync::PoisonError;

@@ -2,7 +2,7 @@
 //!
 //! A fact states an outcome with every number in it (ids, sequences, expiry times); applying
 //! one counts nothing and decides nothing, so that a later version of the rules cannot change
-//! the past (`docs/adr/0002-facts-not-requests.md`). It may name an object that is deleted or
+//! the past (ADR 0002). It may name an object that is deleted or
 //! not yet declared. Where a record's bytes lie is never in a fact; other records are named by
 //! their index in the same shard.
 //!
