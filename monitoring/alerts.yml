@@ -1,17 +1,17 @@
-# Alert rules for Prometheus; docs/monitoring.md explains them. The numbers are starting points.
-# Those that name a queue or an exchange need the second job of prometheus.yml.
+# Alert rules for Prometheus; docs/monitoring.md explains them. Adjust the thresholds to your load.
+# Per-queue and per-exchange rules need the menzil-objects job in prometheus.yml.
 groups:
   - name: menzil-routing
     rules:
-      # MQTT is left out: a topic without subscribers is nothing wrong.
+      # MQTT is excluded: a topic without subscribers is normal.
       - alert: MenzilSilentLoss
         expr: |
           increase(rabbitmq_global_messages_unroutable_dropped_total{protocol="amqp091"}[2m])
             + increase(rabbitmq_global_messages_unroutable_returned_total{protocol="amqp091"}[2m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: Publishes on {{ $labels.instance }} are confirmed and reach no queue.
-          action: Find the exchange by menzil_exchange_unroutable_total, give it an alternate, mend the key, replay.
+          summary: Messages published on {{ $labels.instance }} are confirmed but reach no queue.
+          action: Find the exchange with menzil_exchange_unroutable_total, add an alternate exchange, fix the binding, then replay.
 
       - alert: MenzilTopologyChurn
         expr: |
@@ -20,23 +20,23 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Queues or channels on {{ $labels.instance }} come and go {{ $value | humanize }} times a second.
-          action: Look at menzil_declare_seconds. Let clients reconnect with jitter and keep named queues.
+          summary: Queues or channels on {{ $labels.instance }} are created or deleted {{ $value | humanize }} times a second.
+          action: Check menzil_declare_seconds. Make clients reconnect with jitter and reuse named queues.
 
       - alert: MenzilQueueGrows
         expr: deriv(menzil_queue_backlog_messages[5m]) > 10 and menzil_queue_backlog_messages > 10000
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Queue {{ $labels.queue }} in {{ $labels.vhost }} grows by {{ $value | humanize }} messages a second.
-          action: Start its consumer, limit its length, or remove the wide binding that feeds it.
+          summary: Queue {{ $labels.queue }} in {{ $labels.vhost }} is growing by {{ $value | humanize }} messages a second.
+          action: Start a consumer, set a length limit, or narrow its bindings.
 
       - alert: MenzilPartialRouting
         expr: increase(menzil_queue_nacks_total[2m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: Queue {{ $labels.queue }} in {{ $labels.vhost }} refuses messages ({{ $labels.reason }}).
-          action: Each retry is a duplicate in the other queues. Use drop-head, atomic-routing or deduplication.
+          summary: Queue {{ $labels.queue }} in {{ $labels.vhost }} is rejecting publishes ({{ $labels.reason }}).
+          action: Each retry duplicates the message in its other queues. Use drop-head, atomic-routing or deduplication.
 
       - record: menzil:hash_queue_entered:rate1m
         expr: menzil_hash_binding_info * on(instance, job, vhost, queue) group_left() rate(menzil_queue_entered_total[1m])
@@ -48,8 +48,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Queue {{ $labels.queue }} gets over three times the median of exchange {{ $labels.exchange }}.
-          action: Hash by a finer key, or split the hot one. More queues do not help.
+          summary: Queue {{ $labels.queue }} receives over three times the median rate of the queues bound to {{ $labels.exchange }}.
+          action: Hash on a more specific key, or split the busiest key. Adding queues does not help.
 
       - alert: MenzilRoutingCpu
         expr: |
@@ -58,8 +58,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Exchange {{ $labels.exchange }} in {{ $labels.vhost }} takes a quarter of a core, or 1000 steps a message.
-          action: Merge patterns with many wildcards, and bindings that match the same headers.
+          summary: Exchange {{ $labels.exchange }} in {{ $labels.vhost }} uses over 25% of a core, or visits over 1000 bindings per message.
+          action: Merge binding keys with many wildcards, and bindings that match the same headers.
 
   - name: menzil-resources
     rules:
@@ -68,7 +68,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Memory or disk run short on {{ $labels.instance }}; publishers whose queues grow are slowed.
+          summary: Memory or disk space is low on {{ $labels.instance }}; publishers to growing queues are throttled.
           action: Drain or purge the longest queues.
 
       - alert: MenzilPublishersBlocked
@@ -76,4 +76,4 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: All publishers on {{ $labels.instance }} are blocked ({{ $labels.alarm }}).
-          action: Drain or purge the longest queues, free some space, or move the watermark.
+          action: Drain or purge the longest queues, free memory or disk space, or adjust the watermark.
