@@ -1,4 +1,4 @@
-# See docs/service.md.
+# See docs/guides/installation.md.
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .

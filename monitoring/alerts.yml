@@ -1,4 +1,4 @@
-# Alert rules for Prometheus; docs/monitoring.md explains them. Adjust the thresholds to your load.
+# Alert rules for Prometheus; docs/guides/monitoring.md explains them. Adjust the thresholds to your load.
 # Per-queue and per-exchange rules need the menzil-objects job in prometheus.yml.
 groups:
   - name: menzil-routing

@@ -1,4 +1,4 @@
-"""What docs/service.md and docs/backup.md say of the package, step after step. `run` starts it in its machine."""
+"""What docs/guides/installation.md and backup.md say of the package, step after step. `run` starts it in its machine."""
 
 import json
 import pathlib

@@ -499,9 +499,9 @@ fn a_running_server_is_asked_where_a_message_would_go() {
     server.stop();
 }
 
-/// Numbers of an answer that the page for operators does not explain.
+/// Numbers of an answer that the metrics reference does not explain.
 fn collect_undocumented(value: &serde_json::Value, into: &mut Vec<String>) {
-    let page = include_str!("../../../../docs/operations.md");
+    let page = include_str!("../../../../docs/reference/metrics.md");
     if let Some(fields) = value.as_object() {
         for (key, value) in fields {
             if (value.is_number() || value.is_boolean()) && !page.contains(&format!("`{key}`")) {
