@@ -80,7 +80,7 @@ fn unknown(name: &[u8], is_operator: bool) -> String {
     match meant {
         Some(key) => format!("policies do not have {shown}: {} may be meant", key.name),
         None => format!(
-            "policies do not have {shown}: docs/arguments.md has the keys, such as max-length, \
+            "policies do not have {shown}: docs/reference/arguments.md has the keys, such as max-length, \
              message-ttl, overflow and dead-letter-exchange"
         ),
     }
@@ -135,7 +135,7 @@ mod tests {
         }
         for name in ["ha-mode", "", "x-", "length"] {
             let told = unknown(name.as_bytes(), false);
-            assert!(told.contains("docs/arguments.md"), "{told}");
+            assert!(told.contains("docs/reference/arguments.md"), "{told}");
         }
         assert_eq!(
             unknown(b"dead-letter-exchange", true),

@@ -130,7 +130,7 @@ impl Player {
 /// Plays one, with what the client sends in pieces of that size.
 fn play(name: &str, test: &Value, size: usize) -> Result<(), String> {
     let level = test["ver"].as_u64().unwrap_or(4) as u8;
-    // What the sequences take for granted; docs/compatibility.md.
+    // What the sequences take for granted; docs/guides/migrating-from-mosquitto.md.
     let config = Arc::new(MqttConfig {
         reason_strings: false,
         optional_codes: false,

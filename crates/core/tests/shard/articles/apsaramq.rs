@@ -99,7 +99,7 @@ fn headers_example() {
 }
 
 /// Section "Exchanges Headers", how matching works: an argument that is empty asks for the
-/// header's name alone. Empty is void; an empty text is a value (docs/compatibility.md).
+/// header's name alone. Empty is void; an empty text is a value (docs/guides/exchanges.md).
 #[test]
 fn an_empty_argument_is_a_void_one_and_an_empty_text_is_a_value() {
     let mut world = world("x", "headers", &[]);
