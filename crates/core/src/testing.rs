@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use menzil_model::fact::Packed;
 
-use crate::scratch::Scratch;
+use crate::memory::Scratch;
 
 /// See the module.
 #[derive(Debug, Default)]

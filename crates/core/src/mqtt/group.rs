@@ -16,7 +16,7 @@ use menzil_model::{Map, Name, QueueId, Sequence, Value};
 use twox_hash::XxHash3_64;
 
 use super::tree::Options;
-use crate::slots::Place;
+use crate::memory::Place;
 
 /// Names of groups' queues begin so, and of no others.
 pub(crate) const GROUP_PREFIX: &[u8] = b"mqtt.share/";

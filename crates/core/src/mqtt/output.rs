@@ -6,7 +6,7 @@ use menzil_model::{ConnectionId, Message};
 
 use super::notes::TopicNotes;
 use super::request::TopicPublish;
-use crate::effect::DELIVERY_OVERHEAD_BYTES;
+use crate::api::DELIVERY_OVERHEAD_BYTES;
 
 /// Something to send to a session's client.
 #[derive(Clone, Debug)]

@@ -9,7 +9,7 @@ use menzil_model::{Message, Name};
 use super::notes::TopicNotes;
 use super::rights::TopicRights;
 use super::tree::Options;
-use crate::command::Body;
+use crate::api::Body;
 
 /// What a client asks for. Names are those of the packets.
 #[derive(Clone, Debug)]

@@ -14,7 +14,7 @@ use super::rights::TopicRights;
 use super::subscriptions::{Ids, Subscriptions};
 use super::topic_route::TopicRoute;
 use super::tree::Options;
-use crate::slots::Place;
+use crate::memory::Place;
 
 /// How an entry goes to its client: the lower bits of its place in the queue's order, so that
 /// everything that keeps the place keeps this too.

@@ -5,7 +5,7 @@ use menzil_model::wire::is_same;
 
 use super::notes::TopicNotes;
 use super::tree::{Found, Options};
-use crate::slots::Place;
+use crate::memory::Place;
 use crate::topology::ExchangePlace;
 
 /// A session that gets it.

@@ -6,7 +6,7 @@
 use menzil_model::QueueId;
 use smallvec::SmallVec;
 
-use crate::slots::Place;
+use crate::memory::Place;
 use crate::topology::{Syntax, Trie, TrieScratch};
 
 /// A subscription of a session, as its filter has it.

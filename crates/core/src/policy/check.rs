@@ -6,7 +6,7 @@ use menzil_model::{Escaped, Name, Table, TableBuilder, Value};
 use super::keys::{Key, LAST};
 use super::mistake::{PolicyMistake, given};
 use super::pattern::{PATTERN_BYTES_MAX, Pattern};
-use crate::topology::Term;
+use crate::arguments::Term;
 
 /// A policy as somebody asks for it: `None` is what is not said.
 #[derive(Clone, Copy, Debug)]

@@ -3,7 +3,7 @@
 use menzil_model::{Escaped, Value};
 
 use super::keys::{KEYS, Key};
-use crate::topology::Term;
+use crate::arguments::Term;
 use crate::topology::explain::shown;
 
 /// A part of a policy that is wrong.

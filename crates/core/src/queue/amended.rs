@@ -10,8 +10,7 @@ use menzil_model::fact::{Packed, Packing, StoredEntry};
 use super::history::History;
 use super::index::needs_of;
 use super::item::Item;
-use crate::pager::is_paged;
-use crate::scratch::{Shelf, Shelved};
+use crate::memory::{Shelf, Shelved, is_paged};
 
 /// Bytes that an entry takes in a packed page at the most, mostly.
 pub(crate) const ENTRY_PACKED_BYTES: u64 = 24;

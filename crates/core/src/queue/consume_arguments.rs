@@ -3,8 +3,8 @@
 use menzil_model::{Name, Table};
 
 use super::settings::Arguments;
-use crate::own_arguments::{Holder, check_own};
-use crate::refusal::{Object, Refusal};
+use crate::api::{Object, Refusal};
+use crate::arguments::{Holder, check_own};
 
 /// See the module.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 use menzil_model::{QueueId, Sequence};
 
 use super::Overdue;
-use crate::death::Reason;
+use crate::headers::Reason;
 
 /// See the module.
 #[derive(Debug, Default)]

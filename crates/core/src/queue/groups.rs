@@ -24,7 +24,7 @@ use std::hash::{BuildHasher, Hasher as _};
 use menzil_model::fact::Range;
 use menzil_model::{FixedHasher, Map, Message, Name, Properties, Sequence, Value};
 
-use crate::consumer::ConsumerId;
+use crate::delivery::ConsumerId;
 use crate::topology::{Side, put_canonical};
 
 /// Entries that are set aside one by one before groups use ranges. Entries that are requeued or

@@ -39,7 +39,7 @@ use super::item::{HELD_OVERHEAD_BYTES, Held, Item};
 use super::order::class_start;
 use super::page::{Form, Page};
 use super::unsettled::Unsettled;
-use crate::scratch::Shelf;
+use crate::memory::Shelf;
 
 pub(crate) use dying::Remains;
 pub(crate) use fetch::{Body, RunMax};

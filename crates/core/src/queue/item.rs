@@ -5,9 +5,8 @@ use std::sync::Arc;
 use menzil_model::fact::{Chunks, Entry, Extent, Origin, Returned, StoredEntry};
 use menzil_model::{Message, Sequence};
 
-use crate::effect::Wanted;
-use crate::pager::is_paged;
-use crate::scratch::Shelf;
+use crate::api::Wanted;
+use crate::memory::{Shelf, is_paged};
 
 /// Memory that an entry and its message take beside the message's own bytes.
 pub(super) const HELD_OVERHEAD_BYTES: u64 = 250;

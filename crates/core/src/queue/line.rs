@@ -13,7 +13,7 @@
 
 use std::collections::VecDeque;
 
-use crate::consumer::{ConsumerId, Taker};
+use crate::delivery::{ConsumerId, Taker};
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -316,7 +316,7 @@ impl Single {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::slots::Place;
+    use crate::memory::Place;
     use proptest::prelude::*;
 
     fn taker(number: u64) -> Taker {

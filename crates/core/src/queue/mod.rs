@@ -26,15 +26,11 @@ use bytes::Bytes;
 use menzil_model::fact::{ExchangeDefinition, QueueDefinition, Range, Ranges, Returned, Why};
 use menzil_model::{ConnectionId, Message, QueueId, Sequence, StorePurpose, Table};
 
-use crate::content::Holding;
-use crate::counters::Counters;
+use crate::delivery::{Settling, add_in_order};
+use crate::memory::{Holding, Releases, Shelf, Spare};
 use crate::mqtt::Session;
-use crate::releases::Releases;
-use crate::scratch::Shelf;
-use crate::settling::{Settling, add_in_order};
-use crate::spare::Spare;
-use crate::store::{Retention, Store};
-use crate::traffic::Manners;
+use crate::retention::{Retention, Store};
+use crate::statistics::{Counters, Manners};
 use mark::Marks;
 use moved::Moved;
 

@@ -13,7 +13,7 @@ use menzil_model::fact::{Packed, PackedSummary};
 use super::amended::Amended;
 use super::history::History;
 use super::item::{Held, Item};
-use crate::scratch::Shelf;
+use crate::memory::Shelf;
 
 /// See the module.
 #[derive(Clone, Debug)]

@@ -8,7 +8,7 @@ mod tests;
 use menzil_model::{Escaped, Name, Table, Value};
 
 use self::arguments::TTL_MAX;
-use crate::refusal::Refusal;
+use crate::api::Refusal;
 
 pub(crate) use arguments::{Arguments, interval_of};
 pub(crate) use asked::Asked;

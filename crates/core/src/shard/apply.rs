@@ -7,11 +7,10 @@ use menzil_model::fact::{Origin, Packed, Published, QueueDefinition, Range, Seen
 use menzil_model::{Fact, QueueId, Sequence};
 
 use super::Shard;
+use crate::memory::{Counted, Place};
 use crate::mqtt::group_filter;
 use crate::policy::settings_of;
 use crate::queue::{Item, Queue, Seen};
-use crate::releases::Counted;
-use crate::slots::Place;
 
 impl Shard {
     /// Applies a fact; `index` is that of its record, 0 where it has none. For recovery the

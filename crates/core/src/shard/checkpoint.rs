@@ -11,9 +11,9 @@ use menzil_model::fact::{
 use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Sequence, Set};
 
 use super::Shard;
-use crate::log::Log;
+use crate::api::Log;
+use crate::memory::without_paged;
 use crate::mqtt::{FrozenSession, Piece, RetainedTopics, session_bytes};
-use crate::pager::without_paged;
 use crate::queue::{Form, FrozenWindow, Item, Queue};
 use crate::topology::FrozenBindings;
 

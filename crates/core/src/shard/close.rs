@@ -5,10 +5,8 @@ use std::collections::BTreeSet;
 use menzil_model::{ConnectionId, Name};
 
 use super::{Connection, Shard};
-use crate::channel::{Channel, Mode, Verdict};
-use crate::command::{ChannelKey, Request};
-use crate::effect::{ConnectionOutput, Reply};
-use crate::turn::Turn;
+use crate::api::{ChannelKey, ConnectionOutput, Reply, Request, Turn};
+use crate::delivery::{Channel, Mode, Verdict};
 
 impl Shard {
     pub(super) fn open_connection(

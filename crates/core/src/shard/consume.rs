@@ -3,14 +3,11 @@
 use menzil_model::{Name, QueueId};
 
 use super::Shard;
-use crate::command::{ChannelKey, Consume, DIRECT_REPLY_TO};
-use crate::consumer::{Consumer, ConsumerId, Taker};
-use crate::effect::{Output, Reply};
-use crate::generated::generated_name;
+use crate::api::{
+    ChannelKey, Consume, DIRECT_REPLY_TO, Output, Refusal, Reply, Turn, generated_name,
+};
+use crate::delivery::{Consumer, ConsumerId, Stopwatch, Taker};
 use crate::queue::ConsumeArguments;
-use crate::refusal::Refusal;
-use crate::stopwatch::Stopwatch;
-use crate::turn::Turn;
 
 impl Shard {
     pub(super) fn consume(

@@ -14,15 +14,12 @@ use menzil_model::{Fact, Message, Properties, QueueId, Sequence};
 use super::publish::{Intake, Pending};
 use super::route::is_atomic;
 use super::{DiscardReason, Shard};
-use crate::channel::HeldPublish;
-use crate::command::ChannelKey;
-use crate::death::{self, Death, Notes, Reason};
-use crate::delay::delay_of;
+use crate::api::{ChannelKey, Turn};
+use crate::delivery::{HeldPublish, ranges_of};
+use crate::headers::{Death, Notes, Reason, death, delay_of};
+use crate::memory::Place;
 use crate::queue::{Attempt, DeadLetters, Dying, Overflow, Queue, Remains, RunMax};
-use crate::settling::ranges_of;
-use crate::slots::Place;
 use crate::topology::Targets;
-use crate::turn::Turn;
 
 /// Moves in one turn.
 const MOVES_AT_ONCE: u32 = 256;

@@ -6,7 +6,7 @@ use menzil_model::{Map, QueueId};
 use smallvec::SmallVec;
 
 use super::Shard;
-use crate::channel::HeldPublish;
+use crate::delivery::HeldPublish;
 use crate::queue::key_of;
 
 /// The queues that have a message already.

@@ -8,15 +8,12 @@ use menzil_model::{ExchangeId, Map, Name, QueueId, Set, Table};
 use super::exchange::{binding_between, check_new_exchange, check_same_exchange, definition_of};
 use super::queue::{check_new_queue, check_same_queue, new_definition};
 use super::{Shard, VirtualHostTerms};
-use crate::command::{ExchangeBind, ExchangeDeclare, QueueBind, QueueDeclare};
-use crate::effect::Effects;
-use crate::log::Log;
+use crate::api::{
+    Effects, ExchangeBind, ExchangeDeclare, Log, Object, QueueBind, QueueDeclare, Refusal, Turn,
+};
 use crate::policy::{POLICIES_MAX, Policies, Subject};
-use crate::refusal::{Object, Refusal};
-use crate::replay::{Asker, From};
-use crate::store::Retention;
+use crate::retention::{Asker, From, Retention};
 use crate::topology::{Topology, check_binding};
-use crate::turn::Turn;
 
 /// What a file defines in one virtual host. They are carried out in the order of the fields, so
 /// that each finds what it needs, and numbered in that order.

@@ -10,10 +10,8 @@ use menzil_model::{Name, QueueId, Sequence, StorePurpose};
 
 use super::Shard;
 use super::due::settled;
-use crate::effect::Effects;
-use crate::log::Log;
+use crate::api::{Effects, Log, Turn};
 use crate::queue::{Item, Order, Queue, time_of};
-use crate::turn::Turn;
 
 /// A message that waits in an exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,15 +7,11 @@ use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 use super::returns::counted_properties;
 use super::watch::Watch;
 use super::{Connection, Shard};
-use crate::channel::Channel;
-use crate::command::ChannelKey;
-use crate::consumer::{Consumer, ConsumerId, Taker};
-use crate::counters::Counters;
-use crate::deliveries::Delivery;
-use crate::effect::{Carried, Delivering, credit_bytes};
+use crate::api::{Carried, ChannelKey, Delivering, Turn, credit_bytes};
+use crate::delivery::{Channel, Consumer, ConsumerId, Delivery, Taker};
+use crate::memory::{Place, Slots};
 use crate::queue::{Body, Group, Item, Queue, Settled};
-use crate::slots::{Place, Slots};
-use crate::turn::Turn;
+use crate::statistics::Counters;
 
 /// Those who may take an entry, and what says whether they can.
 pub(super) struct Takers<'a, 'b> {

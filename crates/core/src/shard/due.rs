@@ -20,14 +20,13 @@ use super::delays::Stray;
 use super::publish::{Intake, Pending, extent_of};
 use super::route::is_atomic;
 use super::session::{Subscribers, with_topic};
-use crate::channel::HeldPublish;
-use crate::death::Notes;
-use crate::delay::arrived;
+use crate::api::Turn;
+use crate::delivery::HeldPublish;
+use crate::headers::{Notes, arrived};
 use crate::queue::{
     Body, Item, Overdue, Queue, Remains, RunMax, parse_expiration, place_at, time_of,
 };
 use crate::topology::{RoutingKeys, TrieScratch};
-use crate::turn::Turn;
 
 /// Messages that one turn sends on, and bytes of them.
 const SENT_AT_ONCE: usize = 512;

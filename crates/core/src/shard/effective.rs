@@ -4,8 +4,8 @@ use bytes::Bytes;
 use menzil_model::{Name, Value};
 
 use super::Shard;
+use crate::api::Object;
 use crate::policy::{Given, Subject, argument_of};
-use crate::refusal::Object;
 
 /// What an object is set to, once policies have reached it.
 #[derive(Clone, Debug, PartialEq, Eq)]

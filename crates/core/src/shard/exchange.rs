@@ -5,18 +5,14 @@ use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Set, Table, Value};
 
 use super::Shard;
 use super::watch::EVENT_EXCHANGE;
-use crate::command::{ChannelKey, ExchangeBind, ExchangeDeclare};
-use crate::counters::Counters;
-use crate::delay::check_delayed;
-use crate::effect::Reply;
-use crate::equivalence::{Compared, compare_argument, compare_flag, compare_text};
-use crate::log::Log;
-use crate::own_arguments::{Holder, check_own, mistaken};
-use crate::refusal::{Object, Refusal};
-use crate::replay::Asker;
-use crate::store::Retention;
+use crate::api::{ChannelKey, ExchangeBind, ExchangeDeclare, Log, Object, Refusal, Reply, Turn};
+use crate::arguments::{
+    Compared, Holder, check_own, compare_argument, compare_flag, compare_text, mistaken,
+};
+use crate::headers::check_delayed;
+use crate::retention::{Asker, Retention};
+use crate::statistics::Counters;
 use crate::topology::{check_binding, check_exchange, is_broker_only};
-use crate::turn::Turn;
 
 /// Exchange types that RabbitMQ or its common plugins have and this broker has not, yet.
 const UNSUPPORTED_KINDS: [&str; 3] = [

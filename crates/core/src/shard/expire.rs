@@ -4,12 +4,10 @@ use menzil_model::fact::Why;
 use menzil_model::{Fact, QueueId};
 
 use super::Shard;
-use crate::death::Reason;
-use crate::effect::Effects;
-use crate::log::Log;
+use crate::api::{Effects, Log, Turn};
+use crate::delivery::ranges_of;
+use crate::headers::Reason;
 use crate::queue::{Item, Queue};
-use crate::settling::ranges_of;
-use crate::turn::Turn;
 
 /// Entries, and consumers, that one turn expires; the rest follow in the next.
 pub(super) const EXPIRED_AT_ONCE: usize = 1000;

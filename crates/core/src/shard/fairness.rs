@@ -13,10 +13,8 @@ use menzil_model::{ConnectionId, QueueId};
 use smallvec::SmallVec;
 
 use super::Shard;
-use crate::command::ChannelKey;
-use crate::consumer::{Consumer, Taker};
-use crate::effect::DELIVERY_OVERHEAD_BYTES;
-use crate::turn::Turn;
+use crate::api::{ChannelKey, DELIVERY_OVERHEAD_BYTES, Turn};
+use crate::delivery::{Consumer, Taker};
 
 /// Room that is kept for a queue while its next messages are read.
 #[derive(Clone, Copy, Debug)]

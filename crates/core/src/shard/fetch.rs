@@ -7,10 +7,9 @@ use menzil_model::{Fact, Message, QueueId, Sequence, StorePurpose};
 
 use super::Shard;
 use super::due::read_up_to;
-use crate::effect::{Effect, Wanted};
+use crate::api::{Effect, Turn, Wanted};
+use crate::memory::Place;
 use crate::queue::{Body, Queue, RunMax};
-use crate::slots::Place;
-use crate::turn::Turn;
 
 /// Messages that are asked for at once.
 pub(super) const RUN_MESSAGES_MAX: usize = 512;

@@ -8,14 +8,10 @@ use menzil_model::{ConnectionId, Name, QueueId};
 use super::Shard;
 use super::groups::Found;
 use super::returns::counted_properties;
-use crate::channel::{Parked, Waiting};
-use crate::command::ChannelKey;
-use crate::deliveries::Delivery;
-use crate::effect::{Output, Reply};
+use crate::api::{ChannelKey, Output, Refusal, Reply, Turn};
+use crate::delivery::{Delivery, Parked, Waiting};
 use crate::queue::Body;
-use crate::refusal::Refusal;
-use crate::traffic::Manners;
-use crate::turn::Turn;
+use crate::statistics::Manners;
 
 impl Shard {
     pub(super) fn get(

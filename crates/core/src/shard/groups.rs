@@ -7,10 +7,10 @@ use menzil_model::{QueueId, Sequence};
 use super::Shard;
 use super::deliver::Takers;
 use super::fetch::RUN_MESSAGES_MAX;
-use crate::consumer::{ConsumerId, Taker};
+use crate::api::Turn;
+use crate::delivery::{ConsumerId, Taker};
+use crate::memory::Place;
 use crate::queue::{Body, Group, Next, RunMax};
-use crate::slots::Place;
-use crate::turn::Turn;
 
 /// Messages of one group that are asked for at once.
 const GROUP_RUN_MAX: usize = 64;

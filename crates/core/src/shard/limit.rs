@@ -10,9 +10,9 @@ use menzil_model::{Fact, QueueId};
 use super::Shard;
 use super::policy::DROPPED_AT_ONCE;
 use super::publish::Pending;
+use crate::api::Turn;
+use crate::memory::Place;
 use crate::queue::{Dying, Queue};
-use crate::slots::Place;
-use crate::turn::Turn;
 
 /// Requeued deliveries that one turn puts back.
 const RETURNED_AT_ONCE: usize = 2048;

@@ -51,25 +51,17 @@ use std::sync::Arc;
 
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Fact, Map, Message, Name, QueueId};
 
-use crate::channel::{Channel, Mode};
-use crate::command::{ChannelKey, Command, PublishRef, Request};
-use crate::consumer::{Consumer, ConsumerId};
-use crate::content::ContentMemory;
-use crate::counters::Counters;
-use crate::effect::{Effects, Output, Reply};
-use crate::log::Log;
+use crate::api::{
+    ChannelKey, Command, Effects, Log, Output, PublishRef, Refusal, Reply, Request, Turn,
+};
+use crate::delivery::{Channel, Consumer, ConsumerId, Mode, Settling};
+use crate::memory::{ContentMemory, Place, Releases, Scratch, Shelf, Slots, Spare};
 use crate::policy::Policies;
 use crate::queue::{Item, Queue};
-use crate::refusal::Refusal;
-use crate::releases::Releases;
-use crate::replay::Replay;
-use crate::scratch::{Scratch, Shelf};
-use crate::settling::Settling;
-use crate::slots::{Place, Slots};
-use crate::spare::Spare;
+use crate::retention::Replay;
+use crate::routing::Ways;
+use crate::statistics::Counters;
 use crate::topology::{Targets, Topology};
-use crate::turn::Turn;
-use crate::ways::Ways;
 
 pub use checkpoint::{Draft, Frozen, QUEUES_LOOKED_AT};
 pub use define::{Definition, Definitions};
@@ -699,7 +691,7 @@ fn retain(log: &mut dyn Log, fact: &Fact) {
 
 /// Class and method number of a request, for the refusal that answers it.
 fn method_of(request: &Request) -> (u16, u16) {
-    use crate::command::Rejection;
+    use crate::api::Rejection;
     match request {
         Request::ExchangeDeclare(_) => (40, 10),
         Request::ExchangeDelete { .. } => (40, 20),

@@ -12,16 +12,13 @@ use menzil_model::{DeliveryTag, Message, QueueId, Sequence};
 
 use super::Shard;
 use super::deliver::Takers;
-use crate::channel::Mode;
-use crate::command::{Body, ChannelKey, PublishRef};
-use crate::consumer::Taker;
-use crate::deliveries::Delivery;
-use crate::effect::{Carried, DELIVERY_OVERHEAD_BYTES, Delivering};
+use crate::api::{
+    Body, Carried, ChannelKey, DELIVERY_OVERHEAD_BYTES, Delivering, PublishRef, Turn,
+};
+use crate::delivery::{Delivery, Mode, Taker};
+use crate::memory::{Place, Spare};
 use crate::queue::Item;
-use crate::route::Route;
-use crate::slots::Place;
-use crate::spare::Spare;
-use crate::turn::Turn;
+use crate::routing::Route;
 
 /// A publish on its way to its queues.
 struct Passage<'a> {

@@ -9,16 +9,13 @@ use menzil_model::{ConnectionId, Name, Properties, Table, Value};
 
 use super::queue::name_for_client;
 use super::{PUBLISH, Shard, method_of};
-use crate::command::{
-    ChannelKey, DIRECT_REPLY_TO, ExchangeDeclare, PublishRef, QueueDeclare, Request,
+use crate::api::Right::{self, Configure, Read, Write};
+use crate::api::{
+    ChannelKey, DIRECT_REPLY_TO, Effects, ExchangeDeclare, Log, Output, PublishRef, QueueDeclare,
+    Request,
 };
-use crate::effect::{Effects, Output};
-use crate::log::Log;
-use crate::permission::Right::{self, Configure, Read, Write};
-use crate::permission::Subject;
-use crate::refusal::{Object, Refusal};
+use crate::api::{Object, Refusal, Subject, Turn};
 use crate::topology::RoutingKeys;
-use crate::turn::Turn;
 
 /// Says whether the user has a permission.
 type May<'a> = &'a mut dyn FnMut(Subject<'_>) -> bool;

@@ -11,13 +11,10 @@ use menzil_model::{ExchangeId, Fact, Name, QueueId, Value};
 use super::Shard;
 use super::exchange::ensure_room;
 use super::publish::Pending;
-use crate::effect::Effects;
-use crate::log::Log;
+use crate::api::{Effects, Log, Refusal, Turn};
 use crate::policy::{POLICIES_MAX, Subject, settings_of};
 use crate::queue::Overflow;
-use crate::refusal::Refusal;
-use crate::store::Retention;
-use crate::turn::Turn;
+use crate::retention::Retention;
 
 /// Objects that one turn looks at.
 const OBJECTS_AT_ONCE: usize = 500;

@@ -11,17 +11,12 @@ use super::Shard;
 use super::deduplicate::{Duplicates, PendingKeys, keys_of};
 use super::policy::DROPPED_AT_ONCE;
 use super::session::with_topic;
-use crate::channel::{HeldPublish, Mode};
-use crate::command::{ChannelKey, PublishRef};
-use crate::consumer::Taker;
-use crate::death::notes_of_bcc;
-use crate::effect::Output;
+use crate::api::{ChannelKey, Output, PublishRef, Refusal, Turn};
+use crate::delivery::{HeldPublish, Mode, Taker, ranges_of};
+use crate::headers::notes_of_bcc;
+use crate::memory::Place;
 use crate::queue::Overflow;
-use crate::refusal::Refusal;
-use crate::route::Route;
-use crate::settling::ranges_of;
-use crate::slots::Place;
-use crate::turn::Turn;
+use crate::routing::Route;
 
 /// Entries of a transaction that are decided and not yet applied.
 #[derive(Debug, Default)]

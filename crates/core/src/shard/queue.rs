@@ -6,18 +6,16 @@ use menzil_model::{Fact, Name, QueueId, Table, Value};
 use super::Shard;
 use super::exchange::{Gone, ensure_room};
 use super::reply::is_reply_name;
-use crate::command::{ChannelKey, DIRECT_REPLY_TO, QueueBind, QueueDeclare};
-use crate::consumer::Consumer;
-use crate::effect::Reply;
-use crate::equivalence::{Compared, compare_argument, compare_flag};
-use crate::generated::generated_name;
+use crate::api::{
+    ChannelKey, DIRECT_REPLY_TO, Object, QueueBind, QueueDeclare, Refusal, Reply, Turn,
+    generated_name,
+};
+use crate::arguments::{Compared, Holder, check_own, compare_argument, compare_flag};
+use crate::delivery::Consumer;
 use crate::mqtt::GROUP_PREFIX;
-use crate::own_arguments::{Holder, check_own};
 use crate::queue::{Queue, Settings, compared, is_quorum};
-use crate::refusal::{Object, Refusal};
-use crate::replay::Asker;
+use crate::retention::Asker;
 use crate::topology::check_binding;
-use crate::turn::Turn;
 
 impl Shard {
     /// What a queue name in a method means: empty is the last one declared on the channel.

@@ -10,14 +10,12 @@ use menzil_model::{Fact, Message, Name, Properties, QueueId, Sequence, StorePurp
 
 use super::Shard;
 use super::publish::extent_of;
-use crate::channel::{Parked, Waiting};
-use crate::content::RUN_BYTES_MAX;
-use crate::effect::{Effect, Wanted};
+use crate::api::{Effect, Object, Refusal, Turn, Wanted};
+use crate::delivery::{Parked, Waiting};
+use crate::memory::RUN_BYTES_MAX;
 use crate::queue::{Item, Order, Overflow, Scanned, time_of};
-use crate::refusal::{Object, Refusal};
-use crate::replay::{Asker, Found, From, Piece, Probe, Replay};
+use crate::retention::{Asker, Found, From, Piece, Probe, Replay};
 use crate::topology::RoutingKeys;
-use crate::turn::Turn;
 
 /// Entries that are looked at together, and whose messages are read at once.
 const ENTRIES_AT_ONCE: usize = 512;

@@ -8,13 +8,12 @@ use std::sync::Arc;
 use menzil_model::{Name, Properties};
 
 use super::{DiscardReason, DiscardSource, Shard};
-use crate::channel::Replies;
-use crate::command::{Body, ChannelKey, Consume, DIRECT_REPLY_TO, PublishRef};
-use crate::effect::{Carried, Delivering, Reply};
-use crate::generated::generated_name;
-use crate::refusal::Refusal;
-use crate::route::Route;
-use crate::turn::Turn;
+use crate::api::{
+    Body, Carried, ChannelKey, Consume, DIRECT_REPLY_TO, Delivering, PublishRef, Refusal, Reply,
+    Turn, generated_name,
+};
+use crate::delivery::Replies;
+use crate::routing::Route;
 
 /// What the names of those who want replies begin with.
 const PREFIX: &str = "amq.rabbitmq.reply-to.";

@@ -12,16 +12,11 @@ use menzil_model::{DeliveryTag, ExchangeId, Fact, Message, Properties};
 use super::Shard;
 use super::publish::Pending;
 use super::session::with_topic;
-use crate::channel::HeldPublish;
-use crate::command::ChannelKey;
-use crate::death::Notes;
-use crate::deliveries::Delivery;
-use crate::effect::Effects;
-use crate::log::Log;
+use crate::api::{ChannelKey, Effects, Log, Turn};
+use crate::delivery::{Delivery, HeldPublish, ranges_of};
+use crate::headers::Notes;
 use crate::queue::parse_expiration;
-use crate::settling::ranges_of;
 use crate::topology::{RoutingKeys, Targets, TrieScratch};
-use crate::turn::Turn;
 
 /// Why a message stays where it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

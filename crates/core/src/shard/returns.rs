@@ -7,10 +7,10 @@ use menzil_model::wire::Writer;
 use menzil_model::{Message, QueueId, Sequence, Value};
 
 use super::{DiscardReason, Shard};
-use crate::death::{self, Reason};
-use crate::deliveries::Delivery;
+use crate::delivery::Delivery;
+use crate::headers::{Reason, death};
+use crate::memory::Place;
 use crate::queue::{DelayedRetry, Item, RetryKind, Return};
-use crate::slots::Place;
 
 /// Entries that become ready again at once; the rest follow in the next turn.
 const READY_AT_ONCE: usize = 1000;

@@ -4,14 +4,12 @@ use menzil_model::{ExchangeId, Name, Properties, QueueId};
 use smallvec::SmallVec;
 
 use super::Shard;
-use crate::command::{ChannelKey, PublishRef};
-use crate::delay::delay_of;
+use crate::api::{ChannelKey, Object, PublishRef, Refusal};
+use crate::headers::delay_of;
+use crate::memory::Place;
 use crate::queue::{Order, parse_expiration};
-use crate::refusal::{Object, Refusal};
-use crate::route::Route;
-use crate::slots::Place;
+use crate::routing::{Route, Way};
 use crate::topology::{Grounds, Routed, RoutingKeys, Targets, TrieScratch, strip_bcc};
-use crate::ways::Way;
 
 impl Shard {
     /// The way of a publish on that channel, taken from it: that of the last one if it holds.

@@ -4,15 +4,11 @@ use menzil_model::fact::Why;
 use menzil_model::{DeliveryTag, QueueId};
 
 use super::Shard;
-use crate::channel::{Channel, HeldSettle, Mode, Verdict};
-use crate::command::{ChannelKey, Rejection};
-use crate::death::Reason;
-use crate::deliveries::Delivery;
-use crate::effect::Reply;
+use crate::api::{ChannelKey, Refusal, Rejection, Reply, Turn};
+use crate::delivery::{Channel, Delivery, HeldSettle, Mode, Verdict};
+use crate::headers::Reason;
+use crate::memory::Place;
 use crate::queue::{Queue, Settled};
-use crate::refusal::Refusal;
-use crate::slots::Place;
-use crate::turn::Turn;
 
 impl Shard {
     pub(super) fn acknowledge(

@@ -6,9 +6,9 @@ use menzil_model::fact::{ExchangeDefinition, Range, Ranges, Why};
 use menzil_model::{ExchangeId, Fact, QueueId, Sequence, StorePurpose};
 
 use super::Shard;
-use crate::log::Log;
+use crate::api::Log;
 use crate::queue::{Queue, place_at};
-use crate::store::Retention;
+use crate::retention::Retention;
 
 /// Entries that one turn drops from a store; the rest follow in the next.
 const DROPPED_AT_ONCE: usize = 4096;

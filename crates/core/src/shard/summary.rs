@@ -3,9 +3,9 @@
 use menzil_model::{Map, Name, Set, StorePurpose};
 
 use super::Shard;
-use crate::counters::Counters;
 use crate::policy::settings_of;
 use crate::queue::{Queue, QueueCounters};
+use crate::statistics::Counters;
 use crate::topology::Topology;
 
 /// Objects of a shard.
@@ -186,7 +186,7 @@ impl Shard {
 
     /// Every entry that is out is out on exactly one channel.
     fn check_deliveries(&self) {
-        use crate::channel::Mode;
+        use crate::delivery::Mode;
         let mut out = Set::default();
         for channel in self.channels.values() {
             let mut deliveries: Vec<_> = channel.deliveries.iter().copied().collect();

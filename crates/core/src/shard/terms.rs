@@ -5,8 +5,7 @@ use menzil_model::wire::Writer as _;
 use menzil_model::{Name, Table, Value};
 
 use super::Shard;
-use crate::command::QueueDeclare;
-use crate::refusal::Refusal;
+use crate::api::{QueueDeclare, Refusal};
 
 /// Limits and defaults of a virtual host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

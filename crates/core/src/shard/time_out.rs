@@ -5,13 +5,8 @@ use menzil_model::{DeliveryTag, QueueId};
 
 use super::Shard;
 use super::expire::EXPIRED_AT_ONCE;
-use crate::channel::{Mode, Verdict};
-use crate::command::ChannelKey;
-use crate::consumer::{Consumer, ConsumerId};
-use crate::deliveries::Delivery;
-use crate::effect::Output;
-use crate::refusal::Refusal;
-use crate::turn::Turn;
+use crate::api::{ChannelKey, Output, Refusal, Turn};
+use crate::delivery::{Consumer, ConsumerId, Delivery, Mode, Verdict};
 
 /// Deliveries of consumers that timed out which a channel may go on to settle without effect.
 const SETTLED_LATE_MAX: usize = 65_536;

@@ -8,12 +8,8 @@ use menzil_model::{ConnectionId, Fact, Map, QueueId, Sequence};
 
 use super::Shard;
 use super::publish::{Intake, Pending};
-use crate::channel::{HeldPublish, HeldSettle, Mode, Transaction, Verdict};
-use crate::command::ChannelKey;
-use crate::effect::{Carried, Output, Reply};
-use crate::refusal::Refusal;
-use crate::settling::ranges_of;
-use crate::turn::Turn;
+use crate::api::{Carried, ChannelKey, Output, Refusal, Reply, Turn};
+use crate::delivery::{HeldPublish, HeldSettle, Mode, Transaction, Verdict, ranges_of};
 
 /// What a place of a held publish counts as.
 const HELD_PLACE_BYTES: u64 = 64;

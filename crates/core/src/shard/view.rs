@@ -4,12 +4,11 @@ use menzil_model::fact::QueueDefinition;
 use menzil_model::{ConnectionId, Name, Table};
 
 use super::Shard;
-use crate::channel::{Channel, Mode};
-use crate::command::ChannelKey;
-use crate::consumer::{Consumer, ConsumerId};
+use crate::api::ChannelKey;
+use crate::delivery::{Channel, Consumer, ConsumerId, Mode};
 use crate::policy::PoliciesView;
 use crate::queue::{Lag, Queue, QueueCounters};
-use crate::traffic::{Consumed, Publishes};
+use crate::statistics::{Consumed, Publishes};
 
 /// A queue that has a name: no session, and no store of an exchange.
 #[derive(Clone, Debug)]

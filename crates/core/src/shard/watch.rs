@@ -14,9 +14,9 @@ mod trace;
 use menzil_model::{ConnectionId, ExchangeId, Map, QueueId};
 
 use super::Shard;
-use crate::command::{ChannelKey, PublishRef};
+use crate::api::{ChannelKey, PublishRef};
 use crate::mqtt::{TopicPublish, TopicRoute};
-use crate::route::Route;
+use crate::routing::Route;
 
 pub use cost::RoutingCost;
 pub use discard::{Discard, DiscardReason, DiscardSource};

@@ -5,9 +5,9 @@ use menzil_model::wire::Writer;
 use menzil_model::{Properties, Value};
 use smallvec::SmallVec;
 
-use super::term::Term;
+use crate::api::Refusal;
+use crate::arguments::Term;
 use crate::headers::rewrite_headers;
-use crate::refusal::Refusal;
 
 /// The routing key of a message with those of its `CC` and `BCC` headers, which unlike it may
 /// be longer than a short string. Each counts at every exchange of the walk.

@@ -4,11 +4,11 @@
 use menzil_model::fact::{Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::{Table, Value};
 
-use super::term::Term;
 use super::weight::{check_hash_arguments, check_key};
-use crate::own_arguments::{Holder, check_own};
-use crate::refusal::{Object, Refusal};
-use crate::replay;
+use crate::api::{Object, Refusal};
+use crate::arguments::Term;
+use crate::arguments::{Holder, check_own};
+use crate::retention;
 
 /// How many of a binding's conditions must hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ pub fn check_binding(
     if exchange.routes_as() != ExchangeKind::Headers || !Criteria::of(arguments).with_x {
         check_own_of_binding(exchange, arguments)?;
     }
-    replay::From::read(arguments, exchange, true, 0)?;
+    retention::From::read(arguments, exchange, true, 0)?;
     if exchange.routes_as() == ExchangeKind::Headers {
         check_match(arguments)?;
     }

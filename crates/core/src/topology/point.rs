@@ -5,8 +5,8 @@ use menzil_model::{Name, QueueId, StorePurpose, Value};
 
 use super::dense::Dense;
 use super::index::Index;
-use crate::store::Retention;
-use crate::traffic::Publishes;
+use crate::retention::Retention;
+use crate::statistics::Publishes;
 
 /// See the module.
 #[derive(Clone, Debug)]

@@ -5,9 +5,9 @@ use menzil_model::{Name, Table};
 
 use super::Topology;
 use super::point::{Point, Role};
-use crate::refusal::Object;
+use crate::api::Object;
 use crate::shard::VIEWED_AT_ONCE;
-use crate::traffic::Publishes;
+use crate::statistics::Publishes;
 
 /// An exchange.
 #[derive(Clone, Debug)]

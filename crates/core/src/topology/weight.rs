@@ -4,9 +4,9 @@
 use menzil_model::fact::{Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::{Name, Table, Value};
 
-use super::term::Term;
-use crate::own_arguments::mistaken;
-use crate::refusal::{Object, Refusal};
+use crate::api::{Object, Refusal};
+use crate::arguments::Term;
+use crate::arguments::mistaken;
 
 /// What of a message a consistent hash exchange hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use menzil_model::{Message, Sequence};
 
 use super::fetch::{Asking, Body, RunMax, find};
 use super::{Held, Index};
-use crate::effect::Wanted;
+use crate::api::Wanted;
 use crate::queue::item::Item;
 
 /// Pages' worth of entries at which the head is opened no further.

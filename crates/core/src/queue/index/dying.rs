@@ -7,7 +7,7 @@ use menzil_model::{Message, Sequence};
 
 use super::fetch::Asking;
 use super::{Gone, Index, RunMax};
-use crate::effect::Wanted;
+use crate::api::Wanted;
 use crate::queue::item::{Held, Item};
 use crate::queue::page::Page;
 

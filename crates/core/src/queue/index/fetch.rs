@@ -9,7 +9,7 @@ use std::sync::Arc;
 use menzil_model::{Message, Sequence};
 
 use super::Index;
-use crate::effect::Wanted;
+use crate::api::Wanted;
 use crate::queue::item::{Held, Item};
 
 /// Where the message of the head is.

@@ -6,10 +6,9 @@ use menzil_model::Sequence;
 use menzil_model::fact::Range;
 
 use super::Index;
+use crate::memory::{Releases, Spare};
 use crate::queue::item::{Held, Item};
 use crate::queue::page::Page;
-use crate::releases::Releases;
-use crate::spare::Spare;
 
 /// Is told what left.
 pub(crate) trait Gone {

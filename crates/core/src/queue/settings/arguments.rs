@@ -7,9 +7,9 @@
 use menzil_model::{Escaped, Name, Table, Value};
 
 use super::{Asked, Deduplication, Overflow, RetryKind};
-use crate::own_arguments::mistaken;
-use crate::refusal::{Object, Refusal};
-use crate::store::milliseconds_of;
+use crate::api::{Object, Refusal};
+use crate::arguments::mistaken;
+use crate::retention::milliseconds_of;
 
 /// Ten years in milliseconds: the longest time RabbitMQ takes.
 pub(super) const TTL_MAX: u64 = 315_360_000_000;

@@ -4,7 +4,7 @@ use menzil_model::{Name, Table};
 
 use super::arguments::read;
 use super::{DeadLetters, Deduplication, DelayedRetry, Overflow, RetryKind, Settings};
-use crate::refusal::Refusal;
+use crate::api::Refusal;
 
 /// Failed deliveries of a quorum queue's message where it is not said, as in RabbitMQ.
 const QUORUM_DELIVERY_LIMIT: u64 = 20;

@@ -4,7 +4,7 @@ use menzil_model::{Name, Table, TableBuilder, Value};
 
 use super::arguments::read;
 use super::{DelayedRetry, Overflow, RetryKind, parse_expiration};
-use crate::refusal::Refusal;
+use crate::api::Refusal;
 
 fn table(fields: &[(&str, Value<'_>)]) -> Table {
     let mut table = TableBuilder::new();

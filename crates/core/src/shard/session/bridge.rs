@@ -11,12 +11,12 @@ use std::borrow::Cow;
 use menzil_model::{ExchangeId, Message, Name, Properties, QueueId, Value};
 
 use super::super::{DiscardReason, Shard};
+use crate::memory::Place;
 use crate::mqtt::{
     Found, RETAIN_HEADER, Sender, SessionOwner, SessionTarget, TopicNotes, TopicPublish,
     TopicRoute, from_amqp, plain_text, to_amqp,
 };
-use crate::route::Route;
-use crate::slots::Place;
+use crate::routing::Route;
 use crate::topology::{Grounds, RoutingKeys, Targets, TrieScratch};
 
 /// See the module.

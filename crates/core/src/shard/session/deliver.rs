@@ -7,11 +7,10 @@ use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
 use super::super::{DiscardReason, Shard};
 use super::qos0::is_droppable;
-use crate::effect::DELIVERY_OVERHEAD_BYTES;
+use crate::api::{DELIVERY_OVERHEAD_BYTES, Turn};
+use crate::memory::Place;
 use crate::mqtt::{Copy, CopyContent, Grant, Ids, SessionLink, SessionOutput, TopicNotes};
 use crate::queue::{Body, Item, Queue, Settled};
-use crate::slots::Place;
-use crate::turn::Turn;
 
 /// What is to be done before a session gets more.
 pub(super) enum Halt {

@@ -13,11 +13,11 @@ use menzil_model::{Fact, Message, QueueId, Sequence};
 use super::super::Shard;
 use super::super::publish::Pending;
 use super::qos0::is_droppable;
-use crate::channel::HeldPublish;
+use crate::api::Turn;
+use crate::delivery::HeldPublish;
+use crate::memory::Place;
 use crate::mqtt::{Grant, Group, Link, Member, TopicNotes};
 use crate::queue::{Item, needs_of, place_in_session};
-use crate::slots::Place;
-use crate::turn::Turn;
 
 /// Entries that wait in a member's queue, at most, when it is lent more.
 pub(super) const AHEAD: u64 = 32;

@@ -6,9 +6,9 @@ use menzil_model::{ConnectionId, Fact, Name};
 
 use super::super::{Shard, VIEWED_AT_ONCE};
 use super::open::ends_at;
+use crate::api::Turn;
 use crate::mqtt::{Allowance, EndReason, Options, Search, SessionOutput};
 use crate::queue::Queue;
-use crate::turn::Turn;
 use crate::{Effects, Log};
 
 /// A session in numbers.

@@ -28,12 +28,12 @@ use bytes::Bytes;
 use menzil_model::{ConnectionId, Map, Name, QueueId};
 
 use super::Shard;
+use crate::api::Turn;
+use crate::memory::Place;
 use crate::mqtt::{
     Groups, RetainedTopics, Session, SessionRequest, Translation, Tree, shared_filter,
 };
-use crate::slots::Place;
 use crate::topology::TrieScratch;
-use crate::turn::Turn;
 
 pub(super) use bridge::{Subscribers, with_topic};
 pub use lend::SharedStrategy;

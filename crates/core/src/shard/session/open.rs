@@ -4,9 +4,9 @@ use menzil_model::fact::{SessionChange, SessionState};
 use menzil_model::{ConnectionId, Fact, QueueId};
 
 use super::super::{DiscardReason, Shard};
+use crate::api::Turn;
+use crate::memory::Place;
 use crate::mqtt::{EndReason, SessionLink, SessionOpen, SessionOutput};
-use crate::slots::Place;
-use crate::turn::Turn;
 
 /// A session that is there for ever.
 pub(super) const NEVER: u32 = u32::MAX;

@@ -11,10 +11,10 @@ use menzil_model::QueueId;
 
 use super::super::Shard;
 use super::lend::{AHEAD, SharedStrategy};
+use crate::api::Turn;
+use crate::memory::Place;
 use crate::mqtt::{Grant, Member, SessionLink};
 use crate::queue::place_in_session;
-use crate::slots::Place;
-use crate::turn::Turn;
 
 impl Shard {
     /// Gives the client's room to the next of its groups, unless it is the session's own turn.

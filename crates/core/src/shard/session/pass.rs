@@ -11,13 +11,12 @@ use menzil_model::fact::{Entries, Entry, Extent, Origin, PublishedRef};
 use menzil_model::{ConnectionId, Message, Sequence};
 
 use super::super::Shard;
-use crate::command::Body;
+use crate::api::{Body, Turn};
+use crate::memory::Spare;
 use crate::mqtt::{
     Copy, CopyContent, Grant, Ids, SessionLink, SessionTarget, TopicPublish, TopicRoute, Verdict,
 };
 use crate::queue::{Item, Queue};
-use crate::spare::Spare;
-use crate::turn::Turn;
 
 /// What becomes of a PUBLISH in one session.
 #[derive(Clone, Copy, Debug)]

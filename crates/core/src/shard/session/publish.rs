@@ -7,15 +7,13 @@ use menzil_model::{ConnectionId, Fact, Message, QueueId};
 
 use super::super::Shard;
 use super::super::publish::{Intake, Pending};
-use crate::channel::HeldPublish;
-use crate::effect::Effects;
-use crate::log::Log;
+use crate::api::{Effects, Log, Turn};
+use crate::delivery::HeldPublish;
+use crate::memory::Place;
 use crate::mqtt::{
     EndReason, Found, Grant, Group, SessionOutput, SessionTarget, TopicNotes, TopicPublish,
     TopicRoute, Verdict,
 };
-use crate::slots::Place;
-use crate::turn::Turn;
 
 /// Who publishes, and what it is to be told.
 #[derive(Clone, Copy)]

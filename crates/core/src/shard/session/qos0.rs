@@ -10,9 +10,9 @@ use menzil_model::fact::{Ranges, Why};
 use menzil_model::{ConnectionId, Fact, QueueId, Sequence};
 
 use super::super::Shard;
+use crate::api::Turn;
 use crate::mqtt::{Grant, Group};
 use crate::queue::{Item, Queue, whole_counter};
-use crate::turn::Turn;
 use crate::{Effects, Log};
 
 /// Memory that a queued message takes in addition to its own bytes, approximately.

@@ -15,12 +15,12 @@ use menzil_model::fact::{SessionChange, Subscription};
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::super::Shard;
+use crate::api::Turn;
+use crate::memory::Place;
 use crate::mqtt::{
     EndReason, Group, Options, SessionOutput, SessionOwner, SessionTarget, Subscribed, TopicNotes,
     TopicRights, shared_filter,
 };
-use crate::slots::Place;
-use crate::turn::Turn;
 use crate::{Effects, Log, Right};
 
 /// What the rights of a session's client depend on.

@@ -12,14 +12,14 @@ use menzil_model::{Fact, QueueId};
 use super::super::publish::Intake;
 use super::super::{DiscardReason, DiscardSource, Shard};
 use super::apply::item_of;
-use crate::channel::HeldPublish;
+use crate::api::Turn;
+use crate::delivery::HeldPublish;
+use crate::memory::Place;
 use crate::mqtt::{
     Allowance, Grant, Options, Piece, RetainedTopics, Search, Sending, TopicNotes, TopicPublish,
     shared_filter,
 };
 use crate::queue::{needs_of, place_in_session};
-use crate::slots::Place;
-use crate::turn::Turn;
 
 /// Bytes of a retained message in a checkpoint beside its topic.
 const KEPT_BYTES: u64 = 40;

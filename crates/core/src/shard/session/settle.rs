@@ -4,10 +4,10 @@ use menzil_model::fact::{SessionChange, Why};
 use menzil_model::{ConnectionId, Fact, QueueId, Sequence};
 
 use super::super::Shard;
+use crate::api::Turn;
+use crate::memory::Place;
 use crate::mqtt::{EndReason, Grant, InFlight, Session, SessionOutput};
 use crate::queue::Settled;
-use crate::slots::Place;
-use crate::turn::Turn;
 
 impl Shard {
     /// PUBACK: the client has a message of QoS 1. One that is not out is passed over.

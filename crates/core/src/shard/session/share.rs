@@ -5,13 +5,12 @@ use menzil_model::fact::{GivenBack, Lent, Origin, QueueDefinition, SessionChange
 use menzil_model::{Fact, QueueId, Sequence, Table, TableBuilder, Value};
 
 use super::super::{DiscardReason, Shard};
+use crate::api::Turn;
+use crate::memory::{Counted, Place};
 use crate::mqtt::{
     GROUP_ARGUMENT, Grant, Group, Link, Member, Session, name_of_group, plain_filter, shared_filter,
 };
 use crate::queue::{Queue, whole_counter};
-use crate::releases::Counted;
-use crate::slots::Place;
-use crate::turn::Turn;
 
 impl Shard {
     /// Makes the groups that these subscriptions name and that are not there. Returns the index

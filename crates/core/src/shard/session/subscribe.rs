@@ -7,9 +7,9 @@ use menzil_model::fact::{SessionChange, Subscription};
 use menzil_model::{ConnectionId, Fact, QueueId};
 
 use super::super::Shard;
+use crate::api::Turn;
+use crate::memory::Place;
 use crate::mqtt::{Filter, Options, SessionOutput, shared_filter};
-use crate::slots::Place;
-use crate::turn::Turn;
 
 /// Quota exceeded (MQTT 5.0 §3.9.3).
 const QUOTA_EXCEEDED: u8 = 0x97;

@@ -10,13 +10,10 @@ use menzil_model::QueueId;
 use super::super::Shard;
 use super::super::publish::{Intake, Pending};
 use super::super::summary::QUEUES_COUNTED;
-use crate::channel::HeldPublish;
-use crate::command::Body;
-use crate::effect::Effects;
-use crate::log::Log;
+use crate::api::{Body, Effects, Log, Turn};
+use crate::delivery::HeldPublish;
+use crate::memory::Place;
 use crate::mqtt::{Options, SessionTarget, TopicPublish, TopicRoute, matches};
-use crate::slots::Place;
-use crate::turn::Turn;
 
 /// All sessions of a shard in numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,9 +4,8 @@ use menzil_model::fact::{SessionChange, Will};
 use menzil_model::{Fact, QueueId};
 
 use super::super::Shard;
-use crate::command::Body;
+use crate::api::{Body, Turn};
 use crate::mqtt::{TopicNotes, TopicPublish};
-use crate::turn::Turn;
 
 impl Shard {
     /// Publishes a session's will.

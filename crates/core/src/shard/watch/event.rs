@@ -4,8 +4,8 @@ use menzil_model::fact::{Binding, Destination};
 use menzil_model::{ExchangeId, Fact, QueueId, Value};
 
 use super::{Notice, Shard};
-use crate::command::ChannelKey;
-use crate::consumer::Consumer;
+use crate::api::ChannelKey;
+use crate::delivery::Consumer;
 
 impl Shard {
     #[inline]

@@ -8,11 +8,9 @@ use menzil_model::{ConnectionId, Message, Name, Properties, TableBuilder, Value}
 
 use super::super::publish::Pending;
 use super::Shard;
-use crate::channel::HeldPublish;
-use crate::effect::Effects;
-use crate::log::Log;
+use crate::api::{Effects, Log, Turn};
+use crate::delivery::HeldPublish;
 use crate::topology::RoutingKeys;
-use crate::turn::Turn;
 
 pub(in super::super) const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
 pub(crate) const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";

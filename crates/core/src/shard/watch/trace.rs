@@ -4,8 +4,8 @@ use menzil_model::table::Fields;
 use menzil_model::{ConnectionId, Message, Name, Properties, QueueId, Table, TableBuilder, Value};
 
 use super::{Notice, NoticeKind, Shard, Watch};
-use crate::command::ChannelKey;
-use crate::death::is_trace;
+use crate::api::ChannelKey;
+use crate::headers::is_trace;
 
 impl Shard {
     /// Turns the firehose on or off.

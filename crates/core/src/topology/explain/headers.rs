@@ -6,9 +6,9 @@ use menzil_model::{Name, Table, Value};
 use super::super::canonical::{Side, put_canonical};
 use super::super::carbon_copy::BCC;
 use super::super::criteria::{Criteria, Mode};
-use super::super::term::Term;
 use super::words::{Budget, letters_apart};
 use super::{Miss, TEXT_BYTES_MAX};
+use crate::arguments::Term;
 
 /// What the headers lack for that binding, with what it costs; `None` where it is not near.
 pub(super) fn near(

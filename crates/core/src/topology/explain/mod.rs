@@ -16,8 +16,8 @@ use super::Topology;
 use super::carbon_copy::RoutingKeys;
 use super::index::{End, Index, Scratch};
 use super::point::{Exchange, Point, Role};
-use crate::delay::delay_of;
-use crate::refusal::{Object, Refusal};
+use crate::api::{Object, Refusal};
+use crate::headers::delay_of;
 
 pub(crate) use headers::shown;
 use words::{Budget, letters_apart};

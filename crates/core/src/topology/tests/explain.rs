@@ -3,7 +3,7 @@
 use menzil_model::{TableBuilder, Value};
 
 use super::*;
-use crate::refusal::{Object, Refusal};
+use crate::api::{Object, Refusal};
 use crate::topology::explain::{Arrival, ChosenBy, Explanation, Miss, Visit};
 
 /// The drawing of the article on routing: a topic exchange, an exchange behind it, an alternate.

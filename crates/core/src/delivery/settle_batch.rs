@@ -9,7 +9,7 @@
 use menzil_model::fact::{Range, Ranges, Returned, Why};
 use menzil_model::{Fact, QueueId, Sequence};
 
-use crate::log::Log;
+use crate::api::Log;
 
 /// See the module.
 #[derive(Debug, Default)]

@@ -2,9 +2,9 @@
 
 use menzil_model::ConnectionId;
 
-use crate::command::ChannelKey;
-use crate::effect::{ConnectionOutput, Effect, Effects, Output, Reply};
-use crate::log::Log;
+use super::command::ChannelKey;
+use super::effect::{ConnectionOutput, Effect, Effects, Output, Reply};
+use super::log::Log;
 use crate::mqtt::SessionOutput;
 
 /// See the module.

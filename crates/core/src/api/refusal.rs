@@ -3,7 +3,7 @@
 
 use menzil_model::{ChannelId, DeliveryTag, Name};
 
-use crate::permission::Right;
+use super::permission::Right;
 
 /// The two kinds of named things.
 #[derive(Clone, Debug, PartialEq, Eq)]

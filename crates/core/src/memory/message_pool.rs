@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use menzil_model::Message;
 
-use crate::command::{Body, PublishRef};
+use crate::api::{Body, PublishRef};
 
 /// Messages kept that are one piece of memory: what consumers have out, and a backlog that comes
 /// and goes. They take two mebibytes.

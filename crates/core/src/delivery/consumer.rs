@@ -2,9 +2,9 @@
 
 use menzil_model::{DeliveryTag, Name, QueueId, Table};
 
-use crate::command::ChannelKey;
-use crate::slots::Place;
-use crate::stopwatch::Stopwatch;
+use super::ack_timeout::Stopwatch;
+use crate::api::ChannelKey;
+use crate::memory::Place;
 
 /// A consumer's number; never reused while the shard lives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

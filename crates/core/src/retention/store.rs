@@ -10,10 +10,10 @@
 use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
 use menzil_model::{Table, Value};
 
+use crate::api::{Object, Refusal};
+use crate::arguments::Term;
 use crate::policy::{Given, RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES};
 use crate::queue::{Arguments, interval_of};
-use crate::refusal::{Object, Refusal};
-use crate::topology::Term;
 
 /// Messages that recent history keeps where it is not said, as in RabbitMQ.
 const HISTORY_LENGTH: u64 = 20;

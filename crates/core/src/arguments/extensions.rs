@@ -5,7 +5,7 @@
 
 use menzil_model::{Name, Table, Value};
 
-use crate::refusal::{Object, Refusal};
+use crate::api::{Object, Refusal};
 use crate::topology::explain::shown;
 
 /// What arguments are given to.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use menzil_model::{DeliveryTag, QueueId};
 
-use crate::stopwatch::Stopwatch;
+use super::ack_timeout::Stopwatch;
 
 /// See the module. Invariant: something of each queue that is listed is out.
 #[derive(Debug, Default)]

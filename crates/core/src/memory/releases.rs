@@ -6,10 +6,10 @@ use std::collections::VecDeque;
 
 use menzil_model::fact::{Origin, StoredEntry};
 
-use crate::log::Log;
-use crate::pager::is_paged;
+use super::pager::is_paged;
+use super::scratch::Shelf;
+use crate::api::Log;
 use crate::queue::{Amended, Form, Gone, Item, Page, needs_of};
-use crate::scratch::Shelf;
 
 /// Pages that are told of at once.
 const PAGES_AT_ONCE: usize = 512;

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use menzil_model::{DeliveryTag, Message, Name, QueueId};
 
-use crate::command::Request;
-use crate::consumer::ConsumerId;
-use crate::deliveries::{Deliveries, Delivery};
-use crate::got::Got;
+use super::consumer::ConsumerId;
+use super::deliveries::{Deliveries, Delivery};
+use super::get_timeouts::Got;
+use crate::api::Request;
+use crate::memory::Place;
 use crate::mqtt::SessionTarget;
-use crate::route::Route;
-use crate::slots::Place;
-use crate::traffic::{Manners, Publishes};
+use crate::routing::Route;
+use crate::statistics::{Manners, Publishes};
 
 /// See the module.
 #[derive(Debug, Default)]

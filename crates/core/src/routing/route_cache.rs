@@ -13,7 +13,7 @@ use std::hash::{BuildHasher, Hasher as _};
 
 use menzil_model::{FixedHasher, QueueId};
 
-use crate::slots::Place;
+use crate::memory::Place;
 use crate::topology::ExchangePlace;
 
 /// Where a message without headers goes that comes to an exchange with a routing key.

@@ -8,9 +8,9 @@ use menzil_model::table::{Fields, write_value};
 use menzil_model::wire::Writer;
 use menzil_model::{Name, Properties, Table, Value};
 
-use crate::headers::rewrite_headers;
-use crate::own_arguments::mistaken;
-use crate::refusal::{Object, Refusal};
+use super::rewrite::rewrite_headers;
+use crate::api::{Object, Refusal};
+use crate::arguments::mistaken;
 
 const HEADER: &[u8] = b"x-delay";
 

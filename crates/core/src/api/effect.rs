@@ -6,9 +6,9 @@ use bytes::Bytes;
 use menzil_model::fact::{Chunks, Origin};
 use menzil_model::{ConnectionId, DeliveryTag, Message, Name, QueueId, Sequence};
 
-use crate::command::{ChannelKey, PublishRef};
+use super::command::{ChannelKey, PublishRef};
+use super::refusal::Refusal;
 use crate::mqtt::{Copy, SessionOutput};
-use crate::refusal::Refusal;
 
 /// An instruction to the driver. Effects are carried out in order.
 #[derive(Clone, Debug)]
@@ -164,7 +164,7 @@ pub struct Wanted {
 impl Wanted {
     /// Whether the shard's [`crate::Pager`] has the message, and not the journal.
     pub fn is_paged(&self) -> bool {
-        crate::pager::is_paged(self.origin.index)
+        crate::memory::is_paged(self.origin.index)
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use menzil_model::fact::Packed;
 
-use crate::pager::Pager;
+use super::pager::Pager;
 
 /// Bytes below which a page is no smaller for being elsewhere.
 const AWAY_LEAST_BYTES: u64 = 128;

@@ -2,7 +2,7 @@
 
 use menzil_model::{Escaped, Name, Table, Value};
 
-use crate::refusal::{Given, Object, Refusal};
+use crate::api::{Given, Object, Refusal};
 
 /// What is being compared.
 #[derive(Clone, Copy)]

@@ -5,11 +5,11 @@
 
 use menzil_model::{Name, QueueId};
 
-use crate::command::PublishRef;
+use super::route_cache::Way;
+use crate::api::PublishRef;
+use crate::memory::Place;
 use crate::mqtt::SessionTarget;
-use crate::slots::Place;
 use crate::topology::ExchangePlace;
-use crate::ways::Way;
 
 /// See the module.
 #[derive(Debug, Default)]

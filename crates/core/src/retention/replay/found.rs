@@ -7,8 +7,8 @@ use std::sync::Arc;
 use menzil_model::fact::{Extent, Packed, StoredEntry};
 use menzil_model::{Message, Sequence};
 
+use crate::memory::{Shelf, Shelved};
 use crate::queue::Item;
-use crate::scratch::{Shelf, Shelved};
 
 /// A message that the journal does not have.
 #[derive(Clone, Debug)]

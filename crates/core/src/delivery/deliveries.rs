@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 
 use menzil_model::{DeliveryTag, QueueId, Sequence};
 
-use crate::consumer::Taker;
-use crate::slots::Place;
+use super::consumer::Taker;
+use crate::memory::Place;
 
 /// An entry that is out on the channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! What a shard counts.
 
-use crate::traffic::{Consumed, Manners};
+use super::traffic::{Consumed, Manners};
 
 /// Counters of one shard since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

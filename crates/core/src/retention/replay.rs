@@ -14,12 +14,10 @@ use std::collections::BTreeMap;
 use menzil_model::fact::{Binding, ExchangeDefinition};
 use menzil_model::{Name, QueueId, Sequence, Table, Value};
 
-use crate::command::ChannelKey;
-use crate::effect::Reply;
-use crate::own_arguments::mistaken;
+use super::store::milliseconds_of;
+use crate::api::{ChannelKey, Object, Refusal, Reply};
+use crate::arguments::mistaken;
 use crate::queue::{Scanned, place_at};
-use crate::refusal::{Object, Refusal};
-use crate::store::milliseconds_of;
 
 pub(crate) use found::{Found, Piece};
 pub(crate) use probe::Probe;

@@ -1,0 +1,26 @@
+//! The shard's interface to protocols and the driver: commands in, effects and journal records
+//! out.
+
+mod command;
+mod context;
+mod effect;
+mod generated_name;
+mod log;
+mod outbox;
+mod permission;
+mod refusal;
+
+pub use command::{
+    Body, ChannelKey, Command, Consume, DIRECT_REPLY_TO, ExchangeBind, ExchangeDeclare, Publish,
+    PublishRef, QueueBind, QueueDeclare, Rejection, Request,
+};
+pub(crate) use context::Turn;
+pub(crate) use effect::DELIVERY_OVERHEAD_BYTES;
+pub use effect::{
+    Carried, ConnectionOutput, Delivering, Effect, Effects, Output, Reply, Wanted, credit_bytes,
+};
+pub(crate) use generated_name::generated_name;
+pub use log::Log;
+pub use outbox::{Outbox, Sending};
+pub use permission::{Right, Subject};
+pub use refusal::{Given, Object, Refusal};

@@ -1,0 +1,10 @@
+//! Parsing, comparison and display of argument values. Shared by queues, exchanges, bindings and
+//! policies, and independent of all of them.
+
+mod equivalence;
+mod extensions;
+mod term;
+
+pub(crate) use equivalence::{Compared, compare_argument, compare_flag, compare_text};
+pub(crate) use extensions::{Holder, check_own, mistaken};
+pub(crate) use term::Term;

@@ -1,0 +1,16 @@
+//! Channels, consumers, and their unacknowledged deliveries.
+
+mod ack_timeout;
+mod channel;
+mod consumer;
+mod deliveries;
+mod get_timeouts;
+mod settle_batch;
+
+pub(crate) use ack_timeout::Stopwatch;
+pub(crate) use channel::{
+    Channel, HeldPublish, HeldSettle, Mode, Parked, Replies, Transaction, Verdict, Waiting,
+};
+pub(crate) use consumer::{Consumer, ConsumerId, Taker};
+pub(crate) use deliveries::Delivery;
+pub(crate) use settle_batch::{Settling, add_in_order, ranges_of};
