@@ -40,12 +40,12 @@ pub use shard::{
     Effective, Frozen, Outline, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, QueueView,
     RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionSummary, Setting,
     SettingOrigin, SettingValue, Shard, ShardSettings, SharedStrategy, Stays, Stray, Summary,
-    VIEWED_AT_ONCE, VirtualHostTerms,
+    VirtualHostTerms,
 };
 pub use shard::{Discard, DiscardReason, DiscardSource, Permitted, SessionClient};
 pub use shard::{Notice, NoticeKind, RoutingCost};
 pub use statistics::{Consumed, Counters, Manners, Publishes};
 pub use topology::{
     BindingView, Bindings, ExchangeView, Grounds, Routed, RoutingKeys, Targets, Topology,
-    check_binding, check_exchange, explain, strip_bcc,
+    VIEWED_AT_ONCE, check_binding, check_exchange, explain, strip_bcc,
 };

@@ -5,8 +5,8 @@
 
 use menzil_model::{Name, Table, Value};
 
+use super::shown;
 use crate::api::{Object, Refusal};
-use crate::topology::explain::shown;
 
 /// What arguments are given to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

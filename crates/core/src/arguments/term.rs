@@ -1,4 +1,4 @@
-//! Field values as Erlang prints them, for the texts that RabbitMQ's clients know.
+//! Field values in error messages. RabbitMQ's reply texts print them as Erlang terms.
 
 use std::fmt;
 
@@ -14,6 +14,23 @@ impl fmt::Display for Term<'_> {
         write_term(f, self.0, 0)
     }
 }
+
+/// A value as error messages show it, truncated if it is long.
+pub(crate) fn shown(value: Value<'_>) -> String {
+    let text = if let Value::LongString(bytes) | Value::Binary(bytes) = value {
+        format!("\"{}\"", menzil_model::Escaped(bytes))
+    } else if matches!(value, Value::Void) {
+        "void".to_owned()
+    } else {
+        Term(value).to_string()
+    };
+    match text.char_indices().nth(SHOWN_CHARS_MAX) {
+        Some((end, _)) => format!("{}…", text.get(..end).unwrap_or_default()),
+        None => text,
+    }
+}
+
+const SHOWN_CHARS_MAX: usize = 80;
 
 fn write_term(f: &mut fmt::Formatter<'_>, value: Value<'_>, depth: usize) -> fmt::Result {
     match value {

@@ -9,9 +9,11 @@ use menzil_model::wire::{Reader, Writer};
 use menzil_model::{Message, Name, Properties, QueueId, Value, fact::Why};
 use smallvec::SmallVec;
 
+use crate::arguments::parse_expiration;
 use crate::mqtt::TopicNotes;
-use crate::queue::parse_expiration;
-use crate::shard::TRACE_EXCHANGE;
+
+/// The exchange that message traces are published to.
+pub(crate) const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";
 
 /// Why a message is dead-lettered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

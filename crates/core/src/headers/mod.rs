@@ -4,6 +4,6 @@ pub(crate) mod death;
 mod delay;
 mod rewrite;
 
-pub(crate) use death::{Death, Notes, Reason, is_trace, notes_of_bcc};
+pub(crate) use death::{Death, Notes, Reason, TRACE_EXCHANGE, is_trace, notes_of_bcc};
 pub(crate) use delay::{arrived, check_delayed, delay_of};
 pub(crate) use rewrite::rewrite_headers;

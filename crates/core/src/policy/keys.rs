@@ -5,7 +5,8 @@
 use menzil_model::{Name, Value};
 
 use super::Subject;
-use crate::queue::{Asked, Overflow, RetryKind, interval_of};
+use crate::arguments::interval_of;
+use crate::queue::{Asked, Overflow, RetryKind};
 
 /// A key.
 #[derive(Debug)]

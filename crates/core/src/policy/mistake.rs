@@ -3,8 +3,7 @@
 use menzil_model::{Escaped, Value};
 
 use super::keys::{KEYS, Key};
-use crate::arguments::Term;
-use crate::topology::explain::shown;
+use crate::arguments::{Term, shown};
 
 /// A part of a policy that is wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -48,8 +48,7 @@ pub(crate) use overdue::Overdue;
 pub(crate) use page::{Form, Page};
 pub(crate) use returning::{Return, Returning};
 pub(crate) use settings::{
-    Arguments, Asked, DeadLetters, DelayedRetry, Overflow, RetryKind, Settings, compared,
-    interval_of, is_quorum, parse_expiration,
+    Arguments, Asked, DeadLetters, DelayedRetry, Overflow, RetryKind, Settings, compared, is_quorum,
 };
 pub(crate) use window::{FrozenWindow, Seen, Windows};
 

@@ -5,12 +5,11 @@ mod asked;
 #[cfg(test)]
 mod tests;
 
-use menzil_model::{Escaped, Name, Table, Value};
+use menzil_model::{Name, Table, Value};
 
-use self::arguments::TTL_MAX;
 use crate::api::Refusal;
 
-pub(crate) use arguments::{Arguments, interval_of};
+pub(crate) use arguments::Arguments;
 pub(crate) use asked::Asked;
 
 /// What happens when a length limit is reached.
@@ -216,35 +215,4 @@ pub(crate) fn is_quorum(arguments: &Table) -> bool {
         arguments.find(b"x-queue-type"),
         Some(Value::LongString(b"quorum"))
     )
-}
-
-/// Reads the `expiration` property: digits only, in range.
-pub(crate) fn parse_expiration(value: &[u8]) -> Result<u64, Refusal> {
-    let refuse = |reason: String| Refusal::InvalidExpiration {
-        value: Name::cut(value),
-        reason,
-    };
-    let text = std::str::from_utf8(value).map_err(|_| refuse("no_integer".to_owned()))?;
-    let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
-    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        let leading = digits.bytes().take_while(u8::is_ascii_digit).count();
-        return Err(refuse(if leading == 0 {
-            "no_integer".to_owned()
-        } else {
-            format!(
-                "{{leftover_string,\"{}\"}}",
-                Escaped(digits.as_bytes().get(leading..).unwrap_or_default())
-            )
-        }));
-    }
-    let number: i128 = text
-        .parse()
-        .map_err(|_| refuse("{value_too_large}".to_owned()))?;
-    if number < 0 {
-        return Err(refuse(format!("{{value_negative,{number}}}")));
-    }
-    match u64::try_from(number) {
-        Ok(number) if number <= TTL_MAX => Ok(number),
-        _ => Err(refuse(format!("{{value_too_large,{number}}}"))),
-    }
 }

@@ -4,4 +4,4 @@ mod replay;
 mod store;
 
 pub(crate) use replay::{Asker, Found, From, Piece, Probe, Replay};
-pub(crate) use store::{Retention, Store, milliseconds_of};
+pub(crate) use store::{Retention, Store};

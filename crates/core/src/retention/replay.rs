@@ -14,9 +14,8 @@ use std::collections::BTreeMap;
 use menzil_model::fact::{Binding, ExchangeDefinition};
 use menzil_model::{Name, QueueId, Sequence, Table, Value};
 
-use super::store::milliseconds_of;
 use crate::api::{ChannelKey, Object, Refusal, Reply};
-use crate::arguments::mistaken;
+use crate::arguments::{milliseconds_of, mistaken};
 use crate::queue::{Scanned, place_at};
 
 pub(crate) use found::{Found, Piece};

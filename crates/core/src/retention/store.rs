@@ -11,9 +11,9 @@ use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
 use menzil_model::{Table, Value};
 
 use crate::api::{Object, Refusal};
-use crate::arguments::Term;
+use crate::arguments::{Term, interval_of};
 use crate::policy::{Given, RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES};
-use crate::queue::{Arguments, interval_of};
+use crate::queue::Arguments;
 
 /// Messages that recent history keeps where it is not said, as in RabbitMQ.
 const HISTORY_LENGTH: u64 = 20;
@@ -136,27 +136,6 @@ pub(crate) struct Store {
     pub(crate) readers: usize,
 }
 
-/// Milliseconds of a text such as `1h`: RabbitMQ's units of `x-max-age`.
-pub(crate) fn milliseconds_of(interval: &[u8]) -> Option<u64> {
-    let (unit, digits) = interval.split_last()?;
-    let seconds: u64 = match unit {
-        b's' => 1,
-        b'm' => 60,
-        b'h' => 3600,
-        b'D' => DAY,
-        b'M' => 30 * DAY,
-        b'Y' => 365 * DAY,
-        _ => return None,
-    };
-    if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
-        return None;
-    }
-    let number: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
-    number.checked_mul(seconds)?.checked_mul(1000)
-}
-
-const DAY: u64 = 24 * 3600;
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -169,32 +148,6 @@ mod tests {
     ) -> Result<Option<Retention>, Refusal> {
         let table = TableBuilder::new().field(name, value).build();
         Retention::read(kind, &table, || Object::Exchange(Name::from("x")))
-    }
-
-    #[test]
-    fn intervals_have_rabbitmqs_units() {
-        let table = [
-            (&b"1s"[..], Some(1000)),
-            (b"2m", Some(120_000)),
-            (b"1h", Some(3_600_000)),
-            (b"7D", Some(7 * 86_400_000)),
-            (b"1M", Some(30 * 86_400_000)),
-            (b"1Y", Some(365 * 86_400_000)),
-            (b"0s", Some(0)),
-            (b"", None),
-            (b"h", None),
-            (b"10", None),
-            (b"1d", None),
-            (b"-1h", None),
-            (b"+1h", None),
-            (b"1.5h", None),
-            (b"1hh", None),
-            (b"99999999999999999999s", None),
-            (b"18446744073709551615Y", None),
-        ];
-        for (text, expected) in table {
-            assert_eq!(milliseconds_of(text), expected, "{text:?}");
-        }
     }
 
     #[test]

@@ -21,11 +21,10 @@ use super::publish::{Intake, Pending, extent_of};
 use super::route::is_atomic;
 use super::session::{Subscribers, with_topic};
 use crate::api::Turn;
+use crate::arguments::parse_expiration;
 use crate::delivery::HeldPublish;
 use crate::headers::{Notes, arrived};
-use crate::queue::{
-    Body, Item, Overdue, Queue, Remains, RunMax, parse_expiration, place_at, time_of,
-};
+use crate::queue::{Body, Item, Overdue, Queue, Remains, RunMax, place_at, time_of};
 use crate::topology::{RoutingKeys, TrieScratch};
 
 /// Messages that one turn sends on, and bytes of them.

@@ -76,8 +76,7 @@ pub use session::{
 pub use session::{Permitted, SessionClient};
 pub use summary::{QUEUES_COUNTED, QueueSummary, Summary};
 pub use terms::VirtualHostTerms;
-pub use view::{ChannelView, ConsumerView, QueueView, VIEWED_AT_ONCE};
-pub(crate) use watch::TRACE_EXCHANGE;
+pub use view::{ChannelView, ConsumerView, QueueView};
 pub use watch::{Discard, DiscardReason, DiscardSource, Notice, NoticeKind, RoutingCost};
 
 /// What may be tuned of a shard.

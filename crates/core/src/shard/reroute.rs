@@ -13,9 +13,9 @@ use super::Shard;
 use super::publish::Pending;
 use super::session::with_topic;
 use crate::api::{ChannelKey, Effects, Log, Turn};
+use crate::arguments::parse_expiration;
 use crate::delivery::{Delivery, HeldPublish, ranges_of};
 use crate::headers::Notes;
-use crate::queue::parse_expiration;
 use crate::topology::{RoutingKeys, Targets, TrieScratch};
 
 /// Why a message stays where it is.

@@ -5,9 +5,10 @@ use smallvec::SmallVec;
 
 use super::Shard;
 use crate::api::{ChannelKey, Object, PublishRef, Refusal};
+use crate::arguments::parse_expiration;
 use crate::headers::delay_of;
 use crate::memory::Place;
-use crate::queue::{Order, parse_expiration};
+use crate::queue::Order;
 use crate::routing::{Route, Way};
 use crate::topology::{Grounds, Routed, RoutingKeys, Targets, TrieScratch, strip_bcc};
 

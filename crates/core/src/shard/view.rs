@@ -9,6 +9,7 @@ use crate::delivery::{Channel, Consumer, ConsumerId, Mode};
 use crate::policy::PoliciesView;
 use crate::queue::{Lag, Queue, QueueCounters};
 use crate::statistics::{Consumed, Publishes};
+use crate::topology::VIEWED_AT_ONCE;
 
 /// A queue that has a name: no session, and no store of an exchange.
 #[derive(Clone, Debug)]
@@ -220,6 +221,3 @@ fn channel_view(key: ChannelKey, channel: &Channel) -> ChannelView {
         },
     }
 }
-
-/// Places that one call looks at.
-pub const VIEWED_AT_ONCE: usize = 1000;

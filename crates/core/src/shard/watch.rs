@@ -21,7 +21,6 @@ use crate::routing::Route;
 pub use cost::RoutingCost;
 pub use discard::{Discard, DiscardReason, DiscardSource};
 pub(super) use notice::EVENT_EXCHANGE;
-pub(crate) use notice::TRACE_EXCHANGE;
 pub use notice::{Notice, NoticeKind};
 
 /// See the module.

@@ -43,7 +43,7 @@ pub use criteria::{check_binding, check_exchange};
 pub(crate) use point::is_broker_only;
 pub(crate) use trie::{Scratch as TrieScratch, Syntax, Trie};
 pub(crate) use view::ExchangePlace;
-pub use view::{BindingView, Bindings, ExchangeView};
+pub use view::{BindingView, Bindings, ExchangeView, VIEWED_AT_ONCE};
 pub use walk::{Grounds, Routed, Targets};
 
 use bytes::Bytes;

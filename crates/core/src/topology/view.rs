@@ -6,8 +6,10 @@ use menzil_model::{Name, Table};
 use super::Topology;
 use super::point::{Point, Role};
 use crate::api::Object;
-use crate::shard::VIEWED_AT_ONCE;
 use crate::statistics::Publishes;
+
+/// Slots that one call of a `view_*` method reads, so that it holds the shard only briefly.
+pub const VIEWED_AT_ONCE: usize = 1000;
 
 /// An exchange.
 #[derive(Clone, Debug)]

@@ -8,11 +8,7 @@ use menzil_model::{Escaped, Name, Table, Value};
 
 use super::{Asked, Deduplication, Overflow, RetryKind};
 use crate::api::{Object, Refusal};
-use crate::arguments::mistaken;
-use crate::retention::milliseconds_of;
-
-/// Ten years in milliseconds: the longest time RabbitMQ takes.
-pub(super) const TTL_MAX: u64 = 315_360_000_000;
+use crate::arguments::{TTL_MAX, interval_of, mistaken, within};
 
 /// Keys that a deduplicating queue remembers where it is not said.
 const DEDUPLICATION_SIZE: u64 = 100_000;
@@ -406,19 +402,6 @@ impl<'a> Arguments<'a> {
             })
         }))
     }
-}
-
-fn within(value: Value<'_>, first: u64, last: u64) -> Option<u64> {
-    let number = u64::try_from(value.as_integer()?).ok()?;
-    (first..=last).contains(&number).then_some(number)
-}
-
-/// Milliseconds above zero, as a number or a text such as `7D`.
-pub(crate) fn interval_of(value: Value<'_>) -> Option<u64> {
-    if let Value::LongString(text) = value {
-        return milliseconds_of(text).filter(|time| (1..=TTL_MAX).contains(time));
-    }
-    within(value, 1, TTL_MAX)
 }
 
 /// The values of `x-queue-leader-locator`, the deprecated ones too.

@@ -3,7 +3,7 @@
 use menzil_model::{Name, Table, TableBuilder, Value};
 
 use super::arguments::read;
-use super::{DelayedRetry, Overflow, RetryKind, parse_expiration};
+use super::{DelayedRetry, Overflow, RetryKind};
 use crate::api::Refusal;
 
 fn table(fields: &[(&str, Value<'_>)]) -> Table {
@@ -370,20 +370,5 @@ fn what_rabbitmq_has_not_is_refused_in_plain_words() {
         ),
     ] {
         invalid(&[(argument, value)], argument, words);
-    }
-}
-
-#[test]
-fn expirations_are_digits_in_range() {
-    assert_eq!(parse_expiration(b"60000").unwrap(), 60_000);
-    for bad in [
-        &b"abc"[..],
-        b"-1",
-        b"",
-        b"1 ",
-        b"99999999999999999999",
-        b"\xff",
-    ] {
-        assert!(parse_expiration(bad).is_err(), "{bad:?}");
     }
 }

@@ -4,11 +4,12 @@ use bytes::Bytes;
 use menzil_model::fact::Subscription;
 use menzil_model::{ConnectionId, Fact, Name};
 
-use super::super::{Shard, VIEWED_AT_ONCE};
+use super::super::Shard;
 use super::open::ends_at;
 use crate::api::Turn;
 use crate::mqtt::{Allowance, EndReason, Options, Search, SessionOutput};
 use crate::queue::Queue;
+use crate::topology::VIEWED_AT_ONCE;
 use crate::{Effects, Log};
 
 /// A session in numbers.

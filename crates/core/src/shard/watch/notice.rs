@@ -10,10 +10,10 @@ use super::super::publish::Pending;
 use super::Shard;
 use crate::api::{Effects, Log, Turn};
 use crate::delivery::HeldPublish;
+use crate::headers::TRACE_EXCHANGE;
 use crate::topology::RoutingKeys;
 
 pub(in super::super) const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
-pub(crate) const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";
 
 /// See the module.
 #[derive(Clone, Debug)]

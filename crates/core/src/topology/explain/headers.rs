@@ -6,9 +6,9 @@ use menzil_model::{Name, Table, Value};
 use super::super::canonical::{Side, put_canonical};
 use super::super::carbon_copy::BCC;
 use super::super::criteria::{Criteria, Mode};
+use super::Miss;
 use super::words::{Budget, letters_apart};
-use super::{Miss, TEXT_BYTES_MAX};
-use crate::arguments::Term;
+use crate::arguments::shown;
 
 /// What the headers lack for that binding, with what it costs; `None` where it is not near.
 pub(super) fn near(
@@ -103,21 +103,6 @@ fn canonical(value: Value<'_>, side: Side) -> Vec<u8> {
     let mut bytes = Vec::new();
     put_canonical(&mut bytes, value, side);
     bytes
-}
-
-/// A value for people, cut where it is long.
-pub(crate) fn shown(value: Value<'_>) -> String {
-    let text = if let Value::LongString(bytes) | Value::Binary(bytes) = value {
-        format!("\"{}\"", menzil_model::Escaped(bytes))
-    } else if matches!(value, Value::Void) {
-        "void".to_owned()
-    } else {
-        Term(value).to_string()
-    };
-    match text.char_indices().nth(TEXT_BYTES_MAX) {
-        Some((end, _)) => format!("{}…", text.get(..end).unwrap_or_default()),
-        None => text,
-    }
 }
 
 const COST_VALUE: u32 = 2;

@@ -19,7 +19,6 @@ use super::point::{Exchange, Point, Role};
 use crate::api::{Object, Refusal};
 use crate::headers::delay_of;
 
-pub(crate) use headers::shown;
 use words::{Budget, letters_apart};
 
 /// What would become of a message.
@@ -590,5 +589,3 @@ const NEAR_MAX: usize = 5;
 const SIMILAR_MAX: usize = 3;
 /// Pairs of words or letters that are compared in all.
 const BUDGET: u64 = 20_000_000;
-/// Of one value that is shown.
-const TEXT_BYTES_MAX: usize = 80;
