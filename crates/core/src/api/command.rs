@@ -1,4 +1,4 @@
-//! What protocol sessions and the driver ask of a shard.
+//! Commands: the requests that protocol sessions and the driver send to a shard.
 
 use bytes::Bytes;
 

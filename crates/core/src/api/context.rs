@@ -1,4 +1,5 @@
-//! One call into a shard: the time it runs at, where its facts go, and what it wants done.
+//! The context of one call into a shard (a *turn*): the current time, the log that takes its
+//! facts, and the sink for its effects.
 
 use menzil_model::ConnectionId;
 
@@ -8,14 +9,14 @@ use super::log::Log;
 use crate::mqtt::SessionOutput;
 
 /// See the module.
-pub(crate) struct Turn<'a> {
+pub(crate) struct Context<'a> {
     /// Milliseconds since 1970, never going back.
     pub(crate) now: u64,
     pub(crate) log: &'a mut dyn Log,
     pub(crate) effects: &'a mut dyn Effects,
 }
 
-impl Turn<'_> {
+impl Context<'_> {
     pub(crate) fn send(&mut self, to: ChannelKey, after: u64, output: Output) {
         self.effects.effect(Effect::Channel { to, after, output });
     }

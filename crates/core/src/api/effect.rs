@@ -1,4 +1,4 @@
-//! What a shard has done or wants done, for the driver to carry out.
+//! Effects: a shard's replies, deliveries and requests for I/O, which the driver carries out.
 
 use std::sync::Arc;
 

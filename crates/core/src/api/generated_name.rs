@@ -1,4 +1,4 @@
-//! Names that the broker makes up.
+//! Server-generated names, such as those of queues and consumer tags.
 
 use menzil_model::Name;
 

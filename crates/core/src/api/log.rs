@@ -1,4 +1,4 @@
-//! The seam to the journal.
+//! The interface through which a shard writes to the journal.
 
 use menzil_model::Fact;
 use menzil_model::fact::PublishedRef;

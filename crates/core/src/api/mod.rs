@@ -14,7 +14,7 @@ pub use command::{
     Body, ChannelKey, Command, Consume, DIRECT_REPLY_TO, ExchangeBind, ExchangeDeclare, Publish,
     PublishRef, QueueBind, QueueDeclare, Rejection, Request,
 };
-pub(crate) use context::Turn;
+pub(crate) use context::Context;
 pub(crate) use effect::DELIVERY_OVERHEAD_BYTES;
 pub use effect::{
     Carried, ConnectionOutput, Delivering, Effect, Effects, Output, Reply, Wanted, credit_bytes,

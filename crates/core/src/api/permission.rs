@@ -1,4 +1,4 @@
-//! The words that permissions are asked in. Who has which is the driver's to know.
+//! The permissions that an operation needs. The driver knows which users have them.
 
 /// What may be done with a queue, an exchange or a routing key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

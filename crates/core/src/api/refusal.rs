@@ -1,5 +1,5 @@
-//! Why a request failed, in the core's own words. Each protocol maps these to its codes in one
-//! table; texts for people are made there.
+//! Why a request failed, independent of the protocol. Each protocol maps refusals to its own codes
+//! and texts in one table.
 
 use menzil_model::{ChannelId, DeliveryTag, Name};
 

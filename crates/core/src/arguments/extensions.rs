@@ -1,7 +1,7 @@
-//! Arguments that RabbitMQ does not have: in plain words what is wrong with them.
+//! Validation of the arguments that Menzil adds to RabbitMQ's.
 //!
-//! RabbitMQ passes over arguments that it does not know, and so does this broker, save those that
-//! begin like its own: a slip of the pen must not cost a feature without a word.
+//! Like RabbitMQ, Menzil ignores unknown arguments, unless they share a prefix with one of its
+//! extensions: a typo must not disable a feature silently.
 
 use menzil_model::{Name, Table, Value};
 

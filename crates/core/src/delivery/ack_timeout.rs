@@ -1,8 +1,8 @@
-//! How long the unsettled deliveries of one consumer have been out, where that has a limit.
+//! The acknowledgement timeout of one consumer: when its oldest unacknowledged delivery expires.
 //!
-//! Those that go out within a 32nd of the limit are counted together, and their latest counts: so
-//! the limit is reached late by that much at the most, never early, and there are some 32 counts
-//! whatever is out. Invariant: something of the first is out.
+//! Deliveries sent within 1/32 of the timeout share one slice, which counts from the latest of
+//! them. The timeout therefore fires at most that much late, never early, and about 32 slices
+//! cover any number of deliveries. Invariant: the first slice has an unacknowledged delivery.
 
 use std::collections::VecDeque;
 
@@ -10,7 +10,7 @@ use menzil_model::DeliveryTag;
 
 /// See the module.
 #[derive(Clone, Debug)]
-pub(crate) struct Stopwatch {
+pub(crate) struct AckTimeout {
     /// Milliseconds.
     limit: u64,
     slices: VecDeque<Slice>,
@@ -29,7 +29,7 @@ struct Slice {
     out: u64,
 }
 
-impl Stopwatch {
+impl AckTimeout {
     pub(crate) fn new(limit: u64) -> Self {
         Self {
             limit,
@@ -94,7 +94,7 @@ mod tests {
             limit in 1..500_u64,
             steps in prop::collection::vec((any::<bool>(), 0..20_u64, 0..9_usize), 0..300)
         ) {
-            let mut watch = Stopwatch::new(limit);
+            let mut watch = AckTimeout::new(limit);
             let mut out = BTreeMap::new();
             let (mut now, mut tag) = (0, 0);
             for (is_delivery, wait, at) in steps {

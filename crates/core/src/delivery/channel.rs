@@ -7,7 +7,7 @@ use menzil_model::{DeliveryTag, Message, Name, QueueId};
 
 use super::consumer::ConsumerId;
 use super::deliveries::{Deliveries, Delivery};
-use super::get_timeouts::Got;
+use super::get_timeouts::GetTimeouts;
 use crate::api::Request;
 use crate::memory::Place;
 use crate::mqtt::SessionTarget;
@@ -37,7 +37,7 @@ pub(crate) struct Channel {
     /// Its consumer of direct replies.
     pub(crate) replies: Option<Box<Replies>>,
     /// How long what `basic.get` took is out, where that has a limit.
-    pub(crate) got: Option<Box<Got>>,
+    pub(crate) get_timeouts: Option<Box<GetTimeouts>>,
     /// A request that waits for the journal.
     pub(crate) parked: Option<Parked>,
     pub(crate) publishes: Publishes,

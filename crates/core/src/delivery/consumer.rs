@@ -2,7 +2,7 @@
 
 use menzil_model::{DeliveryTag, Name, QueueId, Table};
 
-use super::ack_timeout::Stopwatch;
+use super::ack_timeout::AckTimeout;
 use crate::api::ChannelKey;
 use crate::memory::Place;
 
@@ -38,7 +38,7 @@ pub(crate) struct Consumer {
     /// The number of its last turn on its connection; 0 before the first.
     pub(crate) last_turn: u64,
     /// Where deliveries may be out for so long only.
-    pub(crate) stopwatch: Option<Box<Stopwatch>>,
+    pub(crate) ack_timeout: Option<Box<AckTimeout>>,
     /// Only to be shown.
     pub(crate) arguments: Table,
 }
@@ -49,11 +49,11 @@ impl Consumer {
         self.prefetch == 0 || self.unsettled < self.prefetch
     }
 
-    /// Notes a delivery that it is to settle. True where the shard is to look at its stopwatch.
+    /// Notes a delivery that it is to settle. True where the shard is to look at its timeout.
     #[inline]
     pub(crate) fn went_out(&mut self, tag: DeliveryTag, now: u64) -> bool {
         self.unsettled += 1;
-        match &mut self.stopwatch {
+        match &mut self.ack_timeout {
             None => false,
             Some(watch) => {
                 watch.start(tag, now);
@@ -66,7 +66,7 @@ impl Consumer {
     #[inline]
     pub(crate) fn came_back(&mut self, tag: DeliveryTag) {
         self.unsettled -= 1;
-        if let Some(watch) = &mut self.stopwatch {
+        if let Some(watch) = &mut self.ack_timeout {
             watch.stop(tag);
         }
     }

@@ -1,24 +1,24 @@
-//! How long what `basic.get` took on one channel has been out, where its queue has a limit.
+//! Acknowledgement timeouts for the messages that one channel took with `basic.get`, per queue.
 
 use std::collections::BTreeMap;
 
 use menzil_model::{DeliveryTag, QueueId};
 
-use super::ack_timeout::Stopwatch;
+use super::ack_timeout::AckTimeout;
 
-/// See the module. Invariant: something of each queue that is listed is out.
+/// See the module. Invariant: each listed queue has an unacknowledged message.
 #[derive(Debug, Default)]
-pub(crate) struct Got {
-    watches: BTreeMap<QueueId, Stopwatch>,
+pub(crate) struct GetTimeouts {
+    watches: BTreeMap<QueueId, AckTimeout>,
     /// Where it stands in the shard's timers.
     pub(crate) timer: Option<u64>,
 }
 
-impl Got {
+impl GetTimeouts {
     /// A message was taken; `limit` is in milliseconds. Tags ascend.
     pub(crate) fn took(&mut self, queue: QueueId, limit: u64, tag: DeliveryTag, now: u64) {
         let watch = self.watches.entry(queue);
-        let watch = watch.or_insert_with(|| Stopwatch::new(limit));
+        let watch = watch.or_insert_with(|| AckTimeout::new(limit));
         watch.start(tag, now);
     }
 

@@ -7,10 +7,10 @@ mod deliveries;
 mod get_timeouts;
 mod settle_batch;
 
-pub(crate) use ack_timeout::Stopwatch;
+pub(crate) use ack_timeout::AckTimeout;
 pub(crate) use channel::{
     Channel, HeldPublish, HeldSettle, Mode, Parked, Replies, Transaction, Verdict, Waiting,
 };
 pub(crate) use consumer::{Consumer, ConsumerId, Taker};
 pub(crate) use deliveries::Delivery;
-pub(crate) use settle_batch::{Settling, add_in_order, ranges_of};
+pub(crate) use settle_batch::{SettleBatch, add_in_order, ranges_of};

@@ -1,10 +1,10 @@
-//! Settles of durable entries that are applied and not yet written. They need no sync of
-//! their own, so they gather; but they are written before any other fact, so that a settle is
-//! never behind a later publish.
+//! Settlements of durable entries that are applied but not yet in the journal. They need no sync
+//! of their own, so they are batched. The batch is written before any other fact, so a settlement
+//! never follows a later publish.
 //!
-//! Nobody asked for those of deliveries without acknowledgement. Where there are no others, and
-//! no confirm tells how far the journal is, a message may be written before them: else each
-//! message that goes straight through would have a record of its settle alone.
+//! The exception is a batch that holds only automatic acknowledgements: if no confirm reveals the
+//! journal's position, a message may be written first. Otherwise every message that goes straight
+//! to a consumer would need a separate record for its settlement.
 
 use menzil_model::fact::{Range, Ranges, Returned, Why};
 use menzil_model::{Fact, QueueId, Sequence};
@@ -13,7 +13,7 @@ use crate::api::Log;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Settling {
+pub(crate) struct SettleBatch {
     runs: Vec<(QueueId, Why, Ranges)>,
     /// Entries that came back, which is written before the others.
     returned: Vec<(QueueId, Vec<Returned>)>,
@@ -30,7 +30,7 @@ const RUNS_AT_ONCE: usize = 8;
 /// Ranges in one fact: keeps a record small.
 const RANGES_MAX: usize = 1024;
 
-impl Settling {
+impl SettleBatch {
     /// Notes that an entry was settled because a client said so.
     pub(crate) fn add(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
         self.is_asked = true;
@@ -167,11 +167,11 @@ mod tests {
 
     #[test]
     fn consecutive_settles_become_one_range() {
-        let mut settling = Settling::default();
+        let mut settle_batch = SettleBatch::default();
         for sequence in [1, 2, 3, 7, 8, 5] {
-            settling.add(QueueId(1), Sequence(sequence), Why::Acknowledged);
+            settle_batch.add(QueueId(1), Sequence(sequence), Why::Acknowledged);
         }
-        let runs: Vec<Vec<(u64, u64)>> = settling
+        let runs: Vec<Vec<(u64, u64)>> = settle_batch
             .runs
             .iter()
             .map(|(_, _, ranges)| ranges.iter().map(|r| (r.first.0, r.last.0)).collect())

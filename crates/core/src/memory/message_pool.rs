@@ -1,6 +1,6 @@
-//! The memory of small messages that are gone, for those that come: a transient message that is
-//! out to be acknowledged lives for so short a time that getting and giving its memory would cost
-//! more than all else that is done with it.
+//! A pool that reuses the allocations of small messages. A transient message that awaits its
+//! acknowledgement is so short-lived that allocating and freeing it would cost more than all other
+//! work on it.
 
 use std::sync::Arc;
 
@@ -21,11 +21,11 @@ const LONG_BYTES_MAX: u64 = 1300;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Spare {
+pub(crate) struct MessagePool {
     messages: Vec<Arc<Message>>,
 }
 
-impl Spare {
+impl MessagePool {
     /// An entry let go of its message. Others may hold it still.
     #[inline]
     pub(crate) fn keep(&mut self, message: Option<Arc<Message>>) {
@@ -89,14 +89,14 @@ mod tests {
 
     #[test]
     fn memory_is_used_again_when_nobody_else_has_it() {
-        let mut spare = Spare::default();
-        let first = spare.message(&publish(b"one"));
+        let mut pool = MessagePool::default();
+        let first = pool.message(&publish(b"one"));
         let at = Arc::as_ptr(&first);
-        spare.keep(Some(Arc::clone(&first)));
-        let second = spare.message(&publish(b"two"));
+        pool.keep(Some(Arc::clone(&first)));
+        let second = pool.message(&publish(b"two"));
         assert_eq!(first.inline_body(), b"one", "it is held here still");
-        spare.keep(Some(first));
-        let third = spare.message(&publish(b"three"));
+        pool.keep(Some(first));
+        let third = pool.message(&publish(b"three"));
         assert_eq!(
             (Arc::as_ptr(&third), third.inline_body()),
             (at, &b"three"[..])
@@ -106,19 +106,19 @@ mod tests {
 
     #[test]
     fn no_more_is_kept_than_a_little() {
-        let mut spare = Spare::default();
+        let mut pool = MessagePool::default();
         let long = |length| Some(Arc::new(publish(&vec![7; length]).message(9999)));
         for _ in 0..2 * LONG_MAX {
-            spare.keep(long(5000));
-            spare.keep(long(1000));
+            pool.keep(long(5000));
+            pool.keep(long(1000));
         }
-        assert_eq!(spare.messages.len(), LONG_MAX);
+        assert_eq!(pool.messages.len(), LONG_MAX);
         for _ in 0..2 * SHORT_MAX {
-            spare.keep(long(1));
+            pool.keep(long(1));
         }
-        assert_eq!(spare.messages.len(), SHORT_MAX);
-        assert_eq!(spare.take(7).len(), 7);
-        drop(spare.message(&publish(b"x")));
-        assert_eq!(spare.take(usize::MAX).len(), SHORT_MAX - 8);
+        assert_eq!(pool.messages.len(), SHORT_MAX);
+        assert_eq!(pool.take(7).len(), 7);
+        drop(pool.message(&publish(b"x")));
+        assert_eq!(pool.take(usize::MAX).len(), SHORT_MAX - 8);
     }
 }

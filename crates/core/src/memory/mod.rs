@@ -9,7 +9,7 @@ mod scratch;
 mod slots;
 
 pub(crate) use content::{ContentMemory, Holding, RUN_BYTES_MAX};
-pub(crate) use message_pool::Spare;
+pub(crate) use message_pool::MessagePool;
 pub use pager::{PAGED, Pager};
 pub(crate) use pager::{is_paged, without_paged};
 pub(crate) use releases::{Counted, Releases};

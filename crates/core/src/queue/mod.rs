@@ -26,8 +26,8 @@ use bytes::Bytes;
 use menzil_model::fact::{ExchangeDefinition, QueueDefinition, Range, Ranges, Returned, Why};
 use menzil_model::{ConnectionId, Message, QueueId, Sequence, StorePurpose, Table};
 
-use crate::delivery::{Settling, add_in_order};
-use crate::memory::{Holding, Releases, Shelf, Spare};
+use crate::delivery::{SettleBatch, add_in_order};
+use crate::memory::{Holding, MessagePool, Releases, Shelf};
 use crate::mqtt::Session;
 use crate::retention::{Retention, Store};
 use crate::statistics::{Counters, Manners};
@@ -108,8 +108,8 @@ pub(crate) struct Queue {
 /// Who is to hear of entries that are settled.
 pub(crate) struct Settled<'a> {
     pub(crate) releases: &'a mut Releases,
-    pub(crate) spare: &'a mut Spare,
-    pub(crate) settling: &'a mut Settling,
+    pub(crate) pool: &'a mut MessagePool,
+    pub(crate) settle_batch: &'a mut SettleBatch,
 }
 
 /// What happened in a queue since the process started. Recovery is not counted.
@@ -438,7 +438,7 @@ impl Queue {
         let durable = self.settle(sequence, settled);
         if durable == Some(true) {
             let id = self.definition.id;
-            settled.settling.add(id, sequence, Why::Acknowledged);
+            settled.settle_batch.add(id, sequence, Why::Acknowledged);
         }
         durable.is_some()
     }
@@ -454,7 +454,7 @@ impl Queue {
         if durable == Some(true) {
             let id = self.definition.id;
             settled
-                .settling
+                .settle_batch
                 .add_range(id, whole_counter(sequence), Why::Acknowledged);
         }
         durable.is_some()
@@ -469,7 +469,9 @@ impl Queue {
     ) -> bool {
         let durable = self.settle(sequence, settled);
         if durable == Some(true) {
-            settled.settling.add_unasked(self.definition.id, sequence);
+            settled
+                .settle_batch
+                .add_unasked(self.definition.id, sequence);
         }
         durable.is_some()
     }
@@ -478,8 +480,8 @@ impl Queue {
     /// none.
     #[inline]
     fn settle(&mut self, sequence: Sequence, settled: &mut Settled<'_>) -> Option<bool> {
-        let (releases, spare) = (&mut *settled.releases, &mut *settled.spare);
-        let durable = self.index.settle(sequence, releases, spare)?;
+        let (releases, pool) = (&mut *settled.releases, &mut *settled.pool);
+        let durable = self.index.settle(sequence, releases, pool)?;
         self.settled(sequence);
         self.counters.acknowledged += 1;
         Some(durable)

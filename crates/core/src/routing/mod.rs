@@ -4,4 +4,4 @@ mod route;
 mod route_cache;
 
 pub(crate) use route::Route;
-pub(crate) use route_cache::{Way, Ways};
+pub(crate) use route_cache::{CachedRoute, RouteCache};

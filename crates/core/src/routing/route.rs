@@ -1,11 +1,11 @@
-//! The way of a publish, kept for the next one like it.
+//! The route of a channel's last publish, reused for the next one.
 //!
-//! Invariant: what is kept holds while the topology has the same generation, for publishes
-//! whose exchange, routing key and property list are the same byte for byte.
+//! Invariant: it is valid while the topology's generation is unchanged, for publishes whose
+//! exchange, routing key and property list are identical byte for byte.
 
 use menzil_model::{Name, QueueId};
 
-use super::route_cache::Way;
+use super::route_cache::CachedRoute;
 use crate::api::PublishRef;
 use crate::memory::Place;
 use crate::mqtt::SessionTarget;
@@ -63,7 +63,7 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// Whether it is the way of that publish.
+    /// Whether it is the route of that publish.
     #[inline]
     pub(crate) fn is_for(&self, generation: u64, publish: &PublishRef<'_>) -> bool {
         let (properties, exchange, routing_key) = self.parts();
@@ -155,18 +155,18 @@ impl Route {
             && !self.is_unroutable();
     }
 
-    /// Takes a way that was kept.
+    /// Fills it from a cached route.
     #[inline]
-    pub(crate) fn take(&mut self, way: Way) {
-        self.targets.push((way.queue, way.place));
-        self.exchange = way.exchange;
-        self.atomic = way.atomic;
-        self.is_unlimited = way.is_unlimited;
-        self.is_durable = way.persists(self.persistent);
-        self.has_terms = self.ttl.is_some() || way.has_terms;
+    pub(crate) fn take(&mut self, cached: CachedRoute) {
+        self.targets.push((cached.queue, cached.place));
+        self.exchange = cached.exchange;
+        self.atomic = cached.atomic;
+        self.is_unlimited = cached.is_unlimited;
+        self.is_durable = cached.persists(self.persistent);
+        self.has_terms = self.ttl.is_some() || cached.has_terms;
     }
 
-    /// The next publish like it may go another way.
+    /// The next publish like it may be routed differently.
     pub(crate) fn holds_once(&mut self) {
         self.generation = NEVER;
     }

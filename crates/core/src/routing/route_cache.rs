@@ -1,13 +1,13 @@
-//! The ways of publishes that go to one queue, by exchange and routing key: for publishers that
-//! take many queues in turn.
+//! A cache of the routes that lead to exactly one queue, by exchange and routing key. It serves
+//! publishers that alternate between many queues.
 //!
-//! A way is found in a line or two of memory, where the topology and the table of queues ask for
-//! some eight that nobody had for a while. Slots lie in groups; a key has its group, and drives
-//! another one out where that is full. While that happens often the table grows, up to a bound.
-//! Which slot of the group it is a tag says, of which there is a small table.
+//! A lookup reads one or two cache lines, where the topology and the queue table need about eight
+//! cold ones. The table is set-associative: a key belongs to one group of slots, and evicts another
+//! key if the group is full. Frequent evictions grow the table, up to a limit. A separate small
+//! table of tags identifies the slot within its group.
 //!
-//! Invariant: what is found was kept for the same exchange and key, byte for byte, while the
-//! topology had the same generation.
+//! Invariant: a hit was stored for the same exchange and key, byte for byte, in the same
+//! generation of the topology.
 
 use std::hash::{BuildHasher, Hasher as _};
 
@@ -18,7 +18,7 @@ use crate::topology::ExchangePlace;
 
 /// Where a message without headers goes that comes to an exchange with a routing key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Way {
+pub(crate) struct CachedRoute {
     /// Where it is counted.
     pub(crate) exchange: ExchangePlace,
     /// The only queue.
@@ -37,7 +37,7 @@ pub(crate) struct Way {
     pub(crate) atomic: bool,
 }
 
-impl Way {
+impl CachedRoute {
     /// Whether a message with this delivery mode is written to the journal.
     #[inline]
     pub(crate) fn persists(&self, is_persistent: bool) -> bool {
@@ -47,12 +47,12 @@ impl Way {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Ways {
+pub(crate) struct RouteCache {
     /// None, or a power of two of them.
     groups: Vec<[Slot; GROUP_SLOTS]>,
     /// Of each slot a part of the hash of its key.
     tags: Vec<[u16; GROUP_SLOTS]>,
-    /// Ways that hold and were driven out since the table last grew.
+    /// Valid routes evicted since the table last grew.
     driven_out: usize,
     hasher: FixedHasher,
 }
@@ -63,7 +63,7 @@ pub(crate) struct Ways {
 struct Slot {
     generation: u64,
     /// `None` where nothing was kept.
-    way: Option<Way>,
+    cached: Option<CachedRoute>,
     exchange_bytes: u8,
     routing_key_bytes: u8,
     /// Exchange and routing key.
@@ -73,13 +73,13 @@ struct Slot {
 impl Slot {
     const VACANT: Self = Self {
         generation: 0,
-        way: None,
+        cached: None,
         exchange_bytes: 0,
         routing_key_bytes: 0,
         text: [0; TEXT_BYTES_MAX],
     };
 
-    fn new(generation: u64, (exchange, routing_key): Key<'_>, way: Way) -> Option<Self> {
+    fn new(generation: u64, (exchange, routing_key): Key<'_>, cached: CachedRoute) -> Option<Self> {
         let mut text = [0; TEXT_BYTES_MAX];
         let (first, rest) = text.split_at_mut_checked(exchange.len())?;
         first.copy_from_slice(exchange);
@@ -87,7 +87,7 @@ impl Slot {
             .copy_from_slice(routing_key);
         Some(Self {
             generation,
-            way: Some(way),
+            cached: Some(cached),
             exchange_bytes: u8::try_from(exchange.len()).ok()?,
             routing_key_bytes: u8::try_from(routing_key.len()).ok()?,
             text,
@@ -105,15 +105,15 @@ impl Slot {
 /// Exchange and routing key.
 type Key<'a> = (&'a [u8], &'a [u8]);
 
-impl Ways {
-    /// The way that was kept for them, if it holds.
+impl RouteCache {
+    /// The cached route, if it is still valid.
     #[inline]
-    pub(crate) fn find(&self, generation: u64, key: Key<'_>) -> Option<Way> {
+    pub(crate) fn find(&self, generation: u64, key: Key<'_>) -> Option<CachedRoute> {
         let (at, tag) = self.place_of(key)?;
         let (group, tags) = (self.groups.get(at)?, self.tags.get(at)?);
         let mut slots = group.iter().zip(tags);
         let (slot, _) = slots.find(|(slot, other)| **other == tag && slot.is_of(key))?;
-        slot.way.filter(|_| slot.generation == generation)
+        slot.cached.filter(|_| slot.generation == generation)
     }
 
     /// Whether they take more memory than a cache is likely to have for them.
@@ -122,10 +122,10 @@ impl Ways {
         self.groups.len() >= GROUPS_MANY
     }
 
-    /// Has what may be the way of each of those keys come from memory, for all at once, and tells
+    /// Has what may be the route of each of those keys come from memory, for all at once, and tells
     /// what that is: mostly it is theirs, and it is only for getting ready.
     #[inline]
-    pub(crate) fn touch(&self, keys: &[Key<'_>], each: impl FnMut(Way)) {
+    pub(crate) fn touch(&self, keys: &[Key<'_>], each: impl FnMut(CachedRoute)) {
         let mut slots = [None; KEYS_AT_ONCE];
         for (place, key) in slots.iter_mut().zip(keys) {
             *place = self.place_of(*key).and_then(|(at, tag)| {
@@ -134,12 +134,12 @@ impl Ways {
             });
         }
         let slots = slots.into_iter().flatten();
-        slots.filter_map(|slot| slot.way).for_each(each);
+        slots.filter_map(|slot| slot.cached).for_each(each);
     }
 
-    /// Keeps a way, if its key is not too long.
-    pub(crate) fn keep(&mut self, generation: u64, key: Key<'_>, way: Way) {
-        let Some(slot) = Slot::new(generation, key, way) else {
+    /// Caches a route, unless its key is too long.
+    pub(crate) fn keep(&mut self, generation: u64, key: Key<'_>, cached: CachedRoute) {
+        let Some(slot) = Slot::new(generation, key, cached) else {
             return;
         };
         let may_grow = self.groups.len() < GROUPS_MAX;
@@ -200,8 +200,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn way(number: u64) -> Way {
-        Way {
+    fn cached(number: u64) -> CachedRoute {
+        CachedRoute {
             queue: QueueId(number),
             place: Place::default(),
             is_unlimited: true,
@@ -220,42 +220,42 @@ mod tests {
 
     #[test]
     fn where_an_exchange_ends_and_a_key_begins_matters() {
-        let mut ways = Ways::default();
-        assert_eq!(ways.find(0, (b"", b"")), None);
-        ways.keep(7, (b"ab", b"c"), way(1));
-        assert_eq!(ways.find(7, (b"ab", b"c")), Some(way(1)));
+        let mut cache = RouteCache::default();
+        assert_eq!(cache.find(0, (b"", b"")), None);
+        cache.keep(7, (b"ab", b"c"), cached(1));
+        assert_eq!(cache.find(7, (b"ab", b"c")), Some(cached(1)));
         for other in [
             (&b"a"[..], &b"bc"[..]),
             (b"abc", b""),
             (b"", b"abc"),
             (b"ab", b"cd"),
         ] {
-            assert_eq!(ways.find(7, other), None);
+            assert_eq!(cache.find(7, other), None);
         }
-        assert_eq!(ways.find(8, (b"ab", b"c")), None);
-        ways.keep(8, (b"ab", b"c"), way(2));
-        assert_eq!(ways.find(8, (b"ab", b"c")), Some(way(2)));
+        assert_eq!(cache.find(8, (b"ab", b"c")), None);
+        cache.keep(8, (b"ab", b"c"), cached(2));
+        assert_eq!(cache.find(8, (b"ab", b"c")), Some(cached(2)));
     }
 
     #[test]
     fn thousands_of_keys_find_room_and_no_more_than_the_bound() {
-        let mut ways = Ways::default();
+        let mut cache = RouteCache::default();
         let keys: Vec<String> = (0..10_000)
             .map(|number| format!("queue-{number}"))
             .collect();
         for _ in 0..20 {
             for (number, key) in (0..).zip(&keys) {
-                ways.keep(1, (b"", key.as_bytes()), way(number));
+                cache.keep(1, (b"", key.as_bytes()), cached(number));
             }
         }
         let held = keys
             .iter()
-            .filter(|key| ways.find(1, (b"", key.as_bytes())).is_some());
+            .filter(|key| cache.find(1, (b"", key.as_bytes())).is_some());
         assert!(held.count() > 9_500);
         for number in 0..150_000_u32 {
-            ways.keep(1, (b"", &number.to_be_bytes()), way(1));
+            cache.keep(1, (b"", &number.to_be_bytes()), cached(1));
         }
-        assert_eq!(ways.groups.len(), GROUPS_MAX);
+        assert_eq!(cache.groups.len(), GROUPS_MAX);
     }
 
     proptest! {
@@ -263,25 +263,25 @@ mod tests {
         fn what_is_found_was_kept_last(
             steps in prop::collection::vec((0..3_u64, prop::collection::vec(0..3_u8, 0..4), 0..4_usize), 0..200)
         ) {
-            let (mut ways, mut kept) = (Ways::default(), std::collections::BTreeMap::new());
+            let (mut cache, mut kept) = (RouteCache::default(), std::collections::BTreeMap::new());
             for (number, (generation, text, split)) in (0..).zip(steps) {
                 let key = text.split_at(split.min(text.len()));
-                if let Some(found) = ways.find(generation, key) {
+                if let Some(found) = cache.find(generation, key) {
                     prop_assert_eq!(kept.get(&(key.0.to_vec(), key.1.to_vec())), Some(&(generation, found)));
                 }
-                ways.keep(generation, key, way(number));
-                kept.insert((key.0.to_vec(), key.1.to_vec()), (generation, way(number)));
-                prop_assert_eq!(ways.find(generation, key), Some(way(number)));
+                cache.keep(generation, key, cached(number));
+                kept.insert((key.0.to_vec(), key.1.to_vec()), (generation, cached(number)));
+                prop_assert_eq!(cache.find(generation, key), Some(cached(number)));
             }
         }
 
         #[test]
         fn a_long_key_is_not_kept(exchange in 0..256_usize, key in 0..256_usize) {
-            let mut ways = Ways::default();
+            let mut cache = RouteCache::default();
             let (exchange, key) = (vec![b'x'; exchange], vec![b'k'; key]);
-            ways.keep(1, (&exchange, &key), way(1));
+            cache.keep(1, (&exchange, &key), cached(1));
             let fits = exchange.len() + key.len() <= TEXT_BYTES_MAX;
-            prop_assert_eq!(ways.find(1, (&exchange, &key)).is_some(), fits);
+            prop_assert_eq!(cache.find(1, (&exchange, &key)).is_some(), fits);
         }
     }
 }

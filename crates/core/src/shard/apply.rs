@@ -270,14 +270,14 @@ impl Shard {
     /// with others before the next fact.
     pub(super) fn settle(&mut self, at: (QueueId, Place), sequence: Sequence, why: Why) {
         if self.settle_entry(at, sequence, why) {
-            self.settling.add(at.0, sequence, why);
+            self.settle_batch.add(at.0, sequence, why);
         }
     }
 
     /// Settles one entry that goes to who acknowledges nothing.
     pub(super) fn settle_unasked(&mut self, at: (QueueId, Place), sequence: Sequence) {
         if self.settle_entry(at, sequence, Why::Acknowledged) {
-            self.settling.add_unasked(at.0, sequence);
+            self.settle_batch.add_unasked(at.0, sequence);
         }
     }
 
@@ -288,7 +288,7 @@ impl Shard {
         };
         let Some(durable) = queue
             .index
-            .settle(sequence, &mut self.releases, &mut self.spare)
+            .settle(sequence, &mut self.releases, &mut self.pool)
         else {
             return false;
         };

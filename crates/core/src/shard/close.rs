@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use menzil_model::{ConnectionId, Name};
 
 use super::{Connection, Shard};
-use crate::api::{ChannelKey, ConnectionOutput, Reply, Request, Turn};
+use crate::api::{ChannelKey, ConnectionOutput, Context, Reply, Request};
 use crate::delivery::{Channel, Mode, Verdict};
 
 impl Shard {
@@ -30,22 +30,22 @@ impl Shard {
     }
 
     /// Takes the connection's state away and says so, whether it was there or not.
-    pub(super) fn close_connection(&mut self, turn: &mut Turn<'_>, connection: ConnectionId) {
+    pub(super) fn close_connection(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
         let channels = self.connections.get(&connection);
         for channel in channels.map_or_else(BTreeSet::new, |state| state.channels.clone()) {
             let key = ChannelKey {
                 connection,
                 channel,
             };
-            self.carry_out_behind(turn, key);
+            self.carry_out_behind(cx, key);
         }
-        self.drop_connection(turn, connection);
-        turn.send_connection(connection, self.topology_index, ConnectionOutput::Closed);
+        self.drop_connection(cx, connection);
+        cx.send_connection(connection, self.topology_index, ConnectionOutput::Closed);
     }
 
     /// The client closes a channel that waits for the journal: a get is for nobody any more, but
     /// a replay goes on, and what was asked behind counts.
-    pub(super) fn carry_out_behind(&mut self, turn: &mut Turn<'_>, key: ChannelKey) {
+    pub(super) fn carry_out_behind(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
         let Some(parked) = self.channels.get_mut(&key).and_then(|c| c.parked.take()) else {
             return;
         };
@@ -53,19 +53,19 @@ impl Shard {
         self.leave_replay(&parked);
         for request in parked.behind {
             if !matches!(request, Request::Get { .. }) {
-                self.request(turn, key, request);
+                self.request(cx, key, request);
             }
         }
     }
 
     /// Consumers go, what was out goes back, exclusive queues are deleted, in that order.
-    pub(super) fn drop_connection(&mut self, turn: &mut Turn<'_>, connection: ConnectionId) {
+    pub(super) fn drop_connection(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
         let Some(state) = self.connections.get(&connection) else {
             return;
         };
         for channel in state.channels.clone() {
             self.close_channel(
-                turn,
+                cx,
                 ChannelKey {
                     connection,
                     channel,
@@ -76,12 +76,12 @@ impl Shard {
             return;
         };
         for queue in state.owned {
-            self.delete_queue(turn, queue);
+            self.delete_queue(cx, queue);
         }
     }
 
-    pub(super) fn open_channel(&mut self, turn: &mut Turn<'_>, key: ChannelKey) {
-        self.close_channel(turn, key);
+    pub(super) fn open_channel(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
+        self.close_channel(cx, key);
         let Some(connection) = self.connections.get_mut(&key.connection) else {
             return;
         };
@@ -89,17 +89,17 @@ impl Shard {
         self.counters.channels_opened += 1;
         self.last_channel = None;
         self.channels.insert(key, Channel::default());
-        turn.reply(key, false, 0, Reply::ChannelOpened);
+        cx.reply(key, false, 0, Reply::ChannelOpened);
         self.note_channel("channel.created", key);
     }
 
-    pub(super) fn close_channel(&mut self, turn: &mut Turn<'_>, key: ChannelKey) {
+    pub(super) fn close_channel(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
         let consumers: Vec<_> = channel.consumers.values().copied().collect();
         for consumer in consumers {
-            self.remove_consumer(turn, consumer);
+            self.remove_consumer(cx, consumer);
         }
         let Some(channel) = self.channels.remove(&key) else {
             return;
@@ -111,7 +111,7 @@ impl Shard {
         self.counters.channels_closed += 1;
         self.letters.forget(key);
         self.note_channel("channel.closed", key);
-        if let Some(at) = channel.got.as_ref().and_then(|got| got.timer) {
+        if let Some(at) = channel.get_timeouts.as_ref().and_then(|gets| gets.timer) {
             self.channel_timers.remove(&(at, key));
         }
         if let Some(replies) = &channel.replies {
@@ -121,11 +121,11 @@ impl Shard {
             self.leave_replay(parked);
         }
         for delivery in channel.deliveries.iter() {
-            self.carry_out(turn, delivery, Verdict::Fail);
+            self.carry_out(cx, delivery, Verdict::Fail);
         }
         if let Mode::Transaction(transaction) = channel.mode {
             for held in transaction.settles {
-                self.carry_out(turn, &held.delivery, Verdict::Fail);
+                self.carry_out(cx, &held.delivery, Verdict::Fail);
             }
         }
     }

@@ -4,15 +4,15 @@ use menzil_model::{Name, QueueId};
 
 use super::Shard;
 use crate::api::{
-    ChannelKey, Consume, DIRECT_REPLY_TO, Output, Refusal, Reply, Turn, generated_name,
+    ChannelKey, Consume, Context, DIRECT_REPLY_TO, Output, Refusal, Reply, generated_name,
 };
-use crate::delivery::{Consumer, ConsumerId, Stopwatch, Taker};
+use crate::delivery::{AckTimeout, Consumer, ConsumerId, Taker};
 use crate::queue::ConsumeArguments;
 
 impl Shard {
     pub(super) fn consume(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         consume: Consume,
     ) -> Result<(), Refusal> {
@@ -32,17 +32,17 @@ impl Shard {
             });
         }
         if queue.as_bytes() == DIRECT_REPLY_TO {
-            return self.consume_replies(turn, key, consume);
+            return self.consume_replies(cx, key, consume);
         }
         if self.wants_replies(&queue) {
             return Err(Refusal::ReplyQueueConsumer(queue));
         }
-        self.consume_queue(turn, key, &queue, consume)
+        self.consume_queue(cx, key, &queue, consume)
     }
 
     fn consume_queue(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         queue: &Name,
         consume: Consume,
@@ -99,7 +99,7 @@ impl Shard {
             prefetch,
             unsettled: 0,
             last_turn: 0,
-            stopwatch: timeout.map(|timeout| Box::new(Stopwatch::new(timeout))),
+            ack_timeout: timeout.map(|timeout| Box::new(AckTimeout::new(timeout))),
             arguments,
         };
         self.note_consumer("consumer.created", &consumer);
@@ -116,9 +116,9 @@ impl Shard {
             channel.consumers.insert(tag.clone(), consumer_id);
         }
         if durable {
-            self.reserve_delivering(turn, id, head);
+            self.reserve_delivering(cx, id, head);
         }
-        turn.reply(
+        cx.reply(
             key,
             nowait,
             self.topology_index,
@@ -130,7 +130,7 @@ impl Shard {
 
     pub(super) fn cancel(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         consumer_tag: Name,
         nowait: bool,
@@ -140,9 +140,9 @@ impl Shard {
         if !self.cancel_replies(key, &consumer_tag)
             && let Some(consumer) = consumer
         {
-            self.remove_consumer(turn, consumer);
+            self.remove_consumer(cx, consumer);
         }
-        turn.reply(
+        cx.reply(
             key,
             nowait,
             self.topology_index,
@@ -151,7 +151,7 @@ impl Shard {
     }
 
     /// Takes a consumer away; an auto-delete queue goes with its last one.
-    pub(super) fn remove_consumer(&mut self, turn: &mut Turn<'_>, id: ConsumerId) {
+    pub(super) fn remove_consumer(&mut self, cx: &mut Context<'_>, id: ConsumerId) {
         let Some(consumer) = self.take_consumer(id) else {
             return;
         };
@@ -169,9 +169,9 @@ impl Shard {
             queue.exclusive_consumer = false;
         }
         if queue.line.is_unused() {
-            queue.unused_since = turn.now;
+            queue.unused_since = cx.now;
             if queue.definition.auto_delete {
-                self.delete_queue(turn, consumer.queue);
+                self.delete_queue(cx, consumer.queue);
                 return;
             }
         }
@@ -200,17 +200,17 @@ impl Shard {
     }
 
     /// Sends `basic.cancel` to the consumers of a deleted queue, once the deletion is committed.
-    pub(super) fn send_cancels(&self, turn: &mut Turn<'_>, cancelled: Vec<Consumer>) {
+    pub(super) fn send_cancels(&self, cx: &mut Context<'_>, cancelled: Vec<Consumer>) {
         for consumer in cancelled {
             let consumer_tag = consumer.tag;
             let output = Output::Cancelled { consumer_tag };
-            turn.send(consumer.channel, self.topology_index, output);
+            cx.send(consumer.channel, self.topology_index, output);
         }
     }
 
     pub(super) fn qos(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         prefetch_size: u32,
         prefetch_count: u16,
@@ -228,7 +228,7 @@ impl Shard {
         } else {
             channel.prefetch_next = u64::from(prefetch_count);
         }
-        turn.reply(key, false, 0, Reply::QosOk);
+        cx.reply(key, false, 0, Reply::QosOk);
         Ok(())
     }
 }

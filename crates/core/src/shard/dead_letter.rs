@@ -14,7 +14,7 @@ use menzil_model::{Fact, Message, Properties, QueueId, Sequence};
 use super::publish::{Intake, Pending};
 use super::route::is_atomic;
 use super::{DiscardReason, Shard};
-use crate::api::{ChannelKey, Turn};
+use crate::api::{ChannelKey, Context};
 use crate::delivery::{HeldPublish, ranges_of};
 use crate::headers::{Death, Notes, Reason, death, delay_of};
 use crate::memory::Place;
@@ -135,9 +135,9 @@ impl Shard {
     }
 
     /// Goes on with what the last turn left.
-    pub(super) fn resume_moves(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn resume_moves(&mut self, cx: &mut Context<'_>) {
         for queue in std::mem::take(&mut self.letters.behind) {
-            self.resume_parked(turn, queue);
+            self.resume_parked(cx, queue);
             self.touch(queue);
         }
     }
@@ -199,7 +199,7 @@ impl Shard {
         {
             for (sequence, reason) in dying.note_waiting() {
                 if queue.index.is_durable(sequence) {
-                    self.settling.add_dying(id, sequence, reason.why());
+                    self.settle_batch.add_dying(id, sequence, reason.why());
                 }
             }
         }
@@ -213,7 +213,7 @@ impl Shard {
             {
                 for (sequence, reason) in dying.note() {
                     if queue.index.is_durable(sequence) {
-                        self.settling.add_dying(id, sequence, reason.why());
+                        self.settle_batch.add_dying(id, sequence, reason.why());
                     }
                 }
             }
@@ -246,13 +246,13 @@ impl Shard {
     }
 
     /// Moves what can be moved now. True where the queue is to be looked at again.
-    pub(super) fn bury(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place) -> bool {
-        let has_moved = self.bury_some(turn, id, place);
+    pub(super) fn bury(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> bool {
+        let has_moved = self.bury_some(cx, id, place);
         self.note_waiting(id, place);
         has_moved
     }
 
-    fn bury_some(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place) -> bool {
+    fn bury_some(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> bool {
         let mut moved = self.shed(id, place);
         if let Some(dying) = self.dying_mut(id, place) {
             dying.read_came();
@@ -265,7 +265,7 @@ impl Shard {
             let Some(dying) = queue.dying.as_deref_mut() else {
                 return moved;
             };
-            let Some(attempt) = dying.next(turn.now) else {
+            let Some(attempt) = dying.next(cx.now) else {
                 return moved;
             };
             if !self.letters.has_room() {
@@ -275,9 +275,9 @@ impl Shard {
             match queue.index.remains(attempt.sequence) {
                 Remains::Gone => dying.remove(attempt),
                 remains @ (Remains::Asked | Remains::Away) => {
-                    let goes_on = dying.await_read(attempt, turn.now + RETRY_AFTER);
+                    let goes_on = dying.await_read(attempt, cx.now + RETRY_AFTER);
                     if matches!(remains, Remains::Away) {
-                        self.ask_dying(turn, (id, place), attempt);
+                        self.ask_dying(cx, (id, place), attempt);
                     }
                     if !goes_on {
                         return moved;
@@ -285,10 +285,10 @@ impl Shard {
                 }
                 Remains::Here(message) => {
                     self.letters.spend(&message);
-                    match self.move_out(turn, (id, place), attempt, &message) {
+                    match self.move_out(cx, (id, place), attempt, &message) {
                         Move::Done => self.moved_out((id, place), attempt),
                         Move::Refused(by) => {
-                            self.put_off(turn, (id, place), attempt, &by);
+                            self.put_off(cx, (id, place), attempt, &by);
                             for by in by {
                                 let weight = self.queues.get(&by).map(|by| by.weight_of(&message));
                                 self.wait_for(by, id, weight.unwrap_or_default());
@@ -314,7 +314,7 @@ impl Shard {
     /// The entry stays where it is for a while.
     fn put_off(
         &mut self,
-        turn: &Turn<'_>,
+        cx: &Context<'_>,
         (id, place): (QueueId, Place),
         attempt: Attempt,
         by: &[QueueId],
@@ -326,9 +326,9 @@ impl Shard {
             return;
         };
         if dying.is_fresh(attempt) && queue.index.is_durable(attempt.sequence) {
-            (self.settling).add_dying(id, attempt.sequence, attempt.reason.why());
+            (self.settle_batch).add_dying(id, attempt.sequence, attempt.reason.why());
         }
-        for sequence in dying.put_off(attempt, by, turn.now + RETRY_AFTER) {
+        for sequence in dying.put_off(attempt, by, cx.now + RETRY_AFTER) {
             queue.index.strip_dying(sequence);
         }
     }
@@ -370,7 +370,7 @@ impl Shard {
     }
 
     /// Asks for the messages of entries that are to move.
-    fn ask_dying(&mut self, turn: &mut Turn<'_>, (id, place): (QueueId, Place), attempt: Attempt) {
+    fn ask_dying(&mut self, cx: &mut Context<'_>, (id, place): (QueueId, Place), attempt: Attempt) {
         let max = RunMax {
             messages: RUN_MESSAGES_MAX,
             bytes: self.content.run_bytes(),
@@ -383,13 +383,13 @@ impl Shard {
             return;
         };
         let wanted = queue.index.ask_dying(dying.run(attempt).into_iter(), max);
-        self.fetch(turn, id, wanted);
+        self.fetch(cx, id, wanted);
     }
 
     /// Moves one entry.
     fn move_out(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (id, place): (QueueId, Place),
         attempt: Attempt,
         message: &Message,
@@ -416,7 +416,7 @@ impl Shard {
             ranges: Ranges::from_slice(&[range]),
             why: reason.why(),
         };
-        let (held, intake, pending) = match self.address(turn, id, reason, message) {
+        let (held, intake, pending) = match self.address(cx, id, reason, message) {
             Address::Queues { held, atomic } => {
                 let dying = self.dying_mut(id, place).filter(|_| waits);
                 let by = dying.map(|dying| dying.blocked_by(attempt, &held.targets));
@@ -425,14 +425,14 @@ impl Shard {
                 }
                 let mut pending = Pending::default();
                 pending.chunks = chunks;
-                self.make_room(turn, &held.targets);
-                let intake = self.intake(turn, &held, atomic, &mut pending);
+                self.make_room(cx, &held.targets);
+                let intake = self.intake(cx, &held, atomic, &mut pending);
                 (held, intake, pending)
             }
             Address::Nowhere | Address::Round if is_strict => return Move::Refused(Vec::new()),
             address @ (Address::Nowhere | Address::Round) => {
                 self.drop_letter(id, &address);
-                self.record_lazy(turn.log, settled, is_durable);
+                self.record_lazy(cx.log, settled, is_durable);
                 return Move::Done;
             }
         };
@@ -449,13 +449,13 @@ impl Shard {
         }
         self.refuse_letters(&intake.dead_letters, &held.message, None);
         let settled = (vec![settled], is_durable);
-        self.enter_letter(turn, id, held.message, intake, &pending, settled);
+        self.enter_letter(cx, id, held.message, intake, &pending, settled);
         Move::Done
     }
 
     /// Lets consumers take what entered these queues in this turn or came back to them, and lets
     /// go what is past its time or over the limit: that is in the way of nothing that comes now.
-    pub(super) fn make_room(&mut self, turn: &mut Turn<'_>, targets: &[QueueId]) {
+    pub(super) fn make_room(&mut self, cx: &mut Context<'_>, targets: &[QueueId]) {
         for id in targets {
             let Some(place) = self.queues.place(id) else {
                 continue;
@@ -465,12 +465,12 @@ impl Shard {
                 queue.is_some_and(|queue| queue.is_limited() && queue.index.ready_count() > 0);
             if waits {
                 if self.over.has(*id) {
-                    self.trim(turn, *id, place);
+                    self.trim(cx, *id, place);
                     // What it dead-letters goes on from there when its turn comes.
                     self.touch_at(*id, place);
                 }
-                self.pump(turn, *id, place);
-                self.expire_now(turn, *id);
+                self.pump(cx, *id, place);
+                self.expire_now(cx, *id);
                 if self.shed(*id, place) {
                     self.touch_at(*id, place);
                 }
@@ -510,7 +510,7 @@ impl Shard {
     /// verdict hears it once the copies are written, or, where there are none, after the index.
     pub(super) fn refuse_publish(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (channel, sequence): (ChannelKey, Option<u64>),
         after: u64,
         (by, message): (&[QueueId], &Arc<Message>),
@@ -529,11 +529,11 @@ impl Shard {
         };
         self.letters.verdicts.insert(id, held);
         self.refuse_letters(by, message, Some(id));
-        self.copy_is_written(turn, Some(id), 0);
+        self.copy_is_written(cx, Some(id), 0);
     }
 
     /// A copy of a refused publish is written, or lost.
-    fn copy_is_written(&mut self, turn: &mut Turn<'_>, verdict: Option<u64>, index: u64) {
+    fn copy_is_written(&mut self, cx: &mut Context<'_>, verdict: Option<u64>, index: u64) {
         let Some(id) = verdict else {
             return;
         };
@@ -545,12 +545,12 @@ impl Shard {
         if held.left == 0
             && let Some(held) = self.letters.verdicts.remove(&id)
         {
-            self.confirm(turn, held.channel, Some(held.sequence), held.after, false);
+            self.confirm(cx, held.channel, Some(held.sequence), held.after, false);
         }
     }
 
     /// Sends one message on that a queue refused. False where there is none, or no room.
-    pub(super) fn bury_refused(&mut self, turn: &mut Turn<'_>) -> bool {
+    pub(super) fn bury_refused(&mut self, cx: &mut Context<'_>) -> bool {
         if !self.letters.has_room() {
             return false;
         }
@@ -559,29 +559,29 @@ impl Shard {
         };
         self.letters.refused_bytes -= refused.message.total_bytes();
         self.letters.spend(&refused.message);
-        let index = self.bury_copy(turn, &refused);
-        self.copy_is_written(turn, refused.verdict, index);
+        let index = self.bury_copy(cx, &refused);
+        self.copy_is_written(cx, refused.verdict, index);
         true
     }
 
     /// Returns the index of the copy's record, 0 where it has none.
-    fn bury_copy(&mut self, turn: &mut Turn<'_>, refused: &Refused) -> u64 {
+    fn bury_copy(&mut self, cx: &mut Context<'_>, refused: &Refused) -> u64 {
         let (id, message) = (refused.by, &refused.message);
-        let address = self.address(turn, id, Reason::MaxLength, message);
+        let address = self.address(cx, id, Reason::MaxLength, message);
         let Address::Queues { held, atomic } = address else {
             self.drop_letter(id, &address);
             return 0;
         };
         let mut pending = Pending::default();
-        self.make_room(turn, &held.targets);
-        let intake = self.intake(turn, &held, atomic, &mut pending);
+        self.make_room(cx, &held.targets);
+        let intake = self.intake(cx, &held, atomic, &mut pending);
         if !intake.refused_by.is_empty() {
             self.counters.dead_letters_refused += 1;
             self.note_discard(id, DiscardReason::DeadLetterRefused, 1);
         }
         self.refuse_letters(&intake.dead_letters, &held.message, refused.verdict);
         let nothing = (Vec::new(), false);
-        self.enter_letter(turn, id, held.message, intake, &pending, nothing)
+        self.enter_letter(cx, id, held.message, intake, &pending, nothing)
     }
 
     /// Counts and reports a dead letter that has no queue to go to.
@@ -597,7 +597,7 @@ impl Shard {
     /// The letter enters the queues that take it.
     fn enter_letter(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         source: QueueId,
         letter: Arc<Message>,
         intake: Intake,
@@ -610,13 +610,13 @@ impl Shard {
                 queue.counters.dead_lettered += 1;
             }
         }
-        self.enter_queues(turn, letter, intake, pending, also)
+        self.enter_queues(cx, letter, intake, pending, also)
     }
 
     /// Writes the letter and finds its queues.
     fn address(
         &mut self,
-        turn: &Turn<'_>,
+        cx: &Context<'_>,
         id: QueueId,
         reason: Reason,
         message: &Message,
@@ -624,14 +624,14 @@ impl Shard {
         let mut targets = std::mem::take(&mut self.targets);
         let queue = self.queues.get(&id);
         let address =
-            queue.map(|queue| self.find_way_out(turn, queue, (reason, message), &mut targets));
+            queue.map(|queue| self.find_way_out(cx, queue, (reason, message), &mut targets));
         self.targets = targets;
         address.unwrap_or(Address::Nowhere)
     }
 
     fn find_way_out(
         &self,
-        turn: &Turn<'_>,
+        cx: &Context<'_>,
         queue: &Queue,
         (reason, message): (Reason, &Message),
         targets: &mut Targets,
@@ -650,7 +650,7 @@ impl Shard {
         let death = Death {
             queue: &queue.definition.name,
             reason,
-            now: self.by_calendar(turn.now),
+            now: self.by_calendar(cx.now),
             exchange,
             routing_key: routing_key.as_ref(),
             counts_client_headers: self.settings.dead_letter_counts_client_headers,

@@ -9,7 +9,7 @@ use super::exchange::{binding_between, check_new_exchange, check_same_exchange, 
 use super::queue::{check_new_queue, check_same_queue, new_definition};
 use super::{Shard, VirtualHostTerms};
 use crate::api::{
-    Effects, ExchangeBind, ExchangeDeclare, Log, Object, QueueBind, QueueDeclare, Refusal, Turn,
+    Context, Effects, ExchangeBind, ExchangeDeclare, Log, Object, QueueBind, QueueDeclare, Refusal,
 };
 use crate::policy::{POLICIES_MAX, Policies, Subject};
 use crate::retention::{Asker, From, Retention};
@@ -245,7 +245,7 @@ impl Shard {
             let index = self.set_policy(now, policy.clone(), log, effects)?;
             return Ok(index != before);
         }
-        let mut turn = Turn { now, log, effects };
+        let mut cx = Context { now, log, effects };
         let bindings = self.bindings_to_be();
         let is_new = match definition {
             Definition::Policy(_) => false,
@@ -255,21 +255,21 @@ impl Shard {
                     .exchange(declare.exchange.as_bytes())
                     .is_none();
                 if is_new {
-                    self.create_exchange(&mut turn, declare)?;
+                    self.create_exchange(&mut cx, declare)?;
                 }
                 is_new
             }
             Definition::Queue(declare) => {
                 let is_new = self.topology.queue(declare.queue.as_bytes()).is_none();
                 if is_new {
-                    self.new_queue(&mut turn, declare)?;
+                    self.new_queue(&mut cx, declare)?;
                 }
                 is_new
             }
             Definition::ExchangeBinding(bind) => {
                 let [source, destination] = self.exchange_pair(bind)?;
                 let bound = binding_between(source, destination, bind);
-                self.record_bound(&mut turn, bound, Asker::nobody())?;
+                self.record_bound(&mut cx, bound, Asker::nobody())?;
                 self.bindings_to_be() > bindings
             }
             Definition::QueueBinding(bind) => {
@@ -278,11 +278,11 @@ impl Shard {
                     return Err(Refusal::NotFound(Object::Queue(name)));
                 };
                 let (binding, _, durable) = self.binding_of(bind, (id, name))?;
-                self.record_bound(&mut turn, (binding, durable), Asker::nobody())?;
+                self.record_bound(&mut cx, (binding, durable), Asker::nobody())?;
                 self.bindings_to_be() > bindings
             }
         };
-        self.settle_down(&mut turn);
+        self.settle_down(&mut cx);
         Ok(is_new)
     }
 

@@ -10,7 +10,7 @@ use menzil_model::{Name, QueueId, Sequence, StorePurpose};
 
 use super::Shard;
 use super::due::settled;
-use crate::api::{Effects, Log, Turn};
+use crate::api::{Context, Effects, Log};
 use crate::queue::{Item, Order, Queue, time_of};
 
 /// A message that waits in an exchange.
@@ -157,7 +157,7 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) -> bool {
-        let mut turn = Turn { now, log, effects };
+        let mut cx = Context { now, log, effects };
         let Some((id, queue)) = self.store_of_delays(exchange) else {
             return false;
         };
@@ -166,10 +166,10 @@ impl Shard {
         }
         let durable = queue.is_durable();
         self.counters.delays_cancelled += 1;
-        self.record_lazy(turn.log, settled(id, number, Why::Purged), durable);
+        self.record_lazy(cx.log, settled(id, number, Why::Purged), durable);
         self.touch(id);
-        self.settle_down(&mut turn);
-        self.finish(turn.log);
+        self.settle_down(&mut cx);
+        self.finish(cx.log);
         true
     }
 }

@@ -7,7 +7,7 @@ use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 use super::returns::counted_properties;
 use super::watch::Watch;
 use super::{Connection, Shard};
-use crate::api::{Carried, ChannelKey, Delivering, Turn, credit_bytes};
+use crate::api::{Carried, ChannelKey, Context, Delivering, credit_bytes};
 use crate::delivery::{Channel, Consumer, ConsumerId, Delivery, Taker};
 use crate::memory::{Place, Slots};
 use crate::queue::{Body, Group, Item, Queue, Settled};
@@ -139,12 +139,12 @@ impl<'a> Receiver<'a> {
     #[inline]
     fn deliver(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (queue, place): (&mut Queue, Place),
         outcome: &mut Outcome<'_>,
     ) {
         if let Some(taken) = queue.index.take_head() {
-            self.hand(turn, (queue, place), outcome, taken);
+            self.hand(cx, (queue, place), outcome, taken);
         }
     }
 
@@ -152,7 +152,7 @@ impl<'a> Receiver<'a> {
     #[inline]
     fn hand(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (queue, place): (&mut Queue, Place),
         outcome: &mut Outcome<'_>,
         (item, content): (Item, Option<Arc<Message>>),
@@ -170,7 +170,7 @@ impl<'a> Receiver<'a> {
                     .trace_delivery(to, from, message, item.redelivered);
             }
             let properties = counted_properties(&item, message);
-            turn.effects.deliver(&Delivering {
+            cx.effects.deliver(&Delivering {
                 to: self.consumer.channel,
                 after,
                 consumer_tag: &self.consumer.tag,
@@ -180,7 +180,7 @@ impl<'a> Receiver<'a> {
                 content: Carried::Stored(message),
             });
         }
-        outcome.settled.spare.keep(content);
+        outcome.settled.pool.keep(content);
         self.channel.manners.redelivered += u64::from(item.redelivered);
         if self.consumer.no_ack {
             queue.manners.no_ack += 1;
@@ -191,7 +191,7 @@ impl<'a> Receiver<'a> {
             }
             return;
         }
-        if self.consumer.went_out(tag, turn.now) {
+        if self.consumer.went_out(tag, cx.now) {
             outcome.unarmed.push(self.taker.consumer);
         }
         self.channel.consumed_unsettled += 1;
@@ -220,22 +220,22 @@ impl Shard {
     }
 
     /// Delivers until the queue is empty, nobody can take more, or the head is not here.
-    pub(super) fn pump(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place) {
+    pub(super) fn pump(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) {
         if self.over.has(id) {
             return;
         }
         loop {
-            match self.hand_out(turn, id, place) {
+            match self.hand_out(cx, id, place) {
                 Halt::End => return,
-                Halt::Grouped => return self.pump_grouped(turn, id, place),
+                Halt::Grouped => return self.pump_grouped(cx, id, place),
                 Halt::Expired => {
-                    if !self.expire_now(turn, id) {
+                    if !self.expire_now(cx, id) {
                         return;
                     }
                 }
-                Halt::Mark(sequence) => self.reserve_delivering(turn, id, sequence),
+                Halt::Mark(sequence) => self.reserve_delivering(cx, id, sequence),
                 Halt::Ask { waits } => {
-                    self.ask(turn, id);
+                    self.ask(cx, id);
                     if waits {
                         return self.reserve_for_head(id, place);
                     }
@@ -256,7 +256,7 @@ impl Shard {
 
     /// Delivers until something else is to be done first. While it is the turn of one consumer,
     /// it and what it hangs on are looked up once.
-    fn hand_out(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place) -> Halt {
+    fn hand_out(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> Halt {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return Halt::End;
         };
@@ -271,7 +271,7 @@ impl Shard {
             }
         }
         while !queue.line.takers().is_empty() {
-            let halt = queue.halt(turn.now);
+            let halt = queue.halt(cx.now);
             if let Some(Halt::End | Halt::Expired) = halt {
                 return halt.unwrap_or(Halt::End);
             }
@@ -304,16 +304,16 @@ impl Shard {
                 watch: &mut self.watch,
                 settled: Settled {
                     releases: &mut self.releases,
-                    spare: &mut self.spare,
-                    settling: &mut self.settling,
+                    pool: &mut self.pool,
+                    settle_batch: &mut self.settle_batch,
                 },
             };
             loop {
-                receiver.deliver(turn, (queue, place), &mut outcome);
+                receiver.deliver(cx, (queue, place), &mut outcome);
                 if !is_alone || !receiver.can_take() {
                     break;
                 }
-                if let Some(halt) = queue.halt(turn.now) {
+                if let Some(halt) = queue.halt(cx.now) {
                     return halt;
                 }
             }
@@ -324,7 +324,7 @@ impl Shard {
     /// Gives a consumer an entry of a group, whose message is here. False where it could not be.
     pub(super) fn give(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (id, place): (QueueId, Place),
         (sequence, group): (Sequence, Group),
         taker: Taker,
@@ -353,11 +353,11 @@ impl Shard {
             watch: &mut self.watch,
             settled: Settled {
                 releases: &mut self.releases,
-                spare: &mut self.spare,
-                settling: &mut self.settling,
+                pool: &mut self.pool,
+                settle_batch: &mut self.settle_batch,
             },
         };
-        receiver.hand(turn, (queue, place), &mut outcome, taken);
+        receiver.hand(cx, (queue, place), &mut outcome, taken);
         true
     }
 
@@ -390,7 +390,7 @@ impl Shard {
     /// not hold it any more.
     pub(super) fn take_out(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (id, place): (QueueId, Place),
         which: Option<(Sequence, Group)>,
     ) -> Option<(Item, u64, Option<Arc<Message>>)> {
@@ -401,7 +401,7 @@ impl Shard {
         };
         let (sequence, durable) = item.map(|item| (item.sequence, item.durable))?;
         if durable && queue.mark.due(sequence).is_some() {
-            self.reserve_delivering(turn, id, sequence);
+            self.reserve_delivering(cx, id, sequence);
         }
         let queue = self.queues.at_mut(place, id)?;
         let (item, content) = match which {
@@ -418,7 +418,7 @@ impl Shard {
     /// Renews the room that deliveries have in the journal where it runs short.
     pub(super) fn reserve_delivering(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         id: QueueId,
         sequence: Sequence,
     ) {
@@ -427,7 +427,7 @@ impl Shard {
             .get(&id)
             .and_then(|queue| queue.mark.due(sequence))
         {
-            self.record(turn, Fact::Delivering { queue: id, below }, true);
+            self.record(cx, Fact::Delivering { queue: id, below }, true);
         }
     }
 }

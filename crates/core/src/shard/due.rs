@@ -20,7 +20,7 @@ use super::delays::Stray;
 use super::publish::{Intake, Pending, extent_of};
 use super::route::is_atomic;
 use super::session::{Subscribers, with_topic};
-use crate::api::Turn;
+use crate::api::Context;
 use crate::arguments::parse_expiration;
 use crate::delivery::HeldPublish;
 use crate::headers::{Notes, arrived};
@@ -113,21 +113,21 @@ impl Queue {
 
 impl Shard {
     /// Sends on what is due in a store, and asks for what is due soon.
-    pub(super) fn send_due(&mut self, turn: &mut Turn<'_>, id: QueueId) {
+    pub(super) fn send_due(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let mut room = Room {
             messages: SENT_AT_ONCE,
             bytes: SENT_BYTES_AT_ONCE,
         };
         let queue = self.queues.get(&id);
-        if queue.is_some_and(|queue| queue.unused_since <= turn.now)
-            && self.send_overdue(turn, id, &mut room)
+        if queue.is_some_and(|queue| queue.unused_since <= cx.now)
+            && self.send_overdue(cx, id, &mut room)
         {
-            self.send_ready(turn, id, &mut room);
+            self.send_ready(cx, id, &mut room);
         }
     }
 
     /// Tries again what was refused. False where some of it is to be tried before anything else.
-    fn send_overdue(&mut self, turn: &mut Turn<'_>, id: QueueId, room: &mut Room) -> bool {
+    fn send_overdue(&mut self, cx: &mut Context<'_>, id: QueueId, room: &mut Room) -> bool {
         loop {
             let Some(queue) = self.queues.get_mut(&id) else {
                 return false;
@@ -135,7 +135,7 @@ impl Shard {
             let Some(overdue) = queue.overdue.as_deref_mut() else {
                 return true;
             };
-            let Some((by, sequence)) = overdue.next(turn.now) else {
+            let Some((by, sequence)) = overdue.next(cx.now) else {
                 if overdue.try_at().is_none() {
                     queue.overdue = None;
                 }
@@ -144,12 +144,12 @@ impl Shard {
             let message = match queue.index.remains(sequence) {
                 Remains::Here(message) => message,
                 Remains::Asked => {
-                    overdue.await_read(by, turn.now + RETRY_AFTER);
+                    overdue.await_read(by, cx.now + RETRY_AFTER);
                     continue;
                 }
                 Remains::Away => {
-                    overdue.await_read(by, turn.now + RETRY_AFTER);
-                    self.ask_overdue(turn, id, by);
+                    overdue.await_read(by, cx.now + RETRY_AFTER);
+                    self.ask_overdue(cx, id, by);
                     continue;
                 }
                 // It was taken back.
@@ -164,20 +164,20 @@ impl Shard {
             if !room.take(&message) {
                 return false;
             }
-            match self.send_on(turn, id, item, &message) {
+            match self.send_on(cx, id, item, &message) {
                 Sent::Gone => {
                     if let Some(overdue) = self.overdue_mut(id) {
                         overdue.set(sequence, &[], 0);
                     }
                 }
                 Sent::Refused(left) => {
-                    self.set_apart(turn, id, sequence, &left);
+                    self.set_apart(cx, id, sequence, &left);
                     if left.contains(&by) {
-                        self.put_off_due(turn, id, by);
+                        self.put_off_due(cx, id, by);
                     }
                 }
                 Sent::NoRoom => {
-                    self.wait_for_disk(turn, id);
+                    self.wait_for_disk(cx, id);
                     return false;
                 }
             }
@@ -189,23 +189,23 @@ impl Shard {
     }
 
     /// The first of a line was refused again.
-    fn put_off_due(&mut self, turn: &Turn<'_>, id: QueueId, by: QueueId) {
+    fn put_off_due(&mut self, cx: &Context<'_>, id: QueueId, by: QueueId) {
         if let Some(queue) = self.queues.get_mut(&id)
             && let Some(overdue) = queue.overdue.as_deref_mut()
         {
-            for sequence in overdue.put_off(by, turn.now + RETRY_AFTER) {
+            for sequence in overdue.put_off(by, cx.now + RETRY_AFTER) {
                 queue.index.strip_dying(sequence);
             }
         }
     }
 
-    fn wait_for_disk(&mut self, turn: &Turn<'_>, id: QueueId) {
+    fn wait_for_disk(&mut self, cx: &Context<'_>, id: QueueId) {
         if let Some(queue) = self.queues.get_mut(&id) {
-            queue.unused_since = turn.now + RETRY_AFTER;
+            queue.unused_since = cx.now + RETRY_AFTER;
         }
     }
 
-    fn send_ready(&mut self, turn: &mut Turn<'_>, id: QueueId, room: &mut Room) {
+    fn send_ready(&mut self, cx: &mut Context<'_>, id: QueueId, room: &mut Room) {
         loop {
             let Some(queue) = self.queues.get(&id) else {
                 return;
@@ -220,33 +220,33 @@ impl Shard {
             match body {
                 Body::Asked => return,
                 Body::Away => {
-                    if due_at <= turn.now.saturating_add(READ_AHEAD) {
-                        self.ask(turn, id);
+                    if due_at <= cx.now.saturating_add(READ_AHEAD) {
+                        self.ask(cx, id);
                     }
                     return;
                 }
                 Body::Here => {}
             }
             if queue.index.runs_low() {
-                self.ask(turn, id);
+                self.ask(cx, id);
             }
             let content = self.queues.get(&id).and_then(|queue| queue.index.content());
-            let Some(message) = content.filter(|_| due_at <= turn.now).cloned() else {
+            let Some(message) = content.filter(|_| due_at <= cx.now).cloned() else {
                 return;
             };
             if !room.take(&message) {
                 return;
             }
-            match self.send_on(turn, id, item, &message) {
+            match self.send_on(cx, id, item, &message) {
                 Sent::Gone => {}
                 Sent::Refused(left) => {
                     if Notes::of(&message).queues_left().next().is_none() {
                         self.count_refused(id, item, &message);
                     }
-                    self.set_apart(turn, id, item.sequence, &left);
+                    self.set_apart(cx, id, item.sequence, &left);
                 }
                 Sent::NoRoom => {
-                    self.wait_for_disk(turn, id);
+                    self.wait_for_disk(cx, id);
                     return;
                 }
             }
@@ -254,7 +254,7 @@ impl Shard {
     }
 
     /// Asks for the next messages of a line.
-    fn ask_overdue(&mut self, turn: &mut Turn<'_>, id: QueueId, by: QueueId) {
+    fn ask_overdue(&mut self, cx: &mut Context<'_>, id: QueueId, by: QueueId) {
         let max = RunMax {
             messages: SENT_AT_ONCE,
             bytes: self.content.run_bytes(),
@@ -266,11 +266,11 @@ impl Shard {
         let run = queue.overdue.as_deref().map(|overdue| overdue.run(by));
         let run = run.unwrap_or_default().into_iter();
         let wanted = queue.index.ask_dying(run, max);
-        self.fetch(turn, id, wanted);
+        self.fetch(cx, id, wanted);
     }
 
     /// A message that is due and refused stands where it holds nothing up.
-    fn set_apart(&mut self, turn: &Turn<'_>, id: QueueId, sequence: Sequence, left: &[QueueId]) {
+    fn set_apart(&mut self, cx: &Context<'_>, id: QueueId, sequence: Sequence, left: &[QueueId]) {
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
         };
@@ -279,7 +279,7 @@ impl Shard {
         }
         queue.index.strip_dying(sequence);
         let overdue = queue.overdue.get_or_insert_default();
-        overdue.set(sequence, left, turn.now + RETRY_AFTER);
+        overdue.set(sequence, left, cx.now + RETRY_AFTER);
         for by in left {
             self.wait_for(*by, id, 0);
         }
@@ -288,16 +288,16 @@ impl Shard {
     /// Sends one message on.
     fn send_on(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         id: QueueId,
         item: Item,
         message: &Arc<Message>,
     ) -> Sent {
         let Some(mut way) = self.way_when_due(id, message) else {
-            self.drop_stray(turn, id, item, message);
+            self.drop_stray(cx, id, item, message);
             return Sent::Gone;
         };
-        if self.is_persistent(&way.held) && !turn.log.has_room(message.total_bytes()) {
+        if self.is_persistent(&way.held) && !cx.log.has_room(message.total_bytes()) {
             return Sent::NoRoom;
         }
         let target_count = way.held.targets.len();
@@ -307,14 +307,14 @@ impl Shard {
         }
         let held = &way.held;
         let mut pending = Pending::default();
-        self.make_room(turn, &held.targets);
-        let intake = self.intake(turn, held, way.atomic, &mut pending);
+        self.make_room(cx, &held.targets);
+        let intake = self.intake(cx, held, way.atomic, &mut pending);
         left.extend(self.left_of(&intake, way.atomic));
         let notes = Notes::of(&held.message).with_queues_left(&left);
         let stays = way.atomic
             || left.len() == target_count
             || notes.len() > NOTES_BYTES_MAX
-            || !turn.log.has_room(2 * message.total_bytes());
+            || !cx.log.has_room(2 * message.total_bytes());
         if !left.is_empty() && stays {
             return Sent::Refused(left);
         }
@@ -327,13 +327,13 @@ impl Shard {
             (vec![gone], item.durable)
         } else {
             if item.durable {
-                self.keep_ids(turn, &left);
+                self.keep_ids(cx, &left);
             }
             let rest = way.held.message.as_ref().clone().with_notes(&notes);
-            let (rest, durable) = self.wait_on(turn, (id, item), rest);
+            let (rest, durable) = self.wait_on(cx, (id, item), rest);
             (vec![gone, rest], item.durable || durable)
         };
-        self.enter_queues(turn, way.held.message, intake, &pending, also);
+        self.enter_queues(cx, way.held.message, intake, &pending, also);
         if left.is_empty() {
             Sent::Gone
         } else {
@@ -356,14 +356,14 @@ impl Shard {
 
     /// Notes name queues by their ids, and that of one which the journal does not know would be
     /// given to another after a crash.
-    fn keep_ids(&mut self, turn: &mut Turn<'_>, ids: &[QueueId]) {
+    fn keep_ids(&mut self, cx: &mut Context<'_>, ids: &[QueueId]) {
         if !ids
             .iter()
             .filter_map(|id| self.queues.get(id))
             .all(Queue::is_durable)
         {
             let (exchange, queue) = (self.next_exchange, self.next_queue);
-            self.record(turn, Fact::Numbering { exchange, queue }, true);
+            self.record(cx, Fact::Numbering { exchange, queue }, true);
         }
     }
 
@@ -383,13 +383,13 @@ impl Shard {
     /// journal keeps it.
     fn wait_on(
         &self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (id, item): (QueueId, Item),
         message: Message,
     ) -> (Fact, bool) {
         let queue = self.queues.get(&id);
         let durable = queue.is_some_and(Queue::is_durable);
-        let extent = extent_of(turn, &message, item.extent.chunks, durable.into());
+        let extent = extent_of(cx, &message, item.extent.chunks, durable.into());
         let entry = Entry {
             queue: id,
             sequence: item.sequence,
@@ -471,7 +471,7 @@ impl Shard {
     }
 
     /// No queue takes it, now that it is due: counted, and remembered for who looks.
-    fn drop_stray(&mut self, turn: &mut Turn<'_>, id: QueueId, item: Item, message: &Message) {
+    fn drop_stray(&mut self, cx: &mut Context<'_>, id: QueueId, item: Item, message: &Message) {
         self.counters.undelayed += 1;
         // Of one that others took, the queues that were left are gone.
         if Notes::of(message).queues_left().next().is_none() {
@@ -481,7 +481,7 @@ impl Shard {
             self.note_discard_of(source, super::DiscardReason::DelayedUnroutable, 1);
         }
         let settled = settled(id, item.sequence, Why::Acknowledged);
-        self.record_lazy(turn.log, settled, item.durable);
+        self.record_lazy(cx.log, settled, item.durable);
     }
 
     fn count_refused(&mut self, id: QueueId, item: Item, message: &Message) {

@@ -5,7 +5,7 @@ use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Set, Table, Value};
 
 use super::Shard;
 use super::watch::EVENT_EXCHANGE;
-use crate::api::{ChannelKey, ExchangeBind, ExchangeDeclare, Log, Object, Refusal, Reply, Turn};
+use crate::api::{ChannelKey, Context, ExchangeBind, ExchangeDeclare, Log, Object, Refusal, Reply};
 use crate::arguments::{
     Compared, Holder, check_own, compare_argument, compare_flag, compare_text, mistaken,
 };
@@ -43,14 +43,14 @@ impl Shard {
         self.releases.start();
         self.targets.seed(now);
         let mut effects = Vec::new();
-        let mut turn = Turn {
+        let mut cx = Context {
             now,
             log,
             effects: &mut effects,
         };
         if self.name.is_empty() {
             self.record(
-                &mut turn,
+                &mut cx,
                 Fact::VirtualHostCreated { name: name.clone() },
                 true,
             );
@@ -70,7 +70,7 @@ impl Shard {
                 internal,
                 arguments: Table::empty(),
             };
-            self.record(&mut turn, Fact::ExchangeDeclared(definition), true);
+            self.record(&mut cx, Fact::ExchangeDeclared(definition), true);
         }
         self.recover_policies(now);
         let mut ids: Vec<_> = self.queues.keys().copied().collect();
@@ -90,15 +90,15 @@ impl Shard {
             }
             self.touch(id);
         }
-        self.recover_sessions(&mut turn);
+        self.recover_sessions(&mut cx);
         // Nothing can be read yet: what is to be moved waits for the first turn.
-        self.settle_touched(&mut turn);
-        self.finish(turn.log);
+        self.settle_touched(&mut cx);
+        self.finish(cx.log);
     }
 
     pub(super) fn declare_exchange(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         declare: &ExchangeDeclare,
     ) -> Result<(), Refusal> {
@@ -114,29 +114,29 @@ impl Shard {
         } else {
             match self.topology.exchange(name.as_bytes()) {
                 Some(current) => check_same_exchange(current, declare)?,
-                None => self.create_exchange(turn, declare)?,
+                None => self.create_exchange(cx, declare)?,
             }
         }
         let after = self.topology_index;
-        turn.reply(key, declare.nowait, after, Reply::ExchangeDeclareOk);
+        cx.reply(key, declare.nowait, after, Reply::ExchangeDeclareOk);
         Ok(())
     }
 
     pub(super) fn create_exchange(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         declare: &ExchangeDeclare,
     ) -> Result<(), Refusal> {
         let kind = check_new_exchange(declare)?;
         let definition = definition_of(ExchangeId(self.next_exchange), kind, declare);
-        ensure_room(turn, declare.durable, &declare.arguments)?;
-        self.record(turn, Fact::ExchangeDeclared(definition), declare.durable);
+        ensure_room(cx, declare.durable, &declare.arguments)?;
+        self.record(cx, Fact::ExchangeDeclared(definition), declare.durable);
         Ok(())
     }
 
     pub(super) fn delete_exchange(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         name: &Name,
         if_unused: bool,
@@ -154,9 +154,9 @@ impl Shard {
                 return Err(Refusal::InUse(Object::Exchange(name.clone())));
             }
             let gone = self.exchanges_gone_with(Gone::Exchange(id));
-            self.record_deleted(turn, None, &gone);
+            self.record_deleted(cx, None, &gone);
         }
-        turn.reply(key, nowait, self.topology_index, Reply::ExchangeDeleteOk);
+        cx.reply(key, nowait, self.topology_index, Reply::ExchangeDeleteOk);
         Ok(())
     }
 
@@ -177,7 +177,7 @@ impl Shard {
 
     pub(super) fn bind_exchange(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         bind: &ExchangeBind,
     ) -> Result<(), Refusal> {
@@ -194,12 +194,12 @@ impl Shard {
             reply: Reply::ExchangeBindOk,
             method: (40, 30),
         };
-        self.record_bound(turn, bound, asker)
+        self.record_bound(cx, bound, asker)
     }
 
     pub(super) fn unbind_exchange(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         bind: &ExchangeBind,
     ) -> Result<(), Refusal> {
@@ -208,10 +208,10 @@ impl Shard {
             Err(_) => {}
             Ok([source, destination]) => {
                 let (binding, durable) = binding_between(source, destination, bind);
-                self.record_unbound(turn, binding, durable);
+                self.record_unbound(cx, binding, durable);
             }
         }
-        turn.reply(
+        cx.reply(
             key,
             bind.nowait,
             self.topology_index,
@@ -223,7 +223,7 @@ impl Shard {
     /// Binds, unless the same binding is there, with what the exchange kept for it.
     pub(super) fn record_bound(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (binding, durable): (Binding, bool),
         asker: Asker,
     ) -> Result<(), Refusal> {
@@ -231,26 +231,26 @@ impl Shard {
             // What it asks for may be kept by a policy that has not come so far.
             self.refresh_exchange(binding.source);
         }
-        let from = self.replay_from(&binding, turn.now)?;
+        let from = self.replay_from(&binding, cx.now)?;
         if !self.topology.has_binding(&binding) {
-            ensure_room(turn, durable, &binding.arguments)?;
+            ensure_room(cx, durable, &binding.arguments)?;
             if let Some(from) = from {
-                self.start_replay(turn, (binding, durable), from, asker);
+                self.start_replay(cx, (binding, durable), from, asker);
                 return Ok(());
             }
-            self.record(turn, Fact::Bound(binding), durable);
+            self.record(cx, Fact::Bound(binding), durable);
         }
-        self.answer(turn, &asker, Ok(()));
+        self.answer(cx, &asker, Ok(()));
         Ok(())
     }
 
     /// Unbinds, and deletes the auto-delete exchanges that lose their last binding by it.
-    pub(super) fn record_unbound(&mut self, turn: &mut Turn<'_>, binding: Binding, durable: bool) {
+    pub(super) fn record_unbound(&mut self, cx: &mut Context<'_>, binding: Binding, durable: bool) {
         if !self.topology.has_binding(&binding) {
             return;
         }
         let gone = self.exchanges_gone_with(Gone::Binding(binding.source));
-        self.record_deleted(turn, Some((Fact::Unbound(binding), durable)), &gone);
+        self.record_deleted(cx, Some((Fact::Unbound(binding), durable)), &gone);
     }
 
     /// The exchanges that are to be deleted when something goes: itself, and auto-delete ones
@@ -297,7 +297,7 @@ impl Shard {
     /// Writes a deletion with what goes along in one record.
     pub(super) fn record_deleted(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         first: Option<(Fact, bool)>,
         exchanges: &[ExchangeId],
     ) {
@@ -316,11 +316,11 @@ impl Shard {
         }
         match (facts.pop(), facts.is_empty()) {
             (Some(only), true) => {
-                self.record(turn, only, durable);
+                self.record(cx, only, durable);
             }
             (Some(last), false) => {
                 facts.push(last);
-                self.record(turn, Fact::Group(facts), durable);
+                self.record(cx, Fact::Group(facts), durable);
             }
             (None, _) => {}
         }
@@ -372,12 +372,12 @@ pub(super) fn binding_between(
 
 /// What a full disk has left is for settles, deletions and a checkpoint.
 pub(super) fn ensure_room(
-    turn: &mut Turn<'_>,
+    cx: &mut Context<'_>,
     durable: bool,
     arguments: &Table,
 ) -> Result<(), Refusal> {
     let bytes = arguments.as_bytes().len() as u64;
-    if durable && !turn.log.may_grow(bytes) {
+    if durable && !cx.log.may_grow(bytes) {
         return Err(Refusal::NoRoom);
     }
     Ok(())

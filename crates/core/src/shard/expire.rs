@@ -4,7 +4,7 @@ use menzil_model::fact::Why;
 use menzil_model::{Fact, QueueId};
 
 use super::Shard;
-use crate::api::{Effects, Log, Turn};
+use crate::api::{Context, Effects, Log};
 use crate::delivery::ranges_of;
 use crate::headers::Reason;
 use crate::queue::{Item, Queue};
@@ -64,9 +64,9 @@ impl Shard {
 
     /// Does what is due. Work is bounded; where more is due [`Shard::deadline`] says so.
     pub fn expire(&mut self, now: u64, log: &mut dyn Log, effects: &mut dyn Effects) {
-        let mut turn = Turn { now, log, effects };
+        let mut cx = Context { now, log, effects };
         self.topology.clear_away();
-        self.apply_policies(&mut turn);
+        self.apply_policies(&mut cx);
         let due: Vec<QueueId> = self
             .timers
             .iter()
@@ -75,25 +75,25 @@ impl Shard {
             .map(|(_, queue)| *queue)
             .collect();
         for queue in due {
-            self.session_due(&mut turn, queue);
-            if self.expire_now(&mut turn, queue) || self.has_to_move(queue) {
+            self.session_due(&mut cx, queue);
+            if self.expire_now(&mut cx, queue) || self.has_to_move(queue) {
                 self.touch(queue);
             }
             if self.lease_ended(queue, now) {
-                self.delete_queue(&mut turn, queue);
+                self.delete_queue(&mut cx, queue);
             } else {
                 self.reset_timer(queue);
             }
         }
-        self.time_out_consumers(&mut turn);
-        self.time_out_gets(&mut turn);
-        self.expire_retained(&mut turn);
-        self.go_on_searching(&mut turn);
-        self.resume_moves(&mut turn);
+        self.time_out_consumers(&mut cx);
+        self.time_out_gets(&mut cx);
+        self.expire_retained(&mut cx);
+        self.go_on_searching(&mut cx);
+        self.resume_moves(&mut cx);
         self.retry_paging(now);
-        self.advance_replays(&mut turn);
-        self.settle_down(&mut turn);
-        self.finish(turn.log);
+        self.advance_replays(&mut cx);
+        self.settle_down(&mut cx);
+        self.finish(cx.log);
     }
 
     fn has_to_move(&self, id: QueueId) -> bool {
@@ -114,20 +114,20 @@ impl Shard {
 
     /// Expires ready entries whose time has come. True where there were some: another entry
     /// may be the head now, and be here already.
-    pub(super) fn expire_now(&mut self, turn: &mut Turn<'_>, id: QueueId) -> bool {
+    pub(super) fn expire_now(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
         if id.is_store() && self.queues.get(&id).is_some_and(Queue::delays) {
-            self.send_due(turn, id);
+            self.send_due(cx, id);
             return false;
         }
-        let has_aged = id.is_store() && self.drop_aged(turn.log, id, turn.now);
-        self.expire_ready(turn, id) || has_aged
+        let has_aged = id.is_store() && self.drop_aged(cx.log, id, cx.now);
+        self.expire_ready(cx, id) || has_aged
     }
 
-    fn expire_ready(&mut self, turn: &mut Turn<'_>, id: QueueId) -> bool {
+    fn expire_ready(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
         let Some(queue) = self.queues.get_mut(&id) else {
             return false;
         };
-        if queue.next_expiry().is_none_or(|at| at > turn.now) {
+        if queue.next_expiry().is_none_or(|at| at > cx.now) {
             return false;
         }
         let room = if queue.dead_letters() {
@@ -138,7 +138,7 @@ impl Shard {
         if room == 0 {
             return false;
         }
-        let expired = queue.index.expired(turn.now, room);
+        let expired = queue.index.expired(cx.now, room);
         if expired.is_empty() {
             return false;
         }
@@ -149,7 +149,7 @@ impl Shard {
         let durable = queue.definition.durable;
         let ranges = ranges_of(expired);
         self.record_lazy(
-            turn.log,
+            cx.log,
             Fact::Settled {
                 queue: id,
                 ranges,
@@ -163,7 +163,7 @@ impl Shard {
     /// As [`Shard::record`], for settles, which nobody waits for.
     pub(super) fn record_lazy(&mut self, log: &mut dyn Log, fact: Fact, durable: bool) {
         if durable {
-            self.settling.write(log);
+            self.settle_batch.write(log);
             log.append_lazy(&fact);
         }
         self.apply(0, fact);

@@ -13,7 +13,7 @@ use menzil_model::{ConnectionId, QueueId};
 use smallvec::SmallVec;
 
 use super::Shard;
-use crate::api::{ChannelKey, DELIVERY_OVERHEAD_BYTES, Turn};
+use crate::api::{ChannelKey, Context, DELIVERY_OVERHEAD_BYTES};
 use crate::delivery::{Consumer, Taker};
 
 /// Room that is kept for a queue while its next messages are read.
@@ -26,11 +26,11 @@ pub(super) struct Reservation {
 
 impl Shard {
     /// Output left a connection: its consumers may have more.
-    pub(super) fn drained(&mut self, turn: &mut Turn<'_>, id: ConnectionId, bytes: u64) {
-        self.add_credit(turn, id, signed(bytes));
+    pub(super) fn drained(&mut self, cx: &mut Context<'_>, id: ConnectionId, bytes: u64) {
+        self.add_credit(cx, id, signed(bytes));
     }
 
-    fn add_credit(&mut self, turn: &mut Turn<'_>, id: ConnectionId, bytes: i64) {
+    fn add_credit(&mut self, cx: &mut Context<'_>, id: ConnectionId, bytes: i64) {
         let Some(connection) = self.connections.get_mut(&id) else {
             return;
         };
@@ -44,7 +44,7 @@ impl Shard {
             self.touch_at(session, place);
         }
         self.touch_in_turn(turns_of(self.consumers_of_connection(id)));
-        self.resume_connection(turn, id);
+        self.resume_connection(cx, id);
     }
 
     /// Touches every queue that the channel consumes from, the least recently served first.
@@ -118,10 +118,10 @@ impl Shard {
     }
 
     /// A read was answered: the queue uses what it reserved, and the rest goes to the others.
-    pub(super) fn use_reservation(&mut self, turn: &mut Turn<'_>, id: QueueId) {
+    pub(super) fn use_reservation(&mut self, cx: &mut Context<'_>, id: QueueId) {
         if !self.queues.contains_key(&id) {
             // It was deleted during the read, and a `basic.get` may still wait for it.
-            self.resume_parked(turn, id);
+            self.resume_parked(cx, id);
         }
         let Some(reservation) = self.reservations.remove(&id) else {
             return;
@@ -139,15 +139,15 @@ impl Shard {
             was_full
         });
         if let Some(place) = self.queues.place(&id) {
-            self.pump(turn, id, place);
+            self.pump(cx, id, place);
         }
-        self.resume_parked(turn, id);
+        self.resume_parked(cx, id);
         if was_full {
             self.touch_queues_of(key);
         }
         if let Some(connection) = self.connections.get_mut(&key.connection) {
             let unused = std::mem::replace(&mut connection.credit, rest);
-            self.add_credit(turn, key.connection, unused);
+            self.add_credit(cx, key.connection, unused);
         }
     }
 }

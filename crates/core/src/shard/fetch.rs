@@ -7,7 +7,7 @@ use menzil_model::{Fact, Message, QueueId, Sequence, StorePurpose};
 
 use super::Shard;
 use super::due::read_up_to;
-use crate::api::{Effect, Turn, Wanted};
+use crate::api::{Context, Effect, Wanted};
 use crate::memory::Place;
 use crate::queue::{Body, Queue, RunMax};
 
@@ -26,33 +26,33 @@ impl Shard {
     /// Whether the message of the head is in memory; asks the driver for it, and some behind
     /// it, where it is not.
     #[inline]
-    pub(super) fn has_content(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place) -> bool {
+    pub(super) fn has_content(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> bool {
         let Some(queue) = self.queues.at(place, id) else {
             return false;
         };
         match queue.index.next().map(|(_, body)| body) {
             Some(Body::Here) => {
                 if queue.index.runs_low() {
-                    self.ask(turn, id);
+                    self.ask(cx, id);
                 }
                 true
             }
             Some(Body::Asked) | None => false,
             Some(Body::Away) => {
-                self.ask(turn, id);
+                self.ask(cx, id);
                 false
             }
         }
     }
 
-    pub(super) fn ask(&mut self, turn: &mut Turn<'_>, id: QueueId) {
+    pub(super) fn ask(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let bytes = self.content.run_bytes();
         let messages = usize::try_from(bytes / RUN_BYTES_PER_MESSAGE).unwrap_or(usize::MAX);
         let max = RunMax {
             messages: messages.clamp(RUN_MESSAGES_LEAST, RUN_MESSAGES_MAX),
             bytes,
             below: if matches!(id.store(), Some((_, StorePurpose::Delay))) {
-                read_up_to(turn.now)
+                read_up_to(cx.now)
             } else {
                 Sequence(u64::MAX)
             },
@@ -61,14 +61,14 @@ impl Shard {
             return;
         };
         let wanted = queue.index.ask(max);
-        self.fetch(turn, id, wanted);
+        self.fetch(cx, id, wanted);
     }
 
     /// Has the driver read these.
-    pub(super) fn fetch(&mut self, turn: &mut Turn<'_>, id: QueueId, wanted: Vec<Wanted>) {
+    pub(super) fn fetch(&mut self, cx: &mut Context<'_>, id: QueueId, wanted: Vec<Wanted>) {
         if !wanted.is_empty() {
-            let spare = self.spare.take(wanted.len());
-            turn.effects.effect(Effect::Fetch {
+            let spare = self.pool.take(wanted.len());
+            cx.effects.effect(Effect::Fetch {
                 queue: id,
                 wanted,
                 spare,
@@ -79,14 +79,14 @@ impl Shard {
     /// Takes in a run of messages that was read from disk.
     pub(super) fn fetched(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         id: QueueId,
         messages: Vec<(Sequence, Option<Arc<Message>>)>,
     ) {
         self.counters.fetched += messages.len() as u64;
         if matches!(id.store(), Some((_, StorePurpose::Retention))) {
-            self.fetched_for_replay(turn, id, &messages);
-            self.advance_replays(turn);
+            self.fetched_for_replay(cx, id, &messages);
+            self.advance_replays(cx);
             return;
         }
         let Some(queue) = self.queues.get_mut(&id) else {
@@ -105,15 +105,20 @@ impl Shard {
         }
         damaged.sort_unstable();
         for sequence in damaged {
-            self.drop_damaged(turn, id, sequence);
+            self.drop_damaged(cx, id, sequence);
         }
         self.touch(id);
-        self.resume_parked(turn, id);
+        self.resume_parked(cx, id);
     }
 
     /// The record of a message cannot be read: its entry goes, and is counted. Entries in other
     /// queues go when their turn comes.
-    pub(super) fn drop_damaged(&mut self, turn: &mut Turn<'_>, queue: QueueId, sequence: Sequence) {
+    pub(super) fn drop_damaged(
+        &mut self,
+        cx: &mut Context<'_>,
+        queue: QueueId,
+        sequence: Sequence,
+    ) {
         let durable = self
             .queues
             .get(&queue)
@@ -127,7 +132,7 @@ impl Shard {
             ranges: Ranges::from_slice(&[range]),
             why: Why::Damaged,
         };
-        self.record(turn, fact, durable);
+        self.record(cx, fact, durable);
     }
 
     /// At the end of a turn: takes note of what the queue holds in memory, and frees memory if all

@@ -8,7 +8,7 @@ use menzil_model::{ConnectionId, Name, QueueId};
 use super::Shard;
 use super::groups::Found;
 use super::returns::counted_properties;
-use crate::api::{ChannelKey, Output, Refusal, Reply, Turn};
+use crate::api::{ChannelKey, Context, Output, Refusal, Reply};
 use crate::delivery::{Delivery, Parked, Waiting};
 use crate::queue::Body;
 use crate::statistics::Manners;
@@ -16,7 +16,7 @@ use crate::statistics::Manners;
 impl Shard {
     pub(super) fn get(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         queue: &Name,
         no_ack: bool,
@@ -29,17 +29,17 @@ impl Shard {
             if queue.is_single_active_quorum() {
                 return Err(Refusal::SingleActiveConsumer(name));
             }
-            queue.unused_since = turn.now;
+            queue.unused_since = cx.now;
         }
-        self.expire_now(turn, id);
+        self.expire_now(cx, id);
         self.touch(id);
-        self.answer_get(turn, key, id, no_ack);
+        self.answer_get(cx, key, id, no_ack);
         Ok(())
     }
 
-    fn answer_get(&mut self, turn: &mut Turn<'_>, key: ChannelKey, id: QueueId, no_ack: bool) {
+    fn answer_get(&mut self, cx: &mut Context<'_>, key: ChannelKey, id: QueueId, no_ack: bool) {
         if let Some(place) = self.queues.place(&id)
-            && !self.trim(turn, id, place)
+            && !self.trim(cx, id, place)
         {
             self.park(key, Waiting::Get { queue: id, no_ack });
             return;
@@ -49,13 +49,13 @@ impl Shard {
             .get(&id)
             .is_some_and(|queue| queue.index.head().is_some());
         if !has_head {
-            self.answer_empty(turn, key, id);
+            self.answer_empty(cx, key, id);
             return;
         }
         // What has expired and cannot leave yet is for nobody.
-        match self.waits_to_expire(turn.now, id) {
+        match self.waits_to_expire(cx.now, id) {
             Some(true) => {
-                self.answer_empty(turn, key, id);
+                self.answer_empty(cx, key, id);
                 return;
             }
             Some(false) => {
@@ -78,9 +78,9 @@ impl Shard {
         };
         let is_grouped = (self.queues.at(place, id)).is_some_and(|queue| queue.groups.is_some());
         let which = if is_grouped {
-            match self.find_free(turn, id, place) {
+            match self.find_free(cx, id, place) {
                 Found::Nothing => {
-                    self.answer_empty(turn, key, id);
+                    self.answer_empty(cx, key, id);
                     return;
                 }
                 Found::Waits => {
@@ -89,7 +89,7 @@ impl Shard {
                 }
                 Found::Entry(sequence, group) => Some((sequence, group)),
             }
-        } else if self.has_content(turn, id, place) {
+        } else if self.has_content(cx, id, place) {
             None
         } else {
             let head = self
@@ -102,7 +102,7 @@ impl Shard {
             self.park(key, Waiting::Get { queue: id, no_ack });
             return;
         };
-        let Some((item, after, content)) = self.take_out(turn, (id, place), which) else {
+        let Some((item, after, content)) = self.take_out(cx, (id, place), which) else {
             return;
         };
         let Some(queue) = self.queues.at(place, id) else {
@@ -131,7 +131,7 @@ impl Shard {
                 sequence: item.sequence,
                 consumer: None,
             });
-            self.watch_got(turn.now, key, (id, delivery_tag));
+            self.watch_get(cx.now, key, (id, delivery_tag));
         }
         let output = Output::GetOk {
             delivery_tag,
@@ -140,7 +140,7 @@ impl Shard {
             properties: counted_properties(&item, &message).map(Bytes::from),
             message,
         };
-        turn.send(key, after, output);
+        cx.send(key, after, output);
         if no_ack {
             self.settle_unasked((id, place), item.sequence);
             self.count_get(key, id, |manners| manners.get_no_ack += 1);
@@ -149,9 +149,9 @@ impl Shard {
         }
     }
 
-    fn answer_empty(&mut self, turn: &mut Turn<'_>, key: ChannelKey, id: QueueId) {
+    fn answer_empty(&mut self, cx: &mut Context<'_>, key: ChannelKey, id: QueueId) {
         self.count_get(key, id, |manners| manners.get_empty += 1);
-        turn.reply(key, false, 0, Reply::GetEmpty);
+        cx.reply(key, false, 0, Reply::GetEmpty);
     }
 
     fn count_get(&mut self, key: ChannelKey, id: QueueId, count: fn(&mut Manners)) {
@@ -199,16 +199,16 @@ impl Shard {
 
     /// Messages for these queues came in: answer the gets that waited, then what came behind
     /// them.
-    pub(super) fn resume_parked(&mut self, turn: &mut Turn<'_>, of: QueueId) {
+    pub(super) fn resume_parked(&mut self, cx: &mut Context<'_>, of: QueueId) {
         self.resume(
-            turn,
+            cx,
             |_, waiting| matches!(waiting, Waiting::Get { queue, .. } if *queue == of),
         );
     }
 
     /// The connection has credit again: its gets go on.
-    pub(super) fn resume_connection(&mut self, turn: &mut Turn<'_>, connection: ConnectionId) {
-        self.resume(turn, |key, waiting| {
+    pub(super) fn resume_connection(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
+        self.resume(cx, |key, waiting| {
             key.connection == connection && matches!(waiting, Waiting::Get { .. })
         });
     }
@@ -216,7 +216,7 @@ impl Shard {
     /// Goes on with the channels that need not wait any more.
     pub(super) fn resume(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         goes_on: impl Fn(&ChannelKey, &Waiting) -> bool,
     ) {
         let goes_on = |key: &&ChannelKey| {
@@ -231,10 +231,10 @@ impl Shard {
                 continue;
             };
             if let Waiting::Get { queue, no_ack } = parked.waiting {
-                self.answer_get(turn, key, queue, no_ack);
+                self.answer_get(cx, key, queue, no_ack);
             }
             for request in parked.behind {
-                self.request(turn, key, request);
+                self.request(cx, key, request);
             }
         }
     }

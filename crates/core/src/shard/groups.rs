@@ -7,7 +7,7 @@ use menzil_model::{QueueId, Sequence};
 use super::Shard;
 use super::deliver::Takers;
 use super::fetch::RUN_MESSAGES_MAX;
-use crate::api::Turn;
+use crate::api::Context;
 use crate::delivery::{ConsumerId, Taker};
 use crate::memory::Place;
 use crate::queue::{Body, Group, Next, RunMax};
@@ -30,15 +30,15 @@ pub(super) enum Found {
 
 impl Shard {
     /// Delivers until nothing may go out, nobody can take more, or a message is not here.
-    pub(super) fn pump_grouped(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place) {
+    pub(super) fn pump_grouped(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) {
         let at = (id, place);
         let next = |shard: &Self| shard.next_of_groups(id, place);
-        while let (Found::Entry(sequence, group), holder) = self.find_entry(turn, at, next) {
-            let goes_on = if self.has_expired(turn.now, id, place, sequence) {
-                self.expire_now(turn, id)
-            } else if self.prepare(turn, at, sequence, group) {
+        while let (Found::Entry(sequence, group), holder) = self.find_entry(cx, at, next) {
+            let goes_on = if self.has_expired(cx.now, id, place, sequence) {
+                self.expire_now(cx, id)
+            } else if self.prepare(cx, at, sequence, group) {
                 let taker = self.taker_for(id, place, holder);
-                taker.is_some_and(|taker| self.give(turn, at, (sequence, group), taker))
+                taker.is_some_and(|taker| self.give(cx, at, (sequence, group), taker))
             } else {
                 self.keep_turn(at, sequence, holder);
                 false
@@ -50,10 +50,10 @@ impl Shard {
     }
 
     /// The first entry that `basic.get` may take: its group is free.
-    pub(super) fn find_free(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place) -> Found {
+    pub(super) fn find_free(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> Found {
         let next = |shard: &Self| Some(shard.queues.at(place, id)?.groups.as_deref()?.next_free());
-        match self.find_entry(turn, (id, place), next).0 {
-            Found::Entry(sequence, group) if !self.prepare(turn, (id, place), sequence, group) => {
+        match self.find_entry(cx, (id, place), next).0 {
+            Found::Entry(sequence, group) if !self.prepare(cx, (id, place), sequence, group) => {
                 Found::Waits
             }
             found @ (Found::Entry(..) | Found::Waits | Found::Nothing) => found,
@@ -63,7 +63,7 @@ impl Shard {
     /// Looks at entries until one may go out. Returns it with the holder of its group.
     fn find_entry(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         at: (QueueId, Place),
         next: impl Fn(&Self) -> Option<Next>,
     ) -> (Found, Option<ConsumerId>) {
@@ -75,12 +75,12 @@ impl Shard {
                     group,
                     holder,
                 }) => return (Found::Entry(sequence, group), holder),
-                Some(Next::Look(range)) => self.look(turn, at, range),
+                Some(Next::Look(range)) => self.look(cx, at, range),
                 Some(Next::Resume {
                     range,
                     group,
                     holder,
-                }) => self.resume_group(turn, at, range, (group, holder)),
+                }) => self.resume_group(cx, at, range, (group, holder)),
             };
             if let Some(found) = end {
                 return (found, None);
@@ -158,7 +158,7 @@ impl Shard {
 
     /// Looks at the first ready entry in the range, and knows its group then. Returns why the
     /// search ends, if it does.
-    fn look(&mut self, turn: &mut Turn<'_>, at: (QueueId, Place), range: Range) -> Option<Found> {
+    fn look(&mut self, cx: &mut Context<'_>, at: (QueueId, Place), range: Range) -> Option<Found> {
         let reach = self.content.reach(true);
         let Some(queue) = self.queues.at_mut(at.1, at.0) else {
             return Some(Found::Nothing);
@@ -177,7 +177,7 @@ impl Shard {
         }
         if let Body::Away = body {
             let run = queue.index.run_in(&[range], RUN_MESSAGES_MAX);
-            self.ask_for(turn, at.0, at.1, &run);
+            self.ask_for(cx, at.0, at.1, &run);
         }
         self.keep_turn(at, item.sequence, None);
         Some(Found::Waits)
@@ -186,7 +186,7 @@ impl Shard {
     /// As [`Shard::look`], in a range in which a group has its next entries.
     fn resume_group(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         at: (QueueId, Place),
         range: Range,
         (group, holder): (Group, Option<ConsumerId>),
@@ -215,7 +215,7 @@ impl Shard {
         if let Body::Away = body {
             let ranges = groups.ranges_of(group, GROUP_RUN_MAX);
             let run = queue.index.run_in(&ranges, GROUP_RUN_MAX);
-            self.ask_for(turn, at.0, at.1, &run);
+            self.ask_for(cx, at.0, at.1, &run);
         }
         self.keep_turn(at, item.sequence, holder);
         Some(Found::Waits)
@@ -224,7 +224,7 @@ impl Shard {
     /// Makes the entry ready to go. False where its message has to be read first.
     fn prepare(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (id, place): (QueueId, Place),
         sequence: Sequence,
         group: Group,
@@ -241,17 +241,17 @@ impl Shard {
             Body::Away => {
                 let groups = queue.groups.as_deref();
                 let run = groups.map(|groups| groups.run_of(sequence, group, GROUP_RUN_MAX));
-                self.ask_for(turn, id, place, &run.unwrap_or_default());
+                self.ask_for(cx, id, place, &run.unwrap_or_default());
                 return false;
             }
         }
         if item.durable && queue.mark.due(sequence).is_some() {
-            self.reserve_delivering(turn, id, sequence);
+            self.reserve_delivering(cx, id, sequence);
         }
         true
     }
 
-    fn ask_for(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place, run: &[Sequence]) {
+    fn ask_for(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place, run: &[Sequence]) {
         let max = RunMax {
             messages: RUN_MESSAGES_MAX,
             bytes: self.content.run_bytes(),
@@ -259,6 +259,6 @@ impl Shard {
         };
         let queue = self.queues.at_mut(place, id);
         let wanted = queue.map(|queue| queue.index.ask_for(run, max));
-        self.fetch(turn, id, wanted.unwrap_or_default());
+        self.fetch(cx, id, wanted.unwrap_or_default());
     }
 }

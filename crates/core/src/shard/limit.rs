@@ -10,7 +10,7 @@ use menzil_model::{Fact, QueueId};
 use super::Shard;
 use super::policy::DROPPED_AT_ONCE;
 use super::publish::Pending;
-use crate::api::Turn;
+use crate::api::Context;
 use crate::memory::Place;
 use crate::queue::{Dying, Queue};
 
@@ -88,7 +88,7 @@ impl Shard {
 
     /// Puts requeued deliveries back, then takes some of what is over the limit from the head of
     /// the queue. False if more is left, which follows.
-    pub(super) fn trim(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place) -> bool {
+    pub(super) fn trim(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> bool {
         if !self.over.has(id) {
             return true;
         }
@@ -96,7 +96,7 @@ impl Shard {
             self.resume_next_turn(id);
             return false;
         }
-        self.expire_now(turn, id);
+        self.expire_now(cx, id);
         let Some(queue) = self.queues.at(place, id) else {
             return true;
         };
@@ -104,7 +104,7 @@ impl Shard {
             self.shed(id, place);
         } else {
             let before = queue.index.ready_count();
-            self.drop_over(turn, id, self.over.drops);
+            self.drop_over(cx, id, self.over.drops);
             let queue = self.queues.at(place, id);
             let left = queue.map_or(0, |queue| queue.index.ready_count());
             let dropped = usize::try_from(before - left).unwrap_or(usize::MAX);
@@ -121,14 +121,14 @@ impl Shard {
     }
 
     /// Drops some of what is over the limit.
-    pub(super) fn drop_over(&mut self, turn: &mut Turn<'_>, queue: QueueId, at_once: usize) {
+    pub(super) fn drop_over(&mut self, cx: &mut Context<'_>, queue: QueueId, at_once: usize) {
         if let Some((ranges, durable)) = self.overflow(queue, &Pending::default(), at_once) {
             let fact = Fact::Settled {
                 queue,
                 ranges,
                 why: Why::Overflow,
             };
-            self.record(turn, fact, durable);
+            self.record(cx, fact, durable);
         }
     }
 }

@@ -52,14 +52,14 @@ use std::sync::Arc;
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Fact, Map, Message, Name, QueueId};
 
 use crate::api::{
-    ChannelKey, Command, Effects, Log, Output, PublishRef, Refusal, Reply, Request, Turn,
+    ChannelKey, Command, Context, Effects, Log, Output, PublishRef, Refusal, Reply, Request,
 };
-use crate::delivery::{Channel, Consumer, ConsumerId, Mode, Settling};
-use crate::memory::{ContentMemory, Place, Releases, Scratch, Shelf, Slots, Spare};
+use crate::delivery::{Channel, Consumer, ConsumerId, Mode, SettleBatch};
+use crate::memory::{ContentMemory, MessagePool, Place, Releases, Scratch, Shelf, Slots};
 use crate::policy::Policies;
 use crate::queue::{Item, Queue};
 use crate::retention::Replay;
-use crate::routing::Ways;
+use crate::routing::RouteCache;
 use crate::statistics::Counters;
 use crate::topology::{Targets, Topology};
 
@@ -183,13 +183,13 @@ pub struct Shard {
     next_queue: u64,
     next_consumer: u64,
     next_route: u64,
-    ways: Ways,
-    settling: Settling,
+    route_cache: RouteCache,
+    settle_batch: SettleBatch,
     replays: BTreeMap<u64, Replay>,
     /// What came in this turn to stores that replays read from.
     arrived: Vec<(QueueId, Item, Arc<Message>)>,
     next_replay: u64,
-    spare: Spare,
+    pool: MessagePool,
     /// Queues whose entries, consumers or deadlines changed in this turn.
     touched: VecDeque<(QueueId, Place)>,
     /// Stores that messages came to since the last [`Shard::finish`].
@@ -243,12 +243,12 @@ impl Shard {
             next_queue: 1,
             next_consumer: 1,
             next_route: 0,
-            ways: Ways::default(),
-            settling: Settling::default(),
+            route_cache: RouteCache::default(),
+            settle_batch: SettleBatch::default(),
             replays: BTreeMap::new(),
             arrived: Vec::new(),
             next_replay: 1,
-            spare: Spare::default(),
+            pool: MessagePool::default(),
             touched: VecDeque::new(),
             grown: Vec::new(),
             strays: Vec::new(),
@@ -284,18 +284,18 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        let mut turn = Turn { now, log, effects };
+        let mut cx = Context { now, log, effects };
         match command {
-            Command::Request { channel, request } => self.request(&mut turn, channel, request),
-            Command::Drained { connection, bytes } => self.drained(&mut turn, connection, bytes),
+            Command::Request { channel, request } => self.request(&mut cx, channel, request),
+            Command::Drained { connection, bytes } => self.drained(&mut cx, connection, bytes),
             Command::Fetched { queue, messages } => {
-                self.fetched(&mut turn, queue, messages);
-                self.use_reservation(&mut turn, queue);
+                self.fetched(&mut cx, queue, messages);
+                self.use_reservation(&mut cx, queue);
             }
             Command::Session {
                 connection,
                 request,
-            } => self.session_request(&mut turn, connection, request),
+            } => self.session_request(&mut cx, connection, request),
             Command::ConnectionOpened {
                 connection,
                 user,
@@ -304,17 +304,17 @@ impl Shard {
                 self.open_connection(connection, user, cancel_notify);
             }
             Command::ConnectionClosed { connection } => {
-                self.close_connection(&mut turn, connection);
+                self.close_connection(&mut cx, connection);
             }
-            Command::ChannelOpened(key) => self.open_channel(&mut turn, key),
+            Command::ChannelOpened(key) => self.open_channel(&mut cx, key),
             Command::ChannelClosed(key) => {
-                self.carry_out_behind(&mut turn, key);
-                self.close_channel(&mut turn, key);
+                self.carry_out_behind(&mut cx, key);
+                self.close_channel(&mut cx, key);
                 let after = self.topology_index;
-                turn.reply(key, false, after, Reply::ChannelClosed);
+                cx.reply(key, false, after, Reply::ChannelClosed);
             }
         }
-        self.settle_down(&mut turn);
+        self.settle_down(&mut cx);
     }
 
     /// As [`Shard::execute`] of [`Request::Publish`], for a message that lies somewhere else.
@@ -326,32 +326,32 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        let mut turn = Turn { now, log, effects };
+        let mut cx = Context { now, log, effects };
         if let Some(place) = self.channel_place(channel)
             && (self.watch.wants_publishes()
-                || !self.pass_again(&mut turn, (channel, place), publish))
+                || !self.pass_again(&mut cx, (channel, place), publish))
         {
-            self.publish_anew(&mut turn, (channel, place), publish);
+            self.publish_anew(&mut cx, (channel, place), publish);
         }
-        self.settle_down(&mut turn);
+        self.settle_down(&mut cx);
     }
 
     /// What is not like the publish before it.
     #[inline(never)]
     fn publish_anew(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (key, place): (ChannelKey, Place),
         publish: &PublishRef<'_>,
     ) {
         match self.channels.at(place, key) {
             None => {}
             Some(open) if open.parked.is_some() => {
-                self.request(turn, key, Request::Publish(publish.to_owned()));
+                self.request(cx, key, Request::Publish(publish.to_owned()));
             }
             Some(_) => {
-                if let Err(refusal) = self.publish(turn, (key, place), publish) {
-                    self.refuse(turn, key, refusal, PUBLISH);
+                if let Err(refusal) = self.publish(cx, (key, place), publish) {
+                    self.refuse(cx, key, refusal, PUBLISH);
                 }
             }
         }
@@ -360,15 +360,15 @@ impl Shard {
     /// Whether [`Shard::foresee`] is of use: where so many ways are taken in turn that no cache
     /// holds what is needed of them.
     pub fn has_foresight(&self) -> bool {
-        self.ways.are_many()
+        self.route_cache.are_many()
     }
 
     /// Has the memory that publishes to come will need come from afar, for all of them at once.
     /// `keys` are exchange and routing key of each.
     pub fn foresee(&self, keys: &[(&[u8], &[u8])]) {
         let mut sum = 0;
-        self.ways.touch(keys, |way| {
-            let queue = self.queues.at(way.place, way.queue);
+        self.route_cache.touch(keys, |cached| {
+            let queue = self.queues.at(cached.place, cached.queue);
             sum ^= queue.map_or(0, Queue::touch);
         });
         black_box(sum);
@@ -384,7 +384,7 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        let mut turn = Turn { now, log, effects };
+        let mut cx = Context { now, log, effects };
         match self.channel_mut(channel) {
             None => {}
             Some(open) if open.parked.is_some() => {
@@ -393,28 +393,28 @@ impl Shard {
                         delivery_tag: *delivery_tag,
                         multiple: false,
                     };
-                    self.request(&mut turn, channel, request);
+                    self.request(&mut cx, channel, request);
                 }
             }
             Some(_) => {
-                let done = self.acknowledge_run(&mut turn, channel, delivery_tags);
+                let done = self.acknowledge_run(&mut cx, channel, delivery_tags);
                 if let Err(refusal) = done {
-                    self.refuse(&mut turn, channel, refusal, ACK);
+                    self.refuse(&mut cx, channel, refusal, ACK);
                 }
             }
         }
-        self.settle_down(&mut turn);
+        self.settle_down(&mut cx);
     }
 
     /// Writes what gathered. The driver calls it at the end of each batch of commands.
     pub fn finish(&mut self, log: &mut dyn Log) {
         self.drop_over_limits(log);
         self.limit_qos0(log);
-        self.settling.write(log);
+        self.settle_batch.write(log);
         self.releases.write(log, &self.shelf);
     }
 
-    fn request(&mut self, turn: &mut Turn<'_>, key: ChannelKey, request: Request) {
+    fn request(&mut self, cx: &mut Context<'_>, key: ChannelKey, request: Request) {
         let Some(channel) = self.channel_mut(key) else {
             // The channel was refused; what the client sent before it knew is dropped.
             return;
@@ -429,80 +429,80 @@ impl Shard {
         }
         let method = method_of(&request);
         let before = self.watch.actor.replace(key.connection);
-        if let Err(refusal) = self.decide(turn, key, request) {
-            self.refuse(turn, key, refusal, method);
+        if let Err(refusal) = self.decide(cx, key, request) {
+            self.refuse(cx, key, refusal, method);
         }
         self.watch.actor = before;
     }
 
     fn decide(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         request: Request,
     ) -> Result<(), Refusal> {
         match request {
             Request::Publish(publish) => match self.channel_place(key) {
                 None => Ok(()),
-                Some(place) => self.publish(turn, (key, place), &publish.borrowed()),
+                Some(place) => self.publish(cx, (key, place), &publish.borrowed()),
             },
             Request::Ack {
                 delivery_tag,
                 multiple,
-            } => self.acknowledge(turn, key, delivery_tag, multiple),
+            } => self.acknowledge(cx, key, delivery_tag, multiple),
             Request::Reject {
                 delivery_tag,
                 multiple,
                 requeue,
                 method,
-            } => self.reject(turn, key, delivery_tag, multiple, requeue, method),
-            Request::Recover { requeue, reply } => self.recover(turn, key, requeue, reply),
-            Request::Get { queue, no_ack } => self.get(turn, key, &queue, no_ack),
-            Request::Consume(consume) => self.consume(turn, key, consume),
+            } => self.reject(cx, key, delivery_tag, multiple, requeue, method),
+            Request::Recover { requeue, reply } => self.recover(cx, key, requeue, reply),
+            Request::Get { queue, no_ack } => self.get(cx, key, &queue, no_ack),
+            Request::Consume(consume) => self.consume(cx, key, consume),
             Request::Cancel {
                 consumer_tag,
                 nowait,
             } => {
-                self.cancel(turn, key, consumer_tag, nowait);
+                self.cancel(cx, key, consumer_tag, nowait);
                 Ok(())
             }
             Request::Qos {
                 prefetch_size,
                 prefetch_count,
                 global,
-            } => self.qos(turn, key, prefetch_size, prefetch_count, global),
-            Request::ExchangeDeclare(declare) => self.declare_exchange(turn, key, &declare),
+            } => self.qos(cx, key, prefetch_size, prefetch_count, global),
+            Request::ExchangeDeclare(declare) => self.declare_exchange(cx, key, &declare),
             Request::ExchangeDelete {
                 exchange,
                 if_unused,
                 nowait,
-            } => self.delete_exchange(turn, key, &exchange, if_unused, nowait),
-            Request::ExchangeBind(bind) => self.bind_exchange(turn, key, &bind),
-            Request::ExchangeUnbind(bind) => self.unbind_exchange(turn, key, &bind),
-            Request::QueueDeclare(declare) => self.declare_queue(turn, key, declare),
-            Request::QueueBind(bind) => self.bind_queue(turn, key, &bind),
-            Request::QueueUnbind(bind) => self.unbind_queue(turn, key, &bind),
-            Request::QueuePurge { queue, nowait } => self.purge(turn, key, &queue, nowait),
+            } => self.delete_exchange(cx, key, &exchange, if_unused, nowait),
+            Request::ExchangeBind(bind) => self.bind_exchange(cx, key, &bind),
+            Request::ExchangeUnbind(bind) => self.unbind_exchange(cx, key, &bind),
+            Request::QueueDeclare(declare) => self.declare_queue(cx, key, declare),
+            Request::QueueBind(bind) => self.bind_queue(cx, key, &bind),
+            Request::QueueUnbind(bind) => self.unbind_queue(cx, key, &bind),
+            Request::QueuePurge { queue, nowait } => self.purge(cx, key, &queue, nowait),
             Request::QueueDelete {
                 queue,
                 if_unused,
                 if_empty,
                 nowait,
-            } => self.delete_queue_by_name(turn, key, &queue, if_unused, if_empty, nowait),
-            Request::ConfirmSelect { nowait } => self.select_confirm(turn, key, nowait),
-            Request::TxSelect => self.select_transaction(turn, key),
-            Request::TxCommit => self.commit_transaction(turn, key),
-            Request::TxRollback => self.roll_back_transaction(turn, key),
+            } => self.delete_queue_by_name(cx, key, &queue, if_unused, if_empty, nowait),
+            Request::ConfirmSelect { nowait } => self.select_confirm(cx, key, nowait),
+            Request::TxSelect => self.select_transaction(cx, key),
+            Request::TxCommit => self.commit_transaction(cx, key),
+            Request::TxRollback => self.roll_back_transaction(cx, key),
         }
     }
 
     /// Writes a fact, if it is durable, and applies it. Returns its index, 0 where it was not
     /// written.
-    fn record(&mut self, turn: &mut Turn<'_>, fact: Fact, durable: bool) -> u64 {
-        retain(turn.log, &fact);
+    fn record(&mut self, cx: &mut Context<'_>, fact: Fact, durable: bool) -> u64 {
+        retain(cx.log, &fact);
         let index = if durable {
-            self.settling.write(turn.log);
-            turn.log.append(&fact, references(&fact))
+            self.settle_batch.write(cx.log);
+            cx.log.append(&fact, references(&fact))
         } else {
             0
         };
@@ -532,36 +532,36 @@ impl Shard {
 
     /// Delivers and expires until nothing is left to do now.
     #[inline]
-    fn settle_down(&mut self, turn: &mut Turn<'_>) {
+    fn settle_down(&mut self, cx: &mut Context<'_>) {
         self.allow_moves();
         // Mostly nothing is: a message that a consumer took as it came touches no queue.
         if !self.touched.is_empty() || !self.arrived.is_empty() || self.letters.is_behind() {
-            self.note_arrivals(turn);
-            self.settle_touched(turn);
+            self.note_arrivals(cx);
+            self.settle_touched(cx);
         }
     }
 
-    fn settle_touched(&mut self, turn: &mut Turn<'_>) {
+    fn settle_touched(&mut self, cx: &mut Context<'_>) {
         loop {
             while let Some((id, place)) = self.touched.pop_front() {
-                self.settle_queue(turn, id, place);
+                self.settle_queue(cx, id, place);
             }
-            self.end_over_limit(turn);
-            if !self.bury_refused(turn) && self.touched.is_empty() {
+            self.end_over_limit(cx);
+            if !self.bury_refused(cx) && self.touched.is_empty() {
                 return;
             }
         }
     }
 
-    fn settle_queue(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place) {
-        self.end_delays(turn.now, id, place);
-        if self.over.knows(id) && self.trim(turn, id, place) {
+    fn settle_queue(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) {
+        self.end_delays(cx.now, id, place);
+        if self.over.knows(id) && self.trim(cx, id, place) {
             self.over.forget(id);
-            self.resume_parked(turn, id);
+            self.resume_parked(cx, id);
         }
-        self.pump(turn, id, place);
-        self.lend(turn, id, place);
-        self.pump_session(turn, id, place);
+        self.pump(cx, id, place);
+        self.lend(cx, id, place);
+        self.pump_session(cx, id, place);
         let Some(queue) = self.queues.at_mut(place, id) else {
             return;
         };
@@ -569,21 +569,21 @@ impl Shard {
         if queue.groups.is_none() {
             queue.index.pack_returned();
         }
-        queue.note_lag(turn.now);
+        queue.note_lag(cx.now);
         if id.is_store() && self.grown.last() != Some(&id) {
             self.grown.push(id);
         }
         if queue.has_deadlines() || queue.dead_letters() {
-            if self.expire_now(turn, id) {
-                self.pump(turn, id, place);
-                self.lend(turn, id, place);
-                self.pump_session(turn, id, place);
+            if self.expire_now(cx, id) {
+                self.pump(cx, id, place);
+                self.lend(cx, id, place);
+                self.pump_session(cx, id, place);
                 if let Some(queue) = self.queues.at_mut(place, id) {
-                    queue.note_lag(turn.now);
+                    queue.note_lag(cx.now);
                 }
             }
-            if self.bury(turn, id, place) {
-                self.resume_parked(turn, id);
+            if self.bury(cx, id, place) {
+                self.resume_parked(cx, id);
                 self.touch_at(id, place);
             }
             self.reset_timer(id);
@@ -598,22 +598,22 @@ impl Shard {
     /// Answers a request that failed and closes what the refusal says.
     fn refuse(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         refusal: Refusal,
         method: (u16, u16),
     ) {
         self.counters.refusals += 1;
         let hard = refusal.is_hard();
-        turn.send(
+        cx.send(
             key,
             self.topology_index,
             Output::Refused { refusal, method },
         );
         if hard {
-            self.drop_connection(turn, key.connection);
+            self.drop_connection(cx, key.connection);
         } else {
-            self.close_channel(turn, key);
+            self.close_channel(cx, key);
         }
     }
 
@@ -640,7 +640,7 @@ impl Shard {
 
     fn select_confirm(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         nowait: bool,
     ) -> Result<(), Refusal> {
@@ -652,7 +652,7 @@ impl Shard {
             Mode::Confirm { .. } => {}
             Mode::Plain => channel.mode = Mode::Confirm { last: 0 },
         }
-        turn.reply(key, nowait, 0, Reply::ConfirmSelectOk);
+        cx.reply(key, nowait, 0, Reply::ConfirmSelectOk);
         Ok(())
     }
 }

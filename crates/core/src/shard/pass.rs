@@ -13,10 +13,10 @@ use menzil_model::{DeliveryTag, Message, QueueId, Sequence};
 use super::Shard;
 use super::deliver::Takers;
 use crate::api::{
-    Body, Carried, ChannelKey, DELIVERY_OVERHEAD_BYTES, Delivering, PublishRef, Turn,
+    Body, Carried, ChannelKey, Context, DELIVERY_OVERHEAD_BYTES, Delivering, PublishRef,
 };
 use crate::delivery::{Delivery, Mode, Taker};
-use crate::memory::{Place, Spare};
+use crate::memory::{MessagePool, Place};
 use crate::queue::Item;
 use crate::routing::Route;
 
@@ -55,12 +55,12 @@ impl<'a> Passage<'a> {
         })
     }
 
-    fn message(&mut self, spare: &mut Spare) -> Arc<Message> {
+    fn message(&mut self, pool: &mut MessagePool) -> Arc<Message> {
         // Where only one can want it, a second hold on it would be let go for nothing.
         if self.route.targets.len() == 1 {
-            return spare.message(self.publish);
+            return pool.message(self.publish);
         }
-        let made = || spare.message(self.publish);
+        let made = || pool.message(self.publish);
         Arc::clone(self.message.get_or_insert_with(made))
     }
 
@@ -77,7 +77,7 @@ impl Shard {
     #[inline]
     pub(super) fn pass_again(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (key, place): (ChannelKey, Place),
         publish: &PublishRef<'_>,
     ) -> bool {
@@ -101,12 +101,12 @@ impl Shard {
                 return false;
             }
             let place = (publish.exchange, publish.routing_key);
-            let Some(way) = self.ways.find(generation, place) else {
+            let Some(cached) = self.route_cache.find(generation, place) else {
                 return false;
             };
             self.next_route += 1;
             last.restart(self.next_route, generation, publish);
-            last.take(way);
+            last.take(cached);
             last.complete();
         }
         if !last.is_usual {
@@ -115,7 +115,7 @@ impl Shard {
         let Some(route) = open.route.take() else {
             return false;
         };
-        let has_passed = self.pass(turn, key, publish, &route, confirm);
+        let has_passed = self.pass(cx, key, publish, &route, confirm);
         self.counters.published += u64::from(has_passed);
         if let Some(open) = self.channels.at_mut(place, key) {
             if has_passed {
@@ -136,7 +136,7 @@ impl Shard {
     #[inline]
     pub(super) fn pass(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         publish: &PublishRef<'_>,
         route: &Route,
@@ -145,13 +145,13 @@ impl Shard {
         let Some(mut passage) = Passage::of(publish, route, self.settings.chunk_bytes) else {
             return false;
         };
-        if route.is_durable && !self.depart(turn, &mut passage, confirm.is_some()) {
+        if route.is_durable && !self.depart(cx, &mut passage, confirm.is_some()) {
             return false;
         }
-        self.confirm(turn, key, confirm, passage.origin.index, true);
+        self.confirm(cx, key, confirm, passage.origin.index, true);
         self.counters.routed += u64::from(!route.is_unroutable());
         for target in &route.targets {
-            self.bring(turn, &mut passage, *target);
+            self.bring(cx, &mut passage, *target);
         }
         true
     }
@@ -159,17 +159,17 @@ impl Shard {
     /// Writes the message to the journal. False where there is no room for it.
     fn depart(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         passage: &mut Passage<'_>,
         is_confirmed: bool,
     ) -> bool {
-        if !turn.log.has_room(passage.extent.total_bytes) {
+        if !cx.log.has_room(passage.extent.total_bytes) {
             return false;
         }
         let (publish, route) = (passage.publish, passage.route);
         let targets = route.targets.iter();
         let entries: Entries = targets
-            .filter_map(|target| self.entry_for(turn, *target, route))
+            .filter_map(|target| self.entry_for(cx, *target, route))
             .collect();
         let published = PublishedRef {
             exchange: publish.exchange,
@@ -183,19 +183,19 @@ impl Shard {
         let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
         if is_confirmed {
             // Its confirm is to say that what was settled before it is on disk too.
-            self.settling.write(turn.log);
+            self.settle_batch.write(cx.log);
         } else {
-            self.settling.write_asked(turn.log);
+            self.settle_batch.write_asked(cx.log);
         }
-        passage.origin.index = turn.log.append_published(&published, references);
+        passage.origin.index = cx.log.append_published(&published, references);
         true
     }
 
     /// Hands the message to one of its queues.
     #[inline]
-    fn bring(&mut self, turn: &mut Turn<'_>, passage: &mut Passage<'_>, target: (QueueId, Place)) {
-        if !self.hand_over(turn, passage, target)
-            && let Some(entry) = self.entry_for(turn, target, passage.route)
+    fn bring(&mut self, cx: &mut Context<'_>, passage: &mut Passage<'_>, target: (QueueId, Place)) {
+        if !self.hand_over(cx, passage, target)
+            && let Some(entry) = self.entry_for(cx, target, passage.route)
         {
             self.enter(passage, target, &entry);
         }
@@ -219,9 +219,9 @@ impl Shard {
             .reach_for(queue, &item, !queue.line.is_unused());
         queue
             .index
-            .insert_with(item, reach, || Some(passage.message(&mut self.spare)));
+            .insert_with(item, reach, || Some(passage.message(&mut self.pool)));
         if id.is_store() && queue.is_read() {
-            let message = passage.message(&mut self.spare);
+            let message = passage.message(&mut self.pool);
             self.arrived.push((id, item, message));
         }
         // One of a higher priority may go ahead of those that are being read.
@@ -239,14 +239,14 @@ impl Shard {
     /// The place that a message of that route gets at the end of the queue.
     pub(super) fn entry_for(
         &self,
-        turn: &Turn<'_>,
+        cx: &Context<'_>,
         (id, place): (QueueId, Place),
         route: &Route,
     ) -> Option<Entry> {
         let queue = self.queues.at(place, id)?;
         let (sequence, expires_at) = if route.has_terms {
-            let expires_at = queue.expires_at(turn.now, route.ttl);
-            (queue.place(route.priority, turn.now, 0), expires_at)
+            let expires_at = queue.expires_at(cx.now, route.ttl);
+            (queue.place(route.priority, cx.now, 0), expires_at)
         } else {
             (Sequence(queue.next_sequence), None)
         };
@@ -261,7 +261,7 @@ impl Shard {
     /// Gives the message to the consumer whose turn it is, if no other message is before it.
     fn hand_over(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         passage: &mut Passage<'_>,
         (id, place): (QueueId, Place),
     ) -> bool {
@@ -272,7 +272,7 @@ impl Shard {
             return false;
         }
         let sequence = if passage.route.has_terms {
-            queue.place(passage.route.priority, turn.now, 0)
+            queue.place(passage.route.priority, cx.now, 0)
         } else {
             Sequence(queue.next_sequence)
         };
@@ -312,7 +312,7 @@ impl Shard {
             self.watch
                 .trace_delivery(to, &queue.definition.name, &message, false);
         }
-        turn.effects.deliver(&Delivering {
+        cx.effects.deliver(&Delivering {
             to,
             after,
             consumer_tag: &consumer.tag,
@@ -337,22 +337,16 @@ impl Shard {
         let entry = Entry {
             queue: id,
             sequence,
-            expires_at: queue.expires_at(turn.now, passage.route.ttl),
+            expires_at: queue.expires_at(cx.now, passage.route.ttl),
             durable,
         };
         if consumer.no_ack {
             self.releases.entry(&passage.item(&entry));
             if durable {
-                self.settling.add_unasked(id, sequence);
+                self.settle_batch.add_unasked(id, sequence);
             }
         } else {
-            self.go_out(
-                turn.now,
-                passage,
-                (id, place),
-                &entry,
-                (taker, delivery_tag),
-            );
+            self.go_out(cx.now, passage, (id, place), &entry, (taker, delivery_tag));
         }
         true
     }
@@ -368,7 +362,7 @@ impl Shard {
         (taker, tag): (Taker, DeliveryTag),
     ) {
         let item = passage.item(entry);
-        let message = (!item.is_stored()).then(|| passage.message(&mut self.spare));
+        let message = (!item.is_stored()).then(|| passage.message(&mut self.pool));
         if let Some(queue) = self.queues.at_mut(place, id) {
             queue.content.warm();
             queue.index.insert_out(item, message);

@@ -14,7 +14,7 @@ use crate::api::{
     ChannelKey, DIRECT_REPLY_TO, Effects, ExchangeDeclare, Log, Output, PublishRef, QueueDeclare,
     Request,
 };
-use crate::api::{Object, Refusal, Subject, Turn};
+use crate::api::{Context, Object, Refusal, Subject};
 use crate::topology::RoutingKeys;
 
 /// Says whether the user has a permission.
@@ -55,12 +55,12 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        let mut turn = Turn { now, log, effects };
-        self.carry_out_behind(&mut turn, key);
+        let mut cx = Context { now, log, effects };
+        self.carry_out_behind(&mut cx, key);
         if self.channels.contains_key(&key) {
-            self.refuse(&mut turn, key, refusal, request.map_or(PUBLISH, method_of));
+            self.refuse(&mut cx, key, refusal, request.map_or(PUBLISH, method_of));
         }
-        self.settle_down(&mut turn);
+        self.settle_down(&mut cx);
     }
 
     /// Says what a connection's user is from now on. Consumers of queues that it `may` not read are
@@ -78,10 +78,10 @@ impl Shard {
         };
         state.is_impersonator = is_impersonator;
         let cancel_notify = state.cancel_notify;
-        let mut turn = Turn { now, log, effects };
+        let mut cx = Context { now, log, effects };
         for channel in state.channels.clone() {
             self.review_channel(
-                &mut turn,
+                &mut cx,
                 ChannelKey {
                     connection,
                     channel,
@@ -90,12 +90,12 @@ impl Shard {
                 may,
             );
         }
-        self.settle_down(&mut turn);
+        self.settle_down(&mut cx);
     }
 
     fn review_channel(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         cancel_notify: bool,
         may: May<'_>,
@@ -120,11 +120,11 @@ impl Shard {
                 continue;
             };
             if !cancel_notify {
-                self.refuse(turn, key, refusal, (0, 0));
+                self.refuse(cx, key, refusal, (0, 0));
                 return;
             }
-            self.remove_consumer(turn, id);
-            turn.send(key, self.topology_index, Output::Cancelled { consumer_tag });
+            self.remove_consumer(cx, id);
+            cx.send(key, self.topology_index, Output::Cancelled { consumer_tag });
         }
     }
 }

@@ -11,7 +11,7 @@ use menzil_model::{ExchangeId, Fact, Name, QueueId, Value};
 use super::Shard;
 use super::exchange::ensure_room;
 use super::publish::Pending;
-use crate::api::{Effects, Log, Refusal, Turn};
+use crate::api::{Context, Effects, Log, Refusal};
 use crate::policy::{POLICIES_MAX, Subject, settings_of};
 use crate::queue::Overflow;
 use crate::retention::Retention;
@@ -67,9 +67,9 @@ impl Shard {
                 limit: POLICIES_MAX as u64,
             });
         }
-        let mut turn = Turn { now, log, effects };
-        ensure_room(&mut turn, true, &policy.definition)?;
-        let index = self.record(&mut turn, Fact::PolicySet(policy), true);
+        let mut cx = Context { now, log, effects };
+        ensure_room(&mut cx, true, &policy.definition)?;
+        let index = self.record(&mut cx, Fact::PolicySet(policy), true);
         self.list_objects();
         Ok(index)
     }
@@ -85,9 +85,9 @@ impl Shard {
         effects: &mut dyn Effects,
     ) -> Option<u64> {
         self.policies.find(name, is_operator)?;
-        let mut turn = Turn { now, log, effects };
+        let mut cx = Context { now, log, effects };
         let (name, is_operator) = (name.clone(), is_operator);
-        let index = self.record(&mut turn, Fact::PolicyCleared { name, is_operator }, true);
+        let index = self.record(&mut cx, Fact::PolicyCleared { name, is_operator }, true);
         self.list_objects();
         Some(index)
     }
@@ -119,15 +119,15 @@ impl Shard {
     }
 
     /// Brings some objects up to date.
-    pub(super) fn apply_policies(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn apply_policies(&mut self, cx: &mut Context<'_>) {
         let mut any = false;
         for _ in 0..OBJECTS_AT_ONCE {
             match self.sweep.left.pop() {
                 None => break,
                 Some(Destination::Exchange(id)) => self.refresh_exchange(id),
                 Some(Destination::Queue(id)) => {
-                    any |= self.refresh_queue(turn.now, id);
-                    if self.drop_what_is_over(turn, id) {
+                    any |= self.refresh_queue(cx.now, id);
+                    if self.drop_what_is_over(cx, id) {
                         self.sweep.left.push(Destination::Queue(id));
                         break;
                     }
@@ -204,8 +204,8 @@ impl Shard {
     }
 
     /// Drops ready entries that a new limit has no room for. True where more are left.
-    fn drop_what_is_over(&mut self, turn: &mut Turn<'_>, id: QueueId) -> bool {
-        self.drop_over(turn, id, DROPPED_AT_ONCE);
+    fn drop_what_is_over(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
+        self.drop_over(cx, id, DROPPED_AT_ONCE);
         let left = self.overflow(id, &Pending::default(), 1);
         left.is_some()
     }

@@ -11,7 +11,7 @@ use super::Shard;
 use super::deduplicate::{Duplicates, PendingKeys, keys_of};
 use super::policy::DROPPED_AT_ONCE;
 use super::session::with_topic;
-use crate::api::{ChannelKey, Output, PublishRef, Refusal, Turn};
+use crate::api::{ChannelKey, Context, Output, PublishRef, Refusal};
 use crate::delivery::{HeldPublish, Mode, Taker, ranges_of};
 use crate::headers::notes_of_bcc;
 use crate::memory::Place;
@@ -117,7 +117,7 @@ impl Intake {
     /// `chunks` are those that earlier records hold of a large body; else they are written now.
     pub(super) fn into_facts(
         mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         message: Arc<Message>,
         chunks: Chunks,
         part: usize,
@@ -133,12 +133,7 @@ impl Intake {
             };
             kept.as_mut()
         });
-        let extent = extent_of(
-            turn,
-            &message,
-            chunks,
-            readers + usize::from(kept.is_some()),
-        );
+        let extent = extent_of(cx, &message, chunks, readers + usize::from(kept.is_some()));
         if let Some(kept) = kept {
             kept.extent = extent;
             kept.origin.part = u32::try_from(part).unwrap_or(u32::MAX);
@@ -162,7 +157,7 @@ impl Intake {
 impl Shard {
     pub(super) fn publish(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         channel: (ChannelKey, Place),
         publish: &PublishRef<'_>,
     ) -> Result<(), Refusal> {
@@ -171,14 +166,14 @@ impl Shard {
         if self.watch.wants_publishes() {
             self.watch_publish(channel.0, publish, &route);
         }
-        let done = self.place(turn, channel, publish, &route);
+        let done = self.place(cx, channel, publish, &route);
         self.keep_route(channel, route);
         done
     }
 
     fn place(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (key, place): (ChannelKey, Place),
         publish: &PublishRef<'_>,
         route: &Route,
@@ -200,7 +195,7 @@ impl Shard {
             Mode::Plain | Mode::Transaction(_) => None,
         };
         let transactional = matches!(channel.mode, Mode::Transaction(_));
-        if !transactional && route.is_usual && self.pass(turn, key, publish, route, confirm) {
+        if !transactional && route.is_usual && self.pass(cx, key, publish, route, confirm) {
             return Ok(());
         }
         let changed;
@@ -215,7 +210,7 @@ impl Shard {
             }
         };
         let is_reply = !route.replies.is_empty();
-        let is_answered = is_reply && (transactional || self.reply_with(turn, kept, route));
+        let is_answered = is_reply && (transactional || self.reply_with(cx, kept, route));
         let unroutable = route.is_unroutable() && !is_answered;
         if unroutable && !publish.mandatory && !is_kept {
             self.counters.unroutable_dropped += 1;
@@ -223,16 +218,16 @@ impl Shard {
         if unroutable && publish.mandatory && !transactional {
             self.counters.unroutable_returned += 1;
             let message = Arc::new(publish.message(self.settings.chunk_bytes));
-            turn.send(key, 0, Output::Return { message });
+            cx.send(key, 0, Output::Return { message });
         }
         let is_held = transactional && (publish.mandatory || !unroutable);
         if route.targets.is_empty() && route.notes.is_empty() && !is_held {
             self.counters.routed += u64::from(is_answered);
-            self.confirm(turn, key, confirm, 0, true);
+            self.confirm(cx, key, confirm, 0, true);
             return Ok(());
         }
         let is_alike = route.is_unlimited && route.stripped.is_none() && route.notes.is_empty();
-        if !transactional && is_alike && self.pass(turn, key, kept, route, confirm) {
+        if !transactional && is_alike && self.pass(cx, key, kept, route, confirm) {
             return Ok(());
         }
         let message = if unroutable && route.targets.is_empty() && !route.retains {
@@ -259,18 +254,18 @@ impl Shard {
             return self.hold_publish(key, held);
         }
         let mut pending = Pending::default();
-        let intake = self.intake(turn, &held, route.atomic, &mut pending);
+        let intake = self.intake(cx, &held, route.atomic, &mut pending);
         self.counters.routed += u64::from(intake.reaches_a_queue());
         let nothing = (Vec::new(), false);
         if !intake.is_refused() {
-            let index = self.enter_queues(turn, held.message, intake, &pending, nothing);
-            self.confirm(turn, key, confirm, index, true);
+            let index = self.enter_queues(cx, held.message, intake, &pending, nothing);
+            self.confirm(cx, key, confirm, index, true);
             return Ok(());
         }
         self.counters.refused += 1;
         let (by, message) = (intake.dead_letters.clone(), Arc::clone(&held.message));
-        let index = self.enter_queues(turn, held.message, intake, &pending, nothing);
-        self.refuse_publish(turn, (key, confirm), index, (&by, &message));
+        let index = self.enter_queues(cx, held.message, intake, &pending, nothing);
+        self.refuse_publish(cx, (key, confirm), index, (&by, &message));
         Ok(())
     }
 
@@ -289,7 +284,7 @@ impl Shard {
     #[inline]
     pub(super) fn confirm(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         sequence: Option<u64>,
         after: u64,
@@ -301,7 +296,7 @@ impl Shard {
         } else {
             self.counters.nacked += 1;
         }
-        turn.effects.confirm(key, after, sequence, accepted);
+        cx.effects.confirm(key, after, sequence, accepted);
     }
 
     /// Whether durable queues write the message to the journal. A message that reaches a quorum
@@ -314,7 +309,7 @@ impl Shard {
     /// Asks every target whether it takes the message. Nothing is applied yet.
     pub(super) fn intake(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         held: &HeldPublish,
         atomic: bool,
         pending: &mut Pending,
@@ -335,7 +330,7 @@ impl Shard {
             let durable = (persistent || queue.delays()) && queue.definition.durable;
             let key = self.key_in(*id, held);
             let original =
-                key.and_then(|key| self.original_of(turn.now, (*id, key), durable, &pending.keys));
+                key.and_then(|key| self.original_of(cx.now, (*id, key), durable, &pending.keys));
             if let Some(after) = original {
                 // Before it may be refused: what is sent again has been taken.
                 intake.duplicates.note(*id, after);
@@ -344,7 +339,7 @@ impl Shard {
             let overflow = queue.settings.overflow;
             let is_full =
                 overflow != Overflow::DropHead && self.is_full(*id, pending, &held.message);
-            let is_disk_full = !is_full && durable && !turn.log.has_room(bytes);
+            let is_disk_full = !is_full && durable && !cx.log.has_room(bytes);
             if is_full || is_disk_full {
                 intake.is_disk_full |= is_disk_full;
                 intake.refused_by.push(*id);
@@ -362,15 +357,15 @@ impl Shard {
             };
             // Of what waits, time to live begins when it is due.
             let (at, ttl) = if queue.delays() {
-                (turn.now.saturating_add(held.delay), None)
+                (cx.now.saturating_add(held.delay), None)
             } else {
-                (turn.now, held.ttl)
+                (cx.now, held.ttl)
             };
             let behind = pending.of(*id).len() as u64;
             intake.entries.push(Entry {
                 queue: *id,
                 sequence: queue.place(held.priority, at, behind),
-                expires_at: queue.expires_at(turn.now, ttl),
+                expires_at: queue.expires_at(cx.now, ttl),
                 durable,
             });
             if let Some(key) = key {
@@ -384,8 +379,8 @@ impl Shard {
             intake.entries.clear();
             keys.clear();
         } else {
-            self.ask_sessions(turn, held, pending, &mut intake);
-            self.ask_to_retain(turn, held, bytes, &mut intake);
+            self.ask_sessions(cx, held, pending, &mut intake);
+            self.ask_to_retain(cx, held, bytes, &mut intake);
         }
         if intake.is_written() {
             pending.durable_bytes = bytes;
@@ -398,7 +393,7 @@ impl Shard {
                 pending.add(entry.queue, entry.sequence, weight, entry.durable);
             }
         }
-        intake.keys = keys_of(turn.now, keys);
+        intake.keys = keys_of(cx.now, keys);
         intake
     }
 
@@ -415,7 +410,7 @@ impl Shard {
     /// that a length limit drops for it, and what else is to happen with it or not at all.
     pub(super) fn enter_queues(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         message: Arc<Message>,
         intake: Intake,
         pending: &Pending,
@@ -424,7 +419,7 @@ impl Shard {
         self.count_duplicates(&intake.duplicates);
         let after = intake.duplicates.after;
         if !intake.is_taken() {
-            return self.record_also(turn, also, is_also_durable).max(after);
+            return self.record_also(cx, also, is_also_durable).max(after);
         }
         let entries = &intake.entries;
         for entry in entries {
@@ -434,17 +429,16 @@ impl Shard {
         let durable = intake.is_written();
         let moved = (!also.is_empty()).then(|| (entries.clone(), self.came_after(&also)));
         let dropped = self.dropped_for(pending);
-        let (published, companions) = intake.into_facts(turn, message, pending.chunks, 0);
+        let (published, companions) = intake.into_facts(cx, message, pending.chunks, 0);
         if dropped.is_empty() && also.is_empty() && companions.is_empty() {
-            return self.record(turn, published, durable).max(after);
+            return self.record(cx, published, durable).max(after);
         }
         if !durable {
-            self.record(turn, published, false);
+            self.record(cx, published, false);
             // Deliveries wait for it.
-            let mut last =
-                together(also).map_or(0, |fact| self.record(turn, fact, is_also_durable));
+            let mut last = together(also).map_or(0, |fact| self.record(cx, fact, is_also_durable));
             for (fact, is_durable) in dropped {
-                last = self.record(turn, fact, is_durable).max(last);
+                last = self.record(cx, fact, is_durable).max(last);
             }
             self.note_moved(moved, last);
             return after;
@@ -454,7 +448,7 @@ impl Shard {
         group.extend(companions);
         group.extend(also);
         group.extend(dropped.into_iter().map(|(fact, _)| fact));
-        let index = self.record(turn, Fact::Group(group), true);
+        let index = self.record(cx, Fact::Group(group), true);
         self.note_moved(moved, index);
         index
     }
@@ -494,16 +488,16 @@ impl Shard {
     }
 
     /// Records facts together. One alone is a settle, which nobody waits for.
-    fn record_also(&mut self, turn: &mut Turn<'_>, mut facts: Vec<Fact>, durable: bool) -> u64 {
+    fn record_also(&mut self, cx: &mut Context<'_>, mut facts: Vec<Fact>, durable: bool) -> u64 {
         match facts.pop() {
             None => 0,
             Some(fact) if facts.is_empty() => {
-                self.record_lazy(turn.log, fact, durable);
+                self.record_lazy(cx.log, fact, durable);
                 0
             }
             Some(last) => {
                 facts.push(last);
-                self.record(turn, Fact::Group(facts), durable)
+                self.record(cx, Fact::Group(facts), durable)
             }
         }
     }
@@ -600,7 +594,7 @@ fn together(mut facts: Vec<Fact>) -> Option<Fact> {
 
 /// Writes the chunks of a large body that `references` entries will need, and tells where they
 /// are. None is written where no entry is durable.
-fn write_chunks(turn: &mut Turn<'_>, message: &Message, references: usize) -> Extent {
+fn write_chunks(cx: &mut Context<'_>, message: &Message, references: usize) -> Extent {
     let references = u32::try_from(references).unwrap_or(u32::MAX);
     let chunks: &[Bytes] = if references > 0 {
         message.chunks()
@@ -609,7 +603,7 @@ fn write_chunks(turn: &mut Turn<'_>, message: &Message, references: usize) -> Ex
     };
     let mut written = Chunks::default();
     for chunk in chunks {
-        let index = turn.log.append(&Fact::Chunk(chunk.clone()), references);
+        let index = cx.log.append(&Fact::Chunk(chunk.clone()), references);
         if written.count == 0 {
             written.first = index;
         }
@@ -625,27 +619,27 @@ fn write_chunks(turn: &mut Turn<'_>, message: &Message, references: usize) -> Ex
 /// What the record of a message says of its size: `chunks` are those that earlier records hold
 /// of its large body, if they do.
 pub(super) fn extent_of(
-    turn: &mut Turn<'_>,
+    cx: &mut Context<'_>,
     message: &Message,
     chunks: Chunks,
     references: usize,
 ) -> Extent {
     if chunks.count > 0 && references > 0 {
-        share_chunks(turn, message, chunks, references)
+        share_chunks(cx, message, chunks, references)
     } else {
-        write_chunks(turn, message, references)
+        write_chunks(cx, message, references)
     }
 }
 
 /// As [`write_chunks`], for a large body that earlier records hold.
 fn share_chunks(
-    turn: &mut Turn<'_>,
+    cx: &mut Context<'_>,
     message: &Message,
     chunks: Chunks,
     references: usize,
 ) -> Extent {
     for _ in 0..references {
-        turn.log.retain_run(chunks.first, chunks.count.into());
+        cx.log.retain_run(chunks.first, chunks.count.into());
     }
     Extent {
         body_bytes: message.body_bytes(),

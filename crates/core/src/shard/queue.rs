@@ -7,7 +7,7 @@ use super::Shard;
 use super::exchange::{Gone, ensure_room};
 use super::reply::is_reply_name;
 use crate::api::{
-    ChannelKey, DIRECT_REPLY_TO, Object, QueueBind, QueueDeclare, Refusal, Reply, Turn,
+    ChannelKey, Context, DIRECT_REPLY_TO, Object, QueueBind, QueueDeclare, Refusal, Reply,
     generated_name,
 };
 use crate::arguments::{Compared, Holder, check_own, compare_argument, compare_flag};
@@ -58,35 +58,35 @@ impl Shard {
 
     pub(super) fn declare_queue(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         declare: QueueDeclare,
     ) -> Result<(), Refusal> {
         let nowait = declare.nowait;
         if declare.queue.as_bytes().starts_with(DIRECT_REPLY_TO) {
-            return self.find_replier(turn, key, declare.queue, nowait);
+            return self.find_replier(cx, key, declare.queue, nowait);
         }
         let (id, name) = if declare.passive {
             self.queue_named(key, declare.queue)?
         } else {
-            self.declare_actively(turn, key, declare)?
+            self.declare_actively(cx, key, declare)?
         };
         self.counters.queues_declared += 1;
         let counts = self.queues.get_mut(&id).map(|queue| {
             // Every declaration renews `x-expires`, a passive one too.
-            queue.unused_since = turn.now;
+            queue.unused_since = cx.now;
             let consumers = queue.line.count() as u64;
             (count(queue.message_count()), count(consumers))
         });
         self.touch(id);
-        self.answer_declare(turn, key, nowait, (name, counts));
+        self.answer_declare(cx, key, nowait, (name, counts));
         Ok(())
     }
 
     /// The channel has declared that queue, with so many messages and consumers.
     fn answer_declare(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         nowait: bool,
         (queue, counts): (Name, Option<(u32, u32)>),
@@ -100,14 +100,14 @@ impl Shard {
                 message_count,
                 consumer_count,
             };
-            turn.reply(key, nowait, self.topology_index, reply);
+            cx.reply(key, nowait, self.topology_index, reply);
         }
     }
 
     /// Tells whether somebody wants replies under that name. No queue is ever made of it.
     fn find_replier(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         name: Name,
         nowait: bool,
@@ -115,18 +115,18 @@ impl Shard {
         if name.as_bytes() != DIRECT_REPLY_TO && !self.wants_replies(&name) {
             return Err(Refusal::NotFound(Object::Queue(name)));
         }
-        self.answer_declare(turn, key, nowait, (name, Some((0, 1))));
+        self.answer_declare(cx, key, nowait, (name, Some((0, 1))));
         Ok(())
     }
 
     fn declare_actively(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         mut declare: QueueDeclare,
     ) -> Result<(QueueId, Name), Refusal> {
         if name_for_client(&mut declare)? {
-            let id = self.create_queue(turn, key, &declare)?;
+            let id = self.create_queue(cx, key, &declare)?;
             return Ok((id, declare.queue));
         }
         self.terms.give_type(&mut declare);
@@ -135,7 +135,7 @@ impl Shard {
             if name.as_bytes().starts_with(b"amq.") {
                 return Err(Refusal::ReservedPrefix(Object::Queue(name)));
             }
-            let id = self.create_queue(turn, key, &declare)?;
+            let id = self.create_queue(cx, key, &declare)?;
             return Ok((id, name));
         };
         if let Some(queue) = self.queues.get(&id) {
@@ -146,7 +146,7 @@ impl Shard {
 
     fn create_queue(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         declare: &QueueDeclare,
     ) -> Result<QueueId, Refusal> {
@@ -154,7 +154,7 @@ impl Shard {
         check_new_queue(declare)?;
         self.terms
             .check_queue_room(self.counted_queues(), &declare.queue)?;
-        let id = self.new_queue(turn, declare)?;
+        let id = self.new_queue(cx, declare)?;
         if declare.exclusive
             && let Some(queue) = self.queues.get_mut(&id)
         {
@@ -169,18 +169,18 @@ impl Shard {
     /// Makes a queue that is not there. Whether `max-queues` allows it the caller has checked.
     pub(super) fn new_queue(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         declare: &QueueDeclare,
     ) -> Result<QueueId, Refusal> {
         check_new_queue(declare)?;
         let id = QueueId(self.next_queue);
         let definition = new_definition(id, declare);
         let durable = definition.durable;
-        ensure_room(turn, durable, &declare.arguments)?;
-        self.record(turn, Fact::QueueDeclared(definition), durable);
+        ensure_room(cx, durable, &declare.arguments)?;
+        self.record(cx, Fact::QueueDeclared(definition), durable);
         self.counters.queues_created += 1;
         if let Some(queue) = self.queues.get_mut(&id) {
-            queue.unused_since = turn.now;
+            queue.unused_since = cx.now;
         }
         self.touch(id);
         Ok(id)
@@ -188,7 +188,7 @@ impl Shard {
 
     pub(super) fn delete_queue_by_name(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         name: &Name,
         if_unused: bool,
@@ -211,27 +211,27 @@ impl Shard {
                     return Err(Refusal::InUse(Object::Queue(name)));
                 }
                 let ready = queue.message_count();
-                (count(ready), self.remove_queue(turn, id))
+                (count(ready), self.remove_queue(cx, id))
             }
             Err(Refusal::NotFound(_)) => (0, Vec::new()),
             Err(refusal) => return Err(refusal),
         };
         let reply = Reply::QueueDeleteOk { message_count };
-        turn.reply(key, nowait, self.topology_index, reply);
+        cx.reply(key, nowait, self.topology_index, reply);
         // After the reply: a client may close its connection when its consumer is cancelled.
-        self.send_cancels(turn, cancelled);
+        self.send_cancels(cx, cancelled);
         Ok(())
     }
 
     /// Deletes a queue and cancels its consumers.
-    pub(super) fn delete_queue(&mut self, turn: &mut Turn<'_>, id: QueueId) {
-        let cancelled = self.remove_queue(turn, id);
-        self.send_cancels(turn, cancelled);
+    pub(super) fn delete_queue(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        let cancelled = self.remove_queue(cx, id);
+        self.send_cancels(cx, cancelled);
     }
 
     /// Deletes a queue with its bindings, its entries, and the auto-delete exchanges that it
     /// leaves without bindings. Returns the consumers that are to get a `basic.cancel`.
-    fn remove_queue(&mut self, turn: &mut Turn<'_>, id: QueueId) -> Vec<Consumer> {
+    fn remove_queue(&mut self, cx: &mut Context<'_>, id: QueueId) -> Vec<Consumer> {
         let Some(queue) = self.queues.get(&id) else {
             return Vec::new();
         };
@@ -245,20 +245,20 @@ impl Shard {
         }
         let gone = self.exchanges_gone_with(Gone::Queue(id));
         let cancelled = self.take_consumers(id);
-        self.record_deleted(turn, Some((Fact::QueueDeleted { id }, durable)), &gone);
+        self.record_deleted(cx, Some((Fact::QueueDeleted { id }, durable)), &gone);
         cancelled
     }
 
     pub(super) fn purge(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         name: &Name,
         nowait: bool,
     ) -> Result<(), Refusal> {
         if self.wants_replies(name) {
             let reply = Reply::QueuePurgeOk { message_count: 0 };
-            turn.reply(key, nowait, 0, reply);
+            cx.reply(key, nowait, 0, reply);
             return Ok(());
         }
         let (id, _) = self.queue_for(key, name)?;
@@ -275,10 +275,10 @@ impl Shard {
                 ranges,
                 why: Why::Purged,
             };
-            after = after.max(self.record(turn, fact, durable));
+            after = after.max(self.record(cx, fact, durable));
         }
         self.touch(id);
-        turn.reply(
+        cx.reply(
             key,
             nowait,
             after,
@@ -330,7 +330,7 @@ impl Shard {
 
     pub(super) fn bind_queue(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         bind: &QueueBind,
     ) -> Result<(), Refusal> {
@@ -352,12 +352,12 @@ impl Shard {
             reply: Reply::QueueBindOk,
             method: (50, 20),
         };
-        self.record_bound(turn, (binding, durable), asker)
+        self.record_bound(cx, (binding, durable), asker)
     }
 
     pub(super) fn unbind_queue(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         bind: &QueueBind,
     ) -> Result<(), Refusal> {
@@ -369,9 +369,9 @@ impl Shard {
             && self.topology.has_binding(&binding)
         {
             self.queue_named(key, name)?;
-            self.record_unbound(turn, binding, durable);
+            self.record_unbound(cx, binding, durable);
         }
-        turn.reply(key, false, self.topology_index, Reply::QueueUnbindOk);
+        cx.reply(key, false, self.topology_index, Reply::QueueUnbindOk);
         Ok(())
     }
 }

@@ -10,7 +10,7 @@ use menzil_model::{Fact, Message, Name, Properties, QueueId, Sequence, StorePurp
 
 use super::Shard;
 use super::publish::extent_of;
-use crate::api::{Effect, Object, Refusal, Turn, Wanted};
+use crate::api::{Context, Effect, Object, Refusal, Wanted};
 use crate::delivery::{Parked, Waiting};
 use crate::memory::RUN_BYTES_MAX;
 use crate::queue::{Item, Order, Overflow, Scanned, time_of};
@@ -44,7 +44,7 @@ impl Shard {
     /// done; meanwhile the channel is parked.
     pub(super) fn start_replay(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (binding, durable): (Binding, bool),
         from: From,
         asker: Asker,
@@ -67,7 +67,7 @@ impl Shard {
                     queue.is_some_and(|queue| matches!(queue.order, Order::Priority(_)))
                 }
             };
-        let first = self.first_kept(store, turn.now);
+        let first = self.first_kept(store, cx.now);
         let Some(queue) = self.queues.get_mut(&store) else {
             return;
         };
@@ -96,7 +96,7 @@ impl Shard {
         self.next_replay += 1;
         let channel = replay.asker.channel;
         self.replays.insert(id, replay);
-        self.advance_replay(turn, id);
+        self.advance_replay(cx, id);
         if let Some(key) = channel.filter(|_| self.replays.contains_key(&id)) {
             self.park(key, Waiting::Replay(id));
         }
@@ -130,26 +130,26 @@ impl Shard {
     }
 
     /// Takes every replay further that waits for nothing.
-    pub(super) fn advance_replays(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn advance_replays(&mut self, cx: &mut Context<'_>) {
         let ids: Vec<u64> = self.replays.keys().copied().collect();
         for id in ids {
-            self.advance_replay(turn, id);
-            self.resume_replayed(turn, id);
+            self.advance_replay(cx, id);
+            self.resume_replayed(cx, id);
         }
     }
 
     /// The channel goes on whose replay is done.
-    fn resume_replayed(&mut self, turn: &mut Turn<'_>, id: u64) {
+    fn resume_replayed(&mut self, cx: &mut Context<'_>, id: u64) {
         if !self.replays.contains_key(&id) {
             self.resume(
-                turn,
+                cx,
                 |_, waiting| matches!(waiting, Waiting::Replay(of) if *of == id),
             );
         }
     }
 
     /// Looks at what came to stores that replays read from.
-    pub(super) fn note_arrivals(&mut self, turn: &Turn<'_>) {
+    pub(super) fn note_arrivals(&mut self, cx: &Context<'_>) {
         if self.arrived.is_empty() {
             return;
         }
@@ -161,26 +161,22 @@ impl Shard {
                 };
                 if replay.store == store && replay.end <= item.sequence {
                     let content = Some(Arc::clone(&message));
-                    self.note_match(turn, &mut replay, Side::Live, &Scanned { item, content });
+                    self.note_match(cx, &mut replay, Side::Live, &Scanned { item, content });
                 }
                 self.replays.insert(id, replay);
             }
         }
     }
 
-    fn advance_replay(&mut self, turn: &mut Turn<'_>, id: u64) {
-        self.note_arrivals(turn);
+    fn advance_replay(&mut self, cx: &mut Context<'_>, id: u64) {
+        self.note_arrivals(cx);
         let Some(mut replay) = self.replays.remove(&id) else {
             return;
         };
         let mut left = ENTRIES_PER_TURN;
         while replay.waits_for.is_none() {
             let Some(queue) = self.queues.get(&replay.store) else {
-                self.answer(
-                    turn,
-                    &replay.asker,
-                    Err(Refusal::NotFound(first_of(&replay))),
-                );
+                self.answer(cx, &replay.asker, Err(Refusal::NotFound(first_of(&replay))));
                 return;
             };
             let mut entries = match replay.back {
@@ -191,25 +187,25 @@ impl Shard {
             let wanted = replay.first..replay.end;
             entries.retain(|entry| wanted.contains(&entry.item.sequence));
             if entries.is_empty() {
-                self.complete_replay(turn, replay);
+                self.complete_replay(cx, replay);
                 return;
             }
             if left == 0 {
                 break;
             }
             left = left.saturating_sub(entries.len());
-            self.look_at_or_ask(turn, &mut replay, entries);
+            self.look_at_or_ask(cx, &mut replay, entries);
         }
         self.replays.insert(id, replay);
     }
 
     /// Notes which of the entries match, or asks for messages that this takes.
-    fn look_at_or_ask(&mut self, turn: &mut Turn<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
+    fn look_at_or_ask(&mut self, cx: &mut Context<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
         // A fact cannot refer to a paged message, so that is always read.
         let has_paged = entries.iter().any(|entry| entry.item.is_paged());
         let is_away = |entry: &Scanned| entry.content.is_none();
         if !(replay.reads || has_paged) || !entries.iter().any(is_away) {
-            self.look_at(turn, replay, entries);
+            self.look_at(cx, replay, entries);
             return;
         }
         // The replay keeps paged messages in memory, so shorter runs would save none.
@@ -227,11 +223,11 @@ impl Shard {
             })
             .collect();
         if wanted.is_empty() {
-            self.look_at(turn, replay, entries);
+            self.look_at(cx, replay, entries);
             return;
         }
-        let spare = self.spare.take(wanted.len());
-        turn.effects.effect(Effect::Fetch {
+        let spare = self.pool.take(wanted.len());
+        cx.effects.effect(Effect::Fetch {
             queue: replay.store,
             wanted,
             spare,
@@ -242,7 +238,7 @@ impl Shard {
     /// Messages that a replay asked for came in. What is not there any more is passed over.
     pub(super) fn fetched_for_replay(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         store: QueueId,
         messages: &[(Sequence, Option<Arc<Message>>)],
     ) {
@@ -255,8 +251,8 @@ impl Shard {
                 && let Some(mut entries) = replay.waits_for.take()
             {
                 if provide(&mut entries, messages) {
-                    self.drop_lost(turn, &replay, &entries);
-                    self.look_at(turn, &mut replay, entries);
+                    self.drop_lost(cx, &replay, &entries);
+                    self.look_at(cx, &mut replay, entries);
                 } else {
                     replay.waits_for = Some(entries);
                 }
@@ -266,24 +262,24 @@ impl Shard {
     }
 
     /// Records that cannot be read: their entries go, unless another replay may count on them.
-    fn drop_lost(&mut self, turn: &mut Turn<'_>, replay: &Replay, entries: &[Scanned]) {
+    fn drop_lost(&mut self, cx: &mut Context<'_>, replay: &Replay, entries: &[Scanned]) {
         let store = self.queues.get(&replay.store);
         let readers = store.and_then(|queue| Some(queue.store.as_ref()?.readers));
         if readers != Some(1) {
             return;
         }
         for lost in entries.iter().filter(|entry| entry.content.is_none()) {
-            self.drop_damaged(turn, replay.store, lost.item.sequence);
+            self.drop_damaged(cx, replay.store, lost.item.sequence);
         }
     }
 
-    fn look_at(&mut self, turn: &Turn<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
+    fn look_at(&mut self, cx: &Context<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
         replay.pass(&entries);
         if replay.back.is_some() {
             for entry in entries.into_iter().rev() {
                 let is_wanted = matches!(replay.back, Some((_, 1..)));
                 if is_wanted
-                    && self.note_match(turn, replay, Side::Before, &entry)
+                    && self.note_match(cx, replay, Side::Before, &entry)
                     && let Some((_, left)) = &mut replay.back
                 {
                     *left -= 1;
@@ -291,7 +287,7 @@ impl Shard {
             }
         } else {
             for entry in entries {
-                self.note_match(turn, replay, Side::Behind, &entry);
+                self.note_match(cx, replay, Side::Behind, &entry);
             }
         }
     }
@@ -299,12 +295,12 @@ impl Shard {
     /// Whether it matched.
     fn note_match(
         &mut self,
-        turn: &Turn<'_>,
+        cx: &Context<'_>,
         replay: &mut Replay,
         side: Side,
         entry: &Scanned,
     ) -> bool {
-        let Some(expires_at) = self.expiry_of(replay.store, &entry.item, turn.now) else {
+        let Some(expires_at) = self.expiry_of(replay.store, &entry.item, cx.now) else {
             return false;
         };
         let item = Item {
@@ -325,7 +321,7 @@ impl Shard {
                 continue;
             };
             let ttl = of_queue.settings.message_ttl;
-            let expires_at = [item.expires_at, ttl.map(|ttl| turn.now.saturating_add(ttl))];
+            let expires_at = [item.expires_at, ttl.map(|ttl| cx.now.saturating_add(ttl))];
             let item = Item {
                 expires_at: expires_at.into_iter().flatten().min(),
                 ..item
@@ -384,7 +380,7 @@ impl Shard {
     }
 
     /// The binding and what it gets take effect, in one record.
-    fn complete_replay(&mut self, turn: &mut Turn<'_>, mut replay: Replay) {
+    fn complete_replay(&mut self, cx: &mut Context<'_>, mut replay: Replay) {
         let page = self.settings.index_page_entries.max(1);
         let before = replay.back.is_some();
         for found in replay.found.values_mut() {
@@ -394,7 +390,7 @@ impl Shard {
             found.seal(page, &self.shelf, false);
             replay.found.entry(place).or_default().append(found);
         }
-        let done = self.enter_replayed(turn, &mut replay);
+        let done = self.enter_replayed(cx, &mut replay);
         if let Some(queue) = self.queues.get_mut(&replay.store)
             && let Some(store) = &mut queue.store
         {
@@ -404,18 +400,23 @@ impl Shard {
             }
         }
         self.touch(replay.store);
-        self.answer(turn, &replay.asker, done);
+        self.answer(cx, &replay.asker, done);
     }
 
-    pub(super) fn answer(&mut self, turn: &mut Turn<'_>, asker: &Asker, done: Result<(), Refusal>) {
+    pub(super) fn answer(
+        &mut self,
+        cx: &mut Context<'_>,
+        asker: &Asker,
+        done: Result<(), Refusal>,
+    ) {
         let Some(key) = asker.channel else { return };
         match done {
-            Ok(()) => turn.reply(key, asker.nowait, self.topology_index, asker.reply.clone()),
-            Err(refusal) => self.refuse(turn, key, refusal, asker.method),
+            Ok(()) => cx.reply(key, asker.nowait, self.topology_index, asker.reply.clone()),
+            Err(refusal) => self.refuse(cx, key, refusal, asker.method),
         }
     }
 
-    fn enter_replayed(&mut self, turn: &mut Turn<'_>, replay: &mut Replay) -> Result<(), Refusal> {
+    fn enter_replayed(&mut self, cx: &mut Context<'_>, replay: &mut Replay) -> Result<(), Refusal> {
         let binding = replay.binding.clone();
         let is_there = match binding.destination {
             Destination::Queue(id) => self.queues.contains_key(&id),
@@ -444,9 +445,9 @@ impl Shard {
         for ((queue, class), found) in found.into_iter().rev() {
             ahead = ahead.of(queue);
             let facts = (&mut written, &mut volatile);
-            bytes += self.facts_of(turn.now, (&mut ahead, class), found, facts);
+            bytes += self.facts_of(cx.now, (&mut ahead, class), found, facts);
         }
-        if (!written.is_empty() || bytes > 0) && !turn.log.has_room(bytes) {
+        if (!written.is_empty() || bytes > 0) && !cx.log.has_room(bytes) {
             return Err(Refusal::NoRoom);
         }
         let written = match written.len() {
@@ -454,30 +455,30 @@ impl Shard {
             _ => Some(Fact::Group(written)),
         };
         if let Some(fact) = written {
-            let index = self.record(turn, fact, true);
+            let index = self.record(cx, fact, true);
             self.topology_index = self.topology_index.max(index);
         }
         for fact in volatile {
-            self.record_transient(turn, fact);
+            self.record_transient(cx, fact);
         }
         for queue in queues {
-            self.settle_replayed(turn, queue);
+            self.settle_replayed(cx, queue);
         }
         Ok(())
     }
 
     /// Applies a fact about something the journal does not have. A transient message that enters
     /// a quorum queue gets a record of its own, and the reply to the bind waits for it.
-    fn record_transient(&mut self, turn: &mut Turn<'_>, mut fact: Fact) {
+    fn record_transient(&mut self, cx: &mut Context<'_>, mut fact: Fact) {
         let mut durable = false;
         if let Fact::Published(published) = &mut fact
             && let Some(message) = &published.message
             && published.entries.iter().any(|entry| entry.durable)
         {
-            published.extent = extent_of(turn, message, Chunks::default(), 1);
+            published.extent = extent_of(cx, message, Chunks::default(), 1);
             durable = true;
         }
-        let index = self.record(turn, fact, durable);
+        let index = self.record(cx, fact, durable);
         self.topology_index = self.topology_index.max(index);
     }
 
@@ -545,9 +546,9 @@ impl Shard {
     }
 
     /// Consumers get what they can take before a limit drops what is too much.
-    fn settle_replayed(&mut self, turn: &mut Turn<'_>, queue: QueueId) {
+    fn settle_replayed(&mut self, cx: &mut Context<'_>, queue: QueueId) {
         if let Some(place) = self.queues.place(&queue) {
-            self.pump(turn, queue, place);
+            self.pump(cx, queue, place);
             self.note_over(queue, place);
         }
         self.touch(queue);

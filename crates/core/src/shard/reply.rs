@@ -9,8 +9,8 @@ use menzil_model::{Name, Properties};
 
 use super::{DiscardReason, DiscardSource, Shard};
 use crate::api::{
-    Body, Carried, ChannelKey, Consume, DIRECT_REPLY_TO, Delivering, PublishRef, Refusal, Reply,
-    Turn, generated_name,
+    Body, Carried, ChannelKey, Consume, Context, DIRECT_REPLY_TO, Delivering, PublishRef, Refusal,
+    Reply, generated_name,
 };
 use crate::delivery::Replies;
 use crate::routing::Route;
@@ -27,7 +27,7 @@ impl Shard {
     /// `basic.consume` of the pseudo-queue; the consumer tag is not in use.
     pub(super) fn consume_replies(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         consume: Consume,
     ) -> Result<(), Refusal> {
@@ -52,7 +52,7 @@ impl Shard {
             name,
         }));
         let reply = Reply::ConsumeOk { consumer_tag };
-        turn.reply(key, consume.nowait, self.topology_index, reply);
+        cx.reply(key, consume.nowait, self.topology_index, reply);
         Ok(())
     }
 
@@ -112,7 +112,7 @@ impl Shard {
     /// As [`Shard::send_replies`], for a publish that comes along that route.
     pub(super) fn reply_with(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         publish: &PublishRef<'_>,
         route: &Route,
     ) -> bool {
@@ -131,24 +131,29 @@ impl Shard {
                 Carried::Stored(&message)
             }
         };
-        self.send_replies(turn, &route.replies, content)
+        self.send_replies(cx, &route.replies, content)
     }
 
     /// Sends a message to those who wait for it as a reply. False where none could have it.
     pub(super) fn send_replies(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         names: &[Name],
         content: Carried<'_>,
     ) -> bool {
         let mut is_sent = false;
         for name in names {
-            is_sent |= self.send_reply(turn, name, content).is_some();
+            is_sent |= self.send_reply(cx, name, content).is_some();
         }
         is_sent
     }
 
-    fn send_reply(&mut self, turn: &mut Turn<'_>, name: &Name, content: Carried<'_>) -> Option<()> {
+    fn send_reply(
+        &mut self,
+        cx: &mut Context<'_>,
+        name: &Name,
+        content: Carried<'_>,
+    ) -> Option<()> {
         let to = *self.repliers.get(name)?;
         let connection = self.connections.get_mut(&to.connection)?;
         // Nobody holds replies back, so that there is an end to those that nobody reads.
@@ -171,7 +176,7 @@ impl Shard {
             content,
         };
         connection.spend(delivering.credit_bytes());
-        turn.effects.deliver(&delivering);
+        cx.effects.deliver(&delivering);
         channel.manners.no_ack += 1;
         self.counters.manners.no_ack += 1;
         self.counters.delivered += 1;

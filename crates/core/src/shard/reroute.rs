@@ -12,7 +12,7 @@ use menzil_model::{DeliveryTag, ExchangeId, Fact, Message, Properties};
 use super::Shard;
 use super::publish::Pending;
 use super::session::with_topic;
-use crate::api::{ChannelKey, Effects, Log, Turn};
+use crate::api::{ChannelKey, Context, Effects, Log};
 use crate::arguments::parse_expiration;
 use crate::delivery::{Delivery, HeldPublish, ranges_of};
 use crate::headers::Notes;
@@ -38,24 +38,24 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) -> Result<(), Stays> {
-        let mut turn = Turn { now, log, effects };
+        let mut cx = Context { now, log, effects };
         let place = self.channel_place(key);
         let delivery = self.channel(key).and_then(|open| open.deliveries.take(tag));
         let (place, delivery) = place.zip(delivery).ok_or(Stays::Unroutable)?;
-        let moved = self.move_on(&mut turn, &delivery, message);
+        let moved = self.move_on(&mut cx, &delivery, message);
         if moved.is_ok() {
             self.give_back_room((key, place), &delivery);
             self.touch(delivery.queue);
         } else if let Some(open) = self.channel(key) {
             open.deliveries.insert(delivery);
         }
-        self.settle_down(&mut turn);
+        self.settle_down(&mut cx);
         moved
     }
 
     fn move_on(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         delivery: &Delivery,
         message: &Arc<Message>,
     ) -> Result<(), Stays> {
@@ -77,7 +77,7 @@ impl Shard {
         if item.is_stored() {
             pending.chunks = item.extent.chunks;
         }
-        let intake = self.intake(turn, &held, true, &mut pending);
+        let intake = self.intake(cx, &held, true, &mut pending);
         if intake.is_refused() {
             return Err(Stays::Refused);
         }
@@ -90,7 +90,7 @@ impl Shard {
             why: Why::Acknowledged,
         };
         self.enter_queues(
-            turn,
+            cx,
             held.message,
             intake,
             &pending,

@@ -144,7 +144,7 @@ impl Shard {
             },
         };
         if item.durable {
-            self.settling.add_returned(id, returned);
+            self.settle_batch.add_returned(id, returned);
         }
         queue.give_back(&returned)
     }

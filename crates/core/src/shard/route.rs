@@ -9,7 +9,7 @@ use crate::arguments::parse_expiration;
 use crate::headers::delay_of;
 use crate::memory::Place;
 use crate::queue::Order;
-use crate::routing::{Route, Way};
+use crate::routing::{CachedRoute, Route};
 use crate::topology::{Grounds, Routed, RoutingKeys, Targets, TrieScratch, strip_bcc};
 
 impl Shard {
@@ -38,8 +38,8 @@ impl Shard {
     #[inline]
     fn find_way(&self, publish: &PublishRef<'_>, route: &mut Route) -> bool {
         let generation = self.topology.generation();
-        let way = (self.ways).find(generation, (publish.exchange, publish.routing_key));
-        way.map(|way| route.take(way)).is_some()
+        let cached = (self.route_cache).find(generation, (publish.exchange, publish.routing_key));
+        cached.map(|cached| route.take(cached)).is_some()
     }
 
     /// Keeps it for the next publish.
@@ -103,7 +103,8 @@ impl Shard {
                 if route.is_plain && route.stores == 0 && route.notes.is_empty() =>
             {
                 let key = (publish.exchange, publish.routing_key);
-                self.ways.keep(self.topology.generation(), key, known);
+                self.route_cache
+                    .keep(self.topology.generation(), key, known);
             }
             (Grounds::Keys | Grounds::Properties, _) => {}
         }
@@ -153,8 +154,8 @@ impl Shard {
 
     /// What is known of queues for as long as they live. It is a way of its own where there is
     /// one.
-    fn look_at_queues(&self, route: &mut Route) -> Way {
-        let mut known = Way {
+    fn look_at_queues(&self, route: &mut Route) -> CachedRoute {
+        let mut known = CachedRoute {
             exchange: route.exchange,
             queue: QueueId(0),
             place: Place::default(),

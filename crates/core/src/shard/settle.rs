@@ -4,7 +4,7 @@ use menzil_model::fact::Why;
 use menzil_model::{DeliveryTag, QueueId};
 
 use super::Shard;
-use crate::api::{ChannelKey, Refusal, Rejection, Reply, Turn};
+use crate::api::{ChannelKey, Context, Refusal, Rejection, Reply};
 use crate::delivery::{Channel, Delivery, HeldSettle, Mode, Verdict};
 use crate::headers::Reason;
 use crate::memory::Place;
@@ -13,19 +13,19 @@ use crate::queue::{Queue, Settled};
 impl Shard {
     pub(super) fn acknowledge(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         tag: DeliveryTag,
         multiple: bool,
     ) -> Result<(), Refusal> {
-        self.settle_tags(turn, key, tag, multiple, Verdict::Acknowledge)
+        self.settle_tags(cx, key, tag, multiple, Verdict::Acknowledge)
     }
 
     /// Acknowledges deliveries one after the other, up to the first that is none. Mostly they
     /// are of one queue and one consumer, which are looked up when they change.
     pub(super) fn acknowledge_run(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         tags: &[DeliveryTag],
     ) -> Result<(), Refusal> {
@@ -37,7 +37,7 @@ impl Shard {
         };
         if channel.prefetch_channel != 0 || matches!(channel.mode, Mode::Transaction(_)) {
             for tag in tags {
-                self.acknowledge(turn, key, *tag, false)?;
+                self.acknowledge(cx, key, *tag, false)?;
             }
             return Ok(());
         }
@@ -53,16 +53,16 @@ impl Shard {
                 taker.and_then(|taker| self.consumers.at_mut(taker.place, taker.consumer));
             let mut settled = Settled {
                 releases: &mut self.releases,
-                spare: &mut self.spare,
-                settling: &mut self.settling,
+                pool: &mut self.pool,
+                settle_batch: &mut self.settle_batch,
             };
             let mut delivery = first;
             let refusal = loop {
                 channel.acknowledged += 1;
                 if taker.is_some() {
                     channel.consumed_unsettled -= 1;
-                } else if let Some(got) = &mut channel.got {
-                    got.settled(delivery.queue, delivery.tag);
+                } else if let Some(gets) = &mut channel.get_timeouts {
+                    gets.settled(delivery.queue, delivery.tag);
                 }
                 if let Some(consumer) = &mut consumer {
                     consumer.came_back(delivery.tag);
@@ -94,7 +94,7 @@ impl Shard {
 
     pub(super) fn reject(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         tag: DeliveryTag,
         multiple: bool,
@@ -106,12 +106,12 @@ impl Shard {
             Rejection::Reject => Verdict::Fail,
             Rejection::Nack => Verdict::Requeue,
         };
-        self.settle_tags(turn, key, tag, multiple, verdict)
+        self.settle_tags(cx, key, tag, multiple, verdict)
     }
 
     fn settle_tags(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         tag: DeliveryTag,
         multiple: bool,
@@ -127,7 +127,7 @@ impl Shard {
         if !multiple {
             let delivery = channel.deliveries.take(tag).ok_or(unknown)?;
             return {
-                self.settle_or_hold(turn, (key, place), &delivery, verdict);
+                self.settle_or_hold(cx, (key, place), &delivery, verdict);
                 Ok(())
             };
         }
@@ -139,7 +139,7 @@ impl Shard {
             return Err(unknown);
         };
         for delivery in &deliveries {
-            self.settle_or_hold(turn, (key, place), delivery, verdict);
+            self.settle_or_hold(cx, (key, place), delivery, verdict);
         }
         Ok(())
     }
@@ -147,7 +147,7 @@ impl Shard {
     /// In a transaction the verdict waits for the commit.
     fn settle_or_hold(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (key, place): (ChannelKey, Place),
         delivery: &Delivery,
         verdict: Verdict,
@@ -164,7 +164,7 @@ impl Shard {
             return;
         }
         self.give_back_room((key, place), delivery);
-        self.carry_out(turn, delivery, verdict);
+        self.carry_out(cx, delivery, verdict);
     }
 
     /// The delivery no longer counts against prefetch.
@@ -178,8 +178,8 @@ impl Shard {
             return;
         };
         let Some(taker) = delivery.consumer else {
-            if let Some(got) = &mut channel.got {
-                got.settled(delivery.queue, delivery.tag);
+            if let Some(gets) = &mut channel.get_timeouts {
+                gets.settled(delivery.queue, delivery.tag);
             }
             return;
         };
@@ -196,7 +196,12 @@ impl Shard {
 
     /// Does to the entry what the verdict says.
     #[inline]
-    pub(super) fn carry_out(&mut self, turn: &mut Turn<'_>, delivery: &Delivery, verdict: Verdict) {
+    pub(super) fn carry_out(
+        &mut self,
+        cx: &mut Context<'_>,
+        delivery: &Delivery,
+        verdict: Verdict,
+    ) {
         let place = (delivery.queue, delivery.queue_place);
         match verdict {
             Verdict::Acknowledge => self.settle(place, delivery.sequence, Why::Acknowledged),
@@ -204,8 +209,8 @@ impl Shard {
                 self.doom(place, delivery.sequence, Reason::Rejected);
             }
             Verdict::Reject => self.settle(place, delivery.sequence, Why::Rejected),
-            Verdict::Requeue => self.requeue(turn.now, delivery, false),
-            Verdict::Fail => self.requeue(turn.now, delivery, true),
+            Verdict::Requeue => self.requeue(cx.now, delivery, false),
+            Verdict::Fail => self.requeue(cx.now, delivery, true),
         }
     }
 
@@ -216,7 +221,7 @@ impl Shard {
 
     pub(super) fn recover(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
         requeue: bool,
         reply: bool,
@@ -232,9 +237,9 @@ impl Shard {
         };
         for delivery in channel.deliveries.take_all() {
             self.give_back_room((key, place), &delivery);
-            self.carry_out(turn, &delivery, Verdict::Requeue);
+            self.carry_out(cx, &delivery, Verdict::Requeue);
         }
-        turn.reply(key, !reply, 0, Reply::RecoverOk);
+        cx.reply(key, !reply, 0, Reply::RecoverOk);
         Ok(())
     }
 }

@@ -5,7 +5,7 @@ use menzil_model::{DeliveryTag, QueueId};
 
 use super::Shard;
 use super::expire::EXPIRED_AT_ONCE;
-use crate::api::{ChannelKey, Output, Refusal, Turn};
+use crate::api::{ChannelKey, Context, Output, Refusal};
 use crate::delivery::{Consumer, ConsumerId, Delivery, Mode, Verdict};
 
 /// Deliveries of consumers that timed out which a channel may go on to settle without effect.
@@ -16,7 +16,7 @@ impl Shard {
     pub(super) fn take_consumer(&mut self, id: ConsumerId) -> Option<Consumer> {
         let consumer = self.consumers.remove(&id)?;
         self.note_consumer("consumer.deleted", &consumer);
-        if let Some(at) = consumer.stopwatch.as_ref().and_then(|watch| watch.timer) {
+        if let Some(at) = consumer.ack_timeout.as_ref().and_then(|watch| watch.timer) {
             self.consumer_timers.remove(&(at, id));
         }
         Some(consumer)
@@ -32,7 +32,7 @@ impl Shard {
 
     fn arm_stopwatch(&mut self, id: ConsumerId) {
         let consumer = self.consumers.get_mut(&id);
-        let Some(watch) = consumer.and_then(|consumer| consumer.stopwatch.as_mut()) else {
+        let Some(watch) = consumer.and_then(|consumer| consumer.ack_timeout.as_mut()) else {
             return;
         };
         watch.timer = watch.deadline();
@@ -41,16 +41,16 @@ impl Shard {
     }
 
     /// Cancels those whose time has come, a bounded number of them.
-    pub(super) fn time_out_consumers(&mut self, turn: &mut Turn<'_>) {
-        let due = (self.consumer_timers.iter()).take_while(|(at, _)| *at <= turn.now);
+    pub(super) fn time_out_consumers(&mut self, cx: &mut Context<'_>) {
+        let due = (self.consumer_timers.iter()).take_while(|(at, _)| *at <= cx.now);
         let due: Vec<(u64, ConsumerId)> = due.take(EXPIRED_AT_ONCE).copied().collect();
         let mut late: Vec<(ChannelKey, ConsumerId)> = Vec::new();
         for (at, id) in due {
             self.consumer_timers.remove(&(at, id));
             let is_late = self.consumers.get_mut(&id).and_then(|consumer| {
-                let watch = consumer.stopwatch.as_mut()?;
+                let watch = consumer.ack_timeout.as_mut()?;
                 watch.timer = None;
-                let deadline = watch.deadline().filter(|at| *at <= turn.now);
+                let deadline = watch.deadline().filter(|at| *at <= cx.now);
                 deadline.map(|_| consumer.channel)
             });
             match is_late {
@@ -61,13 +61,13 @@ impl Shard {
         }
         late.sort_unstable();
         for of_channel in late.chunk_by(|a, b| a.0 == b.0) {
-            self.time_out(turn, of_channel);
+            self.time_out(cx, of_channel);
         }
     }
 
     /// Cancels consumers of one channel. What they hold goes back; the client may settle it
     /// later, which has no effect. Where it could not be told, its channel is closed.
-    fn time_out(&mut self, turn: &mut Turn<'_>, late: &[(ChannelKey, ConsumerId)]) {
+    fn time_out(&mut self, cx: &mut Context<'_>, late: &[(ChannelKey, ConsumerId)]) {
         let Some((key, first)) = late.first().copied() else {
             return;
         };
@@ -83,12 +83,12 @@ impl Shard {
         let held = channel.deliveries.iter();
         let void = held.filter(|held| is_late(held) || held.is_void()).count();
         if !is_told || void > SETTLED_LATE_MAX {
-            let watch = (self.consumers.get(&first)).and_then(|late| late.stopwatch.as_ref());
+            let watch = (self.consumers.get(&first)).and_then(|late| late.ack_timeout.as_ref());
             let refusal = Refusal::ConsumerTimeout {
                 channel: key.channel,
                 timeout: watch.map_or(0, |watch| watch.limit()),
             };
-            self.refuse(turn, key, refusal, NO_METHOD);
+            self.refuse(cx, key, refusal, NO_METHOD);
             return;
         }
         let mut back = channel.deliveries.void(is_late);
@@ -105,16 +105,16 @@ impl Shard {
         }
         channel.consumed_unsettled -= back.len() as u64;
         for (_, id) in late {
-            self.cancel_and_tell(turn, *id);
+            self.cancel_and_tell(cx, *id);
         }
         for delivery in back {
-            self.carry_out(turn, &delivery, Verdict::Requeue);
+            self.carry_out(cx, &delivery, Verdict::Requeue);
         }
         self.touch_queues_of(key);
     }
 
     /// `basic.get` took a message, which may not be out for ever if its queue has a limit.
-    pub(super) fn watch_got(
+    pub(super) fn watch_get(
         &mut self,
         now: u64,
         key: ChannelKey,
@@ -128,52 +128,52 @@ impl Shard {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
-        let got = channel.got.get_or_insert_default();
-        got.took(queue, limit, tag, now);
-        if got.timer.is_none() {
-            got.timer = got.deadline().map(|(at, _)| at);
-            self.channel_timers.extend(got.timer.map(|at| (at, key)));
+        let gets = channel.get_timeouts.get_or_insert_default();
+        gets.took(queue, limit, tag, now);
+        if gets.timer.is_none() {
+            gets.timer = gets.deadline().map(|(at, _)| at);
+            self.channel_timers.extend(gets.timer.map(|at| (at, key)));
         }
     }
 
     /// Closes channels that hold for too long what they got, a bounded number of them: there is no
     /// consumer to be cancelled.
-    pub(super) fn time_out_gets(&mut self, turn: &mut Turn<'_>) {
-        let due = (self.channel_timers.iter()).take_while(|(at, _)| *at <= turn.now);
+    pub(super) fn time_out_gets(&mut self, cx: &mut Context<'_>) {
+        let due = (self.channel_timers.iter()).take_while(|(at, _)| *at <= cx.now);
         let due: Vec<(u64, ChannelKey)> = due.take(EXPIRED_AT_ONCE).copied().collect();
         for (at, key) in due {
             self.channel_timers.remove(&(at, key));
             let channel = self.channels.get_mut(&key);
-            let Some(got) = channel.and_then(|channel| channel.got.as_mut()) else {
+            let Some(gets) = channel.and_then(|channel| channel.get_timeouts.as_mut()) else {
                 continue;
             };
-            got.timer = None;
-            got.retain(|queue| self.queues.contains_key(queue));
-            match got.deadline() {
+            gets.timer = None;
+            gets.retain(|queue| self.queues.contains_key(queue));
+            match gets.deadline() {
                 None => {}
-                Some((at, timeout)) if at <= turn.now => {
+                Some((at, timeout)) if at <= cx.now => {
                     self.counters.consumers_timed_out += 1;
                     let channel = key.channel;
                     let refusal = Refusal::ConsumerTimeout { channel, timeout };
-                    self.refuse(turn, key, refusal, NO_METHOD);
+                    self.refuse(cx, key, refusal, NO_METHOD);
                 }
                 // What it was set for is settled.
                 Some((at, _)) => {
-                    got.timer = Some(at);
+                    gets.timer = Some(at);
                     self.channel_timers.insert((at, key));
                 }
             }
         }
     }
 
-    fn cancel_and_tell(&mut self, turn: &mut Turn<'_>, id: ConsumerId) {
+    fn cancel_and_tell(&mut self, cx: &mut Context<'_>, id: ConsumerId) {
         let Some(consumer) = self.consumers.get(&id) else {
             return;
         };
         let consumer_tag = consumer.tag.clone();
         let output = Output::Cancelled { consumer_tag };
-        turn.send(consumer.channel, self.topology_index, output);
-        self.remove_consumer(turn, id);
+        cx.send(consumer.channel, self.topology_index, output);
+        self.remove_consumer(cx, id);
     }
 }
 

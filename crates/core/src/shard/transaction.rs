@@ -8,7 +8,7 @@ use menzil_model::{ConnectionId, Fact, Map, QueueId, Sequence};
 
 use super::Shard;
 use super::publish::{Intake, Pending};
-use crate::api::{Carried, ChannelKey, Output, Refusal, Reply, Turn};
+use crate::api::{Carried, ChannelKey, Context, Output, Refusal, Reply};
 use crate::delivery::{HeldPublish, HeldSettle, Mode, Transaction, Verdict, ranges_of};
 
 /// What a place of a held publish counts as.
@@ -30,7 +30,7 @@ fn record_bytes_max(transaction: &Transaction, intakes: &[Intake]) -> Option<u64
 impl Shard {
     pub(super) fn select_transaction(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
     ) -> Result<(), Refusal> {
         let Some(channel) = self.channel(key) else {
@@ -41,7 +41,7 @@ impl Shard {
             Mode::Transaction(_) => {}
             Mode::Plain => channel.mode = Mode::Transaction(Transaction::default()),
         }
-        turn.reply(key, false, 0, Reply::TxSelectOk);
+        cx.reply(key, false, 0, Reply::TxSelectOk);
         Ok(())
     }
 
@@ -65,25 +65,25 @@ impl Shard {
 
     pub(super) fn roll_back_transaction(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
     ) -> Result<(), Refusal> {
         let transaction = self.take_transaction(key)?;
         self.restore_settles(key, &transaction);
-        turn.reply(key, false, 0, Reply::TxRollbackOk);
+        cx.reply(key, false, 0, Reply::TxRollbackOk);
         Ok(())
     }
 
     pub(super) fn commit_transaction(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         key: ChannelKey,
     ) -> Result<(), Refusal> {
         let transaction = self.take_transaction(key)?;
         let mut pending = Pending::of_transaction();
         let mut intakes = Vec::new();
         for held in &transaction.publishes {
-            let intake = self.intake(turn, held, false, &mut pending);
+            let intake = self.intake(cx, held, false, &mut pending);
             if intake.is_refused() {
                 self.counters.refused += 1;
                 self.restore_settles(key, &transaction);
@@ -92,15 +92,15 @@ impl Shard {
             intakes.push(intake);
         }
         let bytes = record_bytes_max(&transaction, &intakes);
-        if bytes.is_some_and(|bytes| !turn.log.has_room_for_record(bytes)) {
+        if bytes.is_some_and(|bytes| !cx.log.has_room_for_record(bytes)) {
             self.counters.refused += 1;
             self.restore_settles(key, &transaction);
             return Err(Refusal::TransactionRefused);
         }
-        let index = self.record_transaction(turn, &transaction, intakes, &pending);
+        let index = self.record_transaction(cx, &transaction, intakes, &pending);
         for held in transaction.publishes.iter().filter(|held| held.unroutable) {
             self.counters.unroutable_returned += 1;
-            turn.send(
+            cx.send(
                 key,
                 0,
                 Output::Return {
@@ -109,7 +109,7 @@ impl Shard {
             );
         }
         for held in &transaction.publishes {
-            self.send_replies(turn, &held.replies, Carried::Stored(&held.message));
+            self.send_replies(cx, &held.replies, Carried::Stored(&held.message));
         }
         for held in &transaction.settles {
             if let Some(place) = self.channel_place(key) {
@@ -117,17 +117,17 @@ impl Shard {
             }
             self.touch(held.delivery.queue);
             if !self.is_recorded(held) {
-                self.carry_out(turn, &held.delivery, held.verdict);
+                self.carry_out(cx, &held.delivery, held.verdict);
             }
         }
-        turn.reply(key, false, index, Reply::TxCommitOk);
+        cx.reply(key, false, index, Reply::TxCommitOk);
         Ok(())
     }
 
     /// One record for all of it. What is transient is applied beside it.
     fn record_transaction(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         transaction: &Transaction,
         intakes: Vec<Intake>,
         pending: &Pending,
@@ -149,7 +149,7 @@ impl Shard {
             let is_written = intake.is_written();
             let message = Arc::clone(&held.message);
             let (fact, companions) =
-                intake.into_facts(turn, message, Chunks::default(), durable.len());
+                intake.into_facts(cx, message, Chunks::default(), durable.len());
             if is_written {
                 durable.push(fact);
                 durable.extend(companions);
@@ -169,14 +169,14 @@ impl Shard {
         }
         // Only now: what is applied is no longer pending, and would count twice against a limit.
         for fact in volatile {
-            self.record(turn, fact, false);
+            self.record(cx, fact, false);
         }
         let mut index = after;
         if !durable.is_empty() {
-            index = self.record(turn, Fact::Group(durable), true);
+            index = self.record(cx, Fact::Group(durable), true);
         }
         for fact in dropped {
-            self.record(turn, fact, false);
+            self.record(cx, fact, false);
         }
         index
     }

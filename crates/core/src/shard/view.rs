@@ -171,7 +171,7 @@ impl Shard {
             single_active: queue.line.is_single_active().then_some(is_first),
             prefetch: consumer.prefetch,
             is_blocked: !self.can_take(consumer),
-            timeout_ms: consumer.stopwatch.as_ref().map(|watch| watch.limit()),
+            timeout_ms: consumer.ack_timeout.as_ref().map(|watch| watch.limit()),
             arguments: consumer.arguments.clone(),
         })
     }

@@ -6,7 +6,7 @@ use menzil_model::Sequence;
 use menzil_model::fact::Range;
 
 use super::Index;
-use crate::memory::{Releases, Spare};
+use crate::memory::{MessagePool, Releases};
 use crate::queue::item::{Held, Item};
 use crate::queue::page::Page;
 
@@ -78,13 +78,13 @@ impl Index {
         &mut self,
         sequence: Sequence,
         releases: &mut Releases,
-        spare: &mut Spare,
+        pool: &mut MessagePool,
     ) -> Option<bool> {
         let durable = self.unsettled.remove_with(sequence, |held| {
             self.content_bytes -= held.held_bytes();
             self.transient_bytes -= held.item.transient_bytes();
             releases.entry(&held.item);
-            spare.keep(held.content.take());
+            pool.keep(held.content.take());
             held.item.durable
         })?;
         if self.is_idle() {

@@ -7,7 +7,7 @@ use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
 use super::super::{DiscardReason, Shard};
 use super::qos0::is_droppable;
-use crate::api::{DELIVERY_OVERHEAD_BYTES, Turn};
+use crate::api::{Context, DELIVERY_OVERHEAD_BYTES};
 use crate::memory::Place;
 use crate::mqtt::{Copy, CopyContent, Grant, Ids, SessionLink, SessionOutput, TopicNotes};
 use crate::queue::{Body, Item, Queue, Settled};
@@ -32,39 +32,39 @@ impl Shard {
     /// Delivers until the queue is empty, the client can take no more, or the head is not here.
     pub(in super::super) fn pump_session(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         id: QueueId,
         place: Place,
     ) {
         let Some(link) = self.session((id, place)).and_then(|session| session.link) else {
             return;
         };
-        self.serve_next_group(turn, &link, (id, place));
+        self.serve_next_group(cx, &link, (id, place));
         loop {
-            match self.session_halt(turn.now, &link, (id, place)) {
+            match self.session_halt(cx.now, &link, (id, place)) {
                 Some(Halt::End) => {
-                    self.refill_session(turn, (id, place));
-                    self.take_from_groups(turn.now, (id, place));
+                    self.refill_session(cx, (id, place));
+                    self.take_from_groups(cx.now, (id, place));
                     return;
                 }
                 Some(Halt::Expired) => {
-                    if !self.expire_now(turn, id) {
+                    if !self.expire_now(cx, id) {
                         return;
                     }
                 }
                 Some(Halt::Revoked) => self.discard_revoked((id, place)),
                 Some(Halt::Mark(below)) => {
-                    self.record(turn, Fact::Delivering { queue: id, below }, true);
+                    self.record(cx, Fact::Delivering { queue: id, below }, true);
                 }
-                Some(Halt::Renumber(head)) => self.renumber(turn, (id, place), head),
+                Some(Halt::Renumber(head)) => self.renumber(cx, (id, place), head),
                 Some(Halt::Ask { waits }) => {
-                    self.ask(turn, id);
+                    self.ask(cx, id);
                     if waits {
-                        self.take_from_groups(turn.now, (id, place));
+                        self.take_from_groups(cx.now, (id, place));
                         return;
                     }
                 }
-                None => self.deliver_entry(turn, &link, (id, place), None),
+                None => self.deliver_entry(cx, &link, (id, place), None),
             }
         }
     }
@@ -129,7 +129,7 @@ impl Shard {
     }
 
     #[cold]
-    fn renumber(&mut self, turn: &mut Turn<'_>, at: (QueueId, Place), head: Sequence) {
+    fn renumber(&mut self, cx: &mut Context<'_>, at: (QueueId, Place), head: Sequence) {
         let Some(session) = self.session(at) else {
             return;
         };
@@ -138,13 +138,13 @@ impl Shard {
             session: at.0,
             change: SessionChange::Renumbered { shifts },
         };
-        self.record(turn, fact, self.is_session_recorded(at));
+        self.record(cx, fact, self.is_session_recorded(at));
     }
 
     /// Delivers the head, or the entry that goes `ahead` of it. Its message is here.
     pub(super) fn deliver_entry(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         link: &SessionLink,
         at: (QueueId, Place),
         ahead: Option<Sequence>,
@@ -155,7 +155,7 @@ impl Shard {
         };
         let shared = Some(sequence).filter(|place| Grant::of(*place).shared);
         let share_id = shared.and_then(|sequence| self.id_of_share(at, sequence));
-        let owned = shared.map_or(0, |sequence| self.own_before_sending(turn, at, sequence));
+        let owned = shared.map_or(0, |sequence| self.own_before_sending(cx, at, sequence));
         let Some(queue) = self.queues.at_mut(at.1, at.0) else {
             return;
         };
@@ -196,18 +196,18 @@ impl Shard {
                 packet_id,
                 is_known: true,
             };
-            turn.send_session(link.connection, 0, output);
+            cx.send_session(link.connection, 0, output);
         } else {
             let held = || queue.index.content_out(item.sequence);
             if let Some(message) = content.as_ref().or_else(held) {
                 let out = (&item, packet_id, after, share_id);
-                let bytes = send_copy(turn, queue, link.connection, out, message);
+                let bytes = send_copy(cx, queue, link.connection, out, message);
                 if let Some(connection) = self.connections.at_mut(link.place, link.connection) {
                     connection.spend(bytes);
                 }
             }
         }
-        self.spare.keep(content);
+        self.pool.keep(content);
         if grant.qos == 0 {
             self.settle_sent(at, &item);
         }
@@ -224,8 +224,8 @@ impl Shard {
         };
         let mut settled = Settled {
             releases: &mut self.releases,
-            spare: &mut self.spare,
-            settling: &mut self.settling,
+            pool: &mut self.pool,
+            settle_batch: &mut self.settle_batch,
         };
         if queue.acknowledge_unasked(sequence, &mut settled) {
             self.counters.acknowledged += 1;
@@ -250,7 +250,7 @@ fn is_head_revoked(queue: &Queue) -> bool {
 
 /// Sends an entry's message. Returns what it takes of the connection's credit.
 fn send_copy(
-    turn: &mut Turn<'_>,
+    cx: &mut Context<'_>,
     queue: &Queue,
     to: ConnectionId,
     (item, packet_id, after, share_id): (&Item, u16, u64, Option<u32>),
@@ -273,10 +273,10 @@ fn send_copy(
         dup: grant.qos > 0 && item.redelivered,
         retain: grant.retain,
         ids: &ids,
-        expiry: item.expires_at.map(|at| seconds_left(at, turn.now)),
+        expiry: item.expires_at.map(|at| seconds_left(at, cx.now)),
         content: CopyContent::Stored(message),
     };
-    turn.effects.deliver_copy(&copy);
+    cx.effects.deliver_copy(&copy);
     copy.credit_bytes()
 }
 

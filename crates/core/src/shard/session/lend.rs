@@ -13,7 +13,7 @@ use menzil_model::{Fact, Message, QueueId, Sequence};
 use super::super::Shard;
 use super::super::publish::Pending;
 use super::qos0::is_droppable;
-use crate::api::Turn;
+use crate::api::Context;
 use crate::delivery::HeldPublish;
 use crate::memory::Place;
 use crate::mqtt::{Grant, Group, Link, Member, TopicNotes};
@@ -53,7 +53,7 @@ type Loans = BTreeMap<QueueId, Vec<Loan>>;
 
 impl Shard {
     /// Lends until the queue is empty or no member can take more.
-    pub(in super::super) fn lend(&mut self, turn: &mut Turn<'_>, id: QueueId, place: Place) {
+    pub(in super::super) fn lend(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) {
         let filter = self
             .queues
             .at(place, id)
@@ -61,13 +61,13 @@ impl Shard {
         let Some(filter) = filter else {
             return;
         };
-        while !self.over.has(id) && self.lend_some(turn, (id, place), &filter) {}
+        while !self.over.has(id) && self.lend_some(cx, (id, place), &filter) {}
     }
 
     /// True where there may be more to lend.
     fn lend_some(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (id, place): (QueueId, Place),
         filter: &Bytes,
     ) -> bool {
@@ -81,8 +81,8 @@ impl Shard {
             let Some(head) = head else {
                 break;
             };
-            if head.has_expired(turn.now) {
-                if self.expire_now(turn, id) {
+            if head.has_expired(cx.now) {
+                if self.expire_now(cx, id) {
                     continue;
                 }
                 break;
@@ -95,10 +95,10 @@ impl Shard {
             {
                 group.has_turn(at);
             }
-            self.lend_head(turn, (id, place), (session, member), Some(&mut loans));
+            self.lend_head(cx, (id, place), (session, member), Some(&mut loans));
             count += 1;
         }
-        self.record_loans(turn, id, loans);
+        self.record_loans(cx, id, loans);
         count == LENT_AT_ONCE
     }
 
@@ -175,7 +175,7 @@ impl Shard {
     /// is added to `loans`; without them the entry is to be sent at once, ahead of its place.
     pub(super) fn lend_head(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (id, place): (QueueId, Place),
         (session, member): (QueueId, Member),
         loans: Option<&mut Loans>,
@@ -214,7 +214,7 @@ impl Shard {
         if let Some(loans) = loans.filter(|_| item.durable && member.durable && grant.qos > 0) {
             loans.entry(session).or_default().push(loan);
         } else {
-            self.lend_unrecorded(turn, (id, item.durable), (session, member.place), loan);
+            self.lend_unrecorded(cx, (id, item.durable), (session, member.place), loan);
         }
         Some(here)
     }
@@ -223,7 +223,7 @@ impl Shard {
     /// journal has of it stays as it is: after a crash it is ready there again.
     fn lend_unrecorded(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (group, is_durable): (QueueId, bool),
         (session, place): (QueueId, Place),
         loan: Loan,
@@ -235,7 +235,7 @@ impl Shard {
         let may_come_again = is_durable && Grant::of(loan.entry.sequence).qos == 1;
         let marked = match due.filter(|_| may_come_again) {
             Some(below) => self.record(
-                turn,
+                cx,
                 Fact::Delivering {
                     queue: group,
                     below,
@@ -245,7 +245,7 @@ impl Shard {
             None => 0,
         };
         let item = Item::unpacked(loan.entry, false);
-        needs_of(&item, &mut |first, count| turn.log.retain_run(first, count));
+        needs_of(&item, &mut |first, count| cx.log.retain_run(first, count));
         if let Some(pager) = self.shelf.pager().filter(|_| item.is_paged()) {
             pager.retain(item.origin);
         }
@@ -272,7 +272,7 @@ impl Shard {
     }
 
     /// One record for all that is lent and that the journal has to know of.
-    fn record_loans(&mut self, turn: &mut Turn<'_>, group: QueueId, loans: Loans) {
+    fn record_loans(&mut self, cx: &mut Context<'_>, group: QueueId, loans: Loans) {
         if loans.is_empty() {
             return;
         }
@@ -294,7 +294,7 @@ impl Shard {
             });
             facts.extend(self.mark_of_loan(queue, loans));
         }
-        self.record(turn, Fact::Group(facts), true);
+        self.record(cx, Fact::Group(facts), true);
         for (session, loans) in loans {
             if let Some(queue) = self.queues.get_mut(&session) {
                 for loan in loans {

@@ -6,7 +6,7 @@ use menzil_model::{ConnectionId, Fact, Name};
 
 use super::super::Shard;
 use super::open::ends_at;
-use crate::api::Turn;
+use crate::api::Context;
 use crate::mqtt::{Allowance, EndReason, Options, Search, SessionOutput};
 use crate::queue::Queue;
 use crate::topology::VIEWED_AT_ONCE;
@@ -117,18 +117,18 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        let mut turn = Turn { now, log, effects };
+        let mut cx = Context { now, log, effects };
         let Some(id) = self.sessions.clients.get(client_id).copied() else {
             return;
         };
         if let Some(link) = self.session_by_id(id).and_then(|session| session.link) {
             let output = SessionOutput::Ended(EndReason::Administrative);
-            turn.send_session(link.connection, 0, output);
-            self.leave_session(&mut turn, link.connection, (true, Some(0)));
+            cx.send_session(link.connection, 0, output);
+            self.leave_session(&mut cx, link.connection, (true, Some(0)));
         } else {
-            self.end_session(&mut turn, id, true);
+            self.end_session(&mut cx, id, true);
         }
-        self.settle_down(&mut turn);
+        self.settle_down(&mut cx);
     }
 
     /// The next retained messages that a well-formed filter matches, behind a topic.
@@ -158,8 +158,8 @@ impl Shard {
         if !slice.found.is_empty() {
             let topics = slice.found.iter().map(|one| one.topic.clone());
             let facts = topics.map(|topic| Fact::Retained { topic, kept: None });
-            let mut turn = Turn { now, log, effects };
-            self.record(&mut turn, Fact::Group(facts.collect()), true);
+            let mut cx = Context { now, log, effects };
+            self.record(&mut cx, Fact::Group(facts.collect()), true);
         }
         slice
     }

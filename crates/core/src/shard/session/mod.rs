@@ -28,7 +28,7 @@ use bytes::Bytes;
 use menzil_model::{ConnectionId, Map, Name, QueueId};
 
 use super::Shard;
-use crate::api::Turn;
+use crate::api::Context;
 use crate::memory::Place;
 use crate::mqtt::{
     Groups, RetainedTopics, Session, SessionRequest, Translation, Tree, shared_filter,
@@ -142,12 +142,12 @@ impl Shard {
     /// Carries out what a session's client asks for.
     pub(super) fn session_request(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         connection: ConnectionId,
         request: SessionRequest,
     ) {
         if let SessionRequest::Open(open) = request {
-            self.open_session(turn, connection, &open);
+            self.open_session(cx, connection, &open);
             return;
         }
         let Some(at) = self.session_of(connection) else {
@@ -157,31 +157,31 @@ impl Shard {
         match request {
             SessionRequest::Open(_) => {}
             SessionRequest::Restrict(rights) => {
-                self.restrict_session(turn, at, Some(rights), false);
+                self.restrict_session(cx, at, Some(rights), false);
             }
             SessionRequest::Leave { with_will, expiry } => {
-                self.leave_session(turn, connection, (with_will, expiry));
+                self.leave_session(cx, connection, (with_will, expiry));
             }
             SessionRequest::Subscribe {
                 packet_id,
                 id,
                 filters,
-            } => self.subscribe(turn, (connection, at), (packet_id, id), filters),
+            } => self.subscribe(cx, (connection, at), (packet_id, id), filters),
             SessionRequest::Unsubscribe { packet_id, filters } => {
-                self.unsubscribe(turn, (connection, at), packet_id, filters);
+                self.unsubscribe(cx, (connection, at), packet_id, filters);
             }
             SessionRequest::Acknowledge { packet_id } => {
-                self.session_acknowledges(turn, (connection, at), packet_id);
+                self.session_acknowledges(cx, (connection, at), packet_id);
             }
             SessionRequest::Received {
                 packet_id,
                 is_refused,
-            } => self.session_received(turn, (connection, at), packet_id, is_refused),
+            } => self.session_received(cx, (connection, at), packet_id, is_refused),
             SessionRequest::Release { packet_id } => {
-                self.session_releases(turn, (connection, at), packet_id);
+                self.session_releases(cx, (connection, at), packet_id);
             }
             SessionRequest::Complete { packet_id } => {
-                self.session_completes(turn, (connection, at), packet_id);
+                self.session_completes(cx, (connection, at), packet_id);
             }
         }
     }

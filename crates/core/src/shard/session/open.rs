@@ -4,7 +4,7 @@ use menzil_model::fact::{SessionChange, SessionState};
 use menzil_model::{ConnectionId, Fact, QueueId};
 
 use super::super::{DiscardReason, Shard};
-use crate::api::Turn;
+use crate::api::Context;
 use crate::memory::Place;
 use crate::mqtt::{EndReason, SessionLink, SessionOpen, SessionOutput};
 
@@ -18,12 +18,12 @@ impl Shard {
     /// CONNECT. Who was connected with that client identifier is told to go.
     pub(super) fn open_session(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         connection: ConnectionId,
         open: &SessionOpen,
     ) {
-        if !self.has_room_to_open(turn, open) {
-            turn.send_session(connection, 0, SessionOutput::Ended(EndReason::NoRoom));
+        if !self.has_room_to_open(cx, open) {
+            cx.send_session(connection, 0, SessionOutput::Ended(EndReason::NoRoom));
             return;
         }
         self.open_connection(connection, open.user.clone(), false);
@@ -34,19 +34,19 @@ impl Shard {
             if is_foreign {
                 self.note_backlog_discard(id, DiscardReason::SessionReplaced);
             }
-            self.take_over(turn, id, open.clean_start || is_foreign);
+            self.take_over(cx, id, open.clean_start || is_foreign);
         }
         // It may have ended with its connection.
         let existing = self.sessions.clients.get(&open.client_id).copied();
         let present = existing.and_then(|id| Some((id, self.queues.place(&id)?)));
         let at = match present {
-            Some(at) => Some(self.resume_session(turn, at, open)),
-            None => self.create_session(turn, open),
+            Some(at) => Some(self.resume_session(cx, at, open)),
+            None => self.create_session(cx, open),
         };
         let Some((at, after)) = at else {
             return;
         };
-        self.restrict_session(turn, at, open.rights.clone(), true);
+        self.restrict_session(cx, at, open.rights.clone(), true);
         let Some(place) = self.connections.place(&connection) else {
             return;
         };
@@ -67,7 +67,7 @@ impl Shard {
         let output = SessionOutput::Opened {
             session_present: present.is_some(),
         };
-        turn.send_session(connection, after.max(self.sessions.ended_index), output);
+        cx.send_session(connection, after.max(self.sessions.ended_index), output);
         self.session_came(at.0);
         self.touch(at.0);
         self.reset_timer(at.0);
@@ -75,7 +75,7 @@ impl Shard {
 
     /// On a full disk a client gets back to its session, to drain it or to end it. What would
     /// make checkpoints grow is refused.
-    fn has_room_to_open(&self, turn: &Turn<'_>, open: &SessionOpen) -> bool {
+    fn has_room_to_open(&self, cx: &Context<'_>, open: &SessionOpen) -> bool {
         let will = open.will.as_ref().map(|will| will.message.total_bytes());
         let known = self.sessions.clients.get(&open.client_id);
         let known = known.and_then(|id| self.queues.get(id));
@@ -85,29 +85,29 @@ impl Shard {
             will.is_none() && open.expiry.min(self.settings.sessions.expiry_max) == 0
         };
         is_free
-            || turn
+            || cx
                 .log
                 .may_grow(open.client_id.len() as u64 + will.unwrap_or(0))
     }
 
     /// Another connection comes for the session, or for its end.
-    fn take_over(&mut self, turn: &mut Turn<'_>, id: QueueId, ends: bool) {
+    fn take_over(&mut self, cx: &mut Context<'_>, id: QueueId, ends: bool) {
         let queue = self.queues.get(&id);
         let link = queue.and_then(|queue| queue.session.as_deref()?.link);
         if let Some(link) = link {
             let output = SessionOutput::Ended(EndReason::TakenOver);
-            turn.send_session(link.connection, 0, output);
-            self.leave_session(turn, link.connection, (true, None));
+            cx.send_session(link.connection, 0, output);
+            self.leave_session(cx, link.connection, (true, None));
         }
         if ends && self.queues.contains_key(&id) {
-            self.end_session(turn, id, true);
+            self.end_session(cx, id, true);
         }
     }
 
     /// The session with that id goes on. Returns it with the index that this waits for.
     fn resume_session(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         at: (QueueId, Place),
         open: &SessionOpen,
     ) -> ((QueueId, Place), u64) {
@@ -120,7 +120,7 @@ impl Shard {
                 session.revoked_below = end;
             }
         }
-        (at, self.set_state(turn, at, state))
+        (at, self.set_state(cx, at, state))
     }
 
     fn state_of(&self, open: &SessionOpen) -> SessionState {
@@ -134,7 +134,7 @@ impl Shard {
 
     fn create_session(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         open: &SessionOpen,
     ) -> Option<((QueueId, Place), u64)> {
         let state = self.state_of(open);
@@ -152,7 +152,7 @@ impl Shard {
             session: id,
             change,
         });
-        let after = self.record(turn, Fact::Group(facts.to_vec()), is_written);
+        let after = self.record(cx, Fact::Group(facts.to_vec()), is_written);
         let place = self.queues.place(&id)?;
         Some(((id, place), after))
     }
@@ -160,7 +160,7 @@ impl Shard {
     /// Records what came or went with a connection. Returns the index, 0 where it has none.
     pub(super) fn set_state(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         at: (QueueId, Place),
         state: SessionState,
     ) -> u64 {
@@ -172,21 +172,21 @@ impl Shard {
             session: at.0,
             change: SessionChange::State(state),
         };
-        self.record(turn, fact, is_written)
+        self.record(cx, fact, is_written)
     }
 
     /// The client's connection ended, with its will or without.
     pub(super) fn leave_session(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         connection: ConnectionId,
         (with_will, expiry): (bool, Option<u32>),
     ) {
         let Some(at) = self.session_of(connection) else {
             return;
         };
-        self.drop_connection(turn, connection);
-        let now = turn.now;
+        self.drop_connection(cx, connection);
+        let now = cx.now;
         let expiry_max = self.settings.sessions.expiry_max;
         let Some(session) = self.session_mut(at) else {
             return;
@@ -209,21 +209,21 @@ impl Shard {
         let is_over = state.expiry == 0;
         let is_due = state.will.as_ref().is_some_and(|will| will.delay == 0);
         let will = state.will.take_if(|_| is_due || is_over);
-        self.session_left(turn, at.0);
+        self.session_left(cx, at.0);
         if let Some(will) = will {
             // Before the session knows that it has none: else a crash between would lose it.
-            self.publish_will(turn, at.0, &will);
+            self.publish_will(cx, at.0, &will);
         }
         if is_over {
-            self.end_session(turn, at.0, false);
+            self.end_session(cx, at.0, false);
         } else {
-            self.set_state(turn, at, state);
+            self.set_state(cx, at, state);
             self.reset_timer(at.0);
         }
     }
 
     /// The session is gone, with all that it has, and with its will if that is to be published.
-    pub(super) fn end_session(&mut self, turn: &mut Turn<'_>, id: QueueId, with_will: bool) {
+    pub(super) fn end_session(&mut self, cx: &mut Context<'_>, id: QueueId, with_will: bool) {
         let Some(place) = self.queues.place(&id) else {
             return;
         };
@@ -233,24 +233,24 @@ impl Shard {
             .and_then(|session| session.state.will.clone());
         let had_will = self.session(at).is_some_and(|session| session.had_will);
         if let Some(will) = will.filter(|_| with_will) {
-            self.publish_will(turn, id, &will);
+            self.publish_will(cx, id, &will);
         }
-        self.leave_groups(turn, at);
+        self.leave_groups(cx, at);
         let shares = !self.shared_filters(id).is_empty();
         let is_written = self.is_session_recorded(at) || had_will;
         let fact = Fact::Session {
             session: id,
             change: SessionChange::Ended,
         };
-        let index = self.record(turn, fact, is_written);
+        let index = self.record(cx, fact, is_written);
         self.sessions.ended_index = self.sessions.ended_index.max(index);
         if shares {
-            self.end_groups(turn);
+            self.end_groups(cx);
         }
     }
 
     /// What is due of a session: the end, or its will.
-    pub(in super::super) fn session_due(&mut self, turn: &mut Turn<'_>, id: QueueId) {
+    pub(in super::super) fn session_due(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let Some(place) = self.queues.place(&id) else {
             return;
         };
@@ -259,28 +259,28 @@ impl Shard {
             return;
         };
         let state = session.state.clone();
-        if ends_at(&state).is_some_and(|end| end <= turn.now) {
+        if ends_at(&state).is_some_and(|end| end <= cx.now) {
             self.counters.sessions_expired += 1;
             if state.expiry >= self.settings.sessions.expiry_max {
                 self.note_backlog_discard(id, DiscardReason::SessionExpiry);
             }
-            self.end_session(turn, id, true);
+            self.end_session(cx, id, true);
             return;
         }
-        if will_at(&state).is_some_and(|due| due <= turn.now)
+        if will_at(&state).is_some_and(|due| due <= cx.now)
             && let Some(will) = &state.will
         {
-            self.publish_will(turn, id, will);
+            self.publish_will(cx, id, will);
             let without = SessionState {
                 will: None,
                 ..state.clone()
             };
-            self.set_state(turn, at, without);
+            self.set_state(cx, at, without);
         }
     }
 
     /// After recovery: no client is connected.
-    pub(in super::super) fn recover_sessions(&mut self, turn: &mut Turn<'_>) {
+    pub(in super::super) fn recover_sessions(&mut self, cx: &mut Context<'_>) {
         let mut ids: Vec<QueueId> = self.sessions.clients.values().copied().collect();
         ids.sort_unstable();
         for id in ids {
@@ -291,18 +291,18 @@ impl Shard {
                 .session((id, place))
                 .map(|session| session.state.clone());
             // One that left later than now did so by a clock that was set back since.
-            let leaves_now = |state: &SessionState| state.left_at.is_none_or(|at| at > turn.now);
+            let leaves_now = |state: &SessionState| state.left_at.is_none_or(|at| at > cx.now);
             if let Some(state) = state.filter(leaves_now) {
-                let left_at = Some(turn.now);
+                let left_at = Some(cx.now);
                 let will_bytes = state
                     .will
                     .as_ref()
                     .map_or(0, |will| will.message.total_bytes());
                 let change = SessionChange::State(SessionState { left_at, ..state });
                 // On a full disk the next checkpoint says it, or else the next start once more.
-                let is_written = turn.log.has_room(will_bytes);
+                let is_written = cx.log.has_room(will_bytes);
                 self.record(
-                    turn,
+                    cx,
                     Fact::Session {
                         session: id,
                         change,
@@ -310,11 +310,11 @@ impl Shard {
                     is_written,
                 );
             }
-            self.session_left(turn, id);
+            self.session_left(cx, id);
             self.reset_timer(id);
         }
         self.sessions.groups.keep_backlogs();
-        self.end_groups(turn);
+        self.end_groups(cx);
     }
 }
 

@@ -11,7 +11,7 @@ use menzil_model::QueueId;
 
 use super::super::Shard;
 use super::lend::{AHEAD, SharedStrategy};
-use crate::api::Turn;
+use crate::api::Context;
 use crate::memory::Place;
 use crate::mqtt::{Grant, Member, SessionLink};
 use crate::queue::place_in_session;
@@ -20,7 +20,7 @@ impl Shard {
     /// Gives the client's room to the next of its groups, unless it is the session's own turn.
     pub(super) fn serve_next_group(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         link: &SessionLink,
         at: (QueueId, Place),
     ) {
@@ -40,10 +40,10 @@ impl Shard {
             return;
         }
         let groups = session.subscriptions.shared();
-        let groups = groups.filter_map(|filter| self.group_ahead(turn.now, filter, at.0));
+        let groups = groups.filter_map(|filter| self.group_ahead(cx.now, filter, at.0));
         let later = groups.filter(|((id, _), _)| *id > session.last_group);
         if let Some((group, member)) = later.min_by_key(|((id, _), _)| *id) {
-            while self.send_ahead(turn, link, group, (at.0, member)) {}
+            while self.send_ahead(cx, link, group, (at.0, member)) {}
             self.touch_at(group.0, group.1);
         } else if let Some(session) = self.session_mut(at) {
             session.last_group = QueueId(0);
@@ -81,7 +81,7 @@ impl Shard {
     /// Sends the head of the group's queue to the member. False where it could not.
     fn send_ahead(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         link: &SessionLink,
         group: (QueueId, Place),
         (id, member): (QueueId, Member),
@@ -90,16 +90,16 @@ impl Shard {
             let next = place_in_session(queue.next_sequence, 0);
             (queue.session.as_deref()).is_some_and(|session| session.has_room_for(link, next))
         });
-        if !self.may_go_ahead(turn.now, group, member)
-            || !self.has_content(turn, group.0, group.1)
+        if !self.may_go_ahead(cx.now, group, member)
+            || !self.has_content(cx, group.0, group.1)
             || !has_room
             || !self.has_credit(link)
         {
             return false;
         }
-        let lent = self.lend_head(turn, group, (id, member), None);
+        let lent = self.lend_head(cx, group, (id, member), None);
         if lent.is_some() {
-            self.deliver_entry(turn, link, (id, member.place), lent);
+            self.deliver_entry(cx, link, (id, member.place), lent);
         }
         lent.is_some()
     }

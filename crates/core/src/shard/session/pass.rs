@@ -11,8 +11,8 @@ use menzil_model::fact::{Entries, Entry, Extent, Origin, PublishedRef};
 use menzil_model::{ConnectionId, Message, Sequence};
 
 use super::super::Shard;
-use crate::api::{Body, Turn};
-use crate::memory::Spare;
+use crate::api::{Body, Context};
+use crate::memory::MessagePool;
 use crate::mqtt::{
     Copy, CopyContent, Grant, Ids, SessionLink, SessionTarget, TopicPublish, TopicRoute, Verdict,
 };
@@ -46,7 +46,7 @@ impl Shard {
     /// nothing has happened.
     pub(super) fn pass_topic(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         publisher: ConnectionId,
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
@@ -69,23 +69,23 @@ impl Shard {
         let mut steps = std::mem::take(&mut self.sessions.steps);
         steps.clear();
         steps.extend(
-            (route.sessions.iter()).map_while(|target| self.step_of(turn.now, publish, target)),
+            (route.sessions.iter()).map_while(|target| self.step_of(cx.now, publish, target)),
         );
         let passes = steps.len() == route.sessions.len()
             && steps.iter().any(|step| !matches!(step, Step::Dropped))
-            && (!route.has_durable || self.write_passage(turn, &mut passage, &steps));
+            && (!route.has_durable || self.write_passage(cx, &mut passage, &steps));
         if passes {
             self.counters.routed += 1;
             let verdict = (Verdict::Accepted, passage.origin.index);
-            self.answer_publish(turn, publisher, publish, verdict);
+            self.answer_publish(cx, publisher, publish, verdict);
             for (target, step) in route.sessions.iter().zip(&steps) {
                 match step {
                     Step::Through(link) => {
-                        self.hand_copy(turn, (publish, route), (target, link), 0);
+                        self.hand_copy(cx, (publish, route), (target, link), 0);
                     }
                     Step::Out(link, entry) => {
                         let packet_id = self.keep_out(&mut passage, target, entry);
-                        self.hand_copy(turn, (publish, route), (target, link), packet_id);
+                        self.hand_copy(cx, (publish, route), (target, link), packet_id);
                     }
                     Step::Waits(entry) => self.keep_waiting(&mut passage, target, entry),
                     Step::Dropped => self.drop_offline((target.session, target.place)),
@@ -100,7 +100,7 @@ impl Shard {
     /// Returns the others.
     pub(super) fn overtake(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
     ) -> Vec<SessionTarget> {
@@ -108,7 +108,7 @@ impl Shard {
         for target in &route.sessions {
             let queue = self.queues.at(target.place, target.session);
             match queue.and_then(|queue| self.overtaker_of(queue, grant_of(publish, target))) {
-                Some(link) => self.hand_copy(turn, (publish, route), (target, &link), 0),
+                Some(link) => self.hand_copy(cx, (publish, route), (target, &link), 0),
                 None => others.push(*target),
             }
         }
@@ -172,7 +172,7 @@ impl Shard {
     /// Writes it to the journal, if an entry is to survive. False where there is no room for that.
     fn write_passage(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         passage: &mut Passage<'_>,
         steps: &[Step],
     ) -> bool {
@@ -193,12 +193,12 @@ impl Shard {
             extent: passage.extent(),
             entries: &entries,
         };
-        if !turn.log.has_room(published.extent.total_bytes) {
+        if !cx.log.has_room(published.extent.total_bytes) {
             return false;
         }
-        self.settling.write(turn.log);
+        self.settle_batch.write(cx.log);
         let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
-        passage.origin.index = turn.log.append_published(&published, references);
+        passage.origin.index = cx.log.append_published(&published, references);
         true
     }
 
@@ -214,7 +214,7 @@ impl Shard {
             return 0;
         };
         let item = Item::of(entry, passage.origin, passage.extent());
-        let message = (!item.is_stored()).then(|| passage.message(&mut self.spare));
+        let message = (!item.is_stored()).then(|| passage.message(&mut self.pool));
         queue.note_place(item.sequence);
         queue.content.warm();
         queue.index.insert_out(item, message);
@@ -239,7 +239,7 @@ impl Shard {
         queue.note_place(item.sequence);
         queue.counters.entered += 1;
         let reach = self.content.reach_for(queue, &item, queue.has_taker());
-        (queue.index).insert_with(item, reach, || Some(passage.message(&mut self.spare)));
+        (queue.index).insert_with(item, reach, || Some(passage.message(&mut self.pool)));
         if let Some(session) = &mut queue.session {
             session.note_waiting(item.sequence);
         }
@@ -254,7 +254,7 @@ impl Shard {
     #[inline]
     fn hand_copy(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (publish, route): (&TopicPublish<'_>, &TopicRoute),
         (target, link): (&SessionTarget, &SessionLink),
         packet_id: u16,
@@ -291,7 +291,7 @@ impl Shard {
                 envelope: route.number,
             },
         };
-        turn.effects.deliver_copy(&copy);
+        cx.effects.deliver_copy(&copy);
         if let Some(connection) = self.connections.at_mut(link.place, link.connection) {
             connection.spend(copy.credit_bytes());
         }
@@ -307,8 +307,8 @@ impl Passage<'_> {
         }
     }
 
-    fn message(&mut self, spare: &mut Spare) -> Arc<Message> {
-        let made = || spare.noted(self.notes, self.body);
+    fn message(&mut self, pool: &mut MessagePool) -> Arc<Message> {
+        let made = || pool.noted(self.notes, self.body);
         Arc::clone(self.message.get_or_insert_with(made))
     }
 }

@@ -7,7 +7,7 @@ use menzil_model::{ConnectionId, Fact, Message, QueueId};
 
 use super::super::Shard;
 use super::super::publish::{Intake, Pending};
-use crate::api::{Effects, Log, Turn};
+use crate::api::{Context, Effects, Log};
 use crate::delivery::HeldPublish;
 use crate::memory::Place;
 use crate::mqtt::{
@@ -33,16 +33,16 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        let mut turn = Turn { now, log, effects };
+        let mut cx = Context { now, log, effects };
         if let Some(at) = self.session_of(connection) {
-            self.publish_from(&mut turn, (connection, at), publish);
+            self.publish_from(&mut cx, (connection, at), publish);
         }
-        self.settle_down(&mut turn);
+        self.settle_down(&mut cx);
     }
 
     fn publish_from(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (connection, at): (ConnectionId, (QueueId, Place)),
         publish: &TopicPublish<'_>,
     ) {
@@ -53,13 +53,13 @@ impl Shard {
             };
             if let Some(after) = session.received.get(&publish.packet_id).copied() {
                 // The same one once more (MQTT-4.3.3-10).
-                self.answer_publish(turn, connection, publish, (Verdict::Accepted, after));
+                self.answer_publish(cx, connection, publish, (Verdict::Accepted, after));
                 return;
             }
             if session.received.len() >= receive_max {
                 let output = SessionOutput::Ended(EndReason::TooManyAtOnce);
-                turn.send_session(connection, 0, output);
-                self.leave_session(turn, connection, (true, None));
+                cx.send_session(connection, 0, output);
+                self.leave_session(cx, connection, (true, None));
                 return;
             }
         }
@@ -78,11 +78,11 @@ impl Shard {
             session: at.0,
             client: Some((at.1, connection)),
         };
-        let has_passed = self.pass_topic(turn, connection, publish, &route);
+        let has_passed = self.pass_topic(cx, connection, publish, &route);
         let (verdict, after) = if has_passed {
             (Verdict::Accepted, 0)
         } else {
-            self.place_topic(turn, publisher, publish, &route)
+            self.place_topic(cx, publisher, publish, &route)
         };
         if let Some(session) = self.session_mut(at) {
             session.route = route.is_worth_keeping().then_some(route);
@@ -92,14 +92,14 @@ impl Shard {
             }
         }
         if !has_passed {
-            self.answer_publish(turn, connection, publish, (verdict, after));
+            self.answer_publish(cx, connection, publish, (verdict, after));
         }
     }
 
     /// Tells the publisher, if it wants to hear.
     pub(super) fn answer_publish(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         connection: ConnectionId,
         publish: &TopicPublish<'_>,
         (verdict, after): (Verdict, u64),
@@ -116,20 +116,20 @@ impl Shard {
             qos: publish.qos,
             verdict,
         };
-        turn.send_session(connection, after, output);
+        cx.send_session(connection, after, output);
     }
 
     /// Publishes the will of a session, for which nobody waits.
     pub(super) fn publish_for(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         session: QueueId,
         publish: &TopicPublish<'_>,
     ) {
         let mut route = Box::default();
         self.find_topic_route(session, publish, &mut route);
         let client = None;
-        self.place_topic(turn, Publisher { session, client }, publish, &route);
+        self.place_topic(cx, Publisher { session, client }, publish, &route);
     }
 
     /// The way of a PUBLISH, that of the client's last one if it holds.
@@ -179,7 +179,7 @@ impl Shard {
     /// this waits for.
     fn place_topic(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         publisher: Publisher,
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
@@ -200,13 +200,13 @@ impl Shard {
         let sessions = if is_atomic && !route.queues.is_empty() {
             route.sessions.clone()
         } else {
-            self.overtake(turn, publish, route)
+            self.overtake(cx, publish, route)
         };
         let has_overtaken = sessions.len() < route.sessions.len();
         let message = Arc::new(self.message_of_topic(publisher.session, publish, route));
         let held = HeldPublish::of_topic(message, publish, sessions, route);
         let mut pending = Pending::default();
-        let mut intake = self.intake(turn, &held, is_atomic, &mut pending);
+        let mut intake = self.intake(cx, &held, is_atomic, &mut pending);
         let is_refused = intake.is_refused();
         self.counters.refused += u64::from(is_refused);
         if is_refused && is_atomic {
@@ -231,7 +231,7 @@ impl Shard {
             is_will && intake.is_taken() && (route.has_durable || !route.queues.is_empty());
         let gone = is_lasting_will.then(|| self.will_is_gone(publisher.session));
         let also = (Vec::from_iter(gone.flatten()), is_lasting_will);
-        let after = self.enter_queues(turn, held.message, intake, &pending, also);
+        let after = self.enter_queues(cx, held.message, intake, &pending, also);
         let verdict = match (is_refused, has_any || publish.retain) {
             (true, _) => Verdict::Full,
             (false, true) => Verdict::Accepted,
@@ -271,7 +271,7 @@ impl Shard {
     /// of these has it there, or one of them survives a restart and the message is to.
     pub(in super::super) fn ask_sessions(
         &mut self,
-        turn: &Turn<'_>,
+        cx: &Context<'_>,
         held: &HeldPublish,
         pending: &Pending,
         intake: &mut Intake,
@@ -279,7 +279,7 @@ impl Shard {
         let in_queues = intake.is_stored();
         let bytes = pending.durable_bytes + held.message.total_bytes();
         let wants_record = held.persistent && self.outlive_a_restart(&held.sessions, &held.groups);
-        let has_room = in_queues || !wants_record || turn.log.has_room(bytes);
+        let has_room = in_queues || !wants_record || cx.log.has_room(bytes);
         let is_stored = in_queues || wants_record && has_room;
         for target in &held.sessions {
             if wants_record && !has_room && self.is_session_recorded((target.session, target.place))
@@ -288,7 +288,7 @@ impl Shard {
                 intake.refused_by.push(target.session);
                 continue;
             }
-            if let Some(entry) = self.ask_session(turn, held, pending, (target, is_stored)) {
+            if let Some(entry) = self.ask_session(cx, held, pending, (target, is_stored)) {
                 intake.entries.push(entry);
             }
         }
@@ -296,8 +296,7 @@ impl Shard {
             if wants_record && !has_room && self.is_group_durable(*group) {
                 intake.is_disk_full = true;
                 intake.refused_by.push(group.0);
-            } else if let Some(entry) = self.ask_group(turn.now, held, pending, (*group, is_stored))
-            {
+            } else if let Some(entry) = self.ask_group(cx.now, held, pending, (*group, is_stored)) {
                 intake.entries.push(entry);
             }
         }
@@ -319,7 +318,7 @@ impl Shard {
     /// many.
     fn ask_session(
         &mut self,
-        turn: &Turn<'_>,
+        cx: &Context<'_>,
         held: &HeldPublish,
         pending: &Pending,
         (target, is_stored): (&SessionTarget, bool),
@@ -339,7 +338,7 @@ impl Shard {
             shared: false,
         };
         let (before, bytes_before) = pending.load_of(target.session);
-        let place = queue.place(grant.bits(), turn.now, before);
+        let place = queue.place(grant.bits(), cx.now, before);
         let is_next = before == 0 && self.taker_of(queue, place).is_some();
         let is_over =
             !is_next && queue.is_over(before + 1, bytes_before + held.message.total_bytes());
@@ -357,14 +356,14 @@ impl Shard {
         }
         let sent = is_next && qos > 0;
         let grant = Grant { sent, ..grant };
-        let sequence = queue.place(grant.bits(), turn.now, before);
+        let sequence = queue.place(grant.bits(), cx.now, before);
         if qos == 0 {
             (self.sessions.qos0).add(queue, sequence, held.message.total_bytes());
         }
         Some(Entry {
             queue: target.session,
             sequence,
-            expires_at: queue.expires_at(turn.now, held.ttl),
+            expires_at: queue.expires_at(cx.now, held.ttl),
             // What is of QoS 0 comes once or not at all: a crash forgets that it was sent.
             durable: is_stored && qos > 0 && queue.definition.durable,
         })
@@ -379,12 +378,12 @@ impl Shard {
     }
 
     /// Ends the connections of sessions that passed a limit.
-    pub(in super::super) fn end_over_limit(&mut self, turn: &mut Turn<'_>) {
+    pub(in super::super) fn end_over_limit(&mut self, cx: &mut Context<'_>) {
         for connection in std::mem::take(&mut self.sessions.ending) {
             if self.session_of(connection).is_some() {
                 let output = SessionOutput::Ended(EndReason::LimitReached);
-                turn.send_session(connection, 0, output);
-                self.leave_session(turn, connection, (true, None));
+                cx.send_session(connection, 0, output);
+                self.leave_session(cx, connection, (true, None));
             }
         }
     }

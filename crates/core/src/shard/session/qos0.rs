@@ -10,7 +10,7 @@ use menzil_model::fact::{Ranges, Why};
 use menzil_model::{ConnectionId, Fact, QueueId, Sequence};
 
 use super::super::Shard;
-use crate::api::Turn;
+use crate::api::Context;
 use crate::mqtt::{Grant, Group};
 use crate::queue::{Item, Queue, whole_counter};
 use crate::{Effects, Log};
@@ -131,7 +131,7 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        let mut turn = Turn { now, log, effects };
+        let mut cx = Context { now, log, effects };
         let reserved = self.settings.credit_bytes.saturating_sub(credit_bytes);
         let before = std::mem::replace(&mut self.sessions.qos0.reserved_credit, reserved);
         let of_sessions = self.connections.iter();
@@ -139,12 +139,12 @@ impl Shard {
         let ids: Vec<ConnectionId> = of_sessions.map(|(id, _)| *id).collect();
         for id in ids {
             if reserved < before {
-                self.drained(&mut turn, id, before - reserved);
+                self.drained(&mut cx, id, before - reserved);
             } else if let Some(connection) = self.connections.get_mut(&id) {
                 connection.spend(reserved - before);
             }
         }
-        self.settle_down(&mut turn);
+        self.settle_down(&mut cx);
     }
 
     /// Drops QoS 0 messages if they exceed their limit.

@@ -15,7 +15,7 @@ use menzil_model::fact::{SessionChange, Subscription};
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::super::Shard;
-use crate::api::Turn;
+use crate::api::Context;
 use crate::memory::Place;
 use crate::mqtt::{
     EndReason, Group, Options, SessionOutput, SessionOwner, SessionTarget, Subscribed, TopicNotes,
@@ -101,7 +101,7 @@ impl Shard {
             session: id,
             change,
         };
-        self.record(&mut Turn { now, log, effects }, fact, is_written);
+        self.record(&mut Context { now, log, effects }, fact, is_written);
     }
 
     /// Suspends and resumes a session's subscriptions, and removes a will that is not permitted.
@@ -112,7 +112,7 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        let mut turn = Turn { now, log, effects };
+        let mut cx = Context { now, log, effects };
         let Some(at) = self.queues.place(&id).map(|place| (id, place)) else {
             return;
         };
@@ -120,13 +120,11 @@ impl Shard {
         let subscriptions: Vec<_> = subscriptions.into_iter().flatten().cloned().collect();
         for (filter, subscribed) in subscriptions {
             if let Some(is_permitted) = may(Right::Read, &filter) {
-                self.review_subscription(&mut turn, at, (filter, subscribed), is_permitted);
+                self.review_subscription(&mut cx, at, (filter, subscribed), is_permitted);
             }
         }
-        self.review_will(&mut turn, at, |topic| {
-            may(Right::Write, topic) != Some(false)
-        });
-        self.settle_down(&mut turn);
+        self.review_will(&mut cx, at, |topic| may(Right::Write, topic) != Some(false));
+        self.settle_down(&mut cx);
     }
 
     /// Sets the topic rules of a session; with `None` it may read and write every topic.
@@ -137,10 +135,10 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        let mut turn = Turn { now, log, effects };
+        let mut cx = Context { now, log, effects };
         if let Some(place) = self.queues.place(&id) {
-            self.restrict_session(&mut turn, (id, place), rights, true);
-            self.settle_down(&mut turn);
+            self.restrict_session(&mut cx, (id, place), rights, true);
+            self.settle_down(&mut cx);
         }
     }
 
@@ -193,7 +191,7 @@ impl Shard {
             .filter(|one| one.connection.is_none());
         if let Some((client, place)) = client.zip(self.queues.place(&id)) {
             let (user, exchange) = (client.owner.name(), client.exchange.as_bytes());
-            self.review_will(&mut Turn { now, log, effects }, (id, place), |topic| {
+            self.review_will(&mut Context { now, log, effects }, (id, place), |topic| {
                 may_write(&client.client_id, user, exchange, topic)
             });
         }
@@ -212,24 +210,24 @@ impl Shard {
             (right == Right::Read && shared_filter(text).is_some()).then_some(false)
         };
         self.review_permissions(now, (id, &mut may), log, effects);
-        let mut turn = Turn { now, log, effects };
+        let mut cx = Context { now, log, effects };
         let Some(session) = self.session_by_id(id) else {
             return;
         };
         if let Some(link) = session.link {
             let output = SessionOutput::Ended(EndReason::UserDeleted);
-            turn.send_session(link.connection, 0, output);
-            self.leave_session(&mut turn, link.connection, (false, None));
+            cx.send_session(link.connection, 0, output);
+            self.leave_session(&mut cx, link.connection, (false, None));
         }
-        self.end_session(&mut turn, id, false);
-        self.settle_down(&mut turn);
+        self.end_session(&mut cx, id, false);
+        self.settle_down(&mut cx);
     }
 
     /// Sets the topic rules of a session. Shared subscriptions resume only if `may_resume`: while
     /// the connection still has its old rules, it would withhold what they deliver.
     pub(super) fn restrict_session(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         at: (QueueId, Place),
         rights: Option<Arc<TopicRights>>,
         may_resume: bool,
@@ -254,11 +252,11 @@ impl Shard {
             if is_suspended != was_suspended && (is_suspended || may_resume) {
                 self.apply_joined(at, &filter);
                 self.topology.forget_ways();
-                self.membership_changed(turn, at, &filter);
+                self.membership_changed(cx, at, &filter);
             }
         }
         if let Some(rights) = rights {
-            self.review_will(turn, at, |topic| rights.may_write(topic));
+            self.review_will(cx, at, |topic| rights.may_write(topic));
         }
     }
 
@@ -305,7 +303,7 @@ impl Shard {
 
     fn review_subscription(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         at: (QueueId, Place),
         (filter, Subscribed { options, id }): (Bytes, Subscribed),
         is_permitted: bool,
@@ -327,15 +325,15 @@ impl Shard {
             return;
         };
         let (session, is_written) = (at.0, self.is_session_recorded(at));
-        self.record(turn, Fact::Session { session, change }, is_written);
+        self.record(cx, Fact::Session { session, change }, is_written);
         if shared_filter(&filter).is_some() {
-            self.membership_changed(turn, at, &filter);
+            self.membership_changed(cx, at, &filter);
         }
     }
 
     fn review_will(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         at: (QueueId, Place),
         may_write: impl FnOnce(&[u8]) -> bool,
     ) {
@@ -349,7 +347,7 @@ impl Shard {
         {
             let mut state = session.state.clone();
             state.will = None;
-            self.set_state(turn, at, state);
+            self.set_state(cx, at, state);
             self.reset_timer(at.0);
         }
     }

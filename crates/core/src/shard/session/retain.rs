@@ -12,7 +12,7 @@ use menzil_model::{Fact, QueueId};
 use super::super::publish::Intake;
 use super::super::{DiscardReason, DiscardSource, Shard};
 use super::apply::item_of;
-use crate::api::Turn;
+use crate::api::Context;
 use crate::delivery::HeldPublish;
 use crate::memory::Place;
 use crate::mqtt::{
@@ -64,7 +64,7 @@ impl Shard {
     /// One without a body takes the retained one of its topic away (MQTT-3.3.1-6).
     pub(in super::super) fn ask_to_retain(
         &mut self,
-        turn: &Turn<'_>,
+        cx: &Context<'_>,
         held: &HeldPublish,
         bytes: u64,
         intake: &mut Intake,
@@ -74,7 +74,7 @@ impl Shard {
             return;
         };
         let kept = (held.message.body_bytes() > 0).then(|| Kept {
-            expires_at: held.ttl.map(|ttl| turn.now.saturating_add(ttl)),
+            expires_at: held.ttl.map(|ttl| cx.now.saturating_add(ttl)),
             qos: notes.qos,
             ..Kept::default()
         });
@@ -88,8 +88,8 @@ impl Shard {
         // What takes one away makes room: the reserve of a full disk is for that.
         let is_taken = kept.is_none()
             || limit.is_none()
-                && turn.log.has_room(bytes)
-                && (before.is_some() || turn.log.may_grow(notes.topic.len() as u64));
+                && cx.log.has_room(bytes)
+                && (before.is_some() || cx.log.may_grow(notes.topic.len() as u64));
         if is_taken {
             let topic = Bytes::copy_from_slice(notes.topic);
             intake.companions.push(Fact::Retained { topic, kept });
@@ -146,10 +146,10 @@ impl Shard {
     }
 
     /// The session's queue may have room for more.
-    pub(in super::super) fn refill_session(&mut self, turn: &mut Turn<'_>, at: (QueueId, Place)) {
+    pub(in super::super) fn refill_session(&mut self, cx: &mut Context<'_>, at: (QueueId, Place)) {
         let subscriptions = self.session(at).map_or(0, |session| session.sending.len());
         for _ in 0..subscriptions {
-            if self.go_on_sending(turn, at).is_none() {
+            if self.go_on_sending(cx, at).is_none() {
                 return;
             }
         }
@@ -158,7 +158,7 @@ impl Shard {
     /// Sends some more: one record has the entries and how far that is. `None` where enough wait.
     fn go_on_sending(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (session, place): (QueueId, Place),
     ) -> Option<()> {
         let queue = self.queues.at_mut(place, session)?;
@@ -173,7 +173,7 @@ impl Shard {
         let mut left = Allowance {
             topics: usize::try_from(ahead - ready).unwrap_or(usize::MAX),
             bytes: bytes_ahead - bytes,
-            leaps: searches.leaps_left(turn.now),
+            leaps: searches.leaps_left(cx.now),
         };
         if left.leaps == 0 {
             searches.waiting.insert(session);
@@ -182,11 +182,11 @@ impl Shard {
         let retained = &self.sessions.retained;
         let behind = Some(behind.as_ref()).filter(|behind| !behind.is_empty());
         let Search { found, behind } = retained.find(&filter, behind, &mut left);
-        searches.spent = (turn.now, LEAPS_AT_ONCE - left.leaps);
+        searches.spent = (cx.now, LEAPS_AT_ONCE - left.leaps);
         let first = queue.next_sequence;
         let living = found
             .iter()
-            .filter(|(_, kept)| kept.expires_at.is_none_or(|at| at > turn.now));
+            .filter(|(_, kept)| kept.expires_at.is_none_or(|at| at > cx.now));
         let end = first + living.clone().count() as u64;
         let (places, head) = (
             place_in_session(first, 0)..place_in_session(end, 0),
@@ -223,19 +223,19 @@ impl Shard {
         let queue = session;
         let mut facts = vec![Fact::Session { session, change }];
         facts.extend(entries.map(|entries| Fact::Copied { queue, entries }));
-        self.record(turn, Fact::Group(facts), durable);
+        self.record(cx, Fact::Group(facts), durable);
         self.touch(session);
         Some(())
     }
 
     /// Searches that ran out of leaps go on, each in its turn.
-    pub(in super::super) fn go_on_searching(&mut self, turn: &mut Turn<'_>) {
-        self.sessions.searches.spent = (turn.now, 0);
-        while self.sessions.searches.leaps_left(turn.now) > 0
+    pub(in super::super) fn go_on_searching(&mut self, cx: &mut Context<'_>) {
+        self.sessions.searches.spent = (cx.now, 0);
+        while self.sessions.searches.leaps_left(cx.now) > 0
             && let Some(session) = self.sessions.searches.take_next()
         {
             if let Some(place) = self.queues.place(&session) {
-                self.refill_session(turn, (session, place));
+                self.refill_session(cx, (session, place));
             }
         }
     }
@@ -261,15 +261,15 @@ impl Shard {
     }
 
     /// Retained messages whose time is over go.
-    pub(in super::super) fn expire_retained(&mut self, turn: &mut Turn<'_>) {
+    pub(in super::super) fn expire_retained(&mut self, cx: &mut Context<'_>) {
         for _ in 0..EXPIRED_AT_ONCE {
             let Some((at, topic)) = self.sessions.retained_expiry.first().cloned() else {
                 return;
             };
-            if at > turn.now {
+            if at > cx.now {
                 return;
             }
-            self.record(turn, Fact::Retained { topic, kept: None }, true);
+            self.record(cx, Fact::Retained { topic, kept: None }, true);
         }
     }
 

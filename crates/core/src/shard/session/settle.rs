@@ -4,7 +4,7 @@ use menzil_model::fact::{SessionChange, Why};
 use menzil_model::{ConnectionId, Fact, QueueId, Sequence};
 
 use super::super::Shard;
-use crate::api::Turn;
+use crate::api::Context;
 use crate::memory::Place;
 use crate::mqtt::{EndReason, Grant, InFlight, Session, SessionOutput};
 use crate::queue::Settled;
@@ -13,19 +13,19 @@ impl Shard {
     /// PUBACK: the client has a message of QoS 1. One that is not out is passed over.
     pub(super) fn session_acknowledges(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (connection, at): (ConnectionId, (QueueId, Place)),
         packet_id: u16,
     ) {
         let is_meant = |one: &InFlight| Grant::of(one.sequence).qos == 1;
-        self.finish_in_flight(turn, (connection, at), packet_id, is_meant);
+        self.finish_in_flight(cx, (connection, at), packet_id, is_meant);
     }
 
     /// An entry that is out is done with, if what the client says is meant for such a one. One that
     /// is not out is passed over.
     fn finish_in_flight(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (connection, at): (ConnectionId, (QueueId, Place)),
         packet_id: u16,
         is_meant: impl FnOnce(&InFlight) -> bool,
@@ -39,24 +39,24 @@ impl Shard {
                 session.released.remove(&one.sequence);
                 self.settle_in_session(at, one.sequence);
             }
-            Some(_) => self.end_for_wrong_ack(turn, connection),
+            Some(_) => self.end_for_wrong_ack(cx, connection),
             None => {}
         }
     }
 
     /// The client cannot have meant what it said (§4.3.2, §4.3.3).
     #[cold]
-    fn end_for_wrong_ack(&mut self, turn: &mut Turn<'_>, connection: ConnectionId) {
+    fn end_for_wrong_ack(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
         let output = SessionOutput::Ended(EndReason::WrongAck);
-        turn.send_session(connection, 0, output);
-        self.leave_session(turn, connection, (true, None));
+        cx.send_session(connection, 0, output);
+        self.leave_session(cx, connection, (true, None));
     }
 
     /// PUBREC: the client has a message of QoS 2, or does not want it. Its PUBREL waits until
     /// that is committed: from then on it never gets the message again.
     pub(super) fn session_received(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (connection, at): (ConnectionId, (QueueId, Place)),
         packet_id: u16,
         is_refused: bool,
@@ -71,13 +71,13 @@ impl Shard {
                     packet_id,
                     is_known,
                 };
-                turn.send_session(connection, 0, output);
+                cx.send_session(connection, 0, output);
             }
             return;
         };
         let sequence = one.sequence;
         if Grant::of(sequence).qos != 2 {
-            self.end_for_wrong_ack(turn, connection);
+            self.end_for_wrong_ack(cx, connection);
             return;
         }
         let was_released = std::mem::replace(&mut one.is_released, true);
@@ -95,13 +95,13 @@ impl Shard {
                 change: SessionChange::DeliveryReceived { sequence },
             };
             let is_written = self.is_durable_out(at, sequence);
-            self.record(turn, fact, is_written)
+            self.record(cx, fact, is_written)
         };
         let output = SessionOutput::Release {
             packet_id,
             is_known: true,
         };
-        turn.send_session(connection, after, output);
+        cx.send_session(connection, after, output);
     }
 
     fn is_durable_out(&self, (id, place): (QueueId, Place), sequence: Sequence) -> bool {
@@ -112,18 +112,18 @@ impl Shard {
     /// PUBCOMP: the packet identifier is free.
     pub(super) fn session_completes(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (connection, at): (ConnectionId, (QueueId, Place)),
         packet_id: u16,
     ) {
-        self.finish_in_flight(turn, (connection, at), packet_id, |one| one.is_released);
+        self.finish_in_flight(cx, (connection, at), packet_id, |one| one.is_released);
     }
 
     /// PUBREL: the next message with that packet identifier is another one. PUBCOMP waits until
     /// that is committed: after a crash it would else be taken for the old one.
     pub(super) fn session_releases(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (connection, at): (ConnectionId, (QueueId, Place)),
         packet_id: u16,
     ) {
@@ -140,14 +140,14 @@ impl Shard {
                     change: SessionChange::PacketReleased { packet_id },
                 };
                 let is_written = self.is_session_recorded(at);
-                self.record(turn, fact, is_written)
+                self.record(cx, fact, is_written)
             }
         };
         let output = SessionOutput::Completed {
             packet_id,
             is_known: received.is_some(),
         };
-        turn.send_session(connection, after, output);
+        cx.send_session(connection, after, output);
     }
 
     /// An entry that was out is done with.
@@ -157,8 +157,8 @@ impl Shard {
         };
         let mut settled = Settled {
             releases: &mut self.releases,
-            spare: &mut self.spare,
-            settling: &mut self.settling,
+            pool: &mut self.pool,
+            settle_batch: &mut self.settle_batch,
         };
         if queue.acknowledge_in_session(sequence, &mut settled) {
             self.counters.acknowledged += 1;

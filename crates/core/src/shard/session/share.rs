@@ -5,7 +5,7 @@ use menzil_model::fact::{GivenBack, Lent, Origin, QueueDefinition, SessionChange
 use menzil_model::{Fact, QueueId, Sequence, Table, TableBuilder, Value};
 
 use super::super::{DiscardReason, Shard};
-use crate::api::Turn;
+use crate::api::Context;
 use crate::memory::{Counted, Place};
 use crate::mqtt::{
     GROUP_ARGUMENT, Grant, Group, Link, Member, Session, name_of_group, plain_filter, shared_filter,
@@ -15,7 +15,7 @@ use crate::queue::{Queue, whole_counter};
 impl Shard {
     /// Makes the groups that these subscriptions name and that are not there. Returns the index
     /// that this waits for.
-    pub(super) fn make_groups(&mut self, turn: &mut Turn<'_>, facts: &[Fact]) -> u64 {
+    pub(super) fn make_groups(&mut self, cx: &mut Context<'_>, facts: &[Fact]) -> u64 {
         let mut made: Vec<Fact> = Vec::new();
         let mut filters: Vec<&Bytes> = facts.iter().filter_map(shared_filter_of).collect();
         filters.sort_unstable();
@@ -29,7 +29,7 @@ impl Shard {
         }
         match made.len() {
             0 => 0,
-            _ => self.record(turn, Fact::Group(made), true),
+            _ => self.record(cx, Fact::Group(made), true),
         }
     }
 
@@ -184,7 +184,7 @@ impl Shard {
             return;
         };
         let there = link.there;
-        let Some(durable) = (queue.index).settle(there, &mut self.releases, &mut self.spare) else {
+        let Some(durable) = (queue.index).settle(there, &mut self.releases, &mut self.pool) else {
             return;
         };
         let counters = &mut queue.counters;
@@ -198,7 +198,7 @@ impl Shard {
             Why::DeliveryLimit => &mut counters.limited,
         } += 1;
         if durable && !link.durable {
-            self.settling
+            self.settle_batch
                 .add_range(link.group, whole_counter(there), why);
         }
     }
@@ -218,7 +218,7 @@ impl Shard {
     /// nobody else's any more (MQTT-4.8.2-5). Returns the index that it waits for.
     pub(super) fn own_before_sending(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         at: (QueueId, Place),
         sequence: Sequence,
     ) -> u64 {
@@ -241,14 +241,14 @@ impl Shard {
             ranges: [whole_counter(link.there)].into_iter().collect(),
             why: Why::Acknowledged,
         };
-        self.record(turn, fact, true)
+        self.record(cx, fact, true)
     }
 
     /// What came to the session from groups goes back there, if it is asked for: by how it was
     /// granted, whether it was sent, and from which group.
     fn give_back(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         at: (QueueId, Place),
         which: impl Fn(Grant, bool, QueueId) -> bool,
     ) {
@@ -277,7 +277,7 @@ impl Shard {
             session: at.0,
             change: SessionChange::GivenBack { entries },
         };
-        self.record(turn, fact, durable);
+        self.record(cx, fact, durable);
         groups.sort_unstable();
         groups.dedup();
         for group in groups {
@@ -286,23 +286,26 @@ impl Shard {
     }
 
     /// Its subscription with that filter is gone.
-    pub(super) fn leave_group(&mut self, turn: &mut Turn<'_>, at: (QueueId, Place), filter: &[u8]) {
+    pub(super) fn leave_group(
+        &mut self,
+        cx: &mut Context<'_>,
+        at: (QueueId, Place),
+        filter: &[u8],
+    ) {
         if shared_filter(filter).is_none() {
             return;
         }
         let group = self.sessions.groups.get(filter);
         let queue = group.and_then(|group| group.queue);
-        self.give_back(turn, at, |_, was_sent, from| {
-            !was_sent && Some(from) == queue
-        });
-        self.end_groups(turn);
+        self.give_back(cx, at, |_, was_sent, from| !was_sent && Some(from) == queue);
+        self.end_groups(cx);
         self.touch_group(filter);
     }
 
     /// Its membership of that group was suspended or resumed.
     pub(super) fn membership_changed(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         at: (QueueId, Place),
         filter: &[u8],
     ) {
@@ -311,7 +314,7 @@ impl Shard {
         if let Some(queue) = queue.and_then(|group| group.queue) {
             // A connected client can still acknowledge what it was sent.
             let is_offline = self.session(at).is_some_and(|one| one.link.is_none());
-            self.give_back(turn, at, |grant, was_sent, from| {
+            self.give_back(cx, at, |grant, was_sent, from| {
                 from == queue && (!was_sent || is_offline && grant.qos == 1)
             });
         }
@@ -320,18 +323,18 @@ impl Shard {
 
     /// The session ends: what came to it from groups, and is not done with, goes back. What was
     /// sent with QoS 2 is nobody else's (MQTT-4.8.2-5).
-    pub(super) fn leave_groups(&mut self, turn: &mut Turn<'_>, at: (QueueId, Place)) {
-        self.give_back(turn, at, |grant, was_sent, _| !was_sent || grant.qos == 1);
+    pub(super) fn leave_groups(&mut self, cx: &mut Context<'_>, at: (QueueId, Place)) {
+        self.give_back(cx, at, |grant, was_sent, _| !was_sent || grant.qos == 1);
     }
 
     /// Deletes the groups that have no members, except those that keep a backlog.
-    pub(super) fn end_groups(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn end_groups(&mut self, cx: &mut Context<'_>) {
         for (id, keeps_backlog) in self.sessions.groups.left_alone() {
             let is_empty = self.queues.get(&id).is_none_or(|one| one.index.len() == 0);
             if is_empty || !keeps_backlog {
                 let ready = self.queues.get(&id).map(|one| one.index.ready_count());
                 self.note_discard(id, DiscardReason::GroupEnded, ready.unwrap_or(0));
-                self.delete_queue(turn, id);
+                self.delete_queue(cx, id);
             }
         }
     }
@@ -364,15 +367,15 @@ impl Shard {
     }
 
     /// A member's client is gone: what it did not get goes back, and what was sent ahead.
-    pub(super) fn session_left(&mut self, turn: &mut Turn<'_>, id: QueueId) {
+    pub(super) fn session_left(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let Some(place) = self.queues.place(&id) else {
             return;
         };
         for filter in self.shared_filters(id) {
             self.sessions.groups.left(&filter, id);
-            self.membership_changed(turn, (id, place), &filter);
+            self.membership_changed(cx, (id, place), &filter);
         }
-        self.give_back(turn, (id, place), |grant, was_sent, _| {
+        self.give_back(cx, (id, place), |grant, was_sent, _| {
             !was_sent || grant.sent
         });
     }

@@ -7,7 +7,7 @@ use menzil_model::fact::{SessionChange, Subscription};
 use menzil_model::{ConnectionId, Fact, QueueId};
 
 use super::super::Shard;
-use crate::api::Turn;
+use crate::api::Context;
 use crate::memory::Place;
 use crate::mqtt::{Filter, Options, SessionOutput, shared_filter};
 
@@ -45,7 +45,7 @@ impl Shard {
 
     pub(super) fn subscribe(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (connection, at): (ConnectionId, (QueueId, Place)),
         (packet_id, id): (u16, u32),
         filters: Vec<Filter>,
@@ -78,7 +78,7 @@ impl Shard {
             // What a full disk has left is not for a checkpoint that grows.
             bytes += filter.len() as u64;
             let is_kept = self.is_session_recorded(at);
-            let fits = || turn.log.has_room(bytes) && turn.log.may_grow(filter.len() as u64);
+            let fits = || cx.log.has_room(bytes) && cx.log.may_grow(filter.len() as u64);
             if is_new && (room == 0 || is_kept && !fits())
                 || shared_filter(&filter).is_some() && !self.admit_share(&filter, &mut shares)
             {
@@ -103,25 +103,25 @@ impl Shard {
             });
         }
         facts.append(&mut wanted);
-        let made = self.make_groups(turn, &facts);
+        let made = self.make_groups(cx, &facts);
         let is_written = self.is_session_recorded(at);
         let after = match facts.len() {
             0 => 0,
-            _ => self.record(turn, Fact::Group(facts), is_written),
+            _ => self.record(cx, Fact::Group(facts), is_written),
         };
         let after = after.max(made);
         self.session_came(at.0);
         let output = SessionOutput::Subscribed { packet_id, codes };
-        turn.send_session(connection, after, output);
+        cx.send_session(connection, after, output);
         for filter in of_system {
-            self.tell_subscriber(turn, at, &filter);
+            self.tell_subscriber(cx, at, &filter);
         }
-        self.refill_session(turn, at);
+        self.refill_session(cx, at);
     }
 
     pub(super) fn unsubscribe(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (connection, at): (ConnectionId, (QueueId, Place)),
         packet_id: u16,
         filters: Vec<Bytes>,
@@ -145,15 +145,15 @@ impl Shard {
         let is_written = self.is_session_recorded(at);
         let after = match facts.len() {
             0 => 0,
-            _ => self.record(turn, Fact::Group(facts), is_written),
+            _ => self.record(cx, Fact::Group(facts), is_written),
         };
         for filter in gone {
-            self.leave_group(turn, at, &filter);
+            self.leave_group(cx, at, &filter);
         }
         let output = SessionOutput::Unsubscribed {
             packet_id,
             were_there,
         };
-        turn.send_session(connection, after, output);
+        cx.send_session(connection, after, output);
     }
 }

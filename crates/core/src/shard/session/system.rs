@@ -10,7 +10,7 @@ use menzil_model::QueueId;
 use super::super::Shard;
 use super::super::publish::{Intake, Pending};
 use super::super::summary::QUEUES_COUNTED;
-use crate::api::{Body, Effects, Log, Turn};
+use crate::api::{Body, Context, Effects, Log};
 use crate::delivery::HeldPublish;
 use crate::memory::Place;
 use crate::mqtt::{Options, SessionTarget, TopicPublish, TopicRoute, matches};
@@ -51,15 +51,15 @@ impl Shard {
             route.add(found);
         });
         route.merge();
-        let mut turn = Turn { now, log, effects };
-        self.tell_those(&mut turn, (topic, value), route);
-        self.settle_down(&mut turn);
+        let mut cx = Context { now, log, effects };
+        self.tell_those(&mut cx, (topic, value), route);
+        self.settle_down(&mut cx);
     }
 
     /// A new subscription gets those that it matches, as retained messages.
     pub(super) fn tell_subscriber(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (session, place): (QueueId, Place),
         filter: &[u8],
     ) {
@@ -75,14 +75,14 @@ impl Shard {
                 place,
                 options,
             });
-            self.tell_those(turn, (topic, value), route);
+            self.tell_those(cx, (topic, value), route);
         }
         self.sessions.system = system;
     }
 
     fn tell_those(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut Context<'_>,
         (topic, value): (&str, &str),
         mut route: TopicRoute,
     ) {
@@ -103,13 +103,13 @@ impl Shard {
         let sessions = std::mem::take(&mut route.sessions);
         let held = HeldPublish::of_topic(message, &publish, sessions, &route);
         let (pending, mut intake) = (Pending::default(), Intake::default());
-        self.ask_sessions(turn, &held, &pending, &mut intake);
+        self.ask_sessions(cx, &held, &pending, &mut intake);
         // No message of a client is pushed out for one of these.
         intake.entries.retain(|entry| {
             let queue = self.queues.get(&entry.queue);
             queue.is_some_and(|queue| !queue.is_over(1, publish.total_bytes()))
         });
-        self.enter_queues(turn, held.message, intake, &pending, (Vec::new(), false));
+        self.enter_queues(cx, held.message, intake, &pending, (Vec::new(), false));
     }
 
     /// Counts the sessions among [`QUEUES_COUNTED`] queues from that place on. False behind the last.

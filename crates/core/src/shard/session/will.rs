@@ -4,12 +4,12 @@ use menzil_model::fact::{SessionChange, Will};
 use menzil_model::{Fact, QueueId};
 
 use super::super::Shard;
-use crate::api::{Body, Turn};
+use crate::api::{Body, Context};
 use crate::mqtt::{TopicNotes, TopicPublish};
 
 impl Shard {
     /// Publishes a session's will.
-    pub(super) fn publish_will(&mut self, turn: &mut Turn<'_>, session: QueueId, will: &Will) {
+    pub(super) fn publish_will(&mut self, cx: &mut Context<'_>, session: QueueId, will: &Will) {
         let notes = TopicNotes::read(will.message.notes()).unwrap_or_default();
         let parts: Vec<_> = will.message.body_parts().collect();
         let payload = match parts.as_slice() {
@@ -28,7 +28,7 @@ impl Shard {
         };
         self.counters.published += 1;
         self.counters.wills += 1;
-        self.publish_for(turn, session, &publish);
+        self.publish_for(cx, session, &publish);
     }
 
     /// That the session has its will no more. It is one record with the message, whose copies wait

@@ -8,7 +8,7 @@ use menzil_model::{ConnectionId, Message, Name, Properties, TableBuilder, Value}
 
 use super::super::publish::Pending;
 use super::Shard;
-use crate::api::{Effects, Log, Turn};
+use crate::api::{Context, Effects, Log};
 use crate::delivery::HeldPublish;
 use crate::headers::TRACE_EXCHANGE;
 use crate::topology::RoutingKeys;
@@ -149,17 +149,11 @@ impl Shard {
             unroutable: false,
             is_moved: false,
         };
-        let (mut turn, mut pending) = (Turn { now, log, effects }, Pending::default());
-        let intake = self.intake(&mut turn, &held, false, &mut pending);
+        let (mut cx, mut pending) = (Context { now, log, effects }, Pending::default());
+        let intake = self.intake(&mut cx, &held, false, &mut pending);
         let is_taken = !intake.is_refused();
-        self.enter_queues(
-            &mut turn,
-            held.message,
-            intake,
-            &pending,
-            (Vec::new(), false),
-        );
-        self.settle_down(&mut turn);
+        self.enter_queues(&mut cx, held.message, intake, &pending, (Vec::new(), false));
+        self.settle_down(&mut cx);
         is_taken
     }
 }
