@@ -117,7 +117,7 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             join(&[
                 b"exchange type '",
                 kind.as_bytes(),
-                b"' is not supported here: use another one, such as topic",
+                b"' is not supported: use another type, such as topic",
             ]),
         ),
         Refusal::InvalidArgument {
@@ -455,8 +455,8 @@ mod tests {
             ),
             (
                 Refusal::UnsupportedExchangeType(Name::from("x-jms-topic")),
-                "406 PRECONDITION_FAILED - exchange type 'x-jms-topic' is not supported here: \
-                 use another one, such as topic",
+                "406 PRECONDITION_FAILED - exchange type 'x-jms-topic' is not supported: use \
+                 another type, such as topic",
             ),
             (
                 Refusal::InvalidArgument {
@@ -471,10 +471,10 @@ mod tests {
                 Refusal::UnknownArgument {
                     object: exchange(),
                     argument: Name::from("x-retain-mesages"),
-                    known: "exchanges have x-retain-messages",
+                    known: "exchanges accept x-retain-messages",
                 },
                 "406 PRECONDITION_FAILED - unknown argument 'x-retain-mesages' for exchange 'x' \
-                 in vhost '/': exchanges have x-retain-messages",
+                 in vhost '/': exchanges accept x-retain-messages",
             ),
             (
                 Refusal::InvalidType {

@@ -138,7 +138,7 @@ fn connection_exceptions() {
                 raw(HEADER, 1, &header_payload(60, 0, 0, b"\x80\x00\x09text")),
             ]
             .concat(),
-            "502 SYNTAX_ERROR - content header properties do not read: a value runs past the end \
+            "502 SYNTAX_ERROR - cannot decode content header properties: a value runs past the end \
              of the frame [60.40]",
         ),
         (
@@ -179,7 +179,7 @@ fn connection_exceptions() {
         (
             "a table too deep",
             raw(METHOD, 1, &deep),
-            "502 SYNTAX_ERROR - queue.declare does not read: a field table nests more than 64 \
+            "502 SYNTAX_ERROR - cannot decode queue.declare: a field table nests more than 64 \
              levels deep [50.10]",
         ),
         (

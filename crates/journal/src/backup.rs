@@ -52,15 +52,19 @@ pub enum BackupError {
 impl fmt::Display for BackupError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Overtaken => f.write_str("the disk is full and needs what was not copied yet"),
+            Self::Overtaken => f.write_str(
+                "the server's disk is full, so it reclaimed segments that were not yet copied",
+            ),
             Self::NotEmpty(name) => write!(
                 f,
-                "it has files already, such as {name:?}: name a new or empty folder"
+                "the directory is not empty (it contains {name:?}): use a new or empty directory"
             ),
-            Self::Malformed => f.write_str("what the server sent is no backup of this version"),
-            Self::Unfinished => f.write_str("it is no backup, or one that was never finished"),
-            Self::Incomplete => f.write_str("files of it are missing, cut off or damaged"),
-            Self::Outside(_) => f.write_str("that is outside of what it can be restored to"),
+            Self::Malformed => {
+                f.write_str("the server's response is not a backup that this release can read")
+            }
+            Self::Unfinished => f.write_str("not a backup, or an unfinished one"),
+            Self::Incomplete => f.write_str("backup files are missing, truncated or damaged"),
+            Self::Outside(_) => f.write_str("the restore point is outside the range of the backup"),
             Self::Open(error) => error.fmt(f),
             Self::Io(error) => error.fmt(f),
         }

@@ -55,10 +55,10 @@ impl fmt::Display for CheckpointError {
             Self::NotCommitted { index, committed } => {
                 write!(
                     f,
-                    "a checkpoint at {index} while only {committed} is committed"
+                    "checkpoint at record {index} is ahead of the last commit ({committed})"
                 )
             }
-            Self::Older { current } => write!(f, "there is a checkpoint at {current} already"),
+            Self::Older { current } => write!(f, "a checkpoint at record {current} already exists"),
             Self::Full => f.write_str("no space for a checkpoint"),
             Self::Io(error) => error.fmt(f),
             Self::Storage(error) => error.fmt(f),

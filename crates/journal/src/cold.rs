@@ -210,7 +210,7 @@ pub(crate) fn mend<D: Disk>(
     disk.sync_folder()?;
     let kept = contents.records();
     Ok(vec![format!(
-        "{old} set aside as {aside}; {kept} sound records of it are in {}",
+        "{old} quarantined as {aside}; {kept} intact records were copied to {}",
         Name::Cold(id)
     )])
 }

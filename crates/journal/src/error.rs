@@ -180,12 +180,12 @@ impl OpenError {
 impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Locked => f.write_str("another process has this data folder open"),
+            Self::Locked => f.write_str("another process has this data directory open"),
             Self::NewerFormat { found, known } => write!(
                 f,
-                "the format file says format {found}, this version understands up to {known}"
+                "the data directory has format {found}, but this release reads up to {known}"
             ),
-            Self::Format { what } => write!(f, "not a journal folder: {what}"),
+            Self::Format { what } => write!(f, "not a Menzil data directory: {what}"),
             Self::CorruptTopology {
                 position,
                 segment,
@@ -208,7 +208,7 @@ impl fmt::Display for OpenError {
                 }
                 if problems.len() > FILES_NAMED_MAX {
                     let more = problems.len() - FILES_NAMED_MAX;
-                    write!(f, "`menzil journal verify DIR` names {more} more; ")?;
+                    write!(f, "`menzil journal verify DIR` lists {more} more; ")?;
                 }
                 f.write_str(BRING_BACK)
             }
@@ -232,18 +232,18 @@ impl fmt::Display for OpenError {
                 )?;
                 write!(f, "checkpoint-{shard}-* or ")?;
                 let next = Name::Segment(*segment);
-                write!(f, "a segment before {next} is gone; {BRING_BACK}")
+                write!(f, "a segment before {next} is missing; {BRING_BACK}")
             }
             Self::EndMissing { segment } => write!(
                 f,
-                "the log went on after segment {segment}, and the segment after {} is missing; \
-                 {BRING_BACK}",
+                "the journal continued after segment {segment}, and the segment after {} is \
+                 missing; {BRING_BACK}",
                 Name::Segment(*segment)
             ),
             Self::CorruptCheckpoint { shard, name, .. } => write!(
                 f,
-                "{name} is damaged, it has no intact copy, and the log no longer has all records \
-                 of shard {shard}; {SALVAGE}"
+                "{name} is damaged, it has no intact copy, and the journal no longer has all \
+                 records of shard {shard}; {SALVAGE}"
             ),
             Self::Replay {
                 position: Some(position),
@@ -324,7 +324,7 @@ impl fmt::Display for ReadError {
 
 impl std::error::Error for ReadError {}
 
-const REPAIR: &str = "`menzil journal repair DIR` sets it aside and names what is lost";
+const REPAIR: &str = "run `menzil journal repair DIR` to quarantine it and report lost data";
 const BRING_BACK: &str =
     "put the files back, or run `menzil journal repair DIR` to continue without them";
 const SALVAGE: &str = "restore a backup, or run `menzil journal repair DIR` to keep the other \

@@ -189,7 +189,7 @@ impl<D: Disk> Journal<D> {
         match done {
             Ok(evacuated) if evacuated.records == 0 => Ok(None),
             Ok(evacuated) => Ok(Some(evacuated)),
-            Err(error) => Err(self.fail(folder("evacuating records", error))),
+            Err(error) => Err(self.fail(folder("reclaiming disk space", error))),
         }
     }
 

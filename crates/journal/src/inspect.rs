@@ -125,7 +125,7 @@ fn log<F>(survey: Survey<F>, walk: Walk) -> Directory<F> {
 
 fn folder_bytes<D: Disk>(disk: &D) -> Result<u64, OpenError> {
     let names = disk.list();
-    let names = names.map_err(OpenError::io("listing the data folder"))?;
+    let names = names.map_err(OpenError::io("listing the data directory"))?;
     // What cannot be opened is no file of ours.
     let length = |name: &String| disk.open(name).and_then(|file| file.len()).unwrap_or(0);
     let ours = |name: &&String| !matches!(Name::parse(name), Name::Temporary);

@@ -41,9 +41,9 @@ pub(crate) fn required<F: DiskFile>(survey: &Survey<F>) -> Result<Vec<String>, O
     for surveyed in &survey.cold {
         let (name, length) = (Name::Cold(surveyed.segment.id), surveyed.segment.length);
         if cold::is_lost(surveyed) {
-            lines.push(format!("{name} cannot be read: what it held is not known"));
+            lines.push(format!("{name} cannot be read: its contents are unknown"));
         } else if cold::is_cut_off(surveyed) {
-            lines.push(format!("{name} is cut off: {length} bytes are left of it"));
+            lines.push(format!("{name} is truncated to {length} bytes"));
         }
     }
     Ok(lines)
@@ -72,7 +72,7 @@ pub(crate) fn warnings<F>(survey: &Survey<F>, walk: &Walk) -> Vec<String> {
     let has_catalog = walk.last_indexes().contains_key(&ShardId::CATALOG);
     if survey.inventory.listed().is_none() && !has_catalog && !walk.has_whole_log() {
         lines.push(
-            "it was written without an inventory and has no checkpoint-0-*; if users or \
+            "the data directory has no inventory and no checkpoint-0-*; if users or \
              permissions were ever changed on this node, that file is lost and guest is enabled \
              again: check `menzil ctl list_users`"
                 .to_owned(),
@@ -143,7 +143,7 @@ pub(crate) fn inferred<F>(
     if lines.is_empty() {
         lines.extend(uncounted_shard(survey, walk).map(|shard| {
             let line = line(&shard);
-            format!("{line}, or the checkpoint of a second virtual host is")
+            format!("{line}, or else the checkpoint of a second virtual host")
         }));
     }
     lines.extend(absent_records(survey, walk, cold, replay));

@@ -142,7 +142,7 @@ impl<D: Disk> Journal<D> {
             };
             while let Err(error) = keep() {
                 if !is_full(&error) {
-                    return Err(self.fail(folder("keeping a reserve", error)));
+                    return Err(self.fail(folder("reserving disk space", error)));
                 }
                 if self.drop_spare() {
                     continue;

@@ -75,7 +75,7 @@ impl<D: Disk> Journal<D> {
         // A process that died may have left names that the disk does not have yet: what is built
         // on them, such as the removal of what they replace, must not outlive them.
         disk.sync_folder()
-            .map_err(OpenError::io("syncing the data folder"))?;
+            .map_err(OpenError::io("syncing the data directory"))?;
         let mut survey = survey(&disk)?;
         let mut walk = Walk::new(&survey, false);
         walk.refuse_files(missing::required(&survey)?)?;
@@ -105,7 +105,7 @@ impl<D: Disk> Journal<D> {
             .start(&disk, required)
             .map_err(OpenError::io("writing the inventory"))?;
         let (ready, spares) = clean_up(&disk, &survey, &options, &mut report)
-            .map_err(OpenError::io("cleaning up the data folder"))?;
+            .map_err(OpenError::io("cleaning up the data directory"))?;
 
         let marks = AllMarks::default();
         for (shard, index) in walk.last_indexes() {
@@ -190,7 +190,7 @@ impl<D: Disk> Journal<D> {
         for name in older_checkpoints {
             self.retire_checkpoint(&name.to_string())
                 .and_then(|()| self.disk.sync_folder())
-                .map_err(OpenError::io("cleaning up the data folder"))?;
+                .map_err(OpenError::io("cleaning up the data directory"))?;
         }
         let mut writer = locked(&self.writer);
         self.refresh_prepared();

@@ -196,7 +196,7 @@ fn mend<D: Disk>(
         let lost: Vec<&Lost> = plan.lost.iter().filter(same).collect();
         if mended.fill(missing, &lost, before_next).is_none() {
             unmended.push(format!(
-                "there is no place to note what is lost: {}",
+                "no space in the segment to record the loss: {}",
                 missing.damage
             ));
         }
@@ -231,7 +231,7 @@ fn mend<D: Disk>(
         surveyed.segment.file.sync_data()?;
         let (id, left) = (surveyed.segment.id, surveyed.segment.length);
         actions.push(format!(
-            "bytes {left} to {made} of segment {id} are there again, as zeros"
+            "bytes {left} to {made} of segment {id} were filled with zeros"
         ));
     }
     if new != bytes {

@@ -46,7 +46,7 @@ impl fmt::Display for OpenReport {
             self.bytes
         )?;
         for name in &self.checkpoints_damaged {
-            write!(f, "\n{name} is damaged, the one before it was used")?;
+            write!(f, "\n{name} is damaged; the previous checkpoint was used")?;
         }
         if let Some(torn) = &self.torn {
             write!(f, "\n{torn}")?;
@@ -55,7 +55,7 @@ impl fmt::Display for OpenReport {
             write!(f, "\n{quarantined}")?;
         }
         for damage in &self.harmless {
-            write!(f, "\n{damage}; no record is lost by it")?;
+            write!(f, "\n{damage}; this affects no records")?;
         }
         Ok(())
     }
@@ -81,7 +81,7 @@ impl fmt::Display for TornTail {
         } = self;
         write!(
             f,
-            "torn tail: {bytes} unconfirmed bytes cut from segment {segment} at byte {offset}"
+            "torn tail: {bytes} unconfirmed bytes truncated from segment {segment} at byte {offset}"
         )
     }
 }
@@ -233,7 +233,7 @@ impl fmt::Display for Report {
             write!(f, "\n{quarantined}")?;
         }
         for damage in &self.harmless {
-            write!(f, "\n{damage}; no record is lost by it")?;
+            write!(f, "\n{damage}; this affects no records")?;
         }
         let did = self.actions.iter().chain(&self.unmended);
         for line in self.refusals.iter().chain(did) {

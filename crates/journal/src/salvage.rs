@@ -64,7 +64,7 @@ pub(crate) fn give_up<D: Disk>(
     if let Some(salvage) = salvage {
         for (shard, index) in &lost {
             let replaced = replace_state(disk, &found, (*shard, *index), salvage);
-            actions.extend(replaced.map_err(OpenError::io(format!("saving shard {shard}")))?);
+            actions.extend(replaced.map_err(OpenError::io(format!("salvaging shard {shard}")))?);
         }
     } else if !lost.is_empty() {
         let line = |shard| format!("shard {shard} has no intact checkpoint");
@@ -73,9 +73,9 @@ pub(crate) fn give_up<D: Disk>(
     }
     actions.extend(absent.iter().map(|name| match name.checkpoint() {
         Some((shard, _)) if !lost.contains_key(&shard) => {
-            format!("{name} is no longer required: the log still has all of its records")
+            format!("{name} is no longer required: the journal still has all of its records")
         }
-        Some(_) | None => format!("given up: {}", missing::describe(&found, *name)),
+        Some(_) | None => format!("accepted as lost: {}", missing::describe(&found, *name)),
     }));
     actions.extend(strays::set_aside_unreadable(disk, &found)?);
     let gaps = walk
@@ -103,7 +103,7 @@ pub(crate) fn write_inventory<D: Disk>(disk: &D) -> Result<Option<String>, OpenE
     }
     let written = found.inventory.start(disk, names);
     written.map_err(OpenError::io("writing the inventory"))?;
-    Ok(is_damaged.then(|| "the inventory was rebuilt from the files that are there".to_owned()))
+    Ok(is_damaged.then(|| "the inventory was rebuilt from the existing files".to_owned()))
 }
 
 /// The lost shards, each with its last known index.
@@ -238,7 +238,7 @@ fn bridge<'a, D: Disk>(
             let Gap {
                 shard, first, last, ..
             } = gap;
-            format!("dropped records {shard}:{first} to {shard}:{last}, which no file has")
+            format!("dropped records {shard}:{first} to {shard}:{last}, which are in no file")
         }));
     }
     Ok(actions)
@@ -300,7 +300,7 @@ fn restore_checkpoints<D: Disk>(disk: &D, survey: &Survey<D::File>) -> io::Resul
         disk.rename(&name, &target)?;
         disk.sync_folder()?;
         actions.push(format!(
-            "{name} set aside as {target}: the log still has all of its records"
+            "{name} quarantined as {target}: the journal still has all of its records"
         ));
     }
     Ok(actions)

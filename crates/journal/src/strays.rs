@@ -22,17 +22,15 @@ pub(crate) fn misfit<F: DiskFile>(
     let head = read_head(surveyed)?;
     if let Some(header) = SegmentHeader::decode(&head, segment.id) {
         let (length, made) = (segment.length, header.length);
-        return Ok(
-            (length < made).then(|| format!("is cut off: {length} of {made} bytes are left of it"))
-        );
+        return Ok((length < made).then(|| format!("is truncated to {length} of {made} bytes")));
     }
     if used {
         return Ok(None);
     }
     Ok(Some(match id_of(&head) {
-        Some(id) => format!("is the file that was made as {}", Name::Segment(id)),
+        Some(id) => format!("was originally named {}", Name::Segment(id)),
         None => format!(
-            "cannot be read ({} bytes): what it held is not known",
+            "cannot be read ({} bytes): its contents are unknown",
             segment.length
         ),
     }))
@@ -103,11 +101,11 @@ pub(crate) fn rename_back<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError> {
         disk.sync_folder()
     };
     if !made_as.is_empty() {
-        renamed().map_err(OpenError::io("giving segments their names again"))?;
+        renamed().map_err(OpenError::io("restoring segment names"))?;
     }
     let line = |(original, id): (&u64, &u64)| {
         let (name, original) = (Name::Segment(*id), Name::Segment(*original));
-        format!("{name} is called {original} again, as when it was made")
+        format!("{name} was renamed to its original name, {original}")
     };
     Ok(made_as.iter().map(line).collect())
 }
@@ -127,7 +125,7 @@ pub(crate) fn set_aside_unreadable<D: Disk>(
             let target = quarantine(disk, &name)?;
             disk.rename(&name, &target)?;
             disk.sync_folder()?;
-            Ok(Some(format!("{name} set aside as {target}: it {what}")))
+            Ok(Some(format!("{name} quarantined as {target}: it {what}")))
         };
         actions.extend(set_aside().map_err(OpenError::io(name.as_str()))?);
     }
@@ -143,6 +141,6 @@ pub(crate) fn accept_end<D: Disk>(disk: &D) -> Result<Option<String>, OpenError>
     let removed = disk.remove(&sidecar).and_then(|()| disk.sync_folder());
     removed.map_err(OpenError::io(sidecar))?;
     Ok(Some(format!(
-        "the log ends with {name} now: what came after it is lost"
+        "the journal now ends with {name}: later records are lost"
     )))
 }

@@ -222,7 +222,7 @@ pub(crate) fn check_format<D: Disk>(disk: &D) -> Result<Option<u64>, OpenError> 
         let ours = names.iter().filter(|name| is_own_name(name));
         return match ours.filter(|name| !is_early(name)).min() {
             Some(name) => Err(OpenError::Format {
-                what: format!("{name} but no format file"),
+                what: format!("found {name} but no format file"),
             }),
             None => Ok(None),
         };

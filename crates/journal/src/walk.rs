@@ -442,7 +442,7 @@ impl Walk {
             } => OpenError::Corrupt {
                 segment: damage.segment,
                 offset: damage.offset,
-                what: format!("{damage}, and the records lost by it cannot be named"),
+                what: format!("{damage}, and the lost records cannot be identified"),
             },
         };
         self.refuse(error)

@@ -383,7 +383,7 @@ fn a_bad_last_batch_is_a_torn_tail_and_a_bad_one_before_it_is_not() {
     assert_eq!(kept.payloads(1), [b"first"]);
     let report = journal.report();
     assert_eq!(report.torn.unwrap().offset, records[1].offset - 64);
-    let line = "torn tail: 104 unconfirmed bytes cut from segment 1 at byte 1024";
+    let line = "torn tail: 104 unconfirmed bytes truncated from segment 1 at byte 1024";
     assert_eq!(
         report
             .to_string()

@@ -303,10 +303,10 @@ fn a_log_whose_later_segments_are_all_gone_is_refused_until_a_repair_ends_it() {
     disk.remove("inventory.copy").unwrap();
     disk.set_bytes("format", b"menzil journal 2\n");
     let refused = common::open(&disk).map(drop).unwrap_err().to_string();
-    assert!(refused.contains("went on after segment 1"), "{refused}");
+    assert!(refused.contains("continued after segment 1"), "{refused}");
     assert_eq!(verify(&disk).unwrap().refusals.len(), 1);
     let actions = repair(&disk).unwrap().actions.concat();
-    assert!(actions.contains("what came after it is lost"), "{actions}");
+    assert!(actions.contains("later records are lost"), "{actions}");
     let (_, kept) = common::open(&disk).unwrap();
     assert_eq!(kept.payloads(1).len(), 6);
 }

@@ -552,7 +552,7 @@ fn who_does_not_speak_mqtt_or_has_said_goodbye_is_not_told() {
     assert!(unknown.wants_answer());
     assert_eq!(
         unknown.to_string(),
-        "CONNECT: this version of MQTT is not known (level 6) [MQTT-3.1.2-2]"
+        "CONNECT: unsupported MQTT version (level 6) [MQTT-3.1.2-2]"
     );
     assert!(
         !decode_connect(b"GET /", &client())

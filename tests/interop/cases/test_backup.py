@@ -139,7 +139,7 @@ def test_what_would_do_harm_is_refused(node, tmp_path):
     menzil("backup", backup, "--data-dir", server.data)
     assert all(path.stat().st_mode & 0o077 == 0 for path in (backup, *backup.iterdir()))
     for verb in ("backup", "restore"):
-        assert "name a new or empty folder" in menzil(verb, backup, "--data-dir", server.data, code=1)
+        assert "use a new or empty directory" in menzil(verb, backup, "--data-dir", server.data, code=1)
     assert "it is a backup" in menzil("server", "--data-dir", backup, *NO_PORTS, code=1)
     with contextlib.ExitStack() as followers:
         for number in range(4):

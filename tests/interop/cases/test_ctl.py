@@ -118,7 +118,7 @@ def test_an_import_says_what_it_passed_over(ctl):
 
 
 def test_mistakes_are_told_with_their_fix(ctl):
-    assert "settings; policies do not have" in ctl("set_policy", "p", ".", '{"x-max-length":1}', code=69)
+    assert "settings; unknown policy key" in ctl("set_policy", "p", ".", '{"x-max-length":1}', code=69)
     policy = {"vhost": "/", "name": "p", "pattern": ".", "definition": {"federation-upstream-set": "all"}}
     assert "remove the federation-*" in ctl("import_definitions", input=json.dumps({"policies": [policy]}), code=69)
     assert "outside" in menzil("backup", "a/b", "--data-dir", ctl.node.data, cwd=ctl.node.data, code=1)

@@ -8,11 +8,11 @@ import pytest
 
 from rawamqp import ChannelClosed
 
-QUEUES = "queues have "
+QUEUES = "queues accept "
 DEDUPLICATION = QUEUES + ("x-deduplication, x-deduplication-header, x-deduplication-size and "
                           "x-deduplication-age")
-RETAIN = "exchanges have x-retain-messages, x-retain-bytes and x-retain-age"
-DELAYED = QUEUES + "x-delayed-retry-type, -min and -max, exchanges have x-delayed and x-delayed-type"
+RETAIN = "exchanges accept x-retain-messages, x-retain-bytes and x-retain-age"
+DELAYED = QUEUES + "x-delayed-retry-type, -min and -max; exchanges accept x-delayed and x-delayed-type"
 
 
 @pytest.fixture(autouse=True)
@@ -38,7 +38,7 @@ def is_absent(conn, method, **fields):
 @pytest.mark.parametrize("argument, known", [
     ("x-deduplication-heder", DEDUPLICATION), ("x-deduplication-window", DEDUPLICATION),
     ("x-group-key", QUEUES + "x-group-header"), ("x-groups", QUEUES + "x-group-header"),
-    ("x-retain-messages", RETAIN), ("x-replay-from", "bindings have x-replay-from"),
+    ("x-retain-messages", RETAIN), ("x-replay-from", "bindings accept x-replay-from"),
     ("x-delayed-retry-mim", DELAYED), ("x-delayed", DELAYED),
 ])
 def test_of_a_queue(conn, name, argument, known, bystander):
@@ -71,7 +71,7 @@ def test_of_a_binding_and_a_consumer(conn, name, bystander):
     queue = name()
     channel = conn.channel()
     conn.call(channel, "queue.declare", queue=queue)
-    known = "bindings have x-replay-from"
+    known = "bindings accept x-replay-from"
     refused(conn, "queue.bind", f"unknown argument 'x-replay-form' for exchange 'amq.topic' in vhost '/': {known}",
             queue=queue, exchange="amq.topic", routing_key="#", arguments={"x-replay-form": "first"})
     refused(conn, "basic.consume", f"unknown argument 'x-replay-from' for queue '{queue}' in vhost '/': {known}",
@@ -85,7 +85,7 @@ def test_of_a_binding_and_a_consumer(conn, name, bystander):
 
 def test_how_to_deduplicate_is_nothing_alone(conn, name, bystander):
     queue = name()
-    refused(conn, "queue.declare", f"invalid arg 'x-deduplication-age' for queue '{queue}' in vhost '/': it does "
-            "nothing without x-deduplication=true: add that", queue=queue, durable=True,
+    refused(conn, "queue.declare", f"invalid arg 'x-deduplication-age' for queue '{queue}' in vhost '/': "
+            "requires x-deduplication=true", queue=queue, durable=True,
             arguments={"x-deduplication-age": 60000})
     is_absent(conn, "queue.declare", queue=queue)

@@ -251,21 +251,21 @@ def test_an_exchange_keeps_what_a_policy_says(conn, broker, connect, policies, n
     policies.clear(exchange)
     with pytest.raises(ChannelClosed) as refused:
         replayed(conn)
-    assert "the exchange keeps nothing" in refused.value.reply_text
+    assert "the exchange retains no messages" in refused.value.reply_text
     conn.call(conn.channel(), "exchange.delete", exchange=exchange)
 
 
 # What the command line of each says: RabbitMQ in the words of its protocol, Menzil in plain ones.
 @pytest.mark.parametrize("definition, theirs, ours", [
-    ({"retain-age": "soon"}, None, 'retain-age is "soon", and must be milliseconds, or a text such as'),
-    ({"retain-messages": 0}, None, "retain-messages is 0, and must be a whole number from 1 on"),
-    ({"max-length": -1}, "-1 is not a valid maximum length", "max-length is -1, and must be a whole number from 0 on"),
-    ({"overflow": "spill"}, '<<"spill">> is not a valid overflow value', 'overflow is "spill", and must be "drop-head"'),
+    ({"retain-age": "soon"}, None, 'retain-age must be milliseconds or an interval such as "12h" or "7D", got "soon"'),
+    ({"retain-messages": 0}, None, "retain-messages must be a positive integer, got 0"),
+    ({"max-length": -1}, "-1 is not a valid maximum length", "max-length must be a non-negative integer, got -1"),
+    ({"overflow": "spill"}, '<<"spill">> is not a valid overflow value', 'overflow must be "drop-head", "reject-publish" or "reject-publish-dlx", got "spill"'),
     ({"max-priority": 5}, '[{<<"max-priority">>,5}] are not recognised policy settings',
-     "policies do not have max-priority"),
+     "unknown policy key max-priority"),
     ({"delayed-retry-type": "all"}, "delayed-retry-min is required when delayed-retry-type is all",
-     "delayed-retry-type all needs delayed-retry-min too"),
-    ({}, "no policy provided", "the definition is empty: it needs a key and its value"),
+     "delayed-retry-type all requires delayed-retry-min"),
+    ({}, "no policy provided", "the definition is empty: set at least one key"),
 ], ids=str)
 def test_what_is_no_policy_is_refused(broker, policies, name, definition, theirs, ours):
     if not broker.menzil and theirs is None:
@@ -278,11 +278,11 @@ def test_what_is_no_policy_is_refused(broker, policies, name, definition, theirs
 def test_a_pattern_that_is_none_and_an_unknown_kind_are_refused(broker, policies, name):
     done = policies.try_set(name(), "[x", {"max-length": 1})
     assert done.returncode != 0
-    text = "is no regular expression" if broker.menzil else "pattern should be regular expression but is invalid"
+    text = "is not a valid regular expression" if broker.menzil else "pattern should be regular expression but is invalid"
     assert text in done.stderr + done.stdout
     done = policies.try_set(name(), "x", {"max-length": 1}, apply_to="dogs")
     assert done.returncode != 0
-    text = 'apply-to is "dogs", and must be all, exchanges' if broker.menzil else "apply-to 'dogs' unrecognised"
+    text = 'quorum_queues or streams, got "dogs"' if broker.menzil else "apply-to 'dogs' unrecognised"
     assert text in done.stderr + done.stdout
 
 

@@ -183,15 +183,15 @@ def test_limits_and_priorities_of_the_queue_hold(conn, name):
     conn.call(channel, "exchange.delete", exchange=exchange)
 
 
-COUNT = "must be a whole number from 1 on"
-AGE = "must be milliseconds from 1 to 315360000000, or a text such as 30s, 12h or 7D (units s m h D M Y)"
+COUNT = "must be a positive integer"
+AGE = "must be milliseconds from 1 to 315360000000, or an interval such as 30s, 12h or 7D (units s m h D M Y)"
 BEGIN = "must be first, last, a count, a timestamp, or an interval such as 1h"
 
 
 @pytest.mark.parametrize("argument, value, reason", [
-    ("x-retain-messages", 0, f"it is 0, and {COUNT}"), ("x-retain-messages", -1, f"it is -1, and {COUNT}"),
-    ("x-retain-bytes", "many", f'it is "many", and {COUNT}'), ("x-retain-age", "1d", f'it is "1d", and {AGE}'),
-    ("x-retain-age", "0s", f'it is "0s", and {AGE}'),
+    ("x-retain-messages", 0, f"{COUNT}, got 0"), ("x-retain-messages", -1, f"{COUNT}, got -1"),
+    ("x-retain-bytes", "many", f'{COUNT}, got "many"'), ("x-retain-age", "1d", f'{AGE}, got "1d"'),
+    ("x-retain-age", "0s", f'{AGE}, got "0s"'),
 ])
 def test_what_cannot_be_kept_is_refused_by_name(conn, name, argument, value, reason, bystander):
     channel, exchange = conn.channel(), name("x")
@@ -206,7 +206,7 @@ def test_what_cannot_be_kept_is_refused_by_name(conn, name, argument, value, rea
 
 
 @pytest.mark.parametrize("value, reason", [
-    ("next", f'it is "next", and {BEGIN}'), (-1, f"it is -1, and {BEGIN}"), (True, f"it is true, and {BEGIN}"),
+    ("next", f'{BEGIN}, got "next"'), (-1, f"{BEGIN}, got -1"), (True, f"{BEGIN}, got true"),
 ])
 def test_where_to_begin_is_checked_and_nothing_is_bound(conn, name, value, reason, bystander):
     channel, exchange, queue = confirmed(conn), name("x"), name()
@@ -229,7 +229,7 @@ def test_an_exchange_that_keeps_nothing_replays_nothing(conn, name):
     declare(conn, channel, queue)
     with pytest.raises(ChannelClosed) as refused:
         replay(conn, channel, queue, "amq.topic", "#", "first")
-    assert refused.value.reply_text.endswith("the exchange keeps nothing: it needs x-retain-messages, x-retain-bytes or x-retain-age, or a policy of them")
+    assert refused.value.reply_text.endswith("the exchange retains no messages: set x-retain-messages, x-retain-bytes or x-retain-age, or the matching policy key")
     conn.call(conn.channel(), "queue.delete", queue=queue)
 
 

@@ -388,7 +388,7 @@ impl LastPublish {
     /// The property list, checked.
     fn properties(&mut self, bytes: &[u8]) -> Result<Bytes, Violation> {
         self.check(bytes).map_err(|error| {
-            let text = format!("content header properties do not read: {}", words(error));
+            let text = format!("cannot decode content header properties: {}", words(error));
             Violation::new(Code::SyntaxError, text).by(BasicPublish::ID)
         })?;
         Ok(Bytes::copy_from_slice(bytes))
@@ -415,7 +415,7 @@ fn words(error: PropertiesError) -> String {
     match error {
         PropertiesError::Truncated => "a value runs past the end of the frame".to_owned(),
         PropertiesError::Trailing => "bytes are left over after the last property".to_owned(),
-        PropertiesError::UnknownFlag => "a flag of no property is set".to_owned(),
+        PropertiesError::UnknownFlag => "an undefined property flag is set".to_owned(),
         PropertiesError::Headers(error) => MethodError::Table(error).to_string(),
     }
 }
@@ -462,7 +462,7 @@ pub(super) fn decode(id: MethodId, fields: &[u8]) -> Result<Method<'_>, Violatio
         // RabbitMQ drops the socket here and at a bad table, without a word.
         MethodError::Unknown => Violation::new(Code::CommandInvalid, "unimplemented method").by(id),
         MethodError::Table(_) => {
-            Violation::new(Code::SyntaxError, format!("{id} does not read: {error}")).by(id)
+            Violation::new(Code::SyntaxError, format!("cannot decode {id}: {error}")).by(id)
         }
         MethodError::NotUtf8 => Violation::new(Code::FrameError, error.to_string()),
         MethodError::Truncated | MethodError::Trailing => {

@@ -38,23 +38,23 @@ const FAMILIES: [Family; 7] = [
                 "x-deduplication-age",
             ],
         )],
-        list: "queues have x-deduplication, x-deduplication-header, x-deduplication-size and \
+        list: "queues accept x-deduplication, x-deduplication-header, x-deduplication-size and \
                x-deduplication-age",
     },
     Family {
         prefix: b"x-group",
         known: &[(Holder::Queue, &["x-group-header"])],
-        list: "queues have x-group-header",
+        list: "queues accept x-group-header",
     },
     Family {
         prefix: b"atomic",
         known: &[(Holder::Exchange, &["atomic-routing"])],
-        list: "exchanges have atomic-routing",
+        list: "exchanges accept atomic-routing",
     },
     Family {
         prefix: b"x-max-w",
         known: &[(Holder::Exchange, &["x-max-weight"])],
-        list: "exchanges have x-max-weight",
+        list: "exchanges accept x-max-weight",
     },
     Family {
         prefix: b"x-retain",
@@ -62,12 +62,12 @@ const FAMILIES: [Family; 7] = [
             Holder::Exchange,
             &["x-retain-messages", "x-retain-bytes", "x-retain-age"],
         )],
-        list: "exchanges have x-retain-messages, x-retain-bytes and x-retain-age",
+        list: "exchanges accept x-retain-messages, x-retain-bytes and x-retain-age",
     },
     Family {
         prefix: b"x-replay",
         known: &[(Holder::Binding, &["x-replay-from"])],
-        list: "bindings have x-replay-from",
+        list: "bindings accept x-replay-from",
     },
     Family {
         prefix: b"x-delayed",
@@ -82,7 +82,7 @@ const FAMILIES: [Family; 7] = [
             ),
             (Holder::Exchange, &["x-delayed", "x-delayed-type"]),
         ],
-        list: "queues have x-delayed-retry-type, -min and -max, exchanges have x-delayed and \
+        list: "queues accept x-delayed-retry-type, -min and -max; exchanges accept x-delayed and \
                x-delayed-type",
     },
 ];
@@ -120,7 +120,7 @@ fn check_switch(table: &Table, object: &Object) -> Result<(), Refusal> {
         Some(name) => Err(Refusal::InvalidArgument {
             object: object.clone(),
             argument: Name::cut(name),
-            reason: "it does nothing without x-deduplication=true: add that".to_owned(),
+            reason: "requires x-deduplication=true".to_owned(),
         }),
     }
 }
@@ -135,7 +135,7 @@ pub(crate) fn mistaken(
     Refusal::InvalidArgument {
         object,
         argument: Name::from(argument),
-        reason: format!("it is {}, and must be {wanted}", shown(value)),
+        reason: format!("must be {wanted}, got {}", shown(value)),
     }
 }
 
@@ -192,7 +192,7 @@ mod tests {
                 panic!("{name} was taken")
             };
             assert_eq!(argument, Name::from(name));
-            assert!(known.contains(" have "), "{known}");
+            assert!(known.contains(" accept "), "{known}");
         }
         for name in [
             "x-whatever",

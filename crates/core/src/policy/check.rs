@@ -27,8 +27,8 @@ pub struct PolicyRequest<'a> {
 }
 
 /// What is said behind a pattern that looks around.
-const LOOK_AROUND: &str = "; the one that is, is ^(?!…) or ^(?=…) at the beginning, where there are \
-                           no alternatives (|) outside of groups";
+const LOOK_AROUND: &str = "; the only exception is a leading ^(?!…) or ^(?=…) in a pattern with no \
+                           alternation (|) outside groups";
 
 /// Bytes of all keys and values of a policy.
 const DEFINITION_BYTES_MAX: usize = 16 << 10;
@@ -81,10 +81,7 @@ impl PolicyRequest<'_> {
             .ok_or_else(|| {
                 PolicyMistake::new(
                     format!("priority should be a number, actually was {}", Term(value)),
-                    format!(
-                        "the priority is {}, and must be a whole number",
-                        given(value)
-                    ),
+                    format!("the priority must be an integer, got {}", given(value)),
                 )
             })
     }
@@ -94,7 +91,7 @@ impl PolicyRequest<'_> {
         let Value::LongString(pattern) = value else {
             return Err(PolicyMistake::new(
                 format!("pattern should be a binary but was {}", Term(value)),
-                format!("the pattern is {}, and must be a text", given(value)),
+                format!("the pattern must be a string, got {}", given(value)),
             ));
         };
         if pattern.len() > PATTERN_BYTES_MAX {
@@ -108,7 +105,7 @@ impl PolicyRequest<'_> {
             Err(why) => Err(PolicyMistake::new(
                 format!("pattern should be regular expression but is invalid: {why}"),
                 format!(
-                    "the pattern {} is no regular expression: {why}{}",
+                    "the pattern {} is not a valid regular expression: {why}{}",
                     given(value),
                     if why.contains("look-around") {
                         LOOK_AROUND
@@ -138,8 +135,8 @@ impl PolicyRequest<'_> {
                  'quorum_queues', 'streams', 'exchanges', or 'all'"
             ),
             format!(
-                "apply-to is {}, and must be all, exchanges, queues, classic_queues, \
-                 quorum_queues or streams",
+                "apply-to must be all, exchanges, queues, classic_queues, quorum_queues or \
+                 streams, got {}",
                 given(value)
             ),
         ))
@@ -159,8 +156,7 @@ impl PolicyRequest<'_> {
                     Term(value)
                 ),
                 format!(
-                    "the definition is {}, and must be a JSON object of keys and values, such as \
-                     {{\"max-length\": 1000}}",
+                    "the definition must be a JSON object such as {{\"max-length\": 1000}}, got {}",
                     given(value)
                 ),
             ));
@@ -170,8 +166,7 @@ impl PolicyRequest<'_> {
         if fields.is_empty() {
             return Err(PolicyMistake::new(
                 "no policy provided",
-                "the definition is empty: it needs a key and its value, such as \
-                 {\"max-length\": 1000}",
+                "the definition is empty: set at least one key, such as {\"max-length\": 1000}",
             ));
         }
         self.check_fields(&fields)?;
@@ -231,9 +226,7 @@ fn check_delayed_retry(fields: &[(&[u8], Value<'_>)]) -> Result<(), PolicyMistak
             let kind = Escaped(kind);
             return Err(PolicyMistake::new(
                 format!("delayed-retry-min is required when delayed-retry-type is {kind}"),
-                format!(
-                    "delayed-retry-type {kind} needs delayed-retry-min too: add it, in milliseconds"
-                ),
+                format!("delayed-retry-type {kind} requires delayed-retry-min, in milliseconds"),
             ));
         }
         _ => {}
@@ -241,9 +234,7 @@ fn check_delayed_retry(fields: &[(&[u8], Value<'_>)]) -> Result<(), PolicyMistak
     match (min, max) {
         (Some(min), Some(max)) if max < min => Err(PolicyMistake::new(
             format!("delayed-retry-max ({max}) must not be smaller than delayed-retry-min ({min})"),
-            format!(
-                "delayed-retry-max is {max}, and must be at least what delayed-retry-min is, {min}"
-            ),
+            format!("delayed-retry-max must be at least delayed-retry-min ({min}), got {max}"),
         )),
         _ => Ok(()),
     }

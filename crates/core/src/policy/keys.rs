@@ -220,11 +220,11 @@ pub(super) const LAYERED: &str = "layered";
 pub(super) static KEYS: [Key; 30] = {
     use Merge::{ByType, Higher, Imposed, Limit, Lower, Own};
     const BYTES: &str = "is not a valid maximum memory in bytes";
-    const NAME: &str = "a text of at most 255 bytes";
-    const COUNT: &str = "a whole number from 0 on";
-    const POSITIVE: &str = "a whole number from 1 on";
-    const MILLISECONDS: &str = "milliseconds, a whole number from 0 on";
-    const SOME_MILLISECONDS: &str = "milliseconds, a whole number from 1 on";
+    const NAME: &str = "a string of at most 255 bytes";
+    const COUNT: &str = "a non-negative integer";
+    const POSITIVE: &str = "a positive integer";
+    const MILLISECONDS: &str = "a non-negative integer (milliseconds)";
+    const SOME_MILLISECONDS: &str = "a positive integer (milliseconds)";
     [
         key(
             LAYERED,
@@ -285,7 +285,7 @@ pub(super) static KEYS: [Key; 30] = {
         key(
             RETAIN_MESSAGES,
             is_positive,
-            "is not a valid number of messages to retain: must be a whole number from 1 on",
+            "is not a valid number of messages to retain: must be a positive integer",
             POSITIVE,
             Some(Lower),
             Lower,
@@ -293,7 +293,7 @@ pub(super) static KEYS: [Key; 30] = {
         key(
             RETAIN_BYTES,
             is_positive,
-            "is not a valid number of bytes to retain: must be a whole number from 1 on",
+            "is not a valid number of bytes to retain: must be a positive integer",
             POSITIVE,
             Some(Lower),
             Lower,
@@ -301,8 +301,8 @@ pub(super) static KEYS: [Key; 30] = {
         key(
             RETAIN_AGE,
             |value| interval_of(value).is_some(),
-            "is not a valid age to retain: must be milliseconds, or a text such as 12h or 7D",
-            "milliseconds, or a text such as \"12h\" or \"7D\"",
+            "is not a valid age to retain: must be milliseconds or an interval such as 12h or 7D",
+            "milliseconds or an interval such as \"12h\" or \"7D\"",
             Some(Lower),
             Lower,
         ),
@@ -382,7 +382,7 @@ pub(super) static KEYS: [Key; 30] = {
             "delivery-limit",
             |value| value.as_integer().is_some(),
             "is not a valid delivery limit",
-            "a whole number; -1 is no limit",
+            "an integer (-1 for no limit)",
             Some(Limit),
             Limit,
         ),
@@ -390,7 +390,7 @@ pub(super) static KEYS: [Key; 30] = {
             "max-age",
             is_age,
             "is not a valid max age",
-            "a number from 1 on and a unit, Y, M, D, h, m or s, such as \"7D\"",
+            "a positive integer with a unit (Y, M, D, h, m or s), such as \"7D\"",
             None,
             Imposed,
         ),
@@ -419,7 +419,7 @@ pub(super) static KEYS: [Key; 30] = {
             "stream-max-segment-size-bytes",
             |value| unsigned(value).is_some_and(|bytes| bytes <= 3_000_000_000),
             "is not a valid segment size",
-            "a whole number from 0 to 3000000000",
+            "an integer from 0 to 3000000000",
             None,
             Imposed,
         ),
@@ -427,7 +427,7 @@ pub(super) static KEYS: [Key; 30] = {
             "stream-filter-size-bytes",
             |value| unsigned(value).is_some_and(|bytes| (16..=255).contains(&bytes)),
             "is not a valid filter size. Valid range is 16-255",
-            "a whole number from 16 to 255",
+            "an integer from 16 to 255",
             None,
             Imposed,
         ),
@@ -443,7 +443,7 @@ pub(super) static KEYS: [Key; 30] = {
             "member-placement-tag",
             |value| text(value).is_some_and(|tag| !tag.is_empty()),
             "is not a valid member-placement-tag value. Must be a non-empty string",
-            "a text that is not empty",
+            "a non-empty string",
             Some(Imposed),
             Own,
         ),

@@ -26,12 +26,7 @@ impl PolicyMistake {
     pub(super) fn value(key: &Key, value: Value<'_>) -> Self {
         Self::new(
             format!("{} {}", Term(value), key.wrong),
-            format!(
-                "{} is {}, and must be {}",
-                key.name,
-                given(value),
-                key.wanted
-            ),
+            format!("{} must be {}, got {}", key.name, key.wanted, given(value)),
         )
     }
 
@@ -69,7 +64,7 @@ fn unknown(name: &[u8], is_operator: bool) -> String {
     let shown = Escaped(name);
     if is_operator && Key::find(name).is_some() {
         return format!(
-            "operator policies do not have {shown}: set it in a policy without --operator"
+            "{shown} is not allowed in an operator policy: set it in a policy without --operator"
         );
     }
     // The argument of a queue that says the same.
@@ -77,10 +72,10 @@ fn unknown(name: &[u8], is_operator: bool) -> String {
     let of_argument = Key::find(bare).filter(|_| bare.len() < name.len());
     let meant = of_argument.or_else(|| KEYS.iter().find(|key| is_near(key.name.as_bytes(), name)));
     match meant {
-        Some(key) => format!("policies do not have {shown}: {} may be meant", key.name),
+        Some(key) => format!("unknown policy key {shown}: did you mean {}?", key.name),
         None => format!(
-            "policies do not have {shown}: docs/reference/arguments.md has the keys, such as max-length, \
-             message-ttl, overflow and dead-letter-exchange"
+            "unknown policy key {shown}: docs/reference/arguments.md lists the keys, such as \
+             max-length, message-ttl, overflow and dead-letter-exchange"
         ),
     }
 }
@@ -130,7 +125,10 @@ mod tests {
             ("x-overflow", "overflow"),
         ] {
             let told = unknown(name.as_bytes(), false);
-            assert!(told.ends_with(&format!(": {meant} may be meant")), "{told}");
+            assert!(
+                told.ends_with(&format!(": did you mean {meant}?")),
+                "{told}"
+            );
         }
         for name in ["ha-mode", "", "x-", "length"] {
             let told = unknown(name.as_bytes(), false);
@@ -138,7 +136,7 @@ mod tests {
         }
         assert_eq!(
             unknown(b"dead-letter-exchange", true),
-            "operator policies do not have dead-letter-exchange: set it in a policy without \
+            "dead-letter-exchange is not allowed in an operator policy: set it in a policy without \
              --operator"
         );
     }

@@ -72,8 +72,8 @@ impl From {
 
 const WANTED: &str = "first, last, a count, a timestamp, or an interval such as 1h";
 
-const NOTHING_KEPT: &str = "the exchange keeps nothing: it needs x-retain-messages, \
-x-retain-bytes or x-retain-age, or a policy of them";
+const NOTHING_KEPT: &str = "the exchange retains no messages: set x-retain-messages, \
+                            x-retain-bytes or x-retain-age, or the matching policy key";
 
 /// By queue, and in a queue with priorities by priority.
 pub(crate) type AllFound = BTreeMap<(QueueId, u8), Found>;
@@ -205,7 +205,7 @@ mod tests {
             (Value::Bool(true), "true"),
             (Value::F64(1.0), "1.0"),
         ] {
-            let words = format!("it is {given}, and must be {WANTED}");
+            let words = format!("must be {WANTED}, got {given}");
             assert_eq!(read(value, true), Err(words), "{value:?}");
         }
         let nothing = read(Value::LongString(b"first"), false);

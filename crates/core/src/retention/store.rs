@@ -174,43 +174,17 @@ mod tests {
     #[test]
     fn what_cannot_be_kept_is_refused_by_name() {
         use ExchangeKind::{Fanout, RecentHistory};
-        for (argument, value, term) in [
-            (
-                "x-retain-messages",
-                Value::I32(0),
-                "it is 0, and must be a whole number from 1 on",
-            ),
-            (
-                "x-retain-messages",
-                Value::I32(-1),
-                "it is -1, and must be a whole number from 1 on",
-            ),
-            (
-                "x-retain-bytes",
-                Value::Bool(true),
-                "it is true, and must be a whole number from 1 on",
-            ),
-            (
-                "x-retain-age",
-                Value::I32(0),
-                "it is 0, and must be milliseconds",
-            ),
-            (
-                "x-retain-age",
-                Value::LongString(b"0h"),
-                "it is \"0h\", and must be milliseconds from 1 to 315360000000, or a text such as \
-                 30s, 12h or 7D (units s m h D M Y)",
-            ),
-            (
-                "x-retain-age",
-                Value::LongString(b"soon"),
-                "it is \"soon\", and must be milliseconds",
-            ),
-            (
-                "x-retain-age",
-                Value::LongString(b"11Y"),
-                "it is \"11Y\", and must be milliseconds",
-            ),
+        const COUNT: &str = "a positive integer";
+        const AGE: &str = "milliseconds from 1 to 315360000000, or an interval such as 30s, 12h \
+                           or 7D (units s m h D M Y)";
+        for (argument, value, wanted, got) in [
+            ("x-retain-messages", Value::I32(0), COUNT, "0"),
+            ("x-retain-messages", Value::I32(-1), COUNT, "-1"),
+            ("x-retain-bytes", Value::Bool(true), COUNT, "true"),
+            ("x-retain-age", Value::I32(0), AGE, "0"),
+            ("x-retain-age", Value::LongString(b"0h"), AGE, "\"0h\""),
+            ("x-retain-age", Value::LongString(b"soon"), AGE, "\"soon\""),
+            ("x-retain-age", Value::LongString(b"11Y"), AGE, "\"11Y\""),
         ] {
             let Err(Refusal::InvalidArgument {
                 argument: named,
@@ -221,7 +195,7 @@ mod tests {
                 panic!("{argument} {value:?}")
             };
             assert_eq!(named, Name::from(argument));
-            assert!(reason.starts_with(term), "{reason}");
+            assert_eq!(reason, format!("must be {wanted}, got {got}"));
         }
         for (value, text) in [
             (Value::I32(0), "0"),

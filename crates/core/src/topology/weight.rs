@@ -80,7 +80,7 @@ pub(crate) fn check_hash_arguments(arguments: &Table, object: &Object) -> Result
     }
     match arguments.find(MAX_WEIGHT.as_bytes()) {
         Some(value) if weight_max_of(value).is_none() => {
-            let wanted = format!("a whole number from 1 to {WEIGHT_MAX}");
+            let wanted = format!("an integer from 1 to {WEIGHT_MAX}");
             Err(mistaken(object.clone(), MAX_WEIGHT, value, &wanted))
         }
         _ => Ok(()),

@@ -575,17 +575,14 @@ fn where_to_begin_is_checked_and_nothing_changes() {
     world.declare("q");
     keep_all(&mut world, "x", "fanout");
     let wanted = |given: &str| {
-        format!(
-            "it is {given}, and must be first, last, a count, a timestamp, or an interval such as \
-             1h"
-        )
+        format!("must be first, last, a count, a timestamp, or an interval such as 1h, got {given}")
     };
     for (exchange, value, reason) in [
         (
             "amq.fanout",
             FIRST,
-            "the exchange keeps nothing: it needs x-retain-messages, x-retain-bytes or \
-             x-retain-age, or a policy of them",
+            "the exchange retains no messages: set x-retain-messages, x-retain-bytes or \
+             x-retain-age, or the matching policy key",
         ),
         ("x", Value::LongString(b"soon"), &wanted("\"soon\"")),
         ("x", Value::I32(-1), &wanted("-1")),

@@ -34,7 +34,8 @@ fn keeps_nothing(world: &mut World, queue: &str, exchange: &str) -> bool {
     world.open(key(1, 1));
     matches!(
         seen.as_slice(),
-        [Seen::Refused(Refusal::InvalidArgument { reason, .. })] if reason.contains("keeps nothing")
+        [Seen::Refused(Refusal::InvalidArgument { reason, .. })]
+            if reason.contains("retains no messages")
     )
 }
 

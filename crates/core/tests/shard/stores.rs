@@ -254,7 +254,7 @@ fn bad_arguments_change_nothing_and_are_named() {
         declare(&mut world, "fanout", "x-retain-messages", Value::I32(0)),
         [refused(
             "x-retain-messages",
-            "it is 0, and must be a whole number from 1 on"
+            "must be a positive integer, got 0"
         )]
     );
     assert_eq!(
@@ -266,8 +266,8 @@ fn bad_arguments_change_nothing_and_are_named() {
         ),
         [refused(
             "x-retain-age",
-            "it is \"1d\", and must be milliseconds from 1 to 315360000000, or a text such as 30s, \
-             12h or 7D (units s m h D M Y)"
+            "must be milliseconds from 1 to 315360000000, or an interval such as 30s, 12h or 7D \
+             (units s m h D M Y), got \"1d\""
         )]
     );
     let length = Value::LongString(b"many");

@@ -371,11 +371,12 @@ fn messages_below_the_checkpoint_whose_segment_is_gone_are_named_by_verify() {
         }
         assert!(start_is_refused(dir.path()).contains("segment-000000000"));
         if name == "swapped" {
-            let part = "segment-0000000002 is the file that was made as segment-0000000003";
+            let part = "segment-0000000002 was originally named segment-0000000003";
             assert!(said.contains(part), "{said}");
             let (code, said) = journal("repair", dir.path());
             assert_eq!(code, Some(0), "{said}");
-            let part = "done: segment-0000000002 is called segment-0000000003 again";
+            let part =
+                "done: segment-0000000002 was renamed to its original name, segment-0000000003";
             assert!(said.contains(part), "{said}");
             let (code, said) = journal("verify", dir.path());
             assert_eq!(code, Some(0), "{said}");
@@ -462,9 +463,9 @@ fn a_log_whose_last_segment_is_cut_off_ends_before_it_after_repair() {
         let (code, said) = journal("repair", dir.path());
         assert_eq!(code, Some(0), "{said}");
         let done = if length < 1000 {
-            format!("done: {name} set aside as quarantine-{name}: it ")
+            format!("done: {name} quarantined as quarantine-{name}: it ")
         } else {
-            "done: bytes 500000 to 1048576 of segment 4 are there again, as zeros".to_owned()
+            "done: bytes 500000 to 1048576 of segment 4 were filled with zeros".to_owned()
         };
         assert!(said.contains(&done), "{said}");
         assert_eq!(said.contains("are missing"), stop, "{said}");

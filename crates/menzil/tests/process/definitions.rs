@@ -611,23 +611,25 @@ fn policies_are_set_cleared_and_listed_on_a_running_server() {
         ),
         (
             &["set", "p", "x", "{}"],
-            r#"menzil: the definition is empty: it needs a key and its value, such as {"max-length": 1000}"#,
+            r#"menzil: the definition is empty: set at least one key, such as {"max-length": 1000}"#,
         ),
         (
             &["set", "p", "x", "[5]"],
-            "menzil: the definition is a list, and must be a JSON object of keys and values",
+            "menzil: the definition must be a JSON object such as {\"max-length\": 1000}, \
+             got a list",
         ),
         (
             &["set", "p", "x", r#"{"expires": 0}"#],
-            "menzil: expires is 0, and must be milliseconds, a whole number from 1 on\n",
+            "menzil: expires must be a positive integer (milliseconds), got 0\n",
         ),
         (
             &["set", "p", "x", r#"{"overflow": "drop"}"#],
-            r#"menzil: overflow is "drop", and must be "drop-head", "reject-publish" or"#,
+            "menzil: overflow must be \"drop-head\", \"reject-publish\" or \
+             \"reject-publish-dlx\", got \"drop\"",
         ),
         (
             &["set", "p", "x", r#"{"max-lenght": 5}"#],
-            "menzil: policies do not have max-lenght: max-length may be meant\n",
+            "menzil: unknown policy key max-lenght: did you mean max-length?\n",
         ),
         (
             &[
@@ -638,12 +640,12 @@ fn policies_are_set_cleared_and_listed_on_a_running_server() {
                 "--apply-to",
                 "dogs",
             ],
-            "menzil: apply-to is \"dogs\", and must be all, exchanges, queues, classic_queues, \
-             quorum_queues or streams; the pattern \"(\" is no regular expression",
+            "menzil: apply-to must be all, exchanges, queues, classic_queues, quorum_queues or \
+             streams, got \"dogs\"; the pattern \"(\" is not a valid regular expression",
         ),
         (
             &["set", "p", "^q(?=x)", r#"{"max-length": 5}"#],
-            "the one that is, is ^(?!…) or ^(?=…) at the beginning",
+            "the only exception is a leading ^(?!…) or ^(?=…)",
         ),
         (
             &["set", "p", "x", r#"{"expires": 1}"#, "--vhost", "v"],

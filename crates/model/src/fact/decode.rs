@@ -36,20 +36,20 @@ pub enum FactError {
 impl std::fmt::Display for FactError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Truncated => write!(f, "fact ends early"),
-            Self::Trailing => write!(f, "bytes are left over after the fact"),
+            Self::Truncated => write!(f, "record is truncated"),
+            Self::Trailing => write!(f, "record has trailing bytes"),
             Self::Version(version) if *version < FORMAT_VERSION => write!(
                 f,
-                "fact has format version {version}, this program reads {FORMAT_VERSION}: \
-                 start the menzil that wrote this data folder"
+                "record has format version {version}, but this release reads {FORMAT_VERSION}: use \
+                 the Menzil release that wrote this data directory"
             ),
             Self::Version(version) => write!(
                 f,
-                "fact has format version {version}, this program reads up to {FORMAT_VERSION}: \
-                 start a newer menzil on this data folder"
+                "record has format version {version}, but this release reads up to \
+                 {FORMAT_VERSION}: use a newer Menzil release"
             ),
-            Self::UnknownTag(tag) => write!(f, "unknown fact tag {tag}"),
-            Self::Invalid(what) => write!(f, "invalid fact: {what}"),
+            Self::UnknownTag(tag) => write!(f, "unknown record type {tag}"),
+            Self::Invalid(what) => write!(f, "invalid record: {what}"),
         }
     }
 }
@@ -197,10 +197,10 @@ fn decode_noted(mut reader: Reader<'_>, content: Content) -> Result<Fact, FactEr
     let length = length(&mut reader)?;
     let notes = reader.bytes(length)?;
     if reader.rest().first() == Some(&tag::NOTED) {
-        return Err(FactError::Invalid("notes of notes"));
+        return Err(FactError::Invalid("nested annotations"));
     }
     let Fact::Published(mut published) = decode_body(reader, content, GROUP_DEPTH_MAX)? else {
-        return Err(FactError::Invalid("notes of no message"));
+        return Err(FactError::Invalid("annotations without a message"));
     };
     let message = published.message.take();
     published.message =
@@ -414,7 +414,7 @@ pub fn read_message(
     }
     let bytes: u64 = chunks.iter().map(|chunk| chunk.len() as u64).sum();
     if chunks.len() != extent.chunks.count as usize || bytes != extent.body_bytes {
-        return Err(FactError::Invalid("chunks of another body"));
+        return Err(FactError::Invalid("chunks do not match the message body"));
     }
     let name = |bytes| Name::new(bytes).ok_or(FactError::Invalid("name"));
     let (exchange, routing_key) = (name(message.exchange())?, name(message.routing_key())?);
@@ -454,7 +454,7 @@ pub fn read_short_message(
         return read_message(record, part, Vec::new());
     }
     if decode_extent(&mut reader)?.chunks.count > 0 {
-        return Err(FactError::Invalid("chunks of another body"));
+        return Err(FactError::Invalid("chunks do not match the message body"));
     }
     decode_entries(&mut reader)?;
     decode_message(&mut reader, spare)

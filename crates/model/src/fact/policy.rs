@@ -87,8 +87,8 @@ impl PolicyDefinition {
         let name = Name::new(reader.short_string()?).ok_or(FactError::Invalid("name"))?;
         let flags = reader.u8()?;
         let pattern = reader.long_string()?.to_vec();
-        let apply_to = ApplyTo::from_byte(reader.u8()?)
-            .ok_or(FactError::Invalid("what a policy applies to"))?;
+        let apply_to =
+            ApplyTo::from_byte(reader.u8()?).ok_or(FactError::Invalid("policy apply-to"))?;
         let priority = reader
             .bytes(8)?
             .try_into()

@@ -53,7 +53,7 @@ pub(super) fn decode(reader: &mut Reader<'_>, found: u8) -> Result<Vec<Returned>
         if found == tag::RETURNED_RUNS {
             let (more, step) = (reader.varint()?, reader.varint()?);
             if count > IN_RUNS_MAX as u64 || more > count - entries.len() as u64 {
-                return Err(FactError::Invalid("a run"));
+                return Err(FactError::Invalid("run length"));
             }
             entries.extend((1..=more).map(|nth| behind(&entry, nth, step)));
         }
@@ -90,7 +90,7 @@ fn encode_entry(entry: &Returned, out: &mut Vec<u8>) {
 }
 
 fn decode_entry(reader: &mut Reader<'_>) -> Result<Returned, FactError> {
-    let times = |number| u16::try_from(number).map_err(|_| FactError::Invalid("a count"));
+    let times = |number| u16::try_from(number).map_err(|_| FactError::Invalid("delivery count"));
     Ok(Returned {
         sequence: Sequence(reader.varint()?),
         failed: times(reader.varint()?)?,
@@ -138,6 +138,6 @@ mod tests {
             )
         };
         assert_eq!(decoded(2).map(|entries| entries.len()), Ok(3));
-        assert_eq!(decoded(3), Err(FactError::Invalid("a run")));
+        assert_eq!(decoded(3), Err(FactError::Invalid("run length")));
     }
 }

@@ -337,7 +337,7 @@ impl SessionChange {
             RETAINED_CAME => Self::RetainedCame {
                 filter: rest(reader)?,
             },
-            _ => return Err(FactError::Invalid("change of a session")),
+            _ => return Err(FactError::Invalid("session change")),
         })
     }
 }

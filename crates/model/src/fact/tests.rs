@@ -382,7 +382,7 @@ fn transient_entries_are_not_written_and_neither_are_their_keys() {
 fn a_newer_version_is_refused_by_name() {
     let error = Fact::decode(&[9, 1, 0], Content::Keep).unwrap_err();
     assert_eq!(error, FactError::Version(9));
-    assert!(error.to_string().contains("newer menzil"));
+    assert!(error.to_string().contains("newer Menzil"));
 }
 
 proptest! {

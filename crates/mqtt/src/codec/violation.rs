@@ -112,93 +112,93 @@ impl Rule {
             Self::NotConnect =>
                 ("the first packet must be CONNECT", PROTOCOL, "MQTT-3.1.0-1", "MQTT-3.1.0-1"),
             Self::SecondConnect =>
-                ("CONNECT may be sent once", PROTOCOL, "MQTT-3.1.0-2", "MQTT-3.1.0-2"),
+                ("CONNECT may be sent only once", PROTOCOL, "MQTT-3.1.0-2", "MQTT-3.1.0-2"),
             Self::ReservedType =>
                 ("the packet type is reserved", PROTOCOL, "§2.1.2", "§2.2.1"),
             Self::WrongDirection =>
-                ("only the other side sends this packet", PROTOCOL, "§2.1.2", "§2.2.1"),
+                ("this packet type is not allowed in this direction", PROTOCOL, "§2.1.2", "§2.2.1"),
             Self::AuthUnexpected =>
-                ("CONNECT named no authentication method", PROTOCOL, "MQTT-4.12.0-6", ""),
+                ("CONNECT had no authentication method", PROTOCOL, "MQTT-4.12.0-6", ""),
             Self::ReservedFlags =>
-                ("the flags of the fixed header are reserved", MALFORMED, "MQTT-2.1.3-1", "MQTT-2.2.2-2"),
+                ("invalid flags in the fixed header", MALFORMED, "MQTT-2.1.3-1", "MQTT-2.2.2-2"),
             Self::PublishQos =>
-                ("there is no QoS 3", MALFORMED, "MQTT-3.3.1-4", "MQTT-3.3.1-4"),
+                ("QoS must be 0, 1 or 2", MALFORMED, "MQTT-3.3.1-4", "MQTT-3.3.1-4"),
             Self::DupOfQos0 =>
-                ("QoS 0 is never a duplicate", MALFORMED, "MQTT-3.3.1-2", "MQTT-3.3.1-2"),
+                ("DUP must be 0 for QoS 0", MALFORMED, "MQTT-3.3.1-2", "MQTT-3.3.1-2"),
             Self::LengthTooLong =>
-                ("a length has at most four bytes", MALFORMED, "§1.5.5", "§2.2.3"),
+                ("the remaining length exceeds four bytes", MALFORMED, "§1.5.5", "§2.2.3"),
             Self::LengthNotMinimal =>
-                ("a length must take the fewest bytes", MALFORMED, "MQTT-1.5.5-1", "§2.2.3"),
+                ("the remaining length is not minimally encoded", MALFORMED, "MQTT-1.5.5-1", "§2.2.3"),
             Self::IntegerTooLong =>
-                ("an integer has at most four bytes", MALFORMED, "§1.5.5", ""),
+                ("a variable byte integer exceeds four bytes", MALFORMED, "§1.5.5", ""),
             Self::IntegerNotMinimal =>
-                ("an integer must take the fewest bytes", MALFORMED, "MQTT-1.5.5-1", ""),
+                ("a variable byte integer is not minimally encoded", MALFORMED, "MQTT-1.5.5-1", ""),
             Self::PingLength =>
-                ("nothing may follow the fixed header", MALFORMED, "§3.12.1", "§3.12.1"),
+                ("the remaining length must be 0", MALFORMED, "§3.12.1", "§3.12.1"),
             Self::PacketTooLarge =>
                 ("the packet is larger than allowed", ReasonCode::PacketTooLarge, "MQTT-3.1.2-24", ""),
             Self::Truncated =>
                 ("a field goes past the end of the packet", MALFORMED, "§2.1.4", "§2.2.3"),
             Self::TrailingBytes =>
-                ("bytes follow the last field", MALFORMED, "§2.1.4", "§2.2.3"),
+                ("unexpected bytes after the last field", MALFORMED, "§2.1.4", "§2.2.3"),
             Self::PacketIdZero =>
-                ("a packet identifier is not 0", PROTOCOL, "MQTT-2.2.1-3", "MQTT-2.3.1-1"),
+                ("the packet identifier must not be 0", PROTOCOL, "MQTT-2.2.1-3", "MQTT-2.3.1-1"),
             Self::TextIllFormed =>
-                ("a string is not UTF-8", MALFORMED, "MQTT-1.5.4-1", "MQTT-1.5.3-1"),
+                ("a string is not valid UTF-8", MALFORMED, "MQTT-1.5.4-1", "MQTT-1.5.3-1"),
             Self::TextWithNul =>
-                ("a string has U+0000", MALFORMED, "MQTT-1.5.4-2", "MQTT-1.5.3-2"),
+                ("a string contains U+0000", MALFORMED, "MQTT-1.5.4-2", "MQTT-1.5.3-2"),
             Self::TextNotPlain =>
-                ("a string has a control or non-character", MALFORMED, "§1.5.4", "§1.5.3"),
+                ("a string contains a control or non-character", MALFORMED, "§1.5.4", "§1.5.3"),
             Self::TextTooLong =>
-                ("a string has at most 65535 bytes", MALFORMED, "§1.5.4", "§1.5.3"),
+                ("a string exceeds 65535 bytes", MALFORMED, "§1.5.4", "§1.5.3"),
             Self::TopicEmpty =>
-                ("a topic has at least one character", MALFORMED, "MQTT-4.7.3-1", "MQTT-4.7.3-1"),
+                ("a topic must not be empty", MALFORMED, "MQTT-4.7.3-1", "MQTT-4.7.3-1"),
             Self::TopicWildcard =>
-                ("a topic name has no wildcards", MALFORMED, "MQTT-3.3.2-2", "MQTT-3.3.2-2"),
+                ("a topic name must not contain wildcards", MALFORMED, "MQTT-3.3.2-2", "MQTT-3.3.2-2"),
             Self::TopicLevels =>
-                ("the topic name has too many levels here", ReasonCode::TopicNameInvalid, "§4.7.3", "§4.7.3"),
+                ("the topic name has too many levels", ReasonCode::TopicNameInvalid, "§4.7.3", "§4.7.3"),
             Self::FilterLevels =>
-                ("the topic filter has too many levels here", ReasonCode::TopicFilterInvalid, "§4.7.3", "§4.7.3"),
+                ("the topic filter has too many levels", ReasonCode::TopicFilterInvalid, "§4.7.3", "§4.7.3"),
             Self::FilterWildcard =>
-                ("a wildcard fills its level, and # the last one", MALFORMED, "MQTT-4.7.1-1", "MQTT-4.7.1-2"),
+                ("a wildcard must fill its level, and # must be last", MALFORMED, "MQTT-4.7.1-1", "MQTT-4.7.1-2"),
             Self::SharedGroup =>
-                ("a share name has characters and no wildcards", PROTOCOL, "MQTT-4.8.2-1", ""),
+                ("a share name must be non-empty, without wildcards", PROTOCOL, "MQTT-4.8.2-1", ""),
             Self::SharedWithoutFilter =>
-                ("a shared subscription has a filter behind its name", PROTOCOL, "MQTT-4.8.2-2", ""),
+                ("a topic filter must follow the share name", PROTOCOL, "MQTT-4.8.2-2", ""),
             Self::SharedNoLocal =>
-                ("a shared subscription has no No Local", PROTOCOL, "MQTT-3.8.3-4", ""),
+                ("No Local is not allowed on a shared subscription", PROTOCOL, "MQTT-3.8.3-4", ""),
             Self::NoFilters =>
                 ("at least one topic filter is needed", MALFORMED, "MQTT-3.8.3-2", "MQTT-3.8.3-3"),
             Self::SubscriptionOptions =>
-                ("the subscription options are reserved", MALFORMED, "MQTT-3.8.3-5", "MQTT-3.8.3-4"),
+                ("invalid subscription options", MALFORMED, "MQTT-3.8.3-5", "MQTT-3.8.3-4"),
             Self::ReasonUnknown(_) =>
-                ("this packet has no such reason code", PROTOCOL, "§2.4", ""),
+                ("invalid reason code for this packet", PROTOCOL, "§2.4", ""),
             Self::PropertyUnknown(_) =>
-                ("there is no such property", MALFORMED, "§2.2.2.2", ""),
+                ("unknown property", MALFORMED, "§2.2.2.2", ""),
             Self::PropertyMisplaced(_) =>
-                ("this packet has no such property", PROTOCOL, "§2.2.2.2", ""),
+                ("property not allowed in this packet", PROTOCOL, "§2.2.2.2", ""),
             Self::PropertyTwice(_) =>
-                ("a property may be there once", PROTOCOL, "§2.2.2.2", ""),
+                ("duplicate property", PROTOCOL, "§2.2.2.2", ""),
             Self::PropertyValue(property) =>
-                ("the value of a property is out of its range", PROTOCOL, property.clause(), ""),
+                ("property value out of range", PROTOCOL, property.clause(), ""),
             Self::AuthWithoutMethod =>
-                ("there is no authentication method", PROTOCOL, "§3.1.2.11.10", ""),
+                ("the authentication method is missing", PROTOCOL, "§3.1.2.11.10", ""),
             Self::ProtocolName =>
                 ("the protocol is not MQTT", ReasonCode::UnsupportedVersion, "MQTT-3.1.2-1", "MQTT-3.1.2-1"),
             Self::ProtocolLevel(_) =>
-                ("this version of MQTT is not known", ReasonCode::UnsupportedVersion, "MQTT-3.1.2-2", "MQTT-3.1.2-2"),
+                ("unsupported MQTT version", ReasonCode::UnsupportedVersion, "MQTT-3.1.2-2", "MQTT-3.1.2-2"),
             Self::ConnectFlag =>
-                ("the lowest connect flag is reserved", MALFORMED, "MQTT-3.1.2-3", "MQTT-3.1.2-3"),
+                ("the reserved connect flag must be 0", MALFORMED, "MQTT-3.1.2-3", "MQTT-3.1.2-3"),
             Self::WillFlags =>
-                ("without a will its QoS and retain are 0", MALFORMED, "MQTT-3.1.2-11", "MQTT-3.1.2-13"),
+                ("Will QoS and Will Retain must be 0 without a will", MALFORMED, "MQTT-3.1.2-11", "MQTT-3.1.2-13"),
             Self::WillQos =>
-                ("there is no QoS 3", MALFORMED, "MQTT-3.1.2-12", "MQTT-3.1.2-14"),
+                ("QoS must be 0, 1 or 2", MALFORMED, "MQTT-3.1.2-12", "MQTT-3.1.2-14"),
             Self::PasswordAlone =>
                 ("a password needs a user name", MALFORMED, "", "MQTT-3.1.2-22"),
             Self::ConnAckFlags =>
-                ("the CONNACK flags are reserved", MALFORMED, "§3.2.2.1", "§3.2.2.1"),
+                ("the reserved CONNACK flags must be 0", MALFORMED, "§3.2.2.1", "§3.2.2.1"),
             Self::ReturnCode(_) =>
-                ("there is no such return code", MALFORMED, "", "§3.2.2.3"),
+                ("unknown return code", MALFORMED, "", "§3.2.2.3"),
         }
     }
 }

@@ -563,7 +563,7 @@ impl Outbound {
             };
         });
         if !is_sent {
-            let text = "an answer is larger than the client's Maximum Packet Size [MQTT-3.1.2-24]";
+            let text = "a response exceeds the client's Maximum Packet Size [MQTT-3.1.2-24]";
             self.fail(Fault::new(ReasonCode::PacketTooLarge, text));
         } else if let Answer::Opened { .. } = answer {
             self.stage = Stage::Open;
@@ -580,7 +580,7 @@ impl Outbound {
         match self.refused_before_5 {
             Denied::Silent => {}
             Denied::Close => {
-                let text = "there is no room for a publish";
+                let text = "PUBLISH: a queue or the disk is full";
                 self.fail(Fault::new(ReasonCode::QuotaExceeded, text));
             }
         }

@@ -138,7 +138,7 @@ fn aliases_of_the_client_end_with_its_connection() {
     let expected = topics.map(|topic| format!("PUBLISH q0 #0 [{topic}] b"));
     assert_eq!(talk.got(to), expected);
     let got = publish(&mut talk, from, "a", 11);
-    assert_eq!(got, ["DISCONNECT 94", "closed"], "over the maximum");
+    assert_eq!(got, ["DISCONNECT 94", "closed"], "exceeds the maximum");
     let from = talk.connect(&v5("from"));
     let got = publish(&mut talk, from, "", 1);
     assert_eq!(got, ["DISCONNECT 82", "closed"], "it stood for a before");

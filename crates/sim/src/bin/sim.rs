@@ -112,11 +112,11 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Arguments, String> {
     while let Some(option) = words.next() {
         let value = words
             .next()
-            .ok_or_else(|| format!("{option} wants a value"))?;
+            .ok_or_else(|| format!("{option} requires a value"))?;
         let number = || {
             value
                 .parse::<u64>()
-                .map_err(|_| format!("{option}: {value}?"))
+                .map_err(|_| format!("invalid value for {option}: {value}"))
         };
         match option.as_str() {
             "--seed" => arguments.settings.seed = number()?,

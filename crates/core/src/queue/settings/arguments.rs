@@ -148,7 +148,7 @@ impl<'a> Arguments<'a> {
     /// A whole number above zero, of an argument of this broker's own.
     pub(crate) fn own_count(&self, argument: &'static str) -> Result<Option<u64>, Refusal> {
         let read = |value: Value<'_>| within(value, 1, u64::MAX);
-        self.own(argument, read, "a whole number from 1 on")
+        self.own(argument, read, "a positive integer")
     }
 
     fn own_flag(&self, argument: &'static str) -> Result<bool, Refusal> {
@@ -172,11 +172,7 @@ impl<'a> Arguments<'a> {
                 None
             }
         };
-        self.own(
-            argument,
-            read,
-            "the name of a header, a text of 1 to 255 bytes",
-        )
+        self.own(argument, read, "a header name of 1 to 255 bytes")
     }
 
     /// Milliseconds of an argument that RabbitMQ does not check.
@@ -188,7 +184,8 @@ impl<'a> Arguments<'a> {
     /// Milliseconds, or a text such as `7D`; not none.
     pub(crate) fn own_interval(&self, argument: &'static str) -> Result<Option<u64>, Refusal> {
         let wanted = format!(
-            "milliseconds from 1 to {TTL_MAX}, or a text such as 30s, 12h or 7D (units s m h D M Y)"
+            "milliseconds from 1 to {TTL_MAX}, or an interval such as 30s, 12h or 7D \
+             (units s m h D M Y)"
         );
         self.own(argument, interval_of, &wanted)
     }
@@ -358,7 +355,7 @@ impl<'a> Arguments<'a> {
         asked.delivery_limit = self.own(
             "x-delivery-limit",
             |value| i64::try_from(value.as_integer()?).ok(),
-            "a whole number; below 0 is no limit",
+            "an integer (negative for no limit)",
         )?;
         asked.retry_kind = self.own(
             "x-delayed-retry-type",
@@ -377,7 +374,7 @@ impl<'a> Arguments<'a> {
         if let (Some(min), Some(most)) = (asked.retry_min, asked.retry_max)
             && most < min
         {
-            let reason = format!("it is {most}, and must not be below x-delayed-retry-min, {min}");
+            let reason = format!("must be at least x-delayed-retry-min ({min}), got {most}");
             return Err(self.invalid(max, reason));
         }
         asked.deduplication = self.deduplication()?;
@@ -391,7 +388,7 @@ impl<'a> Arguments<'a> {
         let size = self.own(
             "x-deduplication-size",
             |value| within(value, 1, DEDUPLICATION_SIZE_MAX),
-            "a whole number from 1 to 10000000",
+            "an integer from 1 to 10000000",
         )?;
         let age = self.own_time("x-deduplication-age", 1)?;
         Ok(is_wanted.then(|| {

@@ -321,7 +321,7 @@ fn what_rabbitmq_leaves_unchecked_is_checked() {
         ("x-delayed-retry-max", Value::I32(4)),
     ];
     let max = "x-delayed-retry-max";
-    let below = "it is 4, and must not be below x-delayed-retry-min, 5";
+    let below = "must be at least x-delayed-retry-min (5), got 4";
     invalid(&delayed, max, below);
 }
 
@@ -331,42 +331,42 @@ fn what_rabbitmq_has_not_is_refused_in_plain_words() {
         (
             "x-delayed-retry-type",
             text("odd"),
-            "it is \"odd\", and must be disabled, all, failed or returned",
+            "must be disabled, all, failed or returned, got \"odd\"",
         ),
         (
             "x-delayed-retry-min",
             Value::I32(-1),
-            "it is -1, and must be milliseconds from 0 to 315360000000",
+            "must be milliseconds from 0 to 315360000000, got -1",
         ),
         (
             "x-delivery-limit",
             text("3"),
-            "it is \"3\", and must be a whole number; below 0 is no limit",
+            "must be an integer (negative for no limit), got \"3\"",
         ),
         (
             "x-deduplication",
             text("yes"),
-            "it is \"yes\", and must be true or false",
+            "must be true or false, got \"yes\"",
         ),
         (
             "x-deduplication-header",
             Value::Void,
-            "it is void, and must be the name of a header, a text of 1 to 255 bytes",
+            "must be a header name of 1 to 255 bytes, got void",
         ),
         (
             "x-deduplication-size",
             Value::I32(0),
-            "it is 0, and must be a whole number from 1 to 10000000",
+            "must be an integer from 1 to 10000000, got 0",
         ),
         (
             "x-deduplication-age",
             Value::F64(1.5),
-            "it is 1.5, and must be milliseconds from 1 to 315360000000",
+            "must be milliseconds from 1 to 315360000000, got 1.5",
         ),
         (
             "x-group-header",
             text(""),
-            "it is \"\", and must be the name of a header, a text of 1 to 255 bytes",
+            "must be a header name of 1 to 255 bytes, got \"\"",
         ),
     ] {
         invalid(&[(argument, value)], argument, words);

@@ -58,15 +58,16 @@ impl TopicAliases {
         check(alias, most)?;
         let topic = self.topics.get(usize::from(alias));
         let topic = topic.filter(|topic| !topic.is_empty());
-        topic.map(AsRef::as_ref).ok_or_else(|| {
-            Fault::protocol("PUBLISH: the topic alias stands for nothing [§3.3.2.3.4]")
-        })
+        topic
+            .map(AsRef::as_ref)
+            .ok_or_else(|| Fault::protocol("PUBLISH: unknown topic alias [§3.3.2.3.4]"))
     }
 }
 
 fn check(alias: u16, most: u16) -> Result<(), Fault> {
     if alias == 0 || alias > most {
-        let text = format!("PUBLISH: topic alias {alias}, the maximum is {most} [MQTT-3.3.2-9]");
+        let text =
+            format!("PUBLISH: topic alias {alias} exceeds the maximum of {most} [MQTT-3.3.2-9]");
         return Err(Fault::new(ReasonCode::TopicAliasInvalid, &text));
     }
     Ok(())

@@ -59,12 +59,12 @@ impl Inbound {
     /// AUTH came.
     pub(super) fn auth(&mut self, auth: &Auth<'_>, out: &mut dyn Sink) -> Result<(), Fault> {
         let Some(authentication) = &mut self.authentication else {
-            let text = "AUTH: CONNECT named no authentication method [MQTT-4.12.0-6]";
+            let text = "AUTH: CONNECT had no authentication method [MQTT-4.12.0-6]";
             return Err(Fault::protocol(text));
         };
         let method = auth.properties.bytes(PropertyId::AuthenticationMethod);
         if method != Some(&*authentication.method) {
-            let text = "AUTH: not the authentication method of CONNECT [MQTT-4.12.0-5]";
+            let text = "AUTH: the authentication method differs from CONNECT's [MQTT-4.12.0-5]";
             return Err(Fault::protocol(text));
         }
         let is_challenged = authentication.is_challenged;
@@ -77,7 +77,9 @@ impl Inbound {
                 && !is_challenged
         };
         if !is_due {
-            return Err(Fault::protocol("AUTH: out of turn [§4.12]"));
+            return Err(Fault::protocol(
+                "AUTH: unexpected at this stage of authentication [§4.12]",
+            ));
         }
         let data = auth.properties.bytes(PropertyId::AuthenticationData);
         self.ask(data.unwrap_or_default(), out);
@@ -108,7 +110,7 @@ impl Inbound {
             Admission::Challenge { data } => self.challenge(&data, out),
             Admission::Granted { .. } | Admission::Refused { .. } => {
                 // MQTT-4.12.1-2.
-                let text = "AUTH: the client did not prove to be who it was";
+                let text = "AUTH: re-authentication failed, or named another user";
                 self.violated(Fault::new(ReasonCode::NotAuthorized, text), out);
             }
         }

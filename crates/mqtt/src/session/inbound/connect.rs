@@ -137,12 +137,12 @@ impl Inbound {
     fn check_will(&self, will: &Will<'_>) -> Result<(), Fault> {
         super::publish::check_properties(&will.properties)?;
         if will.qos > self.config.qos_max {
-            let text = "CONNECT: the will's quality of service is over the maximum \
-                        [MQTT-3.2.2-12]";
+            let text = "CONNECT: Will QoS exceeds the maximum QoS [MQTT-3.2.2-12]";
             return Err(Fault::new(ReasonCode::QosNotSupported, text));
         }
         if will.retain && !self.config.retain_available {
-            let text = "CONNECT: the will is to be retained, which is off here [MQTT-3.2.2-13]";
+            let text =
+                "CONNECT: Will Retain is set, but retained messages are disabled [MQTT-3.2.2-13]";
             return Err(Fault::new(ReasonCode::RetainNotSupported, text));
         }
         Ok(())

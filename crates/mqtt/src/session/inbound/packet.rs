@@ -64,7 +64,7 @@ impl Inbound {
             | Packet::Publish(_)
             | Packet::SubAck(_)
             | Packet::UnsubAck(_)
-            | Packet::PingResp => return Err(Fault::protocol("an unexpected packet")),
+            | Packet::PingResp => return Err(Fault::protocol("unexpected packet")),
         }
         Ok(())
     }
@@ -127,8 +127,8 @@ impl Inbound {
             .properties
             .number(PropertyId::SessionExpiryInterval);
         if expiry.is_some_and(|expiry| expiry > 0) && !self.has_expiry {
-            let text = "DISCONNECT: a session that ends with its connection gets no expiry \
-                        [§3.14.2.2.2]";
+            let text =
+                "DISCONNECT: cannot set a session expiry if it was 0 in CONNECT [§3.14.2.2.2]";
             return Err(Fault::protocol(text));
         }
         self.goodbye(disconnect.reason, expiry, out);

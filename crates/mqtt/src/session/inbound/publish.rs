@@ -64,11 +64,11 @@ impl Inbound {
     fn check_publish(&self, publish: &Publish<'_>, payload_bytes: usize) -> Result<(), Fault> {
         let config = &self.config;
         if publish.qos > config.qos_max {
-            let text = "PUBLISH: the quality of service is over the maximum [MQTT-3.2.2-11]";
+            let text = "PUBLISH: QoS exceeds the maximum QoS [MQTT-3.2.2-11]";
             return Err(Fault::new(ReasonCode::QosNotSupported, text));
         }
         if publish.retain && !config.retain_available {
-            let text = "PUBLISH: retained messages are off here [MQTT-3.2.2-14]";
+            let text = "PUBLISH: retained messages are disabled [MQTT-3.2.2-14]";
             return Err(Fault::new(ReasonCode::RetainNotSupported, text));
         }
         if payload_bytes as u64 > config.message_bytes_max {
@@ -78,7 +78,7 @@ impl Inbound {
         check_properties(&publish.properties)?;
         let names_subscription = publish.properties.has(PropertyId::SubscriptionIdentifier);
         if names_subscription && !config.lets_subscription_ids_pass {
-            let text = "PUBLISH: a client names no subscription [MQTT-3.3.4-6]";
+            let text = "PUBLISH: a client must not send a subscription identifier [MQTT-3.3.4-6]";
             return Err(Fault::protocol(text));
         }
         Ok(())
@@ -99,7 +99,7 @@ impl Inbound {
         if self.published.saturating_sub(self.answered) <= most {
             return Ok(());
         }
-        let text = "PUBLISH: more on their way than the Receive Maximum [MQTT-3.3.4-7]";
+        let text = "PUBLISH: messages in flight exceed the Receive Maximum [MQTT-3.3.4-7]";
         Err(Fault::new(ReasonCode::ReceiveMaximumExceeded, text))
     }
 
@@ -236,7 +236,7 @@ fn refuse_format(packet_id: u16, qos: u8, out: &mut dyn Sink) -> Result<(), Faul
 /// Properties stay in one piece with the topic, however large a packet may be.
 pub(super) fn check_properties(properties: &Properties<'_>) -> Result<(), Fault> {
     if properties.as_bytes().len() > 1 << 20 {
-        let text = "the properties of a message are over 1 MiB: put them into the payload";
+        let text = "message properties exceed 1 MiB: move the data into the payload";
         return Err(Fault::new(ReasonCode::PacketTooLarge, text));
     }
     Ok(())

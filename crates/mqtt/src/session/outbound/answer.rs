@@ -208,7 +208,7 @@ pub(super) fn conn_ack(session_present: bool, accepted: &Accepted, out: &mut Vec
 /// unavailable (MQTT 3.1.1 §3.2.2.3).
 pub(super) fn no_room(version: Version, packet_bytes_max: u32) -> Vec<u8> {
     const SERVER_UNAVAILABLE: u8 = 3;
-    const TEXT: &[u8] = b"the disk is full: try later, or without session expiry and will";
+    const TEXT: &[u8] = b"the disk is full: retry later, or without session expiry and will";
     let mut properties = PropertyList::default();
     let code = if version.is_5() {
         properties.push(Property::Text(PropertyId::ReasonString, TEXT));
@@ -234,10 +234,7 @@ fn explanation(reason: ReasonCode) -> Option<&'static str> {
             ReasonCode::NotAuthorized,
             "the client may not publish to this topic",
         ),
-        (
-            ReasonCode::QuotaExceeded,
-            "a queue or the disk has no room for the message",
-        ),
+        (ReasonCode::QuotaExceeded, "a queue or the disk is full"),
         (ReasonCode::PayloadFormatInvalid, "the payload is not UTF-8"),
     ];
     let found = TEXTS.iter().find(|(of, _)| *of == reason);
