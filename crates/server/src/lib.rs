@@ -1,57 +1,36 @@
-//! Listeners, connection tasks and the shard driver.
+//! The Menzil server as a library: start it, serve clients, stop it.
 //!
-//! What is decided is decided in the crates below; here are sockets, threads, clocks and files.
-//! Invariant: no lock is held across an await, and nothing is awaited per message.
+//! This crate joins the protocols and the management API to a node, and re-exports the stable
+//! interface of the crates below it.
 
-mod access;
-mod alarms;
-mod backends;
-mod backup;
-mod catalog;
-mod clock;
-pub mod config;
-mod connection;
-mod control;
-mod definitions;
-mod delays;
-mod discards;
-mod driver;
-mod entropy;
-mod errand;
-mod events;
-mod executor;
-pub mod explain;
-mod history;
-mod host;
-mod http;
 mod listener;
 mod listeners;
 pub mod log;
-mod maintenance;
-mod metrics;
-mod mqtt;
-mod pager;
-mod policies;
-mod ration;
 mod reload;
-mod salvage;
-mod sasl;
-mod scratch;
-mod secret;
 mod server;
-mod stats;
-mod systemd;
-mod tls;
-mod transport;
-mod turnstile;
-mod users;
-mod views;
-mod websocket;
-mod wire;
 
-pub use driver::EXIT_STORAGE;
-pub use driver::census::Census;
-pub use salvage::{Salvaged, salvage};
-pub use secret::Secret;
-pub use server::{Ready, Server, StartError, format_advice, stats_socket};
-pub use users::{Hashing, LoginRefused, PasswordHash, ScramKeys, Users};
+pub use menzil_admin::http::stats_socket;
+pub use menzil_admin::salvage::{Salvaged, salvage};
+pub use menzil_base::Secret;
+pub use menzil_base::fatal::EXIT_STORAGE;
+pub use menzil_base::login::LoginRefused;
+pub use menzil_base::password::{Hashing, PasswordHash, ScramKeys};
+pub use menzil_node::driver::recovery::inventory::Census;
+pub use menzil_node::startup::format_advice;
+pub use menzil_node::users::Users;
+pub use server::{Ready, Server, StartError};
+
+/// Settings, their defaults, and how file, environment and flags are layered.
+pub mod config {
+    pub use menzil_base::config::{
+        Access, Address, Anonymous, AuthHttpSettings, ConfigError, Flag, LdapSettings, LogFormat,
+        LogLevel, LoginFrom, Network, OAuth2Settings, Redirect, SanType, SessionLimit, Settings,
+        SharedStrategy, Size, Sources, TopicRule, Translation, Unanswered, User, Watermark, load,
+        users_to_toml,
+    };
+}
+
+/// Explains where a message would be routed, and why.
+pub mod explain {
+    pub use menzil_admin::explain::{Answer, Question, of_definitions};
+}

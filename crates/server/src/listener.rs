@@ -6,23 +6,23 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use menzil_admin::http;
+use menzil_base::config::Address;
+use menzil_base::log;
+use menzil_base::transport::Stream;
 use menzil_model::ConnectionId;
+use menzil_node::driver::Node;
+use menzil_node::driver::link::Protocol;
+use menzil_protocols::amqp;
+use menzil_protocols::mqtt;
+use menzil_protocols::preamble::Preamble;
 use tokio::net::{TcpListener, TcpStream};
-
-use crate::config::Address;
-use crate::connection;
-use crate::driver::Node;
-use crate::driver::link::Protocol;
-use crate::http;
-use crate::log;
-use crate::mqtt;
-use crate::transport::{Entrance, Stream};
 
 /// What is spoken where a listener listens.
 #[derive(Clone)]
 pub(crate) enum Speaks {
     /// AMQP 0-9-1.
-    Amqp,
+    Amqp(Arc<menzil_amqp::SessionConfig>),
     /// MQTT, over TCP or over WebSocket.
     Mqtt(Arc<mqtt::Service>, Protocol),
     /// HTTP, and maybe MQTT over WebSocket at `/mqtt`.
@@ -33,7 +33,7 @@ impl Speaks {
     /// As in RabbitMQ's list of listeners.
     pub(crate) fn name(&self, is_tls: bool) -> &'static str {
         let (plain, secured) = match self {
-            Self::Amqp => ("amqp", "amqp/ssl"),
+            Self::Amqp(_) => ("amqp", "amqp/ssl"),
             Self::Mqtt(_, Protocol::MqttWs) => ("http/web-mqtt", "https/web-mqtt"),
             Self::Mqtt(..) => ("mqtt", "mqtt/ssl"),
             Self::Http(..) => ("http", "https"),
@@ -83,7 +83,7 @@ pub(crate) async fn bind(setting: &str, address: &Address) -> Result<Option<TcpL
 pub(crate) async fn accept_loop(
     node: Arc<Node>,
     listener: TcpListener,
-    entrance: Option<Arc<Entrance>>,
+    preamble: Option<Arc<Preamble>>,
     speaks: Speaks,
 ) {
     let mut stopping = node.stopping.subscribe();
@@ -93,7 +93,7 @@ pub(crate) async fn accept_loop(
             _ = stopping.wait_for(|stopping| *stopping) => return,
         };
         match accepted {
-            Ok((stream, peer)) => admit(&node, entrance.as_ref(), &speaks, stream, peer),
+            Ok((stream, peer)) => admit(&node, preamble.as_ref(), &speaks, stream, peer),
             Err(error) => {
                 // Mostly the process has too many files open: connections wait in the
                 // kernel's list meanwhile. One that was reset before it was accepted is normal.
@@ -108,7 +108,7 @@ pub(crate) async fn accept_loop(
 
 fn admit(
     node: &Arc<Node>,
-    entrance: Option<&Arc<Entrance>>,
+    preamble: Option<&Arc<Preamble>>,
     speaks: &Speaks,
     stream: TcpStream,
     peer: SocketAddr,
@@ -121,13 +121,13 @@ fn admit(
         );
         return;
     }
-    let Some(entrance) = entrance.cloned() else {
+    let Some(preamble) = preamble.cloned() else {
         return begin(node, speaks, Stream::Plain(stream), peer);
     };
     // A task of its own, so that the connection's has no room for a handshake.
     let (node, speaks) = (Arc::clone(node), speaks.clone());
     tokio::spawn(async move {
-        if let Some((stream, client)) = entrance.pass(&node, stream, peer).await {
+        if let Some((stream, client)) = preamble.pass(&node, stream, peer).await {
             begin(&node, &speaks, stream, client);
         }
     });
@@ -135,9 +135,9 @@ fn admit(
 
 fn begin(node: &Arc<Node>, speaks: &Speaks, stream: Stream, peer: SocketAddr) {
     match speaks {
-        Speaks::Amqp => {
+        Speaks::Amqp(config) => {
             if let Some(id) = number(node, None, peer) {
-                connection::Connection::new(node, id, stream, peer).spawn();
+                amqp::Connection::new(node, config, id, stream, peer).spawn();
             }
         }
         Speaks::Mqtt(service, protocol) => {

@@ -3,17 +3,17 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use menzil_admin::http;
+use menzil_base::config::{MqttListener, Settings};
+use menzil_base::log;
+use menzil_node::driver::link::Protocol;
+use menzil_node::sessions::TopicRules;
+use menzil_protocols::mqtt::Service;
+use menzil_protocols::preamble::Preamble;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use crate::config::{MqttListener, Settings};
-use crate::driver::Node;
-use crate::driver::link::Protocol;
-use crate::http;
 use crate::listener::{self, Speaks};
-use crate::log;
-use crate::mqtt::{Service, TopicRules};
-use crate::transport::Entrance;
 
 /// See the module. One that is off has no socket.
 pub(crate) struct Listeners {
@@ -71,10 +71,12 @@ impl Listeners {
     /// Starts to accept. Returns what a reload has to reach.
     pub(crate) fn serve(
         self,
-        node: &Arc<Node>,
+        admin: &http::Admin,
         api: &axum::Router,
         tasks: &mut Vec<JoinHandle<()>>,
     ) -> Vec<Arc<Service>> {
+        let node = &admin.node;
+        let amqp = Arc::new(menzil_protocols::amqp::session_config(&node.settings));
         let mut start = |setting: &str, socket: TcpListener, protocol: &str, speaks: Speaks| {
             if let Ok(address) = socket.local_addr() {
                 let name = match setting {
@@ -95,18 +97,23 @@ impl Listeners {
             tasks.push(tokio::spawn(listener::accept_loop(
                 Arc::clone(node),
                 socket,
-                Entrance::of(&node.settings, setting).map(Arc::new),
+                Preamble::of(&node.settings, setting).map(Arc::new),
                 speaks,
             )));
         };
         for (setting, socket) in [("amqp", self.amqp), ("amqp_tls", self.amqp_tls)] {
             if let Some(socket) = socket {
-                start(setting, socket, "amqp 0-9-1", Speaks::Amqp);
+                start(
+                    setting,
+                    socket,
+                    "amqp 0-9-1",
+                    Speaks::Amqp(Arc::clone(&amqp)),
+                );
             }
         }
         for (setting, socket) in [("metrics", self.metrics), ("metrics_tls", self.metrics_tls)] {
             if let Some(socket) = socket {
-                let service = http::Service::new(http::metrics_router(node));
+                let service = http::Service::new(http::metrics_router(admin));
                 start(setting, socket, "metrics", Speaks::Http(service, None));
             }
         }

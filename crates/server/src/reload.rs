@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use menzil_base::config::{self, Settings, Sources};
+use menzil_base::log;
+use menzil_node::driver::Node;
+use menzil_node::sessions::{TopicRules, review};
+use menzil_protocols::mqtt::{Service, Terms};
 use toml::{Table, Value};
-
-use crate::config::{self, Settings, Sources};
-use crate::driver::Node;
-use crate::log;
-use crate::mqtt::{Service, Terms, TopicRules, review};
 
 /// Reads files, so not for a connection's task. The log says how it went.
 pub(crate) fn reload(node: &Node, services: &[Arc<Service>], sources: &Sources) {

@@ -1,0 +1,119 @@
+//! Reads a backup off the journal, on a thread of its own, as fast as it is taken (ADR 0023).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use std::{io, thread};
+
+use menzil_base::log;
+use menzil_journal::backup::{BackupError, Next};
+use menzil_model::text_of;
+use menzil_node::access::Identity;
+use menzil_node::driver::Node;
+use menzil_node::users::Tag;
+use tokio::sync::{Semaphore, mpsc};
+
+/// The backups under way.
+pub struct Backups {
+    seats: Arc<Semaphore>,
+    is_finishing: AtomicBool,
+}
+
+impl Backups {
+    pub(crate) fn new() -> Self {
+        Self {
+            seats: Arc::new(Semaphore::new(SEATS.into())),
+            is_finishing: AtomicBool::new(false),
+        }
+    }
+
+    /// Once clients are served no more: those that follow get the rest, a bounded time long.
+    pub async fn finish(&self) {
+        self.is_finishing.store(true, Ordering::Release);
+        let all = self.seats.acquire_many(SEATS.into());
+        if tokio::time::timeout(FINISH_MAX, all).await.is_err() {
+            log::warn("a backup did not take its end in time", &[]);
+        }
+    }
+}
+
+/// The pieces of one round or, if it `follows`, of round after round. Where it fails they end
+/// early, which who takes them can tell; dropping the mailbox ends it.
+pub fn start(
+    node: Arc<Node>,
+    backups: Arc<Backups>,
+    follows: bool,
+    reader: Identity,
+) -> io::Result<mpsc::Receiver<Vec<u8>>> {
+    let seat = Arc::clone(&backups.seats)
+        .try_acquire_owned()
+        .map_err(|_| io::Error::other("four backups are under way: wait for one of them"))?;
+    let user = text_of(reader.name.as_bytes());
+    let (mailbox, pieces) = mpsc::channel(2);
+    thread::Builder::new()
+        .name("backup".to_owned())
+        .spawn(move || {
+            log::info("backup begun", &[("user", &user), ("follows", &follows)]);
+            match send(&node, &backups, &reader, follows, &mailbox) {
+                Ok(()) => log::info("backup sent", &[("user", &user)]),
+                Err(why) => log::warn(
+                    "backup ended",
+                    &[("user", &user), ("why", &why.to_string())],
+                ),
+            }
+            drop(seat);
+        })?;
+    Ok(pieces)
+}
+
+fn send(
+    node: &Node,
+    backups: &Backups,
+    reader: &Identity,
+    follows: bool,
+    mailbox: &mpsc::Sender<Vec<u8>>,
+) -> Result<(), BackupError> {
+    let post = |bytes| {
+        let now = reader.renewed(&node.users, &node.clock);
+        if !now.is_some_and(|now| now.tags.has(Tag::Administrator)) {
+            return Err(io::Error::other("its reader's login holds no more"));
+        }
+        mailbox
+            .blocking_send(bytes)
+            .map_err(|_| io::Error::other("its reader left or stalled"))
+    };
+    let mut sender = node.journal.backup()?;
+    let mut round = || -> Result<(), BackupError> {
+        while follows || !*node.stopping.borrow() {
+            match sender.read()? {
+                Next::Part(bytes) => post(bytes)?,
+                Next::Last(bytes) => return Ok(post(bytes)?),
+            }
+        }
+        Err(io::Error::other("the server stops").into())
+    };
+    if !follows {
+        return round();
+    }
+    while !backups.is_finishing.load(Ordering::Acquire) {
+        round()?;
+        thread::sleep(BETWEEN_ROUNDS);
+    }
+    // A request over HTTP may still wait for its commit.
+    for shard in node.shards.all() {
+        node.wait_appended(shard.id);
+    }
+    round()?;
+    // That the reader hung up proves that nothing is left in our buffers, and only a write sees it.
+    let end = sender.finish();
+    while post(end.clone()).is_ok() {
+        thread::sleep(BETWEEN_ENDS);
+    }
+    Ok(())
+}
+
+const SEATS: u8 = 4;
+const FINISH_MAX: Duration = Duration::from_secs(10);
+const BETWEEN_ENDS: Duration = Duration::from_millis(20);
+/// Each round costs the other side a few syncs.
+const BETWEEN_ROUNDS: Duration = Duration::from_millis(500);

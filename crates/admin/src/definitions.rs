@@ -1,0 +1,160 @@
+//! Definitions in RabbitMQ's JSON: read whole, checked whole, and only then carried out.
+//!
+//! An exchange or queue that is there already stays as it is, so the same file may come again; one
+//! that is not what the file says is a mistake like others. Policies, users, permissions and
+//! parameters the file replaces. What is passed over, such as objects named `amq.…`, is named and
+//! counted. Operator policies stand among the parameters.
+
+mod access;
+pub mod at_start;
+mod exact;
+pub(crate) mod export;
+mod file;
+mod ignored;
+mod import;
+mod json;
+mod plan;
+mod space;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use menzil_core::Refusal;
+use menzil_model::Escaped;
+use menzil_node::changes::ChangeError;
+use menzil_node::changes::unknown_vhost;
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::{ShardDriver, Touched};
+
+use file::File;
+use ignored::Ignored;
+
+pub(crate) use file::PolicyParts;
+pub(crate) use import::import;
+pub(crate) use json::{json_of, table_of_fields};
+pub(crate) use plan::{OPERATOR_POLICY, Plan, policy_of};
+
+/// Why definitions were not imported: where the mistake is, and what.
+#[derive(Debug)]
+pub(crate) struct ImportError {
+    place: String,
+    what: String,
+    /// Nothing is wrong with the file.
+    pub(crate) is_temporary: bool,
+}
+
+impl fmt::Display for ImportError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.place, self.what)
+    }
+}
+
+impl ImportError {
+    fn new(place: impl Into<String>, what: impl Into<String>) -> Self {
+        Self {
+            place: place.into(),
+            what: what.into(),
+            is_temporary: false,
+        }
+    }
+
+    fn not_now(why: String) -> Self {
+        Self {
+            is_temporary: true,
+            ..Self::new("definitions", why)
+        }
+    }
+}
+
+impl From<ChangeError> for ImportError {
+    fn from(error: ChangeError) -> Self {
+        Self {
+            is_temporary: matches!(error, ChangeError::NoRoom | ChangeError::Stopping),
+            ..Self::new("definitions", error.to_string())
+        }
+    }
+}
+
+/// Definitions that read, by virtual host.
+pub struct Parsed {
+    pub(crate) plans: BTreeMap<String, Plan>,
+    /// What the plans were made of, as a file; `None` where there is nothing to note.
+    objects: Option<String>,
+    access: access::Access,
+    passed_over: Vec<Ignored>,
+}
+
+/// Reads definitions. Nothing of the server is looked at. Objects that name no virtual host, as in
+/// an export of a single one, belong to `vhost`; without it they are a mistake.
+pub(crate) fn parse(bytes: &[u8], vhost: Option<&str>) -> Result<Parsed, ImportError> {
+    let mut file = read(bytes)?;
+    if let Some(vhost) = vhost {
+        file.place_in(vhost, false);
+    }
+    plan::plans(file)
+}
+
+/// As [`parse`], but every object belongs to `vhost`, and what is the whole node's is passed over.
+pub(crate) fn parse_into(bytes: &[u8], vhost: &str) -> Result<Parsed, ImportError> {
+    let mut file = read(bytes)?;
+    file.pass_access_over();
+    file.place_in(vhost, true);
+    plan::plans(file)
+}
+
+fn read(bytes: &[u8]) -> Result<File, ImportError> {
+    let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
+    if bytes.trim_ascii_start().first() == Some(&b'[') {
+        let what = "a JSON object is wanted here, as RabbitMQ exports it";
+        return Err(ImportError::new("line 1, column 1", what));
+    }
+    serde_json::from_slice(bytes).map_err(|error| {
+        let place = format!("line {}, column {}", error.line(), error.column());
+        let text = error.to_string();
+        let what = text.split(" at line ").next().unwrap_or_default();
+        // Only now, for keeping track of the path slows reading down.
+        let mut again = serde_json::Deserializer::from_slice(bytes);
+        match serde_path_to_error::deserialize::<_, File>(&mut again) {
+            Err(found) if error.is_data() => {
+                ImportError::new(place, format!("{what} (in {})", found.path()))
+            }
+            _ => ImportError::new(place, what),
+        }
+    })
+}
+
+/// Waits until all of it is on disk, and has reached every object. Not for tasks.
+pub fn finish(node: &Node, shard: &ShardDriver) {
+    loop {
+        let mut touched = Touched::new();
+        let mut batch = shard.batch(node);
+        let is_applying = batch.is_applying_policies();
+        if is_applying {
+            batch.expire(&mut touched);
+        }
+        drop(batch);
+        node.flush(&mut touched);
+        if !is_applying {
+            break;
+        }
+    }
+    node.wait_committed(shard, node.journal.appended(shard.id));
+}
+
+/// A refusal as a client would read it.
+pub(crate) fn text_of(refusal: &Refusal, vhost: &str) -> String {
+    let violation = menzil_amqp::refusal::violation(refusal, vhost.as_bytes());
+    Escaped(&violation.text()).to_string()
+}
+
+/// The virtual host of who names none.
+pub(crate) fn slash() -> String {
+    "/".to_owned()
+}
+
+pub(crate) fn shard(node: &Node, vhost: &str) -> Result<Arc<ShardDriver>, String> {
+    node.shards
+        .get(vhost.as_bytes())
+        .ok_or_else(|| unknown_vhost(vhost))
+}

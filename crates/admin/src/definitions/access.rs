@@ -1,0 +1,206 @@
+//! The sections of a file that are the catalog's: as they read, and into a draft.
+
+use menzil_base::Secret;
+use menzil_base::password::{Hashing, StoredPassword};
+use menzil_node::catalog::{self, Limits, TagList};
+use menzil_node::changes::{ChangeError, Description, Draft, VHOST_LIMITS};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::ImportError;
+use super::file::{Parameter, object};
+use super::ignored::{Ignored, add};
+
+#[derive(Default)]
+pub(super) struct Access {
+    pub(super) vhosts: Vec<VirtualHost>,
+    pub(super) users: Vec<User>,
+    pub(super) permissions: Vec<Granted<catalog::Permission>>,
+    pub(super) topic_permissions: Vec<Granted<OnExchange>>,
+    /// Each with its number in the file; operator policies are not among them.
+    pub(super) parameters: Vec<(usize, Parameter)>,
+    pub(super) global_parameters: Vec<GlobalParameter>,
+}
+
+#[derive(Default, Deserialize)]
+pub(super) struct VirtualHost {
+    pub(super) name: String,
+    /// Older exports have it here.
+    #[serde(flatten)]
+    pub(super) beside: Description,
+    #[serde(default, deserialize_with = "object")]
+    pub(super) metadata: Description,
+    #[serde(default, deserialize_with = "object")]
+    pub(crate) limits: Limits,
+}
+
+#[derive(Deserialize)]
+pub(super) struct User {
+    name: String,
+    password: Option<String>,
+    password_hash: Option<String>,
+    hashing_algorithm: Option<Hashing>,
+    pub(crate) tags: Option<TagList>,
+    #[serde(default, deserialize_with = "object")]
+    limits: Limits,
+}
+
+/// Something that a user has in a virtual host.
+#[derive(Deserialize, Serialize)]
+pub(crate) struct Granted<T> {
+    pub(crate) user: String,
+    pub(crate) vhost: String,
+    #[serde(flatten)]
+    pub(crate) what: T,
+}
+
+#[derive(Deserialize, Serialize)]
+pub(crate) struct OnExchange {
+    pub(crate) exchange: String,
+    #[serde(flatten)]
+    pub(crate) permission: catalog::TopicPermission,
+}
+
+#[derive(Deserialize)]
+pub(super) struct GlobalParameter {
+    name: String,
+    value: Value,
+}
+
+/// Of what was entered: how much made a difference and how much none, and what was passed over.
+#[derive(Default)]
+pub(super) struct Entered {
+    pub(super) new: u64,
+    pub(super) kept: u64,
+    pub(super) passed_over: Vec<Ignored>,
+}
+
+impl Entered {
+    fn one(
+        &mut self,
+        draft: &mut Draft<'_>,
+        (list, number, name): (&str, usize, &str),
+        enter: impl FnOnce(&mut Draft<'_>) -> Result<(), ChangeError>,
+    ) -> Result<(), ImportError> {
+        let before = draft.change_count();
+        enter(draft).map_err(|why| {
+            ImportError::new(format!("{list}[{number}] {name:?}"), why.to_string())
+        })?;
+        if draft.change_count() > before {
+            self.new += 1;
+        } else if list != "vhosts" {
+            // A virtual host that is there only says where the rest belongs.
+            self.kept += 1;
+        }
+        Ok(())
+    }
+}
+
+impl Access {
+    /// Whether the file itself says how many queues that virtual host may have.
+    pub(super) fn limits_queues_of(&self, vhost: &str) -> bool {
+        self.vhosts
+            .iter()
+            .any(|one| one.name == vhost && one.limits.of(Limits::QUEUES).is_some())
+            || self.parameters.iter().any(|(_, one)| {
+                one.component == VHOST_LIMITS && one.vhost.as_deref() == Some(vhost)
+            })
+    }
+
+    /// What the file has takes the place of what has its name; nothing is removed.
+    pub(super) fn enter(&self, draft: &mut Draft<'_>) -> Result<Entered, ImportError> {
+        let mut entered = Entered::default();
+        for (number, one) in self.vhosts.iter().enumerate() {
+            entered.one(draft, ("vhosts", number, &one.name), |draft| {
+                one.enter(draft)
+            })?;
+        }
+        // Where the settings say that there is no such user, what it is granted has nobody to go to.
+        let is_ruled_out = |draft: &Draft<'_>, user: &str| {
+            draft.check_changeable(user).is_err()
+                && draft.directory().account(user.as_bytes()).is_none()
+        };
+        for (number, one) in self.users.iter().enumerate() {
+            if draft.check_changeable(&one.name).is_err() {
+                add(&mut entered.passed_over, Ignored::user());
+            }
+            if !is_ruled_out(draft, &one.name) {
+                entered.one(draft, ("users", number, &one.name), |draft| {
+                    one.enter(draft)
+                })?;
+            }
+        }
+        for (number, Granted { user, vhost, what }) in self.permissions.iter().enumerate() {
+            if !is_ruled_out(draft, user) {
+                entered.one(draft, ("permissions", number, user), |draft| {
+                    draft.set_permission(user, vhost, what.clone()).map(drop)
+                })?;
+            }
+        }
+        for (number, Granted { user, vhost, what }) in self.topic_permissions.iter().enumerate() {
+            if !is_ruled_out(draft, user) {
+                entered.one(draft, ("topic_permissions", number, user), |draft| {
+                    draft
+                        .set_topic_permission(
+                            [user, vhost, &what.exchange],
+                            what.permission.clone(),
+                        )
+                        .map(drop)
+                })?;
+            }
+        }
+        for (number, one) in &self.parameters {
+            if one.component != VHOST_LIMITS {
+                add(&mut entered.passed_over, Ignored::parameter(&one.component));
+            }
+            let key = [
+                one.vhost.as_deref().unwrap_or_default(),
+                &one.component,
+                &one.name,
+            ];
+            entered.one(draft, ("parameters", *number, &one.name), |draft| {
+                draft.set_parameter(key, &one.value)
+            })?;
+        }
+        for (number, one) in self.global_parameters.iter().enumerate() {
+            entered.one(draft, ("global_parameters", number, &one.name), |draft| {
+                draft
+                    .set_global_parameter(&one.name, one.value.clone())
+                    .map(drop)
+            })?;
+        }
+        Ok(entered)
+    }
+}
+
+impl VirtualHost {
+    fn enter(&self, draft: &mut Draft<'_>) -> Result<(), ChangeError> {
+        draft.add_vhost(&self.name)?;
+        draft.describe_vhost(&self.name, &self.beside)?;
+        draft.describe_vhost(&self.name, &self.metadata)?;
+        draft.change_vhost(&self.name, |vhost| {
+            vhost.limits.0.extend(self.limits.0.clone());
+        })
+    }
+}
+
+impl User {
+    fn enter(&self, draft: &mut Draft<'_>) -> Result<(), ChangeError> {
+        if draft.check_changeable(&self.name).is_ok() {
+            let hashing = self
+                .hashing_algorithm
+                .unwrap_or(draft.settings.password_hashing);
+            let password = StoredPassword::given(
+                self.password.as_deref().map(Secret::new),
+                self.password_hash.clone(),
+                hashing,
+            )?;
+            draft.put_user(
+                &self.name,
+                password,
+                self.tags.as_ref().map(TagList::names).unwrap_or_default(),
+            )?;
+        }
+        draft.change_user_limits(&self.name, |limits| limits.0.extend(self.limits.0.clone()))
+    }
+}

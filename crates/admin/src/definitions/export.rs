@@ -1,0 +1,282 @@
+//! What a node has, in RabbitMQ's JSON. The lists of the catalog are the HTTP API's too.
+//!
+//! Everything is in the order of its names, so that two exports of the same state are equal.
+
+use menzil_base::host::RABBITMQ_VERSION;
+use menzil_model::fact::{Destination, PolicyDefinition};
+use menzil_model::{Name, Table, text_of};
+use menzil_node::catalog::{Catalog, VirtualHost};
+use menzil_node::changes::Turn;
+use menzil_node::changes::VHOST_LIMITS;
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::users::{Account, Directory};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::access::{Granted, OnExchange};
+use super::exact;
+use super::file::{Arguments, Binding, Exchange, Objects, Parameter, Policy, PolicyParts, Queue};
+use super::json::json_of;
+use super::plan::{OPERATOR_POLICY, QUEUE_TYPE, is_passed_over};
+
+/// A whole file.
+#[derive(Serialize)]
+pub(crate) struct Export {
+    /// Whose form it has: RabbitMQ takes files without it for older than 3.6.
+    rabbit_version: &'static str,
+    rabbitmq_version: &'static str,
+    product_name: &'static str,
+    product_version: &'static str,
+    #[serde(flatten)]
+    head: Value,
+    #[serde(flatten)]
+    objects: Objects,
+}
+
+impl Export {
+    /// Of the whole node, and never of half an import. Not for tasks.
+    pub(crate) fn of_node(node: &Node, by: &Name) -> Self {
+        let turn = Turn::take(node, by);
+        let draft = turn.draft();
+        let (all, catalog) = (draft.directory(), &draft.catalog);
+        // Elsewhere nothing would keep them to MQTT.
+        let accounts: Vec<_> = all
+            .accounts()
+            .filter(|(_, account)| !account.is_mqtt_only())
+            .collect();
+        let users = || accounts.iter().map(|(name, _)| *name);
+        let vhosts = draft.vhosts.iter().map(|name| {
+            let vhost = catalog.vhost(name.as_bytes());
+            json!({ "name": text(name), "metadata": metadata(vhost), "limits": vhost.limits })
+        });
+        let mut export = Self::new(json!({
+            "rabbitmq_definition_format": "cluster",
+            "original_cluster_name": catalog.cluster_name(),
+            "users": accounts.iter().map(|one| user(all, *one)).collect::<Value>(),
+            "vhosts": vhosts.collect::<Value>(),
+            "permissions": users().flat_map(|user| permissions(node, all, user)).collect::<Value>(),
+            "topic_permissions": users().flat_map(|user| topic_permissions(all, user)).collect::<Value>(),
+            "global_parameters": global_parameters(catalog),
+        }));
+        for shard in node.shards.all() {
+            export.add(catalog, &shard, Some(&text(&shard.name)));
+        }
+        export
+    }
+
+    /// Of one virtual host, to be imported into any. Not for tasks.
+    pub(crate) fn of_vhost(node: &Node, by: &Name, shard: &ShardDriver) -> Self {
+        let _turn = Turn::take(node, by);
+        let catalog = node.catalog.read();
+        let vhost = catalog.vhost(shard.name.as_bytes());
+        let mut export = Self::new(json!({
+            "rabbitmq_definition_format": "single_virtual_host",
+            "original_vhost_name": text(&shard.name),
+            "description": vhost.description,
+            "metadata": metadata(vhost),
+            "limits": vhost.limits,
+        }));
+        export.add(&catalog, shard, None);
+        export
+    }
+
+    fn new(head: Value) -> Self {
+        Self {
+            rabbit_version: RABBITMQ_VERSION,
+            rabbitmq_version: RABBITMQ_VERSION,
+            product_name: "Menzil",
+            product_version: env!("CARGO_PKG_VERSION"),
+            head,
+            objects: Objects::default(),
+        }
+    }
+
+    fn add(&mut self, catalog: &Catalog, shard: &ShardDriver, vhost: Option<&str>) {
+        let (objects, vhost) = (&mut self.objects, || vhost.map(str::to_owned));
+        objects
+            .parameters
+            .extend(parameters(catalog, shard).into_iter().map(|one| Parameter {
+                vhost: vhost(),
+                ..one
+            }));
+        objects
+            .policies
+            .extend(policies(shard, false).map(|one| Policy {
+                vhost: vhost(),
+                name: text(&one.name),
+                parts: parts(&one),
+            }));
+        let mut outline = shard.outline();
+        outline
+            .exchanges
+            .sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        outline.queues.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        // Deleted and declared again meanwhile.
+        outline.queues.dedup_by(|a, b| a.name == b.name);
+        let exchanges = outline.exchanges.iter().map(|one| Exchange {
+            vhost: vhost(),
+            name: text(&one.name),
+            r#type: one.kind.name().to_owned(),
+            durable: one.durable,
+            auto_delete: one.auto_delete,
+            internal: one.internal,
+            arguments: object_of(&one.arguments),
+            exact: exact::write(&one.arguments),
+        });
+        objects
+            .exchanges
+            .extend(exchanges.filter(|one| !is_passed_over(&one.name)));
+        objects.queues.extend(outline.queues.iter().map(|one| {
+            // Without the argument it would get the default of the virtual host that it comes to.
+            let mut arguments = object_of(&one.arguments);
+            let kind = arguments
+                .entry(QUEUE_TYPE)
+                .or_insert_with(|| "classic".into());
+            Queue {
+                vhost: vhost(),
+                name: text(&one.name),
+                r#type: kind.as_str().map(str::to_owned),
+                durable: one.durable,
+                auto_delete: one.auto_delete,
+                arguments,
+                exact: exact::write(&one.arguments),
+            }
+        }));
+        outline.each_binding(&mut |source, destination, binding| {
+            let kind = match binding.destination {
+                Destination::Queue(_) => "queue",
+                Destination::Exchange(_) => "exchange",
+            };
+            objects.bindings.push(Binding {
+                vhost: vhost(),
+                source: text(source),
+                destination: text(destination),
+                destination_type: kind.to_owned(),
+                routing_key: text(&binding.key),
+                arguments: object_of(&binding.arguments),
+                exact: exact::write_of_binding(&binding.arguments),
+            });
+        });
+    }
+}
+
+pub(crate) fn user(all: Directory<'_>, (name, account): (&[u8], Account<'_>)) -> Value {
+    let password = account.password();
+    json!({
+        "name": text_of(name),
+        "password_hash": password,
+        "hashing_algorithm": password.hashing().name(),
+        "tags": account.tags(),
+        "limits": all.catalog.user_limits.get([name]).cloned().unwrap_or_default(),
+    })
+}
+
+/// Of one user, by virtual host.
+pub(crate) fn permissions(node: &Node, all: Directory<'_>, user: &[u8]) -> Vec<Value> {
+    let vhosts: Vec<Name> = if all.is_of_settings(user) {
+        node.shards.all().map(|shard| shard.name.clone()).collect()
+    } else {
+        all.catalog
+            .permissions
+            .under(user)
+            .map(|([_, vhost], _)| vhost.clone())
+            .collect()
+    };
+    vhosts
+        .iter()
+        .filter_map(|vhost| {
+            Some(granted(
+                user,
+                vhost,
+                all.permission(user, vhost.as_bytes())?,
+            ))
+        })
+        .collect()
+}
+
+/// Of one user, by virtual host and exchange.
+pub(crate) fn topic_permissions(all: Directory<'_>, user: &[u8]) -> Vec<Value> {
+    let own = all.catalog.topic_permissions.under(user);
+    own.map(|([_, vhost, exchange], permission)| {
+        granted(
+            user,
+            vhost,
+            OnExchange {
+                exchange: text(exchange),
+                permission: permission.clone(),
+            },
+        )
+    })
+    .collect()
+}
+
+fn granted(user: &[u8], vhost: &Name, what: impl Serialize) -> Value {
+    let (user, vhost) = (text_of(user), text(vhost));
+    json!(Granted { user, vhost, what })
+}
+
+pub(crate) fn metadata(vhost: &VirtualHost) -> Value {
+    json!({
+        "description": vhost.description,
+        "tags": vhost.tags,
+        "default_queue_type": vhost.default_queue_type(),
+        "protected_from_deletion": vhost.protected_from_deletion,
+    })
+}
+
+/// Of one virtual host; its limits and operator policies are among them.
+pub(crate) fn parameters(catalog: &Catalog, shard: &ShardDriver) -> Vec<Parameter> {
+    let parameter = |component: &str, name: String, value| Parameter {
+        vhost: Some(text(&shard.name)),
+        component: component.to_owned(),
+        name,
+        value,
+    };
+    let kept = catalog.parameters.under(shard.name.as_bytes());
+    let mut all: Vec<_> = kept
+        .map(|([_, component, name], value)| parameter(&text(component), text(name), value.clone()))
+        .collect();
+    all.extend(
+        policies(shard, true)
+            .map(|one| parameter(OPERATOR_POLICY, text(&one.name), json!(parts(&one)))),
+    );
+    let limits = &catalog.vhost(shard.name.as_bytes()).limits;
+    if !limits.0.is_empty() {
+        all.push(parameter(VHOST_LIMITS, "limits".to_owned(), json!(limits)));
+    }
+    all
+}
+
+pub(crate) fn global_parameters(catalog: &Catalog) -> Vec<Value> {
+    let all = catalog.global_parameters.iter();
+    all.map(|([name], value)| json!({ "name": text(name), "value": value }))
+        .collect()
+}
+
+fn policies(shard: &ShardDriver, of_operator: bool) -> impl Iterator<Item = PolicyDefinition> {
+    let mut all = shard.policies();
+    all.sort_by(|a, b| a.name.cmp(&b.name));
+    all.into_iter()
+        .filter(move |one| one.is_operator == of_operator)
+}
+
+fn parts(policy: &PolicyDefinition) -> PolicyParts {
+    PolicyParts {
+        pattern: Some(text_of(&policy.pattern).into()),
+        apply_to: Some(policy.apply_to.name().into()),
+        priority: Some(policy.priority.into()),
+        definition: Some(json_of(&policy.definition)),
+    }
+}
+
+fn text(name: &Name) -> String {
+    text_of(name.as_bytes())
+}
+
+fn object_of(table: &Table) -> Arguments {
+    json_of(table)
+        .as_object_mut()
+        .map(std::mem::take)
+        .unwrap_or_default()
+}

@@ -1,0 +1,271 @@
+//! A file of definitions as it reads.
+
+use std::fmt;
+
+use menzil_node::changes::Description;
+use serde::de::{self, Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+
+use super::access::{Access, VirtualHost};
+use super::ignored::{self, Ignored};
+
+/// The file: what this broker has a use for, and what it passes over.
+#[derive(Default)]
+pub(super) struct File {
+    pub(super) access: Access,
+    pub(super) objects: Objects,
+    /// What an export of a single virtual host says of that.
+    metadata: Option<Description>,
+    pub(super) passed_over: Vec<Ignored>,
+}
+
+/// The sections whose entries are each in a virtual host.
+#[derive(Default, serde::Serialize)]
+pub(super) struct Objects {
+    pub(super) parameters: Vec<Parameter>,
+    pub(super) policies: Vec<Policy>,
+    pub(super) exchanges: Vec<Exchange>,
+    pub(super) queues: Vec<Queue>,
+    pub(super) bindings: Vec<Binding>,
+}
+
+impl File {
+    /// Puts the objects that name no virtual host into that one, or else all of them.
+    pub(super) fn place_in(&mut self, name: &str, moves_all: bool) {
+        let objects = &mut self.objects;
+        let vhosts = (objects.parameters.iter_mut().map(|one| &mut one.vhost))
+            .chain(objects.policies.iter_mut().map(|one| &mut one.vhost))
+            .chain(objects.exchanges.iter_mut().map(|one| &mut one.vhost))
+            .chain(objects.queues.iter_mut().map(|one| &mut one.vhost))
+            .chain(objects.bindings.iter_mut().map(|one| &mut one.vhost));
+        for vhost in vhosts.filter(|vhost| moves_all || vhost.is_none()) {
+            if vhost
+                .replace(name.to_owned())
+                .is_some_and(|own| own != name)
+            {
+                ignored::add(&mut self.passed_over, Ignored::other_vhost());
+            }
+        }
+        if let Some(metadata) = self.metadata.take() {
+            self.access.vhosts.push(VirtualHost {
+                name: name.to_owned(),
+                metadata,
+                ..VirtualHost::default()
+            });
+        }
+    }
+
+    pub(super) fn pass_access_over(&mut self) {
+        let access = std::mem::take(&mut self.access);
+        let counts = [
+            ("vhosts", access.vhosts.len()),
+            ("users", access.users.len()),
+            ("permissions", access.permissions.len()),
+            ("topic_permissions", access.topic_permissions.len()),
+            ("global_parameters", access.global_parameters.len()),
+        ];
+        self.passed_over.extend(
+            counts
+                .into_iter()
+                .filter(|(_, count)| *count > 0)
+                .map(Ignored::of_node),
+        );
+    }
+}
+
+pub(super) type Arguments = serde_json::Map<String, serde_json::Value>;
+
+#[derive(Debug, serde::Deserialize, serde::Serialize)]
+pub(crate) struct Parameter {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) vhost: Option<String>,
+    pub(crate) component: String,
+    pub(crate) name: String,
+    pub(super) value: serde_json::Value,
+}
+
+#[derive(Debug, serde::Deserialize, serde::Serialize)]
+pub(super) struct Policy {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) vhost: Option<String>,
+    pub(super) name: String,
+    #[serde(flatten)]
+    pub(super) parts: PolicyParts,
+}
+
+/// What a policy says of itself, in a file or over the socket.
+#[derive(Debug, Default, serde::Deserialize, serde::Serialize)]
+pub(crate) struct PolicyParts {
+    pub(crate) pattern: Option<serde_json::Value>,
+    #[serde(rename = "apply-to")]
+    pub(crate) apply_to: Option<serde_json::Value>,
+    pub(crate) priority: Option<serde_json::Value>,
+    pub(crate) definition: Option<serde_json::Value>,
+}
+
+#[derive(Debug, serde::Deserialize, serde::Serialize)]
+pub(super) struct Exchange {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) vhost: Option<String>,
+    pub(super) name: String,
+    pub(super) r#type: String,
+    #[serde(default = "yes")]
+    pub(super) durable: bool,
+    #[serde(default)]
+    pub(super) auto_delete: bool,
+    #[serde(default)]
+    pub(super) internal: bool,
+    #[serde(default, deserialize_with = "arguments")]
+    pub(super) arguments: Arguments,
+    #[serde(rename = "menzil_arguments", skip_serializing_if = "Option::is_none")]
+    pub(super) exact: Option<String>,
+}
+
+#[derive(Debug, serde::Deserialize, serde::Serialize)]
+pub(super) struct Queue {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) vhost: Option<String>,
+    pub(super) name: String,
+    /// What the queue was where it was exported. RabbitMQ reads the argument `x-queue-type` alone.
+    pub(super) r#type: Option<String>,
+    #[serde(default = "yes")]
+    pub(super) durable: bool,
+    #[serde(default)]
+    pub(super) auto_delete: bool,
+    #[serde(default, deserialize_with = "arguments")]
+    pub(super) arguments: Arguments,
+    #[serde(rename = "menzil_arguments", skip_serializing_if = "Option::is_none")]
+    pub(super) exact: Option<String>,
+}
+
+#[derive(Debug, serde::Deserialize, serde::Serialize)]
+pub(super) struct Binding {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) vhost: Option<String>,
+    pub(super) source: String,
+    pub(super) destination: String,
+    pub(super) destination_type: String,
+    #[serde(default)]
+    pub(super) routing_key: String,
+    #[serde(default, deserialize_with = "arguments")]
+    pub(super) arguments: Arguments,
+    #[serde(rename = "menzil_arguments", skip_serializing_if = "Option::is_none")]
+    pub(super) exact: Option<String>,
+}
+
+fn yes() -> bool {
+    true
+}
+
+/// What an export says of itself: nothing is lost by not reading it.
+const METADATA: [&str; 10] = [
+    // Of a single virtual host, whose parameters have them too.
+    "limits",
+    "rabbit_version",
+    "rabbitmq_version",
+    "rabbitmq_definition_format",
+    "product_name",
+    "product_version",
+    "original_cluster_name",
+    "original_vhost_name",
+    "explanation",
+    "description",
+];
+
+impl<'de> Deserialize<'de> for File {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(FileVisitor)
+    }
+}
+
+struct FileVisitor;
+
+impl<'de> Visitor<'de> for FileVisitor {
+    type Value = File;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a JSON object, as RabbitMQ exports it")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<File, A::Error> {
+        let mut file = File::default();
+        while let Some(section) = map.next_key::<String>()? {
+            match section.as_str() {
+                "vhosts" => file.access.vhosts.append(&mut map.next_value()?),
+                "users" => file.access.users.append(&mut map.next_value()?),
+                "permissions" => file.access.permissions.append(&mut map.next_value()?),
+                "topic_permissions" => file.access.topic_permissions.append(&mut map.next_value()?),
+                "global_parameters" => file.access.global_parameters.append(&mut map.next_value()?),
+                "metadata" => file.metadata = map.next_value()?,
+                "parameters" => file.objects.parameters.append(&mut map.next_value()?),
+                "policies" => file.objects.policies.append(&mut map.next_value()?),
+                "exchanges" => file.objects.exchanges.append(&mut map.next_value()?),
+                "queues" => file.objects.queues.append(&mut map.next_value()?),
+                "bindings" => file.objects.bindings.append(&mut map.next_value()?),
+                name if METADATA.contains(&name) => {
+                    map.next_value::<IgnoredAny>()?;
+                }
+                _ => {
+                    let Counted(count) = map.next_value()?;
+                    if count > 0 {
+                        file.passed_over.push(Ignored::section(section, count));
+                    }
+                }
+            }
+        }
+        Ok(file)
+    }
+}
+
+/// How many elements something has that is not read.
+struct Counted(usize);
+
+impl<'de> Deserialize<'de> for Counted {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let value = serde_json::Value::deserialize(deserializer)?;
+        Ok(Self(match value {
+            serde_json::Value::Null => 0,
+            serde_json::Value::Array(items) => items.len(),
+            serde_json::Value::Object(fields) => fields.len(),
+            serde_json::Value::Bool(_)
+            | serde_json::Value::Number(_)
+            | serde_json::Value::String(_) => 1,
+        }))
+    }
+}
+
+/// Arguments. None are an empty list to some exporters, RabbitMQ reads that too.
+fn arguments<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arguments, D::Error> {
+    deserializer.deserialize_any(ArgumentsVisitor)
+}
+
+/// Any object that may be written as arguments are.
+pub(super) fn object<'de, D: Deserializer<'de>, T: de::DeserializeOwned>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    serde_json::from_value(arguments(deserializer)?.into()).map_err(de::Error::custom)
+}
+
+struct ArgumentsVisitor;
+
+impl<'de> Visitor<'de> for ArgumentsVisitor {
+    type Value = Arguments;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object of arguments")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Arguments, A::Error> {
+        Arguments::deserialize(de::value::MapAccessDeserializer::new(map))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Arguments, A::Error> {
+        match list.next_element::<IgnoredAny>()? {
+            None => Ok(Arguments::new()),
+            Some(_) => Err(de::Error::invalid_type(de::Unexpected::Seq, &self)),
+        }
+    }
+
+    fn visit_unit<E: de::Error>(self) -> Result<Arguments, E> {
+        Ok(Arguments::new())
+    }
+}

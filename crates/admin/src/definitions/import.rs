@@ -1,0 +1,226 @@
+//! An import as one transaction.
+//!
+//! Everything is checked first, and the disk space for it is reserved. Then one record of the catalog
+//! has its users, virtual hosts and the like, and with them the objects that are still to be declared.
+//! Those follow some at a time, so that no shard is held for long. After a crash the next start
+//! declares the rest before any client can connect.
+
+use menzil_base::log;
+use menzil_core::{Definition, Refusal, Shard, ShardSettings, VirtualHostTerms};
+use menzil_model::Name;
+use menzil_node::changes::{Draft, Turn, unknown_vhost};
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::{ShardDriver, Touched};
+use menzil_node::null_log::{NullLog, new_shard};
+use serde::Serialize;
+
+use super::ignored::Ignored;
+use super::space::ImportSpace;
+use super::{ImportError, Parsed, Plan, finish, parse, text_of};
+
+/// What an import did.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct Imported {
+    /// What was not there before, or was changed.
+    new: u64,
+    /// What was there already.
+    kept: u64,
+    /// What of the file has no use here.
+    passed_over: Vec<Ignored>,
+}
+
+/// Hears how many objects are done, of how many.
+pub(crate) type Progress<'a> = &'a mut dyn FnMut(u64, u64);
+
+/// Returns when all of it is on disk and policies have reached every object. Not for tasks.
+pub(crate) fn import(
+    node: &Node,
+    by: &Name,
+    mut parsed: Parsed,
+    progress: Progress<'_>,
+) -> Result<Imported, ImportError> {
+    let turn = Turn::take(node, by);
+    // The catalog has room for one, and this one would make it forget the other.
+    finish_last(node, &turn)
+        .map_err(|why| ImportError::not_now(format!("an earlier import comes first: {why}")))?;
+    let mut draft = turn.draft();
+    let mut imported = prepare(&mut draft, &mut parsed, |vhost, check| {
+        Some(node.shards.get(vhost)?.look(check))
+    })?;
+    let _space = ImportSpace::reserve(node, &parsed)?;
+    if let Some(objects) = parsed.objects.take() {
+        draft.catalog.import.set([], objects);
+    }
+    turn.commit(draft)?;
+    for Ignored { what, count, why } in &imported.passed_over {
+        log::info(
+            "definitions have something that is passed over",
+            &[("what", what), ("count", count), ("why", why)],
+        );
+    }
+    declare_all(node, &turn, &parsed, &mut imported, progress)?;
+    Ok(imported)
+}
+
+type Checked = Result<(), ImportError>;
+
+/// Declares what is left of an import that a crash or a shutdown interrupted.
+pub(super) fn finish_last(node: &Node, turn: &Turn<'_>) -> Checked {
+    let catalog = node.catalog.read();
+    let Some((_, objects)) = catalog.import.iter().next() else {
+        return Ok(());
+    };
+    log::info("finishing an import that was cut short", &[]);
+    let mut parsed = parse(objects.as_bytes(), None)?;
+    for (vhost, plan) in &mut parsed.plans {
+        plan.give_types(catalog.vhost(vhost.as_bytes()).terms());
+    }
+    // The catalog has the objects already.
+    parsed.objects = None;
+    let _space = ImportSpace::reserve(node, &parsed)?;
+    declare_all(
+        node,
+        turn,
+        &parsed,
+        &mut Imported::default(),
+        &mut |_, _| (),
+    )
+}
+
+/// Enters the catalog's part into the draft and checks the rest. `in_shard` runs a check on a
+/// virtual host, if it is there yet.
+pub(super) fn prepare(
+    draft: &mut Draft<'_>,
+    parsed: &mut Parsed,
+    in_shard: impl Fn(&[u8], &dyn Fn(&Shard) -> Checked) -> Option<Checked>,
+) -> Result<Imported, ImportError> {
+    let entered = parsed.access.enter(draft)?;
+    let fresh = new_shard(
+        ShardSettings::default(),
+        &Name::from("new"),
+        &mut NullLog::default(),
+    );
+    for (vhost, plan) in &mut parsed.plans {
+        if !draft.vhosts.contains(vhost.as_bytes()) {
+            return Err(ImportError::new(plan.place(0), unknown_vhost(vhost)));
+        }
+        let mut terms = draft.catalog.vhost(vhost.as_bytes()).terms();
+        if parsed.access.limits_queues_of(vhost) {
+            // Where the file comes from, its queues may have been there before its limit.
+            terms.queues_max = None;
+        }
+        plan.give_types(terms);
+        let check = |shard: &Shard| check(shard, vhost, plan, terms);
+        in_shard(vhost.as_bytes(), &check).unwrap_or_else(|| check(&fresh))?;
+    }
+    Ok(Imported {
+        new: entered.new,
+        kept: entered.kept,
+        passed_over: [entered.passed_over, parsed.passed_over.clone()].concat(),
+    })
+}
+
+fn check(shard: &Shard, vhost: &str, plan: &Plan, terms: VirtualHostTerms) -> Checked {
+    let checked = shard.check_definitions(&plan.definitions);
+    checked
+        .and_then(|()| shard.check_queue_count(&plan.definitions, terms))
+        .map_err(|refused| {
+            let (number, refusal) = *refused;
+            let mut text = text_of(&refusal, vhost);
+            if matches!(refusal, Refusal::Inequivalent { .. }) {
+                text.push_str("; delete it first, or let the file say what is there");
+            }
+            ImportError::new(plan.place(number), text)
+        })
+}
+
+/// The second half, after which the catalog forgets the objects.
+fn declare_all(
+    node: &Node,
+    turn: &Turn<'_>,
+    parsed: &Parsed,
+    imported: &mut Imported,
+    progress: Progress<'_>,
+) -> Checked {
+    let objects: usize = parsed
+        .plans
+        .values()
+        .map(|plan| plan.definitions.iter().count())
+        .sum();
+    let total = imported.new + imported.kept + objects as u64;
+    let mut told = 0;
+    let mut tell = |done: u64| {
+        if done >= told + TOLD_EVERY {
+            told = done;
+            log::info(
+                "importing definitions",
+                &[("done", &done), ("total", &total)],
+            );
+            progress(done, total);
+        }
+    };
+    let plans = parsed
+        .plans
+        .iter()
+        .filter_map(|(vhost, plan)| Some((node.shards.get(vhost.as_bytes())?, plan)));
+    for (shard, plan) in plans.clone() {
+        declare(node, (&shard, plan), imported, &mut tell)?;
+    }
+    plans.for_each(|(shard, _)| finish(node, &shard));
+    let mut draft = turn.draft();
+    draft.catalog.import.remove_where(|_| true);
+    if let Err(why) = turn.commit(draft) {
+        // Everything is declared, so the import has succeeded.
+        log::warn(
+            "the finished import is not marked as such, and the next start or import repeats it",
+            &[("why", &why.to_string())],
+        );
+    }
+    log::info(
+        "definitions imported",
+        &[("new", &imported.new), ("kept", &imported.kept)],
+    );
+    Ok(())
+}
+
+fn declare(
+    node: &Node,
+    (shard, plan): (&ShardDriver, &Plan),
+    imported: &mut Imported,
+    tell: &mut dyn FnMut(u64),
+) -> Checked {
+    let all: Vec<Definition<'_>> = plan.definitions.iter().collect();
+    for some in all.chunks(OBJECTS_AT_ONCE) {
+        if *node.stopping.borrow() {
+            let why = "the server stops; the next start finishes the import";
+            return Err(ImportError::not_now(why.to_owned()));
+        }
+        let mut touched = Touched::new();
+        let mut batch = shard.batch(node);
+        let done: Vec<_> = some
+            .iter()
+            .map(|one| batch.define(*one, &mut touched))
+            .collect();
+        drop(batch);
+        shard.give_way();
+        node.flush(&mut touched);
+        for one in done {
+            match one {
+                Ok(true) => imported.new += 1,
+                Ok(false) => imported.kept += 1,
+                Err(_) => {
+                    super::ignored::add(&mut imported.passed_over, Ignored::overtaken());
+                }
+            }
+        }
+        tell(imported.new + imported.kept);
+        if node.journal.pending_bytes() >= node.settings.journal_pending_bytes_max.0 {
+            node.wait_appended(shard.id);
+        }
+    }
+    Ok(())
+}
+
+/// Objects that the shard is held for at once.
+pub(super) const OBJECTS_AT_ONCE: usize = 200;
+const TOLD_EVERY: u64 = 10_000;

@@ -1,0 +1,341 @@
+//! A file of definitions as what each virtual host is to have.
+
+use std::collections::BTreeMap;
+
+use menzil_core::{
+    Definitions, ExchangeBind, ExchangeDeclare, PolicyMistake, PolicyRequest, QueueBind,
+    QueueDeclare, VirtualHostTerms,
+};
+use menzil_model::fact::PolicyDefinition;
+use menzil_model::{Name, Table, Value};
+use serde_json::Value as Json;
+
+use super::access::Access;
+use super::file::{Arguments, Binding, Exchange, File, Parameter, Policy, PolicyParts, Queue};
+use super::ignored::{Ignored, add};
+use super::json::field_of;
+use super::{ImportError, Parsed, exact};
+
+/// The component of a parameter that is an operator policy.
+pub(crate) const OPERATOR_POLICY: &str = "operator_policy";
+
+/// What one virtual host is to have, and where each of it stands in the file.
+#[derive(Default)]
+pub(crate) struct Plan {
+    pub(crate) definitions: Definitions,
+    policies: Vec<Place>,
+    exchanges: Vec<Place>,
+    queues: Vec<Place>,
+    exchange_bindings: Vec<Place>,
+    queue_bindings: Vec<Place>,
+}
+
+/// A list of the file and a number in it.
+#[derive(Clone, Copy)]
+struct Place(&'static str, usize);
+
+impl Plan {
+    /// Where the definition of that number stands.
+    pub(crate) fn place(&self, number: usize) -> String {
+        let name = |name: &Name| name.to_string();
+        let definitions = &self.definitions;
+        let names = definitions.policies.iter().map(|one| name(&one.name));
+        let names = names.chain(definitions.exchanges.iter().map(|one| name(&one.exchange)));
+        let names = names.chain(definitions.queues.iter().map(|one| name(&one.queue)));
+        let between = definitions.exchange_bindings.iter();
+        let names = names.chain(between.map(|one| pair(&one.source, &one.destination)));
+        let bindings = definitions.queue_bindings.iter();
+        let mut names = names.chain(bindings.map(|one| pair(&one.exchange, &one.queue)));
+        let mut places = self.places();
+        match (places.nth(number), names.nth(number)) {
+            (Some(Place(list, number)), Some(name)) => format!("{list}[{number}] {name:?}"),
+            _ => "definitions".to_owned(),
+        }
+    }
+
+    /// Queues that say no type get the default of their virtual host.
+    pub(super) fn give_types(&mut self, terms: VirtualHostTerms) {
+        for queue in &mut self.definitions.queues {
+            terms.give_type(queue);
+        }
+    }
+
+    fn places(&self) -> impl Iterator<Item = Place> + '_ {
+        let places = self.policies.iter().chain(&self.exchanges);
+        let places = places.chain(&self.queues).chain(&self.exchange_bindings);
+        places.chain(&self.queue_bindings).copied()
+    }
+}
+
+fn pair(source: &Name, target: &Name) -> String {
+    format!("{source} -> {target}")
+}
+
+/// Sorts a file's objects by virtual host.
+pub(super) fn plans(file: File) -> Result<Parsed, ImportError> {
+    let objects = serde_json::to_string(&file.objects).ok();
+    let named = file
+        .access
+        .vhosts
+        .iter()
+        .map(|one| (one.name.clone(), Plan::default()));
+    let mut plans = Plans {
+        plans: named.collect(),
+        access: file.access,
+        passed_over: file.passed_over,
+    };
+    for (number, one) in file.objects.policies.into_iter().enumerate() {
+        plans.policy(number, one)?;
+    }
+    for (number, one) in file.objects.parameters.into_iter().enumerate() {
+        plans.parameter(number, one)?;
+    }
+    for (number, one) in file.objects.exchanges.into_iter().enumerate() {
+        plans.exchange(number, one)?;
+    }
+    for (number, one) in file.objects.queues.into_iter().enumerate() {
+        plans.queue(number, one)?;
+    }
+    for (number, one) in file.objects.bindings.into_iter().enumerate() {
+        plans.binding(number, one)?;
+    }
+    let Plans {
+        plans,
+        access,
+        passed_over,
+    } = plans;
+    let objects = objects.filter(|_| plans.values().any(|plan| plan.places().next().is_some()));
+    Ok(Parsed {
+        plans,
+        objects,
+        access,
+        passed_over,
+    })
+}
+
+struct Plans {
+    plans: BTreeMap<String, Plan>,
+    access: Access,
+    passed_over: Vec<Ignored>,
+}
+
+impl Plans {
+    fn of(
+        &mut self,
+        vhost: Option<String>,
+        place: Place,
+        name: &str,
+    ) -> Result<&mut Plan, ImportError> {
+        let vhost = vhost.ok_or_else(|| {
+            error(
+                place,
+                name,
+                "it names no virtual host: an export of a single one does not; add \"vhost\", or \
+                 import it with --vhost",
+            )
+        })?;
+        Ok(self.plans.entry(vhost).or_default())
+    }
+
+    fn policy(&mut self, number: usize, one: Policy) -> Result<(), ImportError> {
+        let place = Place("policies", number);
+        let policy = imported_policy(&one.name, false, &one.parts);
+        let policy = policy.map_err(|what| error(place, &one.name, what))?;
+        let plan = self.of(one.vhost, place, &one.name)?;
+        plan.definitions.policies.push(policy);
+        plan.policies.push(place);
+        Ok(())
+    }
+
+    fn parameter(&mut self, number: usize, one: Parameter) -> Result<(), ImportError> {
+        let place = Place("parameters", number);
+        if one.component != OPERATOR_POLICY {
+            self.of(one.vhost.clone(), place, &one.name)?;
+            self.access.parameters.push((number, one));
+            return Ok(());
+        }
+        let parts: Result<PolicyParts, _> = serde_json::from_value(one.value);
+        let parts = parts.map_err(|what| error(place, &one.name, what.to_string()))?;
+        let policy = imported_policy(&one.name, true, &parts);
+        let policy = policy.map_err(|what| error(place, &one.name, what))?;
+        let plan = self.of(one.vhost, place, &one.name)?;
+        plan.definitions.policies.push(policy);
+        plan.policies.push(place);
+        Ok(())
+    }
+
+    fn exchange(&mut self, number: usize, one: Exchange) -> Result<(), ImportError> {
+        let place = Place("exchanges", number);
+        let name = name_of(place, &one.name)?;
+        let declare = ExchangeDeclare {
+            exchange: name,
+            kind: name_of(place, &one.r#type)?,
+            passive: false,
+            durable: one.durable,
+            auto_delete: one.auto_delete,
+            internal: one.internal,
+            nowait: true,
+            arguments: arguments_of(place, &one.name, &one.arguments, one.exact.as_deref())?,
+        };
+        let plan = self.of(one.vhost, place, &one.name)?;
+        if is_passed_over(&one.name) {
+            add(&mut self.passed_over, Ignored::own("exchanges"));
+        } else {
+            plan.definitions.exchanges.push(declare);
+            plan.exchanges.push(place);
+        }
+        Ok(())
+    }
+
+    fn queue(&mut self, number: usize, mut one: Queue) -> Result<(), ImportError> {
+        let place = Place("queues", number);
+        // Where the default of its virtual host made it what it is, no argument says so. A stream
+        // is refused by name, however the file says that it is one.
+        if let Some(kind @ (CLASSIC | QUORUM | STREAM)) = one.r#type.as_deref()
+            && !one.arguments.contains_key(QUEUE_TYPE)
+        {
+            (one.arguments).insert(QUEUE_TYPE.to_owned(), Json::from(kind));
+        }
+        let declare = QueueDeclare {
+            queue: name_of(place, &one.name)?,
+            passive: false,
+            durable: one.durable,
+            exclusive: false,
+            auto_delete: one.auto_delete,
+            nowait: true,
+            arguments: arguments_of(place, &one.name, &one.arguments, one.exact.as_deref())?,
+            entropy: 0,
+        };
+        let plan = self.of(one.vhost, place, &one.name)?;
+        if is_passed_over(&one.name) {
+            add(&mut self.passed_over, Ignored::own("queues"));
+        } else {
+            plan.definitions.queues.push(declare);
+            plan.queues.push(place);
+        }
+        Ok(())
+    }
+
+    fn binding(&mut self, number: usize, one: Binding) -> Result<(), ImportError> {
+        let place = Place("bindings", number);
+        let between = format!("{} -> {}", one.source, one.destination);
+        let source = name_of(place, &one.source)?;
+        let target = name_of(place, &one.destination)?;
+        let routing_key = name_of(place, &one.routing_key)?;
+        let arguments = arguments_of(place, &between, &one.arguments, one.exact.as_deref())?;
+        let plan = self.of(one.vhost, place, &between)?;
+        match one.destination_type.as_str() {
+            "queue" if one.source.is_empty() || is_passed_over(&one.destination) => {
+                let is_of_default = one.source.is_empty();
+                add(&mut self.passed_over, Ignored::binding(is_of_default));
+            }
+            "queue" => {
+                plan.definitions.queue_bindings.push(QueueBind {
+                    queue: target,
+                    exchange: source,
+                    routing_key,
+                    nowait: true,
+                    arguments,
+                });
+                plan.queue_bindings.push(place);
+            }
+            "exchange" => {
+                plan.definitions.exchange_bindings.push(ExchangeBind {
+                    destination: target,
+                    source,
+                    routing_key,
+                    nowait: true,
+                    arguments,
+                });
+                plan.exchange_bindings.push(place);
+            }
+            other => {
+                let what =
+                    format!("destination_type is {other:?}: it must be \"queue\" or \"exchange\"");
+                return Err(error(place, &between, what));
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) const QUEUE_TYPE: &str = "x-queue-type";
+const CLASSIC: &str = "classic";
+const QUORUM: &str = "quorum";
+const STREAM: &str = "stream";
+
+pub(super) fn is_passed_over(name: &str) -> bool {
+    name.is_empty() || name.starts_with("amq.")
+}
+
+fn error(Place(list, number): Place, name: &str, what: impl Into<String>) -> ImportError {
+    ImportError::new(format!("{list}[{number}] {name:?}"), what)
+}
+
+fn name_of(place: Place, name: &str) -> Result<Name, ImportError> {
+    let shown: String = name.chars().take(32).collect();
+    Name::new(name.as_bytes()).ok_or_else(|| error(place, &shown, "it has more than 255 bytes"))
+}
+
+fn arguments_of(
+    place: Place,
+    name: &str,
+    arguments: &Arguments,
+    exact: Option<&str>,
+) -> Result<Table, ImportError> {
+    exact::read(arguments, exact).map_err(|what| error(place, name, what))
+}
+
+/// A policy from its parts, or RabbitMQ's text of what is wrong with it.
+fn imported_policy(
+    name: &str,
+    is_operator: bool,
+    parts: &PolicyParts,
+) -> Result<PolicyDefinition, String> {
+    policy_of(name, is_operator, parts).map_err(|mistakes| {
+        let texts: Vec<String> = mistakes.into_iter().map(|mistake| mistake.text).collect();
+        let keys = parts.definition.as_ref().and_then(Json::as_object);
+        let has = |prefix| keys.is_some_and(|all| all.keys().any(|key| key.starts_with(prefix)));
+        let fix = if has("ha-") {
+            "; queues are not mirrored: remove the ha-* keys, and a policy that has no others"
+        } else if has("federation-") {
+            "; there is no federation yet: remove the federation-* keys, and a policy that has no others"
+        } else {
+            ""
+        };
+        format!("Validation failed: {}{fix}", texts.join("; "))
+    })
+}
+
+/// A policy from its parts, or what is wrong with it.
+pub(crate) fn policy_of(
+    name: &str,
+    is_operator: bool,
+    parts: &PolicyParts,
+) -> Result<PolicyDefinition, Vec<PolicyMistake>> {
+    let unreadable = |what: String| {
+        let plain = what.clone();
+        vec![PolicyMistake { text: what, plain }]
+    };
+    let part = |key: &str, value: &Option<Json>| {
+        let field = value.as_ref().map(field_of).transpose();
+        field.map_err(|what| unreadable(format!("{key}: {what}")))
+    };
+    let pattern = part("pattern", &parts.pattern)?;
+    let apply_to = part("apply-to", &parts.apply_to)?;
+    let priority = part("priority", &parts.priority)?;
+    let definition = part("definition", &parts.definition)?;
+    let request = PolicyRequest {
+        name: name.as_bytes(),
+        is_operator,
+        pattern: value_of(pattern.as_ref()),
+        apply_to: value_of(apply_to.as_ref()),
+        priority: value_of(priority.as_ref()),
+        definition: value_of(definition.as_ref()),
+    };
+    request.check()
+}
+
+fn value_of(field: Option<&Table>) -> Option<Value<'_>> {
+    field?.find(b"")
+}

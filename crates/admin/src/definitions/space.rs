@@ -1,0 +1,75 @@
+//! The disk space of an import, which is reserved before anything is changed.
+
+use std::sync::atomic::Ordering;
+
+use menzil_core::{Shard, ShardSettings};
+use menzil_journal::Reservation;
+use menzil_node::driver::Node;
+
+use super::import::OBJECTS_AT_ONCE;
+use super::{ImportError, Parsed};
+
+/// Room in the journal and in the checkpoints' reserves, until it is dropped.
+pub(super) struct ImportSpace<'a> {
+    node: &'a Node,
+    _records: Reservation<'a>,
+}
+
+impl<'a> ImportSpace<'a> {
+    /// For the objects that do not exist yet; `None` if there are none. The caller has the
+    /// catalog's turn, so there is one reservation at a time.
+    pub(super) fn reserve(node: &'a Node, parsed: &Parsed) -> Result<Option<Self>, ImportError> {
+        let (mut record_bytes, mut checkpoint_bytes) = (0, 0);
+        let empty = Shard::new(ShardSettings::default());
+        for (vhost, plan) in &parsed.plans {
+            let of = |shard: &Shard| shard.durable_additions(&plan.definitions);
+            let shard = node.shards.get(vhost.as_bytes());
+            let additions = shard.map_or_else(|| of(&empty), |shard| shard.look(of));
+            let (count, bytes) = (additions.len(), additions.iter().sum::<u64>());
+            record_bytes += bytes + count as u64 * RECORD_BYTES;
+            record_bytes += count.div_ceil(OBJECTS_AT_ONCE) as u64 * COMMIT_BYTES;
+            checkpoint_bytes += bytes + count as u64 * CHECKPOINT_OBJECT_BYTES;
+        }
+        if record_bytes == 0 {
+            return Ok(None);
+        }
+        checkpoint_bytes += parsed.objects.as_ref().map_or(0, String::len) as u64;
+        let (journal, needed) = (
+            &node.journal,
+            record_bytes + RESERVE_COPIES * checkpoint_bytes,
+        );
+        // An attempt that must fail would fill the disk for a moment, and block publishers.
+        let has_reserves = journal.admit_checkpoint_bytes(checkpoint_bytes)
+            || journal.free_bytes().is_none_or(|free| needed <= free)
+                && journal.grow_checkpoint_reserve(checkpoint_bytes);
+        let records = has_reserves.then(|| journal.reserve_room(record_bytes));
+        let records = records.flatten().ok_or_else(|| {
+            let mib = needed.div_ceil(1 << 20);
+            ImportError::not_now(format!(
+                "the disk is full: the import needs about {mib} MiB; free some space and try again"
+            ))
+        })?;
+        node.catalog
+            .import_bytes
+            .store(checkpoint_bytes, Ordering::Relaxed);
+        Ok(Some(Self {
+            node,
+            _records: records,
+        }))
+    }
+}
+
+impl Drop for ImportSpace<'_> {
+    fn drop(&mut self) {
+        self.node.catalog.import_bytes.store(0, Ordering::Relaxed);
+    }
+}
+
+/// More than the header and the fixed fields of a declaration's record.
+const RECORD_BYTES: u64 = 128;
+/// More than the header and the padding of one commit.
+const COMMIT_BYTES: u64 = 8 << 10;
+/// As in `Shard::checkpoint_bytes`.
+const CHECKPOINT_OBJECT_BYTES: u64 = 320;
+/// Three reserves, each half as large again as a checkpoint (ADR 0003).
+const RESERVE_COPIES: u64 = 5;

@@ -1,0 +1,182 @@
+//! Which figures of an object have a history, by the names that RabbitMQ's API has for them.
+
+use std::sync::atomic::Ordering;
+
+use menzil_core::{ChannelKey, ChannelView, Consumed, ExchangeView, QueueView, Shard};
+use menzil_model::{ConnectionId, ExchangeId, QueueId, ShardId};
+use menzil_node::driver::Node;
+use menzil_node::driver::connection_view::ConnectionView;
+use menzil_node::driver::shard_driver::ShardDriver;
+
+use Group::{Churn, Data, Length, Messages, Resources};
+
+/// An object. One that is deleted and declared again is another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Key {
+    Node,
+    VirtualHost(ShardId),
+    Queue(ShardId, QueueId),
+    Exchange(ShardId, ExchangeId),
+    Connection(ConnectionId),
+    Channel(ChannelKey),
+}
+
+impl Key {
+    pub(super) fn is_total(&self) -> bool {
+        matches!(self, Self::Node | Self::VirtualHost(_))
+    }
+}
+
+/// Figures that are shown together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Group {
+    Length,
+    Messages,
+    Data,
+    Churn,
+    Resources,
+}
+
+/// The figures of an object now. Those of objects of one kind are in the same order.
+pub(crate) struct Reading {
+    pub(crate) key: Key,
+    pub(crate) figures: Vec<Figure>,
+}
+
+type Figure = (Group, &'static str, u64);
+
+/// Of some queues together.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Lengths {
+    pub(crate) queues: u64,
+    ready: u64,
+    unsettled: u64,
+}
+
+impl Lengths {
+    pub(crate) fn of(queues: impl Iterator<Item = QueueView>) -> Self {
+        queues.fold(Self::default(), |sum, queue| Self {
+            queues: sum.queues + 1,
+            ready: sum.ready + queue.ready,
+            unsettled: sum.unsettled + queue.unsettled,
+        })
+    }
+}
+
+impl Reading {
+    fn new(key: Key, parts: &[&[Figure]]) -> Self {
+        Self {
+            key,
+            figures: parts.concat(),
+        }
+    }
+
+    pub(crate) fn of_queue(shard: ShardId, queue: &QueueView) -> Self {
+        let own = [(Messages, "publish", queue.counters.entered)];
+        let (held, taken) = (held(queue.ready, queue.unsettled), taken(&queue.consumed));
+        Self::new(
+            Key::Queue(shard, queue.definition.id),
+            &[&own, &held, &taken],
+        )
+    }
+
+    pub(crate) fn of_exchange(shard: ShardId, exchange: &ExchangeView) -> Self {
+        let publishes = exchange.publishes;
+        let own = [
+            (Messages, "publish_in", publishes.published),
+            (Messages, "publish_out", publishes.copies),
+        ];
+        let lost = unroutable(publishes.dropped, publishes.returned);
+        Self::new(Key::Exchange(shard, exchange.definition.id), &[&own, &lost])
+    }
+
+    pub(crate) fn of_channel(channel: &ChannelView) -> Self {
+        let publishes = channel.publishes;
+        let own = [
+            (Messages, "publish", publishes.published),
+            (Messages, "confirm", channel.confirms.unwrap_or(0)),
+        ];
+        let lost = unroutable(publishes.dropped, publishes.returned);
+        Self::new(
+            Key::Channel(channel.key),
+            &[&own, &lost, &taken(&channel.consumed)],
+        )
+    }
+
+    pub(crate) fn of_connection(ConnectionView { link, .. }: &ConnectionView) -> Self {
+        let own = [
+            (Data, "recv_oct", link.bytes_in.load(Ordering::Relaxed)),
+            (Data, "send_oct", link.bytes_out.load(Ordering::Relaxed)),
+        ];
+        Self::new(Key::Connection(link.id), &[&own])
+    }
+
+    pub(crate) fn of_virtual_host(shard: &ShardDriver, lengths: Lengths) -> Self {
+        let counters = shard.look(Shard::counters);
+        let own = [
+            (Messages, "publish", counters.published),
+            (Messages, "confirm", counters.confirmed),
+            (Messages, "disk_reads", counters.fetched),
+            (Churn, "channel_created", counters.channels_opened),
+            (Churn, "channel_closed", counters.channels_closed),
+            (Churn, "queue_declared", counters.queues_declared),
+            (Churn, "queue_created", counters.queues_created),
+            (Churn, "queue_deleted", counters.queues_deleted),
+        ];
+        let lost = unroutable(counters.unroutable_dropped, counters.unroutable_returned);
+        let (held, taken) = (
+            held(lengths.ready, lengths.unsettled),
+            taken(&counters.consumed()),
+        );
+        Self::new(Key::VirtualHost(shard.id), &[&own, &lost, &held, &taken])
+    }
+
+    pub(crate) fn of_node(node: &Node) -> Self {
+        let open = node.links.lock().len() as u64;
+        let refused = node.connections_refused.load(Ordering::Relaxed);
+        let created = node
+            .connections_accepted
+            .load(Ordering::Relaxed)
+            .saturating_sub(refused);
+        let (journal, resources) = (node.journal.counters(), node.alarms.reading());
+        let own = [
+            (Churn, "connection_created", created),
+            (Churn, "connection_closed", created.saturating_sub(open)),
+            (Resources, "sockets_used", open),
+            (Resources, "mem_used", resources.memory_used),
+            (Resources, "disk_free", resources.disk_free),
+            (Resources, "io_write_count", journal.batches),
+            (Resources, "io_write_bytes", journal.bytes),
+            (Resources, "io_sync_count", journal.syncs),
+        ];
+        Self::new(Key::Node, &[&own])
+    }
+}
+
+fn held(ready: u64, unsettled: u64) -> [Figure; 3] {
+    [
+        (Length, "messages", ready + unsettled),
+        (Length, "messages_ready", ready),
+        (Length, "messages_unacknowledged", unsettled),
+    ]
+}
+
+fn unroutable(dropped: u64, returned: u64) -> [Figure; 2] {
+    [
+        (Messages, "drop_unroutable", dropped),
+        (Messages, "return_unroutable", returned),
+    ]
+}
+
+fn taken(consumed: &Consumed) -> [Figure; 8] {
+    [
+        (Messages, "deliver_get", consumed.deliver_get()),
+        (Messages, "deliver", consumed.deliver),
+        (Messages, "deliver_no_ack", consumed.deliver_no_ack),
+        (Messages, "get", consumed.get),
+        (Messages, "get_no_ack", consumed.get_no_ack),
+        (Messages, "get_empty", consumed.get_empty),
+        (Messages, "redeliver", consumed.redeliver),
+        (Messages, "ack", consumed.ack),
+    ]
+}

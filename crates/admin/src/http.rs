@@ -1,0 +1,147 @@
+//! The management API: RabbitMQ's paths and bodies, as a thin layer over the rest of this crate.
+//!
+//! A resource is a file with a function `routes`. A handler that takes a [`Caller`] needs a login.
+//! Extractors run in order, so the one that checks a tag comes before those that parse the request.
+//! What may wait for the disk or walk over many objects runs in [`reply::blocking`]. The same
+//! router is served on the `http` port and on the data folder's socket (ADR 0020).
+//!
+//! [`Caller`]: caller::Caller
+
+mod absent;
+mod admin;
+mod auth;
+mod backup;
+mod bindings;
+mod body;
+mod browser;
+mod budget;
+mod caller;
+mod catalog;
+mod change;
+mod channels;
+mod connections;
+mod consumers;
+mod control;
+mod definitions;
+mod docs;
+mod error;
+mod exchanges;
+mod fields;
+mod figures;
+mod health;
+mod limits;
+mod list;
+mod login;
+mod maintenance;
+mod messages;
+mod metrics;
+mod mqtt_retained;
+mod mqtt_sessions;
+mod overview;
+mod parameters;
+mod permissions;
+mod policies;
+mod process;
+pub(crate) mod properties;
+mod query;
+mod queues;
+mod quota;
+mod reply;
+mod serve;
+mod sessions;
+mod slots;
+mod socket;
+mod stream;
+mod survey;
+mod users;
+mod verify;
+mod vhosts;
+mod watermarks;
+
+use axum::Router;
+use axum::http::{Method, StatusCode};
+use axum::response::IntoResponse as _;
+
+pub use admin::Admin;
+pub use metrics::metrics_router;
+pub use serve::{Peer, Service, is_mqtt, opening};
+pub use slots::Slot;
+pub use socket::{Socket, stats_socket};
+
+use error::ApiError;
+
+/// What every resource needs.
+mod prelude {
+    pub(super) use std::sync::Arc;
+
+    pub(super) use axum::extract::State;
+    pub(super) use axum::http::StatusCode;
+    pub(super) use serde::Deserialize;
+    pub(super) use serde_json::{Value, json};
+    pub(super) use utoipa::ToSchema;
+    pub(super) use utoipa_axum::routes;
+
+    pub(super) use super::body::{Body, read_body};
+    pub(super) use super::caller::{Administrator, Caller, Monitor, Policymaker};
+    pub(super) use super::error::ApiError;
+    pub(super) use super::query::{Path, Query};
+    pub(super) use super::reply::{Reply, blocking, created, no_content, ok};
+    pub(super) use super::{Admin, Routes};
+    pub(super) use menzil_node::driver::Node;
+}
+
+/// Handlers, with what the reference page says of them.
+type Routes = utoipa_axum::router::OpenApiRouter<Admin>;
+
+/// The whole API of that node.
+pub fn router(admin: &Admin) -> Router {
+    let resources = vec![
+        backup::routes(),
+        maintenance::routes(),
+        verify::routes(),
+        absent::routes(),
+        bindings::routes(),
+        channels::routes(),
+        connections::routes(),
+        consumers::routes(),
+        control::routes(),
+        exchanges::routes(),
+        messages::routes(),
+        mqtt_retained::routes(),
+        mqtt_sessions::routes(),
+        overview::routes(),
+        policies::routes(),
+        process::routes(),
+        queues::routes(),
+        login::routes(),
+        watermarks::routes(),
+        health::routes(),
+        metrics::routes(),
+        auth::routes(),
+        definitions::routes(),
+        limits::routes(),
+        parameters::routes(),
+        permissions::routes(),
+        users::routes(),
+        vhosts::routes(),
+    ];
+    let all = resources.into_iter().fold(Routes::default(), Routes::merge);
+    let (router, described) = all.split_for_parts();
+    router
+        .merge(docs::routes(described))
+        .fallback(async || ApiError::not_found())
+        .method_not_allowed_fallback(other_method)
+        .with_state(admin.clone())
+}
+
+/// The router adds the header `Allow`, which is all that `OPTIONS` asks for.
+async fn other_method(method: Method) -> reply::Reply {
+    if method == Method::OPTIONS {
+        return Ok(StatusCode::OK.into_response());
+    }
+    Err(ApiError::new(
+        StatusCode::METHOD_NOT_ALLOWED,
+        "method_not_allowed",
+        "the header Allow has the methods of this path",
+    ))
+}

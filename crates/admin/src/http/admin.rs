@@ -1,0 +1,44 @@
+//! The state that all handlers share.
+
+use std::sync::Arc;
+
+use axum::extract::FromRef;
+use menzil_node::driver::Node;
+
+use super::sessions::Sessions;
+use crate::backup::Backups;
+use crate::history::{self, History};
+use crate::metrics::Remembered;
+
+/// A node, with the state that only the management API needs. Cheap to clone.
+#[derive(Clone)]
+pub struct Admin {
+    pub node: Arc<Node>,
+    pub backups: Arc<Backups>,
+    pub(super) history: Arc<History>,
+    pub(super) sessions: Arc<Sessions>,
+    pub(super) scrapes: Arc<Remembered>,
+}
+
+impl Admin {
+    pub fn new(node: &Arc<Node>) -> Self {
+        Self {
+            node: Arc::clone(node),
+            backups: Arc::new(Backups::new()),
+            history: Arc::default(),
+            sessions: Arc::default(),
+            scrapes: Arc::default(),
+        }
+    }
+
+    /// Takes samples for rates and charts until the server stops.
+    pub async fn sample_history(self) {
+        history::sample_loop(self.node, self.history).await;
+    }
+}
+
+impl FromRef<Admin> for Arc<Node> {
+    fn from_ref(admin: &Admin) -> Self {
+        Self::clone(&admin.node)
+    }
+}

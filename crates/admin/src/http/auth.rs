@@ -1,0 +1,69 @@
+//! Counts of logins, and hashes of passwords.
+
+use menzil_base::Secret;
+use menzil_base::password::StoredPassword;
+
+use super::catalog::change;
+use super::overview::check_node;
+use super::prelude::*;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(attempts, reset_attempts))
+        .routes(routes!(hash_password))
+}
+
+/// Logins since the start, by protocol.
+#[utoipa::path(get, path = "/api/auth/attempts/{node}", tag = "users")]
+async fn attempts(
+    State(node): State<Arc<Node>>,
+    _: Monitor,
+    caller: Caller,
+    Path(name): Path<String>,
+    query: Query,
+) -> Reply {
+    check_node(&caller, &name)?;
+    let counts = node
+        .logins
+        .counts()
+        .into_iter()
+        .map(|(protocol, succeeded, failed)| {
+            json!({
+                "protocol": protocol,
+                "auth_attempts": succeeded + failed,
+                "auth_attempts_succeeded": succeeded,
+                "auth_attempts_failed": failed,
+            })
+        });
+    query.list(counts.collect())
+}
+
+/// Counts from zero, and lets those try again who had to wait.
+#[utoipa::path(delete, path = "/api/auth/attempts/{node}", tag = "users")]
+async fn reset_attempts(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path(name): Path<String>,
+) -> Reply {
+    check_node(&caller, &name)?;
+    node.logins.reset();
+    no_content()
+}
+
+/// A `password_hash` of the kind that the setting `password_hashing` names.
+#[utoipa::path(get, path = "/api/auth/hash_password/{password}", tag = "users")]
+async fn hash_password(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path(password): Path<String>,
+) -> Reply {
+    // Nothing is changed; the catalog's turn sees to it that one is made at a time.
+    let hash = change(node, caller, move |draft| {
+        Ok(StoredPassword::of(
+            &Secret::new(password),
+            draft.settings.password_hashing,
+        )?)
+    })
+    .await?;
+    ok(&json!({ "ok": hash }))
+}

@@ -1,0 +1,291 @@
+//! `/api/bindings`, and those of an exchange or a queue.
+
+use axum::http::header;
+use axum::response::IntoResponse as _;
+use base64ct::{Base64UrlUnpadded, Encoding as _};
+use menzil_core::{BindingView, Bindings, ExchangeBind, Object, QueueBind, Request};
+use menzil_model::{Name, Table};
+use menzil_node::client::Client;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+use sha2::{Digest as _, Sha256};
+
+use super::change::Change;
+use super::fields::{Arguments, Rest, Short};
+use super::list::Lazy;
+use super::prelude::*;
+use super::survey::{Survey, found, text};
+use super::{exchanges, queues};
+use crate::definitions::json_of;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(list))
+        .routes(routes!(list_in))
+        .routes(routes!(from_exchange))
+        .routes(routes!(to_exchange))
+        .routes(routes!(to_queue))
+        .routes(routes!(between, bind))
+        .routes(routes!(show, unbind))
+}
+
+/// Bindings of all virtual hosts.
+#[utoipa::path(get, path = "/api/bindings", tag = "bindings")]
+async fn list(survey: Survey) -> Reply {
+    listed(survey, Bindings::All).await
+}
+
+/// Bindings of one virtual host.
+#[utoipa::path(get, path = "/api/bindings/{vhost}", tag = "bindings")]
+async fn list_in(survey: Survey) -> Reply {
+    list(survey).await
+}
+
+/// Bindings that begin at an exchange.
+#[utoipa::path(
+    get,
+    path = "/api/exchanges/{vhost}/{name}/bindings/source",
+    tag = "bindings"
+)]
+async fn from_exchange(survey: Survey, Path((_, name)): Path<(String, Short)>) -> Reply {
+    let name = exchanges::find(survey.shard()?, &name)?.definition.name;
+    listed(survey, Bindings::From(name)).await
+}
+
+/// Bindings that end at an exchange.
+#[utoipa::path(
+    get,
+    path = "/api/exchanges/{vhost}/{name}/bindings/destination",
+    tag = "bindings"
+)]
+async fn to_exchange(survey: Survey, Path((_, name)): Path<(String, Short)>) -> Reply {
+    let name = exchanges::find(survey.shard()?, &name)?.definition.name;
+    listed(survey, Bindings::To(Object::Exchange(name))).await
+}
+
+/// Bindings that end at a queue.
+#[utoipa::path(get, path = "/api/queues/{vhost}/{name}/bindings", tag = "bindings")]
+async fn to_queue(survey: Survey, Path((_, name)): Path<(String, Short)>) -> Reply {
+    let name = queues::find(survey.shard()?, &name)?.definition.name;
+    listed(survey, Bindings::To(Object::Queue(name))).await
+}
+
+async fn listed(survey: Survey, which: Bindings) -> Reply {
+    survey
+        .answer(move |survey, _| answer(survey, |shard| all(shard, &which)))
+        .await
+}
+
+fn answer(survey: &Survey, of: impl Fn(&ShardDriver) -> Vec<BindingView>) -> Reply {
+    let items = survey.shards.iter().flat_map(|shard| {
+        of(shard)
+            .into_iter()
+            .map(move |one| Lazy(text(&one.source), move || json(shard, &one)))
+    });
+    survey.query.list(items.collect())
+}
+
+/// In order, with those that the default exchange has by itself.
+fn all(shard: &ShardDriver, which: &Bindings) -> Vec<BindingView> {
+    let every_queue = || views::queues(shard).collect();
+    let implied: Vec<_> = match which {
+        Bindings::All => every_queue(),
+        Bindings::From(name) if name.is_empty() => every_queue(),
+        Bindings::To(Object::Queue(name)) => {
+            Vec::from_iter(shard.look(|shard| shard.view_queue(name.as_bytes())))
+        }
+        Bindings::From(_) | Bindings::To(Object::Exchange(_)) => Vec::new(),
+    };
+    let implied = implied.into_iter().map(|queue| BindingView {
+        source: Name::empty(),
+        destination: Object::Queue(queue.definition.name.clone()),
+        key: queue.definition.name,
+        arguments: Table::empty(),
+    });
+    let mut all: Vec<_> = implied.chain(views::bindings(shard, which)).collect();
+    all.sort_by(|a, b| (&a.source, &a.key, end_of(a)).cmp(&(&b.source, &b.key, end_of(b))));
+    all
+}
+
+/// What a path says of a binding.
+#[derive(Deserialize)]
+struct Ends {
+    source: Short,
+    kind: Kind,
+    destination: Short,
+    #[serde(default)]
+    properties_key: String,
+}
+
+#[derive(Deserialize)]
+enum Kind {
+    #[serde(rename = "q")]
+    Queue,
+    #[serde(rename = "e")]
+    Exchange,
+}
+
+impl Ends {
+    fn destination(&self) -> Object {
+        match self.kind {
+            Kind::Queue => Object::Queue(self.destination.name()),
+            Kind::Exchange => Object::Exchange(self.destination.exchange()),
+        }
+    }
+
+    fn all(&self, shard: &ShardDriver) -> Vec<BindingView> {
+        let (mut all, source) = (
+            all(shard, &Bindings::To(self.destination())),
+            self.source.exchange(),
+        );
+        all.retain(|binding| binding.source == source);
+        all
+    }
+
+    /// Tools also send the binding key as it is, where there are no arguments.
+    fn find(&self, shard: &ShardDriver) -> Result<BindingView, ApiError> {
+        let (all, wanted) = (self.all(shard), &self.properties_key);
+        let is_plain = |one: &&BindingView| one.arguments.is_empty() && text(&one.key) == *wanted;
+        let exact = all.iter().find(|one| properties_key(one) == *wanted);
+        found(exact.or_else(|| all.iter().find(is_plain)).cloned())
+    }
+}
+
+/// Bindings from an exchange to a queue (`kind` is `q`) or to an exchange (`e`).
+#[utoipa::path(
+    get,
+    path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}",
+    tag = "bindings"
+)]
+async fn between(survey: Survey, Path(ends): Path<Ends>) -> Reply {
+    survey
+        .answer(move |survey, _| answer(survey, |shard| ends.all(shard)))
+        .await
+}
+
+#[derive(Deserialize, ToSchema)]
+struct NewBinding {
+    /// The binding key.
+    #[serde(default)]
+    routing_key: Short,
+    #[serde(default)]
+    arguments: Arguments,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+/// Binds.
+#[utoipa::path(post, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}", tag = "bindings",
+    request_body = NewBinding, responses((status = 201, description = "`Location` names the binding")))]
+async fn bind(change: Change, Path(ends): Path<Ends>, Body(body): Body<NewBinding>) -> Reply {
+    let binding = BindingView {
+        source: ends.source.exchange(),
+        destination: ends.destination(),
+        key: body.routing_key.name(),
+        arguments: body.arguments.0,
+    };
+    let destination = quoted(ends.destination.as_bytes()).replace('+', "%20");
+    let key = properties_key(&binding)
+        .replace('%', "%25")
+        .replace('+', "%2B");
+    change
+        .ask(request(binding, Request::QueueBind, Request::ExchangeBind))
+        .await?;
+    Ok((
+        StatusCode::CREATED,
+        [(header::LOCATION, format!("{destination}/{key}"))],
+    )
+        .into_response())
+}
+
+/// One binding, by the `properties_key` that lists show.
+#[utoipa::path(
+    get,
+    path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}",
+    tag = "bindings"
+)]
+async fn show(survey: Survey, Path(ends): Path<Ends>) -> Reply {
+    let shard = Arc::clone(survey.shard()?);
+    survey
+        .answer(move |survey, _| survey.query.one(json(&shard, &ends.find(&shard)?)))
+        .await
+}
+
+/// Unbinds.
+#[utoipa::path(
+    delete,
+    path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}",
+    tag = "bindings"
+)]
+async fn unbind(change: Change, Path(ends): Path<Ends>) -> Reply {
+    let work = move |client: &mut Client<'_>| {
+        let binding = ends.find(client.shard)?;
+        client.ask(request(
+            binding,
+            Request::QueueUnbind,
+            Request::ExchangeUnbind,
+        ))?;
+        no_content()
+    };
+    change.carry_out(work).await
+}
+
+fn request(
+    binding: BindingView,
+    of_queue: fn(QueueBind) -> Request,
+    of_exchange: fn(ExchangeBind) -> Request,
+) -> Request {
+    let (source, routing_key, arguments) = (binding.source, binding.key, binding.arguments);
+    match binding.destination {
+        Object::Queue(queue) => of_queue(QueueBind {
+            queue,
+            exchange: source,
+            routing_key,
+            nowait: false,
+            arguments,
+        }),
+        Object::Exchange(destination) => of_exchange(ExchangeBind {
+            destination,
+            source,
+            routing_key,
+            nowait: false,
+            arguments,
+        }),
+    }
+}
+
+fn end_of(binding: &BindingView) -> (&Name, &'static str) {
+    match &binding.destination {
+        Object::Queue(name) => (name, "queue"),
+        Object::Exchange(name) => (name, "exchange"),
+    }
+}
+
+/// The binding key, and behind a `~` what stands for the arguments.
+fn properties_key(binding: &BindingView) -> String {
+    let key = quoted(binding.key.as_bytes());
+    if binding.arguments.is_empty() {
+        return if key.is_empty() { "~".to_owned() } else { key };
+    }
+    let digest = Base64UrlUnpadded::encode_string(&Sha256::digest(binding.arguments.as_bytes()));
+    format!("{key}~{digest:.12}")
+}
+
+fn quoted(bytes: &[u8]) -> String {
+    form_urlencoded::byte_serialize(bytes)
+        .collect::<String>()
+        .replace('*', "%2A")
+}
+
+fn json(shard: &ShardDriver, binding: &BindingView) -> Value {
+    let (destination, kind) = end_of(binding);
+    json!({
+        "source": text(&binding.source),
+        "vhost": text(&shard.name),
+        "destination": text(destination),
+        "destination_type": kind,
+        "routing_key": text(&binding.key),
+        "arguments": json_of(&binding.arguments),
+        "properties_key": properties_key(binding),
+    })
+}

@@ -1,0 +1,60 @@
+//! What keeps a page of another site from using an operator's browser against the broker.
+
+use std::net::IpAddr;
+
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use menzil_base::host;
+use menzil_base::transport::PROXY_HEADERS;
+
+use super::error::ApiError;
+
+/// Refuses a change that a browser asks for on behalf of another origin: it would add the
+/// password that it remembers. Programs send neither of the headers that are looked at.
+pub(super) fn refuse_forgery(method: &Method, headers: &HeaderMap) -> Result<(), ApiError> {
+    let is_own = match (text(headers, "sec-fetch-site"), text(headers, "origin")) {
+        (Some(site), _) => matches!(site, "same-origin" | "none"),
+        (None, Some(origin)) => {
+            (origin.split_once("://")).is_some_and(|(_, host)| Some(host) == text(headers, "host"))
+        }
+        (None, None) => true,
+    };
+    if is_own || method.is_safe() {
+        return Ok(());
+    }
+    let reason = "Origin: a page of another site may change nothing here";
+    Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", reason))
+}
+
+/// Whether the request is for a name that anybody may have pointed at 127.0.0.1 (DNS rebinding),
+/// or came through a proxy: that it came over loopback then says nothing of who sent it.
+pub(super) fn is_from_elsewhere(headers: &HeaderMap) -> bool {
+    let is_this_machine = |authority: Authority| {
+        let name = authority.host().trim_matches(['[', ']']);
+        name.parse::<IpAddr>().is_ok()
+            || name.eq_ignore_ascii_case("localhost")
+            || name.eq_ignore_ascii_case(host::name())
+    };
+    PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
+        || text(headers, "host").is_some_and(|host| !host.parse().is_ok_and(is_this_machine))
+}
+
+/// No answer is shown in a frame, taken for another type, kept, or runs a script of elsewhere.
+pub(super) fn protect(headers: &mut HeaderMap) {
+    for (name, value) in [
+        (
+            header::CONTENT_SECURITY_POLICY,
+            "default-src 'self'; frame-ancestors 'none'",
+        ),
+        (header::X_FRAME_OPTIONS, "DENY"),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "same-origin"),
+        (header::CACHE_CONTROL, "no-store"),
+    ] {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+}
+
+fn text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
+    Some(headers.get(name)?.to_str().unwrap_or_default())
+}

@@ -1,0 +1,89 @@
+//! A request that changes something in a virtual host, as a client of AMQP could.
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use menzil_amqp::Code;
+use menzil_core::Request;
+use menzil_model::text_of;
+use menzil_node::client::{Client, Failure};
+use menzil_node::driver::shard_driver::ShardDriver;
+
+use super::Admin;
+use super::prelude::*;
+use super::survey::{found, vhost_of};
+
+/// Who asks, in the path's `{vhost}`.
+pub(super) struct Change {
+    pub(super) node: Arc<Node>,
+    pub(super) caller: Caller,
+    pub(super) shard: Arc<ShardDriver>,
+}
+
+impl FromRequestParts<Admin> for Change {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
+        let caller = Caller::from_request_parts(parts, admin).await?;
+        let vhost = found(vhost_of(parts).await?)?;
+        if !parts.method.is_safe()
+            && parts.method != "DELETE"
+            && admin.node.shards.get(vhost.as_bytes()).is_none()
+        {
+            return Err(missing("vhost_not_found"));
+        }
+        let shard = caller.shard(&admin.node, &vhost)?;
+        Ok(Self {
+            node: Arc::clone(&admin.node),
+            caller,
+            shard,
+        })
+    }
+}
+
+impl Change {
+    /// One request, and 204.
+    pub(super) async fn ask(self, request: Request) -> Reply {
+        self.carry_out(|client| {
+            client.ask(request)?;
+            no_content()
+        })
+        .await
+    }
+
+    /// Runs it with the caller's permissions, and answers once all that it did is on disk.
+    pub(super) async fn carry_out(
+        self,
+        work: impl FnOnce(&mut Client<'_>) -> Reply + Send + 'static,
+    ) -> Reply {
+        blocking(move || {
+            work(&mut Client::open(
+                &self.node,
+                &self.shard,
+                &self.caller.identity,
+            )?)
+        })
+        .await
+    }
+}
+
+/// 404 for what a request names beside its own object.
+pub(super) fn missing(reason: &str) -> ApiError {
+    ApiError::new(StatusCode::NOT_FOUND, "not_found", reason)
+}
+
+impl From<Failure> for ApiError {
+    fn from(failure: Failure) -> Self {
+        let violation = match failure {
+            Failure::Refused(violation) => violation,
+            Failure::Unavailable(why) => return Self::unavailable(why),
+        };
+        let reason = text_of(&violation.detail);
+        if violation.code == Code::NotFound {
+            missing(&reason)
+        } else if violation.code == Code::AccessRefused {
+            Self::not_authorised(reason)
+        } else {
+            Self::bad_request(reason)
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! `/api/channels`.
+
+use menzil_base::host;
+use menzil_core::ChannelView;
+use menzil_model::{ConnectionId, Map};
+use menzil_node::driver::connection_view::ConnectionView;
+use menzil_node::views;
+
+use super::figures::Figures;
+use super::list::Lazy;
+use super::prelude::*;
+use super::survey::{Survey, extend, found, text};
+use super::{connections, consumers};
+use crate::history::Reading;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(list))
+        .routes(routes!(list_in))
+        .routes(routes!(list_of))
+        .routes(routes!(show))
+}
+
+/// Channels; without the tag `monitoring`, the caller's own.
+#[utoipa::path(get, path = "/api/channels", tag = "channels")]
+async fn list(survey: Survey) -> Reply {
+    survey
+        .answer(|survey, figures| listed(survey, figures, connections::seen(survey)))
+        .await
+}
+
+/// Channels of one virtual host.
+#[utoipa::path(get, path = "/api/vhosts/{vhost}/channels", tag = "channels")]
+async fn list_in(survey: Survey) -> Reply {
+    list(survey).await
+}
+
+/// Channels of one connection.
+#[utoipa::path(get, path = "/api/connections/{name}/channels", tag = "channels")]
+async fn list_of(survey: Survey, Path(name): Path<String>) -> Reply {
+    survey
+        .answer(move |survey, figures| listed(survey, figures, [connections::find(survey, &name)?]))
+        .await
+}
+
+/// One channel, with its consumers.
+#[utoipa::path(get, path = "/api/channels/{name}", tag = "channels")]
+async fn show(survey: Survey, Path(name): Path<String>) -> Reply {
+    survey
+        .answer(move |survey, figures| one(survey, figures, &name))
+        .await
+}
+
+fn one(survey: &Survey, figures: &Figures<'_>, name: &str) -> Reply {
+    let connection = connections::find(survey, found(name.rsplit_once(' '))?.0)?;
+    let shard = &connection.shard;
+    let mut own = views::channels(shard).filter(|one| one.key.connection == connection.link.id);
+    let channel = found(own.find(|one| connection.channel_name(one.key.channel) == name))?;
+    let own = views::consumers(shard).filter(|one| one.channel == channel.key);
+    let details: Value = own
+        .map(|one| consumers::json(&survey.node, shard, &one))
+        .collect();
+    let mut object = json(&connection, &channel, figures);
+    extend(&mut object, json!({ "consumer_details": details }));
+    survey.query.one(object)
+}
+
+fn listed(
+    survey: &Survey,
+    figures: &Figures<'_>,
+    of: impl IntoIterator<Item = ConnectionView>,
+) -> Reply {
+    let of: Map<ConnectionId, _> = of.into_iter().map(|one| (one.link.id, one)).collect();
+    let mut items = Vec::new();
+    for channel in survey
+        .shards
+        .iter()
+        .flat_map(|shard| views::channels(shard))
+    {
+        if let Some(connection) = of.get(&channel.key.connection) {
+            let name = connection.channel_name(channel.key.channel);
+            items.push(Lazy(name, move || json(connection, &channel, figures)));
+        }
+    }
+    items.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+    survey.query.list(items)
+}
+
+fn json(connection: &ConnectionView, channel: &ChannelView, figures: &Figures<'_>) -> Value {
+    let id = channel.key.channel;
+    let (publishes, settles) = channel.uncommitted.unwrap_or_default();
+    let mut object = json!({
+        "name": connection.channel_name(id),
+        "number": id.number(),
+        "node": host::node_name(),
+        "state": "running",
+        "vhost": text(&connection.shard.name),
+        "user": text(&connection.opened.user),
+        "connection_details": connections::details(connection),
+        "confirm": channel.confirms.is_some(),
+        "transactional": channel.uncommitted.is_some(),
+        "consumer_count": channel.consumers,
+        "prefetch_count": channel.prefetch,
+        "global_prefetch_count": channel.global_prefetch,
+        "messages_unacknowledged": channel.unsettled,
+        "messages_unconfirmed": connection.unconfirmed(id),
+        "messages_uncommitted": publishes,
+        "acks_uncommitted": settles,
+    });
+    figures.add(&mut object, Reading::of_channel(channel));
+    object
+}

@@ -1,0 +1,92 @@
+//! Errors as RabbitMQ's tools read them: a status and `{"error": kind, "reason": text}`.
+
+use std::fmt::Display;
+
+use axum::Json;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use menzil_base::login::LoginRefused;
+use serde_json::json;
+
+/// Why a request was not carried out.
+#[derive(Debug)]
+pub(crate) struct ApiError {
+    status: StatusCode,
+    error: &'static str,
+    reason: String,
+    /// Browsers and some libraries send a password only when they are asked for it.
+    challenges: bool,
+}
+
+impl ApiError {
+    pub(crate) fn new(status: StatusCode, error: &'static str, reason: impl Display) -> Self {
+        Self {
+            status,
+            error,
+            reason: reason.to_string(),
+            challenges: false,
+        }
+    }
+
+    /// 400. The reason names the field.
+    pub(crate) fn bad_request(reason: impl Display) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, "bad_request", reason)
+    }
+
+    /// 404.
+    pub(crate) fn not_found() -> Self {
+        Self::new(StatusCode::NOT_FOUND, "Object Not Found", "Not Found")
+    }
+
+    /// 401: the user is known and lacks a right.
+    pub(crate) fn not_authorised(reason: impl Display) -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, "not_authorised", reason)
+    }
+
+    /// 401: the credentials are wrong. RabbitMQ spells this one with a z.
+    pub(crate) fn login_refused() -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, "not_authorized", "Not_Authorized")
+    }
+
+    /// 401: there are no credentials.
+    pub(crate) fn login_needed() -> Self {
+        Self {
+            challenges: true,
+            ..Self::login_refused()
+        }
+    }
+
+    /// 503: it may work later.
+    pub(crate) fn unavailable(reason: impl Display) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", reason)
+    }
+
+    /// 500: a bug.
+    pub(crate) fn internal(reason: impl Display) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, "internal_error", reason)
+    }
+}
+
+impl From<LoginRefused> for ApiError {
+    fn from(refused: LoginRefused) -> Self {
+        if refused.is_temporary() {
+            Self::unavailable(refused.retry_text())
+        } else if refused == LoginRefused::NotLoopback {
+            Self::not_authorised("User can only log in via localhost")
+        } else {
+            Self::login_refused()
+        }
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let body = Json(json!({ "error": self.error, "reason": self.reason }));
+        let mut response = (self.status, body).into_response();
+        if self.challenges {
+            let challenge = HeaderValue::from_static("Basic realm=\"RabbitMQ Management\"");
+            (response.headers_mut()).insert(header::WWW_AUTHENTICATE, challenge);
+        }
+        response
+    }
+}

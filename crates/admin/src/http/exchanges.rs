@@ -1,0 +1,148 @@
+//! `/api/exchanges`.
+
+use menzil_core::{ExchangeDeclare, ExchangeView, PoliciesView, Request, Shard};
+use menzil_model::Name;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+
+use super::change::Change;
+use super::fields::{Arguments, Flag, Rest, Short};
+use super::figures::Figures;
+use super::list::Lazy;
+use super::prelude::*;
+use super::survey::{Survey, add_policies, found, text};
+use crate::definitions::json_of;
+use crate::history::Reading;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(list))
+        .routes(routes!(list_in))
+        .routes(routes!(show, declare, delete))
+}
+
+/// Exchanges of all virtual hosts.
+#[utoipa::path(get, path = "/api/exchanges", tag = "exchanges")]
+async fn list(survey: Survey) -> Reply {
+    survey.answer(all).await
+}
+
+/// Exchanges of one virtual host.
+#[utoipa::path(get, path = "/api/exchanges/{vhost}", tag = "exchanges")]
+async fn list_in(survey: Survey) -> Reply {
+    list(survey).await
+}
+
+fn all(survey: &Survey, figures: &Figures<'_>) -> Reply {
+    let policies: Vec<_> = survey
+        .shards
+        .iter()
+        .map(|one| one.look(Shard::view_policies))
+        .collect();
+    let mut items = Vec::new();
+    for (shard, policies) in survey.shards.iter().zip(&policies) {
+        let mut all: Vec<_> = views::exchanges(shard).collect();
+        all.sort_unstable_by(|a, b| a.definition.name.cmp(&b.definition.name));
+        for one in all {
+            items.push(Lazy(text(&one.definition.name), move || {
+                json(shard, policies, &one, figures)
+            }));
+        }
+    }
+    survey.query.list(items)
+}
+
+/// One exchange.
+#[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges")]
+async fn show(survey: Survey, Path((_, name)): Path<(String, Short)>) -> Reply {
+    let work = move |survey: &Survey, figures: &Figures<'_>| {
+        let shard = survey.shard()?;
+        let (exchange, policies) = (find(shard, &name)?, shard.look(Shard::view_policies));
+        survey.query.one(json(shard, &policies, &exchange, figures))
+    };
+    survey.answer(work).await
+}
+
+#[derive(Deserialize, ToSchema)]
+struct NewExchange {
+    /// Default `direct`.
+    #[serde(rename = "type")]
+    #[schema(value_type = Option<String>)]
+    kind: Option<Short>,
+    /// Survives a restart. Default false.
+    #[serde(default)]
+    durable: Flag,
+    /// Goes with the last binding from it.
+    #[serde(default)]
+    auto_delete: Flag,
+    /// Takes messages from exchanges only.
+    #[serde(default)]
+    internal: Flag,
+    #[serde(default)]
+    arguments: Arguments,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+/// Declares an exchange.
+#[utoipa::path(put, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges", request_body = NewExchange)]
+async fn declare(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    Body(body): Body<NewExchange>,
+) -> Reply {
+    name.check_new()?;
+    let request = Request::ExchangeDeclare(ExchangeDeclare {
+        exchange: name.exchange(),
+        kind: body
+            .kind
+            .map_or_else(|| Name::from("direct"), |kind| kind.name()),
+        passive: false,
+        durable: body.durable.0,
+        auto_delete: body.auto_delete.0,
+        internal: body.internal.0,
+        nowait: false,
+        arguments: body.arguments.0,
+    });
+    let is_new = find(&change.shard, &name).is_err();
+    change.ask(request).await?;
+    created(is_new)
+}
+
+/// Deletes an exchange with its bindings.
+#[utoipa::path(delete, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges", params(
+    ("if-unused" = Option<bool>, Query, description = "Only without bindings from it"),
+))]
+async fn delete(change: Change, Path((_, name)): Path<(String, Short)>, query: Query) -> Reply {
+    let request = Request::ExchangeDelete {
+        exchange: find(&change.shard, &name)?.definition.name,
+        if_unused: query.condition("if-unused")?,
+        nowait: false,
+    };
+    change.ask(request).await
+}
+
+pub(super) fn find(shard: &ShardDriver, name: &Short) -> Result<ExchangeView, ApiError> {
+    found(shard.look(|shard| shard.topology().view_exchange(name.exchange().as_bytes())))
+}
+
+fn json(
+    shard: &ShardDriver,
+    policies: &PoliciesView,
+    exchange: &ExchangeView,
+    figures: &Figures<'_>,
+) -> Value {
+    let definition = &exchange.definition;
+    let mut object = json!({
+        "name": text(&definition.name),
+        "vhost": text(&shard.name),
+        "type": definition.kind.name(),
+        "durable": definition.durable,
+        "auto_delete": definition.auto_delete,
+        "internal": definition.internal,
+        "arguments": json_of(&definition.arguments),
+    });
+    add_policies(&mut object, &policies.of_exchange(&definition.name));
+    figures.add(&mut object, Reading::of_exchange(shard.id, exchange));
+    object
+}

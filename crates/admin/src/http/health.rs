@@ -1,0 +1,240 @@
+//! `/api/health/checks`: 200 or 503. Those that probes use need no login, as in RabbitMQ.
+
+use menzil_base::{host, log};
+
+use super::prelude::*;
+
+pub(super) fn routes() -> Routes {
+    let checks = Routes::default()
+        .routes(routes!(check_alarms))
+        .routes(routes!(check_local_alarms))
+        .routes(routes!(check_port))
+        .routes(routes!(check_protocols))
+        .routes(routes!(check_certificates))
+        .routes(routes!(check_quorum))
+        .routes(routes!(check_cluster_size))
+        .routes(routes!(check_service))
+        .routes(routes!(check_connections))
+        .routes(routes!(check_readiness))
+        .routes(routes!(check_recovered));
+    LIKE_RECOVERED.iter().fold(checks, |checks, path| {
+        checks.route(path, axum::routing::get(check_recovered))
+    })
+}
+
+/// Fails while an alarm stands.
+#[utoipa::path(get, path = "/api/health/checks/alarms", tag = "health")]
+async fn check_alarms(State(node): State<Arc<Node>>, _: Caller) -> Reply {
+    alarms(&node, "There are alarms in effect in the cluster")
+}
+
+/// The same, there being one node.
+#[utoipa::path(get, path = "/api/health/checks/local-alarms", tag = "health")]
+async fn check_local_alarms(State(node): State<Arc<Node>>, _: Caller) -> Reply {
+    alarms(&node, "There are alarms in effect on the node")
+}
+
+fn alarms(node: &Node, reason: &str) -> Reply {
+    let raised = node.alarms.raised();
+    let mut alarms: Vec<_> = raised
+        .map(|alarm| json!({"node": host::node_name(), "resource": alarm.resource()}))
+        .collect();
+    alarms.dedup();
+    if alarms.is_empty() {
+        return passed();
+    }
+    failed(&json!({"status": "failed", "reason": reason, "alarms": alarms}))
+}
+
+/// Fails where nothing listens on that port.
+#[utoipa::path(get, path = "/api/health/checks/port-listener/{port}", tag = "health")]
+async fn check_port(State(node): State<Arc<Node>>, _: Caller, Path(port): Path<String>) -> Reply {
+    let port: u16 = port
+        .parse()
+        .map_err(|_| ApiError::bad_request("Invalid port"))?;
+    let ports: Vec<_> = node
+        .listening
+        .lock()
+        .iter()
+        .map(|(_, address)| address.port())
+        .collect();
+    if ports.contains(&port) {
+        return ok(&json!({"status": "ok", "port": port}));
+    }
+    failed(&json!({"status": "failed", "reason": NO_LISTENER, "missing": port, "ports": ports}))
+}
+
+/// Fails where nothing listens for one of these protocols, which have commas between them.
+#[utoipa::path(
+    get,
+    path = "/api/health/checks/protocol-listener/{protocols}",
+    tag = "health"
+)]
+async fn check_protocols(
+    State(node): State<Arc<Node>>,
+    _: Caller,
+    Path(asked): Path<String>,
+) -> Reply {
+    let mut spoken: Vec<_> = node
+        .listening
+        .lock()
+        .iter()
+        .map(|(name, _)| *name)
+        .collect();
+    spoken.sort_unstable();
+    spoken.dedup();
+    let asked = asked.to_lowercase();
+    let missing: Vec<_> = asked
+        .split(',')
+        .map(listener_name)
+        .filter(|name| !spoken.contains(name))
+        .collect();
+    if missing.is_empty() {
+        return ok(&json!({"status": "ok", "protocols": spoken}));
+    }
+    failed(&json!({
+        "status": "failed", "reason": NO_LISTENER, "missing": missing, "protocols": spoken,
+    }))
+}
+
+fn listener_name(protocol: &str) -> &str {
+    match protocol {
+        "amqp091" | "amqp0.9.1" | "amqp0-9-1" | "amqp0_9_1" => "amqp",
+        "amqps" => "amqp/ssl",
+        "mqtt31" | "mqtt311" | "mqtt3.1" | "mqtt3.1.1" | "mqtt5" => "mqtt",
+        "mqtts" => "mqtt/ssl",
+        "management" | "http_api" | "ui" => "http",
+        "web-mqtt" | "web_mqtt" | "webmqtt" => "http/web-mqtt",
+        "prometheus" => "http/prometheus",
+        other => other,
+    }
+}
+
+/// Fails where a certificate ends within so many days, weeks, months or years.
+#[utoipa::path(
+    get,
+    path = "/api/health/checks/certificate-expiration/{within}/{unit}",
+    tag = "health"
+)]
+async fn check_certificates(
+    State(node): State<Arc<Node>>,
+    _: Caller,
+    Path((within, unit)): Path<(String, String)>,
+) -> Reply {
+    let within: u32 = within
+        .parse()
+        .map_err(|_| ApiError::bad_request("Invalid expiration value."))?;
+    let days = match unit.to_lowercase().as_str() {
+        "days" => 1,
+        "weeks" => 7,
+        "months" => 30,
+        "years" => 365,
+        _ => return Err(ApiError::bad_request(NO_UNIT)),
+    };
+    let then = menzil_base::clock::system_ms() / 1000 + u64::from(within) * days * 86_400;
+    let ending = node
+        .tls
+        .certificates()
+        .into_iter()
+        .filter(|one| one.not_after <= then);
+    let expired: Vec<_> = ending
+        .map(|one| {
+            let on = log::timestamp(one.not_after.saturating_mul(1000));
+            json!({"node": host::node_name(), "subject": one.subject, "certfile_expires_on": [on]})
+        })
+        .collect();
+    if expired.is_empty() {
+        return passed();
+    }
+    failed(&json!({"status": "failed", "reason": "Certificates expiring", "expired": expired}))
+}
+
+/// Passes: there is no quorum to lose.
+#[utoipa::path(
+    get,
+    path = "/api/health/checks/node-is-quorum-critical",
+    tag = "health"
+)]
+async fn check_quorum(_: Caller) -> Reply {
+    ok(&json!({"status": "ok", "reason": "single node cluster"}))
+}
+
+/// Passes: the target is one node. No login.
+#[utoipa::path(
+    get,
+    path = "/api/health/checks/reached-target-cluster-size",
+    tag = "health"
+)]
+async fn check_cluster_size() -> Reply {
+    passed()
+}
+
+/// Passes: a node listens only once everything is recovered, and stops as a whole.
+#[utoipa::path(get, path = "/api/health/checks/virtual-hosts", tag = "health")]
+async fn check_recovered(_: Caller) -> Reply {
+    passed()
+}
+
+/// Fails while the node is drained or stops. No login.
+#[utoipa::path(get, path = "/api/health/checks/is-in-service", tag = "health")]
+async fn check_service(State(node): State<Arc<Node>>) -> Reply {
+    out_of_service(&node).unwrap_or_else(passed)
+}
+
+/// Fails while no further client would be let in. No login.
+#[utoipa::path(
+    get,
+    path = "/api/health/checks/below-node-connection-limit",
+    tag = "health"
+)]
+async fn check_connections(State(node): State<Arc<Node>>) -> Reply {
+    crowded(&node).unwrap_or_else(passed)
+}
+
+/// Fails where the node is not in service or at its limit of connections. No login.
+#[utoipa::path(
+    get,
+    path = "/api/health/checks/ready-to-serve-clients",
+    tag = "health"
+)]
+async fn check_readiness(State(node): State<Arc<Node>>) -> Reply {
+    out_of_service(&node)
+        .or_else(|| crowded(&node))
+        .unwrap_or_else(passed)
+}
+
+fn out_of_service(node: &Node) -> Option<Reply> {
+    let is_out = node.maintenance.is_draining() || *node.stopping.borrow();
+    is_out.then(|| failed(&json!({"status": "failed", "reason": "the node is drained, or stops"})))
+}
+
+fn crowded(node: &Node) -> Option<Reply> {
+    let (count, reason) = (node.links.lock().len(), "node connection limit is reached");
+    (count >= node.settings.connections_max)
+        .then(|| failed(&json!({"status": "failed", "reason": reason, "connections": count})))
+}
+
+fn passed() -> Reply {
+    ok(&json!({"status": "ok"}))
+}
+
+fn failed(body: &Value) -> Reply {
+    let mut response = ok(body)?;
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    Ok(response)
+}
+
+const NO_LISTENER: &str = "No active listener";
+const NO_UNIT: &str = "Time unit not recognised. Supported units: days, weeks, months, years.";
+
+/// What else is true of one node that answers.
+const LIKE_RECOVERED: [&str; 8] = [
+    "/api/healthchecks/node",
+    "/api/healthchecks/node/{node}",
+    "/api/health/checks/metadata-store/initialized",
+    "/api/health/checks/metadata-store/initialized/with-data",
+    "/api/health/checks/quorum-queues-without-elected-leaders/all-vhosts",
+    "/api/health/checks/quorum-queues-without-elected-leaders/all-vhosts/pattern/{pattern}",
+    "/api/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}",
+    "/api/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}/pattern/{pattern}",
+];

@@ -1,0 +1,164 @@
+//! Limits of virtual hosts and of users.
+
+use menzil_model::text_of;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::users::Directory;
+
+use super::catalog::change;
+use super::fields::Rest;
+use super::prelude::*;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(list_of_vhosts))
+        .routes(routes!(show_of_vhost))
+        .routes(routes!(put_of_vhost, delete_of_vhost))
+        .routes(routes!(list_of_users))
+        .routes(routes!(show_of_user))
+        .routes(routes!(put_of_user, delete_of_user))
+}
+
+#[derive(Deserialize, ToSchema)]
+struct LimitBody {
+    /// A negative one is no limit.
+    value: i64,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+/// The limits of the virtual hosts that the caller may see.
+#[utoipa::path(get, path = "/api/vhost-limits", tag = "limits")]
+async fn list_of_vhosts(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
+    query.list(of_vhosts(&node, &caller.seen_shards(&node)))
+}
+
+/// Those of one.
+#[utoipa::path(get, path = "/api/vhost-limits/{vhost}", tag = "limits")]
+async fn show_of_vhost(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+    query: Query,
+) -> Reply {
+    query.list(of_vhosts(&node, &[caller.seen_shard(&node, &vhost)?]))
+}
+
+fn of_vhosts(node: &Node, shards: &[Arc<ShardDriver>]) -> Vec<Value> {
+    let catalog = node.catalog.read();
+    let limited = shards.iter().filter_map(|shard| {
+        let name = shard.name.as_bytes();
+        let limits = &catalog.vhost(name).limits;
+        (!limits.0.is_empty()).then(|| json!({ "vhost": text_of(name), "value": limits }))
+    });
+    limited.collect()
+}
+
+/// Sets `max-connections` or `max-queues`.
+#[utoipa::path(
+    put,
+    path = "/api/vhost-limits/{vhost}/{name}",
+    tag = "limits",
+    request_body = LimitBody
+)]
+async fn put_of_vhost(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path((vhost, name)): Path<(String, String)>,
+    Body(body): Body<LimitBody>,
+) -> Reply {
+    change(node, caller, move |draft| {
+        draft.change_vhost(&vhost, |vhost| vhost.limits.0.extend([(name, body.value)]))
+    })
+    .await?;
+    no_content()
+}
+
+/// Lifts a limit of a virtual host.
+#[utoipa::path(delete, path = "/api/vhost-limits/{vhost}/{name}", tag = "limits")]
+async fn delete_of_vhost(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path((vhost, name)): Path<(String, String)>,
+) -> Reply {
+    change(node, caller, move |draft| {
+        draft.change_vhost(&vhost, |vhost| {
+            vhost.limits.0.remove(&name);
+        })
+    })
+    .await?;
+    no_content()
+}
+
+/// The limits of all users.
+#[utoipa::path(get, path = "/api/user-limits", tag = "limits")]
+async fn list_of_users(State(node): State<Arc<Node>>, _: Administrator, query: Query) -> Reply {
+    blocking(move || {
+        query.list(node.users.look(|all| {
+            all.accounts()
+                .filter_map(|(user, _)| of_user(all, user))
+                .collect()
+        }))
+    })
+    .await
+}
+
+/// Those of one; everybody may see their own.
+#[utoipa::path(get, path = "/api/user-limits/{user}", tag = "limits")]
+async fn show_of_user(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(user): Path<String>,
+    query: Query,
+) -> Reply {
+    if caller.name() != user {
+        caller.administrator()?;
+    }
+    node.users.look(|all| {
+        all.account(user.as_bytes())
+            .ok_or_else(ApiError::not_found)?;
+        query.list(of_user(all, user.as_bytes()).into_iter().collect())
+    })
+}
+
+fn of_user(all: Directory<'_>, user: &[u8]) -> Option<Value> {
+    let limits = all.catalog.user_limits.get([user])?;
+    Some(json!({ "user": text_of(user), "value": limits }))
+}
+
+/// Sets `max-connections` or `max-channels`.
+#[utoipa::path(
+    put,
+    path = "/api/user-limits/{user}/{name}",
+    tag = "limits",
+    request_body = LimitBody
+)]
+async fn put_of_user(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path((user, name)): Path<(String, String)>,
+    Body(body): Body<LimitBody>,
+) -> Reply {
+    change(node, caller, move |draft| {
+        let done = draft.change_user_limits(&user, |limits| limits.0.extend([(name, body.value)]));
+        // An unknown user is 400 here, as in RabbitMQ.
+        done.map_err(|why| why.to_string().into())
+    })
+    .await?;
+    no_content()
+}
+
+/// Lifts a limit of a user.
+#[utoipa::path(delete, path = "/api/user-limits/{user}/{name}", tag = "limits")]
+async fn delete_of_user(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path((user, name)): Path<(String, String)>,
+) -> Reply {
+    change(node, caller, move |draft| {
+        draft.change_user_limits(&user, |limits| {
+            limits.0.remove(&name);
+        })
+    })
+    .await?;
+    no_content()
+}

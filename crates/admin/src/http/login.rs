@@ -1,0 +1,79 @@
+//! `/api/login` and `/api/whoami`.
+
+use axum::extract::Request;
+use axum::http::HeaderMap;
+use menzil_base::Secret;
+
+use super::caller::credentials;
+use super::prelude::*;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(whoami))
+        .routes(routes!(log_in, log_out))
+}
+
+/// The caller's name and tags.
+#[utoipa::path(get, path = "/api/whoami", tag = "login")]
+async fn whoami(caller: Caller, query: Query) -> Reply {
+    query.one(user(&caller))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Login {
+    username: String,
+    password: String,
+}
+
+/// Opens a session.
+///
+/// Takes JSON or a form. `token.value` of the answer is a bearer token, good for `expires_in`
+/// seconds or until the user's password changes.
+#[utoipa::path(post, path = "/api/login", tag = "login", request_body = Login, security(()))]
+async fn log_in(State(Admin { node, sessions, .. }): State<Admin>, request: Request) -> Reply {
+    let (parts, body) = request.into_parts();
+    // It is short and becomes no tree: a stranger takes nothing of what users share.
+    let body = super::body::read_bounded(body, LOGIN_BYTES_MAX, None).await?;
+    let form = Query::parse(&body);
+    let is_form = !body.trim_ascii().starts_with(b"{");
+    let Login { username, password } = match form.text("username").filter(|_| is_form) {
+        Some(username) => Login {
+            username: username.to_owned(),
+            password: form.text("password").unwrap_or_default().to_owned(),
+        },
+        None => super::body::parse(&body)?,
+    };
+    let caller = Caller::log_in(&node, &parts, username.as_bytes(), Secret::new(password)).await?;
+    let now_ms = node.clock.now_ms();
+    let proof_ends_ms = caller.identity.expires_at_ms.unwrap_or(u64::MAX);
+    let lasts_ms = proof_ends_ms
+        .saturating_sub(now_ms)
+        .min(node.settings.http_session_seconds * 1000);
+    let token = sessions.open(caller.identity.clone(), now_ms, lasts_ms);
+    let token = token.ok_or_else(|| ApiError::unavailable("too many sessions are open"))?;
+    ok(&json!({
+        "user": user(&caller),
+        "token": { "type": "bearer", "value": token },
+        "expires_in": lasts_ms / 1000,
+    }))
+}
+
+/// Ends the session of the bearer token.
+#[utoipa::path(delete, path = "/api/login", tag = "login")]
+async fn log_out(State(Admin { sessions, .. }): State<Admin>, headers: HeaderMap) -> Reply {
+    if let Some(token) = credentials(&headers, "bearer") {
+        sessions.close(token);
+    }
+    no_content()
+}
+
+fn user(caller: &Caller) -> Value {
+    json!({
+        "name": caller.name(),
+        "tags": caller.identity.tags.names(),
+        "is_internal_user": caller.identity.stamp.is_some(),
+    })
+}
+
+const LOGIN_BYTES_MAX: usize = 16 << 10;

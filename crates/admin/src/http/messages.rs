@@ -1,0 +1,225 @@
+//! Publishing, getting and replaying messages.
+
+use base64ct::{Base64, Encoding as _};
+use bytes::Bytes;
+use menzil_core::Publish;
+use menzil_model::text_of;
+use menzil_node::client::{Client, Got, Published, Settle};
+
+use super::change::{Change, missing};
+use super::fields::{Count, Rest, Short};
+use super::prelude::*;
+use super::{body, exchanges, properties, queues};
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(publish))
+        .routes(routes!(get))
+        .routes(routes!(replay))
+}
+
+#[derive(Deserialize, ToSchema)]
+struct NewMessage {
+    routing_key: Short,
+    payload: String,
+    payload_encoding: PayloadEncoding,
+    /// Those of AMQP, such as `delivery_mode` (2 is persistent) and `headers`.
+    #[serde(default)]
+    #[schema(value_type = Object)]
+    properties: properties::Given,
+    /// Has no effect: see `properties`.
+    #[serde(default, rename = "delivery_mode")]
+    _delivery_mode: Value,
+    /// Has no effect: see `properties`.
+    #[serde(default, rename = "headers")]
+    _headers: Value,
+    /// Has no effect: see `properties`.
+    #[serde(default, rename = "props")]
+    _props: Value,
+    /// Has no effect: the answer always has `routed`.
+    #[serde(default, rename = "mandatory")]
+    _mandatory: Value,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum PayloadEncoding {
+    String,
+    Base64,
+}
+
+/// Publishes a message.
+///
+/// Like a confirm, the answer comes once a persistent message is on disk.
+#[utoipa::path(post, path = "/api/exchanges/{vhost}/{name}/publish", tag = "messages", request_body = NewMessage, responses(
+    (status = 200, description = "`routed` says whether a queue took it"),
+    (status = 503, description = "An alarm blocks publishers, or the node is drained"),
+))]
+async fn publish(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    request: axum::extract::Request,
+) -> Reply {
+    let body = read_body(&change.node, request, MESSAGES_BYTES_MAX).await?;
+    let work = move |client: &mut Client<'_>| {
+        exchanges::find(client.shard, &name).map_err(|_| missing("exchange_not_found"))?;
+        match client.publish(publish_of(client.node, &name, body::parse(&body)?)?)? {
+            Published::Routed => ok(&json!({ "routed": true })),
+            Published::Unroutable => ok(&json!({ "routed": false })),
+            Published::Refused => Err(ApiError::bad_request(
+                "Unable to publish message. Check queue limits.",
+            )),
+        }
+    };
+    change.carry_out(work).await
+}
+
+fn publish_of(node: &Node, exchange: &Short, message: NewMessage) -> Result<Publish, ApiError> {
+    let settings = &node.settings;
+    let payload = match message.payload_encoding {
+        PayloadEncoding::String => message.payload.into_bytes(),
+        PayloadEncoding::Base64 => {
+            Base64::decode_vec(&message.payload.replace(['\r', '\n'], ""))
+                .map_err(|_| ApiError::bad_request("payload: it is not base64"))?
+        }
+    };
+    if payload.len() as u64 > settings.message_bytes_max.0 {
+        return Err(ApiError::bad_request(
+            "payload: it is over message_bytes_max",
+        ));
+    }
+    let properties = message.properties.encoded();
+    // No consumer could be sent it.
+    if properties.len() as u64 + HEADER_FRAME_BYTES > settings.frame_max.0 {
+        return Err(ApiError::bad_request("properties: they are over frame_max"));
+    }
+    Ok(Publish {
+        exchange: exchange.exchange(),
+        routing_key: message.routing_key.name(),
+        mandatory: true,
+        properties,
+        body: payload
+            .chunks(settings.chunk_bytes())
+            .map(Bytes::copy_from_slice)
+            .collect(),
+    })
+}
+
+#[derive(Deserialize, ToSchema)]
+struct Wanted {
+    /// How many at most. An answer ends at 10,000 messages or 20 MiB.
+    count: Count,
+    ackmode: AckMode,
+    /// `auto` is text where the payload is UTF-8.
+    #[serde(default)]
+    encoding: Encoding,
+    /// Bytes of each payload that are shown.
+    #[schema(value_type = Option<u64>)]
+    truncate: Option<Count>,
+    /// Has no effect: `ackmode` decides.
+    #[serde(default, rename = "requeue")]
+    _requeue: Value,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum AckMode {
+    AckRequeueTrue,
+    AckRequeueFalse,
+    RejectRequeueTrue,
+    RejectRequeueFalse,
+}
+
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum Encoding {
+    #[default]
+    Auto,
+    Base64,
+}
+
+/// Takes messages from the head of a queue, or looks at them.
+///
+/// What is not requeued is gone before the answer is sent: this is for looking, not for consuming.
+#[utoipa::path(post, path = "/api/queues/{vhost}/{name}/get", tag = "messages", request_body = Wanted)]
+async fn get(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    Body(wanted): Body<Wanted>,
+) -> Reply {
+    let work = move |client: &mut Client<'_>| {
+        queues::find(client.shard, &name).map_err(|_| missing("queue_not_found"))?;
+        let (mut messages, mut bytes) = (Vec::new(), 0);
+        while (messages.len() as u64) < wanted.count.0.min(MESSAGES_MAX)
+            && bytes < MESSAGES_BYTES_MAX as u64
+            && let Some(got) = client.get(name.name())?
+        {
+            bytes += got.message.total_bytes();
+            messages.push(json(&got, &wanted));
+        }
+        client.settle(match wanted.ackmode {
+            AckMode::AckRequeueTrue | AckMode::RejectRequeueTrue => Settle::Requeue,
+            AckMode::AckRequeueFalse => Settle::Acknowledge,
+            AckMode::RejectRequeueFalse => Settle::Reject,
+        });
+        ok(&messages)
+    };
+    change.carry_out(work).await
+}
+
+fn json(got: &Got, wanted: &Wanted) -> Value {
+    let message = &got.message;
+    let mut body = message.body_parts().collect::<Vec<_>>().concat();
+    if let Some(Count(shown)) = wanted.truncate {
+        body.truncate(usize::try_from(shown).unwrap_or(usize::MAX));
+    }
+    let (payload, encoding) = match (&wanted.encoding, std::str::from_utf8(&body)) {
+        (Encoding::Auto, Ok(text)) => (text.to_owned(), "string"),
+        _ => (Base64::encode_string(&body), "base64"),
+    };
+    json!({
+        "exchange": text_of(message.exchange()),
+        "routing_key": text_of(message.routing_key()),
+        "redelivered": got.redelivered,
+        "message_count": got.message_count,
+        "properties": properties::json(got.properties.as_deref().unwrap_or_else(|| message.properties())),
+        "payload": payload,
+        "payload_bytes": message.body_bytes(),
+        "payload_encoding": encoding,
+    })
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Replay {
+    /// How many messages to look at, from the head. Default: all that are ready.
+    count: Option<u64>,
+}
+
+/// Routes what an alternate exchange captured through its original exchange again.
+///
+/// Each message moves in one record, so a crash neither loses nor doubles it. One that still finds
+/// no queue, or a full one, keeps its place.
+#[utoipa::path(post, path = "/api/queues/{vhost}/{name}/replay", tag = "messages", request_body = Replay, responses(
+    (status = 200, description = "The counts `replayed`, `unroutable`, `refused`, `denied` and `remaining`"),
+))]
+async fn replay(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    Body(asked): Body<Replay>,
+) -> Reply {
+    let ready = queues::find(&change.shard, &name)?.ready;
+    let count = asked.count.map_or(ready, |count| count.min(ready));
+    change
+        .carry_out(move |client| ok(&client.replay(&name.name(), count)?))
+        .await
+}
+
+const MESSAGES_MAX: u64 = 10_000;
+const MESSAGES_BYTES_MAX: usize = 20 << 20;
+/// Around the properties (AMQP 0-9-1 §4.2.6.1).
+const HEADER_FRAME_BYTES: u64 = 20;

@@ -1,0 +1,113 @@
+//! `/api/mqtt/retained`. There may be millions, so a page is asked for by the topic before it.
+
+use menzil_base::log;
+use menzil_core::RetainedView;
+use menzil_model::{Name, text_of};
+use menzil_mqtt::codec::{TextPolicy, TopicFilter};
+use menzil_node::views;
+
+use super::change::Change;
+use super::prelude::*;
+use super::survey::Survey;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(list, delete))
+        .routes(routes!(list_after))
+}
+
+/// Retained messages, without their content. Needs the tag `monitoring`.
+#[utoipa::path(get, path = "/api/mqtt/retained/{vhost}", tag = "mqtt", params(
+    ("filter" = Option<String>, Query, description = "A topic filter; else `#`"),
+    ("after" = Option<String>, Query, description = "The `next` of the page before"),
+    ("page_size" = Option<u64>, Query, description = "From 1 to 10000; else 1000"),
+))]
+async fn list(_: Monitor, survey: Survey) -> Reply {
+    let after = survey.query.text("after").unwrap_or_default().to_owned();
+    list_after(Monitor, survey, Body(Cursor { after })).await
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Cursor {
+    /// The `next` of the page before.
+    after: String,
+}
+
+/// The same list with `after` in the body, for a topic may be longer than a URL.
+#[utoipa::path(post, path = "/api/mqtt/retained/{vhost}/page", tag = "mqtt", request_body = Cursor)]
+async fn list_after(_: Monitor, survey: Survey, Body(Cursor { after }): Body<Cursor>) -> Reply {
+    survey
+        .answer(move |survey, _| page(survey, after.as_bytes()))
+        .await
+}
+
+/// Takes away the retained messages that a filter matches. Needs the tag `administrator`.
+#[utoipa::path(delete, path = "/api/mqtt/retained/{vhost}", tag = "mqtt", params(
+    ("filter" = String, Query, description = "A topic filter"),
+))]
+async fn delete(_: Administrator, change: Change, query: Query) -> Reply {
+    blocking(move || {
+        let filter = checked(query.text("filter").unwrap_or_default())?;
+        let count = change.shard.delete_retained(&change.node, filter);
+        let count = count.ok_or_else(|| ApiError::unavailable("the server stops"))?;
+        log::info(
+            "retained messages deleted by an operator",
+            &[
+                ("vhost", &change.shard.name),
+                ("filter", &Name::cut(filter)),
+                ("count", &count),
+                ("by", &change.caller.name()),
+            ],
+        );
+        ok(&json!({ "deleted": count }))
+    })
+    .await
+}
+
+fn page(survey: &Survey, after: &[u8]) -> Reply {
+    let query = &survey.query;
+    let filter = checked(query.text("filter").unwrap_or("#"))?;
+    let size @ 1..=PAGE_SIZE_MAX = query.number("page_size")?.unwrap_or(PAGE_SIZE) else {
+        return Err(ApiError::bad_request(format_args!(
+            "page_size: from 1 to {PAGE_SIZE_MAX}"
+        )));
+    };
+    let (mut items, mut bytes, mut next) = (Vec::<RetainedView>::new(), 0, None);
+    for one in views::retained(survey.shard()?, filter, after) {
+        if items.len() as u64 == size || bytes > PAGE_TOPIC_BYTES {
+            next = items.last().map(|last| text_of(&last.topic));
+            break;
+        }
+        bytes += one.topic.len();
+        items.push(one);
+    }
+    let items: Value = items.iter().map(|one| json(&survey.node, one)).collect();
+    ok(&json!({ "items": items, "next": next }))
+}
+
+fn checked(filter: &str) -> Result<&[u8], ApiError> {
+    match TopicFilter::parse(filter.as_bytes(), TextPolicy::Any, LEVELS_MAX) {
+        Ok(filter) if filter.group().is_none() => Ok(filter.as_bytes()),
+        Ok(_) | Err(_) => Err(ApiError::bad_request(
+            "filter: expected a topic filter such as a/+/# (in a URL + is %2B and # is %23)",
+        )),
+    }
+}
+
+fn json(node: &Node, retained: &RetainedView) -> Value {
+    json!({
+        "topic": text_of(&retained.topic),
+        "qos": retained.qos,
+        "payload_bytes": retained.payload_bytes,
+        "bytes": retained.total_bytes,
+        "expires_at": retained.expires_at.map(|at| node.clock.by_calendar(at)),
+    })
+}
+
+const PAGE_SIZE: u64 = 1000;
+const PAGE_SIZE_MAX: u64 = 10_000;
+/// A page of long topics ends early.
+const PAGE_TOPIC_BYTES: usize = 4 << 20;
+/// The most that `mqtt_topic_levels_max` may be.
+const LEVELS_MAX: u16 = 1000;

@@ -1,0 +1,184 @@
+//! `/api/mqtt/sessions`, with a client or without. Who may see and end one is as for connections.
+
+use bytes::Bytes;
+use menzil_base::log;
+use menzil_core::{Options, SessionOwner, SessionSummary};
+use menzil_model::fact::Subscription;
+use menzil_model::{Name, text_of};
+use menzil_node::users::Tag;
+use menzil_node::views;
+
+use super::change::Change;
+use super::list::Lazy;
+use super::prelude::*;
+use super::survey::{Survey, extend, found, text};
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(list))
+        .routes(routes!(list_in, delete_away))
+        .routes(routes!(show, delete))
+}
+
+/// MQTT sessions; without the tag `monitoring`, the caller's own.
+#[utoipa::path(get, path = "/api/mqtt/sessions", tag = "mqtt")]
+async fn list(survey: Survey) -> Reply {
+    survey.answer(|survey, _| all(survey)).await
+}
+
+/// MQTT sessions of one virtual host.
+#[utoipa::path(get, path = "/api/mqtt/sessions/{vhost}", tag = "mqtt")]
+async fn list_in(survey: Survey) -> Reply {
+    list(survey).await
+}
+
+/// One session, with its subscriptions.
+#[utoipa::path(get, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt")]
+async fn show(survey: Survey, Path((_, client_id)): Path<(String, String)>) -> Reply {
+    survey
+        .answer(move |survey, _| one(survey, client_id.as_bytes()))
+        .await
+}
+
+/// Ends a session with all that waits in it, and its connection. Its will is published.
+#[utoipa::path(delete, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt")]
+async fn delete(change: Change, Path((_, client_id)): Path<(String, String)>) -> Reply {
+    blocking(move || {
+        let shown = Name::cut(client_id.as_bytes());
+        match end(&change, [client_id.into()], |_| true, ("client_id", &shown)) {
+            0 => Err(ApiError::not_found()),
+            _ => no_content(),
+        }
+    })
+    .await
+}
+
+/// Ends the sessions whose clients have been away for some time.
+#[utoipa::path(delete, path = "/api/mqtt/sessions/{vhost}", tag = "mqtt", params(
+    ("away_seconds" = u64, Query, description = "At least so long; 0 is all that are away"),
+))]
+async fn delete_away(change: Change, query: Query) -> Reply {
+    let seconds = query.number("away_seconds")?;
+    let seconds = seconds.ok_or_else(|| {
+        ApiError::bad_request("away_seconds: say how long a client must have been away")
+    })?;
+    let until = change
+        .node
+        .clock
+        .now_ms()
+        .saturating_sub(seconds.saturating_mul(1000));
+    blocking(move || {
+        let is_away = |one: &SessionSummary| one.left_at.is_some_and(|at| at <= until);
+        let clients = views::sessions(&change.shard)
+            .filter(is_away)
+            .map(|one| one.client_id);
+        let count = end(&change, clients, is_away, ("away_seconds", &seconds));
+        ok(&json!({ "deleted": count }))
+    })
+    .await
+}
+
+fn end(
+    change: &Change,
+    clients: impl IntoIterator<Item = Bytes>,
+    is_meant: impl Fn(&SessionSummary) -> bool,
+    which: log::Field<'_>,
+) -> usize {
+    let (caller, shard) = (&change.caller, &change.shard);
+    let may_end = reach(&change.node, caller, Tag::Administrator);
+    let count = shard.delete_sessions(&change.node, clients, |one| is_meant(one) && may_end(one));
+    if count > 0 {
+        log::info(
+            "MQTT sessions deleted by an operator",
+            &[
+                ("vhost", &shard.name),
+                which,
+                ("count", &count),
+                ("by", &caller.name()),
+            ],
+        );
+    }
+    count
+}
+
+/// With that tag all sessions, else the caller's own. A session that version 0.1.0 stored under the
+/// name of anonymous clients is nobody's until it is resumed.
+fn reach(node: &Node, caller: &Caller, tag: Tag) -> impl Fn(&SessionSummary) -> bool {
+    let (has_all, name) = (caller.has(tag), &caller.identity.name);
+    let is_ambiguous = menzil_node::sessions::anonymous::is_anonymous_name(node, name);
+    move |session| {
+        has_all
+            || match SessionOwner::decode(&session.user) {
+                SessionOwner::Anonymous(_) => false,
+                SessionOwner::User(user) => user == *name,
+                SessionOwner::Unmarked(user) => user == *name && !is_ambiguous,
+            }
+    }
+}
+
+fn all(survey: &Survey) -> Reply {
+    let sees = reach(&survey.node, &survey.caller, Tag::Monitoring);
+    let mut items = Vec::new();
+    for shard in &survey.shards {
+        let seen = views::sessions(shard).filter(&sees);
+        items.extend(seen.map(|one| {
+            Lazy(text_of(&one.client_id), move || {
+                json(&survey.node, &shard.name, &one)
+            })
+        }));
+    }
+    items.sort_by(|a, b| a.0.cmp(&b.0));
+    survey.query.list(items)
+}
+
+fn one(survey: &Survey, client_id: &[u8]) -> Reply {
+    let sees = reach(&survey.node, &survey.caller, Tag::Monitoring);
+    let driver = survey.shard()?;
+    let (session, subscriptions) = found(driver.look(|shard| {
+        let session = shard.view_session(client_id);
+        let session = session.filter(&sees)?;
+        Some((
+            session,
+            shard.view_subscriptions(client_id, SUBSCRIPTIONS_SHOWN)?,
+        ))
+    }))?;
+    let mut object = json(&survey.node, &driver.name, &session);
+    let details: Value = subscriptions.iter().map(of_subscription).collect();
+    extend(&mut object, json!({ "subscription_details": details }));
+    survey.query.one(object)
+}
+
+fn json(node: &Node, vhost: &Name, session: &SessionSummary) -> Value {
+    let owner = SessionOwner::decode(&session.user);
+    json!({
+        "vhost": text(vhost),
+        "client_id": text_of(&session.client_id),
+        "user": text(owner.name()),
+        "anonymous": owner.is_anonymous(),
+        "connected": session.connection.is_some(),
+        "durable": session.durable,
+        "expiry_seconds": session.expiry,
+        "disconnected_at": session.left_at.map(|at| node.clock.by_calendar(at)),
+        "expires_at": session.ends_at.map(|at| node.clock.by_calendar(at)),
+        "will": session.has_will,
+        "subscriptions": session.subscriptions,
+        "queued": session.ready,
+        "queued_bytes": session.ready_bytes,
+        "in_flight": session.in_flight,
+        "dropped": session.dropped,
+    })
+}
+
+fn of_subscription(subscription: &Subscription) -> Value {
+    let options = Options(subscription.options);
+    json!({
+        "filter": text_of(&subscription.filter),
+        "qos": options.qos(),
+        "suspended": options.is_suspended(),
+        "no_local": options.no_local(),
+        "retain_as_published": options.retain_as_published(),
+        "identifier": Some(subscription.id).filter(|id| *id != 0),
+    })
+}
+
+const SUBSCRIPTIONS_SHOWN: usize = 1000;

@@ -1,0 +1,216 @@
+//! `/api/overview` and `/api/nodes`. Figures of an Erlang runtime are left out; its versions and
+//! its limit of processes, which typed clients insist on, are empty and 0.
+
+use menzil_base::host::{self, RABBITMQ_VERSION};
+use menzil_core::Shard;
+use menzil_model::fact::ExchangeKind;
+use menzil_node::users::Tag;
+use menzil_node::views;
+use rustix::process::{Resource, getrlimit};
+
+use super::change::Change;
+use super::connections;
+use super::figures::Figures;
+use super::prelude::*;
+use super::survey::{Survey, extend, found};
+use crate::history::{Group, Lengths, Reading};
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(overview))
+        .routes(routes!(version))
+        .routes(routes!(list))
+        .routes(routes!(show))
+        .routes(routes!(memory))
+        .routes(routes!(aliveness))
+        .routes(routes!(rebalance))
+        .routes(routes!(reset))
+        .routes(routes!(reset_node))
+}
+
+/// Versions, listeners, and totals of the virtual hosts that the caller sees.
+#[utoipa::path(get, path = "/api/overview", tag = "node")]
+async fn overview(survey: Survey) -> Reply {
+    survey
+        .answer(|survey, figures| survey.query.one(overview_of(survey, figures)))
+        .await
+}
+
+fn overview_of(survey: &Survey, figures: &Figures<'_>) -> Value {
+    let (node, mut readings) = (&survey.node, Vec::new());
+    let (mut queues, mut exchanges, mut channels, mut consumers) = (0, 0, 0, 0);
+    for shard in &survey.shards {
+        let (lengths, objects) = (
+            Lengths::of(views::queues(shard)),
+            shard.look(Shard::summary_of_objects),
+        );
+        readings.push(Reading::of_virtual_host(shard, lengths));
+        queues += lengths.queues;
+        exchanges += objects.exchanges;
+        channels += objects.channels;
+        consumers += objects.consumers;
+    }
+    let mut churn = figures.sum(&readings, Group::Churn);
+    churn.extend(figures.sum(&[Reading::of_node(node)], Group::Churn));
+    let mut object = json!({
+        "cluster_name": node.catalog.read().cluster_name(),
+        "management_version": RABBITMQ_VERSION,
+        "erlang_version": "",
+        "erlang_full_version": "",
+        "default_queue_type": "classic",
+        "is_op_policy_updating_enabled": true,
+        "disable_stats": false,
+        "statistics_db_event_queue": 0,
+        "message_stats": figures.sum(&readings, Group::Messages),
+        "queue_totals": figures.sum(&readings, Group::Length),
+        "churn_rates": churn,
+        "object_totals": {
+            "connections": connections::seen(survey).count(),
+            "channels": channels,
+            "consumers": consumers,
+            "exchanges": exchanges,
+            "queues": queues,
+        },
+    });
+    extend(&mut object, product(node));
+    if survey.caller.has(Tag::Monitoring) {
+        extend(&mut object, listeners(node));
+    }
+    object
+}
+
+fn product(node: &Node) -> Value {
+    let kinds = ExchangeKind::ALL.map(|kind| json!({ "name": kind.name(), "enabled": true }));
+    json!({
+        "product_name": node.settings.product,
+        "product_version": env!("CARGO_PKG_VERSION"),
+        "rabbitmq_version": RABBITMQ_VERSION,
+        "rates_mode": if node.settings.history_bytes_max.0 > 0 { "basic" } else { "none" },
+        "exchange_types": kinds,
+    })
+}
+
+fn listeners(node: &Node) -> Value {
+    let (name, mut listeners, mut contexts) = (host::node_name(), Vec::new(), Vec::new());
+    for (protocol, address) in node.listening.lock().iter() {
+        let (ip, port) = (address.ip(), address.port());
+        let tls = protocol.starts_with("https") || protocol.ends_with("/ssl");
+        listeners.push(json!({ "node": name, "protocol": protocol, "ip_address": ip, "port": port, "tls": tls }));
+        if matches!(*protocol, "http" | "https") {
+            let port = port.to_string();
+            contexts.push(
+                json!({ "node": name, "description": "HTTP API", "path": "/", "port": port }),
+            );
+        }
+    }
+    json!({ "node": name, "listeners": listeners, "contexts": contexts })
+}
+
+/// The version of RabbitMQ whose API this is.
+#[utoipa::path(get, path = "/api/version", tag = "node")]
+async fn version(_: Caller) -> Reply {
+    ok(&RABBITMQ_VERSION)
+}
+
+/// The one node, in a list.
+#[utoipa::path(get, path = "/api/nodes", tag = "node")]
+async fn list(_: Monitor, survey: Survey) -> Reply {
+    survey
+        .answer(|survey, figures| survey.query.list(vec![node_of(&survey.node, figures)]))
+        .await
+}
+
+/// Memory, disk, files and alarms.
+#[utoipa::path(get, path = "/api/nodes/{node}", tag = "node")]
+async fn show(_: Monitor, survey: Survey, Path(name): Path<String>) -> Reply {
+    check_node(&survey.caller, &name)?;
+    survey
+        .answer(|survey, figures| survey.query.one(node_of(&survey.node, figures)))
+        .await
+}
+
+fn node_of(node: &Node, figures: &Figures<'_>) -> Value {
+    let limits = node.alarms.reading();
+    let mut object = json!({
+        "name": host::node_name(),
+        "type": "disc",
+        "running": true,
+        "being_drained": node.maintenance.is_draining(),
+        "os_pid": std::process::id().to_string(),
+        "uptime": node.clock.uptime_ms(),
+        "processors": std::thread::available_parallelism().ok(),
+        "db_dir": node.settings.data_dir.to_string_lossy(),
+        "fd_used": std::fs::read_dir("/proc/self/fd").map(Iterator::count).ok(),
+        "fd_total": getrlimit(Resource::Nofile).current,
+        "sockets_total": node.settings.connections_max,
+        "mem_limit": limits.memory_limit,
+        "mem_alarm": node.alarms.is_raised(menzil_node::alarms::Alarm::Memory),
+        "disk_free_limit": limits.disk_free_limit,
+        "disk_free_alarm": node.alarms.is_disk_raised(),
+        "run_queue": tokio::runtime::Handle::current().metrics().global_queue_depth(),
+        "proc_total": 0,
+        "partitions": [],
+        "cluster_links": [],
+        "enabled_plugins": [],
+    });
+    extend(&mut object, product(node));
+    figures.add(&mut object, Reading::of_node(node));
+    object
+}
+
+/// Bytes of memory: in all, of cached messages (`binary`) and of packed index pages (`msg_index`).
+#[utoipa::path(get, path = "/api/nodes/{node}/memory", tag = "node")]
+async fn memory(_: Monitor, survey: Survey, Path(name): Path<String>) -> Reply {
+    check_node(&survey.caller, &name)?;
+    let all: Vec<_> = survey
+        .shards
+        .iter()
+        .map(|one| one.look(Shard::summary_of_objects))
+        .collect();
+    ok(&json!({ "memory": {
+        "binary": all.iter().map(|one| one.content_bytes).sum::<u64>(),
+        "msg_index": all.iter().map(|one| one.index_bytes).sum::<u64>(),
+        "strategy": "rss",
+        "total": { "rss": survey.node.alarms.reading().memory_used },
+    }}))
+}
+
+/// Whether a channel can be opened in that virtual host, and the journal commits.
+#[utoipa::path(get, path = "/api/aliveness-test/{vhost}", tag = "node")]
+async fn aliveness(change: Change) -> Reply {
+    change.carry_out(|_| ok(&json!({ "status": "ok" }))).await
+}
+
+/// Has nothing to do on a single node.
+#[utoipa::path(post, path = "/api/rebalance/queues", tag = "node")]
+async fn rebalance(_: Administrator) -> Reply {
+    no_content()
+}
+
+/// Forgets the history of rates and lengths. Counters go on.
+#[utoipa::path(delete, path = "/api/reset", tag = "node")]
+async fn reset(_: Administrator, survey: Survey) -> Reply {
+    survey
+        .answer(|survey, _| {
+            survey.history.forget();
+            no_content()
+        })
+        .await
+}
+
+/// The same as `/api/reset`.
+#[utoipa::path(delete, path = "/api/reset/{node}", tag = "node")]
+async fn reset_node(
+    administrator: Administrator,
+    survey: Survey,
+    Path(name): Path<String>,
+) -> Reply {
+    check_node(&survey.caller, &name)?;
+    reset(administrator, survey).await
+}
+
+/// That the caller may look at nodes, and that this is the one.
+pub(super) fn check_node(caller: &Caller, name: &str) -> Result<(), ApiError> {
+    caller.monitor()?;
+    found((name == host::node_name()).then_some(()))
+}

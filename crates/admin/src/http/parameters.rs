@@ -1,0 +1,263 @@
+//! Parameters of virtual hosts, global ones, and the cluster's name.
+
+use menzil_node::catalog::CLUSTER_NAME;
+use menzil_node::changes::VHOST_LIMITS;
+
+use super::catalog::{change, removed, vhost_not_found};
+use super::fields::Rest;
+use super::prelude::*;
+use crate::definitions::{OPERATOR_POLICY, export};
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(list))
+        .routes(routes!(list_of_component))
+        .routes(routes!(list_of_vhost))
+        .routes(routes!(show, put, delete))
+        .routes(routes!(list_global))
+        .routes(routes!(show_global, put_global, delete_global))
+        .routes(routes!(show_cluster_name, put_cluster_name))
+}
+
+#[derive(Deserialize, ToSchema)]
+struct ParameterBody {
+    value: Value,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+/// All parameters; limits of virtual hosts and operator policies are among them.
+#[utoipa::path(get, path = "/api/parameters", tag = "parameters")]
+async fn list(
+    State(node): State<Arc<Node>>,
+    Policymaker(caller): Policymaker,
+    query: Query,
+) -> Reply {
+    query.list(find(&node, &caller, [None; 3])?)
+}
+
+/// Those of a component.
+#[utoipa::path(get, path = "/api/parameters/{component}", tag = "parameters")]
+async fn list_of_component(
+    State(node): State<Arc<Node>>,
+    Policymaker(caller): Policymaker,
+    Path(component): Path<String>,
+    query: Query,
+) -> Reply {
+    query.list(find(&node, &caller, [Some(&component), None, None])?)
+}
+
+/// Those of a component in a virtual host.
+#[utoipa::path(get, path = "/api/parameters/{component}/{vhost}", tag = "parameters")]
+async fn list_of_vhost(
+    State(node): State<Arc<Node>>,
+    Policymaker(caller): Policymaker,
+    Path((component, vhost)): Path<(String, String)>,
+    query: Query,
+) -> Reply {
+    query.list(find(
+        &node,
+        &caller,
+        [Some(&component), Some(&vhost), None],
+    )?)
+}
+
+/// One parameter.
+#[utoipa::path(
+    get,
+    path = "/api/parameters/{component}/{vhost}/{name}",
+    tag = "parameters"
+)]
+async fn show(
+    State(node): State<Arc<Node>>,
+    Policymaker(caller): Policymaker,
+    Path((component, vhost, name)): Path<(String, String, String)>,
+    query: Query,
+) -> Reply {
+    let mut found = find(
+        &node,
+        &caller,
+        [Some(&component), Some(&vhost), Some(&name)],
+    )?;
+    query.one(found.pop().ok_or_else(ApiError::not_found)?)
+}
+
+fn find(
+    node: &Node,
+    caller: &Caller,
+    [component, vhost, name]: [Option<&str>; 3],
+) -> Result<Vec<Value>, ApiError> {
+    let shards = match vhost {
+        Some(vhost) => vec![caller.shard(node, vhost)?],
+        None => node
+            .shards
+            .all()
+            .filter(|shard| caller.enters(&shard.name))
+            .collect(),
+    };
+    let catalog = node.catalog.read();
+    let all = shards
+        .iter()
+        .flat_map(|shard| export::parameters(&catalog, shard));
+    let found = all.filter(|one| {
+        component.is_none_or(|wanted| one.component == wanted)
+            && name.is_none_or(|wanted| one.name == wanted)
+    });
+    Ok(found.map(|one| json!(one)).collect())
+}
+
+/// Sets one of `vhost-limits`. There are no shovels and no federation to take others.
+#[utoipa::path(
+    put,
+    path = "/api/parameters/{component}/{vhost}/{name}",
+    tag = "parameters",
+    request_body = ParameterBody
+)]
+async fn put(
+    State(node): State<Arc<Node>>,
+    Policymaker(caller): Policymaker,
+    Path((component, vhost, name)): Path<(String, String, String)>,
+    body: Result<Body<ParameterBody>, ApiError>,
+) -> Reply {
+    check_changeable(&node, &caller, &component, &vhost)?;
+    let Body(body) = body?;
+    if component != VHOST_LIMITS {
+        return Err(ApiError::bad_request(format_args!(
+            "Validation failed\n\ncomponent {component} not found\n"
+        )));
+    }
+    let is_new = change(node, caller, move |draft| {
+        let is_new = draft.catalog.vhost(vhost.as_bytes()).limits.0.is_empty();
+        draft.set_parameter([&vhost, &component, &name], &body.value)?;
+        Ok(is_new)
+    });
+    created(is_new.await?)
+}
+
+/// Removes a parameter.
+#[utoipa::path(
+    delete,
+    path = "/api/parameters/{component}/{vhost}/{name}",
+    tag = "parameters"
+)]
+async fn delete(
+    State(node): State<Arc<Node>>,
+    Policymaker(caller): Policymaker,
+    Path((component, vhost, name)): Path<(String, String, String)>,
+) -> Reply {
+    check_changeable(&node, &caller, &component, &vhost)?;
+    change(node, caller, move |draft| {
+        if component != VHOST_LIMITS {
+            return removed(draft.catalog.parameters.remove([vhost, component, name]));
+        }
+        removed(!draft.catalog.vhost(vhost.as_bytes()).limits.0.is_empty())?;
+        draft.change_vhost(&vhost, |vhost| vhost.limits.0.clear())
+    })
+    .await?;
+    no_content()
+}
+
+/// A policymaker does not lift the limits that an administrator has set.
+fn check_changeable(
+    node: &Node,
+    caller: &Caller,
+    component: &str,
+    vhost: &str,
+) -> Result<(), ApiError> {
+    node.shards
+        .get(vhost.as_bytes())
+        .ok_or_else(vhost_not_found)?;
+    caller.shard(node, vhost)?;
+    match component {
+        VHOST_LIMITS => caller.administrator(),
+        OPERATOR_POLICY => Err(ApiError::bad_request(
+            "component: these are changed at /api/operator-policies",
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// All global parameters.
+#[utoipa::path(get, path = "/api/global-parameters", tag = "parameters")]
+async fn list_global(State(node): State<Arc<Node>>, _: Policymaker, query: Query) -> Reply {
+    query.list(export::global_parameters(&node.catalog.read()))
+}
+
+/// One global parameter.
+#[utoipa::path(get, path = "/api/global-parameters/{name}", tag = "parameters")]
+async fn show_global(
+    State(node): State<Arc<Node>>,
+    _: Policymaker,
+    Path(name): Path<String>,
+    query: Query,
+) -> Reply {
+    let catalog = node.catalog.read();
+    let value = catalog
+        .global_parameters
+        .get([&name])
+        .ok_or_else(ApiError::not_found)?;
+    query.one(json!({ "name": name, "value": value }))
+}
+
+/// Sets it. Only `cluster_name` means something to the broker.
+#[utoipa::path(
+    put,
+    path = "/api/global-parameters/{name}",
+    tag = "parameters",
+    request_body = ParameterBody
+)]
+async fn put_global(
+    State(node): State<Arc<Node>>,
+    Policymaker(caller): Policymaker,
+    Path(name): Path<String>,
+    Body(body): Body<ParameterBody>,
+) -> Reply {
+    created(
+        change(node, caller, move |draft| {
+            let is_new = draft.set_global_parameter(&name, body.value)?;
+            draft.catalog.global_parameters.check_size()?;
+            Ok(is_new)
+        })
+        .await?,
+    )
+}
+
+/// Removes it.
+#[utoipa::path(delete, path = "/api/global-parameters/{name}", tag = "parameters")]
+async fn delete_global(
+    State(node): State<Arc<Node>>,
+    Policymaker(caller): Policymaker,
+    Path(name): Path<String>,
+) -> Reply {
+    change(node, caller, move |draft| {
+        removed(draft.catalog.global_parameters.remove([name]))
+    })
+    .await?;
+    no_content()
+}
+
+/// What clients and tools are told that this broker is called.
+#[utoipa::path(get, path = "/api/cluster-name", tag = "parameters")]
+async fn show_cluster_name(State(node): State<Arc<Node>>, _: Caller) -> Reply {
+    ok(&json!({ "name": node.catalog.read().cluster_name() }))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct ClusterName {
+    name: String,
+}
+
+/// Gives it another name.
+#[utoipa::path(put, path = "/api/cluster-name", tag = "parameters", request_body = ClusterName)]
+async fn put_cluster_name(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Body(body): Body<ClusterName>,
+) -> Reply {
+    change(node, caller, move |draft| {
+        draft.set_global_parameter(CLUSTER_NAME, body.name.into())
+    })
+    .await?;
+    no_content()
+}

@@ -1,0 +1,340 @@
+//! Permissions and topic permissions.
+
+use menzil_node::catalog::{Expression, Permission, TopicPermission};
+use menzil_node::changes::ChangeError;
+
+use super::catalog::{change, removed};
+use super::fields::Rest;
+use super::prelude::*;
+use crate::definitions::export;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(list))
+        .routes(routes!(list_of_vhost))
+        .routes(routes!(list_of_user))
+        .routes(routes!(list_topics))
+        .routes(routes!(list_topics_of_vhost))
+        .routes(routes!(list_topics_of_user))
+        .routes(routes!(show, put, delete))
+        .routes(routes!(show_topics, put_topic, delete_topics))
+        .routes(routes!(delete_topic, show_topic))
+}
+
+/// All permissions.
+#[utoipa::path(get, path = "/api/permissions", tag = "permissions")]
+async fn list(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    query: Query,
+) -> Reply {
+    query.list(find(node, &caller, Kind::Resources, None, None).await?)
+}
+
+/// The permissions in a virtual host.
+#[utoipa::path(get, path = "/api/vhosts/{vhost}/permissions", tag = "permissions")]
+async fn list_of_vhost(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path(vhost): Path<String>,
+    query: Query,
+) -> Reply {
+    query.list(find(node, &caller, Kind::Resources, Some(vhost), None).await?)
+}
+
+/// The permissions of a user.
+#[utoipa::path(get, path = "/api/users/{user}/permissions", tag = "permissions")]
+async fn list_of_user(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path(user): Path<String>,
+    query: Query,
+) -> Reply {
+    query.list(find(node, &caller, Kind::Resources, None, Some(user)).await?)
+}
+
+/// All topic permissions.
+#[utoipa::path(get, path = "/api/topic-permissions", tag = "permissions")]
+async fn list_topics(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    query: Query,
+) -> Reply {
+    query.list(find(node, &caller, Kind::Topics, None, None).await?)
+}
+
+/// The topic permissions in a virtual host.
+#[utoipa::path(
+    get,
+    path = "/api/vhosts/{vhost}/topic-permissions",
+    tag = "permissions"
+)]
+async fn list_topics_of_vhost(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path(vhost): Path<String>,
+    query: Query,
+) -> Reply {
+    query.list(find(node, &caller, Kind::Topics, Some(vhost), None).await?)
+}
+
+/// The topic permissions of a user.
+#[utoipa::path(get, path = "/api/users/{user}/topic-permissions", tag = "permissions")]
+async fn list_topics_of_user(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path(user): Path<String>,
+    query: Query,
+) -> Reply {
+    query.list(find(node, &caller, Kind::Topics, None, Some(user)).await?)
+}
+
+/// What a user may do in a virtual host.
+#[utoipa::path(get, path = "/api/permissions/{vhost}/{user}", tag = "permissions")]
+async fn show(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path((vhost, user)): Path<(String, String)>,
+    query: Query,
+) -> Reply {
+    let mut found = find(node, &caller, Kind::Resources, Some(vhost), Some(user)).await?;
+    query.one(found.pop().ok_or_else(ApiError::not_found)?)
+}
+
+/// Regular expressions over the names of queues and exchanges.
+#[derive(Deserialize, ToSchema)]
+struct PermissionBody {
+    configure: String,
+    write: String,
+    read: String,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+/// Sets it, for connections that are open too.
+#[utoipa::path(
+    put,
+    path = "/api/permissions/{vhost}/{user}",
+    tag = "permissions",
+    request_body = PermissionBody
+)]
+async fn put(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path((vhost, user)): Path<(String, String)>,
+    Body(body): Body<PermissionBody>,
+) -> Reply {
+    let [configure, write, read] = [body.configure, body.write, body.read].map(Expression::new);
+    let permission = Permission {
+        configure,
+        write,
+        read,
+    };
+    created(
+        change(node, caller, move |draft| {
+            draft
+                .set_permission(&user, &vhost, permission)
+                .map_err(as_mistake)
+        })
+        .await?,
+    )
+}
+
+/// Takes all of it away.
+#[utoipa::path(delete, path = "/api/permissions/{vhost}/{user}", tag = "permissions")]
+async fn delete(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path((vhost, user)): Path<(String, String)>,
+) -> Reply {
+    change(node, caller, move |draft| {
+        draft.clear_permission(&user, &vhost)
+    })
+    .await?;
+    no_content()
+}
+
+/// The topic permissions of a user in a virtual host.
+#[utoipa::path(
+    get,
+    path = "/api/topic-permissions/{vhost}/{user}",
+    tag = "permissions"
+)]
+async fn show_topics(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path((vhost, user)): Path<(String, String)>,
+    query: Query,
+) -> Reply {
+    let found = find(node, &caller, Kind::Topics, Some(vhost), Some(user)).await?;
+    if found.is_empty() {
+        Err(ApiError::not_found())
+    } else {
+        query.list(found)
+    }
+}
+
+/// Regular expressions over routing keys and binding keys.
+#[derive(Deserialize, ToSchema)]
+struct TopicPermissionBody {
+    exchange: String,
+    write: String,
+    read: String,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+/// Sets that of one exchange.
+#[utoipa::path(
+    put,
+    path = "/api/topic-permissions/{vhost}/{user}",
+    tag = "permissions",
+    request_body = TopicPermissionBody
+)]
+async fn put_topic(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path((vhost, user)): Path<(String, String)>,
+    Body(body): Body<TopicPermissionBody>,
+) -> Reply {
+    // A slip of the pen would leave the exchange that was meant open to all keys.
+    let shard = node.shards.get(vhost.as_bytes());
+    if shard.is_some_and(|shard| {
+        shard.look(|shard| {
+            shard
+                .topology()
+                .exchange(body.exchange.as_bytes())
+                .is_none()
+        })
+    }) {
+        return Err(ApiError::bad_request(format_args!(
+            "exchange: no_such_exchange {:?}",
+            body.exchange
+        )));
+    }
+    let [write, read] = [body.write, body.read].map(Expression::new);
+    let is_new = change(node, caller, move |draft| {
+        draft
+            .set_topic_permission(
+                [&user, &vhost, &body.exchange],
+                TopicPermission { write, read },
+            )
+            .map_err(as_mistake)
+    });
+    created(is_new.await?)
+}
+
+/// Lifts those of all exchanges.
+#[utoipa::path(
+    delete,
+    path = "/api/topic-permissions/{vhost}/{user}",
+    tag = "permissions"
+)]
+async fn delete_topics(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path((vhost, user)): Path<(String, String)>,
+) -> Reply {
+    change(node, caller, move |draft| {
+        let all = &mut draft.catalog.topic_permissions;
+        removed(all.remove_where(|[whose, place, _]| {
+            whose.as_bytes() == user.as_bytes() && place.as_bytes() == vhost.as_bytes()
+        }))
+    })
+    .await?;
+    no_content()
+}
+
+/// Lifts that of one exchange.
+#[utoipa::path(
+    delete,
+    path = "/api/topic-permissions/{vhost}/{user}/{exchange}",
+    tag = "permissions"
+)]
+async fn delete_topic(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path((vhost, user, exchange)): Path<(String, String, String)>,
+) -> Reply {
+    change(node, caller, move |draft| {
+        removed(
+            draft
+                .catalog
+                .topic_permissions
+                .remove([user, vhost, exchange]),
+        )
+    })
+    .await?;
+    no_content()
+}
+
+/// That of one exchange, in a list.
+#[utoipa::path(
+    get,
+    path = "/api/topic-permissions/{vhost}/{user}/{exchange}",
+    tag = "permissions"
+)]
+async fn show_topic(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path((vhost, user, exchange)): Path<(String, String, String)>,
+    query: Query,
+) -> Reply {
+    let mut found = find(node, &caller, Kind::Topics, Some(vhost), Some(user)).await?;
+    found.retain(|one| has(one, "exchange", &exchange));
+    if found.is_empty() {
+        Err(ApiError::not_found())
+    } else {
+        query.list(found)
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Kind {
+    Resources,
+    Topics,
+}
+
+/// All of a kind, or those of a virtual host or user, which must be there.
+async fn find(
+    node: Arc<Node>,
+    caller: &Caller,
+    kind: Kind,
+    vhost: Option<String>,
+    user: Option<String>,
+) -> Result<Vec<Value>, ApiError> {
+    if let Some(vhost) = &vhost {
+        caller.shard(&node, vhost)?;
+    }
+    blocking(move || {
+        node.users.look(|all| {
+            let users = match user.as_deref().map(str::as_bytes) {
+                Some(user) => vec![(user, all.account(user).ok_or_else(ApiError::not_found)?)],
+                None => all.accounts().collect(),
+            };
+            let found = users.into_iter().flat_map(|(user, _)| match kind {
+                Kind::Resources => export::permissions(&node, all, user),
+                Kind::Topics => export::topic_permissions(all, user),
+            });
+            Ok(found
+                .filter(|one| vhost.as_ref().is_none_or(|vhost| has(one, "vhost", vhost)))
+                .collect())
+        })
+    })
+    .await
+}
+
+fn has(object: &Value, field: &str, text: &str) -> bool {
+    object.get(field).is_some_and(|value| value == text)
+}
+
+/// RabbitMQ answers 400 here, not 404.
+fn as_mistake(error: ChangeError) -> ChangeError {
+    if matches!(
+        error,
+        ChangeError::NoUser(_) | ChangeError::NoVirtualHost(_)
+    ) {
+        return "vhost_or_user_not_found".to_owned().into();
+    }
+    error
+}

@@ -1,0 +1,164 @@
+//! `/api/policies` and `/api/operator-policies`.
+
+use menzil_core::PolicyMistake;
+use menzil_node::driver::shard_driver::ShardDriver;
+
+use super::change::Change;
+use super::fields::Rest;
+use super::prelude::*;
+use super::survey::{Survey, found};
+use crate::definitions::PolicyParts;
+use crate::policies;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(list))
+        .routes(routes!(list_in))
+        .routes(routes!(show, put, delete))
+        .routes(routes!(list_operators))
+        .routes(routes!(list_operators_in))
+        .routes(routes!(show_operators, put_operators, delete_operators))
+}
+
+type Named = Path<(String, String)>;
+
+#[derive(Deserialize, ToSchema)]
+struct NewPolicy {
+    /// A regular expression that names are to match.
+    #[schema(value_type = String)]
+    pattern: Option<Value>,
+    /// Keys such as `alternate-exchange` or `max-length`.
+    #[schema(value_type = Object)]
+    definition: Option<Value>,
+    /// Of those that match, the highest applies. Default 0.
+    #[schema(value_type = Option<i64>)]
+    priority: Option<Value>,
+    /// `all` (default), `exchanges`, `queues`, `classic_queues` or `quorum_queues`.
+    #[serde(rename = "apply-to")]
+    #[schema(value_type = Option<String>)]
+    apply_to: Option<Value>,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+/// Policies of all virtual hosts.
+#[utoipa::path(get, path = "/api/policies", tag = "policies")]
+async fn list(survey: Survey) -> Reply {
+    survey.answer(|survey, _| all(survey, false)).await
+}
+
+/// Policies of one virtual host.
+#[utoipa::path(get, path = "/api/policies/{vhost}", tag = "policies")]
+async fn list_in(survey: Survey) -> Reply {
+    list(survey).await
+}
+
+/// One policy.
+#[utoipa::path(get, path = "/api/policies/{vhost}/{name}", tag = "policies")]
+async fn show(_: Policymaker, survey: Survey, Path((_, name)): Named) -> Reply {
+    survey.query.one(find(survey.shard()?, &name, false)?)
+}
+
+/// Sets a policy; the answer comes when it has reached every object.
+#[utoipa::path(put, path = "/api/policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy)]
+async fn put(
+    _: Policymaker,
+    change: Change,
+    Path((_, name)): Named,
+    Body(body): Body<NewPolicy>,
+) -> Reply {
+    blocking(move || set(&change, &name, false, body)).await
+}
+
+/// Clears a policy.
+#[utoipa::path(delete, path = "/api/policies/{vhost}/{name}", tag = "policies")]
+async fn delete(_: Policymaker, change: Change, Path((_, name)): Named) -> Reply {
+    blocking(move || clear(&change, &name, false)).await
+}
+
+/// Operator policies of all virtual hosts.
+#[utoipa::path(get, path = "/api/operator-policies", tag = "policies")]
+async fn list_operators(survey: Survey) -> Reply {
+    survey.answer(|survey, _| all(survey, true)).await
+}
+
+/// Operator policies of one virtual host.
+#[utoipa::path(get, path = "/api/operator-policies/{vhost}", tag = "policies")]
+async fn list_operators_in(survey: Survey) -> Reply {
+    list_operators(survey).await
+}
+
+/// One operator policy.
+#[utoipa::path(get, path = "/api/operator-policies/{vhost}/{name}", tag = "policies")]
+async fn show_operators(_: Administrator, survey: Survey, Path((_, name)): Named) -> Reply {
+    survey.query.one(find(survey.shard()?, &name, true)?)
+}
+
+/// Sets an operator policy.
+#[utoipa::path(put, path = "/api/operator-policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy)]
+async fn put_operators(
+    _: Administrator,
+    change: Change,
+    Path((_, name)): Named,
+    Body(body): Body<NewPolicy>,
+) -> Reply {
+    blocking(move || set(&change, &name, true, body)).await
+}
+
+/// Clears an operator policy.
+#[utoipa::path(
+    delete,
+    path = "/api/operator-policies/{vhost}/{name}",
+    tag = "policies"
+)]
+async fn delete_operators(_: Administrator, change: Change, Path((_, name)): Named) -> Reply {
+    blocking(move || clear(&change, &name, true)).await
+}
+
+fn all(survey: &Survey, is_operator: bool) -> Reply {
+    let mut items = Vec::new();
+    for shard in &survey.shards {
+        let mut all = shard.policies();
+        all.retain(|one| one.is_operator == is_operator);
+        all.sort_by_key(|one| one.priority);
+        items.extend(all.iter().map(|one| policies::json(&shard.name, one)));
+    }
+    survey.query.list(items)
+}
+
+fn find(shard: &ShardDriver, name: &str, is_operator: bool) -> Result<Value, ApiError> {
+    let mut all = shard.policies().into_iter();
+    let policy =
+        all.find(|one| one.is_operator == is_operator && one.name.as_bytes() == name.as_bytes());
+    Ok(policies::json(&shard.name, &found(policy)?))
+}
+
+fn set(change: &Change, name: &str, is_operator: bool, body: NewPolicy) -> Reply {
+    let parts = PolicyParts {
+        pattern: body.pattern,
+        apply_to: body.apply_to,
+        priority: body.priority,
+        definition: body.definition,
+    };
+    let is_new = find(&change.shard, name, is_operator).is_err();
+    policies::set(&change.node, &change.shard, (name, is_operator), &parts).map_err(invalid)?;
+    created(is_new)
+}
+
+/// Each in RabbitMQ's words, which tools look for, and in plain ones.
+fn invalid(mistakes: Vec<PolicyMistake>) -> ApiError {
+    let mut lines: Vec<_> = mistakes
+        .into_iter()
+        .flat_map(|one| [one.text, one.plain])
+        .collect();
+    lines.dedup();
+    ApiError::bad_request(format_args!("Validation failed\n\n{}\n", lines.join("\n")))
+}
+
+fn clear(change: &Change, name: &str, is_operator: bool) -> Reply {
+    if policies::clear(&change.node, &change.shard, (name, is_operator)) {
+        no_content()
+    } else {
+        Err(ApiError::not_found())
+    }
+}

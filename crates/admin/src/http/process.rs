@@ -1,0 +1,56 @@
+//! `/api/stop` and `/api/log-level`, which are Menzil's own.
+
+use axum::Extension;
+use menzil_base::config::LogLevel;
+use menzil_base::log;
+
+use super::Peer;
+use super::prelude::*;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(stop))
+        .routes(routes!(set_log_level))
+}
+
+/// Begins a clean stop. Only on the data folder's socket: no password can start a server again.
+#[utoipa::path(post, path = "/api/stop", tag = "service")]
+async fn stop(
+    State(node): State<Arc<Node>>,
+    _: Administrator,
+    Extension(peer): Extension<Peer>,
+) -> Reply {
+    if !matches!(peer, Peer::Owner) {
+        return Err(ApiError::new(
+            StatusCode::FORBIDDEN,
+            "forbidden",
+            "a server is stopped through its data folder, not a port: `menzil ctl --data-dir DIR stop`",
+        ));
+    }
+    node.stop_asked.notify_one();
+    no_content()
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewLevel {
+    /// `error`, `warn`, `info` or `debug`.
+    #[schema(value_type = String)]
+    level: LogLevel,
+}
+
+/// Changes what is logged, until the server stops.
+#[utoipa::path(put, path = "/api/log-level", tag = "service", request_body = NewLevel)]
+async fn set_log_level(
+    Administrator(caller): Administrator,
+    Body(NewLevel { level }): Body<NewLevel>,
+) -> Reply {
+    // Whatever the level was and will be, the log says who changed it.
+    log::set_level(level.max(LogLevel::Warn));
+    log::warn(
+        "log level set",
+        &[("user", &caller.name()), ("to", &json!(level))],
+    );
+    log::set_level(level);
+    no_content()
+}

@@ -1,0 +1,315 @@
+//! `/api/queues`.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use menzil_base::host;
+use menzil_core::{ConsumerView, PoliciesView, QueueDeclare, QueueView, Request, Shard};
+use menzil_model::{Table, TableBuilder};
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+
+use super::change::Change;
+use super::fields::{Arguments, Flag, Rest, Short};
+use super::figures::Figures;
+use super::list::Listed;
+use super::prelude::*;
+use super::survey::{Survey, add_policies, extend, found, text};
+use super::{connections, consumers};
+use crate::definitions::json_of;
+use crate::history::Reading;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(list))
+        .routes(routes!(list_detailed))
+        .routes(routes!(list_in))
+        .routes(routes!(show, declare, delete))
+        .routes(routes!(purge))
+}
+
+/// Queues of all virtual hosts.
+#[utoipa::path(get, path = "/api/queues", tag = "queues")]
+async fn list(survey: Survey) -> Reply {
+    survey.answer(all).await
+}
+
+/// The same as `/api/queues`.
+#[utoipa::path(get, path = "/api/queues/detailed", tag = "queues")]
+async fn list_detailed(survey: Survey) -> Reply {
+    list(survey).await
+}
+
+/// Queues of one virtual host.
+#[utoipa::path(get, path = "/api/queues/{vhost}", tag = "queues")]
+async fn list_in(survey: Survey) -> Reply {
+    list(survey).await
+}
+
+fn all(survey: &Survey, figures: &Figures<'_>) -> Reply {
+    let copies: Vec<_> = survey
+        .shards
+        .iter()
+        .map(|shard| Copied::of(shard))
+        .collect();
+    let mut items = Vec::new();
+    for (
+        shard,
+        Copied {
+            policies,
+            queues,
+            names,
+        },
+    ) in survey.shards.iter().zip(&copies)
+    {
+        let named = queues
+            .iter()
+            .filter_map(|(name, queue)| Some((names.get(name.clone())?, queue)));
+        let mut named: Vec<_> = named.collect();
+        named.sort_unstable_by_key(|(name, _)| *name);
+        // Deleted and declared again meanwhile.
+        named.dedup_by_key(|(name, _)| *name);
+        items.extend(named.into_iter().map(|(name, queue)| Item {
+            name,
+            shard,
+            policies,
+            queue,
+            figures,
+        }));
+    }
+    survey.query.list(items)
+}
+
+/// The queues of a virtual host.
+struct Copied {
+    policies: PoliciesView,
+    queues: Vec<(Range<usize>, QueueView)>,
+    /// Side by side, where sorting and filtering find them in a cache.
+    names: String,
+}
+
+impl Copied {
+    fn of(shard: &ShardDriver) -> Self {
+        let (mut queues, mut names) = (Vec::new(), String::new());
+        for queue in views::queues(shard) {
+            let start = names.len();
+            names.push_str(&text(&queue.definition.name));
+            queues.push((start..names.len(), queue));
+        }
+        Self {
+            policies: shard.look(Shard::view_policies),
+            queues,
+            names,
+        }
+    }
+}
+
+/// One queue, with its consumers.
+#[utoipa::path(get, path = "/api/queues/{vhost}/{name}", tag = "queues", params(
+    ("lengths_age" = Option<u64>, Query, description = "Seconds of history of its lengths"),
+    ("lengths_incr" = Option<u64>, Query, description = "Seconds between their samples"),
+    ("msg_rates_age" = Option<u64>, Query, description = "Seconds of history of its counters"),
+    ("msg_rates_incr" = Option<u64>, Query, description = "Seconds between their samples"),
+))]
+async fn show(survey: Survey, Path((_, name)): Path<(String, Short)>) -> Reply {
+    survey
+        .answer(move |survey, figures| one(survey, figures, &name))
+        .await
+}
+
+fn one(survey: &Survey, figures: &Figures<'_>, name: &Short) -> Reply {
+    let (node, shard) = (&survey.node, survey.shard()?);
+    let (queue, policies) = (&find(shard, name)?, &shard.look(Shard::view_policies));
+    let mut object = Item {
+        name: &text(&queue.definition.name),
+        shard,
+        policies,
+        queue,
+        figures,
+    }
+    .json();
+    let all: Vec<_> = views::consumers_of(shard, name.as_bytes()).collect();
+    let tag = |is_it: fn(&&ConsumerView) -> bool| all.iter().find(is_it).map(|one| text(&one.tag));
+    let details: Value = all
+        .iter()
+        .map(|one| consumers::json(node, shard, one))
+        .collect();
+    let more = json!({
+        "consumer_details": details,
+        "exclusive_consumer_tag": tag(|one| one.exclusive),
+        "single_active_consumer_tag": tag(|one| one.single_active == Some(true)),
+    });
+    extend(&mut object, more);
+    if let Some(owner) = queue.owner.and_then(|id| views::connection(node, id)) {
+        extend(
+            &mut object,
+            json!({ "owner_pid_details": connections::details(&owner) }),
+        );
+    }
+    survey.query.one(object)
+}
+
+#[derive(Deserialize, ToSchema)]
+struct NewQueue {
+    /// Survives a restart. Default false.
+    #[serde(default)]
+    durable: Flag,
+    /// Goes with its last consumer.
+    #[serde(default)]
+    auto_delete: Flag,
+    /// Has no effect: there is no connection that could own it.
+    #[serde(rename = "exclusive")]
+    #[serde(default)]
+    _exclusive: Flag,
+    /// Stands for the argument `x-queue-type`.
+    #[serde(rename = "type", alias = "queue_type")]
+    kind: Option<String>,
+    #[serde(default)]
+    arguments: Arguments,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+/// Declares a queue.
+#[utoipa::path(put, path = "/api/queues/{vhost}/{name}", tag = "queues", request_body = NewQueue)]
+async fn declare(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    Body(body): Body<NewQueue>,
+) -> Reply {
+    name.check_new()?;
+    if name.as_bytes().starts_with(menzil_core::DIRECT_REPLY_TO) {
+        return Err(ApiError::bad_request(
+            "name: it is reserved for direct replies",
+        ));
+    }
+    let request = Request::QueueDeclare(QueueDeclare {
+        queue: name.name(),
+        passive: false,
+        durable: body.durable.0,
+        exclusive: false,
+        auto_delete: body.auto_delete.0,
+        nowait: false,
+        arguments: with_type(body.arguments.0, body.kind.as_deref()),
+        entropy: 0,
+    });
+    let is_new = find(&change.shard, &name).is_err();
+    change.ask(request).await?;
+    created(is_new)
+}
+
+fn with_type(arguments: Table, kind: Option<&str>) -> Table {
+    let Some(kind) =
+        kind.filter(|kind| !kind.is_empty() && arguments.find(TYPE.as_bytes()).is_none())
+    else {
+        return arguments;
+    };
+    let more = TableBuilder::new().field(TYPE, menzil_model::Value::LongString(kind.as_bytes()));
+    Table::copy_from(&[arguments.as_bytes(), more.build().as_bytes()].concat()).unwrap_or(arguments)
+}
+
+/// Deletes a queue with its messages.
+#[utoipa::path(delete, path = "/api/queues/{vhost}/{name}", tag = "queues", params(
+    ("if-empty" = Option<bool>, Query, description = "Only without ready messages"),
+    ("if-unused" = Option<bool>, Query, description = "Only without consumers"),
+))]
+async fn delete(change: Change, Path((_, name)): Path<(String, Short)>, query: Query) -> Reply {
+    let request = Request::QueueDelete {
+        queue: find(&change.shard, &name)?.definition.name,
+        if_unused: query.condition("if-unused")?,
+        if_empty: query.condition("if-empty")?,
+        nowait: false,
+    };
+    change.ask(request).await
+}
+
+/// Drops the messages that are ready.
+#[utoipa::path(delete, path = "/api/queues/{vhost}/{name}/contents", tag = "queues")]
+async fn purge(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
+    let queue = find(&change.shard, &name)?.definition.name;
+    change
+        .ask(Request::QueuePurge {
+            queue,
+            nowait: false,
+        })
+        .await
+}
+
+pub(super) fn find(shard: &ShardDriver, name: &Short) -> Result<QueueView, ApiError> {
+    found(shard.look(|shard| shard.view_queue(name.as_bytes())))
+}
+
+struct Item<'a> {
+    name: &'a str,
+    shard: &'a ShardDriver,
+    policies: &'a PoliciesView,
+    queue: &'a QueueView,
+    figures: &'a Figures<'a>,
+}
+
+impl Listed for Item<'_> {
+    fn name(&self) -> Cow<'_, str> {
+        self.name.into()
+    }
+
+    fn json(&self) -> Value {
+        let mut object: Value = PLAIN.iter().map(|(field, of)| (*field, of(self))).collect();
+        let applied = self.policies.of_queue(&self.queue.definition);
+        extend(
+            &mut object,
+            json!({ "effective_policy_definition": json_of(&applied.definition) }),
+        );
+        add_policies(&mut object, &applied);
+        self.figures
+            .add(&mut object, Reading::of_queue(self.shard.id, self.queue));
+        object
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        match PLAIN.iter().find(|(field, _)| *field == path) {
+            Some((_, of)) => Some(of(self)),
+            None => self
+                .figures
+                .field(&Reading::of_queue(self.shard.id, self.queue), path),
+        }
+    }
+}
+
+fn capacity(item: &Item<'_>) -> Value {
+    item.queue.consumer_capacity(item.figures.now_ms).into()
+}
+
+type Field = (&'static str, fn(&Item<'_>) -> Value);
+
+/// One by one, for there may be 50,000 queues to sort by any of them.
+const PLAIN: [Field; 16] = [
+    ("name", |item| item.name.into()),
+    ("vhost", |item| text(&item.shard.name).into()),
+    ("node", |_| host::node_name().into()),
+    ("state", |_| "running".into()),
+    ("type", |item| item.queue.kind.into()),
+    ("durable", |item| item.queue.definition.durable.into()),
+    ("auto_delete", |item| {
+        item.queue.definition.auto_delete.into()
+    }),
+    ("exclusive", |item| item.queue.definition.exclusive.into()),
+    ("consumers", |item| item.queue.consumers.into()),
+    ("message_bytes_ready", |item| item.queue.ready_bytes.into()),
+    ("message_bytes_unacknowledged", |item| {
+        item.queue.unsettled_bytes.into()
+    }),
+    ("message_bytes", |Item { queue, .. }| {
+        (queue.ready_bytes + queue.unsettled_bytes).into()
+    }),
+    ("memory", |item| item.queue.memory_bytes.into()),
+    ("consumer_capacity", capacity),
+    ("consumer_utilisation", capacity),
+    ("arguments", |Item { queue, .. }| {
+        json_of(&with_type(
+            queue.definition.arguments.clone(),
+            Some(queue.kind),
+        ))
+    }),
+];
+
+const TYPE: &str = "x-queue-type";

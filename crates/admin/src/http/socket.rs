@@ -1,0 +1,100 @@
+//! The API on the Unix socket in the data folder. Only the owner of the folder may connect.
+
+use std::io;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_node::driver::Node;
+use tokio::net::UnixListener;
+
+use super::{Peer, Service};
+
+/// The listening socket.
+pub struct Socket {
+    listener: UnixListener,
+    path: PathBuf,
+}
+
+impl Socket {
+    /// Binds it; a server without it is still a server. The folder is locked, so one that is
+    /// there was left by a crash.
+    pub fn bind(data_dir: &Path) -> Option<Self> {
+        let path = stats_socket(data_dir);
+        match listen(&path) {
+            Ok(listener) => Some(Self { listener, path }),
+            Err(error) => {
+                log::warn(
+                    "`menzil stats` will not work: its socket cannot be made",
+                    &[("path", &path.display()), ("why", &error)],
+                );
+                None
+            }
+        }
+    }
+
+    /// Removes the socket at `path`, if there is one. Any other kind of file is not ours and stays.
+    pub fn remove(path: &Path) -> io::Result<()> {
+        match std::fs::symlink_metadata(path) {
+            Ok(metadata) if metadata.file_type().is_socket() => std::fs::remove_file(path),
+            Ok(_) => Err(io::Error::other(format!(
+                "{} is not a socket: move it away and restart",
+                path.display()
+            ))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub fn path(&self) -> PathBuf {
+        self.path.clone()
+    }
+
+    /// Answers, some at once, until the server stops.
+    pub async fn serve(self, node: Arc<Node>, api: axum::Router) {
+        let mut stopping = node.stopping.subscribe();
+        let api = Service::new(api);
+        loop {
+            let accepted = tokio::select! {
+                accepted = self.listener.accept() => accepted,
+                _ = stopping.wait_for(|stopping| *stopping) => return,
+            };
+            let Ok((stream, _)) = accepted else {
+                tokio::time::sleep(PAUSE_AFTER_ERROR).await;
+                continue;
+            };
+            let Some(slot) = api.slot(Ipv4Addr::LOCALHOST.into()) else {
+                continue;
+            };
+            let (node, api) = (Arc::clone(&node), api.clone());
+            tokio::spawn(async move {
+                slot.hold(api.serve(&node, stream, (Peer::Owner, &slot), Vec::new()))
+                    .await;
+            });
+        }
+    }
+}
+
+fn listen(path: &Path) -> io::Result<UnixListener> {
+    Socket::remove(path)?;
+    // Nobody finds it under its name before its mode is right.
+    let unfinished = path.with_extension("tmp");
+    Socket::remove(&unfinished)?;
+    let listener = std::os::unix::net::UnixListener::bind(&unfinished)?;
+    std::fs::set_permissions(&unfinished, std::fs::Permissions::from_mode(0o600))?;
+    // Under a wide umask anybody could connect until now, and would count as the owner.
+    listener.set_nonblocking(true)?;
+    while listener.accept().is_ok() {}
+    std::fs::rename(&unfinished, path)?;
+    UnixListener::from_std(listener)
+}
+
+const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
+
+/// The socket's path in a data folder.
+pub fn stats_socket(data_dir: &Path) -> PathBuf {
+    data_dir.join("menzil.sock")
+}

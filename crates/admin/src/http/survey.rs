@@ -1,0 +1,112 @@
+//! A request that looks at objects of virtual hosts.
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use menzil_core::Applied;
+use menzil_model::{Name, text_of};
+use menzil_node::driver::connection_view::ConnectionView;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::users::Tag;
+use tokio::sync::Semaphore;
+
+use super::Admin;
+use super::figures::Figures;
+use super::prelude::*;
+
+/// Who asks, for what, and where: in the path's `{vhost}`, else in all that the caller sees.
+pub(super) struct Survey {
+    pub(super) node: Arc<Node>,
+    pub(super) history: Arc<crate::history::History>,
+    pub(super) caller: Caller,
+    pub(super) query: Query,
+    pub(super) shards: Vec<Arc<ShardDriver>>,
+}
+
+impl FromRequestParts<Admin> for Survey {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
+        let caller = Caller::from_request_parts(parts, admin).await?;
+        let Ok(query) = Query::from_request_parts(parts, admin).await;
+        let shards = match vhost_of(parts).await? {
+            Some(vhost) => vec![caller.seen_shard(&admin.node, &vhost)?],
+            None => caller.seen_shards(&admin.node),
+        };
+        Ok(Self {
+            node: Arc::clone(&admin.node),
+            history: Arc::clone(&admin.history),
+            caller,
+            query,
+            shards,
+        })
+    }
+}
+
+/// The path's `{vhost}`.
+pub(super) async fn vhost_of(parts: &mut Parts) -> Result<Option<String>, ApiError> {
+    let Path(all) = Path::<Vec<(String, String)>>::from_request_parts(parts, &()).await?;
+    Ok(all
+        .into_iter()
+        .find_map(|(key, value)| (key == "vhost").then_some(value)))
+}
+
+impl Survey {
+    /// Works the answer out when it is its turn: however many ask, few copy and sort at once.
+    pub(super) async fn answer(
+        self,
+        work: impl FnOnce(&Self, &Figures<'_>) -> Reply + Send + 'static,
+    ) -> Reply {
+        static TURNS: Semaphore = Semaphore::const_new(2);
+        let own = Arc::clone(&self.caller.quota.surveys).acquire_owned().await;
+        let turn = TURNS.acquire().await;
+        blocking(move || {
+            let _turns = (own, turn);
+            work(
+                &self,
+                &Figures::new(&self.node, &self.history, &self.query)?,
+            )
+        })
+        .await
+    }
+
+    /// The one that the path names.
+    pub(super) fn shard(&self) -> Result<&Arc<ShardDriver>, ApiError> {
+        found(self.shards.first())
+    }
+
+    /// Without the tag `monitoring` a user sees only its own.
+    pub(super) fn sees(&self, connection: &ConnectionView) -> bool {
+        let place = self
+            .shards
+            .binary_search_by(|one| one.name.cmp(&connection.shard.name));
+        place.is_ok() && (self.caller.has(Tag::Monitoring) || self.caller.owns(connection))
+    }
+}
+
+/// 404 without it.
+pub(super) fn found<T>(object: Option<T>) -> Result<T, ApiError> {
+    object.ok_or_else(ApiError::not_found)
+}
+
+pub(super) fn text(name: &Name) -> String {
+    text_of(name.as_bytes())
+}
+
+/// Adds the fields of one JSON object to another.
+pub(super) fn extend(object: &mut Value, more: Value) {
+    if let (Some(object), Value::Object(more)) = (object.as_object_mut(), more) {
+        object.extend(more);
+    }
+}
+
+/// RabbitMQ leaves these fields out where no policy applies.
+pub(super) fn add_policies(object: &mut Value, applied: &Applied) {
+    for (field, policy) in [
+        ("policy", &applied.policy),
+        ("operator_policy", &applied.operator_policy),
+    ] {
+        if let Some(policy) = policy {
+            extend(object, json!({ field: text(policy) }));
+        }
+    }
+}

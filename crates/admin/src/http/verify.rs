@@ -1,0 +1,39 @@
+//! `/api/auth/verify`, which is Menzil's own: `authenticate_user` has no path in RabbitMQ's API.
+
+use std::net::Ipv4Addr;
+
+use menzil_base::Secret;
+use menzil_base::login::{Attempt, LoginProtocol};
+
+use super::prelude::*;
+
+pub(super) fn routes() -> Routes {
+    Routes::default().routes(routes!(verify))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Verify {
+    username: String,
+    password: String,
+}
+
+/// Whether a user could log in with a password from this machine. It counts as an attempt.
+#[utoipa::path(post, path = "/api/auth/verify", tag = "service", request_body = Verify)]
+async fn verify(
+    State(node): State<Arc<Node>>,
+    _: Administrator,
+    Body(asked): Body<Verify>,
+) -> Reply {
+    let attempt = Attempt {
+        user: asked.username.as_bytes(),
+        password: Secret::new(asked.password),
+        from: Ipv4Addr::LOCALHOST.into(),
+        protocol: LoginProtocol::Http,
+    };
+    ok(&match menzil_node::login::login(&node, attempt).await {
+        Ok(_) => json!({"authenticated": true}),
+        Err(refused) if refused.is_temporary() => return Err(refused.into()),
+        Err(refused) => json!({"authenticated": false, "reason": refused.advice()}),
+    })
+}

@@ -1,0 +1,206 @@
+//! Virtual hosts.
+
+use menzil_base::host;
+use menzil_model::text_of;
+use menzil_node::catalog::{Permission, TagList};
+use menzil_node::changes::{self, ChangeError, Description, Draft};
+use menzil_node::driver::shard_driver::ShardDriver;
+
+use super::catalog::change;
+use super::fields::{Flag, Rest};
+use super::figures::Figures;
+use super::overview::check_node;
+use super::prelude::*;
+use super::survey::Survey;
+use crate::definitions::export;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(list))
+        .routes(routes!(show, put, patch, delete))
+        .routes(routes!(protect, unprotect))
+        .routes(routes!(start))
+}
+
+/// The virtual hosts that the caller may see.
+#[utoipa::path(get, path = "/api/vhosts", tag = "virtual hosts")]
+async fn list(survey: Survey) -> Reply {
+    survey
+        .answer(|survey, figures| {
+            let all = survey
+                .shards
+                .iter()
+                .map(|shard| shown(&survey.node, shard, figures));
+            survey.query.list(all.collect())
+        })
+        .await
+}
+
+/// One virtual host.
+#[utoipa::path(get, path = "/api/vhosts/{vhost}", tag = "virtual hosts")]
+async fn show(_: Administrator, survey: Survey) -> Reply {
+    survey
+        .answer(|survey, figures| {
+            survey
+                .query
+                .one(shown(&survey.node, survey.shard()?, figures))
+        })
+        .await
+}
+
+fn shown(node: &Node, shard: &ShardDriver, figures: &Figures<'_>) -> Value {
+    let catalog = node.catalog.read();
+    let vhost = catalog.vhost(shard.name.as_bytes());
+    let mut object = json!({
+        "name": text_of(shard.name.as_bytes()),
+        "metadata": export::metadata(vhost),
+        "description": vhost.description,
+        "tags": vhost.tags,
+        "default_queue_type": vhost.default_queue_type(),
+        "protected_from_deletion": vhost.protected_from_deletion,
+        "tracing": vhost.tracing,
+        "cluster_state": { host::node_name(): "running" },
+    });
+    figures.add_of_virtual_host(&mut object, shard);
+    object
+}
+
+/// What is left out stays as it is.
+#[derive(Deserialize, ToSchema)]
+struct VirtualHostBody {
+    description: Option<String>,
+    /// A list, or one text with commas.
+    #[schema(value_type = Option<Vec<String>>)]
+    tags: Option<TagList>,
+    /// `classic` or `quorum`.
+    #[serde(alias = "defaultqueuetype")]
+    default_queue_type: Option<String>,
+    protected_from_deletion: Option<bool>,
+    #[schema(value_type = Option<bool>)]
+    tracing: Option<Flag>,
+    /// The same fields, as a `GET` has them. Those beside it win.
+    #[schema(value_type = Option<Object>)]
+    metadata: Option<Description>,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+/// Makes a virtual host, in which the caller may then do everything; or changes it.
+#[utoipa::path(
+    put,
+    path = "/api/vhosts/{vhost}",
+    tag = "virtual hosts",
+    request_body = VirtualHostBody
+)]
+async fn put(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path(vhost): Path<String>,
+    Body(body): Body<VirtualHostBody>,
+) -> Reply {
+    let own_user = caller.identity.stamp.map(|_| caller.name());
+    let is_new = change(node, caller, move |draft| {
+        let is_new = draft.add_vhost(&vhost)?;
+        body.enter(draft, &vhost)?;
+        if let Some(user) = own_user.filter(|_| is_new) {
+            draft.set_permission(&user, &vhost, Permission::everything())?;
+        }
+        Ok(is_new)
+    });
+    created(is_new.await?)
+}
+
+/// Changes the given fields of an existing virtual host, and keeps the others.
+#[utoipa::path(
+    patch,
+    path = "/api/vhosts/{vhost}",
+    tag = "virtual hosts",
+    request_body = VirtualHostBody
+)]
+async fn patch(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path(vhost): Path<String>,
+    Body(body): Body<VirtualHostBody>,
+) -> Reply {
+    change(node, caller, move |draft| body.enter(draft, &vhost)).await?;
+    no_content()
+}
+
+impl VirtualHostBody {
+    fn enter(self, draft: &mut Draft<'_>, vhost: &str) -> Result<(), ChangeError> {
+        let said = Description {
+            description: self.description,
+            tags: self.tags,
+            default_queue_type: self.default_queue_type,
+            protected_from_deletion: self.protected_from_deletion,
+            tracing: self.tracing.map(|flag| flag.0),
+        };
+        draft.describe_vhost(vhost, &self.metadata.unwrap_or_default())?;
+        draft.describe_vhost(vhost, &said)
+    }
+}
+
+/// Deletes a virtual host with all its messages, and closes its connections.
+#[utoipa::path(delete, path = "/api/vhosts/{vhost}", tag = "virtual hosts")]
+async fn delete(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path(vhost): Path<String>,
+) -> Reply {
+    blocking(move || Ok(changes::delete_vhost(&node, &caller.identity.name, &vhost)?)).await?;
+    no_content()
+}
+
+/// Protects a virtual host from deletion.
+#[utoipa::path(
+    post,
+    path = "/api/vhosts/{vhost}/deletion/protection",
+    tag = "virtual hosts"
+)]
+async fn protect(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path(vhost): Path<String>,
+) -> Reply {
+    set_protection(node, caller, vhost, true).await
+}
+
+/// Lifts that protection.
+#[utoipa::path(
+    delete,
+    path = "/api/vhosts/{vhost}/deletion/protection",
+    tag = "virtual hosts"
+)]
+async fn unprotect(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path(vhost): Path<String>,
+) -> Reply {
+    set_protection(node, caller, vhost, false).await
+}
+
+async fn set_protection(
+    node: Arc<Node>,
+    caller: Caller,
+    vhost: String,
+    is_protected: bool,
+) -> Reply {
+    change(node, caller, move |draft| {
+        draft.change_vhost(&vhost, |vhost| vhost.protected_from_deletion = is_protected)
+    })
+    .await?;
+    no_content()
+}
+
+/// Has nothing to do: a virtual host runs as long as its node does.
+#[utoipa::path(post, path = "/api/vhosts/{vhost}/start/{node}", tag = "virtual hosts")]
+async fn start(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Path((vhost, name)): Path<(String, String)>,
+) -> Reply {
+    caller.shard(&node, &vhost)?;
+    check_node(&caller, &name)?;
+    no_content()
+}

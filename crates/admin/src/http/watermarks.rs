@@ -1,0 +1,58 @@
+//! `/api/watermarks`: what `set_vm_memory_high_watermark` and `set_disk_free_limit` change.
+
+use menzil_base::config::Watermark;
+use menzil_node::alarms::Alarm;
+use menzil_node::monitor::watermarks;
+
+use super::prelude::*;
+
+pub(super) fn routes() -> Routes {
+    Routes::default().routes(routes!(show_watermarks, move_watermarks))
+}
+
+/// What is left out stays.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct WatermarksBody {
+    /// Bytes, a size such as "2 GiB", or a share of the memory such as 0.6.
+    #[schema(value_type = Option<Value>)]
+    memory_high_watermark: Option<Watermark>,
+    /// Likewise.
+    #[schema(value_type = Option<Value>)]
+    disk_free_limit: Option<Watermark>,
+}
+
+/// The watermarks, memory and disk in bytes, and the alarms that stand.
+#[utoipa::path(get, path = "/api/watermarks", tag = "health")]
+async fn show_watermarks(State(node): State<Arc<Node>>, _: Monitor) -> Reply {
+    blocking(move || {
+        let reading = node.alarms.reading();
+        ok(&json!({
+            "memory_high_watermark": watermarks::of_memory(&node),
+            "memory_used": reading.memory_used,
+            "memory_limit": reading.memory_limit,
+            "memory_total": reading.memory_total,
+            "disk_free": reading.disk_free,
+            "disk_free_limit": reading.disk_free_limit,
+            "alarms": node.alarms.raised().map(Alarm::name).collect::<Vec<_>>(),
+        }))
+    })
+    .await
+}
+
+/// Moves watermarks until the server stops.
+#[utoipa::path(put, path = "/api/watermarks", tag = "health", request_body = WatermarksBody)]
+async fn move_watermarks(
+    State(node): State<Arc<Node>>,
+    _: Administrator,
+    Body(body): Body<WatermarksBody>,
+) -> Reply {
+    if let Some(memory) = body.memory_high_watermark {
+        memory.check_of_memory().map_err(ApiError::bad_request)?;
+    }
+    blocking(move || {
+        watermarks::change(&node, body.memory_high_watermark, body.disk_free_limit);
+        no_content()
+    })
+    .await
+}

@@ -1,0 +1,16 @@
+//! The management API, metrics, definitions and backups of a node.
+//!
+//! This crate is internal; the stable paths are those that `menzil-server` re-exports.
+#![expect(missing_docs, reason = "internal crate")]
+
+pub mod backup;
+mod control;
+pub mod definitions;
+mod delays;
+pub mod explain;
+mod history;
+pub mod http;
+mod metrics;
+mod policies;
+pub mod salvage;
+mod stats;

@@ -1,0 +1,170 @@
+//! Families of connections and channels. Both have the label `channel`, as in RabbitMQ; it holds
+//! the name that the API gives them.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use menzil_core::ChannelView;
+use menzil_node::driver::Node;
+use menzil_node::driver::connection_view::ConnectionView;
+use menzil_node::driver::link::Protocol;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+
+use super::page::{Family, Labels, Page};
+
+struct Client {
+    view: ConnectionView,
+    channels: u64,
+}
+
+pub(super) fn write(page: &mut Page<'_>, node: &Node, shards: &[Arc<ShardDriver>]) {
+    let asked = views::connections(node).filter(|view| page.scope.has_host(&view.shard.name));
+    let mut clients: HashMap<_, _> = asked
+        .map(|view| (view.link.id, Client { view, channels: 0 }))
+        .collect();
+    let (mut channels, mut unconfirmed) = (Vec::new(), Vec::new());
+    for channel in shards.iter().flat_map(|shard| views::channels(shard)) {
+        let Some(client) = clients.get_mut(&channel.key.connection) else {
+            continue;
+        };
+        client.channels += 1;
+        let number = channel.key.channel;
+        let labels = client.labels(&client.view.channel_name(number));
+        unconfirmed.push((labels.clone(), client.view.unconfirmed(number)));
+        channels.push((labels, channel));
+    }
+    let labelled = |client: Client| (client.labels(&client.view.name()), client);
+    let clients: Vec<_> = clients.into_values().map(labelled).collect();
+
+    page.group(&["connection_churn_metrics"])
+        .singles(CHURN, node);
+    page.group(&["connection_coarse_metrics"])
+        .table(BYTES, &clients);
+    page.group(&["connection_metrics"])
+        .table(CHANNELS, &clients);
+    page.group(&["channel_metrics"]).table(STATES, &channels);
+    page.table(UNCONFIRMED, &unconfirmed);
+    page.group(&["channel_exchange_metrics"])
+        .table(PUBLISHES, &channels);
+    page.group(&["channel_queue_metrics"])
+        .table(DELIVERIES, &channels);
+
+    let links = || clients.iter().map(|(_, client)| &client.view.link);
+    let in_state = |state| {
+        links()
+            .filter(|link| node.alarms.state_of(&link.flow) == state)
+            .count()
+    };
+    page.group(&[]).single(
+        "rabbitmq_connections",
+        clients.len(),
+        "Connections of all protocols.",
+    );
+    page.single(
+        "menzil_connections_blocked",
+        in_state("blocked"),
+        "Connections that an alarm blocks.",
+    );
+    page.single(
+        "menzil_connections_slowed",
+        in_state("flow"),
+        "Connections that wait because their queues grow or the journal is behind.",
+    );
+    let [amqp, mqtt] = &super::hosts::protocols();
+    let of_amqp = channels
+        .iter()
+        .filter(|(_, channel)| channel.publishes.published > 0);
+    let of_mqtt = links().filter(|link| {
+        link.protocol != Protocol::Amqp && link.flow.publisher.load(Ordering::Relaxed)
+    });
+    page.family(
+        "rabbitmq_global_publishers",
+        "Channels, and connections of MQTT, that have published.",
+    )
+    .sample(amqp, of_amqp.count())
+    .sample(mqtt, of_mqtt.count());
+}
+
+impl Client {
+    fn labels(&self, name: &str) -> Labels {
+        Labels::of("channel", name).and("vhost", self.view.shard.name.as_bytes())
+    }
+}
+
+#[rustfmt::skip]
+const CHURN: &[Family<Node>] = &[
+    ("rabbitmq_connections_opened_total", |node| node.metrics.opened.load(Ordering::Relaxed),
+        "Connections that were let in."),
+    ("rabbitmq_connections_closed_total", |node| node.metrics.closed.load(Ordering::Relaxed),
+        "Connections that were let in and have ended."),
+    ("menzil_connections_ended_blocked_total", |node| node.metrics.ended_blocked.load(Ordering::Relaxed),
+        "Connections that ended while an alarm blocked them, maybe with messages that were not taken."),
+];
+
+#[rustfmt::skip]
+const BYTES: &[Family<Client>] = &[
+    ("rabbitmq_connection_incoming_bytes_total",
+        |client| client.view.link.bytes_in.load(Ordering::Relaxed),
+        "Bytes that were read."),
+    ("rabbitmq_connection_outgoing_bytes_total",
+        |client| client.view.link.bytes_out.load(Ordering::Relaxed),
+        "Bytes that were written."),
+];
+
+#[rustfmt::skip]
+const CHANNELS: &[Family<Client>] = &[
+    ("rabbitmq_connection_channels", |client| client.channels,
+        "Open channels."),
+];
+
+#[rustfmt::skip]
+const UNCONFIRMED: &[Family<u64>] = &[
+    ("rabbitmq_channel_messages_unconfirmed", |count| *count,
+        "Publishes whose confirms wait for the disk."),
+];
+
+#[rustfmt::skip]
+const STATES: &[Family<ChannelView>] = &[
+    ("rabbitmq_channel_consumers", |channel| channel.consumers,
+        "Consumers."),
+    ("rabbitmq_channel_messages_unacked", |channel| channel.unsettled,
+        "Deliveries that are out."),
+    ("rabbitmq_channel_messages_uncommitted", |channel| channel.uncommitted.unwrap_or_default().0,
+        "Publishes that wait for tx.commit."),
+    ("rabbitmq_channel_acks_uncommitted", |channel| channel.uncommitted.unwrap_or_default().1,
+        "Settles that wait for tx.commit."),
+    ("rabbitmq_consumer_prefetch", |channel| channel.prefetch,
+        "Prefetch count of each new consumer."),
+    ("rabbitmq_channel_prefetch", |channel| channel.global_prefetch,
+        "Prefetch count of the whole channel."),
+];
+
+#[rustfmt::skip]
+const PUBLISHES: &[Family<ChannelView>] = &[
+    ("rabbitmq_channel_messages_published_total", |channel| channel.publishes.published,
+        "Publishes."),
+    ("rabbitmq_channel_messages_unroutable_dropped_total", |channel| channel.publishes.dropped,
+        "Publishes that found nobody and were dropped."),
+    ("rabbitmq_channel_messages_unroutable_returned_total", |channel| channel.publishes.returned,
+        "Publishes that found no queue and went back."),
+];
+
+#[rustfmt::skip]
+const DELIVERIES: &[Family<ChannelView>] = &[
+    ("rabbitmq_channel_messages_delivered_ack_total", |channel| channel.consumed.deliver,
+        "Deliveries to consumers that acknowledge."),
+    ("rabbitmq_channel_messages_delivered_total", |channel| channel.consumed.deliver_no_ack,
+        "Deliveries to consumers that do not acknowledge."),
+    ("rabbitmq_channel_get_ack_total", |channel| channel.consumed.get,
+        "Messages of basic.get that are to be acknowledged."),
+    ("rabbitmq_channel_get_total", |channel| channel.consumed.get_no_ack,
+        "Messages of basic.get that are not to be acknowledged."),
+    ("rabbitmq_channel_get_empty_total", |channel| channel.consumed.get_empty,
+        "Times that basic.get found nothing."),
+    ("rabbitmq_channel_messages_redelivered_total", |channel| channel.consumed.redeliver,
+        "Deliveries that were marked as redelivered."),
+    ("rabbitmq_channel_messages_acked_total", |channel| channel.consumed.ack,
+        "Deliveries that clients acknowledged."),
+];

@@ -1,0 +1,97 @@
+//! Families of the journal and the pager.
+
+use menzil_journal::{BATCH_RECORDS_BOUNDS, COMMIT_BOUNDS_US, Counters};
+use menzil_node::driver::Node;
+use menzil_node::meters::histogram::Scale;
+use menzil_node::pager::Usage;
+
+use super::page::{Family, Labels, Page, UNLABELLED};
+
+pub(super) fn write(page: &mut Page<'_>, node: &Node) {
+    let counters = node.journal.counters();
+    page.group(&[]).singles(COUNTERS, &counters);
+    page.singles(GAUGES, node);
+    page.singles(PAGING, &node.pager.usage());
+    page.family(
+        "menzil_journal_written_bytes_total",
+        "What was written to the disk.",
+    );
+    for (purpose, bytes) in written(&counters) {
+        page.sample(&Labels::of("purpose", purpose), bytes);
+    }
+    page.histograms(
+        "menzil_journal_batch_records",
+        "Records that shared a sync.",
+    )
+    .buckets(
+        UNLABELLED,
+        &RECORDS,
+        &counters.batch_records,
+        counters.records,
+    );
+    page.histograms(
+        "menzil_journal_commit_seconds",
+        "Write and sync of a batch.",
+    )
+    .buckets(
+        UNLABELLED,
+        &COMMIT,
+        &counters.commit_time,
+        counters.commit_us,
+    );
+}
+
+/// Bytes by what they were for.
+pub(super) fn written(counters: &Counters) -> [(&'static str, u64); 4] {
+    [
+        ("log", counters.bytes),
+        ("checkpoint", counters.checkpoint_bytes),
+        ("evacuation", counters.evacuation_bytes),
+        ("preparation", counters.zero_bytes),
+    ]
+}
+
+const RECORDS: Scale = Scale {
+    bounds: &BATCH_RECORDS_BOUNDS,
+    per_unit: 1,
+};
+const COMMIT: Scale = Scale {
+    bounds: &COMMIT_BOUNDS_US,
+    per_unit: 1_000_000,
+};
+
+#[rustfmt::skip]
+const PAGING: &[Family<Usage>] = &[
+    ("menzil_paging_bytes", |usage| usage.used_bytes,
+        "Disk space of queued messages that are not in the journal."),
+    ("menzil_paging_written_bytes_total", |usage| usage.written_bytes,
+        "Bytes that were written to paging files."),
+    ("menzil_paging_read_bytes_total", |usage| usage.read_bytes,
+        "Bytes that were read from paging files."),
+];
+
+#[rustfmt::skip]
+const COUNTERS: &[Family<Counters>] = &[
+    ("menzil_journal_syncs_total", |journal| journal.syncs,
+        "Syncs of segments."),
+    ("menzil_journal_checkpoints_total", |journal| journal.checkpoints,
+        "Checkpoints that were installed."),
+    ("menzil_journal_segments_recycled_total", |journal| journal.segments_recycled,
+        "Segments that were set free."),
+    ("menzil_journal_reads_total", |journal| journal.reads,
+        "Records that were read back."),
+    ("menzil_journal_read_bytes_total", |journal| journal.read_bytes,
+        "Bytes that were read back."),
+    ("menzil_evacuated_segments_total", |journal| journal.segments_evacuated,
+        "Files whose last living records were moved out."),
+    ("menzil_evacuated_records_total", |journal| journal.records_evacuated,
+        "Records that were moved to cold files."),
+];
+
+#[rustfmt::skip]
+const GAUGES: &[Family<Node>] = &[
+    ("menzil_journal_pending_bytes", |node| node.journal.pending_bytes(),
+        "What waits for the disk."),
+    ("menzil_evacuation_debt_bytes", |node| node.journal.evacuation_debt_bytes(),
+        "Dead bytes that wait for an evacuation."),
+];

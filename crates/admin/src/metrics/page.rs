@@ -1,0 +1,251 @@
+//! One answer to a scrape, in version 0.0.4 of the text format. Label values are escaped here.
+
+use std::fmt::{Display, Write as _};
+
+use menzil_model::{Name, text_of};
+use menzil_node::meters::histogram::Scale;
+
+use super::sums::Sums;
+
+/// What is asked for.
+pub(crate) enum Scope {
+    /// Sums, as many series however many objects there are.
+    Aggregated,
+    /// A series for each object.
+    PerObject,
+    /// Some of these.
+    Detailed(Detail),
+}
+
+/// Which.
+pub(crate) struct Detail {
+    /// Groups of families, such as `queue_coarse_metrics`.
+    pub(crate) groups: Vec<String>,
+    /// None means all.
+    pub(crate) virtual_hosts: Vec<String>,
+    /// Likewise.
+    pub(crate) queues: Vec<String>,
+}
+
+impl Scope {
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::Aggregated => "aggregated",
+            Self::PerObject => "per-object",
+            Self::Detailed(_) => "detailed",
+        }
+    }
+
+    pub(super) fn has_host(&self, name: &Name) -> bool {
+        self.detail()
+            .is_none_or(|detail| is_among(name, &detail.virtual_hosts))
+    }
+
+    pub(super) fn has_queue(&self, name: &Name) -> bool {
+        self.detail()
+            .is_none_or(|detail| is_among(name, &detail.queues))
+    }
+
+    pub(super) fn has_objects(&self) -> bool {
+        !matches!(self, Self::Aggregated)
+    }
+
+    pub(super) fn detail(&self) -> Option<&Detail> {
+        match self {
+            Self::Detailed(detail) => Some(detail),
+            Self::Aggregated | Self::PerObject => None,
+        }
+    }
+
+    /// Whether one of these groups is asked for.
+    pub(super) fn has_any(&self, groups: &[&str]) -> bool {
+        self.detail().is_none_or(|detail| {
+            detail
+                .groups
+                .iter()
+                .any(|asked| groups.contains(&asked.as_str()))
+        })
+    }
+}
+
+fn is_among(name: &Name, names: &[String]) -> bool {
+    names.is_empty() || names.iter().any(|one| one.as_bytes() == name.as_bytes())
+}
+
+/// Name, value and help. It is a counter if the name ends with `_total`, else a gauge.
+pub(super) type Family<T> = (&'static str, fn(&T) -> u64, &'static str);
+
+fn is_counter(name: &str) -> bool {
+    name.ends_with("_total")
+}
+
+/// What stands between the braces.
+#[derive(Clone, Default, Hash)]
+pub(super) struct Labels(String);
+
+pub(super) const UNLABELLED: &Labels = &Labels(String::new());
+
+impl Labels {
+    pub(super) fn of(name: &str, value: impl AsRef<[u8]>) -> Self {
+        Self::default().and(name, value)
+    }
+
+    pub(super) fn and(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
+        let comma = if self.0.is_empty() { "" } else { "," };
+        self.0.extend([comma, name, "=\""]);
+        for letter in text_of(value.as_ref()).chars() {
+            match letter {
+                '\\' | '"' => self.0.extend(['\\', letter]),
+                '\n' => self.0.push_str("\\n"),
+                // The format has no way to write it, and Prometheus takes it for the end.
+                '\0' => self.0.push_str("\\\\0"),
+                _ => self.0.push(letter),
+            }
+        }
+        self.0.push('"');
+        self
+    }
+}
+
+/// See the module.
+pub(super) struct Page<'a> {
+    pub(super) scope: &'a Scope,
+    sums: &'a mut Sums,
+    text: String,
+    /// Of the family that is being written.
+    name: String,
+    /// What stands for `rabbitmq_`.
+    prefix: &'static str,
+    is_asked: bool,
+}
+
+impl<'a> Page<'a> {
+    pub(super) fn new(scope: &'a Scope, sums: &'a mut Sums) -> Self {
+        Self {
+            scope,
+            sums,
+            text: String::new(),
+            name: String::new(),
+            prefix: "rabbitmq_",
+            is_asked: true,
+        }
+    }
+
+    pub(super) fn finish(self) -> String {
+        self.text
+    }
+
+    /// What follows belongs to these groups, and is left out where none of them is asked for.
+    pub(super) fn group(&mut self, groups: &[&str]) -> &mut Self {
+        self.is_asked = self.scope.has_any(groups);
+        if self.scope.detail().is_some() {
+            self.prefix = "rabbitmq_detailed_";
+        }
+        self
+    }
+
+    /// Begins a family of counters or gauges; see [`Family`].
+    pub(super) fn family(&mut self, name: &str, help: &str) -> &mut Self {
+        let kind = if is_counter(name) { "counter" } else { "gauge" };
+        self.begin(name, kind, help)
+    }
+
+    pub(super) fn histograms(&mut self, name: &str, help: &str) -> &mut Self {
+        self.begin(name, "histogram", help)
+    }
+
+    fn begin(&mut self, name: &str, kind: &str, help: &str) -> &mut Self {
+        self.name = match name.strip_prefix("rabbitmq_") {
+            Some(rest) if !rest.starts_with("cluster_") => [self.prefix, rest].concat(),
+            _ => name.to_owned(),
+        };
+        if self.is_asked {
+            let _ = writeln!(self.text, "# HELP {0} {help}\n# TYPE {0} {kind}", self.name);
+        }
+        self
+    }
+
+    pub(super) fn sample(&mut self, labels: &Labels, value: impl Display) -> &mut Self {
+        self.line("", labels, value);
+        self
+    }
+
+    /// A family of one series.
+    pub(super) fn single(&mut self, name: &str, value: impl Display, help: &str) {
+        self.family(name, help).sample(UNLABELLED, value);
+    }
+
+    /// Such families, all of one thing.
+    pub(super) fn singles<T>(&mut self, families: &[Family<T>], of: &T) {
+        for (name, value, help) in families {
+            self.single(name, value(of), help);
+        }
+    }
+
+    /// Families with a series for each object, or with their sum.
+    pub(super) fn table<T>(&mut self, families: &[Family<T>], objects: &[(Labels, T)]) {
+        if !self.is_asked {
+            return;
+        }
+        for (name, value, help) in families {
+            self.family(name, help);
+            if self.scope.has_objects() {
+                for (labels, object) in objects {
+                    self.sample(labels, value(object));
+                }
+            } else if is_counter(name) {
+                let counts = objects
+                    .iter()
+                    .map(|(labels, object)| (labels, value(object)));
+                let sum = self.sums.advance(name, counts);
+                self.sample(UNLABELLED, sum);
+            } else {
+                let sum: u64 = objects.iter().map(|(_, object)| value(object)).sum();
+                self.sample(UNLABELLED, sum);
+            }
+        }
+    }
+
+    /// One histogram of the family; `counts` are those of each place alone.
+    pub(super) fn buckets(&mut self, labels: &Labels, scale: &Scale, counts: &[u64], sum: u64) {
+        let bounds = scale
+            .bounds
+            .iter()
+            .map(|bound| bound_text(ratio(*bound, scale.per_unit)));
+        let mut all = 0;
+        for (bound, count) in bounds.chain(["+Inf".to_owned()]).zip(counts) {
+            all += count;
+            self.line("_bucket", &labels.clone().and("le", bound), all);
+        }
+        self.line("_sum", labels, ratio(sum, scale.per_unit));
+        self.line("_count", labels, all);
+    }
+
+    fn line(&mut self, suffix: &str, labels: &Labels, value: impl Display) {
+        if !self.is_asked {
+            return;
+        }
+        self.text.push_str(&self.name);
+        self.text.push_str(suffix);
+        if !labels.0.is_empty() {
+            self.text.push('{');
+            self.text.push_str(&labels.0);
+            self.text.push('}');
+        }
+        let _ = writeln!(self.text, " {value}");
+    }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "Prometheus keeps no more")]
+pub(super) fn ratio(count: u64, per: u64) -> f64 {
+    count as f64 / per as f64
+}
+
+/// As Prometheus 3 rewrites it and dashboards ask for it, so that version 2 has the same.
+fn bound_text(bound: f64) -> String {
+    if bound < 1e6 {
+        format!("{bound:?}")
+    } else {
+        format!("{bound:e}").replace('e', "e+0")
+    }
+}

@@ -1,0 +1,132 @@
+//! Families of queues.
+
+use std::sync::Arc;
+
+use menzil_core::QueueView;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+
+use super::page::{Family, Labels, Page};
+
+pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>], now_ms: u64) {
+    let mut queues = Vec::new();
+    for shard in shards {
+        let asked =
+            views::queues(shard).filter(|queue| page.scope.has_queue(&queue.definition.name));
+        queues.extend(asked.map(|queue| {
+            let name = queue.definition.name.as_bytes();
+            (
+                Labels::of("vhost", shard.name.as_bytes()).and("queue", name),
+                queue,
+            )
+        }));
+    }
+    page.group(&[])
+        .single("rabbitmq_queues", queues.len(), "Queues.");
+    page.group(&["queue_coarse_metrics"])
+        .table(LENGTHS, &queues);
+    page.group(&["queue_consumer_count", "queue_metrics"])
+        .table(CONSUMERS, &queues);
+    page.group(&["queue_metrics"]).table(BYTES, &queues);
+    page.group(&["queue_delivery_metrics"])
+        .table(DELIVERIES, &queues);
+    page.group(&["channel_queue_exchange_metrics"])
+        .table(PUBLISHES, &queues);
+    if !page.scope.has_objects() {
+        return;
+    }
+    page.group(&["queue_metrics"]);
+    for name in [
+        "rabbitmq_queue_consumer_capacity",
+        "rabbitmq_queue_consumer_utilisation",
+    ] {
+        page.family(name, "Share of recent time in which its consumers kept up.");
+        for (labels, queue) in &queues {
+            page.sample(labels, queue.consumer_capacity(now_ms));
+        }
+    }
+    page.group(&[
+        "queue_coarse_metrics",
+        "queue_consumer_count",
+        "queue_metrics",
+    ]);
+    page.family("rabbitmq_queue_info", "The type that it was declared with.");
+    for (labels, queue) in &queues {
+        let labels = labels
+            .clone()
+            .and("queue_type", format!("rabbit_{}_queue", queue.kind));
+        page.sample(&labels.and("membership", "leader"), 1);
+    }
+    page.group(&["menzil_queues"]).table(GROWTH, &queues);
+    page.family("menzil_queue_nacks_total", "Messages that it refused.");
+    for (labels, QueueView { counters, .. }) in &queues {
+        let for_length = counters.refused - counters.refused_for_disk;
+        page.sample(&labels.clone().and("reason", "max_length"), for_length);
+        page.sample(
+            &labels.clone().and("reason", "disk_full"),
+            counters.refused_for_disk,
+        );
+    }
+}
+
+#[rustfmt::skip]
+const LENGTHS: &[Family<QueueView>] = &[
+    ("rabbitmq_queue_messages", |queue| queue.ready + queue.unsettled,
+        "Entries, ready or out."),
+    ("rabbitmq_queue_messages_ready", |queue| queue.ready,
+        "Entries that wait."),
+    ("rabbitmq_queue_messages_unacked", |queue| queue.unsettled,
+        "Entries that are out."),
+];
+
+#[rustfmt::skip]
+const CONSUMERS: &[Family<QueueView>] = &[
+    ("rabbitmq_queue_consumers", |queue| queue.consumers,
+        "Consumers."),
+];
+
+#[rustfmt::skip]
+const BYTES: &[Family<QueueView>] = &[
+    ("rabbitmq_queue_messages_ready_bytes", |queue| queue.ready_bytes,
+        "Bodies that wait."),
+    ("rabbitmq_queue_messages_unacked_bytes", |queue| queue.unsettled_bytes,
+        "Bodies that are out."),
+    ("rabbitmq_queue_messages_bytes", |queue| queue.ready_bytes + queue.unsettled_bytes,
+        "Bodies, ready or out."),
+    ("rabbitmq_queue_process_memory_bytes", |queue| queue.memory_bytes,
+        "Memory of entries and their messages, about."),
+];
+
+#[rustfmt::skip]
+const PUBLISHES: &[Family<QueueView>] = &[
+    ("rabbitmq_queue_messages_published_total", |queue| queue.counters.entered,
+        "Entries that came in or were recovered."),
+];
+
+#[rustfmt::skip]
+const DELIVERIES: &[Family<QueueView>] = &[
+    ("rabbitmq_queue_messages_delivered_ack_total", |queue| queue.consumed.deliver,
+        "Deliveries to consumers that acknowledge."),
+    ("rabbitmq_queue_messages_delivered_total", |queue| queue.consumed.deliver_no_ack,
+        "Deliveries to consumers that do not acknowledge."),
+    ("rabbitmq_queue_get_ack_total", |queue| queue.consumed.get,
+        "Messages of basic.get that are to be acknowledged."),
+    ("rabbitmq_queue_get_total", |queue| queue.consumed.get_no_ack,
+        "Messages of basic.get that are not to be acknowledged."),
+    ("rabbitmq_queue_get_empty_total", |queue| queue.consumed.get_empty,
+        "Times that basic.get found nothing."),
+    ("rabbitmq_queue_messages_redelivered_total", |queue| queue.consumed.redeliver,
+        "Deliveries that were marked as redelivered."),
+    ("rabbitmq_queue_messages_acked_total", |queue| queue.consumed.ack,
+        "Deliveries that clients acknowledged."),
+];
+
+#[rustfmt::skip]
+const GROWTH: &[Family<QueueView>] = &[
+    ("menzil_queue_entered_total", |queue| queue.counters.entered,
+        "Entries that came in or were recovered."),
+    ("menzil_queue_left_total", |queue| queue.counters.left(),
+        "Entries that left for good, in whatever way."),
+    ("menzil_queue_backlog_messages", |queue| queue.ready + queue.unsettled,
+        "Entries that it holds; the slope is its growth."),
+];

@@ -1,0 +1,76 @@
+//! Setting and clearing policies. Both return once it is on disk and has reached every object:
+//! not for tasks.
+
+use menzil_base::log;
+use menzil_core::{PolicyMistake, Refusal};
+use menzil_model::fact::PolicyDefinition;
+use menzil_model::{Name, text_of};
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::{ShardDriver, Touched};
+use serde_json::{Value, json};
+
+use crate::definitions::{self, PolicyParts, json_of};
+
+/// Returns what was set, or all that is wrong with it.
+pub(crate) fn set(
+    node: &Node,
+    shard: &ShardDriver,
+    (name, is_operator): (&str, bool),
+    parts: &PolicyParts,
+) -> Result<PolicyDefinition, Vec<PolicyMistake>> {
+    let policy = definitions::policy_of(name, is_operator, parts)?;
+    let mut touched = Touched::new();
+    let done = shard.batch(node).set_policy(policy.clone(), &mut touched);
+    node.flush(&mut touched);
+    done.map_err(|refusal| vec![mistake_of(&refusal, shard)])?;
+    finish(node, shard, "policy set", (name, is_operator));
+    Ok(policy)
+}
+
+/// False where there is no such policy.
+pub(crate) fn clear(node: &Node, shard: &ShardDriver, (name, is_operator): (&str, bool)) -> bool {
+    let mut touched = Touched::new();
+    let was_there = Name::new(name.as_bytes()).is_some_and(|name| {
+        shard
+            .batch(node)
+            .clear_policy(&name, is_operator, &mut touched)
+    });
+    node.flush(&mut touched);
+    if was_there {
+        finish(node, shard, "policy cleared", (name, is_operator));
+    }
+    was_there
+}
+
+/// As RabbitMQ shows one.
+pub(crate) fn json(vhost: &Name, policy: &PolicyDefinition) -> Value {
+    json!({
+        "vhost": text_of(vhost.as_bytes()),
+        "name": text_of(policy.name.as_bytes()),
+        "pattern": text_of(&policy.pattern),
+        "apply-to": policy.apply_to.name(),
+        "priority": policy.priority,
+        "definition": json_of(&policy.definition),
+    })
+}
+
+fn finish(node: &Node, shard: &ShardDriver, what: &str, (name, is_operator): (&str, bool)) {
+    definitions::finish(node, shard);
+    log::info(
+        what,
+        &[
+            ("virtual_host", &shard.name),
+            ("name", &name),
+            ("operator", &is_operator),
+        ],
+    );
+}
+
+/// A refusal without the code that it has for clients.
+fn mistake_of(refusal: &Refusal, shard: &ShardDriver) -> PolicyMistake {
+    let text = text_of(&menzil_amqp::refusal::violation(refusal, shard.name.as_bytes()).detail);
+    PolicyMistake {
+        plain: text.clone(),
+        text,
+    }
+}

@@ -1,0 +1,233 @@
+//! What `menzil journal repair` saves of a shard whose state is lost, and the state that the shard
+//! continues with.
+//!
+//! Invariant: a lost catalog never grants access. It is replaced by one without users, in which
+//! `guest` is deleted.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufWriter, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use base64ct::{Base64, Encoding as _};
+use bytes::Bytes;
+use menzil_base::config::ANONYMOUS;
+use menzil_core::TopicNotes;
+use menzil_journal::LostShard;
+use menzil_model::fact::{Content, Origin, Published, read_chunk};
+use menzil_model::wire::Reader;
+use menzil_model::{Fact, Name, QueueId, Sequence, ShardId, text_of};
+use menzil_node::checkpoint::write_checkpoint_fact;
+use menzil_node::users::GUEST;
+use serde_json::{Value, json};
+
+use crate::http::properties;
+
+/// The outcome for one shard.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Salvaged {
+    /// The payload of its new checkpoint.
+    pub checkpoint: Vec<u8>,
+    /// What is lost, what was saved, and what the operator does next.
+    pub summary: String,
+}
+
+/// Exports the readable messages of a lost shard to a new file in `data_dir`.
+pub fn salvage(data_dir: &Path, lost: &LostShard<'_>) -> io::Result<Salvaged> {
+    if lost.shard == ShardId::CATALOG {
+        return Ok(empty_catalog());
+    }
+    let remains = Remains::read(lost)?;
+    let (path, file) = create(data_dir, lost.shard)?;
+    let mut out = BufWriter::new(&file);
+    let (mut exported, mut settled, mut incomplete) = (0_u64, 0_u64, 0_u64);
+    for index in lost.records {
+        let Ok(fact) = Fact::decode(&(lost.read)(*index)?, Content::Keep) else {
+            continue;
+        };
+        for (part, fact) in (0..).zip(fact.parts()) {
+            let Fact::Published(published) = fact else {
+                continue;
+            };
+            let origin = Origin {
+                index: *index,
+                part,
+            };
+            match remains.line(lost, origin, published)? {
+                Some(line) => {
+                    exported += 1;
+                    settled += u64::from(remains.is_settled(origin, published));
+                    writeln!(out, "{line}")?;
+                }
+                None => incomplete += 1,
+            }
+        }
+    }
+    out.flush()?;
+    file.sync_all()?;
+    let host = remains.name.map_or_else(
+        || format!("the virtual host in shard {} (name unknown)", lost.shard),
+        |name| format!("virtual host {:?}", text_of(name.as_bytes())),
+    );
+    let mut checkpoint = Vec::new();
+    write_checkpoint_fact(&Fact::VirtualHostDeleted, &mut checkpoint);
+    let summary = format!(
+        "{host} has lost its exchanges, queues, bindings, policies and sessions, and starts \
+         empty; if `menzil ctl list_vhosts` does not show it, create it again. {exported} messages were exported to {} ({settled} of them are known to be \
+         settled); {incomplete} could not be, because a part of the body is gone",
+        path.display()
+    );
+    Ok(Salvaged {
+        checkpoint,
+        summary,
+    })
+}
+
+fn empty_catalog() -> Salvaged {
+    let mut checkpoint = Vec::new();
+    for user in [GUEST, ANONYMOUS] {
+        let retired = Fact::Catalogued {
+            section: Name::from("retired"),
+            key: vec![Name::cut(user.as_bytes())],
+            value: Some(Bytes::from_static(b"null")),
+        };
+        write_checkpoint_fact(&retired, &mut checkpoint);
+    }
+    let summary = format!(
+        "users, permissions, limits and parameters are lost. The users {GUEST} and {ANONYMOUS} \
+         are disabled; users of the settings file can access every virtual host. Start the \
+         server, then run `menzil ctl import_definitions FILE` or `menzil ctl add_user`"
+    );
+    Salvaged {
+        checkpoint,
+        summary,
+    }
+}
+
+/// Creates the export file under a name that nothing has yet.
+fn create(data_dir: &Path, shard: ShardId) -> io::Result<(PathBuf, File)> {
+    let mut number = 1_u64;
+    loop {
+        let path = data_dir.join(format!("quarantine-messages-{shard}-{number}.jsonl"));
+        let mut options = File::options();
+        match options.write(true).create_new(true).mode(0o600).open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => number += 1,
+            file => return Ok((path, file?)),
+        }
+    }
+}
+
+/// What the readable facts say about the messages.
+#[derive(Default)]
+struct Remains {
+    name: Option<Name>,
+    queues: BTreeMap<QueueId, Name>,
+    /// The entries that no readable fact settles.
+    unsettled: BTreeMap<(QueueId, Sequence), Origin>,
+}
+
+impl Remains {
+    fn read(lost: &LostShard<'_>) -> io::Result<Self> {
+        let mut remains = Self::default();
+        // Only names are taken from the damaged checkpoint, and one of them may be wrong.
+        let mut reader = Reader::new(lost.damaged_checkpoint);
+        while let Ok(bytes) = reader.long_string() {
+            if let Ok(fact) = Fact::decode(bytes, Content::Skip) {
+                remains.learn_name(&fact);
+            }
+        }
+        for index in lost.records {
+            let Ok(fact) = Fact::decode(&(lost.read)(*index)?, Content::Skip) else {
+                continue;
+            };
+            for (part, fact) in (0..).zip(fact.parts()) {
+                let index = *index;
+                remains.learn_name(fact);
+                remains.learn_entries(Origin { index, part }, fact);
+            }
+        }
+        Ok(remains)
+    }
+
+    fn learn_name(&mut self, fact: &Fact) {
+        if let Fact::VirtualHostCreated { name } = fact {
+            self.name = Some(name.clone());
+        } else if let Fact::QueueDeclared(queue) = fact {
+            self.queues.insert(queue.id, queue.name.clone());
+        }
+    }
+
+    fn learn_entries(&mut self, origin: Origin, fact: &Fact) {
+        if let Fact::Published(published) = fact {
+            let entries = published.entries.iter();
+            self.unsettled
+                .extend(entries.map(|entry| ((entry.queue, entry.sequence), origin)));
+        } else if let Fact::Settled { queue, ranges, .. } = fact {
+            for range in ranges.iter().filter(|range| range.first <= range.last) {
+                let range = (*queue, range.first)..=(*queue, range.last);
+                self.unsettled.extract_if(range, |_, _| true).for_each(drop);
+            }
+        } else if let Fact::QueueDeleted { id } = fact {
+            let all = (*id, Sequence(0))..=(*id, Sequence(u64::MAX));
+            self.unsettled.extract_if(all, |_, _| true).for_each(drop);
+        } else if matches!(fact, Fact::VirtualHostDeleted) {
+            *self = Self::default();
+        }
+    }
+
+    /// The queues that may still have had the message.
+    fn queues_of(&self, origin: Origin, published: &Published) -> Vec<QueueId> {
+        let entries = published.entries.iter();
+        entries
+            .filter(|entry| self.unsettled.get(&(entry.queue, entry.sequence)) == Some(&origin))
+            .map(|entry| entry.queue)
+            .collect()
+    }
+
+    /// A retained message has no entry, and is not settled.
+    fn is_settled(&self, origin: Origin, published: &Published) -> bool {
+        !published.entries.is_empty() && self.queues_of(origin, published).is_empty()
+    }
+
+    /// The line for a message; `None` if a part of its body is gone.
+    fn line(
+        &self,
+        lost: &LostShard<'_>,
+        origin: Origin,
+        published: &Published,
+    ) -> io::Result<Option<Value>> {
+        let Some(message) = &published.message else {
+            return Ok(None);
+        };
+        let mut body: Vec<Bytes> = message.body_parts().collect();
+        for index in published.extent.chunks.indexes() {
+            if lost.records.binary_search(&index).is_ok() {
+                body.extend(read_chunk(&(lost.read)(index)?));
+            }
+        }
+        let body = body.concat();
+        if body.len() as u64 != published.extent.body_bytes {
+            return Ok(None);
+        }
+        let name = |id: QueueId| {
+            let name = self.queues.get(&id);
+            name.map_or_else(|| json!(id.0), |name| json!(text_of(name.as_bytes())))
+        };
+        let queues = self.queues_of(origin, published).into_iter().map(name);
+        Ok(Some(json!({
+            "record": format!("{}:{}", lost.shard, origin.index),
+            "settled": self.is_settled(origin, published),
+            "queues": queues.collect::<Vec<_>>(),
+            "exchange": text_of(message.exchange()),
+            "mqtt_topic": TopicNotes::read(message.notes()).map(|notes| text_of(notes.topic)),
+            "message": {
+                "routing_key": text_of(message.routing_key()),
+                "properties": properties::json(message.properties()),
+                "payload": Base64::encode_string(&body),
+                "payload_encoding": "base64",
+            },
+        })))
+    }
+}

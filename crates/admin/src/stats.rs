@@ -1,0 +1,174 @@
+//! The counters that `menzil stats` shows.
+
+use std::sync::atomic::Ordering;
+
+use menzil_model::text_of;
+use menzil_node::alarms::Alarm;
+use menzil_node::driver::Node;
+use menzil_node::driver::link::Protocol;
+use menzil_node::driver::shard_driver::ShardDriver;
+use serde_json::{Value, json};
+
+pub(crate) fn all(node: &Node) -> Value {
+    let journal = node.journal.counters();
+    let mut bytes_in = node.bytes_in.load(Ordering::Relaxed);
+    let mut bytes_out = node.bytes_out.load(Ordering::Relaxed);
+    let (mut amqp, mut mqtt, mut mqtt_ws) = (0_u64, 0_u64, 0_u64);
+    for link in node.links.lock().values() {
+        bytes_in += link.bytes_in.load(Ordering::Relaxed);
+        bytes_out += link.bytes_out.load(Ordering::Relaxed);
+        match link.protocol {
+            Protocol::Amqp => amqp += 1,
+            Protocol::Mqtt => mqtt += 1,
+            Protocol::MqttWs => mqtt_ws += 1,
+        }
+    }
+    json!({
+        "version": env!("CARGO_PKG_VERSION"),
+        "uptime_ms": node.clock.uptime_ms(),
+        "disk_full": node.is_disk_full(),
+        "disk_stalled": node.alarms.is_raised(Alarm::DiskStalled),
+        "connections": {
+            "open": amqp + mqtt + mqtt_ws,
+            "amqp": amqp,
+            "mqtt": mqtt,
+            "mqtt_ws": mqtt_ws,
+            "accepted": node.connections_accepted.load(Ordering::Relaxed),
+            "refused": node.connections_refused.load(Ordering::Relaxed),
+            "mqtt_denied": node.mqtt_denied.load(Ordering::Relaxed),
+            "bytes_in": bytes_in,
+            "bytes_out": bytes_out,
+            "assembling_bytes": node.assembling_bytes.load(Ordering::Relaxed),
+        },
+        "journal": {
+            "syncs": journal.syncs,
+            "batches": journal.batches,
+            "records": journal.records,
+            "bytes": journal.bytes,
+            "batch_records_max": journal.batch_records_max,
+            "batch_bytes_max": journal.batch_bytes_max,
+            "segments_prepared": journal.segments_prepared,
+            "segments_recycled": journal.segments_recycled,
+            "checkpoints": journal.checkpoints,
+            "checkpoint_bytes": journal.checkpoint_bytes,
+            "zero_bytes": journal.zero_bytes,
+            "segments_evacuated": journal.segments_evacuated,
+            "cold_files": journal.cold_files,
+            "records_evacuated": journal.records_evacuated,
+            "evacuation_bytes": journal.evacuation_bytes,
+            "evacuation_debt_bytes": node.journal.evacuation_debt_bytes(),
+            "reads": journal.reads,
+            "read_bytes": journal.read_bytes,
+            "commit_us": journal.commit_us,
+            "commit_time": histogram(&menzil_journal::COMMIT_BOUNDS_US, &journal.commit_time),
+            "batch_sizes": histogram(
+                &menzil_journal::BATCH_RECORDS_BOUNDS,
+                &journal.batch_records,
+            ),
+            "directory_bytes": node.journal.directory_bytes(),
+            "pending_bytes": node.journal.pending_bytes(),
+        },
+        "virtual_hosts": node.shards.all().map(|shard| of_shard(&shard)).collect::<Vec<_>>(),
+    })
+}
+
+/// Counts by the bound up to which they go.
+fn histogram(bounds: &[u64], counts: &[u64]) -> Value {
+    let bounds = bounds.iter().map(|bound| json!(bound));
+    let bounds = bounds.chain([Value::Null]);
+    let places = bounds.zip(counts);
+    places
+        .map(|(bound, count)| json!({"up_to": bound, "count": count}))
+        .collect()
+}
+
+fn of_shard(shard: &ShardDriver) -> Value {
+    let (objects, counters, queues) = shard.numbers();
+    json!({
+        "name": text_of(shard.name.as_bytes()),
+        "appended": shard.marks.appended(),
+        "committed": shard.marks.committed(),
+        "exchanges": objects.exchanges,
+        "queues_count": objects.queues,
+        "bindings": objects.bindings,
+        "messages": objects.messages,
+        "delayed": objects.delayed,
+        "retained": objects.retained,
+        "sessions": objects.sessions,
+        "sessions_connected": objects.sessions_connected,
+        "session_messages": objects.session_messages,
+        "subscriptions": objects.subscriptions,
+        "mqtt_oversized": shard.mqtt_sent.lock().oversized,
+        "retained_topics": objects.retained_topics,
+        "connections": objects.connections,
+        "channels": objects.channels,
+        "consumers": objects.consumers,
+        "content_bytes": objects.content_bytes,
+        "index_bytes": objects.index_bytes,
+        "index_scratch_bytes": objects.index_scratch_bytes,
+        "counters": of_counters(&counters),
+        "queues": queues.iter().map(of_queue).collect::<Vec<_>>(),
+    })
+}
+
+fn of_counters(counters: &menzil_core::Counters) -> Value {
+    json!({
+        "published": counters.published,
+        "routed": counters.routed,
+        "unroutable_dropped": counters.unroutable_dropped,
+        "unroutable_returned": counters.unroutable_returned,
+        "delays": counters.delayed,
+        "undelayed": counters.undelayed,
+        "unroutable_delayed": counters.unroutable_delayed,
+        "delays_refused": counters.delays_refused,
+        "delays_cancelled": counters.delays_cancelled,
+        "refused": counters.refused,
+        "confirmed": counters.confirmed,
+        "nacked": counters.nacked,
+        "delivered": counters.delivered,
+        "redelivered": counters.redelivered,
+        "acknowledged": counters.acknowledged,
+        "rejected": counters.rejected,
+        "requeued": counters.requeued,
+        "expired": counters.expired,
+        "overflowed": counters.overflowed,
+        "limited": counters.limited,
+        "dead_lettered": counters.dead_lettered,
+        "dead_letters_dropped": counters.dead_letters_dropped,
+        "dead_letters_refused": counters.dead_letters_refused,
+        "deduplicated": counters.deduplicated,
+        "damaged": counters.damaged,
+        "fetched": counters.fetched,
+        "consumers_timed_out": counters.consumers_timed_out,
+        "session_offline_dropped": counters.session_offline_dropped,
+        "session_limit_dropped": counters.session_limit_dropped,
+        "topics_without_key": counters.topics_without_key,
+        "sessions_expired": counters.sessions_expired,
+        "refusals": counters.refusals,
+    })
+}
+
+/// One queue.
+pub(crate) fn of_queue(queue: &menzil_core::QueueSummary) -> Value {
+    json!({
+        "name": text_of(queue.name.as_bytes()),
+        "durable": queue.durable,
+        "ready": queue.ready,
+        "unsettled": queue.unsettled,
+        "delayed": queue.delayed,
+        "dying": queue.dying,
+        "consumers": queue.consumers,
+        "ready_bytes": queue.ready_bytes,
+        "entered": queue.counters.entered,
+        "delivered": queue.counters.delivered,
+        "acknowledged": queue.counters.acknowledged,
+        "rejected": queue.counters.rejected,
+        "requeued": queue.counters.requeued,
+        "expired": queue.counters.expired,
+        "overflowed": queue.counters.overflowed,
+        "deduplicated": queue.counters.deduplicated,
+        "purged": queue.counters.purged,
+        "damaged": queue.counters.damaged,
+        "refused": queue.counters.refused,
+    })
+}

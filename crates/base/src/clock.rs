@@ -1,0 +1,104 @@
+//! The one clock of the process: wall time taken once, then only what has passed since, so that
+//! a step of the system's clock moves no timer. Where a start finds the system's clock set back,
+//! this one goes on where it was, ahead of the calendar.
+
+use std::sync::LazyLock;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+/// Milliseconds since 1970 that never go back while the process lives.
+#[derive(Clone, Copy, Debug)]
+pub struct Clock {
+    started: Instant,
+    started_ms: u64,
+    lead_ms: u64,
+}
+
+impl Clock {
+    /// Reads the system's clock, once.
+    pub fn start() -> Self {
+        Self {
+            started: Instant::now(),
+            started_ms: system_ms(),
+            lead_ms: 0,
+        }
+    }
+
+    /// Makes now that time, if it is a later one.
+    pub fn advance_to(&mut self, at_ms: u64) {
+        let step_ms = at_ms.saturating_sub(self.now_ms());
+        self.started_ms += step_ms;
+        self.lead_ms += step_ms;
+    }
+
+    /// By how much it is ahead of what the system's clock said at the start.
+    pub fn lead_ms(&self) -> u64 {
+        self.lead_ms
+    }
+
+    /// A time of this clock as people are told it.
+    pub fn by_calendar(&self, at_ms: u64) -> u64 {
+        at_ms.saturating_sub(self.lead_ms)
+    }
+
+    /// What this clock will say when the system's says that.
+    pub fn at_system_ms(&self, at_ms: u64) -> u64 {
+        self.now_ms()
+            .saturating_add(at_ms.saturating_sub(system_ms()))
+    }
+
+    /// Now.
+    pub fn now_ms(&self) -> u64 {
+        self.started_ms.saturating_add(self.uptime_ms())
+    }
+
+    /// Milliseconds since the start.
+    pub fn uptime_ms(&self) -> u64 {
+        millis(self.started.elapsed())
+    }
+
+    /// The instant of a time of this clock; one long past is the start.
+    pub fn instant(&self, at_ms: u64) -> Instant {
+        let since = Duration::from_millis(at_ms.saturating_sub(self.started_ms));
+        // Beyond what an instant can say is as good as never: a year.
+        self.started
+            .checked_add(since)
+            .unwrap_or_else(|| self.started + Duration::from_hours(365 * 24))
+    }
+}
+
+/// Nanoseconds since this was first asked, to measure by.
+pub fn nanoseconds() -> u64 {
+    static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
+    u64::try_from(FIRST.elapsed().as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// What the system's clock says now, steps and all: tokens and certificates end by it.
+pub fn system_ms() -> u64 {
+    millis(UNIX_EPOCH.elapsed().unwrap_or_default())
+}
+
+/// The same: people name a time to restore to by it.
+pub fn system_seconds() -> u32 {
+    (system_ms() / 1000).try_into().unwrap_or(0)
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn instants_and_times_agree() {
+        let clock = Clock::start();
+        let now = clock.now_ms();
+        assert_eq!(
+            clock.instant(now + 500) - clock.instant(now),
+            Duration::from_millis(500)
+        );
+        assert_eq!(clock.instant(0), clock.started);
+        assert!(clock.instant(u64::MAX) > clock.started);
+    }
+}

@@ -1,0 +1,174 @@
+//! Listeners of MQTT: those of `mqtt`, `mqtt_ws` and `http`, and the tables `[mqtt_listeners.NAME]`.
+//!
+//! A table has no settings of its own but where it listens and for how many: its other keys are
+//! settings without their `mqtt_`, and what it does not say is as they say.
+
+use std::collections::BTreeMap;
+
+use toml::{Table, Value};
+
+use super::rules::{Rule, rule};
+use super::{Address, Settings};
+
+/// One listener, with all that holds there.
+#[derive(Clone, Debug)]
+pub struct MqttListener {
+    /// The setting that makes it, such as `mqtt`, `http_tls` or `mqtt_listeners.NAME`.
+    pub name: String,
+    pub address: Address,
+    pub is_websocket: bool,
+    /// Its `mqtt_…` and `connections_max`; without users and topic rules, which all share.
+    pub settings: Settings,
+}
+
+impl Settings {
+    /// All of them, those that are off too.
+    pub fn listeners_of_mqtt(&self) -> Result<Vec<MqttListener>, String> {
+        let common = Self {
+            users: BTreeMap::new(),
+            mqtt_listeners: BTreeMap::new(),
+            mqtt_topics: Vec::new(),
+            proxy_listeners: Vec::new(),
+            tls_client_optional: Vec::new(),
+            ..self.clone()
+        };
+        let usual = [
+            ("mqtt", &self.mqtt, false),
+            ("mqtt_ws", &self.mqtt_ws, true),
+            ("http", &self.http, true),
+            ("mqtt_tls", &self.mqtt_tls, false),
+            ("mqtt_wss", &self.mqtt_wss, true),
+            ("http_tls", &self.http_tls, true),
+        ];
+        let usual = usual.map(|(name, address, is_websocket)| {
+            Ok(MqttListener {
+                name: name.to_owned(),
+                address: address.clone(),
+                is_websocket,
+                settings: common.clone(),
+            })
+        });
+        let further = self.mqtt_listeners.iter().map(|(name, own)| {
+            let name = format!("mqtt_listeners.{name}");
+            overlay(&common, &name, own).map_err(|what| format!("{name}: {what}"))
+        });
+        usual.into_iter().chain(further).collect()
+    }
+
+    /// Whether `mqtt_anonymous_user` names that user, on any listener.
+    pub fn is_mqtt_anonymous_user(&self, name: &[u8]) -> bool {
+        let listeners = self.mqtt_listeners.values();
+        let mut named = listeners
+            .filter_map(|own| own.get("anonymous_user")?.as_str())
+            .chain([self.mqtt_anonymous_user.as_str()]);
+        !name.is_empty() && named.any(|user| user.as_bytes() == name)
+    }
+}
+
+fn overlay(common: &Settings, name: &str, own: &Table) -> Result<MqttListener, String> {
+    let mut all = Table::try_from(common).map_err(|error| error.to_string())?;
+    all.extend(
+        own.iter()
+            .filter_map(|(key, value)| Some((setting_of(key)?, value.clone()))),
+    );
+    let settings: Settings = all
+        .try_into()
+        .map_err(|error: toml::de::Error| error.message().to_owned())?;
+    settings.check().map_err(|(_, what)| what)?;
+    let text = |key| own.get(key).and_then(Value::as_str).unwrap_or_default();
+    Ok(MqttListener {
+        name: name.to_owned(),
+        address: text("address").parse()?,
+        is_websocket: text("transport") == "websocket",
+        settings,
+    })
+}
+
+/// The setting that a key of a listener stands in for.
+fn setting_of(key: &str) -> Option<String> {
+    if key == "connections_max" {
+        return Some(key.to_owned());
+    }
+    OWN.contains(&key).then(|| format!("mqtt_{key}"))
+}
+
+/// What a key of a listener may be, or why there is no such key.
+pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
+    match key {
+        "address" => Ok(Rule::Listener),
+        "tls" => Ok(Rule::Truth),
+        "transport" => Ok(Rule::OneOf(&["tcp", "websocket"])),
+        _ => setting_of(key)
+            .and_then(|setting| rule(&setting))
+            .ok_or_else(|| unknown(key)),
+    }
+}
+
+fn unknown(key: &str) -> String {
+    let bare = key.strip_prefix("mqtt_").unwrap_or(key);
+    if OWN.contains(&bare) {
+        format!("a listener has it as {bare}")
+    } else if rule(&format!("mqtt_{bare}")).is_some() {
+        format!("mqtt_{bare} is one for all listeners: set it above the first table")
+    } else {
+        format!(
+            "a listener has address, transport, connections_max, tls, {}",
+            OWN.join(", ")
+        )
+    }
+}
+
+/// Settings that a listener may have otherwise, without their `mqtt_`.
+const OWN: &[&str] = &[
+    "virtual_host",
+    "exchange",
+    "anonymous",
+    "anonymous_user",
+    "unknown_as_anonymous",
+    "certificate_login",
+    "versions",
+    "packet_bytes_max",
+    "connect_bytes_max",
+    "in_flight_max",
+    "connects_per_second",
+    "publishes_per_second",
+    "bytes_per_second",
+    "topic_alias_max",
+    "topic_levels_max",
+    "keep_alive_max",
+    "qos_max",
+    "retain",
+    "wildcards",
+    "shared_subscriptions",
+    "subscription_ids",
+    "assigns_client_ids",
+    "denied_before_5",
+    "refused_before_5",
+    "response_information",
+    "server_reference",
+    "redirect",
+    "reason_strings",
+    "optional_codes",
+    "dollar_topics",
+    "control_characters",
+    "checks_payload_format",
+    "ignores_published_ids",
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_documents_mark_what_a_listener_may_have() {
+        let document = include_str!("../../../../docs/configuration.md");
+        for key in OWN {
+            assert!(rule_of(key).is_ok(), "{key}");
+            assert!(
+                document.contains(&format!("| `mqtt_{key}` | (L) ")),
+                "{key}"
+            );
+        }
+        assert_eq!(document.matches("` | (L) ").count(), OWN.len());
+    }
+}

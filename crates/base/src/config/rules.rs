@@ -1,0 +1,420 @@
+//! What each setting may be, alone: its kind, and from where to where.
+//!
+//! Values are looked at as the file has them, before they become fields of `Settings`, so that
+//! whoever reads a complaint sees the setting, what stands there, and what would be right. How
+//! settings go together is not said here.
+
+use std::fmt;
+
+use toml::Value;
+
+use super::watermark::{FORMS, Watermark};
+use super::{Address, MQTT_VERSIONS, Size, TLS_VERSIONS};
+use crate::password::{PasswordHash, ScramKeys};
+use crate::topic_pattern::Pattern;
+
+const KIB: u64 = 1 << 10;
+const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
+const PACKET_TEXT_BYTES_MAX: usize = 1024;
+
+/// The kind and the range of a setting.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Rule {
+    /// A whole number from one to the other.
+    Number(u64, u64),
+    /// Bytes, likewise.
+    Bytes(u64, u64),
+    Watermark,
+    Truth,
+    Text,
+    Names,
+    OneOf(&'static [&'static str]),
+    Listener,
+    Hash,
+    Scram,
+    /// A list of these, not empty.
+    SomeOf(&'static [&'static str]),
+    /// A text that goes into a packet of MQTT.
+    PacketText,
+    /// A topic filter with blanks.
+    Filter,
+    /// An error that SUBACK has for a denial.
+    SubAckCode,
+    /// A table for each listener.
+    Listeners,
+    /// A table for each rule.
+    TopicRules,
+    /// A table for each user.
+    Users,
+    /// One table, whose type knows its keys.
+    Table,
+}
+
+const RULES: &[(&str, Rule)] = &[
+    ("data_dir", Rule::Text),
+    ("amqp", Rule::Listener),
+    ("mqtt", Rule::Listener),
+    ("mqtt_ws", Rule::Listener),
+    ("http", Rule::Listener),
+    ("metrics", Rule::Listener),
+    ("http_session_seconds", Rule::Number(1, 2_592_000)),
+    ("history_bytes_max", Rule::Bytes(0, 4096 * MIB)),
+    ("definitions", Rule::Text),
+    ("virtual_hosts", Rule::Names),
+    ("product", Rule::OneOf(&["Menzil", "RabbitMQ"])),
+    ("guest", Rule::Truth),
+    ("loopback_users", Rule::Names),
+    ("password_checks_max", Rule::Number(1, 256)),
+    (
+        "password_hashing",
+        Rule::OneOf(&["argon2id", "sha256", "sha512"]),
+    ),
+    ("password_rehash", Rule::Truth),
+    ("login_failures_max", Rule::Number(0, 1000)),
+    ("connections_max", Rule::Number(1, 1 << 20)),
+    ("channel_max", Rule::Number(1, 65_535)),
+    ("frame_max", Rule::Bytes(4 * KIB, 16 * MIB)),
+    ("heartbeat_seconds", Rule::Number(0, 65_535)),
+    ("handshake_timeout_seconds", Rule::Number(1, 3600)),
+    ("message_bytes_max", Rule::Bytes(1, 512 * MIB)),
+    // One transaction is one record of the journal.
+    ("tx_bytes_max", Rule::Bytes(64 * KIB, 256 * MIB)),
+    ("dead_letter_counts_client_headers", Rule::Truth),
+    (
+        "assembling_bytes_per_connection",
+        Rule::Bytes(64 * KIB, 1024 * GIB),
+    ),
+    (
+        "assembling_bytes_per_node",
+        Rule::Bytes(64 * KIB, 1024 * GIB),
+    ),
+    ("delivery_credit_bytes", Rule::Bytes(4 * KIB, GIB)),
+    ("outbox_bytes_max", Rule::Bytes(4 * KIB, GIB)),
+    ("mqtt_virtual_host", Rule::Text),
+    ("mqtt_exchange", Rule::Text),
+    ("mqtt_translation", Rule::OneOf(&["reversible", "plain"])),
+    ("mqtt_sender_headers", Rule::Truth),
+    (
+        "mqtt_anonymous",
+        Rule::OneOf(&["never", "loopback", "always"]),
+    ),
+    ("mqtt_anonymous_user", Rule::Text),
+    ("mqtt_unknown_as_anonymous", Rule::Truth),
+    ("mqtt_password_file", Rule::Text),
+    ("mqtt_acl_file", Rule::Text),
+    ("mqtt_denied_before_5", Rule::OneOf(&["close", "silent"])),
+    ("mqtt_refused_before_5", Rule::OneOf(&["close", "silent"])),
+    // The remaining length has 28 bits.
+    ("mqtt_packet_bytes_max", Rule::Bytes(256, 256 * MIB)),
+    ("mqtt_receive_max", Rule::Number(1, 65_535)),
+    ("mqtt_in_flight_max", Rule::Number(1, 65_535)),
+    ("mqtt_topic_alias_max", Rule::Number(0, 65_535)),
+    ("mqtt_keep_alive_max", Rule::Number(0, 65_535)),
+    ("mqtt_versions", Rule::SomeOf(&MQTT_VERSIONS)),
+    ("mqtt_qos_max", Rule::Number(0, 2)),
+    ("mqtt_retain", Rule::Truth),
+    ("mqtt_wildcards", Rule::Truth),
+    ("mqtt_shared_subscriptions", Rule::Truth),
+    ("mqtt_subscription_ids", Rule::Truth),
+    ("mqtt_assigns_client_ids", Rule::Truth),
+    ("mqtt_connect_bytes_max", Rule::Bytes(256, 256 * MIB)),
+    ("mqtt_topic_levels_max", Rule::Number(1, 1000)),
+    ("mqtt_control_characters", Rule::Truth),
+    ("mqtt_checks_payload_format", Rule::Truth),
+    ("mqtt_optional_codes", Rule::Truth),
+    ("mqtt_ignores_published_ids", Rule::Truth),
+    ("mqtt_response_information", Rule::PacketText),
+    ("mqtt_server_reference", Rule::PacketText),
+    (
+        "mqtt_redirect",
+        Rule::OneOf(&["off", "temporary", "permanent"]),
+    ),
+    ("mqtt_session_expiry_max", Rule::Number(0, 4_294_967_295)),
+    ("mqtt_session_messages_max", Rule::Number(1, 1 << 32)),
+    ("mqtt_session_bytes_max", Rule::Bytes(1, 1024 * GIB)),
+    (
+        "mqtt_session_limit",
+        Rule::OneOf(&["drop-oldest", "drop-newest", "disconnect"]),
+    ),
+    ("mqtt_sys_interval_seconds", Rule::Number(0, 86_400)),
+    ("mqtt_subscriptions_max", Rule::Number(1, 1 << 24)),
+    (
+        "mqtt_shared_strategy",
+        Rule::OneOf(&["round-robin", "least-in-flight", "sticky"]),
+    ),
+    ("mqtt_connects_per_second", Rule::Number(0, 1_000_000)),
+    ("mqtt_publishes_per_second", Rule::Number(0, 1_000_000)),
+    ("mqtt_bytes_per_second", Rule::Bytes(0, GIB)),
+    ("mqtt_sessions_max", Rule::Number(0, 1 << 32)),
+    ("mqtt_queue_qos0", Rule::Truth),
+    ("mqtt_retained_max", Rule::Number(0, 1 << 32)),
+    ("mqtt_retained_bytes_max", Rule::Bytes(0, 1024 * GIB)),
+    ("mqtt_reason_strings", Rule::Truth),
+    ("mqtt_dollar_topics", Rule::Truth),
+    ("amqp_tls", Rule::Listener),
+    ("mqtt_tls", Rule::Listener),
+    ("mqtt_wss", Rule::Listener),
+    ("http_tls", Rule::Listener),
+    ("metrics_tls", Rule::Listener),
+    ("tls_certificate", Rule::Text),
+    ("tls_key", Rule::Text),
+    ("tls_client_ca", Rule::Text),
+    ("tls_client_crl", Rule::Text),
+    ("tls_client_optional", Rule::Names),
+    ("tls_versions", Rule::SomeOf(&TLS_VERSIONS)),
+    ("tls_ciphers", Rule::Names),
+    ("tls_watch_seconds", Rule::Number(0, 86_400)),
+    (
+        "tls_login_from",
+        Rule::OneOf(&[
+            "distinguished_name",
+            "common_name",
+            "subject_alternative_name",
+        ]),
+    ),
+    (
+        "tls_login_san_type",
+        Rule::OneOf(&["dns", "ip", "email", "uri", "other_name"]),
+    ),
+    ("tls_login_san_index", Rule::Number(0, 255)),
+    ("mqtt_certificate_login", Rule::Truth),
+    (
+        "amqp_mechanisms",
+        Rule::SomeOf(&["AMQPLAIN", "PLAIN", "ANONYMOUS", "EXTERNAL"]),
+    ),
+    ("amqp_anonymous_user", Rule::Text),
+    ("proxy_listeners", Rule::Names),
+    ("proxy_trusted", Rule::Names),
+    ("auth_backends", Rule::Names),
+    ("auth_ca", Rule::Text),
+    ("auth_timeout_seconds", Rule::Number(1, 600)),
+    ("segment_bytes", Rule::Bytes(64 * KIB, 2 * GIB)),
+    ("journal_pending_bytes_max", Rule::Bytes(64 * KIB, 16 * GIB)),
+    ("checkpoint_bytes", Rule::Bytes(64 * KIB, 1024 * GIB)),
+    ("checkpoint_seconds", Rule::Number(1, 1 << 32)),
+    ("body_cache_bytes", Rule::Bytes(0, 1024 * GIB)),
+    ("paging_bytes_max", Rule::Bytes(0, 1024 * 1024 * GIB)),
+    ("index_page_entries", Rule::Number(4, 65_536)),
+    ("index_bytes_max", Rule::Bytes(0, 1024 * GIB)),
+    ("read_threads", Rule::Number(1, 64)),
+    ("memory_high_watermark", Rule::Watermark),
+    ("disk_free_limit", Rule::Watermark),
+    ("event_virtual_host", Rule::Text),
+    ("blocked_linger_seconds", Rule::Number(0, 86_400)),
+    ("stop_seconds", Rule::Number(0, 3600)),
+    (
+        "log_level",
+        Rule::OneOf(&["error", "warn", "info", "debug"]),
+    ),
+    ("log_format", Rule::OneOf(&["text", "json"])),
+    ("log_otlp_url", Rule::Text),
+    ("oauth2", Rule::Table),
+    ("auth_http", Rule::Table),
+    ("ldap", Rule::Table),
+    ("mqtt_listeners", Rule::Listeners),
+    ("mqtt_topics", Rule::TopicRules),
+    ("users", Rule::Users),
+];
+
+/// The rule of a setting; `None` where there is no such setting.
+pub(super) fn rule(key: &str) -> Option<Rule> {
+    let found = RULES.iter().find(|(name, _)| *name == key);
+    found.map(|(_, rule)| *rule)
+}
+
+impl Rule {
+    /// What is wrong with `value` as the setting `key`, if anything.
+    pub(super) fn check(self, key: &str, value: &Value) -> Result<(), String> {
+        let shown = Shown(value);
+        let kind = || Err(format!("{key} is {shown}: it must be {self}"));
+        let out_of_range = |value: &dyn fmt::Display, range: &dyn fmt::Display| {
+            Err(format!("{key} is {value}: it must be {range}"))
+        };
+        match (self, value) {
+            (Self::Number(least, most), Value::Integer(number)) => {
+                let inside = u64::try_from(*number).is_ok_and(|n| (least..=most).contains(&n));
+                if inside {
+                    return Ok(());
+                }
+                out_of_range(number, &format_args!("from {least} to {most}"))
+            }
+            (Self::Bytes(least, most), Value::Integer(_) | Value::String(_)) => {
+                let Some(size) = size(value) else {
+                    return kind();
+                };
+                let (least, most) = (Size(least), Size(most));
+                if (least..=most).contains(&size) {
+                    return Ok(());
+                }
+                out_of_range(&size, &format_args!("from {least} to {most}"))
+            }
+            (Self::Watermark, _) => value
+                .clone()
+                .try_into::<Watermark>()
+                .map(drop)
+                .or_else(|_| kind()),
+            (Self::Listener, Value::String(text)) => {
+                text.parse::<Address>().map(drop).or_else(|_| kind())
+            }
+            (Self::Hash, Value::String(text)) => PasswordHash::try_from(text.clone())
+                .map(drop)
+                .map_err(|error| format!("{key}: {error}")),
+            (Self::Scram, Value::String(text)) => ScramKeys::try_from(text.clone())
+                .map(drop)
+                .map_err(|error| format!("{key}: {error}")),
+            (Self::Filter, Value::String(text)) => Pattern::of_settings(text)
+                .map(drop)
+                .map_err(|error| format!("{key}: {error}")),
+            (Self::SomeOf(words), Value::Array(some)) if !some.is_empty() => some
+                .iter()
+                .try_for_each(|one| Self::OneOf(words).check(key, one))
+                .or_else(|_| kind()),
+            (Self::PacketText, Value::String(text))
+                if text.len() <= PACKET_TEXT_BYTES_MAX && !text.contains(char::is_control) =>
+            {
+                Ok(())
+            }
+            (Self::OneOf(words), Value::String(text)) if words.contains(&text.as_str()) => Ok(()),
+            (Self::Names, Value::Array(names)) if names.iter().all(Value::is_str) => Ok(()),
+            (Self::Truth, Value::Boolean(_))
+            | (Self::Text, Value::String(_))
+            | (Self::SubAckCode, Value::Integer(0x80 | 0x83 | 0x87 | 0x8F))
+            | (Self::TopicRules, Value::Array(_))
+            | (Self::Users | Self::Listeners | Self::Table, Value::Table(_)) => Ok(()),
+            _ => kind(),
+        }
+    }
+}
+
+fn size(value: &Value) -> Option<Size> {
+    match value {
+        Value::Integer(number) => u64::try_from(*number).ok().map(Size),
+        Value::String(text) => text.parse().ok(),
+        Value::Boolean(_)
+        | Value::Float(_)
+        | Value::Datetime(_)
+        | Value::Array(_)
+        | Value::Table(_) => None,
+    }
+}
+
+impl fmt::Display for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Number(least, most) => write!(f, "a whole number from {least} to {most}"),
+            Self::Bytes(least, most) => write!(
+                f,
+                "a size from {} to {}: a number of bytes, or a text with KiB, MiB or GiB such as \
+                 \"128 KiB\"",
+                Size(*least),
+                Size(*most)
+            ),
+            Self::Watermark => f.write_str(FORMS),
+            Self::Truth => f.write_str("true or false, without quotes"),
+            Self::Text => f.write_str("a text in quotes"),
+            Self::Names => f.write_str("a list of names, such as [\"a\", \"b\"]"),
+            Self::OneOf(words) => write!(f, "\"{}\"", words.join("\" or \"")),
+            Self::Listener => f.write_str("HOST:PORT, such as \"127.0.0.1:5672\", or \"off\""),
+            Self::SomeOf(words) => {
+                write!(f, "a list with one or more of \"{}\"", words.join("\", \""))
+            }
+            Self::PacketText => write!(
+                f,
+                "a text of at most {PACKET_TEXT_BYTES_MAX} bytes without control characters"
+            ),
+            Self::Table => f.write_str("a table: its name in brackets, and its keys below"),
+            Self::Filter => f.write_str("a topic filter in quotes"),
+            Self::SubAckCode => f.write_str("0x80, 0x83, 0x87 or 0x8F"),
+            Self::Listeners => f.write_str("a table for each listener, [mqtt_listeners.NAME]"),
+            Self::TopicRules => f.write_str("a table for each rule, [[mqtt_topics]]"),
+            Self::Hash | Self::Scram => {
+                f.write_str("a text in quotes that `menzil hash-password` prints")
+            }
+            Self::Users => f.write_str(
+                "a table for each user, [users.NAME]; `menzil hash-password NAME` prints one",
+            ),
+        }
+    }
+}
+
+/// A value as it stands in a file; a table is too long for a line.
+struct Shown<'a>(&'a Value);
+
+impl fmt::Display for Shown<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            Value::Table(_) => f.write_str("a table"),
+            Value::String(_)
+            | Value::Integer(_)
+            | Value::Float(_)
+            | Value::Boolean(_)
+            | Value::Datetime(_)
+            | Value::Array(_) => write!(f, "{}", self.0),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Settings;
+
+    #[test]
+    fn every_setting_has_a_rule_that_its_default_follows() {
+        let defaults = toml::Table::try_from(Settings::default()).unwrap();
+        for (key, value) in &defaults {
+            assert_eq!(rule(key).unwrap().check(key, value), Ok(()), "{key}");
+        }
+        assert_eq!(RULES.len(), defaults.len());
+    }
+
+    #[test]
+    fn a_complaint_names_the_setting_and_what_would_be_right() {
+        for (key, value, what) in [
+            (
+                "heartbeat_seconds",
+                Value::from("soon"),
+                "heartbeat_seconds is \"soon\": it must be a whole number from 0 to 65535",
+            ),
+            (
+                "heartbeat_seconds",
+                Value::from(-1),
+                "heartbeat_seconds is -1: it must be from 0 to 65535",
+            ),
+            (
+                "frame_max",
+                Value::from(10),
+                "frame_max is 10 B: it must be from 4 KiB to 16 MiB",
+            ),
+            (
+                "guest",
+                Value::from("yes"),
+                "guest is \"yes\": it must be true or false",
+            ),
+            (
+                "log_format",
+                Value::from(5),
+                "log_format is 5: it must be \"text\" or \"json\"",
+            ),
+            (
+                "amqp",
+                Value::from(5672),
+                "amqp is 5672: it must be HOST:PORT",
+            ),
+            (
+                "virtual_hosts",
+                Value::from("/"),
+                "virtual_hosts is \"/\": it must be a list of names",
+            ),
+            (
+                "virtual_hosts",
+                Value::from(vec![1]),
+                "virtual_hosts is [1]: it must be a list",
+            ),
+        ] {
+            let found = rule(key).unwrap().check(key, &value).unwrap_err();
+            assert!(found.starts_with(what), "{found}");
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Settings of TLS and of proxies: their small types, and how they go together.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use super::{Address, Settings};
+
+/// As `tls_versions` has them, the oldest first.
+pub(crate) const TLS_VERSIONS: [&str; 2] = ["1.2", "1.3"];
+
+/// What of a client's certificate is its user name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LoginFrom {
+    /// The whole subject (RFC 4514).
+    #[default]
+    DistinguishedName,
+    /// Its CN; several with commas between them.
+    CommonName,
+    /// One of its alternative names.
+    SubjectAlternativeName,
+}
+
+/// A type of subject alternative name (RFC 5280 §4.2.1.6).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SanType {
+    /// `dNSName`.
+    #[default]
+    Dns,
+    /// `iPAddress`.
+    Ip,
+    /// `rfc822Name`.
+    Email,
+    /// `uniformResourceIdentifier`.
+    Uri,
+    /// `otherName` with a text.
+    OtherName,
+}
+
+/// An address, or all with a prefix such as `10.0.0.0/8`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Network(IpNet);
+
+impl Network {
+    pub fn contains(self, address: IpAddr) -> bool {
+        self.0.contains(&address.to_canonical())
+    }
+}
+
+impl TryFrom<String> for Network {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let network = text
+            .parse()
+            .or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+        network.map(Self).map_err(|_| {
+            format!("proxy_trusted has {text:?}: write an address or a network, such as 10.0.0.0/8")
+        })
+    }
+}
+
+impl From<Network> for String {
+    fn from(network: Network) -> Self {
+        network.0.to_string()
+    }
+}
+
+impl Settings {
+    /// Whether the listener of that setting has TLS.
+    pub fn is_tls(&self, listener: &str) -> bool {
+        match self.further_listener(listener) {
+            Some(own) => own.get("tls").and_then(toml::Value::as_bool) == Some(true),
+            None => self
+                .listeners_of_tls()
+                .iter()
+                .any(|(name, _)| *name == listener),
+        }
+    }
+
+    /// Whether a certificate is needed.
+    pub fn has_tls(&self) -> bool {
+        self.listeners_of_tls()
+            .iter()
+            .any(|(_, address)| address.host_and_port().is_some())
+            || self
+                .mqtt_listeners
+                .keys()
+                .any(|name| self.is_tls(&format!("mqtt_listeners.{name}")))
+    }
+
+    fn listeners_of_tls(&self) -> [(&'static str, &Address); 5] {
+        [
+            ("amqp_tls", &self.amqp_tls),
+            ("mqtt_tls", &self.mqtt_tls),
+            ("mqtt_wss", &self.mqtt_wss),
+            ("http_tls", &self.http_tls),
+            ("metrics_tls", &self.metrics_tls),
+        ]
+    }
+
+    fn further_listener(&self, listener: &str) -> Option<&toml::Table> {
+        self.mqtt_listeners
+            .get(listener.strip_prefix("mqtt_listeners.")?)
+    }
+
+    /// As [`Settings::check`]. What would silently protect nothing is an error.
+    pub(super) fn check_transport(&self) -> Result<(), (&'static str, String)> {
+        let wrong = |key, what: &str| Err((key, format!("{key} {what}")));
+        let is_listener = |name: &str| {
+            PLAIN.contains(&name) || self.is_tls(name) || self.further_listener(name).is_some()
+        };
+        if let Some(name) = self.proxy_listeners.iter().find(|name| !is_listener(name)) {
+            let what = format!("has {name:?}: name listeners by their settings, such as \"amqp\"");
+            return wrong("proxy_listeners", &what);
+        }
+        if let Some(name) = self
+            .tls_client_optional
+            .iter()
+            .find(|name| !self.is_tls(name))
+        {
+            let what = format!("has {name:?}: name listeners with TLS, such as \"http_tls\"");
+            return wrong("tls_client_optional", &what);
+        }
+        if !self.proxy_listeners.is_empty() && self.proxy_trusted.is_empty() {
+            return wrong(
+                "proxy_listeners",
+                "needs proxy_trusted: name the addresses of the proxies",
+            );
+        }
+        if self.tls_client_ca.as_os_str().is_empty() && !self.tls_client_crl.as_os_str().is_empty()
+        {
+            return wrong(
+                "tls_client_crl",
+                "needs tls_client_ca: without it no client shows a certificate",
+            );
+        }
+        Ok(())
+    }
+}
+
+const PLAIN: [&str; 5] = ["amqp", "mqtt", "mqtt_ws", "http", "metrics"];

@@ -1,0 +1,143 @@
+//! An amount of memory or disk at which an alarm is raised.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::Size;
+
+/// Bytes, such as `50000000`, `"50 MB"` or `"2 GiB"`, or a share of the memory, such as `0.6`.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "Value", into = "String")]
+pub enum Watermark {
+    /// So many times the memory that the process may have.
+    Relative(f64),
+    /// Bytes.
+    Absolute(u64),
+}
+
+impl Watermark {
+    /// In bytes, where there is so much memory.
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_precision_loss,
+        clippy::cast_sign_loss,
+        reason = "a share is not negative, and no byte matters"
+    )]
+    pub fn bytes(self, memory_bytes: u64) -> u64 {
+        match self {
+            Self::Relative(share) => (memory_bytes as f64 * share) as u64,
+            Self::Absolute(bytes) => bytes,
+        }
+    }
+
+    /// Whether it can be that of memory, of which there is no more than all.
+    pub fn check_of_memory(self) -> Result<(), String> {
+        match self {
+            Self::Relative(share) if share > 1.0 => Err(format!(
+                "memory_high_watermark is {self}: a share is from 0.0 to 1.0"
+            )),
+            Self::Relative(_) | Self::Absolute(_) => Ok(()),
+        }
+    }
+}
+
+impl FromStr for Watermark {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let number = text.trim_end_matches(char::is_alphabetic);
+        let unit = text.strip_prefix(number).unwrap_or_default();
+        // Nobody means one byte.
+        let read = if text.contains('.') || text == "1" {
+            let share = text
+                .parse()
+                .ok()
+                .filter(|share| (0.0..=SHARE_MAX).contains(share));
+            share.map(Self::Relative)
+        } else {
+            let both = number.trim().parse::<u64>().ok().zip(bytes_of(unit));
+            both.and_then(|(number, unit)| number.checked_mul(unit))
+                .map(Self::Absolute)
+        };
+        read.ok_or_else(|| format!("{text:?} is not {FORMS}"))
+    }
+}
+
+/// RabbitMQ's units.
+fn bytes_of(unit: &str) -> Option<u64> {
+    Some(match unit.to_ascii_lowercase().as_str() {
+        "" | "b" => 1,
+        "kb" => 1000,
+        "mb" => 1_000_000,
+        "gb" => 1_000_000_000,
+        "tb" => 1_000_000_000_000,
+        "k" | "ki" | "kib" => 1 << 10,
+        "m" | "mi" | "mib" => 1 << 20,
+        "g" | "gi" | "gib" => 1 << 30,
+        "t" | "ti" | "tib" => 1 << 40,
+        _ => return None,
+    })
+}
+
+impl TryFrom<Value> for Watermark {
+    type Error = String;
+
+    fn try_from(value: Value) -> Result<Self, String> {
+        if let Some(share) = value.get("mem_relative").and_then(Value::as_f64) {
+            return format!("{share:.12}").parse();
+        }
+        match value.as_f64().filter(|_| value.is_f64()) {
+            Some(share) => format!("{share:.12}").parse(),
+            None => value
+                .as_str()
+                .map_or_else(|| value.to_string().parse(), str::parse),
+        }
+    }
+}
+
+impl fmt::Display for Watermark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Relative(share) if share.fract() == 0.0 => write!(f, "{share:.1}"),
+            Self::Relative(share) => write!(f, "{share}"),
+            Self::Absolute(bytes) => Size(*bytes).fmt(f),
+        }
+    }
+}
+
+impl From<Watermark> for String {
+    fn from(watermark: Watermark) -> Self {
+        watermark.to_string()
+    }
+}
+
+pub(super) const FORMS: &str =
+    "a size such as \"50 MB\" or \"2 GiB\", or a share of the memory such as 0.6";
+const SHARE_MAX: f64 = 1000.0;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn watermarks_read_back_as_they_print() {
+        for (text, bytes) in [
+            ("0", 0),
+            ("1", 1000),
+            ("0.5", 500),
+            ("2.0", 2000),
+            ("50MB", 50_000_000),
+            ("2 GiB", 2 << 30),
+        ] {
+            let read: Watermark = text.parse().unwrap();
+            assert_eq!(read.bytes(1000), bytes, "{text}");
+            assert_eq!(read.to_string().parse(), Ok(read));
+        }
+        for text in ["", "-0.1", "NaN", "1.5 GB", "3 miles", "99999999999 TiB"] {
+            assert!(text.parse::<Watermark>().is_err(), "{text}");
+        }
+    }
+}

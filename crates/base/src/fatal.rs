@@ -1,0 +1,13 @@
+//! Stopping the process when its storage or state cannot be trusted.
+
+use crate::log;
+
+/// The exit code of a node that stopped because its disk, or its own state, cannot be trusted.
+pub const EXIT_STORAGE: i32 = 70;
+
+/// Ends the process at once: nothing may be acknowledged any more. The journal's recovery is
+/// what makes this safe.
+pub fn stop_node(why: &str) -> ! {
+    log::error("node stops", &[("why", &why)]);
+    std::process::exit(EXIT_STORAGE)
+}

@@ -1,0 +1,29 @@
+//! The machine that the node runs on.
+
+pub mod resources;
+
+use std::net::IpAddr;
+use std::sync::LazyLock;
+
+/// Its name.
+pub fn name() -> &'static str {
+    static NAME: LazyLock<String> = LazyLock::new(|| {
+        let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
+        name.as_deref().unwrap_or("localhost").trim().to_owned()
+    });
+    &NAME
+}
+
+/// What tools know the node by: `menzil@HOST`.
+pub fn node_name() -> &'static str {
+    static NAME: LazyLock<String> = LazyLock::new(|| format!("menzil@{}", name()));
+    &NAME
+}
+
+/// The release whose behaviour and API are followed. Tools choose by it what to ask for.
+pub const RABBITMQ_VERSION: &str = "4.3.0";
+
+/// Whether it is this machine's own.
+pub fn is_loopback(address: IpAddr) -> bool {
+    address.to_canonical().is_loopback()
+}

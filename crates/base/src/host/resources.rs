@@ -1,0 +1,88 @@
+//! Memory and CPU figures from the operating system. They are available on Linux only.
+
+use std::fs::read_to_string;
+use std::path::Path;
+
+/// Of this process.
+pub fn resident_bytes() -> Option<u64> {
+    bytes_of(Path::new("/proc/self/status"), "VmRSS:")
+}
+
+/// CPU time of this process, user and system, in ticks of 10 ms.
+pub fn cpu_ticks() -> Option<u64> {
+    let stat = read_to_string("/proc/self/stat").ok()?;
+    // Fields 14 and 15 of proc_pid_stat(5). Field 2 is in parentheses and may contain spaces.
+    let fields = stat.rsplit_once(')')?.1.split_whitespace();
+    let times = fields.skip(11).take(2);
+    times.map(|ticks| ticks.parse::<u64>().ok()).sum()
+}
+
+/// The least of the machine's memory and the limits of the control groups that the process is in.
+pub fn memory_bytes() -> Option<u64> {
+    memory_under(Path::new("/"))
+}
+
+fn memory_under(root: &Path) -> Option<u64> {
+    let groups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
+    let limits = groups.lines().filter_map(|line| limit_of(root, line));
+    limits
+        .chain(bytes_of(&root.join("proc/meminfo"), "MemTotal:"))
+        .min()
+}
+
+/// By a line of `/proc/self/cgroup`, version 1 or 2. Groups above bind too, and a container may
+/// have its own mounted as the topmost.
+fn limit_of(root: &Path, line: &str) -> Option<u64> {
+    let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
+    let (mount, files): (_, &[_]) = if controllers.is_empty() {
+        ("sys/fs/cgroup", &["memory.max", "memory.high"])
+    } else if controllers.split(',').any(|name| name == "memory") {
+        ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
+    } else {
+        return None;
+    };
+    Path::new(group)
+        .ancestors()
+        .flat_map(|group| {
+            files
+                .iter()
+                .map(move |file| root.join(mount).join(group).join(file))
+        })
+        .filter_map(|path| read_to_string(path).ok()?.trim().parse().ok())
+        .min()
+}
+
+fn bytes_of(file: &Path, key: &str) -> Option<u64> {
+    let text = read_to_string(file).ok()?;
+    let value = text.lines().find_map(|line| line.strip_prefix(key))?;
+    value
+        .strip_suffix("kB")?
+        .trim()
+        .parse::<u64>()
+        .ok()?
+        .checked_mul(1024)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_counts() {
+        let root = tempfile::tempdir().unwrap();
+        for (file, text, bytes) in [
+            ("proc/meminfo", "MemTotal:   8 kB\n", 8192),
+            ("proc/self/cgroup", "3:memory:/docker/c\n0::/a/b\n", 8192),
+            ("sys/fs/cgroup/a/b/memory.max", "max\n", 8192),
+            ("sys/fs/cgroup/other/memory.max", "1\n", 8192),
+            ("sys/fs/cgroup/a/memory.max", "5000\n", 5000),
+            ("sys/fs/cgroup/a/b/memory.high", "4000\n", 4000),
+            ("sys/fs/cgroup/memory/memory.limit_in_bytes", "3000\n", 3000),
+        ] {
+            let path = root.path().join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+            assert_eq!(memory_under(root.path()), Some(bytes), "{file}");
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! The server's foundations: settings, logging, TLS, transports, password hashes and the clock.
+//!
+//! Nothing here knows of a running node. This crate is internal; the stable paths are those that
+//! `menzil-server` re-exports.
+#![expect(missing_docs, reason = "internal crate")]
+
+pub mod clock;
+pub mod combiner;
+pub mod config;
+pub mod entropy;
+pub mod fatal;
+pub mod host;
+pub mod http_client;
+pub mod log;
+pub mod login;
+#[cfg(feature = "otlp")]
+pub mod otlp;
+pub mod password;
+pub mod rate_limit;
+mod secret;
+pub mod systemd;
+pub mod tls;
+pub mod topic_pattern;
+pub mod transport;
+pub mod websocket;
+
+pub use secret::Secret;

@@ -1,0 +1,85 @@
+//! A login attempt and the reasons for refusing one.
+
+use std::net::IpAddr;
+
+use crate::Secret;
+
+/// The protocol over which a client logs in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum LoginProtocol {
+    Amqp,
+    Mqtt,
+    Http,
+}
+
+/// The credentials and origin of a login.
+#[derive(Clone, Debug)]
+pub struct Attempt<'a> {
+    pub user: &'a [u8],
+    /// Or a token.
+    pub password: Secret,
+    pub from: IpAddr,
+    pub protocol: LoginProtocol,
+}
+
+/// Why a login was refused. The client learns little more than whether to try again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoginRefused {
+    /// Unknown user or wrong password.
+    Credentials,
+    /// This user may come over loopback addresses only.
+    NotLoopback,
+    /// This user may come over MQTT only.
+    MqttOnly,
+    /// The password was not checked: its turn did not come in time, or the server is stopping.
+    Busy,
+    /// A token or a certificate is not good, and why.
+    Unproved(&'static str),
+    /// A back-end that might know the user cannot be asked.
+    Unreachable,
+    /// Too many wrong passwords came from that address for this user.
+    Guessing,
+}
+
+impl LoginRefused {
+    /// Whether the credentials may be right, so that the client should try again. Such a refusal
+    /// is never reported as a wrong password, which clients may take as final.
+    pub fn is_temporary(self) -> bool {
+        matches!(self, Self::Busy | Self::Unreachable | Self::Guessing)
+    }
+
+    /// What the client is told about a temporary refusal.
+    pub fn retry_text(self) -> &'static str {
+        if self == Self::Unreachable {
+            "an authentication backend is unavailable, try again later"
+        } else if self == Self::Guessing {
+            "too many login attempts, try again later"
+        } else {
+            "the server is too busy to check the login, try again later"
+        }
+    }
+
+    /// The reason and what to do, for the log.
+    pub fn advice(self) -> &'static str {
+        match self {
+            Self::Credentials => "unknown user or wrong password",
+            Self::Unproved(why) => why,
+            Self::Unreachable => "one of auth_backends cannot be asked, and no other lets it in",
+            Self::Guessing => {
+                "this peer has tried login_failures_max wrong passwords for this user: it waits \
+                 a minute at most"
+            }
+            Self::MqttOnly => {
+                "this user is for MQTT only: make one for AMQP with `menzil hash-password`"
+            }
+            Self::Busy => {
+                "the password check did not get its turn in time: raise password_checks_max, or \
+                 give large fleets a faster password_hashing"
+            }
+            Self::NotLoopback => {
+                "this user may log in over loopback only: add a user of your own with \
+                 `menzil hash-password`, or take it out of loopback_users"
+            }
+        }
+    }
+}

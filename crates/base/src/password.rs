@@ -1,0 +1,11 @@
+//! Password hashes in Menzil's, RabbitMQ's and mosquitto's formats, and SCRAM keys.
+
+mod hash;
+mod mosquitto;
+mod scram;
+mod stored;
+
+pub use hash::{Memory, PasswordHash};
+pub use mosquitto::MosquittoHash;
+pub use scram::ScramKeys;
+pub use stored::{Hashing, StoredPassword};

@@ -1,0 +1,127 @@
+//! Hashes as `mosquitto_passwd` writes them.
+//!
+//! ```text
+//! $6$SALT$HASH                             SHA-512 of password and salt, up to 1.6
+//! $7$ROUNDS$SALT$HASH                      PBKDF2 with HMAC-SHA-512 (RFC 8018 §5.2), since 2.0
+//! $argon2id$v=19$m=…,t=…,p=…$SALT$HASH     since 2.1; its salt may be longer than PHC allows
+//! ```
+
+use argon2::password_hash::phc::Output;
+use argon2::{Algorithm, Argon2, Params, Version};
+use base64ct::{Base64Unpadded, Encoding as _};
+use hmac::{Hmac, KeyInit as _, Mac as _};
+use sha2::{Digest as _, Sha512};
+
+use super::hash::{MEMORY_KIB_MAX, Memory, PASSES_MAX};
+use crate::Secret;
+
+/// See the module.
+pub struct MosquittoHash {
+    method: Method,
+    salt: Vec<u8>,
+    wanted: Output,
+}
+
+enum Method {
+    Sha512,
+    Pbkdf2 { rounds: u32 },
+    Argon2id(Params),
+}
+
+impl MosquittoHash {
+    /// `None` where it is none of them, or asks for more work than a check may take.
+    pub fn read(text: &str) -> Option<Self> {
+        let fields: Vec<&str> = text.split('$').collect();
+        let ["", method @ .., salt, wanted] = fields.as_slice() else {
+            return None;
+        };
+        let method = match method {
+            ["6"] => Method::Sha512,
+            ["7", rounds] => Method::Pbkdf2 {
+                rounds: rounds
+                    .parse()
+                    .ok()
+                    .filter(|rounds| (1..=ROUNDS_MAX).contains(rounds))?,
+            },
+            ["argon2id", "v=19", costs] => Method::Argon2id(params_of(costs)?),
+            _ => return None,
+        };
+        let decode = |text: &str| Base64Unpadded::decode_vec(text.trim_end_matches('=')).ok();
+        let (salt, wanted) = (decode(salt)?, Output::new(&decode(wanted)?).ok()?);
+        let is_whole =
+            matches!(method, Method::Argon2id(_)) || wanted.len() == Sha512::output_size();
+        is_whole.then_some(Self {
+            method,
+            salt,
+            wanted,
+        })
+    }
+
+    /// True where the password is the one.
+    pub fn matches(&self, password: &Secret, memory: &mut Memory) -> bool {
+        let found = self.hash(password.reveal(), memory);
+        // This comparison takes the same time wherever they differ.
+        found.is_some_and(|found| Output::new(&found).is_ok_and(|found| found == self.wanted))
+    }
+
+    fn hash(&self, password: &[u8], memory: &mut Memory) -> Option<Vec<u8>> {
+        match &self.method {
+            Method::Sha512 => Some(
+                Sha512::new_with_prefix(password)
+                    .chain_update(&self.salt)
+                    .finalize()
+                    .to_vec(),
+            ),
+            Method::Pbkdf2 { rounds } => pbkdf2(password, &self.salt, *rounds),
+            Method::Argon2id(params) => {
+                let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params.clone());
+                let (mut found, blocks) = (
+                    vec![0; self.wanted.len()],
+                    memory.blocks(params.block_count()),
+                );
+                argon2
+                    .hash_password_into_with_memory(password, &self.salt, &mut found, blocks)
+                    .ok()?;
+                Some(found)
+            }
+        }
+    }
+
+    pub fn as_bytes(&self) -> &[u8] {
+        self.wanted.as_bytes()
+    }
+}
+
+fn params_of(costs: &str) -> Option<Params> {
+    let mut costs = costs.split(',');
+    let mut next = |name, most: u32| {
+        let cost = costs.next()?.strip_prefix(name)?.parse().ok();
+        cost.filter(|cost| *cost <= most)
+    };
+    Params::new(
+        next("m=", MEMORY_KIB_MAX)?,
+        next("t=", PASSES_MAX)?,
+        next("p=", LANES_MAX)?,
+        None,
+    )
+    .ok()
+}
+
+/// The first block, which is all that is stored.
+fn pbkdf2(password: &[u8], salt: &[u8], rounds: u32) -> Option<Vec<u8>> {
+    let keyed = Hmac::<Sha512>::new_from_slice(password).ok()?;
+    let mac = |bytes: &[u8]| keyed.clone().chain_update(bytes).finalize().into_bytes();
+    let mut block = mac(&[salt, &1_u32.to_be_bytes()].concat());
+    let mut sum = block.to_vec();
+    for _ in 1..rounds {
+        block = mac(&block);
+        for (place, byte) in sum.iter_mut().zip(&block) {
+            *place ^= byte;
+        }
+    }
+    Some(sum)
+}
+
+/// About a second of work.
+const ROUNDS_MAX: u32 = 1_000_000;
+const LANES_MAX: u32 = 255;

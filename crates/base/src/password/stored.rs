@@ -1,0 +1,182 @@
+//! What the catalog keeps of a password, in the form that the API and definitions have it in.
+//!
+//! ```text
+//! password_hash := "" | base64(PHC string of argon2id) | base64(salt:4 ‖ digest(salt ‖ password))
+//! ```
+//! The last is RabbitMQ's; its length says which digest it is.
+
+use std::fmt;
+
+use base64ct::{Base64, Encoding as _};
+use md5::Md5;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256, Sha512};
+
+use super::PasswordHash;
+use super::hash::Memory;
+use crate::Secret;
+use crate::entropy::entropy;
+
+/// How passwords are hashed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Hashing {
+    /// Slow on purpose. RabbitMQ cannot check it.
+    #[default]
+    Argon2id,
+    /// RabbitMQ's default.
+    #[serde(
+        alias = "rabbit_password_hashing_sha256",
+        alias = "SHA256",
+        alias = "SHA-256"
+    )]
+    Sha256,
+    /// RabbitMQ's other one.
+    #[serde(
+        alias = "rabbit_password_hashing_sha512",
+        alias = "SHA512",
+        alias = "SHA-512"
+    )]
+    Sha512,
+    /// Of RabbitMQ before 3.6.
+    #[serde(alias = "rabbit_password_hashing_md5", alias = "MD5")]
+    Md5,
+}
+
+impl Hashing {
+    /// As `hashing_algorithm` says it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Argon2id => "argon2id",
+            Self::Sha256 => "rabbit_password_hashing_sha256",
+            Self::Sha512 => "rabbit_password_hashing_sha512",
+            Self::Md5 => "rabbit_password_hashing_md5",
+        }
+    }
+}
+
+/// See the module.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum StoredPassword {
+    /// No password lets this user in; a certificate may.
+    None,
+    Argon2id(PasswordHash),
+    Sha256(Vec<u8>),
+    Sha512(Vec<u8>),
+    Md5(Vec<u8>),
+}
+
+impl StoredPassword {
+    /// With a fresh salt. An empty password is none. Not for tasks.
+    pub fn of(password: &Secret, hashing: Hashing) -> Result<Self, String> {
+        let [a, b, c, d, ..] = entropy().to_le_bytes();
+        let salt = [a, b, c, d];
+        Ok(match hashing {
+            _ if password.reveal().is_empty() => Self::None,
+            Hashing::Argon2id => Self::Argon2id(PasswordHash::of(password)?),
+            Hashing::Sha256 => Self::Sha256(salted::<Sha256>(salt, password)),
+            Hashing::Sha512 => Self::Sha512(salted::<Sha512>(salt, password)),
+            Hashing::Md5 => Self::Md5(salted::<Md5>(salt, password)),
+        })
+    }
+
+    /// Of the fields `password` and `password_hash`. Not for tasks.
+    pub fn given(
+        password: Option<Secret>,
+        hash: Option<String>,
+        hashing: Hashing,
+    ) -> Result<Self, String> {
+        match (password, hash) {
+            (Some(_), Some(_)) => Err("both_password_and_password_hash_are_provided".to_owned()),
+            (Some(password), None) => Self::of(&password, hashing),
+            (None, hash) => hash.unwrap_or_default().try_into(),
+        }
+    }
+
+    /// Of the password that everybody knows.
+    pub fn of_guest() -> Self {
+        Self::Sha256(salted::<Sha256>(*b"salt", &Secret::new("guest")))
+    }
+
+    /// Without a password RabbitMQ names its default.
+    pub fn hashing(&self) -> Hashing {
+        match self {
+            Self::Argon2id(_) => Hashing::Argon2id,
+            Self::None | Self::Sha256(_) => Hashing::Sha256,
+            Self::Sha512(_) => Hashing::Sha512,
+            Self::Md5(_) => Hashing::Md5,
+        }
+    }
+
+    pub fn matches(&self, password: &Secret, memory: &mut Memory) -> bool {
+        match self {
+            Self::None => false,
+            Self::Argon2id(hash) => hash.matches(password, memory),
+            Self::Sha256(stored) => is_of::<Sha256>(stored, password),
+            Self::Sha512(stored) => is_of::<Sha512>(stored, password),
+            Self::Md5(stored) => is_of::<Md5>(stored, password),
+        }
+    }
+}
+
+fn salted<D: Digest>(salt: [u8; 4], password: &Secret) -> Vec<u8> {
+    let digest = D::new()
+        .chain_update(salt)
+        .chain_update(password.reveal())
+        .finalize();
+    [&salt, &digest[..]].concat()
+}
+
+/// Takes the same time wherever they differ.
+fn is_of<D: Digest>(stored: &[u8], password: &Secret) -> bool {
+    let found = salted::<D>(stored.first_chunk().copied().unwrap_or_default(), password);
+    let difference = found
+        .iter()
+        .zip(stored)
+        .fold(0, |all, (a, b)| std::hint::black_box(all | (a ^ b)));
+    difference == 0 && found.len() == stored.len() && !password.reveal().is_empty()
+}
+
+impl TryFrom<String> for StoredPassword {
+    type Error = String;
+
+    /// Also of a PHC string as it is, which `menzil hash-password` prints.
+    fn try_from(text: String) -> Result<Self, String> {
+        if text.starts_with('$') {
+            return text.try_into().map(Self::Argon2id);
+        }
+        let bytes = Base64::decode_vec(text.trim()).map_err(|_| "password_hash is not base64")?;
+        if bytes.starts_with(b"$argon2") {
+            return Self::try_from(String::from_utf8_lossy(&bytes).into_owned());
+        }
+        match bytes.len() {
+            0 => Ok(Self::None),
+            20 => Ok(Self::Md5(bytes)),
+            36 => Ok(Self::Sha256(bytes)),
+            68 => Ok(Self::Sha512(bytes)),
+            _ => Err(
+                "password_hash is not 4 bytes of salt and a digest of SHA-256, SHA-512 or MD5"
+                    .to_owned(),
+            ),
+        }
+    }
+}
+
+impl From<StoredPassword> for String {
+    fn from(password: StoredPassword) -> Self {
+        Base64::encode_string(match &password {
+            StoredPassword::None => &[],
+            StoredPassword::Argon2id(hash) => hash.as_bytes(),
+            StoredPassword::Sha256(bytes)
+            | StoredPassword::Sha512(bytes)
+            | StoredPassword::Md5(bytes) => bytes,
+        })
+    }
+}
+
+impl fmt::Debug for StoredPassword {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("StoredPassword(..)")
+    }
+}

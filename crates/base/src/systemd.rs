@@ -1,0 +1,28 @@
+//! What a service manager is told of a unit of `Type=notify`: see `sd_notify(3)`.
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::time::Duration;
+
+use crate::log;
+
+/// Sends lines such as `READY=1`, if somebody asked for them.
+pub fn notify(state: &str) {
+    if let Some(name) = std::env::var_os("NOTIFY_SOCKET")
+        && let Err(error) = send(&name, state)
+    {
+        log::warn("NOTIFY_SOCKET cannot be written to", &[("why", &error)]);
+    }
+}
+
+fn send(name: &OsStr, state: &str) -> io::Result<usize> {
+    let address = match name.as_encoded_bytes().strip_prefix(b"@") {
+        Some(name) => SocketAddr::from_abstract_name(name)?,
+        None => SocketAddr::from_pathname(name)?,
+    };
+    let socket = UnixDatagram::unbound()?;
+    socket.set_write_timeout(Some(Duration::from_secs(5)))?;
+    socket.send_to_addr(state.as_bytes(), &address)
+}

@@ -1,0 +1,90 @@
+//! TLS 1.2 and 1.3 for all listeners: one certificate, one set of authorities for clients.
+//!
+//! A handshake takes what holds when it begins and a connection needs none of it later, so a
+//! reload concerns nobody who is connected. See ADR 0021.
+
+mod certificate;
+mod details;
+mod material;
+mod records;
+mod revocation;
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use rustls::crypto::CryptoProvider;
+use tokio_rustls::TlsAcceptor;
+
+pub use certificate::Certificate;
+pub use details::Details;
+pub(crate) use material::{Material, PemFile};
+pub use records::Records;
+
+use crate::config::Settings;
+use crate::log;
+
+/// What handshakes are made with now; nothing where no listener has TLS.
+pub struct Tls(Mutex<Option<Arc<Material>>>);
+
+impl Tls {
+    /// Reads the files, if some listener needs them.
+    pub fn new(settings: &Settings) -> Result<Self, String> {
+        let material = settings.has_tls().then(|| Material::load(settings));
+        Ok(Self(Mutex::new(material.transpose()?.map(Arc::new))))
+    }
+
+    fn material(&self) -> Option<Arc<Material>> {
+        self.0.lock().clone()
+    }
+
+    /// For one handshake at the listener of that setting.
+    pub fn acceptor(&self, listener: &str) -> Option<TlsAcceptor> {
+        Some(self.material()?.config(listener).into())
+    }
+
+    /// The server's chain and the clients' authorities.
+    pub fn certificates(&self) -> Vec<Certificate> {
+        self.material()
+            .map_or_else(Vec::new, |material| material.certificates.clone())
+    }
+
+    /// The half of a reload that can fail; it changes nothing.
+    pub fn prepare(&self, settings: &Settings) -> Result<Option<Material>, String> {
+        self.material()
+            .map(|_| Material::load(settings))
+            .transpose()
+    }
+
+    /// The other half.
+    pub fn replace(&self, prepared: Option<Material>) {
+        *self.0.lock() = prepared.map(Arc::new);
+    }
+
+    /// Takes the files anew if they are not what they were.
+    pub fn refresh(&self) -> Result<(), String> {
+        let Some(old) = self.material() else {
+            return Ok(());
+        };
+        let Some(new) = old.renewed()? else {
+            return Ok(());
+        };
+        // A reload in between had newer settings.
+        if let Some(current) = self.0.lock().as_mut().filter(|one| Arc::ptr_eq(one, &old)) {
+            *current = Arc::new(new);
+        }
+        log::info("the changed files of TLS are in use", &[]);
+        Ok(())
+    }
+}
+
+/// The cryptography of every handshake, as a server or as a client.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange: see ADR 0021"
+)]
+pub(crate) fn provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
+/// The most that one read takes from a socket, with or without TLS.
+pub const READ_BYTES: usize = 64 * 1024;

@@ -1,0 +1,145 @@
+//! A topic filter with blanks for the names of a client.
+//!
+//! Invariant: what a client calls itself never changes the levels or wildcards of a filter, nor
+//! makes it one of `$` topics, and is never looked through for blanks again.
+
+use bytes::Bytes;
+use menzil_mqtt::codec::{TextPolicy, TopicFilter};
+
+/// See the module.
+#[derive(Clone, Debug)]
+pub struct Pattern {
+    /// Each blank, behind the text before it.
+    blanks: Vec<(String, Blank)>,
+    tail: Bytes,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Blank {
+    ClientId,
+    User,
+}
+
+/// What a pattern is for one client.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Filled {
+    /// With its names.
+    Whole(Bytes),
+    /// A name does not fit into a level: this has `#` from that level on. It may deny, and must
+    /// not allow.
+    Wider(Bytes),
+    /// It wants a user name, and the client has none.
+    Nothing,
+}
+
+impl Pattern {
+    /// With `{client_id}` and `{username}`.
+    pub fn of_settings(text: &str) -> Result<Self, String> {
+        let pattern = Self::read(
+            text,
+            &[
+                ("{client_id}", Blank::ClientId),
+                ("{username}", Blank::User),
+            ],
+        )?;
+        // A misspelt blank would deny nothing, and nobody would see it.
+        if text.matches('{').count() > pattern.blanks.len() {
+            return Err(format!(
+                "{text:?} has a brace that is neither of {{client_id}} nor of {{username}}"
+            ));
+        }
+        Ok(pattern)
+    }
+
+    /// With `%c` and `%u`.
+    pub fn of_acl(text: &str) -> Result<Self, String> {
+        Self::read(text, &[("%c", Blank::ClientId), ("%u", Blank::User)])
+    }
+
+    /// Without blanks.
+    pub fn plain(text: &str) -> Result<Self, String> {
+        Self::read(text, &[])
+    }
+
+    fn read(text: &str, words: &[(&str, Blank)]) -> Result<Self, String> {
+        if text.starts_with("$share/") {
+            return Err(format!(
+                "{text:?} names a group: rules are about topics, so leave $share/NAME/ out"
+            ));
+        }
+        if TopicFilter::parse(text.as_bytes(), TextPolicy::Any, u16::MAX).is_err() {
+            return Err(format!(
+                "{text:?} is no topic filter: + stands alone in its level, # alone in the last"
+            ));
+        }
+        let (mut blanks, mut rest) = (Vec::new(), text);
+        loop {
+            let found = words
+                .iter()
+                .filter_map(|(word, blank)| Some((rest.split_once(word)?, *blank)));
+            let Some(((before, behind), blank)) = found.min_by_key(|((before, _), _)| before.len())
+            else {
+                let tail = Bytes::copy_from_slice(rest.as_bytes());
+                return Ok(Self { blanks, tail });
+            };
+            blanks.push((before.to_owned(), blank));
+            rest = behind;
+        }
+    }
+
+    /// For the client with these names.
+    pub fn fill(&self, client_id: &[u8], user: Option<&[u8]>) -> Filled {
+        if self.blanks.is_empty() {
+            return Filled::Whole(self.tail.clone());
+        }
+        let mut filter = Vec::new();
+        for (before, blank) in &self.blanks {
+            filter.extend_from_slice(before.as_bytes());
+            let name = match (blank, user) {
+                (Blank::ClientId, _) => client_id,
+                (Blank::User, Some(user)) => user,
+                (Blank::User, None) => return Filled::Nothing,
+            };
+            if name.iter().any(|byte| b"/+#".contains(byte))
+                || filter.is_empty() && name.starts_with(b"$")
+            {
+                let slash = filter.iter().rposition(|byte| *byte == b'/');
+                filter.truncate(slash.map_or(0, |at| at + 1));
+                filter.push(b'#');
+                return Filled::Wider(filter.into());
+            }
+            filter.extend_from_slice(name);
+        }
+        filter.extend_from_slice(&self.tail);
+        Filled::Whole(filter.into())
+    }
+}
+
+/// Whether a name would stand for others too, as a part of a binding key.
+pub fn has_wildcard(name: &[u8]) -> bool {
+    name.iter().any(|byte| b"#*".contains(byte))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_part_of_one_level_or_is_not_filled_in() {
+        for (text, client_id, filled) in [
+            ("a/%u/x-%c/#", "c", Filled::Whole("a/ada/x-c/#".into())),
+            ("%c/%u", "%u", Filled::Whole("%u/ada".into())),
+            ("a/%c", "$c", Filled::Whole("a/$c".into())),
+            ("a/%u/x-%c/y", "b/c", Filled::Wider("a/ada/#".into())),
+            ("a/%c/y", "+", Filled::Wider("a/#".into())),
+            ("%c/y", "$SYS", Filled::Wider("#".into())),
+        ] {
+            let pattern = Pattern::of_acl(text).unwrap();
+            assert_eq!(pattern.fill(client_id.as_bytes(), Some(b"ada")), filled);
+        }
+        assert_eq!(
+            Pattern::of_acl("%u").unwrap().fill(b"c", None),
+            Filled::Nothing
+        );
+    }
+}

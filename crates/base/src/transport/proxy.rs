@@ -1,0 +1,97 @@
+//! The header of the PROXY protocol, versions 1 (§2.1) and 2 (§2.2).
+//!
+//! Not a byte is read beyond it, so that nothing has to be handed on. Of all that it says only the
+//! source is taken.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+
+/// Where the client is; `None` where the proxy speaks for itself, or does not know.
+pub async fn read(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
+    // Shorter than what any client says first.
+    let mut start = [0; 6];
+    socket.read_exact(&mut start).await?;
+    match &start {
+        b"PROXY " => read_line(socket).await,
+        b"\r\n\r\n\0\r" => read_binary(socket).await,
+        _ => Err(io::Error::other(
+            "the peer sent no header, which this listener of proxy_listeners needs",
+        )),
+    }
+}
+
+async fn read_line(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
+    let mut line = String::new();
+    while !line.ends_with("\r\n") {
+        if line.len() >= LINE_BYTES_MAX {
+            return Err(malformed());
+        }
+        line.push(socket.read_u8().await?.into());
+    }
+    let words: Vec<&str> = line.trim_end_matches("\r\n").split(' ').collect();
+    match *words.as_slice() {
+        ["UNKNOWN", ..] => Ok(None),
+        [
+            family @ ("TCP4" | "TCP6"),
+            source,
+            target,
+            source_port,
+            target_port,
+        ] => {
+            let address = |host: &str, port: &str| {
+                let address = SocketAddr::new(host.parse().ok()?, port.parse().ok()?);
+                (address.is_ipv4() == (family == "TCP4")).then_some(address)
+            };
+            address(target, target_port)
+                .and_then(|_| address(source, source_port))
+                .map(Some)
+                .ok_or_else(malformed)
+        }
+        _ => Err(malformed()),
+    }
+}
+
+async fn read_binary(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
+    let mut head = [0; 10];
+    socket.read_exact(&mut head).await?;
+    let [signature @ .., command, family, high, low] = head;
+    if signature != *b"\nQUIT\n" {
+        return Err(malformed());
+    }
+    let mut body = vec![0; u16::from_be_bytes([high, low]).into()];
+    socket.read_exact(&mut body).await?;
+    let source = match (command, family) {
+        (LOCAL, _) | (PROXY, UNSPECIFIED | UNIX_STREAM) => return Ok(None),
+        (PROXY, TCP4) => source::<4>(&body),
+        (PROXY, TCP6) => source::<16>(&body),
+        _ => None,
+    };
+    source.map(Some).ok_or_else(malformed)
+}
+
+/// Of two addresses of `N` bytes and two ports.
+fn source<const N: usize>(body: &[u8]) -> Option<SocketAddr>
+where
+    IpAddr: From<[u8; N]>,
+{
+    let [high, low, _, _] = *body.get(2 * N..)?.first_chunk()?;
+    Some(SocketAddr::new(
+        IpAddr::from(*body.first_chunk::<N>()?),
+        u16::from_be_bytes([high, low]),
+    ))
+}
+
+fn malformed() -> io::Error {
+    io::Error::other("the header is malformed")
+}
+
+/// After `PROXY `.
+const LINE_BYTES_MAX: usize = 101;
+const LOCAL: u8 = 0x20;
+const PROXY: u8 = 0x21;
+const UNSPECIFIED: u8 = 0x00;
+const TCP4: u8 = 0x11;
+const TCP6: u8 = 0x21;
+const UNIX_STREAM: u8 = 0x31;

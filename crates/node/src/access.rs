@@ -1,0 +1,20 @@
+//! Identities and permission checks.
+//!
+//! A login yields an [`Identity`], whichever backend accepted it and whichever protocol it used.
+//! Every permission check is an [`Ask`], answered by the identity's [`Authority`].
+
+mod attempts;
+mod authority;
+mod guard;
+mod identity;
+mod internal;
+
+pub(crate) use attempts::Logins;
+#[cfg(feature = "auth-http")]
+pub(crate) use authority::Lookup;
+pub use authority::{Ask, Authority};
+pub use guard::Guard;
+pub use identity::Identity;
+pub use internal::known;
+pub use internal::{absent, anonymous};
+pub use menzil_core::{Right, Subject};

@@ -1,0 +1,182 @@
+//! The permissions of one connection, remembered. Who may do everything has none of this.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_model::Name;
+use menzil_model::wire::{Reader, Writer as _};
+
+use super::{Ask, Authority, Identity, Right, Subject};
+
+/// See the module. It is made anew when something has changed for its user.
+pub struct Guard {
+    authority: Arc<dyn Authority>,
+    vhost: Name,
+    client_id: Option<Bytes>,
+    /// By [`write_subject`].
+    answers: HashMap<Box<[u8]>, bool>,
+    /// Whether an exchange takes every publish.
+    exchanges: HashMap<Name, bool>,
+    /// The last that does.
+    last_open: Option<Name>,
+    /// About what both maps take, and since when they fill.
+    bytes: usize,
+    since_ms: u64,
+    /// What the authority has to look up.
+    unknown: Vec<Box<[u8]>>,
+    scratch: Vec<u8>,
+}
+
+impl Guard {
+    /// `None` where there is nothing to guard against.
+    pub fn of(
+        identity: &Identity,
+        vhost: &Name,
+        client_id: Option<Bytes>,
+        now_ms: u64,
+    ) -> Option<Box<Self>> {
+        let authority = Arc::clone(&identity.authority);
+        (!authority.allows_everything(vhost.as_bytes())).then(|| {
+            Box::new(Self {
+                authority,
+                vhost: vhost.clone(),
+                client_id,
+                answers: HashMap::new(),
+                exchanges: HashMap::new(),
+                last_open: None,
+                bytes: 0,
+                since_ms: now_ms,
+                unknown: Vec::new(),
+                scratch: Vec::new(),
+            })
+        })
+    }
+
+    /// `None` until after [`Guard::look_up`].
+    pub fn may(&mut self, subject: Subject<'_>) -> Option<bool> {
+        write_subject(subject, &mut self.scratch);
+        if let Some(answer) = self.answers.get(self.scratch.as_slice()) {
+            return Some(*answer);
+        }
+        let (key, answer) = (
+            self.scratch.as_slice().into(),
+            self.authority.answer(self.ask(subject)),
+        );
+        match answer {
+            Some(answer) => self.remember(key, answer),
+            None => self.unknown.push(key),
+        }
+        answer
+    }
+
+    /// True where every publish to that exchange is known to pass, whatever its keys.
+    #[inline]
+    pub fn is_open(&mut self, exchange: &[u8]) -> bool {
+        self.last_open
+            .as_ref()
+            .is_some_and(|last| last.as_bytes() == exchange)
+            || self.is_other_open(exchange)
+    }
+
+    fn is_other_open(&mut self, exchange: &[u8]) -> bool {
+        if let Some(is_open) = self.exchanges.get(exchange) {
+            return *is_open;
+        }
+        let Some(may_write) = self.may(Subject::exchange(exchange, Right::Write)) else {
+            return false;
+        };
+        let is_open = may_write
+            && self
+                .authority
+                .allows_every_topic(self.vhost.as_bytes(), exchange);
+        let name = Name::cut(exchange);
+        if is_open {
+            self.last_open = Some(name.clone());
+        }
+        self.exchanges.insert(name, is_open);
+        is_open
+    }
+
+    /// Whether something was asked that has no answer yet.
+    pub fn has_unknown(&self) -> bool {
+        !self.unknown.is_empty()
+    }
+
+    /// Finds the answers that were missing.
+    pub async fn look_up(&mut self) {
+        for key in std::mem::take(&mut self.unknown) {
+            if self.answers.contains_key(&key) {
+                continue;
+            }
+            let answer = match read_subject(&key) {
+                Some(subject) => self.authority.look_up(self.ask(subject)).await == Some(true),
+                None => false,
+            };
+            self.remember(key, answer);
+        }
+    }
+
+    /// Forgets all where it has become much, or old: a back-end does not say when it changes its
+    /// mind. Only between reads, so that no request loses the answers that it waited for.
+    pub fn trim(&mut self, now_ms: u64) {
+        if self.bytes > BYTES_MAX || now_ms >= self.since_ms + AGE_MS_MAX {
+            (self.answers, self.exchanges, self.last_open) = Default::default();
+            (self.bytes, self.since_ms) = (0, now_ms);
+        }
+    }
+
+    fn remember(&mut self, key: Box<[u8]>, answer: bool) {
+        self.bytes += key.len() + ENTRY_BYTES;
+        self.answers.insert(key, answer);
+    }
+
+    fn ask<'a>(&'a self, subject: Subject<'a>) -> Ask<'a> {
+        Ask {
+            vhost: self.vhost.as_bytes(),
+            subject,
+            client_id: self.client_id.as_deref(),
+        }
+    }
+}
+
+/// As bytes, which can be looked for without owning anything.
+fn write_subject(subject: Subject<'_>, out: &mut Vec<u8>) {
+    let (kind, right, name, key): (u8, _, &[u8], &[u8]) = match subject {
+        Subject::VirtualHost => (b'v', Right::Read, &[], &[]),
+        Subject::Queue(name, right) => (b'q', right, name, &[]),
+        Subject::Exchange(name, right) => (b'e', right, name, &[]),
+        Subject::Topic {
+            exchange,
+            key,
+            right,
+        } => (b't', right, exchange, key),
+    };
+    out.clear();
+    out.put(&[kind, right as u8]);
+    out.put_long_string(name);
+    out.put(key);
+}
+
+fn read_subject(bytes: &[u8]) -> Option<Subject<'_>> {
+    let ([kind, number], rest) = bytes.split_first_chunk()?;
+    let right = [Right::Configure, Right::Write, Right::Read]
+        .into_iter()
+        .find(|right| *right as u8 == *number)?;
+    let mut reader = Reader::new(rest);
+    let name = reader.long_string().ok()?;
+    Some(match kind {
+        b'v' => Subject::VirtualHost,
+        b'q' => Subject::Queue(name, right),
+        b'e' => Subject::Exchange(name, right),
+        _ => Subject::Topic {
+            exchange: name,
+            key: reader.rest(),
+            right,
+        },
+    })
+}
+
+const BYTES_MAX: usize = 128 << 10;
+const ENTRY_BYTES: usize = 48;
+const AGE_MS_MAX: u64 = 60_000;

@@ -1,0 +1,168 @@
+//! What the node's own users may do.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use menzil_base::login::{LoginProtocol, LoginRefused};
+use menzil_model::Name;
+use parking_lot::Mutex;
+
+use super::Identity;
+use super::{Ask, Authority, Right, Subject};
+use crate::catalog::{Expression, Permission};
+use crate::users::Tags;
+use crate::users::{Directory, Users};
+
+/// Says yes.
+pub(super) struct Everything;
+
+impl Authority for Everything {
+    fn answer(&self, _: Ask<'_>) -> Option<bool> {
+        Some(true)
+    }
+
+    fn allows_everything(&self, _: &[u8]) -> bool {
+        true
+    }
+}
+
+/// Answers from the catalog, as it is when it is asked.
+pub(super) struct Internal {
+    users: Arc<Users>,
+    user: Name,
+    is_anonymous: bool,
+    /// The last expression that had variables, filled in, for it is compiled.
+    filled: Mutex<Option<Expression>>,
+}
+
+impl Internal {
+    pub(super) fn of(users: &Arc<Users>, user: &Name, is_anonymous: bool) -> Arc<dyn Authority> {
+        Arc::new(Self {
+            users: Arc::clone(users),
+            user: user.clone(),
+            is_anonymous,
+            filled: Mutex::default(),
+        })
+    }
+
+    fn permission<'a>(&self, all: Directory<'a>, vhost: &[u8]) -> Option<&'a Permission> {
+        if self.is_anonymous {
+            all.anonymous_permission(self.user.as_bytes(), vhost)
+        } else {
+            all.permission(self.user.as_bytes(), vhost)
+        }
+    }
+
+    fn allows(&self, all: Directory<'_>, ask: Ask<'_>) -> bool {
+        let Some(permission) = self.permission(all, ask.vhost) else {
+            return false;
+        };
+        match ask.subject {
+            Subject::VirtualHost => true,
+            Subject::Queue(name, right) | Subject::Exchange(name, right) => {
+                permission.of(right).is_match(name)
+            }
+            Subject::Topic {
+                exchange,
+                key,
+                right,
+            } => {
+                let said =
+                    all.catalog
+                        .topic_permissions
+                        .get([self.user.as_bytes(), ask.vhost, exchange]);
+                let expression = said.map(|said| {
+                    if right == Right::Read {
+                        &said.read
+                    } else {
+                        &said.write
+                    }
+                });
+                expression.is_none_or(|expression| self.allows_key(expression, ask, key))
+            }
+        }
+    }
+
+    fn allows_key(&self, expression: &Expression, ask: Ask<'_>, key: &[u8]) -> bool {
+        if !expression.has_variables() {
+            return expression.is_match(key);
+        }
+        let client_id = ask.client_id.filter(|id| id.len() <= Name::BYTES_MAX);
+        let filled = expression.filled([Some(self.user.as_bytes()), Some(ask.vhost), client_id]);
+        let mut last = self.filled.lock();
+        last.take_if(|last| *last != filled);
+        last.get_or_insert(filled).is_match(key)
+    }
+}
+
+impl Authority for Internal {
+    fn answer(&self, ask: Ask<'_>) -> Option<bool> {
+        Some(self.users.look(|all| self.allows(all, ask)))
+    }
+
+    fn tags(&self) -> Option<Tags> {
+        (!self.is_anonymous).then(|| self.users.tags(self.user.as_bytes()))
+    }
+
+    fn is_at_hand(&self) -> bool {
+        true
+    }
+
+    fn allows_everything(&self, vhost: &[u8]) -> bool {
+        self.users.look(|all| {
+            let mut topics = all.catalog.topic_permissions.under(self.user.as_bytes());
+            self.permission(all, vhost)
+                .is_some_and(Permission::is_everything)
+                && topics.all(|([_, other, _], _)| other.as_bytes() != vhost)
+        })
+    }
+
+    fn allows_every_topic(&self, vhost: &[u8], exchange: &[u8]) -> bool {
+        let key = [self.user.as_bytes(), vhost, exchange];
+        self.users
+            .look(|all| all.catalog.topic_permissions.get(key).is_none())
+    }
+}
+
+/// One of the node's own users, who has proved it some other way.
+pub fn known(
+    users: &Arc<Users>,
+    user: &[u8],
+    from: IpAddr,
+    protocol: LoginProtocol,
+) -> Result<Identity, LoginRefused> {
+    let stamp = users.stamp(user).ok_or(LoginRefused::Credentials)?;
+    users.may_come(user, from)?;
+    if protocol != LoginProtocol::Mqtt && users.is_mqtt_only(user) {
+        return Err(LoginRefused::MqttOnly);
+    }
+    let name = Name::cut(user);
+    let authority = Internal::of(users, &name, false);
+    Ok(Identity {
+        stamp: Some(stamp),
+        ..Identity::new(name, users.tags(user), authority)
+    })
+}
+
+/// An MQTT client without a user name, listed as `user`. It has that user's permissions and limits
+/// only if `has_user`.
+pub fn anonymous(users: &Arc<Users>, user: Name, has_user: bool) -> Identity {
+    // No user has the empty name.
+    let account = if has_user {
+        user.clone()
+    } else {
+        Name::empty()
+    };
+    let authority = Internal::of(users, &account, true);
+    Identity {
+        is_anonymous: true,
+        has_user_limits: has_user,
+        ..Identity::new(user, Tags::default(), authority)
+    }
+}
+
+/// One of the node's own users who is not there, to ask what it may do.
+pub fn absent(users: &Arc<Users>, user: &Name) -> Identity {
+    let authority = Internal::of(users, user, false);
+    Identity::new(user.clone(), Tags::default(), authority)
+}

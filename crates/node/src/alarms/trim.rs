@@ -1,0 +1,57 @@
+//! Returns the allocator's free memory to the system: near the watermark, and when the node is idle.
+//!
+//! A busy node far from its watermark keeps it, because it would fault the pages in again at once.
+
+use std::time::{Duration, Instant};
+
+use menzil_base::host::resources;
+
+/// Decides when to trim the heap.
+pub(crate) struct Trimmer {
+    /// No trim before this time.
+    due: Instant,
+    /// When the current period of CPU measurement began, and the CPU ticks until then.
+    period: (Instant, u64),
+}
+
+impl Trimmer {
+    pub(crate) fn new() -> Self {
+        let now = Instant::now();
+        Self {
+            due: now,
+            period: (now, 0),
+        }
+    }
+
+    /// Resident memory, after a trim if one is due. Above `near_bytes` the watermark is near.
+    pub(crate) fn resident_bytes(&mut self, near_bytes: u64) -> u64 {
+        let resident = || resources::resident_bytes().unwrap_or_default();
+        let (used, began) = (resident(), Instant::now());
+        let is_wanted = used > near_bytes || used > IDLE_BYTES_MIN && self.was_idle(began);
+        if !is_wanted || began < self.due {
+            return used;
+        }
+        menzil_heap::trim();
+        // Other threads wait for the allocator meanwhile: for a fiftieth of the time at most.
+        self.due = began + TRIM_EVERY.max(began.elapsed() * 50);
+        resident()
+    }
+
+    /// True once at the end of each period in which the process used little CPU time.
+    fn was_idle(&mut self, now: Instant) -> bool {
+        let (began, ticks_before) = self.period;
+        if now < began + IDLE_PERIOD {
+            return false;
+        }
+        let ticks = resources::cpu_ticks().unwrap_or_default();
+        self.period = (now, ticks);
+        ticks.saturating_sub(ticks_before) <= IDLE_TICKS_MAX
+    }
+}
+
+const TRIM_EVERY: Duration = Duration::from_millis(500);
+const IDLE_PERIOD: Duration = Duration::from_secs(3);
+/// A tenth of one core during the period.
+const IDLE_TICKS_MAX: u64 = 30;
+/// A smaller process has nothing worth returning.
+const IDLE_BYTES_MIN: u64 = 32 << 20;

@@ -1,0 +1,164 @@
+//! Who vouches for a client: the chain of `auth_backends`, in which the first yes counts.
+//!
+//! A back-end that cannot be asked has not said yes.
+
+#[cfg(feature = "auth-http")]
+mod http;
+mod internal;
+#[cfg(feature = "auth-ldap")]
+mod ldap;
+mod oauth2;
+pub(crate) mod rehash;
+mod scopes;
+
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use menzil_base::Secret;
+use menzil_base::clock::Clock;
+use menzil_base::config::Settings;
+use menzil_base::login::{LoginProtocol, LoginRefused};
+
+use crate::access::Identity;
+use crate::users::Users;
+use internal::Internal;
+use rehash::Rehashes;
+
+/// See the module.
+pub(crate) struct Backends {
+    steps: Vec<Step>,
+    internal: Internal,
+}
+
+/// An entry of `auth_backends`: `ldap`, or `ldap+internal`.
+struct Step {
+    authentication: Box<dyn Backend>,
+    /// Who gives tags and rights, if that is another.
+    authorization: Option<Box<dyn Backend>>,
+}
+
+/// Who a client says it is.
+#[derive(Clone, Copy)]
+pub(crate) struct Claim<'a> {
+    pub(crate) user: &'a [u8],
+    pub(crate) proof: Proof<'a>,
+    pub(crate) from: IpAddr,
+    pub(crate) protocol: LoginProtocol,
+}
+
+/// Why that should be believed.
+#[derive(Clone, Copy)]
+pub(crate) enum Proof<'a> {
+    /// Or a token.
+    Password(&'a Secret),
+    /// By a certificate, or to another back-end: it only has to be known.
+    AlreadyGiven,
+}
+
+type Verdict<'a> = Pin<Box<dyn Future<Output = Result<Identity, LoginRefused>> + Send + 'a>>;
+
+trait Backend: Send + Sync {
+    fn identify<'a>(&'a self, clock: &'a Clock, claim: Claim<'a>) -> Verdict<'a>;
+}
+
+impl Backends {
+    /// Reads files of keys and asks nobody yet. An error names the setting.
+    pub(crate) fn new(settings: &Settings, users: &Arc<Users>) -> Result<Self, String> {
+        if settings.auth_backends.is_empty() {
+            return Err("auth_backends is empty: name at least one, such as [\"internal\"]".into());
+        }
+        let internal = Internal {
+            users: Arc::clone(users),
+            rehashes: Arc::new(Rehashes::new(settings)),
+        };
+        let steps = settings
+            .auth_backends
+            .iter()
+            .map(|entry| Step::new(entry, settings, &internal));
+        let steps = steps.collect::<Result<_, _>>()?;
+        Ok(Self { steps, internal })
+    }
+
+    pub(crate) fn rehashes(&self) -> &Rehashes {
+        &self.internal.rehashes
+    }
+
+    /// If all refuse, a temporary refusal wins, because that backend might have accepted the
+    /// login. Otherwise the first specific reason does.
+    pub(crate) async fn identify(
+        &self,
+        clock: &Clock,
+        claim: Claim<'_>,
+    ) -> Result<Identity, LoginRefused> {
+        let mut refused = LoginRefused::Credentials;
+        for step in &self.steps {
+            match step.identify(clock, claim).await {
+                Ok(identity) => {
+                    self.internal
+                        .users
+                        .may_come(identity.name.as_bytes(), claim.from)?;
+                    return Ok(identity);
+                }
+                Err(why) if refused == LoginRefused::Credentials || why.is_temporary() => {
+                    refused = why;
+                }
+                Err(_) => {}
+            }
+        }
+        Err(refused)
+    }
+}
+
+impl Step {
+    fn new(entry: &str, settings: &Settings, internal: &Internal) -> Result<Self, String> {
+        let (first, second) = match entry.split_once('+') {
+            Some((_, "oauth2")) => {
+                return Err(format!(
+                    "auth_backends has {entry:?}: oauth2 knows rights only from a token, so it cannot stand after +"
+                ));
+            }
+            Some((first, second)) => (first, Some(second)),
+            None => (entry, None),
+        };
+        Ok(Self {
+            authentication: named(first, settings, internal)?,
+            authorization: second
+                .map(|name| named(name, settings, internal))
+                .transpose()?,
+        })
+    }
+
+    async fn identify(&self, clock: &Clock, claim: Claim<'_>) -> Result<Identity, LoginRefused> {
+        let proved = self.authentication.identify(clock, claim).await?;
+        let Some(authorization) = &self.authorization else {
+            return Ok(proved);
+        };
+        let claim = Claim {
+            user: proved.name.as_bytes(),
+            proof: Proof::AlreadyGiven,
+            ..claim
+        };
+        let mut identity = authorization.identify(clock, claim).await?;
+        identity.expires_at_ms = proved.expires_at_ms;
+        identity.stamp = identity.stamp.or(proved.stamp);
+        Ok(identity)
+    }
+}
+
+fn named(name: &str, settings: &Settings, internal: &Internal) -> Result<Box<dyn Backend>, String> {
+    match name {
+        "internal" => Ok(Box::new(internal.clone())),
+        "oauth2" => Ok(Box::new(oauth2::OAuth2::new(settings)?)),
+        #[cfg(feature = "auth-http")]
+        "http" => Ok(Box::new(http::WebService::new(settings)?)),
+        #[cfg(feature = "auth-ldap")]
+        "ldap" => Ok(Box::new(ldap::Directory::new(settings)?)),
+        _ if ["http", "ldap"].contains(&name) => Err(format!(
+            "auth_backends has {name:?}, and this program was built without it: build it with `--features auth-{name}`"
+        )),
+        _ => Err(format!(
+            "auth_backends has {name:?}: there are internal, oauth2, http and ldap"
+        )),
+    }
+}

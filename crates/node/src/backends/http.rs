@@ -1,0 +1,183 @@
+//! A web service decides, asked as RabbitMQ's `rabbitmq_auth_backend_http` asks: with a form, to
+//! which it says `allow`, at a login with tags, or `deny`.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use hyper::Uri;
+use menzil_base::clock::Clock;
+use menzil_base::config::Settings;
+use menzil_base::http_client::{self, Failure, Remote};
+use menzil_base::login::LoginRefused::{self, Credentials};
+use menzil_model::Name;
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+
+use super::{Backend, Claim, Proof, Verdict};
+use crate::access::{Ask, Authority, Identity, Lookup, Right, Subject};
+use crate::users::Tags;
+
+/// See the module.
+pub(super) struct WebService {
+    remote: Remote,
+    is_get: bool,
+    user: Uri,
+    vhost: Option<Uri>,
+    resource: Option<Uri>,
+    topic: Option<Uri>,
+}
+
+/// Somebody whom it let in.
+struct Admitted {
+    service: Arc<WebService>,
+    name: Name,
+    tags: String,
+    from: IpAddr,
+}
+
+type Form<'a> = Vec<(&'static str, &'a [u8])>;
+
+impl WebService {
+    pub(super) fn new(settings: &Settings) -> Result<Arc<Self>, String> {
+        let own = &settings.auth_http;
+        let url = |key: &str, text: Option<&str>| {
+            text.map(|text| http_client::url(&format!("auth_http.{key}"), text))
+                .transpose()
+        };
+        let gives_rights = settings
+            .auth_backends
+            .iter()
+            .any(|entry| entry.ends_with("http"));
+        if gives_rights && (own.vhost_path.is_none() || own.resource_path.is_none()) {
+            return Err("[auth_http] needs vhost_path and resource_path, unless rights are another's, as in \"http+internal\"".into());
+        }
+        Ok(Arc::new(Self {
+            remote: Remote::new("http", settings)?,
+            is_get: match own.http_method.as_deref() {
+                None | Some("post") => false,
+                Some("get") => true,
+                Some(_) => return Err("auth_http.http_method must be \"post\" or \"get\"".into()),
+            },
+            user: http_client::url(
+                "auth_http.user_path",
+                own.user_path.as_deref().unwrap_or_default(),
+            )?,
+            vhost: url("vhost_path", own.vhost_path.as_deref())?,
+            resource: url("resource_path", own.resource_path.as_deref())?,
+            topic: url("topic_path", own.topic_path.as_deref())?,
+        }))
+    }
+
+    /// The words after `allow`.
+    async fn ask(&self, url: &Uri, form: Form<'_>) -> Result<Tags, LoginRefused> {
+        let pairs: Vec<String> = form
+            .iter()
+            .map(|(key, value)| format!("{key}={}", percent_encode(value, NON_ALPHANUMERIC)))
+            .collect();
+        self.remote
+            .ask(self.submit(url, pairs.join("&")))
+            .await?
+            .ok_or(Credentials)
+    }
+
+    async fn submit(&self, url: &Uri, form: String) -> Result<Option<Tags>, Failure> {
+        let body = if self.is_get {
+            let joint = if url.query().is_some() { '&' } else { '?' };
+            self.remote
+                .fetch(&format!("{url}{joint}{form}").parse()?, None)
+                .await?
+        } else {
+            self.remote.fetch(url, Some(form)).await?
+        };
+        let text = str::from_utf8(&body)?.to_ascii_lowercase();
+        let mut words = text.split_ascii_whitespace();
+        match words.next() {
+            Some("allow") => Ok(Some(words.collect())),
+            Some("deny") => Ok(None),
+            _ => Err("the answer is neither allow nor deny".into()),
+        }
+    }
+}
+
+impl Backend for Arc<WebService> {
+    fn identify<'a>(&'a self, _: &'a Clock, claim: Claim<'a>) -> Verdict<'a> {
+        Box::pin(async move {
+            let name = Name::new(claim.user)
+                .filter(|_| !claim.user.is_empty())
+                .ok_or(Credentials)?;
+            let mut form = vec![("username", claim.user)];
+            match claim.proof {
+                // Many a reader of forms takes an empty field for none, and none means "proved".
+                Proof::Password(password) if password.reveal().is_empty() => {
+                    return Err(Credentials);
+                }
+                Proof::Password(password) => form.push(("password", password.reveal())),
+                Proof::AlreadyGiven => {}
+            }
+            let tags = self.ask(&self.user, form).await?;
+            let admitted = Admitted {
+                service: Self::clone(self),
+                name: name.clone(),
+                tags: tags.names().join(" "),
+                from: claim.from.to_canonical(),
+            };
+            Ok(Identity::new(name, tags, Arc::new(admitted)))
+        })
+    }
+}
+
+impl Authority for Admitted {
+    fn answer(&self, ask: Ask<'_>) -> Option<bool> {
+        (matches!(ask.subject, Subject::Topic { .. }) && self.service.topic.is_none())
+            .then_some(true)
+    }
+
+    fn look_up<'a>(&'a self, ask: Ask<'a>) -> Lookup<'a> {
+        Box::pin(async move {
+            let (service, user, ip) = (&self.service, self.name.as_bytes(), self.from.to_string());
+            let (url, mut form) = match ask.subject {
+                Subject::VirtualHost => (&service.vhost, vec![("ip", ip.as_bytes())]),
+                Subject::Queue(name, right) => (&service.resource, about(b"queue", name, right)),
+                Subject::Exchange(name, right) => {
+                    (&service.resource, about(b"exchange", name, right))
+                }
+                Subject::Topic {
+                    exchange,
+                    key,
+                    right,
+                } => {
+                    let mut form = about(b"topic", exchange, right);
+                    form.extend([
+                        ("routing_key", key),
+                        ("variable_map.username", user),
+                        ("variable_map.vhost", ask.vhost),
+                    ]);
+                    form.extend(ask.client_id.map(|id| ("variable_map.client_id", id)));
+                    (&service.topic, form)
+                }
+            };
+            form.extend([
+                ("username", user),
+                ("vhost", ask.vhost),
+                ("tags", self.tags.as_bytes()),
+            ]);
+            form.extend(ask.client_id.map(|id| ("client_id", id)));
+            let Some(url) = url else { return Some(false) };
+            match service.ask(url, form).await {
+                Err(LoginRefused::Unreachable) => None,
+                answer => Some(answer.is_ok()),
+            }
+        })
+    }
+
+    fn allows_every_topic(&self, _: &[u8], _: &[u8]) -> bool {
+        self.service.topic.is_none()
+    }
+}
+
+fn about<'a>(resource: &'a [u8], name: &'a [u8], right: Right) -> Form<'a> {
+    vec![
+        ("resource", resource),
+        ("name", name),
+        ("permission", right.name().as_bytes()),
+    ]
+}

@@ -1,0 +1,155 @@
+//! Logins by an access token in the password's place: a signed JWT (RFC 7519, RFC 8725).
+//!
+//! No claim is looked at before the signature holds. A token chooses among the keys that the
+//! settings lead to, and never brings one (`jwk`, `jku` and `x5u` mean nothing).
+
+mod claims;
+mod key;
+mod key_set;
+
+use std::sync::Arc;
+
+use base64ct::{Base64UrlUnpadded, Encoding as _};
+use menzil_base::clock::Clock;
+use menzil_base::config::Settings;
+use menzil_base::login::LoginRefused::{self, Credentials, Unproved};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+
+use claims::Expectations;
+use key::{ALGORITHMS, Key};
+use key_set::KeySet;
+
+use super::{Backend, Claim, Proof, Verdict};
+
+/// See the module.
+pub(super) struct OAuth2 {
+    expectations: Expectations,
+    algorithms: Vec<String>,
+    default_key: Option<String>,
+    own_keys: Arc<[Key]>,
+    published: Option<Arc<KeySet>>,
+}
+
+/// A JWS in compact form (RFC 7515 §7.1).
+struct Signed<'a> {
+    header: Header,
+    payload: &'a str,
+    /// Header and payload as they came.
+    input: &'a str,
+    signature: Vec<u8>,
+}
+
+#[derive(Deserialize)]
+struct Header {
+    alg: String,
+    kid: Option<String>,
+    crit: Option<IgnoredAny>,
+}
+
+impl OAuth2 {
+    pub(super) fn new(settings: &Settings) -> Result<Self, String> {
+        let own = &settings.oauth2;
+        if let Some(name) = own
+            .algorithms
+            .iter()
+            .find(|name| !ALGORITHMS.contains(&name.as_str()))
+        {
+            return Err(format!(
+                "oauth2.algorithms has {name:?}: there are {}",
+                ALGORITHMS.join(", ")
+            ));
+        }
+        let keys = own
+            .signing_keys
+            .iter()
+            .map(|(id, path)| Key::load(id, path));
+        Ok(Self {
+            expectations: Expectations::new(own)?,
+            algorithms: own.algorithms.clone(),
+            default_key: own.default_key.clone(),
+            own_keys: keys.collect::<Result<_, _>>()?,
+            published: KeySet::new(settings)?.map(Arc::new),
+        })
+    }
+
+    async fn verify(&self, token: &Signed<'_>) -> Result<(), LoginRefused> {
+        let Header { alg, kid, crit } = &token.header;
+        let is_allowed = self.algorithms.is_empty() || self.algorithms.contains(alg);
+        if !is_allowed || !ALGORITHMS.contains(&alg.as_str()) {
+            return Err(Unproved("the token's alg is none of oauth2.algorithms"));
+        }
+        if crit.is_some() {
+            return Err(Unproved(
+                "the token's crit asks for extensions, and there are none",
+            ));
+        }
+        let id = kid.as_ref().or(self.default_key.as_ref());
+        let is_meant = |key: &Key| key.id.as_ref() == id;
+        let keys = match &self.published {
+            Some(published) if !self.own_keys.iter().any(is_meant) => {
+                published.with(is_meant).await?
+            }
+            _ => Arc::clone(&self.own_keys),
+        };
+        if !keys.iter().any(is_meant) {
+            return Err(Unproved(
+                "no key has the token's kid, or oauth2.default_key if it has none",
+            ));
+        }
+        let has_signed = |key: &Key| {
+            is_meant(key) && key.verifies(alg, token.input.as_bytes(), &token.signature)
+        };
+        keys.iter()
+            .any(has_signed)
+            .then_some(())
+            .ok_or(Unproved("the token's signature is wrong"))
+    }
+}
+
+impl Backend for OAuth2 {
+    fn identify<'a>(&'a self, clock: &'a Clock, claim: Claim<'a>) -> Verdict<'a> {
+        Box::pin(async move {
+            let Proof::Password(password) = claim.proof else {
+                return Err(Credentials);
+            };
+            let token = Signed::read(password.reveal()).ok_or(Credentials)?;
+            self.verify(&token).await?;
+            let claims = json(token.payload).ok_or(Unproved("the token's claims are no JSON"))?;
+            let mut identity = self
+                .expectations
+                .identity(&claims, menzil_base::clock::system_ms())
+                .map_err(Unproved)?;
+            identity.expires_at_ms = identity
+                .expires_at_ms
+                .map(|at_ms| clock.at_system_ms(at_ms));
+            Ok(identity)
+        })
+    }
+}
+
+impl<'a> Signed<'a> {
+    fn read(bytes: &'a [u8]) -> Option<Self> {
+        let text = str::from_utf8(bytes)
+            .ok()
+            .filter(|text| text.len() <= TOKEN_BYTES_MAX)?;
+        let (input, signature) = text.rsplit_once('.')?;
+        let (header, payload) = input.split_once('.')?;
+        Some(Self {
+            header: json(header)?,
+            payload,
+            input,
+            signature: decoded(signature)?,
+        })
+    }
+}
+
+fn json<T: DeserializeOwned>(part: &str) -> Option<T> {
+    serde_json::from_slice(&decoded(part)?).ok()
+}
+
+fn decoded(text: &str) -> Option<Vec<u8>> {
+    Base64UrlUnpadded::decode_vec(text.trim_end_matches('=')).ok()
+}
+
+const TOKEN_BYTES_MAX: usize = 64 * 1024;

@@ -1,0 +1,167 @@
+//! Keys that tokens are signed with (RFC 7517, RFC 7518 §3, RFC 8037).
+//!
+//! A key's type says which algorithms it serves: a public key is never a shared secret.
+
+use std::path::Path;
+
+use menzil_base::Secret;
+use ring::hmac;
+use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer};
+use serde_json::Value;
+use x509_cert::Certificate;
+use x509_cert::der::Decode as _;
+use x509_cert::der::asn1::UintRef;
+use x509_cert::der::oid::db::rfc5912::{
+    ID_EC_PUBLIC_KEY, RSA_ENCRYPTION, SECP_256_R_1, SECP_384_R_1,
+};
+use x509_cert::der::oid::db::rfc8410::ID_ED_25519;
+use x509_cert::spki::SubjectPublicKeyInfoOwned;
+
+use super::decoded;
+
+pub(super) const ALGORITHMS: [&str; 12] = [
+    "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA", "HS256",
+    "HS384", "HS512",
+];
+
+/// See the module.
+pub(super) struct Key {
+    pub(super) id: Option<String>,
+    /// The only one that it is for.
+    algorithm: Option<String>,
+    kind: Kind,
+}
+
+enum Kind {
+    Rsa(RsaPublicKeyComponents<Vec<u8>>),
+    P256(Vec<u8>),
+    P384(Vec<u8>),
+    Ed25519(Vec<u8>),
+    Shared(Secret),
+}
+
+impl Key {
+    /// One of `signing_keys`.
+    pub(super) fn load(id: &str, path: &Path) -> Result<Self, String> {
+        let place = format!("oauth2.signing_keys.{id} {}", path.display());
+        let text =
+            std::fs::read(path).map_err(|error| format!("{place}: cannot read it: {error}"))?;
+        let key = match serde_json::from_slice(&text) {
+            Ok(jwk) => Self::of_jwk(&jwk),
+            Err(_) => Self::of_pem(&text),
+        };
+        let id = Some(id.to_owned());
+        key.map(|key| Self { id, ..key }).ok_or_else(|| {
+            format!(
+                "{place}: it must be a public key or certificate in PEM, or a JWK: RSA of 2048 \
+                 bits or more, P-256, P-384, Ed25519, or oct of 32 bytes or more"
+            )
+        })
+    }
+
+    /// `None` where it is not for signatures, weak, or of a type that is not known.
+    pub(super) fn of_jwk(jwk: &Value) -> Option<Self> {
+        let text = |member: &str| jwk.get(member)?.as_str();
+        let bytes = |member: &str| decoded(text(member)?);
+        let point = || Some([vec![UNCOMPRESSED], bytes("x")?, bytes("y")?].concat());
+        let kind = match (text("kty")?, text("crv")) {
+            ("RSA", _) => Kind::rsa(&bytes("n")?, &bytes("e")?)?,
+            ("EC", Some("P-256")) => Kind::P256(point()?),
+            ("EC", Some("P-384")) => Kind::P384(point()?),
+            ("OKP", Some("Ed25519")) => Kind::Ed25519(bytes("x")?),
+            ("oct", _) => Kind::Shared(Secret::new(
+                bytes("k").filter(|k| k.len() >= SHARED_BYTES_MIN)?,
+            )),
+            _ => return None,
+        };
+        matches!(text("use"), None | Some("sig")).then(|| Self {
+            id: text("kid").map(str::to_owned),
+            algorithm: text("alg").map(str::to_owned),
+            kind,
+        })
+    }
+
+    fn of_pem(text: &[u8]) -> Option<Self> {
+        let info = if let Ok(der) = SubjectPublicKeyInfoDer::from_pem_slice(text) {
+            SubjectPublicKeyInfoOwned::from_der(&der).ok()?
+        } else {
+            let certificate =
+                Certificate::from_der(&CertificateDer::from_pem_slice(text).ok()?).ok()?;
+            certificate
+                .tbs_certificate()
+                .subject_public_key_info()
+                .clone()
+        };
+        let bytes = info.subject_public_key.as_bytes()?;
+        let curve = info
+            .algorithm
+            .parameters
+            .and_then(|any| any.decode_as().ok());
+        let kind = match (info.algorithm.oid, curve) {
+            (RSA_ENCRYPTION, _) => {
+                let numbers = Vec::<UintRef<'_>>::from_der(bytes).ok()?;
+                Kind::rsa(numbers.first()?.as_bytes(), numbers.get(1)?.as_bytes())?
+            }
+            (ID_EC_PUBLIC_KEY, Some(SECP_256_R_1)) => Kind::P256(bytes.to_vec()),
+            (ID_EC_PUBLIC_KEY, Some(SECP_384_R_1)) => Kind::P384(bytes.to_vec()),
+            (ID_ED_25519, _) => Kind::Ed25519(bytes.to_vec()),
+            _ => return None,
+        };
+        Some(Self {
+            id: None,
+            algorithm: None,
+            kind,
+        })
+    }
+
+    /// Whether who knows it cannot sign with it.
+    pub(super) fn is_public(&self) -> bool {
+        !matches!(self.kind, Kind::Shared(_))
+    }
+
+    pub(super) fn verifies(&self, algorithm: &str, input: &[u8], proof: &[u8]) -> bool {
+        if self
+            .algorithm
+            .as_ref()
+            .is_some_and(|only| only != algorithm)
+        {
+            return false;
+        }
+        let rsa = |how, key: &RsaPublicKeyComponents<_>| key.verify(how, input, proof);
+        let curve = |how, key| UnparsedPublicKey::new(how, key).verify(input, proof);
+        let mac =
+            |how, key: &Secret| hmac::verify(&hmac::Key::new(how, key.reveal()), input, proof);
+        let verdict = match (&self.kind, algorithm) {
+            (Kind::Rsa(key), "RS256") => rsa(&signature::RSA_PKCS1_2048_8192_SHA256, key),
+            (Kind::Rsa(key), "RS384") => rsa(&signature::RSA_PKCS1_2048_8192_SHA384, key),
+            (Kind::Rsa(key), "RS512") => rsa(&signature::RSA_PKCS1_2048_8192_SHA512, key),
+            (Kind::Rsa(key), "PS256") => rsa(&signature::RSA_PSS_2048_8192_SHA256, key),
+            (Kind::Rsa(key), "PS384") => rsa(&signature::RSA_PSS_2048_8192_SHA384, key),
+            (Kind::Rsa(key), "PS512") => rsa(&signature::RSA_PSS_2048_8192_SHA512, key),
+            (Kind::P256(key), "ES256") => curve(&signature::ECDSA_P256_SHA256_FIXED, key),
+            (Kind::P384(key), "ES384") => curve(&signature::ECDSA_P384_SHA384_FIXED, key),
+            (Kind::Ed25519(key), "EdDSA") => curve(&signature::ED25519, key),
+            (Kind::Shared(key), "HS256") => mac(hmac::HMAC_SHA256, key),
+            (Kind::Shared(key), "HS384") => mac(hmac::HMAC_SHA384, key),
+            (Kind::Shared(key), "HS512") => mac(hmac::HMAC_SHA512, key),
+            _ => return false,
+        };
+        verdict.is_ok()
+    }
+}
+
+impl Kind {
+    fn rsa(modulus: &[u8], exponent: &[u8]) -> Option<Self> {
+        // Some issuers write a zero for the sign.
+        let [n, e] =
+            [modulus, exponent].map(|number| number.strip_prefix(&[0]).unwrap_or(number).to_vec());
+        (n.len() >= MODULUS_BYTES_MIN).then_some(Self::Rsa(RsaPublicKeyComponents { n, e }))
+    }
+}
+
+/// Before both coordinates of a point (SEC 1 §2.3.3).
+const UNCOMPRESSED: u8 = 4;
+const MODULUS_BYTES_MIN: usize = 256;
+const SHARED_BYTES_MIN: usize = 32;

@@ -1,0 +1,155 @@
+//! The keys that an issuer publishes (JWKS).
+//!
+//! One task fetches them, from the first token on: now and then, and when a token names a key that
+//! is not among them, but never without a pause. So made-up tokens cannot flood the issuer, and
+//! who has a known key never waits for it. While it is away the last keys hold.
+
+use std::sync::{Arc, Once};
+use std::time::Duration;
+
+use hyper::Uri;
+use menzil_base::config::Settings;
+use menzil_base::host::is_loopback;
+use menzil_base::http_client::{self, Failure, Remote};
+use menzil_base::login::LoginRefused;
+use serde_json::Value;
+use tokio::sync::{Notify, watch};
+
+use super::key::Key;
+
+/// See the module.
+pub(super) struct KeySet {
+    source: Source,
+    remote: Remote,
+    refresh: Duration,
+    fetches: watch::Sender<Fetches>,
+    wanted: Notify,
+    started: Once,
+}
+
+#[derive(Default)]
+struct Fetches {
+    begun: u64,
+    ended: u64,
+    /// `None` until one has succeeded.
+    keys: Option<Arc<[Key]>>,
+}
+
+enum Source {
+    Keys(Uri),
+    /// A document that says where they are (RFC 8414).
+    Discovery(Uri),
+}
+
+impl KeySet {
+    /// `None` where all keys are in files.
+    pub(super) fn new(settings: &Settings) -> Result<Option<Self>, String> {
+        let own = &settings.oauth2;
+        let source = match (&own.jwks_uri, &own.issuer) {
+            (Some(url), _) => Source::Keys(safe_url("oauth2.jwks_uri", url)?),
+            _ if !own.signing_keys.is_empty() => return Ok(None),
+            (None, Some(issuer)) => {
+                let url = format!(
+                    "{}/.well-known/openid-configuration",
+                    issuer.trim_end_matches('/')
+                );
+                Source::Discovery(safe_url("oauth2.issuer", &url)?)
+            }
+            (None, None) => {
+                return Err("[oauth2] has no keys: set issuer, jwks_uri or signing_keys".into());
+            }
+        };
+        Ok(Some(Self {
+            source,
+            remote: Remote::new("oauth2", settings)?,
+            refresh: Duration::from_secs(own.jwks_refresh_seconds.unwrap_or(300).into()),
+            fetches: watch::Sender::default(),
+            wanted: Notify::new(),
+            started: Once::new(),
+        }))
+    }
+
+    /// All keys; after the next fetch, if there is no such one among them now.
+    pub(super) async fn with(
+        self: &Arc<Self>,
+        is_meant: impl Fn(&Key) -> bool,
+    ) -> Result<Arc<[Key]>, LoginRefused> {
+        let is_known = |now: &Fetches| {
+            now.keys
+                .as_ref()
+                .is_some_and(|keys| keys.iter().any(&is_meant))
+        };
+        let mut fetches = self.fetches.subscribe();
+        // One that is under way may have been answered before the key was published.
+        let next = fetches.borrow().begun + 1;
+        if !is_known(&fetches.borrow()) {
+            self.started
+                .call_once(|| drop(tokio::spawn(Arc::clone(self).keep_fresh())));
+            self.wanted.notify_one();
+            let _ = fetches
+                .wait_for(|now| now.ended >= next || is_known(now))
+                .await;
+        }
+        fetches
+            .borrow()
+            .keys
+            .clone()
+            .ok_or(LoginRefused::Unreachable)
+    }
+
+    async fn keep_fresh(self: Arc<Self>) {
+        loop {
+            let _ =
+                tokio::time::timeout(self.refresh.saturating_sub(PAUSE), self.wanted.notified())
+                    .await;
+            self.fetches.send_modify(|now| now.begun += 1);
+            let fetched = self.remote.ask(self.fetch()).await.ok();
+            self.fetches.send_modify(|now| {
+                now.ended += 1;
+                now.keys = fetched.or_else(|| now.keys.take());
+            });
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    async fn fetch(&self) -> Result<Arc<[Key]>, Failure> {
+        let url = match &self.source {
+            Source::Keys(url) => url.clone(),
+            Source::Discovery(url) => {
+                let document = self.document(url).await?;
+                let found = document.get("jwks_uri").and_then(Value::as_str);
+                safe_url("the issuer's jwks_uri", found.unwrap_or_default())?
+            }
+        };
+        let document = self.document(&url).await?;
+        let keys = document
+            .get("keys")
+            .and_then(Value::as_array)
+            .ok_or("the answer has no keys")?;
+        Ok(keys
+            .iter()
+            .filter_map(Key::of_jwk)
+            .filter(Key::is_public)
+            .collect())
+    }
+
+    async fn document(&self, url: &Uri) -> Result<Value, Failure> {
+        Ok(serde_json::from_slice(
+            &self.remote.fetch(url, None).await?,
+        )?)
+    }
+}
+
+/// Who could change the keys on their way could log in as anybody.
+fn safe_url(setting: &str, text: &str) -> Result<Uri, String> {
+    let url = http_client::url(setting, text)?;
+    let host = http_client::host(&url);
+    if http_client::is_https(&url) || host == "localhost" || host.parse().is_ok_and(is_loopback) {
+        return Ok(url);
+    }
+    Err(format!(
+        "{setting} must begin with https://, unless it is on this machine"
+    ))
+}
+
+const PAUSE: Duration = Duration::from_secs(2);

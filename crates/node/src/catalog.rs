@@ -1,0 +1,111 @@
+//! What the node knows beside its virtual hosts' contents: users, permissions, limits, parameters.
+//!
+//! Readers take the [`Catalog`] of the moment and never wait. A change works on a draft,
+//! whose differences are one record of the journal, and seen by others once that is on disk
+//! (ADR 0019).
+
+mod entries;
+mod expression;
+pub(crate) mod section;
+mod store;
+
+use menzil_model::{Fact, Name};
+use serde_json::Value;
+
+pub use entries::{Limits, Permission, TagList, TopicPermission, User, VirtualHost};
+pub use expression::Expression;
+pub(crate) use store::Store;
+
+use section::{Section, Stored};
+
+/// The catalog at one moment. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct Catalog {
+    pub users: Section<1, User>,
+    /// Deleted users whose names would have rights without any entry: `guest`, and whom anonymous
+    /// clients count as.
+    pub(crate) retired: Section<1, ()>,
+    pub user_limits: Section<1, Limits>,
+    /// By user and virtual host. `None` takes away what a user of the settings has by itself.
+    pub permissions: Section<2, Option<Permission>>,
+    /// By user, virtual host and exchange.
+    pub topic_permissions: Section<3, TopicPermission>,
+    /// One of the settings is here only once something was said of it.
+    pub(crate) vhosts: Section<1, VirtualHost>,
+    /// By virtual host, component and name: kept for exports, and nothing acts on them.
+    pub parameters: Section<3, Value>,
+    pub global_parameters: Section<1, Value>,
+    /// Definitions that are being imported, for the next start to finish.
+    pub import: Section<0, String>,
+    /// The time of the node's clock, while it is not the system's.
+    pub(crate) clock: Section<0, u64>,
+}
+
+impl Catalog {
+    /// What was said of a virtual host, if only nothing.
+    pub fn vhost(&self, name: &[u8]) -> &VirtualHost {
+        static PLAIN: std::sync::LazyLock<VirtualHost> =
+            std::sync::LazyLock::new(VirtualHost::default);
+        self.vhosts.get([name]).unwrap_or(&PLAIN)
+    }
+
+    /// What clients and tools are told that this broker is called.
+    pub fn cluster_name(&self) -> &str {
+        let set = self.global_parameters.get([CLUSTER_NAME]);
+        set.and_then(Value::as_str).unwrap_or("menzil")
+    }
+
+    /// Applies a recovered fact.
+    pub(crate) fn apply(&mut self, fact: &Fact) -> Result<(), String> {
+        for part in fact.parts() {
+            let Fact::Catalogued {
+                section,
+                key,
+                value,
+            } = part
+            else {
+                return Err("this fact is none of the catalog".to_owned());
+            };
+            let mut all = self.sections().into_iter();
+            let (_, stored) = all.find(|(name, _)| name.as_bytes() == section.as_bytes()).ok_or_else(|| {
+                format!("the catalog has no section {section}: start a newer menzil on this data folder")
+            })?;
+            stored.apply(key, value.as_deref())?;
+        }
+        Ok(())
+    }
+
+    /// What was set and removed since the last time.
+    pub(crate) fn take_changes(&mut self) -> Vec<Fact> {
+        let all = self.sections().into_iter();
+        all.flat_map(|(name, stored)| stored.take_changes(&Name::from(name)))
+            .collect()
+    }
+
+    /// All of it.
+    fn into_facts(mut self) -> Vec<Fact> {
+        for (_, stored) in self.sections() {
+            stored.touch_all();
+        }
+        self.take_changes()
+    }
+
+    /// By their names in the journal.
+    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 10] {
+        [
+            ("user", &mut self.users),
+            ("retired", &mut self.retired),
+            ("user-limits", &mut self.user_limits),
+            ("vhost", &mut self.vhosts),
+            ("permission", &mut self.permissions),
+            ("topic-permission", &mut self.topic_permissions),
+            ("parameter", &mut self.parameters),
+            ("global-parameter", &mut self.global_parameters),
+            ("import", &mut self.import),
+            ("clock", &mut self.clock),
+        ]
+    }
+}
+
+/// The global parameter of [`Catalog::cluster_name`].
+pub const CLUSTER_NAME: &str = "cluster_name";

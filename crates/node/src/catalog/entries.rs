@@ -1,0 +1,136 @@
+//! What the catalog has of each kind. The names of fields are those in the journal: one may be
+//! added, with a default; none may be renamed.
+
+use std::collections::BTreeMap;
+
+use menzil_base::password::StoredPassword;
+use menzil_core::{Right, VirtualHostTerms};
+use serde::{Deserialize, Serialize};
+
+use super::Expression;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct User {
+    pub(crate) password: StoredPassword,
+    /// Another with each new password, and the same when that is only hashed anew.
+    pub(crate) serial: [u8; 8],
+    pub tags: Vec<String>,
+}
+
+/// Of a user in a virtual host.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Permission {
+    pub configure: Expression,
+    pub write: Expression,
+    pub read: Expression,
+}
+
+impl Permission {
+    pub fn everything() -> Self {
+        let [configure, write, read] = [".*"; 3].map(Expression::new);
+        Self {
+            configure,
+            write,
+            read,
+        }
+    }
+
+    pub(crate) fn is_everything(&self) -> bool {
+        self.configure.is_everything() && self.write.is_everything() && self.read.is_everything()
+    }
+
+    pub(crate) fn of(&self, right: Right) -> &Expression {
+        match right {
+            Right::Configure => &self.configure,
+            Right::Write => &self.write,
+            Right::Read => &self.read,
+        }
+    }
+}
+
+/// Of a user on the keys of one topic exchange.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TopicPermission {
+    pub write: Expression,
+    pub read: Expression,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VirtualHost {
+    /// It was made by the API or an import: nobody has permissions there without being given them.
+    pub(crate) is_added: bool,
+    pub description: String,
+    pub tags: Vec<String>,
+    pub(crate) prefers_quorum: bool,
+    pub protected_from_deletion: bool,
+    pub tracing: bool,
+    pub limits: Limits,
+}
+
+impl VirtualHost {
+    pub fn default_queue_type(&self) -> &'static str {
+        if self.prefers_quorum {
+            "quorum"
+        } else {
+            "classic"
+        }
+    }
+
+    /// What of it the shard has to know.
+    pub fn terms(&self) -> VirtualHostTerms {
+        VirtualHostTerms {
+            queues_max: self.limits.of(Limits::QUEUES),
+            prefers_quorum: self.prefers_quorum,
+        }
+    }
+}
+
+/// Of a user or a virtual host, by RabbitMQ's names.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Limits(pub BTreeMap<String, i64>);
+
+impl Limits {
+    pub(crate) const CONNECTIONS: &str = "max-connections";
+    pub(crate) const CHANNELS: &str = "max-channels";
+    pub const QUEUES: &str = "max-queues";
+
+    /// A negative one is none.
+    pub fn of(&self, name: &str) -> Option<u64> {
+        u64::try_from(*self.0.get(name)?).ok()
+    }
+
+    pub(crate) fn check(&self, [one, other]: [&str; 2]) -> Result<(), String> {
+        match self.0.keys().find(|name| *name != one && *name != other) {
+            Some(name) => Err(format!(
+                "there is no limit {name:?} here, only {one} and {other}"
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Tags as tools send them.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(
+    untagged,
+    expecting = "tags are a list of texts, or one text with commas"
+)]
+pub enum TagList {
+    List(Vec<String>),
+    Text(String),
+}
+
+impl TagList {
+    pub fn names(&self) -> Vec<String> {
+        let all: Vec<&str> = match self {
+            Self::List(list) => list.iter().map(String::as_str).collect(),
+            Self::Text(text) => text.split(',').collect(),
+        };
+        all.into_iter()
+            .map(str::trim)
+            .filter(|tag| !tag.is_empty())
+            .map(str::to_owned)
+            .collect()
+    }
+}

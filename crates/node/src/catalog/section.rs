@@ -1,0 +1,154 @@
+//! Entries of one kind, by `N` names each, and which of them have changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use menzil_model::{Fact, Name};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// Clones share the entries until one of them changes something.
+#[derive(Clone)]
+pub struct Section<const N: usize, T> {
+    entries: Arc<BTreeMap<[Name; N], Arc<T>>>,
+    changed: BTreeSet<[Name; N]>,
+}
+
+impl<const N: usize, T> Default for Section<N, T> {
+    fn default() -> Self {
+        Self {
+            entries: Arc::default(),
+            changed: BTreeSet::new(),
+        }
+    }
+}
+
+impl<const N: usize, T: PartialEq> Section<N, T> {
+    pub fn get(&self, key: [impl AsRef<[u8]>; N]) -> Option<&T> {
+        self.entries.get(&key_of(key)?).map(Arc::as_ref)
+    }
+
+    /// In the order of their keys.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (&[Name; N], &T)> {
+        self.entries
+            .iter()
+            .map(|(key, value)| (key, value.as_ref()))
+    }
+
+    /// Those whose keys begin with that name.
+    pub fn under<'a>(&'a self, first: &'a [u8]) -> impl Iterator<Item = (&'a [Name; N], &'a T)> {
+        let least: [Name; N] =
+            std::array::from_fn(|place| Name::cut(if place == 0 { first } else { &[] }));
+        let from = self
+            .entries
+            .range(least..)
+            .map(|(key, value)| (key, value.as_ref()));
+        from.take_while(move |(key, _)| key.first().map(Name::as_bytes) == Some(first))
+    }
+
+    /// True where there was none of that key.
+    pub fn set(&mut self, key: [Name; N], value: T) -> bool {
+        if self.entries.get(&key).is_some_and(|old| **old == value) {
+            return false;
+        }
+        self.changed.insert(key.clone());
+        Arc::make_mut(&mut self.entries)
+            .insert(key, Arc::new(value))
+            .is_none()
+    }
+
+    /// False where there was none.
+    pub fn remove(&mut self, key: [impl AsRef<[u8]>; N]) -> bool {
+        let Some(key) = key_of(key).filter(|key| self.entries.contains_key(key)) else {
+            return false;
+        };
+        Arc::make_mut(&mut self.entries).remove(&key);
+        self.changed.insert(key);
+        true
+    }
+
+    /// False where there was none.
+    pub fn remove_where(&mut self, goes: impl Fn(&[Name; N]) -> bool) -> bool {
+        let keys: Vec<_> = self
+            .entries
+            .keys()
+            .filter(|key| goes(key))
+            .cloned()
+            .collect();
+        keys.into_iter()
+            .fold(false, |any, key| self.remove(key) | any)
+    }
+
+    /// Removes those [`Section::under`] that name.
+    pub(crate) fn remove_under(&mut self, first: &[u8]) {
+        let keys: Vec<_> = self.under(first).map(|(key, _)| key.clone()).collect();
+        for key in keys {
+            self.remove(key);
+        }
+    }
+
+    /// What was set or removed in a draft, and what it is now.
+    pub(crate) fn changes(&self) -> impl Iterator<Item = (&[Name; N], Option<&T>)> {
+        self.changed
+            .iter()
+            .map(|key| (key, self.entries.get(key).map(Arc::as_ref)))
+    }
+}
+
+/// A name that is too long is nobody's.
+fn key_of<const N: usize>(names: [impl AsRef<[u8]>; N]) -> Option<[Name; N]> {
+    let fits = names
+        .iter()
+        .all(|name| name.as_ref().len() <= Name::BYTES_MAX);
+    fits.then(|| names.map(|name| Name::cut(name.as_ref())))
+}
+
+/// A section as the journal has it, whatever its entries are.
+pub(crate) trait Stored {
+    fn apply(&mut self, key: &[Name], value: Option<&[u8]>) -> Result<(), String>;
+
+    /// Counts every entry as changed.
+    fn touch_all(&mut self);
+
+    fn change_count(&self) -> usize;
+
+    fn take_changes(&mut self, section: &Name) -> Vec<Fact>;
+}
+
+impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> Stored for Section<N, T> {
+    fn apply(&mut self, key: &[Name], value: Option<&[u8]>) -> Result<(), String> {
+        let key =
+            <&[Name; N]>::try_from(key).map_err(|_| "a key of the catalog has another length")?;
+        let entries = Arc::make_mut(&mut self.entries);
+        match value.map(serde_json::from_slice).transpose() {
+            Ok(Some(value)) => entries.insert(key.clone(), Arc::new(value)),
+            Ok(None) => entries.remove(key),
+            Err(error) => {
+                return Err(format!(
+                    "the catalog's entry {key:?} does not read: {error}"
+                ));
+            }
+        };
+        Ok(())
+    }
+
+    fn touch_all(&mut self) {
+        self.changed.extend(self.entries.keys().cloned());
+    }
+
+    fn change_count(&self) -> usize {
+        self.changed.len()
+    }
+
+    fn take_changes(&mut self, section: &Name) -> Vec<Fact> {
+        let facts = self.changes().map(|(key, value)| Fact::Catalogued {
+            section: section.clone(),
+            key: key.to_vec(),
+            // Texts, numbers and maps by text: there is nothing that JSON could refuse.
+            value: value.map(|value| serde_json::to_vec(value).unwrap_or_default().into()),
+        });
+        let facts = facts.collect();
+        self.changed.clear();
+        facts
+    }
+}

@@ -1,0 +1,60 @@
+//! The catalog that is in force, and its checkpoints.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use menzil_journal::{Freeze, Journal, OsDisk};
+use menzil_model::ShardId;
+use parking_lot::Mutex;
+
+use super::Catalog;
+use crate::checkpoint::write_checkpoint_fact;
+
+/// The catalog of a node. Nothing is written until something is changed.
+#[derive(Default)]
+pub struct Store {
+    pub(crate) in_force: Mutex<Arc<Catalog>>,
+    /// As of the last record, which may not be on disk yet.
+    pub(crate) appended: Mutex<Arc<Catalog>>,
+    pub(crate) turn: Mutex<()>,
+    /// Of the last checkpoint and the records since.
+    pub(crate) bytes: AtomicU64,
+    /// What a running import will add to the checkpoints.
+    pub import_bytes: AtomicU64,
+}
+
+impl Store {
+    pub fn read(&self) -> Arc<Catalog> {
+        Arc::clone(&self.in_force.lock())
+    }
+
+    /// At the start.
+    pub(crate) fn recovered(&self, catalog: Catalog) {
+        self.payload(&catalog);
+        let catalog = Arc::new(catalog);
+        *self.appended.lock() = Arc::clone(&catalog);
+        *self.in_force.lock() = catalog;
+    }
+
+    /// About how many bytes a checkpoint of it takes, with the objects of a running import.
+    pub(crate) fn checkpoint_bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed) + self.import_bytes.load(Ordering::Relaxed)
+    }
+
+    /// A checkpoint's moment and payload; `None` where nothing was ever written.
+    pub(crate) fn freeze(&self, journal: &Journal<OsDisk>) -> Option<(Freeze, Vec<u8>)> {
+        let appended = self.appended.lock();
+        let (catalog, freeze) = (Arc::clone(&appended), journal.freeze(ShardId::CATALOG));
+        drop(appended);
+        (freeze.index() > 0).then(|| (freeze, self.payload(&catalog)))
+    }
+
+    fn payload(&self, catalog: &Catalog) -> Vec<u8> {
+        let mut payload = Vec::new();
+        for fact in catalog.clone().into_facts() {
+            write_checkpoint_fact(&fact, &mut payload);
+        }
+        self.bytes.store(payload.len() as u64, Ordering::Relaxed);
+        payload
+    }
+}

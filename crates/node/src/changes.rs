@@ -1,0 +1,20 @@
+//! Changes to the catalog: users, permissions, virtual hosts, limits and parameters.
+//!
+//! A change is made on a [`Draft`]. Its differences are one journal record, and take effect once
+//! that record is committed (ADR 0019).
+
+mod audit;
+mod commit;
+mod draft;
+mod parameters;
+mod users;
+mod vhosts;
+
+pub use commit::Turn;
+pub use draft::{ChangeError, Draft, change, check_new_name};
+pub use vhosts::{Description, VHOST_LIMITS, delete_vhost};
+
+/// The error text for a virtual host that does not exist.
+pub fn unknown_vhost(vhost: &str) -> String {
+    format!("there is no virtual host {vhost:?}; `menzil ctl add_vhost` makes one")
+}

@@ -1,0 +1,150 @@
+//! Writes a change of the catalog to the journal and puts it into force.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use menzil_model::{Class, Fact, Name, ShardId};
+use parking_lot::MutexGuard;
+
+use super::{ChangeError, Draft};
+use crate::catalog::Catalog;
+use crate::driver::Node;
+
+/// The right to change the catalog, and to add and delete virtual hosts.
+pub struct Turn<'a> {
+    node: &'a Node,
+    by: &'a Name,
+    _held: MutexGuard<'a, ()>,
+}
+
+impl<'a> Turn<'a> {
+    /// Waits until no other change is in progress. Blocks the thread.
+    pub fn take(node: &'a Node, by: &'a Name) -> Self {
+        Self {
+            node,
+            by,
+            _held: node.catalog.turn.lock(),
+        }
+    }
+
+    pub fn draft(&self) -> Draft<'a> {
+        let node = self.node;
+        Draft {
+            catalog: Catalog::clone(&node.catalog.read()),
+            settings: &node.settings,
+            table: node.users.table(),
+            vhosts: node.shards.all().map(|shard| shard.name.clone()).collect(),
+        }
+    }
+
+    /// A small change may use the reserve: on a full disk one can still lock a publisher out, or
+    /// delete a virtual host.
+    pub(crate) fn check_room(&self, bytes: u64) -> Result<(), ChangeError> {
+        let journal = &self.node.journal;
+        if *self.node.stopping.borrow() {
+            return Err(ChangeError::Stopping);
+        }
+        if bytes > RECORD_BYTES_MAX {
+            return Err("it is too much at once: import it in parts"
+                .to_owned()
+                .into());
+        }
+        let has_room = journal.make_room(bytes)
+            || bytes <= SMALL_BYTES && journal.has_reserve(4 * SMALL_BYTES);
+        has_room.then_some(()).ok_or(ChangeError::NoRoom)
+    }
+
+    /// Returns once it is on disk and in force.
+    pub fn commit(&self, draft: Draft<'_>) -> Result<(), ChangeError> {
+        let (node, store) = (self.node, &self.node.catalog);
+        let (before, mut catalog) = (store.read(), draft.catalog.clone());
+        let facts = catalog.take_changes();
+        if facts.is_empty() {
+            return Ok(());
+        }
+        let mut record = Vec::new();
+        Fact::Group(facts).encode(&mut record);
+        let added = draft.vhosts.len().saturating_sub(node.shards.all().count());
+        self.check_room((record.len() + added * NEW_VHOST_BYTES) as u64)?;
+        if !node
+            .journal
+            .make_room_for_record(ShardId::CATALOG, record.len() as u64)
+        {
+            return Err(ChangeError::NoRoom);
+        }
+        // First, so that no crash leaves them to the next user of that name.
+        self.end_sessions_of_deleted(&draft.catalog);
+        let catalog = Arc::new(catalog);
+        let mut appended = store.appended.lock();
+        node.journal
+            .append(ShardId::CATALOG, Class::Topology, 0, |bytes| {
+                bytes.extend_from_slice(&record);
+            });
+        *appended = Arc::clone(&catalog);
+        drop(appended);
+        store
+            .bytes
+            .fetch_add(record.len() as u64, Ordering::Relaxed);
+        node.wait_appended(ShardId::CATALOG);
+        *store.in_force.lock() = catalog;
+        let changed = draft.catalog;
+        // Of clients that came meanwhile.
+        self.end_sessions_of_deleted(&changed);
+        self.publish(&changed);
+        crate::sessions::review::after_change(node, &changed);
+        super::audit::tell(node, self.by, &before, &changed);
+        Ok(())
+    }
+
+    fn end_sessions_of_deleted(&self, changed: &Catalog) {
+        let removed = changed.users.changes().filter(|(_, now)| now.is_none());
+        let retired = changed.retired.changes().filter(|(_, now)| now.is_some());
+        let users: BTreeSet<&Name> = removed
+            .map(|([user], _)| user)
+            .chain(retired.map(|([user], _)| user))
+            .collect();
+        if !users.is_empty() {
+            for shard in self.node.shards.all() {
+                shard.revoke_sessions(self.node, &users);
+            }
+        }
+    }
+
+    /// Tells shards and connections of what has changed for them.
+    fn publish(&self, changed: &Catalog) {
+        let node = self.node;
+        for ([name], vhost) in changed.vhosts.changes() {
+            match (node.shards.get(name.as_bytes()), vhost) {
+                (Some(shard), Some(vhost)) => shard.describe(vhost),
+                (None, Some(vhost)) => node.shards.add(node, name, vhost),
+                (_, None) => {}
+            }
+        }
+        let users: BTreeSet<&Name> = (changed.users.changes().map(|([user], _)| user))
+            .chain(changed.retired.changes().map(|([user], _)| user))
+            .chain(changed.permissions.changes().map(|([user, _], _)| user))
+            .chain(
+                changed
+                    .topic_permissions
+                    .changes()
+                    .map(|([user, ..], _)| user),
+            )
+            .collect();
+        if users.is_empty() {
+            return;
+        }
+        for link in node.links.lock().values() {
+            if link.identity().is_some_and(|who| users.contains(&who.name)) {
+                link.ask_for_review();
+            }
+        }
+    }
+}
+
+const SMALL_BYTES: u64 = 4096;
+
+const RECORD_BYTES_MAX: u64 = 400 << 20;
+
+/// The records of its predeclared exchanges.
+const NEW_VHOST_BYTES: usize = 1024;

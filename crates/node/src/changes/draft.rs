@@ -1,0 +1,120 @@
+//! A change of the catalog: all of it or none.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
+use menzil_base::config::Settings;
+use menzil_model::Name;
+use serde_json::Value;
+
+use super::Turn;
+use crate::catalog::{CLUSTER_NAME, Catalog};
+use crate::driver::Node;
+use crate::users::{Directory, UserTable};
+
+/// Why nothing was changed.
+#[derive(Debug)]
+pub enum ChangeError {
+    /// It names the field and the fix.
+    Invalid(String),
+    NoUser(String),
+    UserExists(String),
+    NoVirtualHost(String),
+    /// What was to be removed is not there.
+    Absent,
+    /// That virtual host may not be deleted.
+    Protected(String),
+    NoRoom,
+    Stopping,
+}
+
+impl fmt::Display for ChangeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Invalid(what) => f.write_str(what),
+            Self::NoUser(name) => write!(f, "there is no user {name:?}"),
+            Self::UserExists(name) => write!(f, "the user {name:?} already exists"),
+            Self::NoVirtualHost(name) => f.write_str(&crate::changes::unknown_vhost(name)),
+            Self::Absent => f.write_str("it is not there"),
+            Self::Protected(name) => write!(
+                f,
+                "Refusing to delete virtual host '{name}' because it is protected from deletion"
+            ),
+            Self::NoRoom => f.write_str("the disk is full: free some space"),
+            Self::Stopping => f.write_str("the server stops"),
+        }
+    }
+}
+
+impl From<String> for ChangeError {
+    fn from(what: String) -> Self {
+        Self::Invalid(what)
+    }
+}
+
+/// Makes a change in somebody's name and returns once it is on disk and in force. Not for tasks.
+pub fn change<T>(
+    node: &Node,
+    by: &Name,
+    work: impl FnOnce(&mut Draft<'_>) -> Result<T, ChangeError>,
+) -> Result<T, ChangeError> {
+    let turn = Turn::take(node, by);
+    let mut draft = turn.draft();
+    let done = work(&mut draft)?;
+    turn.commit(draft)?;
+    Ok(done)
+}
+
+/// The catalog as it is to be, and what it is checked against.
+pub struct Draft<'a> {
+    pub catalog: Catalog,
+    pub settings: &'a Settings,
+    pub table: Arc<UserTable>,
+    /// All that there will be.
+    pub vhosts: BTreeSet<Name>,
+}
+
+impl Draft<'_> {
+    pub fn directory(&self) -> Directory<'_> {
+        Directory {
+            table: &self.table,
+            catalog: &self.catalog,
+        }
+    }
+
+    /// Entries that differ so far.
+    pub fn change_count(&mut self) -> usize {
+        self.catalog
+            .sections()
+            .iter()
+            .map(|(_, stored)| stored.change_count())
+            .sum()
+    }
+
+    /// True where it is new.
+    pub fn set_global_parameter(&mut self, name: &str, value: Value) -> Result<bool, ChangeError> {
+        super::parameters::check_depth(&value)?;
+        if name == CLUSTER_NAME {
+            // It goes into a frame of the handshake.
+            name_of(CLUSTER_NAME, value.as_str().unwrap_or_default())?;
+        }
+        Ok(self
+            .catalog
+            .global_parameters
+            .set([name_of("name", name)?], value))
+    }
+}
+
+/// Of a user or a virtual host that is to be made. One that is there keeps whatever name it has.
+pub fn check_new_name(field: &str, name: &str) -> Result<(), String> {
+    if name.contains(char::is_control) {
+        return Err(format!("{field}: {name:?} may have no control characters"));
+    }
+    Ok(())
+}
+
+pub(super) fn name_of(field: &str, text: &str) -> Result<Name, String> {
+    let name = Name::new(text.as_bytes()).filter(|name| !name.is_empty());
+    name.ok_or_else(|| format!("{field}: it must be a text of 1 to 255 bytes"))
+}

@@ -1,0 +1,58 @@
+//! Bounds of parameters, which are any JSON and stay in memory.
+
+use serde_json::Value;
+
+use crate::catalog::section::Section;
+
+impl<const N: usize> Section<N, Value> {
+    /// Refuses a draft that has changed them and left them too large. An import does not ask: it is
+    /// an administrator's.
+    pub fn check_size(&self) -> Result<(), String> {
+        let sizes = self.iter().map(|(_, value)| ENTRY_BYTES + memory_of(value));
+        if self.changes().next().is_some() && sizes.sum::<usize>() > MIB_MAX << 20 {
+            return Err(format!(
+                "value: parameters may take {MIB_MAX} MiB of memory in all: shorten it, or clear others"
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// An export nests it deeper still, and has to read again.
+pub(super) fn check_depth(value: &Value) -> Result<(), String> {
+    if depth_of(value) > DEPTH_MAX {
+        return Err(format!("value: it may be nested {DEPTH_MAX} deep at most"));
+    }
+    Ok(())
+}
+
+fn depth_of(value: &Value) -> usize {
+    children(value)
+        .map(|child| 1 + depth_of(child))
+        .max()
+        .unwrap_or(0)
+}
+
+/// An estimate: small objects take a hundred times their text.
+fn memory_of(value: &Value) -> usize {
+    let own = match value {
+        Value::Object(fields) => ENTRY_BYTES + fields.keys().map(String::len).sum::<usize>(),
+        Value::String(text) => text.len(),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::Array(_) => 0,
+    };
+    VALUE_BYTES + own + children(value).map(memory_of).sum::<usize>()
+}
+
+fn children(value: &Value) -> impl Iterator<Item = &Value> {
+    let fields = value
+        .as_object()
+        .into_iter()
+        .flat_map(serde_json::Map::values);
+    fields.chain(value.as_array().into_iter().flatten())
+}
+
+const MIB_MAX: usize = 16;
+const DEPTH_MAX: usize = 64;
+/// A node of a map.
+const ENTRY_BYTES: usize = 640;
+const VALUE_BYTES: usize = 128;

@@ -1,0 +1,163 @@
+//! Changes of users, their permissions and their limits.
+
+use menzil_base::entropy::entropy;
+use menzil_base::password::StoredPassword;
+use menzil_core::Right;
+use menzil_model::Name;
+
+use super::draft::{check_new_name, name_of};
+use super::{ChangeError, Draft};
+use crate::catalog::{Limits, Permission, TopicPermission, User};
+use crate::users::GUEST;
+
+impl Draft<'_> {
+    /// True where it is new.
+    pub fn put_user(
+        &mut self,
+        name: &str,
+        password: StoredPassword,
+        tags: Vec<String>,
+    ) -> Result<bool, ChangeError> {
+        let user = name_of("name", name)?;
+        let before = self.directory().account(name.as_bytes());
+        if before.is_some_and(|before| before.password() == password && before.tags() == tags) {
+            return Ok(false);
+        }
+        let is_new = before.is_none();
+        self.check_changeable(name)?;
+        if is_new {
+            check_new_name("name", name)?;
+            // A user of that name may have been taken out of the settings.
+            self.forget_user(name);
+        }
+        let same = self
+            .catalog
+            .users
+            .get([name])
+            .filter(|before| before.password == password);
+        let [fresh @ .., _, _, _, _, _, _, _, _] = entropy().to_le_bytes();
+        let serial = same.map_or(fresh, |same| same.serial);
+        self.catalog.users.set(
+            [user],
+            User {
+                password,
+                serial,
+                tags,
+            },
+        );
+        Ok(is_new)
+    }
+
+    /// With its permissions and limits; its connections are closed.
+    pub fn delete_user(&mut self, name: &str) -> Result<(), ChangeError> {
+        let user = self.user(name)?;
+        self.check_changeable(name)?;
+        self.forget_user(name);
+        if name == GUEST || self.settings.is_mqtt_anonymous_user(name.as_bytes()) {
+            self.catalog.retired.set([user], ());
+        }
+        Ok(())
+    }
+
+    /// Whether the settings leave that user to the catalog.
+    pub fn check_changeable(&self, name: &str) -> Result<(), String> {
+        if self.table.decides(name.as_bytes()) {
+            return Err(format!(
+                "name: the settings decide about the user {name:?}: change it there, or use another name"
+            ));
+        }
+        Ok(())
+    }
+
+    fn forget_user(&mut self, name: &str) {
+        self.catalog.users.remove([name]);
+        self.catalog.user_limits.remove([name]);
+        self.catalog.permissions.remove_under(name.as_bytes());
+        self.catalog.topic_permissions.remove_under(name.as_bytes());
+    }
+
+    /// True where the user had none there.
+    pub fn set_permission(
+        &mut self,
+        user: &str,
+        vhost: &str,
+        permission: Permission,
+    ) -> Result<bool, ChangeError> {
+        let key = [self.user(user)?, self.vhost(vhost)?];
+        for right in [Right::Configure, Right::Write, Right::Read] {
+            permission.of(right).check(right.name())?;
+        }
+        let before = self
+            .directory()
+            .permission(user.as_bytes(), vhost.as_bytes());
+        let is_new = before.is_none();
+        if before != Some(&permission) {
+            self.catalog.permissions.set(key, Some(permission));
+        }
+        Ok(is_new)
+    }
+
+    pub fn clear_permission(&mut self, user: &str, vhost: &str) -> Result<(), ChangeError> {
+        let key = [self.user(user)?, self.vhost(vhost)?];
+        let has_one = |draft: &Self| {
+            draft
+                .directory()
+                .permission(user.as_bytes(), vhost.as_bytes())
+                .is_some()
+        };
+        if !has_one(self) {
+            return Err(ChangeError::Absent);
+        }
+        self.catalog.permissions.remove([user, vhost]);
+        if has_one(self) {
+            self.catalog.permissions.set(key, None);
+        }
+        Ok(())
+    }
+
+    /// True where the user had none on that exchange, which need not be there yet.
+    pub fn set_topic_permission(
+        &mut self,
+        [user, vhost, exchange]: [&str; 3],
+        permission: TopicPermission,
+    ) -> Result<bool, ChangeError> {
+        let exchange = if exchange.is_empty() {
+            Name::empty()
+        } else {
+            name_of("exchange", exchange)?
+        };
+        let key = [self.user(user)?, self.vhost(vhost)?, exchange];
+        permission.write.check("write")?;
+        permission.read.check("read")?;
+        Ok(self.catalog.topic_permissions.set(key, permission))
+    }
+
+    pub fn change_user_limits(
+        &mut self,
+        user: &str,
+        change: impl FnOnce(&mut Limits),
+    ) -> Result<(), ChangeError> {
+        let key = [self.user(user)?];
+        let mut limits = self
+            .catalog
+            .user_limits
+            .get([user])
+            .cloned()
+            .unwrap_or_default();
+        change(&mut limits);
+        limits.check([Limits::CONNECTIONS, Limits::CHANNELS])?;
+        if limits.0.is_empty() {
+            self.catalog.user_limits.remove(key);
+        } else {
+            self.catalog.user_limits.set(key, limits);
+        }
+        Ok(())
+    }
+
+    fn user(&self, name: &str) -> Result<Name, ChangeError> {
+        let account = self.directory().account(name.as_bytes());
+        account
+            .map(|_| Name::cut(name.as_bytes()))
+            .ok_or_else(|| ChangeError::NoUser(name.to_owned()))
+    }
+}

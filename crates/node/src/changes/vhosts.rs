@@ -1,0 +1,150 @@
+//! Changes of virtual hosts, their limits and their parameters.
+
+use menzil_model::Name;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::Turn;
+use super::draft::{check_new_name, name_of};
+use super::{ChangeError, Draft};
+use crate::catalog::{Limits, TagList, VirtualHost};
+use crate::driver::Node;
+
+/// The component of the parameter that stands for a virtual host's limits.
+pub const VHOST_LIMITS: &str = "vhost-limits";
+
+/// What is said of a virtual host. What is not said stays as it is.
+#[derive(Clone, Debug, Default, Deserialize)]
+pub struct Description {
+    pub description: Option<String>,
+    pub tags: Option<TagList>,
+    pub default_queue_type: Option<String>,
+    pub protected_from_deletion: Option<bool>,
+    pub tracing: Option<bool>,
+}
+
+impl Draft<'_> {
+    /// Makes it if it is not there, and says whether it did.
+    pub fn add_vhost(&mut self, text: &str) -> Result<bool, ChangeError> {
+        let name = name_of("name", text)?;
+        if !self.vhosts.insert(name.clone()) {
+            return Ok(false);
+        }
+        check_new_name("name", text)?;
+        if self.vhosts.len() > VHOSTS_MAX {
+            return Err(format!("a node has at most {VHOSTS_MAX} virtual hosts").into());
+        }
+        self.forget_vhost(&name);
+        self.catalog.vhosts.set(
+            [name],
+            VirtualHost {
+                is_added: true,
+                ..VirtualHost::default()
+            },
+        );
+        Ok(true)
+    }
+
+    pub fn describe_vhost(&mut self, name: &str, said: &Description) -> Result<(), ChangeError> {
+        let prefers_quorum = match said.default_queue_type.as_deref() {
+            None => None,
+            Some("" | "undefined" | "classic" | "rabbit_classic_queue") => Some(false),
+            Some("quorum" | "rabbit_quorum_queue") => Some(true),
+            Some(other) => return Err(format!("default_queue_type: {other:?} is not a valid queue type here, only classic and quorum").into()),
+        };
+        self.change_vhost(name, |vhost| {
+            if let Some(description) = &said.description {
+                vhost.description.clone_from(description);
+            }
+            if let Some(tags) = &said.tags {
+                vhost.tags = tags.names();
+            }
+            vhost.prefers_quorum = prefers_quorum.unwrap_or(vhost.prefers_quorum);
+            vhost.tracing = said.tracing.unwrap_or(vhost.tracing);
+            vhost.protected_from_deletion = said
+                .protected_from_deletion
+                .unwrap_or(vhost.protected_from_deletion);
+        })
+    }
+
+    pub fn change_vhost(
+        &mut self,
+        name: &str,
+        change: impl FnOnce(&mut VirtualHost),
+    ) -> Result<(), ChangeError> {
+        let key = [self.vhost(name)?];
+        let before = self.catalog.vhost(name.as_bytes());
+        let mut vhost = before.clone();
+        change(&mut vhost);
+        vhost.limits.check([Limits::CONNECTIONS, Limits::QUEUES])?;
+        if vhost != *before {
+            self.catalog.vhosts.set(key, vhost);
+        }
+        Ok(())
+    }
+
+    /// Of any component but that of operator policies, which shards have.
+    pub fn set_parameter(
+        &mut self,
+        [vhost, component, name]: [&str; 3],
+        value: &Value,
+    ) -> Result<(), ChangeError> {
+        if component == VHOST_LIMITS {
+            let limits = Limits::deserialize(value).map_err(|why| format!("value: {why}"))?;
+            return self.change_vhost(vhost, |vhost| vhost.limits = limits);
+        }
+        let key = [
+            self.vhost(vhost)?,
+            name_of("component", component)?,
+            name_of("name", name)?,
+        ];
+        super::parameters::check_depth(value)?;
+        self.catalog.parameters.set(key, value.clone());
+        Ok(())
+    }
+
+    pub(super) fn vhost(&self, name: &str) -> Result<Name, ChangeError> {
+        let found = self.vhosts.get(name.as_bytes()).cloned();
+        found.ok_or_else(|| ChangeError::NoVirtualHost(name.to_owned()))
+    }
+
+    fn forget_vhost(&mut self, name: &Name) {
+        self.catalog.vhosts.remove([name]);
+        self.catalog.parameters.remove_under(name.as_bytes());
+        self.catalog
+            .permissions
+            .remove_where(|[_, vhost]| vhost == name);
+        self.catalog
+            .topic_permissions
+            .remove_where(|[_, vhost, _]| vhost == name);
+    }
+}
+
+/// With all that it has; its connections are closed. Not for tasks.
+///
+/// The contents go first: a crash between leaves it empty, and not its messages without the
+/// permissions that guarded them.
+pub fn delete_vhost(node: &Node, by: &Name, name: &str) -> Result<(), ChangeError> {
+    let turn = Turn::take(node, by);
+    let mut draft = turn.draft();
+    let shard = node
+        .shards
+        .get(name.as_bytes())
+        .ok_or(ChangeError::Absent)?;
+    if draft.catalog.vhost(name.as_bytes()).protected_from_deletion {
+        return Err(ChangeError::Protected(name.to_owned()));
+    }
+    if node.settings.virtual_hosts.iter().any(|one| one == name) {
+        return Err(format!(
+            "the setting virtual_hosts names {name:?}: take it out there and restart first"
+        )
+        .into());
+    }
+    turn.check_room(0)?;
+    node.shards.delete(node, &shard);
+    draft.forget_vhost(&shard.name);
+    turn.commit(draft)
+}
+
+/// Each costs a look after every commit, and a file.
+const VHOSTS_MAX: usize = 4096;

@@ -1,0 +1,44 @@
+//! Open connections and channels, by virtual host and by user.
+
+use std::collections::HashMap;
+
+use menzil_model::Name;
+use parking_lot::Mutex;
+
+/// What the limits of users and virtual hosts are compared with.
+#[derive(Default)]
+pub(crate) struct ConnectionCounts(pub(crate) Mutex<Taken>);
+
+#[derive(Default)]
+pub(crate) struct Taken {
+    pub(crate) vhosts: Counts,
+    pub(crate) users: Counts,
+    pub(crate) channels: Counts,
+}
+
+/// Has no zeros.
+#[derive(Default)]
+pub(crate) struct Counts(HashMap<Name, u64>);
+
+impl Counts {
+    pub(crate) fn of(&self, name: &Name) -> u64 {
+        self.0.get(name).copied().unwrap_or(0)
+    }
+
+    /// The error is the limit.
+    pub(crate) fn check(&self, name: &Name, limit: Option<u64>) -> Result<(), u64> {
+        let count = self.of(name);
+        limit.filter(|limit| count >= *limit).map_or(Ok(()), Err)
+    }
+
+    pub(crate) fn add(&mut self, name: &Name) {
+        *self.0.entry(name.clone()).or_default() += 1;
+    }
+
+    pub(crate) fn subtract(&mut self, name: &Name, less: u64) {
+        match self.0.get_mut(name) {
+            Some(count) if *count > less => *count -= less,
+            _ => drop(self.0.remove(name)),
+        }
+    }
+}

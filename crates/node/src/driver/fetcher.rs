@@ -1,0 +1,348 @@
+//! Threads that read message bodies back from the journal and the pager, so that neither a shard
+//! nor a socket waits for a disk read.
+//!
+//! Large bodies in memory share a budget of half the memory watermark. A read that would exceed it
+//! waits while others are served. So that stuck consumers cannot starve the rest, one waiting read
+//! is admitted anyway after each [`PATIENCE`] without room.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use menzil_base::log;
+use menzil_core::{Command, Effect, Wanted};
+use menzil_model::fact::{read_chunk, read_message, read_short_message};
+use menzil_model::{Message, Position, QueueId, Sequence, ShardId};
+use parking_lot::{Condvar, Mutex};
+
+use super::Node;
+use super::chunks::SharedChunks;
+use super::shard_driver::{ShardDriver, Touched};
+use crate::pager::{ReadRecord, shared_bytes};
+
+/// What is to be read. Shards bound how much they ask for.
+#[derive(Default)]
+pub(crate) struct Fetches {
+    backlog: Mutex<Backlog>,
+    arrived: Condvar,
+    chunks: SharedChunks,
+}
+
+#[derive(Default)]
+struct Backlog {
+    fetches: VecDeque<Fetch>,
+    /// Reads of large bodies that wait for room in the budget.
+    waiting: VecDeque<Fetch>,
+    /// Since when none of them was admitted.
+    stalled_since: Option<Instant>,
+    /// Bytes of the admitted large reads that are not finished.
+    reserved_bytes: u64,
+    closed: bool,
+}
+
+struct Fetch {
+    shard: ShardId,
+    /// With the shard, whose it is: see [`ShardDriver::tenancy`].
+    since: u64,
+    queue: QueueId,
+    wanted: Vec<Wanted>,
+    spare: Vec<Arc<Message>>,
+    /// Its part of [`Backlog::reserved_bytes`].
+    reserved_bytes: u64,
+}
+
+impl Fetches {
+    /// Takes in an effect of a shard that asks for messages; others are none of its business.
+    pub(crate) fn push(&self, (shard, since): (ShardId, u64), effect: Effect) {
+        let Effect::Fetch {
+            queue,
+            wanted,
+            spare,
+        } = effect
+        else {
+            return;
+        };
+        let fetch = Fetch {
+            shard,
+            since,
+            queue,
+            wanted,
+            spare,
+            reserved_bytes: 0,
+        };
+        self.backlog.lock().fetches.push_back(fetch);
+        self.arrived.notify_one();
+    }
+
+    /// Lets the threads end.
+    pub(crate) fn close(&self) {
+        self.backlog.lock().closed = true;
+        self.arrived.notify_all();
+    }
+
+    fn next(&self, node: &Node) -> Option<Fetch> {
+        let mut backlog = self.backlog.lock();
+        loop {
+            if backlog.closed {
+                return None;
+            }
+            if let Some(fetch) = self.admit(node, &mut backlog) {
+                return Some(fetch);
+            }
+            match backlog.fetches.pop_front() {
+                Some(fetch) if self.is_large(node, &fetch) => backlog.waiting.push_back(fetch),
+                Some(fetch) => return Some(fetch),
+                None if backlog.waiting.is_empty() => self.arrived.wait(&mut backlog),
+                None => _ = self.arrived.wait_for(&mut backlog, LOOK_EVERY),
+            }
+        }
+    }
+
+    /// The first waiting read that fits into the budget, or the oldest if patience has run out.
+    fn admit(&self, node: &Node, backlog: &mut Backlog) -> Option<Fetch> {
+        backlog.waiting.front()?;
+        let used = self.chunks.bytes() + backlog.reserved_bytes;
+        let room = budget_bytes(node).saturating_sub(used);
+        let fits = |fetch: &Fetch| used == 0 || self.missing_bytes(node, fetch) <= room;
+        let since = *backlog.stalled_since.get_or_insert_with(Instant::now);
+        let overdue = (since.elapsed() >= PATIENCE).then_some(0);
+        let at = overdue.or_else(|| backlog.waiting.iter().position(fits))?;
+        let mut fetch = backlog.waiting.remove(at)?;
+        if at == 0 {
+            backlog.stalled_since = None;
+        }
+        fetch.reserved_bytes = self.missing_bytes(node, &fetch);
+        backlog.reserved_bytes += fetch.reserved_bytes;
+        Some(fetch)
+    }
+
+    fn is_large(&self, node: &Node, fetch: &Fetch) -> bool {
+        let bytes = self.missing_bytes(node, fetch);
+        bytes > 0 && bytes > budget_bytes(node) / LARGE_SHARE
+    }
+
+    /// At most how many bytes of chunks the read adds to memory.
+    fn missing_bytes(&self, node: &Node, fetch: &Fetch) -> u64 {
+        let missing = fetch.wanted.iter().filter(|wanted| {
+            let key = ((fetch.shard, fetch.since), wanted.chunks.first);
+            wanted.chunks.count > 0 && !self.chunks.contains(key)
+        });
+        let count: u64 = missing.map(|wanted| u64::from(wanted.chunks.count)).sum();
+        let paged = fetch.wanted.iter().filter(|wanted| wanted.is_paged());
+        let paged = paged.filter_map(|Wanted { origin, .. }| {
+            let key = ((fetch.shard, fetch.since), origin.index);
+            shared_bytes(*origin).filter(|_| !self.chunks.contains(key))
+        });
+        count * node.shards.settings.chunk_bytes as u64 + paged.sum::<u64>()
+    }
+
+    fn release(&self, fetch: &Fetch) {
+        if fetch.reserved_bytes > 0 {
+            self.backlog.lock().reserved_bytes -= fetch.reserved_bytes;
+        }
+    }
+}
+
+fn budget_bytes(node: &Node) -> u64 {
+    (node.alarms.reading().memory_limit / 2).max(BUDGET_BYTES_MIN)
+}
+
+/// A watermark of 0 blocks publishers, and must not slow down draining.
+const BUDGET_BYTES_MIN: u64 = 128 << 20;
+/// Reads below this fraction of the budget never wait.
+const LARGE_SHARE: u64 = 16;
+const PATIENCE: Duration = Duration::from_secs(10);
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+
+/// Reads what is asked for until the server stops.
+pub(crate) fn fetch_loop(node: &Node) {
+    let mut touched = Touched::new();
+    while let Some(mut fetch) = node.fetches.next(node) {
+        let Some(shard) = node
+            .shards
+            .all()
+            .find(|shard| shard.tenancy() == (fetch.shard, fetch.since))
+        else {
+            node.fetches.release(&fetch);
+            continue;
+        };
+        let spare = std::mem::take(&mut fetch.spare);
+        let last = read_ahead_from(&fetch.wanted);
+        let (messages, unread) = if fetch.wanted.iter().any(Wanted::is_paged) {
+            read_with_paged(node, &fetch, spare)
+        } else {
+            read(node, &fetch, spare)
+        };
+        node.fetches.release(&fetch);
+        let queue = fetch.queue;
+        let fetched = Command::Fetched { queue, messages };
+        let mut batch = shard.batch(node);
+        let damaged_before = batch.damaged();
+        batch.execute(fetched, &mut touched);
+        // A record that was settled meanwhile may be gone, and nobody misses it.
+        let is_lost = batch.damaged() > damaged_before;
+        drop(batch);
+        if is_lost {
+            report(&shard, &unread);
+        }
+        node.flush(&mut touched);
+        // Only now: nobody waits for this.
+        if let Some(last) = last {
+            node.journal.read_ahead(fetch.shard, last);
+        }
+    }
+}
+
+/// The last record of a run of neighbours in the journal. What follows scattered records is
+/// mostly not this queue's, and is not read ahead.
+fn read_ahead_from(wanted: &[Wanted]) -> Option<u64> {
+    let (first, last) = (wanted.first()?, wanted.last()?);
+    let span = last.origin.index.checked_sub(first.origin.index)?;
+    let records: u64 = wanted
+        .iter()
+        .map(|one| 1 + u64::from(one.chunks.count))
+        .sum();
+    (!last.is_paged() && span < 2 * records).then_some(last.origin.index)
+}
+
+fn report(shard: &ShardDriver, unread: &[(u64, String)]) {
+    for (index, why) in unread {
+        let index = *index;
+        let shard_id = shard.id;
+        let record = Position {
+            shard: shard_id,
+            index,
+        };
+        log::error(
+            "message cannot be read and is dropped",
+            &[
+                ("virtual_host", &shard.name),
+                ("record", &record),
+                ("why", why),
+            ],
+        );
+    }
+}
+
+/// What was read for each entry, and the records of those that could not be, with the reason.
+/// A paged message has record 0.
+type Read = (Vec<(Sequence, Option<Arc<Message>>)>, Vec<(u64, String)>);
+
+/// Reads a run of which the pager has some messages, or all.
+fn read_with_paged(node: &Node, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {
+    let all = &fetch.wanted;
+    let (paged, wanted): (Vec<Wanted>, _) = all.iter().partition(|wanted| wanted.is_paged());
+    let origins: Vec<_> = paged.iter().map(|wanted| wanted.origin).collect();
+    let share = |index, read: &ReadRecord<'_>| {
+        let key = ((fetch.shard, fetch.since), index);
+        node.fetches.chunks.get_or_read(key, read)
+    };
+    let mut paged = node.pager.read(&origins, &mut spare, share).into_iter();
+    let of_journal = Fetch {
+        wanted,
+        spare: Vec::new(),
+        ..*fetch
+    };
+    let (journaled, mut unread) = read(node, &of_journal, spare);
+    let mut journaled = journaled.into_iter();
+    let messages = all.iter().filter_map(|wanted| {
+        if !wanted.is_paged() {
+            return journaled.next();
+        }
+        let message = paged.next()?.map_err(|why| unread.push((0, why)));
+        Some((wanted.sequence, message.ok()))
+    });
+    (messages.collect(), unread)
+}
+
+/// Reads a run from the journal: its records at once, for most are neighbours.
+fn read(node: &Node, fetch: &Fetch, spare: Vec<Arc<Message>>) -> Read {
+    let mut wanted = fetch.wanted.iter();
+    let is_ascending = fetch
+        .wanted
+        .is_sorted_by(|one, next| one.origin.index < next.origin.index);
+    if is_ascending && wanted.all(|wanted| wanted.chunks.count == 0) {
+        read_in_order(node, fetch, spare)
+    } else {
+        read_any(node, fetch)
+    }
+}
+
+/// The usual run: each message is made where its record was read, which is copied once.
+fn read_in_order(node: &Node, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {
+    let wanted = &fetch.wanted;
+    let indexes: Vec<u64> = wanted.iter().map(|wanted| wanted.origin.index).collect();
+    let absent = |wanted: &Wanted| (wanted.sequence, None);
+    let mut messages: Vec<_> = wanted.iter().map(absent).collect();
+    let mut unread = Vec::new();
+    node.journal
+        .read_each(fetch.shard, &indexes, &mut |at, record| {
+            let (Some(wanted), Some(place)) = (wanted.get(at), messages.get_mut(at)) else {
+                return;
+            };
+            let message = record
+                .map_err(|error| error.to_string())
+                .and_then(|record| {
+                    read_short_message(record, wanted.origin.part, spare.pop())
+                        .map_err(|error| error.to_string())
+                });
+            match message {
+                Ok(message) => place.1 = Some(message),
+                Err(why) => unread.push((wanted.origin.index, why)),
+            }
+        });
+    (messages, unread)
+}
+
+/// Bodies in parts, and several messages of one record.
+fn read_any(node: &Node, fetch: &Fetch) -> Read {
+    let mut indexes: Vec<u64> = fetch.wanted.iter().map(|one| one.origin.index).collect();
+    indexes.sort_unstable();
+    indexes.dedup();
+    let records = node.journal.read_many(fetch.shard, &indexes);
+    let record = |index: u64| {
+        let at = indexes.binary_search(&index).ok();
+        match at.and_then(|at| records.get(at)) {
+            Some(Ok(record)) => Ok(record),
+            Some(Err(why)) => Err(why.to_string()),
+            None => Err("it was not read".to_owned()),
+        }
+    };
+    let mut messages = Vec::with_capacity(fetch.wanted.len());
+    let mut unread = Vec::new();
+    for wanted in &fetch.wanted {
+        let message = match message_of(node, fetch, wanted, record) {
+            Ok(message) => Some(message),
+            Err(why) => {
+                unread.push((wanted.origin.index, why));
+                None
+            }
+        };
+        messages.push((wanted.sequence, message));
+    }
+    (messages, unread)
+}
+
+fn chunk_of(node: &Node, fetch: &Fetch, index: u64) -> Result<bytes::Bytes, String> {
+    let shard = fetch.shard;
+    let key = ((shard, fetch.since), index);
+    node.fetches.chunks.get_or_read(key, || {
+        let record = node.journal.read(Position { shard, index });
+        read_chunk(&record.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
+    })
+}
+
+fn message_of<'a>(
+    node: &Node,
+    fetch: &Fetch,
+    wanted: &Wanted,
+    record: impl Fn(u64) -> Result<&'a Vec<u8>, String>,
+) -> Result<Arc<Message>, String> {
+    let chunks = wanted
+        .chunks
+        .indexes()
+        .map(|index| chunk_of(node, fetch, index))
+        .collect::<Result<_, String>>()?;
+    let origin = wanted.origin;
+    read_message(record(origin.index)?, origin.part, chunks).map_err(|error| error.to_string())
+}

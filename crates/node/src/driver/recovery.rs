@@ -1,0 +1,157 @@
+//! Rebuilds shards from a data directory: checkpoints and the log are applied as they are read.
+
+pub mod inventory;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use menzil_base::log;
+use menzil_core::{Shard, ShardSettings};
+use menzil_journal::{Damage, Replay};
+use menzil_model::fact::Content;
+use menzil_model::wire::Reader;
+use menzil_model::{Class, Fact, Name, Position, ShardId};
+
+use crate::catalog::Catalog;
+use inventory::Census;
+
+/// Shards in the making.
+pub(crate) struct Recovery {
+    pub(crate) settings: ShardSettings,
+    pub(crate) catalog: Catalog,
+    /// Those whose virtual host was deleted.
+    pub(crate) vacant: BTreeSet<ShardId>,
+    shards: BTreeMap<ShardId, Shard>,
+    census: Census,
+    quarantined: u64,
+}
+
+/// A shard that is whole again, or new.
+pub struct Recovered {
+    pub(crate) id: ShardId,
+    pub name: Name,
+    pub shard: Shard,
+    pub is_new: bool,
+}
+
+impl Recovery {
+    pub(crate) fn new(settings: ShardSettings) -> Self {
+        Self {
+            settings,
+            catalog: Catalog::default(),
+            vacant: BTreeSet::new(),
+            shards: BTreeMap::new(),
+            census: Census::default(),
+            quarantined: 0,
+        }
+    }
+
+    /// Records that were damaged.
+    pub(crate) fn quarantined(&self) -> u64 {
+        self.quarantined
+    }
+
+    /// See [`Shard::depends_on_time`].
+    pub(crate) fn depends_on_time(&self) -> bool {
+        self.shards.values().any(Shard::depends_on_time)
+    }
+
+    /// For the shards that there are, and those to come.
+    pub(crate) fn set_clock_lead(&mut self, lead_ms: u64) {
+        self.settings.clock_lead_ms = lead_ms;
+        for shard in self.shards.values_mut() {
+            shard.set_clock_lead(lead_ms);
+        }
+    }
+
+    /// The recovered shards, and an empty one for each name of settings or catalog that has none.
+    /// Virtual hosts that are in the folder and not in the settings stay.
+    pub(crate) fn finish(&mut self, configured: &[Name]) -> Vec<Recovered> {
+        let mut next = self.shards.keys().next_back().map_or(1, |last| last.0 + 1);
+        let mut all: Vec<Recovered> = std::mem::take(&mut self.shards)
+            .into_iter()
+            .filter(|(id, _)| !self.vacant.contains(id))
+            .map(|(id, shard)| Recovered {
+                id,
+                name: shard.name().clone(),
+                shard,
+                is_new: false,
+            })
+            .collect();
+        let described = self.catalog.vhosts.iter().map(|([name], _)| name);
+        for name in configured.iter().chain(described) {
+            if all.iter().any(|recovered| recovered.name == *name) {
+                continue;
+            }
+            let id = self.vacant.pop_first().unwrap_or(ShardId(next));
+            all.push(Recovered {
+                id,
+                name: name.clone(),
+                shard: Shard::new(self.settings.clone()),
+                is_new: true,
+            });
+            next = next.max(id.0 + 1);
+        }
+        all
+    }
+
+    fn apply(&mut self, id: ShardId, index: u64, fact: Fact) -> Result<(), String> {
+        if id == ShardId::CATALOG {
+            return self.catalog.apply(&fact);
+        }
+        if matches!(fact, Fact::VirtualHostDeleted) {
+            self.vacant.insert(id);
+        } else {
+            self.vacant.remove(&id);
+        }
+        self.shard(id).apply(index, fact);
+        Ok(())
+    }
+
+    fn shard(&mut self, id: ShardId) -> &mut Shard {
+        self.shards
+            .entry(id)
+            .or_insert_with(|| Shard::new(self.settings.clone()))
+    }
+}
+
+impl Replay for Recovery {
+    fn checkpoint(&mut self, shard: ShardId, index: u64, payload: &[u8]) -> Result<(), String> {
+        let mut reader = Reader::new(payload);
+        while !reader.is_empty() {
+            let bytes = reader.long_string().map_err(|_| "it ends early")?;
+            let fact = decode(bytes)?;
+            self.census.learn(shard, &fact, true);
+            self.apply(shard, index, fact)?;
+        }
+        Ok(())
+    }
+
+    fn record(&mut self, position: Position, _class: Class, payload: &[u8]) -> Result<(), String> {
+        let fact = decode(payload)?;
+        self.census.learn(position.shard, &fact, false);
+        self.apply(position.shard, position.index, fact)
+    }
+
+    fn needed_records(&self, each: &mut dyn FnMut(ShardId, u64, u64)) {
+        for (id, shard) in &self.shards {
+            shard.needs(&mut |first, count, _| each(*id, first, count));
+        }
+    }
+
+    fn missing_shards(&self) -> Vec<ShardId> {
+        self.census.missing_shards()
+    }
+
+    fn quarantined(&mut self, position: Position, class: Class, what: &Damage) {
+        self.quarantined += 1;
+        let class = format!("{class:?}");
+        log::error(
+            "a record is damaged and set aside",
+            &[("record", &position), ("class", &class), ("what", what)],
+        );
+    }
+}
+
+fn decode(bytes: &[u8]) -> Result<Fact, String> {
+    Fact::decode(bytes, Content::Skip).map_err(|error| error.to_string())
+}

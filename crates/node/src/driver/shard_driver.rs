@@ -1,0 +1,500 @@
+//! One shard behind one mutex, taken once per batch of commands by whoever has them.
+
+mod access;
+mod mqtt;
+mod observe;
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+
+use menzil_core::{
+    Census, ChannelKey, Command, Counters, Definition, Delay, DelaySummary, Effective, Frozen,
+    Object, Output, PublishRef, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, Refusal, Shard,
+    Stays, Summary, TopicPublish, Topology,
+};
+use menzil_journal::{Freeze, Marks};
+use menzil_model::fact::PolicyDefinition;
+use menzil_model::{ConnectionId, DeliveryTag, Map, Message, Name, Sequence, ShardId};
+use menzil_mqtt::Traffic;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
+
+use super::dispatch::{Open, Outlet, stop_if_panicking};
+use super::link::{Link, OutboundGuard};
+use super::{Node, ShardLog};
+use crate::meters::histogram::BYTES;
+use crate::meters::{Latencies, Meters};
+
+/// A virtual host's state and who waits for it.
+pub struct ShardDriver {
+    pub id: ShardId,
+    pub name: Name,
+    /// How far the journal is with it.
+    pub marks: Arc<Marks>,
+    state: Mutex<State>,
+    is_deleted: AtomicBool,
+    /// How far the shard was when this was made.
+    first_index: u64,
+    /// Links that hold output back until a commit.
+    pub(crate) waiting: Mutex<Vec<Arc<Link>>>,
+    /// The shard's next deadline is earlier than its timer knows.
+    pub(crate) timer: Notify,
+    pub latencies: Mutex<Latencies>,
+    /// Where answers go for clients within the process.
+    pub(crate) clients: Mutex<Map<ConnectionId, mpsc::Sender<Output>>>,
+    /// What its MQTT clients sent.
+    pub mqtt_received: Mutex<Traffic>,
+    /// What they were sent.
+    pub mqtt_sent: Mutex<Traffic>,
+    pub(crate) subscriber_share: crate::subscriber_memory::ShardShare,
+    /// By how much its body cache is smaller than `body_cache_bytes`.
+    pub(crate) cache_cut_bytes: AtomicU64,
+}
+
+struct State {
+    shard: Shard,
+    links: Map<ConnectionId, Arc<Link>>,
+    /// Links of connections that are not read while a `basic.get` waits for the journal.
+    parked: Vec<Arc<Link>>,
+    /// The deadline that the timer knows.
+    armed: u64,
+    meters: Meters,
+    /// Takes the journal's place once the virtual host is deleted.
+    null_log: Option<crate::null_log::NullLog>,
+}
+
+impl ShardDriver {
+    pub(crate) fn new(id: ShardId, name: Name, shard: Shard, marks: Arc<Marks>) -> Self {
+        Self {
+            id,
+            name,
+            first_index: marks.appended(),
+            marks,
+            state: Mutex::new(State {
+                shard,
+                links: Map::default(),
+                parked: Vec::new(),
+                armed: u64::MAX,
+                meters: Meters::default(),
+                null_log: None,
+            }),
+            is_deleted: AtomicBool::new(false),
+            waiting: Mutex::default(),
+            timer: Notify::new(),
+            latencies: Mutex::default(),
+            clients: Mutex::default(),
+            mqtt_received: Mutex::default(),
+            mqtt_sent: Mutex::default(),
+            subscriber_share: crate::subscriber_memory::ShardShare::default(),
+            cache_cut_bytes: AtomicU64::new(0),
+        }
+    }
+
+    /// Whether its virtual host is no more: who still has it is to let go.
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.is_deleted.load(Ordering::Acquire)
+    }
+
+    /// Takes the shard for some commands. Nothing may be awaited while the batch lives.
+    pub fn batch<'a>(&'a self, node: &'a Node) -> Batch<'a> {
+        node.pause.keep(&node.journal);
+        let state = self.state.lock();
+        Batch {
+            node,
+            driver: self,
+            now_ms: node.clock.now_ms(),
+            state,
+            log: ShardLog::new(&node.journal, self.id),
+            open: Open::default(),
+            visit: None,
+            left: None,
+        }
+    }
+
+    /// Lets whoever waits for the shard have it, before this thread asks for it again.
+    ///
+    /// It is taken with nothing else in hand: who gets it may need the journal, which a batch
+    /// holds until it ends.
+    pub fn give_way(&self) {
+        MutexGuard::unlock_fair(self.state.lock());
+    }
+
+    /// Holds the shard for a look, which is to be short, and lets whoever waits have it next.
+    pub fn look<T>(&self, at: impl FnOnce(&Shard) -> T) -> T {
+        let state = self.state.lock();
+        let seen = at(&state.shard);
+        MutexGuard::unlock_fair(state);
+        seen
+    }
+
+    /// What there is, in numbers, the queues by name. They are looked at some at a time, with
+    /// others between: what two queues say need not be of one moment.
+    pub fn numbers(&self) -> (Summary, Counters, Vec<QueueSummary>) {
+        let (mut summary, counters) = {
+            let shard = &self.state.lock().shard;
+            (shard.summary_of_objects(), shard.counters())
+        };
+        let mut queues = Vec::new();
+        let mut from = 0;
+        loop {
+            let state = self.state.lock();
+            let is_worth_more = (state.shard).summarize_queues(from, &mut summary, &mut queues);
+            MutexGuard::unlock_fair(state);
+            if !is_worth_more {
+                break;
+            }
+            from += QUEUES_COUNTED;
+        }
+        queues.sort_by(|a, b| a.name.cmp(&b.name));
+        // Deleted and declared again meanwhile.
+        queues.dedup_by(|a, b| a.name == b.name);
+        (summary, counters, queues)
+    }
+
+    /// As [`ShardDriver::numbers`], of MQTT sessions; with the number of retained topics.
+    pub(crate) fn census(&self) -> (Census, Counters, u64) {
+        let (mut census, mut from) = (Census::default(), 0);
+        loop {
+            let state = self.state.lock();
+            if !state.shard.count_sessions(from, &mut census) {
+                return (census, state.shard.counters(), state.shard.retained_count());
+            }
+            MutexGuard::unlock_fair(state);
+            from += QUEUES_COUNTED;
+        }
+    }
+
+    /// One queue in numbers, if it is there.
+    pub fn numbers_of(&self, queue: &[u8]) -> Option<QueueSummary> {
+        self.state.lock().shard.queue_summary(queue)
+    }
+
+    /// All policies.
+    pub fn policies(&self) -> Vec<PolicyDefinition> {
+        self.state.lock().shard.policies().cloned().collect()
+    }
+
+    /// What an exchange or queue is set to.
+    pub fn effective(&self, object: &Object) -> Option<Effective> {
+        self.state.lock().shard.effective(object)
+    }
+
+    /// The exchanges that delay; see [`Shard::delays`].
+    pub fn delays(&self) -> Vec<DelaySummary> {
+        self.state.lock().shard.delays()
+    }
+
+    /// See [`Shard::list_delays`].
+    pub fn list_delays(
+        &self,
+        exchange: &[u8],
+        after: Sequence,
+        count: usize,
+    ) -> Option<Vec<Delay>> {
+        let state = self.state.lock();
+        state.shard.list_delays(exchange, after, count)
+    }
+
+    /// Its exchanges, queues and bindings as they are now. The copy shares names and tables, and
+    /// still holds the shard for some 100 ms where there are 100,000 bindings: a question costs
+    /// as much by itself when it looks for what nearly matches, and there may be many of them.
+    pub fn topology(&self) -> Topology {
+        self.state.lock().shard.topology().clone()
+    }
+
+    /// The whole durable state, and what the journal knows of this moment. What can be copied
+    /// before it is, in turns between those of others. `None` once it is deleted.
+    pub(crate) fn freeze(&self, node: &Node) -> Option<(Frozen, Freeze)> {
+        let mut draft = self.state.lock().shard.draft();
+        loop {
+            let mut state = self.state.lock();
+            let is_worth_more = state.shard.copy_queues(&mut draft);
+            MutexGuard::unlock_fair(state);
+            if !is_worth_more {
+                break;
+            }
+        }
+        let mut state = self.state.lock();
+        if self.is_deleted() {
+            return None;
+        }
+        state
+            .shard
+            .finish(&mut ShardLog::new(&node.journal, self.id));
+        let frozen = state.shard.freeze_draft(draft);
+        Some((frozen, node.journal.freeze(self.id)))
+    }
+
+    /// About how many bytes a checkpoint of it takes.
+    pub(crate) fn checkpoint_bytes(&self) -> u64 {
+        let mut bytes = self.state.lock().shard.checkpoint_bytes_of_topology();
+        let mut from = 0;
+        while let Some(of_some) = self.state.lock().shard.checkpoint_bytes_of_queues(from) {
+            bytes += of_some;
+            from += QUEUES_LOOKED_AT;
+        }
+        bytes
+    }
+
+    /// Before a clean stop.
+    pub(crate) fn stop(&self, node: &Node) {
+        let mut log = ShardLog::new(&node.journal, self.id);
+        self.state.lock().shard.stop(&mut log);
+    }
+}
+
+/// The shard, held for some commands. Dropping it lets the shard go; the links that were
+/// touched are flushed after that, by [`Node::flush`].
+pub struct Batch<'a> {
+    node: &'a Node,
+    driver: &'a ShardDriver,
+    now_ms: u64,
+    log: ShardLog<'a>,
+    open: Open,
+    visit: Option<observe::Visit<'a>>,
+    /// The connection that left in it.
+    left: Option<Arc<Link>>,
+    state: MutexGuard<'a, State>,
+}
+
+/// Links that were handed something and are to be flushed.
+pub type Touched = Vec<Arc<Link>>;
+
+impl Batch<'_> {
+    pub fn enter(&mut self, link: &Arc<Link>) {
+        self.state.links.insert(link.id, Arc::clone(link));
+    }
+
+    pub fn leave(&mut self, id: ConnectionId) {
+        if let Some(link) = self.state.links.remove(&id) {
+            self.left = Some(link);
+        }
+    }
+
+    /// Gives back what the link has sent since the last time.
+    pub fn give_back(&mut self, link: &Link, touched: &mut Touched) {
+        let bytes = link.take_drained(1);
+        if bytes > 0 {
+            let connection = link.id;
+            self.execute(Command::Drained { connection, bytes }, touched);
+        }
+    }
+
+    /// Decides one command and hands out its effects.
+    pub fn execute(&mut self, command: Command, touched: &mut Touched) {
+        self.count(&command);
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.execute(outlet.now_ms, command, log, &mut outlet);
+    }
+
+    /// As [`Batch::execute`], for a message that lies in the read buffer.
+    pub fn publish(
+        &mut self,
+        channel: ChannelKey,
+        publish: &PublishRef<'_>,
+        touched: &mut Touched,
+    ) {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.publish_in_place(outlet.now_ms, channel, publish, log, &mut outlet);
+        drop(outlet);
+        let sizes = &mut self.state.meters.amqp_sizes;
+        sizes.observe(&BYTES, publish.body_bytes(), 1);
+    }
+
+    /// As [`Batch::execute`], for a message of a topic that lies in the read buffer.
+    pub fn publish_topic(
+        &mut self,
+        connection: ConnectionId,
+        publish: &TopicPublish<'_>,
+        touched: &mut Touched,
+    ) {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.publish_topic(outlet.now_ms, connection, publish, log, &mut outlet);
+        drop(outlet);
+        let sizes = &mut self.state.meters.mqtt_sizes;
+        sizes.observe(&BYTES, publish.payload_bytes(), 1);
+    }
+
+    /// See [`Shard::reroute`].
+    pub(crate) fn reroute(
+        &mut self,
+        delivery: (ChannelKey, DeliveryTag),
+        message: &Arc<Message>,
+        touched: &mut Touched,
+    ) -> Result<(), Stays> {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.reroute(outlet.now_ms, delivery, message, log, &mut outlet)
+    }
+
+    /// See [`Shard::tell`].
+    pub(crate) fn tell(&mut self, topic: &str, value: &str, touched: &mut Touched) {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.tell(outlet.now_ms, (topic, value), log, &mut outlet);
+    }
+
+    /// See [`Shard::define`]. The caller has reserved the disk space, so a full disk refuses nothing.
+    pub fn define(
+        &mut self,
+        definition: Definition<'_>,
+        touched: &mut Touched,
+    ) -> Result<bool, Refusal> {
+        self.log.is_reserved = true;
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.define(outlet.now_ms, definition, log, &mut outlet)
+    }
+
+    /// See [`Shard::set_policy`].
+    pub fn set_policy(
+        &mut self,
+        policy: PolicyDefinition,
+        touched: &mut Touched,
+    ) -> Result<(), Refusal> {
+        let (shard, mut outlet, log) = self.parts(touched);
+        let done = shard.set_policy(outlet.now_ms, policy, log, &mut outlet);
+        done.map(drop)
+    }
+
+    /// See [`Shard::clear_policy`]. False where there is no such policy.
+    pub fn clear_policy(&mut self, name: &Name, is_operator: bool, touched: &mut Touched) -> bool {
+        let (shard, mut outlet, log) = self.parts(touched);
+        let done = shard.clear_policy(outlet.now_ms, name, is_operator, log, &mut outlet);
+        done.is_some()
+    }
+
+    /// See [`Shard::cancel_delay`]. False where there is no such message.
+    pub fn cancel_delay(
+        &mut self,
+        exchange: &[u8],
+        number: Sequence,
+        touched: &mut Touched,
+    ) -> bool {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.cancel_delay(outlet.now_ms, exchange, number, log, &mut outlet)
+    }
+
+    /// See [`Shard::is_applying_policies`].
+    pub fn is_applying_policies(&self) -> bool {
+        self.state.shard.is_applying_policies()
+    }
+
+    /// See [`Shard::has_foresight`].
+    pub fn has_foresight(&self) -> bool {
+        self.state.shard.has_foresight()
+    }
+
+    /// See [`Shard::foresee`].
+    pub fn foresee(&self, keys: &[(&[u8], &[u8])]) {
+        self.state.shard.foresee(keys);
+    }
+
+    /// As [`Batch::execute`] of acknowledgements.
+    pub fn acknowledge(
+        &mut self,
+        channel: ChannelKey,
+        delivery_tags: &[DeliveryTag],
+        touched: &mut Touched,
+    ) {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.acknowledge_each(outlet.now_ms, channel, delivery_tags, log, &mut outlet);
+    }
+
+    /// Does what is due.
+    pub fn expire(&mut self, touched: &mut Touched) {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.expire(outlet.now_ms, log, &mut outlet);
+        drop(outlet);
+        // The timer that called sleeps until this one.
+        self.state.armed = self.deadline();
+    }
+
+    /// Delayed messages that found no queue since the last time.
+    pub(crate) fn take_strays(&mut self) -> Vec<menzil_core::Stray> {
+        self.state.shard.take_strays()
+    }
+
+    fn parts<'b>(
+        &'b mut self,
+        touched: &'b mut Touched,
+    ) -> (&'b mut Shard, Outlet<'b>, &'b mut dyn menzil_core::Log) {
+        let State {
+            shard,
+            links,
+            null_log,
+            ..
+        } = &mut *self.state;
+        let outlet = Outlet {
+            now_ms: self.now_ms,
+            node: self.node,
+            driver: self.driver,
+            links,
+            open: &mut self.open,
+            touched,
+        };
+        match null_log {
+            None => (shard, outlet, &mut self.log),
+            Some(null_log) => (shard, outlet, null_log),
+        }
+    }
+
+    /// The sending side of a connection, held until the batch ends as those of the others that
+    /// it has something for: who works in a batch must not take it otherwise.
+    pub fn outbound(
+        &mut self,
+        link: &Arc<Link>,
+        touched: &mut Touched,
+    ) -> Option<&mut OutboundGuard> {
+        self.open.outbound(link, touched)
+    }
+
+    /// Entries lost so far because their record could not be read.
+    pub(crate) fn damaged(&self) -> u64 {
+        self.state.shard.counters().damaged
+    }
+
+    /// When something is due, `u64::MAX` for never.
+    pub(crate) fn deadline(&self) -> u64 {
+        self.state.shard.deadline().unwrap_or(u64::MAX)
+    }
+
+    /// Stops reading from a connection one of whose channels waits for the journal.
+    pub fn park(&mut self, link: &Arc<Link>) {
+        if self.state.shard.parked_bytes(link.id).is_some()
+            && !link.parked.swap(true, Ordering::AcqRel)
+        {
+            self.state.parked.push(Arc::clone(link));
+        }
+    }
+
+    fn unpark(&mut self) {
+        let State { shard, parked, .. } = &mut *self.state;
+        parked.retain(|link| {
+            let stays = shard.parked_bytes(link.id).is_some();
+            if !stays {
+                link.parked.store(false, Ordering::Release);
+                link.wake.notify_one();
+            }
+            stays
+        });
+    }
+}
+
+impl Drop for Batch<'_> {
+    fn drop(&mut self) {
+        stop_if_panicking();
+        self.open.close();
+        if self.state.null_log.is_none() {
+            self.update_qos0_limit();
+            self.state.shard.finish(&mut self.log);
+        }
+        self.end_visit();
+        self.pass_notices_on();
+        if !self.state.parked.is_empty() {
+            self.unpark();
+        }
+        let deadline = self.deadline();
+        if deadline < self.state.armed {
+            self.state.armed = deadline;
+            self.driver.timer.notify_one();
+        }
+    }
+}

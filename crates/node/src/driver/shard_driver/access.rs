@@ -1,0 +1,75 @@
+//! What the catalog, permissions and exports need of a shard.
+
+use std::sync::atomic::Ordering;
+
+use menzil_core::{ChannelKey, Log as _, Outline, Refusal, Request, Shard, Subject};
+use menzil_model::{ConnectionId, Fact, ShardId};
+use parking_lot::MutexGuard;
+
+use super::{Batch, ShardDriver, Touched};
+use crate::catalog::VirtualHost;
+use crate::driver::{Node, ShardLog};
+use crate::null_log::NullLog;
+
+impl ShardDriver {
+    /// Tells it from other virtual hosts that had, or will have, the same shard.
+    pub(crate) fn tenancy(&self) -> (ShardId, u64) {
+        (self.id, self.first_index)
+    }
+
+    /// What the catalog says of it holds from now on.
+    pub(crate) fn describe(&self, described: &VirtualHost) {
+        self.state.lock().shard.set_terms(described.terms());
+        self.set_tracing(described.tracing);
+    }
+
+    /// Writes that the virtual host is deleted, and returns what it was. Those who have not heard
+    /// yet find an empty one, of which nothing is written.
+    pub(in crate::driver) fn vacate(&self, node: &Node) -> Shard {
+        let mut state = self.state.lock();
+        ShardLog::new(&node.journal, self.id).append(&Fact::VirtualHostDeleted, 0);
+        self.is_deleted.store(true, Ordering::Release);
+        node.subscriber_memory.limit_for(&self.subscriber_share, 0);
+        state.null_log = Some(NullLog::default());
+        std::mem::replace(&mut state.shard, Shard::new(node.shards.settings.clone()))
+    }
+
+    /// For an export, with others between.
+    pub fn outline(&self) -> Outline {
+        let mut state = self.state.lock();
+        let mut outline = state.shard.outline();
+        while state.shard.outline_queues(&mut outline) {
+            MutexGuard::bump(&mut state);
+        }
+        outline
+    }
+}
+
+impl Batch<'_> {
+    /// To be asked, not changed.
+    pub fn shard(&self) -> &Shard {
+        &self.state.shard
+    }
+
+    /// See [`Shard::deny`].
+    pub fn deny(
+        &mut self,
+        asked: (ChannelKey, Option<&Request>),
+        refusal: Refusal,
+        touched: &mut Touched,
+    ) {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.deny(outlet.now_ms, asked, refusal, log, &mut outlet);
+    }
+
+    /// See [`Shard::review_connection`].
+    pub fn review_connection(
+        &mut self,
+        who: (ConnectionId, bool),
+        may: &mut dyn FnMut(Subject<'_>) -> bool,
+        touched: &mut Touched,
+    ) {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.review_connection(outlet.now_ms, who, may, log, &mut outlet);
+    }
+}

@@ -1,0 +1,166 @@
+//! Changes to a shard's MQTT state. Those that cover many sessions or retained messages let other
+//! work run in between, and are not for tasks.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_core::{
+    Discard, DiscardReason, DiscardSource, Permitted, SessionClient, SessionOwner, SessionSummary,
+    TopicRights,
+};
+use menzil_model::{ConnectionId, Name, QueueId};
+
+use super::{Batch, ShardDriver, Touched};
+use crate::driver::Node;
+
+/// Sessions that are changed in one hold of the shard.
+const SESSIONS_AT_ONCE: usize = 16;
+
+impl ShardDriver {
+    /// Ends the sessions of those users, and returns once that is on disk.
+    pub(crate) fn revoke_sessions(&self, node: &Node, users: &BTreeSet<&Name>) {
+        let is_meant = |stored: &Name| {
+            let owner = SessionOwner::decode(stored);
+            !owner.is_anonymous() && users.contains(owner.name())
+        };
+        let has_any = self.change_sessions(node, is_meant, |client, batch, touched| {
+            let (shard, mut outlet, log) = batch.parts(touched);
+            shard.revoke_session(outlet.now_ms, client.session, log, &mut outlet);
+        });
+        if has_any {
+            node.wait_appended(self.id);
+        }
+    }
+
+    /// Calls `change` for each session whose encoded owner `is_meant`. False if there are none.
+    pub(crate) fn change_sessions(
+        &self,
+        node: &Node,
+        is_meant: impl Fn(&Name) -> bool,
+        change: impl Fn(&SessionClient, &mut Batch<'_>, &mut Touched),
+    ) -> bool {
+        let sessions = self.look(|shard| shard.sessions_of(is_meant));
+        for some in sessions.chunks(SESSIONS_AT_ONCE) {
+            self.in_one_turn(node, |batch, touched| {
+                for id in some {
+                    if let Some(client) = batch.shard().session_client(*id) {
+                        change(&client, batch, touched);
+                    }
+                }
+            });
+        }
+        !sessions.is_empty()
+    }
+
+    /// See [`menzil_core::Shard::set_session_credit`].
+    pub(crate) fn set_session_credit(&self, node: &Node, credit_bytes: u64) {
+        self.in_one_turn(node, |batch, touched| {
+            let (shard, mut outlet, log) = batch.parts(touched);
+            shard.set_session_credit(outlet.now_ms, credit_bytes, log, &mut outlet);
+        });
+    }
+
+    /// Reports messages that were too large for the client of that connection.
+    #[cold]
+    pub(crate) fn report_oversized(&self, node: &Node, connection: ConnectionId, count: u64) {
+        let client =
+            self.look(|shard| shard.session_client(shard.session_of_connection(connection)?));
+        let source = client.map(|client| DiscardSource::Session(client.client_id));
+        let discard = Discard {
+            source: source.unwrap_or(DiscardSource::Others),
+            reason: DiscardReason::PacketSize,
+            count,
+        };
+        node.discards.add(&self.name, [discard]);
+    }
+
+    /// Ends those sessions of these clients that are meant when their turn comes. Returns how many,
+    /// once that is on disk.
+    pub fn delete_sessions(
+        &self,
+        node: &Node,
+        clients: impl IntoIterator<Item = Bytes>,
+        is_meant: impl Fn(&SessionSummary) -> bool,
+    ) -> usize {
+        let mut count = 0;
+        for client_id in clients {
+            self.in_one_turn(node, |batch, touched| {
+                let (shard, mut outlet, log) = batch.parts(touched);
+                if shard
+                    .view_session(&client_id)
+                    .is_some_and(|one| is_meant(&one))
+                {
+                    shard.delete_session(outlet.now_ms, &client_id, log, &mut outlet);
+                    count += 1;
+                }
+            });
+        }
+        node.wait_appended(self.id);
+        count
+    }
+
+    /// Takes away the retained messages that a filter matches. Returns how many, once that is on
+    /// disk; `None` where the server stops before the last.
+    pub fn delete_retained(&self, node: &Node, filter: &[u8]) -> Option<usize> {
+        let (mut count, mut behind) = (0, None::<Vec<u8>>);
+        while !*node.stopping.borrow() {
+            let slice = self.in_one_turn(node, |batch, touched| {
+                let (shard, mut outlet, log) = batch.parts(touched);
+                shard.delete_retained(outlet.now_ms, (filter, behind.as_deref()), log, &mut outlet)
+            });
+            // Each time, or millions of topics would pile up before the disk.
+            node.wait_appended(self.id);
+            count += slice.found.len();
+            behind = slice.behind;
+            if behind.is_none() {
+                return Some(count);
+            }
+        }
+        None
+    }
+
+    pub(super) fn in_one_turn<T>(
+        &self,
+        node: &Node,
+        work: impl FnOnce(&mut Batch<'_>, &mut Touched) -> T,
+    ) -> T {
+        let mut touched = Touched::new();
+        let done = work(&mut self.batch(node), &mut touched);
+        node.flush(&mut touched);
+        self.give_way();
+        done
+    }
+}
+
+impl Batch<'_> {
+    /// See [`menzil_core::Shard::review_permissions`].
+    pub fn review_permissions(&mut self, id: QueueId, may: Permitted<'_>, touched: &mut Touched) {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.review_permissions(outlet.now_ms, (id, may), log, &mut outlet);
+    }
+
+    /// See [`menzil_core::Shard::review_rules`].
+    pub fn review_rules(
+        &mut self,
+        id: QueueId,
+        rights: Option<Arc<TopicRights>>,
+        touched: &mut Touched,
+    ) {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.review_rules(outlet.now_ms, (id, rights), log, &mut outlet);
+    }
+
+    /// See [`menzil_core::Shard::set_session_owner`].
+    pub fn set_session_owner(&mut self, id: QueueId, owner: &SessionOwner, touched: &mut Touched) {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.set_session_owner(outlet.now_ms, (id, owner), log, &mut outlet);
+    }
+
+    /// Tells the node how many QoS 0 bytes the shard has queued, and the shard how many it may.
+    pub(super) fn update_qos0_limit(&mut self) {
+        let (memory, shard) = (&self.node.subscriber_memory, &mut self.state.shard);
+        let bytes_max = memory.limit_for(&self.driver.subscriber_share, shard.qos0_bytes());
+        shard.set_qos0_bytes_max(bytes_max);
+    }
+}

@@ -1,0 +1,140 @@
+//! What a batch records for monitoring: measurements, flow control, events and traces.
+
+use std::time::Instant;
+
+use menzil_core::{Command, Notice, Request};
+
+use super::{Batch, ShardDriver, Touched};
+use crate::driver::Node;
+use crate::driver::connection_view::ConnectionView;
+use crate::driver::connection_view::signed;
+use crate::driver::link::{Link, Protocol};
+use crate::meters::histogram::BYTES;
+use crate::meters::{Answer, Fates, Meters, Wait};
+
+/// A batch of what one connection sent.
+pub(super) struct Visit<'a> {
+    link: &'a Link,
+    since: Instant,
+    before: Fates,
+    declares: u64,
+    binds: u64,
+}
+
+impl ShardDriver {
+    /// As [`ShardDriver::batch`], for what that connection sent.
+    pub fn batch_of<'a>(&'a self, node: &'a Node, link: &'a Link) -> Batch<'a> {
+        let since = Instant::now();
+        let mut batch = self.batch(node);
+        let shard = &mut batch.state.shard;
+        shard.set_tight(node.alarms.is_tight());
+        let before = Fates::of(&shard.counters());
+        batch.visit = Some(Visit {
+            link,
+            since,
+            before,
+            declares: 0,
+            binds: 0,
+        });
+        batch
+    }
+
+    /// Turns the firehose on or off.
+    pub(crate) fn set_tracing(&self, is_tracing: bool) {
+        self.state.lock().shard.set_tracing(is_tracing);
+    }
+
+    /// With the shard's counters of the same moment.
+    pub fn meters(&self) -> (Meters, menzil_core::Counters) {
+        let state = self.state.lock();
+        (state.meters, state.shard.counters())
+    }
+}
+
+impl Batch<'_> {
+    /// See [`menzil_core::Shard::set_content_bytes_max`].
+    pub(crate) fn set_content_bytes_max(&mut self, bytes_max: u64) {
+        self.state.shard.set_content_bytes_max(bytes_max);
+    }
+
+    /// See [`menzil_core::Shard::announce`].
+    pub(crate) fn announce(&mut self, notice: Notice, touched: &mut Touched) -> bool {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.announce(outlet.now_ms, notice, log, &mut outlet)
+    }
+
+    pub(super) fn count(&mut self, command: &Command) {
+        let Command::Request { request, .. } = command else {
+            return;
+        };
+        match (request, &mut self.visit) {
+            (Request::QueueDeclare(_) | Request::ExchangeDeclare(_), Some(visit)) => {
+                visit.declares += 1;
+            }
+            (Request::QueueBind(_) | Request::ExchangeBind(_), Some(visit)) => visit.binds += 1,
+            (Request::Publish(publish), _) => {
+                let sizes = &mut self.state.meters.amqp_sizes;
+                sizes.observe(&BYTES, publish.borrowed().body_bytes(), 1);
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn end_visit(&mut self) {
+        let growth_bytes = self.state.shard.take_growth_bytes();
+        let Some(visit) = self.visit.take() else {
+            return;
+        };
+        self.node.alarms.charge(&visit.link.flow, growth_bytes);
+        let fates =
+            Fates::of(&self.state.shard.counters()).combine(visit.before, u64::saturating_sub);
+        let confirm = if visit.link.protocol == Protocol::Amqp {
+            Answer::AmqpConfirm
+        } else {
+            let sum = &mut self.state.meters.mqtt;
+            *sum = sum.combine(fates, u64::saturating_add);
+            Answer::MqttConfirm
+        };
+        let (since, index) = (visit.since, self.log.awaited);
+        for (answer, count) in [
+            (confirm, fates.verdicts()),
+            (Answer::Declare, visit.declares),
+            (Answer::Bind, visit.binds),
+        ] {
+            if count > 0 {
+                // The mark is read under the lock: a commit is seen here, or finds the wait.
+                let mut latencies = self.driver.latencies.lock();
+                latencies.begin(
+                    Wait {
+                        answer,
+                        count,
+                        since,
+                        index,
+                    },
+                    self.driver.marks.committed(),
+                );
+            }
+        }
+    }
+
+    pub(super) fn pass_notices_on(&mut self) {
+        let discards = self.state.shard.take_discards();
+        if !discards.is_empty() {
+            self.node.discards.add(&self.driver.name, discards);
+        }
+        let (notices, after) = self.state.shard.take_notices();
+        let left = self.left.take();
+        for mut notice in notices {
+            let link = notice.connection.and_then(|id| {
+                let left = left.as_ref().filter(|link| link.id == id);
+                left.or_else(|| self.state.links.get(&id))
+            });
+            if let Some(connection) = link.cloned().and_then(ConnectionView::of) {
+                notice =
+                    signed(notice, &connection).text("connection", connection.name().as_bytes());
+            }
+            let ShardDriver { name, marks, .. } = self.driver;
+            self.node.events.pass_on(name, notice, (marks, after));
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! The virtual hosts that there are now, and the shards that deleted ones have left.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use menzil_core::{Shard, ShardSettings};
+use menzil_journal::Freeze;
+use menzil_model::{Name, ShardId};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
+
+use super::shard_driver::ShardDriver;
+use super::{Node, ShardLog};
+use crate::catalog::VirtualHost;
+
+/// By name. Readers take the list as it is, and hold nobody up who changes it; that is done in the
+/// catalog's turn.
+pub struct Shards {
+    all: RwLock<Arc<Vec<Arc<ShardDriver>>>>,
+    /// They still need checkpoints to set their segments free. New virtual hosts take them over, so
+    /// there are never more shards than there once were virtual hosts.
+    vacant: Mutex<BTreeSet<ShardId>>,
+    pub(crate) settings: ShardSettings,
+    pub(crate) changed: Notify,
+}
+
+impl Shards {
+    pub(crate) fn new(
+        mut all: Vec<Arc<ShardDriver>>,
+        vacant: BTreeSet<ShardId>,
+        settings: ShardSettings,
+    ) -> Self {
+        all.sort_by(|a, b| a.name.cmp(&b.name));
+        Self {
+            all: RwLock::new(Arc::new(all)),
+            vacant: Mutex::new(vacant),
+            settings,
+            changed: Notify::new(),
+        }
+    }
+
+    /// The virtual host of that name.
+    pub fn get(&self, name: &[u8]) -> Option<Arc<ShardDriver>> {
+        let all = self.all.read();
+        let place = all.binary_search_by(|one| one.name.as_bytes().cmp(name));
+        all.get(place.ok()?).cloned()
+    }
+
+    /// Those of this moment, in the order of their names.
+    pub fn all(&self) -> impl Iterator<Item = Arc<ShardDriver>> + use<> {
+        let all = Arc::clone(&self.all.read());
+        (0..all.len()).filter_map(move |place| all.get(place).cloned())
+    }
+
+    /// Of one that the catalog has on disk: if its own first facts are lost, the start makes it.
+    pub(crate) fn add(&self, node: &Node, name: &Name, described: &VirtualHost) {
+        let next = || ShardId(self.all().map(|one| one.id.0).max().unwrap_or(0) + 1);
+        let id = self.vacant.lock().pop_first().unwrap_or_else(next);
+        let mut shard = Shard::new(self.settings.clone());
+        shard.start(
+            node.clock.now_ms(),
+            name,
+            &mut ShardLog::new(&node.journal, id),
+        );
+        let driver = ShardDriver::new(id, name.clone(), shard, node.journal.marks(id));
+        driver.describe(described);
+        let mut all = self.all.write();
+        let place = all.partition_point(|one| one.name < *name);
+        Arc::make_mut(&mut all).insert(place, Arc::new(driver));
+        self.changed.notify_one();
+    }
+
+    /// Returns once that is on disk. Not for tasks.
+    pub(crate) fn delete(&self, node: &Node, driver: &ShardDriver) {
+        let was = driver.vacate(node);
+        node.wait_appended(driver.id);
+        Arc::make_mut(&mut self.all.write()).retain(|one| one.id != driver.id);
+        self.changed.notify_one();
+        for link in node.links.lock().values() {
+            if link.shard().is_some_and(|shard| shard.is_deleted()) {
+                link.ask_for_review();
+            }
+        }
+        driver.waiting.lock().clear();
+        was.needs(&mut |first, count, references| {
+            for _ in 0..references {
+                node.journal.batch().release_run(driver.id, first, count);
+            }
+        });
+        self.vacant.lock().insert(driver.id);
+    }
+
+    /// The moment for a checkpoint of each vacant shard.
+    pub(super) fn freeze_vacant(&self, node: &Node) -> Vec<Freeze> {
+        self.vacant
+            .lock()
+            .iter()
+            .map(|id| node.journal.freeze(*id))
+            .collect()
+    }
+}

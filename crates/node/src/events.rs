@@ -1,0 +1,166 @@
+//! The way of events to `amq.rabbitmq.event` and of traces to `amq.rabbitmq.trace`.
+//!
+//! Who has one puts it into a mailbox, under whatever lock; one task publishes them in order.
+//! Nobody ever waits for that: what does not fit is dropped and counted.
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use menzil_base::clock::system_ms;
+use menzil_base::config::Settings;
+use menzil_base::log::Field;
+use menzil_base::login::LoginProtocol;
+use menzil_core::{Notice, NoticeKind};
+use menzil_journal::Marks;
+use menzil_model::{Name, Value};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// See the module.
+pub struct Events {
+    virtual_host: Option<Name>,
+    mailbox: Mutex<Mailbox>,
+    pub(crate) posted: Notify,
+    pub events_dropped: AtomicU64,
+    pub traces_dropped: AtomicU64,
+}
+
+#[derive(Default)]
+struct Mailbox {
+    letters: VecDeque<Letter>,
+    bytes: usize,
+}
+
+struct Letter {
+    notice: Notice,
+    virtual_host: Name,
+    /// It tells of what is true only once that index is committed.
+    after: Option<(Arc<Marks>, u64)>,
+}
+
+impl Letter {
+    fn is_due(&self) -> bool {
+        self.after
+            .as_ref()
+            .is_none_or(|(marks, index)| marks.committed() >= *index)
+    }
+}
+
+/// Where events go, if anywhere.
+pub fn virtual_host(settings: &Settings) -> Option<Name> {
+    Name::new(settings.event_virtual_host.as_bytes()).filter(|name| !name.is_empty())
+}
+
+impl Events {
+    pub(crate) fn new(settings: &Settings) -> Self {
+        Self {
+            virtual_host: virtual_host(settings),
+            mailbox: Mutex::default(),
+            posted: Notify::new(),
+            events_dropped: AtomicU64::new(0),
+            traces_dropped: AtomicU64::new(0),
+        }
+    }
+
+    pub(crate) fn are_wanted(&self) -> bool {
+        self.virtual_host.is_some()
+    }
+
+    /// Tells of something that has happened; the fields become headers, as texts.
+    pub(crate) fn raise(&self, routing_key: &str, fields: &[Field<'_>]) {
+        if self.are_wanted() {
+            let add = |notice: Notice, (name, value): &Field<'_>| {
+                notice.text(name, value.text().as_bytes())
+            };
+            self.post_event(fields.iter().fold(Notice::event(routing_key), add), None);
+        }
+    }
+
+    /// Tells of a login; over HTTP, where each request is one, only if it failed.
+    pub(crate) fn raise_of_login(
+        &self,
+        user: &Name,
+        from: IpAddr,
+        protocol: LoginProtocol,
+        has_passed: bool,
+    ) {
+        let routing_key = match (has_passed, protocol) {
+            (true, LoginProtocol::Http) => return,
+            (true, _) => "user.authentication.success",
+            (false, _) => "user.authentication.failure",
+        };
+        self.raise(
+            routing_key,
+            &[("name", user), ("peer_host", &from.to_string())],
+        );
+    }
+
+    /// Takes a notice of that shard, which waits for that index if it is an event.
+    pub(crate) fn pass_on(&self, vhost: &Name, notice: Notice, (marks, after): (&Arc<Marks>, u64)) {
+        let notice = notice.text("vhost", vhost.as_bytes());
+        match notice.kind {
+            NoticeKind::Event => self.post_event(notice, Some((Arc::clone(marks), after))),
+            NoticeKind::Trace => self.post(Letter {
+                notice,
+                virtual_host: vhost.clone(),
+                after: None,
+            }),
+        }
+    }
+
+    fn post_event(&self, notice: Notice, after: Option<(Arc<Marks>, u64)>) {
+        if let Some(virtual_host) = self.virtual_host.clone() {
+            let notice = notice.with("timestamp_in_ms", Value::I64(system_ms().cast_signed()));
+            self.post(Letter {
+                notice,
+                virtual_host,
+                after,
+            });
+        }
+    }
+
+    fn post(&self, letter: Letter) {
+        // Traces leave room for events.
+        let bytes_max = match letter.notice.kind {
+            NoticeKind::Event => MAILBOX_BYTES_MAX,
+            NoticeKind::Trace => MAILBOX_BYTES_MAX / 2,
+        };
+        let mut mailbox = self.mailbox.lock();
+        if mailbox.bytes >= bytes_max {
+            return self.count_dropped(letter.notice.kind);
+        }
+        mailbox.bytes += letter.notice.bytes();
+        mailbox.letters.push_back(letter);
+        self.posted.notify_one();
+    }
+
+    pub(crate) fn count_dropped(&self, kind: NoticeKind) {
+        let count = match kind {
+            NoticeKind::Event => &self.events_dropped,
+            NoticeKind::Trace => &self.traces_dropped,
+        };
+        count.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The first that are due and go to one virtual host. `None` where there are none at all.
+    pub(crate) fn take_due(&self) -> Option<(Name, Vec<Notice>)> {
+        let mut mailbox = self.mailbox.lock();
+        let host = mailbox.letters.front()?.virtual_host.clone();
+        let first = mailbox.letters.iter().take(AT_ONCE);
+        let count = first
+            .take_while(|letter| letter.virtual_host == host && letter.is_due())
+            .count();
+        let due: Vec<_> = mailbox
+            .letters
+            .drain(..count)
+            .map(|letter| letter.notice)
+            .collect();
+        mailbox.bytes -= due.iter().map(Notice::bytes).sum::<usize>();
+        Some((host, due))
+    }
+}
+
+const MAILBOX_BYTES_MAX: usize = 64 << 20;
+const AT_ONCE: usize = 256;

@@ -1,0 +1,34 @@
+//! A running node without its network listeners: virtual hosts, users, alarms and storage threads.
+//!
+//! [`driver`] holds the node's state and runs commands. The modules that it imports define parts
+//! of that state, and the modules that import it act on a node. This crate is internal; the stable
+//! paths are those that `menzil-server` re-exports.
+//!
+//! Invariant: no lock is held across an await, and nothing is awaited per message.
+#![expect(missing_docs, reason = "internal crate")]
+
+pub mod access;
+pub mod alarms;
+pub mod backends;
+pub mod catalog;
+pub mod changes;
+pub mod checkpoint;
+pub mod client;
+mod connection_counts;
+pub mod discards;
+pub mod driver;
+pub mod events;
+pub mod login;
+pub mod maintenance;
+pub mod meters;
+pub mod monitor;
+pub mod null_log;
+pub mod pager;
+pub mod sessions;
+pub mod slot;
+pub mod startup;
+mod stored_clock;
+pub mod subscriber_memory;
+pub mod tasks;
+pub mod users;
+pub mod views;

@@ -1,0 +1,144 @@
+//! Authentication for all protocols: limits guessing, asks the backends and counts the result.
+
+use std::hash::BuildHasher as _;
+use std::net::IpAddr;
+
+use menzil_base::login::{Attempt, LoginProtocol, LoginRefused};
+use menzil_model::Name;
+
+use crate::access::Identity;
+use crate::backends::{Claim, Proof};
+use crate::driver::Node;
+use crate::users::lane_of;
+
+/// Who it is. Waits for its turn where many come at once; dropping the future gives the turn up.
+pub async fn login(node: &Node, attempt: Attempt<'_>) -> Result<Identity, LoginRefused> {
+    let trial = Trial::begin(node, &attempt)?;
+    let mut stopping = node.stopping.subscribe();
+    let verdict = tokio::select! {
+        biased;
+        verdict = authenticate(node, attempt) => verdict,
+        _ = stopping.wait_for(|stopping| *stopping) => Err(LoginRefused::Busy),
+    };
+    trial.end(verdict)
+}
+
+/// Asks the back-ends.
+async fn authenticate(node: &Node, attempt: Attempt<'_>) -> Result<Identity, LoginRefused> {
+    let claim = Claim {
+        user: attempt.user,
+        proof: Proof::Password(&attempt.password),
+        from: attempt.from,
+        protocol: attempt.protocol,
+    };
+    node.backends.identify(&node.clock, claim).await
+}
+
+/// As [`login`], of somebody who needs no password, such as for its certificate.
+pub async fn login_proved(
+    node: &Node,
+    user: &[u8],
+    from: IpAddr,
+    protocol: LoginProtocol,
+) -> Result<Identity, LoginRefused> {
+    let claim = Claim {
+        user,
+        proof: Proof::AlreadyGiven,
+        from,
+        protocol,
+    };
+    let verdict = node.backends.identify(&node.clock, claim).await;
+    record(
+        node,
+        &Name::cut(user),
+        (from, protocol),
+        verdict.as_ref().err().copied(),
+    );
+    verdict
+}
+
+/// A login under way. Its password counts as a guess from the start until it is found right, so
+/// that neither many attempts at once nor abandoned ones get past the limit.
+pub struct Trial<'a> {
+    node: &'a Node,
+    protocol: LoginProtocol,
+    user: Name,
+    from: IpAddr,
+    /// `None` of a token, which is not guessed, and of which many expire at once.
+    who: Option<u64>,
+    password: u64,
+}
+
+impl<'a> Trial<'a> {
+    /// Fails if the address has used up its guesses for that user.
+    pub fn begin(node: &'a Node, attempt: &Attempt<'_>) -> Result<Self, LoginRefused> {
+        let hasher = &node.logins.hasher;
+        let is_limited = !attempt.user.is_empty()
+            && !is_token(attempt.password.reveal())
+            && node.settings.login_failures_max > 0;
+        let trial = Self {
+            node,
+            protocol: attempt.protocol,
+            user: Name::cut(attempt.user),
+            from: attempt.from,
+            who: is_limited.then(|| hasher.hash_one((lane_of(attempt.from), folded(attempt.user)))),
+            password: hasher.hash_one(attempt.password.reveal()),
+        };
+        if trial.who.is_none_or(|who| {
+            node.logins.count_guess(
+                who,
+                trial.password,
+                node.clock.now_ms(),
+                node.settings.login_failures_max,
+            )
+        }) {
+            Ok(trial)
+        } else {
+            trial.end(Err(LoginRefused::Guessing))
+        }
+    }
+
+    /// Records the verdict and returns it.
+    pub fn end<T>(self, verdict: Result<T, LoginRefused>) -> Result<T, LoginRefused> {
+        if let Some(who) = self.who.filter(|_| verdict.is_ok()) {
+            self.node.logins.forget_guess(who, self.password);
+        }
+        let refused = verdict.as_ref().err().copied();
+        record(self.node, &self.user, (self.from, self.protocol), refused);
+        verdict
+    }
+}
+
+/// Counts a login and raises its event. One that the server could not check has not failed.
+fn record(
+    node: &Node,
+    user: &Name,
+    (from, protocol): (IpAddr, LoginProtocol),
+    refused: Option<LoginRefused>,
+) {
+    if !matches!(
+        refused,
+        Some(LoginRefused::Busy | LoginRefused::Unreachable)
+    ) {
+        node.logins.count(protocol, refused.is_none());
+        node.events
+            .raise_of_login(user, from, protocol, refused.is_none());
+    }
+}
+
+/// Long, and of the characters of RFC 6750 §2.1. Length alone would not do, for a guess can be
+/// stretched: one of SCRAM by its nonce, one against PBKDF2 by zeros at its end.
+fn is_token(secret: &[u8]) -> bool {
+    let is_of_a_token = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(byte);
+    secret.len() >= TOKEN_BYTES_MIN && secret.iter().all(is_of_a_token)
+}
+
+/// To a directory `Alice` and ` alice` are one user, so they share their guesses.
+fn folded(user: &[u8]) -> Vec<u8> {
+    user.iter()
+        .filter(|byte| !byte.is_ascii_whitespace())
+        .map(u8::to_ascii_lowercase)
+        .collect()
+}
+
+const TOKEN_BYTES_MIN: usize = 128;

@@ -1,0 +1,35 @@
+//! A drain: the node runs and can be managed, and serves no client. It is not kept on disk: the
+//! restart that it is mostly for ends it.
+
+use std::sync::atomic::{AtomicU8, Ordering};
+
+/// How far a drain is.
+#[derive(Clone, Copy, Debug)]
+pub enum Stage {
+    Serving,
+    /// New clients are refused; the others go on.
+    Refusing,
+    /// Those are sent away too.
+    Closing,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct Maintenance(AtomicU8);
+
+impl Maintenance {
+    pub(crate) fn set(&self, stage: Stage) {
+        self.0.store(stage as u8, Ordering::Release);
+    }
+
+    pub fn is_draining(&self) -> bool {
+        self.0.load(Ordering::Acquire) != Stage::Serving as u8
+    }
+
+    pub fn closes_connections(&self) -> bool {
+        self.0.load(Ordering::Acquire) == Stage::Closing as u8
+    }
+}
+
+/// What an AMQP client is told, in RabbitMQ's words.
+pub const CLOSE_TEXT: &str = "Node was put into maintenance mode";

@@ -1,0 +1,154 @@
+//! What the driver measures of a virtual host: once for a read of a socket, not for a message.
+
+pub mod histogram;
+
+use std::collections::VecDeque;
+use std::sync::atomic::AtomicU64;
+use std::time::Instant;
+
+use menzil_core::Counters;
+use menzil_mqtt::Reasons;
+use parking_lot::Mutex;
+
+use crate::meters::histogram::{Histogram, MICROSECONDS};
+
+/// Kept under the shard's mutex.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Meters {
+    pub amqp_sizes: Histogram,
+    pub mqtt_sizes: Histogram,
+    /// MQTT's part of the shard's counters, without wills.
+    pub mqtt: Fates,
+}
+
+/// What became of publishes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Fates {
+    pub published: u64,
+    pub routed: u64,
+    pub dropped: u64,
+    pub confirmed: u64,
+    pub nacked: u64,
+}
+
+impl Fates {
+    /// Of all but wills, which go out in anybody's batch.
+    pub fn of(counters: &Counters) -> Self {
+        Self {
+            published: counters.published - counters.wills,
+            routed: counters.routed - counters.wills_routed,
+            dropped: counters.unroutable_dropped - counters.wills_dropped,
+            confirmed: counters.confirmed,
+            nacked: counters.nacked,
+        }
+    }
+
+    pub fn of_wills(counters: &Counters) -> Self {
+        Self {
+            published: counters.wills,
+            routed: counters.wills_routed,
+            dropped: counters.wills_dropped,
+            ..Self::default()
+        }
+    }
+
+    pub fn verdicts(self) -> u64 {
+        self.confirmed + self.nacked
+    }
+
+    /// Count by count.
+    pub fn combine(self, other: Self, by: impl Fn(u64, u64) -> u64) -> Self {
+        Self {
+            published: by(self.published, other.published),
+            routed: by(self.routed, other.routed),
+            dropped: by(self.dropped, other.dropped),
+            confirmed: by(self.confirmed, other.confirmed),
+            nacked: by(self.nacked, other.nacked),
+        }
+    }
+}
+
+/// An answer that a client waits for.
+#[derive(Clone, Copy, Debug)]
+pub enum Answer {
+    AmqpConfirm,
+    MqttConfirm,
+    Declare,
+    Bind,
+}
+
+/// Answers of one read, from before it asked for the shard until all that it wrote is committed.
+#[derive(Debug)]
+pub(crate) struct Wait {
+    pub(crate) answer: Answer,
+    pub(crate) count: u64,
+    pub(crate) since: Instant,
+    pub(crate) index: u64,
+}
+
+/// How long answers took.
+#[derive(Debug, Default)]
+pub struct Latencies {
+    /// In the order of their indexes.
+    waits: VecDeque<Wait>,
+    pub histograms: ByAnswer,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ByAnswer {
+    pub amqp_confirm: Histogram,
+    pub mqtt_confirm: Histogram,
+    pub declare: Histogram,
+    pub bind: Histogram,
+}
+
+impl Latencies {
+    pub(crate) fn begin(&mut self, wait: Wait, committed: u64) {
+        if wait.index <= committed {
+            self.end(&wait, Instant::now());
+        } else if self.waits.len() < WAITS_MAX {
+            self.waits.push_back(wait);
+        }
+    }
+
+    pub(crate) fn committed(&mut self, index: u64, now: Instant) {
+        while let Some(wait) = self.waits.pop_front_if(|wait| wait.index <= index) {
+            self.end(&wait, now);
+        }
+    }
+
+    fn end(&mut self, wait: &Wait, now: Instant) {
+        let took = u64::try_from(now.duration_since(wait.since).as_micros()).unwrap_or(u64::MAX);
+        let histogram = match wait.answer {
+            Answer::AmqpConfirm => &mut self.histograms.amqp_confirm,
+            Answer::MqttConfirm => &mut self.histograms.mqtt_confirm,
+            Answer::Declare => &mut self.histograms.declare,
+            Answer::Bind => &mut self.histograms.bind,
+        };
+        histogram.observe(&MICROSECONDS, took, wait.count);
+    }
+}
+
+/// Reads behind one commit that are measured.
+const WAITS_MAX: usize = 16_384;
+
+/// What belongs to no virtual host.
+#[derive(Default)]
+pub struct Metrics {
+    /// Connections that were let in.
+    pub opened: AtomicU64,
+    /// Of these, those that have ended.
+    pub closed: AtomicU64,
+    /// Of these, those that an alarm blocked then.
+    pub ended_blocked: AtomicU64,
+    pub mqtt_reasons: Mutex<Reasons>,
+}
+
+impl Metrics {
+    /// Takes over what one connection has counted.
+    pub(crate) fn count_reasons(&self, reasons: &mut Reasons) {
+        if !reasons.counts().is_empty() {
+            self.mqtt_reasons.lock().absorb(reasons);
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Counts by size, as plain numbers for whoever holds their lock.
+
+/// The upper bounds of a histogram's places, and how many of its unit make the base unit.
+pub struct Scale {
+    pub bounds: &'static [u64],
+    pub per_unit: u64,
+}
+
+/// RabbitMQ's for messages.
+pub const BYTES: Scale = Scale {
+    bounds: &[
+        100,
+        1000,
+        10_000,
+        100_000,
+        1_000_000,
+        10_000_000,
+        50_000_000,
+        100_000_000,
+    ],
+    per_unit: 1,
+};
+
+pub const MICROSECONDS: Scale = Scale {
+    bounds: &[
+        100, 250, 500, 1000, 2500, 5000, 10_000, 25_000, 100_000, 250_000, 1_000_000,
+    ],
+    per_unit: 1_000_000,
+};
+
+/// See the module.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Histogram {
+    /// One more than the longest scale has bounds.
+    pub counts: [u64; 12],
+    pub sum: u64,
+}
+
+impl Histogram {
+    #[inline]
+    pub(crate) fn observe(&mut self, scale: &Scale, value: u64, times: u64) {
+        let place = scale
+            .bounds
+            .iter()
+            .take_while(|bound| **bound < value)
+            .count();
+        if let Some(count) = self.counts.get_mut(place) {
+            *count += times;
+        }
+        self.sum = self.sum.wrapping_add(value.wrapping_mul(times));
+    }
+}

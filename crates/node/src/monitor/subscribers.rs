@@ -1,0 +1,41 @@
+//! Derives the memory limits of slow MQTT subscribers from the memory watermark.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use crate::driver::Node;
+use crate::subscriber_memory::CREDIT_BYTES_MIN;
+
+/// Adjusts the limits to the last reading of memory. Not for tasks.
+pub(crate) fn adjust(node: &Node) {
+    let (memory, reading) = (&node.subscriber_memory, node.alarms.reading());
+    let watermark = reading.memory_limit;
+    if watermark == 0 {
+        return;
+    }
+    // Publishers are slowed at 80 % of the watermark, so the pool ends at 70 %.
+    let other_bytes = (reading.memory_used).saturating_sub(memory.queued_bytes.load(Relaxed));
+    let free_bytes = (watermark / 10 * 7).saturating_sub(other_bytes);
+    let pool_bytes = free_bytes.min(watermark / 5 * 2).max(watermark / 25).max(1);
+    memory.pool_bytes.store(pool_bytes, Relaxed);
+
+    let full_credit = node.settings.delivery_credit_bytes.0;
+    let connections = node.links.lock().len().max(1) as u64;
+    // A power of two changes rarely, and every change visits all connections.
+    let fair_credit = 1_u64 << (watermark / 8 / connections).max(CREDIT_BYTES_MIN).ilog2();
+    let cut_bytes = full_credit.saturating_sub(fair_credit);
+    if cut_bytes > 0 && !memory.has_reduced_credit.swap(true, Relaxed) {
+        // They return the credit that was too little for the previous step.
+        node.wake_connections();
+    }
+    for shard in node.shards.all() {
+        let share = &shard.subscriber_share;
+        let queued_bytes = share.queued_bytes.load(Relaxed);
+        let is_over = queued_bytes > pool_bytes / 2;
+        if share.credit_cut_bytes.swap(cut_bytes, Relaxed) != cut_bytes {
+            shard.set_session_credit(node, full_credit - cut_bytes);
+        } else if is_over {
+            // The end of a batch applies the new limit.
+            drop(shard.batch(node));
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! Looks at resident memory and free space, and compares them with their watermarks.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use menzil_base::config::Watermark;
+use menzil_base::host::resources;
+use menzil_base::log;
+
+use super::set;
+use super::uncommitted::Uncommitted;
+use crate::alarms::{Alarm, BYTES_PER_LOOK, Reading, Watermarks};
+use crate::driver::Node;
+
+/// Takes a reading, and raises or clears the alarms.
+fn check(marks: &mut Watermarks, node: &Node) {
+    if marks.total_due <= Instant::now() {
+        marks.total_due = Instant::now() + TOTAL_EVERY;
+        marks.memory_total = resources::memory_bytes().unwrap_or_default();
+    }
+    let alarms = &node.alarms;
+    let memory_limit = marks.memory.bytes(marks.memory_total);
+    let disk_free_limit = marks.disk.bytes(marks.memory_total);
+    let memory_tight = memory_limit / 5 * 4;
+    // Space goes a segment at a time.
+    let disk_tight = disk_free_limit
+        .saturating_add(node.settings.segment_bytes.0)
+        .saturating_mul(2);
+    let memory_used = marks
+        .trimmer
+        .resident_bytes(memory_tight - margin(memory_tight, true));
+    let free = node.journal.free_bytes();
+    let disk_free = free.unwrap_or_default();
+    *alarms.reading.lock() = Reading {
+        memory_used,
+        memory_limit,
+        memory_total: marks.memory_total,
+        disk_free,
+        disk_free_limit,
+    };
+
+    let is_over = |limit, stands| memory_used > limit - margin(limit, stands);
+    let is_under = |limit: u64, stands| {
+        free.is_some_and(|free| free < limit.saturating_add(margin(limit, stands)))
+    };
+    let of_memory = is_over(memory_limit, alarms.is_raised(Alarm::Memory));
+    let of_disk = is_under(disk_free_limit, alarms.is_raised(Alarm::DiskLow));
+    let (used, free): (log::Field<'_>, log::Field<'_>) =
+        (("memory_used", &memory_used), ("disk_free", &disk_free));
+    let was_tight = alarms.is_tight();
+    let is_tight =
+        is_over(memory_tight, was_tight) || disk_free_limit > 0 && is_under(disk_tight, was_tight);
+    alarms.is_tight.store(is_tight, Ordering::Relaxed);
+    match (was_tight, is_tight) {
+        (false, true) => log::warn(
+            "a watermark is near: publishers whose queues grow are slowed",
+            &[used, free],
+        ),
+        (true, false) => log::info("no watermark is near any more", &[]),
+        _ => {}
+    }
+    set(
+        node,
+        [
+            (Alarm::Memory, of_memory, &[used, ("limit", &memory_limit)]),
+            (
+                Alarm::DiskLow,
+                of_disk,
+                &[free, ("limit", &disk_free_limit)],
+            ),
+        ],
+    );
+}
+
+/// What stands ends a little way from where it began, so that it does not flutter.
+fn margin(limit: u64, stands: bool) -> u64 {
+    if stands { limit / 50 } else { 0 }
+}
+
+/// Looks now. Not for tasks.
+pub(crate) fn look(node: &Node) {
+    check(&mut node.alarms.watermarks.lock(), node);
+}
+
+/// Moves watermarks until the server stops; they hold when this returns. Not for tasks.
+pub fn change(node: &Node, memory: Option<Watermark>, disk: Option<Watermark>) {
+    let mut marks = node.alarms.watermarks.lock();
+    marks.memory = memory.unwrap_or(marks.memory);
+    marks.disk = disk.unwrap_or(marks.disk);
+    log::info(
+        "watermarks changed",
+        &[
+            ("memory_high_watermark", &marks.memory.to_string()),
+            ("disk_free_limit", &marks.disk.to_string()),
+        ],
+    );
+    check(&mut marks, node);
+}
+
+/// As it was set. Not for tasks.
+pub fn of_memory(node: &Node) -> Watermark {
+    node.alarms.watermarks.lock().memory
+}
+
+fn forgive(node: &Node) {
+    let is_tight = node.alarms.is_tight();
+    if !is_tight && !node.alarms.has_debtors.swap(false, Ordering::AcqRel) {
+        return;
+    }
+    let bytes = if is_tight { BYTES_PER_LOOK } else { u64::MAX };
+    for link in node.links.lock().values() {
+        if link.flow.forgive(bytes) {
+            link.wake.notify_one();
+        }
+    }
+}
+
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+const TOTAL_EVERY: Duration = Duration::from_secs(10);
+
+/// Takes readings, and lets throttled connections continue, until the server stops.
+pub(crate) async fn watch(node: Arc<Node>) {
+    let mut uncommitted = Uncommitted::default();
+    while node.sleep(LOOK_EVERY).await {
+        let own = Arc::clone(&node);
+        let round = tokio::task::spawn_blocking(move || {
+            adjust(&own);
+            if !own.alarms.is_raised(Alarm::Memory) {
+                return Uncommitted::default();
+            }
+            let Reading {
+                memory_used,
+                memory_limit,
+                ..
+            } = own.alarms.reading();
+            uncommitted.look(&own, memory_used, memory_limit - margin(memory_limit, true));
+            uncommitted
+        });
+        // A round that panics has logged it, and the next one may succeed.
+        uncommitted = node
+            .until_stopped(round)
+            .await
+            .and_then(Result::ok)
+            .unwrap_or_default();
+        forgive(&node);
+    }
+}
+
+/// Takes a reading and adjusts the limits that depend on it. Blocks the thread.
+pub(crate) fn adjust(node: &Node) {
+    look(node);
+    super::subscribers::adjust(node);
+    super::body_cache::adjust(node);
+}

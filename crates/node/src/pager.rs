@@ -1,0 +1,276 @@
+//! Disk space for queued messages that are not in the journal (ADR 0005).
+//!
+//! Each shard appends its messages to nameless files in the data directory, so they disappear with
+//! the process. A shard only reserves an address; one thread does the writing, and nothing is
+//! synced. Invariant: a message that an entry needs is in memory until it has been written.
+//!
+//! ```text
+//! Origin.index := PAGED | file number << 32 | offset        Origin.part := bytes of the record
+//! ```
+
+mod file;
+mod reader;
+mod record;
+pub(crate) mod scratch;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use menzil_model::Message;
+use menzil_model::fact::Origin;
+use parking_lot::{Condvar, Mutex};
+
+use file::{Address, PagingFile, pending_cost};
+pub(crate) use reader::{ReadRecord, shared_bytes};
+
+/// Memory of unwritten messages at which publishers wait for the writer.
+const PENDING_BYTES_MAX: u64 = 4 << 20;
+
+/// Memory of unwritten messages at which the writer starts without delay.
+const WRITE_AT_BYTES: u64 = 512 << 10;
+
+/// A message of this size is stored and read once for all queues that hold it at the same time.
+const SHARED_BYTES_LEAST: u32 = 64 << 10;
+
+/// Such messages that are remembered.
+const SHARED_MAX: usize = 256;
+
+/// The paging files of all shards.
+#[derive(Debug)]
+pub struct Pager {
+    folder: PathBuf,
+    bytes_max: u64,
+    state: Mutex<State>,
+    work: Condvar,
+    /// Memory of the messages that are not written yet. Changed only under the lock.
+    pending_bytes: AtomicU64,
+    /// The last write failed, or a disk alarm is raised.
+    is_stalled: AtomicBool,
+    next_owner: AtomicU64,
+    written_bytes: AtomicU64,
+    read_bytes: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    files: BTreeMap<u64, PagingFile>,
+    /// The file that each shard appends to.
+    appending: BTreeMap<u64, u64>,
+    next_file: u64,
+    /// Bytes of the blocks in use.
+    used_bytes: u64,
+    /// Files that nothing refers to. The writer closes them, which may take long.
+    closed: Vec<PagingFile>,
+    /// Some files have free blocks to give back.
+    has_holes: bool,
+    /// The message that was stored last: a fan-out stores it again for each queue.
+    last: Option<Known>,
+    /// Large messages that were stored recently.
+    shared: VecDeque<Known>,
+    is_stopping: bool,
+}
+
+/// A message and where it is stored.
+#[derive(Debug)]
+struct Known {
+    message: Weak<Message>,
+    origin: Origin,
+}
+
+/// The state of the pager, for metrics.
+pub struct Usage {
+    pub used_bytes: u64,
+    pub written_bytes: u64,
+    pub read_bytes: u64,
+}
+
+impl Pager {
+    pub(crate) fn new(folder: PathBuf, bytes_max: u64) -> Arc<Self> {
+        Arc::new(Self {
+            folder,
+            bytes_max,
+            state: Mutex::default(),
+            work: Condvar::new(),
+            pending_bytes: AtomicU64::new(0),
+            is_stalled: AtomicBool::new(false),
+            next_owner: AtomicU64::new(0),
+            written_bytes: AtomicU64::new(0),
+            read_bytes: AtomicU64::new(0),
+        })
+    }
+
+    /// The pager as one shard uses it; `None` if paging is turned off.
+    pub(crate) fn for_shard(self: &Arc<Self>) -> Option<Box<dyn menzil_core::Pager>> {
+        if self.bytes_max == 0 {
+            return None;
+        }
+        Some(Box::new(ShardPager {
+            pager: Arc::clone(self),
+            owner: self.next_owner.fetch_add(1, Ordering::Relaxed),
+        }))
+    }
+
+    /// Whether publishers should wait for the writer. They do not wait for a full disk: messages
+    /// then stay in memory, and the alarms apply.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.pending_bytes.load(Ordering::Acquire) >= PENDING_BYTES_MAX && !self.is_stalled()
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Ordering::Acquire)
+    }
+
+    pub fn usage(&self) -> Usage {
+        Usage {
+            used_bytes: self.state.lock().used_bytes,
+            written_bytes: self.written_bytes.load(Ordering::Relaxed),
+            read_bytes: self.read_bytes.load(Ordering::Relaxed),
+        }
+    }
+
+    fn store(&self, owner: u64, message: &Arc<Message>) -> Option<Origin> {
+        if self.is_stalled() {
+            return None;
+        }
+        let mut state = self.state.lock();
+        if let Some(origin) = state.retain_known(owner, message) {
+            return Some(origin);
+        }
+        let bytes = record::bytes_of(message)?;
+        if state.used_bytes + u64::from(bytes) > self.bytes_max {
+            return None;
+        }
+        let origin = state.append(owner, message, bytes)?;
+        let cost = pending_cost(bytes);
+        let before = self.pending_bytes.fetch_add(cost, Ordering::AcqRel);
+        if before == 0 || before < WRITE_AT_BYTES && before + cost >= WRITE_AT_BYTES {
+            self.work.notify_one();
+        }
+        Some(origin)
+    }
+
+    fn release(&self, origins: &[Origin]) {
+        let mut state = self.state.lock();
+        let had_work = state.has_space_to_free();
+        for origin in origins {
+            let address = Address::of(*origin);
+            let Some(file) = state.files.get_mut(&address.file) else {
+                continue;
+            };
+            let freed = file.release(address);
+            let is_unused = file.used_bytes() == 0;
+            state.used_bytes -= freed;
+            state.has_holes |= freed > 0;
+            if is_unused {
+                self.close(&mut state, address.file);
+            }
+        }
+        if !had_work && state.has_space_to_free() {
+            self.work.notify_one();
+        }
+    }
+
+    fn close(&self, state: &mut State, number: u64) {
+        if let Some(file) = state.files.remove(&number) {
+            state.used_bytes -= file.used_bytes();
+            let pending = file.pending_bytes();
+            self.pending_bytes.fetch_sub(pending, Ordering::AcqRel);
+            state.closed.push(file);
+        }
+    }
+}
+
+impl State {
+    fn has_space_to_free(&self) -> bool {
+        self.has_holes || !self.closed.is_empty()
+    }
+
+    /// Adds a reference to the message if the shard has stored it already.
+    fn retain_known(&mut self, owner: u64, message: &Arc<Message>) -> Option<Origin> {
+        let is_large = message.body_bytes() >= u64::from(SHARED_BYTES_LEAST);
+        let shared = self.shared.iter().rev().take_while(|_| is_large);
+        let mut known = self.last.iter().chain(shared);
+        let known = known.find(|known| known.message.as_ptr() == Arc::as_ptr(message))?;
+        let address = Address::of(known.origin);
+        let file = self.files.get_mut(&address.file)?;
+        (file.owner == owner && file.retain(address)).then_some(known.origin)
+    }
+
+    fn append(&mut self, owner: u64, message: &Arc<Message>, bytes: u32) -> Option<Origin> {
+        let current = self.appending.get(&owner).copied();
+        let has_room = |number: &u64| self.files.get(number).is_some_and(PagingFile::has_room);
+        let number = current.filter(has_room).unwrap_or_else(|| {
+            self.next_file = Address::file_after(self.next_file, |n| self.files.contains_key(&n));
+            self.files.insert(self.next_file, PagingFile::new(owner));
+            self.appending.insert(owner, self.next_file);
+            self.next_file
+        });
+        let file = self.files.get_mut(&number)?;
+        let before = file.used_bytes();
+        let origin = file.append(number, message, bytes).origin();
+        self.used_bytes += file.used_bytes() - before;
+        self.last = Some(Known::new(message, origin));
+        if origin.part >= SHARED_BYTES_LEAST {
+            if self.shared.len() >= SHARED_MAX {
+                self.shared.pop_front();
+            }
+            self.shared.push_back(Known::new(message, origin));
+        }
+        Some(origin)
+    }
+}
+
+impl Known {
+    fn new(message: &Arc<Message>, origin: Origin) -> Self {
+        let message = Arc::downgrade(message);
+        Self { message, origin }
+    }
+}
+
+/// The files of one shard.
+#[derive(Debug)]
+struct ShardPager {
+    pager: Arc<Pager>,
+    owner: u64,
+}
+
+impl menzil_core::Pager for ShardPager {
+    fn has_room(&self) -> bool {
+        !self.pager.is_stalled() && self.pager.state.lock().used_bytes < self.pager.bytes_max
+    }
+
+    fn store(&self, message: &Arc<Message>) -> Option<Origin> {
+        self.pager.store(self.owner, message)
+    }
+
+    fn retain(&self, origin: Origin) {
+        let address = Address::of(origin);
+        if let Some(file) = self.pager.state.lock().files.get_mut(&address.file) {
+            file.retain(address);
+        }
+    }
+
+    fn release(&self, origins: &[Origin]) {
+        self.pager.release(origins);
+    }
+}
+
+impl Drop for ShardPager {
+    fn drop(&mut self) {
+        let mut state = self.pager.state.lock();
+        state.appending.remove(&self.owner);
+        let own = state
+            .files
+            .iter()
+            .filter(|(_, file)| file.owner == self.owner);
+        for number in own.map(|(number, _)| *number).collect::<Vec<_>>() {
+            self.pager.close(&mut state, number);
+        }
+        self.pager.work.notify_one();
+    }
+}

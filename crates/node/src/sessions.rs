@@ -1,0 +1,42 @@
+//! Ownership of and access to MQTT sessions, which apply while their clients are offline too.
+
+pub mod anonymous;
+pub mod permissions;
+pub mod review;
+mod rules;
+
+use menzil_base::config::{MqttListener, Settings};
+use menzil_core::SessionSettings;
+use menzil_model::Name;
+
+pub use rules::TopicRules;
+
+/// What a shard is to know of sessions.
+pub(crate) fn session_settings(settings: &Settings) -> SessionSettings {
+    let listeners = settings.listeners_of_mqtt().unwrap_or_default();
+    SessionSettings {
+        exchange: settings.mqtt_exchange.clone(),
+        other_exchanges: listeners
+            .iter()
+            .filter_map(|one| other_exchange(settings, one))
+            .collect(),
+        sender_headers: settings.mqtt_sender_headers,
+        translation: settings.mqtt_translation.into(),
+        messages_max: settings.mqtt_session_messages_max,
+        bytes_max: settings.mqtt_session_bytes_max.0,
+        limit: settings.mqtt_session_limit.into(),
+        receive_max: settings.mqtt_receive_max,
+        subscriptions_max: settings.mqtt_subscriptions_max,
+        retained_max: settings.mqtt_retained_max,
+        retained_bytes_max: settings.mqtt_retained_bytes_max.0,
+        expiry_max: settings.mqtt_session_expiry_max,
+        queue_qos0: settings.mqtt_queue_qos0,
+        shared_strategy: settings.mqtt_shared_strategy.into(),
+    }
+}
+
+/// The listener's exchange, where it is not the usual one.
+pub fn other_exchange(common: &Settings, listener: &MqttListener) -> Option<Name> {
+    let own = &listener.settings.mqtt_exchange;
+    (*own != common.mqtt_exchange).then(|| Name::cut(own.as_bytes()))
+}

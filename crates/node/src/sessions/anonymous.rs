@@ -1,0 +1,51 @@
+//! Clients without a user name, and how they are kept apart from users.
+//!
+//! They have their own sessions. They have the permissions and limits of a user only if
+//! `mqtt_anonymous_user` names that user.
+
+use menzil_base::config::ANONYMOUS;
+use menzil_core::SessionOwner;
+use menzil_model::Name;
+
+use crate::access::{self, Identity};
+use crate::driver::Node;
+
+/// The identity of anonymous clients that are listed under that name.
+pub fn identity(node: &Node, name: Name) -> Identity {
+    let has_user = node.settings.is_mqtt_anonymous_user(name.as_bytes());
+    access::anonymous(&node.users, name, has_user)
+}
+
+/// Whether anonymous clients are or were listed under that name.
+pub fn is_anonymous_name(node: &Node, name: &Name) -> bool {
+    let name = name.as_bytes();
+    name == ANONYMOUS.as_bytes() || node.settings.is_mqtt_anonymous_user(name)
+}
+
+/// The owner of the sessions that this client opens.
+pub fn owner_of(node: &Node, identity: &Identity) -> SessionOwner {
+    let name = identity.name.clone();
+    if identity.is_anonymous {
+        SessionOwner::Anonymous(name)
+    } else if is_anonymous_name(node, &name) {
+        SessionOwner::User(name)
+    } else {
+        SessionOwner::Unmarked(name)
+    }
+}
+
+/// Version 0.1.0 stored the sessions of anonymous clients under a plain user name. If no user has
+/// that name, they are marked as anonymous before one can be created. Otherwise a session goes to
+/// whichever of the two resumes it first.
+pub(crate) fn mark_stored_sessions(node: &Node) {
+    let is_unmarked = |stored: &Name| {
+        is_anonymous_name(node, stored)
+            && (node.users).look(|all| all.account(stored.as_bytes()).is_none())
+    };
+    for shard in node.shards.all() {
+        shard.change_sessions(node, is_unmarked, |client, batch, touched| {
+            let owner = SessionOwner::Anonymous(client.owner.name().clone());
+            batch.set_session_owner(client.session, &owner, touched);
+        });
+    }
+}

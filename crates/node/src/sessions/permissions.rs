@@ -1,0 +1,96 @@
+//! Topics and filters as the permissions that RabbitMQ asks of an MQTT client.
+
+use menzil_core::{Translation, plain_filter};
+use menzil_model::Name;
+
+use crate::access::{Guard, Right, Subject};
+
+/// Of a client that may not do everything.
+pub struct Permissions {
+    pub guard: Box<Guard>,
+    exchange: Name,
+    translation: Translation,
+    /// The queues that RabbitMQ would make for its subscriptions.
+    queues: [Vec<u8>; 2],
+    key: Vec<u8>,
+}
+
+impl Permissions {
+    pub fn new(
+        guard: Box<Guard>,
+        exchange: Name,
+        translation: Translation,
+        client_id: &[u8],
+    ) -> Self {
+        let queues = [b"qos1", b"qos0"].map(|qos| [b"mqtt-subscription-", client_id, qos].concat());
+        Self {
+            guard,
+            exchange,
+            translation,
+            queues,
+            key: Vec::new(),
+        }
+    }
+
+    /// Whether it may write that topic, or read that filter; `None` until the guard has looked it up.
+    pub fn may(&mut self, right: Right, mut text: &[u8]) -> Option<bool> {
+        if right == Right::Read {
+            text = plain_filter(text);
+            if !self.may_have_queue()? {
+                return Some(false);
+            }
+        } else if self.guard.is_open(self.exchange.as_bytes()) {
+            return Some(true);
+        }
+        self.key.clear();
+        self.translation.write_key(text, &mut self.key);
+        let (exchange, key) = (self.exchange.as_bytes(), self.key.as_slice());
+        Some(
+            self.guard.may(Subject::exchange(exchange, right))?
+                && self.guard.may(Subject::Topic {
+                    exchange,
+                    key,
+                    right,
+                })?,
+        )
+    }
+
+    /// Which permission a subscription or a publish lacks that was denied.
+    pub fn lacking(&mut self, right: Right) -> String {
+        if right == Right::Read && self.may_have_queue() != Some(true) {
+            return "configure, write and read on the queue mqtt-subscription-CLIENTIDqos1"
+                .to_owned();
+        }
+        let exchange = Subject::exchange(self.exchange.as_bytes(), right);
+        if self.guard.may(exchange) == Some(true) {
+            format!("the topic permission {}", right.name())
+        } else {
+            format!("{} on the exchange that mqtt_exchange names", right.name())
+        }
+    }
+
+    /// Whether it may have what waits in its session.
+    pub async fn may_consume(&mut self) -> bool {
+        for queue in &self.queues {
+            let subject = Subject::Queue(queue, Right::Read);
+            if self.guard.may(subject).is_none() {
+                self.guard.look_up().await;
+            }
+            if self.guard.may(subject) == Some(true) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// A session is one queue here, so either name will do.
+    fn may_have_queue(&mut self) -> Option<bool> {
+        for queue in &self.queues {
+            let mut may = |right| self.guard.may(Subject::Queue(queue, right));
+            if may(Right::Configure)? && may(Right::Write)? && may(Right::Read)? {
+                return Some(true);
+            }
+        }
+        Some(false)
+    }
+}

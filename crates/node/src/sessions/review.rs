@@ -1,0 +1,109 @@
+//! Applying permissions and topic rules to stored sessions: after a change, and at every start.
+//!
+//! A connection reviews its own session as well, with the rights of its own login. Not for tasks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use menzil_core::{SessionClient, SessionOwner};
+use menzil_model::Name;
+
+use super::permissions::Permissions;
+use super::{TopicRules, anonymous};
+use crate::access::{self, Guard};
+use crate::catalog::Catalog;
+use crate::driver::Node;
+use crate::driver::shard_driver::{Batch, Touched};
+
+/// Reviews the sessions that a change of the catalog affects, and returns once that is on disk.
+pub(crate) fn after_change(node: &Node, changed: &Catalog) {
+    let plain = changed
+        .permissions
+        .changes()
+        .map(|([user, vhost], _)| (user, vhost));
+    let topics = changed
+        .topic_permissions
+        .changes()
+        .map(|([user, vhost, _], _)| (user, vhost));
+    let mut by_vhost: BTreeMap<Name, BTreeSet<&Name>> = BTreeMap::new();
+    for (user, vhost) in plain.chain(topics) {
+        by_vhost.entry(vhost.clone()).or_default().insert(user);
+    }
+    // Creating or deleting the user of anonymous clients changes their permissions everywhere.
+    for ([user], _) in changed.users.changes() {
+        if node.settings.is_mqtt_anonymous_user(user.as_bytes()) {
+            for shard in node.shards.all() {
+                by_vhost.entry(shard.name.clone()).or_default().insert(user);
+            }
+        }
+    }
+    for (vhost, users) in by_vhost {
+        let Some(shard) = node.shards.get(vhost.as_bytes()) else {
+            continue;
+        };
+        let is_meant = |stored: &Name| users.contains(SessionOwner::decode(stored).name());
+        let has_any = shard.change_sessions(node, is_meant, |client, batch, touched| {
+            if client.connection.is_none() || has_internal_rights(node, client) {
+                apply_permissions(node, (&vhost, client), batch, touched);
+            }
+        });
+        if has_any {
+            node.wait_appended(shard.id);
+        }
+    }
+}
+
+/// Reviews all offline sessions, at startup and after a reload.
+/// It does not wait for the disk: the thread that reloads must
+/// notice SIGTERM, and the next start would repeat the review.
+pub fn after_reload(node: &Node, rules: Option<&TopicRules>) {
+    for shard in node.shards.all() {
+        shard.change_sessions(
+            node,
+            |_| true,
+            |client, batch, touched| {
+                if client.connection.is_some() {
+                    return;
+                }
+                let rights = rules.map(|rules| Arc::new(rules.rights_of_session(node, client)));
+                batch.review_rules(client.session, rights, touched);
+                if has_internal_rights(node, client) {
+                    apply_permissions(node, (&shard.name, client), batch, touched);
+                }
+            },
+        );
+    }
+}
+
+/// Whether the client's permissions can only come from the node's own users.
+fn has_internal_rights(node: &Node, client: &SessionClient) -> bool {
+    let mut steps = node.settings.auth_backends.iter();
+    client.owner.is_anonymous() || steps.all(|step| step.rsplit('+').next() == Some("internal"))
+}
+
+fn apply_permissions(
+    node: &Node,
+    (vhost, client): (&Name, &SessionClient),
+    batch: &mut Batch<'_>,
+    touched: &mut Touched,
+) {
+    let (name, client_id) = (client.owner.name(), &client.client_id);
+    let identity = if client.owner.is_anonymous() {
+        anonymous::identity(node, name.clone())
+    } else {
+        access::absent(&node.users, name)
+    };
+    let translation = node.settings.mqtt_translation.into();
+    let mut permissions = Guard::of(
+        &identity,
+        vhost,
+        Some(client_id.clone()),
+        node.clock.now_ms(),
+    )
+    .map(|guard| Permissions::new(guard, client.exchange.clone(), translation, client_id));
+    batch.review_permissions(
+        client.session,
+        &mut |right, text| (permissions.as_mut()).map_or(Some(true), |all| all.may(right, text)),
+        touched,
+    );
+}

@@ -1,0 +1,110 @@
+//! Rules of topics, from the settings and from an ACL file, and what they come to for one client.
+
+mod acl;
+
+use std::collections::BTreeMap;
+
+use menzil_base::config::{Access, Settings, read_lines};
+use menzil_base::topic_pattern::{Filled, Pattern};
+use menzil_core::{SessionClient, SessionOwner, TopicRights};
+use menzil_mqtt::codec::ReasonCode;
+
+use crate::driver::Node;
+
+/// All of them, by whom they are for.
+#[derive(Debug, Default)]
+pub struct TopicRules {
+    of_everybody: Vec<Rule>,
+    of_anonymous: Vec<Rule>,
+    by_user: BTreeMap<Vec<u8>, Vec<Rule>>,
+}
+
+#[derive(Clone, Debug)]
+struct Rule {
+    pattern: Pattern,
+    access: Access,
+    /// Of SUBACK, where it denies.
+    code: Option<u8>,
+}
+
+impl TopicRules {
+    /// `None` where neither rules nor a file are set: everybody may do everything then. An error
+    /// names the file and its line.
+    pub fn load(settings: &Settings) -> Result<Option<Self>, String> {
+        if settings.mqtt_topics.is_empty() && settings.mqtt_acl_file.as_os_str().is_empty() {
+            return Ok(None);
+        }
+        let mut rules = Self::default();
+        for written in &settings.mqtt_topics {
+            let rule = Rule {
+                pattern: Pattern::of_settings(&written.filter)?,
+                access: written.access,
+                code: written.code,
+            };
+            match &written.users {
+                None => rules.of_everybody.push(rule),
+                Some(users) => users
+                    .iter()
+                    .for_each(|user| rules.of_user(user).push(rule.clone())),
+            }
+        }
+        let mut reader = acl::Reader::default();
+        read_lines("mqtt_acl_file", &settings.mqtt_acl_file, |line| {
+            reader.take(line, &mut rules)
+        })?;
+        Ok(Some(rules))
+    }
+
+    fn of_user(&mut self, user: &str) -> &mut Vec<Rule> {
+        self.by_user.entry(user.into()).or_default()
+    }
+
+    /// What the client of an offline session may do. If it is unknown whether that was a user or an
+    /// anonymous client, the session keeps what either may have until its client returns.
+    pub(super) fn rights_of_session(&self, node: &Node, client: &SessionClient) -> TopicRights {
+        let (client_id, owner) = (&client.client_id, &client.owner);
+        let user = owner.name().as_bytes();
+        let mut rights = self.rights_of(client_id, user, owner.is_anonymous());
+        if matches!(owner, SessionOwner::Unmarked(name) if super::anonymous::is_anonymous_name(node, name))
+        {
+            let other = self.rights_of(client_id, user, true);
+            rights.read.extend(other.read);
+            rights.write.extend(other.write);
+            rights.denied.retain(|rule| other.denied.contains(rule));
+        }
+        rights
+    }
+
+    /// What that client may do. One that is anonymous has the rules of the user that it counts as,
+    /// but no name to fill in.
+    pub fn rights_of(&self, client_id: &[u8], user: &[u8], is_anonymous: bool) -> TopicRights {
+        let lists = [
+            Some(&self.of_everybody),
+            is_anonymous.then_some(&self.of_anonymous),
+            self.by_user.get(user),
+        ];
+        let mut rights = TopicRights::default();
+        for rule in lists.into_iter().flatten().flatten() {
+            match (
+                rule.access,
+                rule.pattern
+                    .fill(client_id, (!is_anonymous).then_some(user)),
+            ) {
+                (Access::Deny, Filled::Whole(filter) | Filled::Wider(filter)) => {
+                    let code = rule
+                        .code
+                        .unwrap_or_else(|| ReasonCode::NotAuthorized.number());
+                    rights.denied.push((filter, code));
+                }
+                (Access::Read, Filled::Whole(filter)) => rights.read.push(filter),
+                (Access::Write, Filled::Whole(filter)) => rights.write.push(filter),
+                (Access::ReadWrite, Filled::Whole(filter)) => {
+                    rights.read.push(filter.clone());
+                    rights.write.push(filter);
+                }
+                (_, Filled::Wider(_) | Filled::Nothing) => {}
+            }
+        }
+        rights
+    }
+}

@@ -1,0 +1,139 @@
+//! A connection's slot in a virtual host: the permission and limits checked when it opens, and
+//! the conditions that close it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use menzil_amqp::OpenError;
+use menzil_model::{ChannelId, Name};
+
+use crate::access::{Ask, Identity};
+use crate::catalog::Limits;
+use crate::driver::Node;
+use crate::driver::link::Link;
+
+/// One connection's part of them, until it is dropped.
+pub struct ConnectionSlot {
+    node: Arc<Node>,
+    user: Name,
+    vhost: Name,
+    channels: BTreeSet<ChannelId>,
+}
+
+impl ConnectionSlot {
+    /// Lets a connection into the virtual host that is asked about, if it may come.
+    /// [`OpenError::Down`] means that the backend that decides is unreachable.
+    pub async fn take(
+        node: &Arc<Node>,
+        link: &Link,
+        identity: &Identity,
+        ask: Ask<'_>,
+    ) -> Result<Self, OpenError> {
+        let shard = node.shards.get(ask.vhost).ok_or(OpenError::NotFound)?;
+        if !identity.may(ask).await.ok_or(OpenError::Down)? {
+            return Err(OpenError::Refused);
+        }
+        let limited = identity.has_user_limits.then(|| identity.name.clone());
+        let (user, vhost) = (limited.unwrap_or_else(Name::empty), shard.name.clone());
+        let of_vhost = vhost_limit(node, &vhost);
+        let of_user = user_limit(node, &user, Limits::CONNECTIONS);
+        let mut taken = node.connection_counts.0.lock();
+        taken
+            .vhosts
+            .check(&vhost, of_vhost)
+            .map_err(OpenError::VhostLimit)?;
+        taken
+            .users
+            .check(&user, of_user)
+            .map_err(OpenError::UserLimit)?;
+        taken.vhosts.add(&vhost);
+        taken.users.add(&user);
+        link.set_shard(shard);
+        Ok(Self {
+            node: Arc::clone(node),
+            user,
+            vhost,
+            channels: BTreeSet::new(),
+        })
+    }
+
+    /// Whether its virtual host or its user is near the limit of connections.
+    pub fn is_crowded(&self) -> bool {
+        let of_vhost = vhost_limit(&self.node, &self.vhost);
+        let of_user = user_limit(&self.node, &self.user, Limits::CONNECTIONS);
+        let taken = self.node.connection_counts.0.lock();
+        of_vhost.is_some_and(|most| takes_last_places(taken.vhosts.of(&self.vhost), most))
+            || of_user.is_some_and(|most| takes_last_places(taken.users.of(&self.user), most))
+    }
+
+    /// The error is RabbitMQ's text.
+    pub fn open_channel(&mut self, channel: ChannelId) -> Result<(), String> {
+        self.close_channel(channel);
+        let user = &self.user;
+        let limit = user_limit(&self.node, user, Limits::CHANNELS);
+        let counts = &mut self.node.connection_counts.0.lock().channels;
+        counts.check(user, limit).map_err(|limit| {
+            format!("number of channels opened for user '{user}' has reached the maximum allowed user limit of {limit}")
+        })?;
+        counts.add(user);
+        self.channels.insert(channel);
+        Ok(())
+    }
+
+    pub fn close_channel(&mut self, channel: ChannelId) {
+        if self.channels.remove(&channel) {
+            self.node
+                .connection_counts
+                .0
+                .lock()
+                .channels
+                .subtract(&self.user, 1);
+        }
+    }
+}
+
+impl Drop for ConnectionSlot {
+    fn drop(&mut self) {
+        let mut taken = self.node.connection_counts.0.lock();
+        taken.vhosts.subtract(&self.vhost, 1);
+        taken.users.subtract(&self.user, 1);
+        taken
+            .channels
+            .subtract(&self.user, self.channels.len() as u64);
+    }
+}
+
+fn vhost_limit(node: &Node, vhost: &Name) -> Option<u64> {
+    let catalog = node.catalog.read();
+    catalog
+        .vhost(vhost.as_bytes())
+        .limits
+        .of(Limits::CONNECTIONS)
+}
+
+fn user_limit(node: &Node, user: &Name, limit: &str) -> Option<u64> {
+    node.catalog.read().user_limits.get([user])?.of(limit)
+}
+
+/// Why a connection has to go, if it has, in RabbitMQ's words.
+pub fn close_reason(node: &Node, link: &Link, identity: &Identity) -> Option<String> {
+    if let Some(shard) = link.shard().filter(|shard| shard.is_deleted()) {
+        return Some(format!("vhost '{}' is deleted", shard.name));
+    }
+    if identity.stamp.is_some()
+        && node
+            .users
+            .look(|all| all.account(identity.name.as_bytes()).is_none())
+    {
+        return Some(format!("user '{}' is deleted", identity.name));
+    }
+    identity
+        .has_expired(&node.clock)
+        .then(|| "credential expired".to_owned())
+}
+
+/// Whether the last of so many connections is in the fifth of a limit that is kept for consumers.
+/// A limit of one keeps nothing.
+pub fn takes_last_places(open: u64, most: u64) -> bool {
+    open > (most - most.div_ceil(5)).max(1)
+}

@@ -1,0 +1,147 @@
+//! Builds a node from its settings and data directory.
+
+mod data_dir;
+mod shards;
+mod threads;
+
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, mpsc};
+
+use menzil_base::clock::Clock;
+use menzil_base::config::Settings;
+use menzil_base::log;
+use menzil_base::tls::Tls;
+use tokio::sync::watch;
+
+pub use data_dir::format_advice;
+pub use threads::Threads;
+
+use crate::alarms::Alarms;
+use crate::backends::Backends;
+use crate::connection_counts::ConnectionCounts;
+use crate::driver::pause::Pause;
+use crate::driver::recovery::{Recovered, Recovery};
+use crate::driver::{Node, fetcher};
+use crate::events::Events;
+use crate::meters::Metrics;
+use crate::pager::Pager;
+use crate::sessions::{TopicRules, anonymous, review};
+use crate::subscriber_memory::SubscriberMemory;
+use crate::users::Users;
+use crate::{access, monitor, stored_clock};
+
+/// The parts of a node that come from its settings. Making them does not touch the data directory.
+pub struct Startup {
+    pub settings: Settings,
+    pub users: Arc<Users>,
+    clock: Clock,
+    backends: Backends,
+    tls: Tls,
+}
+
+impl Startup {
+    /// Reads the files that the settings name.
+    pub fn new(settings: Settings) -> Result<Self, String> {
+        let clock = Clock::start();
+        let users = Arc::new(Users::new(&settings)?);
+        Ok(Self {
+            backends: Backends::new(&settings, &users)?,
+            tls: Tls::new(&settings)?,
+            settings,
+            users,
+            clock,
+        })
+    }
+
+    /// Recovers the data directory and starts the storage threads. `check` sees the recovered
+    /// virtual hosts before anything is written, and may refuse the start.
+    pub fn open(
+        self,
+        check: impl FnOnce(&Settings, &Users, &[Recovered]) -> Result<(), String>,
+    ) -> Result<(Arc<Node>, Threads), String> {
+        let Self {
+            settings,
+            users,
+            mut clock,
+            backends,
+            tls,
+        } = self;
+        let pager = Pager::new(settings.data_dir.clone(), settings.paging_bytes_max.0);
+        let mut recovery = Recovery::new(shards::shard_settings(&settings, &pager));
+        let journal = data_dir::open_journal(&settings, &mut recovery)?;
+        stored_clock::resume(&mut clock, &mut recovery, journal.report().last_seconds);
+        let (stopping, _) = watch::channel(false);
+        users.catalog.recovered(recovery.catalog.clone());
+        let check = |recovered: &[Recovered]| check(&settings, &users, recovered);
+        let shards = shards::start_shards(&settings, &clock, &journal, recovery, check)?;
+        let (call, calls) = mpsc::channel();
+        let node = Arc::new(Node {
+            clock,
+            stop_asked: tokio::sync::Notify::new(),
+            refusals_logged: menzil_base::rate_limit::RateLimiter::default(),
+            maintenance: crate::maintenance::Maintenance::default(),
+            catalog: Arc::clone(&users.catalog),
+            logins: access::Logins::default(),
+            connection_counts: ConnectionCounts::default(),
+            users,
+            journal,
+            pause: Pause::new(call.clone()),
+            shards,
+            fetches: fetcher::Fetches::default(),
+            pager,
+            links: parking_lot::Mutex::default(),
+            connections_accepted: AtomicU64::new(0),
+            connections_refused: AtomicU64::new(0),
+            mqtt_denied: AtomicU64::new(0),
+            bytes_in: AtomicU64::new(0),
+            bytes_out: AtomicU64::new(0),
+            assembling_bytes: AtomicU64::new(0),
+            held_back: parking_lot::Mutex::default(),
+            publisher_waits: tokio::sync::Notify::new(),
+            committed: parking_lot::Mutex::new(()),
+            commits: parking_lot::Condvar::new(),
+            alarms: Alarms::new(&settings),
+            events: Events::new(&settings),
+            discards: crate::discards::Discards::default(),
+            subscriber_memory: SubscriberMemory::default(),
+            metrics: Metrics::default(),
+            listening: parking_lot::Mutex::default(),
+            backends,
+            tls,
+            stopping,
+            settings,
+        });
+        monitor::watermarks::look(&node);
+        let watched = Arc::downgrade(&node);
+        node.journal.on_room(move || {
+            if let Some(node) = watched.upgrade() {
+                node.publisher_waits.notify_one();
+            }
+        });
+        let threads = Threads::start(&node, call, calls)
+            .map_err(|error| format!("cannot start threads: {error}"))?;
+        commit_start(&node);
+        stored_clock::renew(&node);
+        anonymous::mark_stored_sessions(&node);
+        Ok((node, threads))
+    }
+}
+
+/// The last step before clients connect, once the definitions file has been imported.
+pub fn finish(node: &Node, rules: Option<&TopicRules>) {
+    monitor::watermarks::adjust(node);
+    review::after_reload(node, rules);
+}
+
+/// New virtual hosts are there once their first facts are on disk.
+fn commit_start(node: &Node) {
+    if node.journal.is_overdrawn() {
+        log::warn(
+            "the disk is full: if the start waits here, free some space",
+            &[],
+        );
+    }
+    for shard in node.shards.all() {
+        node.wait_appended(shard.id);
+    }
+}

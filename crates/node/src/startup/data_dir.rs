@@ -1,0 +1,130 @@
+//! Opens the journal in the data directory, and explains why that failed.
+
+use std::path::Path;
+use std::{fmt, io};
+
+use menzil_base::config::Settings;
+use menzil_base::log;
+use menzil_journal::{Journal, OpenError, Options, OsDisk};
+
+use crate::driver::recovery::Recovery;
+
+pub(super) fn open_journal(
+    settings: &Settings,
+    recovery: &mut Recovery,
+) -> Result<Journal<OsDisk>, String> {
+    let path = &settings.data_dir;
+    let error = |what: &dyn fmt::Display| format!("data folder {}: {what}", path.display());
+    if path.join(menzil_journal::backup::MANIFEST).exists() {
+        return Err(error(
+            &"it is a backup, or a restore that was cut off: `menzil restore` makes a data folder",
+        ));
+    }
+    if let Some(foreign) = foreign_file(path) {
+        return Err(error(&format_args!(
+            "it holds {foreign:?} and no journal: set data_dir to an empty folder, or a new one"
+        )));
+    }
+    let disk = OsDisk::new(path).map_err(|e| {
+        error(&format_args!(
+            "cannot open it: {e}; set data_dir to a folder that can be written"
+        ))
+    })?;
+    warn_about_folder(path);
+    Journal::open(disk, journal_options(settings), recovery).map_err(|e| {
+        if matches!(e, OpenError::Locked) {
+            return error(
+                &"another server runs on it: stop that one, or set data_dir to another folder",
+            );
+        }
+        let advice = format_advice(path, &e).unwrap_or_else(|| next_step(&e).to_owned());
+        let command_end = format!(" {}`", path.display());
+        error(&format!("{e}{advice}").replace(" DIR`", &command_end))
+    })
+}
+
+fn journal_options(settings: &Settings) -> Options {
+    Options {
+        segment_bytes: settings.segment_bytes.0,
+        record_bytes_max: RECORD_BYTES_MAX,
+        // Publishers wait unread past `journal_pending_bytes_max`; what was read is never
+        // refused for it.
+        pending_bytes_max: u64::MAX,
+        checkpoint_reserve_bytes: (settings.segment_bytes.0 / 8).min(1 << 20),
+        log_reserve_bytes: (settings.segment_bytes.0 / 8).min(8 << 20),
+        evacuation_reserve_bytes: (settings.segment_bytes.0 / 8).min(8 << 20),
+        clock: menzil_base::clock::system_seconds,
+        ..Options::default()
+    }
+}
+
+const RECORD_BYTES_MAX: u64 = 512 << 20;
+
+/// What to do about an error whose own text does not say so.
+fn next_step(error: &OpenError) -> &'static str {
+    if let OpenError::Io { error, .. } = error
+        && error.kind() == io::ErrorKind::PermissionDenied
+    {
+        "; give it to the user that runs the server: `chown -R USER DIR`"
+    } else if matches!(error, OpenError::NewerFormat { .. }) {
+        "; start the newer Menzil that wrote it, or run `menzil restore` on a backup from before \
+         the upgrade"
+    } else if matches!(error, OpenError::Full) {
+        "; free some space, see `df -h DIR`"
+    } else if error.to_string().contains("`menzil ") {
+        ""
+    } else {
+        "; correct that, then check it with `menzil journal verify DIR`"
+    }
+}
+
+/// Something in a folder without a journal that Menzil would not have put there: the folder is
+/// somebody else's.
+fn foreign_file(path: &Path) -> Option<String> {
+    let mut foreign = None;
+    for entry in std::fs::read_dir(path).ok()?.flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name == "format" {
+            return None;
+        }
+        // A first start that was cut off leaves some of these.
+        let is_ours = menzil_journal::is_own_name(&name) || name.starts_with("menzil");
+        if !is_ours && name != "lost+found" && !name.starts_with('.') {
+            foreign = Some(name);
+        }
+    }
+    foreign
+}
+
+/// What to do about a folder without a `format` file that can be read, to follow the error.
+pub fn format_advice(data_dir: &Path, error: &OpenError) -> Option<String> {
+    let OpenError::Format { .. } = error else {
+        return None;
+    };
+    let dir = data_dir.display();
+    Some(format!(
+        "; if Menzil made this folder and its format file was deleted or damaged, put it back: \
+         `echo menzil journal 3 > {dir}/format`; if not, name another folder"
+    ))
+}
+
+/// Once, at the start; whose folder it is decides.
+fn warn_about_folder(path: &Path) {
+    use std::os::unix::fs::PermissionsExt as _;
+    let Ok(metadata) = std::fs::metadata(path) else {
+        return;
+    };
+    let mode = metadata.permissions().mode() & 0o777;
+    if mode & OTHERS != 0 {
+        log::warn(
+            "other users of this machine may look into the data folder, where messages lie: \
+             `chmod -R go= DIR` keeps them out",
+            &[
+                ("data_dir", &path.display()),
+                ("mode", &format!("{mode:03o}")),
+            ],
+        );
+    }
+}
+
+const OTHERS: u32 = 0o007;

@@ -1,0 +1,143 @@
+//! Starts the recovered shards and logs what was recovered.
+
+use std::sync::Arc;
+
+use menzil_base::clock::Clock;
+use menzil_base::config::Settings;
+use menzil_base::log;
+use menzil_core::ShardSettings;
+use menzil_journal::{Journal, OsDisk};
+use menzil_model::Name;
+
+use crate::driver::recovery::{Recovered, Recovery};
+use crate::driver::shard_driver::ShardDriver;
+use crate::driver::shards::Shards;
+use crate::events;
+use crate::pager::Pager;
+use crate::pager::scratch::ScratchFile;
+use crate::sessions::session_settings;
+
+/// Completes the recovered shards and says what was recovered.
+pub(super) fn start_shards(
+    settings: &Settings,
+    clock: &Clock,
+    journal: &Journal<OsDisk>,
+    mut recovery: Recovery,
+    check: impl FnOnce(&[Recovered]) -> Result<(), String>,
+) -> Result<Shards, String> {
+    let mut configured = Vec::new();
+    for name in &settings.virtual_hosts {
+        let name = Name::new(name.as_bytes())
+            .ok_or_else(|| format!("virtual host name {name:?} is too long"))?;
+        configured.push(name);
+    }
+    let quarantined = recovery.quarantined();
+    let mut shards = Vec::new();
+    let recovered = recovery.finish(&configured);
+    for (text, name) in settings.virtual_hosts.iter().zip(&configured) {
+        if recovered.iter().any(|one| one.is_new && one.name == *name) {
+            crate::changes::check_new_name("virtual_hosts", text)?;
+        }
+    }
+    check(&recovered)?;
+    let took_ms = clock.uptime_ms();
+    for one in &recovered {
+        let (mut run, mut needed, mut found) = ((0, 0, 0), 0, 0);
+        one.shard.needs(&mut |first, count, references| {
+            let (of, records, each) = run;
+            if each == references && of + records == first {
+                run.1 += count;
+                return;
+            }
+            needed += records;
+            found += journal.need(one.id, of, records, each);
+            run = (first, count, references);
+        });
+        let (first, count, references) = run;
+        needed += count;
+        found += journal.need(one.id, first, count, references);
+        if found < needed {
+            log::error(
+                "records that queues need are missing; `menzil journal verify` names them",
+                &[("virtual_host", &one.name), ("records", &(needed - found))],
+            );
+        }
+    }
+    journal.needs_known();
+    for mut one in recovered {
+        one.shard.start(
+            clock.now_ms(),
+            &one.name,
+            &mut crate::driver::ShardLog::new(journal, one.id),
+        );
+        let objects = one.shard.summary();
+        log::info(
+            if one.is_new {
+                "virtual host created"
+            } else {
+                "virtual host recovered"
+            },
+            &[
+                ("name", &one.name),
+                ("exchanges", &objects.exchanges),
+                ("queues", &objects.queues),
+                ("bindings", &objects.bindings),
+                ("messages", &objects.messages),
+            ],
+        );
+        let driver = ShardDriver::new(one.id, one.name.clone(), one.shard, journal.marks(one.id));
+        driver.describe(recovery.catalog.vhost(one.name.as_bytes()));
+        shards.push(Arc::new(driver));
+    }
+    let report = journal.report();
+    log::info(
+        "data folder recovered",
+        &[
+            ("data_dir", &settings.data_dir.display()),
+            ("virtual_hosts", &shards.len()),
+            ("segments", &report.segments),
+            ("checkpoints", &report.checkpoints.len()),
+            ("records_replayed", &report.records),
+            ("quarantined", &quarantined),
+            ("checkpoints_damaged", &report.checkpoints_damaged.len()),
+            ("took_ms", &took_ms),
+        ],
+    );
+    if let Some(torn) = &report.torn {
+        log::info(
+            "the last write before the crash was cut off",
+            &[("what", torn)],
+        );
+    }
+    for name in &report.checkpoints_damaged {
+        log::warn(
+            "a checkpoint is damaged; the log from the one before it, or from its start, was replayed",
+            &[("file", name)],
+        );
+    }
+    for warning in journal.warnings() {
+        log::warn("check the data directory", &[("what", warning)]);
+    }
+    for damage in &report.harmless {
+        log::warn("damage that cost no record", &[("what", damage)]);
+    }
+    Ok(Shards::new(shards, recovery.vacant, recovery.settings))
+}
+
+pub(super) fn shard_settings(settings: &Settings, pager: &Arc<Pager>) -> ShardSettings {
+    let scratch = ScratchFile::new(settings.data_dir.clone()).with_pager(pager);
+    ShardSettings {
+        content_bytes_max: settings.body_cache_bytes.0,
+        index_page_entries: settings.index_page_entries,
+        index_bytes_max: settings.index_bytes_max.0,
+        scratch: Some(Arc::new(scratch)),
+        event_virtual_host: events::virtual_host(settings),
+        nanoseconds: Some(menzil_base::clock::nanoseconds),
+        credit_bytes: settings.delivery_credit_bytes.0,
+        transaction_bytes_max: settings.tx_bytes_max.0,
+        dead_letter_counts_client_headers: settings.dead_letter_counts_client_headers,
+        chunk_bytes: settings.chunk_bytes(),
+        sessions: session_settings(settings),
+        ..ShardSettings::default()
+    }
+}

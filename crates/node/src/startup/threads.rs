@@ -1,0 +1,85 @@
+//! The node's storage threads: journal writer, readers, pager and checkpointer.
+
+use std::sync::{Arc, mpsc};
+use std::{io, thread};
+
+use menzil_base::fatal::stop_node;
+
+use crate::driver::checkpointer::{self, Call};
+use crate::driver::{Node, commit_loop, fetcher};
+
+/// They run until [`Threads::stop`].
+pub struct Threads {
+    commit: thread::JoinHandle<()>,
+    fetchers: Vec<thread::JoinHandle<()>>,
+    pager: thread::JoinHandle<()>,
+    checkpointer: thread::JoinHandle<()>,
+    stop_checkpointer: mpsc::Sender<Call>,
+}
+
+impl Threads {
+    pub(super) fn start(
+        node: &Arc<Node>,
+        stop_checkpointer: mpsc::Sender<Call>,
+        calls: mpsc::Receiver<Call>,
+    ) -> io::Result<Self> {
+        let spawn = |name: &str, work: Box<dyn FnOnce(Arc<Node>) + Send>| {
+            let node = Arc::clone(node);
+            thread::Builder::new().name(name.to_owned()).spawn(move || {
+                let _watched = StopsWithoutIt;
+                work(node);
+            })
+        };
+        Ok(Self {
+            commit: spawn("journal", Box::new(|node| commit_loop(&node)))?,
+            fetchers: (0..node.settings.read_threads)
+                .map(|_| spawn("reader", Box::new(|node| fetcher::fetch_loop(&node))))
+                .collect::<io::Result<_>>()?,
+            pager: spawn("pager", Box::new(|node| node.write_paged()))?,
+            checkpointer: spawn(
+                "checkpoint",
+                Box::new(move |node| checkpointer::checkpoint_loop(&node, &calls)),
+            )?,
+            stop_checkpointer,
+        })
+    }
+
+    /// In order: no more reads, a last checkpoint, then the journal is closed.
+    pub fn stop(self, node: &Node) {
+        node.journal.limit_waiting(STOP_TRIES);
+        node.fetches.close();
+        for fetcher in self.fetchers {
+            join(fetcher);
+        }
+        node.pager.stop();
+        join(self.pager);
+        // One that is gone has stopped the node.
+        let _ = self.stop_checkpointer.send(Call::Stop);
+        join(self.checkpointer);
+        for shard in node.shards.all() {
+            shard.stop(node);
+        }
+        checkpointer::checkpoint_all(node);
+        node.journal.close();
+        join(self.commit);
+    }
+}
+
+/// A node without one of its threads would wait for it for ever.
+struct StopsWithoutIt;
+
+impl Drop for StopsWithoutIt {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            stop_node("a thread failed: this is a bug, please report it");
+        }
+    }
+}
+
+/// A thread of ours that panicked has said so itself.
+fn join(thread: thread::JoinHandle<()>) {
+    let _ = thread.join();
+}
+
+/// Five seconds of waiting for space. What is not written by then was never acknowledged.
+const STOP_TRIES: u32 = 20;

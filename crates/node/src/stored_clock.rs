@@ -1,0 +1,90 @@
+//! Stores the node's clock, so that a restart does not set it back.
+//!
+//! Usually it equals the system time, which every journal batch records. While the two differ, the
+//! catalog holds the node's time. It is a time and not an offset: a stale offset would be added to
+//! a corrected system clock and expire everything.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_base::clock::{Clock, system_ms};
+use menzil_base::log;
+use menzil_model::Name;
+
+use crate::catalog::Catalog;
+use crate::changes::Turn;
+use crate::driver::Node;
+use crate::driver::recovery::Recovery;
+
+/// Keeps the clock from going back behind what was recovered. Where nothing depends on it, it may:
+/// that is how one that was far ahead once finds the calendar again.
+pub(crate) fn resume(clock: &mut Clock, recovery: &mut Recovery, last_batch_seconds: u32) {
+    let last_ms = noted(&recovery.catalog).unwrap_or_else(|| u64::from(last_batch_seconds) * 1000);
+    if !(clock.now_ms()..LATEST_MS).contains(&last_ms) || !recovery.depends_on_time() {
+        return;
+    }
+    clock.advance_to(last_ms + GRAIN_MS);
+    recovery.set_clock_lead(clock.lead_ms());
+    log::warn(
+        "the system's clock is behind that of the last run: stored messages keep the time that they had left",
+        &[("seconds", &(clock.lead_ms() / 1000))],
+    );
+}
+
+/// Keeps the note true until the server stops.
+pub(crate) async fn renew_loop(node: Arc<Node>) {
+    let mut stopping = node.stopping.subscribe();
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(Duration::from_millis(GRAIN_MS)) => {}
+            _ = stopping.wait_for(|stopping| *stopping) => return,
+        }
+        if is_due(&node) {
+            let node = Arc::clone(&node);
+            let _ = tokio::task::spawn_blocking(move || renew(&node)).await;
+        }
+    }
+}
+
+/// Writes or removes the note, never from a full disk's reserve. Not for tasks.
+pub(crate) fn renew(node: &Node) {
+    if !is_due(node) || !node.journal.make_room(RECORD_BYTES) {
+        return;
+    }
+    let nobody = Name::empty();
+    let turn = Turn::take(node, &nobody);
+    let (mut draft, now_ms) = (turn.draft(), node.clock.now_ms());
+    if differs(now_ms) {
+        draft.catalog.clock.set([], now_ms);
+    } else {
+        draft.catalog.clock.remove(NO_KEY);
+    }
+    // With an old note messages stay longer, and none is lost.
+    let _ = turn.commit(draft);
+}
+
+fn is_due(node: &Node) -> bool {
+    let now_ms = node.clock.now_ms();
+    let is_behind = now_ms + GRAIN_MS < system_ms();
+    match noted(&node.catalog.read()) {
+        None => differs(now_ms),
+        Some(at_ms) => !is_behind || now_ms.abs_diff(at_ms) >= BEHIND_EVERY_MS,
+    }
+}
+
+fn differs(now_ms: u64) -> bool {
+    now_ms.abs_diff(system_ms()) > GRAIN_MS
+}
+
+fn noted(catalog: &Catalog) -> Option<u64> {
+    catalog.clock.get(NO_KEY).copied()
+}
+
+const NO_KEY: [&str; 0] = [];
+const RECORD_BYTES: u64 = 4096;
+/// How old a batch's time, or a note, may be.
+const GRAIN_MS: u64 = 1000;
+/// As after a suspend: the next start will most likely not need the note.
+const BEHIND_EVERY_MS: u64 = 60_000;
+/// The year 2100. Places in the order of time end in 2109.
+const LATEST_MS: u64 = 4_102_444_800_000;

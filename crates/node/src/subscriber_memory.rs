@@ -1,0 +1,51 @@
+//! The memory that slow MQTT subscribers may hold, derived from the memory watermark.
+//!
+//! It has two parts: QoS 0 messages queued in sessions, which are dropped beyond their limit, and
+//! the outboxes of connections, whose credit shrinks when there are many connections.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+
+/// The least delivery credit of an MQTT connection.
+pub(crate) const CREDIT_BYTES_MIN: u64 = 16 << 10;
+
+/// The node's limits and their use.
+#[derive(Default)]
+pub(crate) struct SubscriberMemory {
+    /// Twice what one virtual host may queue; 0 if there is no limit.
+    pub(crate) pool_bytes: AtomicU64,
+    /// The sum of all [`ShardShare::queued_bytes`].
+    pub(crate) queued_bytes: AtomicU64,
+    pub(crate) has_reduced_credit: AtomicBool,
+}
+
+/// One virtual host's part.
+#[derive(Default)]
+pub(crate) struct ShardShare {
+    pub(crate) queued_bytes: AtomicU64,
+    /// By how much the credit of its MQTT connections is reduced.
+    pub(crate) credit_cut_bytes: AtomicU64,
+}
+
+impl SubscriberMemory {
+    /// Records what a virtual host has queued, and returns its limit: half of what the others
+    /// leave of the pool, so that any number of virtual hosts stays within it.
+    pub(crate) fn limit_for(&self, share: &ShardShare, queued_bytes: u64) -> u64 {
+        let before = share.queued_bytes.load(Relaxed);
+        if before != queued_bytes {
+            share.queued_bytes.store(queued_bytes, Relaxed);
+            (self.queued_bytes).fetch_add(queued_bytes.wrapping_sub(before), Relaxed);
+        }
+        let of_others = self.queued_bytes.load(Relaxed).saturating_sub(queued_bytes);
+        match self.pool_bytes.load(Relaxed) {
+            0 => u64::MAX,
+            pool => (pool.saturating_sub(of_others) / 2).max(pool / 1024),
+        }
+    }
+
+    /// How much an MQTT connection sends before it returns credit, if less than usual. It never
+    /// goes back to `None`: a connection must not wait for more than its smallest credit.
+    pub(crate) fn credit_step(&self) -> Option<u64> {
+        let is_reduced = self.has_reduced_credit.load(Relaxed);
+        is_reduced.then_some(CREDIT_BYTES_MIN / 2)
+    }
+}

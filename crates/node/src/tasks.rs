@@ -1,0 +1,90 @@
+//! The node's background tasks. Each runs until the server stops.
+
+mod events;
+mod rehash;
+mod sys_topics;
+mod timer;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_base::log;
+use tokio::task::{JoinHandle, JoinSet};
+
+use crate::driver::Node;
+use crate::driver::shard_driver::ShardDriver;
+use crate::{monitor, stored_clock};
+
+/// Starts them all.
+pub fn spawn_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
+    let own = || Arc::clone(node);
+    vec![
+        tokio::spawn(tend(own())),
+        tokio::spawn(rehash::rehash_loop(own())),
+        tokio::spawn(monitor::journal::watch(own())),
+        tokio::spawn(monitor::watermarks::watch(own())),
+        tokio::spawn(stored_clock::renew_loop(own())),
+        tokio::spawn(events::announce_loop(own())),
+        tokio::spawn(log_discards(own())),
+        tokio::spawn(watch_tls(own())),
+    ]
+}
+
+async fn log_discards(node: Arc<Node>) {
+    node.until_stopped(node.discards.write_loop(&node.clock))
+        .await;
+}
+
+/// Keeps the tasks of each virtual host running for as long as it is there, until the server stops.
+async fn tend(node: Arc<Node>) {
+    let mut stopping = node.stopping.subscribe();
+    let mut running = BTreeMap::new();
+    loop {
+        let mut before = std::mem::take(&mut running);
+        for shard in node.shards.all() {
+            let tenancy = shard.tenancy();
+            let tasks = before
+                .remove(&tenancy)
+                .unwrap_or_else(|| tasks_of(&node, shard));
+            running.insert(tenancy, tasks);
+        }
+        drop(before);
+        tokio::select! {
+            () = node.shards.changed.notified() => {}
+            _ = stopping.wait_for(|stopping| *stopping) => break,
+        }
+    }
+    for mut tasks in running.into_values() {
+        while tasks.join_next().await.is_some() {}
+    }
+}
+
+/// They end when the set is dropped.
+fn tasks_of(node: &Arc<Node>, shard: Arc<ShardDriver>) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(timer::timer_loop(Arc::clone(node), Arc::clone(&shard)));
+    tasks.spawn(sys_topics::system_loop(Arc::clone(node), shard));
+    tasks
+}
+
+/// Looks at the files every `tls_watch_seconds`: what renews certificates seldom sends signals.
+async fn watch_tls(node: Arc<Node>) {
+    let every = Duration::from_secs(node.settings.tls_watch_seconds);
+    if every.is_zero() || !node.settings.has_tls() {
+        return;
+    }
+    let mut told = None;
+    while node.sleep(every).await {
+        let node = Arc::clone(&node);
+        let refreshed = tokio::task::spawn_blocking(move || node.tls.refresh()).await;
+        let failure = refreshed.ok().and_then(Result::err);
+        if let Some(why) = failure.as_ref().filter(|_| failure != told) {
+            log::error(
+                "the changed files of TLS are not taken: the former stay in use",
+                &[("why", why)],
+            );
+        }
+        told = failure;
+    }
+}

@@ -1,0 +1,46 @@
+//! Publishes queued events and traces to their exchanges.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_core::{Notice, NoticeKind};
+use menzil_model::Name;
+
+use crate::driver::Node;
+use crate::driver::shard_driver::Touched;
+
+/// Empties the mailbox until the server stops.
+pub(super) async fn announce_loop(node: Arc<Node>) {
+    let rounds = async {
+        loop {
+            match node.events.take_due() {
+                None => node.events.posted.notified().await,
+                Some((_, due)) if due.is_empty() => tokio::time::sleep(LOOK_EVERY).await,
+                Some((host, due)) => {
+                    announce(&node, &host, due);
+                    tokio::task::yield_now().await;
+                }
+            }
+        }
+    };
+    node.until_stopped(rounds).await;
+}
+
+fn announce(node: &Node, virtual_host: &Name, notices: Vec<Notice>) {
+    let shard = node.shards.get(virtual_host.as_bytes());
+    let mut batch = shard.as_ref().map(|shard| shard.batch(node));
+    let mut touched = Touched::new();
+    for notice in notices {
+        let kind = notice.kind;
+        // Consumers could not end an alarm if each delivery left a copy behind.
+        let has_room = kind == NoticeKind::Event || !node.alarms.is_past_watermark();
+        let batch = batch.as_mut().filter(|_| has_room);
+        if !batch.is_some_and(|batch| batch.announce(notice, &mut touched)) {
+            node.events.count_dropped(kind);
+        }
+    }
+    drop(batch);
+    node.flush(&mut touched);
+}
+
+const LOOK_EVERY: Duration = Duration::from_millis(2);

@@ -1,0 +1,56 @@
+//! Hashes passwords again for the setting `password_rehash`, one at a time.
+
+use std::sync::Arc;
+
+use menzil_base::password::StoredPassword;
+use menzil_base::{Secret, log};
+use menzil_model::Name;
+
+use crate::catalog::User;
+use crate::changes::{self, ChangeError};
+use crate::driver::Node;
+use crate::users::Stamp;
+
+/// Runs until the server stops.
+pub(crate) async fn rehash_loop(node: Arc<Node>) {
+    let mut stopping = node.stopping.subscribe();
+    while !*stopping.borrow() {
+        let Some((name, (password, stamp))) = node.backends.rehashes().waiting.lock().pop_first()
+        else {
+            tokio::select! {
+                () = node.backends.rehashes().came.notified() => {}
+                _ = stopping.changed() => {}
+            }
+            continue;
+        };
+        let node = Arc::clone(&node);
+        let done = tokio::task::spawn_blocking(move || rehash(&node, &name, &password, stamp));
+        if let Ok(Err(why)) = done.await {
+            log::warn(
+                "a password keeps its hash for now",
+                &[("why", &why.to_string())],
+            );
+        }
+    }
+}
+
+fn rehash(
+    node: &Node,
+    name: &Name,
+    password: &Secret,
+    stamp: Option<Stamp>,
+) -> Result<(), ChangeError> {
+    let password = StoredPassword::of(password, node.settings.password_hashing)?;
+    changes::change(node, name, |draft| {
+        // It may have been given another password meanwhile.
+        if let Some(user) = draft.catalog.users.get([name]).cloned()
+            && node.users.stamp(name.as_bytes()) == stamp
+        {
+            draft
+                .catalog
+                .users
+                .set([name.clone()], User { password, ..user });
+        }
+        Ok(())
+    })
+}

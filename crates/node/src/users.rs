@@ -1,0 +1,310 @@
+//! Who may log in. Passwords are checked against hashes, a bounded number at once, by
+//! turns and off the connection tasks; a keyed in-memory cache of logins that passed keeps a reconnect
+//! storm cheap.
+//!
+//! A wrong password and an unknown user cost the same work and give the same answer.
+
+mod checks;
+mod directory;
+mod fair_queue;
+mod table;
+mod tags;
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blake2::Blake2bMac512;
+use blake2::digest::{FixedOutput, KeyInit, Update};
+use menzil_base::Secret;
+use menzil_base::config::Settings;
+use menzil_base::host::is_loopback;
+use menzil_base::login::LoginRefused;
+use menzil_base::login::{Attempt, LoginProtocol};
+use menzil_base::password::Memory;
+use menzil_mqtt::ScramCredentials;
+use parking_lot::Mutex;
+
+pub use checks::lane_of;
+pub use directory::{Account, Directory};
+pub(crate) use table::UserTable;
+pub use tags::{Tag, Tags};
+
+use checks::Checks;
+
+use crate::catalog::Store;
+
+/// The user that a new node has, and its password.
+pub const GUEST: &str = "guest";
+
+/// The user table and what was verified since the start.
+pub struct Users {
+    table: Arc<Mutex<Arc<UserTable>>>,
+    /// Has the other users, once it is recovered.
+    pub catalog: Arc<Store>,
+    verified: Mutex<HashSet<Proof>>,
+    cache_key: [u8; 64],
+    checks: Arc<Checks>,
+    /// Logins that are remembered; when there are more, all are forgotten and checked again.
+    verified_max: usize,
+    /// How long a login waits for its check.
+    wait_max: Duration,
+}
+
+/// Stands for what is stored of a user's password: it is another once that has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stamp([u8; 8]);
+
+/// A keyed digest of user, stored hash and password.
+type Proof = [u8; 64];
+
+/// Logins that are remembered however low `connections_max` is.
+const VERIFIED_MIN: usize = 10_000;
+
+/// A login waits for its check this many times `handshake_timeout_seconds`.
+const WAIT_HANDSHAKES: u64 = 6;
+
+impl Users {
+    /// The users of these settings.
+    pub fn new(settings: &Settings) -> Result<Self, String> {
+        let mut cache_key = [0; 64];
+        getrandom::fill(&mut cache_key).map_err(|error| format!("no randomness: {error}"))?;
+        let table = Arc::new(Mutex::new(Arc::new(UserTable::load(settings)?)));
+        let catalog = Arc::<Store>::default();
+        let (current, store) = (Arc::clone(&table), Arc::clone(&catalog));
+        let work = move |user: &[u8], password: &Secret, memory: &mut Memory| {
+            let table = Arc::clone(&current.lock());
+            let (table, catalog) = (&*table, &*store.read());
+            Directory { table, catalog }.matches(user, password, memory)
+        };
+        Ok(Self {
+            table,
+            catalog,
+            verified: Mutex::default(),
+            cache_key,
+            checks: Arc::new(Checks::new(settings.password_checks_max, Box::new(work))),
+            verified_max: VERIFIED_MIN.max(settings.connections_max.saturating_mul(2)),
+            wait_max: Duration::from_secs(
+                settings
+                    .handshake_timeout_seconds
+                    .saturating_mul(WAIT_HANDSHAKES),
+            ),
+        })
+    }
+
+    /// Those of these settings from now on, unless there is an error.
+    pub fn reload(&self, settings: &Settings) -> Result<(), String> {
+        let table = Arc::new(UserTable::load(settings)?);
+        *self.table.lock() = table;
+        self.verified.lock().clear();
+        Ok(())
+    }
+
+    /// Asks about all users, as they are at one moment.
+    pub fn look<T>(&self, ask: impl FnOnce(Directory<'_>) -> T) -> T {
+        ask(Directory {
+            table: &self.table(),
+            catalog: &self.catalog.read(),
+        })
+    }
+
+    /// Those of the settings.
+    pub fn table(&self) -> Arc<UserTable> {
+        Arc::clone(&self.table.lock())
+    }
+
+    /// Whether this user may come in with that password from that address. Waits for its turn
+    /// where many come at once; dropping the future gives the turn up.
+    pub async fn login(
+        &self,
+        user: &[u8],
+        password: Secret,
+        from: IpAddr,
+    ) -> Result<(), LoginRefused> {
+        self.verify(Attempt {
+            user,
+            password,
+            from,
+            protocol: LoginProtocol::Amqp,
+        })
+        .await
+    }
+
+    /// As [`Users::login`], taking turns with the logins of the attempt's protocol.
+    pub(crate) async fn verify(&self, attempt: Attempt<'_>) -> Result<(), LoginRefused> {
+        let Attempt { user, from, .. } = attempt;
+        let proof = self.proof(user, &attempt.password);
+        let known = if self.look(|all| matches!(all.account(user), Some(Account::Guest))) {
+            self.proof(user, &Secret::new("guest")) == proof
+        } else {
+            let cached = self.verified.lock().contains(&proof);
+            cached || self.check(proof, attempt).await?
+        };
+        if !known {
+            return Err(LoginRefused::Credentials);
+        }
+        self.may_come(user, from)
+    }
+
+    /// `None` of an unknown user.
+    pub fn stamp(&self, user: &[u8]) -> Option<Stamp> {
+        let proof = self.proof(user, &Secret::new(""));
+        self.look(|all| all.account(user).map(drop))?;
+        proof.first_chunk().copied().map(Stamp)
+    }
+
+    /// Whether a client stays that came when the user had that stamp. As in RabbitMQ, a password
+    /// that is changed by the API sends nobody away.
+    pub fn still_holds(&self, user: &[u8], stamp: Stamp, from: IpAddr) -> Result<(), LoginRefused> {
+        let is_of_catalog = self.look(|all| matches!(all.account(user), Some(Account::Catalog(_))));
+        if !is_of_catalog && self.stamp(user) != Some(stamp) {
+            return Err(LoginRefused::Credentials);
+        }
+        self.may_come(user, from)
+    }
+
+    /// Whether anybody may log in by SCRAM.
+    pub fn has_scram(&self) -> bool {
+        self.table().has_scram()
+    }
+
+    /// What that user's proof is checked with. An unknown one has some too, which nothing fits.
+    pub fn scram(&self, user: &[u8]) -> Option<ScramCredentials> {
+        self.table().scram(user)
+    }
+
+    /// Whether that user may come no other way.
+    pub(crate) fn is_mqtt_only(&self, user: &[u8]) -> bool {
+        self.look(|all| all.account(user).is_some_and(Account::is_mqtt_only))
+    }
+
+    /// None of an unknown user.
+    pub(crate) fn tags(&self, user: &[u8]) -> Tags {
+        self.look(|all| {
+            all.account(user)
+                .into_iter()
+                .flat_map(Account::tags)
+                .collect()
+        })
+    }
+
+    /// Whether that user may come from there.
+    pub(crate) fn may_come(&self, user: &[u8], from: IpAddr) -> Result<(), LoginRefused> {
+        if self.table().loopback_only.contains(user) && !is_loopback(from) {
+            return Err(LoginRefused::NotLoopback);
+        }
+        Ok(())
+    }
+
+    /// The slow check, once it is its turn.
+    async fn check(&self, proof: Proof, attempt: Attempt<'_>) -> Result<bool, LoginRefused> {
+        let answer = tokio::time::timeout(self.wait_max, self.checks.ask(proof, attempt)).await;
+        if !answer.ok().flatten().ok_or(LoginRefused::Busy)? {
+            return Ok(false);
+        }
+        let mut verified = self.verified.lock();
+        if verified.len() >= self.verified_max {
+            verified.clear();
+        }
+        verified.insert(proof);
+        Ok(true)
+    }
+
+    /// Nobody without the key of this process can make one, so that finding it in the set
+    /// tells by its timing nothing about the password.
+    fn proof(&self, user: &[u8], password: &Secret) -> Proof {
+        let (table, catalog) = (&*self.table(), &*self.catalog.read());
+        let account = Directory { table, catalog }.account(user);
+        let [hash, keys] = account.map(Account::marks).unwrap_or_default();
+        let Ok(mut mac) = Blake2bMac512::new_from_slice(&self.cache_key) else {
+            // The key has the length that the type asks for.
+            return [0; 64];
+        };
+        for part in [user, hash, keys, password.reveal()] {
+            mac.update(&(part.len() as u64).to_le_bytes());
+            mac.update(part);
+        }
+        mac.finalize_fixed().into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use menzil_base::password::PasswordHash;
+
+    use super::*;
+    use menzil_base::config::User;
+
+    const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+    const AWAY: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
+
+    fn users(guest: bool) -> Arc<Users> {
+        let mut settings = Settings {
+            guest,
+            ..Settings::default()
+        };
+        let password_hash = PasswordHash::of(&Secret::new("pw")).unwrap();
+        settings.users.insert(
+            "ada".to_owned(),
+            User {
+                password_hash,
+                scram_sha_256: None,
+                mqtt_only: false,
+                tags: vec![],
+            },
+        );
+        Arc::new(Users::new(&settings).unwrap())
+    }
+
+    async fn login(
+        users: &Arc<Users>,
+        user: &str,
+        password: &str,
+        from: IpAddr,
+    ) -> Result<(), LoginRefused> {
+        users
+            .login(user.as_bytes(), Secret::new(password), from)
+            .await
+    }
+
+    #[tokio::test]
+    async fn the_right_password_passes_again_and_again_from_anywhere() {
+        let users = users(true);
+        assert_eq!(login(&users, "ada", "pw", AWAY).await, Ok(()));
+        assert_eq!(users.verified.lock().len(), 1);
+        assert_eq!(login(&users, "ada", "pw", AWAY).await, Ok(()));
+        assert_eq!(users.verified.lock().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn wrong_passwords_and_unknown_users_are_refused_alike_and_not_remembered() {
+        let users = users(true);
+        for (user, password) in [("ada", "PW"), ("ada", ""), ("bob", "pw"), ("", "")] {
+            let refused = login(&users, user, password, HERE).await;
+            assert_eq!(refused, Err(LoginRefused::Credentials), "{user} {password}");
+        }
+        assert!(users.verified.lock().is_empty());
+    }
+
+    #[tokio::test]
+    async fn guest_comes_over_loopback_only_and_can_be_dropped() {
+        let with = users(true);
+        assert_eq!(login(&with, "guest", "guest", HERE).await, Ok(()));
+        let mapped = "::ffff:127.0.0.1".parse().unwrap();
+        assert_eq!(login(&with, "guest", "guest", mapped).await, Ok(()));
+        assert_eq!(
+            login(&with, "guest", "guest", AWAY).await,
+            Err(LoginRefused::NotLoopback)
+        );
+        assert_eq!(
+            login(&with, "guest", "other", AWAY).await,
+            Err(LoginRefused::Credentials)
+        );
+        let without = users(false);
+        assert_eq!(
+            login(&without, "guest", "guest", HERE).await,
+            Err(LoginRefused::Credentials)
+        );
+    }
+}

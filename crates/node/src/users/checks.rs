@@ -1,0 +1,367 @@
+//! Password checks: a bounded number run at once, and the others wait their turn.
+//!
+//! Protocols take turns, within a protocol the peer addresses, and within an address the users.
+//! So a fleet that reconnects over MQTT delays a login over AMQP or HTTP by one check. Identical
+//! logins share one check.
+//!
+//! Every waiting login belongs to a connection, so the connection limits bound their number.
+//! Checks that nobody waits for any more are skipped, and removed whenever the queue has doubled.
+//!
+//! A worker is one blocking task with one block of memory, which the next worker takes over:
+//! however many threads the runtime has, no more blocks exist than checks may run at once.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
+
+use menzil_base::Secret;
+use menzil_base::login::{Attempt, LoginProtocol};
+use menzil_base::password::Memory;
+use menzil_model::Name;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::Proof;
+use super::fair_queue::FairQueue;
+
+/// A shorter queue is not searched for abandoned checks.
+const SWEPT_FROM: usize = 128;
+
+/// What checks a password: user, password, and the memory to do it in.
+type Work = dyn Fn(&[u8], &Secret, &mut Memory) -> bool + Send + Sync;
+
+/// All checks.
+pub(super) struct Checks {
+    work: Box<Work>,
+    running_max: usize,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    workers: usize,
+    /// Of workers that found nothing more to do.
+    memories: Vec<Memory>,
+    running: HashMap<Proof, Listeners>,
+    waiting: HashMap<Proof, Check>,
+    turns: FairQueue<Step>,
+    /// The number of waiting checks after the last sweep.
+    swept: usize,
+}
+
+/// Each hears whether the password is right.
+type Listeners = Vec<oneshot::Sender<bool>>;
+
+/// One level of a check's path in [`FairQueue`].
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum Step {
+    Protocol(LoginProtocol),
+    Peer(IpAddr),
+    User(Name),
+    Login(Proof),
+}
+
+/// A login that is to be checked.
+struct Check {
+    user: Vec<u8>,
+    password: Secret,
+    listeners: Listeners,
+}
+
+impl Check {
+    fn is_wanted(&self) -> bool {
+        self.listeners.iter().any(|listener| !listener.is_closed())
+    }
+}
+
+impl Checks {
+    pub(super) fn new(running_max: usize, work: Box<Work>) -> Self {
+        Self {
+            work,
+            running_max,
+            state: Mutex::default(),
+        }
+    }
+
+    /// Whether the password is right, once it is its turn; `None` if the check could not run.
+    /// Dropping the future gives the turn up.
+    pub(super) async fn ask(self: &Arc<Self>, proof: Proof, attempt: Attempt<'_>) -> Option<bool> {
+        let (listener, answer) = oneshot::channel();
+        if self.enter(proof, attempt, listener) {
+            let checks = Arc::clone(self);
+            // Not waited for: others may want the answers when this login is given up.
+            drop(tokio::task::spawn_blocking(move || checks.run()));
+        }
+        answer.await.ok()
+    }
+
+    /// True where the caller is to start a worker.
+    fn enter(&self, proof: Proof, attempt: Attempt<'_>, listener: oneshot::Sender<bool>) -> bool {
+        let mut state = self.state.lock();
+        if let Some(listeners) = state.listeners(&proof) {
+            if listeners.len() == listeners.capacity() {
+                listeners.retain(|other| !other.is_closed());
+            }
+            listeners.push(listener);
+            return false;
+        }
+        state.sweep();
+        state.turns.push(&[
+            Step::Protocol(attempt.protocol),
+            Step::Peer(lane_of(attempt.from)),
+            Step::User(Name::cut(attempt.user)),
+            Step::Login(proof),
+        ]);
+        let check = Check {
+            user: attempt.user.to_vec(),
+            password: attempt.password,
+            listeners: vec![listener],
+        };
+        state.waiting.insert(proof, check);
+        let starts = state.workers < self.running_max;
+        state.workers += usize::from(starts);
+        starts
+    }
+
+    /// A worker's life: check after check, until none waits.
+    fn run(&self) {
+        let mut memory = self.state.lock().memories.pop().unwrap_or_default();
+        while let Some((proof, user, password)) = self.next(&mut memory) {
+            let is_right = (self.work)(&user, &password, &mut memory);
+            let listeners = self.state.lock().running.remove(&proof);
+            for listener in listeners.into_iter().flatten() {
+                // The client may have disconnected.
+                let _ = listener.send(is_right);
+            }
+        }
+    }
+
+    /// Gives the memory back where nothing is left to do.
+    fn next(&self, memory: &mut Memory) -> Option<(Proof, Vec<u8>, Secret)> {
+        let mut state = self.state.lock();
+        while let Some(Step::Login(proof)) = state.turns.pop() {
+            if let Some(check) = state.waiting.remove(&proof).filter(Check::is_wanted) {
+                state.running.insert(proof, check.listeners);
+                return Some((proof, check.user, check.password));
+            }
+        }
+        state.waiting.shrink_to(SWEPT_FROM);
+        state.swept = 0;
+        state.workers -= 1;
+        state.memories.push(std::mem::take(memory));
+        None
+    }
+}
+
+impl State {
+    /// Who listens to the check of this login, if there is one.
+    fn listeners(&mut self, proof: &Proof) -> Option<&mut Listeners> {
+        let waiting = self.waiting.get_mut(proof);
+        let waiting = waiting.map(|check| &mut check.listeners);
+        self.running.get_mut(proof).or(waiting)
+    }
+
+    /// Removes abandoned checks if the queue has doubled since the last time.
+    fn sweep(&mut self) {
+        if self.waiting.len() < SWEPT_FROM.max(2 * self.swept) {
+            return;
+        }
+        self.waiting.retain(|_, check| check.is_wanted());
+        self.turns
+            .retain(&|step| matches!(step, Step::Login(proof) if self.waiting.contains_key(proof)));
+        self.swept = self.waiting.len();
+    }
+}
+
+/// Whoever has one IPv6 address has the 2^64 of its network.
+pub fn lane_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => {
+            let network = u128::from(address) >> 64 << 64;
+            IpAddr::V6(Ipv6Addr::from(network))
+        }
+        address @ IpAddr::V4(_) => address,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::mpsc;
+
+    use super::*;
+
+    const A: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
+    const B: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
+
+    /// Checks that take as long as nobody calls `let_go`; the password `right` is right.
+    struct Stage {
+        checks: Arc<Checks>,
+        gate: mpsc::Sender<()>,
+        done: Arc<Mutex<Vec<String>>>,
+        memories: Arc<AtomicUsize>,
+    }
+
+    impl Stage {
+        fn new(running_max: usize) -> Self {
+            let (gate, opened) = mpsc::channel();
+            let opened = Mutex::new(opened);
+            let done = Arc::new(Mutex::new(Vec::new()));
+            let memories = Arc::new(AtomicUsize::new(0));
+            let (log, fresh) = (Arc::clone(&done), Arc::clone(&memories));
+            let work = move |user: &[u8], password: &Secret, memory: &mut Memory| {
+                let _ = opened.lock().recv();
+                if memory.is_empty() {
+                    fresh.fetch_add(1, Ordering::Relaxed);
+                }
+                memory.blocks(1);
+                log.lock().push(String::from_utf8_lossy(user).into_owned());
+                password.reveal() == b"right"
+            };
+            Self {
+                checks: Arc::new(Checks::new(running_max, Box::new(work))),
+                gate,
+                done,
+                memories,
+            }
+        }
+
+        fn ask(
+            &self,
+            number: u8,
+            user: &str,
+            password: &str,
+            from: IpAddr,
+        ) -> tokio::task::JoinHandle<Option<bool>> {
+            let (checks, user) = (Arc::clone(&self.checks), user.to_owned());
+            let password = Secret::new(password);
+            tokio::spawn(async move {
+                let proof = [number; 64];
+                let attempt = Attempt {
+                    user: user.as_bytes(),
+                    password,
+                    from,
+                    protocol: LoginProtocol::Mqtt,
+                };
+                checks.ask(proof, attempt).await
+            })
+        }
+
+        fn let_go(&self, count: usize) {
+            for _ in 0..count {
+                self.gate.send(()).unwrap();
+            }
+        }
+
+        /// Waits until so many run and so many wait.
+        async fn settle(&self, running: usize, waiting: usize) {
+            self.until(|state| (state.running.len(), state.waiting.len()) == (running, waiting))
+                .await;
+        }
+
+        async fn until(&self, is_so: impl Fn(&mut State) -> bool) {
+            for _ in 0..3000 {
+                if is_so(&mut self.checks.state.lock()) {
+                    return;
+                }
+                tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+            }
+            panic!("it never came to that");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_memory_is_that_of_the_checks_that_may_run_at_once() {
+        let stage = Stage::new(2);
+        for round in 0..3 {
+            let asked: Vec<_> = (0..40)
+                .map(|number| stage.ask(number, "ada", "wrong", A))
+                .collect();
+            stage.settle(2, 38).await;
+            stage.let_go(40);
+            for answer in asked {
+                assert_eq!(answer.await.unwrap(), Some(false));
+            }
+            stage.settle(0, 0).await;
+            assert_eq!(stage.done.lock().len(), 40 * (round + 1));
+        }
+        assert!((1..=2).contains(&stage.memories.load(Ordering::Relaxed)));
+        assert!(stage.checks.state.lock().memories.len() <= 2);
+    }
+
+    #[tokio::test]
+    async fn a_flood_waits_its_turn_and_others_pass_it() {
+        let stage = Stage::new(1);
+        let running = stage.ask(255, "ada", "wrong", A);
+        stage.settle(1, 0).await;
+        let flood: Vec<_> = (0..200)
+            .map(|number| stage.ask(number, "ada", "wrong", A))
+            .collect();
+        let bob = stage.ask(201, "bob", "right", A);
+        let eve = stage.ask(202, "ada", "right", B);
+        stage.settle(1, 202).await;
+        stage.let_go(4);
+        assert_eq!(bob.await.unwrap(), Some(true));
+        assert_eq!(eve.await.unwrap(), Some(true));
+        assert_eq!(running.await.unwrap(), Some(false));
+        stage.let_go(199);
+        for answer in flood {
+            assert_eq!(answer.await.unwrap(), Some(false));
+        }
+    }
+
+    #[tokio::test]
+    async fn the_same_login_is_checked_once_however_often_it_comes() {
+        let stage = Stage::new(2);
+        let asked: Vec<_> = (0..1000).map(|_| stage.ask(1, "ada", "right", A)).collect();
+        stage.settle(1, 0).await;
+        while stage.checks.state.lock().running[&[1; 64]].len() < 1000 {
+            tokio::task::yield_now().await;
+        }
+        stage.let_go(1);
+        for answer in asked {
+            assert_eq!(answer.await.unwrap(), Some(true));
+        }
+        assert_eq!(*stage.done.lock(), ["ada"]);
+    }
+
+    #[tokio::test]
+    async fn who_hung_up_is_not_checked_and_takes_no_place() {
+        let stage = Stage::new(1);
+        let running = stage.ask(255, "ada", "wrong", A);
+        stage.settle(1, 0).await;
+        for number in 0..100 {
+            let asked = stage.ask(number, "gone", "wrong", A);
+            stage.settle(1, usize::from(number) + 1).await;
+            asked.abort();
+            let _ = asked.await;
+        }
+        for number in 100..128 {
+            drop(stage.ask(number, "ada", "wrong", A));
+        }
+        stage.settle(1, SWEPT_FROM).await;
+        let last = stage.ask(128, "gone", "right", A);
+        stage.settle(1, 29).await;
+        stage.let_go(3);
+        assert_eq!(last.await.unwrap(), Some(true));
+        assert_eq!(running.await.unwrap(), Some(false));
+        assert_eq!(
+            stage
+                .done
+                .lock()
+                .iter()
+                .filter(|user| *user == "gone")
+                .count(),
+            1
+        );
+        stage.let_go(SWEPT_FROM);
+        stage.settle(0, 0).await;
+    }
+
+    #[test]
+    fn a_lane_is_an_address_or_a_network_of_them() {
+        let of = |text: &str| lane_of(text.parse().unwrap()).to_string();
+        assert_eq!(of("::ffff:192.0.2.1"), "192.0.2.1");
+        assert_eq!(of("2001:db8:1:2:3:4:5:6"), "2001:db8:1:2::");
+    }
+}

@@ -1,0 +1,83 @@
+//! What there is, for the API and for metrics.
+//!
+//! Objects are copied out of their shard some at a time as an iterator is driven, with everybody
+//! else in between: they come in no order, and two need not be of one moment. Not for tasks.
+
+use menzil_core::{
+    BindingView, Bindings, ChannelView, ConsumerView, ExchangeView, QueueView, RetainedView,
+    RoutingCost, SessionSummary, Shard, VIEWED_AT_ONCE,
+};
+
+pub use crate::driver::connection_view::{connection, connections};
+
+use crate::driver::shard_driver::ShardDriver;
+
+pub fn queues(shard: &ShardDriver) -> impl Iterator<Item = QueueView> {
+    in_slices(shard, Shard::view_queues)
+}
+
+pub fn exchanges(shard: &ShardDriver) -> impl Iterator<Item = ExchangeView> {
+    in_slices(shard, |shard, from| shard.topology().view_exchanges(from))
+}
+
+pub fn costed_exchanges(shard: &ShardDriver) -> impl Iterator<Item = (ExchangeView, RoutingCost)> {
+    in_slices(shard, |shard, from| {
+        let costed = shard
+            .topology()
+            .view_exchanges(from)?
+            .into_iter()
+            .map(|view| {
+                let cost = shard.routing_cost_of(view.definition.id);
+                (view, cost)
+            });
+        Some(costed.collect())
+    })
+}
+
+pub fn bindings(shard: &ShardDriver, which: &Bindings) -> impl Iterator<Item = BindingView> {
+    in_slices(shard, |shard, from| {
+        shard.topology().view_bindings(which, from)
+    })
+}
+
+pub fn channels(shard: &ShardDriver) -> impl Iterator<Item = ChannelView> {
+    in_slices(shard, Shard::view_channels)
+}
+
+pub fn consumers(shard: &ShardDriver) -> impl Iterator<Item = ConsumerView> {
+    in_slices(shard, Shard::view_consumers)
+}
+
+pub fn consumers_of(shard: &ShardDriver, queue: &[u8]) -> impl Iterator<Item = ConsumerView> {
+    in_slices(shard, |shard, from| shard.view_consumers_of(queue, from))
+}
+
+pub fn sessions(shard: &ShardDriver) -> impl Iterator<Item = SessionSummary> {
+    in_slices(shard, Shard::view_sessions)
+}
+
+/// Those that a filter matches, behind a topic. These do come in order.
+pub fn retained(
+    driver: &ShardDriver,
+    filter: &[u8],
+    behind: &[u8],
+) -> impl Iterator<Item = RetainedView> {
+    let mut next = Some(behind.to_vec());
+    let slices = std::iter::from_fn(move || {
+        let behind = next.take()?;
+        let slice = driver.look(|shard| shard.view_retained(filter, Some(&behind)));
+        next = slice.behind;
+        Some(slice.found)
+    });
+    slices.flatten()
+}
+
+fn in_slices<T>(
+    driver: &ShardDriver,
+    slice: impl Fn(&Shard, usize) -> Option<Vec<T>>,
+) -> impl Iterator<Item = T> {
+    let places = (0..).step_by(VIEWED_AT_ONCE);
+    places
+        .map_while(move |from| driver.look(|shard| slice(shard, from)))
+        .flatten()
+}

@@ -1,0 +1,132 @@
+//! Letting a connection into a virtual host, and looking at it again when its user has changed.
+
+use menzil_amqp::OpenError;
+use menzil_base::log;
+use menzil_base::login::LoginRefused;
+use menzil_model::Name;
+use menzil_node::access::{Ask, Guard};
+use menzil_node::driver::connection_view::Terms;
+use menzil_node::driver::link::Link;
+use menzil_node::slot::{ConnectionSlot, close_reason};
+use menzil_node::users::Tag;
+
+use super::Connection;
+
+/// What a connection is and may do in its virtual host.
+#[derive(Default)]
+pub(crate) struct Standing {
+    pub(crate) seat: Option<ConnectionSlot>,
+    pub(crate) guard: Option<Box<Guard>>,
+    pub(super) expires_at_ms: Option<u64>,
+    is_impersonator: bool,
+}
+
+impl Connection {
+    /// Answers `connection.open`. Nothing that came behind it is looked at before there is a guard.
+    pub(super) async fn open(&mut self, virtual_host: &Name) {
+        let (node, link) = (&self.wire.node, &self.wire.link);
+        let ask = Ask::virtual_host(virtual_host.as_bytes());
+        let seat = match link.identity() {
+            Some(identity) => ConnectionSlot::take(node, link, &identity, ask).await,
+            None => Err(OpenError::Refused),
+        };
+        let verdict = seat.map(|seat| self.standing.seat = Some(seat));
+        // Now, for many clients hang up without the answer that ends a connection in order.
+        if let Err(error) = verdict
+            && node.refusals_logged.take(node.clock.uptime_ms())
+        {
+            log_refusal(link, virtual_host, why_not_opened(error));
+        }
+        if verdict.is_ok() {
+            self.wire
+                .show(self.user.clone(), Terms::Amqp(self.inbound.negotiated()));
+        }
+        let now_ms = node.clock.now_ms();
+        if verdict == Err(OpenError::Down) {
+            let text = LoginRefused::Unreachable.retry_text();
+            self.inbound.refuse_for_now(now_ms, text, &mut self.actions);
+        } else {
+            self.inbound.opened(now_ms, verdict, &mut self.actions);
+        }
+        self.carry_out();
+        self.review();
+    }
+
+    pub(super) fn review_if_asked(&mut self) {
+        if self.wire.link.take_review() {
+            self.review();
+        }
+    }
+
+    /// The connection has what it would have if it came now.
+    pub(super) fn review(&mut self) {
+        let (node, link) = (&self.wire.node, &self.wire.link);
+        let Some((identity, shard)) = link.identity().zip(link.shard()) else {
+            return;
+        };
+        let now_ms = node.clock.now_ms();
+        self.standing.guard = Guard::of(&identity, &shard.name, None, now_ms);
+        if let Some(why) = close_reason(node, link, &identity) {
+            self.standing.expires_at_ms = None;
+            self.close(&why);
+            return;
+        }
+        self.standing.expires_at_ms = identity.expires_at_ms;
+        self.standing.is_impersonator = identity.tags_now().has(Tag::Impersonator);
+        self.review_consumers();
+    }
+
+    /// Waits for the back-end's answers. What needed them was held back, and goes on after this.
+    pub(super) async fn look_up(&mut self) {
+        if let Some(guard) = &mut self.standing.guard {
+            guard.look_up().await;
+        }
+        self.review_consumers();
+    }
+
+    /// One whose permission is not known yet stays until it is.
+    fn review_consumers(&mut self) {
+        let Some(shard) = self.wire.link.shard() else {
+            return;
+        };
+        let Standing {
+            guard,
+            is_impersonator,
+            ..
+        } = &mut self.standing;
+        shard.batch(&self.wire.node).review_connection(
+            (self.wire.link.id, *is_impersonator),
+            &mut |subject| guard.as_mut().and_then(|guard| guard.may(subject)) != Some(false),
+            &mut self.wire.touched,
+        );
+        self.wire.node.flush(&mut self.wire.touched);
+    }
+}
+
+/// The caller has taken it from the node's ration, and holds no shard.
+pub(crate) fn log_refusal(link: &Link, virtual_host: &Name, why: &str) {
+    let user = link
+        .identity()
+        .map_or_else(Name::empty, |identity| identity.name.clone());
+    log::warn(
+        "access refused",
+        &[
+            ("connection", &link.id),
+            ("peer", &link.peer),
+            ("user", &user),
+            ("virtual_host", virtual_host),
+            ("why", &why),
+        ],
+    );
+}
+
+fn why_not_opened(error: OpenError) -> &'static str {
+    match error {
+        OpenError::NotFound => "there is no such virtual host",
+        OpenError::Refused => "the user has no permissions there",
+        OpenError::Down => "the authentication backend is unreachable",
+        OpenError::VhostLimit(_) => "the virtual host is at its limit of connections",
+        OpenError::UserLimit(_) => "the user is at its limit of connections",
+        OpenError::NodeLimit(_) => "the node is at its limit of connections",
+    }
+}

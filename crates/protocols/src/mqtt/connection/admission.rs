@@ -1,0 +1,268 @@
+//! Letting a client in, and looking at it again when the settings were read anew.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use menzil_base::host::is_loopback;
+use menzil_base::log;
+use menzil_base::websocket::WebSocket;
+use menzil_model::Escaped;
+use menzil_mqtt::codec::ReasonCode;
+use menzil_mqtt::{Admission, Login};
+use menzil_node::access::{Ask, Right};
+use menzil_node::sessions::anonymous;
+use menzil_node::slot::close_reason;
+
+use super::super::login::{self, Progress, Refused};
+use super::super::service::Terms;
+use super::{Connection, End};
+use crate::wire::Wire;
+
+impl Connection {
+    /// Answers the session, which then goes on with the input that it kept meanwhile.
+    pub(super) async fn answer(&mut self, login: &mut Login) {
+        let terms = self.service.terms();
+        if let Some(reason) = terms.redirect {
+            self.send_away(reason, &terms);
+            return;
+        }
+        if self.wire.node.maintenance.is_draining() && !login.is_renewal {
+            self.send_on(ReasonCode::ServerUnavailable);
+            return;
+        }
+        // Before the password is looked at, which is what a storm of clients costs.
+        let is_connect = !login.is_renewal && self.challenge.is_none();
+        if is_connect && !self.service.takes_connect(self.wire.node.clock.now_ms()) {
+            self.refuse_by_limit(
+                login,
+                ReasonCode::ConnectionRateExceeded,
+                "mqtt_connects_per_second",
+            );
+            return;
+        }
+        let vhost = self.virtual_host_of(login);
+        let mut progress = self.check_login(login).await;
+        // Who proves itself anew keeps its rights, or is another and has to go.
+        if let Some(Ok(Progress::Proved(identity, _))) = &progress
+            && !login.is_renewal
+            && let Err(refused) = self.take_on(identity.clone(), &vhost).await
+        {
+            progress = Some(Err(refused));
+        }
+        let admission = match progress {
+            None => return,
+            Some(Ok(Progress::Proved(identity, data))) => Admission::Granted {
+                user: anonymous::owner_of(&self.wire.node, &identity).encode(),
+                data,
+            },
+            Some(Ok(Progress::Challenged(challenge, data))) => {
+                self.challenge = Some(challenge);
+                Admission::Challenge { data }
+            }
+            Some(Err(Refused { reason, advice })) => {
+                let user = login.user.as_deref().unwrap_or_default();
+                let Wire { node, link, .. } = &self.wire;
+                node.logins.log_refusal(
+                    node.clock.uptime_ms(),
+                    &[
+                        ("connection", &link.id),
+                        ("peer", &link.peer),
+                        ("client_id", &shown(self.inbound.client_id())),
+                        ("user", &shown(user)),
+                        ("why", &advice),
+                    ],
+                );
+                Admission::Refused { reason }
+            }
+        };
+        let now_ms = self.wire.node.clock.now_ms();
+        let opens = !login.is_renewal && matches!(admission, Admission::Granted { .. });
+        let mut is_full = false;
+        self.in_batch(|inbound, executor| {
+            is_full = opens && !executor.has_place_for(inbound.client_id());
+            if !is_full {
+                inbound.authenticated(now_ms, admission, executor);
+            }
+        });
+        if is_full {
+            self.refuse_by_limit(login, ReasonCode::QuotaExceeded, "mqtt_sessions_max");
+            return;
+        }
+        if opens && let Some(version) = self.inbound.version() {
+            let terms = menzil_node::driver::connection_view::Terms::Mqtt {
+                version,
+                client_id: self.inbound.client_id().clone(),
+                keep_alive_seconds: self.inbound.keep_alive_seconds(),
+            };
+            self.wire.show(self.rights.user().clone(), terms);
+        }
+        self.review();
+        self.receive(&[]);
+    }
+
+    fn refuse_by_limit(&mut self, login: &Login, reason: ReasonCode, setting: &str) {
+        let clock = self.wire.node.clock;
+        if self.service.may_log_denial(clock.uptime_ms()) {
+            let user = login.user.as_deref().unwrap_or_default();
+            self.warn("client refused by a limit", user, &[("setting", &setting)]);
+        }
+        let (now_ms, refused) = (clock.now_ms(), Admission::Refused { reason });
+        self.in_batch(|inbound, executor| inbound.authenticated(now_ms, refused, executor));
+    }
+
+    /// `None` if the connection ended meanwhile. The wait is not the client's delay, so it does not
+    /// count against the connect timeout.
+    async fn check_login(&mut self, login: &Login) -> Option<Result<Progress, Refused>> {
+        let (node, service) = (Arc::clone(&self.wire.node), Arc::clone(&self.service));
+        let (link, challenge) = (Arc::clone(&self.wire.link), self.challenge.take());
+        let from = (self.address(), link.certificate());
+        let mut admitted = pin!(login::admit(&node, &service, (login, challenge), from));
+        while self.end.is_none() {
+            tokio::select! {
+                verdict = admitted.as_mut() => return Some(verdict),
+                () = tokio::time::sleep_until(self.deadline()) => {}
+            }
+            if !login.is_renewal && self.wire.has_peer_closed() {
+                self.end = Some(End::PeerGone("closed by the peer".to_owned()));
+            } else {
+                self.inbound.restart_connect_timer(node.clock.now_ms());
+                self.on_time();
+            }
+        }
+        None
+    }
+
+    /// After a reload or a change of its user, the client has what it would have if it came now.
+    pub(super) fn review(&mut self) {
+        let (node, link, reloads) = (&self.wire.node, &self.wire.link, self.service.reloads());
+        let is_reloaded = reloads != self.reloads;
+        let Some(shard) = link.shard().filter(|_| link.take_review() || is_reloaded) else {
+            return;
+        };
+        self.reloads = reloads;
+        let (terms, identity) = (self.service.terms(), self.rights.identity().clone());
+        let user = identity.name.as_bytes();
+        let users = &self.wire.node.users;
+        let holds = identity
+            .stamp
+            .map(|stamp| users.still_holds(user, stamp, self.address()));
+        let refused = holds
+            .and_then(Result::err)
+            .map(|refused| refused.advice().to_owned());
+        let may_stay = identity
+            .authority
+            .answer(Ask::virtual_host(shard.name.as_bytes()))
+            != Some(false);
+        let why = refused
+            .or_else(|| close_reason(node, link, &identity))
+            .or_else(|| (!may_stay).then(|| "its permissions are cleared".to_owned()));
+        let end = if let Some(why) = why {
+            self.warn("login holds no more", user, &[("why", &why)]);
+            // So that the client knows that a new token will do.
+            Some(if identity.has_expired(&node.clock) {
+                ReasonCode::MaximumConnectTime
+            } else {
+                ReasonCode::NotAuthorized
+            })
+        } else {
+            terms.redirect
+        };
+        self.set_rights(identity);
+        if is_reloaded {
+            self.in_batch(|inbound, executor| inbound.rights_changed(executor));
+        }
+        self.review_subscriptions();
+        if let Some(reason) = end {
+            self.send_away(reason, &terms);
+        }
+    }
+
+    pub(super) fn on_stop(&mut self) {
+        self.send_on(ReasonCode::ShuttingDown);
+    }
+
+    /// To another server, where one is known.
+    fn send_on(&mut self, otherwise: ReasonCode) {
+        let terms = self.service.terms();
+        let reason = match terms.server_reference {
+            Some(_) => ReasonCode::UseAnotherServer,
+            None => otherwise,
+        };
+        self.send_away(reason, &terms);
+    }
+
+    fn send_away(&mut self, reason: ReasonCode, terms: &Terms) {
+        let now_ms = self.wire.node.clock.now_ms();
+        let server = terms.server_reference.as_deref();
+        self.in_batch(|inbound, executor| inbound.redirect(now_ms, reason, server, executor));
+    }
+
+    /// Where the client is, as far as its rights go.
+    fn address(&self) -> IpAddr {
+        let peer = self.wire.link.peer.ip();
+        if is_loopback(peer) && self.websocket.as_deref().is_some_and(WebSocket::is_foreign) {
+            IpAddr::V4(Ipv4Addr::UNSPECIFIED)
+        } else {
+            peer
+        }
+    }
+
+    /// Counts all, and logs the first of a connection unless many others did just now.
+    pub(super) fn tell_of_denial(&mut self, count: u64, topic: &[u8]) {
+        let node = &self.wire.node;
+        node.mqtt_denied.fetch_add(count, Ordering::Relaxed);
+        if !self.denials_told.publish && self.service.may_log_denial(node.clock.uptime_ms()) {
+            self.denials_told.publish = true;
+            let what = "publish denied; no other of this connection is logged";
+            let why = self.rights.why_not_publish(topic);
+            self.warn(
+                what,
+                self.rights.user().as_bytes(),
+                &[("topic", &shown(topic)), ("why", &why)],
+            );
+        }
+    }
+
+    /// Logs as [`Self::tell_of_denial`] does.
+    pub(super) fn tell_of_denied_filter(&mut self, filter: &[u8]) {
+        let now_ms = self.wire.node.clock.uptime_ms();
+        if !self.denials_told.subscription && self.service.may_log_denial(now_ms) {
+            self.denials_told.subscription = true;
+            let what = format!(
+                "subscription denied: it needs {}",
+                self.rights.lacking(Right::Read, filter)
+            );
+            self.warn(
+                &what,
+                self.rights.user().as_bytes(),
+                &[("filter", &shown(filter))],
+            );
+        }
+    }
+
+    fn warn(&self, what: &str, user: &[u8], more: &[log::Field<'_>]) {
+        let who: [log::Field<'_>; 4] = [
+            ("connection", &self.wire.link.id),
+            ("peer", &self.wire.link.peer),
+            ("client_id", &shown(self.inbound.client_id())),
+            ("user", &shown(user)),
+        ];
+        log::warn(what, &[&who, more].concat());
+    }
+}
+
+/// Which kinds of denial the log has of a connection.
+#[derive(Default)]
+pub(super) struct DenialsTold {
+    publish: bool,
+    subscription: bool,
+}
+
+/// As much of a name that a client chose as a log line has room for.
+pub(super) fn shown(name: &[u8]) -> Escaped<'_> {
+    Escaped(name.get(..SHOWN_BYTES_MAX).unwrap_or(name))
+}
+
+const SHOWN_BYTES_MAX: usize = 256;

@@ -1,0 +1,213 @@
+//! A client's virtual host, and its permissions there.
+
+use menzil_amqp::OpenError;
+use menzil_core::{SessionClient, Shard};
+use menzil_model::Name;
+use menzil_mqtt::Login;
+use menzil_mqtt::codec::ReasonCode;
+use menzil_node::access::{Ask, Guard, Identity, Right};
+use menzil_node::sessions::anonymous;
+use menzil_node::sessions::permissions::Permissions;
+use menzil_node::slot::ConnectionSlot;
+use menzil_node::users::Account;
+
+use super::super::login::Refused;
+use super::super::rights::Rights;
+use super::Connection;
+
+impl Connection {
+    /// The listener's; or as in RabbitMQ that of a user name `VHOST:USER`, which then loses it.
+    pub(super) fn virtual_host_of(&self, login: &mut Login) -> Name {
+        let node = &self.wire.node;
+        let named = login
+            .user
+            .as_ref()
+            .filter(|_| !self.service.is_confined && login.step.is_none())
+            .and_then(|whole| {
+                let colon = whole.iter().rposition(|byte| *byte == b':')?;
+                let (shard, user) = (
+                    node.shards.get(whole.get(..colon)?)?,
+                    whole.slice(colon + 1..),
+                );
+                let may_choose = node.users.look(|all| {
+                    all.account(whole).is_none()
+                        && !all.account(&user).is_some_and(Account::is_mqtt_only)
+                });
+                may_choose.then_some((shard, user))
+            });
+        let Some((shard, user)) = named else {
+            return self.service.shard.name.clone();
+        };
+        login.user = Some(user);
+        shard.name.clone()
+    }
+
+    /// Lets a client that has proved who it is into the virtual host, if it may come.
+    pub(super) async fn take_on(
+        &mut self,
+        identity: Identity,
+        vhost: &Name,
+    ) -> Result<(), Refused> {
+        let vhost = if identity.is_anonymous {
+            &self.service.shard.name
+        } else {
+            vhost
+        };
+        let ask = Ask {
+            client_id: Some(self.inbound.client_id()),
+            ..Ask::virtual_host(vhost.as_bytes())
+        };
+        self.seat =
+            Some(ConnectionSlot::take(&self.wire.node, &self.wire.link, &identity, ask).await?);
+        self.wire.link.set_identity(identity.clone());
+        self.set_rights(identity);
+        if let Some((permissions, topic)) = self
+            .rights
+            .permissions
+            .as_mut()
+            .zip(self.inbound.will_topic())
+        {
+            while permissions.may(Right::Write, topic).is_none() {
+                permissions.guard.look_up().await;
+            }
+        }
+        // Refused and not begun anew, for the no may be a mistake or a back-end's failure.
+        if self.resumes_deliveries()
+            && let Some(permissions) = &mut self.rights.permissions
+            && !permissions.may_consume().await
+        {
+            return Err(Refused {
+                reason: ReasonCode::NotAuthorized,
+                advice: "its session needs read on the queue mqtt-subscription-CLIENTIDqos1: \
+                         give that, or connect with a clean start",
+            });
+        }
+        if self.inbound.wants_to_resume() {
+            self.prepare_session().await;
+        }
+        Ok(())
+    }
+
+    /// Whether a client whose permissions are limited comes back to messages or subscriptions.
+    fn resumes_deliveries(&self) -> bool {
+        let matters = self.rights.permissions.is_some() && self.inbound.wants_to_resume();
+        let shard = self.wire.link.shard().filter(|_| matters);
+        let session = shard.and_then(|shard| {
+            shard.look(|shard| shard.view_session(&self.own_session(shard)?.client_id))
+        });
+        session.is_some_and(|session| session.subscriptions + session.ready + session.in_flight > 0)
+    }
+
+    /// The session with its client identifier, unless that belongs to somebody else.
+    fn own_session(&self, shard: &Shard) -> Option<SessionClient> {
+        let client = shard.session_client(shard.session_id(self.inbound.client_id())?)?;
+        let owner = anonymous::owner_of(&self.wire.node, self.rights.identity());
+        client.owner.admits(&owner).then_some(client)
+    }
+
+    /// Applies its permissions to the session that it resumes, before anything is delivered.
+    async fn prepare_session(&mut self) {
+        loop {
+            self.review_session(true);
+            match self.rights.guard().filter(|guard| guard.has_unknown()) {
+                Some(guard) => guard.look_up().await,
+                None => return,
+            }
+        }
+    }
+
+    /// Those that the rules and permissions give it now.
+    pub(super) fn set_rights(&mut self, identity: Identity) {
+        let (client_id, now_ms) = (
+            self.inbound.client_id().clone(),
+            self.wire.node.clock.now_ms(),
+        );
+        let shard = self.wire.link.shard();
+        let guard = shard
+            .and_then(|shard| Guard::of(&identity, &shard.name, Some(client_id.clone()), now_ms));
+        if guard.is_some() && !identity.authority.is_at_hand() {
+            self.inbound.ask_ahead();
+        }
+        self.rights = Rights::of(identity, &client_id, &self.service.terms());
+        let translation = self.wire.node.settings.mqtt_translation.into();
+        self.rights.permissions = guard
+            .map(|guard| {
+                Permissions::new(
+                    guard,
+                    self.service.exchange.clone(),
+                    translation,
+                    &client_id,
+                )
+            })
+            .map(Box::new);
+    }
+
+    /// Waits for the back-end's answers, and goes on with what needed them.
+    pub(super) async fn look_up(&mut self) {
+        if let Some(guard) = self.rights.guard() {
+            guard.look_up().await;
+        }
+        self.review_subscriptions();
+        self.inbound.ask_ahead();
+        self.receive(&[]);
+    }
+
+    /// Applies its rights to its session. What the back-end has not answered yet stays as it is.
+    pub(super) fn review_subscriptions(&mut self) {
+        self.review_session(false);
+    }
+
+    /// After the connection has ended: applies changes of rights that it had not seen yet, because
+    /// the review of offline sessions may have skipped its session.
+    pub(super) fn review_after_leaving(&mut self) {
+        let is_due = self.wire.link.take_review() || self.service.reloads() != self.reloads;
+        if is_due && self.wire.link.opened.get().is_some() {
+            self.set_rights(self.rights.identity().clone());
+            self.review_session(false);
+        }
+    }
+
+    /// Before it `resumes` the session, that may still have an older connection.
+    fn review_session(&mut self, resumes: bool) {
+        let (node, link) = (&self.wire.node, &self.wire.link);
+        let Some(shard) = link.shard() else {
+            return;
+        };
+        let mut batch = shard.batch(node);
+        let client = self.own_session(batch.shard());
+        let is_ours = |client: &SessionClient| client.connection.is_none_or(|id| id == link.id);
+        if let Some(client) = client.filter(|client| resumes || is_ours(client)) {
+            let (id, touched) = (client.session, &mut self.wire.touched);
+            if resumes {
+                let owner = anonymous::owner_of(node, self.rights.identity());
+                batch.set_session_owner(id, &owner, touched);
+            } else {
+                batch.review_rules(id, self.rights.topics(), touched);
+            }
+            let rights = &mut self.rights;
+            batch.review_permissions(
+                id,
+                &mut |right, text| rights.is_permitted(right, text),
+                touched,
+            );
+        }
+        drop(batch);
+        node.flush(&mut self.wire.touched);
+    }
+}
+
+impl From<OpenError> for Refused {
+    fn from(error: OpenError) -> Self {
+        match error {
+            OpenError::Down => menzil_base::login::LoginRefused::Unreachable.into(),
+            OpenError::NotFound | OpenError::Refused => Self {
+                reason: ReasonCode::NotAuthorized,
+                advice: "the user has no permissions in the virtual host: see set_permissions",
+            },
+            OpenError::VhostLimit(_) | OpenError::UserLimit(_) | OpenError::NodeLimit(_) => Self {
+                reason: ReasonCode::QuotaExceeded,
+                advice: "the user or the virtual host has reached its limit max-connections",
+            },
+        }
+    }
+}

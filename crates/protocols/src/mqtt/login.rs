@@ -1,0 +1,174 @@
+//! Who is let in.
+
+use std::net::IpAddr;
+
+use menzil_base::Secret;
+use menzil_base::config::Anonymous;
+use menzil_base::entropy::entropy;
+use menzil_base::host::is_loopback;
+use menzil_base::login::{Attempt, LoginProtocol, LoginRefused};
+use menzil_base::tls::Certificate;
+use menzil_mqtt::codec::ReasonCode;
+use menzil_mqtt::{AuthStep, Login, SCRAM_SHA_256, ScramExchange, ScramFirst};
+use menzil_node::access::{self, Identity};
+use menzil_node::driver::Node;
+use menzil_node::users::{Stamp, Users};
+
+use super::Service;
+
+/// How far a login is, and what its method says to the client.
+pub(super) enum Progress {
+    Proved(Identity, Option<Vec<u8>>),
+    Challenged(Box<Challenge>, Vec<u8>),
+}
+
+/// What the client's next AUTH is checked with.
+pub(super) struct Challenge {
+    exchange: ScramExchange,
+    stamp: Option<Stamp>,
+}
+
+/// Why a client is not let in: what it is told, and what the log is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Refused {
+    pub(super) reason: ReasonCode,
+    pub(super) advice: &'static str,
+}
+
+/// Which user the client is. Waits for its turn where many come at once.
+pub(super) async fn admit(
+    node: &Node,
+    service: &Service,
+    (login, challenge): (&Login, Option<Box<Challenge>>),
+    (from, certificate): (IpAddr, Option<&Certificate>),
+) -> Result<Progress, Refused> {
+    if let Some(certificate) = certificate.filter(|_| service.certificate_login) {
+        if login.step.is_some() {
+            return Err(Refused {
+                reason: ReasonCode::BadAuthenticationMethod,
+                advice: "mqtt_certificate_login is set: who has a certificate uses no other method",
+            });
+        }
+        let user = certificate.user(&node.settings)?;
+        let identity =
+            menzil_node::login::login_proved(node, user.as_bytes(), from, LoginProtocol::Mqtt)
+                .await?;
+        return Ok(Progress::Proved(identity, None));
+    }
+    if let Some(step) = &login.step {
+        return match challenge {
+            None => begin_scram(&node.users, step),
+            Some(challenge) => finish_scram(node, *challenge, step, from),
+        };
+    }
+    let Some(user) = &login.user else {
+        // A password alone (5.0) says nothing of who it is.
+        return anonymous(node, service, from);
+    };
+    if node.users.stamp(user).is_none()
+        && service.unknown_as_anonymous
+        && let Ok(progress) = anonymous(node, service, from)
+    {
+        return Ok(progress);
+    }
+    let password = login
+        .password
+        .as_ref()
+        .map_or(&[][..], |one| one.as_bytes());
+    let attempt = Attempt {
+        user,
+        password: Secret::new(password),
+        from,
+        protocol: LoginProtocol::Mqtt,
+    };
+    Ok(Progress::Proved(
+        menzil_node::login::login(node, attempt).await?,
+        None,
+    ))
+}
+
+fn begin_scram(users: &Users, step: &AuthStep) -> Result<Progress, Refused> {
+    if step.method != SCRAM_SHA_256 || !users.has_scram() {
+        return Err(Refused {
+            reason: ReasonCode::BadAuthenticationMethod,
+            advice: "the one authentication method is SCRAM-SHA-256, for users that were made with \
+                     `menzil hash-password --scram`",
+        });
+    }
+    let first = ScramFirst::read(&step.data).map_err(|_| Refused {
+        reason: ReasonCode::BadCredentials,
+        advice: "its authentication data is not n,,n=USER,r=NONCE",
+    })?;
+    let stamp = users.stamp(first.user());
+    let credentials = users.scram(first.user()).ok_or(LoginRefused::Credentials)?;
+    let (exchange, data) = first.answer(credentials, entropy());
+    Ok(Progress::Challenged(
+        Box::new(Challenge { exchange, stamp }),
+        data,
+    ))
+}
+
+fn finish_scram(
+    node: &Node,
+    Challenge { exchange, stamp }: Challenge,
+    step: &AuthStep,
+    from: IpAddr,
+) -> Result<Progress, Refused> {
+    let user = exchange.user().to_vec();
+    let password = Secret::new(step.data.as_ref());
+    let trial = menzil_node::login::Trial::begin(
+        node,
+        &Attempt {
+            user: &user,
+            password,
+            from,
+            protocol: LoginProtocol::Mqtt,
+        },
+    )?;
+    let data = exchange.finish(&step.data).ok();
+    let verdict = data.ok_or(LoginRefused::Credentials).and_then(|data| {
+        let identity = access::known(&node.users, &user, from, LoginProtocol::Mqtt)?;
+        // The user may have changed since the challenge.
+        if identity.stamp != stamp {
+            return Err(LoginRefused::Credentials);
+        }
+        Ok(Progress::Proved(identity, Some(data)))
+    });
+    Ok(trial.end(verdict)?)
+}
+
+fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Progress, Refused> {
+    match service.anonymous {
+        Anonymous::Loopback if !is_loopback(from) => Err(Refused {
+            reason: ReasonCode::NotAuthorized,
+            advice: "clients without a user name may come over loopback only: set user and \
+                     password in the client, or mqtt_anonymous = \"always\"",
+        }),
+        Anonymous::Never => Err(Refused {
+            reason: ReasonCode::NotAuthorized,
+            advice: "mqtt_anonymous is \"never\": set user and password in the client",
+        }),
+        Anonymous::Loopback | Anonymous::Always => {
+            node.logins.count(LoginProtocol::Mqtt, true);
+            let user = service.anonymous_user.clone();
+            Ok(Progress::Proved(
+                menzil_node::sessions::anonymous::identity(node, user),
+                None,
+            ))
+        }
+    }
+}
+
+impl From<LoginRefused> for Refused {
+    fn from(refused: LoginRefused) -> Self {
+        let reason = match refused {
+            LoginRefused::Credentials | LoginRefused::Unproved(_) => ReasonCode::BadCredentials,
+            LoginRefused::Unreachable => ReasonCode::ServerUnavailable,
+            LoginRefused::NotLoopback | LoginRefused::MqttOnly => ReasonCode::NotAuthorized,
+            LoginRefused::Guessing => ReasonCode::ConnectionRateExceeded,
+            LoginRefused::Busy => ReasonCode::ServerBusy,
+        };
+        let advice = refused.advice();
+        Self { reason, advice }
+    }
+}

@@ -1,0 +1,181 @@
+//! What the connections of a listener have in common.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+
+use menzil_base::config::{Anonymous, MQTT_VERSIONS, MqttListener, Redirect, Settings};
+use menzil_base::rate_limit::RateLimiter;
+use menzil_model::Name;
+use menzil_mqtt::codec::{Qos, ReasonCode, TextPolicy, Version};
+use menzil_mqtt::{MqttConfig, Rate};
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::sessions::TopicRules;
+use menzil_node::sessions::other_exchange;
+use parking_lot::Mutex;
+
+/// See the module.
+pub struct Service {
+    /// The listener's.
+    pub name: String,
+    pub(crate) config: Arc<MqttConfig>,
+    /// Of the virtual host that its clients are in.
+    pub(crate) shard: Arc<ShardDriver>,
+    /// The settings name it, so clients cannot choose another.
+    pub(crate) is_confined: bool,
+    /// What their permissions are asked of.
+    pub(crate) exchange: Name,
+    /// Where clients without a user name may come from.
+    pub(crate) anonymous: Anonymous,
+    /// The name under which they are listed.
+    pub(crate) anonymous_user: Name,
+    /// Those whose user name nobody has are among them.
+    pub(crate) unknown_as_anonymous: bool,
+    /// Who has a certificate is its user.
+    pub(crate) certificate_login: bool,
+    /// Connections now, and at most.
+    pub open: AtomicUsize,
+    pub connections_max: usize,
+    terms: Mutex<Arc<Terms>>,
+    connects: Mutex<Rate>,
+    reloads: AtomicU32,
+    denials_logged: RateLimiter,
+}
+
+/// What of it a reload changes.
+pub struct Terms {
+    /// `None` where everybody may do everything.
+    pub(super) rules: Option<Arc<TopicRules>>,
+    /// All clients are sent away, with that code.
+    pub(super) redirect: Option<ReasonCode>,
+    /// Where to.
+    pub(super) server_reference: Option<String>,
+}
+
+impl Service {
+    /// `None` without the virtual host, which the settings make sure of.
+    pub fn new(
+        node: &Node,
+        listener: &MqttListener,
+        rules: Option<Arc<TopicRules>>,
+    ) -> Option<Self> {
+        let settings = &listener.settings;
+        let named = Some(&settings.mqtt_virtual_host).filter(|name| !name.is_empty());
+        let virtual_host = named.or_else(|| settings.virtual_hosts.first())?;
+        let shard = node.shards.get(virtual_host.as_bytes())?;
+        Some(Self {
+            name: listener.name.clone(),
+            config: Arc::new(config(settings, other_exchange(&node.settings, listener))),
+            shard,
+            is_confined: named.is_some(),
+            exchange: Name::cut(settings.mqtt_exchange.as_bytes()),
+            anonymous: settings.mqtt_anonymous,
+            anonymous_user: match settings.mqtt_anonymous_user.as_bytes() {
+                [] => Name::from(menzil_base::config::ANONYMOUS),
+                user => Name::cut(user),
+            },
+            unknown_as_anonymous: settings.mqtt_unknown_as_anonymous,
+            certificate_login: settings.mqtt_certificate_login,
+            open: AtomicUsize::new(0),
+            connections_max: settings.connections_max,
+            terms: Mutex::new(Arc::new(Terms::new(settings, rules))),
+            connects: Mutex::new(Rate::new(settings.mqtt_connects_per_second)),
+            reloads: AtomicU32::new(0),
+            denials_logged: RateLimiter::default(),
+        })
+    }
+
+    pub(super) fn terms(&self) -> Arc<Terms> {
+        Arc::clone(&self.terms.lock())
+    }
+
+    /// Connections see it when they are next woken, or read something.
+    pub fn set_terms(&self, terms: Terms) {
+        *self.terms.lock() = Arc::new(terms);
+        self.reloads.fetch_add(1, Ordering::Release);
+    }
+
+    /// How often that was done.
+    pub(super) fn reloads(&self) -> u32 {
+        self.reloads.load(Ordering::Acquire)
+    }
+
+    /// Counts a CONNECT. False where it is one too many.
+    pub(super) fn takes_connect(&self, now_ms: u64) -> bool {
+        let mut connects = self.connects.lock();
+        let is_taken = connects.ready_at_ms() <= now_ms;
+        connects.take(now_ms, is_taken.into());
+        is_taken
+    }
+
+    /// A client that is closed for a denied publish comes back at once and does it again.
+    pub(super) fn may_log_denial(&self, uptime_ms: u64) -> bool {
+        self.denials_logged.take(uptime_ms)
+    }
+}
+
+impl Terms {
+    /// Of a listener with these settings.
+    pub fn new(settings: &Settings, rules: Option<Arc<TopicRules>>) -> Self {
+        Self {
+            rules,
+            redirect: match settings.mqtt_redirect {
+                Redirect::Off => None,
+                Redirect::Temporary => Some(ReasonCode::UseAnotherServer),
+                Redirect::Permanent => Some(ReasonCode::ServerMoved),
+            },
+            server_reference: if_set(&settings.mqtt_server_reference),
+        }
+    }
+}
+
+fn config(settings: &Settings, exchange: Option<Name>) -> MqttConfig {
+    let all = MQTT_VERSIONS.into_iter().zip(Version::ALL);
+    let spoken = all.filter(|(name, _)| settings.mqtt_versions.iter().any(|one| one == name));
+    let packet_bytes_max = u32::try_from(settings.mqtt_packet_bytes_max.0).unwrap_or(u32::MAX);
+    MqttConfig {
+        versions: spoken.map(|(_, version)| version).collect(),
+        exchange,
+        connect_ms: settings.handshake_timeout_seconds.saturating_mul(1000),
+        connect_bytes_max: settings
+            .mqtt_connect_bytes_max
+            .as_u32()
+            .min(packet_bytes_max),
+        packet_bytes_max,
+        message_bytes_max: settings.message_bytes_max.0,
+        chunk_bytes: settings.chunk_bytes(),
+        receive_max: settings.mqtt_receive_max,
+        in_flight_max: settings.mqtt_in_flight_max,
+        publishes_per_second: settings.mqtt_publishes_per_second,
+        bytes_per_second: settings.mqtt_bytes_per_second.as_u32(),
+        topic_alias_max: settings.mqtt_topic_alias_max,
+        topic_alias_out_max: settings.mqtt_topic_alias_max,
+        keep_alive_max_s: settings.mqtt_keep_alive_max,
+        session_expiry_max_s: settings.mqtt_session_expiry_max,
+        reason_strings: settings.mqtt_reason_strings,
+        dollar_topics: settings.mqtt_dollar_topics,
+        qos_max: Qos::new(settings.mqtt_qos_max).unwrap_or(Qos::ExactlyOnce),
+        retain_available: settings.mqtt_retain,
+        wildcard_available: settings.mqtt_wildcards,
+        subscription_ids_available: settings.mqtt_subscription_ids,
+        shared_available: settings.mqtt_shared_subscriptions,
+        assigns_client_ids: settings.mqtt_assigns_client_ids,
+        response_information: if_set(&settings.mqtt_response_information),
+        server_reference: if_set(&settings.mqtt_server_reference),
+        optional_codes: settings.mqtt_optional_codes,
+        denied_before_5: settings.mqtt_denied_before_5.into(),
+        refused_before_5: settings.mqtt_refused_before_5.into(),
+        text: if settings.mqtt_control_characters {
+            TextPolicy::Any
+        } else {
+            TextPolicy::Plain
+        },
+        topic_levels_max: settings.mqtt_topic_levels_max,
+        checks_payload_format: settings.mqtt_checks_payload_format,
+        lets_subscription_ids_pass: settings.mqtt_ignores_published_ids,
+    }
+}
+
+fn if_set(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
+}

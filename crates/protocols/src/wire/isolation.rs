@@ -1,0 +1,43 @@
+//! A panic while handling one client's input ends that connection, not the node.
+//!
+//! A shard that is released while a panic unwinds stops the node, because a command may have left
+//! it half changed. These functions catch a panic before the connection releases or takes its
+//! shard. A panic inside a command still stops the node; see `Outlet` in `menzil-node`.
+
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
+use std::task::Poll;
+
+use menzil_base::log;
+use menzil_node::driver::link::Link;
+
+/// Runs a protocol session while the caller may hold the shard. Returns false if it panicked; the
+/// connection must then end.
+pub(crate) fn survives(link: &Link, work: impl FnOnce()) -> bool {
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
+        work();
+        #[cfg(test)]
+        planted::panic_if_planted(&planted::IN_SESSION, link);
+    }));
+    if outcome.is_err() {
+        log::error(CLOSED, &[("connection", &link.id), ("peer", &link.peer)]);
+    }
+    outcome.is_ok()
+}
+
+/// Runs a connection's task until it ends or panics, so that the connection is dropped afterwards
+/// and not during the unwinding.
+pub(crate) fn contain(mut task: Pin<&mut impl Future<Output = ()>>) -> impl Future<Output = ()> {
+    poll_fn(move |cx| {
+        catch_unwind(AssertUnwindSafe(|| task.as_mut().poll(cx))).unwrap_or_else(|_| {
+            log::error(CLOSED, &[]);
+            Poll::Ready(())
+        })
+    })
+}
+
+const CLOSED: &str = "connection closed after an internal error: this is a bug, please report it";
+
+#[cfg(test)]
+pub(crate) mod planted;

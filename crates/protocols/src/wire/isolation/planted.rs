@@ -1,0 +1,19 @@
+//! Panics that tests plant for single connections.
+
+use std::net::SocketAddr;
+
+use menzil_node::driver::link::Link;
+use parking_lot::Mutex;
+
+pub(crate) type Planted = Mutex<Vec<SocketAddr>>;
+
+/// Peers whose protocol session panics, with the shard held.
+pub(crate) static IN_SESSION: Planted = Mutex::new(Vec::new());
+
+/// Peers whose task panics while it reads the socket, as the decryption of TLS might.
+pub(crate) static IN_READ: Planted = Mutex::new(Vec::new());
+
+pub(crate) fn panic_if_planted(planted: &Planted, link: &Link) {
+    let is_planted = planted.lock().contains(&link.peer);
+    assert!(!is_planted, "planted panic");
+}
