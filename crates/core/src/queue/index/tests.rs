@@ -328,7 +328,9 @@ fn reloaded(index: &Index) -> Result<Index, TestCaseError> {
     let (before, after): (Vec<Item>, Vec<Item>) = plain
         .iter()
         .partition(|item| first.is_none_or(|first| item.sequence < first));
-    load(Packed::pack(before.iter().map(|item| item.to_stored())));
+    for plain in before.chunks(index.page_entries()) {
+        load(Packed::pack(plain.iter().map(|item| item.to_stored())));
+    }
     for form in pages {
         load(match form {
             Form::Packed(page) => page.packed(),
@@ -339,7 +341,9 @@ fn reloaded(index: &Index) -> Result<Index, TestCaseError> {
             }
         });
     }
-    load(Packed::pack(after.iter().map(|item| item.to_stored())));
+    for plain in after.chunks(index.page_entries()) {
+        load(Packed::pack(plain.iter().map(|item| item.to_stored())));
+    }
     load(packed_tail.pack());
     let needs = |index: &Index| {
         let mut needs = Vec::new();
