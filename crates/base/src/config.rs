@@ -330,11 +330,11 @@ pub struct Settings {
     /// Where an OpenTelemetry collector takes the log too; needs the feature `otlp`. Default none.
     pub log_otlp_url: String,
 
-    /// The table of the back-end `oauth2`: see `authentication.md`.
+    /// The table of the back-end `oauth2`: see `docs/guides/authentication.md`.
     pub oauth2: OAuth2Settings,
-    /// The table of the back-end `http`: see `authentication.md`.
+    /// The table of the back-end `http`: see `docs/guides/authentication.md`.
     pub auth_http: AuthHttpSettings,
-    /// The table of the back-end `ldap`: see `authentication.md`.
+    /// The table of the back-end `ldap`: see `docs/guides/authentication.md`.
     pub ldap: LdapSettings,
 
     /// Further listeners of MQTT by name, each with settings of its own. Default none.
@@ -593,7 +593,7 @@ mod tests {
 
     #[test]
     fn every_key_is_explained_in_the_documents() {
-        let document = include_str!("../../../docs/configuration.md");
+        let document = include_str!("../../../docs/reference/configuration.md");
         let keys = toml::Table::try_from(Settings::default()).unwrap();
         for key in keys.keys() {
             assert!(document.contains(&format!("| `{key}` |")), "{key}");

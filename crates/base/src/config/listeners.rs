@@ -161,14 +161,15 @@ mod tests {
 
     #[test]
     fn the_documents_mark_what_a_listener_may_have() {
-        let document = include_str!("../../../../docs/configuration.md");
+        let document = include_str!("../../../../docs/reference/configuration.md");
+        let section = document
+            .split("\n## ")
+            .find(|section| section.starts_with("MQTT listener settings\n"))
+            .unwrap();
         for key in OWN {
             assert!(rule_of(key).is_ok(), "{key}");
-            assert!(
-                document.contains(&format!("| `mqtt_{key}` | (L) ")),
-                "{key}"
-            );
+            assert!(section.contains(&format!("\n| `mqtt_{key}` |")), "{key}");
         }
-        assert_eq!(document.matches("` | (L) ").count(), OWN.len());
+        assert_eq!(section.matches("\n| `").count(), OWN.len());
     }
 }
