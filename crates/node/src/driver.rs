@@ -1,7 +1,7 @@
 //! Drives the pure parts: shards behind mutexes, links to clients, and the journal's threads.
 //!
 //! The task of a connection reads, decides under the shard's mutex, and writes the sockets of
-//! everybody that the batch had something for (`docs/adr/0001`). Tasks are woken only by
+//! everybody that the batch had something for (ADR 0001). Tasks are woken only by
 //! sockets and timers, never by messages; what waits for the disk is sent by the journal's own
 //! thread once it is there.
 

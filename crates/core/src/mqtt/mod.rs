@@ -2,7 +2,7 @@
 //!
 //! A session is a queue without a name and with one taker: its client, while that is connected.
 //! So order, limits, expiry, paging, checkpoints and recovery are those of queues; what only
-//! sessions have is here, and what is decided of them in `shard/session/`. Docs/adr/0017.
+//! sessions have is here, and what is decided of them in `shard/session/`. See ADR 0017.
 
 mod bridge;
 mod flight;

@@ -1,5 +1,5 @@
 //! Which member of a consistent hash exchange gets a key: weighted rendezvous hashing
-//! (`docs/adr/0008-placement-of-hash-exchanges.md`).
+//! (ADR 0008).
 //!
 //! Each member draws a number for the key, from nothing but the key and the member's own name and
 //! kind, and the best draw for its weight wins. So the winner depends on who is there and on

@@ -1,4 +1,4 @@
-//! Clients and timers pause while the reserve of a full disk is renewed (`docs/adr/0003`).
+//! Clients and timers pause while the reserve of a full disk is renewed (ADR 0003).
 //!
 //! A checkpoint waits for what was appended before it. If that has no place, and only the
 //! checkpoint can make one, each waits for the other for ever.

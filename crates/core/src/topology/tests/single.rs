@@ -5,7 +5,7 @@ use menzil_model::{TableBuilder, Value};
 use super::*;
 use crate::topology::Grounds;
 
-/// What another program makes of the same definition (docs/adr/0008). A change here moves keys of
+/// What another program makes of the same definition (ADR 0008). A change here moves keys of
 /// brokers that run: there must never be one.
 #[test]
 fn keys_are_placed_as_the_vectors_say() {
