@@ -36,7 +36,7 @@ pub(crate) fn measure(options: &Options, then: Then) -> Result<Vec<Row>, BenchEr
 
 fn run(options: &Options, topology: &Topology, then: Then) -> Result<Vec<Row>, BenchError> {
     let mut rows = Vec::new();
-    let mut queued = options.message_count.unwrap_or(0);
+    let mut queued = options.common.message_count.unwrap_or(0);
     if !options.existing {
         let stored = store(options, topology, queued)?;
         queued = stored.counts.confirmed;
@@ -53,7 +53,7 @@ fn run(options: &Options, topology: &Topology, then: Then) -> Result<Vec<Row>, B
 fn store(options: &Options, topology: &Topology, messages: u64) -> Result<Row, BenchError> {
     let links = links(options, topology, Who::Publishers)?;
     let mut engine = Engine::new(links, 0, options.backlog_max);
-    let mut progress = Progress::new("store", options.quiet);
+    let mut progress = Progress::new("store", options.common.quiet);
     let until = Until::Done(Counts {
         published: messages,
         confirmed: messages,
@@ -82,7 +82,7 @@ fn drain(options: &Options, topology: &Topology, queued: u64) -> Result<Row, Ben
     };
     let links = links(options, topology, Who::Consumers)?;
     let mut engine = Engine::new(links, copies, options.backlog_max);
-    let mut progress = Progress::new("drain", options.quiet);
+    let mut progress = Progress::new("drain", options.common.quiet);
     let until = Until::Done(Counts {
         delivered: queued * copies,
         ..Counts::default()

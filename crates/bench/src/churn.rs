@@ -33,13 +33,13 @@ pub(crate) fn measure(options: &Options, what: Churned) -> Result<Vec<Row>, Benc
 fn run(options: &Options, topology: &Topology, what: Churned) -> Result<Row, BenchError> {
     let mut connection = Connection::open(&options.target)?;
     let mut histogram = Histogram::new();
-    let mut progress = Progress::new(options.scenario.name, options.quiet);
+    let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     let mut done = 0;
     let meter = Meter::start(options)?;
     let start = Instant::now();
-    let over = |done| match options.message_count {
+    let over = |done| match options.common.message_count {
         Some(all) => done >= all,
-        None => start.elapsed() >= options.measured,
+        None => start.elapsed() >= options.common.measured,
     };
     while !over(done) {
         let before = Instant::now();
@@ -57,7 +57,7 @@ fn run(options: &Options, topology: &Topology, what: Churned) -> Result<Row, Ben
         }
         histogram.record(nanos(before.elapsed()), 1);
         done += 1;
-        progress.count(done, options.message_count, what.name());
+        progress.count(done, options.common.message_count, what.name());
     }
     let reading = meter.stop()?;
     progress.end();

@@ -284,7 +284,7 @@ impl Connection {
         let arguments = self.wait_for(id::CONNECTION_TUNE)?;
         let mut fields = Fields(&arguments);
         let (Some(channels), Some(offered)) = (fields.u16(), fields.u32()) else {
-            return Err(BenchError::Malformed("a connection.tune too short"));
+            return Err(BenchError::Malformed("a truncated connection.tune"));
         };
         // 0 means that the broker sets no limit.
         let agreed = if offered == 0 {
@@ -331,7 +331,7 @@ impl Connection {
     fn fill(&mut self) -> Result<(), BenchError> {
         if self.filled == self.input.len() {
             if self.filled == INPUT_BYTES_MAX {
-                return Err(BenchError::Malformed("a frame larger than was agreed"));
+                return Err(BenchError::Malformed("a frame larger than frame_max"));
             }
             self.input.resize(INPUT_BYTES_MAX.min(2 * self.filled), 0);
         }
@@ -413,6 +413,6 @@ pub(crate) fn refuse_closing(frame: Frame<'_>) -> Result<(), BenchError> {
         }
         Some(id::BASIC_CANCEL) => Err(BenchError::Cancelled),
         Some(_) => Ok(()),
-        None => Err(BenchError::Malformed("a method frame too short")),
+        None => Err(BenchError::Malformed("a truncated method frame")),
     }
 }

@@ -84,7 +84,7 @@ impl Consumer {
                 let Some(&[_, _, _, _, b0, b1, b2, b3, b4, b5, b6, b7]) =
                     frame.payload.first_chunk::<12>()
                 else {
-                    return Err(BenchError::Malformed("a content header too short"));
+                    return Err(BenchError::Malformed("a truncated content header"));
                 };
                 self.body_left = u64::from_be_bytes([b0, b1, b2, b3, b4, b5, b6, b7]);
                 self.at_start = true;
@@ -99,7 +99,9 @@ impl Consumer {
                 self.at_start = false;
                 let size = crate::numbers::count(frame.payload.len());
                 if size > self.body_left {
-                    return Err(BenchError::Malformed("more body than its header said"));
+                    return Err(BenchError::Malformed(
+                        "a body larger than its declared size",
+                    ));
                 }
                 self.body_left -= size;
                 if self.body_left > 0 {
@@ -126,7 +128,7 @@ impl Consumer {
             Some(id::BASIC_DELIVER) => {
                 if self.acks != Acks::Auto {
                     let Some(tag) = fields.short_string().and_then(|_| fields.u64()) else {
-                        return Err(BenchError::Malformed("a basic.deliver too short"));
+                        return Err(BenchError::Malformed("a truncated basic.deliver"));
                     };
                     self.delivery_tag = tag;
                 }

@@ -48,13 +48,13 @@ fn run(
         0,
         plain.backlog_max,
     );
-    let mut progress = Progress::new(options.scenario.name, options.quiet);
+    let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     let mut connection = Connection::open(&options.target)?;
-    engine.run(Until::Elapsed(plain.warmup), &mut progress)?;
-    let until = Until::Elapsed(plain.measured);
+    engine.run(Until::Elapsed(plain.common.warmup), &mut progress)?;
+    let until = Until::Elapsed(plain.common.measured);
     let (row, took) = std::thread::scope(|scope| {
         let deletion = scope.spawn(|| {
-            std::thread::sleep(plain.measured / 4);
+            std::thread::sleep(plain.common.measured / 4);
             let start = Instant::now();
             doomed.delete_exchange(&mut connection)?;
             Ok::<Duration, BenchError>(start.elapsed())

@@ -1,11 +1,11 @@
 //! The machine's raw sync rate: what no durable confirm can beat.
 
 use crate::BenchError;
+use crate::cli;
 use crate::histogram::Histogram;
 use crate::numbers::{count, float, nanos, ratio};
-use crate::plain_words::PlainWords;
 use crate::progress::Progress;
-use crate::report::{Latency, Row, json, table, terminal_columns};
+use crate::report::{Latency, Row, render};
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
@@ -16,66 +16,35 @@ const BLOCKS: u64 = 16 * 1024;
 const CHUNK_BYTES: usize = 1 << 20;
 const APPEND_BYTES_MAX: u64 = 4 << 30;
 
-/// The command line of `menzil bench disk`.
-#[derive(Debug)]
-struct Options {
+const HELP: &str = "\
+Overwrites 4 KiB blocks of a 64 MiB file, then appends 1 MiB blocks, with an
+fdatasync after each write. No durable confirm can be faster than a sync.";
+
+/// Measure the disk's sync rate and bandwidth
+#[derive(Debug, clap::Parser)]
+#[command(name = "disk", after_help = HELP)]
+pub(crate) struct Options {
+    /// A directory on the disk, with 4 GiB of free space
+    #[arg(long, default_value = ".")]
     dir: PathBuf,
+    /// Time to measure each test, in seconds
+    #[arg(long = "seconds", value_name = "S", default_value = "3", value_parser = cli::seconds)]
     measured: Duration,
-    /// Leaves the second part out, which writes as much as the disk takes.
+    /// Run only the overwrite test
+    #[arg(long = "overwrite")]
     overwrite_alone: bool,
+    /// Print JSON instead of a table
+    #[arg(long)]
     json: bool,
+    /// Do not print progress
+    #[arg(long)]
     quiet: bool,
 }
 
-impl Options {
-    fn parse(args: Vec<String>) -> Result<Self, BenchError> {
-        let mut options = Self {
-            dir: ".".into(),
-            measured: Duration::from_secs(3),
-            overwrite_alone: false,
-            json: false,
-            quiet: false,
-        };
-        let mut words = PlainWords::new(args);
-        while let Some(name) = words.next_name() {
-            match name.as_str() {
-                "--dir" => options.dir = words.value("DIR")?.into(),
-                "--seconds" => options.measured = seconds(&name, &words.value("S")?)?,
-                "--overwrite" => options.overwrite_alone = true,
-                "--json" => options.json = true,
-                "--quiet" => options.quiet = true,
-                _ => {
-                    return Err(BenchError::Usage(format!(
-                        "unknown word {name}; disk knows --dir, --seconds, --overwrite, --json and --quiet"
-                    )));
-                }
-            }
-        }
-        Ok(options)
-    }
-}
-
-/// Seconds as the value of the option `name`.
-pub(crate) fn seconds(name: &str, text: &str) -> Result<Duration, BenchError> {
-    text.parse()
-        .ok()
-        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
-        .ok_or_else(|| {
-            BenchError::Usage(format!(
-                "{name} {text:?} is not a number of seconds such as 3 or 0.5"
-            ))
-        })
-}
-
 /// Runs it and returns the table or the JSON.
-pub(crate) fn report(args: Vec<String>) -> Result<String, BenchError> {
-    let options = Options::parse(args)?;
-    let rows = measure(&options)?;
-    Ok(if options.json {
-        json(&rows)
-    } else {
-        table(&rows, terminal_columns())
-    })
+pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
+    let (options, _) = cli::parse::<Options>(args)?;
+    render(&measure(&options)?, options.json)
 }
 
 /// Overwrites 4 KiB blocks of a 64 MiB file with an `fdatasync` each, then appends 1 MiB with an
@@ -160,7 +129,7 @@ impl Scratch {
             .open(&path)
             .map_err(|error| {
                 BenchError::Usage(format!(
-                    "{}: {error}; --dir names a folder to write in",
+                    "{}: {error}; --dir must be a writable directory",
                     options.dir.display()
                 ))
             })?;
@@ -185,7 +154,7 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("menzil-bench-test-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
         let line = format!("--seconds 0.05 --dir {}", dir.display());
-        let options = Options::parse(line.split_whitespace().map(str::to_owned).collect()).unwrap();
+        let options = cli::parse::<Options>(&cli::split(&line)).unwrap().0;
         let rows = measure(&options).unwrap();
         assert_eq!(rows.len(), 2);
         assert!(rows.iter().all(|row| row.done > 0 && row.latency.is_some()));
@@ -201,13 +170,12 @@ mod tests {
     #[test]
     fn what_is_not_understood_is_refused_with_a_way_out() {
         for (line, way_out) in [
-            ("--folder x", "--dir"),
+            ("--folder x", "--help"),
             ("--seconds soon", "0.5"),
-            ("--dir", "--dir DIR"),
-            ("--seconds=0.1 --dir /nonexistent/x", "--dir names"),
+            ("--dir", "--dir <DIR>"),
+            ("--seconds=0.1 --dir /nonexistent/x", "--dir must be"),
         ] {
-            let args = line.split_whitespace().map(str::to_owned).collect();
-            let text = report(args).unwrap_err().to_string();
+            let text = report(&cli::split(line)).unwrap_err().to_string();
             assert!(text.contains(way_out), "{line}: {text}");
         }
     }

@@ -66,32 +66,35 @@ impl fmt::Display for BenchError {
             Self::Usage(text) => write!(f, "{text}"),
             Self::Connect { address, error } => write!(
                 f,
-                "cannot connect to {address}: {error}; is a broker running there? \
-                 (--uri, for MQTT --connect, names another)"
+                "cannot connect to {address}: {error}; start the broker, or set its address with \
+                 --uri (AMQP) or --connect (MQTT)"
             ),
             Self::Refused { address } => write!(
                 f,
-                "{address} ended a new connection without a word: it may have as many as it \
-                 takes (Menzil: the setting connections_max, and a line in its log)"
+                "{address} closed a new connection without a reply; check the broker's log and its \
+                 connection limit (connections_max in Menzil)"
             ),
             Self::Process { pid, error } => write!(
                 f,
-                "cannot measure process {pid}: {error}; --pid takes the id of the broker's own \
-                 process on this machine"
+                "cannot measure process {pid}: {error}; --pid must be the broker's process ID \
+                 on this machine"
             ),
             Self::Io(error) => write!(f, "{error}"),
             Self::Malformed(what) => write!(f, "the broker sent {what}"),
             Self::Closed { code, text } => write!(f, "closed by the broker: {code} {text}"),
-            Self::HungUp => write!(f, "the broker ended the connection"),
+            Self::HungUp => write!(f, "the broker closed the connection"),
             Self::Denied { what, code } => {
                 write!(f, "the broker refused {what} with code 0x{code:02X}")
             }
             Self::Cancelled => write!(f, "the broker cancelled a consumer"),
             Self::Stalled { seconds, missing } => {
-                write!(f, "nothing moved for {seconds} s; still to come: {missing}")
+                write!(
+                    f,
+                    "no progress for {seconds} s; still waiting for {missing}"
+                )
             }
             Self::Misordered(messages) => {
-                write!(f, "{messages} messages came out of order or twice")
+                write!(f, "{messages} messages arrived out of order or twice")
             }
         }
     }

@@ -36,11 +36,11 @@ fn run(options: &Options, topology: &Topology) -> Result<Row, BenchError> {
     let links = links(options, topology, Who::Everybody)?;
     let deliveries = options.deliveries_per_publish();
     let mut engine = Engine::new(links, deliveries, options.backlog_max);
-    let mut progress = Progress::new(options.scenario.name, options.quiet);
-    let until = match options.message_count {
+    let mut progress = Progress::new(options.scenario.name, options.common.quiet);
+    let until = match options.common.message_count {
         None => {
-            engine.run(Until::Elapsed(options.warmup), &mut progress)?;
-            Until::Elapsed(options.measured)
+            engine.run(Until::Elapsed(options.common.warmup), &mut progress)?;
+            Until::Elapsed(options.common.measured)
         }
         Some(messages) => Until::Done(Counts {
             published: messages,
@@ -247,6 +247,7 @@ fn publisher(
         window: options.window,
         rate: options.rate.map(|rate| (rate, options.publisher_count)),
         messages: options
+            .common
             .message_count
             .map(|all| share(all, number, options.publisher_count)),
     };
@@ -389,7 +390,7 @@ mod tests {
 
     #[test]
     fn lives_are_all_different_and_of_one_length() {
-        let parse = |line: &str| Options::parse(line.split_whitespace().map(str::to_owned));
+        let parse = |line: &str| Options::from_args(&crate::cli::split(line));
         let mut lives = expirations(&parse("--expiration 1000-9999").unwrap());
         assert!(lives.iter().all(|life| life.len() == 4));
         lives.sort();
@@ -417,7 +418,7 @@ mod tests {
             nacked: 1,
         };
         let of = |line: &str| {
-            let options = Options::parse(line.split_whitespace().map(str::to_owned)).unwrap();
+            let options = Options::from_args(&crate::cli::split(line)).unwrap();
             Unit::of(&options).count(&counts)
         };
         assert_eq!(of(""), 60);

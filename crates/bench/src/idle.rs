@@ -18,7 +18,7 @@ const REST: Duration = Duration::from_secs(1);
 pub(crate) fn connections(options: &Options) -> Result<Vec<Row>, BenchError> {
     let all = options.connection_count.unwrap_or(1);
     allow_files(all)?;
-    let mut progress = Progress::new(options.scenario.name, options.quiet);
+    let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     let mut held = Vec::new();
     let meter = Meter::start(options)?;
     for done in 0..all {
@@ -76,8 +76,8 @@ pub(crate) fn allow_files(count: u64) -> Result<(), BenchError> {
     let raised = limit.maximum.map_or(wanted, |most| wanted.min(most));
     if raised < wanted {
         return Err(BenchError::Usage(format!(
-            "{count} connections need {wanted} open files, and this process may have {raised}; \
-             write a smaller --connections or raise the limit (ulimit -Hn)"
+            "{count} connections need {wanted} open files, but the limit is {raised}; \
+             lower --connections or raise the limit (ulimit -Hn)"
         )));
     }
     Ok(setrlimit(

@@ -1,16 +1,15 @@
-//! A raw-frame load generator for AMQP 0-9-1 and MQTT, good for any broker.
+//! A load generator for any AMQP 0-9-1 or MQTT broker.
 //!
-//! It writes frames that were encoded once and only walks over the frames it reads, so that one
-//! thread loads a broker core without being the limit itself; where it is the limit all the same,
-//! the row says so. Beside rates it reports what a broker *costs*: CPU seconds per million
-//! messages, resident memory and bytes written, read from `/proc` of the process given by `--pid`.
-//! On shared machines those are the figures that hold.
+//! It writes pre-encoded frames and only scans the frames it reads, so one thread can saturate a
+//! broker core. A result row says so if the generator was the limit. Besides rates it reports the
+//! broker's CPU time, resident memory and disk writes, read from `/proc` for the `--pid` process.
 //!
-//! Deliberately absent: an async runtime, an AMQP or MQTT library, reconnection, TLS. Everything it
-//! declares carries a random suffix and is deleted at the end.
+//! It uses no async runtime and no protocol library, and supports neither reconnection nor TLS.
+//! Everything it declares has a random name and is deleted at the end.
 
 mod backlog;
 mod churn;
+mod cli;
 mod connection;
 mod consumer;
 mod deletion;
@@ -26,7 +25,6 @@ mod meter;
 mod mqtt;
 mod numbers;
 mod options;
-mod plain_words;
 mod process;
 mod progress;
 mod publisher;
@@ -35,51 +33,72 @@ mod scenario;
 mod topology;
 mod unconfirmed;
 mod uri;
-mod usage;
 mod wire;
 
 pub use error::BenchError;
-pub use usage::USAGE;
 
 use options::Options;
 use scenario::Kind;
 use std::io::Write;
 
+/// What `menzil bench --help` prints.
+pub const USAGE: &str = "\
+Generate load on an AMQP 0-9-1 or MQTT broker and measure it.
+
+  menzil bench amqp [options]      Load an AMQP 0-9-1 broker
+  menzil bench mqtt [options]      Load an MQTT 3.1.1 or 5.0 broker
+  menzil bench disk [options]      Measure the disk's sync rate and bandwidth
+  menzil bench loopback [options]  Measure loopback latency without a broker
+
+Each command has its own --help. With a broker on this machine, try:
+
+  menzil bench amqp
+  menzil bench amqp --scenario confirm --pid $(pidof menzil)
+";
+
+/// The definition of `menzil bench`, for shell completions and the manual page.
+pub fn command() -> clap::Command {
+    clap::Command::new("bench")
+        .about("Generate load on an AMQP 0-9-1 or MQTT broker and measure it")
+        .subcommand(cli::command::<Options>())
+        .subcommand(cli::command::<mqtt::Options>())
+        .subcommand(cli::command::<disk::Options>())
+        .subcommand(cli::command::<loopback::Options>())
+}
+
 /// Runs one load and writes its table (or, with `--json`, one JSON array) to standard output.
 ///
-/// `args` are the words after the verb: `amqp --scenario transient --size 100 …`.
+/// `args` are the arguments after `bench`: `amqp --scenario transient --size 100 …`.
 pub fn run(args: impl IntoIterator<Item = String>) -> Result<(), BenchError> {
     let text = report(args)?;
     std::io::stdout().lock().write_all(text.as_bytes())?;
     Ok(())
 }
 
-/// The same, with the text returned. `help` and `--help` return what there is to say.
+/// Like [`run`], but returns the text. `help` and `--help` return the help text.
 pub fn report(args: impl IntoIterator<Item = String>) -> Result<String, BenchError> {
-    let mut args: Vec<String> = args.into_iter().collect();
-    let verb = if args.is_empty() {
-        String::new()
-    } else {
-        args.remove(0)
+    let args: Vec<String> = args.into_iter().collect();
+    let is_help = |word: &String| matches!(word.as_str(), "help" | "--help" | "-h");
+    let Some((name, rest)) = args.split_first().filter(|(name, _)| !is_help(name)) else {
+        return Ok(USAGE.to_owned());
     };
-    let asks_for_help = |word: &String| matches!(word.as_str(), "help" | "--help" | "-h");
-    let helped = args.iter().any(asks_for_help);
-    match verb.as_str() {
-        "amqp" if helped => Ok(usage::amqp()),
-        "amqp" => amqp(args),
-        "mqtt" if helped => Ok(mqtt::usage()),
-        "mqtt" => mqtt::report(args),
-        "disk" if helped => Ok(usage::DISK.to_owned()),
-        "disk" => disk::report(args),
-        "loopback" if helped => Ok(usage::LOOPBACK.to_owned()),
-        "loopback" => loopback::report(args),
-        "" | "help" | "--help" | "-h" => Ok(USAGE.to_owned()),
-        other => Err(BenchError::Usage(missing_verb(other, &args))),
+    if rest.iter().any(is_help)
+        && let Some(subcommand) = command().find_subcommand_mut(name)
+    {
+        return Ok(subcommand.render_help().to_string());
+    }
+    match name.as_str() {
+        "amqp" => amqp(rest),
+        "mqtt" => mqtt::report(rest),
+        "disk" => disk::report(rest),
+        "loopback" => loopback::report(rest),
+        "" => Ok(USAGE.to_owned()),
+        _ => cli::refuse(unknown_subcommand(name, &args.join(" "))),
     }
 }
 
-fn amqp(args: Vec<String>) -> Result<String, BenchError> {
-    let options = Options::parse(args)?;
+fn amqp(args: &[String]) -> Result<String, BenchError> {
+    let options = Options::from_args(args)?;
     let rows = match options.scenario.kind {
         Kind::Flow => flow::measure(&options)?,
         Kind::Backlog(then) => backlog::measure(&options, then)?,
@@ -88,29 +107,20 @@ fn amqp(args: Vec<String>) -> Result<String, BenchError> {
         Kind::Deletion => deletion::measure(&options)?,
         Kind::Churn(what) => churn::measure(&options, what)?,
     };
-    Ok(if options.json {
-        report::json(&rows)
-    } else {
-        report::table(&rows, report::terminal_columns())
-    })
+    report::render(&rows, options.common.json)
 }
 
-/// What to write instead of words that lack their verb.
-fn missing_verb(first: &str, rest: &[String]) -> String {
-    let words: Vec<&str> = std::iter::once(first)
-        .chain(rest.iter().map(String::as_str))
-        .collect();
-    let line = words.join(" ");
+fn unknown_subcommand(name: &str, line: &str) -> String {
     if let Some((before, after)) = line.split_once("--scenario disk") {
-        return format!(
-            "write: menzil bench disk {}",
+        format!(
+            "missing command; use: menzil bench disk {}",
             format!("{before}{after}").trim()
-        );
+        )
+    } else if name.starts_with("--") {
+        format!("missing command; use: menzil bench amqp {line}")
+    } else {
+        format!("unknown command {name:?}; expected amqp, mqtt, disk or loopback")
     }
-    if first.starts_with("--") {
-        return format!("write: menzil bench amqp {line}");
-    }
-    format!("{first:?} is none of amqp, mqtt, disk and loopback; see menzil bench --help")
 }
 
 #[cfg(test)]
@@ -118,7 +128,7 @@ mod tests {
     use super::*;
 
     fn answer(line: &str) -> Result<String, BenchError> {
-        report(line.split_whitespace().map(str::to_owned))
+        report(cli::split(line))
     }
 
     #[test]
@@ -131,6 +141,29 @@ mod tests {
         assert!(answer("loopback help").unwrap().contains("--pin"));
     }
 
+    fn check_help<K>(name: &str, scenarios: &[scenario::Scenario<K>]) {
+        let text = answer(&format!("{name} --help")).unwrap();
+        for scenario in scenarios {
+            assert!(text.contains(&format!("\n  {} ", scenario.name)));
+        }
+        for line in text.lines() {
+            assert!(line.chars().count() <= 80, "{line}");
+        }
+    }
+
+    #[test]
+    fn the_amqp_help_names_every_scenario_and_fits_a_terminal() {
+        check_help("amqp", scenario::SCENARIOS);
+        for other in ["", "disk", "loopback"] {
+            check_help::<Kind>(other, &[]);
+        }
+    }
+
+    #[test]
+    fn the_mqtt_help_names_every_scenario_and_fits_a_terminal() {
+        check_help("mqtt", mqtt::scenario::SCENARIOS);
+    }
+
     #[test]
     fn words_without_their_verb_are_told_what_to_write() {
         for (line, text) in [
@@ -139,7 +172,7 @@ mod tests {
                 "menzil bench amqp --scenario fanout --size 5",
             ),
             ("--scenario disk --dir x", "menzil bench disk --dir x"),
-            ("stomp", "none of amqp, mqtt, disk and loopback"),
+            ("stomp", "expected amqp, mqtt, disk or loopback"),
         ] {
             assert!(
                 answer(line).unwrap_err().to_string().contains(text),

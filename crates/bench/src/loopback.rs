@@ -6,18 +6,16 @@
 //! as its standard input and output: it needs no port, and ends when its client does.
 
 use crate::BenchError;
+use crate::cli;
 use crate::connection::Connection;
 use crate::consumer::Consumer;
-use crate::disk::seconds;
 use crate::engine::{Engine, Until};
 use crate::link::{Link, Role};
 use crate::meter::Meter;
 use crate::numbers::{count, float, ratio};
-use crate::options::{bytes, number};
-use crate::plain_words::PlainWords;
 use crate::progress::Progress;
 use crate::publisher::{Limits, Marks, Publisher, STAMP_BYTES};
-use crate::report::{Latency, Row, json, table, terminal_columns};
+use crate::report::{Latency, Row, render};
 use crate::wire::Publish;
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll;
@@ -39,92 +37,55 @@ const BACKLOG_MAX: u64 = 10_000;
 /// The word by which this program starts itself as the echo.
 const SERVE: &str = "--serve";
 
-/// The command line of `menzil bench loopback`.
-#[derive(Debug)]
-struct Options {
+const HELP: &str = "\
+Sends the frames of `amqp --scenario latency` through an echo process, which
+reads one TCP connection and writes to another. No broker can have a lower
+latency on this machine. s/M is the CPU time of the echo.";
+
+/// Measure loopback latency without a broker
+#[derive(Debug, clap::Parser)]
+#[command(name = "loopback", after_help = HELP)]
+pub(crate) struct Options {
+    /// Messages per second
+    #[arg(long, value_name = "N", default_value = "1000")]
+    #[arg(value_parser = cli::count::<u64>(1, 1_000_000))]
     rate: u64,
+    /// Body size
+    #[arg(long = "size", value_name = "BYTES", default_value = "100")]
+    #[arg(value_parser = cli::bytes(count(STAMP_BYTES), BODY_BYTES_MAX))]
     body_bytes: usize,
+    /// Time to measure, in seconds
+    #[arg(long = "seconds", value_name = "S", default_value = "3", value_parser = cli::seconds)]
     measured: Duration,
+    /// Time to run before measuring, in seconds
+    #[arg(long, value_name = "S", default_value = "0.5", value_parser = cli::seconds)]
     warmup: Duration,
-    /// Cores of the echo and of the generator.
+    /// Pin the echo and the generator to these cores
+    #[arg(long = "pin", value_name = "ECHO,GENERATOR", value_parser = cores)]
     cores: Option<(usize, usize)>,
+    /// Also measure bandwidth, with 60 KiB messages at full speed
+    #[arg(long)]
     bandwidth: bool,
+    #[arg(long, hide = true)]
     serve: bool,
+    /// Print JSON instead of a table
+    #[arg(long)]
     json: bool,
+    /// Do not print progress
+    #[arg(long)]
     quiet: bool,
 }
 
-impl Options {
-    fn parse(args: Vec<String>) -> Result<Self, BenchError> {
-        let mut options = Self {
-            rate: 1000,
-            body_bytes: 100,
-            measured: Duration::from_secs(3),
-            warmup: Duration::from_millis(500),
-            cores: None,
-            bandwidth: false,
-            serve: false,
-            json: false,
-            quiet: false,
-        };
-        let mut words = PlainWords::new(args);
-        while let Some(name) = words.next_name() {
-            match name.as_str() {
-                "--rate" => {
-                    options.rate =
-                        within("rate", number("rate", &words.value("N")?)?, 1, 1_000_000)?;
-                }
-                "--size" => {
-                    let size = bytes("size", &words.value("BYTES")?)?;
-                    let size = within("size", size, count(STAMP_BYTES), BODY_BYTES_MAX)?;
-                    options.body_bytes = crate::numbers::length(size);
-                }
-                "--seconds" => options.measured = seconds(&name, &words.value("S")?)?,
-                "--warmup" => options.warmup = seconds(&name, &words.value("S")?)?,
-                "--pin" => options.cores = Some(cores(&words.value("ECHO,GENERATOR")?)?),
-                "--bandwidth" => options.bandwidth = true,
-                SERVE => options.serve = true,
-                "--json" => options.json = true,
-                "--quiet" => options.quiet = true,
-                _ => {
-                    return Err(BenchError::Usage(format!(
-                        "unknown word {name}; loopback knows --rate, --size, --seconds, --warmup, \
-                         --pin, --bandwidth, --json and --quiet"
-                    )));
-                }
-            }
-        }
-        Ok(options)
-    }
-}
-
-fn within(name: &str, value: u64, least: u64, most: u64) -> Result<u64, BenchError> {
-    if (least..=most).contains(&value) {
-        return Ok(value);
-    }
-    Err(BenchError::Usage(format!(
-        "--{name} is {least} to {most}, not {value}"
-    )))
-}
-
-fn cores(text: &str) -> Result<(usize, usize), BenchError> {
-    let core = |text: &str| {
-        let core = text.parse().ok();
-        core.filter(|core| *core < CpuSet::MAX_CPU)
-    };
+fn cores(text: &str) -> Result<(usize, usize), &'static str> {
+    let core = |text: &str| text.parse().ok().filter(|core| *core < CpuSet::MAX_CPU);
     text.split_once(',')
-        .and_then(|(echo, generator)| Some((core(echo)?, core(generator)?)))
-        .ok_or_else(|| {
-            BenchError::Usage(format!(
-                "--pin {text:?} is no pair of cores; write --pin 0,1 for the echo on core 0 and \
-                 the generator on core 1"
-            ))
-        })
+        .and_then(|(echo, generator)| core(echo).zip(core(generator)))
+        .ok_or("expected two core numbers, such as --pin 0,1")
 }
 
 /// Runs it and returns the table or the JSON; as the echo, nothing.
-pub(crate) fn report(args: Vec<String>) -> Result<String, BenchError> {
-    let options = Options::parse(args)?;
+pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
+    let (options, _) = cli::parse::<Options>(args)?;
     if options.serve {
         serve()?;
         return Ok(String::new());
@@ -136,11 +97,7 @@ pub(crate) fn report(args: Vec<String>) -> Result<String, BenchError> {
     if options.bandwidth {
         rows.push(measure(&options, Load::Stream, start)?);
     }
-    Ok(if options.json {
-        json(&rows)
-    } else {
-        table(&rows, terminal_columns())
-    })
+    render(&rows, options.json)
 }
 
 /// What is sent.
@@ -284,8 +241,7 @@ fn pin(echo: Option<&Process>, core: usize) -> Result<(), BenchError> {
     set.set(core);
     sched_setaffinity(pid, &set).map_err(|error| {
         BenchError::Usage(format!(
-            "--pin: cannot run on core {core}: {error}; `nproc --all` says how many there are, \
-             from 0"
+            "--pin: cannot run on core {core}: {error}; cores are numbered from 0"
         ))
     })
 }
@@ -294,11 +250,9 @@ fn pin(echo: Option<&Process>, core: usize) -> Result<(), BenchError> {
 fn serve() -> Result<(), BenchError> {
     let socket = |fd: &dyn AsFd| -> Result<TcpStream, BenchError> {
         let stream = TcpStream::from(fd.as_fd().try_clone_to_owned()?);
-        stream.peer_addr().map_err(|_| {
-            BenchError::Usage(format!(
-                "{SERVE} is how loopback starts its echo; leave it out"
-            ))
-        })?;
+        stream
+            .peer_addr()
+            .map_err(|_| BenchError::Usage(format!("{SERVE} is for internal use; leave it out")))?;
         Ok(stream)
     };
     echo(&socket(&std::io::stdin())?, &socket(&std::io::stdout())?)
@@ -398,7 +352,7 @@ mod tests {
     use std::thread::JoinHandle;
 
     fn parse(line: &str) -> Result<Options, BenchError> {
-        Options::parse(line.split_whitespace().map(str::to_owned).collect())
+        Ok(cli::parse(&cli::split(line))?.0)
     }
 
     struct Thread;
@@ -463,9 +417,9 @@ mod tests {
     #[test]
     fn what_is_not_understood_is_refused_with_a_way_out() {
         for (line, way_out) in [
-            ("--port 7", "--pin"),
-            ("--rate", "--rate N"),
-            ("--rate many", "whole number"),
+            ("--port 7", "--help"),
+            ("--rate", "--rate <N>"),
+            ("--rate many", "expected an integer"),
             ("--rate 0", "1 to"),
             ("--size 4", "8 to"),
             ("--size 1M", "8 to"),

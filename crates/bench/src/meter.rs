@@ -36,7 +36,7 @@ pub(crate) struct Reading {
 
 impl Meter {
     pub(crate) fn start(options: &Options) -> Result<Self, BenchError> {
-        Self::of(options.pid, options.data_dir.as_deref())
+        Self::of(options.common.pid, options.common.data_dir.as_deref())
     }
 
     /// Of a process and a folder, if there are any.

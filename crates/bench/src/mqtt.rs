@@ -16,21 +16,17 @@ mod options;
 mod puback;
 mod publisher;
 mod retained;
-mod scenario;
+pub(crate) mod scenario;
 mod subscriber;
-mod usage;
 mod wire;
-mod words;
 
 use crate::BenchError;
-use crate::report::{json, table, terminal_columns};
-use options::Options;
+pub(crate) use options::Options;
 use scenario::Kind;
-pub(crate) use usage::mqtt as usage;
 
 /// Runs one load and returns its table or its JSON.
-pub(crate) fn report(args: Vec<String>) -> Result<String, BenchError> {
-    let options = Options::parse(args)?;
+pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
+    let options = Options::from_args(args)?;
     let rows = match options.scenario.kind {
         Kind::Flow if options.offline => offline::measure(&options)?,
         Kind::Flow => flow::measure(&options)?,
@@ -40,9 +36,5 @@ pub(crate) fn report(args: Vec<String>) -> Result<String, BenchError> {
         Kind::Storm => crowds::storm(&options)?,
         Kind::Puback => puback::measure(&options)?,
     };
-    Ok(if options.json {
-        json(&rows)
-    } else {
-        table(&rows, terminal_columns())
-    })
+    crate::report::render(&rows, options.common.json)
 }

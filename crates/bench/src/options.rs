@@ -1,21 +1,21 @@
-//! The command line of `menzil bench amqp`: words in, one checked value out.
+//! The options of `menzil bench amqp`.
 
 mod checks;
-mod idle_words;
-mod words;
 
 use crate::BenchError;
-use crate::scenario::{Kind, Scenario};
+use crate::cli::{self, Common, bytes, count};
+use crate::scenario::{Kind, SCENARIOS, Scenario};
 use crate::uri::Target;
-use std::path::PathBuf;
-use std::time::Duration;
-use words::{Given, Words};
-pub(crate) use words::{bytes, nearest, number, seconds};
+use clap::{Parser, ValueEnum};
+
+const LINKS_MAX: u64 = 2000;
+const DECLARED_MAX: u64 = 2_000_000;
+/// The `x-delay` header is a signed 32-bit integer.
+const DELAY_MAX: u64 = (1 << 31) - 1;
 
 /// Where publishers send to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ExchangeKind {
-    /// The nameless one: the routing key is the queue's name.
     Default,
     Direct,
     Fanout,
@@ -24,20 +24,15 @@ pub(crate) enum ExchangeKind {
 }
 
 impl ExchangeKind {
-    pub(crate) const ALL: [(&'static str, Self); 5] = [
-        ("default", Self::Default),
-        ("direct", Self::Direct),
-        ("fanout", Self::Fanout),
-        ("topic", Self::Topic),
-        ("headers", Self::Headers),
-    ];
-
     /// The exchange type as the protocol names it.
     pub(crate) fn name(self) -> &'static str {
-        Self::ALL
-            .iter()
-            .find(|(_, kind)| *kind == self)
-            .map_or("", |(name, _)| name)
+        match self {
+            Self::Default => "default",
+            Self::Direct => "direct",
+            Self::Fanout => "fanout",
+            Self::Topic => "topic",
+            Self::Headers => "headers",
+        }
     }
 
     /// Whether each message goes to all queues, and not to one after the other.
@@ -68,139 +63,190 @@ pub(crate) enum Acks {
     Every(u64),
 }
 
-/// A checked command line.
-#[derive(Debug, Clone)]
+/// Load an AMQP 0-9-1 broker and measure it
+#[derive(Debug, Clone, Parser)]
+#[command(name = "amqp", after_help = cli::after_help(SCENARIOS))]
 pub(crate) struct Options {
-    pub(crate) scenario: Scenario,
+    /// A set of default options, listed below. Without one: one publisher
+    /// and one consumer on one queue, at full speed
+    #[arg(long = "scenario", value_name = "NAME", value_parser = cli::scenario_names(SCENARIOS))]
+    #[arg(hide_possible_values = true, verbatim_doc_comment)]
+    pub(crate) scenario_name: Option<String>,
+    /// The broker
+    #[arg(long = "uri", value_name = "URI", value_parser = Target::parse)]
+    #[arg(default_value = "amqp://guest:guest@127.0.0.1:5672/%2f")]
     pub(crate) target: Target,
+    /// Number of publishers
+    #[arg(long = "publishers", value_name = "N", default_value = "1")]
+    #[arg(value_parser = count::<u64>(1, LINKS_MAX))]
     pub(crate) publisher_count: u64,
-    pub(crate) consumer_count: u64,
-    /// Connections that publishers and consumers share; `None` is one for each.
+    /// Number of consumers (default: one per queue; one for a backlog)
+    #[arg(long, value_name = "N", value_parser = count::<u64>(0, LINKS_MAX))]
+    pub(crate) consumers: Option<u64>,
+    /// Connections shared by publishers and consumers (default: one each)
+    #[arg(long = "connections", value_name = "N", value_parser = count::<u64>(1, 60_000))]
     pub(crate) connection_count: Option<u64>,
-    /// Queues that messages reach and consumers consume from.
+    /// Number of durable queues
+    #[arg(long = "queues", value_name = "N", default_value = "1")]
+    #[arg(value_parser = count::<u64>(1, DECLARED_MAX))]
     pub(crate) queue_count: u64,
+    /// Same as --queues, for topic and headers exchanges
+    #[arg(long, value_name = "N", value_parser = count::<u64>(1, DECLARED_MAX))]
+    #[arg(overrides_with = "queue_count")]
+    pub(crate) matches: Option<u64>,
+    /// The x-queue-type argument, such as classic or quorum
+    #[arg(long, value_name = "TYPE")]
     pub(crate) queue_type: Option<String>,
-    /// Queues more that messages reach and nobody consumes from.
-    pub(crate) dead_queue_count: u64,
-    /// Messages in a queue of their own that are delivered and never settled.
-    pub(crate) held_count: u64,
+    /// default (the default) or direct: each message goes to one queue,
+    /// in turn. fanout, topic or headers: it goes to all queues
+    #[arg(
+        long,
+        value_name = "TYPE",
+        default_value = "default",
+        verbatim_doc_comment
+    )]
+    #[arg(default_value_if("delay", clap::builder::ArgPredicate::IsPresent, "direct"))]
+    #[arg(hide_possible_values = true, hide_default_value = true)]
     pub(crate) exchange: ExchangeKind,
-    /// Bindings in all; those beyond one per queue match no message.
-    pub(crate) binding_count: u64,
-    /// Those that match nothing have no word in common with the messages.
+    /// Total number of bindings; those beyond one per queue never match
+    #[arg(long, value_name = "N", value_parser = count::<u64>(0, DECLARED_MAX))]
+    pub(crate) bindings: Option<u64>,
+    /// Topic: non-matching bindings share no word with the routing key
+    #[arg(long)]
     pub(crate) apart: bool,
-    /// Queues of a direct exchange that a message goes to, on average.
+    /// Direct: each message goes to N queues on average
+    #[arg(long, value_name = "N", default_value = "1", value_parser = count::<u64>(1, DECLARED_MAX))]
     pub(crate) reach: u64,
-    /// The least and the most milliseconds that messages may live, mixed.
-    pub(crate) expiration: Option<(u64, u64)>,
-    /// The least and the most milliseconds that messages wait in their exchange, mixed.
-    pub(crate) delay: Option<(u64, u64)>,
+    /// Extra queues that get every message and have no consumer
+    #[arg(long = "dead-queues", value_name = "N", default_value = "0")]
+    #[arg(value_parser = count::<u64>(0, 1000))]
+    pub(crate) dead_queue_count: u64,
+    /// Messages left unacknowledged in a separate queue
+    #[arg(long = "hold", value_name = "N", default_value = "0")]
+    #[arg(value_parser = count::<u64>(0, 60_000))]
+    pub(crate) held_count: u64,
+    /// Body size
+    #[arg(long = "size", value_name = "BYTES", default_value = "100")]
+    #[arg(value_parser = bytes(0, 128 << 20))]
     pub(crate) body_bytes: usize,
+    /// Publish persistent messages
+    #[arg(long)]
     pub(crate) persistent: bool,
-    /// Messages without their confirm per publisher; `None` publishes without confirms.
+    /// Publish transient messages (the default)
+    #[arg(long, overrides_with = "persistent")]
+    pub(crate) transient: bool,
+    /// Give messages a TTL in this range of milliseconds
+    #[arg(long, value_name = "MS-MS", value_parser = expiration)]
+    pub(crate) expiration: Option<(u64, u64)>,
+    /// Delay messages in an x-delayed-message exchange, which routes like
+    /// --exchange (default: direct). --stamp then reports lateness
+    #[arg(long, value_name = "MS-MS", value_parser = delay, verbatim_doc_comment)]
+    pub(crate) delay: Option<(u64, u64)>,
+    /// Use confirms, with at most N unconfirmed per publisher (0: off)
+    #[arg(long = "confirm", value_name = "N", value_parser = count::<u64>(0, 10_000_000))]
     pub(crate) window: Option<u64>,
-    pub(crate) prefetch_count: u16,
-    pub(crate) acks: Acks,
-    /// Messages per second over all publishers.
+    /// Acknowledgement mode (default: auto)
+    #[arg(long, value_name = "MODE", value_parser = ["auto", "manual"])]
+    pub(crate) ack: Option<String>,
+    /// Acknowledge manually, once per N deliveries (default: 1)
+    #[arg(long, value_name = "N", value_parser = count::<u64>(1, u64::MAX))]
+    pub(crate) ack_batch: Option<u64>,
+    /// Unacknowledged deliveries per consumer (default: 200; 0: no limit)
+    #[arg(long, value_name = "N", value_parser = count::<u16>(0, 65_535))]
+    pub(crate) prefetch: Option<u16>,
+    /// Messages per second over all publishers (default: 0, no limit)
+    #[arg(long, value_name = "N", value_parser = count::<u64>(0, 1_000_000_000))]
     pub(crate) rate: Option<u64>,
-    /// Messages published and not delivered yet before publishers pause.
+    /// Pause publishers at N undelivered messages
+    #[arg(long = "backlog", value_name = "N", default_value = "10000")]
+    #[arg(value_parser = count::<u64>(1, 1_000_000_000))]
     pub(crate) backlog_max: u64,
-    /// Bodies carry when they were sent.
+    /// Measure latency to delivery, with a timestamp in each body
+    #[arg(long = "stamp")]
     pub(crate) stamped: bool,
-    /// Bodies carry who sent them and as which message, and consumers look at it.
+    /// Number the messages, and fail on reordering or duplicates
+    #[arg(long = "check-order")]
     pub(crate) order_checked: bool,
-    /// Messages in all, over all publishers.
-    pub(crate) message_count: Option<u64>,
-    pub(crate) measured: Duration,
-    pub(crate) warmup: Duration,
-    /// First part of every name that is declared.
+    /// Prefix of all declared names (default: bench.RANDOM)
+    #[arg(long)]
     pub(crate) name: Option<String>,
-    /// What is declared stays.
+    /// Delete nothing at the end
+    #[arg(long)]
     pub(crate) keep: bool,
-    /// What an earlier run kept is used.
+    /// Use the queues and messages that a run with --keep left
+    #[arg(long)]
     pub(crate) existing: bool,
-    pub(crate) pid: Option<u32>,
-    pub(crate) data_dir: Option<PathBuf>,
-    pub(crate) json: bool,
-    pub(crate) quiet: bool,
+    #[command(flatten)]
+    pub(crate) common: Common,
+
+    // Derived from the options above.
+    #[arg(skip = Scenario::unnamed(Kind::Flow))]
+    pub(crate) scenario: Scenario<Kind>,
+    #[arg(skip)]
+    pub(crate) consumer_count: u64,
+    #[arg(skip)]
+    pub(crate) binding_count: u64,
+    #[arg(skip)]
+    pub(crate) prefetch_count: u16,
+    #[arg(skip = Acks::Auto)]
+    pub(crate) acks: Acks,
+}
+
+/// `5000` or `1000-5000`.
+fn range(text: &str) -> Result<(u64, u64), String> {
+    let (min, max) = text.split_once('-').unwrap_or((text, text));
+    let range = min.parse().ok().zip(max.parse().ok());
+    range
+        .filter(|(min, max)| min <= max)
+        .ok_or_else(|| "expected milliseconds or an ascending range, such as 1000-5000".to_owned())
+}
+
+/// Both ends need the same number of digits, so that all messages have the same length.
+fn expiration(text: &str) -> Result<(u64, u64), String> {
+    let range = range(text)?;
+    match text.split_once('-') {
+        Some((min, max)) if min.len() != max.len() => {
+            Err("both ends need the same number of digits".to_owned())
+        }
+        Some(_) | None => Ok(range),
+    }
+}
+
+fn delay(text: &str) -> Result<(u64, u64), String> {
+    Some(range(text)?)
+        .filter(|(min, max)| *min >= 1 && *max <= DELAY_MAX)
+        .ok_or_else(|| format!("expected 1 to {DELAY_MAX} milliseconds"))
 }
 
 impl Options {
-    /// Parses `--name value` and `--name=value`; every unknown word is refused by name.
-    pub(crate) fn parse(args: impl IntoIterator<Item = String>) -> Result<Self, BenchError> {
-        let args: Vec<String> = args.into_iter().collect();
-        let scenario = words::scenario(&args)?;
-        let mut given = Given::default();
-        given.take_all(&mut Words::new(
-            scenario.words.split_whitespace().map(str::to_owned),
-        ))?;
-        let written = words::written(&args)?;
-        given.take_all(&mut Words::new(args))?;
-        let options = Self::with_defaults(scenario, given)?;
-        options.check()?;
-        options.check_idle(&written)?;
+    /// Parses and checks the arguments, on top of their scenario's defaults.
+    pub(crate) fn from_args(args: &[String]) -> Result<Self, BenchError> {
+        let (mut options, matches) = cli::parse::<Self>(args)?;
+        if let Some(scenario) = Scenario::find(SCENARIOS, options.scenario_name.as_deref()) {
+            options = cli::parse::<Self>(&scenario.before(args))?.0;
+            options.scenario = scenario;
+        }
+        options.derive();
+        options.check(&cli::given::<Self>(&matches))?;
         Ok(options)
     }
 
-    fn with_defaults(scenario: Scenario, given: Given) -> Result<Self, BenchError> {
-        let queue_count = given.queue_count.unwrap_or(1);
-        let ack_batch = given.ack_batch.unwrap_or(1);
-        let manual = given.manual.unwrap_or(false);
-        let target = match given.target {
-            Some(target) => target,
-            None => Target::parse("amqp://127.0.0.1")?,
-        };
-        // A backlog has as many consumers as are asked for, everything else one per queue.
-        let consumer_default = match scenario.kind {
-            Kind::Flow => queue_count,
+    fn derive(&mut self) {
+        self.queue_count = self.matches.unwrap_or(self.queue_count);
+        self.binding_count = self.bindings.unwrap_or(self.queue_count);
+        self.consumer_count = self.consumers.unwrap_or(match self.scenario.kind {
+            Kind::Flow => self.queue_count,
             Kind::Backlog(_) => 1,
             Kind::IdleConnections | Kind::Declare(_) | Kind::Churn(_) | Kind::Deletion => 0,
+        });
+        self.acks = match (self.ack.as_deref(), self.ack_batch) {
+            (Some("auto"), _) | (None, None) => Acks::Auto,
+            (_, batch) => Acks::Every(batch.unwrap_or(1)),
         };
-        // Only an exchange that was declared can delay.
-        let exchange_default = match given.delay {
-            None => ExchangeKind::Default,
-            Some(_) => ExchangeKind::Direct,
-        };
-        Ok(Self {
-            scenario,
-            target,
-            publisher_count: given.publisher_count.unwrap_or(1),
-            consumer_count: given.consumer_count.unwrap_or(consumer_default),
-            connection_count: given.connection_count,
-            queue_count,
-            queue_type: given.queue_type,
-            dead_queue_count: given.dead_queue_count.unwrap_or(0),
-            held_count: given.held_count.unwrap_or(0),
-            exchange: given.exchange.unwrap_or(exchange_default),
-            binding_count: given.binding_count.unwrap_or(queue_count),
-            apart: given.apart,
-            reach: given.reach.unwrap_or(1),
-            expiration: given.expiration,
-            delay: given.delay,
-            body_bytes: given.body_bytes.unwrap_or(100),
-            persistent: given.persistent.unwrap_or(false),
-            window: given.window.filter(|window| *window > 0),
-            prefetch_count: given.prefetch_count.unwrap_or(if manual { 200 } else { 0 }),
-            acks: if manual {
-                Acks::Every(ack_batch)
-            } else {
-                Acks::Auto
-            },
-            rate: given.rate.filter(|rate| *rate > 0),
-            backlog_max: given.backlog_max.unwrap_or(10_000),
-            stamped: given.stamped,
-            order_checked: given.order_checked,
-            message_count: given.message_count,
-            measured: given.measured.unwrap_or(Duration::from_secs(3)),
-            warmup: given.warmup.unwrap_or(Duration::from_millis(500)),
-            name: given.name,
-            keep: given.keep,
-            existing: given.existing,
-            pid: given.pid,
-            data_dir: given.data_dir,
-            json: given.json,
-            quiet: given.quiet,
-        })
+        let prefetch_default = if self.acks == Acks::Auto { 0 } else { 200 };
+        self.prefetch_count = self.prefetch.unwrap_or(prefetch_default);
+        self.window.take_if(|window| *window == 0);
+        self.rate.take_if(|rate| *rate == 0);
     }
 
     /// Deliveries that one publish leads to; 0 where nobody consumes.
@@ -218,7 +264,7 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<Options, BenchError> {
-        Options::parse(line.split_whitespace().map(str::to_owned))
+        Options::from_args(&cli::split(line))
     }
 
     fn refusal(line: &str) -> String {
@@ -232,7 +278,7 @@ mod tests {
     fn a_scenario_brings_its_words_and_the_users_override_them() {
         let options = parse("--confirm=7 --scenario confirm --json").unwrap();
         assert_eq!(
-            (options.window, options.consumer_count, options.json),
+            (options.window, options.consumer_count, options.common.json),
             (Some(7), 0, true)
         );
         assert!(options.persistent);
@@ -244,8 +290,8 @@ mod tests {
             Acks::Auto
         );
         assert_eq!(
-            parse("--seconds 0.25").unwrap().measured,
-            Duration::from_millis(250)
+            parse("--seconds 0.25").unwrap().common.measured,
+            std::time::Duration::from_millis(250)
         );
     }
 
@@ -260,7 +306,7 @@ mod tests {
         assert_eq!((options.body_bytes, options.acks), (2048, Acks::Every(5)));
         assert_eq!((options.prefetch_count, options.binding_count), (200, 1000));
         assert_eq!(
-            (options.rate, options.message_count),
+            (options.rate, options.common.message_count),
             (Some(10_000), Some(1_000_000))
         );
         assert_eq!(parse("--queues 4").unwrap().deliveries_per_publish(), 1);
@@ -272,20 +318,15 @@ mod tests {
     fn what_is_not_understood_is_refused_with_a_way_out() {
         for (line, way_out) in [
             ("--colour red", "--help"),
-            ("--sise 5", "--size"),
-            ("--publisher 2", "--publishers"),
-            ("--window 5", "--confirm"),
-            ("transient", "--scenario transient"),
-            ("--size", "--size BYTES"),
-            ("--size many", "whole number"),
-            ("--size 1.5", "whole number"),
+            ("--size", "--size <BYTES>"),
+            ("--size many", "expected an integer"),
+            ("--size 1.5", "expected an integer"),
             ("--seconds -1", "seconds"),
             ("--scenario chaos", "transient"),
             ("--scenario", "transient"),
-            ("--scenario fan-out", "fanout"),
             ("--exchange round", "fanout"),
             ("--ack sometimes", "manual"),
-            ("--json=yes", "takes no value"),
+            ("--json=yes", "unexpected value"),
             ("--publishers 0", "1 to"),
             ("--prefetch 10 --ack-batch 11", "--prefetch"),
             ("--stamp --size 4", "--size 8"),
@@ -295,16 +336,16 @@ mod tests {
             ("--reach 6", "--exchange direct"),
             ("--exchange direct --queues 4 --reach 6", "1 to 4"),
             ("--exchange direct --apart", "--exchange topic"),
-            ("--expiration soon", "--expiration 1000-5000"),
-            ("--expiration 500-1000", "as many digits"),
-            ("--delay soon", "--delay 1000-5000"),
-            ("--delay 9-5", "from less to more"),
+            ("--expiration soon", "such as 1000-5000"),
+            ("--expiration 500-1000", "number of digits"),
+            ("--delay soon", "such as 1000-5000"),
+            ("--delay 9-5", "ascending"),
             ("--delay 0", "1 to"),
             ("--delay 5 --exchange default", "--exchange direct"),
             ("--existing", "--name"),
             ("--uri http://x", "amqp://"),
-            ("--uri localhost:5672", "write --uri amqp://localhost:5672"),
-            ("--uri me:secret@host", "write --uri amqp://me:secret@host"),
+            ("--uri localhost:5672", "use --uri amqp://localhost:5672"),
+            ("--uri me:secret@host", "use --uri amqp://me:secret@host"),
             ("--scenario drain --consumers 0", "--consumers"),
             ("--pid 0", "1 to"),
             ("--queues 5000", "--consumers"),
@@ -322,32 +363,32 @@ mod tests {
             ("--scenario fanout --matches 3", "--queues N"),
             (
                 "--ack auto --ack-batch 50",
-                "--ack auto acknowledges nothing",
+                "--ack auto sends no acknowledgements",
             ),
             (
                 "--ack-batch 50 --ack auto",
-                "--ack auto acknowledges nothing",
+                "--ack auto sends no acknowledgements",
             ),
             ("--prefetch 10", "--ack manual"),
             ("--ack auto --prefetch 10", "--ack manual"),
             ("--scenario confirm --ack-batch 5", "--consumers N"),
             ("--consumers 0 --backlog 5", "--consumers N"),
             ("--messages 10 --seconds 5", "--messages ends the run"),
-            ("--scenario backlog --seconds 5", "leave it out"),
-            ("--scenario purge --ack-batch 5", "leave it out"),
-            ("--scenario drain --hold 5", "leave it out"),
+            ("--scenario backlog --seconds 5", "has no effect"),
+            ("--scenario purge --ack-batch 5", "has no effect"),
+            ("--scenario drain --hold 5", "has no effect"),
             (
                 "--scenario idle-connections --queues 5",
-                "heeds --connections alone",
+                "uses only --connections",
             ),
             (
                 "--scenario idle-queues --messages 5",
-                "leave --messages out",
+                "--messages has no effect",
             ),
-            ("--scenario bindings --size 5", "leave --size out"),
+            ("--scenario bindings --size 5", "--size has no effect"),
             (
                 "--scenario churn-channels --exchange topic",
-                "leave --exchange out",
+                "--exchange has no effect",
             ),
         ] {
             let text = refusal(line);
@@ -375,7 +416,7 @@ mod tests {
 
     #[test]
     fn every_scenario_is_a_valid_command_line() {
-        for scenario in Scenario::ALL {
+        for scenario in SCENARIOS {
             let options = parse(&format!("--scenario {}", scenario.name)).unwrap();
             assert_eq!(options.scenario.kind, scenario.kind);
         }

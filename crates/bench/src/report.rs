@@ -2,11 +2,11 @@
 
 mod json;
 
+use crate::BenchError;
 use crate::engine::Counts;
 use crate::histogram::Histogram;
 use crate::numbers::{float, ratio};
 use crate::process::{Share, Usage};
-pub(crate) use json::json;
 
 /// The settings and the outcome of one stretch of a run.
 #[derive(Debug, Default)]
@@ -191,9 +191,18 @@ impl Row {
     }
 }
 
+/// The rows as JSON, or as a table that fits the terminal.
+pub(crate) fn render(rows: &[Row], as_json: bool) -> Result<String, BenchError> {
+    Ok(if as_json {
+        json::json(rows)?
+    } else {
+        table(rows, terminal_columns())
+    })
+}
+
 /// One line per row under one line of titles, columns aligned; a column nobody fills is left out.
 /// Where that is wider than `columns`, the titles stand in a column and each row in one beside it.
-pub(crate) fn table(rows: &[Row], columns: Option<usize>) -> String {
+fn table(rows: &[Row], columns: Option<usize>) -> String {
     let lines = filled(rows);
     let text = aligned(&lines, 2);
     let width = text.lines().map(|line| line.chars().count()).max();
@@ -213,7 +222,7 @@ pub(crate) fn table(rows: &[Row], columns: Option<usize>) -> String {
 }
 
 /// How wide the terminal on standard output is, if there is one.
-pub(crate) fn terminal_columns() -> Option<usize> {
+fn terminal_columns() -> Option<usize> {
     let size = rustix::termios::tcgetwinsize(rustix::stdio::stdout()).ok()?;
     (size.ws_col > 0).then(|| usize::from(size.ws_col))
 }

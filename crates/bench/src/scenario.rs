@@ -56,45 +56,21 @@ impl Churned {
     }
 }
 
-/// A name for a kind of run with its options.
+/// A named kind of run with default options.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Scenario {
+pub(crate) struct Scenario<K> {
     pub(crate) name: &'static str,
-    pub(crate) kind: Kind,
+    pub(crate) kind: K,
     /// Options as a user would write them.
     pub(crate) words: &'static str,
     /// One line for `--help`.
     pub(crate) summary: &'static str,
 }
 
-impl Scenario {
-    /// What runs where none is named.
-    pub(crate) const FREE: Self = Self {
-        name: "load",
-        kind: Kind::Flow,
-        words: "",
-        summary: "",
-    };
-
-    pub(crate) fn named(name: &str) -> Option<Self> {
-        Self::ALL
-            .iter()
-            .copied()
-            .find(|scenario| scenario.name == name)
-    }
-
-    const fn flow(name: &'static str, words: &'static str, summary: &'static str) -> Self {
-        Self {
-            name,
-            kind: Kind::Flow,
-            words,
-            summary,
-        }
-    }
-
-    const fn other(
+impl<K: Copy> Scenario<K> {
+    pub(crate) const fn new(
         name: &'static str,
-        kind: Kind,
+        kind: K,
         words: &'static str,
         summary: &'static str,
     ) -> Self {
@@ -106,124 +82,153 @@ impl Scenario {
         }
     }
 
-    pub(crate) const ALL: &'static [Self] = &[
-        Self::flow("transient", "", "publish and consume, auto-ack"),
-        Self::flow(
-            "manual-ack",
-            "--ack-batch 1 --prefetch 200",
-            "the same, each message acknowledged by the consumer",
-        ),
-        Self::flow(
-            "confirm",
-            "--persistent --confirm 1000 --consumers 0",
-            "persistent messages, 1000 on their way to be confirmed",
-        ),
-        Self::flow(
-            "confirm-one",
-            "--persistent --confirm 1 --consumers 0",
-            "one at a time: publish, wait for the confirm",
-        ),
-        Self::flow(
-            "spread",
-            "--persistent --confirm 1000 --consumers 0 --queues 100",
-            "confirm, over many queues in turn",
-        ),
-        Self::flow(
-            "latency",
-            "--rate 1000 --stamp",
-            "from publish to delivery at a calm rate",
-        ),
-        Self::flow(
-            "delays",
-            "--delay 2000 --rate 10000 --stamp --persistent --backlog 1M --warmup 4 --seconds 10",
-            "how late delayed messages come that are due at a calm rate",
-        ),
-        Self::flow(
-            "confirm-latency",
-            "--rate 1000 --persistent --confirm 1000 --exchange fanout --queues 6 --consumers 0",
-            "from publish to confirm at a calm rate, each message to several queues",
-        ),
-        Self::flow(
-            "fanout",
-            "--exchange fanout --queues 10",
-            "each message to ten queues with a consumer each",
-        ),
-        Self::flow(
-            "topic",
-            "--exchange topic --bindings 10000",
-            "10,000 bindings of mixed patterns, one of which matches",
-        ),
-        Self::flow(
-            "headers",
-            "--exchange headers --bindings 1000",
-            "1,000 bindings of mixed headers, one of which matches",
-        ),
-        Self::other(
-            "backlog",
-            Kind::Backlog(Then::Delete),
-            "--persistent --confirm 1000 --messages 1000000",
-            "store a million messages and weigh the broker",
-        ),
-        Self::other(
-            "drain",
-            Kind::Backlog(Then::Drain),
-            "--persistent --confirm 1000 --messages 1000000 --ack-batch 1 --prefetch 200",
-            "store a million, then consume them",
-        ),
-        Self::other(
-            "purge",
-            Kind::Backlog(Then::Purge),
-            "--persistent --confirm 1000 --messages 1000000",
-            "store a million, then purge the queue",
-        ),
-        Self::other(
-            "idle-connections",
-            Kind::IdleConnections,
-            "--connections 1000",
-            "connections with one channel each, weighed",
-        ),
-        Self::other(
-            "idle-queues",
-            Kind::Declare(Declared::Queues),
-            "--queues 10000",
-            "durable queues, declared pipelined and weighed; --exchange direct binds each",
-        ),
-        Self::other(
-            "bindings",
-            Kind::Declare(Declared::Bindings),
-            "--exchange topic --bindings 10000",
-            "bindings of mixed patterns, declared pipelined",
-        ),
-        Self::other(
-            "delete-exchange",
-            Kind::Deletion,
-            "--exchange topic --bindings 100000 --persistent --confirm 1 --consumers 0",
-            "confirms one by one while an exchange is deleted that has 100,000 bindings and \
-             nothing to do with them",
-        ),
-        Self::other(
-            "churn-connections",
-            Kind::Churn(Churned::Connections),
-            "",
-            "open a connection with a channel, close it, again",
-        ),
-        Self::other(
-            "churn-channels",
-            Kind::Churn(Churned::Channels),
-            "",
-            "open a channel, close it, again",
-        ),
-        Self::other(
-            "churn-queues",
-            Kind::Churn(Churned::Queues),
-            "",
-            "declare a durable queue, delete it, again",
-        ),
-        Self::other(
-            "churn-bindings",
-            Kind::Churn(Churned::Bindings),
-            "--exchange topic",
-            "bind, unbind, again",
-        ),
-    ];
+    /// The scenario of a run without `--scenario`.
+    pub(crate) const fn unnamed(kind: K) -> Self {
+        Self::new("load", kind, "", "")
+    }
+
+    pub(crate) fn find(all: &[Self], name: Option<&str>) -> Option<Self> {
+        all.iter().copied().find(|one| Some(one.name) == name)
+    }
+
+    /// The scenario's options followed by the user's, which therefore override them.
+    pub(crate) fn before(self, args: &[String]) -> Vec<String> {
+        let own = self.words.split_whitespace().map(str::to_owned);
+        own.chain(args.iter().cloned()).collect()
+    }
 }
+
+pub(crate) const SCENARIOS: &[Scenario<Kind>] = &[
+    Scenario::new(
+        "transient",
+        Kind::Flow,
+        "",
+        "One publisher and one consumer, automatic acknowledgement",
+    ),
+    Scenario::new(
+        "manual-ack",
+        Kind::Flow,
+        "--ack-batch 1 --prefetch 200",
+        "The same, with each message acknowledged",
+    ),
+    Scenario::new(
+        "confirm",
+        Kind::Flow,
+        "--persistent --confirm 1000 --consumers 0",
+        "Persistent messages, up to 1,000 unconfirmed",
+    ),
+    Scenario::new(
+        "confirm-one",
+        Kind::Flow,
+        "--persistent --confirm 1 --consumers 0",
+        "Persistent messages, confirmed one at a time",
+    ),
+    Scenario::new(
+        "spread",
+        Kind::Flow,
+        "--persistent --confirm 1000 --consumers 0 --queues 100",
+        "Like confirm, over 100 queues in turn",
+    ),
+    Scenario::new(
+        "latency",
+        Kind::Flow,
+        "--rate 1000 --stamp",
+        "Publish-to-delivery latency at a low rate",
+    ),
+    Scenario::new(
+        "delays",
+        Kind::Flow,
+        "--delay 2000 --rate 10000 --stamp --persistent --backlog 1M --warmup 4 --seconds 10",
+        "Lateness of delayed messages",
+    ),
+    Scenario::new(
+        "confirm-latency",
+        Kind::Flow,
+        "--rate 1000 --persistent --confirm 1000 --exchange fanout --queues 6 --consumers 0",
+        "Publish-to-confirm latency with several target queues",
+    ),
+    Scenario::new(
+        "fanout",
+        Kind::Flow,
+        "--exchange fanout --queues 10",
+        "Each message goes to 10 queues with one consumer each",
+    ),
+    Scenario::new(
+        "topic",
+        Kind::Flow,
+        "--exchange topic --bindings 10000",
+        "10,000 mixed topic bindings, of which one matches",
+    ),
+    Scenario::new(
+        "headers",
+        Kind::Flow,
+        "--exchange headers --bindings 1000",
+        "1,000 mixed header bindings, of which one matches",
+    ),
+    Scenario::new(
+        "backlog",
+        Kind::Backlog(Then::Delete),
+        "--persistent --confirm 1000 --messages 1000000",
+        "Store a million messages and measure memory",
+    ),
+    Scenario::new(
+        "drain",
+        Kind::Backlog(Then::Drain),
+        "--persistent --confirm 1000 --messages 1000000 --ack-batch 1 --prefetch 200",
+        "Store a million messages, then consume them",
+    ),
+    Scenario::new(
+        "purge",
+        Kind::Backlog(Then::Purge),
+        "--persistent --confirm 1000 --messages 1000000",
+        "Store a million messages, then purge the queue",
+    ),
+    Scenario::new(
+        "idle-connections",
+        Kind::IdleConnections,
+        "--connections 1000",
+        "Memory of idle connections with one channel each",
+    ),
+    Scenario::new(
+        "idle-queues",
+        Kind::Declare(Declared::Queues),
+        "--queues 10000",
+        "Memory of durable queues; --exchange direct binds each",
+    ),
+    Scenario::new(
+        "bindings",
+        Kind::Declare(Declared::Bindings),
+        "--exchange topic --bindings 10000",
+        "Declare mixed bindings, pipelined",
+    ),
+    Scenario::new(
+        "delete-exchange",
+        Kind::Deletion,
+        "--exchange topic --bindings 100000 --persistent --confirm 1 --consumers 0",
+        "Confirm latency while an unrelated exchange is deleted",
+    ),
+    Scenario::new(
+        "churn-connections",
+        Kind::Churn(Churned::Connections),
+        "",
+        "Repeatedly open and close a connection with a channel",
+    ),
+    Scenario::new(
+        "churn-channels",
+        Kind::Churn(Churned::Channels),
+        "",
+        "Repeatedly open and close a channel",
+    ),
+    Scenario::new(
+        "churn-queues",
+        Kind::Churn(Churned::Queues),
+        "",
+        "Repeatedly declare and delete a durable queue",
+    ),
+    Scenario::new(
+        "churn-bindings",
+        Kind::Churn(Churned::Bindings),
+        "--exchange topic",
+        "Repeatedly bind and unbind",
+    ),
+];

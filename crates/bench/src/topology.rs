@@ -373,7 +373,7 @@ mod tests {
     use super::*;
 
     fn topology(line: &str) -> Topology {
-        Topology::of(&Options::parse(line.split_whitespace().map(str::to_owned)).unwrap())
+        Topology::of(&Options::from_args(&crate::cli::split(line)).unwrap())
     }
 
     #[test]

@@ -1,7 +1,5 @@
 //! `amqp://user:password@host:port/vhost`, with percent escapes in every part.
 
-use crate::BenchError;
-
 /// Where and as whom to connect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Target {
@@ -15,31 +13,22 @@ pub(crate) struct Target {
 impl Target {
     /// Parses a URI; what is absent is `guest:guest@…:5672/`. An empty path is the virtual host
     /// `/`, as most clients have it.
-    pub(crate) fn parse(uri: &str) -> Result<Self, BenchError> {
-        let refuse = |what: &str| BenchError::Usage(format!("--uri {uri}: {what}"));
+    pub(crate) fn parse(uri: &str) -> Result<Self, String> {
         let rest = match uri.split_once("://") {
             Some(("amqp", rest)) => rest,
-            Some((scheme, _)) => {
-                return Err(refuse(&format!(
-                    "{scheme} is not spoken here; write amqp://USER:PASSWORD@HOST:PORT/VHOST"
-                )));
-            }
-            None => {
-                return Err(refuse(&format!(
-                    "its scheme is missing; write --uri amqp://{uri}"
-                )));
-            }
+            Some(_) => return Err("expected amqp://USER:PASSWORD@HOST:PORT/VHOST".to_owned()),
+            None => return Err(format!("missing scheme; use --uri amqp://{uri}")),
         };
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
         let (login, address) = authority
             .rsplit_once('@')
             .unwrap_or(("guest:guest", authority));
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
-        let (host, port) = split_port(address).ok_or_else(|| refuse("has no valid port"))?;
+        let (host, port) = split_port(address).ok_or("invalid port")?;
         if host.is_empty() {
-            return Err(refuse("has no host"));
+            return Err("missing host".to_owned());
         }
-        let decoded = |part: &str| unescape(part).ok_or_else(|| refuse("has a bad % escape"));
+        let decoded = |part: &str| unescape(part).ok_or("invalid % escape");
         let virtual_host = if path.is_empty() {
             "/".to_owned()
         } else {

@@ -10,9 +10,14 @@ use clap_mangen::roff::{Roff, roman};
 use crate::cli::Cli;
 use crate::{Failure, print};
 
+/// The whole command line. `bench` parses its own arguments, so `Cli` does not have them.
+fn definition() -> Command {
+    Cli::command().mut_subcommand("bench", |_| menzil_bench::command())
+}
+
 pub(crate) fn completions(shell: Shell) -> Result<(), Failure> {
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Cli::command(), "menzil", &mut script);
+    clap_complete::generate(shell, &mut definition(), "menzil", &mut script);
     print(&String::from_utf8(script).map_err(Failure::new)?);
     Ok(())
 }
@@ -24,13 +29,13 @@ pub(crate) fn man() -> Result<(), Failure> {
 
 /// One page with all commands, in which a search finds any verb.
 fn page() -> io::Result<Vec<u8>> {
-    let (man, mut page) = (Man::new(Cli::command()), Vec::new());
+    let (man, mut page) = (Man::new(definition()), Vec::new());
     man.render_title(&mut page)?;
     man.render_name_section(&mut page)?;
     man.render_synopsis_section(&mut page)?;
     let mut commands = Roff::new();
     commands.control("SH", ["COMMANDS"]);
-    describe_all(&Cli::command(), "menzil", &mut commands);
+    describe_all(&definition(), "menzil", &mut commands);
     page.write_all(commands.render().as_bytes())?;
     Ok(page)
 }

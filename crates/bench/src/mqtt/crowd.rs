@@ -287,7 +287,7 @@ impl Crowd<'_> {
             });
         }
         if self.plan.returns && !accepted.session_present {
-            return Err(BenchError::Malformed("a CONNACK without the session"));
+            return Err(BenchError::Malformed("a CONNACK without Session Present"));
         }
         self.outcome
             .latency

@@ -24,8 +24,8 @@ pub(super) fn connections(options: &Options) -> Result<Vec<Row>, BenchError> {
     let all = options.connection_count;
     allow_files(all)?;
     probe(options, &names)?;
-    let mut progress = Progress::new(options.scenario.name, options.quiet);
-    let meter = Meter::of(options.pid, options.data_dir.as_deref())?;
+    let mut progress = Progress::new(options.scenario.name, options.common.quiet);
+    let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
     let plan = Plan {
         clients: all,
         client_id: &|number| names.client('i', number),
@@ -60,8 +60,8 @@ pub(super) fn sessions(options: &Options) -> Result<Vec<Row>, BenchError> {
     let names = Names::of(options.name.as_deref());
     allow_files(1000)?;
     probe(options, &names)?;
-    let mut progress = Progress::new(options.scenario.name, options.quiet);
-    let meter = Meter::of(options.pid, options.data_dir.as_deref())?;
+    let mut progress = Progress::new(options.scenario.name, options.common.quiet);
+    let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
     let outcome = store(options, &names, options.session_count, false, &mut progress)?;
     let reading = meter.stop()?.after_rest(REST)?;
     let row = Row {
@@ -86,7 +86,7 @@ pub(super) fn storm(options: &Options) -> Result<Vec<Row>, BenchError> {
     let all = options.connection_count;
     allow_files(all)?;
     probe(options, &names)?;
-    let mut progress = Progress::new("connect", options.quiet);
+    let mut progress = Progress::new("connect", options.common.quiet);
     let unpaced = Options {
         ramp: None,
         ..options.clone()
@@ -94,14 +94,14 @@ pub(super) fn storm(options: &Options) -> Result<Vec<Row>, BenchError> {
     let before = store(&unpaced, &names, all, true, &mut progress)?;
     if before.refused > 0 {
         return Err(BenchError::Usage(format!(
-            "{} of {all} clients were refused before the storm; see whether the broker takes as \
-             many connections",
+            "{} of {all} clients were refused before the storm; check the broker's \
+             connection limit",
             before.refused
         )));
     }
     drop(before.held);
-    let mut progress = Progress::new(options.scenario.name, options.quiet);
-    let meter = Meter::of(options.pid, options.data_dir.as_deref())?;
+    let mut progress = Progress::new(options.scenario.name, options.common.quiet);
+    let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
     let plan = Plan {
         clients: all,
         client_id: &|number| names.client('d', number),

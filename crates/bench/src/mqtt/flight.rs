@@ -77,7 +77,7 @@ impl Flight {
     }
 }
 
-const NOT_SENT: BenchError = BenchError::Malformed("an acknowledgement of nothing that was sent");
+const NOT_SENT: BenchError = BenchError::Malformed("an acknowledgement for an unknown packet");
 
 #[cfg(test)]
 mod tests {

@@ -26,9 +26,9 @@ pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
     links.extend(publishers);
     let deliveries = options.deliveries_per_publish();
     let mut engine = Engine::new(links, deliveries, options.backlog_max)?;
-    let mut progress = Progress::new(options.scenario.name, options.quiet);
-    if options.message_count.is_none() {
-        engine.run(Until::Elapsed(options.warmup), &mut progress)?;
+    let mut progress = Progress::new(options.scenario.name, options.common.quiet);
+    if options.common.message_count.is_none() {
+        engine.run(Until::Elapsed(options.common.warmup), &mut progress)?;
     }
     let unit = match deliveries {
         0 if options.publish_qos > 0 => Unit::Settled,
@@ -78,9 +78,9 @@ pub(super) fn phase(
 ) -> Result<Row, BenchError> {
     engine.tally.latency.clear();
     let before = engine.tally.counts();
-    let meter = Meter::of(options.pid, options.data_dir.as_deref())?;
-    match options.message_count {
-        None => engine.run(Until::Elapsed(options.measured), progress)?,
+    let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
+    match options.common.message_count {
+        None => engine.run(Until::Elapsed(options.common.measured), progress)?,
         Some(messages) => {
             let target = Counts {
                 published: messages,
@@ -215,7 +215,7 @@ pub(super) fn publishers(
 fn check_limits(options: &Options, accepted: Accepted) -> Result<(), BenchError> {
     if options.publish_qos > accepted.qos_max {
         return Err(BenchError::Usage(format!(
-            "the broker takes no publish above QoS {}; write --pub-qos {0}",
+            "the broker's maximum QoS is {}; use --pub-qos {0}",
             accepted.qos_max
         )));
     }
@@ -238,7 +238,7 @@ fn publisher(
     let all = if retained {
         Some(options.retained_count)
     } else {
-        options.message_count
+        options.common.message_count
     };
     let publishers = options.publisher_count;
     let topic = names.topic(0);
@@ -278,7 +278,7 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Options {
-        Options::parse(line.split_whitespace().map(str::to_owned)).unwrap()
+        Options::from_args(&crate::cli::split(line)).unwrap()
     }
 
     #[test]

@@ -51,7 +51,7 @@ pub(super) fn forget(options: &Options, names: &Names) -> Result<(), BenchError>
 fn run(options: &Options, names: &Names, granted: u8) -> Result<Vec<Row>, BenchError> {
     let (links, window) = flow::publishers(options, names, Payload::Message)?;
     let mut engine = Engine::new(links, 0, 1)?;
-    let mut progress = Progress::new("store", options.quiet);
+    let mut progress = Progress::new("store", options.common.quiet);
     let stored = flow::phase(&mut engine, options, Unit::Settled, &mut progress)?;
     engine.settle(flow::SILENCE, &mut progress)?;
     let setup = flow::setup(options, window, Some(granted));
@@ -75,16 +75,14 @@ fn run(options: &Options, names: &Names, granted: u8) -> Result<Vec<Row>, BenchE
 /// The sessions come back and get everything.
 fn drain(options: &Options, names: &Names, accepted: u64) -> Result<Row, BenchError> {
     let deliveries = accepted * options.deliveries_per_publish();
-    let mut progress = Progress::new("drain", options.quiet);
-    let meter = Meter::of(options.pid, options.data_dir.as_deref())?;
+    let mut progress = Progress::new("drain", options.common.quiet);
+    let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
     let mut links = Vec::new();
     for number in 0..options.subscriber_count {
         let id = names.client('d', number);
         let (mut link, accepted) = Link::open(options, &id, Session::Durable)?;
         if !accepted.session_present {
-            return Err(BenchError::Malformed(
-                "a CONNACK without the session that it was to keep",
-            ));
+            return Err(BenchError::Malformed("a CONNACK without Session Present"));
         }
         link.role = flow::subscriber(options);
         links.push(link);

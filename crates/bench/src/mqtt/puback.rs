@@ -28,11 +28,11 @@ pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
 }
 
 fn run(options: &Options, names: &Names, what: &str) -> Result<Row, BenchError> {
-    let messages = options.message_count.unwrap_or(1);
+    let messages = options.common.message_count.unwrap_or(1);
     let (links, _) = flow::publishers(options, names, Payload::Message)?;
     let mut engine = Engine::new(links, 0, 1)?;
-    let mut progress = Progress::new(what, options.quiet);
-    let meter = Meter::of(options.pid, options.data_dir.as_deref())?;
+    let mut progress = Progress::new(what, options.common.quiet);
+    let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
     let target = Counts {
         published: messages,
         confirmed: messages,

@@ -42,8 +42,8 @@ fn publish(options: &Options, names: &Names, payload: Payload) -> Result<Row, Be
     } else {
         "set"
     };
-    let mut progress = Progress::new(label, options.quiet);
-    let meter = Meter::of(options.pid, options.data_dir.as_deref())?;
+    let mut progress = Progress::new(label, options.common.quiet);
+    let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
     let target = Counts {
         published: all,
         confirmed: if options.publish_qos > 0 { all } else { 0 },
@@ -73,8 +73,8 @@ fn publish(options: &Options, names: &Names, payload: Payload) -> Result<Row, Be
 
 fn read(options: &Options, names: &Names) -> Result<Row, BenchError> {
     let (mut link, _) = Link::open(options, &names.client('s', 0), Session::Clean)?;
-    let mut progress = Progress::new("read", options.quiet);
-    let meter = Meter::of(options.pid, options.data_dir.as_deref())?;
+    let mut progress = Progress::new("read", options.common.quiet);
+    let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
     link.role = flow::subscriber(options);
     // The first of them may come before the SUBACK.
     link.queue_subscribe(&names.all(), options.subscribe_qos);

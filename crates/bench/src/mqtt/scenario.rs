@@ -1,5 +1,7 @@
 //! Named loads: each is a kind of run and the options it stands for, parsed before the user's own.
 
+use crate::scenario::Scenario;
+
 /// What is done in a run, in outline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -25,135 +27,101 @@ pub(crate) enum Then {
     Read,
 }
 
-/// A name for a kind of run with its options.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Scenario {
-    pub(crate) name: &'static str,
-    pub(crate) kind: Kind,
-    /// Options as a user would write them.
-    pub(crate) words: &'static str,
-    /// One line for `--help`.
-    pub(crate) summary: &'static str,
-}
-
-const fn scenario(
-    name: &'static str,
-    kind: Kind,
-    words: &'static str,
-    summary: &'static str,
-) -> Scenario {
-    Scenario {
-        name,
-        kind,
-        words,
-        summary,
-    }
-}
-
-impl Scenario {
-    /// What runs where none is named.
-    pub(crate) const FREE: Self = scenario("load", Kind::Flow, "", "");
-
-    pub(crate) fn named(name: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|one| one.name == name)
-    }
-
-    pub(crate) const ALL: &'static [Self] = &[
-        scenario(
-            "qos0",
-            Kind::Flow,
-            "--qos 0",
-            "one publisher, one subscriber",
-        ),
-        scenario(
-            "qos1",
-            Kind::Flow,
-            "--qos 1 --window 100",
-            "the same, 100 on their way to be acknowledged",
-        ),
-        scenario(
-            "qos2",
-            Kind::Flow,
-            "--qos 2 --window 20",
-            "the same, each exactly once",
-        ),
-        scenario(
-            "fanout0",
-            Kind::Flow,
-            "--qos 0 --subscribers 100 --backlog 100k",
-            "each message to 100 subscribers",
-        ),
-        scenario(
-            "fanout1",
-            Kind::Flow,
-            "--qos 1 --window 20 --subscribers 100 --backlog 100k",
-            "the same, acknowledged by each",
-        ),
-        scenario(
-            "fanin",
-            Kind::Flow,
-            "--qos 0 --publishers 100 --topics 100",
-            "100 publishers and topics, one subscriber of all",
-        ),
-        scenario(
-            "shared",
-            Kind::Flow,
-            "--version 5 --qos 1 --window 100 --subscribers 10 --shared 1",
-            "ten members of one group share the messages",
-        ),
-        scenario(
-            "latency",
-            Kind::Flow,
-            "--qos 1 --window 100 --rate 1000 --stamp",
-            "from publish to delivery at a calm rate",
-        ),
-        scenario(
-            "offline",
-            Kind::Flow,
-            "--offline --qos 1 --window 100",
-            "into a durable session that is away; then it comes back for them",
-        ),
-        scenario(
-            "drain",
-            Kind::Flow,
-            "--offline --qos 1 --window 100 --messages 500k",
-            "the same with half a million messages",
-        ),
-        scenario(
-            "puback",
-            Kind::Puback,
-            "--qos 1 --messages 500",
-            "500 publishes one by one, without and with an offline durable session that gets them",
-        ),
-        scenario(
-            "retained-load",
-            Kind::Retained(Then::Clear),
-            "--retained 1M --qos 1 --window 100",
-            "set a million retained topics and weigh the broker",
-        ),
-        scenario(
-            "retained-read",
-            Kind::Retained(Then::Read),
-            "--retained 1M --qos 1 --window 100",
-            "the same; then a subscriber of `#` gets them all",
-        ),
-        scenario(
-            "idle-connections",
-            Kind::IdleConnections,
-            "--connections 1000",
-            "connections, weighed",
-        ),
-        scenario(
-            "idle-sessions",
-            Kind::IdleSessions,
-            "--sessions 10k --qos 1",
-            "durable sessions with a subscription each that nobody is connected to, weighed",
-        ),
-        scenario(
-            "storm",
-            Kind::Storm,
-            "--connections 5000 --ramp 500 --qos 1",
-            "5,000 clients of durable sessions lose their connections and come back in 10 s",
-        ),
-    ];
-}
+pub(crate) const SCENARIOS: &[Scenario<Kind>] = &[
+    Scenario::new(
+        "qos0",
+        Kind::Flow,
+        "--qos 0",
+        "One publisher and one subscriber",
+    ),
+    Scenario::new(
+        "qos1",
+        Kind::Flow,
+        "--qos 1 --window 100",
+        "The same at QoS 1",
+    ),
+    Scenario::new(
+        "qos2",
+        Kind::Flow,
+        "--qos 2 --window 20",
+        "The same at QoS 2",
+    ),
+    Scenario::new(
+        "fanout0",
+        Kind::Flow,
+        "--qos 0 --subscribers 100 --backlog 100k",
+        "Each message goes to 100 subscribers",
+    ),
+    Scenario::new(
+        "fanout1",
+        Kind::Flow,
+        "--qos 1 --window 20 --subscribers 100 --backlog 100k",
+        "The same at QoS 1",
+    ),
+    Scenario::new(
+        "fanin",
+        Kind::Flow,
+        "--qos 0 --publishers 100 --topics 100",
+        "100 publishers and topics, one subscriber",
+    ),
+    Scenario::new(
+        "shared",
+        Kind::Flow,
+        "--version 5 --qos 1 --window 100 --subscribers 10 --shared 1",
+        "One shared subscription with 10 members",
+    ),
+    Scenario::new(
+        "latency",
+        Kind::Flow,
+        "--qos 1 --window 100 --rate 1000 --stamp",
+        "Publish-to-delivery latency at a low rate",
+    ),
+    Scenario::new(
+        "offline",
+        Kind::Flow,
+        "--offline --qos 1 --window 100",
+        "Publish to an offline persistent session, then drain it",
+    ),
+    Scenario::new(
+        "drain",
+        Kind::Flow,
+        "--offline --qos 1 --window 100 --messages 500k",
+        "The same with 500,000 messages",
+    ),
+    Scenario::new(
+        "puback",
+        Kind::Puback,
+        "--qos 1 --messages 500",
+        "PUBACK latency without and with an offline session",
+    ),
+    Scenario::new(
+        "retained-load",
+        Kind::Retained(Then::Clear),
+        "--retained 1M --qos 1 --window 100",
+        "Store a million retained messages and measure memory",
+    ),
+    Scenario::new(
+        "retained-read",
+        Kind::Retained(Then::Read),
+        "--retained 1M --qos 1 --window 100",
+        "The same, then a subscriber to # receives them all",
+    ),
+    Scenario::new(
+        "idle-connections",
+        Kind::IdleConnections,
+        "--connections 1000",
+        "Memory of idle connections",
+    ),
+    Scenario::new(
+        "idle-sessions",
+        Kind::IdleSessions,
+        "--sessions 10k --qos 1",
+        "Memory of offline sessions with one subscription each",
+    ),
+    Scenario::new(
+        "storm",
+        Kind::Storm,
+        "--connections 5000 --ramp 500 --qos 1",
+        "5,000 persistent sessions reconnect within 10 s",
+    ),
+];

@@ -56,7 +56,7 @@ impl Subscriber {
             let payload = wire::payload(rest, self.version)?;
             let stamp = payload
                 .first_chunk::<STAMP_BYTES>()
-                .ok_or(BenchError::Malformed("a message without its time"))?;
+                .ok_or(BenchError::Malformed("a message without a timestamp"))?;
             let sent = u64::from_be_bytes(*stamp);
             tally.latency.record(now.saturating_sub(sent), 1);
         }

@@ -68,7 +68,7 @@ impl<'a> Packet<'a> {
     /// leaves out a 0.
     pub(crate) fn acknowledged(self, version: Version) -> Result<(u16, u8), BenchError> {
         let [high, low, rest @ ..] = self.body else {
-            return Err(BenchError::Malformed("an acknowledgement too short"));
+            return Err(BenchError::Malformed("a truncated acknowledgement"));
         };
         let code = match version {
             Version::V311 => 0,
@@ -84,7 +84,7 @@ impl<'a> Packet<'a> {
             0 => Some(0),
             _ => fields.u16(),
         });
-        let id = id.ok_or(BenchError::Malformed("a PUBLISH too short"))?;
+        let id = id.ok_or(BenchError::Malformed("a truncated PUBLISH"))?;
         Ok((id, fields.0))
     }
 }
@@ -98,7 +98,7 @@ pub(crate) fn payload(rest: &[u8], version: Version) -> Result<&[u8], BenchError
     fields
         .properties()
         .map(|_| fields.0)
-        .ok_or(BenchError::Malformed("a PUBLISH with broken properties"))
+        .ok_or(BenchError::Malformed("a PUBLISH with malformed properties"))
 }
 
 /// Takes the first whole packet off `rest`; `None` where it is not whole yet.
@@ -180,7 +180,7 @@ pub(crate) struct Accepted {
 
 impl Accepted {
     pub(crate) fn of(packet: Packet<'_>, version: Version) -> Result<Self, BenchError> {
-        let short = BenchError::Malformed("a CONNACK too short");
+        let short = BenchError::Malformed("a truncated CONNACK");
         let mut fields = Fields(packet.body);
         let (Some(flags), Some(code)) = (fields.u8(), fields.u8()) else {
             return Err(short);
@@ -227,7 +227,7 @@ pub(crate) fn granted(packet: Packet<'_>, version: Version) -> Result<&[u8], Ben
     });
     codes
         .map(|()| fields.0)
-        .ok_or(BenchError::Malformed("a SUBACK too short"))
+        .ok_or(BenchError::Malformed("a truncated SUBACK"))
 }
 
 /// Whether a session stays when its connection goes.

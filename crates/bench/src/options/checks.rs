@@ -1,102 +1,47 @@
-//! What an option may be, alone and beside others. Every refusal says what to write.
+//! Checks across options. An option that would have no effect is an error, because the user would
+//! read it into the results; a scenario's own defaults are exempt from that check.
 
-use super::words::refuse;
-use super::{Acks, ExchangeKind, Options};
+use super::{Acks, ExchangeKind, LINKS_MAX, Options};
 use crate::BenchError;
+use crate::cli::{listed, refuse};
 use crate::consumer::ORDER_BYTES;
 use crate::publisher::STAMP_BYTES;
-use crate::scenario::{Churned, Declared, Kind, Then};
-
-const LINKS_MAX: u64 = 2000;
-const CONNECTIONS_MAX: u64 = 60_000;
-const DECLARED_MAX: u64 = 2_000_000;
-/// The header is a signed number of 32 bits.
-const DELAY_MAX: u64 = (1 << 31) - 1;
+use crate::scenario::{Churned, Kind, Then};
 
 impl Options {
-    pub(super) fn check(&self) -> Result<(), BenchError> {
-        self.check_ranges()?;
-        if self.measured.is_zero() {
-            return refuse("--seconds 0 measures nothing: write how long, such as 3 or 0.5");
-        }
-        if let Some(missing) = self.data_dir.as_ref().filter(|dir| !dir.is_dir()) {
-            return refuse(format!(
-                "--data-dir {} is no folder: name the broker's data folder",
-                missing.display()
-            ));
-        }
-        self.check_consuming()?;
+    /// `given` names the options on the user's command line.
+    pub(super) fn check(&self, given: &[String]) -> Result<(), BenchError> {
+        self.common.check()?;
+        self.check_consumers()?;
         self.check_topology()?;
-        self.check_kind()
-    }
-
-    fn check_ranges(&self) -> Result<(), BenchError> {
-        for (name, value, least, most) in [
-            ("publishers", self.publisher_count, 1, LINKS_MAX),
-            ("consumers", self.consumer_count, 0, LINKS_MAX),
-            (
-                "connections",
-                self.connection_count.unwrap_or(1),
-                1,
-                CONNECTIONS_MAX,
-            ),
-            ("queues", self.queue_count, 1, DECLARED_MAX),
-            ("dead-queues", self.dead_queue_count, 0, 1000),
-            ("hold", self.held_count, 0, 60_000),
-            ("bindings", self.binding_count, 0, DECLARED_MAX),
-            ("size", crate::numbers::count(self.body_bytes), 0, 128 << 20),
-            ("confirm", self.window.unwrap_or(1), 1, 10_000_000),
-            ("rate", self.rate.unwrap_or(1), 1, 1_000_000_000),
-            ("backlog", self.backlog_max, 1, 1_000_000_000),
-            ("delay", self.delay.map_or(1, |span| span.0), 1, DELAY_MAX),
-            ("delay", self.delay.map_or(1, |span| span.1), 1, DELAY_MAX),
-            (
-                "messages",
-                self.message_count.unwrap_or(1),
-                1,
-                1_000_000_000_000,
-            ),
-            (
-                "pid",
-                u64::from(self.pid.unwrap_or(1)),
-                1,
-                u64::from(u32::MAX),
-            ),
-        ] {
-            if value < least || value > most {
-                if name == "consumers" && self.consumer_count == self.queue_count {
-                    return refuse(format!(
-                        "a consumer for each of {value} queues is too much; write --consumers N \
-                         with N up to {most}, and they share the queues"
-                    ));
-                }
-                return refuse(format!("--{name} is {least} to {most}, not {value}"));
+        self.check_scenario()?;
+        for name in given {
+            if let Some(reason) = self.why_unused(name, given) {
+                return refuse(format!("--{name} has no effect: {reason}"));
             }
         }
         Ok(())
     }
 
-    fn check_consuming(&self) -> Result<(), BenchError> {
-        if let Acks::Every(batch) = self.acks {
-            let prefetch = u64::from(self.prefetch_count);
-            if batch == 0 {
-                return refuse("--ack-batch is at least 1; write --ack auto for none at all");
-            }
-            if prefetch > 0 && batch > prefetch {
-                return refuse(format!(
-                    "--ack-batch {batch} is never reached with --prefetch {prefetch}; write \
-                     --prefetch {batch} or more"
-                ));
-            }
-        }
-        if (self.stamped || self.order_checked) && self.consumer_count == 0 {
-            return refuse("--stamp and --check-order are read by consumers; write --consumers 1");
-        }
-        if self.order_checked && self.consumer_count < self.queue_count {
+    fn check_consumers(&self) -> Result<(), BenchError> {
+        let (consumers, queues) = (self.consumer_count, self.queue_count);
+        if consumers > LINKS_MAX {
             return refuse(format!(
-                "--check-order wants a consumer for each queue; write --consumers {}",
-                self.queue_count
+                "too many queues for one consumer each; set --consumers to {LINKS_MAX} or less"
             ));
+        }
+        if let Acks::Every(batch) = self.acks
+            && (1..batch).contains(&u64::from(self.prefetch_count))
+        {
+            return refuse(format!(
+                "--ack-batch {batch} needs --prefetch {batch} or more"
+            ));
+        }
+        if (self.stamped || self.order_checked) && consumers == 0 {
+            return refuse("--stamp and --check-order need --consumers 1 or more");
+        }
+        if self.order_checked && consumers < queues {
+            return refuse(format!("--check-order needs --consumers {queues} or more"));
         }
         if self.order_checked && self.body_bytes < ORDER_BYTES {
             return refuse(format!("--check-order needs --size {ORDER_BYTES} or more"));
@@ -108,88 +53,110 @@ impl Options {
     }
 
     fn check_topology(&self) -> Result<(), BenchError> {
-        if self.binding_count != self.queue_count && !self.exchange.has_others() {
-            return refuse(
-                "--bindings beyond one for each queue need others to match; write --exchange \
-                 topic, --exchange headers or --exchange direct",
-            );
+        let queues = self.queue_count;
+        if self.binding_count != queues && !self.exchange.has_others() {
+            return refuse("--bindings needs --exchange topic, headers or direct");
         }
         if self.apart && self.exchange != ExchangeKind::Topic {
-            return refuse("--apart is about words; write --exchange topic");
+            return refuse("--apart needs --exchange topic");
         }
         if self.reach != 1 && self.exchange != ExchangeKind::Direct {
-            return refuse("--reach is about equal keys; write --exchange direct");
+            return refuse("--reach needs --exchange direct");
         }
-        if self.reach == 0 || self.reach > self.queue_count {
-            return refuse(format!(
-                "--reach is 1 to {}, the --queues there are",
-                self.queue_count
-            ));
+        if self.reach > queues {
+            return refuse(format!("--reach must be 1 to {queues}, the queue count"));
         }
-        if self.binding_count < self.queue_count {
-            return refuse(format!(
-                "{} queues have a binding each; write --bindings {} or more",
-                self.queue_count, self.queue_count
-            ));
+        if self.binding_count < queues {
+            return refuse(format!("{queues} queues need --bindings {queues} or more"));
         }
-        if self.exchange.copies() && self.queue_count > 10_000 {
-            return refuse("one message to more than 10000 queues is too much; write --queues 32");
+        if self.exchange.copies() && queues > 10_000 {
+            return refuse("a message can go to at most 10000 queues; lower --queues");
         }
-        if self.expiration.is_some() && self.queue_count > 256 {
-            return refuse("--expiration goes with --queues 256 or fewer");
+        if self.expiration.is_some() && queues > 256 {
+            return refuse("--expiration needs --queues 256 or fewer");
         }
         if self.delay.is_some() && self.exchange == ExchangeKind::Default {
-            return refuse("the default exchange cannot --delay; write --exchange direct");
+            return refuse("the default exchange cannot --delay; use --exchange direct");
         }
         if self.dead_queue_count > 0 && !self.exchange.copies() {
-            return refuse("--dead-queues get copies of each message; write --exchange fanout");
+            return refuse("--dead-queues needs --exchange fanout, topic or headers");
         }
         if self.existing && self.name.is_none() {
             return refuse("--existing needs the --name that a run with --keep used");
         }
         if self.name.as_ref().is_some_and(|name| name.len() > 100) {
-            return refuse("--name is at most 100 bytes");
+            return refuse("--name must be at most 100 bytes");
         }
         Ok(())
     }
 
-    fn check_kind(&self) -> Result<(), BenchError> {
-        match self.scenario.kind {
-            Kind::Flow => Ok(()),
-            Kind::Deletion => {
-                if self.window.is_none() || self.consumer_count > 0 || !self.exchange.has_others() {
-                    return refuse(
-                        "what is asked is the time to a confirm while an exchange with bindings \
-                         goes; write --confirm 1 --exchange topic without --consumers",
-                    );
-                }
-                Ok(())
+    fn check_scenario(&self) -> Result<(), BenchError> {
+        let (consumes, confirms) = (self.consumer_count > 0, self.window.is_some());
+        let problem = match self.scenario.kind {
+            Kind::Deletion | Kind::Backlog(_) if !confirms => "needs --confirm 1 or more",
+            Kind::Deletion if consumes => "does not consume; remove --consumers",
+            Kind::Deletion if !self.exchange.has_others() => {
+                "needs --exchange topic, headers or direct"
             }
-            Kind::Backlog(then) => {
-                if then == Then::Drain && self.consumer_count == 0 {
-                    return refuse("a drain needs --consumers 1 or more");
-                }
-                if self.window.is_none() {
-                    return refuse("a backlog is counted by its confirms; write --confirm 1000");
-                }
-                if self.message_count.is_none() {
-                    return refuse("a backlog needs its size; write --messages 1M");
-                }
-                Ok(())
+            Kind::Backlog(Then::Drain) if !consumes => "needs --consumers 1 or more",
+            Kind::IdleConnections | Kind::Declare(_) | Kind::Churn(_)
+                if consumes || self.publisher_count > 1 =>
+            {
+                "sends no messages; remove --publishers and --consumers"
             }
-            Kind::IdleConnections
-            | Kind::Declare(Declared::Queues | Declared::Bindings)
-            | Kind::Churn(
-                Churned::Connections | Churned::Channels | Churned::Queues | Churned::Bindings,
-            ) => {
-                if self.publisher_count > 1 || self.consumer_count > 0 {
-                    return refuse(format!(
-                        "{} moves no messages; leave --publishers and --consumers out",
-                        self.scenario.name
-                    ));
-                }
-                Ok(())
-            }
-        }
+            Kind::Flow
+            | Kind::Backlog(_)
+            | Kind::IdleConnections
+            | Kind::Declare(_)
+            | Kind::Deletion
+            | Kind::Churn(_) => return Ok(()),
+        };
+        refuse(format!("scenario {} {problem}", self.scenario.name))
     }
+
+    fn why_unused(&self, name: &str, given: &[String]) -> Option<String> {
+        let gave = |option: &str| given.iter().any(|one| one == option);
+        let is = |names: &str| listed(names, name);
+        let (kind, scenario) = (self.scenario.kind, self.scenario.name);
+        let stores_only = matches!(kind, Kind::Backlog(Then::Delete | Then::Purge));
+        let reason = if is("scenario uri pid data-dir json quiet") {
+            return None;
+        } else if is("seconds warmup") && gave("messages") {
+            "--messages ends the run; remove one of them"
+        } else if is("matches") && !self.exchange.has_patterns() {
+            "it is for --exchange topic or headers; use --queues N"
+        } else if let Some(used) = only_options(kind) {
+            let options = used.replace(' ', ", --");
+            return (!is(used)).then(|| format!("scenario {scenario} uses only --{options}"));
+        } else if matches!(kind, Kind::Backlog(_)) && is("seconds warmup hold backlog reach")
+            || stores_only && is("consumers ack ack-batch prefetch stamp check-order")
+        {
+            "this scenario does not use it"
+        } else if self.consumer_count == 0 && is("ack ack-batch prefetch backlog") {
+            "there are no consumers; add --consumers N"
+        } else if self.acks == Acks::Auto && is("ack-batch prefetch") {
+            "--ack auto sends no acknowledgements; use --ack manual"
+        } else {
+            return None;
+        };
+        Some(reason.to_owned())
+    }
+}
+
+/// The options of the scenarios that use only a few.
+fn only_options(kind: Kind) -> Option<&'static str> {
+    Some(match kind {
+        Kind::Flow | Kind::Backlog(_) => return None,
+        Kind::Deletion => {
+            "publishers size persistent transient confirm rate seconds warmup exchange bindings \
+             queue-type"
+        }
+        Kind::IdleConnections => "connections",
+        Kind::Declare(_) => "queues matches bindings exchange queue-type dead-queues name keep",
+        Kind::Churn(Churned::Connections | Churned::Channels) => "seconds messages",
+        Kind::Churn(Churned::Queues) => "seconds messages queue-type name",
+        Kind::Churn(Churned::Bindings) => {
+            "seconds messages queue-type name exchange bindings queues matches"
+        }
+    })
 }

@@ -607,6 +607,7 @@ fn help_fits_a_terminal_of_80_columns() {
         &["hash-password"],
         &["bench"],
         &["bench", "amqp"],
+        &["bench", "mqtt"],
         &["bench", "disk"],
         &["bench", "loopback"],
     ] {
@@ -625,8 +626,8 @@ fn help_shows_what_the_load_generator_takes() {
         (&["help", "bench"][..], "menzil bench amqp"),
         (&["bench", "--help"], "menzil bench disk"),
         (&["bench"], "menzil bench amqp"),
-        (&["bench", "amqp", "--help"], "--scenario NAME"),
-        (&["bench", "disk", "--help"], "--dir DIR"),
+        (&["bench", "amqp", "--help"], "--scenario <NAME>"),
+        (&["bench", "disk", "--help"], "--dir <DIR>"),
     ] {
         let help = text(&run(arguments).stdout);
         assert!(help.contains(shown), "{help}");

@@ -1,0 +1,243 @@
+//! Command-line parsing that all subcommands share: value formats, scenarios and common options.
+
+use crate::BenchError;
+use crate::scenario::Scenario;
+use clap::builder::PossibleValuesParser;
+use clap::error::{ContextKind, ContextValue};
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command, Parser};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Option names of other load generators, and the option to suggest for each.
+const SUGGESTIONS: &[(&str, &str)] = &[
+    ("window", "confirm"),
+    ("producers", "publishers"),
+    ("qos", "prefetch"),
+    ("auto-ack", "ack"),
+    ("time", "seconds"),
+    ("pmessages", "messages"),
+    ("flag", "persistent"),
+    ("uri", "connect"),
+    ("host", "connect"),
+    ("port", "connect"),
+    ("consumers", "subscribers"),
+    ("confirm", "window"),
+    ("inflight", "window"),
+    ("payload", "size"),
+    ("protocol", "version"),
+    ("groups", "shared"),
+];
+
+const NOTES: &str = "
+Counts accept k and M (10k is 10,000). Sizes use 1024 (2k is 2,048 bytes).
+An option that has no effect on the run is an error.
+
+Columns:
+  done, /s     Operations completed in the measured time, and per second
+  s/M          Broker CPU seconds per million operations (needs --pid)
+  p50 to max   Latency in µs to the acknowledgement; with --stamp, to delivery
+  RSS, grew    Broker memory at the end, and its growth (needs --pid)
+  KiB each     Memory growth per connection, queue, session or stored message
+  B/B, B each  Bytes written to disk per body byte, and per operation
+  folder, peak Size of the data directory (these four need --data-dir)
+  lost         MQTT: missing deliveries or acknowledgements, or refused clients
+  own CPU, µs  The generator's share of a core, and its CPU time per operation
+  no core      Share of the time that the generator waited for a core
+  void         The generator limited the rate: it used 90 % of a core
+               (saturated), or would have if a core had been free (starved)";
+
+// Options of both `amqp` and `mqtt`. Not a doc comment, which clap would use as their summary.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Measurement")]
+pub(crate) struct Common {
+    /// Time to measure, in seconds
+    #[arg(long = "seconds", value_name = "S", default_value = "3", value_parser = run_seconds)]
+    pub(crate) measured: Duration,
+    /// Time to run before measuring, in seconds
+    #[arg(long, value_name = "S", default_value = "0.5", value_parser = run_seconds)]
+    pub(crate) warmup: Duration,
+    /// End after N messages instead of after a time
+    #[arg(long = "messages", value_name = "N", value_parser = count::<u64>(1, 1_000_000_000_000))]
+    pub(crate) message_count: Option<u64>,
+    /// Report the CPU time and memory of this broker process
+    #[arg(long, value_parser = count::<u32>(1, u32::MAX.into()))]
+    pub(crate) pid: Option<u32>,
+    /// Report this data directory's size, and all writes to its disk
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data_dir: Option<PathBuf>,
+    /// Print JSON instead of a table
+    #[arg(long)]
+    pub(crate) json: bool,
+    /// Do not print progress
+    #[arg(long)]
+    pub(crate) quiet: bool,
+}
+
+impl Common {
+    pub(crate) fn check(&self) -> Result<(), BenchError> {
+        if self.measured.is_zero() {
+            return refuse("--seconds must be greater than 0, such as 3 or 0.5");
+        }
+        match self.data_dir.as_ref().filter(|dir| !dir.is_dir()) {
+            Some(dir) => refuse(format!("--data-dir {} is not a directory", dir.display())),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The definition of a subcommand. The last occurrence of an option wins.
+pub(crate) fn command<T: Parser>() -> Command {
+    let command = T::command().args_override_self(true).next_line_help(true);
+    let name = format!("menzil bench {}", command.get_name());
+    command.bin_name(name).mut_args(|arg| {
+        let takes_value = arg.get_action().takes_values();
+        arg.allow_hyphen_values(takes_value)
+    })
+}
+
+/// Parses the arguments that follow a subcommand's name.
+pub(crate) fn parse<T: Parser>(args: &[String]) -> Result<(T, ArgMatches), BenchError> {
+    let mut command = command::<T>().no_binary_name(true);
+    let parsed = command
+        .try_get_matches_from_mut(args)
+        .and_then(|matches| Ok((T::from_arg_matches(&matches)?, matches)));
+    parsed.or_else(|mut error| {
+        if let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidArg)
+            && let Some(option) = suggestion(&command, word.trim_start_matches('-'))
+        {
+            error.insert(ContextKind::SuggestedArg, ContextValue::String(option));
+        }
+        refuse(error.to_string().trim_start_matches("error: ").trim_end())
+    })
+}
+
+fn suggestion(command: &Command, word: &str) -> Option<String> {
+    let option = |name| command.get_arguments().find(|a| a.get_long() == Some(name));
+    let scenarios = option("scenario")?.get_possible_values();
+    if scenarios.iter().any(|name| name.get_name() == word) {
+        return Some(format!("--scenario {word}"));
+    }
+    let (_, ours) = SUGGESTIONS.iter().find(|(other, _)| *other == word)?;
+    option(ours).map(|_| format!("--{ours}"))
+}
+
+/// The long names of the options that the user gave.
+pub(crate) fn given<T: Parser>(matches: &ArgMatches) -> Vec<String> {
+    T::command()
+        .get_arguments()
+        .filter(|arg| matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine))
+        .filter_map(|arg| arg.get_long().map(str::to_owned))
+        .collect()
+}
+
+/// Whether a space-separated list of option names contains `name`.
+pub(crate) fn listed(names: &str, name: &str) -> bool {
+    names.split(' ').any(|one| one == name)
+}
+
+pub(crate) fn refuse<T>(text: impl Into<String>) -> Result<T, BenchError> {
+    Err(BenchError::Usage(text.into()))
+}
+
+pub(crate) fn scenario_names<K>(all: &[Scenario<K>]) -> PossibleValuesParser {
+    all.iter().map(|scenario| scenario.name).into()
+}
+
+/// The end of `--help`: each scenario with the options it stands for, then the columns.
+pub(crate) fn after_help<K>(all: &[Scenario<K>]) -> String {
+    let mut lines = vec!["Scenarios:".to_owned()];
+    for scenario in all {
+        lines.push(format!("  {:<18} {}", scenario.name, scenario.summary));
+        for (index, option) in scenario.words.split("--").skip(1).enumerate() {
+            let option = format!(" --{}", option.trim_end());
+            match lines.last_mut() {
+                Some(line) if index > 0 && line.len() + option.len() <= 80 => *line += &option,
+                Some(_) | None => lines.push(format!("{:20}{option}", "")),
+            }
+        }
+    }
+    lines.push(NOTES.to_owned());
+    lines.join("\n")
+}
+
+/// A parser for `1000`, `1_000`, `1k` and `1M`.
+pub(crate) fn count<T: TryFrom<u64>>(
+    min: u64,
+    max: u64,
+) -> impl Fn(&str) -> Result<T, String> + Clone {
+    move |text| within(scaled(text, 1000), min, max)
+}
+
+/// A parser for `1024`, `2k` (2,048) and `1M`.
+pub(crate) fn bytes(min: u64, max: u64) -> impl Fn(&str) -> Result<usize, String> + Clone {
+    move |text| within(scaled(text, 1024), min, max)
+}
+
+fn scaled(text: &str, kilo: u64) -> Option<u64> {
+    let (digits, scale) = match (text.strip_suffix(['k', 'K']), text.strip_suffix(['m', 'M'])) {
+        (Some(digits), _) => (digits, kilo),
+        (_, Some(digits)) => (digits, kilo * kilo),
+        _ => (text, 1),
+    };
+    let number: u64 = digits.replace('_', "").parse().ok()?;
+    number.checked_mul(scale)
+}
+
+fn within<T: TryFrom<u64>>(value: Option<u64>, min: u64, max: u64) -> Result<T, String> {
+    value
+        .filter(|value| (min..=max).contains(value))
+        .and_then(|value| T::try_from(value).ok())
+        .ok_or_else(|| format!("expected an integer from {min} to {max}"))
+}
+
+pub(crate) fn seconds(text: &str) -> Result<Duration, &'static str> {
+    text.parse()
+        .ok()
+        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
+        .ok_or("expected a number of seconds, such as 3 or 0.5")
+}
+
+fn run_seconds(text: &str) -> Result<Duration, &'static str> {
+    Some(seconds(text)?)
+        .filter(|time| *time <= Duration::from_hours(24))
+        .ok_or("expected at most 86400 seconds")
+}
+
+#[cfg(test)]
+pub(crate) fn split(line: &str) -> Vec<String> {
+    line.split_whitespace().map(str::to_owned).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_may_be_written_short() {
+        assert_eq!(scaled("10k", 1000), Some(10_000));
+        assert_eq!(scaled("1M", 1024), Some(1 << 20));
+        assert_eq!(scaled("1_000", 1000), Some(1000));
+        assert_eq!(scaled("99999999999999999999", 1), None);
+        assert_eq!(scaled("18446744073709551615k", 1000), None);
+        assert_eq!(scaled("k", 1000), None);
+    }
+
+    #[test]
+    fn a_misspelled_or_foreign_option_gets_a_suggestion() {
+        for (line, option) in [
+            ("amqp --sise 5", "--size"),
+            ("amqp --publisher 2", "--publishers"),
+            ("amqp --window 5", "--confirm"),
+            ("amqp transient", "--scenario transient"),
+            ("amqp --scenario fan-out", "fanout"),
+            ("mqtt qos1", "--scenario qos1"),
+            ("mqtt --scenario fanot0", "fanout0"),
+            ("mqtt --uri x", "--connect"),
+            ("mqtt --windw 1", "--window"),
+        ] {
+            let text = crate::report(split(line)).unwrap_err().to_string();
+            assert!(text.contains(&format!("exists: '{option}'")), "{text}");
+        }
+    }
+}
