@@ -53,7 +53,6 @@ backends:
 
 bench: build
 	scripts/bench
-	scripts/bench --page benchmarks-mqtt
 
 soak:
 	scripts/stages soak-random soak-tests
