@@ -40,7 +40,7 @@ Columns:
   RSS, grew    Broker memory at the end, and its growth (needs --pid)
   KiB each     Memory growth per connection, queue, session or stored message
   B/B, B each  Bytes written to disk per body byte, and per operation
-  folder, peak Size of the data directory (these four need --data-dir)
+  folder, peak Size of the data directory (this and B/B need --data-dir)
   lost         MQTT: missing deliveries or acknowledgements, or refused clients
   own CPU, µs  The generator's share of a core, and its CPU time per operation
   no core      Share of the time that the generator waited for a core
