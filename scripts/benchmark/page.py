@@ -155,7 +155,7 @@ def headline_table(results: Results) -> str:
     for title, unit, _, values in headlines(results):
         (_, ours), (peer, theirs) = values.items()
         lines.append([f"{title} ({unit})", number(ours), f"{number(theirs)} ({peer})"])
-    return markdown(["Benchmark", MENZIL, "Peer"], lines)
+    return markdown(["100-byte messages", MENZIL, "Peer"], lines)
 
 
 def description(run: dict[str, Any]) -> str:
