@@ -101,7 +101,7 @@ fn send(
     }
     // A request over HTTP may still wait for its commit.
     for shard in node.shards.all() {
-        node.wait_appended(shard.id);
+        node.log.sync_blocking(shard.id);
     }
     round()?;
     // That the reader hung up proves that nothing is left in our buffers, and only a write sees it.

@@ -139,7 +139,7 @@ pub fn finish(node: &Node, shard: &ShardDriver) {
             break;
         }
     }
-    node.wait_committed(shard, node.journal.appended(shard.id));
+    node.log.sync_blocking(shard.id);
 }
 
 /// A refusal as a client would read it.

@@ -150,7 +150,7 @@ pub(crate) fn cancel(node: &Node, asked: &CancelOf) -> Result<Value, String> {
         drop(batch);
         node.flush(&mut touched);
     }
-    node.wait_committed(shard, node.journal.appended(shard.id));
+    node.log.sync_blocking(shard.id);
     if !cancelled.is_empty() {
         log::info(
             "delayed messages cancelled",

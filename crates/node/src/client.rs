@@ -1,14 +1,17 @@
-//! An in-process client: one connection with one channel. The shard cannot tell it from an AMQP
-//! client, so the same rules apply.
+//! An asynchronous in-process client: one connection with one channel. The shard cannot tell it
+//! from an AMQP client, so the same permissions, limits and ordering apply.
 //!
-//! Invariant: once it is dropped, everything it did is on disk and it holds no message. It blocks
-//! the thread.
+//! Invariants: [`Client::next`] returns no output before the journal has committed what it
+//! reveals. Unread outputs are bounded, deliveries by the connection's credit and confirms by
+//! [`UNCONFIRMED_MAX`]. A dropped client holds no message.
 
 mod replay;
+#[cfg(test)]
+mod tests;
 
 use std::num::NonZeroU16;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,36 +20,39 @@ use menzil_core::{
     ChannelKey, Command, Output, Publish, Refusal, Rejection, Request, credit_bytes,
 };
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Message, Name};
+use tokio::sync::mpsc;
 
-use crate::access::{Guard, Identity};
+use crate::access::{Guard, Identity, Subject};
 use crate::driver::Node;
 use crate::driver::shard_driver::{Batch, ShardDriver, Touched};
 use crate::users::Tag;
 
-/// See the module.
-pub struct Client<'a> {
-    pub node: &'a Node,
-    pub shard: &'a ShardDriver,
+/// Publishes whose confirm may be unread at one time.
+pub const UNCONFIRMED_MAX: u64 = 1024;
+
+/// A connection to one virtual host.
+pub struct Client {
+    node: Arc<Node>,
+    shard: Arc<ShardDriver>,
     key: ChannelKey,
     guard: Option<Box<Guard>>,
-    outputs: mpsc::Receiver<Output>,
+    /// Each output, with the index that must be committed first.
+    outputs: mpsc::UnboundedReceiver<(u64, Output)>,
+    /// The output that waits for its commit.
+    waiting: Option<(u64, Output)>,
+    published: u64,
+    confirmed: u64,
+    /// Of [`Client::get`].
     unsettled: Vec<DeliveryTag>,
 }
 
-/// Why a request was not carried out.
+/// Why a request failed.
+#[derive(Debug)]
 pub enum Failure {
-    /// What a client of AMQP would be told.
+    /// What an AMQP client would be told.
     Refused(Violation),
     /// It may work later.
     Unavailable(&'static str),
-}
-
-/// What became of a publish.
-pub enum Published {
-    Routed,
-    Unroutable,
-    /// By a queue that is full.
-    Refused,
 }
 
 /// As `basic.get-ok`.
@@ -59,125 +65,125 @@ pub struct Got {
     pub message: Arc<Message>,
 }
 
-/// What is to become of messages that were got.
+/// What to do with the messages of [`Client::get`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Settle {
     Acknowledge,
     Reject,
-    /// Which does not count against a delivery limit.
+    /// This does not count against a delivery limit.
     Requeue,
 }
 
-impl<'a> Client<'a> {
-    pub fn open(
-        node: &'a Node,
-        shard: &'a ShardDriver,
+impl Client {
+    /// Opens the connection and its channel, in confirm mode.
+    pub async fn open(
+        node: Arc<Node>,
+        shard: Arc<ShardDriver>,
         identity: &Identity,
     ) -> Result<Self, Failure> {
-        // From the other end than those of sockets.
+        // Sockets count up from 1.
         static NEXT: AtomicU64 = AtomicU64::new(u64::MAX);
         let connection = ConnectionId(NEXT.fetch_sub(1, Ordering::Relaxed));
+        let channel = ChannelId(NonZeroU16::MIN);
         let key = ChannelKey {
             connection,
-            channel: ChannelId(NonZeroU16::MIN),
+            channel,
         };
-        let (mailbox, outputs) = mpsc::channel();
+        let (mailbox, outputs) = mpsc::unbounded_channel();
         shard.clients.lock().insert(connection, mailbox);
-        let client = Self {
+        let mut client = Self {
+            guard: Guard::of(identity, &shard.name, None, node.clock.now_ms()),
             node,
             shard,
             key,
-            guard: Guard::of(identity, &shard.name, None, node.clock.now_ms()),
             outputs,
+            waiting: None,
+            published: 0,
+            confirmed: 0,
             unsettled: Vec::new(),
         };
-        let user = identity.name.clone();
         client.execute(Command::ConnectionOpened {
             connection,
-            user,
-            cancel_notify: false,
+            user: identity.name.clone(),
+            cancel_notify: true,
         });
         let who = (connection, identity.tags.has(Tag::Impersonator));
         client.in_batch(|batch, touched| batch.review_connection(who, &mut |_| true, touched));
         client.execute(Command::ChannelOpened(key));
-        client.next_output()?;
+        client.next().await?;
+        client.request(Request::ConfirmSelect { nowait: true });
         Ok(client)
     }
 
-    /// A request that has an answer.
-    pub fn ask(&mut self, request: Request) -> Result<Output, Failure> {
+    /// Sends a request if the user is permitted to. Its reply comes from [`Client::next`].
+    pub async fn send(&mut self, request: Request) -> Result<(), Failure> {
         if *self.node.stopping.borrow() {
-            return Err(Failure::Unavailable("the server stops"));
+            return Err(STOPPING);
         }
-        let (channel, mut touched) = (self.key, Touched::new());
-        self.permitted(&request)?
-            .execute(Command::Request { channel, request }, &mut touched);
-        self.node.flush(&mut touched);
-        self.next_output()
+        let channel = self.key;
+        self.if_permitted(request, |request, batch, touched| {
+            batch.execute(Command::Request { channel, request }, touched);
+        })
+        .await
     }
 
-    /// The shard, held since it was found that the user may ask for that.
-    fn permitted(&mut self, request: &Request) -> Result<Batch<'a>, Failure> {
-        let Some(guard) = &mut self.guard else {
-            return Ok(self.shard.batch(self.node));
-        };
-        guard.trim(self.node.clock.now_ms());
-        loop {
-            let batch = self.shard.batch(self.node);
-            let verdict = batch.shard().permit(self.key, request, &mut |subject| {
-                guard.may(subject).unwrap_or(false)
-            });
-            match verdict {
-                Ok(()) => return Ok(batch),
-                Err(refusal) if !guard.has_unknown() => return Err(self.refused(&refusal)),
-                Err(_) => drop(batch),
-            }
-            tokio::runtime::Handle::current().block_on(guard.look_up());
-        }
+    /// Sends a request and returns the next output, which is its reply if nothing else is pending.
+    pub async fn ask(&mut self, request: Request) -> Result<Output, Failure> {
+        self.send(request).await?;
+        self.next().await
     }
 
-    /// One that is mandatory.
-    pub fn publish(&mut self, publish: Publish) -> Result<Published, Failure> {
+    /// The next reply, delivery, return or confirm. Cancelling the future loses nothing.
+    pub async fn next(&mut self) -> Result<Output, Failure> {
+        let after = self.peek().await?;
+        self.node.log.committed(&self.shard.marks, after).await;
+        self.take().await
+    }
+
+    /// Whether [`Client::publish`] may be called before more confirms are read.
+    pub fn has_credit(&self) -> bool {
+        self.published - self.confirmed < UNCONFIRMED_MAX
+    }
+
+    /// Publishes, once the journal can take more, and returns the number that the confirm will have.
+    pub async fn publish(&mut self, publish: Publish) -> Result<u64, Failure> {
+        if !self.has_credit() {
+            return Err(Failure::Unavailable("too many publishes are unconfirmed"));
+        }
         if self.node.maintenance.is_draining() {
             return Err(Failure::Unavailable(
-                "the node is drained: `menzil ctl revive` ends that",
+                "the node is in maintenance mode: end it with `menzil ctl revive`",
             ));
         }
-        if let Some(why) = self.node.why_blocked() {
-            return Err(Failure::Unavailable(why));
+        loop {
+            if let Some(why) = self.node.why_blocked() {
+                return Err(Failure::Unavailable(why));
+            }
+            if !self.node.is_journal_behind() || !self.node.sleep(RETRY_AFTER).await {
+                break;
+            }
         }
-        self.ask(Request::ConfirmSelect { nowait: false })?;
-        let Output::Confirm { accepted, .. } = self.ask(Request::Publish(publish))? else {
-            // That was its return; the confirm follows.
-            self.next_output()?;
-            return Ok(Published::Unroutable);
-        };
-        Ok(if accepted {
-            Published::Routed
-        } else {
-            Published::Refused
-        })
+        self.send(Request::Publish(publish)).await?;
+        self.published += 1;
+        Ok(self.published)
     }
 
-    /// The head of a queue, which is out until [`Client::settle`].
-    pub fn get(&mut self, queue: Name) -> Result<Option<Got>, Failure> {
-        let output = self.ask(Request::Get {
-            queue,
-            no_ack: false,
-        })?;
+    /// Takes the head of a queue until [`Client::settle`]. It does not wait for a commit, so the
+    /// caller must sync the log before it passes the message on.
+    pub async fn get(&mut self, queue: Name) -> Result<Option<Got>, Failure> {
+        let no_ack = false;
+        self.send(Request::Get { queue, no_ack }).await?;
         let Output::GetOk {
             delivery_tag,
             redelivered,
             message_count,
             properties,
             message,
-        } = output
+        } = self.take().await?
         else {
             return Ok(None);
         };
         self.unsettled.push(delivery_tag);
-        let (connection, bytes) = (self.key.connection, credit_bytes(&message));
-        self.execute(Command::Drained { connection, bytes });
         Ok(Some(Got {
             delivery_tag,
             redelivered,
@@ -187,11 +193,11 @@ impl<'a> Client<'a> {
         }))
     }
 
-    /// All that is out.
+    /// Settles all messages of [`Client::get`].
     pub fn settle(&mut self, how: Settle) {
-        let (channel, multiple, tags) = (self.key, true, std::mem::take(&mut self.unsettled));
+        let (multiple, tags) = (true, std::mem::take(&mut self.unsettled));
         for &delivery_tag in tags.chunks(SETTLED_AT_ONCE).filter_map(<[_]>::last) {
-            let request = match how {
+            self.request(match how {
                 Settle::Acknowledge => Request::Ack {
                     delivery_tag,
                     multiple,
@@ -202,9 +208,75 @@ impl<'a> Client<'a> {
                     requeue: how == Settle::Requeue,
                     method: Rejection::Nack,
                 },
-            };
-            self.execute(Command::Request { channel, request });
+            });
         }
+    }
+
+    /// Checks that the user may make the request, and runs `work` in the same batch.
+    async fn if_permitted<T>(
+        &mut self,
+        request: Request,
+        work: impl FnOnce(Request, &mut Batch<'_>, &mut Touched) -> T,
+    ) -> Result<T, Failure> {
+        let mut touched = Touched::new();
+        if let Some(guard) = &mut self.guard {
+            guard.trim(self.node.clock.now_ms());
+        }
+        let done = loop {
+            let refusal = {
+                let mut batch = self.shard.batch(&self.node);
+                let verdict = self.guard.as_mut().map_or(Ok(()), |guard| {
+                    let mut may = |subject: Subject<'_>| guard.may(subject).unwrap_or(false);
+                    batch.shard().permit(self.key, &request, &mut may)
+                });
+                match verdict {
+                    Ok(()) => break work(request, &mut batch, &mut touched),
+                    Err(refusal) => refusal,
+                }
+            };
+            match self.guard.as_mut().filter(|guard| guard.has_unknown()) {
+                Some(guard) => guard.look_up().await,
+                None => return Err(self.refused(&refusal)),
+            }
+        };
+        self.node.flush(&mut touched);
+        Ok(done)
+    }
+
+    /// Waits for an output, and returns the index that it depends on.
+    async fn peek(&mut self) -> Result<u64, Failure> {
+        if self.waiting.is_none() && !self.shard.is_deleted() {
+            self.waiting = tokio::select! {
+                biased;
+                output = self.outputs.recv() => output,
+                () = self.node.stopped() => return Err(STOPPING),
+            };
+        }
+        self.waiting
+            .as_ref()
+            .map(|(after, _)| *after)
+            .ok_or(DELETED)
+    }
+
+    /// The next output, committed or not. Gives back the credit that it used.
+    async fn take(&mut self) -> Result<Output, Failure> {
+        self.peek().await?;
+        let (_, output) = self.waiting.take().ok_or(DELETED)?;
+        match &output {
+            Output::Refused { refusal, .. } => return Err(self.refused(refusal)),
+            Output::Confirm { .. } => self.confirmed += 1,
+            Output::Deliver { message, .. } | Output::GetOk { message, .. } => {
+                let (connection, bytes) = (self.key.connection, credit_bytes(message));
+                self.execute(Command::Drained { connection, bytes });
+            }
+            Output::Reply(_) | Output::Return { .. } | Output::Cancelled { .. } => {}
+        }
+        Ok(output)
+    }
+
+    fn request(&self, request: Request) {
+        let channel = self.key;
+        self.execute(Command::Request { channel, request });
     }
 
     fn execute(&self, command: Command) {
@@ -212,48 +284,25 @@ impl<'a> Client<'a> {
     }
 
     fn in_batch<T>(&self, work: impl FnOnce(&mut Batch<'_>, &mut Touched) -> T) -> T {
-        let mut touched = Touched::new();
-        let done = work(&mut self.shard.batch(self.node), &mut touched);
-        self.node.flush(&mut touched);
-        done
-    }
-
-    fn next_output(&self) -> Result<Output, Failure> {
-        while !self.shard.is_deleted() {
-            match self.outputs.recv_timeout(LOOK_EVERY) {
-                Ok(Output::Refused { refusal, .. }) => return Err(self.refused(&refusal)),
-                Ok(output) => return Ok(output),
-                Err(_) if *self.node.stopping.borrow() => {
-                    return Err(Failure::Unavailable("the server stops"));
-                }
-                Err(_) => {}
-            }
-        }
-        Err(Failure::Unavailable("the virtual host was deleted"))
+        self.shard.in_one_turn(&self.node, work)
     }
 
     fn refused(&self, refusal: &Refusal) -> Failure {
-        Failure::Refused(menzil_amqp::refusal::violation(
-            refusal,
-            self.shard.name.as_bytes(),
-        ))
-    }
-
-    fn wait_for_the_disk(&self) {
-        let appended = self.node.journal.appended(self.shard.id);
-        self.node.wait_committed(self.shard, appended);
+        let vhost = self.shard.name.as_bytes();
+        Failure::Refused(menzil_amqp::refusal::violation(refusal, vhost))
     }
 }
 
-impl Drop for Client<'_> {
+impl Drop for Client {
     fn drop(&mut self) {
         self.settle(Settle::Requeue);
         let connection = self.key.connection;
         self.shard.clients.lock().remove(&connection);
         self.execute(Command::ConnectionClosed { connection });
-        self.wait_for_the_disk();
     }
 }
 
+const STOPPING: Failure = Failure::Unavailable("the server is shutting down");
+const DELETED: Failure = Failure::Unavailable("the virtual host was deleted");
 const SETTLED_AT_ONCE: usize = 256;
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const RETRY_AFTER: Duration = Duration::from_millis(2);

@@ -18,7 +18,6 @@ pub mod recovery;
 pub mod shard_driver;
 pub(crate) mod shards;
 
-use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,11 +27,10 @@ use crate::meters::Metrics;
 use menzil_base::clock::Clock;
 use menzil_base::config::Settings;
 use menzil_base::tls::Tls;
-use menzil_core::{Command, Log};
-use menzil_journal::{Journal, OsDisk, Space};
-use menzil_model::fact::PublishedRef;
-use menzil_model::{Class, ConnectionId, Fact, ShardId};
-use parking_lot::{Condvar, Mutex};
+use menzil_core::Command;
+use menzil_journal::{Journal, OsDisk};
+use menzil_model::ConnectionId;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::alarms::{Alarm, Alarms};
@@ -41,7 +39,7 @@ use crate::events::Events;
 use crate::users::Users;
 use fetcher::Fetches;
 use link::Link;
-use shard_driver::{ShardDriver, Touched};
+use shard_driver::Touched;
 
 pub(crate) use commit::commit_loop;
 
@@ -50,8 +48,6 @@ const LOW_ROOM_BYTES: u64 = 256 << 10;
 
 /// Segments of dead bytes that wait for evacuation, past which publishers wait for it.
 const DEBT_SEGMENTS_MAX: u64 = 8;
-
-const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Times that one flush gives credit back and sends what that brings; see ADR 0001.
 const ROUNDS_MAX: u32 = 4;
@@ -71,7 +67,9 @@ pub struct Node {
     pub catalog: Arc<crate::catalog::Store>,
     pub logins: crate::access::Logins,
     pub(crate) connection_counts: crate::connection_counts::ConnectionCounts,
-    pub journal: Journal<OsDisk>,
+    pub log: crate::commit_log::CommitLog,
+    /// For reading, disk space, checkpoints and statistics. Appends go through `log`.
+    pub journal: Arc<Journal<OsDisk>>,
     pub(crate) pause: pause::Pause,
     pub shards: shards::Shards,
     pub(crate) fetches: Fetches,
@@ -90,9 +88,6 @@ pub struct Node {
     pub(crate) held_back: Mutex<Vec<Arc<Link>>>,
     /// One was entered in that list.
     pub(crate) publisher_waits: Notify,
-    /// Notified after each commit.
-    pub(crate) committed: Mutex<()>,
-    pub(crate) commits: Condvar,
     pub alarms: Alarms,
     pub events: Events,
     pub discards: crate::discards::Discards,
@@ -162,24 +157,6 @@ impl Node {
                 request,
             };
             batch.execute(command, touched);
-        }
-    }
-
-    /// Waits until the index is on disk. Not for tasks.
-    pub fn wait_committed(&self, shard: &ShardDriver, index: u64) {
-        self.wait_for(&shard.marks, index);
-    }
-
-    /// The same, for all that was appended to a shard so far.
-    pub fn wait_appended(&self, shard: ShardId) {
-        let marks = self.journal.marks(shard);
-        self.wait_for(&marks, marks.appended());
-    }
-
-    fn wait_for(&self, marks: &menzil_journal::Marks, index: u64) {
-        let mut committed = self.committed.lock();
-        while marks.committed() < index {
-            self.commits.wait_for(&mut committed, LOOK_EVERY);
         }
     }
 
@@ -287,124 +264,5 @@ impl Node {
 
     pub fn is_disk_full(&self) -> bool {
         self.alarms.is_raised(Alarm::DiskFull)
-    }
-}
-
-/// A shard's way into the journal, for one batch: the journal's backlog is locked with the
-/// first append and let go at the end, or where room runs short.
-pub(crate) struct ShardLog<'a> {
-    journal: &'a Journal<OsDisk>,
-    shard: ShardId,
-    batch: RefCell<Option<menzil_journal::Batch<'a>>>,
-    /// The last index of this batch that somebody may wait for; 0 is none.
-    awaited: u64,
-    /// The caller has reserved the disk space for what it declares.
-    is_reserved: bool,
-}
-
-impl<'a> ShardLog<'a> {
-    pub(crate) fn new(journal: &'a Journal<OsDisk>, shard: ShardId) -> Self {
-        Self {
-            journal,
-            shard,
-            batch: RefCell::new(None),
-            awaited: 0,
-            is_reserved: false,
-        }
-    }
-
-    fn batch(&mut self) -> &mut menzil_journal::Batch<'a> {
-        self.batch
-            .get_mut()
-            .get_or_insert_with(|| self.journal.batch())
-    }
-}
-
-/// More than envelope, entries and headers of a record take.
-const RECORD_OVERHEAD_BYTES: u64 = 4096;
-
-/// What a checkpoint says of an object beside what was asked for, about.
-const OBJECT_BYTES: u64 = 128;
-
-impl Log for ShardLog<'_> {
-    fn append(&mut self, fact: &Fact, references: u32) -> u64 {
-        let shard = self.shard;
-        let encode = |bytes: &mut Vec<u8>| fact.encode(bytes);
-        let position = self.batch().append(shard, fact.class(), references, encode);
-        self.awaited = position.index;
-        position.index
-    }
-
-    fn append_published(&mut self, published: &PublishedRef<'_>, references: u32) -> u64 {
-        let shard = self.shard;
-        let encode = |bytes: &mut Vec<u8>| published.encode(bytes);
-        let position = self
-            .batch()
-            .append(shard, Class::Message, references, encode);
-        self.awaited = position.index;
-        position.index
-    }
-
-    fn append_lazy(&mut self, fact: &Fact) -> u64 {
-        let shard = self.shard;
-        let encode = |bytes: &mut Vec<u8>| fact.encode(bytes);
-        self.batch().append_lazy(shard, fact.class(), encode).index
-    }
-
-    fn release(&mut self, index: u64, count: u32) {
-        let shard = self.shard;
-        self.batch().release(shard, index, count);
-    }
-
-    fn release_run(&mut self, first: u64, count: u64) {
-        let shard = self.shard;
-        self.batch().release_run(shard, first, count);
-    }
-
-    fn retain_run(&mut self, first: u64, count: u64) {
-        let shard = self.shard;
-        self.batch().retain_run(shard, first, count);
-    }
-
-    /// Room is counted, and made where there is too little: nobody holds back what the shard
-    /// moves itself, and that the disk is full shows only when a segment is prepared.
-    fn has_room(&self, bytes: u64) -> bool {
-        let bytes = bytes.saturating_add(RECORD_OVERHEAD_BYTES);
-        let mut batch = self.batch.borrow_mut();
-        let uncounted = batch.as_ref().map_or(0, menzil_journal::Batch::bytes);
-        let space = self.journal.space();
-        if space == Space::Ample && self.journal.fits(bytes.saturating_add(uncounted)) {
-            return true;
-        }
-        // The journal counts a batch when it ends, and whoever prepares may need its lock.
-        *batch = None;
-        match space {
-            Space::Ample => self.journal.make_room(bytes),
-            Space::Full => self.journal.has_room(bytes),
-        }
-    }
-
-    fn has_room_for_record(&self, bytes: u64) -> bool {
-        if !self.has_room(bytes) {
-            return false;
-        }
-        if self.journal.is_longer_than_segment(bytes) {
-            self.batch.take();
-        }
-        self.journal.make_room_for_record(self.shard, bytes)
-    }
-
-    fn may_grow(&self, bytes: u64) -> bool {
-        if self.is_reserved {
-            return true;
-        }
-        if !self.has_room(bytes) {
-            return false;
-        }
-        let bytes = bytes + OBJECT_BYTES;
-        self.journal.admit_checkpoint_bytes(bytes) || {
-            self.batch.take();
-            self.journal.grow_checkpoint_reserve(bytes)
-        }
     }
 }

@@ -14,6 +14,7 @@ pub mod catalog;
 pub mod changes;
 pub mod checkpoint;
 pub mod client;
+mod commit_log;
 mod connection_counts;
 pub mod discards;
 pub mod driver;

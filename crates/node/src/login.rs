@@ -14,11 +14,10 @@ use crate::users::lane_of;
 /// Who it is. Waits for its turn where many come at once; dropping the future gives the turn up.
 pub async fn login(node: &Node, attempt: Attempt<'_>) -> Result<Identity, LoginRefused> {
     let trial = Trial::begin(node, &attempt)?;
-    let mut stopping = node.stopping.subscribe();
     let verdict = tokio::select! {
         biased;
         verdict = authenticate(node, attempt) => verdict,
-        _ = stopping.wait_for(|stopping| *stopping) => Err(LoginRefused::Busy),
+        () = node.stopped() => Err(LoginRefused::Busy),
     };
     trial.end(verdict)
 }

@@ -18,6 +18,7 @@ pub use threads::Threads;
 
 use crate::alarms::Alarms;
 use crate::backends::Backends;
+use crate::commit_log::CommitLog;
 use crate::connection_counts::ConnectionCounts;
 use crate::driver::pause::Pause;
 use crate::driver::recovery::{Recovered, Recovery};
@@ -68,12 +69,13 @@ impl Startup {
         } = self;
         let pager = Pager::new(settings.data_dir.clone(), settings.paging_bytes_max.0);
         let mut recovery = Recovery::new(shards::shard_settings(&settings, &pager));
-        let journal = data_dir::open_journal(&settings, &mut recovery)?;
+        let journal = Arc::new(data_dir::open_journal(&settings, &mut recovery)?);
+        let log = CommitLog::new(&journal);
         stored_clock::resume(&mut clock, &mut recovery, journal.report().last_seconds);
         let (stopping, _) = watch::channel(false);
         users.catalog.recovered(recovery.catalog.clone());
         let check = |recovered: &[Recovered]| check(&settings, &users, recovered);
-        let shards = shards::start_shards(&settings, &clock, &journal, recovery, check)?;
+        let shards = shards::start_shards(&settings, &clock, (&journal, &log), recovery, check)?;
         let (call, calls) = mpsc::channel();
         let node = Arc::new(Node {
             clock,
@@ -98,8 +100,7 @@ impl Startup {
             assembling_bytes: AtomicU64::new(0),
             held_back: parking_lot::Mutex::default(),
             publisher_waits: tokio::sync::Notify::new(),
-            committed: parking_lot::Mutex::new(()),
-            commits: parking_lot::Condvar::new(),
+            log,
             alarms: Alarms::new(&settings),
             events: Events::new(&settings),
             discards: crate::discards::Discards::default(),
@@ -142,6 +143,6 @@ fn commit_start(node: &Node) {
         );
     }
     for shard in node.shards.all() {
-        node.wait_appended(shard.id);
+        node.log.sync_blocking(shard.id);
     }
 }

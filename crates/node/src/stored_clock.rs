@@ -33,12 +33,7 @@ pub(crate) fn resume(clock: &mut Clock, recovery: &mut Recovery, last_batch_seco
 
 /// Keeps the note true until the server stops.
 pub(crate) async fn renew_loop(node: Arc<Node>) {
-    let mut stopping = node.stopping.subscribe();
-    loop {
-        tokio::select! {
-            () = tokio::time::sleep(Duration::from_millis(GRAIN_MS)) => {}
-            _ = stopping.wait_for(|stopping| *stopping) => return,
-        }
+    while node.sleep(Duration::from_millis(GRAIN_MS)).await {
         if is_due(&node) {
             let node = Arc::clone(&node);
             let _ = tokio::task::spawn_blocking(move || renew(&node)).await;

@@ -38,7 +38,6 @@ async fn log_discards(node: Arc<Node>) {
 
 /// Keeps the tasks of each virtual host running for as long as it is there, until the server stops.
 async fn tend(node: Arc<Node>) {
-    let mut stopping = node.stopping.subscribe();
     let mut running = BTreeMap::new();
     loop {
         let mut before = std::mem::take(&mut running);
@@ -52,7 +51,7 @@ async fn tend(node: Arc<Node>) {
         drop(before);
         tokio::select! {
             () = node.shards.changed.notified() => {}
-            _ = stopping.wait_for(|stopping| *stopping) => break,
+            () = node.stopped() => break,
         }
     }
     for mut tasks in running.into_values() {

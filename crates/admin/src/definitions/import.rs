@@ -215,7 +215,7 @@ fn declare(
         }
         tell(imported.new + imported.kept);
         if node.journal.pending_bytes() >= node.settings.journal_pending_bytes_max.0 {
-            node.wait_appended(shard.id);
+            node.log.sync_blocking(shard.id);
         }
     }
     Ok(())

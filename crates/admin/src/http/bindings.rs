@@ -5,7 +5,6 @@ use axum::response::IntoResponse as _;
 use base64ct::{Base64UrlUnpadded, Encoding as _};
 use menzil_core::{BindingView, Bindings, ExchangeBind, Object, QueueBind, Request};
 use menzil_model::{Name, Table};
-use menzil_node::client::Client;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
 use sha2::{Digest as _, Sha256};
@@ -218,16 +217,15 @@ async fn show(survey: Survey, Path(ends): Path<Ends>) -> Reply {
     tag = "bindings"
 )]
 async fn unbind(change: Change, Path(ends): Path<Ends>) -> Reply {
-    let work = move |client: &mut Client<'_>| {
-        let binding = ends.find(client.shard)?;
-        client.ask(request(
+    let shard = Arc::clone(&change.shard);
+    let binding = blocking(move || ends.find(&shard)).await?;
+    change
+        .ask(request(
             binding,
             Request::QueueUnbind,
             Request::ExchangeUnbind,
-        ))?;
-        no_content()
-    };
-    change.carry_out(work).await
+        ))
+        .await
 }
 
 fn request(

@@ -41,28 +41,30 @@ impl FromRequestParts<Admin> for Change {
 }
 
 impl Change {
-    /// One request, and 204.
+    /// Makes one request, and answers 204.
     pub(super) async fn ask(self, request: Request) -> Reply {
-        self.carry_out(|client| {
-            client.ask(request)?;
-            no_content()
-        })
-        .await
+        let work = |mut client: Client| async move { client.ask(request).await };
+        self.carry_out(work).await?;
+        no_content()
     }
 
-    /// Runs it with the caller's permissions, and answers once all that it did is on disk.
-    pub(super) async fn carry_out(
+    /// Runs `work` with the caller's permissions, and returns once everything it did is on disk.
+    /// It runs to its end even if the HTTP client disconnects.
+    pub(super) async fn carry_out<
+        T: Send + 'static,
+        F: Future<Output = Result<T, Failure>> + Send,
+    >(
         self,
-        work: impl FnOnce(&mut Client<'_>) -> Reply + Send + 'static,
-    ) -> Reply {
-        blocking(move || {
-            work(&mut Client::open(
-                &self.node,
-                &self.shard,
-                &self.caller.identity,
-            )?)
-        })
-        .await
+        work: impl FnOnce(Client) -> F + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let task = tokio::spawn(async move {
+            let (node, id) = (Arc::clone(&self.node), self.shard.id);
+            let done =
+                work(Client::open(self.node, self.shard, &self.caller.identity).await?).await;
+            node.log.sync(id).await;
+            done
+        });
+        Ok(task.await.map_err(ApiError::internal)??)
     }
 }
 

@@ -2,9 +2,9 @@
 
 use base64ct::{Base64, Encoding as _};
 use bytes::Bytes;
-use menzil_core::Publish;
+use menzil_core::{Output, Publish};
 use menzil_model::text_of;
-use menzil_node::client::{Client, Got, Published, Settle};
+use menzil_node::client::{Client, Got, Settle};
 
 use super::change::{Change, missing};
 use super::fields::{Count, Rest, Short};
@@ -63,17 +63,23 @@ async fn publish(
     request: axum::extract::Request,
 ) -> Reply {
     let body = read_body(&change.node, request, MESSAGES_BYTES_MAX).await?;
-    let work = move |client: &mut Client<'_>| {
-        exchanges::find(client.shard, &name).map_err(|_| missing("exchange_not_found"))?;
-        match client.publish(publish_of(client.node, &name, body::parse(&body)?)?)? {
-            Published::Routed => ok(&json!({ "routed": true })),
-            Published::Unroutable => ok(&json!({ "routed": false })),
-            Published::Refused => Err(ApiError::bad_request(
-                "Unable to publish message. Check queue limits.",
-            )),
-        }
+    exchanges::find(&change.shard, &name).map_err(|_| missing("exchange_not_found"))?;
+    let node = Arc::clone(&change.node);
+    let publish = blocking(move || publish_of(&node, &name, body::parse(&body)?)).await?;
+    let work = |mut client: Client| async move {
+        client.publish(publish).await?;
+        client.next().await
     };
-    change.carry_out(work).await
+    // A return precedes the confirm of a message that was not routed.
+    let Output::Confirm { accepted, .. } = change.carry_out(work).await? else {
+        return ok(&json!({ "routed": false }));
+    };
+    if !accepted {
+        return Err(ApiError::bad_request(
+            "Unable to publish message. Check queue limits.",
+        ));
+    }
+    ok(&json!({ "routed": true }))
 }
 
 fn publish_of(node: &Node, exchange: &Short, message: NewMessage) -> Result<Publish, ApiError> {
@@ -151,24 +157,30 @@ async fn get(
     Path((_, name)): Path<(String, Short)>,
     Body(wanted): Body<Wanted>,
 ) -> Reply {
-    let work = move |client: &mut Client<'_>| {
-        queues::find(client.shard, &name).map_err(|_| missing("queue_not_found"))?;
+    queues::find(&change.shard, &name).map_err(|_| missing("queue_not_found"))?;
+    let work = |mut client: Client| async move {
         let (mut messages, mut bytes) = (Vec::new(), 0);
         while (messages.len() as u64) < wanted.count.0.min(MESSAGES_MAX)
             && bytes < MESSAGES_BYTES_MAX as u64
-            && let Some(got) = client.get(name.name())?
+            && let Some(got) = client.get(name.name()).await?
         {
             bytes += got.message.total_bytes();
-            messages.push(json(&got, &wanted));
+            messages.push(got);
         }
         client.settle(match wanted.ackmode {
             AckMode::AckRequeueTrue | AckMode::RejectRequeueTrue => Settle::Requeue,
             AckMode::AckRequeueFalse => Settle::Acknowledge,
             AckMode::RejectRequeueFalse => Settle::Reject,
         });
-        ok(&messages)
+        Ok((messages, wanted))
     };
-    change.carry_out(work).await
+    let (messages, wanted) = change.carry_out(work).await?;
+    blocking(move || {
+        ok(&Vec::from_iter(
+            messages.iter().map(|got| json(got, &wanted)),
+        ))
+    })
+    .await
 }
 
 fn json(got: &Got, wanted: &Wanted) -> Value {
@@ -214,9 +226,8 @@ async fn replay(
 ) -> Reply {
     let ready = queues::find(&change.shard, &name)?.ready;
     let count = asked.count.map_or(ready, |count| count.min(ready));
-    change
-        .carry_out(move |client| ok(&client.replay(&name.name(), count)?))
-        .await
+    let work = move |mut client: Client| async move { client.replay(&name.name(), count).await };
+    ok(&change.carry_out(work).await?)
 }
 
 const MESSAGES_MAX: u64 = 10_000;

@@ -178,7 +178,8 @@ async fn memory(_: Monitor, survey: Survey, Path(name): Path<String>) -> Reply {
 /// Whether a channel can be opened in that virtual host, and the journal commits.
 #[utoipa::path(get, path = "/api/aliveness-test/{vhost}", tag = "node")]
 async fn aliveness(change: Change) -> Reply {
-    change.carry_out(|_| ok(&json!({ "status": "ok" }))).await
+    change.carry_out(|_| async { Ok(()) }).await?;
+    ok(&json!({ "status": "ok" }))
 }
 
 /// Has nothing to do on a single node.

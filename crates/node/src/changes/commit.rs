@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use menzil_model::{Class, Fact, Name, ShardId};
+use menzil_model::{Fact, Name, ShardId};
 use parking_lot::MutexGuard;
 
 use super::{ChangeError, Draft};
@@ -77,16 +77,13 @@ impl<'a> Turn<'a> {
         self.end_sessions_of_deleted(&draft.catalog);
         let catalog = Arc::new(catalog);
         let mut appended = store.appended.lock();
-        node.journal
-            .append(ShardId::CATALOG, Class::Topology, 0, |bytes| {
-                bytes.extend_from_slice(&record);
-            });
+        node.log.append_to_catalog(&record);
         *appended = Arc::clone(&catalog);
         drop(appended);
         store
             .bytes
             .fetch_add(record.len() as u64, Ordering::Relaxed);
-        node.wait_appended(ShardId::CATALOG);
+        node.log.sync_blocking(ShardId::CATALOG);
         *store.in_force.lock() = catalog;
         let changed = draft.catalog;
         // Of clients that came meanwhile.

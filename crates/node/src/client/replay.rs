@@ -1,4 +1,4 @@
-//! Sending what a queue captured through its exchanges again.
+//! Routes the messages that a queue captured through their original exchanges again.
 
 use bytes::Bytes;
 use menzil_base::log;
@@ -20,33 +20,33 @@ pub struct Replayed {
     remaining: u64,
 }
 
-impl Client<'_> {
+impl Client {
     /// Of so many messages from the head. Those that stay are held until the end, so that those
     /// behind them can be reached.
-    pub fn replay(&mut self, queue: &Name, count: u64) -> Result<Replayed, Failure> {
+    pub async fn replay(&mut self, queue: &Name, count: u64) -> Result<Replayed, Failure> {
         let mut done = Replayed::default();
         for _ in 0..count {
             if self.unsettled.len() >= HELD_MAX {
                 break;
             }
-            let Some(got) = self.get(queue.clone())? else {
+            let Some(got) = self.get(queue.clone()).await? else {
                 break;
             };
-            if self.guard.is_some() && self.permitted(&as_publish(&got.message)).is_err() {
-                done.denied += 1;
-                continue;
-            }
-            let delivery = (self.key, got.delivery_tag);
-            match self.in_batch(|batch, touched| batch.reroute(delivery, &got.message, touched)) {
-                Ok(()) => {
+            let (delivery, message) = ((self.key, got.delivery_tag), &got.message);
+            let moved = self.if_permitted(as_publish(message), |_, batch, touched| {
+                batch.reroute(delivery, message, touched)
+            });
+            match moved.await {
+                Ok(Ok(())) => {
                     self.unsettled.pop();
                     done.replayed += 1;
                 }
-                Err(Stays::Unroutable) => done.unroutable += 1,
-                Err(Stays::Refused) => done.refused += 1,
+                Ok(Err(Stays::Unroutable)) => done.unroutable += 1,
+                Ok(Err(Stays::Refused)) => done.refused += 1,
+                Err(_) => done.denied += 1,
             }
             if self.node.is_journal_behind() {
-                self.wait_for_the_disk();
+                self.node.log.sync(self.shard.id).await;
             }
         }
         self.settle(Settle::Requeue);

@@ -126,7 +126,7 @@ fn checkpoint_others(node: &Node) -> Result<(), CheckpointError> {
         node.journal.install_checkpoint(freeze, &[&deleted])?;
     }
     if let Some((freeze, payload)) = node.catalog.freeze(&node.journal) {
-        node.wait_appended(ShardId::CATALOG);
+        node.log.sync_blocking(ShardId::CATALOG);
         node.journal.install_checkpoint(freeze, &[&payload])?;
     }
     Ok(())
@@ -157,7 +157,7 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
             ("held_ms", &held_ms),
         ],
     );
-    node.wait_committed(shard, index);
+    node.log.committed_blocking(&shard.marks, index);
     // They alone grow without asking for room, and no message depends on them.
     if counts.is_empty() || node.journal.holds_checkpoint(payload.len() as u64) {
         counts.clear();

@@ -13,7 +13,7 @@ use super::shard_driver::Touched;
 /// covered may or may not be on disk, so nobody may be told that it is.
 pub(crate) fn commit_loop(node: &Arc<Node>) {
     let mut released = Touched::new();
-    let done = node.journal.run(|_| {
+    let done = node.log.run(|| {
         let now = Instant::now();
         for shard in node.shards.all() {
             released.append(&mut shard.waiting.lock());
@@ -27,8 +27,6 @@ pub(crate) fn commit_loop(node: &Arc<Node>) {
         }
         node.flush(&mut released);
         node.let_publishers_go_on();
-        drop(node.committed.lock());
-        node.commits.notify_all();
     });
     match done {
         Ok(()) | Err(StorageError::Closed) => {}

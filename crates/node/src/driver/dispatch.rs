@@ -35,11 +35,11 @@ impl Outlet<'_> {
         }
     }
 
-    /// An client has no link, and waits for the journal by itself.
+    /// An in-process client has no link, and waits for the commit itself.
     #[cold]
-    fn tell_errand(&self, to: ConnectionId, output: Output) {
+    fn tell_client(&self, to: ConnectionId, after: u64, output: Output) {
         if let Some(mailbox) = self.driver.clients.lock().get(&to) {
-            let _ = mailbox.send(output);
+            let _ = mailbox.send((after, output));
         }
     }
 
@@ -100,14 +100,16 @@ impl Effects for Outlet<'_> {
         };
         if let Some(outbound) = self.outbound(to) {
             outbound.handle(effect);
-        } else if let Effect::Channel { output, .. } = effect {
-            self.tell_errand(to, output);
+        } else if let Effect::Channel { after, output, .. } = effect {
+            self.tell_client(to, after, output);
         }
     }
 
     fn deliver(&mut self, delivery: &Delivering<'_>) {
         if let Some(outbound) = self.outbound(delivery.to.connection) {
             outbound.deliver(delivery);
+        } else {
+            self.tell_client(delivery.to.connection, delivery.after, delivery.output());
         }
     }
 
@@ -121,7 +123,7 @@ impl Effects for Outlet<'_> {
         if let Some(outbound) = self.outbound(to.connection) {
             outbound.confirm(to, after, sequence, accepted);
         } else {
-            self.tell_errand(to.connection, Output::Confirm { sequence, accepted });
+            self.tell_client(to.connection, after, Output::Confirm { sequence, accepted });
         }
     }
 }

@@ -4,8 +4,8 @@ mod access;
 mod mqtt;
 mod observe;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
 
 use menzil_core::{
     Census, ChannelKey, Command, Counters, Definition, Delay, DelaySummary, Effective, Frozen,
@@ -17,11 +17,12 @@ use menzil_model::fact::PolicyDefinition;
 use menzil_model::{ConnectionId, DeliveryTag, Map, Message, Name, Sequence, ShardId};
 use menzil_mqtt::Traffic;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc};
 
+use super::Node;
 use super::dispatch::{Open, Outlet, stop_if_panicking};
 use super::link::{Link, OutboundGuard};
-use super::{Node, ShardLog};
+use crate::commit_log::ShardLog;
 use crate::meters::histogram::BYTES;
 use crate::meters::{Latencies, Meters};
 
@@ -40,8 +41,8 @@ pub struct ShardDriver {
     /// The shard's next deadline is earlier than its timer knows.
     pub(crate) timer: Notify,
     pub latencies: Mutex<Latencies>,
-    /// Where answers go for clients within the process.
-    pub(crate) clients: Mutex<Map<ConnectionId, mpsc::Sender<Output>>>,
+    /// The mailboxes of in-process clients.
+    pub(crate) clients: Mutex<Map<ConnectionId, mpsc::UnboundedSender<(u64, Output)>>>,
     /// What its MQTT clients sent.
     pub mqtt_received: Mutex<Traffic>,
     /// What they were sent.
@@ -104,7 +105,7 @@ impl ShardDriver {
             driver: self,
             now_ms: node.clock.now_ms(),
             state,
-            log: ShardLog::new(&node.journal, self.id),
+            log: node.log.shard(self.id),
             open: Open::default(),
             visit: None,
             left: None,
@@ -218,9 +219,7 @@ impl ShardDriver {
         if self.is_deleted() {
             return None;
         }
-        state
-            .shard
-            .finish(&mut ShardLog::new(&node.journal, self.id));
+        state.shard.finish(&mut node.log.shard(self.id));
         let frozen = state.shard.freeze_draft(draft);
         Some((frozen, node.journal.freeze(self.id)))
     }
@@ -238,7 +237,7 @@ impl ShardDriver {
 
     /// Before a clean stop.
     pub(crate) fn stop(&self, node: &Node) {
-        let mut log = ShardLog::new(&node.journal, self.id);
+        let mut log = node.log.shard(self.id);
         self.state.lock().shard.stop(&mut log);
     }
 }

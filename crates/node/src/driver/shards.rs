@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use menzil_core::Log as _;
 use menzil_core::{Shard, ShardSettings};
 use menzil_journal::Freeze;
 use menzil_model::{Name, ShardId};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
+use super::Node;
 use super::shard_driver::ShardDriver;
-use super::{Node, ShardLog};
 use crate::catalog::VirtualHost;
 
 /// By name. Readers take the list as it is, and hold nobody up who changes it; that is done in the
@@ -57,12 +58,8 @@ impl Shards {
         let next = || ShardId(self.all().map(|one| one.id.0).max().unwrap_or(0) + 1);
         let id = self.vacant.lock().pop_first().unwrap_or_else(next);
         let mut shard = Shard::new(self.settings.clone());
-        shard.start(
-            node.clock.now_ms(),
-            name,
-            &mut ShardLog::new(&node.journal, id),
-        );
-        let driver = ShardDriver::new(id, name.clone(), shard, node.journal.marks(id));
+        shard.start(node.clock.now_ms(), name, &mut node.log.shard(id));
+        let driver = ShardDriver::new(id, name.clone(), shard, node.log.marks(id));
         driver.describe(described);
         let mut all = self.all.write();
         let place = all.partition_point(|one| one.name < *name);
@@ -73,7 +70,7 @@ impl Shards {
     /// Returns once that is on disk. Not for tasks.
     pub(crate) fn delete(&self, node: &Node, driver: &ShardDriver) {
         let was = driver.vacate(node);
-        node.wait_appended(driver.id);
+        node.log.sync_blocking(driver.id);
         Arc::make_mut(&mut self.all.write()).retain(|one| one.id != driver.id);
         self.changed.notify_one();
         for link in node.links.lock().values() {
@@ -84,7 +81,7 @@ impl Shards {
         driver.waiting.lock().clear();
         was.needs(&mut |first, count, references| {
             for _ in 0..references {
-                node.journal.batch().release_run(driver.id, first, count);
+                node.log.shard(driver.id).release_run(first, count);
             }
         });
         self.vacant.lock().insert(driver.id);

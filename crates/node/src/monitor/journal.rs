@@ -12,7 +12,6 @@ use crate::driver::Node;
 
 /// Tells publishers when the disk fills up and when it has room again.
 pub(crate) async fn watch(node: Arc<Node>) {
-    let mut stopping = node.stopping.subscribe();
     let mut stall = Stall::default();
     loop {
         // Segments are prepared between commits too, and publishers wait for them: the journal
@@ -20,7 +19,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
         tokio::select! {
             () = tokio::time::sleep(LOOK_EVERY) => {}
             () = node.publisher_waits.notified() => {}
-            _ = stopping.wait_for(|stopping| *stopping) => return,
+            () = node.stopped() => return,
         }
         node.let_publishers_go_on();
         let full = node.journal.space() == Space::Full;

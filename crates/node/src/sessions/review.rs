@@ -48,7 +48,7 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
             }
         });
         if has_any {
-            node.wait_appended(shard.id);
+            node.log.sync_blocking(shard.id);
         }
     }
 }

@@ -9,6 +9,7 @@ use menzil_core::ShardSettings;
 use menzil_journal::{Journal, OsDisk};
 use menzil_model::Name;
 
+use crate::commit_log::CommitLog;
 use crate::driver::recovery::{Recovered, Recovery};
 use crate::driver::shard_driver::ShardDriver;
 use crate::driver::shards::Shards;
@@ -21,7 +22,7 @@ use crate::sessions::session_settings;
 pub(super) fn start_shards(
     settings: &Settings,
     clock: &Clock,
-    journal: &Journal<OsDisk>,
+    (journal, commit_log): (&Journal<OsDisk>, &CommitLog),
     mut recovery: Recovery,
     check: impl FnOnce(&[Recovered]) -> Result<(), String>,
 ) -> Result<Shards, String> {
@@ -65,11 +66,8 @@ pub(super) fn start_shards(
     }
     journal.needs_known();
     for mut one in recovered {
-        one.shard.start(
-            clock.now_ms(),
-            &one.name,
-            &mut crate::driver::ShardLog::new(journal, one.id),
-        );
+        one.shard
+            .start(clock.now_ms(), &one.name, &mut commit_log.shard(one.id));
         let objects = one.shard.summary();
         log::info(
             if one.is_new {
@@ -85,7 +83,12 @@ pub(super) fn start_shards(
                 ("messages", &objects.messages),
             ],
         );
-        let driver = ShardDriver::new(one.id, one.name.clone(), one.shard, journal.marks(one.id));
+        let driver = ShardDriver::new(
+            one.id,
+            one.name.clone(),
+            one.shard,
+            commit_log.marks(one.id),
+        );
         driver.describe(recovery.catalog.vhost(one.name.as_bytes()));
         shards.push(Arc::new(driver));
     }

@@ -14,14 +14,10 @@ pub(crate) async fn system_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
     if interval.is_zero() {
         return;
     }
-    let mut stopping = node.stopping.subscribe();
     let mut tree = Tree::default();
-    loop {
+    tree.renew(&node, &shard);
+    while node.sleep(interval).await {
         tree.renew(&node, &shard);
-        tokio::select! {
-            () = tokio::time::sleep(interval) => {}
-            _ = stopping.wait_for(|stopping| *stopping) => return,
-        }
     }
 }
 

@@ -8,7 +8,7 @@ use parking_lot::MutexGuard;
 
 use super::{Batch, ShardDriver, Touched};
 use crate::catalog::VirtualHost;
-use crate::driver::{Node, ShardLog};
+use crate::driver::Node;
 use crate::null_log::NullLog;
 
 impl ShardDriver {
@@ -27,8 +27,9 @@ impl ShardDriver {
     /// yet find an empty one, of which nothing is written.
     pub(in crate::driver) fn vacate(&self, node: &Node) -> Shard {
         let mut state = self.state.lock();
-        ShardLog::new(&node.journal, self.id).append(&Fact::VirtualHostDeleted, 0);
+        node.log.shard(self.id).append(&Fact::VirtualHostDeleted, 0);
         self.is_deleted.store(true, Ordering::Release);
+        self.clients.lock().clear();
         node.subscriber_memory.limit_for(&self.subscriber_share, 0);
         state.null_log = Some(NullLog::default());
         std::mem::replace(&mut state.shard, Shard::new(node.shards.settings.clone()))

@@ -29,7 +29,7 @@ impl ShardDriver {
             shard.revoke_session(outlet.now_ms, client.session, log, &mut outlet);
         });
         if has_any {
-            node.wait_appended(self.id);
+            node.log.sync_blocking(self.id);
         }
     }
 
@@ -96,7 +96,7 @@ impl ShardDriver {
                 }
             });
         }
-        node.wait_appended(self.id);
+        node.log.sync_blocking(self.id);
         count
     }
 
@@ -110,7 +110,7 @@ impl ShardDriver {
                 shard.delete_retained(outlet.now_ms, (filter, behind.as_deref()), log, &mut outlet)
             });
             // Each time, or millions of topics would pile up before the disk.
-            node.wait_appended(self.id);
+            node.log.sync_blocking(self.id);
             count += slice.found.len();
             behind = slice.behind;
             if behind.is_none() {
@@ -120,7 +120,7 @@ impl ShardDriver {
         None
     }
 
-    pub(super) fn in_one_turn<T>(
+    pub(crate) fn in_one_turn<T>(
         &self,
         node: &Node,
         work: impl FnOnce(&mut Batch<'_>, &mut Touched) -> T,

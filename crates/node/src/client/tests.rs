@@ -1,0 +1,111 @@
+//! Clients of a real node, with a journal on disk.
+
+use menzil_base::config::{Settings, Size};
+use menzil_core::{Consume, QueueDeclare};
+use menzil_model::Table;
+
+use super::*;
+use crate::startup::Startup;
+
+const CREDIT_BYTES: u64 = 64 << 10;
+
+/// A client that has declared the durable queue `q`.
+async fn client(directory: &tempfile::TempDir) -> Client {
+    let settings = Settings {
+        data_dir: directory.path().into(),
+        segment_bytes: Size::mib(4),
+        delivery_credit_bytes: Size(CREDIT_BYTES),
+        ..Settings::default()
+    };
+    let (node, _threads) = Startup::new(settings)
+        .unwrap()
+        .open(|_, _, _| Ok(()))
+        .unwrap();
+    let shard = node.shards.get(b"/").unwrap();
+    let mut client = Client::open(node, shard, &Identity::owner()).await.unwrap();
+    let declare = QueueDeclare {
+        queue: "q".into(),
+        passive: false,
+        durable: true,
+        exclusive: false,
+        auto_delete: false,
+        nowait: false,
+        arguments: Table::default(),
+        entropy: 0,
+    };
+    client.ask(Request::QueueDeclare(declare)).await.unwrap();
+    client
+}
+
+fn persistent() -> Publish {
+    Publish {
+        exchange: Name::empty(),
+        routing_key: "q".into(),
+        mandatory: false,
+        properties: Bytes::from_static(&[0x10, 0, 2]),
+        body: vec![vec![0; 1024].into()],
+    }
+}
+
+#[tokio::test]
+async fn publishes_are_limited_by_credit_and_confirmed_after_their_commit() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut client = client(&directory).await;
+    let marks = Arc::clone(&client.shard.marks);
+    for number in 1..=20 {
+        assert_eq!(client.publish(persistent()).await.unwrap(), number);
+        let (index, confirm) = (marks.appended(), client.next().await.unwrap());
+        assert!(
+            matches!(confirm, Output::Confirm { sequence, accepted: true } if sequence == number)
+        );
+        assert!(marks.committed() >= index);
+    }
+    for _ in 0..UNCONFIRMED_MAX {
+        client.publish(persistent()).await.unwrap();
+    }
+    assert!(client.publish(persistent()).await.is_err());
+    client.next().await.unwrap();
+    assert!(client.has_credit());
+}
+
+#[tokio::test]
+async fn deliveries_are_limited_by_credit_and_requeued_on_drop() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut client = client(&directory).await;
+    for _ in 0..500 {
+        client.publish(persistent()).await.unwrap();
+    }
+    for _ in 0..500 {
+        client.next().await.unwrap();
+    }
+    let consume = Consume {
+        queue: "q".into(),
+        consumer_tag: "c".into(),
+        no_local: false,
+        reply_entropy: 0,
+        no_ack: false,
+        exclusive: false,
+        nowait: true,
+        arguments: Table::default(),
+        entropy: 0,
+    };
+    client.send(Request::Consume(consume)).await.unwrap();
+    for _ in 0..500 {
+        assert!(client.outputs.len() as u64 <= CREDIT_BYTES / 1024 + 1);
+        assert!(matches!(client.next().await, Ok(Output::Deliver { .. })));
+    }
+    let shard = Arc::clone(&client.shard);
+    assert_eq!(shard.numbers_of(b"q").unwrap().ready, 0);
+    drop(client);
+    assert_eq!(shard.numbers_of(b"q").unwrap().ready, 500);
+}
+
+#[tokio::test]
+async fn deleting_the_virtual_host_ends_a_wait() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut client = client(&directory).await;
+    let (node, shard) = (Arc::clone(&client.node), Arc::clone(&client.shard));
+    let (next, ()) =
+        tokio::join!(biased; client.next(), async { node.shards.delete(&node, &shard) });
+    assert!(matches!(next, Err(Failure::Unavailable(why)) if why.contains("deleted")));
+}

@@ -1,0 +1,127 @@
+//! Appends one shard's facts, and reserves disk space for them.
+
+use std::cell::RefCell;
+
+use menzil_core::Log;
+use menzil_journal::{Journal, OsDisk, Space};
+use menzil_model::fact::PublishedRef;
+use menzil_model::{Class, Fact, ShardId};
+
+/// A shard's way into the journal, for one batch: the journal's backlog is locked with the
+/// first append and let go at the end, or where room runs short.
+pub(crate) struct ShardLog<'a> {
+    journal: &'a Journal<OsDisk>,
+    shard: ShardId,
+    batch: RefCell<Option<menzil_journal::Batch<'a>>>,
+    /// The last index of this batch that somebody may wait for; 0 is none.
+    pub(crate) awaited: u64,
+    /// The caller has reserved the disk space for what it declares.
+    pub(crate) is_reserved: bool,
+}
+
+impl<'a> ShardLog<'a> {
+    pub(super) fn new(journal: &'a Journal<OsDisk>, shard: ShardId) -> Self {
+        Self {
+            journal,
+            shard,
+            batch: RefCell::new(None),
+            awaited: 0,
+            is_reserved: false,
+        }
+    }
+
+    fn batch(&mut self) -> &mut menzil_journal::Batch<'a> {
+        self.batch
+            .get_mut()
+            .get_or_insert_with(|| self.journal.batch())
+    }
+}
+
+/// More than envelope, entries and headers of a record take.
+const RECORD_OVERHEAD_BYTES: u64 = 4096;
+
+/// What a checkpoint says of an object beside what was asked for, about.
+const OBJECT_BYTES: u64 = 128;
+
+impl Log for ShardLog<'_> {
+    fn append(&mut self, fact: &Fact, references: u32) -> u64 {
+        let shard = self.shard;
+        let encode = |bytes: &mut Vec<u8>| fact.encode(bytes);
+        let position = self.batch().append(shard, fact.class(), references, encode);
+        self.awaited = position.index;
+        position.index
+    }
+
+    fn append_published(&mut self, published: &PublishedRef<'_>, references: u32) -> u64 {
+        let shard = self.shard;
+        let encode = |bytes: &mut Vec<u8>| published.encode(bytes);
+        let position = self
+            .batch()
+            .append(shard, Class::Message, references, encode);
+        self.awaited = position.index;
+        position.index
+    }
+
+    fn append_lazy(&mut self, fact: &Fact) -> u64 {
+        let shard = self.shard;
+        let encode = |bytes: &mut Vec<u8>| fact.encode(bytes);
+        self.batch().append_lazy(shard, fact.class(), encode).index
+    }
+
+    fn release(&mut self, index: u64, count: u32) {
+        let shard = self.shard;
+        self.batch().release(shard, index, count);
+    }
+
+    fn release_run(&mut self, first: u64, count: u64) {
+        let shard = self.shard;
+        self.batch().release_run(shard, first, count);
+    }
+
+    fn retain_run(&mut self, first: u64, count: u64) {
+        let shard = self.shard;
+        self.batch().retain_run(shard, first, count);
+    }
+
+    /// Room is counted, and made where there is too little: nobody holds back what the shard
+    /// moves itself, and that the disk is full shows only when a segment is prepared.
+    fn has_room(&self, bytes: u64) -> bool {
+        let bytes = bytes.saturating_add(RECORD_OVERHEAD_BYTES);
+        let mut batch = self.batch.borrow_mut();
+        let uncounted = batch.as_ref().map_or(0, menzil_journal::Batch::bytes);
+        let space = self.journal.space();
+        if space == Space::Ample && self.journal.fits(bytes.saturating_add(uncounted)) {
+            return true;
+        }
+        // The journal counts a batch when it ends, and whoever prepares may need its lock.
+        *batch = None;
+        match space {
+            Space::Ample => self.journal.make_room(bytes),
+            Space::Full => self.journal.has_room(bytes),
+        }
+    }
+
+    fn has_room_for_record(&self, bytes: u64) -> bool {
+        if !self.has_room(bytes) {
+            return false;
+        }
+        if self.journal.is_longer_than_segment(bytes) {
+            self.batch.take();
+        }
+        self.journal.make_room_for_record(self.shard, bytes)
+    }
+
+    fn may_grow(&self, bytes: u64) -> bool {
+        if self.is_reserved {
+            return true;
+        }
+        if !self.has_room(bytes) {
+            return false;
+        }
+        let bytes = bytes + OBJECT_BYTES;
+        self.journal.admit_checkpoint_bytes(bytes) || {
+            self.batch.take();
+            self.journal.grow_checkpoint_reserve(bytes)
+        }
+    }
+}
