@@ -9,7 +9,7 @@ mod event;
 mod subscriber;
 
 use std::fmt::{Display, Write as _};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use menzil_journal::{CheckpointError, Damage, ReadError, TornTail};
 use menzil_model::{ConnectionId, Escaped, Name, Position, text_of};
@@ -157,30 +157,16 @@ fn as_json(time: &str, level: LogLevel, message: &str, fields: &[Field<'_>]) -> 
     format!("{}\n", Value::Object(object))
 }
 
-/// `2026-11-30T16:10:14.123Z`, from the days since 1970 by the civil calendar.
+/// Formats milliseconds since 1970 as `2026-11-30T16:10:14.123Z`. Years after 9999 have more digits.
 pub fn timestamp(millis: u64) -> String {
-    let (days, of_day) = (millis / 86_400_000, millis % 86_400_000);
-    // Years start in March, so that the leap day is the last of one; eras have 400 years.
-    let days = days + 719_468;
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
-    let year_of_era =
-        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted_month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * shifted_month + 2) / 5 + 1;
-    let month = if shifted_month < 10 {
-        shifted_month + 3
-    } else {
-        shifted_month - 9
-    };
-    let year = era * 400 + year_of_era + u64::from(month <= 2);
-    format!(
-        "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{:03}Z",
-        of_day / 3_600_000,
-        of_day / 60_000 % 60,
-        of_day / 1000 % 60,
-        of_day % 1000
-    )
+    // `humantime` fails after the year 9999, and clients choose delays. The calendar repeats every
+    // 400 years, so format the time within its cycle and add the whole cycles to the year.
+    const CYCLE_MS: u64 = 146_097 * 86_400_000;
+    let time = UNIX_EPOCH + Duration::from_millis(millis % CYCLE_MS);
+    let text = humantime::format_rfc3339_millis(time).to_string();
+    let (year, rest) = text.split_once('-').unwrap_or_default();
+    let year = year.parse().unwrap_or(0) + millis / CYCLE_MS * 400;
+    format!("{year}-{rest}")
 }
 
 #[cfg(test)]
@@ -239,5 +225,14 @@ mod tests {
         assert_eq!(timestamp(951_782_400_000), "2000-02-29T00:00:00.000Z");
         assert_eq!(timestamp(1_796_055_014_123), "2026-11-30T16:10:14.123Z");
         assert_eq!(timestamp(4_107_542_399_999), "2100-02-28T23:59:59.999Z");
+    }
+
+    #[test]
+    fn timestamps_continue_after_the_year_9999() {
+        assert_eq!(timestamp(12_622_780_799_999), "2369-12-31T23:59:59.999Z");
+        assert_eq!(timestamp(12_622_780_800_000), "2370-01-01T00:00:00.000Z");
+        assert_eq!(timestamp(253_402_300_799_999), "9999-12-31T23:59:59.999Z");
+        assert_eq!(timestamp(253_402_300_800_000), "10000-01-01T00:00:00.000Z");
+        assert_eq!(timestamp(u64::MAX), "584556019-04-03T14:25:51.615Z");
     }
 }

@@ -6,10 +6,12 @@
 //! $argon2id$v=19$m=…,t=…,p=…$SALT$HASH     since 2.1; its salt may be longer than PHC allows
 //! ```
 
+use std::num::NonZeroU32;
+
 use argon2::password_hash::phc::Output;
 use argon2::{Algorithm, Argon2, Params, Version};
 use base64ct::{Base64Unpadded, Encoding as _};
-use hmac::{Hmac, KeyInit as _, Mac as _};
+use ring::pbkdf2::{self, PBKDF2_HMAC_SHA512};
 use sha2::{Digest as _, Sha512};
 
 use super::hash::{MEMORY_KIB_MAX, Memory, PASSES_MAX};
@@ -24,7 +26,7 @@ pub struct MosquittoHash {
 
 enum Method {
     Sha512,
-    Pbkdf2 { rounds: u32 },
+    Pbkdf2 { rounds: NonZeroU32 },
     Argon2id(Params),
 }
 
@@ -41,7 +43,7 @@ impl MosquittoHash {
                 rounds: rounds
                     .parse()
                     .ok()
-                    .filter(|rounds| (1..=ROUNDS_MAX).contains(rounds))?,
+                    .filter(|rounds: &NonZeroU32| rounds.get() <= ROUNDS_MAX)?,
             },
             ["argon2id", "v=19", costs] => Method::Argon2id(params_of(costs)?),
             _ => return None,
@@ -72,7 +74,17 @@ impl MosquittoHash {
                     .finalize()
                     .to_vec(),
             ),
-            Method::Pbkdf2 { rounds } => pbkdf2(password, &self.salt, *rounds),
+            Method::Pbkdf2 { rounds } => {
+                let mut found = vec![0; self.wanted.len()];
+                pbkdf2::derive(
+                    PBKDF2_HMAC_SHA512,
+                    *rounds,
+                    &self.salt,
+                    password,
+                    &mut found,
+                );
+                Some(found)
+            }
             Method::Argon2id(params) => {
                 let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params.clone());
                 let (mut found, blocks) = (
@@ -105,21 +117,6 @@ fn params_of(costs: &str) -> Option<Params> {
         None,
     )
     .ok()
-}
-
-/// The first block, which is all that is stored.
-fn pbkdf2(password: &[u8], salt: &[u8], rounds: u32) -> Option<Vec<u8>> {
-    let keyed = Hmac::<Sha512>::new_from_slice(password).ok()?;
-    let mac = |bytes: &[u8]| keyed.clone().chain_update(bytes).finalize().into_bytes();
-    let mut block = mac(&[salt, &1_u32.to_be_bytes()].concat());
-    let mut sum = block.to_vec();
-    for _ in 1..rounds {
-        block = mac(&block);
-        for (place, byte) in sum.iter_mut().zip(&block) {
-            *place ^= byte;
-        }
-    }
-    Some(sum)
 }
 
 /// About a second of work.

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use base64ct::{Base64, Encoding as _};
 use sha1::{Digest as _, Sha1};
 
 use super::PATH;
@@ -155,22 +156,7 @@ fn accept_of(key: &[u8]) -> String {
     let mut hash = Sha1::new();
     hash.update(key);
     hash.update(GUID);
-    base64(&hash.finalize())
-}
-
-fn base64(bytes: &[u8]) -> String {
-    let mut text = String::new();
-    for chunk in bytes.chunks(3) {
-        let at = |at: usize| u32::from(chunk.get(at).copied().unwrap_or(0));
-        let bits = at(0) << 16 | at(1) << 8 | at(2);
-        for place in 0..4 {
-            let digit = usize::try_from(bits >> (18 - 6 * place) & 0x3F).unwrap_or(0);
-            let is_there = place <= chunk.len();
-            let digit = DIGITS.get(digit).filter(|_| is_there);
-            text.push(digit.map_or('=', |digit| char::from(*digit)));
-        }
-    }
-    text
+    Base64::encode_string(&hash.finalize())
 }
 
 /// Whether a page of that origin was loaded from this machine (RFC 6454 §6.1).
@@ -192,7 +178,6 @@ fn is_local(origin: &[u8]) -> bool {
 
 const END: &[u8] = b"\r\n\r\n";
 const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 const PROTOCOLS: [&str; 2] = ["mqtt", "mqttv3.1"];
 const TOO_LONG: &str = "a request of more than 8 KiB";
 const REQUEST_BYTES_MAX: usize = 8 << 10;
