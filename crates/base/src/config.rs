@@ -530,8 +530,8 @@ impl Settings {
                 "assembling_bytes_per_connection",
                 format!(
                     "assembling_bytes_per_connection ({connection}) is below message_bytes_max \
-                     ({}): a message of that size could never come in; raise the one or lower \
-                     the other",
+                     ({}), so a message of that size could never be received: raise the first or \
+                     lower the second",
                     self.message_bytes_max
                 ),
             ));
@@ -541,7 +541,7 @@ impl Settings {
                 "assembling_bytes_per_node",
                 format!(
                     "assembling_bytes_per_node ({node}) is below assembling_bytes_per_connection \
-                     ({connection}); raise the one or lower the other"
+                     ({connection}): raise the first or lower the second"
                 ),
             ));
         }
@@ -550,8 +550,8 @@ impl Settings {
             return Err((
                 "mqtt_virtual_host",
                 format!(
-                    "mqtt_virtual_host is {of_mqtt:?}, which is none of virtual_hosts: add it \
-                     there, or leave mqtt_virtual_host out for the first of them"
+                    "mqtt_virtual_host is {of_mqtt:?}, which is not in virtual_hosts: add it \
+                     there, or omit mqtt_virtual_host to use the first virtual host"
                 ),
             ));
         }
@@ -562,7 +562,7 @@ impl Settings {
             if !(least..=menzil_model::Name::BYTES_MAX).contains(&name.len()) {
                 return Err((
                     key,
-                    format!("{key} is {name:?}: it has from {least} to 255 bytes"),
+                    format!("{key} is {name:?}: it must be {least} to 255 bytes long"),
                 ));
             }
         }
@@ -570,7 +570,7 @@ impl Settings {
             if name.is_empty() || name.len() > menzil_model::Name::BYTES_MAX {
                 return Err((
                     "virtual_hosts",
-                    format!("virtual_hosts has {name:?}: a name has from 1 to 255 bytes"),
+                    format!("virtual_hosts has {name:?}: a name must be 1 to 255 bytes long"),
                 ));
             }
         }

@@ -8,6 +8,6 @@ pub const EXIT_STORAGE: i32 = 70;
 /// Ends the process at once: nothing may be acknowledged any more. The journal's recovery is
 /// what makes this safe.
 pub fn stop_node(why: &str) -> ! {
-    log::error("node stops", &[("why", &why)]);
+    log::error("fatal error; stopping the node", &[("why", &why)]);
     std::process::exit(EXIT_STORAGE)
 }

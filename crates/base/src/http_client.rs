@@ -68,11 +68,11 @@ impl Remote {
         let why = match tokio::time::timeout(self.patience, in_turn).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(failure)) => failure.to_string(),
-            Err(_) => "no answer within auth_timeout_seconds".to_owned(),
+            Err(_) => "no response within auth_timeout_seconds".to_owned(),
         };
         if self.lines.take(self.since.elapsed().as_secs() * 1000) {
             log::warn(
-                "a back-end cannot be asked",
+                "authentication backend unavailable",
                 &[("backend", &self.backend), ("why", &why)],
             );
         }
@@ -129,7 +129,7 @@ async fn exchange(
     let answer = async {
         let response = sender.send_request(request).await?;
         if !response.status().is_success() {
-            return Err(format!("it answers {}", response.status()).into());
+            return Err(format!("the server responded with {}", response.status()).into());
         }
         let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX);
         Ok(body.collect().await?.to_bytes())
@@ -153,7 +153,9 @@ pub fn url(setting: &str, text: &str) -> Result<Uri, String> {
             url.authority()
                 .is_some_and(|one| !one.as_str().contains('@'))
         })
-        .ok_or_else(|| format!("{setting} must be a URL such as https://HOST/PATH, without a user"))
+        .ok_or_else(|| {
+            format!("{setting} must be a URL such as https://HOST/PATH, without credentials")
+        })
 }
 
 pub fn is_https(url: &Uri) -> bool {

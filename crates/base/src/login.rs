@@ -64,21 +64,24 @@ impl LoginRefused {
         match self {
             Self::Credentials => "unknown user or wrong password",
             Self::Unproved(why) => why,
-            Self::Unreachable => "one of auth_backends cannot be asked, and no other lets it in",
+            Self::Unreachable => {
+                "a backend in auth_backends is unavailable, and no other backend accepted the \
+                 login"
+            }
             Self::Guessing => {
-                "this peer has tried login_failures_max wrong passwords for this user: it waits \
-                 a minute at most"
+                "this address reached login_failures_max wrong passwords for this user: it is \
+                 blocked for up to a minute"
             }
             Self::MqttOnly => {
-                "this user is for MQTT only: make one for AMQP with `menzil hash-password`"
+                "this user is for MQTT only: create a user for AMQP with `menzil hash-password`"
             }
             Self::Busy => {
-                "the password check did not get its turn in time: raise password_checks_max, or \
-                 give large fleets a faster password_hashing"
+                "timed out waiting for a password check: raise password_checks_max, or choose a \
+                 faster password_hashing for large numbers of clients"
             }
             Self::NotLoopback => {
-                "this user may log in over loopback only: add a user of your own with \
-                 `menzil hash-password`, or take it out of loopback_users"
+                "this user may log in over loopback only: add another user with `menzil \
+                 hash-password`, or remove this one from loopback_users"
             }
         }
     }

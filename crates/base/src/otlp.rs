@@ -96,7 +96,7 @@ fn export(items: &Receiver<Item>, send: impl Fn(String) -> Result<(), Failure>) 
             && !is_failing
         {
             crate::log::warn(
-                "lines do not reach log_otlp_url",
+                "cannot send log lines to log_otlp_url",
                 &[("why", &why.to_string())],
             );
         }

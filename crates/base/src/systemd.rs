@@ -13,7 +13,7 @@ pub fn notify(state: &str) {
     if let Some(name) = std::env::var_os("NOTIFY_SOCKET")
         && let Err(error) = send(&name, state)
     {
-        log::warn("NOTIFY_SOCKET cannot be written to", &[("why", &error)]);
+        log::warn("cannot write to NOTIFY_SOCKET", &[("why", &error)]);
     }
 }
 

@@ -72,7 +72,7 @@ impl Tls {
         if let Some(current) = self.0.lock().as_mut().filter(|one| Arc::ptr_eq(one, &old)) {
             *current = Arc::new(new);
         }
-        log::info("the changed files of TLS are in use", &[]);
+        log::info("TLS certificates reloaded", &[]);
         Ok(())
     }
 }

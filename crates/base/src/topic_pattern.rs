@@ -45,7 +45,7 @@ impl Pattern {
         // A misspelt blank would deny nothing, and nobody would see it.
         if text.matches('{').count() > pattern.blanks.len() {
             return Err(format!(
-                "{text:?} has a brace that is neither of {{client_id}} nor of {{username}}"
+                "{text:?} has a brace that is not part of {{client_id}} or {{username}}"
             ));
         }
         Ok(pattern)
@@ -64,12 +64,13 @@ impl Pattern {
     fn read(text: &str, words: &[(&str, Blank)]) -> Result<Self, String> {
         if text.starts_with("$share/") {
             return Err(format!(
-                "{text:?} names a group: rules are about topics, so leave $share/NAME/ out"
+                "{text:?} is a shared subscription: rules apply to topics, so omit $share/NAME/"
             ));
         }
         if TopicFilter::parse(text.as_bytes(), TextPolicy::Any, u16::MAX).is_err() {
             return Err(format!(
-                "{text:?} is no topic filter: + stands alone in its level, # alone in the last"
+                "{text:?} is not a valid topic filter: + must fill a whole level, and # the whole \
+                 last level"
             ));
         }
         let (mut blanks, mut rest) = (Vec::new(), text);

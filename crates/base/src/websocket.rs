@@ -100,7 +100,7 @@ impl WebSocket {
                     Came::End(why, Saying::Close(status.unwrap_or(NORMAL)))
                 }
                 Err(fault) => {
-                    let why = format!("broke the rules of WebSocket: {}", fault.what);
+                    let why = format!("WebSocket protocol error: {}", fault.what);
                     Came::End(why, Saying::Close(fault.status))
                 }
             }),

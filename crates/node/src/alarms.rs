@@ -61,20 +61,23 @@ impl Alarm {
     pub(crate) fn lines(self) -> (&'static str, &'static str) {
         match self {
             Self::Memory => (
-                "memory is over memory_high_watermark: publishers wait, consumers go on",
-                "memory is under its watermark again",
+                "memory alarm raised: usage is above memory_high_watermark; publishers are \
+                 blocked, consumers continue",
+                "memory alarm cleared",
             ),
             Self::DiskLow => (
-                "free space is under disk_free_limit: publishers wait, consumers go on",
-                "free space is over its limit again",
+                "disk alarm raised: free space is below disk_free_limit; publishers are blocked, \
+                 consumers continue",
+                "disk alarm cleared: free space is above disk_free_limit",
             ),
             Self::DiskFull => (
-                "the disk is full: publishers wait, consumers go on; free some space",
-                "the disk has room again",
+                "the disk is full: publishers are blocked, consumers continue; free some space",
+                "the disk is no longer full",
             ),
             Self::DiskStalled => (
-                "the disk stalls: a write takes longer than a second; publishers wait",
-                "the disk answers again",
+                "the disk is stalled: a write is taking longer than a second; publishers are \
+                 blocked",
+                "the disk is no longer stalled",
             ),
         }
     }

@@ -115,7 +115,8 @@ impl Step {
         let (first, second) = match entry.split_once('+') {
             Some((_, "oauth2")) => {
                 return Err(format!(
-                    "auth_backends has {entry:?}: oauth2 knows rights only from a token, so it cannot stand after +"
+                    "auth_backends has {entry:?}: oauth2 takes permissions only from a token, so \
+                     it cannot follow +"
                 ));
             }
             Some((first, second)) => (first, Some(second)),
@@ -155,10 +156,11 @@ fn named(name: &str, settings: &Settings, internal: &Internal) -> Result<Box<dyn
         #[cfg(feature = "auth-ldap")]
         "ldap" => Ok(Box::new(ldap::Directory::new(settings)?)),
         _ if ["http", "ldap"].contains(&name) => Err(format!(
-            "auth_backends has {name:?}, and this program was built without it: build it with `--features auth-{name}`"
+            "auth_backends has {name:?}, but this build does not include it: build with \
+             `--features auth-{name}`"
         )),
         _ => Err(format!(
-            "auth_backends has {name:?}: there are internal, oauth2, http and ldap"
+            "auth_backends has {name:?}: valid values are internal, oauth2, http and ldap"
         )),
     }
 }

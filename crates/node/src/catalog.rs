@@ -64,12 +64,17 @@ impl Catalog {
                 value,
             } = part
             else {
-                return Err("this fact is none of the catalog".to_owned());
+                return Err("the journal record is not a catalog record".to_owned());
             };
             let mut all = self.sections().into_iter();
-            let (_, stored) = all.find(|(name, _)| name.as_bytes() == section.as_bytes()).ok_or_else(|| {
-                format!("the catalog has no section {section}: start a newer menzil on this data folder")
-            })?;
+            let (_, stored) = all
+                .find(|(name, _)| name.as_bytes() == section.as_bytes())
+                .ok_or_else(|| {
+                    format!(
+                        "unknown catalog section {section}: start a newer Menzil on this data \
+                     directory"
+                    )
+                })?;
             stored.apply(key, value.as_deref())?;
         }
         Ok(())

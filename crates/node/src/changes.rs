@@ -16,5 +16,5 @@ pub use vhosts::{Description, VHOST_LIMITS, delete_vhost};
 
 /// The error text for a virtual host that does not exist.
 pub fn unknown_vhost(vhost: &str) -> String {
-    format!("there is no virtual host {vhost:?}; `menzil ctl add_vhost` makes one")
+    format!("there is no virtual host {vhost:?}; create it with `menzil ctl add_vhost`")
 }

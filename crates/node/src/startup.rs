@@ -138,7 +138,7 @@ pub fn finish(node: &Node, rules: Option<&TopicRules>) {
 fn commit_start(node: &Node) {
     if node.journal.is_overdrawn() {
         log::warn(
-            "the disk is full: if the start waits here, free some space",
+            "the disk is full: if startup stalls here, free some space",
             &[],
         );
     }

@@ -26,7 +26,8 @@ pub(crate) fn resume(clock: &mut Clock, recovery: &mut Recovery, last_batch_seco
     clock.advance_to(last_ms + GRAIN_MS);
     recovery.set_clock_lead(clock.lead_ms());
     log::warn(
-        "the system's clock is behind that of the last run: stored messages keep the time that they had left",
+        "the system clock is earlier than in the previous run: stored messages keep their \
+         remaining TTLs and delays",
         &[("seconds", &(clock.lead_ms() / 1000))],
     );
 }

@@ -80,7 +80,7 @@ async fn watch_tls(node: Arc<Node>) {
         let failure = refreshed.ok().and_then(Result::err);
         if let Some(why) = failure.as_ref().filter(|_| failure != told) {
             log::error(
-                "the changed files of TLS are not taken: the former stay in use",
+                "TLS reload failed; keeping the previous certificates",
                 &[("why", why)],
             );
         }

@@ -69,7 +69,8 @@ impl Users {
     /// The users of these settings.
     pub fn new(settings: &Settings) -> Result<Self, String> {
         let mut cache_key = [0; 64];
-        getrandom::fill(&mut cache_key).map_err(|error| format!("no randomness: {error}"))?;
+        getrandom::fill(&mut cache_key)
+            .map_err(|error| format!("cannot generate random bytes: {error}"))?;
         let table = Arc::new(Mutex::new(Arc::new(UserTable::load(settings)?)));
         let catalog = Arc::<Store>::default();
         let (current, store) = (Arc::clone(&table), Arc::clone(&catalog));

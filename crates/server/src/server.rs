@@ -130,7 +130,7 @@ impl Server {
                 signal = stop.next(|| ()) => {
                     let left = node.links.lock().len();
                     log::warn(
-                        "second signal: connections are cut off",
+                        "second signal received: closing connections immediately",
                         &[("signal", &signal), ("connections", &left)],
                     );
                 }
@@ -158,7 +158,7 @@ fn warn_about_users(node: &Node) {
     {
         log::warn(
             "nobody can log in: guest is false and there are no users; `menzil hash-password` \
-             makes an entry for the settings file",
+             prints an entry for the settings file",
             &[],
         );
     }
@@ -173,20 +173,20 @@ fn warn_about(settings: &Settings, listeners: &Listeners) {
         let fields: &[log::Field<'_>] = &[("listener", &listener), ("address", &address)];
         if listener.starts_with("metrics") {
             log::warn(
-                "other machines can read metrics, and names of queues, without a login",
+                "remote hosts can read metrics and queue names without authentication",
                 fields,
             );
         } else if !settings.is_tls(listener) {
             log::warn(exposed(settings), fields);
         } else if settings.guest && !settings.loopback_users.iter().any(|user| user == "guest") {
             log::warn(
-                "guest may log in from anywhere, for loopback_users does not name it",
+                "guest may log in from anywhere, because it is not in loopback_users",
                 fields,
             );
         }
         if of_mqtt.is_some_and(|own| own.mqtt_anonymous == Anonymous::Always) {
             log::warn(
-                "MQTT clients of other machines need no user name, for mqtt_anonymous is \"always\"",
+                "remote MQTT clients need no user name, because mqtt_anonymous is \"always\"",
                 fields,
             );
         }
@@ -197,14 +197,13 @@ fn warn_about(settings: &Settings, listeners: &Listeners) {
 fn exposed(settings: &Settings) -> &'static str {
     let guest = settings.guest && !settings.users.contains_key("guest");
     if !guest {
-        "other machines can connect, and there is no TLS: passwords and messages can be read on \
-         the way"
+        "remote hosts can connect without TLS: passwords and messages are sent unencrypted"
     } else if settings.loopback_users.iter().any(|user| user == "guest") {
-        "other machines can connect, and there is no TLS: passwords and messages can be read on \
-         the way; guest may still log in over loopback only"
+        "remote hosts can connect without TLS: passwords and messages are sent unencrypted; guest \
+         may still log in over loopback only"
     } else {
-        "other machines can connect, and there is no TLS: passwords and messages can be read on \
-         the way; guest may log in from anywhere, for loopback_users does not name it"
+        "remote hosts can connect without TLS: passwords and messages are sent unencrypted; guest \
+         may log in from anywhere, because it is not in loopback_users"
     }
 }
 
@@ -223,7 +222,7 @@ fn raise_file_limit(connections_max: usize) {
     let needed = connections_max as u64 + OTHER_FILES;
     if let Some(allowed) = allowed.filter(|allowed| *allowed < needed) {
         log::warn(
-            "fewer files may be open than connections_max needs: connections past that wait; \
+            "the open file limit is too low for connections_max, so excess connections will wait: \
              raise it with `ulimit -n` or LimitNOFILE",
             &[("allowed", &allowed), ("needed", &needed)],
         );
@@ -243,7 +242,8 @@ async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
     let left = node.links.lock().len();
     if left > 0 {
         log::info(
-            "waiting for clients to answer connection.close; a second signal ends it",
+            "waiting for clients to answer connection.close; send a second signal to stop \
+             immediately",
             &[
                 ("connections", &left),
                 ("seconds_at_most", &node.settings.stop_seconds),

@@ -28,7 +28,7 @@ ENTRIES = "dn: o=acme\nobjectClass: organization\n\n" + "".join(
 
 
 def needs(backend, folder):
-    if "built without" in complaint(folder, f'auth_backends = ["{backend}"]'):
+    if "does not include it" in complaint(folder, f'auth_backends = ["{backend}"]'):
         pytest.skip(f"built without auth-{backend}: `make backends` runs it")
 
 

@@ -196,7 +196,7 @@ def test_the_alarm_comes_before_the_disk_is_full_and_a_purge_ends_it(node, small
         publisher.publish()
         publisher.note(publisher.conn.read())
     assert node.api().get("watermarks")["alarms"] == ["disk_low"] and not publisher.nacked
-    assert "free space is under disk_free_limit" in node.log_tail()
+    assert "free space is below disk_free_limit" in node.log_tail()
     filler = take_all_space(small_disk)
     node.kill9()
     publisher.conn.abort()
@@ -333,7 +333,7 @@ def test_deliveries_that_come_back_do_not_outgrow_the_checkpoint(node, small_dis
         assert conn.call(conn.channel(), "queue.purge", queue="counted").message_count == count
         conn.call(conn.channel(), "queue.purge", queue="q")
     until(lambda: not node.api().get("watermarks")["alarms"], "purged space comes back")
-    assert "no checkpoint" not in node.logged()
+    assert "checkpoint failed" not in node.logged()
 
 
 def test_an_import_that_the_disk_has_no_space_for_is_refused_whole(node, small_disk, until):

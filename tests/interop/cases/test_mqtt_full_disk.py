@@ -68,7 +68,7 @@ def drains(node, count, until):
 def goes_on(node, until):
     until(lambda: publish_alone(node, "backlog/more", BODY) == 0, "there is room again")
     until(lambda: not node.api().get("watermarks")["alarms"], "the alarm ends")
-    assert "no checkpoint" not in node.logged()
+    assert "checkpoint failed" not in node.logged()
 
 
 def test_new_sessions_and_wills_are_refused_by_connack(node, until):

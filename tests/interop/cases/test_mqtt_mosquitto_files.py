@@ -64,8 +64,8 @@ def test_each_line_of_the_acl_is_for_whom_mosquitto_means_it(menzil, tmp_path):
 
 def test_a_mistake_is_named_by_its_line_and_nothing_starts(menzil, tmp_path):
     for setting, line, advice in (("password", "bob:hunter2", "mosquitto_passwd -U"),
-                                  ("password", PASSWORD_FILE.splitlines()[3].replace("101", "4000000000"), "bounded cost"),
-                                  ("acl", "topic raed a", "readwrite or deny"), ("acl", "topic a/#/b", "no topic filter"),
+                                  ("password", PASSWORD_FILE.splitlines()[3].replace("101", "4000000000"), "within the cost limits"),
+                                  ("acl", "topic raed a", "readwrite or deny"), ("acl", "topic a/#/b", "not a valid topic filter"),
                                   ("acl", "group a", "user NAME")):
         (tmp_path / "bad").write_text(f"\n{line}\n")
         command = ["env", f"MENZIL_MQTT_{setting.upper()}_FILE={tmp_path}/bad", os.environ["INTEROP_BINARY"], "server",

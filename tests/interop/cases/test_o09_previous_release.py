@@ -110,7 +110,7 @@ def test_a_torn_tail_is_cut_off_with_one_line(server, until):
     segment.write_bytes(whole[:whole.index(LAST) + 4].ljust(len(whole), b"\0"))
     server.start()
     assert check(server, until) == []
-    assert server.log_tail(100).count("was cut off") == 1
+    assert server.log_tail(100).count("discarded an incomplete write") == 1
 
 
 def test_a_newer_format_is_refused_untouched(server):

@@ -94,9 +94,9 @@ def test_what_is_wrong_with_a_token_is_logged_and_the_token_is_not(node, issuer)
     for flaw, said in [
         ({"exp": time.time() - 1}, "has expired"), ({"exp": None}, "no exp"), ({"exp": "9999999999"}, "no exp"),
         ({"exp": 1e300}, "no exp"), ({"nbf": time.time() + 900}, "nbf"), ({"aud": "mq2"}, "aud"), ({"aud": None}, "aud"),
-        ({"iss": "them"}, "iss is"), ({"iss": None}, "iss is"), ({"sub": None}, "no sub"), ({"sub": "x" * 256}, "no sub"),
+        ({"iss": "them"}, "iss does not match"), ({"iss": None}, "iss does not match"), ({"sub": None}, "no sub"), ({"sub": "x" * 256}, "no sub"),
         ({"alg": "none"}, "alg is"), ({"alg": "ES256"}, "alg is"), ({"header": {"crit": ["b64"]}}, "crit"),
-        ({"header": {"kid": "other"}}, "no key"), ({"header": {"kid": None}}, "no key"),
+        ({"header": {"kid": "other"}}, "no signing key"), ({"header": {"kid": None}}, "no signing key"),
         ({"header": {"kid": "rsa"}, "secret": (issuer.folder / "rsa").read_bytes()}, "signature"),
     ]:
         before = len(broker.logged())

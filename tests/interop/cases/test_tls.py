@@ -134,18 +134,18 @@ def test_a_reload_under_a_thousand_connections_drops_none(node, pki, tmp_path):
 def test_changed_files_are_taken_once_they_go_together(node, pki, tmp_path):
     broker, new = node(**pki.settings, tls_watch_seconds=1), Pki(tmp_path / "new")
     (new.folder / "server.pem").replace(pki.folder / "server.pem")
-    until(lambda: "does not go with" in broker.logged())
+    until(lambda: "does not match the first certificate" in broker.logged())
     assert "not reloaded" in broker.reload()
     dial(broker, "amqp-tls", pki.context()).close()
     (new.folder / "server.key").replace(pki.folder / "server.key")
-    until(lambda: "files of TLS are in use" in broker.logged())
+    until(lambda: "TLS certificates reloaded" in broker.logged())
     dial(broker, "amqp-tls", new.context()).close()
 
 
 def test_wrong_settings_are_named(pki, tmp_path):
     for settings, said in [
         (f'amqp_tls = "{ANY_PORT}"', "tls_certificate is not set"),
-        (pki.printed.replace("server.key", "server.pem"), "no private key"),
+        (pki.printed.replace("server.key", "server.pem"), "no unencrypted PEM private key"),
         (pki.printed.replace("server.pem", "nowhere"), "nowhere: cannot read"),
         (pki.printed + f'tls_client_ca = "{pki.guest}.key"', "no certificate in PEM"),
         (pki.printed + 'tls_ciphers = ["RC4"]', 'tls_ciphers has "RC4"'),

@@ -117,7 +117,7 @@ def test_a_revoked_authority_in_the_file_lets_nobody_in(trusting, pki, authority
     assert [certified(broker, one) for one in lost] == [(True, 0)] * 2
     authority.revoke(middle.folder / "ca")
     for authorities in [middle], chain:
-        assert "an authority is revoked" in trust(authorities, [one.revoke().read_text() for one in chain])
+        assert "a CA or its issuer is revoked" in trust(authorities, [one.revoke().read_text() for one in chain])
         for one in lost:
             assert_alert(broker, one, "UNKNOWN_CA")
     assert certified(broker, good) == (True, 0)
@@ -125,8 +125,8 @@ def test_a_revoked_authority_in_the_file_lets_nobody_in(trusting, pki, authority
 
 def test_two_authorities_of_one_name_cannot_have_lists(trusting, authority, tmp_path):
     _, trust = trusting
-    assert "another name" not in trust([authority, authority])
-    assert "another name" in trust([authority, Authority(tmp_path / "new")])
+    assert "rename the new CA" not in trust([authority, authority])
+    assert "rename the new CA" in trust([authority, Authority(tmp_path / "new")])
 
 
 def test_the_api_tells_of_handshakes_and_of_expiry(node, pki, authority):

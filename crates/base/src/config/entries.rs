@@ -31,7 +31,7 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), Complaint> {
         if entry.own_name().contains(char::is_control) {
             return Err(at(
                 entry.line,
-                "users: a user's name may have no control characters".to_owned(),
+                "users: a user name must not contain control characters".to_owned(),
             ));
         }
         let way_out = format!(
@@ -49,7 +49,7 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), Complaint> {
             return Err(at(
                 entry.line,
                 format!(
-                    "{}: a listener's name has letters, digits and _ only",
+                    "{}: a listener name may contain only letters, digits and _",
                     entry.name
                 ),
             ));
@@ -57,14 +57,14 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), Complaint> {
         entry.check(
             listeners::rule_of,
             &["address"],
-            "the least is address = \"HOST:PORT\"",
+            "a minimal entry is address = \"HOST:PORT\"",
         )?;
     }
     for entry in entries("mqtt_topics") {
         entry.check(
             topics::rule_of,
             &["filter", "access"],
-            "the least is filter = \"a/#\" and access = \"read\"",
+            "a minimal entry is filter = \"a/#\" and access = \"read\"",
         )?;
     }
     Ok(())
@@ -120,7 +120,7 @@ impl Entry<'_> {
     ) -> Result<(), Complaint> {
         let entry = &self.name;
         let Some(values) = self.values else {
-            return Err(at(self.line, format!("{entry} is no table; {way_out}")));
+            return Err(at(self.line, format!("{entry} is not a table; {way_out}")));
         };
         for Key { line, name } in &self.keys {
             let rule = rule_of(name).map_err(|hint| {
@@ -148,8 +148,8 @@ fn rule_of_user(key: &str) -> Result<Rule, String> {
         "mqtt_only" => Ok(Rule::Truth),
         "tags" => Ok(Rule::Names),
         _ => Err(
-            "a user has password_hash, scram_sha_256, mqtt_only and tags; \
-                  `menzil hash-password` prints the whole entry"
+            "valid user settings are password_hash, scram_sha_256, mqtt_only and tags; `menzil \
+             hash-password` prints the whole entry"
                 .to_owned(),
         ),
     }

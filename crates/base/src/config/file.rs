@@ -74,7 +74,7 @@ fn no_toml(error: &toml::de::Error, text: &str) -> Complaint {
     if let Some((line, key)) = unclosed_list(text, place) {
         return Complaint {
             line: Some(line),
-            what: format!("{key}: the list that begins here has no ] at its end"),
+            what: format!("{key}: the list that begins here has no closing ]"),
         };
     }
     let line = error.span().map(|span| line_of(text, span.start));
@@ -83,13 +83,13 @@ fn no_toml(error: &toml::de::Error, text: &str) -> Complaint {
         .and_then(|line| line.split_once('='))
         .map(|(key, _)| key.trim());
     let what = if error.message() == "duplicate key" {
-        let twice = "it stands there twice; leave one of them out";
+        let twice = "set twice; remove one of the two";
         key.map_or_else(|| twice.to_owned(), |key| format!("{key}: {twice}"))
     } else if let Some((key, rule)) = key.and_then(|key| Some((key, rule(key)?))) {
-        format!("{key} has no value that reads: it must be {rule}")
+        format!("{key} has a malformed value: it must be {rule}")
     } else {
         format!(
-            "this is no TOML ({}): write NAME = VALUE, texts in quotes",
+            "invalid TOML ({}): write NAME = VALUE, with text in quotes",
             error.message()
         )
     };
@@ -211,17 +211,17 @@ mod tests {
             (
                 "virtual_hosts = [\n\"/\",\nheartbeat_seconds = 5",
                 2,
-                &["virtual_hosts", "no ] at its end"],
+                &["virtual_hosts", "no closing ]"],
             ),
             (
                 "frame_max = 5000\nvirtual_hosts = [\"/\"\n\nguest = true\n",
                 3,
-                &["virtual_hosts", "no ] at its end"],
+                &["virtual_hosts", "no closing ]"],
             ),
             (
                 "virtual_hosts = [\"/\",\n",
                 2,
-                &["virtual_hosts", "no ] at its end"],
+                &["virtual_hosts", "no closing ]"],
             ),
             ("data_dir = 5", 2, &["data_dir is 5", "in quotes"]),
             (
@@ -255,16 +255,20 @@ mod tests {
             (
                 "[mqtt_listeners.a]\nmqtt_retain = true",
                 3,
-                &["has it as retain"],
+                &["is named retain"],
             ),
             (
                 "[mqtt_listeners.a]\nqueue_qos0 = true",
                 3,
-                &["one for all listeners"],
+                &["applies to all listeners"],
             ),
             ("[mqtt_topics]", 2, &["[[mqtt_topics]]"]),
             ("[[mqtt_topics]]\nfilter = \"a\"", 2, &["has no access"]),
-            ("[[mqtt_topics]]\nfilter = \"a#\"", 3, &["no topic filter"]),
+            (
+                "[[mqtt_topics]]\nfilter = \"a#\"",
+                3,
+                &["not a valid topic filter"],
+            ),
             ("[[mqtt_topics]]\nfilter = \"{user}\"", 3, &["{username}"]),
             ("[[mqtt_topics]]\nuser = \"ada\"", 3, &["`user`", "users"]),
             ("[[mqtt_topics]]\ncode = 1", 3, &["0x80"]),

@@ -144,7 +144,7 @@ fn parse_list(text: &str) -> Result<Vec<Value>, String> {
                 (Some(Value::Array(names)), true) => Ok(names),
                 _ => Err(format!("{text:?} is more than one TOML array")),
             },
-            Err(error) => Err(format!("{text:?} is no TOML array: {}", error.message())),
+            Err(error) => Err(format!("{text:?} is not a TOML array: {}", error.message())),
         };
     }
     text.split(',')
@@ -153,8 +153,8 @@ fn parse_list(text: &str) -> Result<Vec<Value>, String> {
         .map(|name| {
             if name.contains(['[', ']', '"', '\'']) {
                 return Err(format!(
-                    "{name:?} has a bracket or a quote: write names with commas between them, \
-                     a,b, or a whole TOML array, [\"a\",\"b\"]"
+                    "{name:?} contains a bracket or a quote: write a comma-separated list, a,b, \
+                     or a complete TOML array, [\"a\",\"b\"]"
                 ));
             }
             Ok(Value::String(name.to_owned()))
@@ -164,10 +164,10 @@ fn parse_list(text: &str) -> Result<Vec<Value>, String> {
 
 pub(super) fn unknown(key: &str, known: &Table) -> String {
     if key == "users" {
-        return "users are set in the file only: `menzil hash-password` prints an entry".to_owned();
+        return "users can be set only in the settings file: `menzil hash-password` prints an entry".to_owned();
     }
     if TABLES.contains(&key) {
-        return format!("{key} are tables, which are set in the file only: name one with --config");
+        return format!("{key} can be set only in the settings file: specify one with --config");
     }
     let nearest = known
         .keys()

@@ -14,7 +14,7 @@ pub fn read_lines(
     }
     let file = path.display();
     let text = std::fs::read_to_string(path).map_err(|error| {
-        format!("{file}: cannot read it: {error}; set {setting} to a file that can be read")
+        format!("{file}: cannot read the file: {error}; set {setting} to a readable file")
     })?;
     for (line, number) in text.lines().map(str::trim_ascii).zip(1_u64..) {
         if !line.is_empty() && !line.starts_with('#') {

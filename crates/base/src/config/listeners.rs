@@ -107,12 +107,12 @@ pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
 fn unknown(key: &str) -> String {
     let bare = key.strip_prefix("mqtt_").unwrap_or(key);
     if OWN.contains(&bare) {
-        format!("a listener has it as {bare}")
+        format!("in a listener table, this setting is named {bare}")
     } else if rule(&format!("mqtt_{bare}")).is_some() {
-        format!("mqtt_{bare} is one for all listeners: set it above the first table")
+        format!("mqtt_{bare} applies to all listeners: set it above the first table")
     } else {
         format!(
-            "a listener has address, transport, connections_max, tls, {}",
+            "valid listener settings are address, transport, connections_max, tls, {}",
             OWN.join(", ")
         )
     }

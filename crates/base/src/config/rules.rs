@@ -305,14 +305,14 @@ impl fmt::Display for Rule {
             Self::Number(least, most) => write!(f, "a whole number from {least} to {most}"),
             Self::Bytes(least, most) => write!(
                 f,
-                "a size from {} to {}: a number of bytes, or a text with KiB, MiB or GiB such as \
-                 \"128 KiB\"",
+                "a size from {} to {}: a number of bytes, or text with KiB, MiB or GiB such \
+                 as \"128 KiB\"",
                 Size(*least),
                 Size(*most)
             ),
             Self::Watermark => f.write_str(FORMS),
             Self::Truth => f.write_str("true or false, without quotes"),
-            Self::Text => f.write_str("a text in quotes"),
+            Self::Text => f.write_str("text in quotes"),
             Self::Names => f.write_str("a list of names, such as [\"a\", \"b\"]"),
             Self::OneOf(words) => write!(f, "\"{}\"", words.join("\" or \"")),
             Self::Listener => f.write_str("HOST:PORT, such as \"127.0.0.1:5672\", or \"off\""),
@@ -321,7 +321,7 @@ impl fmt::Display for Rule {
             }
             Self::PacketText => write!(
                 f,
-                "a text of at most {PACKET_TEXT_BYTES_MAX} bytes without control characters"
+                "text of at most {PACKET_TEXT_BYTES_MAX} bytes without control characters"
             ),
             Self::Table => f.write_str("a table: its name in brackets, and its keys below"),
             Self::Filter => f.write_str("a topic filter in quotes"),
@@ -329,7 +329,7 @@ impl fmt::Display for Rule {
             Self::Listeners => f.write_str("a table for each listener, [mqtt_listeners.NAME]"),
             Self::TopicRules => f.write_str("a table for each rule, [[mqtt_topics]]"),
             Self::Hash | Self::Scram => {
-                f.write_str("a text in quotes that `menzil hash-password` prints")
+                f.write_str("text in quotes, as printed by `menzil hash-password`")
             }
             Self::Users => f.write_str(
                 "a table for each user, [users.NAME]; `menzil hash-password NAME` prints one",

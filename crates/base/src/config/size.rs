@@ -43,7 +43,10 @@ impl FromStr for Size {
             .and_then(|number| number.checked_mul(1 << shift))
             .map(Self)
             .ok_or_else(|| {
-                format!("{text:?} is no size: write bytes, or a number with KiB, MiB or GiB")
+                format!(
+                    "{text:?} is not a size: write a number of bytes, or a number with KiB, MiB \
+                     or GiB"
+                )
             })
     }
 }
@@ -76,9 +79,9 @@ impl<'de> Deserialize<'de> for Size {
             }
 
             fn visit_i64<E: de::Error>(self, value: i64) -> Result<Size, E> {
-                u64::try_from(value)
-                    .map(Size)
-                    .map_err(|_| E::custom(format!("{value} is no size: it is negative")))
+                u64::try_from(value).map(Size).map_err(|_| {
+                    E::custom(format!("{value} is not a size: it must not be negative"))
+                })
             }
 
             fn visit_u64<E: de::Error>(self, value: u64) -> Result<Size, E> {

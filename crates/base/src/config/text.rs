@@ -40,7 +40,7 @@ impl FromStr for Address {
         match port {
             Some((host, Ok(_))) if !host.is_empty() => Ok(Self(Some(text.to_owned()))),
             _ => Err(format!(
-                "{text:?} is no address: write HOST:PORT, such as 127.0.0.1:5672, or off"
+                "{text:?} is not an address: write HOST:PORT, such as 127.0.0.1:5672, or off"
             )),
         }
     }
@@ -89,7 +89,7 @@ impl FromStr for LogLevel {
             "warn" => Ok(Self::Warn),
             "info" => Ok(Self::Info),
             "debug" => Ok(Self::Debug),
-            _ => Err(format!("{text:?} is none of error, warn, info, debug")),
+            _ => Err(format!("{text:?} is not one of error, warn, info, debug")),
         }
     }
 }
@@ -111,7 +111,7 @@ impl FromStr for LogFormat {
         match text {
             "text" => Ok(Self::Text),
             "json" => Ok(Self::Json),
-            _ => Err(format!("{text:?} is none of text, json")),
+            _ => Err(format!("{text:?} is not one of text, json")),
         }
     }
 }

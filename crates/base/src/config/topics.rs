@@ -39,6 +39,6 @@ pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
         "access" => Ok(Rule::OneOf(&["read", "write", "readwrite", "deny"])),
         "users" => Ok(Rule::Names),
         "code" => Ok(Rule::SubAckCode),
-        _ => Err("a rule has filter, access, users and code".to_owned()),
+        _ => Err("valid rule settings are filter, access, users and code".to_owned()),
     }
 }

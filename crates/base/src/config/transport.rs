@@ -115,7 +115,8 @@ impl Settings {
             PLAIN.contains(&name) || self.is_tls(name) || self.further_listener(name).is_some()
         };
         if let Some(name) = self.proxy_listeners.iter().find(|name| !is_listener(name)) {
-            let what = format!("has {name:?}: name listeners by their settings, such as \"amqp\"");
+            let what =
+                format!("has {name:?}: use the name of a listener setting, such as \"amqp\"");
             return wrong("proxy_listeners", &what);
         }
         if let Some(name) = self
@@ -123,20 +124,21 @@ impl Settings {
             .iter()
             .find(|name| !self.is_tls(name))
         {
-            let what = format!("has {name:?}: name listeners with TLS, such as \"http_tls\"");
+            let what =
+                format!("has {name:?}: use the name of a TLS listener, such as \"http_tls\"");
             return wrong("tls_client_optional", &what);
         }
         if !self.proxy_listeners.is_empty() && self.proxy_trusted.is_empty() {
             return wrong(
                 "proxy_listeners",
-                "needs proxy_trusted: name the addresses of the proxies",
+                "needs proxy_trusted: list the addresses of the proxies",
             );
         }
         if self.tls_client_ca.as_os_str().is_empty() && !self.tls_client_crl.as_os_str().is_empty()
         {
             return wrong(
                 "tls_client_crl",
-                "needs tls_client_ca: without it no client shows a certificate",
+                "needs tls_client_ca: without it, client certificates are not requested",
             );
         }
         Ok(())

@@ -37,7 +37,7 @@ impl Watermark {
     pub fn check_of_memory(self) -> Result<(), String> {
         match self {
             Self::Relative(share) if share > 1.0 => Err(format!(
-                "memory_high_watermark is {self}: a share is from 0.0 to 1.0"
+                "memory_high_watermark is {self}: a fraction must be from 0.0 to 1.0"
             )),
             Self::Relative(_) | Self::Absolute(_) => Ok(()),
         }
@@ -115,7 +115,7 @@ impl From<Watermark> for String {
 }
 
 pub(super) const FORMS: &str =
-    "a size such as \"50 MB\" or \"2 GiB\", or a share of the memory such as 0.6";
+    "a size such as \"50 MB\" or \"2 GiB\", or a fraction of total memory such as 0.6";
 const SHARE_MAX: f64 = 1000.0;
 
 #[cfg(test)]

@@ -24,7 +24,8 @@ impl PasswordHash {
     /// Hashes a password with a fresh salt.
     pub fn of(password: &Secret) -> Result<Self, String> {
         let mut salt = [0; 16];
-        getrandom::fill(&mut salt).map_err(|error| format!("no randomness: {error}"))?;
+        getrandom::fill(&mut salt)
+            .map_err(|error| format!("cannot generate random bytes: {error}"))?;
         let hash: phc::PasswordHash = Argon2::default()
             .hash_password_with_salt(password.reveal(), &salt)
             .map_err(|error| error.to_string())?;
@@ -83,21 +84,21 @@ impl TryFrom<String> for PasswordHash {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        const MAKE_ONE: &str = "`menzil hash-password` makes one";
+        const MAKE_ONE: &str = "generate one with `menzil hash-password`";
         let hash = phc::PasswordHash::new(&text)
-            .map_err(|_| format!("password_hash is no PHC string: {MAKE_ONE}"))?;
+            .map_err(|_| format!("password_hash is not a PHC string: {MAKE_ONE}"))?;
         if hash.algorithm.as_str() != "argon2id" {
             return Err(format!(
-                "password_hash uses {}, only argon2id is taken: {MAKE_ONE}",
+                "password_hash uses {}, but only argon2id is supported: {MAKE_ONE}",
                 hash.algorithm
             ));
         }
         let params = Params::try_from(&hash)
-            .map_err(|_| format!("password_hash has parameters that cannot be: {MAKE_ONE}"))?;
+            .map_err(|_| format!("password_hash has invalid parameters: {MAKE_ONE}"))?;
         if params.m_cost() > MEMORY_KIB_MAX || params.t_cost() > PASSES_MAX {
             return Err(format!(
-                "password_hash asks for m={} t={}, at most m={MEMORY_KIB_MAX} t={PASSES_MAX} \
-                 are taken: {MAKE_ONE}",
+                "password_hash requires m={} t={}, but the maximum is m={MEMORY_KIB_MAX} \
+                 t={PASSES_MAX}: {MAKE_ONE}",
                 params.m_cost(),
                 params.t_cost()
             ));

@@ -16,7 +16,8 @@ impl ScramKeys {
     /// Of a password, with a fresh salt.
     pub fn of(password: &Secret) -> Result<Self, String> {
         let mut salt = [0; 16];
-        getrandom::fill(&mut salt).map_err(|error| format!("no randomness: {error}"))?;
+        getrandom::fill(&mut salt)
+            .map_err(|error| format!("cannot generate random bytes: {error}"))?;
         Ok(Self(ScramCredentials::derive(
             password.reveal(),
             &salt,
@@ -47,8 +48,8 @@ impl TryFrom<String> for ScramKeys {
     fn try_from(text: String) -> Result<Self, String> {
         Self::read(&text).ok_or_else(|| {
             format!(
-                "it is not {PREFIX}ITERATIONS:SALT$KEY:KEY with {ITERATIONS} iterations or more: \
-                 `menzil hash-password --scram` makes one"
+                "expected {PREFIX}ITERATIONS:SALT$KEY:KEY with at least {ITERATIONS} iterations: \
+                 generate one with `menzil hash-password --scram`"
             )
         })
     }

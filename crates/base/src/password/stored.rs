@@ -156,7 +156,7 @@ impl TryFrom<String> for StoredPassword {
             36 => Ok(Self::Sha256(bytes)),
             68 => Ok(Self::Sha512(bytes)),
             _ => Err(
-                "password_hash is not 4 bytes of salt and a digest of SHA-256, SHA-512 or MD5"
+                "password_hash is not a 4-byte salt followed by a SHA-256, SHA-512 or MD5 digest"
                     .to_owned(),
             ),
         }

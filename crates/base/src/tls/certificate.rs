@@ -67,7 +67,8 @@ impl Certificate {
         menzil_model::Name::new(name.as_bytes())
             .filter(|_| !name.is_empty())
             .ok_or(LoginRefused::Unproved(
-                "its certificate has no name of at most 255 bytes where tls_login_from looks",
+                "the client certificate has no name of at most 255 bytes in the field that \
+                 tls_login_from selects",
             ))
     }
 }

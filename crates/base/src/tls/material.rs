@@ -109,8 +109,8 @@ impl Files {
         let needed = |setting, path| {
             PemFile::read(setting, path)?.ok_or_else(|| {
                 format!(
-                    "a listener has TLS, and {setting} is not set: name a PEM file; \
-                     `menzil tls dev` makes some to try with"
+                    "a listener uses TLS, but {setting} is not set: set it to a PEM file; `menzil \
+                     tls dev` generates certificates for testing"
                 )
             })
         };
@@ -138,16 +138,19 @@ impl Files {
         // The reader's own words might show a line of the key.
         let key = PrivateKeyDer::from_pem_slice(self.key.text.reveal()).map_err(|_| {
             self.key
-                .wrong("it has no private key in PEM without a passphrase")
+                .wrong("the file contains no unencrypted PEM private key")
         })?;
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&versions)
-            .map_err(|_| "none of tls_ciphers is one of tls_versions: name others")?
+            .map_err(|_| {
+                "no cipher suite in tls_ciphers works with a version in tls_versions: change one \
+                 of the settings"
+            })?
             .with_client_cert_verifier(self.verifier(provider, trust, is_optional)?)
             .with_single_cert(self.chain.certificates()?, key)
             .map_err(|error| {
                 self.key.wrong(format!(
-                    "it does not go with the first certificate of tls_certificate ({error})"
+                    "the key does not match the first certificate in tls_certificate ({error})"
                 ))
             })?;
         if self.authorities.is_some() {
@@ -185,8 +188,8 @@ impl PemFile {
             return Ok(None);
         }
         let place = format!("{setting} {}", path.display());
-        let text =
-            std::fs::read(path).map_err(|error| format!("{place}: cannot read it: {error}"))?;
+        let text = std::fs::read(path)
+            .map_err(|error| format!("{place}: cannot read the file: {error}"))?;
         Ok(Some(Self {
             place,
             text: Secret::new(text),
@@ -208,9 +211,11 @@ impl PemFile {
 
     pub(super) fn all<T: PemObject>(&self, what: &str) -> Result<Vec<T>, String> {
         let all: Result<Vec<T>, _> = T::pem_slice_iter(self.text.reveal()).collect();
-        all.ok()
-            .filter(|all| !all.is_empty())
-            .ok_or_else(|| self.wrong(format!("it has no {what} in PEM, or one that is cut off")))
+        all.ok().filter(|all| !all.is_empty()).ok_or_else(|| {
+            self.wrong(format!(
+                "the file contains no {what} in PEM format, or a truncated one"
+            ))
+        })
     }
 
     pub(super) fn wrong(&self, what: impl Display) -> String {
@@ -229,7 +234,7 @@ fn provider(wanted: &[String]) -> Result<Arc<CryptoProvider>, String> {
         .collect();
     if let Some(name) = wanted.iter().find(|name| !known.contains(name)) {
         return Err(format!(
-            "tls_ciphers has {name:?}: there are {}",
+            "tls_ciphers has {name:?}: valid values are {}",
             known.join(", ")
         ));
     }

@@ -31,8 +31,9 @@ impl Trust {
         };
         let mut lists = Vec::new();
         for der in file.all::<CertificateRevocationListDer<'_>>("revocation list")? {
-            let list = CertificateList::from_der(&der)
-                .map_err(|error| file.wrong(format!("each list must be of version 2 ({error})")))?;
+            let list = CertificateList::from_der(&der).map_err(|error| {
+                file.wrong(format!("each revocation list must be version 2 ({error})"))
+            })?;
             lists.push((list.tbs_cert_list, der));
         }
         lists.sort_by_cached_key(|(list, _)| (list.this_update.to_unix_duration(), number(list)));
@@ -57,8 +58,8 @@ fn roots(file: &PemFile, lists: &[TbsCertList]) -> Result<RootCertStore, String>
     for (one, der) in &good {
         if good.iter().any(|(other, _)| are_namesakes(one, other)) {
             return Err(file.wrong(format!(
-                "two authorities with different keys are named {}, and tls_client_crl tells lists \
-                 apart by name: take one out with its list, or give the new one another name",
+                "two CAs with different keys are named {}, and tls_client_crl matches lists by \
+                 name: remove one CA and its list, or rename the new CA",
                 one.subject()
             )));
         }
@@ -90,7 +91,7 @@ fn unrevoked(
         .collect();
     while let Some((gone, _)) = revoked.pop() {
         log::warn(
-            "an authority is revoked, or its issuer is: take it out of tls_client_ca",
+            "a CA or its issuer is revoked: remove it from tls_client_ca",
             &[("subject", &gone.subject().to_string())],
         );
         revoked.extend(good.extract_if(.., |(one, _)| one.issuer() == gone.subject()));

@@ -17,7 +17,7 @@ pub async fn read(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<So
         b"PROXY " => read_line(socket).await,
         b"\r\n\r\n\0\r" => read_binary(socket).await,
         _ => Err(io::Error::other(
-            "the peer sent no header, which this listener of proxy_listeners needs",
+            "the peer sent no PROXY header, which listeners in proxy_listeners require",
         )),
     }
 }
@@ -84,7 +84,7 @@ where
 }
 
 fn malformed() -> io::Error {
-    io::Error::other("the header is malformed")
+    io::Error::other("the PROXY header is malformed")
 }
 
 /// After `PROXY `.

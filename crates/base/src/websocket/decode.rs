@@ -135,7 +135,7 @@ impl Decoder {
             _ => (u64::from(length), 0),
         };
         if left < least || left >> 63 != 0 {
-            return Err(protocol("a length in more bytes than it takes"));
+            return Err(protocol("invalid payload length encoding"));
         }
         let opcode = first & 0x0F;
         if opcode < FIRST_CONTROL {
@@ -160,24 +160,26 @@ fn check(first: u8, second: u8, in_message: bool) -> Result<(), Fault> {
     }
     let opcode = first & 0x0F;
     match opcode {
-        CONTINUATION if !in_message => Err(protocol("a continuation of nothing")),
+        CONTINUATION if !in_message => {
+            Err(protocol("a continuation frame has no preceding message"))
+        }
         BINARY if in_message => Err(protocol("a message begins within another")),
         TEXT => Err(Fault {
             status: UNSUPPORTED,
-            what: "a text message, where MQTT has binary ones (MQTT-6.0.0-1)",
+            what: "MQTT requires binary messages, not text (MQTT-6.0.0-1)",
         }),
         CLOSE | PING | PONG if first & FIN == 0 || second & 0x7F > CONTROL_BYTES_MAX => {
-            Err(protocol("a control frame in parts, or too long"))
+            Err(protocol("a control frame is fragmented or too long"))
         }
         CONTINUATION | BINARY | CLOSE | PING | PONG => Ok(()),
-        _ => Err(protocol("an opcode that is not known")),
+        _ => Err(protocol("unknown opcode")),
     }
 }
 
 fn close(payload: Vec<u8>) -> Result<Event<'static>, Fault> {
     match payload.as_slice() {
         [] => Ok(Event::Close(None, payload)),
-        [_] => Err(protocol("half a status code")),
+        [_] => Err(protocol("truncated close status code")),
         [high, low, reason @ ..] => {
             let status = u16::from_be_bytes([*high, *low]);
             // What may be sent (§7.4); others would be an error to send back.

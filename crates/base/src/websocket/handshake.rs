@@ -57,30 +57,33 @@ fn answer(request: &[u8]) -> Result<Accepted, Refused> {
     let mut parsed = httparse::Request::new(&mut headers);
     match parsed.parse(request) {
         Ok(httparse::Status::Complete(_)) => {}
-        Ok(httparse::Status::Partial) => return Err(bad("a request that ends too early")),
-        Err(_) => return Err(bad("no HTTP request")),
+        Ok(httparse::Status::Partial) => return Err(bad("incomplete HTTP request")),
+        Err(_) => return Err(bad("malformed HTTP request")),
     }
     let target = parsed.path.unwrap_or_default();
     if target.split('?').next() != Some(PATH) {
-        let why = "nothing is here but MQTT over WebSocket at /mqtt";
+        let why = "this listener serves only MQTT over WebSocket at /mqtt";
         return Err(refuse("404 Not Found", why));
     }
     if parsed.method != Some("GET") || parsed.version != Some(1) {
-        return Err(bad("not GET of HTTP/1.1"));
+        return Err(bad("expected an HTTP/1.1 GET request"));
     }
     let has = |name, token| has_token(parsed.headers, name, token);
     if !has("upgrade", "websocket") || !has("connection", "upgrade") {
-        return Err(refuse("426 Upgrade Required", "no upgrade to WebSocket"));
+        return Err(refuse(
+            "426 Upgrade Required",
+            "expected a WebSocket upgrade request",
+        ));
     }
     if value(parsed.headers, "sec-websocket-version") != Some(b"13") {
         return Err(refuse(
             "426 Upgrade Required",
-            "another version of WebSocket than 13",
+            "only WebSocket version 13 is supported",
         ));
     }
     let key = value(parsed.headers, "sec-websocket-key");
     let Some(key) = key.filter(|key| is_key(key)) else {
-        return Err(bad("no Sec-WebSocket-Key of 16 bytes"));
+        return Err(bad("Sec-WebSocket-Key must be 16 bytes in base64"));
     };
     // The first that the client would like (MQTT-6.0.0-3, -4).
     let offered = tokens(parsed.headers, "sec-websocket-protocol");
@@ -88,7 +91,7 @@ fn answer(request: &[u8]) -> Result<Accepted, Refused> {
         .into_iter()
         .find_map(|token| PROTOCOLS.iter().find(|known| known.as_bytes() == token))
     else {
-        return Err(bad("Sec-WebSocket-Protocol has neither mqtt nor mqttv3.1"));
+        return Err(bad("Sec-WebSocket-Protocol must include mqtt or mqttv3.1"));
     };
     let accept = accept_of(key);
     let response = format!(
@@ -179,7 +182,7 @@ fn is_local(origin: &[u8]) -> bool {
 const END: &[u8] = b"\r\n\r\n";
 const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const PROTOCOLS: [&str; 2] = ["mqtt", "mqttv3.1"];
-const TOO_LONG: &str = "a request of more than 8 KiB";
+const TOO_LONG: &str = "the request is larger than 8 KiB";
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;
 

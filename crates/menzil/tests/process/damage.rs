@@ -72,7 +72,7 @@ fn a_damaged_message_of_the_tail_is_named_at_the_start_and_alone_is_gone() {
     assert_eq!(Client::open(server.port).declare("a-queue-to-find"), 6);
     let (_, log) = server.stop();
     assert!(
-        log.contains("a record is damaged and set aside record=1:"),
+        log.contains("a damaged record was quarantined record=1:"),
         "{log}"
     );
 }

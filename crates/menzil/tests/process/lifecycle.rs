@@ -64,7 +64,7 @@ fn a_second_server_on_the_folder_is_refused_and_the_first_goes_on() {
     ]);
     assert_eq!(second.status.code(), Some(1));
     let error = text(&second.stderr);
-    assert!(error.contains("another server runs on it"), "{error}");
+    assert!(error.contains("in use by another server"), "{error}");
     assert!(error.contains(path), "{error}");
     assert_eq!(text(&second.stdout), "");
     let verify = run(&["journal", "verify", path]);
@@ -138,7 +138,7 @@ fn the_data_folder_and_all_in_it_are_the_owners_alone() {
     for kind in ["segment", "checkpoint", "directory", "lock", "format"] {
         assert!(kinds.contains(kind), "{kinds:?}");
     }
-    assert!(!log.contains("other users"), "{log}");
+    assert!(!log.contains("other local users"), "{log}");
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn an_open_data_folder_is_left_as_it_is_and_warned_about() {
     assert_eq!(mode(dir.path()), 0o755);
     let (_, log) = server.stop();
     assert_eq!(
-        log.matches("other users of this machine").count(),
+        log.matches("other local users can access").count(),
         1,
         "{log}"
     );
@@ -240,7 +240,7 @@ fn a_client_that_does_not_answer_holds_the_stop_up_for_a_bounded_time() {
         "{log}"
     );
     assert!(
-        log.contains("ends it connections=1 seconds_at_most=1"),
+        log.contains("stop immediately connections=1 seconds_at_most=1"),
         "{log}"
     );
 }
@@ -258,7 +258,9 @@ fn a_second_signal_ends_the_stop_and_the_journal_is_closed_all_the_same() {
     let (status, log) = server.wait();
     assert_eq!(status.code(), Some(0));
     assert!(
-        log.contains("second signal: connections are cut off signal=SIGTERM connections=1"),
+        log.contains(
+            "second signal received: closing connections immediately signal=SIGTERM connections=1"
+        ),
         "{log}"
     );
     let server = Server::start(dir.path(), &[]);

@@ -48,7 +48,11 @@ impl WebService {
             .iter()
             .any(|entry| entry.ends_with("http"));
         if gives_rights && (own.vhost_path.is_none() || own.resource_path.is_none()) {
-            return Err("[auth_http] needs vhost_path and resource_path, unless rights are another's, as in \"http+internal\"".into());
+            return Err(
+                "[auth_http] needs vhost_path and resource_path, unless another backend provides \
+                 permissions, as in \"http+internal\""
+                    .into(),
+            );
         }
         Ok(Arc::new(Self {
             remote: Remote::new("http", settings)?,
@@ -93,7 +97,7 @@ impl WebService {
         match words.next() {
             Some("allow") => Ok(Some(words.collect())),
             Some("deny") => Ok(None),
-            _ => Err("the answer is neither allow nor deny".into()),
+            _ => Err("the response is neither allow nor deny".into()),
         }
     }
 }

@@ -48,7 +48,7 @@ impl Directory {
             (Some(dn), Some(path)) => {
                 let text = std::fs::read_to_string(path).map_err(|error| {
                     format!(
-                        "ldap.bind_password_file {}: cannot read it: {error}",
+                        "ldap.bind_password_file {}: cannot read the file: {error}",
                         path.display()
                     )
                 })?;
@@ -140,7 +140,10 @@ impl Directory {
         if let Some((dn, password)) = &self.searcher
             && !bind(ldap, dn, password).await?
         {
-            return Err("it refuses ldap.bind_dn with the password of bind_password_file".into());
+            return Err(
+                "the LDAP server rejected ldap.bind_dn with the password in bind_password_file"
+                    .into(),
+            );
         }
         Ok(())
     }

@@ -56,7 +56,7 @@ impl OAuth2 {
             .find(|name| !ALGORITHMS.contains(&name.as_str()))
         {
             return Err(format!(
-                "oauth2.algorithms has {name:?}: there are {}",
+                "oauth2.algorithms has {name:?}: valid values are {}",
                 ALGORITHMS.join(", ")
             ));
         }
@@ -77,11 +77,11 @@ impl OAuth2 {
         let Header { alg, kid, crit } = &token.header;
         let is_allowed = self.algorithms.is_empty() || self.algorithms.contains(alg);
         if !is_allowed || !ALGORITHMS.contains(&alg.as_str()) {
-            return Err(Unproved("the token's alg is none of oauth2.algorithms"));
+            return Err(Unproved("the token's alg is not in oauth2.algorithms"));
         }
         if crit.is_some() {
             return Err(Unproved(
-                "the token's crit asks for extensions, and there are none",
+                "the token's crit header requires unsupported extensions",
             ));
         }
         let id = kid.as_ref().or(self.default_key.as_ref());
@@ -94,7 +94,8 @@ impl OAuth2 {
         };
         if !keys.iter().any(is_meant) {
             return Err(Unproved(
-                "no key has the token's kid, or oauth2.default_key if it has none",
+                "no signing key matches the token's kid (or oauth2.default_key, for a token \
+                 without a kid)",
             ));
         }
         let has_signed = |key: &Key| {
@@ -103,7 +104,7 @@ impl OAuth2 {
         keys.iter()
             .any(has_signed)
             .then_some(())
-            .ok_or(Unproved("the token's signature is wrong"))
+            .ok_or(Unproved("the token's signature is invalid"))
     }
 }
 
@@ -115,7 +116,8 @@ impl Backend for OAuth2 {
             };
             let token = Signed::read(password.reveal()).ok_or(Credentials)?;
             self.verify(&token).await?;
-            let claims = json(token.payload).ok_or(Unproved("the token's claims are no JSON"))?;
+            let claims =
+                json(token.payload).ok_or(Unproved("the token's claims are not valid JSON"))?;
             let mut identity = self
                 .expectations
                 .identity(&claims, menzil_base::clock::system_ms())

@@ -103,7 +103,7 @@ impl Limits {
     pub(crate) fn check(&self, [one, other]: [&str; 2]) -> Result<(), String> {
         match self.0.keys().find(|name| *name != one && *name != other) {
             Some(name) => Err(format!(
-                "there is no limit {name:?} here, only {one} and {other}"
+                "unknown limit {name:?}: valid limits are {one} and {other}"
             )),
             None => Ok(()),
         }
@@ -114,7 +114,7 @@ impl Limits {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(
     untagged,
-    expecting = "tags are a list of texts, or one text with commas"
+    expecting = "tags must be a list of strings or one comma-separated string"
 )]
 pub enum TagList {
     List(Vec<String>),

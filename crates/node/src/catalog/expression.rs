@@ -31,7 +31,7 @@ impl Expression {
     pub(crate) fn check(&self, field: &str) -> Result<(), String> {
         if self.text.len() > BYTES_MAX {
             return Err(format!(
-                "{field}: invalid_regexp: it has more than {BYTES_MAX} bytes"
+                "{field}: invalid_regexp: it is longer than {BYTES_MAX} bytes"
             ));
         }
         let compiled = self.filled([Some(b"x"); 3]).compile();

@@ -117,16 +117,13 @@ pub(crate) trait Stored {
 
 impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> Stored for Section<N, T> {
     fn apply(&mut self, key: &[Name], value: Option<&[u8]>) -> Result<(), String> {
-        let key =
-            <&[Name; N]>::try_from(key).map_err(|_| "a key of the catalog has another length")?;
+        let key = <&[Name; N]>::try_from(key).map_err(|_| "a catalog key has the wrong length")?;
         let entries = Arc::make_mut(&mut self.entries);
         match value.map(serde_json::from_slice).transpose() {
             Ok(Some(value)) => entries.insert(key.clone(), Arc::new(value)),
             Ok(None) => entries.remove(key),
             Err(error) => {
-                return Err(format!(
-                    "the catalog's entry {key:?} does not read: {error}"
-                ));
+                return Err(format!("cannot decode catalog entry {key:?}: {error}"));
             }
         };
         Ok(())

@@ -93,7 +93,10 @@ pub(super) fn tell(node: &Node, by: &Name, before: &Catalog, changed: &Catalog) 
         tell(event, &[("component", &"global"), ("name", name)]);
     }
     if count > LOGGED_MAX {
-        log::info("more was changed than is logged", &[("changes", &count)]);
+        log::info(
+            "too many changes to log individually",
+            &[("changes", &count)],
+        );
     }
 }
 

@@ -46,7 +46,7 @@ impl<'a> Turn<'a> {
             return Err(ChangeError::Stopping);
         }
         if bytes > RECORD_BYTES_MAX {
-            return Err("it is too much at once: import it in parts"
+            return Err("the change is too large: import it in parts"
                 .to_owned()
                 .into());
         }

@@ -36,13 +36,13 @@ impl fmt::Display for ChangeError {
             Self::NoUser(name) => write!(f, "there is no user {name:?}"),
             Self::UserExists(name) => write!(f, "the user {name:?} already exists"),
             Self::NoVirtualHost(name) => f.write_str(&crate::changes::unknown_vhost(name)),
-            Self::Absent => f.write_str("it is not there"),
+            Self::Absent => f.write_str("the object does not exist"),
             Self::Protected(name) => write!(
                 f,
                 "Refusing to delete virtual host '{name}' because it is protected from deletion"
             ),
             Self::NoRoom => f.write_str("the disk is full: free some space"),
-            Self::Stopping => f.write_str("the server stops"),
+            Self::Stopping => f.write_str("the server is shutting down"),
         }
     }
 }
@@ -109,12 +109,14 @@ impl Draft<'_> {
 /// Of a user or a virtual host that is to be made. One that is there keeps whatever name it has.
 pub fn check_new_name(field: &str, name: &str) -> Result<(), String> {
     if name.contains(char::is_control) {
-        return Err(format!("{field}: {name:?} may have no control characters"));
+        return Err(format!(
+            "{field}: {name:?} must not contain control characters"
+        ));
     }
     Ok(())
 }
 
 pub(super) fn name_of(field: &str, text: &str) -> Result<Name, String> {
     let name = Name::new(text.as_bytes()).filter(|name| !name.is_empty());
-    name.ok_or_else(|| format!("{field}: it must be a text of 1 to 255 bytes"))
+    name.ok_or_else(|| format!("{field}: it must be a string of 1 to 255 bytes"))
 }

@@ -11,7 +11,8 @@ impl<const N: usize> Section<N, Value> {
         let sizes = self.iter().map(|(_, value)| ENTRY_BYTES + memory_of(value));
         if self.changes().next().is_some() && sizes.sum::<usize>() > MIB_MAX << 20 {
             return Err(format!(
-                "value: parameters may take {MIB_MAX} MiB of memory in all: shorten it, or clear others"
+                "value: parameters are limited to {MIB_MAX} MiB of memory in total: shorten this \
+                 one, or clear others"
             ));
         }
         Ok(())
@@ -21,7 +22,7 @@ impl<const N: usize> Section<N, Value> {
 /// An export nests it deeper still, and has to read again.
 pub(super) fn check_depth(value: &Value) -> Result<(), String> {
     if depth_of(value) > DEPTH_MAX {
-        return Err(format!("value: it may be nested {DEPTH_MAX} deep at most"));
+        return Err(format!("value: nesting is limited to {DEPTH_MAX} levels"));
     }
     Ok(())
 }

@@ -63,7 +63,8 @@ impl Draft<'_> {
     pub fn check_changeable(&self, name: &str) -> Result<(), String> {
         if self.table.decides(name.as_bytes()) {
             return Err(format!(
-                "name: the settings decide about the user {name:?}: change it there, or use another name"
+                "name: the user {name:?} is defined in the settings: change it there, or use \
+                 another name"
             ));
         }
         Ok(())

@@ -32,7 +32,7 @@ impl Draft<'_> {
         }
         check_new_name("name", text)?;
         if self.vhosts.len() > VHOSTS_MAX {
-            return Err(format!("a node has at most {VHOSTS_MAX} virtual hosts").into());
+            return Err(format!("a node can have at most {VHOSTS_MAX} virtual hosts").into());
         }
         self.forget_vhost(&name);
         self.catalog.vhosts.set(
@@ -46,12 +46,16 @@ impl Draft<'_> {
     }
 
     pub fn describe_vhost(&mut self, name: &str, said: &Description) -> Result<(), ChangeError> {
-        let prefers_quorum = match said.default_queue_type.as_deref() {
-            None => None,
-            Some("" | "undefined" | "classic" | "rabbit_classic_queue") => Some(false),
-            Some("quorum" | "rabbit_quorum_queue") => Some(true),
-            Some(other) => return Err(format!("default_queue_type: {other:?} is not a valid queue type here, only classic and quorum").into()),
-        };
+        let prefers_quorum =
+            match said.default_queue_type.as_deref() {
+                None => None,
+                Some("" | "undefined" | "classic" | "rabbit_classic_queue") => Some(false),
+                Some("quorum" | "rabbit_quorum_queue") => Some(true),
+                Some(other) => return Err(format!(
+                    "default_queue_type: {other:?} is not a valid queue type: use classic or quorum"
+                )
+                .into()),
+            };
         self.change_vhost(name, |vhost| {
             if let Some(description) = &said.description {
                 vhost.description.clone_from(description);
@@ -136,7 +140,7 @@ pub fn delete_vhost(node: &Node, by: &Name, name: &str) -> Result<(), ChangeErro
     }
     if node.settings.virtual_hosts.iter().any(|one| one == name) {
         return Err(format!(
-            "the setting virtual_hosts names {name:?}: take it out there and restart first"
+            "the setting virtual_hosts lists {name:?}: remove it there and restart first"
         )
         .into());
     }

@@ -181,7 +181,7 @@ fn without<'a>(bytes: &'a [u8], ranges: &[Range<usize>]) -> Vec<&'a [u8]> {
 
 const WITHOUT_COUNTS: &str =
     "no space for delivery counts and retry delays in a checkpoint: a restart now would reset them";
-const NOT_MADE: &str = "no checkpoint could be made; it will be tried again";
+const NOT_MADE: &str = "checkpoint failed; it will be retried";
 /// The two that it takes, and two that may begin before the writer has changed its segment.
 const RENEWAL_ROUNDS: usize = 4;
 const FULL_AGE_MS_MAX: u64 = 1000;

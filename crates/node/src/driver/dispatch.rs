@@ -62,7 +62,9 @@ impl Drop for Outlet<'_> {
 #[inline]
 pub(super) fn stop_if_panicking() {
     if std::thread::panicking() {
-        stop_node("a shard failed in the middle of a command: this is a bug, please report it");
+        stop_node(
+            "a virtual host failed in the middle of a command: this is a bug, please report it",
+        );
     }
 }
 

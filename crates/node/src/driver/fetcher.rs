@@ -305,7 +305,7 @@ fn read_any(node: &Node, fetch: &Fetch) -> Read {
         match at.and_then(|at| records.get(at)) {
             Some(Ok(record)) => Ok(record),
             Some(Err(why)) => Err(why.to_string()),
-            None => Err("it was not read".to_owned()),
+            None => Err("the read returned no result".to_owned()),
         }
     };
     let mut messages = Vec::with_capacity(fetch.wanted.len());

@@ -74,7 +74,8 @@ impl Pause {
     fn give_up(&self) {
         if !self.is_in_vain.swap(true, Ordering::AcqRel) {
             log::error(
-                "the reserve of the full disk is used up: consumers may wait too; free some space",
+                "the disk is full and its reserved space is exhausted: consumers may be blocked \
+                 too; free some space",
                 &[],
             );
         }

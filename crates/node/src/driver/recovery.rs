@@ -118,7 +118,9 @@ impl Replay for Recovery {
     fn checkpoint(&mut self, shard: ShardId, index: u64, payload: &[u8]) -> Result<(), String> {
         let mut reader = Reader::new(payload);
         while !reader.is_empty() {
-            let bytes = reader.long_string().map_err(|_| "it ends early")?;
+            let bytes = reader
+                .long_string()
+                .map_err(|_| "the checkpoint is truncated")?;
             let fact = decode(bytes)?;
             self.census.learn(shard, &fact, true);
             self.apply(shard, index, fact)?;
@@ -146,7 +148,7 @@ impl Replay for Recovery {
         self.quarantined += 1;
         let class = format!("{class:?}");
         log::error(
-            "a record is damaged and set aside",
+            "a damaged record was quarantined",
             &[("record", &position), ("class", &class), ("what", what)],
         );
     }

@@ -54,10 +54,13 @@ fn check(marks: &mut Watermarks, node: &Node) {
     alarms.is_tight.store(is_tight, Ordering::Relaxed);
     match (was_tight, is_tight) {
         (false, true) => log::warn(
-            "a watermark is near: publishers whose queues grow are slowed",
+            "approaching a memory or disk limit: throttling publishers to growing queues",
             &[used, free],
         ),
-        (true, false) => log::info("no watermark is near any more", &[]),
+        (true, false) => log::info(
+            "no longer near a memory or disk limit: throttling ended",
+            &[],
+        ),
         _ => {}
     }
     set(

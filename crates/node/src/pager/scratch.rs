@@ -125,7 +125,7 @@ impl ScratchFile {
             Ok(file) => Some(file),
             Err(error) => {
                 log::warn(
-                    "no scratch file can be made; index pages stay in memory",
+                    "cannot create a scratch file; index pages stay in memory",
                     &[("data_dir", &self.folder.display()), ("why", &error)],
                 );
                 None
@@ -142,7 +142,7 @@ impl ScratchFile {
             .map_err(|error| error.to_string())?;
         let (check, page) = stored.split_at_checked(CHECK_BYTES).unwrap_or_default();
         if check != check_of(place, page) {
-            return Err("it is not what was written".to_owned());
+            return Err("checksum mismatch".to_owned());
         }
         let (packed, _) = Packed::read(page).map_err(|error| error.to_string())?;
         Ok(packed)

@@ -14,27 +14,29 @@ pub(super) fn open_journal(
     recovery: &mut Recovery,
 ) -> Result<Journal<OsDisk>, String> {
     let path = &settings.data_dir;
-    let error = |what: &dyn fmt::Display| format!("data folder {}: {what}", path.display());
+    let error = |what: &dyn fmt::Display| format!("data directory {}: {what}", path.display());
     if path.join(menzil_journal::backup::MANIFEST).exists() {
         return Err(error(
-            &"it is a backup, or a restore that was cut off: `menzil restore` makes a data folder",
+            &"it is a backup or an interrupted restore: create a data directory from the \
+                 backup with `menzil restore`",
         ));
     }
     if let Some(foreign) = foreign_file(path) {
         return Err(error(&format_args!(
-            "it holds {foreign:?} and no journal: set data_dir to an empty folder, or a new one"
+            "it contains {foreign:?} and no journal: set data_dir to an empty or new directory"
         )));
     }
     let disk = OsDisk::new(path).map_err(|e| {
         error(&format_args!(
-            "cannot open it: {e}; set data_dir to a folder that can be written"
+            "cannot open it: {e}; set data_dir to a writable directory"
         ))
     })?;
     warn_about_folder(path);
     Journal::open(disk, journal_options(settings), recovery).map_err(|e| {
         if matches!(e, OpenError::Locked) {
             return error(
-                &"another server runs on it: stop that one, or set data_dir to another folder",
+                &"it is in use by another server: stop that server, or set data_dir to another \
+                     directory",
             );
         }
         let advice = format_advice(path, &e).unwrap_or_else(|| next_step(&e).to_owned());
@@ -65,7 +67,7 @@ fn next_step(error: &OpenError) -> &'static str {
     if let OpenError::Io { error, .. } = error
         && error.kind() == io::ErrorKind::PermissionDenied
     {
-        "; give it to the user that runs the server: `chown -R USER DIR`"
+        "; make the server's user its owner: `chown -R USER DIR`"
     } else if matches!(error, OpenError::NewerFormat { .. }) {
         "; start the newer Menzil that wrote it, or run `menzil restore` on a backup from before \
          the upgrade"
@@ -103,8 +105,8 @@ pub fn format_advice(data_dir: &Path, error: &OpenError) -> Option<String> {
     };
     let dir = data_dir.display();
     Some(format!(
-        "; if Menzil made this folder and its format file was deleted or damaged, put it back: \
-         `echo menzil journal 3 > {dir}/format`; if not, name another folder"
+        "; if Menzil created this directory and its format file was deleted or damaged, recreate \
+         the file: `echo menzil journal 3 > {dir}/format`; otherwise, use another directory"
     ))
 }
 
@@ -117,8 +119,8 @@ fn warn_about_folder(path: &Path) {
     let mode = metadata.permissions().mode() & 0o777;
     if mode & OTHERS != 0 {
         log::warn(
-            "other users of this machine may look into the data folder, where messages lie: \
-             `chmod -R go= DIR` keeps them out",
+            "other local users can access the data directory, which contains messages: restrict \
+             it with `chmod -R go= DIR`",
             &[
                 ("data_dir", &path.display()),
                 ("mode", &format!("{mode:03o}")),

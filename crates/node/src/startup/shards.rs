@@ -59,7 +59,7 @@ pub(super) fn start_shards(
         found += journal.need(one.id, first, count, references);
         if found < needed {
             log::error(
-                "records that queues need are missing; `menzil journal verify` names them",
+                "records that queues need are missing; `menzil journal verify` lists them",
                 &[("virtual_host", &one.name), ("records", &(needed - found))],
             );
         }
@@ -94,7 +94,7 @@ pub(super) fn start_shards(
     }
     let report = journal.report();
     log::info(
-        "data folder recovered",
+        "data directory recovered",
         &[
             ("data_dir", &settings.data_dir.display()),
             ("virtual_hosts", &shards.len()),
@@ -108,13 +108,14 @@ pub(super) fn start_shards(
     );
     if let Some(torn) = &report.torn {
         log::info(
-            "the last write before the crash was cut off",
+            "discarded an incomplete write left by a crash",
             &[("what", torn)],
         );
     }
     for name in &report.checkpoints_damaged {
         log::warn(
-            "a checkpoint is damaged; the log from the one before it, or from its start, was replayed",
+            "a checkpoint is damaged; the journal was replayed from the previous checkpoint, or \
+             from its start",
             &[("file", name)],
         );
     }
@@ -122,7 +123,7 @@ pub(super) fn start_shards(
         log::warn("check the data directory", &[("what", warning)]);
     }
     for damage in &report.harmless {
-        log::warn("damage that cost no record", &[("what", damage)]);
+        log::warn("found damage that affects no record", &[("what", damage)]);
     }
     Ok(Shards::new(shards, recovery.vacant, recovery.settings))
 }

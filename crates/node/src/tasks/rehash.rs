@@ -27,7 +27,7 @@ pub(crate) async fn rehash_loop(node: Arc<Node>) {
         let done = tokio::task::spawn_blocking(move || rehash(&node, &name, &password, stamp));
         if let Ok(Err(why)) = done.await {
             log::warn(
-                "a password keeps its hash for now",
+                "cannot rehash a password; keeping the previous hash",
                 &[("why", &why.to_string())],
             );
         }

@@ -58,9 +58,9 @@ fn do_what_is_due(node: &Node, shard: &ShardDriver, told_ms: &mut u64) -> u64 {
     }
     for stray in strays.iter().take(TOLD_AT_ONCE) {
         let what = if stray.refused {
-            "a queue refused a delayed message when it was due: it waits, and is tried again"
+            "a queue refused a delayed message when it was due; delivery will be retried"
         } else {
-            "a delayed message found no queue when it was due"
+            "a delayed message was unroutable when it was due"
         };
         log::warn(
             what,

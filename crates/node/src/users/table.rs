@@ -40,7 +40,7 @@ impl UserTable {
         })?;
         // Sessions belong to a user by its name, so no two may be cut to one.
         if entries.keys().any(|name| name.len() > Name::BYTES_MAX) {
-            return Err("a user's name has more than 255 bytes: shorten it".to_owned());
+            return Err("a user name is longer than 255 bytes: shorten it".to_owned());
         }
         Ok(Self {
             has_guest: settings.guest,
@@ -99,13 +99,14 @@ fn import(line: &str, entries: &mut BTreeMap<Vec<u8>, Entry>) -> Result<(), Stri
         .split_once(':')
         .and_then(|(name, hash)| Some((name, MosquittoHash::read(hash)?)));
     let (name, hash) = read.ok_or(
-        "this is not USER:HASH with a $6$, $7$ or $argon2id$ hash of bounded cost; \
+        "expected USER:HASH with a $6$, $7$ or $argon2id$ hash within the cost limits; \
          `mosquitto_passwd -U FILE` hashes plain passwords",
     )?;
     match entries.insert(name.into(), Entry::Imported(hash)) {
         None => Ok(()),
         Some(_) => Err(format!(
-            "the user {name:?} stands above or in the settings too: leave one of them out"
+            "the user {name:?} is already defined in this file or in the settings: remove one \
+             definition"
         )),
     }
 }

@@ -18,17 +18,16 @@ pub(super) struct Expectations {
 
 impl Expectations {
     pub(super) fn new(settings: &OAuth2Settings) -> Result<Self, String> {
-        let audience = settings
-            .resource_server_id
-            .clone()
-            .ok_or("oauth2.resource_server_id is not set: it is what tokens name as their aud")?;
+        let audience = settings.resource_server_id.clone().ok_or(
+            "oauth2.resource_server_id is not set: set it to the audience (aud) of the tokens",
+        )?;
         let prefix = settings
             .scope_prefix
             .clone()
             .unwrap_or_else(|| format!("{audience}."));
         for scope in settings.scope_aliases.values().flatten() {
             let bare = scope.strip_prefix(&prefix).ok_or_else(|| {
-                format!("oauth2.scope_aliases has {scope:?}: begin it with {prefix:?}")
+                format!("oauth2.scope_aliases has {scope:?}: it must begin with {prefix:?}")
             })?;
             scopes::check("oauth2.scope_aliases", bare)?;
         }
@@ -53,14 +52,14 @@ impl Expectations {
             .get("nbf")
             .is_some_and(|nbf| milliseconds(nbf).is_none_or(|at_ms| at_ms > now_ms + SKEW_MS))
         {
-            return Err("the token's nbf has not come yet");
+            return Err("the token is not valid yet (nbf)");
         }
         if self.settings.issuer.is_some() && text("iss") != self.settings.issuer.as_deref() {
-            return Err("the token's iss is not oauth2.issuer");
+            return Err("the token's iss does not match oauth2.issuer");
         }
         let mut audiences = claims.get("aud").into_iter().flat_map(texts);
         if self.settings.verify_aud != Some(false) && !audiences.any(|one| one == self.audience) {
-            return Err("the token's aud does not name oauth2.resource_server_id");
+            return Err("the token's aud does not include oauth2.resource_server_id");
         }
         let preferred = self
             .settings

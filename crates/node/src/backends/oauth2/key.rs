@@ -46,8 +46,8 @@ impl Key {
     /// One of `signing_keys`.
     pub(super) fn load(id: &str, path: &Path) -> Result<Self, String> {
         let place = format!("oauth2.signing_keys.{id} {}", path.display());
-        let text =
-            std::fs::read(path).map_err(|error| format!("{place}: cannot read it: {error}"))?;
+        let text = std::fs::read(path)
+            .map_err(|error| format!("{place}: cannot read the file: {error}"))?;
         let key = match serde_json::from_slice(&text) {
             Ok(jwk) => Self::of_jwk(&jwk),
             Err(_) => Self::of_pem(&text),

@@ -125,7 +125,7 @@ impl KeySet {
         let keys = document
             .get("keys")
             .and_then(Value::as_array)
-            .ok_or("the answer has no keys")?;
+            .ok_or("the JWKS response has no keys")?;
         Ok(keys
             .iter()
             .filter_map(Key::of_jwk)
@@ -148,7 +148,7 @@ fn safe_url(setting: &str, text: &str) -> Result<Uri, String> {
         return Ok(url);
     }
     Err(format!(
-        "{setting} must begin with https://, unless it is on this machine"
+        "{setting} must begin with https://, unless the host is a loopback address"
     ))
 }
 

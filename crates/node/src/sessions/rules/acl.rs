@@ -49,7 +49,7 @@ fn rule(text: &str, pattern_of: fn(&str) -> Result<Pattern, String>) -> Result<R
         Some(("deny", filter)) => (Access::Deny, filter),
         Some((word, _)) => {
             return Err(format!(
-                "{word:?} is no access: write read, write, readwrite or deny"
+                "{word:?} is not an access type: use read, write, readwrite or deny"
             ));
         }
     };
