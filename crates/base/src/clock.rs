@@ -1,6 +1,7 @@
-//! The one clock of the process: wall time taken once, then only what has passed since, so that
-//! a step of the system's clock moves no timer. Where a start finds the system's clock set back,
-//! this one goes on where it was, ahead of the calendar.
+//! The process clock: wall time read once, plus the monotonic time elapsed since.
+//!
+//! Invariant: it never goes back, and a step of the system clock moves no timer. If startup finds
+//! the system clock set back, this clock continues from its stored value, ahead of the calendar.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, UNIX_EPOCH};

@@ -1,7 +1,7 @@
-//! Settings: what can be set, the defaults, and how file, environment and flags are layered.
+//! Settings: their definitions, their defaults, and the layering of file, environment and flags.
 //!
-//! There is one struct, [`Settings`]; every key of the file is a field of it, and the same name
-//! in capitals after `MENZIL_` is its environment variable. Later layers win key by key.
+//! Invariant: every key of the file is a field of [`Settings`], and its environment variable is the
+//! same name in capitals after `MENZIL_`. Later layers override earlier ones key by key.
 
 mod backends;
 mod entries;
@@ -41,126 +41,126 @@ use crate::password::{PasswordHash, ScramKeys};
 /// As `mqtt_versions` has them, the oldest first.
 pub const MQTT_VERSIONS: [&str; 3] = ["3.1", "3.1.1", "5.0"];
 
-/// Everything that can be set, with its default. `menzil server --print-config` prints it.
+/// All settings, with their defaults. `menzil server --print-config` prints them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Settings {
-    /// Folder that holds everything the server keeps. Created if missing. Default `./data`.
+    /// Directory for all stored data. Created if missing. Default `./data`.
     pub data_dir: PathBuf,
-    /// Where AMQP 0-9-1 clients connect: `ADDRESS:PORT`, port 0 picks a free one; `off` listens
-    /// nowhere. Default `127.0.0.1:5672`.
+    /// AMQP 0-9-1 listener: `ADDRESS:PORT`, or `off`. Port 0 picks a free port. Default
+    /// `127.0.0.1:5672`.
     pub amqp: Address,
-    /// Where MQTT clients connect, likewise. Default `127.0.0.1:1883`.
+    /// MQTT listener. Default `127.0.0.1:1883`.
     pub mqtt: Address,
-    /// Where MQTT clients connect over WebSocket, at the path `/mqtt`, likewise. Default `off`.
+    /// Listener for MQTT over WebSocket, at the path `/mqtt`. Default `off`.
     pub mqtt_ws: Address,
-    /// The port of the management API, likewise, with MQTT over WebSocket at `/mqtt`. Default
+    /// Management API listener, which also serves MQTT over WebSocket at `/mqtt`. Default
     /// `127.0.0.1:15672`.
     pub http: Address,
-    /// Where Prometheus scrapes, without a login, likewise. Default `127.0.0.1:15692`.
+    /// Prometheus listener, without authentication. Default `127.0.0.1:15692`.
     pub metrics: Address,
-    /// Seconds that a token of `/api/login` is good for. Default 28 800.
+    /// Lifetime of a token from `/api/login`, in seconds. Default 28 800.
     pub http_session_seconds: u64,
-    /// Memory for the history of rates and lengths; 0 keeps none. Default 32 MiB.
+    /// Memory for the history of rates and queue lengths; 0 disables it. Default 32 MiB.
     pub history_bytes_max: Size,
-    /// File of definitions in RabbitMQ's JSON, imported at each start; empty is none.
+    /// Definitions file in RabbitMQ's JSON format, imported at every start. Default none.
     pub definitions: PathBuf,
-    /// Virtual hosts that exist; new ones are created at start. Default `["/"]`.
+    /// Virtual hosts to create at startup if they are missing. Default `["/"]`.
     pub virtual_hosts: Vec<String>,
-    /// The `product` that clients are shown: `Menzil`, or `RabbitMQ` for tools that check it.
+    /// The `product` reported to clients: `Menzil`, or `RabbitMQ` for tools that check it.
     pub product: String,
-    /// The user `guest` with password `guest` exists. Default true.
+    /// Whether the user `guest` with password `guest` exists. Default true.
     pub guest: bool,
     /// Users that may log in over loopback addresses only. Default `["guest"]`.
     pub loopback_users: Vec<String>,
-    /// Password checks that may run at once; each takes 19 MiB, which are
-    /// kept for the next. Default 2.
+    /// Maximum concurrent password checks. Each uses 19 MiB, kept for reuse. Default 2.
     pub password_checks_max: usize,
-    /// How passwords that come by the API are hashed: `argon2id`, or RabbitMQ's `sha256` or
-    /// `sha512`. Default `argon2id`.
+    /// Hash for passwords set through the API: `argon2id`, or RabbitMQ's `sha256` or `sha512`.
+    /// Default `argon2id`.
     pub password_hashing: crate::password::Hashing,
-    /// A hash of another kind is replaced when its user logs in. Default false.
+    /// Whether a hash of another algorithm is replaced when its user logs in. Default false.
     pub password_rehash: bool,
-    /// Different wrong passwords that an address may try for a user in a minute; 0 is any number.
-    /// Default 30.
+    /// Distinct wrong passwords allowed per address and user in a minute; 0 is unlimited. Default
+    /// 30.
     pub login_failures_max: usize,
 
-    /// Connections at once; more are closed as they come. Default 10 000.
+    /// Maximum concurrent connections; further ones are closed on arrival. Default 10 000.
     pub connections_max: usize,
-    /// Channels on a connection, offered in `tune`. Default 2047.
+    /// Maximum channels per connection, offered in `connection.tune`. Default 2047.
     pub channel_max: u16,
-    /// Bytes of a frame, offered in `tune`. Default 128 KiB.
+    /// Maximum frame size, offered in `connection.tune`. Default 128 KiB.
     pub frame_max: Size,
-    /// Seconds between heartbeats, offered in `tune`; 0 is none. Default 60.
+    /// Heartbeat timeout offered in `connection.tune`; 0 disables heartbeats. Default 60.
     pub heartbeat_seconds: u16,
     /// Seconds a client has to log in and open its virtual host. Default 10.
     pub handshake_timeout_seconds: u64,
-    /// Bytes of a message's body. Default 128 MiB, at most 512 MiB.
+    /// Maximum size of a message body. Default 128 MiB, at most 512 MiB.
     pub message_bytes_max: Size,
-    /// Bytes that one open transaction may hold. Default 64 MiB, at most 256 MiB.
+    /// Maximum size of an open transaction. Default 64 MiB, at most 256 MiB.
     pub tx_bytes_max: Size,
-    /// `x-death` headers that a client wrote go on counting, as before RabbitMQ 4. Default false.
+    /// Whether counts in client-supplied `x-death` headers are continued, as before RabbitMQ 4.
+    /// Default false.
     pub dead_letter_counts_client_headers: bool,
-    /// Bytes of half-received messages on one connection, property lists included. Default 256 MiB.
+    /// Limit on partly received messages per connection, including properties. Default 256 MiB.
     pub assembling_bytes_per_connection: Size,
-    /// Bytes of half-received messages on all connections. Default 1 GiB.
+    /// Limit on partly received messages across all connections. Default 1 GiB.
     pub assembling_bytes_per_node: Size,
-    /// Bytes of deliveries on their way to one connection. Default 1 MiB.
+    /// Limit on deliveries buffered for one connection. Default 1 MiB.
     pub delivery_credit_bytes: Size,
-    /// Bytes of replies that a client has not read, past which nothing more is read from it.
-    /// Default 1 MiB.
+    /// Size of unsent replies at which the server stops reading from a client. Default 1 MiB.
     pub outbox_bytes_max: Size,
 
-    /// Virtual host that MQTT clients are in; empty is the first of `virtual_hosts`. Default empty.
+    /// Virtual host of MQTT clients. Default empty, which means the first of `virtual_hosts`.
     pub mqtt_virtual_host: String,
-    /// Topic exchange at which MQTT and AMQP meet. Default `amq.topic`.
+    /// Topic exchange that connects MQTT and AMQP. Default `amq.topic`.
     pub mqtt_exchange: String,
-    /// How topics become routing keys and back: `reversible`, with escapes, or `plain`, which swaps
+    /// Mapping between topics and routing keys: `reversible`, with escapes, or `plain`, which swaps
     /// `/` and `.` as RabbitMQ does. Default `reversible`.
     pub mqtt_translation: Translation,
     /// AMQP consumers get the headers `x-mqtt-client-id`, `x-mqtt-user`, `x-mqtt-topic` and
     /// `x-mqtt-qos`. Default false.
     pub mqtt_sender_headers: bool,
-    /// Where MQTT clients may come from without a user name: `never`, `loopback`, which is this
-    /// machine, or `always`. Default `loopback`.
+    /// Where MQTT clients may connect from without a user name: `never`, `loopback` or `always`.
+    /// Default `loopback`.
     pub mqtt_anonymous: Anonymous,
-    /// The user whose permissions and limits apply to them, if it exists; empty for none. Default
-    /// `anonymous`.
+    /// The user whose permissions and limits apply to anonymous clients, if it exists; empty for
+    /// none. Default `anonymous`.
     pub mqtt_anonymous_user: String,
-    /// An MQTT client with a user name that nobody has counts as one without, whatever its
+    /// Whether an MQTT client with an unknown user name is treated as anonymous, whatever its
     /// password. Default false.
     pub mqtt_unknown_as_anonymous: bool,
-    /// Password file of mosquitto; its users may log in over MQTT only. Default none.
+    /// A mosquitto password file; its users may log in over MQTT only. Default none.
     pub mqtt_password_file: PathBuf,
-    /// ACL file of mosquitto; its rules hold beside `mqtt_topics`. Default none.
+    /// A mosquitto ACL file; its rules apply in addition to `mqtt_topics`. Default none.
     pub mqtt_acl_file: PathBuf,
-    /// What a client of 3.1 or 3.1.1 gets for a publish that it may not make: `close` of the
-    /// connection, or `silent`, which is no answer. Default `close`.
+    /// Response to an unauthorised publish in MQTT 3.1 and 3.1.1: `close` the connection, or stay
+    /// `silent`. Default `close`.
     pub mqtt_denied_before_5: Unanswered,
-    /// The same for a publish that a queue, the retained messages or the disk have no room for.
-    /// Default `close`.
+    /// The same for a publish refused because a queue, the retained message store or the disk is
+    /// full. Default `close`.
     pub mqtt_refused_before_5: Unanswered,
-    /// Bytes of an MQTT packet. Default 16 MiB.
+    /// Maximum size of an MQTT packet. Default 16 MiB.
     pub mqtt_packet_bytes_max: Size,
-    /// Messages of QoS 1 and 2 that an MQTT client may have on their way in. Default 1000.
+    /// Maximum QoS 1 and 2 messages in flight from a client. Default 1000.
     pub mqtt_receive_max: u16,
-    /// Messages of QoS 1 and 2 on their way to an MQTT client, if it takes so many. Default 1000.
+    /// Maximum QoS 1 and 2 messages in flight to a client, unless it sets fewer. Default 1000.
     pub mqtt_in_flight_max: u16,
-    /// Clients that a listener of MQTT lets log in a second. Default 0, which is any number.
+    /// Maximum logins per second on an MQTT listener. Default 0 (unlimited).
     pub mqtt_connects_per_second: u32,
-    /// Messages that are read from an MQTT connection in a second, likewise.
+    /// Maximum messages read per second from an MQTT connection. Default 0 (unlimited).
     pub mqtt_publishes_per_second: u32,
-    /// Bytes that are, likewise.
+    /// Maximum bytes read per second from an MQTT connection. Default 0 (unlimited).
     pub mqtt_bytes_per_second: Size,
-    /// MQTT sessions of a virtual host, connected or stored, likewise.
+    /// Maximum MQTT sessions per virtual host, connected or offline. Default 0 (unlimited).
     pub mqtt_sessions_max: u64,
-    /// Topic aliases of an MQTT connection, each way. Default 10.
+    /// Maximum topic aliases per MQTT connection, in each direction. Default 10.
     pub mqtt_topic_alias_max: u16,
-    /// Most seconds that an MQTT 5.0 client may set as keep alive; 0 is any, and none. Default 0.
+    /// Maximum keep alive of an MQTT 5.0 client, in seconds. Default 0, which allows any value,
+    /// including no keep alive.
     pub mqtt_keep_alive_max: u16,
-    /// Versions of MQTT that are spoken. A list. Default `["3.1", "3.1.1", "5.0"]`.
+    /// Accepted MQTT versions. Default `["3.1", "3.1.1", "5.0"]`.
     pub mqtt_versions: Vec<String>,
-    /// Highest quality of service that is taken and granted. From 0 to 2, default 2.
+    /// Highest QoS that is accepted and granted, from 0 to 2. Default 2.
     pub mqtt_qos_max: u8,
     /// Clients may publish retained messages. Default true.
     pub mqtt_retain: bool,
@@ -170,57 +170,55 @@ pub struct Settings {
     pub mqtt_shared_subscriptions: bool,
     /// Subscriptions may have identifiers. Default true.
     pub mqtt_subscription_ids: bool,
-    /// A client without an identifier gets one. Default true.
+    /// A client that sends no client identifier is assigned one. Default true.
     pub mqtt_assigns_client_ids: bool,
-    /// Bytes of a CONNECT, which `mqtt_packet_bytes_max` bounds too. From 256 to 256 MiB, default 1
-    /// MiB.
+    /// Maximum size of a CONNECT packet, from 256 bytes to 256 MiB; `mqtt_packet_bytes_max` also
+    /// applies. Default 1 MiB.
     pub mqtt_connect_bytes_max: Size,
-    /// Levels of a topic name or filter. From 1 to 1000, default 200.
+    /// Maximum levels in a topic name or filter, from 1 to 1000. Default 200.
     pub mqtt_topic_levels_max: u16,
-    /// Texts of MQTT may have control characters and non-characters, but never U+0000. Default
+    /// MQTT strings may contain control characters and non-characters, except U+0000. Default
     /// false.
     pub mqtt_control_characters: bool,
-    /// A payload that says to be UTF-8 and is not is refused with 0x99. Default false.
+    /// A payload marked as UTF-8 is refused with 0x99 if it is not valid UTF-8. Default false.
     pub mqtt_checks_payload_format: bool,
-    /// PUBREC says where nobody subscribes (0x10), PUBREL and PUBCOMP where a packet identifier is
-    /// unknown (0x92). Default true.
+    /// Whether PUBREC reports no matching subscribers (0x10), and PUBREL and PUBCOMP report an
+    /// unknown packet identifier (0x92). Default true.
     pub mqtt_optional_codes: bool,
-    /// A subscription identifier in a client's PUBLISH is passed over, though MQTT-3.3.4-6 forbids
+    /// A subscription identifier in a client's PUBLISH is ignored, although MQTT-3.3.4-6 forbids
     /// it. Default false.
     pub mqtt_ignores_published_ids: bool,
-    /// What clients of 5.0 that ask are told to make response topics of. Default none.
+    /// Response Information for MQTT 5.0 clients that request it. Default none.
     pub mqtt_response_information: String,
-    /// The server that clients of 5.0 are sent to by `mqtt_redirect`, and at a clean stop. Default
-    /// none.
+    /// Server Reference sent to MQTT 5.0 clients by `mqtt_redirect` and at shutdown. Default none.
     pub mqtt_server_reference: String,
-    /// Sends all MQTT clients away: `off`, `temporary` (0x9C) or `permanent` (0x9D). Default `off`.
+    /// Redirects all MQTT clients: `off`, `temporary` (0x9C) or `permanent` (0x9D). Default `off`.
     pub mqtt_redirect: Redirect,
-    /// Seconds that an MQTT session outlives its connection, at most; 4 294 967 295 is for ever.
-    /// Default that.
+    /// Maximum session expiry interval, in seconds. Default 4 294 967 295, which means never.
     pub mqtt_session_expiry_max: u32,
-    /// Messages that may wait in an MQTT session. Default 100 000.
+    /// Maximum messages queued in an MQTT session. Default 100 000.
     pub mqtt_session_messages_max: u64,
-    /// Bytes of their payloads, topics and properties. Default 1 GiB.
+    /// Maximum size of a session's queued payloads, topics and properties. Default 1 GiB.
     pub mqtt_session_bytes_max: Size,
-    /// What happens when there are more: `drop-oldest`, `drop-newest`, or `disconnect`, which
-    /// drops the newest and ends the connection. Default `drop-oldest`.
+    /// Action when a session is full: `drop-oldest`, `drop-newest`, or `disconnect`, which drops
+    /// the newest message and closes the connection. Default `drop-oldest`.
     pub mqtt_session_limit: SessionLimit,
-    /// Messages of QoS 0 wait, in memory, for a client that is away. Default false.
+    /// QoS 0 messages are queued in memory for offline clients. Default false.
     pub mqtt_queue_qos0: bool,
-    /// Who of a shared subscription gets a message: `round-robin`, `least-in-flight` or `sticky`.
+    /// How a shared subscription picks a member: `round-robin`, `least-in-flight` or `sticky`.
     /// Default `round-robin`.
     pub mqtt_shared_strategy: SharedStrategy,
-    /// Subscriptions of an MQTT session. Default 10 000.
+    /// Maximum subscriptions per MQTT session. Default 10 000.
     pub mqtt_subscriptions_max: usize,
-    /// Topics that may have a retained message. Default 10 000 000.
+    /// Maximum number of retained messages. Default 10 000 000.
     pub mqtt_retained_max: u64,
-    /// How often the topics under `$SYS/` are renewed; with 0 there are none. Default 10.
+    /// Seconds between updates of the `$SYS/` topics; 0 disables them. Default 10.
     pub mqtt_sys_interval_seconds: u64,
-    /// Bytes of retained messages. Default 4 GiB.
+    /// Maximum total size of retained messages. Default 4 GiB.
     pub mqtt_retained_bytes_max: Size,
-    /// MQTT 5.0 clients are told in words what they did wrong. Default true.
+    /// Errors sent to MQTT 5.0 clients include a Reason String. Default true.
     pub mqtt_reason_strings: bool,
-    /// MQTT clients may publish to topics that begin with `$`, but for `$SYS`. Default false.
+    /// MQTT clients may publish to topics that begin with `$`, except `$SYS`. Default false.
     pub mqtt_dollar_topics: bool,
 
     /// As `amqp`, with TLS; the usual port is 5671. Default `off`.
@@ -233,129 +231,126 @@ pub struct Settings {
     pub http_tls: Address,
     /// As `metrics`, with TLS; the usual port is 15691. Default `off`.
     pub metrics_tls: Address,
-    /// PEM file with the server's certificate, then those of its issuers. Default none.
+    /// PEM file with the server's certificate, followed by its issuers. Default none.
     pub tls_certificate: PathBuf,
-    /// PEM file with its private key, without a passphrase. Default none.
+    /// PEM file with the certificate's unencrypted private key. Default none.
     pub tls_key: PathBuf,
-    /// PEM file of authorities; with it clients must show a certificate of one of them. Default
-    /// none.
+    /// PEM file of CAs. If set, clients must present a certificate from one of them. Default none.
     pub tls_client_ca: PathBuf,
-    /// PEM file of revocation lists, one of each authority that issues. Default none.
+    /// PEM file with one revocation list for each issuing CA. Default none.
     pub tls_client_crl: PathBuf,
-    /// Listeners where clients may come without a certificate all the same, such as `["http_tls"]`.
-    /// Default none.
+    /// Listeners on which a client certificate is optional, such as `["http_tls"]`. Default none.
     pub tls_client_optional: Vec<String>,
-    /// Versions of TLS that are spoken. Default `["1.2", "1.3"]`.
+    /// Accepted TLS versions. Default `["1.2", "1.3"]`.
     pub tls_versions: Vec<String>,
-    /// Cipher suites by their IANA names; an empty list is all nine. Default empty.
+    /// Cipher suites by IANA name. Default empty, which enables all nine.
     pub tls_ciphers: Vec<String>,
-    /// How often the files of TLS are looked at for a change; with 0 only at SIGHUP. Default 10.
+    /// Seconds between checks for changed TLS files; with 0 they reload only on SIGHUP. Default 10.
     pub tls_watch_seconds: u64,
-    /// What of a client's certificate is its user: `distinguished_name`, `common_name` or
-    /// `subject_alternative_name`. Default the first.
+    /// The certificate field that gives the user name: `distinguished_name`, `common_name` or
+    /// `subject_alternative_name`. Default `distinguished_name`.
     pub tls_login_from: LoginFrom,
-    /// Which type of alternative name: `dns`, `ip`, `email`, `uri` or `other_name`. Default `dns`.
+    /// Type of alternative name to use: `dns`, `ip`, `email`, `uri` or `other_name`. Default `dns`.
     pub tls_login_san_type: SanType,
-    /// Which of those of that type, counted from 0. Default 0.
+    /// Index among the alternative names of that type, from 0. Default 0.
     pub tls_login_san_index: usize,
-    /// An MQTT client with a certificate is that certificate's user, whatever its CONNECT says.
-    /// Default false.
+    /// An MQTT client with a certificate logs in as that certificate's user, whatever its CONNECT
+    /// contains. Default false.
     pub mqtt_certificate_login: bool,
     /// SASL mechanisms of AMQP: `AMQPLAIN`, `PLAIN`, `ANONYMOUS`, and `EXTERNAL` for clients with a
     /// certificate. Default the first three.
     pub amqp_mechanisms: Vec<String>,
-    /// The user that `ANONYMOUS` lets in without a password. Default none: it counts as `guest`
-    /// with password `guest`.
+    /// The user that `ANONYMOUS` logs in as, without a password. Default none, which treats it as
+    /// `guest` with password `guest`.
     pub amqp_anonymous_user: String,
     /// Listeners whose connections begin with a PROXY header, such as `["amqp_tls",
     /// "mqtt_listeners.edge"]`. Default none.
     pub proxy_listeners: Vec<String>,
-    /// Addresses and networks of the proxies; nobody else may connect to those listeners. Default
+    /// Addresses and networks of the proxies; only they may connect to `proxy_listeners`. Default
     /// none.
     pub proxy_trusted: Vec<Network>,
 
-    /// Who is asked at a login, in this order: `internal`, `oauth2`, `http`, `ldap`; with
-    /// `ldap+internal` the one checks the password and the other gives the rights. Default
+    /// Authentication backends, tried in order: `internal`, `oauth2`, `http`, `ldap`. In
+    /// `ldap+internal`, the first checks the password and the second provides permissions. Default
     /// `["internal"]`.
     pub auth_backends: Vec<String>,
-    /// PEM file of the authorities that the back-ends' servers are checked against. Default the
-    /// system's.
+    /// PEM file of CAs for verifying the backends' servers. Default the system's CAs.
     pub auth_ca: PathBuf,
-    /// Seconds that a back-end has for an answer. Default 5.
+    /// Timeout for a backend's response, in seconds. Default 5.
     pub auth_timeout_seconds: u64,
 
-    /// Bytes of a journal segment file. Default 64 MiB.
+    /// Size of a journal segment file. Default 64 MiB.
     pub segment_bytes: Size,
-    /// Bytes that wait for the disk, past which publishers wait. Default 32 MiB.
+    /// Size of pending journal writes at which publishers are paused. Default 32 MiB.
     pub journal_pending_bytes_max: Size,
-    /// Bytes written since the last checkpoint that bring the next; twice the size of
-    /// the last checkpoint is added. Default 64 MiB.
+    /// A checkpoint starts after this many journal bytes plus twice the size of the last
+    /// checkpoint. Default 64 MiB.
     pub checkpoint_bytes: Size,
     /// Seconds after which a checkpoint is made if anything was written. Default 300.
     pub checkpoint_seconds: u64,
-    /// Bytes of memory for queued messages, per virtual host, and at most a third of the memory
-    /// watermark. Default 64 MiB.
+    /// Memory for queued messages per virtual host, capped at a third of the memory watermark.
+    /// Default 64 MiB.
     pub body_cache_bytes: Size,
-    /// Bytes of disk for queued messages that are not in the journal; 0 keeps them all in memory.
+    /// Disk space for queued messages that are not in the journal; 0 keeps them all in memory.
     /// Default 1024 GiB.
     pub paging_bytes_max: Size,
-    /// Entries of an index page: what a queue keeps at hand of a long backlog at each end, and
-    /// packs together between. Default 256.
+    /// Entries per index page. A long queue keeps this many unpacked at each end and packs the rest
+    /// into pages. Default 256.
     pub index_page_entries: usize,
-    /// Bytes of packed index pages kept in memory, per virtual host; what is over goes to a
-    /// scratch file in the data folder. Default 32 MiB.
+    /// Memory for packed index pages per virtual host; the excess goes to a scratch file in the
+    /// data directory. Default 32 MiB.
     pub index_bytes_max: Size,
     /// Threads that read message bodies back from disk. Default 2.
     pub read_threads: usize,
 
-    /// Resident memory at which publishers are blocked: a size, or a share of what the machine or
-    /// the control group has. Default 0.6.
+    /// Resident memory at which publishers are blocked: a size, or a fraction of the machine's or
+    /// control group's memory. Default 0.6.
     pub memory_high_watermark: Watermark,
-    /// Free space of the data folder's disk below which publishers are blocked: a size, or a share
-    /// of the memory. Default 50 MB.
+    /// Free space on the data directory's disk below which publishers are blocked: a size, or a
+    /// fraction of total memory. Default 50 MB.
     pub disk_free_limit: Watermark,
-    /// The virtual host in which `amq.rabbitmq.event` tells what happens in all of them. Default
+    /// The virtual host whose `amq.rabbitmq.event` gets the events of all virtual hosts. Default
     /// none.
     pub event_virtual_host: String,
 
-    /// Seconds that what a blocked publisher sent before it went waits for the end of the alarm;
-    /// its will and its unacknowledged deliveries wait as long. Default 5.
+    /// Seconds that input from a blocked publisher that disconnected waits for the alarm to clear.
+    /// Its will and unacknowledged deliveries wait as long. Default 5.
     pub blocked_linger_seconds: u64,
-    /// Seconds that clients have at a clean stop to answer `connection.close`. Default 5.
+    /// Seconds that clients have to answer `connection.close` at shutdown. Default 5.
     pub stop_seconds: u64,
-    /// Least important line that is logged: `error`, `warn`, `info` or `debug`. Default `info`.
+    /// Lowest level that is logged: `error`, `warn`, `info` or `debug`. Default `info`.
     pub log_level: LogLevel,
     /// `text` or `json`. Default `text`.
     pub log_format: LogFormat,
-    /// Where an OpenTelemetry collector takes the log too; needs the feature `otlp`. Default none.
+    /// URL of an OpenTelemetry collector for the log; needs the `otlp` feature. Default none.
     pub log_otlp_url: String,
 
-    /// The table of the back-end `oauth2`: see `docs/guides/authentication.md`.
+    /// Settings of the `oauth2` backend; see `docs/guides/authentication.md`.
     pub oauth2: OAuth2Settings,
-    /// The table of the back-end `http`: see `docs/guides/authentication.md`.
+    /// Settings of the `http` backend; see `docs/guides/authentication.md`.
     pub auth_http: AuthHttpSettings,
-    /// The table of the back-end `ldap`: see `docs/guides/authentication.md`.
+    /// Settings of the `ldap` backend; see `docs/guides/authentication.md`.
     pub ldap: LdapSettings,
 
-    /// Further listeners of MQTT by name, each with settings of its own. Default none.
+    /// Additional MQTT listeners by name, each with its own settings. Default none.
     pub mqtt_listeners: BTreeMap<String, toml::Table>,
-    /// Who may read and write which topics. Without these and `mqtt_acl_file` everybody may do
-    /// everything. Default none.
+    /// Topic access rules. Without these and `mqtt_acl_file`, no rule restricts topics. Default
+    /// none.
     pub mqtt_topics: Vec<TopicRule>,
 
-    /// Users by name; `menzil hash-password` prints an entry. Last, for TOML wants tables last.
+    /// Users by name; `menzil hash-password` prints an entry. Last, because TOML puts tables last.
     pub users: BTreeMap<String, User>,
 }
 
-/// A user of the table `users`. It has all permissions in `virtual_hosts` until it is given others.
+/// An entry of the `users` table. It has full permissions in `virtual_hosts` until others are set.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct User {
     /// An argon2id hash in PHC form.
     pub password_hash: PasswordHash,
-    /// With these it may log in by SCRAM-SHA-256 over MQTT 5.0.
+    /// Keys for logging in with SCRAM-SHA-256 over MQTT 5.0.
     pub scram_sha_256: Option<ScramKeys>,
-    /// It may not log in over AMQP, where no rule of topics would hold it.
+    /// Forbids logins over AMQP, where topic rules would not apply.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub mqtt_only: bool,
     /// Tags such as `administrator`.
@@ -363,7 +358,7 @@ pub struct User {
     pub tags: Vec<String>,
 }
 
-/// Entries of the table `users`, as they stand in the settings file.
+/// Formats entries of the `users` table for the settings file.
 pub fn users_to_toml(users: &BTreeMap<String, User>) -> String {
     let table = BTreeMap::from([("users", users)]);
     toml::to_string(&table).unwrap_or_default()
@@ -506,12 +501,12 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// A larger body is journaled in parts of this size, so that several fit into a segment.
+    /// The size of the chunks in which a large body is journaled, so that several fit in a segment.
     pub fn chunk_bytes(&self) -> usize {
         Size(self.segment_bytes.0 / 4).as_usize().min(1 << 20)
     }
 
-    /// The settings as a file that sets them again.
+    /// Formats the settings as a settings file.
     pub fn to_toml(&self) -> String {
         toml::to_string(self).unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! Randomness of the system.
+//! Random numbers from the operating system, for generated names.
 
 /// For names that are made up.
 pub fn entropy() -> u128 {

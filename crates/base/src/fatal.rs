@@ -1,4 +1,6 @@
-//! Stopping the process when its storage or state cannot be trusted.
+//! Stops the process when its storage or state cannot be trusted.
+//!
+//! Invariant: the exit is immediate, so nothing more is acknowledged.
 
 use crate::log;
 

@@ -1,4 +1,4 @@
-//! The machine that the node runs on.
+//! The host name, the node name and loopback address checks.
 
 pub mod resources;
 

@@ -1,7 +1,7 @@
 //! The server's foundations: settings, logging, TLS, transports, password hashes and the clock.
 //!
-//! Nothing here knows of a running node. This crate is internal; the stable paths are those that
-//! `menzil-server` re-exports.
+//! Invariant: nothing here depends on a running node. This crate is internal; the stable paths are
+//! those that `menzil-server` re-exports.
 #![expect(missing_docs, reason = "internal crate")]
 
 pub mod clock;

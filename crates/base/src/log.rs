@@ -1,8 +1,8 @@
-//! The server's own log: one line per event on standard error, as text or JSON.
+//! The server's log: one line per event on standard error, as text or JSON.
 //!
-//! Each line is an event of `tracing`, so that a program with a server in it may bring its own
-//! subscriber. Ours escapes values here and nowhere else, so that no text a client chose can
-//! forge a line. Nothing logs per message.
+//! Each line is a `tracing` event, so a program that embeds the server may install its own
+//! subscriber. Invariant: our subscriber escapes values here and nowhere else, so client-supplied
+//! text cannot forge a line. Nothing is logged per message.
 
 mod event;
 

@@ -1,4 +1,6 @@
 //! A login attempt and the reasons for refusing one.
+//!
+//! Invariant: a temporary refusal is never reported as a wrong password.
 
 use std::net::IpAddr;
 
@@ -27,15 +29,15 @@ pub struct Attempt<'a> {
 pub enum LoginRefused {
     /// Unknown user or wrong password.
     Credentials,
-    /// This user may come over loopback addresses only.
+    /// The user may log in from loopback addresses only.
     NotLoopback,
-    /// This user may come over MQTT only.
+    /// The user may log in over MQTT only.
     MqttOnly,
-    /// The password was not checked: its turn did not come in time, or the server is stopping.
+    /// The password was not checked: the wait timed out, or the server is stopping.
     Busy,
-    /// A token or a certificate is not good, and why.
+    /// A token or certificate is invalid, for the given reason.
     Unproved(&'static str),
-    /// A back-end that might know the user cannot be asked.
+    /// A backend that might know the user is unavailable.
     Unreachable,
     /// Too many wrong passwords came from that address for this user.
     Guessing,

@@ -1,6 +1,7 @@
-//! Sends the log to an OpenTelemetry collector (OTLP/HTTP with JSON), from a thread of its own.
+//! Exports the log to an OpenTelemetry collector (OTLP/HTTP with JSON) from a dedicated thread.
 //!
-//! Nobody who logs waits for it, and nothing is sent twice: standard error has every line.
+//! Invariant: logging never waits for the export. Nothing is retried, because standard error has
+//! every line.
 
 use std::sync::OnceLock;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};

@@ -1,18 +1,18 @@
-//! Text that must never reach a log, an error or a `Debug` print.
+//! A wrapper for passwords and keys. Invariant: logs, errors and `Debug` never show its content.
 
 use std::fmt;
 
-/// A password, or what proves one. Its bytes are asked for by name; printing shows none of it.
+/// A password or other credential. It is never printed; only [`Secret::reveal`] gives its bytes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(Vec<u8>);
 
 impl Secret {
-    /// Hides `bytes`.
+    /// Wraps `bytes`.
     pub fn new(bytes: impl Into<Vec<u8>>) -> Self {
         Self(bytes.into())
     }
 
-    /// The bytes, for the one place that checks them.
+    /// The bytes, for the code that verifies them.
     pub fn reveal(&self) -> &[u8] {
         &self.0
     }

@@ -1,4 +1,4 @@
-//! What a service manager is told of a unit of `Type=notify`: see `sd_notify(3)`.
+//! Status notifications for a systemd unit of `Type=notify`; see `sd_notify(3)`.
 
 use std::ffi::OsStr;
 use std::io;

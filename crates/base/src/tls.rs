@@ -1,7 +1,7 @@
-//! TLS 1.2 and 1.3 for all listeners: one certificate, one set of authorities for clients.
+//! TLS 1.2 and 1.3 for all listeners, with one certificate and one set of client CAs (ADR 0021).
 //!
-//! A handshake takes what holds when it begins and a connection needs none of it later, so a
-//! reload concerns nobody who is connected. See ADR 0021.
+//! Invariant: a handshake uses the configuration that is current when it begins, and the connection
+//! does not need it afterwards, so a reload does not affect open connections.
 
 mod certificate;
 mod details;

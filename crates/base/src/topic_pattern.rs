@@ -1,7 +1,7 @@
-//! A topic filter with blanks for the names of a client.
+//! A topic filter with placeholders for a client's identifier and user name.
 //!
-//! Invariant: what a client calls itself never changes the levels or wildcards of a filter, nor
-//! makes it one of `$` topics, and is never looked through for blanks again.
+//! Invariant: a substituted name never changes the filter's levels or wildcards, never makes it a
+//! `$` filter, and is not scanned for placeholders again.
 
 use bytes::Bytes;
 use menzil_mqtt::codec::{TextPolicy, TopicFilter};

@@ -1,4 +1,6 @@
-//! What lies between an accepted socket and its protocol: a PROXY header, then TLS.
+//! A client's byte stream, plain or TLS, and the PROXY header that may precede it.
+//!
+//! Invariant: bytes that a write did not accept must be offered again unchanged.
 
 pub mod proxy;
 

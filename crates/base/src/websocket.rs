@@ -1,8 +1,8 @@
-//! WebSocket (RFC 6455), as far as a server of MQTT needs it (MQTT 5.0 §6): the handshake, frames
-//! of a client, and frames to it.
+//! The part of WebSocket (RFC 6455) that an MQTT server needs (MQTT 5.0 §6): the handshake, and
+//! frames in both directions.
 //!
-//! Invariant: nothing of a message is kept. What a client sends is unmasked where it was read and
-//! passed on as it comes, for packets need not begin where frames do (MQTT-6.0.0-2).
+//! Invariant: incoming messages are not buffered. Data is unmasked in place and passed on as it
+//! arrives, because packets need not be aligned with frames (MQTT-6.0.0-2).
 
 #![expect(clippy::mut_mut, reason = "input is a slice that gets shorter")]
 

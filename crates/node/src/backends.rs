@@ -1,6 +1,6 @@
-//! Who vouches for a client: the chain of `auth_backends`, in which the first yes counts.
+//! The chain of `auth_backends`. The first backend that accepts a login decides it.
 //!
-//! A back-end that cannot be asked has not said yes.
+//! Invariant: an unavailable backend never counts as accepting.
 
 #[cfg(feature = "auth-http")]
 mod http;

@@ -1,8 +1,7 @@
-//! What the node knows beside its virtual hosts' contents: users, permissions, limits, parameters.
+//! The node's state outside virtual hosts: users, permissions, limits and parameters (ADR 0019).
 //!
-//! Readers take the [`Catalog`] of the moment and never wait. A change works on a draft,
-//! whose differences are one record of the journal, and seen by others once that is on disk
-//! (ADR 0019).
+//! Readers take a snapshot of the [`Catalog`] and never wait. Invariant: a change is made on a
+//! draft, written as one journal record, and visible only once that record is committed.
 
 mod entries;
 mod expression;

@@ -1,4 +1,6 @@
-//! Open connections and channels, by virtual host and by user.
+//! Counts of open connections and channels by virtual host and by user, for their limits.
+//!
+//! Invariant: a count of zero has no entry.
 
 use std::collections::HashMap;
 

@@ -1,9 +1,9 @@
-//! Drives the pure parts: shards behind mutexes, links to clients, and the journal's threads.
+//! Drives the pure crates: shards behind mutexes, links to clients, and the journal's threads.
 //!
-//! The task of a connection reads, decides under the shard's mutex, and writes the sockets of
-//! everybody that the batch had something for (ADR 0001). Tasks are woken only by
-//! sockets and timers, never by messages; what waits for the disk is sent by the journal's own
-//! thread once it is there.
+//! A connection's task reads its socket, runs the commands under the shard's mutex, and writes to
+//! every socket for which the batch produced output (ADR 0001). Invariant: tasks are woken only by
+//! sockets and timers, never by messages. Output that waits for a commit is sent by the journal's
+//! thread.
 
 pub(crate) mod checkpointer;
 mod chunks;

@@ -1,7 +1,7 @@
-//! The way of events to `amq.rabbitmq.event` and of traces to `amq.rabbitmq.trace`.
+//! The queue of events for `amq.rabbitmq.event` and traces for `amq.rabbitmq.trace`.
 //!
-//! Who has one puts it into a mailbox, under whatever lock; one task publishes them in order.
-//! Nobody ever waits for that: what does not fit is dropped and counted.
+//! Any thread may add to it while holding any lock; one task publishes in order. Invariant: adding
+//! never waits. What does not fit is dropped and counted.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;

@@ -1,4 +1,7 @@
 //! Authentication for all protocols: limits guessing, asks the backends and counts the result.
+//!
+//! Invariant: a password counts as a guess until it is verified, so concurrent or abandoned
+//! attempts cannot exceed the limit.
 
 use std::hash::BuildHasher as _;
 use std::net::IpAddr;

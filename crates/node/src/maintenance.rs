@@ -1,5 +1,6 @@
-//! A drain: the node runs and can be managed, and serves no client. It is not kept on disk: the
-//! restart that it is mostly for ends it.
+//! Maintenance mode (drain): the node runs and can be managed, but serves no clients.
+//!
+//! The mode is not stored, so the restart that it usually prepares for ends it.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 

@@ -1,4 +1,4 @@
-//! What the driver measures of a virtual host: once for a read of a socket, not for a message.
+//! Measurements of a virtual host. Invariant: they are taken per socket read, not per message.
 
 pub mod histogram;
 

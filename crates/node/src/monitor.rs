@@ -1,4 +1,6 @@
 //! Watches memory, disk space and the journal, and raises and clears the alarms (ADR 0022).
+//!
+//! Invariant: when one alarm replaces another, the new one is raised first, leaving no gap.
 
 mod body_cache;
 pub(crate) mod journal;

@@ -1,4 +1,4 @@
-//! A journal that stores nothing: for trying out definitions, and for deleted virtual hosts.
+//! A journal that stores nothing, for dry runs of definitions and for deleted virtual hosts.
 
 use menzil_core::{Log, Shard, ShardSettings};
 use menzil_model::{Fact, Name};

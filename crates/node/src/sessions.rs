@@ -1,4 +1,5 @@
-//! Ownership of and access to MQTT sessions, which apply while their clients are offline too.
+//! Ownership of and access to MQTT sessions. Invariant: both also apply while the client is
+//! offline.
 
 pub mod anonymous;
 pub mod permissions;

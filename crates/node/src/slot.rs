@@ -1,5 +1,5 @@
-//! A connection's slot in a virtual host: the permission and limits checked when it opens, and
-//! the conditions that close it.
+//! A connection's slot in a virtual host: the permission and limits checked when it opens, and the
+//! conditions that close it. Invariant: it counts against the limits until it is dropped.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

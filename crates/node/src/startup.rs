@@ -1,4 +1,6 @@
 //! Builds a node from its settings and data directory.
+//!
+//! Invariant: the files that the settings name are read before the data directory is touched.
 
 mod data_dir;
 mod shards;

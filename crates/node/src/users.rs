@@ -1,8 +1,9 @@
-//! Who may log in. Passwords are checked against hashes, a bounded number at once, by
-//! turns and off the connection tasks; a keyed in-memory cache of logins that passed keeps a reconnect
-//! storm cheap.
+//! Password authentication of the node's own users.
 //!
-//! A wrong password and an unknown user cost the same work and give the same answer.
+//! A bounded number of checks run at once, in fair order and off the connection tasks. A keyed
+//! in-memory cache of successful logins keeps reconnect storms cheap.
+//!
+//! Invariant: a wrong password and an unknown user cost the same work and get the same answer.
 
 mod checks;
 mod directory;
@@ -38,10 +39,10 @@ use crate::catalog::Store;
 /// The user that a new node has, and its password.
 pub const GUEST: &str = "guest";
 
-/// The user table and what was verified since the start.
+/// The node's own users, and a cache of verified logins.
 pub struct Users {
     table: Arc<Mutex<Arc<UserTable>>>,
-    /// Has the other users, once it is recovered.
+    /// The catalog, which holds the users that are not in the settings once it is recovered.
     pub catalog: Arc<Store>,
     verified: Mutex<HashSet<Proof>>,
     cache_key: [u8; 64],
@@ -66,7 +67,7 @@ const VERIFIED_MIN: usize = 10_000;
 const WAIT_HANDSHAKES: u64 = 6;
 
 impl Users {
-    /// The users of these settings.
+    /// Loads the users that the settings define.
     pub fn new(settings: &Settings) -> Result<Self, String> {
         let mut cache_key = [0; 64];
         getrandom::fill(&mut cache_key)
@@ -94,7 +95,7 @@ impl Users {
         })
     }
 
-    /// Those of these settings from now on, unless there is an error.
+    /// Replaces the users from the settings. On an error, the previous ones remain.
     pub fn reload(&self, settings: &Settings) -> Result<(), String> {
         let table = Arc::new(UserTable::load(settings)?);
         *self.table.lock() = table;
@@ -102,7 +103,7 @@ impl Users {
         Ok(())
     }
 
-    /// Asks about all users, as they are at one moment.
+    /// Calls `ask` with a consistent view of all users.
     pub fn look<T>(&self, ask: impl FnOnce(Directory<'_>) -> T) -> T {
         ask(Directory {
             table: &self.table(),
@@ -110,13 +111,13 @@ impl Users {
         })
     }
 
-    /// Those of the settings.
+    /// The users from the settings.
     pub fn table(&self) -> Arc<UserTable> {
         Arc::clone(&self.table.lock())
     }
 
-    /// Whether this user may come in with that password from that address. Waits for its turn
-    /// where many come at once; dropping the future gives the turn up.
+    /// Checks a user's password and source address. Waits if many checks are pending; dropping the
+    /// future cancels the wait.
     pub async fn login(
         &self,
         user: &[u8],
@@ -148,15 +149,15 @@ impl Users {
         self.may_come(user, from)
     }
 
-    /// `None` of an unknown user.
+    /// A fingerprint of the user's stored password, or `None` for an unknown user.
     pub fn stamp(&self, user: &[u8]) -> Option<Stamp> {
         let proof = self.proof(user, &Secret::new(""));
         self.look(|all| all.account(user).map(drop))?;
         proof.first_chunk().copied().map(Stamp)
     }
 
-    /// Whether a client stays that came when the user had that stamp. As in RabbitMQ, a password
-    /// that is changed by the API sends nobody away.
+    /// Whether a client that logged in with that stamp may stay connected. As in RabbitMQ, changing
+    /// a password through the API disconnects nobody.
     pub fn still_holds(&self, user: &[u8], stamp: Stamp, from: IpAddr) -> Result<(), LoginRefused> {
         let is_of_catalog = self.look(|all| matches!(all.account(user), Some(Account::Catalog(_))));
         if !is_of_catalog && self.stamp(user) != Some(stamp) {
@@ -165,12 +166,12 @@ impl Users {
         self.may_come(user, from)
     }
 
-    /// Whether anybody may log in by SCRAM.
+    /// Whether any user has SCRAM keys.
     pub fn has_scram(&self) -> bool {
         self.table().has_scram()
     }
 
-    /// What that user's proof is checked with. An unknown one has some too, which nothing fits.
+    /// The user's SCRAM credentials. An unknown user gets credentials that no proof matches.
     pub fn scram(&self, user: &[u8]) -> Option<ScramCredentials> {
         self.table().scram(user)
     }

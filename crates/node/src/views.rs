@@ -1,7 +1,8 @@
-//! What there is, for the API and for metrics.
+//! Snapshots of queues, exchanges and other objects, for the API and metrics.
 //!
-//! Objects are copied out of their shard some at a time as an iterator is driven, with everybody
-//! else in between: they come in no order, and two need not be of one moment. Not for tasks.
+//! Iterators copy objects out of a shard in small batches and release it in between. The order is
+//! unspecified, and two objects may reflect different moments. They block, so async tasks must not
+//! use them.
 
 use menzil_core::{
     BindingView, Bindings, ChannelView, ConsumerView, ExchangeView, QueueView, RetainedView,

@@ -1,4 +1,4 @@
-//! A whole server: start, serve, stop.
+//! The server's life cycle: start, serve and stop.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -33,12 +33,12 @@ impl fmt::Display for StartError {
 
 impl std::error::Error for StartError {}
 
-/// What a server that is ready has to say.
+/// The addresses and data directory of a server that is ready.
 #[derive(Clone, Debug)]
 pub struct Ready {
-    /// Each listener by its setting, and where clients connect; `None` where it is off.
+    /// Each listener's setting name and bound address; `None` if it is off.
     pub listeners: Vec<(String, Option<SocketAddr>)>,
-    /// The data folder.
+    /// The data directory.
     pub data_dir: PathBuf,
 }
 
@@ -51,8 +51,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Binds the listeners, recovers the data folder and starts the threads. Nobody is served
-    /// before [`Server::run`]; a port that is taken leaves no half-made folder.
+    /// Binds the listeners, recovers the data directory and starts the threads. No client is served
+    /// before [`Server::run`]. A port that is in use leaves no partly created directory.
     pub fn start(settings: Settings) -> Result<Self, StartError> {
         let startup = Startup::new(settings).map_err(StartError)?;
         let settings = &startup.settings;
@@ -86,8 +86,8 @@ impl Server {
         })
     }
 
-    /// Serves until it is asked to stop, and does so cleanly. `ready` is called once clients can
-    /// connect; `sources` are those of the settings, which SIGHUP reads again.
+    /// Serves until a stop is requested, then shuts down cleanly. `ready` is called once clients
+    /// can connect; `sources` are read again on SIGHUP.
     pub fn run(self, sources: &Sources, ready: impl FnOnce(&Ready)) -> Result<(), StartError> {
         let Self {
             node,

@@ -1,78 +1,78 @@
-//! The tables `[oauth2]`, `[auth_http]` and `[ldap]`. Keys have RabbitMQ's names where it has them.
+//! The `[oauth2]`, `[auth_http]` and `[ldap]` tables. Keys use RabbitMQ's names where those exist.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// Logins by JSON Web Token.
+/// Settings of the OAuth 2.0 backend, which accepts JSON Web Tokens.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct OAuth2Settings {
-    /// What `aud` has to name.
+    /// The audience that `aud` must include.
     pub resource_server_id: Option<String>,
-    /// Whether it has to. Default true.
+    /// Whether `aud` is checked. Default true.
     pub verify_aud: Option<bool>,
-    /// What `iss` has to be. Without other keys, they are discovered there.
+    /// The required `iss`. If no other keys are configured, they are discovered from this URL.
     pub issuer: Option<String>,
-    /// Where the keys are published.
+    /// URL of the issuer's key set.
     pub jwks_uri: Option<String>,
-    /// How often they are fetched. Default 300.
+    /// Seconds between fetches of the key set. Default 300.
     pub jwks_refresh_seconds: Option<u32>,
     /// Files of keys by `kid`: a public key or certificate in PEM, or a JWK.
     pub signing_keys: BTreeMap<String, PathBuf>,
     /// The `kid` of tokens without one.
     pub default_key: Option<String>,
-    /// What `alg` may be; empty is whatever fits the key.
+    /// Accepted values of `alg`; empty accepts any that fits the key.
     pub algorithms: Vec<String>,
-    /// What scopes for this broker begin with. Default `resource_server_id` and a dot.
+    /// Prefix of the scopes for this broker. Default `resource_server_id` and a dot.
     pub scope_prefix: Option<String>,
-    /// Claims with scopes beside `scope`; dots lead into objects.
+    /// Claims that hold scopes in addition to `scope`; dots select nested objects.
     pub additional_scopes_keys: Vec<String>,
-    /// Scopes that stand for others, which are written with their prefix.
+    /// Aliases and the scopes that they expand to, written with their prefix.
     pub scope_aliases: BTreeMap<String, Vec<String>>,
-    /// Claims that name the user, before `sub` and `client_id`.
+    /// Claims to try for the user name, before `sub` and `client_id`.
     pub preferred_username_claims: Vec<String>,
 }
 
-/// A web service that decides.
+/// Settings of the HTTP backend.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AuthHttpSettings {
     /// `post` or `get`. Default `post`.
     pub http_method: Option<String>,
-    /// URL that is asked about logins.
+    /// URL for login checks.
     pub user_path: Option<String>,
-    /// About virtual hosts.
+    /// URL for virtual host checks.
     pub vhost_path: Option<String>,
-    /// About queues and exchanges.
+    /// URL for queue and exchange checks.
     pub resource_path: Option<String>,
-    /// About keys of topic exchanges; without it all are allowed.
+    /// URL for topic permission checks; without it, all routing keys are allowed.
     pub topic_path: Option<String>,
 }
 
-/// A directory of users and groups.
+/// Settings of the LDAP backend.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LdapSettings {
     /// `ldap://` or `ldaps://` URLs, tried in this order.
     pub servers: Vec<String>,
-    /// `ldap://` goes over to TLS before anything is said. Default false.
+    /// Whether `ldap://` connections use `StartTLS` before any request. Default false.
     pub use_starttls: bool,
-    /// A user's entry, with `${username}` in it.
+    /// Pattern of a user's DN, containing `${username}`.
     pub user_dn_pattern: Option<String>,
-    /// Or where that is searched.
+    /// Base DN under which users are searched, instead of `user_dn_pattern`.
     pub dn_lookup_base: Option<String>,
-    /// By which attribute. Default `uid`.
+    /// The attribute that holds the user name. Default `uid`.
     pub dn_lookup_attribute: Option<String>,
-    /// Who searches; without it nobody for users, and the user for its groups.
+    /// DN for searches. Without it, users are searched anonymously and groups as the user.
     pub bind_dn: Option<String>,
-    /// File with its password.
+    /// File with the password of `bind_dn`.
     pub bind_password_file: Option<PathBuf>,
-    /// What a user's groups match. Default `(member=${user_dn})`.
+    /// Search filter for a user's groups. Default `(member=${user_dn})`.
     pub group_filter: Option<String>,
-    /// Scopes of everybody who logs in.
+    /// Scopes granted to every authenticated user.
     pub scopes: Vec<String>,
-    /// Scopes of the members, by the group's distinguished name.
+    /// Scopes granted to the members of each group, by its DN.
     pub groups: BTreeMap<String, Vec<String>>,
 }

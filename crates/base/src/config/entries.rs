@@ -1,4 +1,6 @@
-//! The tables of the settings file: one for each user, each further listener and each topic rule.
+//! Validates the tables of the settings file: users, additional listeners and topic rules.
+//!
+//! Invariant: an error gives the line of the offending table or key.
 
 use toml::de::{DeTable, DeValue};
 use toml::{Table, Value};

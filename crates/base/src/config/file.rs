@@ -1,4 +1,6 @@
-//! The settings file: every complaint has the line, the setting, and what would be right there.
+//! Parses the settings file.
+//!
+//! Invariant: an error gives the line, the setting and the values that are valid there.
 
 use toml::de::{DeString, DeTable};
 use toml::{Spanned, Table};

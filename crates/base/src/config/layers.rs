@@ -1,4 +1,6 @@
-//! File, then environment, then flags: each layer overwrites the keys that it has.
+//! Merges the settings file, then the environment, then flags.
+//!
+//! Invariant: a layer overrides only the keys that it sets, and an error names the value's source.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,12 +11,12 @@ use toml::{Table, Value};
 use super::rules::rule;
 use super::{Settings, file};
 
-/// Where settings come from, lowest first.
+/// The sources of settings, lowest precedence first.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
-    /// The file, if one is named.
+    /// The settings file, if any.
     pub file: Option<PathBuf>,
-    /// The whole environment; what does not start with `MENZIL_` is passed over.
+    /// The whole environment; variables that do not start with `MENZIL_` are ignored.
     pub environment: Vec<(String, String)>,
     /// Flags.
     pub flags: Vec<Flag>,
@@ -23,7 +25,7 @@ pub struct Sources {
 /// A setting given on the command line.
 #[derive(Clone, Debug)]
 pub struct Flag {
-    /// How it was written, for complaints.
+    /// The flag as it was written, for error messages.
     pub place: String,
     /// The setting.
     pub key: String,
@@ -31,12 +33,12 @@ pub struct Flag {
     pub text: String,
 }
 
-/// What is wrong with the settings: where, what, and how to mend it.
+/// An error in the settings, with its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
     /// File and line, variable or flag.
     pub place: String,
-    /// What is wrong there and what would be right.
+    /// The problem and how to fix it.
     pub what: String,
 }
 

@@ -1,4 +1,6 @@
-//! Files that a setting names, with an entry in each line.
+//! Reads files with one entry per line, such as mosquitto's password and ACL files.
+//!
+//! Invariant: an error gives the file and line number but not the line, which may hold a secret.
 
 use std::path::Path;
 

@@ -1,7 +1,7 @@
-//! Listeners of MQTT: those of `mqtt`, `mqtt_ws` and `http`, and the tables `[mqtt_listeners.NAME]`.
+//! MQTT listeners: `mqtt`, `mqtt_ws`, `http` and the `[mqtt_listeners.NAME]` tables.
 //!
-//! A table has no settings of its own but where it listens and for how many: its other keys are
-//! settings without their `mqtt_`, and what it does not say is as they say.
+//! A table has its own keys only for where it listens and how many connections it takes. Its other
+//! keys override the `mqtt_` settings of the same name, and omitted keys inherit them.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,7 @@
-//! What each setting may be, alone: its kind, and from where to where.
+//! The type and range of each setting. Constraints between settings are checked elsewhere.
 //!
-//! Values are looked at as the file has them, before they become fields of `Settings`, so that
-//! whoever reads a complaint sees the setting, what stands there, and what would be right. How
-//! settings go together is not said here.
+//! Invariant: values are checked as written, before they become fields of `Settings`, so an error
+//! shows the setting, the given value and the valid values.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! A number of bytes, written as a number or with a unit.
+//! A number of bytes, written as a plain number or with a binary unit.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,17 +10,17 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 pub struct Size(pub u64);
 
 impl Size {
-    /// That many MiB.
+    /// A size of `count` MiB.
     pub const fn mib(count: u64) -> Self {
         Self(count << 20)
     }
 
-    /// As a number of the protocol's, the largest there is where it is more.
+    /// The size as a `u32`, saturating.
     pub fn as_u32(self) -> u32 {
         u32::try_from(self.0).unwrap_or(u32::MAX)
     }
 
-    /// As a length in memory.
+    /// The size as a `usize`.
     pub fn as_usize(self) -> usize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
     }

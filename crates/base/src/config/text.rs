@@ -1,11 +1,11 @@
-//! Small values that are written as text: addresses and what the log looks like.
+//! Setting values that are written as text: listener addresses, log options and MQTT modes.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Where a listener listens, or that it does not.
+/// A listener's address, or `off`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Address(Option<String>);
@@ -66,13 +66,13 @@ impl fmt::Display for Address {
     }
 }
 
-/// How important a log line is.
+/// The severity of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogLevel {
-    /// Something failed that a person has to mend.
+    /// A failure that needs an operator.
     Error,
-    /// Something is not as it should be; the server goes on.
+    /// A problem that does not stop the server.
     Warn,
     /// Start, stop, recovery.
     Info,
@@ -94,13 +94,13 @@ impl FromStr for LogLevel {
     }
 }
 
-/// What a log line looks like.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// For people.
+    /// Plain text.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -116,13 +116,13 @@ impl FromStr for LogFormat {
     }
 }
 
-/// Where MQTT clients may come from without a user name.
+/// Where MQTT clients may connect from without a user name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Anonymous {
-    /// NullLog.
+    /// Nowhere.
     Never,
-    /// This machine.
+    /// Loopback addresses.
     #[default]
     Loopback,
     /// Anywhere.
@@ -133,12 +133,12 @@ pub enum Anonymous {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SharedStrategy {
-    /// The next in turn that has room.
+    /// The next member that has capacity.
     #[default]
     RoundRobin,
-    /// The one with the fewest that it has not acknowledged; equal ones take turns.
+    /// The member with the fewest unacknowledged messages; ties take turns.
     LeastInFlight,
-    /// The one that has been there longest, with room or when it has some.
+    /// The longest-standing member, even if the message must wait until it has capacity.
     Sticky,
 }
 
@@ -152,16 +152,16 @@ impl From<SharedStrategy> for menzil_core::SharedStrategy {
     }
 }
 
-/// What happens when too much waits for an MQTT session's client.
+/// The action when an MQTT session's queue is full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SessionLimit {
-    /// The oldest message goes.
+    /// Drop the oldest message.
     #[default]
     DropOldest,
-    /// What comes does not come in.
+    /// Drop the new message.
     DropNewest,
-    /// The same, and the client's connection ends.
+    /// Drop the new message and close the client's connection.
     Disconnect,
 }
 
@@ -175,14 +175,14 @@ impl From<SessionLimit> for menzil_core::SessionLimit {
     }
 }
 
-/// What becomes of a publish that is not taken, where MQTT has no word for that.
+/// The response to a refused publish in MQTT versions that have no negative acknowledgement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Unanswered {
-    /// The connection closes.
+    /// Close the connection.
     #[default]
     Close,
-    /// Nothing: the client waits in vain.
+    /// Send no acknowledgement.
     Silent,
 }
 
@@ -195,14 +195,14 @@ impl From<Unanswered> for menzil_mqtt::Denied {
     }
 }
 
-/// How topics and routing keys stand for each other.
+/// The mapping between topics and routing keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Translation {
-    /// What would mean something on the other side is escaped.
+    /// Characters that are special in the other protocol are escaped.
     #[default]
     Reversible,
-    /// As RabbitMQ has it.
+    /// `/` and `.` are swapped, as in RabbitMQ.
     Plain,
 }
 
@@ -219,12 +219,12 @@ impl From<Translation> for menzil_core::Translation {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Redirect {
-    /// They are served.
+    /// No redirect.
     #[default]
     Off,
-    /// For now.
+    /// Use another server (0x9C).
     Temporary,
-    /// For good.
+    /// Server moved (0x9D).
     Permanent,
 }
 

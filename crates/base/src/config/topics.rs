@@ -1,34 +1,34 @@
-//! The tables `[[mqtt_topics]]`: who may read and write which topics.
+//! The `[[mqtt_topics]]` tables, which grant or deny access to MQTT topics.
 
 use serde::{Deserialize, Serialize};
 
 use super::rules::Rule;
 
-/// One of them.
+/// An entry of `[[mqtt_topics]]`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TopicRule {
-    /// A topic filter, in which `{client_id}` and `{username}` stand for the client's.
+    /// A topic filter, which may contain the placeholders `{client_id}` and `{username}`.
     pub filter: String,
-    /// What it says of these topics.
+    /// The access to matching topics.
     pub access: Access,
-    /// Whom it is for; everybody where this is left out.
+    /// The users that the rule applies to. Default all.
     pub users: Option<Vec<String>>,
-    /// The reason code of SUBACK where it denies; 0x87 where this is left out.
+    /// The SUBACK reason code for a denial. Default 0x87.
     pub code: Option<u8>,
 }
 
-/// What a rule says of its topics.
+/// The access that a topic rule gives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Access {
-    /// Their messages may be got.
+    /// Clients may receive messages.
     Read,
-    /// They may be published to.
+    /// Clients may publish.
     Write,
     /// Both.
     ReadWrite,
-    /// Neither, whatever other rules say.
+    /// Neither; overrides other rules.
     Deny,
 }
 

@@ -1,4 +1,6 @@
-//! Settings of TLS and of proxies: their small types, and how they go together.
+//! Types and consistency checks for the TLS and PROXY protocol settings.
+//!
+//! Invariant: a combination that would silently protect nothing is an error.
 
 use std::net::IpAddr;
 
@@ -10,16 +12,16 @@ use super::{Address, Settings};
 /// As `tls_versions` has them, the oldest first.
 pub(crate) const TLS_VERSIONS: [&str; 2] = ["1.2", "1.3"];
 
-/// What of a client's certificate is its user name.
+/// The field of a client certificate that gives the user name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LoginFrom {
     /// The whole subject (RFC 4514).
     #[default]
     DistinguishedName,
-    /// Its CN; several with commas between them.
+    /// The subject's CN; several are joined with commas.
     CommonName,
-    /// One of its alternative names.
+    /// A subject alternative name.
     SubjectAlternativeName,
 }
 
@@ -36,11 +38,11 @@ pub enum SanType {
     Email,
     /// `uniformResourceIdentifier`.
     Uri,
-    /// `otherName` with a text.
+    /// `otherName` with a string value.
     OtherName,
 }
 
-/// An address, or all with a prefix such as `10.0.0.0/8`.
+/// An IP address, or a network such as `10.0.0.0/8`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Network(IpNet);
@@ -82,7 +84,7 @@ impl Settings {
         }
     }
 
-    /// Whether a certificate is needed.
+    /// Whether any listener uses TLS, so that a certificate is needed.
     pub fn has_tls(&self) -> bool {
         self.listeners_of_tls()
             .iter()

@@ -1,4 +1,4 @@
-//! An amount of memory or disk at which an alarm is raised.
+//! A memory or disk alarm threshold, in bytes or as a fraction of total memory.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,18 +8,18 @@ use serde_json::Value;
 
 use super::Size;
 
-/// Bytes, such as `50000000`, `"50 MB"` or `"2 GiB"`, or a share of the memory, such as `0.6`.
+/// A size, such as `50000000`, `"50 MB"` or `"2 GiB"`, or a fraction of memory, such as `0.6`.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "Value", into = "String")]
 pub enum Watermark {
-    /// So many times the memory that the process may have.
+    /// A multiple of the memory available to the process.
     Relative(f64),
     /// Bytes.
     Absolute(u64),
 }
 
 impl Watermark {
-    /// In bytes, where there is so much memory.
+    /// The threshold in bytes, given the total memory.
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_precision_loss,
@@ -33,7 +33,7 @@ impl Watermark {
         }
     }
 
-    /// Whether it can be that of memory, of which there is no more than all.
+    /// Checks that it is valid as a memory watermark: a fraction must not exceed 1.
     pub fn check_of_memory(self) -> Result<(), String> {
         match self {
             Self::Relative(share) if share > 1.0 => Err(format!(

@@ -1,7 +1,7 @@
-//! Makes an event of `tracing` of a message and its fields.
+//! Builds a `tracing` event from a message and its fields.
 //!
-//! `tracing` wants the names of fields for as long as the process lives. They are kept when they
-//! are first seen together; being literals, there are no more sets of them than calls.
+//! `tracing` requires static field names, so each set of names is leaked when it is first seen.
+//! Invariant: names are literals, so there are no more sets than call sites.
 
 use std::sync::OnceLock;
 

@@ -1,4 +1,6 @@
-//! Writes events of `tracing` to standard error. It knows no spans.
+//! A `tracing` subscriber that writes events to standard error. It ignores spans.
+//!
+//! Invariant: each line is a single write, so lines from different threads do not interleave.
 
 use std::io::Write as _;
 use std::time::{SystemTime, UNIX_EPOCH};

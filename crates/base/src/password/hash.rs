@@ -1,4 +1,6 @@
-//! A stored password hash: argon2id in PHC form.
+//! An argon2id password hash in PHC format.
+//!
+//! Invariant: a parsed hash is within the limits on memory and passes, so a check has bounded cost.
 
 use std::fmt;
 
@@ -9,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::Secret;
 
-/// An argon2id hash in PHC form, such as `$argon2id$v=19$m=19456,t=2,p=1$…$…`. Printing it for
-/// debugging shows nothing; the settings file shows it.
+/// An argon2id hash in PHC format, such as `$argon2id$v=19$m=19456,t=2,p=1$…$…`. `Debug` hides it;
+/// serialisation shows it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct PasswordHash(String);
@@ -32,7 +34,7 @@ impl PasswordHash {
         Ok(Self(hash.to_string()))
     }
 
-    /// True where the password is the one. Takes tens of milliseconds and 19 MiB on purpose.
+    /// Whether the password matches. Deliberately takes tens of milliseconds and 19 MiB.
     pub fn matches(&self, password: &Secret, memory: &mut Memory) -> bool {
         self.check(password, memory).unwrap_or(false)
     }

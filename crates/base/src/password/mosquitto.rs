@@ -1,4 +1,4 @@
-//! Hashes as `mosquitto_passwd` writes them.
+//! Password hashes in the formats of `mosquitto_passwd`. Invariant: a check has bounded cost.
 //!
 //! ```text
 //! $6$SALT$HASH                             SHA-512 of password and salt, up to 1.6

@@ -1,4 +1,4 @@
-//! What is stored of a password for SCRAM-SHA-256.
+//! The stored SCRAM-SHA-256 keys of a password. Invariant: they use at least 4096 iterations.
 
 use base64ct::{Base64, Encoding as _};
 use menzil_mqtt::ScramCredentials;
@@ -6,14 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::Secret;
 
-/// As RFC 5803 §2 writes it: `SCRAM-SHA-256$ITERATIONS:SALT$STORED_KEY:SERVER_KEY`. Printing it for
-/// debugging shows nothing; the settings file shows it.
+/// SCRAM keys in the format of RFC 5803 §2: `SCRAM-SHA-256$ITERATIONS:SALT$STORED_KEY:SERVER_KEY`.
+/// `Debug` hides them; serialisation shows them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ScramKeys(#[doc(hidden)] pub ScramCredentials);
 
 impl ScramKeys {
-    /// Of a password, with a fresh salt.
+    /// Derives the keys of a password with a fresh salt.
     pub fn of(password: &Secret) -> Result<Self, String> {
         let mut salt = [0; 16];
         getrandom::fill(&mut salt)

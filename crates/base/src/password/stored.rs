@@ -1,9 +1,10 @@
-//! What the catalog keeps of a password, in the form that the API and definitions have it in.
+//! A password hash in the catalog, in the format that the API and definitions files use.
 //!
 //! ```text
 //! password_hash := "" | base64(PHC string of argon2id) | base64(salt:4 ‖ digest(salt ‖ password))
 //! ```
-//! The last is RabbitMQ's; its length says which digest it is.
+//!
+//! The last form is RabbitMQ's; its length identifies the digest.
 
 use std::fmt;
 
@@ -21,7 +22,7 @@ use crate::entropy::entropy;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Hashing {
-    /// Slow on purpose. RabbitMQ cannot check it.
+    /// Deliberately slow. RabbitMQ cannot verify it.
     #[default]
     Argon2id,
     /// RabbitMQ's default.
@@ -31,20 +32,20 @@ pub enum Hashing {
         alias = "SHA-256"
     )]
     Sha256,
-    /// RabbitMQ's other one.
+    /// RabbitMQ's SHA-512 option.
     #[serde(
         alias = "rabbit_password_hashing_sha512",
         alias = "SHA512",
         alias = "SHA-512"
     )]
     Sha512,
-    /// Of RabbitMQ before 3.6.
+    /// Used by RabbitMQ before 3.6.
     #[serde(alias = "rabbit_password_hashing_md5", alias = "MD5")]
     Md5,
 }
 
 impl Hashing {
-    /// As `hashing_algorithm` says it.
+    /// The name used in `hashing_algorithm`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Argon2id => "argon2id",

@@ -1,4 +1,4 @@
-//! What an X.509 certificate says of whose it is (RFC 5280). Whether that is true is rustls's to see.
+//! Reads the identity in an X.509 certificate (RFC 5280). Verification is left to rustls.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! What a handshake came to, in the words of RabbitMQ's API.
+//! The negotiated parameters of a TLS connection, named as in RabbitMQ's API.
 
 use rustls::{ServerConnection, SupportedCipherSuite};
 

@@ -1,4 +1,6 @@
-//! Certificate, key, authorities and revocations: from their files to what rustls works with.
+//! Loads the certificate, key, CAs and revocation lists from files into a rustls configuration.
+//!
+//! Invariant: an error names the setting and its file, and never shows key material.
 
 use std::fmt::Display;
 use std::path::Path;

@@ -1,7 +1,8 @@
-//! The record layer of a connection whose handshake is over, between its socket and its protocol.
+//! The TLS record layer of an established connection, between its socket and its protocol.
 //!
-//! Its own task reads and anybody writes, so the keys are behind a lock. That is taken for a read
-//! or a write of the socket, not for a message, and no other is taken under it.
+//! The connection's task reads and any thread may write, so the keys are behind a lock. Invariant:
+//! the lock is taken per socket read or write, not per message, and no other lock is taken under
+//! it.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice, Read as _, Write};

@@ -1,7 +1,8 @@
-//! What rustls leaves to its caller about revocation: it never asks whether an authority that it
-//! was given is revoked, and of the lists with an issuer's name it reads only the first.
+//! Revocation checks that rustls leaves to its caller: it does not check whether a trusted CA is
+//! itself revoked, and it reads only the first list with a given issuer name.
 //!
-//! Both are put right here and not refused, since a refused reload would keep the revoked in.
+//! Both cases are corrected here rather than rejected, because a rejected reload would leave
+//! revoked certificates valid.
 
 use rustls::RootCertStore;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, Der, TrustAnchor};

@@ -1,7 +1,6 @@
-//! The header of the PROXY protocol, versions 1 (§2.1) and 2 (§2.2).
+//! Parses PROXY protocol headers, versions 1 (§2.1) and 2 (§2.2). Only the source address is used.
 //!
-//! Not a byte is read beyond it, so that nothing has to be handed on. Of all that it says only the
-//! source is taken.
+//! Invariant: no byte beyond the header is read, so no buffer has to be passed on.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,4 @@
-//! Frames of a client (RFC 6455 §5).
+//! Decodes client frames incrementally (RFC 6455 §5). Invariant: unmasked frames are rejected.
 //!
 //! ```text
 //! fin:1 rsv:3 opcode:4 │ mask:1 length:7 │ length:0, 16 or 64 │ masking key:32 │ payload

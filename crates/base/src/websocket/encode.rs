@@ -1,4 +1,6 @@
-//! Frames to a client: what waits for the socket, put into frames as it leaves.
+//! Wraps pending output in WebSocket frames as it is written to the socket.
+//!
+//! Invariant: control frames go between data frames, and a close frame goes last.
 
 use std::io::IoSlice;
 

@@ -1,4 +1,6 @@
-//! The opening handshake (RFC 6455 §4.2), of clients that speak MQTT.
+//! The opening handshake (RFC 6455 §4.2) for MQTT clients.
+//!
+//! Invariant: at most 8 KiB of a request are buffered, and input after it is left unconsumed.
 
 use std::net::IpAddr;
 

@@ -1,7 +1,8 @@
-//! Logins, counted; and guessing, limited.
+//! Counts logins and limits password guessing.
 //!
-//! An address may try so many different wrong passwords for a user in a minute. So nobody locks a
-//! user out from elsewhere, and a client that repeats an outdated password locks nobody out.
+//! An address may try a limited number of distinct wrong passwords per user per minute. Invariant:
+//! no client can lock a user out at other addresses, and repeating one outdated password locks
+//! nobody out.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::RandomState;

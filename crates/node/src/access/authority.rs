@@ -1,4 +1,6 @@
-//! A permission check, and the trait of whatever answers it.
+//! A permission check, and the trait that answers it.
+//!
+//! Invariant: [`Authority::answer`] never waits, because it may be called with a shard locked.
 
 use std::pin::Pin;
 

@@ -1,4 +1,6 @@
-//! The permissions of one connection, remembered. Who may do everything has none of this.
+//! A connection's cache of permission checks. A user with full access needs none.
+//!
+//! Invariant: it is trimmed only between reads, so a request never loses an answer it waited for.
 
 use std::collections::HashMap;
 use std::sync::Arc;

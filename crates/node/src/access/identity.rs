@@ -1,4 +1,4 @@
-//! What a login comes to.
+//! An authenticated user: the result of a login, whichever backend accepted it.
 
 use std::fmt;
 use std::sync::Arc;

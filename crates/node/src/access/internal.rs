@@ -1,4 +1,4 @@
-//! What the node's own users may do.
+//! Permissions of the node's own users. Invariant: every answer comes from the current catalog.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
-//! A web service decides, asked as RabbitMQ's `rabbitmq_auth_backend_http` asks: with a form, to
-//! which it says `allow`, at a login with tags, or `deny`.
+//! The HTTP backend, compatible with `rabbitmq_auth_backend_http`. It sends a form to a web
+//! service, which answers `allow` (with tags, for a login) or `deny`. Any other response is a
+//! failure.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! A directory decides (RFC 4511): a bind proves the password, groups give scopes.
+//! The LDAP backend (RFC 4511): a bind checks the password, and group membership grants scopes.
 //!
-//! Everything is asked at the login, so that no message ever waits for the directory.
+//! Invariant: all queries happen at login, so no message waits for the directory.
 
 use std::sync::Arc;
 

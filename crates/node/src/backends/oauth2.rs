@@ -1,7 +1,7 @@
-//! Logins by an access token in the password's place: a signed JWT (RFC 7519, RFC 8725).
+//! The OAuth 2.0 backend: the password is an access token, a signed JWT (RFC 7519, RFC 8725).
 //!
-//! No claim is looked at before the signature holds. A token chooses among the keys that the
-//! settings lead to, and never brings one (`jwk`, `jku` and `x5u` mean nothing).
+//! Invariant: no claim is read before the signature is verified. A token selects one of the
+//! configured keys and cannot supply its own (`jwk`, `jku` and `x5u` are ignored).
 
 mod claims;
 mod key;

@@ -1,4 +1,6 @@
-//! The setting `password_rehash`: a login is the one moment at which a password is known.
+//! The queue for `password_rehash`. It is filled at login, the only time a password is known.
+//!
+//! Invariant: no login waits for a rehash. If the queue is full, a later login tries again.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
-//! Rights and tags as RabbitMQ's scopes say them: `read:VHOST/NAME/KEY` and `tag:monitoring`.
+//! Permissions and tags written as RabbitMQ scopes: `read:VHOST/NAME/KEY` and `tag:monitoring`.
 //!
-//! In a part `*` stands for anything, `%2F` for `/`, and `{word}` for the virtual host or something
-//! known of the user. What is put in for a word is never a pattern; and in a key, which an
-//! exchange would take for one, a value with a wildcard matches nothing.
+//! In each part, `*` matches anything, `%2F` is `/`, and `{word}` is the virtual host or an
+//! attribute of the user. Invariant: a substituted value is never treated as a pattern. In a key,
+//! which an exchange would treat as one, a value that contains a wildcard matches nothing.
 
 use std::sync::Arc;
 

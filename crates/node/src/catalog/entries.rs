@@ -1,5 +1,7 @@
-//! What the catalog has of each kind. The names of fields are those in the journal: one may be
-//! added, with a default; none may be renamed.
+//! The entry types of the catalog.
+//!
+//! Invariant: field names are stored in the journal. A field may be added with a default, but never
+//! renamed.
 
 use std::collections::BTreeMap;
 

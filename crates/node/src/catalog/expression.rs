@@ -1,4 +1,6 @@
-//! The regular expression of a permission.
+//! The regular expression of a permission, compiled on first use.
+//!
+//! Invariant: a value substituted for a variable matches only itself.
 
 use std::sync::OnceLock;
 

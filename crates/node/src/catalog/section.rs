@@ -1,4 +1,4 @@
-//! Entries of one kind, by `N` names each, and which of them have changed.
+//! A copy-on-write map of catalog entries of one kind, keyed by `N` names, that tracks its changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

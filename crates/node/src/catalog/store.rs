@@ -1,4 +1,4 @@
-//! The catalog that is in force, and its checkpoints.
+//! The current catalog and its checkpoints. Invariant: nothing is written until something changes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,6 @@
-//! Who changed what, under the names of RabbitMQ's events. No hash and no parameter's value is told.
+//! Logs catalog changes and their authors under RabbitMQ's event names.
+//!
+//! Invariant: password hashes and parameter values are never reported.
 
 use menzil_base::log::{self, Field};
 use menzil_model::Name;

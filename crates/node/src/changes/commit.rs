@@ -1,4 +1,6 @@
-//! Writes a change of the catalog to the journal and puts it into force.
+//! Writes a catalog change to the journal and applies it.
+//!
+//! Invariant: changes run one at a time, and each returns only once it is committed and in effect.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

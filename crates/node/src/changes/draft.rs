@@ -1,4 +1,4 @@
-//! A change of the catalog: all of it or none.
+//! An uncommitted change to the catalog. Invariant: it is applied completely or not at all.
 
 use std::collections::BTreeSet;
 use std::fmt;

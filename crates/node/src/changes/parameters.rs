@@ -1,4 +1,4 @@
-//! Bounds of parameters, which are any JSON and stay in memory.
+//! Size and nesting limits for parameters, which are arbitrary JSON and stay in memory.
 
 use serde_json::Value;
 

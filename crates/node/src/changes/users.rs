@@ -1,4 +1,6 @@
-//! Changes of users, their permissions and their limits.
+//! Changes to users, their permissions and their limits.
+//!
+//! Invariant: a user defined in the settings cannot be replaced or deleted here.
 
 use menzil_base::entropy::entropy;
 use menzil_base::password::StoredPassword;

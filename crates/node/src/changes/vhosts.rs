@@ -1,4 +1,7 @@
-//! Changes of virtual hosts, their limits and their parameters.
+//! Changes to virtual hosts, their limits and their parameters.
+//!
+//! Invariant: deletion removes the contents first, so a crash never leaves messages without the
+//! permissions that protected them.
 
 use menzil_model::Name;
 use serde::Deserialize;

@@ -1,4 +1,6 @@
-//! Makes checkpoints, so that the start reads little and segments can be used again.
+//! Writes checkpoints, which shorten recovery and let segments be reused.
+//!
+//! Invariant: a failed checkpoint loses nothing; the journal keeps every record until one succeeds.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,4 +1,6 @@
-//! The journal's thread: after each sync, what waited for it goes out.
+//! The journal's thread. After each sync it sends the output that waited for that commit.
+//!
+//! Invariant: a failed write or sync ends the process, so nothing it covered is acknowledged.
 
 use std::sync::Arc;
 use std::time::Instant;

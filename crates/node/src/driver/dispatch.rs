@@ -1,8 +1,8 @@
-//! Where a shard's effects go: into the outbound of the connection that each is for, at once.
+//! Writes a shard's effects directly into the outbound buffers of their connections.
 //!
-//! The outbounds that a batch has something for stay locked until it ends, some at a time, so
-//! that a delivery takes no lock and no look-up of its own. Only who holds the shard holds more
-//! than one, so nobody waits in a circle.
+//! A limited number of outbounds stay locked until the batch ends, so a delivery needs no lock or
+//! lookup of its own. Invariant: only the holder of the shard locks more than one outbound, which
+//! rules out deadlock.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

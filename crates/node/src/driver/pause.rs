@@ -1,7 +1,7 @@
-//! Clients and timers pause while the reserve of a full disk is renewed (ADR 0003).
+//! Pauses clients and timers while the reserve of a full disk is renewed (ADR 0003).
 //!
-//! A checkpoint waits for what was appended before it. If that has no place, and only the
-//! checkpoint can make one, each waits for the other for ever.
+//! A checkpoint waits for the records appended before it. Without the pause, those records could
+//! wait for space that only the checkpoint can free, which is a deadlock.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Sender;

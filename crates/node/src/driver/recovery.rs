@@ -1,4 +1,6 @@
-//! Rebuilds shards from a data directory: checkpoints and the log are applied as they are read.
+//! Rebuilds shards from a data directory, applying checkpoints and records as they are read.
+//!
+//! Invariant: a stored virtual host is kept even if the settings no longer list it.
 
 pub mod inventory;
 

@@ -1,4 +1,5 @@
-//! One shard behind one mutex, taken once per batch of commands by whoever has them.
+//! A shard and its mutex. Invariant: the mutex is taken once per batch of commands, by the thread
+//! that has the batch.
 
 mod access;
 mod mqtt;

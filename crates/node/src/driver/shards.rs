@@ -1,4 +1,7 @@
-//! The virtual hosts that there are now, and the shards that deleted ones have left.
+//! The current virtual hosts by name, and the vacant shards of deleted ones.
+//!
+//! Invariant: vacant shards are reused, so their number is bounded by the peak number of virtual
+//! hosts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

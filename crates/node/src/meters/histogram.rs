@@ -1,4 +1,4 @@
-//! Counts by size, as plain numbers for whoever holds their lock.
+//! A histogram with fixed buckets. The counts are plain integers, protected by their owner's lock.
 
 /// The upper bounds of a histogram's places, and how many of its unit make the base unit.
 pub struct Scale {

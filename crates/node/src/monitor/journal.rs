@@ -1,4 +1,4 @@
-//! The alarms that the journal gives cause for: no room, no answer.
+//! Raises and clears the journal's alarms: disk full and disk stalled.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,6 @@
-//! Looks at resident memory and free space, and compares them with their watermarks.
+//! Compares resident memory and free disk space with their watermarks.
+//!
+//! An alarm clears only at a margin from its threshold, so that it does not flap.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,4 @@
-//! Reading paged messages: exactly their records, and adjacent ones with one call.
+//! Reads paged messages. It reads only their records, and adjacent records in one call.
 
 use std::io;
 use std::os::unix::fs::FileExt;

@@ -1,12 +1,12 @@
-//! Scratch space for index pages: a file in the data folder that has no name, so that it is gone
-//! with the process however that ends. It is made when the first page comes.
+//! Scratch space for index pages: a nameless file in the data directory, created on first use, that
+//! disappears however the process ends.
 //!
 //! ```text
 //! place := check:u64be page     in the smallest of 256 B, 512 B, … that holds it
 //! ```
 //!
-//! Nothing is synced. A page is written to the system's cache, and announced before it is wanted,
-//! so that a shard that is held seldom waits for the disk.
+//! Nothing is synced. Pages are written to the page cache and prefetched, so a locked shard seldom
+//! waits for the disk. Invariant: a page's checksum is verified when it is read back.
 
 use std::fs::{File, OpenOptions};
 use std::hash::{DefaultHasher, Hasher};

@@ -1,4 +1,4 @@
-//! The pager on a real file system, with the writer's steps made by hand.
+//! Tests of the pager on a real file system, with the writer's steps run explicitly.
 
 use std::os::unix::fs::{FileExt, MetadataExt};
 

@@ -1,4 +1,6 @@
-//! The thread that writes paged messages and gives disk space back.
+//! The thread that writes paged messages and releases their disk space.
+//!
+//! Invariant: nothing is written while disk space is short, which leaves the rest to the journal.
 
 use std::fs::File;
 use std::io;

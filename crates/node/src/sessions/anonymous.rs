@@ -1,7 +1,7 @@
-//! Clients without a user name, and how they are kept apart from users.
+//! MQTT clients without a user name.
 //!
-//! They have their own sessions. They have the permissions and limits of a user only if
-//! `mqtt_anonymous_user` names that user.
+//! Invariant: their sessions are separate from those of users. They have a user's permissions and
+//! limits only if `mqtt_anonymous_user` names that user.
 
 use menzil_base::config::ANONYMOUS;
 use menzil_core::SessionOwner;

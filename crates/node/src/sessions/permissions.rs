@@ -1,4 +1,4 @@
-//! Topics and filters as the permissions that RabbitMQ asks of an MQTT client.
+//! Maps MQTT topics and filters to the permissions that RabbitMQ requires of an MQTT client.
 
 use menzil_core::{Translation, plain_filter};
 use menzil_model::Name;

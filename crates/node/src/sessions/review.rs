@@ -1,6 +1,7 @@
-//! Applying permissions and topic rules to stored sessions: after a change, and at every start.
+//! Applies permissions and topic rules to stored sessions, after a change and at every start.
 //!
-//! A connection reviews its own session as well, with the rights of its own login. Not for tasks.
+//! A connection also reviews its own session, with the permissions of its login. These functions
+//! block, so async tasks must not call them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,6 @@
-//! Rules of topics, from the settings and from an ACL file, and what they come to for one client.
+//! Topic rules from the settings and the ACL file, and the access that they give one client.
+//!
+//! With neither configured, the rules restrict nothing.
 
 mod acl;
 

@@ -1,4 +1,6 @@
-//! Opens the journal in the data directory, and explains why that failed.
+//! Opens the journal in the data directory, and explains any failure.
+//!
+//! Invariant: a backup, or a directory with foreign files and no journal, is refused.
 
 use std::path::Path;
 use std::{fmt, io};
@@ -98,7 +100,7 @@ fn foreign_file(path: &Path) -> Option<String> {
     foreign
 }
 
-/// What to do about a folder without a `format` file that can be read, to follow the error.
+/// Advice to append to the error if the data directory has no readable `format` file.
 pub fn format_advice(data_dir: &Path, error: &OpenError) -> Option<String> {
     let OpenError::Format { .. } = error else {
         return None;

@@ -1,4 +1,6 @@
 //! The node's storage threads: journal writer, readers, pager and checkpointer.
+//!
+//! Invariant: if one panics, the node stops instead of waiting for it forever.
 
 use std::sync::{Arc, mpsc};
 use std::{io, thread};

@@ -1,4 +1,6 @@
-//! Hashes passwords again for the setting `password_rehash`, one at a time.
+//! Rehashes passwords for `password_rehash`, one at a time.
+//!
+//! Invariant: a password that was changed in the meantime is not overwritten.
 
 use std::sync::Arc;
 

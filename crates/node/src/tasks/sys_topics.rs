@@ -1,4 +1,5 @@
-//! The `$SYS` tree, with mosquitto's names. Each virtual host has its own, of its MQTT clients alone.
+//! Publishes the `$SYS` tree with mosquitto's topic names. Each virtual host has its own tree,
+//! which covers only its MQTT clients.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

@@ -1,4 +1,6 @@
-//! One task per shard that does what is due: expired messages, expired queues, delayed messages.
+//! One timer task per shard, for message expiry, queue expiry and delayed messages.
+//!
+//! Long work runs in slices, with the shard released between them.
 
 use std::sync::Arc;
 

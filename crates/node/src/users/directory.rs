@@ -1,8 +1,8 @@
-//! The users of the settings and those of the catalog, seen as one.
+//! A combined view of the users in the settings and those in the catalog.
 //!
-//! The settings decide about the users that they name. `guest` is there until the catalog replaces
-//! or deletes it. Both kinds may do everything in the virtual hosts that came from the settings,
-//! until the catalog says something else of that pair.
+//! Invariant: the settings take precedence for the users that they define. `guest` exists until the
+//! catalog replaces or deletes it. Both have full permissions in the virtual hosts from the
+//! settings, unless the catalog has an entry for that user and virtual host.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;

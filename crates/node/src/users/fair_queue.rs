@@ -1,4 +1,4 @@
-//! A queue that is fair at several levels.
+//! A hierarchical round-robin queue. Invariant: all items have key paths of the same length.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;

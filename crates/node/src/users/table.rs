@@ -1,5 +1,6 @@
-//! The users of one reading of the settings and the password file. It never changes: a reload
-//! puts another in its place.
+//! The users from one reading of the settings and the password file.
+//!
+//! Invariant: a table is immutable; a reload replaces it.
 
 use std::collections::{BTreeMap, HashSet};
 

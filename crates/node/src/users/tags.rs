@@ -1,4 +1,4 @@
-//! A user's tags: what they may do beside sending and getting messages.
+//! A user's tags, which grant rights beyond messaging. Unknown tags are stored but have no effect.
 
 use std::sync::Arc;
 

@@ -1,4 +1,6 @@
-//! What a token says, once it is known who signed it: for whom it is, until when, and what it allows.
+//! Checks a token's audience and validity period, and extracts its user name and scopes.
+//!
+//! Invariant: the token's signature has already been verified.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
-//! Keys that tokens are signed with (RFC 7517, RFC 7518 §3, RFC 8037).
+//! Token signing keys (RFC 7517, RFC 7518 §3, RFC 8037).
 //!
-//! A key's type says which algorithms it serves: a public key is never a shared secret.
+//! Invariant: a key's type determines its algorithms, so a public key is never used as an HMAC
+//! secret.
 
 use std::path::Path;
 

@@ -1,8 +1,9 @@
-//! The keys that an issuer publishes (JWKS).
+//! The signing keys that an issuer publishes (JWKS).
 //!
-//! One task fetches them, from the first token on: now and then, and when a token names a key that
-//! is not among them, but never without a pause. So made-up tokens cannot flood the issuer, and
-//! who has a known key never waits for it. While it is away the last keys hold.
+//! One task, started by the first token, fetches them periodically and when a token names an
+//! unknown key. Invariant: fetches are spaced out, so forged tokens cannot flood the issuer, and a
+//! token with a known key never waits for one. While the issuer is unreachable, the last keys stay
+//! in use.
 
 use std::sync::{Arc, Once};
 use std::time::Duration;

@@ -14,7 +14,7 @@ pub struct Census {
 }
 
 impl Census {
-    /// Takes note of a replayed fact.
+    /// Records a replayed fact.
     pub fn learn(&mut self, shard: ShardId, fact: &Fact, is_checkpoint: bool) {
         for fact in fact.parts() {
             if let Fact::VirtualHostCreated { name } = fact {

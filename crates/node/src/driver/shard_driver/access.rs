@@ -1,4 +1,4 @@
-//! What the catalog, permissions and exports need of a shard.
+//! Shard operations for the catalog, permission changes and exports.
 
 use std::sync::atomic::Ordering;
 

@@ -1,5 +1,5 @@
-//! Changes to a shard's MQTT state. Those that cover many sessions or retained messages let other
-//! work run in between, and are not for tasks.
+//! Changes to a shard's MQTT state. Those that cover many sessions or retained messages release the
+//! shard between steps. They block, so async tasks must not call them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

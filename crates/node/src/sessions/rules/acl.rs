@@ -1,4 +1,4 @@
-//! The ACL file of mosquitto.
+//! Parses mosquitto's ACL file.
 //!
 //! ```text
 //! topic [ACCESS] FILTER     for the user named last; before the first, for anonymous clients
