@@ -157,7 +157,7 @@ fn as_json(time: &str, level: LogLevel, message: &str, fields: &[Field<'_>]) -> 
     format!("{}\n", Value::Object(object))
 }
 
-/// Formats milliseconds since 1970 as `2026-11-30T16:10:14.123Z`. Years after 9999 have more digits.
+/// Formats milliseconds since 1970 as `2026-11-30T16:10:14.123Z`. Years may exceed four digits.
 pub fn timestamp(millis: u64) -> String {
     // `humantime` fails after the year 9999, and clients choose delays. The calendar repeats every
     // 400 years, so format the time within its cycle and add the whole cycles to the year.

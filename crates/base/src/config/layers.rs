@@ -166,7 +166,8 @@ fn parse_list(text: &str) -> Result<Vec<Value>, String> {
 
 pub(super) fn unknown(key: &str, known: &Table) -> String {
     if key == "users" {
-        return "users can be set only in the settings file: `menzil hash-password` prints an entry".to_owned();
+        return "users can be set only in the settings file: `menzil hash-password` prints an entry"
+            .to_owned();
     }
     if TABLES.contains(&key) {
         return format!("{key} can be set only in the settings file: specify one with --config");
