@@ -24,7 +24,7 @@ pub(crate) enum Command {
     Backup(BackupArguments),
     /// Make a data folder of a backup, up to a time or a position
     Restore(RestoreArguments),
-    /// Load any AMQP 0-9-1 broker and tell what it costs
+    /// Generate load on an AMQP or MQTT broker and measure it
     #[command(disable_help_flag = true, override_help = menzil_bench::USAGE)]
     Bench(BenchArguments),
     /// Show the counters of a running server
