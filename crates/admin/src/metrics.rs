@@ -1,6 +1,7 @@
-//! What the node counts, in the text format of Prometheus (ADR 0022).
+//! The node's metrics in the Prometheus text format (ADR 0022).
 //!
-//! There is no registry: counts lie with what they count, and a scrape goes and reads them.
+//! There is no registry. Each object holds its own counters and adds them to its parent's when it
+//! is deleted, so a scrape only reads.
 
 mod clients;
 mod exchanges;
@@ -9,8 +10,7 @@ mod journal;
 mod page;
 mod process;
 mod queues;
-mod sums;
-mod totals;
+mod traffic;
 
 use std::sync::Arc;
 
@@ -19,34 +19,29 @@ use menzil_node::driver::Node;
 pub(crate) use page::{Detail, Scope};
 
 use page::Page;
-use sums::Sums;
-use totals::Ledger;
 
-/// What one scrape remembers for the next. It is held for a whole scrape, so that any number of
-/// scrapers take one thread.
-pub(crate) type Remembered = tokio::sync::Mutex<(Ledger, Sums)>;
-
-/// The families of that scope, as of now.
+/// Returns the metrics of that scope. Scrapes wait for `lock`, so together they use one thread.
 pub(crate) async fn scrape(
     node: Arc<Node>,
-    remembered: Arc<Remembered>,
+    lock: Arc<tokio::sync::Mutex<()>>,
     scope: Scope,
 ) -> Result<String, tokio::task::JoinError> {
-    let mut remembered = remembered.lock_owned().await;
+    let guard = lock.lock_owned().await;
     let write = move || {
         let shards = node
             .shards
             .all()
             .filter(|shard| scope.has_host(&shard.name));
         let shards: Vec<_> = shards.collect();
-        let (ledger, sums) = &mut *remembered;
-        let mut page = Page::new(&scope, sums);
+        let totals = node.shards.totals();
+        let mut page = Page::new(&scope);
         process::write(&mut page, &node);
-        hosts::write(&mut page, &node, &mut ledger.totals(&node));
+        hosts::write(&mut page, &node, &totals);
         journal::write(&mut page, &node);
-        queues::write(&mut page, &shards, node.clock.now_ms());
-        exchanges::write(&mut page, &shards);
-        clients::write(&mut page, &node, &shards);
+        queues::write(&mut page, &shards, &totals.traffic, node.clock.now_ms());
+        exchanges::write(&mut page, &shards, &totals.traffic);
+        clients::write(&mut page, &node, &shards, &totals.traffic);
+        drop(guard);
         page.finish()
     };
     tokio::task::spawn_blocking(write).await

@@ -11,12 +11,9 @@ use serde_json::{Value, json};
 
 pub(crate) fn all(node: &Node) -> Value {
     let journal = node.journal.counters();
-    let mut bytes_in = node.bytes_in.load(Ordering::Relaxed);
-    let mut bytes_out = node.bytes_out.load(Ordering::Relaxed);
+    let (bytes_in, bytes_out) = node.socket_bytes();
     let (mut amqp, mut mqtt, mut mqtt_ws) = (0_u64, 0_u64, 0_u64);
     for link in node.links.lock().values() {
-        bytes_in += link.bytes_in.load(Ordering::Relaxed);
-        bytes_out += link.bytes_out.load(Ordering::Relaxed);
         match link.protocol {
             Protocol::Amqp => amqp += 1,
             Protocol::Mqtt => mqtt += 1,

@@ -44,7 +44,7 @@ pub use shard::{
 };
 pub use shard::{Discard, DiscardReason, DiscardSource, Permitted, SessionClient};
 pub use shard::{Notice, NoticeKind, RoutingCost};
-pub use statistics::{Consumed, Counters, Manners, Publishes};
+pub use statistics::{Consumed, Counters, Manners, Publishes, Traffic};
 pub use topology::{
     BindingView, Bindings, ExchangeView, Grounds, Routed, RoutingKeys, Targets, Topology,
     VIEWED_AT_ONCE, check_binding, check_exchange, explain, strip_bcc,

@@ -100,6 +100,24 @@ pub struct Node {
 }
 
 impl Node {
+    /// Forgets a closed connection, and keeps its byte counts in the node's totals.
+    pub fn remove_link(&self, link: &Link) {
+        let mut links = self.links.lock();
+        links.remove(&link.id);
+        (self.bytes_in).fetch_add(link.bytes_in.load(Ordering::Relaxed), Ordering::Relaxed);
+        (self.bytes_out).fetch_add(link.bytes_out.load(Ordering::Relaxed), Ordering::Relaxed);
+    }
+
+    /// Bytes read from and written to all connections, including closed ones.
+    pub fn socket_bytes(&self) -> (u64, u64) {
+        let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
+        let links = self.links.lock();
+        let closed = (load(&self.bytes_in), load(&self.bytes_out));
+        links.values().fold(closed, |(read, written), link| {
+            (read + load(&link.bytes_in), written + load(&link.bytes_out))
+        })
+    }
+
     /// Flushes every link of the list, and tells shards of the room that deliveries left,
     /// until nobody has anything to send.
     pub fn flush(&self, touched: &mut Touched) {

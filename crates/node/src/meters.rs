@@ -1,4 +1,6 @@
-//! Measurements of a virtual host. Invariant: they are taken per socket read, not per message.
+//! Message sizes, publish outcomes and latencies of a virtual host, and their totals for the node.
+//!
+//! Outcomes and latencies are measured once per socket read, not once per message.
 
 pub mod histogram;
 
@@ -6,11 +8,37 @@ use std::collections::VecDeque;
 use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
-use menzil_core::Counters;
+use menzil_core::{Counters, RoutingCost, Traffic, add_by_field};
 use menzil_mqtt::Reasons;
 use parking_lot::Mutex;
 
 use crate::meters::histogram::{Histogram, MICROSECONDS};
+
+/// All counters of a virtual host, or their sum over virtual hosts.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Totals {
+    pub counters: Counters,
+    pub meters: Meters,
+    pub latencies: ByAnswer,
+    pub routing: RoutingCost,
+    pub pages_out: u64,
+    pub pages_in: u64,
+    pub traffic: Traffic,
+}
+
+impl Totals {
+    /// Outcomes of MQTT publishes, including wills.
+    pub fn mqtt(&self) -> Fates {
+        let mut fates = Fates::of_wills(&self.counters);
+        fates += self.meters.mqtt;
+        fates
+    }
+
+    /// Outcomes of all other publishes.
+    pub fn amqp(&self) -> Fates {
+        Fates::of(&self.counters).minus(self.meters.mqtt)
+    }
+}
 
 /// Kept under the shard's mutex.
 #[derive(Clone, Copy, Debug, Default)]
@@ -43,7 +71,7 @@ impl Fates {
         }
     }
 
-    pub fn of_wills(counters: &Counters) -> Self {
+    fn of_wills(counters: &Counters) -> Self {
         Self {
             published: counters.wills,
             routed: counters.wills_routed,
@@ -56,17 +84,22 @@ impl Fates {
         self.confirmed + self.nacked
     }
 
-    /// Count by count.
-    pub fn combine(self, other: Self, by: impl Fn(u64, u64) -> u64) -> Self {
+    /// Subtracts field by field.
+    pub(crate) fn minus(self, other: Self) -> Self {
         Self {
-            published: by(self.published, other.published),
-            routed: by(self.routed, other.routed),
-            dropped: by(self.dropped, other.dropped),
-            confirmed: by(self.confirmed, other.confirmed),
-            nacked: by(self.nacked, other.nacked),
+            published: self.published.saturating_sub(other.published),
+            routed: self.routed.saturating_sub(other.routed),
+            dropped: self.dropped.saturating_sub(other.dropped),
+            confirmed: self.confirmed.saturating_sub(other.confirmed),
+            nacked: self.nacked.saturating_sub(other.nacked),
         }
     }
 }
+
+add_by_field!(Totals: counters meters latencies routing pages_out pages_in traffic);
+add_by_field!(Meters: amqp_sizes mqtt_sizes mqtt);
+add_by_field!(Fates: published routed dropped confirmed nacked);
+add_by_field!(ByAnswer: amqp_confirm mqtt_confirm declare bind);
 
 /// An answer that a client waits for.
 #[derive(Clone, Copy, Debug)]

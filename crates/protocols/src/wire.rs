@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -235,16 +235,11 @@ impl Drop for Wire {
         self.count_assembling(0);
         let (node, link) = (&self.node, &self.link);
         blocked::report(node, link);
-        node.links.lock().remove(&link.id);
+        node.remove_link(link);
         if link.opened.get().is_some() {
             node.metrics.closed.fetch_add(1, Ordering::Relaxed);
             node.raise_of_connection("connection.closed", link);
         }
-        let add = |sum: &AtomicU64, part: &AtomicU64| {
-            sum.fetch_add(part.load(Ordering::Relaxed), Ordering::Relaxed);
-        };
-        add(&node.bytes_in, &link.bytes_in);
-        add(&node.bytes_out, &link.bytes_out);
     }
 }
 

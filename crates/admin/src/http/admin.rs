@@ -8,7 +8,6 @@ use menzil_node::driver::Node;
 use super::sessions::Sessions;
 use crate::backup::Backups;
 use crate::history::{self, History};
-use crate::metrics::Remembered;
 
 /// A node, with the state that only the management API needs. Cheap to clone.
 #[derive(Clone)]
@@ -17,7 +16,7 @@ pub struct Admin {
     pub backups: Arc<Backups>,
     pub(super) history: Arc<History>,
     pub(super) sessions: Arc<Sessions>,
-    pub(super) scrapes: Arc<Remembered>,
+    pub(super) scrapes: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Admin {

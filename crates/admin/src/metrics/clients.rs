@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use menzil_core::ChannelView;
+use menzil_core::{ChannelView, Traffic};
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::driver::link::Protocol;
@@ -13,13 +13,19 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
 
 use super::page::{Family, Labels, Page};
+use super::traffic::{DELIVERIES, PUBLISHES};
 
 struct Client {
     view: ConnectionView,
     channels: u64,
 }
 
-pub(super) fn write(page: &mut Page<'_>, node: &Node, shards: &[Arc<ShardDriver>]) {
+pub(super) fn write(
+    page: &mut Page<'_>,
+    node: &Node,
+    shards: &[Arc<ShardDriver>],
+    total: &Traffic,
+) {
     let asked = views::connections(node).filter(|view| page.scope.has_host(&view.shard.name));
     let mut clients: HashMap<_, _> = asked
         .map(|view| (view.link.id, Client { view, channels: 0 }))
@@ -40,16 +46,28 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, shards: &[Arc<ShardDriver>
 
     page.group(&["connection_churn_metrics"])
         .singles(CHURN, node);
-    page.group(&["connection_coarse_metrics"])
-        .table(BYTES, &clients);
+    page.group(&["connection_coarse_metrics"]).counters(
+        ("rabbitmq_connection_", BYTES),
+        &clients,
+        Client::bytes,
+        &node.socket_bytes(),
+    );
     page.group(&["connection_metrics"])
         .table(CHANNELS, &clients);
     page.group(&["channel_metrics"]).table(STATES, &channels);
     page.table(UNCONFIRMED, &unconfirmed);
-    page.group(&["channel_exchange_metrics"])
-        .table(PUBLISHES, &channels);
-    page.group(&["channel_queue_metrics"])
-        .table(DELIVERIES, &channels);
+    page.group(&["channel_exchange_metrics"]).counters(
+        (CHANNEL, PUBLISHES),
+        &channels,
+        |channel| channel.publishes,
+        &total.channel_publishes,
+    );
+    page.group(&["channel_queue_metrics"]).counters(
+        (CHANNEL, DELIVERIES),
+        &channels,
+        |channel| channel.consumed,
+        &total.channel_deliveries,
+    );
 
     let links = || clients.iter().map(|(_, client)| &client.view.link);
     let in_state = |state| {
@@ -88,10 +106,20 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, shards: &[Arc<ShardDriver>
 }
 
 impl Client {
+    fn bytes(&self) -> (u64, u64) {
+        let link = &self.view.link;
+        (
+            link.bytes_in.load(Ordering::Relaxed),
+            link.bytes_out.load(Ordering::Relaxed),
+        )
+    }
+
     fn labels(&self, name: &str) -> Labels {
         Labels::of("channel", name).and("vhost", self.view.shard.name.as_bytes())
     }
 }
+
+const CHANNEL: &str = "rabbitmq_channel_";
 
 #[rustfmt::skip]
 const CHURN: &[Family<Node>] = &[
@@ -104,13 +132,11 @@ const CHURN: &[Family<Node>] = &[
 ];
 
 #[rustfmt::skip]
-const BYTES: &[Family<Client>] = &[
-    ("rabbitmq_connection_incoming_bytes_total",
-        |client| client.view.link.bytes_in.load(Ordering::Relaxed),
-        "Bytes that were read."),
-    ("rabbitmq_connection_outgoing_bytes_total",
-        |client| client.view.link.bytes_out.load(Ordering::Relaxed),
-        "Bytes that were written."),
+const BYTES: &[Family<(u64, u64)>] = &[
+    ("incoming_bytes_total", |(read, _)| *read,
+        "Bytes received from clients."),
+    ("outgoing_bytes_total", |(_, written)| *written,
+        "Bytes sent to clients."),
 ];
 
 #[rustfmt::skip]
@@ -139,32 +165,4 @@ const STATES: &[Family<ChannelView>] = &[
         "Prefetch count of each new consumer."),
     ("rabbitmq_channel_prefetch", |channel| channel.global_prefetch,
         "Prefetch count of the whole channel."),
-];
-
-#[rustfmt::skip]
-const PUBLISHES: &[Family<ChannelView>] = &[
-    ("rabbitmq_channel_messages_published_total", |channel| channel.publishes.published,
-        "Publishes."),
-    ("rabbitmq_channel_messages_unroutable_dropped_total", |channel| channel.publishes.dropped,
-        "Publishes that found nobody and were dropped."),
-    ("rabbitmq_channel_messages_unroutable_returned_total", |channel| channel.publishes.returned,
-        "Publishes that found no queue and went back."),
-];
-
-#[rustfmt::skip]
-const DELIVERIES: &[Family<ChannelView>] = &[
-    ("rabbitmq_channel_messages_delivered_ack_total", |channel| channel.consumed.deliver,
-        "Deliveries to consumers that acknowledge."),
-    ("rabbitmq_channel_messages_delivered_total", |channel| channel.consumed.deliver_no_ack,
-        "Deliveries to consumers that do not acknowledge."),
-    ("rabbitmq_channel_get_ack_total", |channel| channel.consumed.get,
-        "Messages of basic.get that are to be acknowledged."),
-    ("rabbitmq_channel_get_total", |channel| channel.consumed.get_no_ack,
-        "Messages of basic.get that are not to be acknowledged."),
-    ("rabbitmq_channel_get_empty_total", |channel| channel.consumed.get_empty,
-        "Times that basic.get found nothing."),
-    ("rabbitmq_channel_messages_redelivered_total", |channel| channel.consumed.redeliver,
-        "Deliveries that were marked as redelivered."),
-    ("rabbitmq_channel_messages_acked_total", |channel| channel.consumed.ack,
-        "Deliveries that clients acknowledged."),
 ];

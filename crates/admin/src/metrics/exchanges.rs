@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use menzil_core::{Bindings, Object, Publishes, RoutingCost};
+use menzil_core::{Bindings, Object, Publishes, RoutingCost, Traffic};
 use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
 
 use super::page::{Family, Labels, Page, ratio};
+use super::traffic::PUBLISHES;
 
 struct Exchange {
     shard: Arc<ShardDriver>,
@@ -18,7 +19,7 @@ struct Exchange {
     cost: RoutingCost,
 }
 
-pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>]) {
+pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>], total: &Traffic) {
     let mut exchanges = Vec::new();
     for shard in shards {
         exchanges.extend(views::costed_exchanges(shard).map(|(view, cost)| {
@@ -34,8 +35,12 @@ pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>]) {
             (labels, exchange)
         }));
     }
-    page.group(&["exchange_metrics"])
-        .table(PUBLISHES, &exchanges);
+    page.group(&["exchange_metrics"]).counters(
+        ("rabbitmq_exchange_", PUBLISHES),
+        &exchanges,
+        |exchange| exchange.publishes,
+        &total.exchange_publishes,
+    );
     if page.scope.has_objects() {
         write_routing(page.group(&["menzil_exchanges"]), &exchanges);
     }
@@ -90,16 +95,6 @@ fn write_routing(page: &mut Page<'_>, exchanges: &[(Labels, Exchange)]) {
         }
     }
 }
-
-#[rustfmt::skip]
-const PUBLISHES: &[Family<Exchange>] = &[
-    ("rabbitmq_exchange_messages_published_total", |exchange| exchange.publishes.published,
-        "Publishes."),
-    ("rabbitmq_exchange_messages_unroutable_dropped_total", |exchange| exchange.publishes.dropped,
-        "Publishes that found nobody and were dropped."),
-    ("rabbitmq_exchange_messages_unroutable_returned_total", |exchange| exchange.publishes.returned,
-        "Publishes that found no queue and went back."),
-];
 
 #[rustfmt::skip]
 const ROUTING: &[Family<Exchange>] = &[

@@ -5,8 +5,6 @@ use std::fmt::{Display, Write as _};
 use menzil_model::{Name, text_of};
 use menzil_node::meters::histogram::Scale;
 
-use super::sums::Sums;
-
 /// What is asked for.
 pub(crate) enum Scope {
     /// Sums, as many series however many objects there are.
@@ -75,12 +73,8 @@ fn is_among(name: &Name, names: &[String]) -> bool {
 /// Name, value and help. It is a counter if the name ends with `_total`, else a gauge.
 pub(super) type Family<T> = (&'static str, fn(&T) -> u64, &'static str);
 
-fn is_counter(name: &str) -> bool {
-    name.ends_with("_total")
-}
-
 /// What stands between the braces.
-#[derive(Clone, Default, Hash)]
+#[derive(Clone, Default)]
 pub(super) struct Labels(String);
 
 pub(super) const UNLABELLED: &Labels = &Labels(String::new());
@@ -110,7 +104,6 @@ impl Labels {
 /// See the module.
 pub(super) struct Page<'a> {
     pub(super) scope: &'a Scope,
-    sums: &'a mut Sums,
     text: String,
     /// Of the family that is being written.
     name: String,
@@ -120,10 +113,9 @@ pub(super) struct Page<'a> {
 }
 
 impl<'a> Page<'a> {
-    pub(super) fn new(scope: &'a Scope, sums: &'a mut Sums) -> Self {
+    pub(super) fn new(scope: &'a Scope) -> Self {
         Self {
             scope,
-            sums,
             text: String::new(),
             name: String::new(),
             prefix: "rabbitmq_",
@@ -146,8 +138,8 @@ impl<'a> Page<'a> {
 
     /// Begins a family of counters or gauges; see [`Family`].
     pub(super) fn family(&mut self, name: &str, help: &str) -> &mut Self {
-        let kind = if is_counter(name) { "counter" } else { "gauge" };
-        self.begin(name, kind, help)
+        let is_counter = name.ends_with("_total");
+        self.begin(name, if is_counter { "counter" } else { "gauge" }, help)
     }
 
     pub(super) fn histograms(&mut self, name: &str, help: &str) -> &mut Self {
@@ -182,7 +174,8 @@ impl<'a> Page<'a> {
         }
     }
 
-    /// Families with a series for each object, or with their sum.
+    /// Families with a series for each object, or with their sum. Only for gauges and for counters
+    /// that are never summed; see [`Page::counters`].
     pub(super) fn table<T>(&mut self, families: &[Family<T>], objects: &[(Labels, T)]) {
         if !self.is_asked {
             return;
@@ -193,15 +186,30 @@ impl<'a> Page<'a> {
                 for (labels, object) in objects {
                     self.sample(labels, value(object));
                 }
-            } else if is_counter(name) {
-                let counts = objects
-                    .iter()
-                    .map(|(labels, object)| (labels, value(object)));
-                let sum = self.sums.advance(name, counts);
-                self.sample(UNLABELLED, sum);
             } else {
                 let sum: u64 = objects.iter().map(|(_, object)| value(object)).sum();
                 self.sample(UNLABELLED, sum);
+            }
+        }
+    }
+
+    /// Counter families with a series for each object, or with `total`, which includes deleted
+    /// objects. Each name is `prefix` followed by the name in `families`.
+    pub(super) fn counters<T, C>(
+        &mut self,
+        (prefix, families): (&str, &[Family<C>]),
+        objects: &[(Labels, T)],
+        counters_of: fn(&T) -> C,
+        total: &C,
+    ) {
+        for (name, value, help) in families {
+            self.family(&[prefix, name].concat(), help);
+            if !self.scope.has_objects() {
+                self.sample(UNLABELLED, value(total));
+            } else if self.is_asked {
+                for (labels, object) in objects {
+                    self.sample(labels, value(&counters_of(object)));
+                }
             }
         }
     }

@@ -2,13 +2,19 @@
 
 use std::sync::Arc;
 
-use menzil_core::QueueView;
+use menzil_core::{QueueView, Traffic};
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
 
 use super::page::{Family, Labels, Page};
+use super::traffic::DELIVERIES;
 
-pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>], now_ms: u64) {
+pub(super) fn write(
+    page: &mut Page<'_>,
+    shards: &[Arc<ShardDriver>],
+    total: &Traffic,
+    now_ms: u64,
+) {
     let mut queues = Vec::new();
     for shard in shards {
         let asked =
@@ -28,10 +34,18 @@ pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>], now_ms: u6
     page.group(&["queue_consumer_count", "queue_metrics"])
         .table(CONSUMERS, &queues);
     page.group(&["queue_metrics"]).table(BYTES, &queues);
-    page.group(&["queue_delivery_metrics"])
-        .table(DELIVERIES, &queues);
-    page.group(&["channel_queue_exchange_metrics"])
-        .table(PUBLISHES, &queues);
+    page.group(&["queue_delivery_metrics"]).counters(
+        (PREFIX, DELIVERIES),
+        &queues,
+        |queue| queue.consumed,
+        &total.queue_deliveries,
+    );
+    page.group(&["channel_queue_exchange_metrics"]).counters(
+        (PREFIX, ENQUEUED),
+        &queues,
+        |queue| queue.counters.entered,
+        &total.enqueued,
+    );
     if !page.scope.has_objects() {
         return;
     }
@@ -69,6 +83,8 @@ pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>], now_ms: u6
     }
 }
 
+const PREFIX: &str = "rabbitmq_queue_";
+
 #[rustfmt::skip]
 const LENGTHS: &[Family<QueueView>] = &[
     ("rabbitmq_queue_messages", |queue| queue.ready + queue.unsettled,
@@ -98,27 +114,9 @@ const BYTES: &[Family<QueueView>] = &[
 ];
 
 #[rustfmt::skip]
-const PUBLISHES: &[Family<QueueView>] = &[
-    ("rabbitmq_queue_messages_published_total", |queue| queue.counters.entered,
-        "Entries that came in or were recovered."),
-];
-
-#[rustfmt::skip]
-const DELIVERIES: &[Family<QueueView>] = &[
-    ("rabbitmq_queue_messages_delivered_ack_total", |queue| queue.consumed.deliver,
-        "Deliveries to consumers that acknowledge."),
-    ("rabbitmq_queue_messages_delivered_total", |queue| queue.consumed.deliver_no_ack,
-        "Deliveries to consumers that do not acknowledge."),
-    ("rabbitmq_queue_get_ack_total", |queue| queue.consumed.get,
-        "Messages of basic.get that are to be acknowledged."),
-    ("rabbitmq_queue_get_total", |queue| queue.consumed.get_no_ack,
-        "Messages of basic.get that are not to be acknowledged."),
-    ("rabbitmq_queue_get_empty_total", |queue| queue.consumed.get_empty,
-        "Times that basic.get found nothing."),
-    ("rabbitmq_queue_messages_redelivered_total", |queue| queue.consumed.redeliver,
-        "Deliveries that were marked as redelivered."),
-    ("rabbitmq_queue_messages_acked_total", |queue| queue.consumed.ack,
-        "Deliveries that clients acknowledged."),
+const ENQUEUED: &[Family<u64>] = &[
+    ("messages_published_total", |count| *count,
+        "Messages enqueued."),
 ];
 
 #[rustfmt::skip]

@@ -12,7 +12,7 @@ use crate::api::Request;
 use crate::memory::Place;
 use crate::mqtt::SessionTarget;
 use crate::routing::Route;
-use crate::statistics::{Manners, Publishes};
+use crate::statistics::{Consumed, Manners, Publishes};
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -144,6 +144,14 @@ pub(crate) struct Parked {
 }
 
 impl Channel {
+    /// Deliveries and acknowledgements by kind.
+    pub(crate) fn consumed(&self) -> Consumed {
+        Consumed {
+            ack: self.acknowledged,
+            ..self.manners.consumed(self.last_tag, 0)
+        }
+    }
+
     /// Gives out the next delivery tag (AMQP 0-9-1 §1.8.3.13: from 1, per channel).
     pub(crate) fn next_tag(&mut self) -> DeliveryTag {
         self.last_tag += 1;

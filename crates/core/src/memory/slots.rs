@@ -88,6 +88,12 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
         self.at(*self.places.get(key)?, *key)
     }
 
+    /// The item of that key, with the index of its place.
+    pub(crate) fn get_indexed(&self, key: &K) -> Option<(usize, &V)> {
+        let place = self.place(key)?;
+        Some((place.0 as usize, self.at(place, *key)?))
+    }
+
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         self.at_mut(*self.places.get(key)?, *key)
     }

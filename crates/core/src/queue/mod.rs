@@ -30,7 +30,7 @@ use crate::delivery::{SettleBatch, add_in_order};
 use crate::memory::{Holding, MessagePool, Releases, Shelf};
 use crate::mqtt::Session;
 use crate::retention::{Retention, Store};
-use crate::statistics::{Counters, Manners};
+use crate::statistics::{Consumed, Counters, Manners};
 use mark::Marks;
 use moved::Moved;
 
@@ -349,6 +349,11 @@ impl Queue {
     /// A place was given out.
     pub(crate) fn note_place(&mut self, sequence: Sequence) {
         self.next_sequence = self.order.next_counter(sequence, self.next_sequence);
+    }
+
+    /// Deliveries and acknowledgements by kind.
+    pub(crate) fn consumed(&self) -> Consumed {
+        (self.manners).consumed(self.counters.delivered, self.counters.acknowledged)
     }
 
     /// After recovery: what was replayed has been counted by an earlier process.

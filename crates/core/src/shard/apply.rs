@@ -45,6 +45,9 @@ impl Shard {
                 }
             }
             Fact::ExchangeDeleted { id } => {
+                if let Some((slot, publishes)) = self.topology.publishes_of(id) {
+                    self.watch.deleted_at(slot).exchange_publishes += publishes;
+                }
                 self.topology.delete_exchange(id);
                 self.apply_stores_deleted(id);
                 self.watch.forget_exchange(id);
@@ -122,6 +125,9 @@ impl Shard {
     }
 
     pub(super) fn apply_queue_deleted(&mut self, id: QueueId) {
+        if let Some((slot, queue)) = self.queues.get_indexed(&id) {
+            self.watch.deleted_at(slot).add_queue(queue);
+        }
         let Some(mut queue) = self.queues.remove(&id) else {
             return;
         };

@@ -101,6 +101,9 @@ impl Shard {
         for consumer in consumers {
             self.remove_consumer(cx, consumer);
         }
+        if let Some((slot, channel)) = self.channels.get_indexed(&key) {
+            self.watch.deleted_at(slot).add_channel(channel);
+        }
         let Some(channel) = self.channels.remove(&key) else {
             return;
         };

@@ -39,6 +39,7 @@ impl Shard {
     pub fn start(&mut self, now: u64, name: &Name, log: &mut dyn Log) {
         // What was replayed has been counted when it happened.
         self.counters = Counters::default();
+        self.watch.deleted.clear();
         self.take_discards();
         self.releases.start();
         self.targets.seed(now);

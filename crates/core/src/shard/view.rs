@@ -178,7 +178,6 @@ impl Shard {
 }
 
 fn queue_view(queue: &Queue) -> QueueView {
-    let counters = queue.counters;
     QueueView {
         definition: queue.definition.clone(),
         kind: queue.type_name(),
@@ -190,10 +189,8 @@ fn queue_view(queue: &Queue) -> QueueView {
         memory_bytes: queue.memory_bytes(),
         lag: queue.lag.as_deref().copied(),
         consumers: queue.line.count() as u64,
-        counters,
-        consumed: queue
-            .manners
-            .consumed(counters.delivered, counters.acknowledged),
+        counters: queue.counters,
+        consumed: queue.consumed(),
     }
 }
 
@@ -215,9 +212,6 @@ fn channel_view(key: ChannelKey, channel: &Channel) -> ChannelView {
         prefetch: channel.prefetch_next,
         global_prefetch: channel.prefetch_channel,
         publishes: channel.publishes,
-        consumed: Consumed {
-            ack: channel.acknowledged,
-            ..channel.manners.consumed(channel.last_tag, 0)
-        },
+        consumed: channel.consumed(),
     }
 }

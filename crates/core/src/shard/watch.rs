@@ -10,6 +10,7 @@ mod event;
 mod growth;
 mod notice;
 mod trace;
+mod traffic;
 
 use menzil_model::{ConnectionId, ExchangeId, Map, QueueId};
 
@@ -17,6 +18,7 @@ use super::Shard;
 use crate::api::{ChannelKey, PublishRef};
 use crate::mqtt::{TopicPublish, TopicRoute};
 use crate::routing::Route;
+use crate::statistics::Traffic;
 
 pub use cost::RoutingCost;
 pub use discard::{Discard, DiscardReason, DiscardSource};
@@ -36,6 +38,8 @@ pub(super) struct Watch {
     growth_bytes: u64,
     costs: Map<ExchangeId, RoutingCost>,
     cost_of_all: RoutingCost,
+    /// Counters of deleted objects, by slice; see [`Shard::traffic`].
+    pub(super) deleted: Map<usize, Traffic>,
     /// Whose command is being carried out.
     pub(super) actor: Option<ConnectionId>,
     notices: Vec<Notice>,

@@ -100,3 +100,11 @@ impl Counters {
         }
     }
 }
+
+crate::add_by_field!(Counters:
+    published routed unroutable_dropped unroutable_returned wills wills_routed wills_dropped delayed
+    undelayed unroutable_delayed delays_refused delays_cancelled refused deduplicated
+    topics_without_key confirmed nacked delivered redelivered acknowledged rejected requeued expired
+    overflowed limited dead_lettered dead_letters_dropped dead_letters_refused damaged fetched
+    consumers_timed_out session_offline_dropped session_limit_dropped sessions_expired
+    channels_opened channels_closed queues_declared queues_created queues_deleted manners refusals);

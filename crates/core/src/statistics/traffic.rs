@@ -80,3 +80,24 @@ impl Consumed {
         self.deliver + self.deliver_no_ack + self.get + self.get_no_ack
     }
 }
+
+/// Counters of queues, exchanges and channels, summed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Traffic {
+    /// Messages that entered queues.
+    pub enqueued: u64,
+    /// Deliveries from queues.
+    pub queue_deliveries: Consumed,
+    /// Publishes to exchanges.
+    pub exchange_publishes: Publishes,
+    /// Publishes on channels.
+    pub channel_publishes: Publishes,
+    /// Deliveries on channels.
+    pub channel_deliveries: Consumed,
+}
+
+crate::add_by_field!(Publishes: published copies dropped returned);
+crate::add_by_field!(Manners: no_ack redelivered get get_no_ack get_empty);
+crate::add_by_field!(Consumed: deliver deliver_no_ack get get_no_ack get_empty redeliver ack);
+crate::add_by_field!(Traffic:
+    enqueued queue_deliveries exchange_publishes channel_publishes channel_deliveries);

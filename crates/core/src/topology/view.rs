@@ -1,7 +1,7 @@
 //! Exchanges and bindings as an operator sees them, some at a time.
 
-use menzil_model::fact::ExchangeDefinition;
-use menzil_model::{Name, Table};
+use menzil_model::fact::{Destination, ExchangeDefinition};
+use menzil_model::{ExchangeId, Name, Table};
 
 use super::Topology;
 use super::point::{Point, Role};
@@ -74,6 +74,18 @@ impl Topology {
         {
             exchange.publishes.count(copies, mandatory);
         }
+    }
+
+    /// The counters of the exchanges that [`Topology::view_exchanges`] returns.
+    pub(crate) fn publishes(&self, from: usize) -> Option<impl Iterator<Item = Publishes>> {
+        let some = (from..from + VIEWED_AT_ONCE).filter_map(|at| self.points.get(at)?.exchange());
+        (from < self.points.end()).then(|| some.map(|exchange| exchange.publishes))
+    }
+
+    /// The slot of an exchange, and its counters.
+    pub(crate) fn publishes_of(&self, id: ExchangeId) -> Option<(usize, Publishes)> {
+        let number = *self.numbers.get(&Destination::Exchange(id))?;
+        Some((number, self.points.get(number)?.exchange()?.publishes))
     }
 
     /// The exchange of that name.

@@ -41,7 +41,7 @@ pub struct ShardDriver {
     pub(crate) waiting: Mutex<Vec<Arc<Link>>>,
     /// The shard's next deadline is earlier than its timer knows.
     pub(crate) timer: Notify,
-    pub latencies: Mutex<Latencies>,
+    pub(crate) latencies: Mutex<Latencies>,
     /// The mailboxes of in-process clients.
     pub(crate) clients: Mutex<Map<ConnectionId, mpsc::UnboundedSender<(u64, Output)>>>,
     /// What its MQTT clients sent.

@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use super::Node;
 use super::shard_driver::ShardDriver;
 use crate::catalog::VirtualHost;
+use crate::meters::Totals;
 
 /// By name. Readers take the list as it is, and hold nobody up who changes it; that is done in the
 /// catalog's turn.
@@ -24,6 +25,9 @@ pub struct Shards {
     /// They still need checkpoints to set their segments free. New virtual hosts take them over, so
     /// there are never more shards than there once were virtual hosts.
     vacant: Mutex<BTreeSet<ShardId>>,
+    /// Counters of deleted virtual hosts. Locked before any shard, and held while totals are read
+    /// or a virtual host is emptied, so that each is counted exactly once.
+    deleted: Mutex<Totals>,
     pub(crate) settings: ShardSettings,
     pub(crate) changed: Notify,
 }
@@ -38,6 +42,7 @@ impl Shards {
         Self {
             all: RwLock::new(Arc::new(all)),
             vacant: Mutex::new(vacant),
+            deleted: Mutex::default(),
             settings,
             changed: Notify::new(),
         }
@@ -56,6 +61,18 @@ impl Shards {
         (0..all.len()).filter_map(move |place| all.get(place).cloned())
     }
 
+    /// The counters of all virtual hosts, including deleted ones. Blocks; do not call from a task.
+    pub fn totals(&self) -> Totals {
+        let deleted = self.deleted.lock();
+        let mut sum = *deleted;
+        for driver in self.all().filter(|driver| !driver.is_deleted()) {
+            sum += driver.totals();
+            let slices = (0..).map_while(|slice| driver.look(|shard| shard.traffic(slice)));
+            slices.for_each(|traffic| sum.traffic += traffic);
+        }
+        sum
+    }
+
     /// Of one that the catalog has on disk: if its own first facts are lost, the start makes it.
     pub(crate) fn add(&self, node: &Node, name: &Name, described: &VirtualHost) {
         let next = || ShardId(self.all().map(|one| one.id.0).max().unwrap_or(0) + 1);
@@ -72,7 +89,12 @@ impl Shards {
 
     /// Returns once that is on disk. Not for tasks.
     pub(crate) fn delete(&self, node: &Node, driver: &ShardDriver) {
-        let was = driver.vacate(node);
+        let mut deleted = self.deleted.lock();
+        let (was, totals) = driver.vacate(node);
+        *deleted += totals;
+        let slices = (0..).map_while(|slice| was.traffic(slice));
+        slices.for_each(|traffic| deleted.traffic += traffic);
+        drop(deleted);
         node.log.sync_blocking(driver.id);
         Arc::make_mut(&mut self.all.write()).retain(|one| one.id != driver.id);
         self.changed.notify_one();

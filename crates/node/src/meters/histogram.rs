@@ -50,3 +50,12 @@ impl Histogram {
         self.sum = self.sum.wrapping_add(value.wrapping_mul(times));
     }
 }
+
+impl std::ops::AddAssign for Histogram {
+    fn add_assign(&mut self, other: Self) {
+        for (count, more) in self.counts.iter_mut().zip(other.counts) {
+            *count += more;
+        }
+        self.sum = self.sum.wrapping_add(other.sum);
+    }
+}

@@ -17,6 +17,8 @@ pub struct RoutingCost {
     pub nanoseconds: u64,
 }
 
+crate::add_by_field!(RoutingCost: walks visits nanoseconds);
+
 impl Shard {
     /// Of publishes to that exchange.
     pub fn routing_cost_of(&self, exchange: ExchangeId) -> RoutingCost {

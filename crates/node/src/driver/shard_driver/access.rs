@@ -9,6 +9,7 @@ use parking_lot::MutexGuard;
 use super::{Batch, ShardDriver, Touched};
 use crate::catalog::VirtualHost;
 use crate::driver::Node;
+use crate::meters::Totals;
 use crate::null_log::NullLog;
 
 impl ShardDriver {
@@ -25,14 +26,16 @@ impl ShardDriver {
 
     /// Writes that the virtual host is deleted, and returns what it was. Those who have not heard
     /// yet find an empty one, of which nothing is written.
-    pub(in crate::driver) fn vacate(&self, node: &Node) -> Shard {
+    pub(in crate::driver) fn vacate(&self, node: &Node) -> (Shard, Totals) {
         let mut state = self.state.lock();
         node.log.shard(self.id).append(&Fact::VirtualHostDeleted, 0);
         self.is_deleted.store(true, Ordering::Release);
         self.clients.lock().clear();
         node.subscriber_memory.limit_for(&self.subscriber_share, 0);
         state.null_log = Some(NullLog::default());
-        std::mem::replace(&mut state.shard, Shard::new(node.shards.settings.clone()))
+        let totals = self.totals_of(&state);
+        let empty = Shard::new(node.shards.settings.clone());
+        (std::mem::replace(&mut state.shard, empty), totals)
     }
 
     /// For an export, with others between.

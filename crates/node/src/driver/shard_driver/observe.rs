@@ -4,13 +4,13 @@ use std::time::Instant;
 
 use menzil_core::{Command, Notice, Request};
 
-use super::{Batch, ShardDriver, Touched};
+use super::{Batch, ShardDriver, State, Touched};
 use crate::driver::Node;
 use crate::driver::connection_view::ConnectionView;
 use crate::driver::connection_view::signed;
 use crate::driver::link::{Link, Protocol};
 use crate::meters::histogram::BYTES;
-use crate::meters::{Answer, Fates, Meters, Wait};
+use crate::meters::{Answer, Fates, Totals, Wait};
 
 /// A batch of what one connection sent.
 pub(super) struct Visit<'a> {
@@ -44,10 +44,22 @@ impl ShardDriver {
         self.state.lock().shard.set_tracing(is_tracing);
     }
 
-    /// With the shard's counters of the same moment.
-    pub fn meters(&self) -> (Meters, menzil_core::Counters) {
-        let state = self.state.lock();
-        (state.meters, state.shard.counters())
+    /// The counters of the virtual host, without `traffic`, which is read in slices.
+    pub(in crate::driver) fn totals(&self) -> Totals {
+        self.totals_of(&self.state.lock())
+    }
+
+    pub(super) fn totals_of(&self, state: &State) -> Totals {
+        let (pages_out, pages_in) = state.shard.index_pages_moved();
+        Totals {
+            counters: state.shard.counters(),
+            meters: state.meters,
+            latencies: self.latencies.lock().histograms,
+            routing: state.shard.routing_cost(),
+            pages_out,
+            pages_in,
+            ..Totals::default()
+        }
     }
 }
 
@@ -86,13 +98,11 @@ impl Batch<'_> {
             return;
         };
         self.node.alarms.charge(&visit.link.flow, growth_bytes);
-        let fates =
-            Fates::of(&self.state.shard.counters()).combine(visit.before, u64::saturating_sub);
+        let fates = Fates::of(&self.state.shard.counters()).minus(visit.before);
         let confirm = if visit.link.protocol == Protocol::Amqp {
             Answer::AmqpConfirm
         } else {
-            let sum = &mut self.state.meters.mqtt;
-            *sum = sum.combine(fates, u64::saturating_add);
+            self.state.meters.mqtt += fates;
             Answer::MqttConfirm
         };
         let (since, index) = (visit.since, self.log.awaited);

@@ -1,0 +1,56 @@
+//! Totals of the counters of queues, exchanges and channels, including deleted ones.
+//!
+//! Totals are read one slice of [`VIEWED_AT_ONCE`] slots at a time, and objects may be deleted
+//! between two reads. A deleted object's counters therefore stay in the slice where it was, so
+//! that they are never missed or counted twice.
+
+use super::{Shard, Watch};
+use crate::delivery::Channel;
+use crate::queue::Queue;
+use crate::statistics::Traffic;
+use crate::topology::VIEWED_AT_ONCE;
+
+impl Shard {
+    /// The totals of one slice, which never decrease; `None` past the last slice.
+    pub fn traffic(&self, slice: usize) -> Option<Traffic> {
+        let from = slice * VIEWED_AT_ONCE;
+        let queues = self.queues.some(from, VIEWED_AT_ONCE);
+        let channels = self.channels.some(from, VIEWED_AT_ONCE);
+        let exchanges = self.topology.publishes(from);
+        if queues.is_none() && channels.is_none() && exchanges.is_none() {
+            return None;
+        }
+        let mut sum = self.watch.deleted.get(&slice).copied().unwrap_or_default();
+        for queue in queues.into_iter().flatten() {
+            sum.add_queue(queue);
+        }
+        for channel in channels.into_iter().flatten() {
+            sum.add_channel(channel);
+        }
+        for publishes in exchanges.into_iter().flatten() {
+            sum.exchange_publishes += publishes;
+        }
+        Some(sum)
+    }
+}
+
+impl Watch {
+    /// The totals to which an object's counters are added when it is deleted from that slot.
+    pub(in super::super) fn deleted_at(&mut self, slot: usize) -> &mut Traffic {
+        self.deleted.entry(slot / VIEWED_AT_ONCE).or_default()
+    }
+}
+
+impl Traffic {
+    pub(crate) fn add_queue(&mut self, queue: &Queue) {
+        if queue.is_named() {
+            self.enqueued += queue.counters.entered;
+            self.queue_deliveries += queue.consumed();
+        }
+    }
+
+    pub(crate) fn add_channel(&mut self, channel: &Channel) {
+        self.channel_publishes += channel.publishes;
+        self.channel_deliveries += channel.consumed();
+    }
+}
