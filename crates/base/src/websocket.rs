@@ -53,6 +53,12 @@ pub enum Saying {
     Close(u16),
 }
 
+impl Default for WebSocket {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl WebSocket {
     pub fn new() -> Self {
         Self {
