@@ -51,7 +51,7 @@ impl Client {
         self.answer(self.request("GET", path), &[])
     }
 
-    /// One of the questions of `/api/control`. `vhost` is that of definitions that name none.
+    /// Calls an operation of `/api/control`. `vhost` is the default virtual host of an import.
     pub fn control(
         &self,
         question: &str,
@@ -106,7 +106,8 @@ impl Client {
         self.put(names, &whole.into())
     }
 
-    pub(crate) fn post(&self, names: &[&str], body: &Value) -> Result<Value, Error> {
+    /// Posts JSON to the path made of `names`, and returns the response.
+    pub fn post(&self, names: &[&str], body: &Value) -> Result<Value, Error> {
         self.send(
             self.request("POST", &path(names)),
             body.to_string().as_bytes(),
@@ -183,6 +184,9 @@ impl Client {
                 self.place
             )),
             401 | 403 | 429 => Exit::Denied.because(format!("{}: {reason}", self.place)),
+            404 if field(said, "error") == "not_found" && reason.contains(' ') => {
+                Exit::Data.because(reason)
+            }
             404 => Exit::Data.because(format!("{path}: {reason}")),
             503 if !alarms.is_empty() => {
                 let names = alarms
@@ -204,7 +208,11 @@ impl Client {
         let why = error.to_string();
         let why = why.trim_start_matches("io: ");
         let fix = if why.contains("UnknownIssuer") {
-            "; name the authority that signed it with --ca-file"
+            "; pass the CA certificate with --ca-file"
+        } else if self.folder.is_some() && why.contains("Permission denied") {
+            "; run this command as root or as the owner of the data directory"
+        } else if self.folder.is_some() {
+            "; is a server running on this data directory?"
         } else {
             ""
         };

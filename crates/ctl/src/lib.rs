@@ -1,10 +1,11 @@
-//! `menzil ctl`: the verbs of rabbitmqctl, rabbitmq-diagnostics and rabbitmqadmin, as requests to
-//! the management API.
+//! The commands that talk to a running server, as requests to the management API: `menzil ctl`,
+//! with the verbs of rabbitmqctl, rabbitmq-diagnostics and rabbitmqadmin, and Menzil's own commands.
 //!
-//! Lacks the broker: it shares no crate with it, and works on RabbitMQ too. Invariant: a name
-//! reaches neither a path nor a terminal unescaped.
+//! This crate shares no code with the broker, and `menzil ctl` works against RabbitMQ too.
+//! Invariant: names are escaped before they reach a path or a terminal.
 
 mod client;
+mod commands;
 mod error;
 mod output;
 mod verbs;
@@ -14,8 +15,10 @@ use std::time::Duration;
 use clap::Args;
 
 pub use client::{Client, Target, of_folder, usual_folder};
+pub use commands::Command;
 pub use error::{Error, Exit};
 use output::Output;
+pub use verbs::read_file;
 use verbs::{Context, Verb};
 
 /// Asks who is at the terminal, or standard input, for a password.

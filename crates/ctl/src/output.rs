@@ -80,7 +80,7 @@ impl Output {
             Formatter::Json => json(columns, rows),
             Formatter::Table => texts.map(|row: Vec<String>| row.join("\t")).collect(),
             Formatter::Csv => texts.map(|row| csv(&row)).collect(),
-            Formatter::PrettyTable => aligned(&texts.collect::<Vec<_>>()),
+            Formatter::PrettyTable => aligned(&texts.collect::<Vec<_>>(), |_| true, PADDED_MAX),
         };
         if !lines.is_empty() {
             line(&lines.join("\n"));
@@ -107,29 +107,55 @@ fn csv(row: &[String]) -> String {
     )
 }
 
-fn aligned(rows: &[Vec<String>]) -> Vec<String> {
+/// Pads each cell to the width of its column, but to no more than `width_max` characters.
+fn aligned(rows: &[Vec<String>], is_left: impl Fn(usize) -> bool, width_max: usize) -> Vec<String> {
     let mut widths = vec![0; rows.first().map_or(0, Vec::len)];
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(row) {
-            *width = cell.chars().count().clamp(*width, PADDED_MAX);
+            *width = cell.chars().count().clamp(*width, width_max);
         }
     }
-    let padded = |(cell, width): (&String, &usize)| format!("{cell:width$}");
+    let padded = |(column, (cell, width)): (usize, (&String, &usize))| {
+        if is_left(column) {
+            format!("{cell:<width$}")
+        } else {
+            format!("{cell:>width$}")
+        }
+    };
     let line = |row: &Vec<String>| {
-        joined(row.iter().zip(&widths).map(padded), "  ")
+        joined(row.iter().zip(&widths).enumerate().map(padded), "  ")
             .trim_end()
             .to_owned()
     };
     rows.iter().map(line).collect()
 }
 
+/// A table of `menzil stats` and its like. The `left` columns are left-aligned, the others right.
+pub(crate) fn indented_table(rows: &[Vec<String>], left: &[usize]) -> String {
+    let safe = |row: &Vec<String>| row.iter().map(|cell| shown(cell)).collect();
+    let rows: Vec<_> = rows.iter().map(safe).collect();
+    let lines = aligned(&rows, |column| left.contains(&column), u16::MAX.into());
+    joined(lines.iter().map(|line| format!("  {line}\n")), "")
+}
+
 pub(crate) fn joined(parts: impl Iterator<Item = String>, between: &str) -> String {
     parts.collect::<Vec<_>>().join(between)
 }
 
-/// A reader that went away is no failure.
+/// Writes to standard output. A closed pipe is not an error.
+pub(crate) fn print(text: &str) {
+    let _ = std::io::stdout().lock().write_all(text.as_bytes());
+}
+
 pub(crate) fn line(text: &str) {
-    let _ = writeln!(std::io::stdout().lock(), "{text}");
+    print(&format!("{text}\n"));
+}
+
+/// Prints one line of JSON for each value.
+pub(crate) fn json_lines(values: &[Value]) {
+    for value in values {
+        line(&value.to_string());
+    }
 }
 
 /// On standard error, whatever the flags are.
@@ -169,6 +195,14 @@ pub(crate) fn escaped(text: &str) -> String {
         }
     }
     shown
+}
+
+/// As [`escaped`], but where control characters are escaped, backslashes are too.
+pub(crate) fn shown(text: &str) -> String {
+    if !text.contains(char::is_control) {
+        return text.to_owned();
+    }
+    escaped(&text.replace('\\', r"\\"))
 }
 
 const PADDED_MAX: usize = 255;

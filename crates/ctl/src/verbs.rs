@@ -156,8 +156,8 @@ pub(crate) fn poll(
     Ok(true)
 }
 
-/// `-` is standard input.
-pub(crate) fn read_file(file: &Path) -> Result<Vec<u8>, Error> {
+/// Reads a file, or standard input if its name is `-`.
+pub fn read_file(file: &Path) -> Result<Vec<u8>, Error> {
     let read = if file == "-" {
         let mut bytes = Vec::new();
         std::io::stdin().read_to_end(&mut bytes).map(|_| bytes)
@@ -167,6 +167,6 @@ pub(crate) fn read_file(file: &Path) -> Result<Vec<u8>, Error> {
     read.map_err(|error| Exit::Data.because(format!("{}: {error}", file.display())))
 }
 
-fn parse_json(text: &str) -> Result<Value, String> {
+pub(crate) fn parse_json(text: &str) -> Result<Value, String> {
     serde_json::from_str(text).map_err(|error| format!("it is no JSON: {error}"))
 }

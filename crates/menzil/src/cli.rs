@@ -27,17 +27,8 @@ pub(crate) enum Command {
     /// Generate load on an AMQP or MQTT broker and measure it
     #[command(disable_help_flag = true, override_help = menzil_bench::USAGE)]
     Bench(BenchArguments),
-    /// Show the counters of a running server
-    Stats(StatsArguments),
-    /// Set, clear and list the policies of a running server
-    #[command(subcommand)]
-    Policy(PolicyCommand),
-    /// List and cancel messages that wait until they are due
-    #[command(subcommand)]
-    Delays(DelaysCommand),
-    /// Import users, permissions, queues, policies and the like
-    #[command(subcommand)]
-    Definitions(DefinitionsCommand),
+    #[command(flatten)]
+    Remote(menzil_ctl::Command),
     /// Tell where messages would go, and why
     #[command(subcommand)]
     Explain(ExplainCommand),
@@ -121,153 +112,6 @@ pub(crate) struct BenchArguments {
     pub(crate) words: Vec<String>,
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct StatsArguments {
-    /// Of this queue alone
-    #[arg(long, value_name = "NAME")]
-    pub(crate) queue: Option<String>,
-    /// Virtual host of --queue
-    #[arg(long, value_name = "NAME", default_value = "/", requires = "queue")]
-    pub(crate) vhost: String,
-    /// The server's data folder; else found as by ctl
-    #[arg(long, value_name = "DIR")]
-    pub(crate) data_dir: Option<PathBuf>,
-    /// As one JSON object, for programs
-    #[arg(long)]
-    pub(crate) json: bool,
-}
-
-/// Which server, and which of its virtual hosts.
-#[derive(Debug, Args)]
-pub(crate) struct Which {
-    /// The server's data folder; else found as by ctl
-    #[arg(long, value_name = "DIR")]
-    pub(crate) data_dir: Option<PathBuf>,
-    /// Virtual host
-    #[arg(long, value_name = "NAME", default_value = "/")]
-    pub(crate) vhost: String,
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum PolicyCommand {
-    /// Set a policy, in the place of the one of that name
-    ///
-    /// It is on disk and has reached every exchange and queue when the command ends.
-    Set {
-        /// Its name
-        name: String,
-        /// Regular expression that names match
-        pattern: String,
-        /// Keys and values as a JSON object, such as '{"max-length": 1000}'
-        definition: String,
-        /// The highest one that matches applies
-        #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
-        priority: i64,
-        /// What it is for: all, exchanges, queues, streams,
-        /// `classic_queues` or `quorum_queues`
-        #[arg(long, default_value = "all", value_name = "KIND", verbatim_doc_comment)]
-        apply_to: String,
-        /// Set an operator policy, which bounds the others
-        #[arg(long)]
-        operator: bool,
-        #[command(flatten)]
-        which: Which,
-    },
-    /// Clear a policy
-    Clear {
-        /// Its name
-        name: String,
-        /// Clear an operator policy
-        #[arg(long)]
-        operator: bool,
-        #[command(flatten)]
-        which: Which,
-    },
-    /// Print all policies of all virtual hosts
-    List {
-        /// A line of JSON for each, for programs
-        #[arg(long)]
-        json: bool,
-        /// The server's data folder; else found as by ctl
-        #[arg(long, value_name = "DIR")]
-        data_dir: Option<PathBuf>,
-    },
-    /// Print what an exchange or queue is set to, and who says so
-    Effective {
-        /// Its name
-        name: String,
-        /// An exchange, not a queue
-        #[arg(long)]
-        exchange: bool,
-        /// A line of JSON for each setting, for programs
-        #[arg(long)]
-        json: bool,
-        #[command(flatten)]
-        which: Which,
-    },
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum DelaysCommand {
-    /// Print what waits, in the order in which it is due
-    ///
-    /// What is a day or more away has its date and time (UTC); --json has them of all.
-    List {
-        /// Only this exchange
-        #[arg(long, value_name = "NAME")]
-        exchange: Option<String>,
-        /// Messages to print
-        #[arg(long, value_name = "N", default_value_t = 100,
-              value_parser = clap::value_parser!(u64).range(1..=1000))]
-        limit: u64,
-        /// Begin behind the message of that number
-        #[arg(long, value_name = "ID", default_value_t = 0)]
-        after: u64,
-        /// A line of JSON for each message, for programs
-        #[arg(long)]
-        json: bool,
-        #[command(flatten)]
-        which: Which,
-    },
-    /// Take messages back, which then never come
-    ///
-    /// That is on disk when the command ends. Ends with 1 if one of them does not
-    /// wait there, because it has gone on or was cancelled before; the others are
-    /// cancelled all the same.
-    #[command(verbatim_doc_comment)]
-    Cancel {
-        /// The exchange in which they wait
-        #[arg(long, value_name = "NAME")]
-        exchange: String,
-        /// Their numbers
-        #[arg(value_name = "ID", required = true)]
-        ids: Vec<u64>,
-        #[command(flatten)]
-        which: Which,
-    },
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum DefinitionsCommand {
-    /// Import a file of definitions, or nothing of it where it has a mistake
-    ///
-    /// Users with their passwords, permissions and policies are replaced. Exchanges
-    /// and queues that are there stay, and must be what the file says.
-    /// What has no use here is named and passed over.
-    #[command(verbatim_doc_comment)]
-    Import {
-        /// The file, RabbitMQ's JSON
-        file: PathBuf,
-        /// Virtual host of what names none, as in
-        /// an export of a single one
-        #[arg(long, value_name = "NAME", verbatim_doc_comment)]
-        vhost: Option<String>,
-        /// The server's data folder; else found as by ctl
-        #[arg(long, value_name = "DIR")]
-        data_dir: Option<PathBuf>,
-    },
-}
-
 #[derive(Debug, Subcommand)]
 pub(crate) enum ExplainCommand {
     /// Which queues a message would reach, and which bindings nearly take it
@@ -317,12 +161,11 @@ pub(crate) struct RouteArguments {
     /// A further routing key, as CC has it
     #[arg(long, value_name = "KEY")]
     pub(crate) cc: Vec<String>,
-    /// Definitions (JSON), in place of a running server
-    #[arg(long, value_name = "FILE")]
+    /// Use a definitions file instead of a server
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["url", "host", "port"])]
     pub(crate) definitions: Option<PathBuf>,
-    /// The server's data folder; else found as by ctl
-    #[arg(long, value_name = "DIR")]
-    pub(crate) data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) server: menzil_ctl::Target,
 }
 
 #[derive(Debug, Subcommand)]

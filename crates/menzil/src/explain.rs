@@ -1,13 +1,13 @@
 //! `menzil explain`: where messages would go, and why.
 
-use std::io::{Read as _, Write as _};
+use std::io::Write as _;
 use std::path::Path;
 
 use menzil_server::explain::{Answer, Question, of_definitions};
-use serde_json::Value as Json;
+use serde_json::{Value as Json, json};
 
 use crate::cli::{ExplainCommand, RouteArguments};
-use crate::{Failure, control, print};
+use crate::{Failure, print};
 
 pub(crate) fn run(command: &ExplainCommand) -> Result<(), Failure> {
     let ExplainCommand::Route(arguments) = command;
@@ -30,20 +30,14 @@ fn ask(arguments: &RouteArguments, question: &Question) -> Result<Answer, Failur
         let told = of_definitions(&read(file)?, question);
         return told.map_err(|why| Failure::new(format!("{}: {why}", file.display())));
     }
-    let content = serde_json::to_vec(question).map_err(Failure::new)?;
-    let answer = control::asked(arguments.data_dir.as_deref(), "explain", &content)?;
-    serde_json::from_value(answer)
-        .map_err(|error| Failure::new(format!("the server's answer does not read: {error}")))
+    let client = arguments.server.named_or_local().map_err(Failure::new)?;
+    let answer = client.post(&["explain"], &json!(question));
+    serde_json::from_value(answer.map_err(Failure::new)?)
+        .map_err(|error| Failure::new(format!("unexpected response from the server: {error}")))
 }
 
 fn read(file: &Path) -> Result<Vec<u8>, Failure> {
-    let read = if file.as_os_str() == "-" {
-        let mut bytes = Vec::new();
-        std::io::stdin().read_to_end(&mut bytes).map(|_| bytes)
-    } else {
-        std::fs::read(file)
-    };
-    read.map_err(|error| Failure::new(format!("{}: {error}", file.display())))
+    menzil_ctl::read_file(file).map_err(Failure::new)
 }
 
 fn text(file: &Path) -> Result<String, Failure> {

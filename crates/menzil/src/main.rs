@@ -2,17 +2,12 @@
 
 mod backup;
 mod cli;
-mod control;
 mod ctl;
-mod delays;
-mod effective;
 mod explain;
 mod hash_password;
 mod journal;
 mod manual;
-mod policies;
 mod server;
-mod stats;
 mod tls;
 
 use std::io::Write as _;
@@ -63,10 +58,7 @@ fn main() -> ExitCode {
         cli::Command::Completions { shell } => manual::completions(shell),
         cli::Command::Man => manual::man(),
         cli::Command::Bench(arguments) => bench(arguments.words),
-        cli::Command::Stats(arguments) => stats::run(&arguments),
-        cli::Command::Policy(command) => control::policy(&command),
-        cli::Command::Delays(command) => delays::run(&command),
-        cli::Command::Definitions(command) => control::definitions(&command),
+        cli::Command::Remote(command) => command.run().map_err(Failure::new),
         cli::Command::Explain(command) => explain::run(&command),
         cli::Command::Journal(command) => journal::run(&command),
         cli::Command::Tls(command) => tls::run(&command),

@@ -99,6 +99,20 @@ impl Target {
         }
     }
 
+    /// As [`client`](Self::client) if any of the flags is given. Otherwise the socket in
+    /// [`usual_folder`]: neither `MENZIL_URL` nor the default port is tried.
+    pub fn named_or_local(&self) -> Result<Client, Error> {
+        let texts = [&self.url, &self.host, &self.username, &self.password];
+        let paths = [&self.data_dir, &self.ca_file, &self.cert_file];
+        if texts.iter().any(|flag| flag.is_some())
+            || paths.iter().any(|flag| flag.is_some())
+            || self.port.is_some()
+        {
+            return self.client(COMMAND_TIMEOUT);
+        }
+        Ok(of_folder(&usual_folder(), COMMAND_TIMEOUT))
+    }
+
     /// As [`client`](Self::client), once it answers.
     pub(crate) fn await_server(&self, timeout: Duration) -> Result<Client, Error> {
         poll(timeout, || {
@@ -244,4 +258,6 @@ fn config(timeout: Duration) -> ConfigBuilder<AgentScope> {
         .timeout_per_write(Some(timeout))
 }
 
+/// A large import may wait long for a slow disk.
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(10);
 const SOCKET: &str = "menzil.sock";

@@ -11,8 +11,9 @@ use serde_json::Value;
 
 use super::{Context, read_file};
 use crate::client::path;
+use crate::commands::definitions;
 use crate::error::{Error, Exit, Found as _};
-use crate::output::{escaped, field, items, joined, text, warning};
+use crate::output::{field, items, joined, text, warning};
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -188,7 +189,7 @@ fn replay(context: &Context, queue: &str, count: Option<u64>) -> Result<(), Erro
 }
 
 /// Of one virtual host only where one is named.
-fn definitions(context: &Context) -> String {
+fn definitions_path(context: &Context) -> String {
     let mut names = vec!["definitions"];
     names.extend(context.vhost.as_deref());
     path(&names)
@@ -196,7 +197,7 @@ fn definitions(context: &Context) -> String {
 
 /// The server's very bytes. They have hashes of passwords, so a new file is its owner's alone.
 pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
-    let whole = io::read_to_string(context.client.stream(&definitions(context))?);
+    let whole = io::read_to_string(context.client.stream(&definitions_path(context))?);
     let whole = whole.map_err(|error| Exit::Unavailable.because(error))?;
     let written = if file == "-" {
         writeln!(io::stdout(), "{whole}")
@@ -218,18 +219,7 @@ pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
 pub(super) fn import(context: &Context, file: &Path) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     output.banner(&format!("Importing definitions from {}", file.display()));
-    // Only so the answer has the outcome. RabbitMQ's is empty either way.
-    let path = format!("{}?progress=true", definitions(context));
-    let outcome = client.send(client.request("POST", &path), &read_file(file)?)?;
-    if !outcome.is_null() && field(&outcome, "new").is_null() {
-        let reason = field(&outcome, "reason").as_str();
-        return Err(
-            Exit::Unavailable.because(escaped(reason.unwrap_or("the import was cut short")))
-        );
-    }
-    for one in items(field(&outcome, "passed_over")) {
-        let [what, count, why] = ["what", "count", "why"].map(|key| text(field(one, key)));
-        warning(&format!("passed over: {what} ({count}): {why}"));
-    }
+    let result = definitions::import(client, &definitions_path(context), "", &read_file(file)?)?;
+    definitions::ignored(&result).for_each(|one| warning(&one));
     Ok(())
 }

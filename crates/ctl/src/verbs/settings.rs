@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::lists::limits_of;
 use super::{Context, parse_json};
+use crate::commands::policy::{Policy, Scope, kind};
 use crate::error::{Error, Exit, Found as _};
 
 #[derive(Debug, Subcommand)]
@@ -86,31 +87,6 @@ pub(crate) struct Metadata {
     default_queue_type: Option<String>,
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct Policy {
-    /// It takes the place of the one of that name
-    name: String,
-    /// Regular expression that names match
-    pattern: String,
-    /// A JSON object, such as '{"max-length": 1000}'
-    definition: String,
-    /// The highest one that matches applies
-    #[arg(
-        long,
-        value_name = "N",
-        default_value_t = 0,
-        allow_negative_numbers = true
-    )]
-    priority: i64,
-    #[arg(
-        long,
-        value_name = "KIND",
-        default_value = "all",
-        help = "Such as exchanges or queues"
-    )]
-    apply_to: String,
-}
-
 impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let Context { client, output, .. } = context;
@@ -138,15 +114,10 @@ impl Verb {
             }
             Self::TraceOn => update(context, vhost, &json!({"tracing": true})),
             Self::TraceOff => update(context, vhost, &json!({"tracing": false})),
-            Self::SetPolicy(policy) => policy.set(context, "policies"),
-            Self::SetOperatorPolicy(policy) => policy.set(context, "operator-policies"),
-            Self::ClearPolicy { name } => {
-                clear(context.named("policy", &name), &["policies", vhost, &name])
-            }
-            Self::ClearOperatorPolicy { name } => clear(
-                context.named("operator policy", &name),
-                &["operator-policies", vhost, &name],
-            ),
+            Self::SetPolicy(policy) => set_policy(context, &policy, false),
+            Self::SetOperatorPolicy(policy) => set_policy(context, &policy, true),
+            Self::ClearPolicy { name } => clear_policy(context, &name, false),
+            Self::ClearOperatorPolicy { name } => clear_policy(context, &name, true),
             Self::SetVhostLimits { definition } => {
                 change_limits(context, ("vhost", vhost), &definition, "all")
             }
@@ -201,33 +172,28 @@ impl Metadata {
     }
 }
 
-impl Policy {
-    fn set(&self, context: &Context, kind: &str) -> Result<(), Error> {
-        let Self {
-            name,
-            pattern,
-            definition,
-            priority,
-            apply_to,
-        } = self;
-        let vhost = context.vhost();
-        context.output.banner(&format!(
-            "Setting policy {name:?} for pattern \"{pattern}\" to \"{definition}\" with priority \
-             \"{priority}\" for vhost {vhost:?}"
-        ));
-        let definition = parse_json(definition)
-            .map_err(|why| Exit::Unavailable.because(format!("definition: {why}")))?;
-        let body = json!({
-            "pattern": pattern,
-            "definition": definition,
-            "priority": priority,
-            "apply-to": apply_to,
-        });
-        context
-            .client
-            .put(&[kind, vhost, name], &body)
-            .or_missing(Exit::Data, &format!("vhost {vhost:?}"))
-    }
+fn set_policy(context: &Context, policy: &Policy, operator: bool) -> Result<(), Error> {
+    let Policy {
+        name,
+        pattern,
+        definition,
+        priority,
+        ..
+    } = policy;
+    let vhost = context.vhost().to_owned();
+    context.output.banner(&format!(
+        "Setting policy {name:?} for pattern \"{pattern}\" to \"{definition}\" with priority \
+         \"{priority}\" for vhost {vhost:?}"
+    ));
+    let scope = Scope { operator, vhost };
+    scope.set(&context.client, policy, "").map(drop)
+}
+
+fn clear_policy(context: &Context, name: &str, operator: bool) -> Result<(), Error> {
+    let what = context.named(kind(operator), name);
+    context.output.banner(&format!("Clearing {what}"));
+    let vhost = context.vhost().to_owned();
+    Scope { operator, vhost }.clear(&context.client, name)
 }
 
 /// What is not among the changes stays as it is.

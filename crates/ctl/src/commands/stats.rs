@@ -1,19 +1,54 @@
-//! A server's answer as text for people: a section each for the node, the journal and every
-//! virtual host, and a table of its queues.
+//! `menzil stats`: a section each for the connections, the journal and every virtual host.
 //!
-//! On a terminal nothing is wider than it; elsewhere each queue has one line, as long as it is.
-//! Programs take `--json`. A number that this version does not know yet is shown all the same,
-//! behind those it knows.
+//! On a terminal, tables wrap at 80 columns; otherwise each queue is on one line. Counters that
+//! this version does not know are printed after those it knows.
 
 use std::fmt::Write as _;
+use std::io::IsTerminal as _;
 
-use menzil_model::Escaped;
+use clap::Args;
 use serde_json::{Map, Value};
+
+use crate::client::Target;
+use crate::error::Error;
+use crate::output::{indented_table, line, print, shown};
 
 type Fields = Map<String, Value>;
 
+#[derive(Debug, Args)]
+pub struct Arguments {
+    /// Show only this queue
+    #[arg(long, value_name = "NAME")]
+    queue: Option<String>,
+    /// Virtual host of --queue
+    #[arg(long, value_name = "NAME", default_value = "/", requires = "queue")]
+    vhost: String,
+    /// Print one JSON object
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    server: Target,
+}
+
+impl Arguments {
+    pub(super) fn run(self) -> Result<(), Error> {
+        let client = self.server.named_or_local()?;
+        let answer = match &self.queue {
+            Some(name) => client.get(&["stats", "queues", &self.vhost, name])?,
+            None => client.get(&["stats"])?,
+        };
+        match self.queue {
+            _ if self.json => line(&answer.to_string()),
+            Some(_) => print(&queue(&answer, &self.vhost)),
+            None if std::io::stdout().is_terminal() => print(&tables(&answer, WIDTH)),
+            None => print(&tables(&answer, usize::MAX)),
+        }
+        Ok(())
+    }
+}
+
 /// The whole answer; the lines of its tables have so many columns at most.
-pub(crate) fn tables(answer: &Value, width: usize) -> String {
+fn tables(answer: &Value, width: usize) -> String {
     let none = Fields::new();
     let all = answer.as_object().unwrap_or(&none);
     let mut text = heading(all);
@@ -72,7 +107,7 @@ fn virtual_host(host: &Fields, width: usize) -> String {
 }
 
 /// One queue alone: every number of it.
-pub(crate) fn queue(answer: &Value, vhost: &str) -> String {
+fn queue(answer: &Value, vhost: &str) -> String {
     let none = Fields::new();
     let fields = answer.as_object().unwrap_or(&none);
     let name = fields.get("name").map(cell).unwrap_or_default();
@@ -151,7 +186,7 @@ fn queue_table(queues: &[&Fields], width: usize) -> String {
                 .filter_map(|column| column.get(at).cloned())
                 .collect()
         };
-        let table = aligned(&rows.map(row).collect::<Vec<_>>(), &[0]);
+        let table = indented_table(&rows.map(row).collect::<Vec<_>>(), &[0]);
         let lines = all_names.iter().zip(table.lines());
         lines.fold(String::new(), |mut text, (name, line)| {
             if is_long(name) {
@@ -189,42 +224,6 @@ fn blocks(names: &[String], columns: Vec<Vec<String>>, width: usize) -> Vec<Vec<
     blocks
 }
 
-/// These columns to the left, the others to the right.
-pub(crate) fn aligned(rows: &[Vec<String>], left: &[usize]) -> String {
-    let escaped = |row: &Vec<String>| row.iter().map(|cell| shown(cell)).collect();
-    let rows: Vec<Vec<String>> = rows.iter().map(escaped).collect();
-    let mut widths: Vec<usize> = Vec::new();
-    for row in &rows {
-        widths.resize(widths.len().max(row.len()), 0);
-        for (width, cell) in widths.iter_mut().zip(row) {
-            *width = cell.chars().count().max(*width);
-        }
-    }
-    let line = |row: &Vec<String>| {
-        let mut text = String::new();
-        for (column, (cell, &width)) in row.iter().zip(&widths).enumerate() {
-            let _ = if left.contains(&column) {
-                write!(text, "  {cell:<width$}")
-            } else {
-                write!(text, "  {cell:>width$}")
-            };
-        }
-        text.truncate(text.trim_end().len());
-        text.push('\n');
-        text
-    };
-    rows.iter().map(line).collect()
-}
-
-/// Clients chose it, and a terminal would obey its control characters; without any it is shown as
-/// it is.
-pub(crate) fn shown(text: &str) -> String {
-    if text.contains(char::is_control) {
-        return Escaped(text.as_bytes()).to_string();
-    }
-    text.to_owned()
-}
-
 fn cell(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
@@ -239,7 +238,7 @@ fn is_nested(value: &Value) -> bool {
 }
 
 /// Of a terminal, whatever it has.
-pub(crate) const WIDTH: usize = 80;
+const WIDTH: usize = 80;
 /// A queue's name that is longer has a line of its own.
 const NAME_MAX: usize = 28;
 const JOURNAL: &[&str] = &[

@@ -1,71 +1,96 @@
-//! `menzil delays`: messages that wait in the exchanges of a running server.
+//! `menzil delays`: lists and cancels delayed messages.
 
 use std::fmt::Write as _;
 
+use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::cli::DelaysCommand;
-use crate::control::{asked, print_each};
-use crate::stats::tables::aligned;
-use crate::{Failure, print};
+use crate::client::{Client, path};
+use crate::error::{Error, Exit};
+use crate::output::{field, indented_table, items, joined, json_lines, line, print, text};
 
-pub(crate) fn run(command: &DelaysCommand) -> Result<(), Failure> {
-    match command {
-        DelaysCommand::List {
-            exchange,
-            limit,
-            after,
-            json,
-            which,
-        } => {
-            let content = json!({
-                "vhost": which.vhost,
-                "exchange": exchange,
-                "limit": limit,
-                "after": after,
-            });
-            let answer = asked(
-                which.data_dir.as_deref(),
-                "delays",
-                content.to_string().as_bytes(),
-            )?;
-            if *json {
-                print_each(answer.get("delays"));
-            } else {
-                print(&table(&answer));
-            }
-            Ok(())
-        }
-        DelaysCommand::Cancel {
-            exchange,
-            ids,
-            which,
-        } => {
-            let content = json!({"vhost": which.vhost, "exchange": exchange, "ids": ids});
-            let content = content.to_string();
-            let answer = asked(
-                which.data_dir.as_deref(),
-                "cancel-delays",
-                content.as_bytes(),
-            )?;
-            let cancelled = list(&answer, "cancelled").len();
-            print(&format!("{cancelled} cancelled\n"));
-            let absent = list(&answer, "absent").iter().filter_map(Value::as_str);
-            let absent: Vec<&str> = absent.collect();
-            if absent.is_empty() {
-                return Ok(());
-            }
-            Err(Failure::new(format!(
-                "nothing of that number waits in exchange {exchange:?}: {}",
-                absent.join(", ")
-            )))
-        }
-    }
+#[derive(Debug, Subcommand)]
+pub enum Action {
+    /// List delayed messages in the order they are due
+    ///
+    /// Messages due in a day or more show a date and time (UTC). With --json, all do.
+    List {
+        /// List only this exchange
+        #[arg(long, value_name = "NAME")]
+        exchange: Option<String>,
+        /// Maximum number of messages
+        #[arg(long, value_name = "N", default_value_t = 100,
+              value_parser = clap::value_parser!(u64).range(1..=1000))]
+        limit: u64,
+        /// Start after the message with this ID
+        #[arg(long, value_name = "ID", default_value_t = 0)]
+        after: u64,
+        /// Print one line of JSON per message
+        #[arg(long)]
+        json: bool,
+        /// Virtual host
+        #[arg(long, value_name = "NAME", default_value = "/")]
+        vhost: String,
+    },
+    /// Cancel delayed messages
+    ///
+    /// The cancellation is on disk when the command exits. If a message is no longer
+    /// delayed (it was routed or already cancelled), the others are still cancelled
+    /// and the exit code is 1.
+    #[command(verbatim_doc_comment)]
+    Cancel {
+        /// Exchange that holds the messages
+        #[arg(long, value_name = "NAME")]
+        exchange: String,
+        /// Message IDs, as shown by `menzil delays list`
+        #[arg(value_name = "ID", required = true)]
+        ids: Vec<u64>,
+        /// Virtual host
+        #[arg(long, value_name = "NAME", default_value = "/")]
+        vhost: String,
+    },
 }
 
-fn list<'a>(answer: &'a Value, name: &str) -> &'a [Value] {
-    let list = answer.get(name).and_then(Value::as_array);
-    list.map_or(&[], Vec::as_slice)
+impl Action {
+    pub(super) fn run(self, client: &Client) -> Result<(), Error> {
+        match self {
+            Self::List {
+                exchange,
+                limit,
+                after,
+                json,
+                vhost,
+            } => {
+                let mut route = format!("delays/{}?limit={limit}&after={after}", path(&[&vhost]));
+                route.extend(exchange.map(|name| format!("&exchange={}", path(&[&name]))));
+                let answer = client.send(client.request("GET", &route), &[])?;
+                if json {
+                    json_lines(items(field(&answer, "delays")));
+                } else {
+                    print(&table(&answer));
+                }
+                Ok(())
+            }
+            Self::Cancel {
+                exchange,
+                ids,
+                vhost,
+            } => {
+                let route = ["delays", &vhost, &exchange, "cancel"];
+                let answer = client.post(&route, &json!({ "ids": ids }))?;
+                let [cancelled, absent] =
+                    ["cancelled", "absent"].map(|key| items(field(&answer, key)));
+                line(&format!("{} cancelled", cancelled.len()));
+                if absent.is_empty() {
+                    return Ok(());
+                }
+                Err(Exit::Data.because(format!(
+                    "delayed messages not found in exchange {exchange:?}: {}",
+                    joined(absent.iter().map(text), ", ")
+                )))
+            }
+        }
+    }
 }
 
 fn number(of: &Value, name: &str) -> u64 {
@@ -73,13 +98,13 @@ fn number(of: &Value, name: &str) -> u64 {
 }
 
 fn table(answer: &Value) -> String {
-    let delays = list(answer, "delays");
+    let delays = items(field(answer, "delays"));
     let mut text = String::new();
     if !delays.is_empty() {
         let titles = ["id", "due (UTC)", "bytes", "exchange", "routing key"];
         let mut rows = vec![titles.map(str::to_owned).to_vec()];
         rows.extend(delays.iter().map(|one| row(one).to_vec()));
-        text = aligned(&rows, &[3, 4]);
+        text = indented_table(&rows, &[3, 4]);
     }
     let (waiting, bytes) = (number(answer, "waiting"), number(answer, "waiting_bytes"));
     let _ = write!(
@@ -106,7 +131,7 @@ fn row(one: &Value) -> [String; 5] {
     };
     [
         text("id"),
-        if one.get("refused").and_then(Value::as_bool) == Some(true) {
+        if field(one, "refused") == true {
             "refused".to_owned()
         } else {
             due(number(one, "due_in_ms"), &text("due_at"))

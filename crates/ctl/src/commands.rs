@@ -1,0 +1,56 @@
+//! `menzil stats`, `policy`, `delays` and `definitions`.
+//!
+//! They take the connection flags of `menzil ctl`, and share its code where a verb does the same
+//! job. Their output and their exit code on failure (1) are their own.
+
+pub(crate) mod definitions;
+mod delays;
+mod effective;
+pub(crate) mod policy;
+mod stats;
+
+use clap::{Args, Subcommand};
+
+use crate::client::{Client, Target};
+use crate::error::Error;
+
+/// The commands of `menzil`, other than `ctl`, that only need a running server.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Show the counters of a running server
+    Stats(stats::Arguments),
+    /// Set, clear and list policies
+    Policy(Remote<policy::Action>),
+    /// List and cancel delayed messages
+    Delays(Remote<delays::Action>),
+    /// Import users, permissions, queues and other definitions
+    Definitions(Remote<definitions::Action>),
+}
+
+/// A subcommand and the server to run it on.
+#[derive(Debug, Args)]
+#[command(subcommand_required = true, arg_required_else_help = true)]
+pub struct Remote<A: Subcommand> {
+    #[command(subcommand)]
+    action: A,
+    #[command(flatten)]
+    server: Target,
+}
+
+impl Command {
+    /// Runs the command and prints its result.
+    pub fn run(self) -> Result<(), Error> {
+        match self {
+            Self::Stats(arguments) => arguments.run(),
+            Self::Policy(command) => command.run(policy::Action::run),
+            Self::Delays(command) => command.run(delays::Action::run),
+            Self::Definitions(command) => command.run(definitions::Action::run),
+        }
+    }
+}
+
+impl<A: Subcommand> Remote<A> {
+    fn run(self, run: fn(A, &Client) -> Result<(), Error>) -> Result<(), Error> {
+        run(self.action, &self.server.named_or_local()?)
+    }
+}

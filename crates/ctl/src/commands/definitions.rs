@@ -1,0 +1,69 @@
+//! `menzil definitions`, and the import that `menzil ctl` shares with it.
+
+use std::path::PathBuf;
+
+use clap::Subcommand;
+use serde_json::Value;
+
+use crate::client::{Client, path};
+use crate::error::{Error, Exit};
+use crate::output::{escaped, field, items, line, text};
+use crate::verbs::read_file;
+
+#[derive(Debug, Subcommand)]
+pub enum Action {
+    /// Import a definitions file; on an error, import nothing
+    ///
+    /// Users (with their passwords), permissions and policies are replaced. Existing
+    /// exchanges and queues are kept, and must match the file. Entries that are
+    /// ignored are listed.
+    #[command(verbatim_doc_comment)]
+    Import {
+        /// Definitions in RabbitMQ's JSON format; - for standard input
+        file: PathBuf,
+        /// Virtual host for objects that name none, as in
+        /// an export of a single virtual host
+        #[arg(long, value_name = "NAME", verbatim_doc_comment)]
+        vhost: Option<String>,
+    },
+}
+
+impl Action {
+    pub(super) fn run(self, client: &Client) -> Result<(), Error> {
+        let Self::Import { file, vhost } = self;
+        let options = format!("&default_vhost={}", path(vhost.as_deref().as_slice()));
+        let result = import(client, "definitions", &options, &read_file(&file)?)
+            .map_err(|error| error.exit.because(format!("{}: {error}", file.display())))?;
+        let [new, kept] = ["new", "kept"].map(|key| field(&result, key));
+        if !result.is_null() {
+            line(&format!("{new} new, {kept} kept"));
+        }
+        ignored(&result).for_each(|one| line(&escaped(&one)));
+        Ok(())
+    }
+}
+
+/// Posts definitions to `route` and returns the server's summary. RabbitMQ sends none.
+pub(crate) fn import(
+    client: &Client,
+    route: &str,
+    options: &str,
+    content: &[u8],
+) -> Result<Value, Error> {
+    let request = client.request("POST", &format!("{route}?progress=true{options}"));
+    let result = client.send(request, content)?;
+    if !result.is_null() && field(&result, "new").is_null() {
+        let reason = field(&result, "reason").as_str();
+        let reason = reason.unwrap_or("the import was interrupted");
+        return Err(Exit::Unavailable.because(escaped(reason)));
+    }
+    Ok(result)
+}
+
+/// One line for each kind of entry that an import ignored.
+pub(crate) fn ignored(result: &Value) -> impl Iterator<Item = String> {
+    items(field(result, "passed_over")).iter().map(|one| {
+        let [what, count, why] = ["what", "count", "why"].map(|key| text(field(one, key)));
+        format!("ignored: {what} ({count}): {why}")
+    })
+}

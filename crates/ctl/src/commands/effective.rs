@@ -1,0 +1,97 @@
+//! `menzil policy effective`: the settings of a queue or exchange, and the source of each.
+
+use clap::Args;
+use serde_json::Value;
+
+use crate::client::Client;
+use crate::error::Error;
+use crate::output::{field, indented_table, items, json_lines, print, text};
+
+#[derive(Debug, Args)]
+pub struct Arguments {
+    /// Name of the queue or exchange
+    name: String,
+    /// NAME is an exchange, not a queue
+    #[arg(long)]
+    exchange: bool,
+    /// Print one line of JSON per setting
+    #[arg(long)]
+    json: bool,
+    /// Virtual host
+    #[arg(long, value_name = "NAME", default_value = "/")]
+    vhost: String,
+}
+
+impl Arguments {
+    pub(super) fn run(&self, client: &Client) -> Result<(), Error> {
+        let Self { name, vhost, .. } = self;
+        let (kind, in_path) = match (self.exchange, name.as_str()) {
+            (true, "") => ("exchange", "amq.default"),
+            (true, name) => ("exchange", name),
+            (false, name) => ("queue", name),
+        };
+        let answer = client.get(&[&format!("{kind}s"), vhost, in_path, "effective-settings"])?;
+        let settings = items(field(&answer, "settings"));
+        if self.json {
+            json_lines(settings);
+        } else {
+            let what = format!("{kind} '{name}' in virtual host '{vhost}'");
+            print(&table(&what, settings));
+        }
+        Ok(())
+    }
+}
+
+fn table(what: &str, settings: &[Value]) -> String {
+    if settings.is_empty() {
+        return format!("{what}: no argument and no policy says anything of it\n");
+    }
+    let mut rows = vec![["setting", "value", "from"].map(str::to_owned).to_vec()];
+    rows.extend(settings.iter().map(row));
+    format!("{what}\n{}", indented_table(&rows, &[0, 1, 2]))
+}
+
+fn row(setting: &Value) -> Vec<String> {
+    let [key, value, origin] = ["key", "value", "origin"].map(|key| text(field(setting, key)));
+    let kind = field(setting, "value.type").as_str();
+    let by = field(setting, "by").as_str();
+    vec![
+        key,
+        kind.map_or(value, |kind| format!("({kind})")),
+        by.map(|by| format!("{origin} '{by}'")).unwrap_or(origin),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn each_setting_says_where_it_comes_from() {
+        let settings = [
+            json!({"key": "max-length", "value": 2, "origin": "operator policy", "by": "cap"}),
+            json!({"key": "overflow", "value": "reject-publish", "origin": "policy", "by": "p"}),
+            json!({"key": "odd", "value": {"type": "table"}, "origin": "argument", "by": null}),
+        ];
+        assert_eq!(
+            table("queue 'q' in virtual host '/'", &settings),
+            "\
+queue 'q' in virtual host '/'
+  setting     value           from
+  max-length  2               operator policy 'cap'
+  overflow    reject-publish  policy 'p'
+  odd         (table)         argument
+"
+        );
+    }
+
+    #[test]
+    fn where_nothing_is_set_there_is_a_line_that_says_so() {
+        assert_eq!(
+            table("queue 'q' in virtual host '/'", &[]),
+            "queue 'q' in virtual host '/': no argument and no policy says anything of it\n"
+        );
+    }
+}

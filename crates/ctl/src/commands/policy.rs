@@ -1,0 +1,360 @@
+//! `menzil policy`, and the requests that `menzil ctl` shares with it.
+
+use std::cmp::Reverse;
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use super::effective;
+use crate::client::{Client, path};
+use crate::error::{Error, Exit, Found as _};
+use crate::output::{field, indented_table, items, json_lines, print, shown};
+use crate::verbs::parse_json;
+
+#[derive(Debug, Subcommand)]
+pub enum Action {
+    /// Create or replace a policy
+    ///
+    /// When the command exits, the policy is on disk and applied to every exchange
+    /// and queue that it matches.
+    #[command(verbatim_doc_comment, mut_arg("definition", |definition| {
+        definition.value_parser(|text: &str| parse_json(text).map(|_| text.to_owned()))
+    }))]
+    Set {
+        #[command(flatten)]
+        policy: Policy,
+        #[command(flatten)]
+        scope: Scope,
+    },
+    /// Delete a policy
+    Clear {
+        /// Policy name
+        name: String,
+        #[command(flatten)]
+        scope: Scope,
+    },
+    /// List the policies of all virtual hosts
+    List {
+        /// Print one line of JSON per policy
+        #[arg(long)]
+        json: bool,
+    },
+    /// Show the settings of a queue or exchange, and their sources
+    Effective(effective::Arguments),
+}
+
+#[derive(Debug, Args)]
+pub struct Policy {
+    /// Policy name; a policy with this name is replaced
+    pub(crate) name: String,
+    /// Regular expression that selects queues and exchanges by name
+    pub(crate) pattern: String,
+    /// JSON object, such as '{"max-length": 1000}'
+    pub(crate) definition: String,
+    /// The highest-priority match applies
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 0,
+        allow_negative_numbers = true
+    )]
+    pub(crate) priority: i64,
+    #[arg(
+        long,
+        value_name = "KIND",
+        default_value = "all",
+        help = "all, exchanges, queues, classic_queues,\nquorum_queues or streams"
+    )]
+    apply_to: String,
+}
+
+#[derive(Debug, Args)]
+pub struct Scope {
+    /// An operator policy, which limits other policies
+    #[arg(long)]
+    pub(crate) operator: bool,
+    /// Virtual host
+    #[arg(long, value_name = "NAME", default_value = "/")]
+    pub(crate) vhost: String,
+}
+
+impl Action {
+    pub(super) fn run(self, client: &Client) -> Result<(), Error> {
+        match self {
+            Self::Set { policy, scope } => {
+                let set = if policy.name.is_empty() {
+                    let answer = scope.unnamed(client, "set-policy", policy.body()?)?;
+                    field(&answer, "set").clone()
+                } else {
+                    scope.set(client, &policy, "?describe=true")?
+                };
+                // RabbitMQ does not describe the policy.
+                if !set.is_null() {
+                    print(&line(&set));
+                }
+            }
+            Self::Clear { name, scope } => {
+                if name.is_empty() {
+                    scope.unnamed(client, "clear-policy", json!({}))?;
+                } else {
+                    scope.clear(client, &name)?;
+                }
+                let (kind, name, vhost) = (kind(scope.operator), shown(&name), shown(&scope.vhost));
+                print(&format!(
+                    "{kind} '{name}' cleared in virtual host '{vhost}'\n"
+                ));
+            }
+            Self::List { json: true } => json_lines(&list(client)?),
+            Self::List { json: false } => print(&table(&list(client)?)),
+            Self::Effective(arguments) => arguments.run(client)?,
+        }
+        Ok(())
+    }
+}
+
+impl Policy {
+    fn body(&self) -> Result<Value, Error> {
+        let definition = parse_json(&self.definition)
+            .map_err(|why| Exit::Unavailable.because(format!("definition: {why}")))?;
+        Ok(json!({
+            "pattern": self.pattern,
+            "definition": definition,
+            "priority": self.priority,
+            "apply-to": self.apply_to,
+        }))
+    }
+}
+
+impl Scope {
+    /// Sets the policy. `query` is appended to the path.
+    pub(crate) fn set(
+        &self,
+        client: &Client,
+        policy: &Policy,
+        query: &str,
+    ) -> Result<Value, Error> {
+        let route = path(&[resource(self.operator), &self.vhost, &policy.name]);
+        let request = client.request("PUT", &(route + query));
+        client
+            .send(request, policy.body()?.to_string().as_bytes())
+            .or_missing(Exit::Data, &format!("virtual host {:?}", self.vhost))
+    }
+
+    pub(crate) fn clear(&self, client: &Client, name: &str) -> Result<(), Error> {
+        let (kind, vhost) = (kind(self.operator), &self.vhost);
+        client
+            .delete(&[resource(self.operator), vhost, name])
+            .or_missing(
+                Exit::Unavailable,
+                &format!("{kind} {name:?} in virtual host {vhost:?}"),
+            )
+    }
+
+    /// A policy's name may be empty, which a path cannot express. `/api/control` takes it in the body.
+    fn unnamed(&self, client: &Client, operation: &str, body: Value) -> Result<Value, Error> {
+        let scope = json!({"vhost": self.vhost, "operator": self.operator, "name": ""});
+        let body = merged(body, &scope).to_string();
+        client.control(operation, None, body.as_bytes())
+    }
+}
+
+/// By virtual host; within each, policies before operator policies, in order of precedence.
+fn list(client: &Client) -> Result<Vec<Value>, Error> {
+    let mut all = Vec::new();
+    for is_operator in [false, true] {
+        let marked = |one: &Value| merged(one.clone(), &json!({"operator": is_operator}));
+        all.extend(
+            items(&client.get(&[resource(is_operator)])?)
+                .iter()
+                .map(marked),
+        );
+    }
+    all.sort_by_cached_key(|one| {
+        let [vhost, name] = ["vhost", "name"].map(|key| text(one, key).to_owned());
+        let priority = Reverse(field(one, "priority").as_i64());
+        (vhost, is(one, "operator"), priority, name)
+    });
+    Ok(all)
+}
+
+fn merged(mut object: Value, more: &Value) -> Value {
+    if let (Some(fields), Some(more)) = (object.as_object_mut(), more.as_object()) {
+        fields.extend(more.clone());
+    }
+    object
+}
+
+fn resource(is_operator: bool) -> &'static str {
+    if is_operator {
+        "operator-policies"
+    } else {
+        "policies"
+    }
+}
+
+pub(crate) fn kind(is_operator: bool) -> &'static str {
+    if is_operator {
+        "operator policy"
+    } else {
+        "policy"
+    }
+}
+
+/// Describes a policy that was just set, and what it applies to.
+fn line(policy: &Value) -> String {
+    let set = format!(
+        "{} '{}' (priority {}) in virtual host '{}'",
+        kind(is(policy, "operator")),
+        shown(text(policy, "name")),
+        field(policy, "priority"),
+        shown(text(policy, "vhost")),
+    );
+    let pairs = pairs(policy);
+    let of_queues = match text(policy, "apply-to") {
+        narrow @ ("classic_queues" | "quorum_queues") => narrow.replace('_', " "),
+        _ => "queues".to_owned(),
+    };
+    let of_what = match (is(policy, "exchanges"), is(policy, "queues")) {
+        (true, true) => format!("exchanges and {of_queues}"),
+        (true, false) => "exchanges".to_owned(),
+        (false, true) => of_queues,
+        (false, false) => {
+            let whom = match text(policy, "apply-to") {
+                "streams" => "there are no streams".to_owned(),
+                "all" => "no exchange and no queue acts on that".to_owned(),
+                other => format!("no {} act on that", other.replace('_', " ")),
+            };
+            return format!("{set} is set, and applies to nothing: {pairs}, and {whom}\n");
+        }
+    };
+    let pattern = shown(text(policy, "pattern"));
+    format!("{set} gives {pairs} to {of_what} that match '{pattern}'\n")
+}
+
+fn table(policies: &[Value]) -> String {
+    if policies.is_empty() {
+        return "there are no policies\n".to_owned();
+    }
+    let titles = [
+        "virtual host",
+        "policy",
+        "priority",
+        "for",
+        "pattern",
+        "gives",
+    ];
+    let row = |policy: &Value| {
+        let operator = if is(policy, "operator") {
+            " (operator)"
+        } else {
+            ""
+        };
+        [
+            text(policy, "vhost").to_owned(),
+            format!("'{}'{operator}", text(policy, "name")),
+            field(policy, "priority").to_string(),
+            text(policy, "apply-to").replace('_', " "),
+            format!("'{}'", text(policy, "pattern")),
+            pairs(policy),
+        ]
+        .to_vec()
+    };
+    let rows = std::iter::once(titles.map(str::to_owned).to_vec());
+    let rows: Vec<Vec<String>> = rows.chain(policies.iter().map(row)).collect();
+    indented_table(&rows, &[0, 1, 3, 4, 5])
+}
+
+fn text<'a>(policy: &'a Value, key: &str) -> &'a str {
+    policy.get(key).and_then(Value::as_str).unwrap_or_default()
+}
+
+fn is(policy: &Value, key: &str) -> bool {
+    field(policy, key) == true
+}
+
+/// Keys and values.
+fn pairs(policy: &Value) -> String {
+    let definition = policy.get("definition").and_then(Value::as_object);
+    let pairs = definition.into_iter().flatten().map(|(key, value)| {
+        let value = value.as_str().map_or_else(|| value.to_string(), shown);
+        format!("{key}={value}")
+    });
+    pairs.collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn policy(apply_to: &str, definition: &Value, acts: [bool; 2]) -> Value {
+        json!({
+            "vhost": "/", "name": "p", "operator": false, "pattern": r"^q\.", "priority": 3,
+            "apply-to": apply_to, "definition": definition,
+            "exchanges": acts[0], "queues": acts[1],
+        })
+    }
+
+    #[test]
+    fn what_was_set_is_told_with_whom_it_reaches() {
+        let (length, age) = (json!({"max-length": 5}), json!({"max-age": "7D"}));
+        let set = r"policy 'p' (priority 3) in virtual host '/'";
+        for (apply_to, definition, acts, told) in [
+            (
+                "all",
+                &length,
+                [false, true],
+                r"gives max-length=5 to queues that match '^q\.'",
+            ),
+            (
+                "all",
+                &length,
+                [true, true],
+                r"gives max-length=5 to exchanges and queues that match '^q\.'",
+            ),
+            (
+                "quorum_queues",
+                &length,
+                [false, true],
+                r"gives max-length=5 to quorum queues that match '^q\.'",
+            ),
+            (
+                "exchanges",
+                &length,
+                [false, false],
+                "is set, and applies to nothing: max-length=5, and no exchanges act on that",
+            ),
+            (
+                "all",
+                &age,
+                [false, false],
+                "is set, and applies to nothing: max-age=7D, and no exchange and no queue acts on \
+                 that",
+            ),
+            (
+                "streams",
+                &length,
+                [false, false],
+                "is set, and applies to nothing: max-length=5, and there are no streams",
+            ),
+        ] {
+            let line = line(&policy(apply_to, definition, acts));
+            assert_eq!(line, format!("{set} {told}\n"));
+        }
+    }
+
+    #[test]
+    fn the_list_has_a_line_for_each() {
+        let one = policy("all", &json!({"max-length": 5}), [false, true]);
+        let mut other = policy("queues", &json!({"expires": 7}), [false, true]);
+        other["operator"] = json!(true);
+        let list = vec![one, other];
+        assert_eq!(
+            table(&list),
+            r"  virtual host  policy          priority  for     pattern  gives
+  /             'p'                    3  all     '^q\.'   max-length=5
+  /             'p' (operator)         3  queues  '^q\.'   expires=7
+"
+        );
+        assert_eq!(table(&[]), "there are no policies\n");
+    }
+}
