@@ -137,7 +137,10 @@ impl Client {
         read.map_err(|error| self.unreachable(&error.into()))?;
         let mut values = serde_json::Deserializer::from_slice(&bytes).into_iter();
         values.try_fold(Value::Null, |_, value| value).map_err(|_| {
-            Exit::Unavailable.because(format!("{}: what answers is no management API", self.place))
+            Exit::Unavailable.because(format!(
+                "{}: the response is not from a management API",
+                self.place
+            ))
         })
     }
 
@@ -148,7 +151,7 @@ impl Client {
         let path = request.uri().path().to_owned();
         // Without its last name a path means something else, and mostly more.
         if path.ends_with('/') || path.contains("//") {
-            return Err(Exit::Usage.because("a name is empty"));
+            return Err(Exit::Usage.because("a name must not be empty"));
         }
         let mut response = self
             .agent
@@ -180,7 +183,7 @@ impl Client {
         let alarms = items(field(said, "alarms"));
         match status.as_u16() {
             401 if reason == "Not management user" => Exit::Denied.because(format!(
-                "{}: {reason}; an administrator lets it in with `set_user_tags USER management`",
+                "{}: {reason}; an administrator can grant access with `menzil ctl set_user_tags USER management`",
                 self.place
             )),
             401 | 403 | 429 => Exit::Denied.because(format!("{}: {reason}", self.place)),
@@ -202,7 +205,7 @@ impl Client {
         let place = &self.place;
         if matches!(error, ureq::Error::Timeout(_)) {
             return Exit::Timeout.because(format!(
-                "{place}: no answer in time; what was asked may be done all the same"
+                "{place}: timed out waiting for a response; the operation may still complete"
             ));
         }
         let why = error.to_string();
@@ -216,6 +219,6 @@ impl Client {
         } else {
             ""
         };
-        Error::unanswered(format!("no answer from {place}: {why}{fix}"))
+        Error::unanswered(format!("cannot reach {place}: {why}{fix}"))
     }
 }

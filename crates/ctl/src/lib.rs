@@ -41,10 +41,10 @@ pub struct Arguments {
         help_heading = "Server"
     )]
     vhost: Option<String>,
-    /// The same; with rabbitmqadmin's verbs, --password
+    /// Same as --vhost; --password for rabbitmqadmin verbs
     #[arg(short, global = true, value_name = "NAME", help_heading = "Server")]
     p: Option<String>,
-    /// Do nothing unless the server is on that host
+    /// Fail unless the server runs on this host
     #[arg(
         long,
         short,
@@ -53,7 +53,7 @@ pub struct Arguments {
         help_heading = "Server"
     )]
     node: Option<String>,
-    /// How long to wait for an answer [default: 60]
+    /// How long to wait for a response [default: 60]
     #[arg(
         long,
         short,
@@ -62,7 +62,7 @@ pub struct Arguments {
         help_heading = "Server"
     )]
     timeout: Option<u32>,
-    /// Of Erlang's node names; changes nothing.
+    /// Accepted for rabbitmqctl compatibility; ignored.
     #[arg(long, short, global = true, hide = true)]
     longnames: bool,
     #[command(flatten)]
@@ -83,7 +83,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
     } = arguments;
     match verb {
         Verb::Admin(_) if p.is_some() && target.password.is_some() => {
-            return Err(unused_password("--password is given too"));
+            return Err(unused_password("--password is also given"));
         }
         Verb::Admin(_) => target.password = target.password.or(p),
         Verb::Absent { .. } => return Err(verbs::absent()),
@@ -106,7 +106,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         target.client(timeout)?
     };
     if matches!(verb, Verb::Admin(_)) && target.password.is_some() && client.folder().is_some() {
-        return Err(unused_password("the data folder takes none"));
+        return Err(unused_password("the local socket needs no password"));
     }
     let context = Context {
         client,
@@ -124,13 +124,14 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
 /// Who meant a virtual host by `-p` is not to change `/`.
 fn unused_password(why: &str) -> Error {
     Exit::Usage.because(format!(
-        "with this verb -p is the password, and {why}: name a virtual host with -V"
+        "for this verb -p sets the password, but {why}; use -V to select a virtual host"
     ))
 }
 
 const AFTER_HELP: &str = "\
-Where no server is named it is that of MENZIL_URL or MENZIL_DATA_DIR; else the
-first that answers of ./data, /var/lib/menzil and guest at 127.0.0.1:15672.
+Without a flag that selects a server, MENZIL_URL or MENZIL_DATA_DIR is used. If
+neither is set, ./data, /var/lib/menzil and guest at 127.0.0.1:15672 are tried
+in that order.
 
 Examples:
   menzil ctl list_queues -p shop name messages consumers

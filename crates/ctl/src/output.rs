@@ -17,16 +17,16 @@ pub(crate) struct Output {
         default_value = "table",
         hide_possible_values = true,
         hide_default_value = true,
-        help = "table (with tabs), json, csv or pretty_table"
+        help = "table (tab-separated), json, csv or pretty_table"
     )]
     formatter: Formatter,
-    /// Do not say what is being done
+    /// Do not print progress messages
     #[arg(long, short, global = true)]
     quiet: bool,
-    /// --quiet and --no-table-headers
+    /// Same as --quiet --no-table-headers
     #[arg(long, short, global = true)]
     silent: bool,
-    /// Leave out the names of the columns
+    /// Do not print column names
     #[arg(long, global = true)]
     no_table_headers: bool,
 }

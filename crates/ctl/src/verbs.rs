@@ -82,8 +82,8 @@ impl Verb {
 
 pub(crate) fn absent() -> Error {
     Exit::Usage.because(
-        "this verb is about Erlang or a cluster, and Menzil is one process: `stop` ends it, \
-         `drain` and `revive` take it out of service and back",
+        "this verb manages Erlang or a cluster, and Menzil is a single process; use `stop` to \
+         stop it, or `drain` and `revive` to take it out of service and back",
     )
 }
 
@@ -106,7 +106,7 @@ impl Context {
             return Ok(());
         }
         Err(Exit::Unavailable.because(format!(
-            "this is {own:?}, not {wanted:?}: name another machine with --url"
+            "connected to node {own:?}, not {wanted:?}; use --url to reach another host"
         )))
     }
 
@@ -114,7 +114,9 @@ impl Context {
     fn whole_overview(&self) -> Result<Value, Error> {
         let overview = self.client.get(&["overview"])?;
         if field(&overview, "node").is_null() {
-            return Err(Exit::Denied.because("this needs a user with the tag monitoring"));
+            return Err(
+                Exit::Denied.because("this command requires a user with the monitoring tag")
+            );
         }
         Ok(overview)
     }
@@ -168,5 +170,5 @@ pub fn read_file(file: &Path) -> Result<Vec<u8>, Error> {
 }
 
 pub(crate) fn parse_json(text: &str) -> Result<Value, String> {
-    serde_json::from_str(text).map_err(|error| format!("it is no JSON: {error}"))
+    serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))
 }

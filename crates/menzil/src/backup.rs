@@ -15,10 +15,11 @@ use crate::{Failure, journal, print};
 
 #[derive(Debug, Args)]
 pub(crate) struct BackupArguments {
-    /// A new or empty folder
+    /// Backup directory; must be new or empty
+    #[arg(value_name = "BACKUP")]
     folder: PathBuf,
-    /// Go on copying what comes, until ended: then it can
-    /// be restored to any moment since
+    /// Keep copying new writes until stopped, so that the backup can be
+    /// restored to any point in that period
     #[arg(long, verbatim_doc_comment)]
     follow: bool,
     #[command(flatten)]
@@ -26,22 +27,27 @@ pub(crate) struct BackupArguments {
 }
 
 #[derive(Debug, Args)]
+#[command(
+    after_help = "`menzil journal dump BACKUP` shows the position of each record.\n\
+                        Every restore covers all virtual hosts."
+)]
 pub(crate) struct RestoreArguments {
-    /// The backup, which is only read
+    /// Backup directory; it is not modified
+    #[arg(value_name = "BACKUP")]
     folder: PathBuf,
-    /// The data folder to be: a new or empty one
+    /// Data directory to create; new or empty
     #[arg(long, value_name = "DIR", required_unless_present = "list")]
     data_dir: Option<PathBuf>,
-    /// As it was at 2026-12-31T09:59:00Z (UTC)
+    /// Restore to a time, as in 2026-12-31T09:59:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     to_time: Option<u32>,
-    /// Up to that record of `menzil journal dump`
+    /// Restore up to and including this record
     #[arg(long, value_name = "SHARD:INDEX", value_parser = parse_position, conflicts_with = "to_time")]
     to_position: Option<Position>,
-    /// All before that record, of every virtual host
+    /// Restore everything before this record
     #[arg(long, value_name = "SHARD:INDEX", value_parser = parse_position, conflicts_with_all = ["to_time", "to_position", "list"])]
     before: Option<Position>,
-    /// Only say which times and positions it has
+    /// List the available times and positions
     #[arg(long, conflicts_with_all = ["data_dir", "to_time", "to_position"])]
     list: bool,
 }
@@ -58,7 +64,7 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
     if client.folder().is_some_and(|data| lies_in(folder, data)) {
         return Err(failed(
             folder,
-            "it is in the server's data folder, and would be lost with that: name one outside",
+            "a backup inside the server's data directory would be lost with it; choose a directory outside",
         ));
     }
     let mut stream = client
@@ -71,20 +77,30 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
             .stream("whoami")
             .is_err_and(|error| error.is_unanswered)
     };
-    let bytes = receiver
-        .round(&mut stream)
-        .map_err(|error| ended(folder, &error, is_gone, "it is unfinished: remove it"))?;
+    let bytes = receiver.round(&mut stream).map_err(|error| {
+        ended(
+            folder,
+            &error,
+            is_gone,
+            "the backup is incomplete, so remove it",
+        )
+    })?;
     print(&format!("{}: {bytes} bytes copied\n", folder.display()));
     if !follow {
         return journal::check(folder);
     }
-    print("following; it may be ended at any time\n");
+    print("following new writes; it is safe to stop this command at any time\n");
     while !receiver.is_finished() {
-        receiver
-            .round(&mut stream)
-            .map_err(|error| ended(folder, &error, is_gone, "what was copied can be restored"))?;
+        receiver.round(&mut stream).map_err(|error| {
+            ended(
+                folder,
+                &error,
+                is_gone,
+                "the data copied so far can be restored",
+            )
+        })?;
     }
-    print("the server stops; all that it confirmed is copied\n");
+    print("the server is shutting down; everything it confirmed has been copied\n");
     Ok(())
 }
 
@@ -116,11 +132,14 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     };
     let target = OsDisk::new(data_dir).map_err(|error| failed(data_dir, error))?;
     let last = match backup::restore(&source, &target, until) {
-        Ok(last) => last.map(|seconds| format!("; its last write is of {}", time(seconds))),
+        Ok(last) => last.map(|seconds| format!("; the last write was at {}", time(seconds))),
         Err(BackupError::Outside(span)) => {
             return Err(failed(
                 folder,
-                format!("it can only be restored to{}", choices(&source, &span)),
+                format!(
+                    "this backup can only be restored to{}",
+                    choices(&source, &span)
+                ),
             ));
         }
         Err(error @ (BackupError::NotEmpty(_) | BackupError::Io(_))) => {
@@ -140,7 +159,7 @@ fn choices(backup: &OsDisk, span: &Span) -> String {
     let mut names = journal::Names::default();
     // It was just read; and positions hold without their names.
     let _ = menzil_journal::dump_unlocked(backup, &mut |dumped| drop(names.follow(dumped)));
-    let mut lines = "\n  its end".to_owned();
+    let mut lines = "\n  the end of the backup".to_owned();
     if let Some(seconds) = &span.seconds {
         let (first, last) = (time(*seconds.start()), time(*seconds.end()));
         let _ = write!(lines, "\n  --to-time {first} to {last}");
@@ -155,8 +174,8 @@ fn choices(backup: &OsDisk, span: &Span) -> String {
     }
     if !span.indexes.is_empty() {
         lines.push_str(
-            "\n  --before any of these positions but the oldest, to leave that record out\n\
-             Each restores all virtual hosts, also those without a position here.",
+            "\n  --before any of these positions except the oldest, to exclude that record\n\
+             Every option restores all virtual hosts, including those not listed here.",
         );
     }
     lines
@@ -173,7 +192,7 @@ fn parse_time(text: &str) -> Result<u32, &'static str> {
             .duration_since(UNIX_EPOCH);
         since.ok()?.as_secs().try_into().ok()
     };
-    seconds().ok_or("write it in UTC, like 2026-12-31T09:59:00Z")
+    seconds().ok_or("expected a UTC time, such as 2026-12-31T09:59:00Z")
 }
 
 fn parse_position(text: &str) -> Result<Position, &'static str> {
@@ -183,7 +202,7 @@ fn parse_position(text: &str) -> Result<Position, &'static str> {
             index: index.parse().ok()?,
         })
     });
-    position.ok_or("write it like 1:1042")
+    position.ok_or("expected SHARD:INDEX, such as 1:1042")
 }
 
 fn ended(folder: &Path, error: &BackupError, is_gone: impl Fn() -> bool, outcome: &str) -> Failure {
@@ -191,7 +210,7 @@ fn ended(folder: &Path, error: &BackupError, is_gone: impl Fn() -> bool, outcome
         let why = if is_gone() {
             "the server was stopped or killed, or cannot be reached"
         } else {
-            "the server ended it, and its log says why"
+            "the server aborted the backup (see its log)"
         };
         return failed(folder, format!("{why}; {outcome}"));
     }

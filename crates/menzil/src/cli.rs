@@ -18,62 +18,63 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Run the broker
     Server(ServerArguments),
-    /// Manage a running server, with the verbs of rabbitmqctl
+    /// Manage a running server with rabbitmqctl's commands
     Ctl(Box<menzil_ctl::Arguments>),
-    /// Copy all that a running server has on disk
+    /// Back up a running server
     Backup(BackupArguments),
-    /// Make a data folder of a backup, up to a time or a position
+    /// Restore a backup, optionally to a point in time
     Restore(RestoreArguments),
     /// Generate load on an AMQP or MQTT broker and measure it
     #[command(disable_help_flag = true, override_help = menzil_bench::USAGE)]
     Bench(BenchArguments),
     #[command(flatten)]
     Remote(menzil_ctl::Command),
-    /// Tell where messages would go, and why
+    /// Show how a message would be routed
     #[command(subcommand)]
     Explain(ExplainCommand),
-    /// Look at a data folder that no server runs on, and mend it
+    /// Inspect and repair the data directory of a stopped server
     #[command(subcommand)]
     Journal(JournalCommand),
-    /// Make an entry for the users table of the settings file
+    /// Print a user entry for the configuration file
     ///
-    /// The password is asked for, or read from standard input.
+    /// The password is prompted for, or read from standard input.
     HashPassword(HashPasswordArguments),
-    /// Print a script that lets a shell complete these words
+    /// Print a shell completion script
     Completions { shell: clap_complete::Shell },
     /// Print the manual page: menzil man | man -l -
     Man,
-    /// Make certificates
+    /// Create TLS certificates for development
     #[command(subcommand)]
     Tls(crate::tls::TlsCommand),
 }
 
-/// Settings come from the file, then MENZIL_* variables, then flags; the last one wins.
 #[derive(Debug, Args)]
+#[command(after_help = "ADDR is HOST:PORT (port 0 picks a free port) or off.\n\
+                        Flags override MENZIL_* variables, which override the configuration file.")]
 pub(crate) struct ServerArguments {
-    /// Settings file (TOML)
+    /// Configuration file (TOML)
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Folder that holds everything the server keeps
+    /// Data directory
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<String>,
-    /// AMQP 0-9-1 at HOST:PORT (port 0 picks one), or off
+    /// AMQP 0-9-1 listener
     #[arg(long, value_name = "ADDR")]
     pub(crate) amqp: Option<String>,
-    /// MQTT 3.1, 3.1.1 and 5.0 at HOST:PORT, or off
+    /// MQTT 3.1, 3.1.1 and 5.0 listener
     #[arg(long, value_name = "ADDR")]
     pub(crate) mqtt: Option<String>,
-    /// The same over WebSocket; off by default
+    /// MQTT over WebSocket listener; off by default
     #[arg(long, value_name = "ADDR")]
     pub(crate) mqtt_ws: Option<String>,
-    /// HTTP at HOST:PORT, or off: WebSocket at /mqtt
+    /// Management API, and MQTT over WebSocket at /mqtt
     #[arg(long, value_name = "ADDR")]
     pub(crate) http: Option<String>,
-    /// Prometheus at HOST:PORT, or off
+    /// Prometheus metrics listener
     #[arg(long, value_name = "ADDR")]
     pub(crate) metrics: Option<String>,
-    /// RabbitMQ's JSON, imported at every start: it
-    /// replaces its users' passwords and permissions
+    /// Definitions (JSON) to import at every start; resets
+    /// the passwords and permissions of the users in it
     #[arg(verbatim_doc_comment, long, value_name = "FILE")]
     pub(crate) definitions: Option<String>,
     /// error, warn, info or debug
@@ -82,25 +83,25 @@ pub(crate) struct ServerArguments {
     /// text or json
     #[arg(long, value_name = "FORMAT")]
     pub(crate) log_format: Option<String>,
-    /// Any other setting; may be given again
+    /// Any other setting; can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
-    /// Print the settings that would be used, and stop
+    /// Print the effective configuration and exit
     #[arg(long)]
     pub(crate) print_config: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct HashPasswordArguments {
-    /// The user's name
+    /// User name
     pub(crate) user: String,
-    /// A tag, such as administrator; may be given again
+    /// User tag, such as administrator; can be repeated
     #[arg(long = "tag", value_name = "TAG")]
     pub(crate) tags: Vec<String>,
-    /// Also for SCRAM-SHA-256 over MQTT 5.0
+    /// Add keys for SCRAM-SHA-256 logins over MQTT 5.0
     #[arg(long)]
     pub(crate) scram: bool,
-    /// The user may not log in over AMQP
+    /// Do not allow the user to log in over AMQP
     #[arg(long)]
     pub(crate) mqtt_only: bool,
 }
@@ -114,13 +115,12 @@ pub(crate) struct BenchArguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ExplainCommand {
-    /// Which queues a message would reach, and which bindings nearly take it
+    /// Show which queues a message would reach, and near matches
     ///
-    /// Nothing is published. A running server is asked for its exchanges, queues and
-    /// bindings over the socket in its data folder; --definitions answers for a file,
-    /// as exported by RabbitMQ, as a server would that has imported it. Ends with 1 if
-    /// the message, or one of the keys of --keys, would reach no queue.
-    /// MQTT subscribers are not counted.
+    /// Nothing is published. The command uses the exchanges, queues and bindings of a
+    /// running server, or with --definitions those of a file exported by RabbitMQ or
+    /// Menzil. MQTT subscribers are not counted. The exit code is 1 if the message, or
+    /// any key in --keys, would reach no queue.
     #[command(verbatim_doc_comment)]
     Route(RouteArguments),
 }
@@ -130,7 +130,7 @@ pub(crate) struct RouteArguments {
     /// Virtual host
     #[arg(long, value_name = "NAME", default_value = "/")]
     pub(crate) vhost: String,
-    /// Exchange to publish to; the default has no name
+    /// Exchange to publish to [default: amq.default]
     #[arg(
         long,
         value_name = "NAME",
@@ -141,15 +141,14 @@ pub(crate) struct RouteArguments {
     /// Routing key
     #[arg(long, value_name = "KEY", default_value = "", conflicts_with = "keys")]
     pub(crate) key: String,
-    /// A routing key in each line, - for standard input:
-    /// tells of each whether it reaches a queue. Before
-    /// the key may stand another exchange and a tab.
-    /// Empty lines, and # alone or before a space, are
-    /// passed over; such a key needs its exchange
+    /// Check the routing keys in a file, one per line;
+    /// - for standard input. A line may start with an
+    /// exchange name and a tab. Empty lines and comments
+    /// (# alone, or # and a space) are ignored
     #[arg(long, value_name = "FILE", verbatim_doc_comment)]
     pub(crate) keys: Option<PathBuf>,
-    /// A header with a text, or NAME:=JSON with another
-    /// value: retries:=5, seen:=null; again for more
+    /// String header, or NAME:=JSON for other types, as
+    /// in retries:=5; can be repeated
     #[arg(long = "header", value_name = "NAME=VALUE", verbatim_doc_comment)]
     pub(crate) headers: Vec<String>,
     #[arg(
@@ -158,7 +157,7 @@ pub(crate) struct RouteArguments {
         help = "message_id, correlation_id or timestamp"
     )]
     pub(crate) properties: Vec<String>,
-    /// A further routing key, as CC has it
+    /// Additional routing key, as in the CC header
     #[arg(long, value_name = "KEY")]
     pub(crate) cc: Vec<String>,
     /// Use a definitions file instead of a server
@@ -170,30 +169,30 @@ pub(crate) struct RouteArguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum JournalCommand {
-    /// Read everything and say what is damaged or missing; changes nothing
+    /// Report corrupt or missing data; changes nothing
     Verify {
-        /// The data folder
+        /// Data directory
         dir: PathBuf,
     },
-    /// Count its files and records, and what of them is still needed
+    /// Count files and records, and how many are still needed
     Stats {
-        /// The data folder
+        /// Data directory
         dir: PathBuf,
     },
-    /// Print what is in it, a line for each record; bodies are left out
+    /// Print one line per record, without message bodies
     Dump {
-        /// The data folder
+        /// Data directory
         dir: PathBuf,
     },
-    /// Set damaged parts aside, so that a server starts, and name the losses
+    /// Quarantine corrupt records and report lost data
     ///
-    /// Run it when a server refuses to start and says so. It gives up missing files
-    /// for good, so put back any that you still have, and copy the directory first.
-    /// Damaged bytes are kept in quarantine files in the directory. If a virtual host
-    /// has lost its checkpoint, its messages are exported to such a file.
+    /// Run it when the server refuses to start and recommends it. Missing files are
+    /// given up permanently, so put back any that you still have, and copy the
+    /// directory first. Corrupt data is kept in quarantine files in the directory. If
+    /// a virtual host has lost its checkpoint, its messages are exported there too.
     #[command(verbatim_doc_comment)]
     Repair {
-        /// The data folder
+        /// Data directory
         dir: PathBuf,
     },
 }

@@ -42,7 +42,7 @@ fn read(file: &Path) -> Result<Vec<u8>, Failure> {
 
 fn text(file: &Path) -> Result<String, Failure> {
     String::from_utf8(read(file)?)
-        .map_err(|_| Failure::new(format!("{}: it is no UTF-8 text", file.display())))
+        .map_err(|_| Failure::new(format!("{}: the file is not valid UTF-8", file.display())))
 }
 
 /// The message that the command line describes.
@@ -64,18 +64,19 @@ fn question(arguments: &RouteArguments) -> Result<Question, String> {
     for property in &arguments.properties {
         let (name, value) = property
             .split_once('=')
-            .ok_or_else(|| format!("--property {property}: NAME=VALUE is wanted"))?;
+            .ok_or_else(|| format!("--property {property}: expected NAME=VALUE"))?;
         match name {
             "message_id" => question.message_id = Some(value.to_owned()),
             "correlation_id" => question.correlation_id = Some(value.to_owned()),
             "timestamp" => {
-                let why = |_| format!("--property timestamp={value}: not whole seconds");
+                let why = |_| {
+                    format!("--property timestamp={value}: must be an integer number of seconds")
+                };
                 question.timestamp = Some(value.parse().map_err(why)?);
             }
             other => {
                 return Err(format!(
-                    "--property {other}: routing looks at message_id, correlation_id and \
-                     timestamp only"
+                    "--property {other}: routing uses only message_id, correlation_id and timestamp"
                 ));
             }
         }
@@ -85,13 +86,13 @@ fn question(arguments: &RouteArguments) -> Result<Question, String> {
 
 /// `NAME=VALUE`, a text, or `NAME:=JSON`.
 fn field(header: &str) -> Result<(String, Json), String> {
-    let wanted = || format!("--header {header}: NAME=VALUE or NAME:=JSON is wanted");
+    let wanted = || format!("--header {header}: expected NAME=VALUE or NAME:=JSON");
     let (name, value) = header.split_once('=').ok_or_else(wanted)?;
     let Some(name) = name.strip_suffix(':') else {
         return Ok((name.to_owned(), Json::String(value.to_owned())));
     };
     let value = serde_json::from_str(value).map_err(|_| {
-        format!("--header {header}: after := comes a JSON value, such as 5, true or null")
+        format!("--header {header}: expected a JSON value after :=, such as 5, true or null")
     })?;
     Ok((name.to_owned(), value))
 }

@@ -33,8 +33,8 @@ pub(crate) fn read_password() -> Result<Secret, Failure> {
         return read_line();
     }
     let first = ask("Password: ")?;
-    if ask("Again: ")? != first {
-        return Err(Failure::new("the two passwords differ: nothing was made"));
+    if ask("Repeat password: ")? != first {
+        return Err(Failure::new("the passwords do not match"));
     }
     Ok(first)
 }
@@ -59,7 +59,7 @@ fn ask(prompt: &str) -> Result<Secret, Failure> {
         std::thread::spawn(move || done.send(read_line()));
         tokio::select! {
             line = line => line.map_err(Failure::new)?,
-            () = interruption.next() => Err(Failure::interrupted("interrupted: nothing was made")),
+            () = interruption.next() => Err(Failure::interrupted("interrupted")),
         }
     });
     let restored = tcsetattr(&terminal, OptionalActions::Flush, &before);
@@ -99,7 +99,7 @@ fn read_line() -> Result<Secret, Failure> {
     let password = line.trim_end_matches(['\r', '\n']);
     if password.is_empty() {
         return Err(Failure::usage(
-            "the password is empty: type it, or pipe it in as one line",
+            "the password is empty; type it, or pass it as one line on standard input",
         ));
     }
     Ok(Secret::new(password))

@@ -66,7 +66,7 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
         if before.is_sound() {
             let missing = needed.missing(&before);
             print(&describe(&before, &missing, &needed.virtual_hosts(), &lost));
-            print("nothing had to be repaired, and nothing was changed\n");
+            print("nothing to repair; nothing was changed\n");
             return sound(dir, &before, missing.len());
         }
         lost = needed.names().lost(disk, &before);
@@ -91,13 +91,13 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
     }
     if !report.refusals.is_empty() && after.refusals.is_empty() {
         print(
-            "A server can start now. Lost records may have included changes to users and \
+            "The server can start now. Lost records may have included changes to users and \
              permissions: check `menzil ctl list_users` before clients connect\n",
         );
     }
     if !after.refusals.is_empty() {
         return Err(Failure::new(format!(
-            "{}: no server starts on it, and no repair can change that: {}. Restore it from a \
+            "{}: the server cannot start, and repair cannot fix this: {}. Restore a \
              backup with `menzil restore`",
             dir.display(),
             after.refusals.join("; ")
@@ -105,7 +105,7 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
     }
     if !report.unmended.is_empty() {
         return Err(Failure::new(format!(
-            "{}: a server starts on it, but not everything could be repaired: {}",
+            "{}: the server can start, but not everything could be repaired: {}",
             dir.display(),
             report.unmended.join("; ")
         )));
@@ -116,14 +116,17 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
 /// A folder that is to be looked at is never made.
 fn disk(dir: &Path) -> Result<OsDisk, Failure> {
     if !dir.is_dir() {
-        return Err(Failure::usage(format!("{}: no such folder", dir.display())));
+        return Err(Failure::usage(format!(
+            "{}: no such directory",
+            dir.display()
+        )));
     }
     OsDisk::new(dir).map_err(|error| Failure::new(format!("{}: {error}", dir.display())))
 }
 
 fn failed(dir: &Path, error: &OpenError) -> Failure {
     let advice = if matches!(error, OpenError::Locked) {
-        "; stop the server that runs on it first".to_owned()
+        "; stop the server first".to_owned()
     } else {
         menzil_server::format_advice(dir, error).unwrap_or_default()
     };
@@ -137,26 +140,26 @@ fn sound(dir: &Path, report: &Report, missing: usize) -> Result<(), Failure> {
     let dir = dir.display();
     Err(Failure::new(if report.past_repair {
         format!(
-            "{dir}: no server starts on it: {}. Put the files back or restore a backup; or \
+            "{dir}: the server cannot start: {}. Put the files back or restore a backup; or \
                  keep a copy and run `menzil journal repair {dir}` to continue without them",
             report.refusals.first().map_or("see above", String::as_str)
         )
     } else if !report.refusals.is_empty() {
         format!(
-            "{dir}: damaged, see above, and no server starts on it; keep a copy, then \
+            "{dir}: damaged (see above), and the server cannot start; keep a copy, then run \
              `menzil journal repair {dir}`"
         )
     } else if missing > 0 {
         format!(
-            "{dir}: {} of messages {} missing, see above; a server starts on it without them. \
-             Only a backup, or the missing files put back, has them",
-            counted(missing as u64, "record"),
+            "{dir}: {} {} missing (see above); the server can start without them. \
+             To recover them, put the missing files back or restore a backup",
+            counted(missing as u64, "message record"),
             if missing == 1 { "is" } else { "are" }
         )
     } else {
         format!(
-            "{dir}: damaged, see above; a server starts on it all the same. To have it named no \
-             more, keep a copy, then `menzil journal repair {dir}`"
+            "{dir}: damaged (see above), but the server can start. To clear this report, keep a \
+             copy, then run `menzil journal repair {dir}`"
         )
     }))
 }
@@ -196,7 +199,7 @@ fn line(dumped: &Dumped<'_>, names: &mut Names) -> String {
         } => match dropped {
             0 => format!("{position} {}{deleted}\n", fact_line(Some(*class), payload)),
             count => format!(
-                "{position} to {}: taken out by a repair\n",
+                "{position} to {}: removed by a repair\n",
                 Position {
                     index: position.index + count - 1,
                     ..*position

@@ -65,9 +65,7 @@ fn sources(arguments: &ServerArguments) -> Result<Sources, Failure> {
         .collect();
     for pair in &arguments.set {
         let Some((key, text)) = pair.split_once('=') else {
-            return Err(Failure::usage(format!(
-                "--set {pair}: write --set KEY=VALUE"
-            )));
+            return Err(Failure::usage(format!("--set {pair}: expected KEY=VALUE")));
         };
         flags.push(Flag {
             place: format!("--set {key}"),

@@ -19,7 +19,7 @@ use crate::{Failure, print};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TlsCommand {
-    /// Make an authority and certificates for development
+    /// Create a CA and server and client certificates for development
     ///
     /// Prints the settings that use them. No file is overwritten.
     Dev(DevArguments),
@@ -27,16 +27,16 @@ pub(crate) enum TlsCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct DevArguments {
-    /// Where the files go
+    /// Output directory
     #[arg(long, value_name = "DIR", default_value = "./tls")]
     dir: PathBuf,
-    /// The server's name beside localhost; may be given again
+    /// Server name besides localhost; can be repeated
     #[arg(long = "host", value_name = "NAME")]
     hosts: Vec<String>,
-    /// A client's CN; may be given again
+    /// Client CN; can be repeated
     #[arg(long = "client", value_name = "USER", default_value = "guest", value_parser = file_name)]
     clients: Vec<String>,
-    /// How long they are valid
+    /// Validity period in days
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
     days: u32,
 }
@@ -44,11 +44,11 @@ pub(crate) struct DevArguments {
 pub(crate) fn run(TlsCommand::Dev(arguments): &TlsCommand) -> Result<(), Failure> {
     let failed = |error: &dyn Error| Failure::new(format!("{}: {error}", arguments.dir.display()));
     let files = make(arguments)
-        .map_err(|error| Failure::usage(format!("cannot make certificates: {error}")))?;
+        .map_err(|error| Failure::usage(format!("cannot create certificates: {error}")))?;
     let dir = std::path::absolute(&arguments.dir).map_err(|error| failed(&error))?;
     if let Some((name, _)) = files.iter().find(|(name, _)| dir.join(name).exists()) {
         return Err(Failure::new(format!(
-            "{} has {name} already: name another folder with --dir",
+            "{} already contains {name}; choose another directory with --dir",
             dir.display()
         )));
     }
@@ -62,7 +62,7 @@ pub(crate) fn run(TlsCommand::Dev(arguments): &TlsCommand) -> Result<(), Failure
          http_tls = \"127.0.0.1:15671\"\n\
          tls_certificate = {certificate}\n\
          tls_key = {key}\n\
-         # Clients are to trust ca.pem. With this they need certificates too:\n\
+         # Clients must trust ca.pem. To require client certificates, add:\n\
          # tls_client_ca = {authority}\n"
     ));
     Ok(())
@@ -131,7 +131,7 @@ fn write(dir: &Path, files: &[(String, String)]) -> std::io::Result<()> {
 
 fn file_name(user: &str) -> Result<String, &'static str> {
     if user.is_empty() || user.contains('/') {
-        return Err("it is part of a file's name: not empty, and without /");
+        return Err("must not be empty or contain /, because it is used in a file name");
     }
     Ok(user.to_owned())
 }

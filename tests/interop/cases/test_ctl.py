@@ -59,7 +59,7 @@ def test_every_column_is_one_that_the_api_has(ctl):
     ctl("update_vhost_metadata", "/", "--description", "d", "--default-queue-type", "classic")
     empty = []
     for kind in ("queues", "exchanges", "bindings", "consumers", "connections", "channels", "vhosts"):
-        columns = ctl("help", f"list_{kind}").split("Usual columns:")[1].replace("Others:", "").split()
+        columns = ctl("help", f"list_{kind}").split("Default columns:")[1].replace("Other columns:", "").split()
         rows = ctl.json(f"list_{kind}", *columns)
         empty += [(kind, column) for column in columns
                   if all(row[column] == "" for row in rows) and not column.startswith(("ssl_", "peer_cert_"))]

@@ -24,35 +24,35 @@ use crate::verbs::{poll, read_file};
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Server")]
 pub struct Target {
-    /// Its data folder, whose owner needs no login
+    /// Data directory of a local server; needs no login
     #[arg(long, global = true, value_name = "DIR", conflicts_with_all = ["url", "host", "port", "username"])]
     data_dir: Option<PathBuf>,
     #[arg(long, short = 'U', alias = "base-uri", global = true, conflicts_with_all = ["host", "port"],
-          help = "Its API: http[s]://[USER:PASSWORD@]HOST:PORT")]
+          help = "Management API: http[s]://[USER:PASSWORD@]HOST:PORT")]
     url: Option<String>,
-    /// In place of --url [default: 127.0.0.1]
+    /// Host, instead of --url [default: 127.0.0.1]
     #[arg(long, short = 'H', global = true)]
     host: Option<String>,
-    /// In place of --url [default: 15672]
+    /// Port, instead of --url [default: 15672]
     #[arg(long, short = 'P', global = true)]
     port: Option<u16>,
-    /// Who logs in [default: guest]
+    /// User name [default: guest]
     #[arg(long, short, global = true, value_name = "NAME")]
     username: Option<String>,
     #[arg(
         long,
         global = true,
         value_name = "TEXT",
-        help = "Others can see it here, and not in MENZIL_URL"
+        help = "Password; visible in the process list"
     )]
     pub(crate) password: Option<String>,
-    /// Whom https trusts (PEM) [default: the system's]
+    /// CA certificates (PEM) [default: the system's]
     #[arg(long, global = true, value_name = "FILE")]
     ca_file: Option<PathBuf>,
-    /// Own certificate (PEM), for https
+    /// Client certificate (PEM) for https
     #[arg(long, global = true, value_name = "FILE")]
     cert_file: Option<PathBuf>,
-    /// Its key, if that is in another file
+    /// Client key (PEM), if it is not in --cert-file
     #[arg(long, global = true, value_name = "FILE", requires = "cert_file")]
     key_file: Option<PathBuf>,
 }
@@ -133,23 +133,23 @@ impl Target {
         for dir in USUAL_FOLDERS {
             match UnixStream::connect(Path::new(dir).join(SOCKET)) {
                 Ok(_) => return Ok(of_folder(Path::new(dir), timeout)),
-                Err(error) => tried.push(format!("no answer from {dir}/{SOCKET}: {error}")),
+                Err(error) => tried.push(format!("cannot reach {dir}/{SOCKET}: {error}")),
             }
         }
         let client = self.of_url(&self.address(), timeout)?;
         // The port is RabbitMQ's too, which is not to be changed by mistake; it lacks this path.
         tried.push(match client.get(&["maintenance"]).found() {
             Ok(Some(_)) => return Ok(client),
-            Ok(None) => format!("{}: it is not Menzil", client.place),
+            Ok(None) => format!("{}: the server is not Menzil", client.place),
             Err(error) if error.exit == Exit::Denied => {
                 return Err(Exit::Denied.because(format!(
-                    "{error}\nLog in with --url or MENZIL_URL, or use --data-dir as root or the folder's owner."
+                    "{error}\nLog in with --url or MENZIL_URL, or use --data-dir as root or as the directory's owner."
                 )));
             }
             Err(error) => error.to_string(),
         });
         Err(Exit::Unavailable.because(format!(
-            "no server was found\n  {}\nName it with --url, or with --data-dir as root or the folder's owner.",
+            "no server was found\n  {}\nSelect one with --url, or with --data-dir as root or as the directory's owner.",
             tried.join("\n  ")
         )))
     }
@@ -164,7 +164,7 @@ impl Target {
     fn of_url(&self, url: &str, timeout: Duration) -> Result<Client, Error> {
         let Some((scheme @ ("http" | "https"), rest)) = url.split_once("://") else {
             return Err(Exit::Usage
-                .because("the URL is to be like http://HOST:15672 or https://HOST:15671"));
+                .because("the URL must have the form http://HOST:15672 or https://HOST:15671"));
         };
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("guest", rest));
         let (user, password) = login.split_once(':').unwrap_or((login, "guest"));
@@ -213,7 +213,7 @@ fn own_certificate(file: &Path, key_file: &Path) -> Result<ClientCert, Error> {
     let pem = read_file(file)?;
     let key = PrivateKey::from_pem(&read_file(key_file)?).map_err(|error| {
         Exit::Data.because(format!(
-            "{}: {error}; --key-file names the key",
+            "{}: {error}; pass the private key with --key-file",
             key_file.display()
         ))
     })?;

@@ -18,7 +18,7 @@ pub(crate) enum Verb {
     List {
         #[arg(value_parser = LISTS.map(|(kind, ..)| kind))]
         kind: String,
-        /// Fields of the API, such as `message_stats.publish`
+        /// API fields to print, such as `message_stats.publish`
         columns: Vec<String>,
     },
     /// rabbitmqadmin: declare queue name=q
@@ -41,16 +41,22 @@ pub(crate) enum Verb {
     },
     #[command(
         about = "rabbitmqadmin: publish routing_key=q payload=x",
-        after_help = "Also exchange= and properties=JSON. Without payload= it is standard input."
+        after_help = "Other fields are exchange=NAME and properties=JSON. Without payload=, the\nmessage body is read from standard input."
     )]
     Publish(Fields),
     /// rabbitmqadmin: get queue=q count=5
-    #[command(after_help = "Messages go back to their queue, unless ackmode=ack_requeue_false.")]
+    #[command(after_help = "Messages are requeued unless ackmode=ack_requeue_false is given.")]
     Get(Fields),
     /// rabbitmqadmin: export FILE
-    Export { file: PathBuf },
+    Export {
+        /// Output file; - for standard output
+        file: PathBuf,
+    },
     /// rabbitmqadmin: import FILE
-    Import { file: PathBuf },
+    Import {
+        /// Input file; - for standard input
+        file: PathBuf,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -63,7 +69,7 @@ pub(crate) struct Object {
 
 #[derive(Debug, Args)]
 pub(crate) struct Fields {
-    /// Such as name=q durable=false arguments='{"x-max-length":5}'
+    /// For example: name=q arguments='{"x-max-length":5}'
     #[arg(value_name = "FIELD=VALUE", value_parser = parse_field)]
     pairs: Vec<(String, Value)>,
 }
@@ -172,7 +178,9 @@ impl Fields {
         }
         let body = match (method, fields.keys().next()) {
             ("DELETE", Some(key)) => {
-                return Err(Exit::Usage.because(format!("{key}=... has no meaning here")));
+                return Err(
+                    Exit::Usage.because(format!("{key}=... is not a field of this command"))
+                );
             }
             ("DELETE", None) => String::new(),
             _ => Value::from(fields).to_string(),
@@ -185,7 +193,7 @@ impl Fields {
 }
 
 fn parse_field(word: &str) -> Result<(String, Value), String> {
-    let (key, value) = word.split_once('=').ok_or("write FIELD=VALUE")?;
+    let (key, value) = word.split_once('=').ok_or("expected FIELD=VALUE")?;
     let value = match (key, value) {
         ("destination_type", "queue") => json!("q"),
         ("destination_type", "exchange") => json!("e"),
@@ -197,7 +205,7 @@ fn parse_field(word: &str) -> Result<(String, Value), String> {
             value
                 .to_lowercase()
                 .parse::<bool>()
-                .map_err(|_| "write true or false")?
+                .map_err(|_| "expected true or false")?
         ),
         _ => json!(value),
     };

@@ -14,35 +14,38 @@ use crate::output::{field, text};
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(crate) enum Verb {
-    /// Fail unless the server answers
+    /// Check that the server responds
     #[command(aliases = ["is_running", "node_health_check"])]
     CheckRunning,
-    /// Fail unless the server answers
+    /// Check that the server responds
     Ping,
-    /// Fail if it is drained
+    /// Check that the server is not drained
     CheckInService,
-    /// Fail if an alarm stands
+    /// Check that no alarm is active
     CheckAlarms,
-    /// Fail if an alarm stands
+    /// Check that no alarm is active on this node
     CheckLocalAlarms,
-    /// Fail unless all virtual hosts run
+    /// Check that all virtual hosts are running
     CheckVirtualHosts,
-    /// Fail unless it listens on that port
+    /// Check that the server listens on a port
     CheckPortListener {
         #[arg(value_name = "PORT")]
         number: u16,
     },
-    /// Fail unless it listens for that protocol
-    CheckProtocolListener { protocol: String },
-    /// Fail unless each port can be reached
+    /// Check that a protocol has a listener
+    CheckProtocolListener {
+        /// Protocol name, such as amqp or mqtt
+        protocol: String,
+    },
+    /// Check that every listener accepts connections
     CheckPortConnectivity {
-        /// The server's host, where it is not this one
+        /// Host to connect to, if the server is remote
         #[arg(long, value_name = "HOST")]
         address: Option<String>,
     },
-    /// Fail if a certificate ends soon
+    /// Check that no certificate expires soon
     CheckCertificateExpiration {
-        /// How many units are soon
+        /// Period to check, in units of --unit
         #[arg(long, value_name = "N", default_value_t = 4)]
         within: u32,
         /// days, weeks, months or years
@@ -72,17 +75,17 @@ impl Verb {
             Self::CheckVirtualHosts => health(&["virtual-hosts"], "All vhosts are running"),
             Self::CheckPortListener { number } => health(
                 &["port-listener", &number.to_string()],
-                "A listener is on that port",
+                "A listener is active on that port",
             ),
             Self::CheckProtocolListener { protocol } => health(
                 &["protocol-listener", &protocol],
-                "A listener has that protocol",
+                "A listener is active for that protocol",
             ),
             Self::CheckPortConnectivity { address } => connect_to_all(context, address.as_deref())
                 .map(|()| "Successfully connected to all ports"),
             Self::CheckCertificateExpiration { within, unit } => health(
                 &["certificate-expiration", &within.to_string(), &unit],
-                "No certificate ends within that time",
+                "No certificate expires within that period",
             ),
         }?;
         context

@@ -32,7 +32,7 @@ impl Columns {
                 .chain(each(self.others))
                 .find(|column| column.name == name);
             found.ok_or_else(|| {
-                Exit::Usage.because(format!("there is no column {name:?}\n{}", self.help()))
+                Exit::Usage.because(format!("unknown column {name:?}\n{}", self.help()))
             })
         };
         names
@@ -44,7 +44,10 @@ impl Columns {
 
     pub(super) fn help(&self) -> String {
         let mut lines = Vec::new();
-        for (heading, words) in [("Usual columns:", self.usual), ("Others:", self.others)] {
+        for (heading, words) in [
+            ("Default columns:", self.usual),
+            ("Other columns:", self.others),
+        ] {
             let mut line = heading.to_owned();
             for column in each(words) {
                 if line.len() + column.name.len() >= 80 {

@@ -16,70 +16,70 @@ use crate::output::{field, items, joined, line};
 #[command(rename_all = "snake_case")]
 #[expect(clippy::enum_variant_names, reason = "they are rabbitmqctl's")]
 pub(crate) enum Verb {
-    /// Queues of a virtual host
+    /// List the queues of a virtual host
     #[command(after_help = QUEUES.help())]
     ListQueues(Chosen),
-    /// Exchanges of a virtual host
+    /// List the exchanges of a virtual host
     #[command(after_help = EXCHANGES.help())]
     ListExchanges(Chosen),
-    /// Bindings of a virtual host
+    /// List the bindings of a virtual host
     #[command(after_help = BINDINGS.help())]
     ListBindings(Chosen),
-    /// Consumers of a virtual host
+    /// List the consumers of a virtual host
     #[command(after_help = CONSUMERS.help())]
     ListConsumers(Chosen),
-    /// Connections, of all protocols
+    /// List connections of all protocols
     #[command(after_help = CONNECTIONS.help())]
     ListConnections(Chosen),
-    /// Channels
+    /// List channels
     #[command(after_help = CHANNELS.help())]
     ListChannels(Chosen),
-    /// Virtual hosts
+    /// List virtual hosts
     #[command(after_help = VHOSTS.help())]
     ListVhosts(Chosen),
-    /// Users and their tags
+    /// List users and their tags
     ListUsers,
-    /// Who may do what in a virtual host
+    /// List the permissions in a virtual host
     ListPermissions,
-    /// Who may use which routing keys
+    /// List the topic permissions in a virtual host
     ListTopicPermissions,
-    /// What a user may do where
+    /// List a user's permissions
     ListUserPermissions { user: String },
-    /// Which routing keys a user may use
+    /// List a user's topic permissions
     ListUserTopicPermissions { user: String },
-    /// Policies of a virtual host
+    /// List the policies of a virtual host
     ListPolicies,
-    /// Operator policies of a virtual host
+    /// List the operator policies of a virtual host
     ListOperatorPolicies,
-    /// Parameters of a virtual host
+    /// List the parameters of a virtual host
     ListParameters,
-    /// Parameters of the server
+    /// List global parameters
     ListGlobalParameters,
-    /// Limits of a virtual host
+    /// List the limits of a virtual host
     ListVhostLimits {
-        /// Of all
+        /// List the limits of all virtual hosts
         #[arg(long)]
         global: bool,
     },
-    /// Limits of a user
+    /// List the limits of a user
     ListUserLimits {
-        /// Whose
+        /// User name
         #[arg(long, required_unless_present = "global")]
         user: Option<String>,
-        /// Of all
+        /// List the limits of all users
         #[arg(long, conflicts_with = "user")]
         global: bool,
     },
-    /// Feature flags
+    /// List feature flags (there are none)
     ListFeatureFlags(Chosen),
 }
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct Chosen {
-    /// What to show of each
+    /// Columns to print
     #[arg(value_name = "COLUMN", value_delimiter = ',')]
     pub(super) columns: Vec<String>,
-    /// All are.
+    /// Accepted for rabbitmqctl compatibility; ignored.
     #[arg(long, alias = "local", hide = true)]
     online: bool,
 }

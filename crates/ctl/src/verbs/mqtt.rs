@@ -13,30 +13,33 @@ use crate::output::{field, items};
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(crate) enum Verb {
-    /// MQTT sessions, connected or stored
+    /// List MQTT sessions, connected or offline
     #[command(after_help = MQTT_SESSIONS.help())]
     ListMqttSessions(Chosen),
-    /// Subscriptions of an MQTT session
+    /// List the subscriptions of an MQTT session
     ListMqttSubscriptions { client_id: String },
-    /// End an MQTT session, with its messages
+    /// Delete an MQTT session and its messages
     DeleteMqttSession { client_id: String },
-    /// End the sessions of clients that are away
+    /// Delete the MQTT sessions of offline clients
     DeleteMqttSessions {
-        /// For at least so long
+        /// Only those offline for at least N seconds
         #[arg(long = "away-seconds", value_name = "N")]
         away_seconds: u64,
     },
-    /// Retained messages of a virtual host
+    /// List the retained messages of a virtual host
     #[command(after_help = RETAINED.help())]
     ListRetained {
-        /// Those that this topic filter matches
+        /// MQTT topic filter
         #[arg(long, default_value = "#")]
         filter: String,
         #[command(flatten)]
         chosen: Chosen,
     },
     /// Delete retained messages by topic filter
-    DeleteRetained { filter: String },
+    DeleteRetained {
+        /// MQTT topic filter
+        filter: String,
+    },
 }
 
 impl Verb {
@@ -86,9 +89,9 @@ fn subscriptions(context: &Context, client_id: &str) -> Result<(), Error> {
     show(context, &MQTT_SUBSCRIPTIONS.choose(&[])?, shown.iter());
     let count = field(&session, "subscriptions");
     if *count != shown.len() {
-        context
-            .output
-            .remark(&format!("These are the first of {count}."));
+        context.output.remark(&format!(
+            "The list is truncated: the session has {count} subscriptions."
+        ));
     }
     Ok(())
 }

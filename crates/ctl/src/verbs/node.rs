@@ -14,64 +14,64 @@ use crate::output::{field, items, joined, text};
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(crate) enum Verb {
-    /// How the server is
+    /// Show the server's status
     #[command(alias = "cluster_status")]
     Status,
-    /// Where the server listens
+    /// List listeners
     Listeners,
-    /// Which alarms stand
+    /// List active alarms
     Alarms,
-    /// The server's version
+    /// Show the server's version
     #[command(alias = "version")]
     ServerVersion,
-    /// Wait until the server answers
+    /// Wait until the server responds
     #[command(alias = "wait")]
     AwaitStartup {
-        /// Of `rabbitmqctl wait`; not read.
+        /// Accepted for `rabbitmqctl wait` compatibility; ignored.
         #[arg(hide = true)]
         pid_file: Option<String>,
     },
-    /// Refuse new clients, send the others away
+    /// Refuse new connections and close existing ones
     ///
-    /// Ends when no client is left. It holds until `revive`, or a restart.
+    /// Exits when no client is left. Lasts until `revive` or a restart.
     Drain {
-        /// So long clients may go on, and leave by themselves
+        /// Time for clients to disconnect first
         #[arg(long, value_name = "SECONDS", default_value_t = 0)]
         grace: u64,
     },
-    /// Serve clients again
+    /// Accept connections again after `drain`
     Revive,
-    /// Stop the server of this machine cleanly
+    /// Stop the local server cleanly
     ///
-    /// Ends when the data folder is free for the next one.
+    /// Exits when the server has released its data directory. Does not work with --url.
     #[command(visible_alias = "shutdown")]
     Stop {
-        /// End as soon as it is asked
+        /// Do not wait for the server to stop
         #[arg(long)]
         no_wait: bool,
-        /// Of `rabbitmqctl shutdown`; it is the default.
+        /// Accepted for `rabbitmqctl shutdown` compatibility; this is the default.
         #[arg(long, hide = true, conflicts_with = "no_wait")]
         wait: bool,
-        /// Of `rabbitmqctl stop`; not read.
+        /// Accepted for `rabbitmqctl stop` compatibility; ignored.
         #[arg(hide = true)]
         pid_file: Option<String>,
     },
-    /// What is logged, until a restart
+    /// Set the log level until the next restart
     SetLogLevel {
         #[arg(value_parser = ["debug", "info", "warn", "warning", "error", "critical"])]
         level: String,
     },
-    /// Does nothing: there are no feature flags
+    /// Do nothing (there are no feature flags)
     EnableFeatureFlag { name: String },
-    /// Memory at which publishers wait
+    /// Set the memory use that blocks publishers
     SetVmMemoryHighWatermark {
-        /// A share such as 0.6, or `absolute 2GiB`; until a restart
+        /// A fraction such as 0.6, or `absolute 2GiB`; lasts until a restart
         #[arg(required = true, num_args = 1..=2)]
         limit: Vec<String>,
     },
-    /// Free space at which publishers wait
+    /// Set the free disk space that blocks publishers
     SetDiskFreeLimit {
-        /// A size such as 2GB, or `mem_relative 1.5`; until a restart
+        /// A size such as 2GB, or `mem_relative 1.5`; lasts until a restart
         #[arg(required = true, num_args = 1..=2)]
         limit: Vec<String>,
     },
@@ -114,7 +114,7 @@ impl Verb {
                 client.put(&["log-level"], &json!({"level": level}))?;
             }
             Self::Revive => {
-                output.banner("Serving clients again");
+                output.banner("Accepting connections again");
                 client.delete(&["maintenance"])?;
             }
             Self::SetVmMemoryHighWatermark { limit } => {
@@ -124,7 +124,7 @@ impl Verb {
                     [word, size] if word == "absolute" => amount(size),
                     _ => {
                         return Err(
-                            Exit::Usage.because("write a share up to 1, or `absolute SIZE`")
+                            Exit::Usage.because("expected a fraction up to 1, or `absolute SIZE`")
                         );
                     }
                 };
@@ -135,7 +135,11 @@ impl Verb {
                 let limit = match limit.as_slice() {
                     [size] => amount(size),
                     [word, share] if word == "mem_relative" => json!({word: amount(share)}),
-                    _ => return Err(Exit::Usage.because("write a size, or `mem_relative SHARE`")),
+                    _ => {
+                        return Err(
+                            Exit::Usage.because("expected a size, or `mem_relative FACTOR`")
+                        );
+                    }
                 };
                 output.banner(&format!("Setting disk free limit to {limit}"));
                 client.put(&["watermarks"], &json!({"disk_free_limit": limit}))?;
@@ -153,15 +157,16 @@ fn amount(word: &str) -> Value {
 fn drain(context: &Context, grace: Duration) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     let are_gone = || Ok(field(&client.get(&["maintenance"])?, "connections") == 0);
-    output.banner("Refusing new clients");
+    output.banner("Refusing new connections");
     client.put(&["maintenance"], &json!({"close_connections": false}))?;
     poll(grace, are_gone)?;
     output.banner("Closing connections");
     client.put(&["maintenance"], &json!({"close_connections": true}))?;
     if !poll(context.timeout, are_gone)? {
-        return Err(Exit::Timeout.because("connections are still closing; the drain goes on"));
+        return Err(Exit::Timeout
+            .because("timed out waiting for connections to close; the server is still draining"));
     }
-    output.remark("Drained. `revive` or a restart ends that.");
+    output.remark("Drained. Run `revive` or restart the server to accept connections again.");
     Ok(())
 }
 
@@ -177,9 +182,11 @@ fn stop(context: &Context, waits: bool) -> Result<(), Error> {
     std::thread::spawn(move || sender.send(File::open(lock).and_then(|file| file.lock_shared())));
     freed
         .recv_timeout(context.timeout)
-        .map_err(|_| Exit::Timeout.because("the server is still stopping"))?
+        .map_err(|_| Exit::Timeout.because("timed out waiting for the server to stop"))?
         .map_err(|error| {
-            Exit::Unavailable.because(format!("it stops, and cannot be waited for: {error}"))
+            Exit::Unavailable.because(format!(
+                "the server is stopping, but waiting for it failed: {error}"
+            ))
         })
 }
 

@@ -18,61 +18,65 @@ use crate::output::{field, items, joined, text, warning};
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(crate) enum Verb {
-    /// Drop the messages that wait in a queue
+    /// Delete the ready messages of a queue
     PurgeQueue { queue: String },
     /// Delete a queue
     DeleteQueue {
         queue: String,
-        /// Only if it has no messages
+        /// Delete it only if it has no messages
         #[arg(long = "if-empty")]
         if_empty: bool,
-        /// Only if it has no consumers
+        /// Delete it only if it has no consumers
         #[arg(long = "if-unused")]
         if_unused: bool,
     },
-    /// Publish captured messages again
+    /// Republish messages captured as unroutable
     ///
-    /// For the queue behind an alternate exchange, once the bindings are mended: each
-    /// message goes to the exchange that it was published to, with its routing key.
-    /// What still reaches no queue stays, and the exit code is 65.
+    /// Use it on the queue bound to an alternate exchange, after fixing the bindings.
+    /// Each message is republished to its original exchange with its routing key.
+    /// Messages that are still unroutable stay in the queue, and the exit code is 65.
     #[command(verbatim_doc_comment)]
     ReplayQueue {
         queue: String,
-        /// So many at most [default: all that are there]
+        /// Maximum number of messages [default: all]
         #[arg(long, value_name = "N")]
         count: Option<u64>,
     },
     /// Close a connection
     CloseConnection {
-        /// As in `list_connections name`
+        /// Connection name, as shown by `list_connections name`
         name: String,
-        /// What its client is told
+        /// Reason sent to the client
         reason: String,
     },
     /// Close the connections of a virtual host
     CloseAllConnections {
-        /// What their clients are told
+        /// Reason sent to the clients
         reason: String,
-        /// Of all virtual hosts
+        /// Close those of all virtual hosts
         #[arg(long)]
         global: bool,
-        /// So many at most; 0 is all
+        /// Close at most N; 0 closes all
         #[arg(long, value_name = "N", default_value_t = 0)]
         limit: usize,
-        /// Milliseconds between two
+        /// Pause after each one, in milliseconds
         #[arg(long = "per-connection-delay", value_name = "MS", default_value_t = 0)]
         delay_ms: u64,
     },
     /// Close the connections of a user
-    CloseAllUserConnections { user: String, reason: String },
-    /// Write all but the messages as JSON
+    CloseAllUserConnections {
+        user: String,
+        /// Reason sent to the clients
+        reason: String,
+    },
+    /// Export definitions as JSON
     ExportDefinitions {
-        /// - is standard output
+        /// Output file; - for standard output
         file: PathBuf,
     },
-    /// Read definitions, all of them or nothing
+    /// Import definitions; on an error, import nothing
     ImportDefinitions {
-        /// - is standard input
+        /// Input file; - for standard input
         #[arg(default_value = "-")]
         file: PathBuf,
     },
@@ -169,10 +173,10 @@ fn replay(context: &Context, queue: &str, count: Option<u64>) -> Result<(), Erro
     let reasons = [
         (
             "unroutable",
-            "still reach no queue, or would come back to this one (`menzil explain route` says why)",
+            "are still unroutable or would return to this queue (see `menzil explain route`)",
         ),
         ("refused", "were refused"),
-        ("denied", "are not this user's to publish"),
+        ("denied", "may not be published by this user"),
     ];
     let reasons = reasons
         .into_iter()
@@ -184,7 +188,7 @@ fn replay(context: &Context, queue: &str, count: Option<u64>) -> Result<(), Erro
     .as_str()
     {
         "" => Ok(()),
-        reasons => Err(Exit::Data.because(format!("{reasons}; they stay"))),
+        reasons => Err(Exit::Data.because(format!("{reasons}; they remain in the queue"))),
     }
 }
 

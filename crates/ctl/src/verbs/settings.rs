@@ -11,40 +11,40 @@ use crate::error::{Error, Exit, Found as _};
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(crate) enum Verb {
-    /// Add a virtual host, unless it is there
+    /// Add a virtual host if it does not exist
     AddVhost(Metadata),
-    /// Change what is said of a virtual host
+    /// Change the metadata of a virtual host
     UpdateVhostMetadata(Metadata),
-    /// Delete a virtual host with all in it
+    /// Delete a virtual host and everything in it
     DeleteVhost { name: String },
     /// Copy messages to amq.rabbitmq.trace
     TraceOn,
-    /// Stop copying to amq.rabbitmq.trace
+    /// Stop copying messages to amq.rabbitmq.trace
     TraceOff,
-    /// Set a policy
+    /// Create or replace a policy
     SetPolicy(Policy),
-    /// Clear a policy
+    /// Delete a policy
     ClearPolicy { name: String },
-    /// Set a policy that bounds the others
+    /// Create or replace an operator policy
     SetOperatorPolicy(Policy),
-    /// Clear an operator policy
+    /// Delete an operator policy
     ClearOperatorPolicy { name: String },
     /// Replace the limits of a virtual host
     SetVhostLimits {
-        /// Such as '{"max-connections": 100, "max-queues": 1000}'
+        /// JSON, such as '{"max-connections": 100, "max-queues": 1000}'
         #[arg(value_parser = parse_limits)]
         definition: Map<String, Value>,
     },
     /// Clear the limits of a virtual host
     ClearVhostLimits,
-    /// Set limits of a user
+    /// Set a user's limits
     SetUserLimits {
         user: String,
-        /// Such as '{"max-connections": 10, "max-channels": 100}'
+        /// JSON, such as '{"max-connections": 10, "max-channels": 100}'
         #[arg(value_parser = parse_limits)]
         definition: Map<String, Value>,
     },
-    /// Clear a limit of a user, or all
+    /// Clear one or all of a user's limits
     ClearUserLimits {
         user: String,
         #[arg(value_parser = ["max-connections", "max-channels", "all"])]
@@ -52,37 +52,42 @@ pub(crate) enum Verb {
     },
     /// Set a parameter of a virtual host
     SetParameter {
+        /// Component, such as vhost-limits
         component: String,
         name: String,
-        /// JSON
+        /// JSON value
         #[arg(value_parser = parse_json)]
         value: Value,
     },
     /// Clear a parameter of a virtual host
-    ClearParameter { component: String, name: String },
-    /// Set a parameter of the server
+    ClearParameter {
+        /// Component, such as vhost-limits
+        component: String,
+        name: String,
+    },
+    /// Set a global parameter
     SetGlobalParameter {
         name: String,
-        /// JSON
+        /// JSON value
         #[arg(value_parser = parse_json)]
         value: Value,
     },
-    /// Clear a parameter of the server
+    /// Clear a global parameter
     ClearGlobalParameter { name: String },
-    /// Set the name that clients are told
+    /// Set the cluster name reported to clients
     SetClusterName { name: String },
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Metadata {
     name: String,
-    /// What it is for
+    /// Description of the virtual host
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
-    /// Words with commas between
+    /// Comma-separated tags
     #[arg(long)]
     tags: Option<String>,
-    /// Of queues that name none
+    /// Type of queues declared without one
     #[arg(long, value_name = "TYPE")]
     default_queue_type: Option<String>,
 }
@@ -227,7 +232,7 @@ fn change_limits(
     // Each of a user's is a request of its own, and a mistake is to leave none half done.
     if let Some(limit) = new.keys().find(|limit| !known.contains(&limit.as_str())) {
         return Err(Exit::Unavailable.because(format!(
-            "a {owner} has no limit {limit:?}, but {}",
+            "unknown {owner} limit {limit:?}; the limits are {}",
             known.join(" and ")
         )));
     }
@@ -253,5 +258,5 @@ fn change_limits(
 fn parse_limits(text: &str) -> Result<Map<String, Value>, String> {
     let limits = parse_json(text)?.as_object().cloned();
     let limits = limits.filter(|limits| limits.values().all(Value::is_i64));
-    limits.ok_or_else(|| "it is to be an object of whole numbers".to_owned())
+    limits.ok_or_else(|| "must be a JSON object with integer values".to_owned())
 }

@@ -12,19 +12,19 @@ use crate::output::{field, items, text};
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(crate) enum Verb {
-    /// Add a user, who may do nothing yet
+    /// Add a user with no tags or permissions
     AddUser {
         #[command(flatten)]
         login: Login,
-        /// PASSWORD is RabbitMQ's SHA-256 hash of it
+        /// PASSWORD is a RabbitMQ SHA-256 password hash
         #[arg(long = "pre-hashed-password")]
         is_hashed: bool,
     },
-    /// Delete a user, and close its connections
+    /// Delete a user and close its connections
     DeleteUser { user: String },
-    /// Give a user another password
+    /// Change a user's password
     ChangePassword(Login),
-    /// Let no password work for a user
+    /// Disable password login for a user
     ClearPassword { user: String },
     /// Check a user's password
     AuthenticateUser(Login),
@@ -34,25 +34,26 @@ pub(crate) enum Verb {
         /// administrator, monitoring, policymaker, management
         tags: Vec<String>,
     },
-    /// Let a user into a virtual host
+    /// Set a user's permissions in a virtual host
     SetPermissions(Permissions),
-    /// Let a user into all virtual hosts
+    /// Set a user's permissions in all virtual hosts
     SetPermissionsGlobally(Permissions),
-    /// Keep a user out of a virtual host
+    /// Revoke a user's access to a virtual host
     ClearPermissions { user: String },
-    /// Bound a user's routing keys
+    /// Restrict the routing keys a user may use
     SetTopicPermissions {
         user: String,
-        /// A topic exchange
+        /// Topic exchange
         exchange: String,
-        /// Regular expression: keys to publish with
+        /// Regular expression for routing keys the user may publish with
         write: String,
-        /// Regular expression: keys to bind with
+        /// Regular expression for binding keys the user may bind with
         read: String,
     },
-    /// Lift the bounds of a user's routing keys
+    /// Remove a user's topic permissions
     ClearTopicPermissions {
         user: String,
+        /// Topic exchange [default: all]
         exchange: Option<String>,
     },
 }
@@ -60,7 +61,7 @@ pub(crate) enum Verb {
 #[derive(Debug, Args)]
 pub(crate) struct Login {
     user: String,
-    /// Asked for, or read from standard input, if left out
+    /// If omitted, prompted for or read from standard input
     #[arg(value_name = "PASSWORD")]
     secret: Option<String>,
 }
@@ -68,11 +69,11 @@ pub(crate) struct Login {
 #[derive(Debug, Args)]
 pub(crate) struct Permissions {
     user: String,
-    /// Regular expression: names to declare and delete
+    /// Regular expression for names the user may declare and delete
     configure: String,
-    /// Regular expression: names to publish to
+    /// Regular expression for names the user may publish to
     write: String,
-    /// Regular expression: names to consume from
+    /// Regular expression for names the user may consume from
     read: String,
 }
 
@@ -161,7 +162,7 @@ impl Login {
         }
         context
             .output
-            .remark("Done. `set_permissions` lets the user into a virtual host.");
+            .remark("Done. Use `set_permissions` to grant the user access to a virtual host.");
         Ok(())
     }
 

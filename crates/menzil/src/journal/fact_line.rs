@@ -26,7 +26,7 @@ pub(crate) fn fact_line(class: Option<Class>, payload: &[u8]) -> String {
     let class = class.or_else(|| fact.as_ref().ok().map(Fact::class));
     let text = match &fact {
         Ok(fact) => describe(fact),
-        Err(error) => format!("does not read: {error}"),
+        Err(error) => format!("cannot be decoded: {error}"),
     };
     let class = class.map_or("unknown", class_word);
     format!("{class} {} bytes {text}", payload.len())
@@ -452,6 +452,6 @@ mod tests {
         };
         assert_eq!(line(&settled), "Settled queue=3 acknowledged=1..4,6");
         let unreadable = fact_line(Some(Class::Message), &[0xff, 0xff]);
-        assert!(unreadable.starts_with("message 2 bytes does not read"));
+        assert!(unreadable.starts_with("message 2 bytes cannot be decoded"));
     }
 }

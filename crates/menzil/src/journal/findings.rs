@@ -41,7 +41,7 @@ pub(crate) fn describe(
         tell(line.clone());
     }
     for damage in &report.harmless {
-        tell(format!("{damage}; no record is lost by it"));
+        tell(format!("{damage}; no record is lost"));
     }
     for quarantined in &report.quarantined {
         tell(damaged(quarantined, names, lost));
@@ -56,15 +56,15 @@ pub(crate) fn describe(
     }
     if !missing.is_empty() {
         tell(format!(
-            "effect: {} that queues need {} missing, gone with a file or taken out by a repair; \
-             what each held, a message or all of a transaction, is lost from every queue it \
-             was in. A server that starts names and drops it when it is due",
+            "effect: {} that queues need {} missing, lost with a file or removed by a repair. \
+             Each held a message or a whole transaction, which is lost from every queue it was \
+             in. The server logs and drops such a message when it is due for delivery",
             counted(missing.len() as u64, "record"),
             if missing.len() == 1 { "is" } else { "are" }
         ));
     }
     for refusal in &report.refusals {
-        tell(format!("keeps a server from starting: {refusal}"));
+        tell(format!("prevents the server from starting: {refusal}"));
     }
     for action in &report.actions {
         tell(format!("done: {action}"));
@@ -131,17 +131,16 @@ fn host(shard: ShardId, names: &VirtualHosts) -> String {
 fn effect(class: Class) -> &'static str {
     match class {
         Class::Topology => {
-            "of each damaged topology record an exchange, a queue with its messages, a binding, \
-             or the deletion of one is lost. A record whose class cannot be read, as in a \
+            "each damaged topology record loses an exchange, a queue with its messages, a \
+             binding, or the deletion of one. A record whose class cannot be read, as in a \
              truncated file, is listed as topology but may have been a message"
         }
         Class::Message => {
-            "of each damaged message record the message is lost, from every queue it was in, and \
-             all messages of it where it was a transaction; or, where the record held \
-             acknowledgements, their messages come once more. A server starts all the same and \
-             names it in its log"
+            "each damaged message record loses its message, or all messages of its transaction, \
+             from every queue. If the record held acknowledgements, their messages are \
+             redelivered. The server still starts, and logs the record"
         }
-        Class::Session => "of each damaged session record what a session kept is lost",
+        Class::Session => "each damaged session record loses part of an MQTT session's state",
     }
 }
 
@@ -181,13 +180,13 @@ mod tests {
             },
             position(3),
         ];
-        let lost = Lost::from([(position(1), "it still reads as a queue".to_owned())]);
+        let lost = Lost::from([(position(1), "it appears to be a queue".to_owned())]);
         let text = describe(&report, &missing, &names, &lost);
         for part in [
             "message record 1:12 of virtual host \"shop\" is damaged: damaged record header in",
             "message record 2:12 of shard 2 (name unknown) is damaged",
-            "it still reads as a queue",
-            "effect: of each damaged message record the message is lost",
+            "it appears to be a queue",
+            "effect: each damaged message record loses its message",
             "message records 1:12 to 1:13 of virtual host \"shop\" are missing",
             "message record 3:12 of shard 3 (name unknown) is missing",
             "effect: 3 records that queues need are missing",

@@ -110,7 +110,7 @@ impl Names {
                 format!("virtual host {}", names.join(" or "))
             }
             None if shard == ShardId::CATALOG => "users, permissions and parameters".to_owned(),
-            None => "a virtual host whose name is gone".to_owned(),
+            None => "virtual host name unknown".to_owned(),
         }
     }
 
@@ -129,7 +129,7 @@ impl Names {
             // Bodies are nobody's business who looks at structure.
             let texts = (class == Class::Topology).then(|| texts(payload))?;
             return (!texts.is_empty())
-                .then(|| format!("its bytes still have {}", texts.join(", ")));
+                .then(|| format!("its remaining bytes contain {}", texts.join(", ")));
         };
         if fact.class() != class {
             return None;
@@ -150,7 +150,7 @@ impl Names {
         } else {
             format!(" ({})", known.join(", "))
         };
-        Some(format!("it still reads as {}{known}", describe(&fact)))
+        Some(format!("it appears to be {}{known}", describe(&fact)))
     }
 }
 

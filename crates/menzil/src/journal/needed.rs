@@ -110,7 +110,9 @@ impl Replay for Needed {
     fn checkpoint(&mut self, shard: ShardId, index: u64, payload: &[u8]) -> Result<(), String> {
         let mut reader = Reader::new(payload);
         while !reader.is_empty() {
-            let bytes = reader.long_string().map_err(|_| "it ends early")?;
+            let bytes = reader
+                .long_string()
+                .map_err(|_| "the checkpoint is truncated")?;
             self.apply(shard, index, bytes, true)?;
         }
         Ok(())

@@ -30,7 +30,7 @@ pub(crate) fn stats(disk: &OsDisk) -> Result<String, OpenError> {
     // Writing to a string does not fail.
     let _ = writeln!(
         text,
-        "\n{} in use, {}, {} prepared, {} spare; the folder has {} bytes",
+        "\n{} in use, {}, {} prepared, {} spare; the directory holds {} bytes",
         counted((files.len() - cold) as u64, "segment"),
         counted(cold as u64, "cold file"),
         inspection.prepared,
@@ -56,7 +56,7 @@ pub(crate) fn stats(disk: &OsDisk) -> Result<String, OpenError> {
         let missing = counted(records - found, "needed record");
         let _ = writeln!(
             text,
-            "not there: {missing}; `menzil journal verify` names them"
+            "missing: {missing}; `menzil journal verify` lists them"
         );
     }
     Ok(text)
