@@ -18,12 +18,10 @@ mod space;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 
 use menzil_core::Refusal;
 use menzil_model::Escaped;
 use menzil_node::changes::ChangeError;
-use menzil_node::changes::unknown_vhost;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::{ShardDriver, Touched};
 
@@ -34,6 +32,9 @@ pub(crate) use file::PolicyParts;
 pub(crate) use import::import;
 pub(crate) use json::{json_of, table_of_fields};
 pub(crate) use plan::{OPERATOR_POLICY, Plan, policy_of};
+
+/// The size limit of a definitions file sent over HTTP.
+pub(crate) const CONTENT_BYTES_MAX: usize = 256 << 20;
 
 /// Why definitions were not imported: where the mistake is, and what.
 #[derive(Debug)]
@@ -146,15 +147,4 @@ pub fn finish(node: &Node, shard: &ShardDriver) {
 pub(crate) fn text_of(refusal: &Refusal, vhost: &str) -> String {
     let violation = menzil_amqp::refusal::violation(refusal, vhost.as_bytes());
     Escaped(&violation.text()).to_string()
-}
-
-/// The virtual host of who names none.
-pub(crate) fn slash() -> String {
-    "/".to_owned()
-}
-
-pub(crate) fn shard(node: &Node, vhost: &str) -> Result<Arc<ShardDriver>, String> {
-    node.shards
-        .get(vhost.as_bytes())
-        .ok_or_else(|| unknown_vhost(vhost))
 }

@@ -23,9 +23,12 @@ mod connections;
 mod consumers;
 mod control;
 mod definitions;
+mod delays;
 mod docs;
+mod effective;
 mod error;
 mod exchanges;
+mod explain;
 mod fields;
 mod figures;
 mod health;
@@ -51,6 +54,7 @@ mod serve;
 mod sessions;
 mod slots;
 mod socket;
+mod stats;
 mod stream;
 mod survey;
 mod users;
@@ -105,6 +109,10 @@ pub fn router(admin: &Admin) -> Router {
         connections::routes(),
         consumers::routes(),
         control::routes(),
+        delays::routes(),
+        effective::routes(),
+        explain::routes(),
+        stats::routes(),
         exchanges::routes(),
         messages::routes(),
         mqtt_retained::routes(),

@@ -4,9 +4,7 @@
 #![expect(missing_docs, reason = "internal crate")]
 
 pub mod backup;
-mod control;
 pub mod definitions;
-mod delays;
 pub mod explain;
 mod history;
 pub mod http;

@@ -5,11 +5,12 @@ use menzil_core::{RoutingKeys, Topology};
 use menzil_model::{Name, Properties, Table};
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
+use utoipa::ToSchema;
 
 use crate::definitions::table_of_fields;
 
-/// A message, or many that differ in their keys.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+/// A message to explain, or several that differ only in their routing keys.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Question {
     /// The virtual host.
     pub vhost: String,
@@ -17,12 +18,15 @@ pub struct Question {
     pub exchange: String,
     /// Its routing key.
     pub key: String,
-    /// A routing key in each line, in place of `key`; before it may stand another exchange and a
-    /// tab. Empty lines and comments, which are `#` alone or before a space, have none.
+    /// One routing key per line, instead of `key`. A line may start with an exchange name and a
+    /// tab. Empty lines and comments (`#` alone, or `#` and a space) are ignored.
     pub keys: Option<String>,
-    /// Headers by name.
+    /// Headers, as pairs of name and value.
+    #[serde(default)]
+    #[schema(value_type = Vec<Vec<Object>>)]
     pub headers: Vec<(String, Json)>,
-    /// Further routing keys.
+    /// Additional routing keys, as in the `CC` header.
+    #[serde(default)]
     pub cc: Vec<String>,
     /// The `message_id` property.
     pub message_id: Option<String>,
@@ -38,7 +42,7 @@ impl Question {
         let message = self.message()?;
         RoutingKeys::new(name_of(&self.key)?.as_bytes(), &message.properties())
             .map(drop)
-            .map_err(|_| "--header CC and BCC are lists: use --cc".to_owned())
+            .map_err(|_| "--header: CC and BCC must be lists; use --cc".to_owned())
     }
 
     pub(super) fn message(&self) -> Result<Message, String> {
@@ -103,7 +107,7 @@ impl Message {
         let (exchange, key) = (name_of(exchange)?, name_of(key)?);
         let properties = self.properties();
         let keys = RoutingKeys::new(key.as_bytes(), &properties)
-            .map_err(|_| "--header CC and BCC are lists: use --cc".to_owned())?;
+            .map_err(|_| "--header: CC and BCC must be lists; use --cc".to_owned())?;
         Ok(topology.explain(&exchange, &keys, &properties))
     }
 }

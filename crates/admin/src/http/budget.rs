@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 
 use super::error::ApiError;
 use super::quota::Quota;
-use crate::control::CONTENT_BYTES_MAX;
+use crate::definitions::CONTENT_BYTES_MAX;
 
 /// Of the process, as memory is.
 static BYTES: Semaphore = Semaphore::const_new(TOGETHER_BYTES_MAX);

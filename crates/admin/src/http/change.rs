@@ -4,7 +4,8 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use menzil_amqp::Code;
 use menzil_core::Request;
-use menzil_model::text_of;
+use menzil_model::{Escaped, text_of};
+use menzil_node::changes::unknown_vhost;
 use menzil_node::client::{Client, Failure};
 use menzil_node::driver::shard_driver::ShardDriver;
 
@@ -71,6 +72,20 @@ impl Change {
 /// 404 for what a request names beside its own object.
 pub(super) fn missing(reason: &str) -> ApiError {
     ApiError::new(StatusCode::NOT_FOUND, "not_found", reason)
+}
+
+/// The virtual host, or 404. The caller's access to it is not checked.
+pub(super) fn existing_shard(node: &Node, vhost: &str) -> Result<Arc<ShardDriver>, ApiError> {
+    let shard = node.shards.get(vhost.as_bytes());
+    shard.ok_or_else(|| missing(&unknown_vhost(vhost)))
+}
+
+/// 404 for a queue or exchange.
+pub(super) fn missing_object(kind: &str, name: &[u8], vhost: &str) -> ApiError {
+    let (name, vhost) = (Escaped(name), Escaped(vhost.as_bytes()));
+    missing(&format!(
+        "there is no {kind} '{name}' in virtual host '{vhost}'"
+    ))
 }
 
 impl From<Failure> for ApiError {

@@ -1,15 +1,68 @@
-//! `/api/control`: what Menzil's own commands ask.
+//! `/api/control/{question}`: aliases of other routes, kept for clients of 0.1.0.
+//!
+//! Arguments are in the body, and every refusal has the status 400. Add no operations here.
 
+use menzil_core::Object;
+use menzil_model::Name;
+
+use super::change::existing_shard;
 use super::prelude::*;
-use crate::control::{self, CONTENT_BYTES_MAX};
+use super::survey::extend;
+use super::{delays, effective, explain, stats};
+use crate::definitions::{self, CONTENT_BYTES_MAX, PolicyParts};
+use crate::policies;
 
 pub(super) fn routes() -> Routes {
     Routes::default().routes(routes!(ask))
 }
 
-/// What `menzil stats`, `explain`, `delays`, `policy` and `definitions` ask.
+#[derive(Deserialize)]
+struct PolicyOf {
+    #[serde(default = "slash")]
+    vhost: String,
+    name: String,
+    #[serde(default)]
+    operator: bool,
+    #[serde(flatten)]
+    parts: PolicyParts,
+}
+
+#[derive(Deserialize)]
+struct QueueOf {
+    #[serde(default = "slash")]
+    vhost: String,
+    queue: String,
+}
+
+#[derive(Deserialize)]
+struct EffectiveOf {
+    #[serde(default = "slash")]
+    vhost: String,
+    queue: Option<String>,
+    exchange: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct ListOf {
+    #[serde(default = "slash")]
+    vhost: String,
+    exchange: Option<String>,
+    #[serde(default)]
+    after: u64,
+    limit: Option<u64>,
+}
+
+#[derive(Deserialize)]
+struct CancelOf {
+    #[serde(default = "slash")]
+    vhost: String,
+    exchange: String,
+    ids: Vec<u64>,
+}
+
+/// Aliases of the routes for statistics, routing, policies, imports and delayed messages.
 ///
-/// Questions and answers may change with a release: scripts use those commands with `--json`.
+/// Kept for clients of 0.1.0. Use those routes instead.
 #[utoipa::path(post, path = "/api/control/{question}", tag = "node")]
 async fn ask(
     State(node): State<Arc<Node>>,
@@ -18,16 +71,91 @@ async fn ask(
     query: Query,
     request: axum::extract::Request,
 ) -> Reply {
-    let content = read_body(&node, request, CONTENT_BYTES_MAX).await?;
+    let body = read_body(&node, request, CONTENT_BYTES_MAX).await?;
     blocking(move || {
-        let answer = control::answer(
-            &node,
-            &caller.identity.name,
-            &question,
-            query.text("vhost"),
-            &content,
-        );
-        ok(&answer.map_err(ApiError::bad_request)?)
+        let answer = answer(&node, &caller, &question, &query, &body);
+        ok(&answer.map_err(ApiError::into_bad_request)?)
     })
     .await
+}
+
+fn answer(
+    node: &Node,
+    caller: &Caller,
+    operation: &str,
+    query: &Query,
+    body: &[u8],
+) -> Result<Value, ApiError> {
+    match operation {
+        "stats" => Ok(crate::stats::all(node)),
+        "queue" => read(body).and_then(|of: QueueOf| stats::of_queue(node, &of.vhost, &of.queue)),
+        "explain" => explain::of(node, &read(body)?),
+        "policies" => {
+            let all = node.shards.all().flat_map(|shard| {
+                shard.policies().into_iter().map(move |policy| {
+                    let mut shown = policies::json(&shard.name, &policy);
+                    extend(&mut shown, json!({ "operator": policy.is_operator }));
+                    shown
+                })
+            });
+            Ok(json!({ "policies": all.collect::<Vec<_>>() }))
+        }
+        "set-policy" => {
+            let of: PolicyOf = read(body)?;
+            let shard = existing_shard(node, &of.vhost)?;
+            let set = policies::set(node, &shard, (&of.name, of.operator), &of.parts);
+            Ok(json!({ "set": super::policies::described(&shard, set)? }))
+        }
+        "clear-policy" => {
+            let of: PolicyOf = read(body)?;
+            if policies::clear(
+                node,
+                &*existing_shard(node, &of.vhost)?,
+                (&of.name, of.operator),
+            ) {
+                return Ok(json!({ "cleared": of.name }));
+            }
+            let kind = if of.operator { "operator " } else { "" };
+            Err(ApiError::bad_request(format_args!(
+                "there is no {kind}policy {:?} in virtual host {:?}",
+                of.name, of.vhost
+            )))
+        }
+        "effective" => {
+            let of: EffectiveOf = read(body)?;
+            let object = match (of.queue, of.exchange) {
+                (Some(name), None) => Object::Queue(Name::cut(name.as_bytes())),
+                (None, Some(name)) => Object::Exchange(Name::cut(name.as_bytes())),
+                _ => return Err(ApiError::bad_request("name a queue or an exchange")),
+            };
+            effective::of(node, &of.vhost, &object)
+        }
+        "import" => {
+            let parsed = definitions::parse(body, query.text("vhost"))?;
+            let by = &caller.identity.name;
+            Ok(json!(definitions::import(
+                node,
+                by,
+                parsed,
+                &mut |_, _| ()
+            )?))
+        }
+        "delays" => read(body).and_then(|of: ListOf| {
+            delays::page(node, &of.vhost, of.exchange.as_deref(), of.after, of.limit)
+        }),
+        "cancel-delays" => read(body)
+            .and_then(|of: CancelOf| delays::cancel_all(node, &of.vhost, &of.exchange, &of.ids)),
+        _ => Err(ApiError::bad_request(format_args!(
+            "ask for stats, queue, explain, policies, set-policy, clear-policy, effective, import, \
+             delays or cancel-delays, not {operation:?}"
+        ))),
+    }
+}
+
+fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, ApiError> {
+    serde_json::from_slice(body).map_err(ApiError::bad_request)
+}
+
+fn slash() -> String {
+    "/".to_owned()
 }

@@ -12,9 +12,8 @@ use tokio::sync::mpsc;
 
 use super::catalog::vhost_not_found;
 use super::prelude::*;
-use crate::control::CONTENT_BYTES_MAX;
 use crate::definitions::export::Export;
-use crate::definitions::{self, ImportError};
+use crate::definitions::{self, CONTENT_BYTES_MAX, ImportError};
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -26,24 +25,27 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(export_vhost, import_vhost))
 }
 
-/// Everything but messages, as RabbitMQ exports it.
+/// Exports all definitions in RabbitMQ's format.
 #[utoipa::path(get, path = "/api/definitions", tag = "definitions")]
 async fn export(State(node): State<Arc<Node>>, Administrator(caller): Administrator) -> Reply {
     blocking(move || ok(&Export::of_node(&node, &caller.identity.name))).await
 }
 
-/// Imports all of a file or nothing. With `?progress=true` the answer is lines of JSON.
-#[utoipa::path(post, path = "/api/definitions", tag = "definitions")]
+/// Imports definitions; on an error, imports nothing.
+#[utoipa::path(post, path = "/api/definitions", tag = "definitions", params(
+    ("progress" = Option<bool>, Query, description = "Respond with lines of JSON; the last is the result or the error"),
+    ("default_vhost" = Option<String>, Query, description = "Virtual host for objects that name none"),
+))]
 async fn import(
     State(node): State<Arc<Node>>,
     Administrator(caller): Administrator,
     query: Query,
     request: axum::extract::Request,
 ) -> Reply {
-    run(node, caller, None, query.flag("progress"), request).await
+    run(node, caller, None, query, request).await
 }
 
-/// Those of one virtual host.
+/// Exports the definitions of one virtual host.
 #[utoipa::path(get, path = "/api/definitions/{vhost}", tag = "definitions")]
 async fn export_vhost(
     State(node): State<Arc<Node>>,
@@ -57,7 +59,7 @@ async fn export_vhost(
     blocking(move || ok(&Export::of_vhost(&node, &caller.identity.name, &shard))).await
 }
 
-/// Imports into one virtual host, whichever the file names.
+/// Imports into this virtual host, regardless of those that the file names.
 #[utoipa::path(post, path = "/api/definitions/{vhost}", tag = "definitions")]
 async fn import_vhost(
     State(node): State<Arc<Node>>,
@@ -69,26 +71,27 @@ async fn import_vhost(
     node.shards
         .get(vhost.as_bytes())
         .ok_or_else(vhost_not_found)?;
-    run(node, caller, Some(vhost), query.flag("progress"), request).await
+    run(node, caller, Some(vhost), query, request).await
 }
 
 async fn run(
     node: Arc<Node>,
     caller: Caller,
     vhost: Option<String>,
-    tells: bool,
+    query: Query,
     request: axum::extract::Request,
 ) -> Reply {
     let bytes = read_body(&node, request, CONTENT_BYTES_MAX).await?;
+    let reports_progress = query.flag("progress");
     let import = move |progress: &mut dyn FnMut(u64, u64)| {
         let file = uploaded(&bytes).unwrap_or(&bytes);
         let parsed = match &vhost {
             Some(vhost) => definitions::parse_into(file, vhost),
-            None => definitions::parse(file, None),
+            None => definitions::parse(file, query.text("default_vhost")),
         };
         definitions::import(&node, &caller.identity.name, parsed?, progress)
     };
-    if !tells {
+    if !reports_progress {
         blocking(move || Ok(import(&mut |_, _| ())?)).await?;
         return no_content();
     }

@@ -33,6 +33,11 @@ impl ApiError {
         Self::new(StatusCode::BAD_REQUEST, "bad_request", reason)
     }
 
+    /// The same reason with the status 400.
+    pub(super) fn into_bad_request(self) -> Self {
+        Self::bad_request(self.reason)
+    }
+
     /// 404.
     pub(crate) fn not_found() -> Self {
         Self::new(StatusCode::NOT_FOUND, "Object Not Found", "Not Found")

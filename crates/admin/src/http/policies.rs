@@ -1,12 +1,13 @@
 //! `/api/policies` and `/api/operator-policies`.
 
-use menzil_core::PolicyMistake;
+use menzil_core::{PolicyMistake, PolicyReach};
+use menzil_model::fact::PolicyDefinition;
 use menzil_node::driver::shard_driver::ShardDriver;
 
 use super::change::Change;
 use super::fields::Rest;
 use super::prelude::*;
-use super::survey::{Survey, found};
+use super::survey::{Survey, extend, found};
 use crate::definitions::PolicyParts;
 use crate::policies;
 
@@ -24,13 +25,13 @@ type Named = Path<(String, String)>;
 
 #[derive(Deserialize, ToSchema)]
 struct NewPolicy {
-    /// A regular expression that names are to match.
+    /// A regular expression that selects queues and exchanges by name.
     #[schema(value_type = String)]
     pattern: Option<Value>,
     /// Keys such as `alternate-exchange` or `max-length`.
     #[schema(value_type = Object)]
     definition: Option<Value>,
-    /// Of those that match, the highest applies. Default 0.
+    /// Of the matching policies, the one with the highest priority applies. Default 0.
     #[schema(value_type = Option<i64>)]
     priority: Option<Value>,
     /// `all` (default), `exchanges`, `queues`, `classic_queues` or `quorum_queues`.
@@ -59,18 +60,22 @@ async fn show(_: Policymaker, survey: Survey, Path((_, name)): Named) -> Reply {
     survey.query.one(find(survey.shard()?, &name, false)?)
 }
 
-/// Sets a policy; the answer comes when it has reached every object.
+/// Creates or replaces a policy, and responds once it is applied.
+///
+/// With `?describe=true` the response is the policy, with `exchanges` and `queues` saying whether it
+/// can affect those, and errors omit RabbitMQ's wording.
 #[utoipa::path(put, path = "/api/policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy)]
 async fn put(
     _: Policymaker,
     change: Change,
     Path((_, name)): Named,
+    query: Query,
     Body(body): Body<NewPolicy>,
 ) -> Reply {
-    blocking(move || set(&change, &name, false, body)).await
+    blocking(move || set(&change, &name, false, &query, body)).await
 }
 
-/// Clears a policy.
+/// Deletes a policy.
 #[utoipa::path(delete, path = "/api/policies/{vhost}/{name}", tag = "policies")]
 async fn delete(_: Policymaker, change: Change, Path((_, name)): Named) -> Reply {
     blocking(move || clear(&change, &name, false)).await
@@ -94,18 +99,19 @@ async fn show_operators(_: Administrator, survey: Survey, Path((_, name)): Named
     survey.query.one(find(survey.shard()?, &name, true)?)
 }
 
-/// Sets an operator policy.
+/// Creates or replaces an operator policy. Takes `?describe=true` as a policy does.
 #[utoipa::path(put, path = "/api/operator-policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy)]
 async fn put_operators(
     _: Administrator,
     change: Change,
     Path((_, name)): Named,
+    query: Query,
     Body(body): Body<NewPolicy>,
 ) -> Reply {
-    blocking(move || set(&change, &name, true, body)).await
+    blocking(move || set(&change, &name, true, &query, body)).await
 }
 
-/// Clears an operator policy.
+/// Deletes an operator policy.
 #[utoipa::path(
     delete,
     path = "/api/operator-policies/{vhost}/{name}",
@@ -133,7 +139,7 @@ fn find(shard: &ShardDriver, name: &str, is_operator: bool) -> Result<Value, Api
     Ok(policies::json(&shard.name, &found(policy)?))
 }
 
-fn set(change: &Change, name: &str, is_operator: bool, body: NewPolicy) -> Reply {
+fn set(change: &Change, name: &str, is_operator: bool, query: &Query, body: NewPolicy) -> Reply {
     let parts = PolicyParts {
         pattern: body.pattern,
         apply_to: body.apply_to,
@@ -141,8 +147,28 @@ fn set(change: &Change, name: &str, is_operator: bool, body: NewPolicy) -> Reply
         definition: body.definition,
     };
     let is_new = find(&change.shard, name, is_operator).is_err();
-    policies::set(&change.node, &change.shard, (name, is_operator), &parts).map_err(invalid)?;
+    let set = policies::set(&change.node, &change.shard, (name, is_operator), &parts);
+    if query.flag("describe") {
+        return ok(&described(&change.shard, set)?);
+    }
+    set.map_err(invalid)?;
     created(is_new)
+}
+
+/// The policy and the kinds of object that it can affect, or its errors in plain words.
+pub(super) fn described(
+    shard: &ShardDriver,
+    set: Result<PolicyDefinition, Vec<PolicyMistake>>,
+) -> Result<Value, ApiError> {
+    let policy = set.map_err(|mistakes| {
+        let plain: Vec<String> = mistakes.into_iter().map(|mistake| mistake.plain).collect();
+        ApiError::bad_request(plain.join("; "))
+    })?;
+    let PolicyReach { exchanges, queues } = PolicyReach::of(&policy);
+    let mut shown = policies::json(&shard.name, &policy);
+    let more = json!({"operator": policy.is_operator, "exchanges": exchanges, "queues": queues});
+    extend(&mut shown, more);
+    Ok(shown)
 }
 
 /// Each in RabbitMQ's words, which tools look for, and in plain ones.

@@ -1,43 +1,79 @@
-//! What waits in exchanges that delay, for `menzil delays`.
+//! `/api/delays`: lists and cancels delayed messages.
 //!
-//! A page is listed with the shard held for one exchange at a time; routing keys are read from
-//! the journal after that. So what is due meanwhile may be listed, without its key.
+//! A page is listed with the shard locked for one exchange at a time, and routing keys are read from
+//! the journal afterwards. A message that becomes due in between is listed without its key.
 
 use menzil_base::log::{self, timestamp};
 use menzil_core::Delay;
 use menzil_model::fact::read_routing_key;
 use menzil_model::{Name, Sequence, text_of};
-use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::{ShardDriver, Touched};
-use serde::Deserialize;
-use serde_json::{Value, json};
 
-use crate::definitions::{shard, slash};
+use super::change::{existing_shard, missing};
+use super::prelude::*;
 
-/// Messages in one answer, but for those that are due at one place in several exchanges.
+/// Messages per page. Messages that share an ID in several exchanges may exceed it.
 const LISTED_MAX: usize = 1000;
 
-/// Messages that one question may cancel, and how many the shard is held for at once.
+/// Messages per cancel request, and per lock of the shard.
 const CANCELLED_MAX: usize = 10_000;
 const CANCELLED_AT_ONCE: usize = 100;
 
-#[derive(Deserialize)]
-pub(crate) struct ListOf {
-    #[serde(default = "slash")]
-    vhost: String,
-    exchange: Option<String>,
-    /// Only what comes behind the message of this number.
-    #[serde(default)]
-    after: u64,
-    limit: Option<usize>,
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(list))
+        .routes(routes!(cancel))
 }
 
-#[derive(Deserialize)]
-pub(crate) struct CancelOf {
-    #[serde(default = "slash")]
-    vhost: String,
-    exchange: String,
-    ids: Vec<u64>,
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Cancellation {
+    /// Up to 10,000 message IDs, as strings or numbers.
+    #[schema(value_type = Vec<String>)]
+    ids: Vec<Value>,
+}
+
+/// Delayed messages, in the order they are due.
+#[utoipa::path(get, path = "/api/delays/{vhost}", tag = "messages", params(
+    ("exchange" = Option<String>, Query, description = "List only this exchange"),
+    ("limit" = Option<u64>, Query, description = "Page size; 1000 by default and at most"),
+    ("after" = Option<String>, Query, description = "The `next` of the previous page"),
+), responses(
+    (status = 200, description = "`delays`, `next`, and the totals `waiting`, `waiting_bytes` and `refused`"),
+))]
+async fn list(
+    State(node): State<Arc<Node>>,
+    _: Administrator,
+    Path(vhost): Path<String>,
+    query: Query,
+) -> Reply {
+    let (after, limit) = (query.number("after")?.unwrap_or(0), query.number("limit")?);
+    blocking(move || {
+        ok(&page(
+            &node,
+            &vhost,
+            query.all("exchange").next(),
+            after,
+            limit,
+        )?)
+    })
+    .await
+}
+
+/// Cancels delayed messages, and responds once that is on disk.
+#[utoipa::path(post, path = "/api/delays/{vhost}/{exchange}/cancel", tag = "messages", request_body = Cancellation, responses(
+    (status = 200, description = "The IDs that were `cancelled`, and those that were `absent`"),
+))]
+async fn cancel(
+    State(node): State<Arc<Node>>,
+    _: Administrator,
+    Path((vhost, exchange)): Path<(String, String)>,
+    Body(body): Body<Cancellation>,
+) -> Reply {
+    let number = |id: &Value| id.as_u64().or_else(|| id.as_str()?.parse().ok());
+    let ids: Option<Vec<u64>> = body.ids.iter().map(number).collect();
+    let ids = ids.ok_or_else(|| ApiError::bad_request("ids: expected non-negative integers"))?;
+    blocking(move || ok(&cancel_all(&node, &vhost, &exchange, &ids)?)).await
 }
 
 struct Listed {
@@ -46,17 +82,24 @@ struct Listed {
     routing_key: Option<Name>,
 }
 
-pub(crate) fn list(node: &Node, asked: &ListOf) -> Result<Value, String> {
-    let shard = &shard(node, &asked.vhost)?;
+pub(super) fn page(
+    node: &Node,
+    vhost: &str,
+    exchange: Option<&str>,
+    after: u64,
+    limit: Option<u64>,
+) -> Result<Value, ApiError> {
+    let shard = &existing_shard(node, vhost)?;
     let mut exchanges = shard.delays();
-    if let Some(name) = &asked.exchange {
+    if let Some(name) = exchange {
         exchanges.retain(|one| one.exchange.as_bytes() == name.as_bytes());
         if exchanges.is_empty() {
-            return Err(no_exchange(name, &asked.vhost));
+            return Err(no_exchange(name, vhost));
         }
     }
-    let limit = asked.limit.unwrap_or(LISTED_MAX).clamp(1, LISTED_MAX);
-    let after = Sequence(asked.after);
+    let limit = limit.and_then(|limit| usize::try_from(limit).ok());
+    let limit = limit.unwrap_or(LISTED_MAX).clamp(1, LISTED_MAX);
+    let after = Sequence(after);
     let mut listed: Vec<Listed> = Vec::new();
     for one in &exchanges {
         // One more than are shown tells whether there are more.
@@ -129,17 +172,24 @@ fn read_keys(node: &Node, shard: &ShardDriver, listed: &mut [Listed]) {
 }
 
 /// Cancels, and returns when that is on disk. Not for tasks.
-pub(crate) fn cancel(node: &Node, asked: &CancelOf) -> Result<Value, String> {
-    let shard = &shard(node, &asked.vhost)?;
-    if asked.ids.len() > CANCELLED_MAX {
-        return Err(format!("more than {CANCELLED_MAX} at once"));
+pub(super) fn cancel_all(
+    node: &Node,
+    vhost: &str,
+    name: &str,
+    ids: &[u64],
+) -> Result<Value, ApiError> {
+    let shard = &existing_shard(node, vhost)?;
+    if ids.len() > CANCELLED_MAX {
+        return Err(ApiError::bad_request(format_args!(
+            "ids: at most {CANCELLED_MAX} can be cancelled at once"
+        )));
     }
-    let exchange = asked.exchange.as_bytes();
+    let exchange = name.as_bytes();
     if shard.list_delays(exchange, Sequence(0), 0).is_none() {
-        return Err(no_exchange(&asked.exchange, &asked.vhost));
+        return Err(no_exchange(name, vhost));
     }
     let (mut cancelled, mut absent) = (Vec::new(), Vec::new());
-    for some in asked.ids.chunks(CANCELLED_AT_ONCE) {
+    for some in ids.chunks(CANCELLED_AT_ONCE) {
         let mut touched = Touched::new();
         let mut batch = shard.batch(node);
         for id in some {
@@ -155,8 +205,8 @@ pub(crate) fn cancel(node: &Node, asked: &CancelOf) -> Result<Value, String> {
         log::info(
             "delayed messages cancelled",
             &[
-                ("virtual_host", &asked.vhost),
-                ("exchange", &asked.exchange),
+                ("virtual_host", &vhost),
+                ("exchange", &name),
                 ("count", &cancelled.len()),
             ],
         );
@@ -164,6 +214,8 @@ pub(crate) fn cancel(node: &Node, asked: &CancelOf) -> Result<Value, String> {
     Ok(json!({ "cancelled": cancelled, "absent": absent }))
 }
 
-fn no_exchange(name: &str, vhost: &str) -> String {
-    format!("there is no exchange {name:?} that delays in virtual host {vhost:?}")
+fn no_exchange(name: &str, vhost: &str) -> ApiError {
+    missing(&format!(
+        "there is no delayed exchange {name:?} in virtual host {vhost:?}"
+    ))
 }

@@ -1,0 +1,33 @@
+//! `/api/stats`: the counters that `menzil stats` prints.
+
+use super::change::{existing_shard, missing_object};
+use super::prelude::*;
+use crate::stats;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(all))
+        .routes(routes!(queue))
+}
+
+/// Counters of the connections, the journal, and every virtual host and queue.
+#[utoipa::path(get, path = "/api/stats", tag = "node")]
+async fn all(State(node): State<Arc<Node>>, _: Administrator) -> Reply {
+    blocking(move || ok(&stats::all(&node))).await
+}
+
+/// Counters of one queue.
+#[utoipa::path(get, path = "/api/stats/queues/{vhost}/{name}", tag = "node")]
+async fn queue(
+    State(node): State<Arc<Node>>,
+    _: Administrator,
+    Path((vhost, name)): Path<(String, String)>,
+) -> Reply {
+    blocking(move || ok(&of_queue(&node, &vhost, &name)?)).await
+}
+
+pub(super) fn of_queue(node: &Node, vhost: &str, name: &str) -> Result<Value, ApiError> {
+    let queue = existing_shard(node, vhost)?.numbers_of(name.as_bytes());
+    let queue = queue.ok_or_else(|| missing_object("queue", name.as_bytes(), vhost))?;
+    Ok(stats::of_queue(&queue))
+}
