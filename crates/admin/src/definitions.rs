@@ -107,7 +107,7 @@ pub(crate) fn parse_into(bytes: &[u8], vhost: &str) -> Result<Parsed, ImportErro
 fn read(bytes: &[u8]) -> Result<File, ImportError> {
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
     if bytes.trim_ascii_start().first() == Some(&b'[') {
-        let what = "a JSON object is wanted here, as RabbitMQ exports it";
+        let what = "expected a JSON object, as exported by RabbitMQ";
         return Err(ImportError::new("line 1, column 1", what));
     }
     serde_json::from_slice(bytes).map_err(|error| {

@@ -61,7 +61,7 @@ pub(crate) fn of_server(node: &Node, question: &Question) -> Result<Answer, Stri
 
 fn no_virtual_host(vhost: &str, names: &[&str]) -> String {
     format!(
-        "no virtual host '{vhost}'; there is '{}'",
+        "no virtual host '{vhost}'; the virtual hosts are '{}'",
         names.join("', '")
     )
 }
@@ -102,7 +102,7 @@ fn many(
     let mut text = String::new();
     // Editors on Windows put it in front; no key begins with it.
     let lines = lines.strip_prefix('\u{feff}').unwrap_or(lines);
-    for line in lines.lines().filter(|line| !is_passed_over(line)) {
+    for line in lines.lines().filter(|line| !is_ignored(line)) {
         let (exchange, key) = line
             .split_once('\t')
             .unwrap_or((question.exchange.as_str(), line));
@@ -112,7 +112,7 @@ fn many(
         text += &text::line(&explanation, line, &question.vhost);
     }
     if count == 0 {
-        let failure = "there are no keys to check: a routing key in each line is wanted";
+        let failure = "no keys to check; expected one routing key per line";
         return Ok(Answer {
             failure: Some(failure.to_owned()),
             ..Answer::default()
@@ -130,7 +130,7 @@ fn many(
 
 /// Whether a line has no key: nothing, or a comment. A key that begins like one stands behind
 /// its exchange and a tab.
-fn is_passed_over(line: &str) -> bool {
+fn is_ignored(line: &str) -> bool {
     line.is_empty() || line == "#" || line.starts_with("# ")
 }
 
@@ -153,9 +153,9 @@ fn declared(plan: &Plan, vhost: &str) -> (Shard, Vec<String>) {
             shard.define(0, plain, &mut log, &mut effects).is_ok()
         });
         let what = if is_there {
-            "counts as a plain queue"
+            "is treated as a plain queue"
         } else {
-            "is left out"
+            "is ignored"
         };
         notes.push(format!("{place} {what}:\n  {why}"));
     }

@@ -154,7 +154,7 @@ def test_who_follows_a_killed_server_is_not_sent_to_its_log(node, tmp_path):
         follower.stdout.readline()
         server.kill9()
         said = follower.communicate(timeout=60)[1]
-        assert follower.returncode == 1 and "stopped or killed" in said and "what was copied can be restored" in said
+        assert follower.returncode == 1 and "stopped or killed" in said and "the data copied so far can be restored" in said
 
 
 @pytest.mark.parametrize("over_port", [False, True])

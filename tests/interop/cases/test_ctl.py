@@ -114,7 +114,7 @@ def test_an_import_says_what_it_passed_over(ctl):
             "parameters": [{"vhost": "/", "component": "shovel", "name": "s", "value": {}}]}
     done = subprocess.run([binary(), "ctl", "-q", "--data-dir", ctl.node.data, "import_definitions", "-p", "/"],
                           input=json.dumps(file), capture_output=True, text=True, check=True)
-    assert set(re.findall(r"passed over: (.*) \(1\)", done.stderr)) == {"queus", "users", "the vhost of objects", "parameters of shovel"}
+    assert set(re.findall(r"ignored: (.*) \(1\)", done.stderr)) == {"queus", "users", "the vhost of objects", "parameters of shovel"}
 
 
 def test_mistakes_are_told_with_their_fix(ctl):

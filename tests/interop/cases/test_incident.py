@@ -54,7 +54,7 @@ def test_the_42_minutes_are_noticed_captured_and_replayed(node, tmp_path, until)
     assert scene.scrapes[-1][DROPPED] == EACH_MINUTE
     scene.judge()
 
-    assert "420 still reach no queue" in ctl("replay_queue", "captured", code=65)
+    assert "420 are still unroutable" in ctl("replay_queue", "captured", code=65)
     ctl("declare", "binding", "source=biz.orders", "destination=biz.billing", "routing_key=orders.created")
     assert "1 replayed, 419 remain" in ctl("replay_queue", "captured", "--count", 1)
     assert "419 replayed, 0 remain" in ctl("replay_queue", "captured")

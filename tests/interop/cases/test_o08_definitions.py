@@ -148,7 +148,7 @@ def test_an_import_that_a_crash_cuts_short_is_finished_at_the_start(node, until)
         menzil.kill9()
     importer.close()
     menzil.start()
-    assert "finishing an import" in menzil.log_tail()
+    assert "finishing an interrupted definitions import" in menzil.log_tail()
     assert len(api.get("definitions")["queues"]) == count
     api.put("permissions/many/guest", {"configure": ".*", "write": "", "read": ""})
     api.delete(f"queues/many/{0:0250}")

@@ -69,7 +69,7 @@ pub fn carry_out(node: &Node, parsed: Option<Parsed>) -> Result<(), String> {
     if let Err(why) = finish_last(node, &Turn::take(node, &by)) {
         // On a full disk, which only a running server can drain.
         log::error(
-            "an import that was cut short is still not finished",
+            "cannot finish an interrupted definitions import",
             &[("why", &why.to_string())],
         );
         return Ok(());

@@ -94,4 +94,4 @@ fn encoded(key: &[u8], value: Value<'_>) -> Vec<u8> {
     field
 }
 
-const UNREADABLE: &str = "menzil_arguments is no field table in base64: leave it out";
+const UNREADABLE: &str = "menzil_arguments is not a base64-encoded field table; remove it";

@@ -183,7 +183,7 @@ impl<'de> Visitor<'de> for FileVisitor {
     type Value = File;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a JSON object, as RabbitMQ exports it")
+        f.write_str("a JSON object, as exported by RabbitMQ")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<File, A::Error> {

@@ -19,7 +19,7 @@ impl Ignored {
         Self {
             what,
             count,
-            why: "no section of that name is known",
+            why: "unknown section",
         }
     }
 
@@ -28,7 +28,7 @@ impl Ignored {
         Self {
             what: section.to_owned(),
             count,
-            why: "an import into one virtual host changes nothing outside it",
+            why: "an import into one virtual host does not change global definitions",
         }
     }
 
@@ -37,7 +37,7 @@ impl Ignored {
         Self {
             what: "the vhost of objects".to_owned(),
             count: 1,
-            why: "they name others, and were all put into the one that is imported into",
+            why: "they name other virtual hosts, and were imported into this one",
         }
     }
 
@@ -46,7 +46,7 @@ impl Ignored {
         Self {
             what: "users".to_owned(),
             count: 1,
-            why: "the settings decide about their passwords and tags",
+            why: "their passwords and tags are set in the configuration",
         }
     }
 
@@ -55,7 +55,7 @@ impl Ignored {
         Self {
             what: "objects".to_owned(),
             count: 1,
-            why: "a client took away what they need while the import ran",
+            why: "a client deleted something they depend on during the import",
         }
     }
 
@@ -63,10 +63,10 @@ impl Ignored {
     pub(super) fn parameter(component: &str) -> Self {
         let why = match component {
             "federation-upstream" | "federation-upstream-set" => {
-                "there is no federation yet; kept for exports"
+                "federation is not supported; kept for exports"
             }
-            "shovel" => "there are no shovels yet; kept for exports",
-            _ => "nothing here reads them; kept for exports",
+            "shovel" => "shovels are not supported; kept for exports",
+            _ => "unknown component; kept for exports",
         };
         Self {
             what: format!("parameters of {component}"),
@@ -80,16 +80,16 @@ impl Ignored {
         Self {
             what: section.to_owned(),
             count: 1,
-            why: "names that begin with amq. are the broker's own",
+            why: "names that start with amq. are reserved",
         }
     }
 
     /// A binding that there is without being made, or that leads to what is passed over.
     pub(super) fn binding(is_of_default: bool) -> Self {
         let why = if is_of_default {
-            "the default exchange has every queue by its name"
+            "bindings of the default exchange are implicit"
         } else {
-            "their queues are passed over"
+            "their queues are ignored"
         };
         Self {
             what: "bindings".to_owned(),

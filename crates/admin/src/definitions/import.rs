@@ -41,8 +41,9 @@ pub(crate) fn import(
 ) -> Result<Imported, ImportError> {
     let turn = Turn::take(node, by);
     // The catalog has room for one, and this one would make it forget the other.
-    finish_last(node, &turn)
-        .map_err(|why| ImportError::not_now(format!("an earlier import comes first: {why}")))?;
+    finish_last(node, &turn).map_err(|why| {
+        ImportError::not_now(format!("an interrupted import must finish first: {why}"))
+    })?;
     let mut draft = turn.draft();
     let mut imported = prepare(&mut draft, &mut parsed, |vhost, check| {
         Some(node.shards.get(vhost)?.look(check))
@@ -54,7 +55,7 @@ pub(crate) fn import(
     turn.commit(draft)?;
     for Ignored { what, count, why } in &imported.passed_over {
         log::info(
-            "definitions have something that is passed over",
+            "ignored entries in definitions",
             &[("what", what), ("count", count), ("why", why)],
         );
     }
@@ -70,7 +71,7 @@ pub(super) fn finish_last(node: &Node, turn: &Turn<'_>) -> Checked {
     let Some((_, objects)) = catalog.import.iter().next() else {
         return Ok(());
     };
-    log::info("finishing an import that was cut short", &[]);
+    log::info("finishing an interrupted definitions import", &[]);
     let mut parsed = parse(objects.as_bytes(), None)?;
     for (vhost, plan) in &mut parsed.plans {
         plan.give_types(catalog.vhost(vhost.as_bytes()).terms());
@@ -128,7 +129,7 @@ fn check(shard: &Shard, vhost: &str, plan: &Plan, terms: VirtualHostTerms) -> Ch
             let (number, refusal) = *refused;
             let mut text = text_of(&refusal, vhost);
             if matches!(refusal, Refusal::Inequivalent { .. }) {
-                text.push_str("; delete it first, or let the file say what is there");
+                text.push_str("; delete it first, or change the file to match it");
             }
             ImportError::new(plan.place(number), text)
         })
@@ -172,7 +173,7 @@ fn declare_all(
     if let Err(why) = turn.commit(draft) {
         // Everything is declared, so the import has succeeded.
         log::warn(
-            "the finished import is not marked as such, and the next start or import repeats it",
+            "cannot mark the definitions import as finished; the next start or import repeats it",
             &[("why", &why.to_string())],
         );
     }
@@ -192,7 +193,7 @@ fn declare(
     let all: Vec<Definition<'_>> = plan.definitions.iter().collect();
     for some in all.chunks(OBJECTS_AT_ONCE) {
         if *node.stopping.borrow() {
-            let why = "the server stops; the next start finishes the import";
+            let why = "the server is shutting down; the import will finish at the next start";
             return Err(ImportError::not_now(why.to_owned()));
         }
         let mut touched = Touched::new();

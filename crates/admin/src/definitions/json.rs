@@ -18,12 +18,12 @@ pub(crate) fn table_of_fields<'a>(
     let mut content = Vec::new();
     for (key, value) in fields {
         if key.len() > menzil_model::Name::BYTES_MAX {
-            return Err(format!("the key {key:?} has more than 255 bytes"));
+            return Err(format!("the key {key:?} is longer than 255 bytes"));
         }
         content.put_short_string(key.as_bytes());
         write_json(&mut content, value).map_err(|what| format!("{key}: {what}"))?;
     }
-    Table::copy_from(&content).map_err(|_| "it is nested too deep".to_owned())
+    Table::copy_from(&content).map_err(|_| "the value is nested too deeply".to_owned())
 }
 
 /// A JSON value as the content of one field: an owner for what [`Value`] borrows.
@@ -31,7 +31,7 @@ pub(crate) fn field_of(value: &Json) -> Result<Table, String> {
     let mut content = Vec::new();
     content.put_short_string(b"");
     write_json(&mut content, value)?;
-    Table::copy_from(&content).map_err(|_| "it is nested too deep".to_owned())
+    Table::copy_from(&content).map_err(|_| "the value is nested too deeply".to_owned())
 }
 
 fn write_json(out: &mut Vec<u8>, value: &Json) -> Result<(), String> {

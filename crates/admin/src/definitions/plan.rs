@@ -130,8 +130,8 @@ impl Plans {
             error(
                 place,
                 name,
-                "it names no virtual host: an export of a single one does not; add \"vhost\", or \
-                 import it with --vhost",
+                "no virtual host is given, as in an export of a single virtual host; add \"vhost\", \
+                 or import with --vhost",
             )
         })?;
         Ok(self.plans.entry(vhost).or_default())
@@ -251,7 +251,7 @@ impl Plans {
             }
             other => {
                 let what =
-                    format!("destination_type is {other:?}: it must be \"queue\" or \"exchange\"");
+                    format!("destination_type is {other:?}, but must be \"queue\" or \"exchange\"");
                 return Err(error(place, &between, what));
             }
         }
@@ -274,7 +274,8 @@ fn error(Place(list, number): Place, name: &str, what: impl Into<String>) -> Imp
 
 fn name_of(place: Place, name: &str) -> Result<Name, ImportError> {
     let shown: String = name.chars().take(32).collect();
-    Name::new(name.as_bytes()).ok_or_else(|| error(place, &shown, "it has more than 255 bytes"))
+    Name::new(name.as_bytes())
+        .ok_or_else(|| error(place, &shown, "the name is longer than 255 bytes"))
 }
 
 fn arguments_of(
@@ -297,9 +298,9 @@ fn imported_policy(
         let keys = parts.definition.as_ref().and_then(Json::as_object);
         let has = |prefix| keys.is_some_and(|all| all.keys().any(|key| key.starts_with(prefix)));
         let fix = if has("ha-") {
-            "; queues are not mirrored: remove the ha-* keys, and a policy that has no others"
+            "; queue mirroring is not supported: remove the ha-* keys, and any policy that is then empty"
         } else if has("federation-") {
-            "; there is no federation yet: remove the federation-* keys, and a policy that has no others"
+            "; federation is not supported: remove the federation-* keys, and any policy that is then empty"
         } else {
             ""
         };

@@ -63,13 +63,13 @@ pub(super) fn refusal(refusal: &Refusal, similar: &[Name], vhost: &str) -> Strin
         let similar: Vec<String> = similar.iter().map(|name| format!("'{name}'")).collect();
         let similar = match similar.as_slice() {
             [] => String::new(),
-            [one] => format!("; is {one} meant?"),
-            more => format!("; is one of these meant: {}?", more.join(", ")),
+            [one] => format!("; did you mean {one}?"),
+            more => format!("; did you mean one of {}?", more.join(", ")),
         };
         return format!("there is no exchange '{name}' in virtual host '{vhost}'{similar}");
     }
     if let Refusal::InternalExchange(name) = refusal {
-        return format!("exchange '{name}' is internal: nobody can publish to it");
+        return format!("exchange '{name}' is internal, so clients cannot publish to it");
     }
     format!("the message would be refused: {refusal:?}")
 }

@@ -59,7 +59,7 @@ pub(crate) enum Verb {
         /// Close at most N; 0 closes all
         #[arg(long, value_name = "N", default_value_t = 0)]
         limit: usize,
-        /// Pause after each one, in milliseconds
+        /// Pause after each connection
         #[arg(long = "per-connection-delay", value_name = "MS", default_value_t = 0)]
         delay_ms: u64,
     },

@@ -51,9 +51,9 @@ The message reaches 4 queues: audit, email, eu-billing, push
     );
     assert_eq!(code, 0);
     for note in [
-        "note: exchanges[7] \"jms\" is left out:\n  exchange type 'x-jms-topic'",
-        "note: queues[5] \"log\" counts as a plain queue:\n  argument",
-        "note: bindings[18] \"jms -> push\" is left out:\n  no exchange 'jms'",
+        "note: exchanges[7] \"jms\" is ignored:\n  exchange type 'x-jms-topic'",
+        "note: queues[5] \"log\" is treated as a plain queue:\n  argument",
+        "note: bindings[18] \"jms -> push\" is ignored:\n  no exchange 'jms'",
     ] {
         assert!(err.contains(note), "{err}");
     }
@@ -111,10 +111,10 @@ fn a_misspelt_exchange() {
     for (name, told) in [
         (
             "order",
-            "there is no exchange 'order' in virtual host '/'; is 'orders' meant?",
+            "there is no exchange 'order' in virtual host '/'; did you mean 'orders'?",
         ),
-        ("biz.odrers", "in virtual host '/'; is 'biz.orders' meant?"),
-        ("amq.headrs", "in virtual host '/'; is 'amq.headers' meant?"),
+        ("biz.odrers", "in virtual host '/'; did you mean 'biz.orders'?"),
+        ("amq.headrs", "in virtual host '/'; did you mean 'amq.headers'?"),
         (
             "far.away",
             "there is no exchange 'far.away' in virtual host '/'\n",
@@ -126,7 +126,7 @@ fn a_misspelt_exchange() {
     }
     let (_, out, _) = explain(&["--keys", "-"], "plan\tk\n");
     let told =
-        "LOST  plan\\tk: there is no exchange 'plan' in virtual host '/'; is 'plain' meant?\n";
+        "LOST  plan\\tk: there is no exchange 'plan' in virtual host '/'; did you mean 'plain'?\n";
     assert_eq!(out, told);
 }
 
@@ -214,7 +214,7 @@ fn a_file_of_keys_begins_where_its_mark_ends_and_has_one_key_at_least() {
         let (code, out, err) = explain(&words, nothing);
         assert_eq!((code, out.as_str()), (1, ""));
         assert!(err.ends_with(
-            "menzil: there are no keys to check: a routing key in each line is wanted\n"
+            "menzil: no keys to check; expected one routing key per line\n"
         ));
     }
 }
@@ -246,17 +246,17 @@ fn what_cannot_be_asked_is_refused() {
         (
             &["--vhost", "nope"],
             1,
-            "no virtual host 'nope'; there is '/'",
+            "no virtual host 'nope'; the virtual hosts are '/'",
         ),
-        (&["--header", "h"], 2, "NAME=VALUE or NAME:=JSON is wanted"),
-        (&["--header", "h:=x"], 2, "after := comes a JSON value"),
+        (&["--header", "h"], 2, "expected NAME=VALUE or NAME:=JSON"),
+        (&["--header", "h:=x"], 2, "expected a JSON value after :="),
         (&["--header", "CC=x"], 2, "use --cc"),
         (
             &["--property", "app_id=x"],
             2,
-            "message_id, correlation_id and timestamp only",
+            "only message_id, correlation_id and timestamp",
         ),
-        (&["--property", "timestamp=x"], 2, "not whole seconds"),
+        (&["--property", "timestamp=x"], 2, "must be an integer number of seconds"),
         (&["--key", "k", "--keys", "-"], 2, "cannot be used with"),
         (&["--keys", "no/such/file"], 1, "no/such/file"),
     ] {

@@ -58,13 +58,13 @@ fn a_damaged_message_of_the_tail_is_named_at_the_start_and_alone_is_gone() {
     damage(dir.path(), b"message-to-find");
     let verify = run(&["journal", "verify", dir.path().to_str().unwrap()]);
     assert_eq!(verify.status.code(), Some(1));
-    assert!(text(&verify.stderr).contains("a server starts on it all the same"));
+    assert!(text(&verify.stderr).contains("but the server can start"));
     let found = text(&verify.stdout);
     assert!(
         found.contains("of virtual host \"/\" is damaged"),
         "{found}"
     );
-    assert!(found.contains("effect: of each damaged message"), "{found}");
+    assert!(found.contains("effect: each damaged message"), "{found}");
     let lost = "routing-key=\"a-queue-to-find\" body-bytes=15 entries=1:3 (queue 1 is \"a-queue-to-find\")";
     assert!(found.contains(lost), "{found}");
     let server = Server::start(dir.path(), &[]);
@@ -111,7 +111,7 @@ fn what_a_queue_needs_of_what_was_taken_out_is_missed_until_it_was_due() {
         found.contains("of virtual host \"/\" is missing"),
         "{found}"
     );
-    assert!(found.contains("taken out by a repair"), "{found}");
+    assert!(found.contains("removed by a repair"), "{found}");
     assert!(!found.contains("no damage was found"), "{found}");
     let server = Server::start(dir.path(), &[]);
     assert_eq!(bodies(&server, 6), LEFT);
@@ -213,16 +213,16 @@ fn a_damaged_declaration_refuses_the_start_and_repair_lets_it_through() {
         "{error}"
     );
     let verify = run(&["journal", "verify", path]);
-    assert!(text(&verify.stderr).contains("no server starts on it"));
+    assert!(text(&verify.stderr).contains("the server cannot start"));
     assert!(text(&verify.stderr).contains("menzil journal repair"));
     let repair = run(&["journal", "repair", path]);
     let done = text(&repair.stdout);
     // The flipped bit is in its first letter; the rest tells who was lost.
     assert!(
-        done.contains("it still reads as QueueDeclared queue=1 name=\"`-queue-to-find\" durable"),
+        done.contains("it appears to be QueueDeclared queue=1 name=\"`-queue-to-find\" durable"),
         "{done}"
     );
-    assert!(done.contains("effect: of each damaged topology"), "{done}");
+    assert!(done.contains("effect: each damaged topology"), "{done}");
     assert!(done.contains("done: dropped"), "{done}");
     assert_eq!(repair.status.code(), Some(0), "{}", text(&repair.stderr));
     let server = Server::start(dir.path(), &[]);
@@ -292,7 +292,7 @@ fn a_checkpoint_with_both_copies_damaged_is_replaced_by_a_complete_log() {
     );
     assert!(!said.contains("no damage was found"), "{said}");
     assert!(
-        said.contains("a server starts on it all the same"),
+        said.contains("but the server can start"),
         "{said}"
     );
     let server = Server::start(dir.path(), &[]);
@@ -365,7 +365,7 @@ fn messages_below_the_checkpoint_whose_segment_is_gone_are_named_by_verify() {
             "message records 1:",
             "of virtual host \"/\" are missing",
             "records that queues need are missing",
-            "no server starts on it",
+            "the server cannot start",
         ] {
             assert!(said.contains(part), "{name}: {said}");
         }

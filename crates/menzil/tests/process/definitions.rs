@@ -84,11 +84,11 @@ fn a_file_is_imported_at_the_start_and_the_same_again_changes_nothing() {
         text(&again.stdout),
         "\
 0 new, 8 kept
-passed over: parameters of federation-upstream (1): there is no federation yet; kept for exports
-passed over: odd (2): no section of that name is known
-passed over: queues (1): names that begin with amq. are the broker's own
-passed over: bindings (1): the default exchange has every queue by its name
-passed over: bindings (1): their queues are passed over
+ignored: parameters of federation-upstream (1): federation is not supported; kept for exports
+ignored: odd (2): unknown section
+ignored: queues (1): names that start with amq. are reserved
+ignored: bindings (1): bindings of the default exchange are implicit
+ignored: bindings (1): their queues are ignored
 "
     );
     server.kill();
@@ -100,8 +100,8 @@ passed over: bindings (1): their queues are passed over
     let server = Server::start(&data, &["--definitions", &file]);
     assert_eq!(objects(path), [8, 1, 2, 2]);
     let (_, log) = server.stop();
-    assert!(log.contains("something that is passed over"), "{log}");
-    assert!(log.contains("there is no federation yet"), "{log}");
+    assert!(log.contains("ignored entries in definitions"), "{log}");
+    assert!(log.contains("federation is not supported"), "{log}");
 }
 
 /// An export of a virtual host whose queues are quorum queues unless they say something else.
@@ -167,7 +167,7 @@ const WRONG: [(&str, &str); 20] = [
     ("{", "line 1, column 1: EOF while parsing an object"),
     (
         "[]",
-        "line 1, column 1: a JSON object is wanted here, as RabbitMQ exports it",
+        "line 1, column 1: expected a JSON object, as exported by RabbitMQ",
     ),
     (
         r#"{"queues": [{"vhost": "/", "name": 5}]}"#,
@@ -175,7 +175,7 @@ const WRONG: [(&str, &str); 20] = [
     ),
     (
         r#"{"queues": [{"name": "q"}]}"#,
-        r#"queues[0] "q": it names no virtual host"#,
+        r#"queues[0] "q": no virtual host is given"#,
     ),
     (
         r#"{"queues": [{"vhost": "/", "name": "a"}, {"vhost": "/", "name": "q", "arguments": {"x-max-length": -1}}]}"#,
@@ -341,7 +341,7 @@ fn what_is_there_must_be_what_the_file_says() {
     for (content, told) in [
         (
             r#"{"queues": [{"name": "new"}, {"name": "q"}]}"#,
-            r#"queues[1] "q": PRECONDITION_FAILED - inequivalent arg 'x-max-length' for queue 'q' in vhost '/': received none but current is the value '5' of type 'long'; delete it first, or let the file say what is there"#,
+            r#"queues[1] "q": PRECONDITION_FAILED - inequivalent arg 'x-max-length' for queue 'q' in vhost '/': received none but current is the value '5' of type 'long'; delete it first, or change the file to match it"#,
         ),
         (
             r#"{"queues": [{"name": "new"}], "exchanges": [{"name": "x", "type": "fanout"}]}"#,
@@ -607,7 +607,7 @@ fn policies_are_set_cleared_and_listed_on_a_running_server() {
     for (words, told) in [
         (
             &["set", "p", "x", "{"][..],
-            "the definition is no JSON object",
+            "'<DEFINITION>': invalid JSON",
         ),
         (
             &["set", "p", "x", "{}"],
@@ -672,5 +672,5 @@ fn policies_are_set_cleared_and_listed_on_a_running_server() {
     server.kill();
     let nobody = policy(&["list"]);
     assert_eq!(nobody.status.code(), Some(1));
-    assert!(text(&nobody.stderr).contains("is a server running on this data folder?"));
+    assert!(text(&nobody.stderr).contains("is a server running on this data directory?"));
 }

@@ -172,7 +172,7 @@ fn what_is_cancelled_never_comes() {
     let both = delays(path, &["cancel", "--exchange", "x", "1", stays]);
     assert_eq!(both.status.code(), Some(1));
     assert_eq!(text(&both.stdout), "1 cancelled\n");
-    let told = "nothing of that number waits in exchange \"x\": 1\n";
+    let told = "delayed messages not found in exchange \"x\": 1\n";
     assert!(text(&both.stderr).ends_with(told), "{}", text(&both.stderr));
     assert_eq!(keys(path, &[]), Vec::<String>::new());
     server.kill();
@@ -191,12 +191,12 @@ fn a_question_that_is_wrong_is_told_so() {
         (
             &["list", "--exchange", "amq.topic"][..],
             1,
-            r#"no exchange "amq.topic" that delays"#,
+            r#"no delayed exchange "amq.topic""#,
         ),
         (
             &["cancel", "--exchange", "none", "7"],
             1,
-            r#"no exchange "none" that delays"#,
+            r#"no delayed exchange "none""#,
         ),
         (&["list", "--vhost", "v"], 1, r#"no virtual host "v""#),
         (&["list", "--limit", "0"], 2, "1..=1000"),

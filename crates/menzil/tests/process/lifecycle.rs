@@ -493,7 +493,7 @@ fn a_running_server_is_asked_where_a_message_would_go() {
     assert_eq!(nowhere.status.code(), Some(1));
     let err = text(&nowhere.stderr);
     assert!(
-        err.contains("no virtual host 'other'; there is '/'"),
+        err.contains("no virtual host 'other'; the virtual hosts are '/'"),
         "{err}"
     );
     // Nothing was published.

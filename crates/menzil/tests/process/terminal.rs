@@ -70,7 +70,7 @@ fn a_password_typed_twice_makes_an_entry_and_is_not_shown() {
     person.write_all(b"s3cret\n").unwrap();
     let mut stderr = child.stderr.take().unwrap();
     let mut prompts = Vec::new();
-    while !prompts.ends_with(b"Again: ") {
+    while !prompts.ends_with(b"Repeat password: ") {
         let mut byte = [0];
         stderr.read_exact(&mut byte).unwrap();
         prompts.extend_from_slice(&byte);
