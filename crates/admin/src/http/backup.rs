@@ -1,16 +1,7 @@
 //! `/api/backup`, which is Menzil's own.
 
-use std::convert::Infallible;
-use std::pin::Pin;
-use std::task::{Context, Poll};
-
-use axum::http::header::CONTENT_TYPE;
-use axum::response::IntoResponse as _;
-use bytes::Bytes;
-use hyper::body::Frame;
-use tokio::sync::mpsc;
-
 use super::prelude::*;
+use super::reply::streamed;
 use crate::backup;
 
 pub(super) fn routes() -> Routes {
@@ -30,21 +21,6 @@ async fn stream(
         query.flag("follow"),
         caller.identity,
     );
-    let body = axum::body::Body::new(Pieces(pieces.map_err(ApiError::unavailable)?));
-    Ok(([(CONTENT_TYPE, "application/octet-stream")], body).into_response())
-}
-
-struct Pieces(mpsc::Receiver<Vec<u8>>);
-
-impl hyper::body::Body for Pieces {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let frame = |piece: Vec<u8>| Ok(Frame::data(piece.into()));
-        self.0.poll_recv(cx).map(|piece| piece.map(frame))
-    }
+    let mut pieces = pieces.map_err(ApiError::unavailable)?;
+    streamed("application/octet-stream", move |cx| pieces.poll_recv(cx))
 }

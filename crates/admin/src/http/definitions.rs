@@ -1,17 +1,10 @@
 //! Export and import of definitions.
 
-use std::convert::Infallible;
-use std::pin::Pin;
-use std::task::{Context, Poll};
-
-use axum::http::header;
-use axum::response::IntoResponse as _;
-use bytes::Bytes;
-use hyper::body::Frame;
 use tokio::sync::mpsc;
 
 use super::catalog::vhost_not_found;
 use super::prelude::*;
+use super::reply::streamed;
 use crate::definitions::export::Export;
 use crate::definitions::{self, CONTENT_BYTES_MAX, ImportError};
 
@@ -96,9 +89,9 @@ async fn run(
         return no_content();
     }
     // A line for each 10,000 objects of a bounded body: a client that reads none holds nobody up.
-    let (sender, lines) = mpsc::unbounded_channel();
+    let (sender, mut lines) = mpsc::unbounded_channel();
     tokio::task::spawn_blocking(move || {
-        let tell = |line| drop(sender.send(line));
+        let tell = |line: Value| drop(sender.send(format!("{line}\n").into_bytes()));
         tell(
             match import(&mut |done, total| tell(json!({ "done": done, "total": total }))) {
                 Ok(imported) => json!(imported),
@@ -106,11 +99,7 @@ async fn run(
             },
         );
     });
-    Ok((
-        [(header::CONTENT_TYPE, "application/x-ndjson")],
-        axum::body::Body::new(Lines(lines)),
-    )
-        .into_response())
+    streamed("application/x-ndjson", move |cx| lines.poll_recv(cx))
 }
 
 /// The part `file` of a form (RFC 7578), as `curl -F file=@…` sends it.
@@ -123,23 +112,6 @@ fn uploaded(body: &[u8]) -> Option<&[u8]> {
         head.contains(" name=\"file\"")
             .then_some(content.as_bytes())
     })
-}
-
-/// A body that is sent as it comes.
-struct Lines(mpsc::UnboundedReceiver<Value>);
-
-impl hyper::body::Body for Lines {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        self.0
-            .poll_recv(cx)
-            .map(|line| Some(Ok(Frame::data(format!("{}\n", line?).into()))))
-    }
 }
 
 impl From<ImportError> for ApiError {

@@ -1,8 +1,14 @@
 //! Answers that say yes.
 #![expect(clippy::unnecessary_wraps, reason = "each is a handler's last line")]
 
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use hyper::body::Frame;
 use serde::Serialize;
 
 use super::error::ApiError;
@@ -28,6 +34,29 @@ pub(crate) fn created(is_new: bool) -> Reply {
 /// 204.
 pub(crate) fn no_content() -> Reply {
     Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+/// 200 with a body that is sent as `poll` yields its chunks.
+pub(crate) fn streamed(
+    content_type: &'static str,
+    poll: impl FnMut(&mut Context<'_>) -> Poll<Option<Vec<u8>>> + Send + Unpin + 'static,
+) -> Reply {
+    let body = axum::body::Body::new(Chunks(poll));
+    Ok(([(header::CONTENT_TYPE, content_type)], body).into_response())
+}
+
+struct Chunks<F>(F);
+
+impl<F: FnMut(&mut Context<'_>) -> Poll<Option<Vec<u8>>> + Unpin> hyper::body::Body for Chunks<F> {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        self.0(cx).map(|chunk| Some(Ok(Frame::data(chunk?.into()))))
+    }
 }
 
 /// Runs what may wait for the disk or take long, away from the threads that serve connections.
