@@ -166,11 +166,12 @@ def test_a_user_without_the_tag_is_refused(server, commands):
 
 
 def test_an_unreachable_url_is_not_replaced_by_the_local_server(server, commands):
+    env = os.environ | {"MENZIL_DATA_DIR": str(server.data)}
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"
         for name, words in commands.items():
-            said = menzil(*words, "--url", f"http://{address}", code=1, env=os.environ | {"MENZIL_DATA_DIR": str(server.data)})
+            said = menzil(*words, "--url", f"http://{address}", code=1, env=env)
             assert f"cannot reach http://guest@{address}" in said, name
 
 
@@ -247,7 +248,8 @@ def test_the_old_route_changes_policies_and_imports_as_the_existing_routes(serve
     assert api.request("DELETE", "policies/%2F/p").status == 404
 
     old = api.post("control/import", {"queues": [{"name": "one"}], "odd": [1]}, vhost="shop")
-    new = api.request("POST", "definitions", {"queues": [{"name": "two"}], "odd": [1]}, default_vhost="shop", progress="true")
+    new = api.request("POST", "definitions", {"queues": [{"name": "two"}], "odd": [1]},
+                      default_vhost="shop", progress="true")
     assert old == json.loads(new.body) and [one["name"] for one in api.get("queues/shop")] == ["one", "two"]
 
 

@@ -113,8 +113,14 @@ fn a_misspelt_exchange() {
             "order",
             "there is no exchange 'order' in virtual host '/'; did you mean 'orders'?",
         ),
-        ("biz.odrers", "in virtual host '/'; did you mean 'biz.orders'?"),
-        ("amq.headrs", "in virtual host '/'; did you mean 'amq.headers'?"),
+        (
+            "biz.odrers",
+            "in virtual host '/'; did you mean 'biz.orders'?",
+        ),
+        (
+            "amq.headrs",
+            "in virtual host '/'; did you mean 'amq.headers'?",
+        ),
         (
             "far.away",
             "there is no exchange 'far.away' in virtual host '/'\n",
@@ -213,9 +219,7 @@ fn a_file_of_keys_begins_where_its_mark_ends_and_has_one_key_at_least() {
     for nothing in ["", "\u{feff}", "# nothing\n\n"] {
         let (code, out, err) = explain(&words, nothing);
         assert_eq!((code, out.as_str()), (1, ""));
-        assert!(err.ends_with(
-            "menzil: no keys to check; expected one routing key per line\n"
-        ));
+        assert!(err.ends_with("menzil: no keys to check; expected one routing key per line\n"));
     }
 }
 
@@ -256,7 +260,11 @@ fn what_cannot_be_asked_is_refused() {
             2,
             "only message_id, correlation_id and timestamp",
         ),
-        (&["--property", "timestamp=x"], 2, "must be an integer number of seconds"),
+        (
+            &["--property", "timestamp=x"],
+            2,
+            "must be an integer number of seconds",
+        ),
         (&["--key", "k", "--keys", "-"], 2, "cannot be used with"),
         (&["--keys", "no/such/file"], 1, "no/such/file"),
     ] {

@@ -291,10 +291,7 @@ fn a_checkpoint_with_both_copies_damaged_is_replaced_by_a_complete_log() {
         "{said}"
     );
     assert!(!said.contains("no damage was found"), "{said}");
-    assert!(
-        said.contains("but the server can start"),
-        "{said}"
-    );
+    assert!(said.contains("but the server can start"), "{said}");
     let server = Server::start(dir.path(), &[]);
     assert_eq!(Client::open(server.port).declare("a-queue-to-find"), 7);
     let (_, log) = server.stop();

@@ -605,10 +605,7 @@ fn policies_are_set_cleared_and_listed_on_a_running_server() {
     );
     assert!(policy(&["clear", ""]).status.success());
     for (words, told) in [
-        (
-            &["set", "p", "x", "{"][..],
-            "'<DEFINITION>': invalid JSON",
-        ),
+        (&["set", "p", "x", "{"][..], "'<DEFINITION>': invalid JSON"),
         (
             &["set", "p", "x", "{}"],
             r#"menzil: the definition is empty: set at least one key, such as {"max-length": 1000}"#,
