@@ -141,8 +141,8 @@ pub(crate) struct RouteArguments {
     /// Routing key
     #[arg(long, value_name = "KEY", default_value = "", conflicts_with = "keys")]
     pub(crate) key: String,
-    /// Check the routing keys in a file, one per line;
-    /// - for standard input. A line may start with an
+    /// Check the routing keys in a file, one per line
+    /// (- for standard input). A line may start with an
     /// exchange name and a tab. Empty lines and comments
     /// (# alone, or # and a space) are ignored
     #[arg(long, value_name = "FILE", verbatim_doc_comment)]
