@@ -4,9 +4,8 @@
 #![expect(missing_docs, reason = "internal crate")]
 
 pub mod amqp;
-mod blocked;
+mod connection;
 pub mod mqtt;
 pub mod preamble;
 #[cfg(test)]
 mod tests;
-mod wire;

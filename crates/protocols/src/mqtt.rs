@@ -1,10 +1,10 @@
 //! MQTT connections, their logins and their permissions.
 
+mod authorization;
 mod connection;
 mod executor;
 mod login;
-mod rights;
 mod service;
 
 pub use connection::Connection;
-pub use service::{Service, Terms};
+pub use service::{Reloadable, Service};

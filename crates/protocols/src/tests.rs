@@ -12,7 +12,7 @@ use menzil_node::driver::link::Protocol;
 use menzil_node::startup::Startup;
 use tokio::net::TcpListener;
 
-use crate::wire::isolation::planted::{IN_READ, IN_SESSION, Planted};
+use crate::connection::isolation::planted::{IN_READ, IN_SESSION, Planted};
 use crate::{amqp, mqtt};
 
 struct Client(TcpStream);

@@ -6,7 +6,7 @@ use menzil_base::config::{self, Settings, Sources};
 use menzil_base::log;
 use menzil_node::driver::Node;
 use menzil_node::sessions::{TopicRules, review};
-use menzil_protocols::mqtt::{Service, Terms};
+use menzil_protocols::mqtt::{Reloadable, Service};
 use toml::{Table, Value};
 
 /// Reads files, so not for a connection's task. The log says how it went.
@@ -28,7 +28,7 @@ fn try_reload(node: &Node, services: &[Arc<Service>], sources: &Sources) -> Resu
     for service in services {
         let own = listeners.iter().find(|one| one.name == service.name);
         let own = own.map_or(&settings, |one| &one.settings);
-        service.set_terms(Terms::new(own, rules.clone()));
+        service.set_reloadable(Reloadable::new(own, rules.clone()));
     }
     for link in node.links.lock().values() {
         link.ask_for_review();

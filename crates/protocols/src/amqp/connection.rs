@@ -4,8 +4,8 @@
 //! [`Connection::in_batch`], which cannot wait. The task wakes for bytes, for room in a socket
 //! that was full, for its timers and for the end of the server, never for a message.
 
+mod authorization;
 mod blocked;
-mod standing;
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -32,16 +32,17 @@ use tokio::time::Instant;
 
 use crate::amqp::executor::{Executor, Question};
 use crate::amqp::sasl::{self, Response};
-use crate::wire::{self, Wire, isolation};
+use crate::connection::isolation;
+use crate::connection::state::{self, ConnectionState};
 
-pub(crate) use standing::{Standing, log_refusal};
+pub(crate) use authorization::{Authorization, log_refusal};
 
 /// One connection, from accept to the end of its socket.
 pub struct Connection {
-    wire: Wire,
+    state: ConnectionState,
     inbound: Inbound,
     user: Name,
-    standing: Standing,
+    authorization: Authorization,
     /// Kept between batches for their memory.
     actions: Vec<Action>,
     /// What the protocol session waits for; it is not fed meanwhile.
@@ -87,10 +88,10 @@ impl Connection {
         let link = Link::new((id, peer, Protocol::Amqp), socket, outbound);
         let config = sasl::session_config(node, config, &link);
         Self {
-            wire: Wire::new(node, link, reader),
+            state: ConnectionState::new(node, link, reader),
             inbound: Inbound::new(with_cluster_name(node, config), id, now_ms),
             user: Name::empty(),
-            standing: Standing::default(),
+            authorization: Authorization::default(),
             actions: Vec::new(),
             question: None,
             end: None,
@@ -109,21 +110,21 @@ impl Connection {
         log::debug(
             "connected",
             &[
-                ("connection", &self.wire.link.id),
-                ("peer", &self.wire.link.peer),
+                ("connection", &self.state.link.id),
+                ("peer", &self.state.link.peer),
             ],
         );
         let end = self.serve().await;
         self.leave();
         if let End::Closed(_) = end {
-            Box::pin(self.wire.linger()).await;
+            Box::pin(self.state.linger()).await;
         }
         self.report(&end);
     }
 
     async fn serve(&mut self) -> End {
-        let node = Arc::clone(&self.wire.node);
-        let link = Arc::clone(&self.wire.link);
+        let node = Arc::clone(&self.state.node);
+        let link = Arc::clone(&self.state.link);
         let mut stopping = node.stopping.subscribe();
         let mut told_to_stop = false;
         let mut timer = pin!(tokio::time::sleep_until(self.deadline()));
@@ -139,7 +140,7 @@ impl Connection {
                 return end;
             }
             if self
-                .standing
+                .authorization
                 .guard
                 .as_deref()
                 .is_some_and(Guard::has_unknown)
@@ -159,14 +160,14 @@ impl Connection {
             }
             // First: the deadline of a peer that is read again is another.
             let reads = self.may_read();
-            wire::arm(timer.as_mut(), self.deadline());
+            state::arm(timer.as_mut(), self.deadline());
             let writes = link.blocked.load(Ordering::Acquire);
             let mut was_woken = false;
             tokio::select! {
                 () = poll_fn(|cx| self.poll_read(cx)), if reads => {}
                 _ = link.socket().writable(), if writes => {
                     link.blocked.store(false, Ordering::Release);
-                    self.wire.flush();
+                    self.state.flush();
                 }
                 () = link.wake.notified() => {
                     self.look_around();
@@ -188,7 +189,7 @@ impl Connection {
     fn deadline(&self) -> Instant {
         let inbound = self.inbound.deadline();
         let outbound = self
-            .wire
+            .state
             .link
             .outbound()
             .amqp()
@@ -196,13 +197,13 @@ impl Connection {
         let at_ms = [
             inbound,
             outbound,
-            self.standing.expires_at_ms,
-            self.wire.deadline(),
+            self.authorization.expires_at_ms,
+            self.state.deadline(),
         ]
         .into_iter()
         .flatten()
         .min();
-        self.wire
+        self.state
             .node
             .clock
             .instant(at_ms.unwrap_or(u64::MAX))
@@ -215,7 +216,7 @@ impl Connection {
         let may = !self.has_leftovers() && self.has_room();
         if may == self.is_held {
             self.is_held = !may;
-            self.inbound.hold(self.wire.node.clock.now_ms(), !may);
+            self.inbound.hold(self.state.node.clock.now_ms(), !may);
         }
         may
     }
@@ -225,12 +226,12 @@ impl Connection {
     }
 
     fn has_room(&self) -> bool {
-        self.is_closing || self.wire.has_room()
+        self.is_closing || self.state.has_room()
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        wire::with_buffer(|buffer| {
-            match ready!(self.wire.poll_read(cx, buffer)) {
+        state::with_buffer(|buffer| {
+            match ready!(self.state.poll_read(cx, buffer)) {
                 Ok(bytes) => self.take_in(bytes),
                 Err(why) => self.end = Some(End::PeerGone(why)),
             }
@@ -240,20 +241,20 @@ impl Connection {
 
     fn take_in(&mut self, bytes: &[u8]) {
         self.hear_refusals();
-        if let Some(guard) = &mut self.standing.guard {
-            guard.trim(self.wire.node.clock.now_ms());
+        if let Some(guard) = &mut self.authorization.guard {
+            guard.trim(self.state.node.clock.now_ms());
         }
         self.receive(bytes);
-        if !self.wire.count_assembling(self.inbound.assembling_bytes()) {
+        if !self.state.count_assembling(self.inbound.assembling_bytes()) {
             self.end = Some(End::PeerGone("no memory for its message".to_owned()));
         }
     }
 
     fn receive(&mut self, bytes: &[u8]) {
         self.review_if_asked();
-        let now_ms = self.wire.node.clock.now_ms();
+        let now_ms = self.state.node.clock.now_ms();
         self.inbound
-            .set_alarm(self.wire.node.alarms.needs_consumers());
+            .set_alarm(self.state.node.alarms.needs_consumers());
         if self.actions.is_empty() {
             self.in_batch(|inbound, executor| {
                 inbound.receive(now_ms, bytes, &mut entropy, executor);
@@ -265,18 +266,18 @@ impl Connection {
             self.carry_out();
         }
         if self.inbound.is_blocked() && self.actions.is_empty() {
-            self.wire.node.alarms.catch(&self.wire.link.flow);
+            self.state.node.alarms.catch(&self.state.link.flow);
         }
     }
 
     /// What the shard refused since the last input, by whoever's hand.
     fn hear_refusals(&mut self) {
-        for refused in self.wire.link.take_refusals() {
+        for refused in self.state.link.take_refusals() {
             match refused {
                 Refused::ClosedByClient(channel) => self.inbound.channel_closed(channel),
                 Refused::Channel(channel) => {
-                    if let Some(seat) = &mut self.standing.seat {
-                        seat.close_channel(channel);
+                    if let Some(slot) = &mut self.authorization.slot {
+                        slot.close_channel(channel);
                     }
                     self.inbound.channel_refused(channel);
                 }
@@ -297,7 +298,7 @@ impl Connection {
         }) = self.actions.last()
         {
             // A peer that is taken for dead is told nothing more.
-            self.wire.link.broken.store(true, Ordering::Release);
+            self.state.link.broken.store(true, Ordering::Release);
         }
         let actions = std::mem::take(&mut self.actions);
         self.in_batch(|_, executor| {
@@ -310,13 +311,13 @@ impl Connection {
     /// Runs `work` with somebody who carries its actions out, then writes the sockets of all
     /// whom that concerns.
     fn in_batch(&mut self, work: impl FnOnce(&mut Inbound, &mut Executor<'_>)) {
-        let node = Arc::clone(&self.wire.node);
-        let link = Arc::clone(&self.wire.link);
+        let node = Arc::clone(&self.state.node);
+        let link = Arc::clone(&self.state.link);
         let mut executor = Executor::new(
             &node,
             &link,
-            &mut self.standing,
-            std::mem::take(&mut self.wire.touched),
+            &mut self.authorization,
+            std::mem::take(&mut self.state.touched),
         );
         let survived = isolation::survives(&link, || work(&mut self.inbound, &mut executor));
         let done = executor.finish();
@@ -331,8 +332,8 @@ impl Connection {
             self.end = done.end;
         }
         self.actions.extend(done.held);
-        self.wire.touched = done.touched;
-        node.flush(&mut self.wire.touched);
+        self.state.touched = done.touched;
+        node.flush(&mut self.state.touched);
         if let Some(violation) = done.violation {
             self.inbound
                 .fail(node.clock.now_ms(), violation, &mut self.actions);
@@ -343,10 +344,10 @@ impl Connection {
     /// Ends the connection after a panic. The state of its session is not trusted any more.
     #[cold]
     fn abandon(&mut self, touched: Touched) {
-        self.wire.touched = touched;
-        self.wire.node.flush(&mut self.wire.touched);
+        self.state.touched = touched;
+        self.state.node.flush(&mut self.state.touched);
         let _ = self.inbound.disconnected();
-        let connection = self.wire.link.id;
+        let connection = self.state.link.id;
         self.actions = vec![Action::Command(Command::ConnectionClosed { connection })];
         self.leave();
         self.end = Some(End::PeerGone("internal error".to_owned()));
@@ -355,36 +356,36 @@ impl Connection {
     /// Somebody woke the task: the socket is full or broken, something was refused or failed,
     /// or reading may go on.
     fn look_around(&mut self) {
-        if self.wire.node.maintenance.closes_connections() {
+        if self.state.node.maintenance.closes_connections() {
             self.close(menzil_node::maintenance::CLOSE_TEXT);
         }
-        if self.wire.link.broken.load(Ordering::Acquire) {
+        if self.state.link.broken.load(Ordering::Acquire) {
             self.end = Some(End::PeerGone("writing to the socket failed".to_owned()));
             return;
         }
         self.hear_refusals();
-        if let Some(reason) = self.wire.link.take_closing() {
+        if let Some(reason) = self.state.link.take_closing() {
             self.close(&reason);
         }
         self.review_if_asked();
         let failure = self
-            .wire
+            .state
             .link
             .outbound()
             .amqp()
             .and_then(|outbound| outbound.failure().cloned());
         if let Some(violation) = failure {
-            let now_ms = self.wire.node.clock.now_ms();
+            let now_ms = self.state.node.clock.now_ms();
             self.inbound.fail(now_ms, violation, &mut self.actions);
             self.carry_out();
         }
-        self.wire.flush();
+        self.state.flush();
     }
 
     fn on_time(&mut self) {
-        let now_ms = self.wire.node.clock.now_ms();
+        let now_ms = self.state.node.clock.now_ms();
         if self
-            .standing
+            .authorization
             .expires_at_ms
             .is_some_and(|at_ms| at_ms <= now_ms)
         {
@@ -392,11 +393,11 @@ impl Connection {
         }
         let held = self.actions.len();
         self.inbound.timeout(now_ms, &mut self.actions);
-        self.wire.link.rest(now_ms);
+        self.state.link.rest(now_ms);
         if self.actions.len() > held {
             self.carry_out();
         }
-        self.wire.flush();
+        self.state.flush();
     }
 
     /// What was read and not carried out yet is dropped, like what was not read.
@@ -408,7 +409,7 @@ impl Connection {
             return;
         }
         self.actions.clear();
-        let now_ms = self.wire.node.clock.now_ms();
+        let now_ms = self.state.node.clock.now_ms();
         self.inbound.close(now_ms, text, &mut self.actions);
         self.carry_out();
     }
@@ -420,7 +421,7 @@ impl Connection {
                 let Some(verdict) = self.check_login(response).await else {
                     return;
                 };
-                let now_ms = self.wire.node.clock.now_ms();
+                let now_ms = self.state.node.clock.now_ms();
                 let (inbound, out) = (&mut self.inbound, &mut self.actions);
                 inbound.restart_handshake_timer(now_ms);
                 match verdict {
@@ -430,7 +431,7 @@ impl Connection {
                     verdict => inbound.authenticated(now_ms, verdict.map_err(auth_error), out),
                 }
             }
-            Question::Open { .. } if self.wire.node.maintenance.is_draining() => {
+            Question::Open { .. } if self.state.node.maintenance.is_draining() => {
                 self.close(menzil_node::maintenance::CLOSE_TEXT);
             }
             Question::Open { virtual_host } => Box::pin(self.open(&virtual_host)).await,
@@ -441,8 +442,8 @@ impl Connection {
     /// `None` if the connection ended meanwhile. The wait is not the client's delay, so it does not
     /// count against the handshake timeout.
     async fn check_login(&mut self, response: Response) -> Option<Result<Name, LoginRefused>> {
-        let node = Arc::clone(&self.wire.node);
-        let link = Arc::clone(&self.wire.link);
+        let node = Arc::clone(&self.state.node);
+        let link = Arc::clone(&self.state.link);
         let user = &response.user(&node, &link);
         let mut login = Box::pin(response.check(&node, &link));
         let verdict = loop {
@@ -450,7 +451,7 @@ impl Connection {
                 verdict = login.as_mut() => break verdict,
                 () = tokio::time::sleep_until(self.deadline()) => {}
             }
-            if link.identity().is_none() && self.wire.has_peer_closed() {
+            if link.identity().is_none() && self.state.has_peer_closed() {
                 self.end = Some(End::PeerGone("closed by the peer".to_owned()));
                 return None;
             }
@@ -465,8 +466,8 @@ impl Connection {
             node.logins.log_refusal(
                 node.clock.uptime_ms(),
                 &[
-                    ("connection", &self.wire.link.id),
-                    ("peer", &self.wire.link.peer),
+                    ("connection", &self.state.link.id),
+                    ("peer", &self.state.link.peer),
                     ("user", &Escaped(user)),
                     ("why", &refused.advice()),
                 ],
@@ -474,15 +475,15 @@ impl Connection {
         }
         Some(verdict.map(|identity| {
             self.user = identity.name.clone();
-            self.wire.link.set_identity(identity);
+            self.state.link.set_identity(identity);
             self.user.clone()
         }))
     }
 
     /// The connection is over: what it held goes back, if the shard does not know yet.
     fn leave(&mut self) {
-        self.standing.seat = None;
-        self.wire.count_assembling(0);
+        self.authorization.slot = None;
+        self.state.count_assembling(0);
         // The session takes it that the core has heard of a close that is still held.
         let held = self.actions.drain(..).find_map(|action| {
             let Action::Command(close @ Command::ConnectionClosed { .. }) = action else {
@@ -493,15 +494,15 @@ impl Connection {
         let Some(command) = self.inbound.disconnected().or(held) else {
             return;
         };
-        let Some(shard) = self.wire.link.shard() else {
+        let Some(shard) = self.state.link.shard() else {
             return;
         };
         // The answer has nobody to go to any more.
-        let mut batch = shard.batch(&self.wire.node);
-        batch.leave(self.wire.link.id);
-        batch.execute(command, &mut self.wire.touched);
+        let mut batch = shard.batch(&self.state.node);
+        batch.leave(self.state.link.id);
+        batch.execute(command, &mut self.state.touched);
         drop(batch);
-        self.wire.node.flush(&mut self.wire.touched);
+        self.state.node.flush(&mut self.state.touched);
     }
 
     fn report(&self, end: &End) {
@@ -535,10 +536,10 @@ impl Connection {
             End::Closed(CloseReason::CoreRefused) => {
                 (log::info, "a request ended the connection".to_owned())
             }
-            End::Closed(CloseReason::Forced) if *self.wire.node.stopping.borrow() => {
+            End::Closed(CloseReason::Forced) if *self.state.node.stopping.borrow() => {
                 (log::info, "the server stops".to_owned())
             }
-            End::Closed(CloseReason::Forced) if self.wire.node.maintenance.is_draining() => {
+            End::Closed(CloseReason::Forced) if self.state.node.maintenance.is_draining() => {
                 (log::info, "the node is drained".to_owned())
             }
             End::Closed(CloseReason::Forced) => (log::info, "closed by the server".to_owned()),
@@ -551,8 +552,8 @@ impl Connection {
         level(
             "disconnected",
             &[
-                ("connection", &self.wire.link.id),
-                ("peer", &self.wire.link.peer),
+                ("connection", &self.state.link.id),
+                ("peer", &self.state.link.peer),
                 ("user", &self.user),
                 ("why", &why),
             ],

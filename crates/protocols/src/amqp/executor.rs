@@ -14,14 +14,14 @@ use menzil_node::driver::Node;
 use menzil_node::driver::link::Link;
 use menzil_node::driver::shard_driver::{Batch, Touched};
 
-use crate::amqp::connection::{End, Standing, log_refusal};
+use crate::amqp::connection::{Authorization, End, log_refusal};
 use crate::amqp::sasl::Response;
 
 /// See the module.
 pub(crate) struct Executor<'a> {
     node: &'a Node,
     link: &'a Arc<Link>,
-    standing: &'a mut Standing,
+    authorization: &'a mut Authorization,
     batch: Option<Batch<'a>>,
     said_something: bool,
     has_published: bool,
@@ -66,13 +66,13 @@ impl<'a> Executor<'a> {
     pub(crate) fn new(
         node: &'a Node,
         link: &'a Arc<Link>,
-        standing: &'a mut Standing,
+        authorization: &'a mut Authorization,
         touched: Touched,
     ) -> Self {
         Self {
             node,
             link,
-            standing,
+            authorization,
             batch: None,
             said_something: false,
             has_published: false,
@@ -119,7 +119,7 @@ impl<'a> Executor<'a> {
         permit: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
     ) -> Verdict {
         self.batch();
-        let (Some(batch), Some(guard)) = (&mut self.batch, &mut self.standing.guard) else {
+        let (Some(batch), Some(guard)) = (&mut self.batch, &mut self.authorization.guard) else {
             return Verdict::Permitted;
         };
         match permit(batch.shard(), &mut |subject| {
@@ -142,20 +142,20 @@ impl<'a> Executor<'a> {
 
     /// Permissions, and what the user's limits count.
     fn admit(&mut self, command: &Command) -> Verdict {
-        match (command, &mut self.standing.seat) {
-            (Command::Request { channel, request }, _) if self.standing.guard.is_some() => {
+        match (command, &mut self.authorization.slot) {
+            (Command::Request { channel, request }, _) if self.authorization.guard.is_some() => {
                 return self.judge((*channel, Some(request)), |shard, may| {
                     shard.permit(*channel, request, may)
                 });
             }
-            (Command::ChannelOpened(key), Some(seat)) => {
-                if let Err(text) = seat.open_channel(key.channel) {
+            (Command::ChannelOpened(key), Some(slot)) => {
+                if let Err(text) = slot.open_channel(key.channel) {
                     self.done.violation = Some(Violation::new(Code::NotAllowed, text));
                     return Verdict::Denied;
                 }
             }
-            (Command::ChannelClosed(key), Some(seat)) => seat.close_channel(key.channel),
-            (Command::ConnectionClosed { .. }, seat) => *seat = None,
+            (Command::ChannelClosed(key), Some(slot)) => slot.close_channel(key.channel),
+            (Command::ConnectionClosed { .. }, slot) => *slot = None,
             _ => {}
         }
         Verdict::Permitted
@@ -248,7 +248,7 @@ impl Sink for Executor<'_> {
             self.has_published = true;
             self.link.flow.publisher.store(true, Ordering::Relaxed);
         }
-        if let Some(guard) = &mut self.standing.guard
+        if let Some(guard) = &mut self.authorization.guard
             && !self.holds
             && !guard.is_open(publish.exchange)
         {

@@ -3,9 +3,9 @@
 //! It is made as that of AMQP: everything between two awaits is one batch, and the shard is held
 //! only inside [`Connection::in_batch`], which cannot wait.
 
+mod access;
 mod admission;
 mod blocked;
-mod standing;
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -27,22 +27,23 @@ use menzil_node::driver::{Node, outbound};
 use tokio::time::Instant;
 
 use super::Service;
+use super::authorization::Authorization;
 use super::executor::Executor;
 use super::login::Challenge;
-use super::rights::Rights;
-use crate::wire::{self, Wire, isolation};
+use crate::connection::isolation;
+use crate::connection::state::{self, ConnectionState};
 
 /// One connection, from accept to the end of its socket.
 pub struct Connection {
-    wire: Wire,
+    state: ConnectionState,
     /// What the packets come in, where they do not come as they are.
     websocket: Option<Box<WebSocket>>,
     /// Its end and the answer to it, which wait for the packets that came before.
     parting: Option<Box<(String, Saying)>>,
     service: Arc<Service>,
     inbound: Inbound,
-    rights: Rights,
-    seat: Option<menzil_node::slot::ConnectionSlot>,
+    authorization: Authorization,
+    slot: Option<menzil_node::slot::ConnectionSlot>,
     /// Those of the service when the client was last looked at.
     reloads: u32,
     /// What it has to answer before it is let in.
@@ -83,13 +84,13 @@ impl Connection {
         let outbound = outbound::Outbound::Mqtt(Outbound::new(now_ms));
         let link = Link::new((id, peer, protocol), socket, outbound);
         Self {
-            wire: Wire::new(node, link, reader),
+            state: ConnectionState::new(node, link, reader),
             websocket: (protocol == Protocol::MqttWs).then(|| Box::new(WebSocket::new())),
             parting: None,
             service: Arc::clone(service),
             inbound: Inbound::new(Arc::clone(&service.config), id, now_ms),
-            rights: Rights::before_login(),
-            seat: None,
+            authorization: Authorization::before_login(),
+            slot: None,
             reloads: service.reloads(),
             challenge: None,
             login: None,
@@ -109,8 +110,8 @@ impl Connection {
         log::debug(
             "connected",
             &[
-                ("connection", &self.wire.link.id),
-                ("peer", &self.wire.link.peer),
+                ("connection", &self.state.link.id),
+                ("peer", &self.state.link.peer),
             ],
         );
         let end = self.serve().await;
@@ -120,14 +121,14 @@ impl Connection {
                 // Behind the last packet.
                 self.say([Saying::Close(NORMAL)]);
             }
-            Box::pin(self.wire.linger()).await;
+            Box::pin(self.state.linger()).await;
         }
         self.report(&end);
     }
 
     async fn serve(&mut self) -> End {
-        let node = Arc::clone(&self.wire.node);
-        let link = Arc::clone(&self.wire.link);
+        let node = Arc::clone(&self.state.node);
+        let link = Arc::clone(&self.state.link);
         let mut stopping = node.stopping.subscribe();
         let mut told_to_stop = false;
         let mut timer = pin!(tokio::time::sleep_until(self.deadline()));
@@ -140,7 +141,11 @@ impl Connection {
                 Box::pin(self.answer(&mut login)).await;
                 continue;
             }
-            if self.rights.guard().is_some_and(|guard| guard.has_unknown()) {
+            if self
+                .authorization
+                .guard()
+                .is_some_and(|guard| guard.has_unknown())
+            {
                 Box::pin(self.look_up()).await;
                 continue;
             }
@@ -154,14 +159,14 @@ impl Connection {
             }
             // First: the deadline of a peer that is read again is another.
             let reads = self.may_read();
-            wire::arm(timer.as_mut(), self.deadline());
+            state::arm(timer.as_mut(), self.deadline());
             let writes = link.blocked.load(Ordering::Acquire);
             let mut was_woken = false;
             tokio::select! {
                 () = poll_fn(|cx| self.poll_read(cx)), if reads => {}
                 _ = link.socket().writable(), if writes => {
                     link.blocked.store(false, Ordering::Release);
-                    self.wire.flush();
+                    self.state.flush();
                 }
                 () = link.wake.notified() => {
                     self.look_around();
@@ -184,28 +189,28 @@ impl Connection {
         let all = [
             self.inbound.throttled_until_ms(),
             self.inbound.deadline(),
-            self.wire.deadline(),
-            self.rights.identity().expires_at_ms,
+            self.state.deadline(),
+            self.authorization.identity().expires_at_ms,
         ];
         let at_ms = all.into_iter().flatten().min().unwrap_or(u64::MAX);
-        self.wire.node.clock.instant(at_ms).into()
+        self.state.node.clock.instant(at_ms).into()
     }
 
     /// False while what was read could not be taken further. Silence of a peer that is not
     /// read means nothing.
     fn may_read(&mut self) -> bool {
         let may =
-            self.inbound.wants_bytes() && (self.inbound.is_skimming() || self.wire.has_room());
+            self.inbound.wants_bytes() && (self.inbound.is_skimming() || self.state.has_room());
         if may == self.is_held {
             self.is_held = !may;
-            self.inbound.hold(self.wire.node.clock.now_ms(), !may);
+            self.inbound.hold(self.state.node.clock.now_ms(), !may);
         }
         may
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        wire::with_buffer(|buffer| {
-            match ready!(self.wire.poll_read(cx, buffer)) {
+        state::with_buffer(|buffer| {
+            match ready!(self.state.poll_read(cx, buffer)) {
                 Ok(bytes) => self.take_in(bytes),
                 Err(why) => self.end = Some(End::PeerGone(why)),
             }
@@ -220,8 +225,8 @@ impl Connection {
         if self.end.is_some() {
             return;
         }
-        if let Some(guard) = self.rights.guard() {
-            guard.trim(self.wire.node.clock.now_ms());
+        if let Some(guard) = self.authorization.guard() {
+            guard.trim(self.state.node.clock.now_ms());
         }
         match self.websocket.take() {
             None => self.receive(bytes),
@@ -235,19 +240,19 @@ impl Connection {
 
     fn count_kept(&mut self) {
         let assembling = self.inbound.assembling_bytes();
-        if !self.wire.count_assembling(assembling) {
+        if !self.state.count_assembling(assembling) {
             self.end = Some(End::PeerGone("no memory for its packet".to_owned()));
         }
     }
 
     fn receive(&mut self, bytes: &[u8]) {
-        let now_ms = self.wire.node.clock.now_ms();
+        let now_ms = self.state.node.clock.now_ms();
         self.in_batch(|inbound, executor| inbound.receive(now_ms, bytes, &mut entropy, executor));
     }
 
     /// As [`Connection::receive`], of what comes in frames, with one batch for all of them.
     fn unwrap_frames(&mut self, websocket: &mut WebSocket, mut bytes: &mut [u8]) {
-        let now_ms = self.wire.node.clock.now_ms();
+        let now_ms = self.state.node.clock.now_ms();
         let (mut sayings, mut end) = (Vec::new(), None);
         self.in_batch(|inbound, executor| {
             while let Some(came) = websocket.next(&mut bytes) {
@@ -270,17 +275,17 @@ impl Connection {
     fn say(&mut self, sayings: impl IntoIterator<Item = Saying>) {
         let mut says_something = false;
         for saying in sayings {
-            self.wire.link.say(saying);
+            self.state.link.say(saying);
             says_something = true;
         }
         if says_something {
-            self.wire.flush();
+            self.state.flush();
         }
     }
 
     /// What the shard ended since the last input, by whoever's hand.
     fn hear_refusals(&mut self) {
-        for refused in self.wire.link.take_refusals() {
+        for refused in self.state.link.take_refusals() {
             // The others are of the other protocol.
             if let link::Refused::Session(reason) = refused {
                 self.in_batch(|inbound, executor| inbound.session_ended(reason, executor));
@@ -291,10 +296,10 @@ impl Connection {
     /// Runs `work` with somebody who carries its actions out, then writes the sockets of all
     /// whom that concerns.
     fn in_batch(&mut self, work: impl FnOnce(&mut Inbound, &mut Executor<'_>)) {
-        let node = Arc::clone(&self.wire.node);
-        let link = Arc::clone(&self.wire.link);
-        let touched = std::mem::take(&mut self.wire.touched);
-        let mut executor = Executor::new(&node, &link, &mut self.rights, touched);
+        let node = Arc::clone(&self.state.node);
+        let link = Arc::clone(&self.state.link);
+        let touched = std::mem::take(&mut self.state.touched);
+        let mut executor = Executor::new(&node, &link, &mut self.authorization, touched);
         self.inbound.set_alarm(node.alarms.is_past_watermark());
         let survived = isolation::survives(&link, || work(&mut self.inbound, &mut executor));
         if !survived {
@@ -313,8 +318,8 @@ impl Connection {
         if let Some(reason) = done.end {
             self.end = Some(End::Closed(reason));
         }
-        self.wire.touched = done.touched;
-        node.flush(&mut self.wire.touched);
+        self.state.touched = done.touched;
+        node.flush(&mut self.state.touched);
         if let Some(shard) = link.shard() {
             *shard.mqtt_received.lock() += self.inbound.take_traffic();
         }
@@ -329,41 +334,45 @@ impl Connection {
     /// Somebody woke the task: the socket is full or broken, the session ended or something
     /// cannot be sent, reading may go on, or there was a reload.
     fn look_around(&mut self) {
-        if self.wire.node.maintenance.closes_connections() {
+        if self.state.node.maintenance.closes_connections() {
             self.on_stop();
         }
         self.hear_refusals();
         self.review();
-        if self.wire.link.take_closing().is_some() {
+        if self.state.link.take_closing().is_some() {
             let (now_ms, reason) = (
-                self.wire.node.clock.now_ms(),
+                self.state.node.clock.now_ms(),
                 ReasonCode::AdministrativeAction,
             );
             self.in_batch(|inbound, executor| inbound.close(now_ms, reason, executor));
         }
-        let mut outbound = self.wire.link.outbound();
+        let mut outbound = self.state.link.outbound();
         let failure = outbound.mqtt().and_then(|one| one.failure().cloned());
         drop(outbound);
         if let Some(fault) = failure {
-            let now_ms = self.wire.node.clock.now_ms();
+            let now_ms = self.state.node.clock.now_ms();
             self.in_batch(|inbound, executor| inbound.fail(now_ms, fault, executor));
         }
-        self.wire.flush();
+        self.state.flush();
     }
 
     fn on_time(&mut self) {
-        if self.rights.identity().has_expired(&self.wire.node.clock) {
-            self.wire.link.ask_for_review();
+        if self
+            .authorization
+            .identity()
+            .has_expired(&self.state.node.clock)
+        {
+            self.state.link.ask_for_review();
             self.review();
         }
-        let now_ms = self.wire.node.clock.now_ms();
+        let now_ms = self.state.node.clock.now_ms();
         self.in_batch(|inbound, executor| inbound.timeout(now_ms, executor));
         if self.inbound.throttled_until_ms().is_some() {
             self.receive(&[]);
             self.count_kept();
         }
-        self.wire.link.rest(now_ms);
-        self.wire.flush();
+        self.state.link.rest(now_ms);
+        self.state.flush();
     }
 
     /// The connection is over: its session hears of it, if the shard does not know yet.
@@ -371,25 +380,25 @@ impl Connection {
         if std::mem::replace(&mut self.has_left, true) {
             return;
         }
-        self.seat = None;
-        self.wire.count_assembling(0);
+        self.slot = None;
+        self.state.count_assembling(0);
         let request = self.inbound.disconnected();
-        let Some(shard) = self.wire.link.shard() else {
+        let Some(shard) = self.state.link.shard() else {
             return;
         };
-        let connection = self.wire.link.id;
+        let connection = self.state.link.id;
         // An answer has nobody to go to any more.
-        let mut batch = shard.batch(&self.wire.node);
+        let mut batch = shard.batch(&self.state.node);
         batch.leave(connection);
         if let Some(request) = request {
             let command = Command::Session {
                 connection,
                 request,
             };
-            batch.execute(command, &mut self.wire.touched);
+            batch.execute(command, &mut self.state.touched);
         }
         drop(batch);
-        self.wire.node.flush(&mut self.wire.touched);
+        self.state.node.flush(&mut self.state.touched);
         self.review_after_leaving();
     }
 
@@ -426,10 +435,10 @@ impl Connection {
         level(
             "disconnected",
             &[
-                ("connection", &self.wire.link.id),
-                ("peer", &self.wire.link.peer),
+                ("connection", &self.state.link.id),
+                ("peer", &self.state.link.peer),
                 ("client_id", &admission::shown(self.inbound.client_id())),
-                ("user", self.rights.user()),
+                ("user", self.authorization.user()),
                 ("why", &why),
             ],
         );

@@ -10,13 +10,13 @@ use menzil_node::driver::Node;
 use menzil_node::driver::link::Link;
 use menzil_node::driver::shard_driver::{Batch, Touched};
 
-use super::rights::Rights;
+use super::authorization::Authorization;
 
 /// See the module.
 pub(super) struct Executor<'a> {
     node: &'a Node,
     link: &'a Arc<Link>,
-    rights: &'a mut Rights,
+    authorization: &'a mut Authorization,
     batch: Option<Batch<'a>>,
     said_something: bool,
     /// Its publishes need not look at the alarms any more.
@@ -41,13 +41,13 @@ impl<'a> Executor<'a> {
     pub(super) fn new(
         node: &'a Node,
         link: &'a Arc<Link>,
-        rights: &'a mut Rights,
+        authorization: &'a mut Authorization,
         touched: Touched,
     ) -> Self {
         Self {
             node,
             link,
-            rights,
+            authorization,
             batch: None,
             said_something: false,
             is_past_alarms: false,
@@ -174,11 +174,11 @@ impl Sink for Executor<'_> {
     }
 
     fn may_publish(&mut self, topic: &[u8]) -> bool {
-        self.rights.may_publish(topic)
+        self.authorization.may_publish(topic)
     }
 
     fn may_subscribe(&mut self, filter: &[u8]) -> Permission {
-        let permission = self.rights.may_subscribe(filter);
+        let permission = self.authorization.may_subscribe(filter);
         if matches!(permission, Permission::Denied(_)) {
             self.done
                 .denied_filter
@@ -188,11 +188,11 @@ impl Sink for Executor<'_> {
     }
 
     fn can_answer(&mut self, right: Right, text: &[u8]) -> bool {
-        self.rights.is_permitted(right, text).is_some()
+        self.authorization.is_permitted(right, text).is_some()
     }
 
     fn rights(&mut self) -> Option<Arc<TopicRights>> {
-        self.rights.topics()
+        self.authorization.topics()
     }
 
     fn answered(&mut self) -> u64 {

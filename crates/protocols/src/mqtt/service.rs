@@ -36,14 +36,14 @@ pub struct Service {
     /// Connections now, and at most.
     pub open: AtomicUsize,
     pub connections_max: usize,
-    terms: Mutex<Arc<Terms>>,
+    reloadable: Mutex<Arc<Reloadable>>,
     connects: Mutex<Rate>,
     reloads: AtomicU32,
     denials_logged: RateLimiter,
 }
 
 /// What of it a reload changes.
-pub struct Terms {
+pub struct Reloadable {
     /// `None` where everybody may do everything.
     pub(super) rules: Option<Arc<TopicRules>>,
     /// All clients are sent away, with that code.
@@ -78,20 +78,20 @@ impl Service {
             certificate_login: settings.mqtt_certificate_login,
             open: AtomicUsize::new(0),
             connections_max: settings.connections_max,
-            terms: Mutex::new(Arc::new(Terms::new(settings, rules))),
+            reloadable: Mutex::new(Arc::new(Reloadable::new(settings, rules))),
             connects: Mutex::new(Rate::new(settings.mqtt_connects_per_second)),
             reloads: AtomicU32::new(0),
             denials_logged: RateLimiter::default(),
         })
     }
 
-    pub(super) fn terms(&self) -> Arc<Terms> {
-        Arc::clone(&self.terms.lock())
+    pub(super) fn reloadable(&self) -> Arc<Reloadable> {
+        Arc::clone(&self.reloadable.lock())
     }
 
     /// Connections see it when they are next woken, or read something.
-    pub fn set_terms(&self, terms: Terms) {
-        *self.terms.lock() = Arc::new(terms);
+    pub fn set_reloadable(&self, reloadable: Reloadable) {
+        *self.reloadable.lock() = Arc::new(reloadable);
         self.reloads.fetch_add(1, Ordering::Release);
     }
 
@@ -114,7 +114,7 @@ impl Service {
     }
 }
 
-impl Terms {
+impl Reloadable {
     /// Of a listener with these settings.
     pub fn new(settings: &Settings, rules: Option<Arc<TopicRules>>) -> Self {
         Self {

@@ -5,16 +5,16 @@ use menzil_model::Name;
 use menzil_node::slot::ConnectionSlot;
 
 use super::{Connection, End};
-use crate::blocked::Dismissal;
+use crate::connection::blocked::CloseCause;
 
 impl Connection {
     /// Before each wait. Returns the end of one that is not to wait any longer.
     pub(super) fn heed_alarms(&mut self) -> Option<End> {
-        let (wire, seat) = (&mut self.wire, self.standing.seat.as_ref());
-        let is_crowded = || seat.is_some_and(ConnectionSlot::is_crowded);
-        match wire.vigil.look((&wire.node, &wire.link), is_crowded) {
-            Some(Dismissal::Gone) => Some(End::PeerGone("gone while it was blocked".to_owned())),
-            Some(Dismissal::Crowded) => {
+        let (state, slot) = (&mut self.state, self.authorization.slot.as_ref());
+        let is_crowded = || slot.is_some_and(ConnectionSlot::is_crowded);
+        match state.blocked.look((&state.node, &state.link), is_crowded) {
+            Some(CloseCause::Gone) => Some(End::PeerGone("gone while it was blocked".to_owned())),
+            Some(CloseCause::Crowded) => {
                 // Its place is wanted now, so `connection.close-ok` is not waited for.
                 self.close(CROWDED_TEXT);
                 Some(End::forced(CROWDED_TEXT))
@@ -28,7 +28,7 @@ impl Connection {
 
     /// `connection.blocked` and `connection.unblocked`, to publishers that asked for it.
     fn tell_of_alarms(&mut self) {
-        let blocked = self.wire.node.alarms.blocks(&self.wire.link.flow);
+        let blocked = self.state.node.alarms.blocks(&self.state.link.flow);
         if blocked.is_some() == self.blocked_sent {
             return;
         }

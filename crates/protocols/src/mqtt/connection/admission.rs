@@ -16,25 +16,25 @@ use menzil_node::sessions::anonymous;
 use menzil_node::slot::close_reason;
 
 use super::super::login::{self, Progress, Refused};
-use super::super::service::Terms;
+use super::super::service::Reloadable;
 use super::{Connection, End};
-use crate::wire::Wire;
+use crate::connection::state::ConnectionState;
 
 impl Connection {
     /// Answers the session, which then goes on with the input that it kept meanwhile.
     pub(super) async fn answer(&mut self, login: &mut Login) {
-        let terms = self.service.terms();
-        if let Some(reason) = terms.redirect {
-            self.send_away(reason, &terms);
+        let reloadable = self.service.reloadable();
+        if let Some(reason) = reloadable.redirect {
+            self.send_away(reason, &reloadable);
             return;
         }
-        if self.wire.node.maintenance.is_draining() && !login.is_renewal {
+        if self.state.node.maintenance.is_draining() && !login.is_renewal {
             self.send_on(ReasonCode::ServerUnavailable);
             return;
         }
         // Before the password is looked at, which is what a storm of clients costs.
         let is_connect = !login.is_renewal && self.challenge.is_none();
-        if is_connect && !self.service.takes_connect(self.wire.node.clock.now_ms()) {
+        if is_connect && !self.service.takes_connect(self.state.node.clock.now_ms()) {
             self.refuse_by_limit(
                 login,
                 ReasonCode::ConnectionRateExceeded,
@@ -54,7 +54,7 @@ impl Connection {
         let admission = match progress {
             None => return,
             Some(Ok(Progress::Proved(identity, data))) => Admission::Granted {
-                user: anonymous::owner_of(&self.wire.node, &identity).encode(),
+                user: anonymous::owner_of(&self.state.node, &identity).encode(),
                 data,
             },
             Some(Ok(Progress::Challenged(challenge, data))) => {
@@ -63,7 +63,7 @@ impl Connection {
             }
             Some(Err(Refused { reason, advice })) => {
                 let user = login.user.as_deref().unwrap_or_default();
-                let Wire { node, link, .. } = &self.wire;
+                let ConnectionState { node, link, .. } = &self.state;
                 node.logins.log_refusal(
                     node.clock.uptime_ms(),
                     &[
@@ -77,7 +77,7 @@ impl Connection {
                 Admission::Refused { reason }
             }
         };
-        let now_ms = self.wire.node.clock.now_ms();
+        let now_ms = self.state.node.clock.now_ms();
         let opens = !login.is_renewal && matches!(admission, Admission::Granted { .. });
         let mut is_full = false;
         self.in_batch(|inbound, executor| {
@@ -96,14 +96,14 @@ impl Connection {
                 client_id: self.inbound.client_id().clone(),
                 keep_alive_seconds: self.inbound.keep_alive_seconds(),
             };
-            self.wire.show(self.rights.user().clone(), terms);
+            self.state.show(self.authorization.user().clone(), terms);
         }
         self.review();
         self.receive(&[]);
     }
 
     fn refuse_by_limit(&mut self, login: &Login, reason: ReasonCode, setting: &str) {
-        let clock = self.wire.node.clock;
+        let clock = self.state.node.clock;
         if self.service.may_log_denial(clock.uptime_ms()) {
             let user = login.user.as_deref().unwrap_or_default();
             self.warn("client refused by a limit", user, &[("setting", &setting)]);
@@ -115,8 +115,8 @@ impl Connection {
     /// `None` if the connection ended meanwhile. The wait is not the client's delay, so it does not
     /// count against the connect timeout.
     async fn check_login(&mut self, login: &Login) -> Option<Result<Progress, Refused>> {
-        let (node, service) = (Arc::clone(&self.wire.node), Arc::clone(&self.service));
-        let (link, challenge) = (Arc::clone(&self.wire.link), self.challenge.take());
+        let (node, service) = (Arc::clone(&self.state.node), Arc::clone(&self.service));
+        let (link, challenge) = (Arc::clone(&self.state.link), self.challenge.take());
         let from = (self.address(), link.certificate());
         let mut admitted = pin!(login::admit(&node, &service, (login, challenge), from));
         while self.end.is_none() {
@@ -124,7 +124,7 @@ impl Connection {
                 verdict = admitted.as_mut() => return Some(verdict),
                 () = tokio::time::sleep_until(self.deadline()) => {}
             }
-            if !login.is_renewal && self.wire.has_peer_closed() {
+            if !login.is_renewal && self.state.has_peer_closed() {
                 self.end = Some(End::PeerGone("closed by the peer".to_owned()));
             } else {
                 self.inbound.restart_connect_timer(node.clock.now_ms());
@@ -136,15 +136,18 @@ impl Connection {
 
     /// After a reload or a change of its user, the client has what it would have if it came now.
     pub(super) fn review(&mut self) {
-        let (node, link, reloads) = (&self.wire.node, &self.wire.link, self.service.reloads());
+        let (node, link, reloads) = (&self.state.node, &self.state.link, self.service.reloads());
         let is_reloaded = reloads != self.reloads;
         let Some(shard) = link.shard().filter(|_| link.take_review() || is_reloaded) else {
             return;
         };
         self.reloads = reloads;
-        let (terms, identity) = (self.service.terms(), self.rights.identity().clone());
+        let (reloadable, identity) = (
+            self.service.reloadable(),
+            self.authorization.identity().clone(),
+        );
         let user = identity.name.as_bytes();
-        let users = &self.wire.node.users;
+        let users = &self.state.node.users;
         let holds = identity
             .stamp
             .map(|stamp| users.still_holds(user, stamp, self.address()));
@@ -167,15 +170,15 @@ impl Connection {
                 ReasonCode::NotAuthorized
             })
         } else {
-            terms.redirect
+            reloadable.redirect
         };
-        self.set_rights(identity);
+        self.authorize(identity);
         if is_reloaded {
             self.in_batch(|inbound, executor| inbound.rights_changed(executor));
         }
         self.review_subscriptions();
         if let Some(reason) = end {
-            self.send_away(reason, &terms);
+            self.send_away(reason, &reloadable);
         }
     }
 
@@ -185,23 +188,23 @@ impl Connection {
 
     /// To another server, where one is known.
     fn send_on(&mut self, otherwise: ReasonCode) {
-        let terms = self.service.terms();
-        let reason = match terms.server_reference {
+        let reloadable = self.service.reloadable();
+        let reason = match reloadable.server_reference {
             Some(_) => ReasonCode::UseAnotherServer,
             None => otherwise,
         };
-        self.send_away(reason, &terms);
+        self.send_away(reason, &reloadable);
     }
 
-    fn send_away(&mut self, reason: ReasonCode, terms: &Terms) {
-        let now_ms = self.wire.node.clock.now_ms();
-        let server = terms.server_reference.as_deref();
+    fn send_away(&mut self, reason: ReasonCode, reloadable: &Reloadable) {
+        let now_ms = self.state.node.clock.now_ms();
+        let server = reloadable.server_reference.as_deref();
         self.in_batch(|inbound, executor| inbound.redirect(now_ms, reason, server, executor));
     }
 
     /// Where the client is, as far as its rights go.
     fn address(&self) -> IpAddr {
-        let peer = self.wire.link.peer.ip();
+        let peer = self.state.link.peer.ip();
         if is_loopback(peer) && self.websocket.as_deref().is_some_and(WebSocket::is_foreign) {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED)
         } else {
@@ -211,15 +214,15 @@ impl Connection {
 
     /// Counts all, and logs the first of a connection unless many others did just now.
     pub(super) fn tell_of_denial(&mut self, count: u64, topic: &[u8]) {
-        let node = &self.wire.node;
+        let node = &self.state.node;
         node.mqtt_denied.fetch_add(count, Ordering::Relaxed);
         if !self.denials_told.publish && self.service.may_log_denial(node.clock.uptime_ms()) {
             self.denials_told.publish = true;
             let what = "publish denied; no other of this connection is logged";
-            let why = self.rights.why_not_publish(topic);
+            let why = self.authorization.why_not_publish(topic);
             self.warn(
                 what,
-                self.rights.user().as_bytes(),
+                self.authorization.user().as_bytes(),
                 &[("topic", &shown(topic)), ("why", &why)],
             );
         }
@@ -227,16 +230,16 @@ impl Connection {
 
     /// Logs as [`Self::tell_of_denial`] does.
     pub(super) fn tell_of_denied_filter(&mut self, filter: &[u8]) {
-        let now_ms = self.wire.node.clock.uptime_ms();
+        let now_ms = self.state.node.clock.uptime_ms();
         if !self.denials_told.subscription && self.service.may_log_denial(now_ms) {
             self.denials_told.subscription = true;
             let what = format!(
                 "subscription denied: it needs {}",
-                self.rights.lacking(Right::Read, filter)
+                self.authorization.lacking(Right::Read, filter)
             );
             self.warn(
                 &what,
-                self.rights.user().as_bytes(),
+                self.authorization.user().as_bytes(),
                 &[("filter", &shown(filter))],
             );
         }
@@ -244,8 +247,8 @@ impl Connection {
 
     fn warn(&self, what: &str, user: &[u8], more: &[log::Field<'_>]) {
         let who: [log::Field<'_>; 4] = [
-            ("connection", &self.wire.link.id),
-            ("peer", &self.wire.link.peer),
+            ("connection", &self.state.link.id),
+            ("peer", &self.state.link.peer),
             ("client_id", &shown(self.inbound.client_id())),
             ("user", &shown(user)),
         ];

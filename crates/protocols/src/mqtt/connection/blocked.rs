@@ -6,7 +6,7 @@ use menzil_mqtt::codec::ReasonCode;
 use menzil_node::slot::{ConnectionSlot, takes_last_places};
 
 use super::Connection;
-use crate::blocked::Dismissal;
+use crate::connection::blocked::CloseCause;
 
 impl Connection {
     /// Before each wait. True where it did something, so that all is to be looked at anew.
@@ -14,26 +14,26 @@ impl Connection {
         if self.inbound.is_skimming() {
             return false;
         }
-        let (wire, service, seat) = (&mut self.wire, &self.service, self.seat.as_ref());
-        let dismissal = wire.vigil.look((&wire.node, &wire.link), || {
+        let (state, service, slot) = (&mut self.state, &self.service, self.slot.as_ref());
+        let cause = state.blocked.look((&state.node, &state.link), || {
             let open = service.open.load(Ordering::Relaxed);
             takes_last_places(open as u64, service.connections_max as u64)
-                || seat.is_some_and(ConnectionSlot::is_crowded)
+                || slot.is_some_and(ConnectionSlot::is_crowded)
         });
-        let is_broken = wire.link.broken.load(Ordering::Acquire);
+        let is_broken = state.link.broken.load(Ordering::Acquire);
         if is_broken {
             // What it sent before it went is still read, up to this end.
-            let socket = wire.link.socket().as_ref();
+            let socket = state.link.socket().as_ref();
             let _ = rustix::net::shutdown(socket, rustix::net::Shutdown::Read);
         }
-        match dismissal {
-            Some(Dismissal::Crowded) => {
-                let (now_ms, reason) = (wire.node.clock.now_ms(), ReasonCode::ServerBusy);
+        match cause {
+            Some(CloseCause::Crowded) => {
+                let (now_ms, reason) = (state.node.clock.now_ms(), ReasonCode::ServerBusy);
                 self.in_batch(|inbound, executor| inbound.close(now_ms, reason, executor));
             }
-            Some(Dismissal::Gone) => self.skim(),
-            None if is_broken && wire.is_outbox_full() => self.skim(),
-            None if self.inbound.is_blocked() && wire.has_room() => {
+            Some(CloseCause::Gone) => self.skim(),
+            None if is_broken && state.is_outbox_full() => self.skim(),
+            None if self.inbound.is_blocked() && state.has_room() => {
                 self.inbound.unblock();
                 self.go_on();
             }
@@ -43,7 +43,7 @@ impl Connection {
     }
 
     fn skim(&mut self) {
-        self.wire.vigil.end(self.wire.link.socket().as_ref());
+        self.state.blocked.end(self.state.link.socket().as_ref());
         self.inbound.skim();
         self.go_on();
     }

@@ -14,8 +14,8 @@ use super::Connection;
 
 /// What a connection is and may do in its virtual host.
 #[derive(Default)]
-pub(crate) struct Standing {
-    pub(crate) seat: Option<ConnectionSlot>,
+pub(crate) struct Authorization {
+    pub(crate) slot: Option<ConnectionSlot>,
     pub(crate) guard: Option<Box<Guard>>,
     pub(super) expires_at_ms: Option<u64>,
     is_impersonator: bool,
@@ -24,13 +24,13 @@ pub(crate) struct Standing {
 impl Connection {
     /// Answers `connection.open`. Nothing that came behind it is looked at before there is a guard.
     pub(super) async fn open(&mut self, virtual_host: &Name) {
-        let (node, link) = (&self.wire.node, &self.wire.link);
+        let (node, link) = (&self.state.node, &self.state.link);
         let ask = Ask::virtual_host(virtual_host.as_bytes());
-        let seat = match link.identity() {
+        let slot = match link.identity() {
             Some(identity) => ConnectionSlot::take(node, link, &identity, ask).await,
             None => Err(OpenError::Refused),
         };
-        let verdict = seat.map(|seat| self.standing.seat = Some(seat));
+        let verdict = slot.map(|slot| self.authorization.slot = Some(slot));
         // Now, for many clients hang up without the answer that ends a connection in order.
         if let Err(error) = verdict
             && node.refusals_logged.take(node.clock.uptime_ms())
@@ -38,7 +38,7 @@ impl Connection {
             log_refusal(link, virtual_host, why_not_opened(error));
         }
         if verdict.is_ok() {
-            self.wire
+            self.state
                 .show(self.user.clone(), Terms::Amqp(self.inbound.negotiated()));
         }
         let now_ms = node.clock.now_ms();
@@ -53,32 +53,32 @@ impl Connection {
     }
 
     pub(super) fn review_if_asked(&mut self) {
-        if self.wire.link.take_review() {
+        if self.state.link.take_review() {
             self.review();
         }
     }
 
     /// The connection has what it would have if it came now.
     pub(super) fn review(&mut self) {
-        let (node, link) = (&self.wire.node, &self.wire.link);
+        let (node, link) = (&self.state.node, &self.state.link);
         let Some((identity, shard)) = link.identity().zip(link.shard()) else {
             return;
         };
         let now_ms = node.clock.now_ms();
-        self.standing.guard = Guard::of(&identity, &shard.name, None, now_ms);
+        self.authorization.guard = Guard::of(&identity, &shard.name, None, now_ms);
         if let Some(why) = close_reason(node, link, &identity) {
-            self.standing.expires_at_ms = None;
+            self.authorization.expires_at_ms = None;
             self.close(&why);
             return;
         }
-        self.standing.expires_at_ms = identity.expires_at_ms;
-        self.standing.is_impersonator = identity.tags_now().has(Tag::Impersonator);
+        self.authorization.expires_at_ms = identity.expires_at_ms;
+        self.authorization.is_impersonator = identity.tags_now().has(Tag::Impersonator);
         self.review_consumers();
     }
 
     /// Waits for the back-end's answers. What needed them was held back, and goes on after this.
     pub(super) async fn look_up(&mut self) {
-        if let Some(guard) = &mut self.standing.guard {
+        if let Some(guard) = &mut self.authorization.guard {
             guard.look_up().await;
         }
         self.review_consumers();
@@ -86,20 +86,20 @@ impl Connection {
 
     /// One whose permission is not known yet stays until it is.
     fn review_consumers(&mut self) {
-        let Some(shard) = self.wire.link.shard() else {
+        let Some(shard) = self.state.link.shard() else {
             return;
         };
-        let Standing {
+        let Authorization {
             guard,
             is_impersonator,
             ..
-        } = &mut self.standing;
-        shard.batch(&self.wire.node).review_connection(
-            (self.wire.link.id, *is_impersonator),
+        } = &mut self.authorization;
+        shard.batch(&self.state.node).review_connection(
+            (self.state.link.id, *is_impersonator),
             &mut |subject| guard.as_mut().and_then(|guard| guard.may(subject)) != Some(false),
-            &mut self.wire.touched,
+            &mut self.state.touched,
         );
-        self.wire.node.flush(&mut self.wire.touched);
+        self.state.node.flush(&mut self.state.touched);
     }
 }
 

@@ -1,8 +1,6 @@
 //! A connection's socket as its own task has it, of any protocol: reading, whether to read on,
 //! and going away so that the peer gets the last word.
 
-pub(crate) mod isolation;
-
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -23,16 +21,16 @@ use tokio::io::{AsyncRead as _, Interest, ReadBuf};
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::time::{Instant, Sleep};
 
-use crate::blocked::{self, Vigil};
+use crate::connection::blocked::{self, BlockedState};
 
 /// See the module.
-pub(crate) struct Wire {
+pub(crate) struct ConnectionState {
     pub(crate) node: Arc<Node>,
     pub(crate) link: Arc<Link>,
     reader: OwnedReadHalf,
     /// Kept between batches for its memory.
     pub(crate) touched: Touched,
-    pub(crate) vigil: Vigil,
+    pub(crate) blocked: BlockedState,
 }
 
 thread_local! {
@@ -54,7 +52,7 @@ pub(crate) fn arm(timer: Pin<&mut Sleep>, deadline: Instant) {
     }
 }
 
-impl Wire {
+impl ConnectionState {
     /// The node knows the link from now on, until this is dropped.
     pub(crate) fn new(node: &Arc<Node>, link: Link, reader: OwnedReadHalf) -> Self {
         let link = Arc::new(link);
@@ -64,7 +62,7 @@ impl Wire {
             link,
             reader,
             touched: Touched::new(),
-            vigil: Vigil::new(node),
+            blocked: BlockedState::new(node),
         }
     }
 
@@ -114,7 +112,10 @@ impl Wire {
             return Poll::Ready(Err("closed by the peer".to_owned()));
         }
         #[cfg(test)]
-        isolation::planted::panic_if_planted(&isolation::planted::IN_READ, &self.link);
+        super::isolation::planted::panic_if_planted(
+            &super::isolation::planted::IN_READ,
+            &self.link,
+        );
         self.link
             .bytes_in
             .fetch_add(count as u64, Ordering::Relaxed);
@@ -134,7 +135,7 @@ impl Wire {
     /// When alarms want the task's timer to ring. That frees an idle connection's buffers, which
     /// may be what keeps memory over its watermark.
     pub(crate) fn deadline(&self) -> Option<u64> {
-        self.vigil.deadline().or_else(|| {
+        self.blocked.deadline().or_else(|| {
             let is_short = self.node.alarms.is_raised(Alarm::Memory);
             is_short.then(|| self.node.clock.now_ms() + REST_EVERY_MS)
         })
@@ -229,7 +230,7 @@ impl Wire {
     }
 }
 
-impl Drop for Wire {
+impl Drop for ConnectionState {
     /// However the task ends, by a panic or with the runtime too, nobody keeps anything of it.
     fn drop(&mut self) {
         self.count_assembling(0);

@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 
 /// Where one connection stands with the alarms. Times are of the node's clock.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Vigil {
+pub(crate) enum BlockedState {
     /// It is not blocked.
     Free,
     /// Nor is this, which came during the alarm that stands.
@@ -30,14 +30,14 @@ pub(crate) enum Vigil {
 }
 
 /// Why a blocked connection is to end.
-pub(crate) enum Dismissal {
+pub(crate) enum CloseCause {
     /// Its peer is gone.
     Gone,
     /// It came during the alarm, and has one of the last places.
     Crowded,
 }
 
-impl Vigil {
+impl BlockedState {
     pub(crate) fn new(node: &Node) -> Self {
         if node.alarms.needs_consumers() {
             Self::Newcomer
@@ -46,7 +46,7 @@ impl Vigil {
         }
     }
 
-    /// When [`Vigil::look`] wants to be called.
+    /// When [`BlockedState::look`] wants to be called.
     pub(crate) fn deadline(self) -> Option<u64> {
         match self {
             Self::Free | Self::Newcomer => None,
@@ -60,7 +60,7 @@ impl Vigil {
         &mut self,
         (node, link): (&Node, &Link),
         is_crowded: impl FnOnce() -> bool,
-    ) -> Option<Dismissal> {
+    ) -> Option<CloseCause> {
         let socket = link.socket().as_ref();
         if !node.alarms.needs_consumers() {
             self.end(socket);
@@ -80,7 +80,9 @@ impl Vigil {
         };
         *self = match *self {
             _ if self.deadline().is_some_and(|at_ms| now_ms < at_ms) => return None,
-            Self::Newcomer if is_node_crowded() || is_crowded() => return Some(Dismissal::Crowded),
+            Self::Newcomer if is_node_crowded() || is_crowded() => {
+                return Some(CloseCause::Crowded);
+            }
             Self::Free | Self::Newcomer => {
                 // It fails where the peer is gone, which the next look sees.
                 let _ = probe(socket);
@@ -90,7 +92,7 @@ impl Vigil {
                 until_ms: now_ms + node.settings.blocked_linger_seconds * 1000,
             },
             Self::Blocked { .. } => Self::Blocked { look_at_ms },
-            Self::Left { .. } => return Some(Dismissal::Gone),
+            Self::Left { .. } => return Some(CloseCause::Gone),
         };
         None
     }

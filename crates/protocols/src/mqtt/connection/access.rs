@@ -11,14 +11,14 @@ use menzil_node::sessions::permissions::Permissions;
 use menzil_node::slot::ConnectionSlot;
 use menzil_node::users::Account;
 
+use super::super::authorization::Authorization;
 use super::super::login::Refused;
-use super::super::rights::Rights;
 use super::Connection;
 
 impl Connection {
     /// The listener's; or as in RabbitMQ that of a user name `VHOST:USER`, which then loses it.
     pub(super) fn virtual_host_of(&self, login: &mut Login) -> Name {
-        let node = &self.wire.node;
+        let node = &self.state.node;
         let named = login
             .user
             .as_ref()
@@ -57,12 +57,12 @@ impl Connection {
             client_id: Some(self.inbound.client_id()),
             ..Ask::virtual_host(vhost.as_bytes())
         };
-        self.seat =
-            Some(ConnectionSlot::take(&self.wire.node, &self.wire.link, &identity, ask).await?);
-        self.wire.link.set_identity(identity.clone());
-        self.set_rights(identity);
+        self.slot =
+            Some(ConnectionSlot::take(&self.state.node, &self.state.link, &identity, ask).await?);
+        self.state.link.set_identity(identity.clone());
+        self.authorize(identity);
         if let Some((permissions, topic)) = self
-            .rights
+            .authorization
             .permissions
             .as_mut()
             .zip(self.inbound.will_topic())
@@ -73,7 +73,7 @@ impl Connection {
         }
         // Refused and not begun anew, for the no may be a mistake or a back-end's failure.
         if self.resumes_deliveries()
-            && let Some(permissions) = &mut self.rights.permissions
+            && let Some(permissions) = &mut self.authorization.permissions
             && !permissions.may_consume().await
         {
             return Err(Refused {
@@ -90,8 +90,8 @@ impl Connection {
 
     /// Whether a client whose permissions are limited comes back to messages or subscriptions.
     fn resumes_deliveries(&self) -> bool {
-        let matters = self.rights.permissions.is_some() && self.inbound.wants_to_resume();
-        let shard = self.wire.link.shard().filter(|_| matters);
+        let matters = self.authorization.permissions.is_some() && self.inbound.wants_to_resume();
+        let shard = self.state.link.shard().filter(|_| matters);
         let session = shard.and_then(|shard| {
             shard.look(|shard| shard.view_session(&self.own_session(shard)?.client_id))
         });
@@ -101,7 +101,7 @@ impl Connection {
     /// The session with its client identifier, unless that belongs to somebody else.
     fn own_session(&self, shard: &Shard) -> Option<SessionClient> {
         let client = shard.session_client(shard.session_id(self.inbound.client_id())?)?;
-        let owner = anonymous::owner_of(&self.wire.node, self.rights.identity());
+        let owner = anonymous::owner_of(&self.state.node, self.authorization.identity());
         client.owner.admits(&owner).then_some(client)
     }
 
@@ -109,7 +109,11 @@ impl Connection {
     async fn prepare_session(&mut self) {
         loop {
             self.review_session(true);
-            match self.rights.guard().filter(|guard| guard.has_unknown()) {
+            match self
+                .authorization
+                .guard()
+                .filter(|guard| guard.has_unknown())
+            {
                 Some(guard) => guard.look_up().await,
                 None => return,
             }
@@ -117,20 +121,20 @@ impl Connection {
     }
 
     /// Those that the rules and permissions give it now.
-    pub(super) fn set_rights(&mut self, identity: Identity) {
+    pub(super) fn authorize(&mut self, identity: Identity) {
         let (client_id, now_ms) = (
             self.inbound.client_id().clone(),
-            self.wire.node.clock.now_ms(),
+            self.state.node.clock.now_ms(),
         );
-        let shard = self.wire.link.shard();
+        let shard = self.state.link.shard();
         let guard = shard
             .and_then(|shard| Guard::of(&identity, &shard.name, Some(client_id.clone()), now_ms));
         if guard.is_some() && !identity.authority.is_at_hand() {
             self.inbound.ask_ahead();
         }
-        self.rights = Rights::of(identity, &client_id, &self.service.terms());
-        let translation = self.wire.node.settings.mqtt_translation.into();
-        self.rights.permissions = guard
+        self.authorization = Authorization::of(identity, &client_id, &self.service.reloadable());
+        let translation = self.state.node.settings.mqtt_translation.into();
+        self.authorization.permissions = guard
             .map(|guard| {
                 Permissions::new(
                     guard,
@@ -144,7 +148,7 @@ impl Connection {
 
     /// Waits for the back-end's answers, and goes on with what needed them.
     pub(super) async fn look_up(&mut self) {
-        if let Some(guard) = self.rights.guard() {
+        if let Some(guard) = self.authorization.guard() {
             guard.look_up().await;
         }
         self.review_subscriptions();
@@ -160,16 +164,16 @@ impl Connection {
     /// After the connection has ended: applies changes of rights that it had not seen yet, because
     /// the review of offline sessions may have skipped its session.
     pub(super) fn review_after_leaving(&mut self) {
-        let is_due = self.wire.link.take_review() || self.service.reloads() != self.reloads;
-        if is_due && self.wire.link.opened.get().is_some() {
-            self.set_rights(self.rights.identity().clone());
+        let is_due = self.state.link.take_review() || self.service.reloads() != self.reloads;
+        if is_due && self.state.link.opened.get().is_some() {
+            self.authorize(self.authorization.identity().clone());
             self.review_session(false);
         }
     }
 
     /// Before it `resumes` the session, that may still have an older connection.
     fn review_session(&mut self, resumes: bool) {
-        let (node, link) = (&self.wire.node, &self.wire.link);
+        let (node, link) = (&self.state.node, &self.state.link);
         let Some(shard) = link.shard() else {
             return;
         };
@@ -177,22 +181,22 @@ impl Connection {
         let client = self.own_session(batch.shard());
         let is_ours = |client: &SessionClient| client.connection.is_none_or(|id| id == link.id);
         if let Some(client) = client.filter(|client| resumes || is_ours(client)) {
-            let (id, touched) = (client.session, &mut self.wire.touched);
+            let (id, touched) = (client.session, &mut self.state.touched);
             if resumes {
-                let owner = anonymous::owner_of(node, self.rights.identity());
+                let owner = anonymous::owner_of(node, self.authorization.identity());
                 batch.set_session_owner(id, &owner, touched);
             } else {
-                batch.review_rules(id, self.rights.topics(), touched);
+                batch.review_rules(id, self.authorization.topics(), touched);
             }
-            let rights = &mut self.rights;
+            let authorization = &mut self.authorization;
             batch.review_permissions(
                 id,
-                &mut |right, text| rights.is_permitted(right, text),
+                &mut |right, text| authorization.is_permitted(right, text),
                 touched,
             );
         }
         drop(batch);
-        node.flush(&mut self.wire.touched);
+        node.flush(&mut self.state.touched);
     }
 }
 

@@ -12,10 +12,10 @@ use menzil_mqtt::codec::ReasonCode;
 use menzil_node::access::{Guard, Identity, Right};
 use menzil_node::sessions::permissions::Permissions;
 
-use super::service::Terms;
+use super::service::Reloadable;
 
 /// The rights of a client that was let in.
-pub(super) struct Rights {
+pub(super) struct Authorization {
     identity: Identity,
     /// `None` where there are no rules.
     topics: Option<Arc<TopicRights>>,
@@ -23,7 +23,7 @@ pub(super) struct Rights {
     pub(super) permissions: Option<Box<Permissions>>,
 }
 
-impl Rights {
+impl Authorization {
     /// What stands in their place until then: nothing is asked before a login.
     pub(super) fn before_login() -> Self {
         Self {
@@ -37,9 +37,9 @@ impl Rights {
     }
 
     /// Those of that client.
-    pub(super) fn of(identity: Identity, client_id: &[u8], terms: &Terms) -> Self {
+    pub(super) fn of(identity: Identity, client_id: &[u8], reloadable: &Reloadable) -> Self {
         let (user, is_anonymous) = (identity.name.as_bytes(), identity.is_anonymous);
-        let rules = terms.rules.as_ref();
+        let rules = reloadable.rules.as_ref();
         let topics = rules.map(|rules| Arc::new(rules.rights_of(client_id, user, is_anonymous)));
         Self {
             identity,
@@ -140,12 +140,12 @@ mod tests {
 
     #[test]
     fn what_the_server_says_of_itself_nobody_else_says() {
-        let mut rights = Rights::before_login();
+        let mut authorization = Authorization::before_login();
         for topic in ["$SYS", "$SYS/", "$SYS/broker/uptime"] {
-            assert!(!rights.may_publish(topic.as_bytes()), "{topic}");
+            assert!(!authorization.may_publish(topic.as_bytes()), "{topic}");
         }
         for topic in ["$SYSTEM", "$sys/x", "a/$SYS", "a"] {
-            assert!(rights.may_publish(topic.as_bytes()), "{topic}");
+            assert!(authorization.may_publish(topic.as_bytes()), "{topic}");
         }
     }
 }
