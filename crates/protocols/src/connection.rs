@@ -1,5 +1,303 @@
-//! What the connections of all protocols share.
+//! The connection loop, shared by all protocols.
+//!
+//! Each connection is one task. It wakes for input, for room in a full socket, for its timer, for
+//! a notification on its [`Link`] and for shutdown, but never for a message: whoever produces
+//! output writes it. A protocol supplies the decisions by implementing [`Handler`].
+//!
+//! Invariant: the shard is locked only within a [`LazyBatch`], never across an await.
 
-pub(crate) mod blocked;
+mod batch;
+mod blocked;
 pub(crate) mod isolation;
-pub(crate) mod state;
+mod state;
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
+
+use menzil_base::log;
+use menzil_node::access::Guard;
+#[cfg(doc)]
+use menzil_node::driver::link::Link;
+use menzil_node::driver::link::Refused;
+use tokio::time::Instant;
+
+pub(crate) use batch::LazyBatch;
+pub(crate) use blocked::CloseCause;
+pub(crate) use state::ConnectionState;
+
+/// The protocol's part of a connection. Any method may end it by setting [`ConnectionState::end`].
+pub(crate) trait Handler: Send + Sized + 'static {
+    /// Why the protocol session closed the connection.
+    type CloseReason: Send;
+
+    /// Whether input is still processed after writing to the socket has failed.
+    const READS_AFTER_WRITE_ERROR: bool;
+
+    fn state(&mut self) -> &mut ConnectionState<Self::CloseReason>;
+
+    /// The permission cache; `None` if the user may do everything.
+    fn guard(&mut self) -> Option<&mut Guard>;
+
+    /// Whether to read from the socket.
+    fn wants_input(&self) -> bool;
+
+    /// Reading has stopped or resumed. Keep-alive timeouts do not run while it is stopped.
+    fn set_paused(&mut self, now_ms: u64, is_paused: bool);
+
+    fn receive(&mut self, bytes: &mut [u8]);
+
+    /// Continues with work that had to wait. Returns whether it did any.
+    fn resume(&mut self) -> bool;
+
+    /// Whether the session waits for [`Handler::authenticate`]. It gets no input meanwhile.
+    fn wants_authentication(&self) -> bool;
+
+    /// Decides on a login or on access to a virtual host.
+    fn authenticate(&mut self) -> impl Future<Output = ()> + Send;
+
+    fn restart_handshake_timer(&mut self, now_ms: u64);
+
+    /// Applies changes to the user or its permissions, if there are any.
+    fn review_permissions(&mut self);
+
+    /// The backend has answered the guard's open questions.
+    fn on_permissions_known(&mut self);
+
+    /// Acts on [`ConnectionState::check_alarms`]. Returns true to restart the loop.
+    fn handle_alarms(&mut self) -> bool;
+
+    /// The shard has closed a channel, the session or the connection.
+    fn on_refusal(&mut self, refused: Refused);
+
+    /// Closes the connection if its outbound has met something that it cannot send.
+    fn check_outbound(&mut self);
+
+    /// When [`Handler::on_timer`] is due, in the node's milliseconds.
+    fn deadline_ms(&self) -> Option<u64>;
+
+    /// May be called early.
+    fn on_timer(&mut self, now_ms: u64);
+
+    /// Starts the protocol's closing handshake.
+    fn close(&mut self, cause: ServerClose<'_>);
+
+    /// Releases what the connection holds in its shard. May be called more than once.
+    fn leave(&mut self);
+
+    /// Queues output that follows the session's last.
+    fn before_linger(&mut self) {}
+
+    fn log_end(&self, end: &End<Self::CloseReason>);
+}
+
+/// How a connection ends.
+#[derive(Debug)]
+pub(crate) enum End<R> {
+    /// The protocol session closed it. Pending output is still sent.
+    Closed(R),
+    /// The transport (WebSocket) closed it. Pending output is still sent.
+    Transport(String),
+    /// The peer is gone or is dropped. Nothing more is sent.
+    Aborted(String),
+}
+
+/// Why the server closes a healthy connection.
+#[derive(Clone, Copy)]
+pub(crate) enum ServerClose<'a> {
+    Shutdown,
+    Maintenance,
+    /// With the operator's reason.
+    Operator(&'a str),
+}
+
+/// Starts the connection's task. `first` is input that was read before.
+pub(crate) fn spawn(handler: impl Handler, first: &mut [u8]) {
+    let mut task = Task(handler);
+    if !first.is_empty() {
+        receive(&mut task.0, first);
+    }
+    // If `run` took the task by value, the future would have room for it twice.
+    tokio::spawn(async move { isolation::contain(pin!(task.run())).await });
+}
+
+/// Waits for a login check while timers keep running; `None` if the connection ends first. The
+/// wait is the server's delay, so it does not count against the handshake timeout.
+pub(crate) async fn await_login<T>(
+    handler: &mut impl Handler,
+    is_renewal: bool,
+    mut login: Pin<&mut impl Future<Output = T>>,
+) -> Option<T> {
+    while handler.state().end.is_none() {
+        tokio::select! {
+            verdict = login.as_mut() => return Some(verdict),
+            () = tokio::time::sleep_until(deadline(handler)) => {}
+        }
+        if !is_renewal && handler.state().has_peer_closed() {
+            handler.state().abort(state::CLOSED_BY_PEER);
+        } else {
+            let now_ms = handler.state().now_ms();
+            handler.restart_handshake_timer(now_ms);
+            on_timer(handler);
+        }
+    }
+    None
+}
+
+/// Applies what other tasks have decided about the connection. This must precede any input.
+pub(crate) fn catch_up(handler: &mut impl Handler) {
+    apply_refusals(handler);
+    handler.review_permissions();
+}
+
+fn apply_refusals(handler: &mut impl Handler) {
+    for refused in handler.state().link.take_refusals() {
+        handler.on_refusal(refused);
+    }
+}
+
+/// Passes input to the protocol, under the current permissions.
+pub(crate) fn receive(handler: &mut impl Handler, bytes: &mut [u8]) {
+    catch_up(handler);
+    if handler.state().end.is_some() {
+        return;
+    }
+    let clock = handler.state().node.clock;
+    if let Some(guard) = handler.guard() {
+        guard.trim(clock.now_ms());
+    }
+    handler.receive(bytes);
+}
+
+fn deadline(handler: &mut impl Handler) -> Instant {
+    let own_ms = handler.deadline_ms().unwrap_or(u64::MAX);
+    let state = handler.state();
+    let at_ms = state
+        .deadline_ms()
+        .map_or(own_ms, |at_ms| at_ms.min(own_ms));
+    state.node.clock.instant(at_ms).into()
+}
+
+fn on_timer(handler: &mut impl Handler) {
+    let now_ms = handler.state().now_ms();
+    handler.on_timer(now_ms);
+    handler.state().flush();
+}
+
+/// Owns a handler, and makes it leave its shard however the task ends.
+struct Task<H: Handler>(H);
+
+impl<H: Handler> Task<H> {
+    async fn run(&mut self) {
+        let link = &self.0.state().link;
+        log::debug(
+            "connected",
+            &[("connection", &link.id), ("peer", &link.peer)],
+        );
+        let end = self.serve().await;
+        self.0.leave();
+        if !matches!(end, End::Aborted(_)) {
+            self.0.before_linger();
+            Box::pin(self.0.state().linger()).await;
+        }
+        self.0.log_end(&end);
+    }
+
+    async fn serve(&mut self) -> End<H::CloseReason> {
+        let link = Arc::clone(&self.0.state().link);
+        let mut stopping = self.0.state().node.stopping.subscribe();
+        let mut timer = pin!(tokio::time::sleep_until(deadline(&mut self.0)));
+        let (mut is_stopping, mut is_paused, mut yields) = (false, false, false);
+        loop {
+            if let Some(end) = self.0.state().end.take() {
+                return end;
+            }
+            if std::mem::take(&mut yields) {
+                // A long backlog takes many rounds; other tasks run in between.
+                tokio::task::yield_now().await;
+            }
+            // Rare waits are boxed, so that an idle task has no room for their state.
+            if self.0.wants_authentication() {
+                Box::pin(self.0.authenticate()).await;
+                continue;
+            }
+            if self.0.handle_alarms() {
+                continue;
+            }
+            if let Some(guard) = self.0.guard().filter(|guard| guard.has_unknown()) {
+                Box::pin(guard.look_up()).await;
+                self.0.on_permissions_known();
+                continue;
+            }
+            if self.0.resume() {
+                yields = true;
+                continue;
+            }
+            // Before the timer is set, because resuming changes the deadline.
+            if self.0.wants_input() == is_paused {
+                is_paused = !is_paused;
+                let now_ms = self.0.state().now_ms();
+                self.0.set_paused(now_ms, is_paused);
+            }
+            // A timer that fires early costs less than moving it for every batch.
+            let due = deadline(&mut self.0);
+            if due < timer.deadline() || timer.is_elapsed() {
+                timer.as_mut().reset(due);
+            }
+            let writes = link.blocked.load(Ordering::Acquire);
+            tokio::select! {
+                () = poll_fn(|cx| self.poll_read(cx)), if !is_paused => {}
+                _ = link.socket().writable(), if writes => {
+                    link.blocked.store(false, Ordering::Release);
+                    self.0.state().flush();
+                }
+                () = link.wake.notified() => {
+                    self.on_wake();
+                    yields = true;
+                }
+                () = timer.as_mut() => on_timer(&mut self.0),
+                _ = stopping.wait_for(|stopping| *stopping), if !is_stopping => {
+                    is_stopping = true;
+                    self.0.close(ServerClose::Shutdown);
+                }
+            }
+        }
+    }
+
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        state::with_buffer(|buffer| {
+            match ready!(self.0.state().poll_read(cx, buffer)) {
+                Ok(bytes) => receive(&mut self.0, bytes),
+                Err(why) => self.0.state().abort(&why),
+            }
+            Poll::Ready(())
+        })
+    }
+
+    /// Another task has changed something on the link, or reading may resume.
+    fn on_wake(&mut self) {
+        let handler = &mut self.0;
+        if handler.state().node.maintenance.closes_connections() {
+            handler.close(ServerClose::Maintenance);
+        }
+        if !H::READS_AFTER_WRITE_ERROR && handler.state().link.broken.load(Ordering::Acquire) {
+            return handler.state().abort("writing to the socket failed");
+        }
+        apply_refusals(handler);
+        if let Some(reason) = handler.state().link.take_closing() {
+            handler.close(ServerClose::Operator(&reason));
+        }
+        handler.review_permissions();
+        handler.check_outbound();
+        handler.state().flush();
+    }
+}
+
+impl<H: Handler> Drop for Task<H> {
+    /// Also runs after a panic and when the runtime shuts down.
+    fn drop(&mut self) {
+        self.0.leave();
+    }
+}

@@ -111,7 +111,7 @@ fn a_panic_on_one_connection_ends_only_that_connection() {
                 }
                 Ok((socket, peer)) = sockets[1].accept() => {
                     let (id, stream) = ((id, Protocol::Mqtt), Stream::Plain(socket));
-                    mqtt::Connection::new(&node, &service, id, stream, peer).spawn();
+                    mqtt::Connection::new(&node, &service, id, stream, peer).spawn(&mut []);
                 }
             }
         }

@@ -144,7 +144,7 @@ fn begin(node: &Arc<Node>, speaks: &Speaks, stream: Stream, peer: SocketAddr) {
             if let Some(id) = number(node, Some(service), peer) {
                 let connection =
                     mqtt::Connection::new(node, service, (id, *protocol), stream, peer);
-                connection.spawn();
+                connection.spawn(&mut []);
             }
         }
         Speaks::Http(service, mqtt) => {
@@ -179,10 +179,8 @@ async fn serve_http(
             .await;
     };
     if let Some(id) = number(&node, Some(&mqtt), peer) {
-        let mut connection =
-            mqtt::Connection::new(&node, &mqtt, (id, Protocol::MqttWs), stream, peer);
-        connection.take_in(&mut first);
-        connection.spawn();
+        let connection = mqtt::Connection::new(&node, &mqtt, (id, Protocol::MqttWs), stream, peer);
+        connection.spawn(&mut first);
     }
 }
 

@@ -1,21 +1,14 @@
-//! The task of one connection: reads, decides, writes.
-//!
-//! Invariant: everything between two awaits is one batch; the shard is held only inside
-//! [`Connection::in_batch`], which cannot wait. The task wakes for bytes, for room in a socket
-//! that was full, for its timers and for the end of the server, never for a message.
+//! The AMQP 0-9-1 side of the connection loop.
 
 mod authorization;
-mod blocked;
 
-use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll, ready};
 
 use menzil_amqp::{
-    Action, AuthError, CloseReason, Code, Inbound, SessionConfig, Sink as _, Violation,
+    Action, AuthError, CloseReason, Code, Inbound, Outgoing, SessionConfig, Sink as _, Violation,
 };
 use menzil_base::entropy::entropy;
 use menzil_base::log;
@@ -27,401 +20,81 @@ use menzil_node::access::Guard;
 use menzil_node::driver::Node;
 use menzil_node::driver::link::{Link, Protocol, Refused};
 use menzil_node::driver::outbound::Outbound;
-use menzil_node::driver::shard_driver::Touched;
-use tokio::time::Instant;
+use menzil_node::maintenance;
 
-use crate::amqp::executor::{Executor, Question};
+use crate::amqp::executor::{AuthRequest, Executor};
 use crate::amqp::sasl::{self, Response};
-use crate::connection::isolation;
-use crate::connection::state::{self, ConnectionState};
+use crate::connection::{
+    self, CloseCause, ConnectionState, End, Handler, LazyBatch, ServerClose, isolation,
+};
 
-pub(crate) use authorization::{Authorization, log_refusal};
+use authorization::Authorization;
+pub(crate) use authorization::log_refusal;
 
-/// One connection, from accept to the end of its socket.
+/// One AMQP connection.
 pub struct Connection {
-    state: ConnectionState,
+    state: ConnectionState<CloseReason>,
     inbound: Inbound,
     user: Name,
     authorization: Authorization,
-    /// Kept between batches for their memory.
+    /// Actions that were decoded but not executed yet, in order.
     actions: Vec<Action>,
-    /// What the protocol session waits for; it is not fed meanwhile.
-    question: Option<Question>,
-    /// Why the connection ends, once it does.
-    end: Option<End>,
-    /// The connection is being closed: what still comes in goes nowhere and is always read.
+    auth_request: Option<AuthRequest>,
+    /// The closing handshake has begun: input is always read, and discarded.
     is_closing: bool,
-    /// The session was told that the socket is not read.
-    is_held: bool,
     blocked_sent: bool,
 }
 
-/// How a connection ends.
-#[derive(Debug)]
-pub(crate) enum End {
-    /// The protocol session has said its last word, which is still to be sent.
-    Closed(CloseReason),
-    /// The peer closed or reset the socket.
-    PeerGone(String),
-}
+impl Handler for Connection {
+    type CloseReason = CloseReason;
 
-impl End {
-    fn forced(text: &str) -> Self {
-        Self::Closed(CloseReason::Violated(Violation::new(
-            Code::ConnectionForced,
-            text,
-        )))
+    const READS_AFTER_WRITE_ERROR: bool = false;
+
+    fn state(&mut self) -> &mut ConnectionState<CloseReason> {
+        &mut self.state
     }
-}
 
-impl Connection {
-    pub fn new(
-        node: &Arc<Node>,
-        config: &Arc<SessionConfig>,
-        id: ConnectionId,
-        stream: Stream,
-        peer: SocketAddr,
-    ) -> Self {
-        let (reader, socket) = stream.into_split();
-        let now_ms = node.clock.now_ms();
-        let outbound = Outbound::Amqp(menzil_amqp::Outbound::new(now_ms));
-        let link = Link::new((id, peer, Protocol::Amqp), socket, outbound);
-        let config = sasl::session_config(node, config, &link);
-        Self {
-            state: ConnectionState::new(node, link, reader),
-            inbound: Inbound::new(with_cluster_name(node, config), id, now_ms),
-            user: Name::empty(),
-            authorization: Authorization::default(),
-            actions: Vec::new(),
-            question: None,
-            end: None,
-            is_closing: false,
-            is_held: false,
-            blocked_sent: false,
+    fn guard(&mut self) -> Option<&mut Guard> {
+        self.authorization.guard.as_deref_mut()
+    }
+
+    fn wants_input(&self) -> bool {
+        !self.has_deferred() && self.has_room()
+    }
+
+    fn set_paused(&mut self, now_ms: u64, is_paused: bool) {
+        self.inbound.hold(now_ms, is_paused);
+    }
+
+    fn receive(&mut self, bytes: &mut [u8]) {
+        self.decode(bytes);
+        self.state.count_assembling(self.inbound.assembling_bytes());
+    }
+
+    fn resume(&mut self) -> bool {
+        if !self.has_deferred() || !self.has_room() {
+            return false;
         }
-    }
-
-    /// Gives it a task, which would have room for it twice if `run` took it by value.
-    pub fn spawn(mut self) {
-        tokio::spawn(async move { isolation::contain(pin!(self.run())).await });
-    }
-
-    async fn run(&mut self) {
-        log::debug(
-            "connected",
-            &[
-                ("connection", &self.state.link.id),
-                ("peer", &self.state.link.peer),
-            ],
-        );
-        let end = self.serve().await;
-        self.leave();
-        if let End::Closed(_) = end {
-            Box::pin(self.state.linger()).await;
-        }
-        self.report(&end);
-    }
-
-    async fn serve(&mut self) -> End {
-        let node = Arc::clone(&self.state.node);
-        let link = Arc::clone(&self.state.link);
-        let mut stopping = node.stopping.subscribe();
-        let mut told_to_stop = false;
-        let mut timer = pin!(tokio::time::sleep_until(self.deadline()));
-        loop {
-            if let Some(end) = self.end.take() {
-                return end;
-            }
-            if let Some(question) = self.question.take() {
-                self.answer(question).await;
-                continue;
-            }
-            if let Some(end) = self.heed_alarms() {
-                return end;
-            }
-            if self
-                .authorization
-                .guard
-                .as_deref()
-                .is_some_and(Guard::has_unknown)
-            {
-                Box::pin(self.look_up()).await;
-                continue;
-            }
-            if self.has_leftovers() && self.has_room() {
-                if self.actions.is_empty() {
-                    self.inbound.unblock();
-                    self.take_in(&[]);
-                } else {
-                    self.carry_out();
-                }
-                tokio::task::yield_now().await;
-                continue;
-            }
-            // First: the deadline of a peer that is read again is another.
-            let reads = self.may_read();
-            state::arm(timer.as_mut(), self.deadline());
-            let writes = link.blocked.load(Ordering::Acquire);
-            let mut was_woken = false;
-            tokio::select! {
-                () = poll_fn(|cx| self.poll_read(cx)), if reads => {}
-                _ = link.socket().writable(), if writes => {
-                    link.blocked.store(false, Ordering::Release);
-                    self.state.flush();
-                }
-                () = link.wake.notified() => {
-                    self.look_around();
-                    was_woken = true;
-                }
-                () = timer.as_mut() => self.on_time(),
-                _ = stopping.wait_for(|stopping| *stopping), if !told_to_stop => {
-                    told_to_stop = true;
-                    self.close(STOP_TEXT);
-                }
-            }
-            if was_woken {
-                // A long backlog comes in many such rounds; others run in between.
-                tokio::task::yield_now().await;
-            }
-        }
-    }
-
-    fn deadline(&self) -> Instant {
-        let inbound = self.inbound.deadline();
-        let outbound = self
-            .state
-            .link
-            .outbound()
-            .amqp()
-            .and_then(|outbound| outbound.heartbeat_due());
-        let at_ms = [
-            inbound,
-            outbound,
-            self.authorization.expires_at_ms,
-            self.state.deadline(),
-        ]
-        .into_iter()
-        .flatten()
-        .min();
-        self.state
-            .node
-            .clock
-            .instant(at_ms.unwrap_or(u64::MAX))
-            .into()
-    }
-
-    /// False while what was read could not be taken further. Silence of a peer that is not
-    /// read means nothing.
-    fn may_read(&mut self) -> bool {
-        let may = !self.has_leftovers() && self.has_room();
-        if may == self.is_held {
-            self.is_held = !may;
-            self.inbound.hold(self.state.node.clock.now_ms(), !may);
-        }
-        may
-    }
-
-    fn has_leftovers(&self) -> bool {
-        !self.actions.is_empty() || self.inbound.is_blocked()
-    }
-
-    fn has_room(&self) -> bool {
-        self.is_closing || self.state.has_room()
-    }
-
-    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        state::with_buffer(|buffer| {
-            match ready!(self.state.poll_read(cx, buffer)) {
-                Ok(bytes) => self.take_in(bytes),
-                Err(why) => self.end = Some(End::PeerGone(why)),
-            }
-            Poll::Ready(())
-        })
-    }
-
-    fn take_in(&mut self, bytes: &[u8]) {
-        self.hear_refusals();
-        if let Some(guard) = &mut self.authorization.guard {
-            guard.trim(self.state.node.clock.now_ms());
-        }
-        self.receive(bytes);
-        if !self.state.count_assembling(self.inbound.assembling_bytes()) {
-            self.end = Some(End::PeerGone("no memory for its message".to_owned()));
-        }
-    }
-
-    fn receive(&mut self, bytes: &[u8]) {
-        self.review_if_asked();
-        let now_ms = self.state.node.clock.now_ms();
-        self.inbound
-            .set_alarm(self.state.node.alarms.needs_consumers());
         if self.actions.is_empty() {
-            self.in_batch(|inbound, executor| {
-                inbound.receive(now_ms, bytes, &mut entropy, executor);
-            });
+            self.inbound.unblock();
+            connection::receive(self, &mut []);
         } else {
-            // What was read before goes first.
-            let inbound = &mut self.inbound;
-            inbound.receive(now_ms, bytes, &mut entropy, &mut self.actions);
-            self.carry_out();
+            self.execute_actions();
         }
-        if self.inbound.is_blocked() && self.actions.is_empty() {
-            self.state.node.alarms.catch(&self.state.link.flow);
-        }
+        true
     }
 
-    /// What the shard refused since the last input, by whoever's hand.
-    fn hear_refusals(&mut self) {
-        for refused in self.state.link.take_refusals() {
-            match refused {
-                Refused::ClosedByClient(channel) => self.inbound.channel_closed(channel),
-                Refused::Channel(channel) => {
-                    if let Some(slot) = &mut self.authorization.slot {
-                        slot.close_channel(channel);
-                    }
-                    self.inbound.channel_refused(channel);
-                }
-                Refused::Connection => {
-                    self.is_closing = true;
-                    self.inbound.connection_refused();
-                }
-                // Of the other protocol.
-                Refused::Session(_) => {}
-            }
-        }
+    fn wants_authentication(&self) -> bool {
+        self.auth_request.is_some()
     }
 
-    /// Everything that was left over, in order, holding the shard once.
-    fn carry_out(&mut self) {
-        if let Some(Action::Close {
-            reason: CloseReason::HeartbeatTimeout,
-        }) = self.actions.last()
-        {
-            // A peer that is taken for dead is told nothing more.
-            self.state.link.broken.store(true, Ordering::Release);
-        }
-        let actions = std::mem::take(&mut self.actions);
-        self.in_batch(|_, executor| {
-            for action in actions {
-                executor.action(action);
-            }
-        });
-    }
-
-    /// Runs `work` with somebody who carries its actions out, then writes the sockets of all
-    /// whom that concerns.
-    fn in_batch(&mut self, work: impl FnOnce(&mut Inbound, &mut Executor<'_>)) {
-        let node = Arc::clone(&self.state.node);
-        let link = Arc::clone(&self.state.link);
-        let mut executor = Executor::new(
-            &node,
-            &link,
-            &mut self.authorization,
-            std::mem::take(&mut self.state.touched),
-        );
-        let survived = isolation::survives(&link, || work(&mut self.inbound, &mut executor));
-        let done = executor.finish();
-        if !survived {
-            return self.abandon(done.touched);
-        }
-        self.is_closing |= done.is_closing;
-        if done.question.is_some() {
-            self.question = done.question;
-        }
-        if done.end.is_some() {
-            self.end = done.end;
-        }
-        self.actions.extend(done.held);
-        self.state.touched = done.touched;
-        node.flush(&mut self.state.touched);
-        if let Some(violation) = done.violation {
-            self.inbound
-                .fail(node.clock.now_ms(), violation, &mut self.actions);
-            self.carry_out();
-        }
-    }
-
-    /// Ends the connection after a panic. The state of its session is not trusted any more.
-    #[cold]
-    fn abandon(&mut self, touched: Touched) {
-        self.state.touched = touched;
-        self.state.node.flush(&mut self.state.touched);
-        let _ = self.inbound.disconnected();
-        let connection = self.state.link.id;
-        self.actions = vec![Action::Command(Command::ConnectionClosed { connection })];
-        self.leave();
-        self.end = Some(End::PeerGone("internal error".to_owned()));
-    }
-
-    /// Somebody woke the task: the socket is full or broken, something was refused or failed,
-    /// or reading may go on.
-    fn look_around(&mut self) {
-        if self.state.node.maintenance.closes_connections() {
-            self.close(menzil_node::maintenance::CLOSE_TEXT);
-        }
-        if self.state.link.broken.load(Ordering::Acquire) {
-            self.end = Some(End::PeerGone("writing to the socket failed".to_owned()));
-            return;
-        }
-        self.hear_refusals();
-        if let Some(reason) = self.state.link.take_closing() {
-            self.close(&reason);
-        }
-        self.review_if_asked();
-        let failure = self
-            .state
-            .link
-            .outbound()
-            .amqp()
-            .and_then(|outbound| outbound.failure().cloned());
-        if let Some(violation) = failure {
-            let now_ms = self.state.node.clock.now_ms();
-            self.inbound.fail(now_ms, violation, &mut self.actions);
-            self.carry_out();
-        }
-        self.state.flush();
-    }
-
-    fn on_time(&mut self) {
-        let now_ms = self.state.node.clock.now_ms();
-        if self
-            .authorization
-            .expires_at_ms
-            .is_some_and(|at_ms| at_ms <= now_ms)
-        {
-            self.review();
-        }
-        let held = self.actions.len();
-        self.inbound.timeout(now_ms, &mut self.actions);
-        self.state.link.rest(now_ms);
-        if self.actions.len() > held {
-            self.carry_out();
-        }
-        self.state.flush();
-    }
-
-    /// What was read and not carried out yet is dropped, like what was not read.
-    fn close(&mut self, text: &str) {
-        if self.actions.iter().any(is_end) {
-            // Unanswered: `connection.close-ok` would say that all before it was taken.
-            self.leave();
-            self.end = Some(End::forced(text));
-            return;
-        }
-        self.actions.clear();
-        let now_ms = self.state.node.clock.now_ms();
-        self.inbound.close(now_ms, text, &mut self.actions);
-        self.carry_out();
-    }
-
-    /// Answers the session, which then goes on with the input that it kept meanwhile.
-    async fn answer(&mut self, question: Question) {
-        match question {
-            Question::Login(response) => {
+    async fn authenticate(&mut self) {
+        match self.auth_request.take() {
+            Some(AuthRequest::Login(response)) => {
                 let Some(verdict) = self.check_login(response).await else {
                     return;
                 };
-                let now_ms = self.state.node.clock.now_ms();
+                let now_ms = self.state.now_ms();
                 let (inbound, out) = (&mut self.inbound, &mut self.actions);
                 inbound.restart_handshake_timer(now_ms);
                 match verdict {
@@ -431,81 +104,121 @@ impl Connection {
                     verdict => inbound.authenticated(now_ms, verdict.map_err(auth_error), out),
                 }
             }
-            Question::Open { .. } if self.state.node.maintenance.is_draining() => {
-                self.close(menzil_node::maintenance::CLOSE_TEXT);
+            Some(AuthRequest::Open { .. }) if self.state.node.maintenance.is_draining() => {
+                self.close(ServerClose::Maintenance);
             }
-            Question::Open { virtual_host } => Box::pin(self.open(&virtual_host)).await,
+            Some(AuthRequest::Open { virtual_host }) => self.open(&virtual_host).await,
+            None => return,
         }
-        self.receive(&[]);
+        // Continue with the input that the session buffered meanwhile.
+        self.review_permissions();
+        self.decode(&[]);
     }
 
-    /// `None` if the connection ended meanwhile. The wait is not the client's delay, so it does not
-    /// count against the handshake timeout.
-    async fn check_login(&mut self, response: Response) -> Option<Result<Name, LoginRefused>> {
-        let node = Arc::clone(&self.state.node);
-        let link = Arc::clone(&self.state.link);
-        let user = &response.user(&node, &link);
-        let mut login = Box::pin(response.check(&node, &link));
-        let verdict = loop {
-            tokio::select! {
-                verdict = login.as_mut() => break verdict,
-                () = tokio::time::sleep_until(self.deadline()) => {}
-            }
-            if link.identity().is_none() && self.state.has_peer_closed() {
-                self.end = Some(End::PeerGone("closed by the peer".to_owned()));
-                return None;
-            }
-            self.inbound.restart_handshake_timer(node.clock.now_ms());
-            self.on_time();
-            if self.end.is_some() {
-                return None;
-            }
-        };
-        self.user = Name::cut(user);
-        if let Err(refused) = verdict {
-            node.logins.log_refusal(
-                node.clock.uptime_ms(),
-                &[
-                    ("connection", &self.state.link.id),
-                    ("peer", &self.state.link.peer),
-                    ("user", &Escaped(user)),
-                    ("why", &refused.advice()),
-                ],
-            );
-        }
-        Some(verdict.map(|identity| {
-            self.user = identity.name.clone();
-            self.state.link.set_identity(identity);
-            self.user.clone()
-        }))
+    fn restart_handshake_timer(&mut self, now_ms: u64) {
+        self.inbound.restart_handshake_timer(now_ms);
     }
 
-    /// The connection is over: what it held goes back, if the shard does not know yet.
+    fn review_permissions(&mut self) {
+        if self.state.link.take_review() {
+            self.review();
+        }
+    }
+
+    fn on_permissions_known(&mut self) {
+        self.review_consumers();
+    }
+
+    fn handle_alarms(&mut self) -> bool {
+        match self.state.check_alarms(|| false) {
+            Some(CloseCause::PeerGone) => self.state.abort("the peer disconnected while blocked"),
+            Some(CloseCause::NearLimit) => {
+                // The slot is needed now, so do not wait for `connection.close-ok`.
+                self.force_close(NEAR_LIMIT_TEXT);
+                self.state.end = Some(forced(NEAR_LIMIT_TEXT));
+            }
+            None => {
+                self.notify_blocked();
+                return false;
+            }
+        }
+        true
+    }
+
+    fn on_refusal(&mut self, refused: Refused) {
+        match refused {
+            Refused::ClosedByClient(channel) => self.inbound.channel_closed(channel),
+            Refused::Channel(channel) => {
+                if let Some(slot) = &mut self.state.slot {
+                    slot.close_channel(channel);
+                }
+                self.inbound.channel_refused(channel);
+            }
+            Refused::Connection => {
+                self.is_closing = true;
+                self.inbound.connection_refused();
+            }
+            Refused::Session(_) => {}
+        }
+    }
+
+    fn check_outbound(&mut self) {
+        let mut outbound = self.state.link.outbound();
+        let failure = outbound.amqp().and_then(|one| one.failure().cloned());
+        drop(outbound);
+        if let Some(violation) = failure {
+            self.fail(violation);
+        }
+    }
+
+    fn deadline_ms(&self) -> Option<u64> {
+        let mut outbound = self.state.link.outbound();
+        let heartbeat = outbound.amqp().and_then(|one| one.heartbeat_due());
+        drop(outbound);
+        let all = [
+            self.inbound.deadline(),
+            heartbeat,
+            self.authorization.expires_at_ms,
+        ];
+        all.into_iter().flatten().min()
+    }
+
+    fn on_timer(&mut self, now_ms: u64) {
+        let expires_at_ms = self.authorization.expires_at_ms;
+        if expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
+            self.review();
+        }
+        let deferred = self.actions.len();
+        self.inbound.timeout(now_ms, &mut self.actions);
+        self.state.link.rest(now_ms);
+        if self.actions.len() > deferred {
+            self.execute_actions();
+        }
+    }
+
+    fn close(&mut self, cause: ServerClose<'_>) {
+        self.force_close(match cause {
+            ServerClose::Shutdown => "broker forced connection closure with reason 'shutdown'",
+            ServerClose::Maintenance => maintenance::CLOSE_TEXT,
+            ServerClose::Operator(reason) => reason,
+        });
+    }
+
     fn leave(&mut self) {
-        self.authorization.slot = None;
-        self.state.count_assembling(0);
-        // The session takes it that the core has heard of a close that is still held.
-        let held = self.actions.drain(..).find_map(|action| {
+        self.state.release_limits();
+        // The session assumes that the shard has seen a close that is still deferred.
+        let deferred = self.actions.drain(..).find_map(|action| {
             let Action::Command(close @ Command::ConnectionClosed { .. }) = action else {
                 return None;
             };
             Some(close)
         });
-        let Some(command) = self.inbound.disconnected().or(held) else {
-            return;
-        };
-        let Some(shard) = self.state.link.shard() else {
-            return;
-        };
-        // The answer has nobody to go to any more.
-        let mut batch = shard.batch(&self.state.node);
-        batch.leave(self.state.link.id);
-        batch.execute(command, &mut self.state.touched);
-        drop(batch);
-        self.state.node.flush(&mut self.state.touched);
+        if let Some(command) = self.inbound.disconnected().or(deferred) {
+            self.state.leave_shard(Some(command));
+        }
     }
 
-    fn report(&self, end: &End) {
+    fn log_end(&self, end: &End<CloseReason>) {
         let (level, why): (fn(&str, &[log::Field<'_>]), String) = match end {
             End::Closed(CloseReason::Closed) => (log::debug, "closed by the client".to_owned()),
             // Refused logins have their own, rate-limited line.
@@ -547,7 +260,7 @@ impl Connection {
                 log::info,
                 "the client sent too much ahead of an answer".to_owned(),
             ),
-            End::PeerGone(why) => (log::debug, why.clone()),
+            End::Aborted(why) | End::Transport(why) => (log::debug, why.clone()),
         };
         level(
             "disconnected",
@@ -561,14 +274,191 @@ impl Connection {
     }
 }
 
-impl Drop for Connection {
-    /// However the task ends, by a panic or with the runtime too, nobody keeps anything of it.
-    fn drop(&mut self) {
+impl Connection {
+    pub fn new(
+        node: &Arc<Node>,
+        config: &Arc<SessionConfig>,
+        id: ConnectionId,
+        stream: Stream,
+        peer: SocketAddr,
+    ) -> Self {
+        let (reader, socket) = stream.into_split();
+        let now_ms = node.clock.now_ms();
+        let outbound = Outbound::Amqp(menzil_amqp::Outbound::new(now_ms));
+        let link = Link::new((id, peer, Protocol::Amqp), socket, outbound);
+        let config = sasl::session_config(node, config, &link);
+        Self {
+            state: ConnectionState::new(node, link, reader),
+            inbound: Inbound::new(with_cluster_name(node, config), id, now_ms),
+            user: Name::empty(),
+            authorization: Authorization::default(),
+            actions: Vec::new(),
+            auth_request: None,
+            is_closing: false,
+            blocked_sent: false,
+        }
+    }
+
+    pub fn spawn(self) {
+        connection::spawn(self, &mut []);
+    }
+
+    fn has_deferred(&self) -> bool {
+        !self.actions.is_empty() || self.inbound.is_blocked()
+    }
+
+    fn has_room(&self) -> bool {
+        self.is_closing || self.state.has_room()
+    }
+
+    fn decode(&mut self, bytes: &[u8]) {
+        let now_ms = self.state.now_ms();
+        self.inbound
+            .set_alarm(self.state.node.alarms.needs_consumers());
+        if self.actions.is_empty() {
+            self.in_batch(|inbound, executor| {
+                inbound.receive(now_ms, bytes, &mut entropy, executor);
+            });
+        } else {
+            // Deferred actions go first.
+            let inbound = &mut self.inbound;
+            inbound.receive(now_ms, bytes, &mut entropy, &mut self.actions);
+            self.execute_actions();
+        }
+        if self.inbound.is_blocked() && self.actions.is_empty() {
+            self.state.node.alarms.catch(&self.state.link.flow);
+        }
+    }
+
+    /// Executes the deferred actions in one batch.
+    fn execute_actions(&mut self) {
+        if let Some(Action::Close {
+            reason: CloseReason::HeartbeatTimeout,
+        }) = self.actions.last()
+        {
+            // Nothing more is sent to a peer that is presumed dead.
+            self.state.link.broken.store(true, Ordering::Release);
+        }
+        let actions = std::mem::take(&mut self.actions);
+        self.in_batch(|_, executor| {
+            for action in actions {
+                executor.action(action);
+            }
+        });
+    }
+
+    /// Runs `work` with an executor for its actions, then flushes the affected connections.
+    fn in_batch(&mut self, work: impl FnOnce(&mut Inbound, &mut Executor<'_>)) {
+        let ConnectionState {
+            node,
+            link,
+            touched,
+            slot,
+            ..
+        } = &mut self.state;
+        let batch = LazyBatch::new(node, link, std::mem::take(touched));
+        let mut executor = Executor::new(batch, slot, self.authorization.guard.as_deref_mut());
+        let survived = isolation::survives(link, || work(&mut self.inbound, &mut executor));
+        let done = executor.finish(touched);
+        node.flush(touched);
+        if !survived {
+            return self.abandon();
+        }
+        self.is_closing |= done.is_closing;
+        if done.auth_request.is_some() {
+            self.auth_request = done.auth_request;
+        }
+        if let Some(reason) = done.end {
+            self.state.end = Some(End::Closed(reason));
+        }
+        self.actions.extend(done.held);
+        if let Some(violation) = done.violation {
+            self.fail(violation);
+        }
+    }
+
+    fn fail(&mut self, violation: Violation) {
+        self.inbound
+            .fail(self.state.now_ms(), violation, &mut self.actions);
+        self.execute_actions();
+    }
+
+    /// Ends the connection after a panic, without trusting the state of its session.
+    #[cold]
+    fn abandon(&mut self) {
+        let _ = self.inbound.disconnected();
+        let connection = self.state.link.id;
+        self.actions = vec![Action::Command(Command::ConnectionClosed { connection })];
         self.leave();
+        self.state.abort("internal error");
+    }
+
+    /// Closes with `CONNECTION_FORCED`. Deferred actions are dropped, like unread input.
+    fn force_close(&mut self, text: &str) {
+        if self.actions.iter().any(is_end) {
+            // No reply: `connection.close-ok` would claim that everything before it was executed.
+            self.leave();
+            self.state.end = Some(forced(text));
+            return;
+        }
+        self.actions.clear();
+        self.inbound
+            .close(self.state.now_ms(), text, &mut self.actions);
+        self.execute_actions();
+    }
+
+    /// Sends `connection.blocked` or `connection.unblocked` when the state has changed.
+    fn notify_blocked(&mut self) {
+        let blocked = self.state.node.alarms.blocks(&self.state.link.flow);
+        if blocked.is_some() == self.blocked_sent {
+            return;
+        }
+        self.blocked_sent = blocked.is_some();
+        let outgoing = blocked.map_or(Outgoing::Unblocked, |why| Outgoing::Blocked {
+            reason: Name::from(why),
+        });
+        // Ahead of the deferred actions.
+        self.in_batch(|_, executor| executor.action(Action::Send(outgoing)));
+    }
+
+    /// `None` if the connection ended meanwhile.
+    async fn check_login(&mut self, response: Response) -> Option<Result<Name, LoginRefused>> {
+        let node = Arc::clone(&self.state.node);
+        let link = Arc::clone(&self.state.link);
+        let user = &response.user(&node, &link);
+        let (is_renewal, login) = (
+            link.identity().is_some(),
+            pin!(response.check(&node, &link)),
+        );
+        let verdict = connection::await_login(self, is_renewal, login).await?;
+        self.user = Name::cut(user);
+        if let Err(refused) = verdict {
+            node.logins.log_refusal(
+                node.clock.uptime_ms(),
+                &[
+                    ("connection", &self.state.link.id),
+                    ("peer", &self.state.link.peer),
+                    ("user", &Escaped(user)),
+                    ("why", &refused.advice()),
+                ],
+            );
+        }
+        Some(verdict.map(|identity| {
+            self.user = identity.name.clone();
+            self.state.link.set_identity(identity);
+            self.user.clone()
+        }))
     }
 }
 
-/// Whether the connection is over for the session that asked for it.
+fn forced(text: &str) -> End<CloseReason> {
+    End::Closed(CloseReason::Violated(Violation::new(
+        Code::ConnectionForced,
+        text,
+    )))
+}
+
+/// Whether the action ends the connection.
 fn is_end(action: &Action) -> bool {
     matches!(
         action,
@@ -576,7 +466,7 @@ fn is_end(action: &Action) -> bool {
     )
 }
 
-/// With the name that the cluster has now.
+/// The configuration with the cluster's current name.
 fn with_cluster_name(node: &Node, mut config: Arc<SessionConfig>) -> Arc<SessionConfig> {
     let catalog = node.catalog.read();
     if config.cluster_name != catalog.cluster_name() {
@@ -587,13 +477,13 @@ fn with_cluster_name(node: &Node, mut config: Arc<SessionConfig>) -> Arc<Session
     config
 }
 
-/// What a client did wrong, in the words that it was told.
+/// A violation with the reply text that the client received.
 fn told(what: &str, violation: &Violation) -> String {
     let (code, detail) = (violation.code, text_of(&violation.detail));
     format!("{what}: {} {} - {detail}", code.number(), code.name())
 }
 
-/// What came in the place of a protocol header.
+/// Describes bytes that are not the AMQP 0-9-1 protocol header.
 fn foreign(header: [u8; 8]) -> String {
     let is_plain = header.iter().all(|byte| matches!(byte, b' '..=b'~'));
     match header {
@@ -613,7 +503,8 @@ fn foreign(header: [u8; 8]) -> String {
     }
 }
 
-const STOP_TEXT: &str = "broker forced connection closure with reason 'shutdown'";
+const NEAR_LIMIT_TEXT: &str =
+    "an alarm blocks publishers, and the last connections are kept for consumers: try again later";
 
 fn auth_error(refused: LoginRefused) -> AuthError {
     if refused == LoginRefused::NotLoopback {

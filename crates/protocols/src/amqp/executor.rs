@@ -1,125 +1,96 @@
-//! Carries out what a connection's input asks for, as the protocol session comes upon it.
-//!
-//! The shard is taken with the first command and held until the end of the read: one lock for
-//! all that it brought.
+//! Executes the actions that the AMQP session decodes from one read.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use menzil_amqp::{Action, Code, Outgoing, Sink, Violation};
+use menzil_amqp::{Action, CloseReason, Code, Outgoing, Sink, Violation};
 use menzil_base::Secret;
 use menzil_core::{ChannelKey, Command, PublishRef, Refusal, Request, Shard, Subject};
 use menzil_model::{DeliveryTag, Name, text_of};
-use menzil_node::driver::Node;
+use menzil_node::access::Guard;
 use menzil_node::driver::link::Link;
 use menzil_node::driver::shard_driver::{Batch, Touched};
+use menzil_node::slot::ConnectionSlot;
 
-use crate::amqp::connection::{Authorization, End, log_refusal};
+use crate::amqp::connection::log_refusal;
 use crate::amqp::sasl::Response;
+use crate::connection::LazyBatch;
 
-/// See the module.
 pub(crate) struct Executor<'a> {
-    node: &'a Node,
-    link: &'a Arc<Link>,
-    authorization: &'a mut Authorization,
-    batch: Option<Batch<'a>>,
-    said_something: bool,
+    batch: LazyBatch<'a>,
+    slot: &'a mut Option<ConnectionSlot>,
+    guard: Option<&'a mut Guard>,
     has_published: bool,
-    /// What follows is not carried out yet: the client is to take some output first, or a
-    /// back-end to say whether it may.
+    /// Further actions are deferred until the client reads some output or a backend answers.
     holds: bool,
-    /// To be logged once the shard is let go.
+    /// Logged after the shard is unlocked.
     denied: Vec<Refusal>,
     done: Done,
 }
 
-/// What is left when it is through.
+/// What a batch leaves for the connection to do.
 #[derive(Default)]
 pub(crate) struct Done {
-    pub(crate) touched: Touched,
-    /// What is to be carried out later, in order.
+    /// Deferred actions, in order.
     pub(crate) held: Vec<Action>,
     pub(crate) is_closing: bool,
-    pub(crate) question: Option<Question>,
-    pub(crate) end: Option<End>,
-    /// The connection is to be closed for it.
+    pub(crate) auth_request: Option<AuthRequest>,
+    pub(crate) end: Option<CloseReason>,
+    /// Closes the connection.
     pub(crate) violation: Option<Violation>,
 }
 
-/// What the guard makes of a request.
+/// The result of a permission check.
 #[derive(PartialEq)]
 enum Verdict {
     Permitted,
     /// The client has been told.
     Denied,
-    /// It is to be held back.
+    /// The request is deferred until the backend answers.
     Unknown,
 }
 
-/// What only the driver can answer.
-pub(crate) enum Question {
+/// A decision that the session waits for.
+pub(crate) enum AuthRequest {
     Login(Response),
     Open { virtual_host: Name },
 }
 
 impl<'a> Executor<'a> {
     pub(crate) fn new(
-        node: &'a Node,
-        link: &'a Arc<Link>,
-        authorization: &'a mut Authorization,
-        touched: Touched,
+        batch: LazyBatch<'a>,
+        slot: &'a mut Option<ConnectionSlot>,
+        guard: Option<&'a mut Guard>,
     ) -> Self {
         Self {
-            node,
-            link,
-            authorization,
-            batch: None,
-            said_something: false,
+            batch,
+            slot,
+            guard,
             has_published: false,
             holds: false,
             denied: Vec::new(),
-            done: Done {
-                touched,
-                ..Done::default()
-            },
+            done: Done::default(),
         }
     }
 
-    /// Lets the shard go.
-    pub(crate) fn finish(self) -> Done {
-        let Self {
-            batch, mut done, ..
-        } = self;
-        drop(batch);
+    /// Unlocks the shard, and stores the links to flush in `touched`.
+    pub(crate) fn finish(self, touched: &mut Touched) -> Done {
+        let link = self.batch.link;
+        *touched = self.batch.finish();
         for refusal in &self.denied {
-            log_denial(self.link, refusal);
+            log_denial(link, refusal);
         }
-        if self.said_something && self.link.touch() {
-            done.touched.push(Arc::clone(self.link));
-        }
-        done
+        self.done
     }
 
-    /// The shard, from now on held; with what the link has sent given back to it.
-    fn batch(&mut self) -> Option<(&mut Batch<'a>, &mut Touched)> {
-        let touched = &mut self.done.touched;
-        if self.batch.is_none() {
-            let mut batch = self.link.shard()?.batch_of(self.node, self.link);
-            batch.give_back(self.link, touched);
-            self.batch = Some(batch);
-        }
-        self.batch.as_mut().map(|batch| (batch, touched))
-    }
-
-    /// Asks the guard for what `permit` finds that a request, or without one a publish, needs.
+    /// Checks the permissions that `permit` requires for a request (`None` for a publish).
     #[inline(never)]
     fn judge(
         &mut self,
         asked: (ChannelKey, Option<&Request>),
         permit: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
     ) -> Verdict {
-        self.batch();
-        let (Some(batch), Some(guard)) = (&mut self.batch, &mut self.authorization.guard) else {
+        let node = self.batch.node;
+        let (Some((batch, touched)), Some(guard)) = (self.batch.lock(), &mut self.guard) else {
             return Verdict::Permitted;
         };
         match permit(batch.shard(), &mut |subject| {
@@ -131,10 +102,10 @@ impl<'a> Executor<'a> {
                 Verdict::Unknown
             }
             Err(refusal) => {
-                if self.node.refusals_logged.take(self.node.clock.uptime_ms()) {
+                if node.refusals_logged.take(node.clock.uptime_ms()) {
                     self.denied.push(refusal.clone());
                 }
-                batch.deny(asked, refusal, &mut self.done.touched);
+                batch.deny(asked, refusal, touched);
                 Verdict::Denied
             }
         }
@@ -142,8 +113,8 @@ impl<'a> Executor<'a> {
 
     /// Permissions, and what the user's limits count.
     fn admit(&mut self, command: &Command) -> Verdict {
-        match (command, &mut self.authorization.slot) {
-            (Command::Request { channel, request }, _) if self.authorization.guard.is_some() => {
+        match (command, &mut *self.slot) {
+            (Command::Request { channel, request }, _) if self.guard.is_some() => {
                 return self.judge((*channel, Some(request)), |shard, may| {
                     shard.permit(*channel, request, may)
                 });
@@ -167,10 +138,10 @@ impl<'a> Executor<'a> {
             Verdict::Denied => return,
             Verdict::Unknown => return self.done.held.push(Action::Command(command)),
         }
-        let (node, link) = (self.node, self.link);
+        let (node, link) = (self.batch.node, self.batch.link);
         let last = matches!(command, Command::ConnectionClosed { .. });
         let asks_for_content = is_get(&command);
-        let Some((batch, touched)) = self.batch() else {
+        let Some((batch, touched)) = self.batch.lock() else {
             return;
         };
         if let Command::ConnectionOpened { .. } = &command {
@@ -182,8 +153,8 @@ impl<'a> Executor<'a> {
             && let Some(outbound) = batch.outbound(link, touched)
             && node.is_over(outbound.pending_bytes(), link)
         {
-            // A few bytes ask for a whole message: what else was read waits until the client
-            // has taken some.
+            // A small request can fetch a large message, so defer the remaining input until the
+            // client has read some output.
             self.holds = true;
         } else if last {
             batch.leave(link.id);
@@ -192,20 +163,8 @@ impl<'a> Executor<'a> {
 
     fn send(&mut self, outgoing: Outgoing) {
         self.done.is_closing |= matches!(outgoing, Outgoing::ConnectionException { .. });
-        self.said_something = true;
-        match &mut self.batch {
-            Some(batch) => {
-                let outbound = batch.outbound(self.link, &mut self.done.touched);
-                if let Some(outbound) = outbound.and_then(|outbound| outbound.amqp()) {
-                    outbound.send(outgoing);
-                }
-            }
-            None => {
-                if let Some(outbound) = self.link.outbound().amqp() {
-                    outbound.send(outgoing);
-                }
-            }
-        }
+        self.batch
+            .send(|outbound| outbound.amqp().map(|amqp| amqp.send(outgoing)));
     }
 }
 
@@ -228,27 +187,31 @@ impl Sink for Executor<'_> {
                 password,
             } => {
                 let password = Secret::new(password.as_bytes());
-                self.done.question = Some(Question::Login(Response {
+                self.done.auth_request = Some(AuthRequest::Login(Response {
                     mechanism,
                     user,
                     password,
                 }));
             }
             Action::Open { vhost } => {
-                self.done.question = Some(Question::Open {
+                self.done.auth_request = Some(AuthRequest::Open {
                     virtual_host: vhost,
                 });
             }
-            Action::Close { reason } => self.done.end = Some(End::Closed(reason)),
+            Action::Close { reason } => self.done.end = Some(reason),
         }
     }
 
     fn publish(&mut self, channel: ChannelKey, publish: &PublishRef<'_>) {
         if !self.has_published {
             self.has_published = true;
-            self.link.flow.publisher.store(true, Ordering::Relaxed);
+            self.batch
+                .link
+                .flow
+                .publisher
+                .store(true, Ordering::Relaxed);
         }
-        if let Some(guard) = &mut self.authorization.guard
+        if let Some(guard) = &mut self.guard
             && !self.holds
             && !guard.is_open(publish.exchange)
         {
@@ -265,8 +228,8 @@ impl Sink for Executor<'_> {
             self.done.held.push(Action::Command(command));
             return;
         }
-        let link = self.link;
-        if let Some((batch, touched)) = self.batch() {
+        let link = self.batch.link;
+        if let Some((batch, touched)) = self.batch.lock() {
             batch.publish(channel, publish, touched);
             batch.park(link);
         }
@@ -277,19 +240,19 @@ impl Sink for Executor<'_> {
             let held = &mut self.done.held;
             return held.acknowledge(channel, delivery_tags);
         }
-        let link = self.link;
-        if let Some((batch, touched)) = self.batch() {
+        let link = self.batch.link;
+        if let Some((batch, touched)) = self.batch.lock() {
             batch.acknowledge(channel, delivery_tags, touched);
             batch.park(link);
         }
     }
 
     fn has_foresight(&self) -> bool {
-        self.batch.as_ref().is_some_and(Batch::has_foresight)
+        self.batch.locked.as_ref().is_some_and(Batch::has_foresight)
     }
 
     fn foresee(&mut self, keys: &[(&[u8], &[u8])]) {
-        if let Some(batch) = &self.batch {
+        if let Some(batch) = &self.batch.locked {
             batch.foresee(keys);
         }
     }

@@ -1,7 +1,8 @@
-//! Keeps blocked publishers from taking the places of the consumers that would end the alarm.
+//! The state of a connection that an alarm blocks.
 //!
-//! A socket that is not read does not show its end, and keep alives do not count meanwhile. So the
-//! kernel is asked now and then, and is told to probe the peer (ADR 0022).
+//! Blocked publishers must not use up the connections that consumers need to end the alarm. A socket
+//! that is not read does not report its close, and heartbeats are suspended meanwhile, so the socket
+//! is polled for a close and TCP keep-alive is turned on (ADR 0022).
 
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -16,29 +17,28 @@ use rustix::net::sockopt;
 use tokio::io::{Interest, Ready};
 use tokio::net::TcpStream;
 
-/// Where one connection stands with the alarms. Times are of the node's clock.
+/// Times are in the node's milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum BlockedState {
-    /// It is not blocked.
+pub(super) enum BlockedState {
+    /// Not blocked.
     Free,
-    /// Nor is this, which came during the alarm that stands.
+    /// Not blocked, and connected during the current alarm.
     Newcomer,
-    /// Its socket is looked at then.
-    Blocked { look_at_ms: u64 },
-    /// Its peer is gone; what that left waits for the end of the alarm until then.
+    /// The socket is next checked for a close at that time.
+    Blocked { check_at_ms: u64 },
+    /// The peer is gone. Its unread input waits until then for the alarm to end.
     Left { until_ms: u64 },
 }
 
-/// Why a blocked connection is to end.
+/// Why a blocked connection must end.
 pub(crate) enum CloseCause {
-    /// Its peer is gone.
-    Gone,
-    /// It came during the alarm, and has one of the last places.
-    Crowded,
+    PeerGone,
+    /// It connected during the alarm, and the remaining connections are reserved for consumers.
+    NearLimit,
 }
 
 impl BlockedState {
-    pub(crate) fn new(node: &Node) -> Self {
+    pub(super) fn new(node: &Node) -> Self {
         if node.alarms.needs_consumers() {
             Self::Newcomer
         } else {
@@ -46,20 +46,20 @@ impl BlockedState {
         }
     }
 
-    /// When [`BlockedState::look`] wants to be called.
-    pub(crate) fn deadline(self) -> Option<u64> {
+    /// When [`BlockedState::check`] is next due.
+    pub(super) fn deadline(self) -> Option<u64> {
         match self {
             Self::Free | Self::Newcomer => None,
-            Self::Blocked { look_at_ms: at_ms } | Self::Left { until_ms: at_ms } => Some(at_ms),
+            Self::Blocked { check_at_ms: at_ms } | Self::Left { until_ms: at_ms } => Some(at_ms),
         }
     }
 
-    /// For the connection's task, before each wait. `is_crowded` knows of its limits beside the
-    /// node's.
-    pub(crate) fn look(
+    /// Called before each wait. `is_near_limit` checks connection limits other than the node's.
+    pub(super) fn check(
         &mut self,
-        (node, link): (&Node, &Link),
-        is_crowded: impl FnOnce() -> bool,
+        node: &Node,
+        link: &Link,
+        is_near_limit: impl FnOnce() -> bool,
     ) -> Option<CloseCause> {
         let socket = link.socket().as_ref();
         if !node.alarms.needs_consumers() {
@@ -73,40 +73,40 @@ impl BlockedState {
             return None;
         }
         let now_ms = node.clock.now_ms();
-        let look_at_ms = now_ms + LOOK_EVERY_MS;
-        let is_node_crowded = || {
+        let check_at_ms = now_ms + CHECK_INTERVAL_MS;
+        let is_node_near_limit = || {
             let open = node.links.lock().len();
             takes_last_places(open as u64, node.settings.connections_max as u64)
         };
         *self = match *self {
             _ if self.deadline().is_some_and(|at_ms| now_ms < at_ms) => return None,
-            Self::Newcomer if is_node_crowded() || is_crowded() => {
-                return Some(CloseCause::Crowded);
+            Self::Newcomer if is_node_near_limit() || is_near_limit() => {
+                return Some(CloseCause::NearLimit);
             }
             Self::Free | Self::Newcomer => {
-                // It fails where the peer is gone, which the next look sees.
+                // This fails if the peer is gone, which the next check detects.
                 let _ = probe(socket);
-                Self::Blocked { look_at_ms }
+                Self::Blocked { check_at_ms }
             }
             Self::Blocked { .. } if has_ended(socket) => Self::Left {
                 until_ms: now_ms + node.settings.blocked_linger_seconds * 1000,
             },
-            Self::Blocked { .. } => Self::Blocked { look_at_ms },
-            Self::Left { .. } => return Some(CloseCause::Gone),
+            Self::Blocked { .. } => Self::Blocked { check_at_ms },
+            Self::Left { .. } => return Some(CloseCause::PeerGone),
         };
         None
     }
 
     /// The socket is read again.
-    pub(crate) fn end(&mut self, socket: &TcpStream) {
+    pub(super) fn end(&mut self, socket: &TcpStream) {
         if std::mem::replace(self, Self::Free).deadline().is_some() {
             let _ = sockopt::set_socket_keepalive(socket, false);
         }
     }
 }
 
-/// The connection is over: if it was blocked, that may have cost messages, which nobody else tells.
-pub(crate) fn report(node: &Node, link: &Link) {
+/// Counts and logs a connection that ended while blocked, because messages may have been lost.
+pub(super) fn report(node: &Node, link: &Link) {
     if !link.flow.is_blocked.load(Ordering::Relaxed) {
         return;
     }
@@ -129,7 +129,7 @@ fn has_ended(socket: &TcpStream) -> bool {
     }
 }
 
-/// A machine that is gone sends no close, and one that waits behind a full window never comes.
+/// Turns on TCP keep-alive: a dead host sends no close, and a close cannot pass a full window.
 fn probe(socket: &TcpStream) -> rustix::io::Result<()> {
     sockopt::set_tcp_keepidle(socket, PROBE_EVERY)?;
     sockopt::set_tcp_keepintvl(socket, PROBE_EVERY)?;
@@ -137,7 +137,7 @@ fn probe(socket: &TcpStream) -> rustix::io::Result<()> {
     sockopt::set_socket_keepalive(socket, true)
 }
 
-const LOOK_EVERY_MS: u64 = 1000;
+const CHECK_INTERVAL_MS: u64 = 1000;
 /// Two minutes in all, as two heartbeats of the usual interval.
 const PROBE_EVERY: Duration = Duration::from_secs(20);
 const PROBES: u32 = 5;

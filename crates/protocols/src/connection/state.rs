@@ -1,5 +1,4 @@
-//! A connection's socket as its own task has it, of any protocol: reading, whether to read on,
-//! and going away so that the peer gets the last word.
+//! The protocol-independent state of a connection: its socket, flow control and lingering close.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -11,49 +10,46 @@ use std::time::Duration;
 
 use menzil_base::log;
 use menzil_base::tls::READ_BYTES;
+use menzil_core::Command;
 use menzil_model::Name;
 use menzil_node::alarms::Alarm;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::{Opened, Terms};
 use menzil_node::driver::link::Link;
 use menzil_node::driver::shard_driver::Touched;
+use menzil_node::slot::ConnectionSlot;
 use tokio::io::{AsyncRead as _, Interest, ReadBuf};
 use tokio::net::tcp::OwnedReadHalf;
-use tokio::time::{Instant, Sleep};
 
-use crate::connection::blocked::{self, BlockedState};
+use super::End;
+use super::blocked::{self, BlockedState, CloseCause};
 
-/// See the module.
-pub(crate) struct ConnectionState {
+/// What every connection has. `R` is the protocol's reason for closing.
+pub(crate) struct ConnectionState<R> {
     pub(crate) node: Arc<Node>,
     pub(crate) link: Arc<Link>,
     reader: OwnedReadHalf,
-    /// Kept between batches for its memory.
+    /// Links to flush. Kept between batches to reuse its memory.
     pub(crate) touched: Touched,
-    pub(crate) blocked: BlockedState,
+    blocked: BlockedState,
+    /// Counts against the limits of the user and the virtual host.
+    pub(crate) slot: Option<ConnectionSlot>,
+    /// Set to end the connection.
+    pub(crate) end: Option<End<R>>,
 }
 
 thread_local! {
-    /// Bytes on their way from a socket into a session. One per thread, so that ten thousand
-    /// idle connections hold none.
-    static READ: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_BYTES].into_boxed_slice());
+    /// One read buffer per thread, so that idle connections hold none.
+static READ: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_BYTES].into_boxed_slice());
 }
 
 /// Lends the thread's read buffer.
-pub(crate) fn with_buffer<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
+pub(super) fn with_buffer<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
     READ.with_borrow_mut(|buffer| work(buffer))
 }
 
-/// Moves the timer forward only when it must ring earlier: one that rings early costs less
-/// than moving it with every batch.
-pub(crate) fn arm(timer: Pin<&mut Sleep>, deadline: Instant) {
-    if deadline < timer.deadline() || timer.is_elapsed() {
-        timer.reset(deadline);
-    }
-}
-
-impl ConnectionState {
-    /// The node knows the link from now on, until this is dropped.
+impl<R> ConnectionState<R> {
+    /// Registers the link with the node until this is dropped.
     pub(crate) fn new(node: &Arc<Node>, link: Link, reader: OwnedReadHalf) -> Self {
         let link = Arc::new(link);
         node.links.lock().insert(link.id, Arc::clone(&link));
@@ -63,11 +59,22 @@ impl ConnectionState {
             reader,
             touched: Touched::new(),
             blocked: BlockedState::new(node),
+            slot: None,
+            end: None,
         }
     }
 
-    /// The client is let in: operators see the connection from now on.
-    pub(crate) fn show(&self, user: Name, terms: Terms) {
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.node.clock.now_ms()
+    }
+
+    /// Ends the connection without sending anything more.
+    pub(crate) fn abort(&mut self, why: &str) {
+        self.end = Some(End::Aborted(why.to_owned()));
+    }
+
+    /// The handshake is complete: the connection appears in listings and events.
+    pub(crate) fn set_open(&self, user: Name, terms: Terms) {
         if let Ok(local) = self.link.socket().local_addr() {
             let at_ms = menzil_base::clock::system_ms();
             let is_new = self.link.opened.get().is_none();
@@ -88,12 +95,12 @@ impl ConnectionState {
     }
 
     /// Reads once into the buffer. An error says why the peer is gone.
-    pub(crate) fn poll_read<'b>(
+    pub(super) fn poll_read<'b>(
         &mut self,
         cx: &mut Context<'_>,
         buffer: &'b mut [u8],
     ) -> Poll<Result<&'b mut [u8], String>> {
-        // What lies behind a publish that is blocked stays in memory, where no consumer frees it.
+        // Input behind a blocked publish stays in memory, where no consumer can free it.
         let most = if self.node.alarms.is_past_watermark() {
             ALARM_READ_BYTES
         } else {
@@ -109,7 +116,7 @@ impl ConnectionState {
         };
         let count = ready!(read).map_err(|error| error.to_string())?;
         if count == 0 {
-            return Poll::Ready(Err("closed by the peer".to_owned()));
+            return Poll::Ready(Err(CLOSED_BY_PEER.to_owned()));
         }
         #[cfg(test)]
         super::isolation::planted::panic_if_planted(
@@ -123,7 +130,7 @@ impl ConnectionState {
     }
 
     /// Whether the peer has closed its side, even if bytes are still unread.
-    pub(crate) fn has_peer_closed(&self) -> bool {
+    pub(super) fn has_peer_closed(&self) -> bool {
         let ready = pin!(self.reader.ready(Interest::READABLE));
         match ready.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(Ok(ready)) => ready.is_read_closed(),
@@ -132,16 +139,32 @@ impl ConnectionState {
         }
     }
 
-    /// When alarms want the task's timer to ring. That frees an idle connection's buffers, which
-    /// may be what keeps memory over its watermark.
-    pub(crate) fn deadline(&self) -> Option<u64> {
+    /// When alarms need the timer to fire. That frees an idle connection's buffers, which may be
+    /// what keeps memory above the watermark.
+    pub(super) fn deadline_ms(&self) -> Option<u64> {
         self.blocked.deadline().or_else(|| {
             let is_short = self.node.alarms.is_raised(Alarm::Memory);
-            is_short.then(|| self.node.clock.now_ms() + REST_EVERY_MS)
+            is_short.then(|| self.now_ms() + REST_EVERY_MS)
         })
     }
 
-    /// False while what is read could not be taken further.
+    /// Tracks whether an alarm blocks the connection, and returns why it must end, if it must.
+    /// `is_near_limit` checks a connection limit of the protocol's own.
+    pub(crate) fn check_alarms(
+        &mut self,
+        is_near_limit: impl FnOnce() -> bool,
+    ) -> Option<CloseCause> {
+        self.blocked.check(&self.node, &self.link, || {
+            is_near_limit() || self.slot.as_ref().is_some_and(ConnectionSlot::is_crowded)
+        })
+    }
+
+    /// The socket is read again although an alarm is active.
+    pub(crate) fn unblock(&mut self) {
+        self.blocked.end(self.link.socket().as_ref());
+    }
+
+    /// False while flow control or an alarm holds back input.
     pub(crate) fn has_room(&self) -> bool {
         let link = &self.link;
         if self.is_outbox_full() || link.parked.load(Ordering::Acquire) {
@@ -155,20 +178,20 @@ impl ConnectionState {
             && !self.node.hold_back(link)
     }
 
-    /// Whether the peer is to take some output before it may ask for more.
+    /// Whether the peer must read some output before more of its input is processed.
     pub(crate) fn is_outbox_full(&self) -> bool {
         self.link.pending_bytes.load(Ordering::Acquire) > self.node.outbox_bytes_max()
     }
 
-    /// Writes what it has to, and what others have through what it did.
+    /// Writes this connection's output, and that of the connections that it has affected.
     pub(crate) fn flush(&mut self) {
         self.touched.push(Arc::clone(&self.link));
         self.node.flush(&mut self.touched);
     }
 
-    /// Keeps the sum of half-received messages of all connections bounded, of which this one has
-    /// so many bytes. False where it is to be dropped.
-    pub(crate) fn count_assembling(&mut self, bytes: u64) -> bool {
+    /// Records how many bytes of incomplete messages this connection holds, and aborts it if that
+    /// takes the node's total over its limit.
+    pub(crate) fn count_assembling(&mut self, bytes: u64) {
         let before = self.link.assembling_bytes.load(Ordering::Relaxed);
         self.link.assembling_bytes.store(bytes, Ordering::Relaxed);
         let all = &self.node.assembling_bytes;
@@ -182,15 +205,34 @@ impl ConnectionState {
                      assembling_bytes_per_node",
                     &[("connection", &self.link.id), ("peer", &self.link.peer)],
                 );
-                return false;
+                self.abort("not enough memory for its message");
             }
         }
-        true
     }
 
-    /// Sends what is left, closes our side, and reads on for a moment: a socket that is closed
-    /// with unread bytes in it takes back what the peer has not read yet.
-    pub(crate) async fn linger(&mut self) {
+    /// Frees the connection's slot and its share of the memory for incomplete messages.
+    pub(crate) fn release_limits(&mut self) {
+        self.slot = None;
+        self.count_assembling(0);
+    }
+
+    /// Detaches from the shard, then runs the connection's last command, whose reply is discarded.
+    pub(crate) fn leave_shard(&mut self, last: Option<Command>) {
+        let Some(shard) = self.link.shard() else {
+            return;
+        };
+        let mut batch = shard.batch(&self.node);
+        batch.leave(self.link.id);
+        if let Some(command) = last {
+            batch.execute(command, &mut self.touched);
+        }
+        drop(batch);
+        self.node.flush(&mut self.touched);
+    }
+
+    /// Sends pending output, shuts down the write side and discards input for a moment. Closing a
+    /// socket with unread input resets it, and the peer would lose what it has not read yet.
+    pub(super) async fn linger(&mut self) {
         let link = Arc::clone(&self.link);
         link.flush(&self.node);
         let sent = async {
@@ -201,7 +243,7 @@ impl ConnectionState {
                         link.flush(&self.node);
                     }
                     () = link.wake.notified() => {}
-                    () = tokio::time::sleep(LOOK_EVERY) => {}
+                    () = tokio::time::sleep(LINGER_POLL_INTERVAL) => {}
                 }
             }
         };
@@ -230,8 +272,8 @@ impl ConnectionState {
     }
 }
 
-impl Drop for ConnectionState {
-    /// However the task ends, by a panic or with the runtime too, nobody keeps anything of it.
+impl<R> Drop for ConnectionState<R> {
+    /// Also runs after a panic and when the runtime shuts down.
     fn drop(&mut self) {
         self.count_assembling(0);
         let (node, link) = (&self.node, &self.link);
@@ -244,8 +286,9 @@ impl Drop for ConnectionState {
     }
 }
 
+pub(super) const CLOSED_BY_PEER: &str = "closed by the peer";
 const ALARM_READ_BYTES: usize = 2048;
 const REST_EVERY_MS: u64 = 2000;
 const LINGER_MAX: Duration = Duration::from_secs(30);
 const DISCARD_MAX: Duration = Duration::from_secs(1);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const LINGER_POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -1,33 +1,25 @@
-//! Carries out what a connection's input asks for, as the protocol session comes upon it.
-//!
-//! As with AMQP the shard is taken with the first request and held until the end of the read.
+//! Executes the actions that the MQTT session decodes from one read.
 
 use std::sync::Arc;
 
 use menzil_core::{Command, Right, SessionRequest, TopicPublish, TopicRights};
 use menzil_mqtt::{Action, CloseReason, Login, Outgoing, Permission, Sink};
-use menzil_node::driver::Node;
-use menzil_node::driver::link::Link;
-use menzil_node::driver::shard_driver::{Batch, Touched};
+use menzil_node::driver::shard_driver::Touched;
 
 use super::authorization::Authorization;
+use crate::connection::LazyBatch;
 
-/// See the module.
 pub(super) struct Executor<'a> {
-    node: &'a Node,
-    link: &'a Arc<Link>,
+    batch: LazyBatch<'a>,
     authorization: &'a mut Authorization,
-    batch: Option<Batch<'a>>,
-    said_something: bool,
-    /// Its publishes need not look at the alarms any more.
+    /// The alarms were already checked for a publish of this batch.
     is_past_alarms: bool,
     done: Done,
 }
 
-/// What is left when it is through.
+/// What a batch leaves for the connection to do.
 #[derive(Default)]
 pub(super) struct Done {
-    pub(super) touched: Touched,
     pub(super) login: Option<Box<Login>>,
     pub(super) end: Option<CloseReason>,
     /// Publishes that were denied, and the topic of the last.
@@ -38,27 +30,16 @@ pub(super) struct Done {
 }
 
 impl<'a> Executor<'a> {
-    pub(super) fn new(
-        node: &'a Node,
-        link: &'a Arc<Link>,
-        authorization: &'a mut Authorization,
-        touched: Touched,
-    ) -> Self {
+    pub(super) fn new(batch: LazyBatch<'a>, authorization: &'a mut Authorization) -> Self {
         Self {
-            node,
-            link,
+            batch,
             authorization,
-            batch: None,
-            said_something: false,
             is_past_alarms: false,
-            done: Done {
-                touched,
-                ..Done::default()
-            },
+            done: Done::default(),
         }
     }
 
-    /// Whether nothing that still comes matters.
+    /// Whether the session has closed the connection.
     pub(super) fn is_over(&self) -> bool {
         self.done.end.is_some()
     }
@@ -66,9 +47,9 @@ impl<'a> Executor<'a> {
     /// Whether that client has a session, or there may be one more. The shard is held from here
     /// on, so that no other takes the place.
     pub(super) fn has_place_for(&mut self, client_id: &[u8]) -> bool {
-        let most = self.node.settings.mqtt_sessions_max;
+        let most = self.batch.node.settings.mqtt_sessions_max;
         most == 0
-            || self.batch().is_none_or(|(batch, _)| {
+            || self.batch.lock().is_none_or(|(batch, _)| {
                 let shard = batch.shard();
                 shard.session_count() < most || shard.view_session(client_id).is_some()
             })
@@ -83,50 +64,22 @@ impl<'a> Executor<'a> {
         });
     }
 
-    /// Lets the shard go.
-    pub(super) fn finish(self) -> Done {
-        let Self {
-            batch, mut done, ..
-        } = self;
-        drop(batch);
-        if self.said_something && self.link.touch() {
-            done.touched.push(Arc::clone(self.link));
-        }
-        done
+    /// Unlocks the shard, and stores the links to flush in `touched`.
+    pub(super) fn finish(self, touched: &mut Touched) -> Done {
+        *touched = self.batch.finish();
+        self.done
     }
 
-    /// The shard, from now on held; with what the link has sent given back to it.
-    fn batch(&mut self) -> Option<(&mut Batch<'a>, &mut Touched)> {
-        let touched = &mut self.done.touched;
-        if self.batch.is_none() {
-            let mut batch = self.link.shard()?.batch_of(self.node, self.link);
-            batch.give_back(self.link, touched);
-            self.batch = Some(batch);
-        }
-        self.batch.as_mut().map(|batch| (batch, touched))
-    }
-
-    /// Who only takes retained messages away is no publisher to the alarms.
+    /// Alarms do not block a client that only clears retained messages.
     fn makes_room(&mut self, publish: &TopicPublish<'_>) -> bool {
-        self.batch()
+        self.batch
+            .lock()
             .is_some_and(|(batch, _)| batch.shard().clears_retained(publish))
     }
 
     fn send(&mut self, outgoing: Outgoing) {
-        self.said_something = true;
-        match &mut self.batch {
-            Some(batch) => {
-                let outbound = batch.outbound(self.link, &mut self.done.touched);
-                if let Some(outbound) = outbound.and_then(|outbound| outbound.mqtt()) {
-                    outbound.send(outgoing);
-                }
-            }
-            None => {
-                if let Some(outbound) = self.link.outbound().mqtt() {
-                    outbound.send(outgoing);
-                }
-            }
-        }
+        self.batch
+            .send(|outbound| outbound.mqtt().map(|mqtt| mqtt.send(outgoing)));
     }
 }
 
@@ -146,9 +99,9 @@ impl Sink for Executor<'_> {
     }
 
     fn request(&mut self, request: SessionRequest) {
-        let link = self.link;
+        let link = self.batch.link;
         let connection = link.id;
-        let Some((batch, touched)) = self.batch() else {
+        let Some((batch, touched)) = self.batch.lock() else {
             return;
         };
         if let SessionRequest::Open(_) = &request {
@@ -165,10 +118,10 @@ impl Sink for Executor<'_> {
         if !self.is_past_alarms && !self.makes_room(publish) {
             self.is_past_alarms = true;
             // What was begun before an alarm is taken; the next read waits.
-            self.node.alarms.catch(&self.link.flow);
+            self.batch.node.alarms.catch(&self.batch.link.flow);
         }
-        let link = self.link;
-        if let Some((batch, touched)) = self.batch() {
+        let link = self.batch.link;
+        if let Some((batch, touched)) = self.batch.lock() {
             batch.publish_topic(link.id, publish, touched);
         }
     }
@@ -196,12 +149,9 @@ impl Sink for Executor<'_> {
     }
 
     fn answered(&mut self) -> u64 {
-        if let Some(batch) = &mut self.batch {
-            let outbound = batch.outbound(self.link, &mut self.done.touched);
-            let outbound = outbound.and_then(|outbound| outbound.mqtt());
-            return outbound.map_or(0, |outbound| outbound.answered());
-        }
-        let mut outbound = self.link.outbound();
-        outbound.mqtt().map_or(0, |outbound| outbound.answered())
+        let answered = self
+            .batch
+            .outbound(|outbound| Some(outbound.mqtt()?.answered()));
+        answered.unwrap_or(0)
     }
 }

@@ -1,4 +1,4 @@
-//! Letting a connection into a virtual host, and looking at it again when its user has changed.
+//! Opens a virtual host for a connection, and checks its permissions again when they change.
 
 use menzil_amqp::OpenError;
 use menzil_base::log;
@@ -12,17 +12,17 @@ use menzil_node::users::Tag;
 
 use super::Connection;
 
-/// What a connection is and may do in its virtual host.
+/// What a connection may do in its virtual host.
 #[derive(Default)]
-pub(crate) struct Authorization {
-    pub(crate) slot: Option<ConnectionSlot>,
-    pub(crate) guard: Option<Box<Guard>>,
+pub(super) struct Authorization {
+    /// `None` if the user may do everything.
+    pub(super) guard: Option<Box<Guard>>,
     pub(super) expires_at_ms: Option<u64>,
     is_impersonator: bool,
 }
 
 impl Connection {
-    /// Answers `connection.open`. Nothing that came behind it is looked at before there is a guard.
+    /// Answers `connection.open`. No later input is processed before the guard is in place.
     pub(super) async fn open(&mut self, virtual_host: &Name) {
         let (node, link) = (&self.state.node, &self.state.link);
         let ask = Ask::virtual_host(virtual_host.as_bytes());
@@ -30,8 +30,8 @@ impl Connection {
             Some(identity) => ConnectionSlot::take(node, link, &identity, ask).await,
             None => Err(OpenError::Refused),
         };
-        let verdict = slot.map(|slot| self.authorization.slot = Some(slot));
-        // Now, for many clients hang up without the answer that ends a connection in order.
+        let verdict = slot.map(|slot| self.state.slot = Some(slot));
+        // Logged now, because many clients disconnect without completing the closing handshake.
         if let Err(error) = verdict
             && node.refusals_logged.take(node.clock.uptime_ms())
         {
@@ -39,7 +39,7 @@ impl Connection {
         }
         if verdict.is_ok() {
             self.state
-                .show(self.user.clone(), Terms::Amqp(self.inbound.negotiated()));
+                .set_open(self.user.clone(), Terms::Amqp(self.inbound.negotiated()));
         }
         let now_ms = node.clock.now_ms();
         if verdict == Err(OpenError::Down) {
@@ -48,17 +48,11 @@ impl Connection {
         } else {
             self.inbound.opened(now_ms, verdict, &mut self.actions);
         }
-        self.carry_out();
+        self.execute_actions();
         self.review();
     }
 
-    pub(super) fn review_if_asked(&mut self) {
-        if self.state.link.take_review() {
-            self.review();
-        }
-    }
-
-    /// The connection has what it would have if it came now.
+    /// Gives the connection the permissions that a new login would get, or closes it.
     pub(super) fn review(&mut self) {
         let (node, link) = (&self.state.node, &self.state.link);
         let Some((identity, shard)) = link.identity().zip(link.shard()) else {
@@ -68,7 +62,7 @@ impl Connection {
         self.authorization.guard = Guard::of(&identity, &shard.name, None, now_ms);
         if let Some(why) = close_reason(node, link, &identity) {
             self.authorization.expires_at_ms = None;
-            self.close(&why);
+            self.force_close(&why);
             return;
         }
         self.authorization.expires_at_ms = identity.expires_at_ms;
@@ -76,16 +70,8 @@ impl Connection {
         self.review_consumers();
     }
 
-    /// Waits for the back-end's answers. What needed them was held back, and goes on after this.
-    pub(super) async fn look_up(&mut self) {
-        if let Some(guard) = &mut self.authorization.guard {
-            guard.look_up().await;
-        }
-        self.review_consumers();
-    }
-
-    /// One whose permission is not known yet stays until it is.
-    fn review_consumers(&mut self) {
+    /// Cancels consumers that lost their permission. Those that await the backend's answer stay.
+    pub(super) fn review_consumers(&mut self) {
         let Some(shard) = self.state.link.shard() else {
             return;
         };
@@ -103,7 +89,7 @@ impl Connection {
     }
 }
 
-/// The caller has taken it from the node's ration, and holds no shard.
+/// The caller applies the log rate limit, and must not hold the shard.
 pub(crate) fn log_refusal(link: &Link, virtual_host: &Name, why: &str) {
     let user = link
         .identity()

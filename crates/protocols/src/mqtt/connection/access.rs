@@ -1,4 +1,4 @@
-//! A client's virtual host, and its permissions there.
+//! Opens a virtual host for an MQTT client, and applies its permissions to its session.
 
 use menzil_amqp::OpenError;
 use menzil_core::{SessionClient, Shard};
@@ -43,7 +43,7 @@ impl Connection {
     }
 
     /// Lets a client that has proved who it is into the virtual host, if it may come.
-    pub(super) async fn take_on(
+    pub(super) async fn open_virtual_host(
         &mut self,
         identity: Identity,
         vhost: &Name,
@@ -57,7 +57,7 @@ impl Connection {
             client_id: Some(self.inbound.client_id()),
             ..Ask::virtual_host(vhost.as_bytes())
         };
-        self.slot =
+        self.state.slot =
             Some(ConnectionSlot::take(&self.state.node, &self.state.link, &identity, ask).await?);
         self.state.link.set_identity(identity.clone());
         self.authorize(identity);
@@ -144,16 +144,6 @@ impl Connection {
                 )
             })
             .map(Box::new);
-    }
-
-    /// Waits for the back-end's answers, and goes on with what needed them.
-    pub(super) async fn look_up(&mut self) {
-        if let Some(guard) = self.authorization.guard() {
-            guard.look_up().await;
-        }
-        self.review_subscriptions();
-        self.inbound.ask_ahead();
-        self.receive(&[]);
     }
 
     /// Applies its rights to its session. What the back-end has not answered yet stays as it is.

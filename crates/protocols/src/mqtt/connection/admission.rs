@@ -1,4 +1,4 @@
-//! Letting a client in, and looking at it again when the settings were read anew.
+//! Admits an MQTT client, and checks it again after a reload or a change to its user.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::pin;
@@ -17,24 +17,24 @@ use menzil_node::slot::close_reason;
 
 use super::super::login::{self, Progress, Refused};
 use super::super::service::Reloadable;
-use super::{Connection, End};
-use crate::connection::state::ConnectionState;
+use super::Connection;
+use crate::connection::{self, ConnectionState};
 
 impl Connection {
     /// Answers the session, which then goes on with the input that it kept meanwhile.
     pub(super) async fn answer(&mut self, login: &mut Login) {
         let reloadable = self.service.reloadable();
         if let Some(reason) = reloadable.redirect {
-            self.send_away(reason, &reloadable);
+            self.redirect(reason, &reloadable);
             return;
         }
         if self.state.node.maintenance.is_draining() && !login.is_renewal {
-            self.send_on(ReasonCode::ServerUnavailable);
+            self.redirect_or(ReasonCode::ServerUnavailable);
             return;
         }
         // Before the password is looked at, which is what a storm of clients costs.
         let is_connect = !login.is_renewal && self.challenge.is_none();
-        if is_connect && !self.service.takes_connect(self.state.node.clock.now_ms()) {
+        if is_connect && !self.service.takes_connect(self.state.now_ms()) {
             self.refuse_by_limit(
                 login,
                 ReasonCode::ConnectionRateExceeded,
@@ -47,7 +47,7 @@ impl Connection {
         // Who proves itself anew keeps its rights, or is another and has to go.
         if let Some(Ok(Progress::Proved(identity, _))) = &progress
             && !login.is_renewal
-            && let Err(refused) = self.take_on(identity.clone(), &vhost).await
+            && let Err(refused) = self.open_virtual_host(identity.clone(), &vhost).await
         {
             progress = Some(Err(refused));
         }
@@ -77,7 +77,7 @@ impl Connection {
                 Admission::Refused { reason }
             }
         };
-        let now_ms = self.state.node.clock.now_ms();
+        let now_ms = self.state.now_ms();
         let opens = !login.is_renewal && matches!(admission, Admission::Granted { .. });
         let mut is_full = false;
         self.in_batch(|inbound, executor| {
@@ -96,10 +96,11 @@ impl Connection {
                 client_id: self.inbound.client_id().clone(),
                 keep_alive_seconds: self.inbound.keep_alive_seconds(),
             };
-            self.state.show(self.authorization.user().clone(), terms);
+            self.state
+                .set_open(self.authorization.user().clone(), terms);
         }
         self.review();
-        self.receive(&[]);
+        self.decode(&[]);
     }
 
     fn refuse_by_limit(&mut self, login: &Login, reason: ReasonCode, setting: &str) {
@@ -112,26 +113,13 @@ impl Connection {
         self.in_batch(|inbound, executor| inbound.authenticated(now_ms, refused, executor));
     }
 
-    /// `None` if the connection ended meanwhile. The wait is not the client's delay, so it does not
-    /// count against the connect timeout.
+    /// `None` if the connection ended meanwhile.
     async fn check_login(&mut self, login: &Login) -> Option<Result<Progress, Refused>> {
         let (node, service) = (Arc::clone(&self.state.node), Arc::clone(&self.service));
         let (link, challenge) = (Arc::clone(&self.state.link), self.challenge.take());
         let from = (self.address(), link.certificate());
-        let mut admitted = pin!(login::admit(&node, &service, (login, challenge), from));
-        while self.end.is_none() {
-            tokio::select! {
-                verdict = admitted.as_mut() => return Some(verdict),
-                () = tokio::time::sleep_until(self.deadline()) => {}
-            }
-            if !login.is_renewal && self.state.has_peer_closed() {
-                self.end = Some(End::PeerGone("closed by the peer".to_owned()));
-            } else {
-                self.inbound.restart_connect_timer(node.clock.now_ms());
-                self.on_time();
-            }
-        }
-        None
+        let admitted = pin!(login::admit(&node, &service, (login, challenge), from));
+        connection::await_login(self, login.is_renewal, admitted).await
     }
 
     /// After a reload or a change of its user, the client has what it would have if it came now.
@@ -178,26 +166,22 @@ impl Connection {
         }
         self.review_subscriptions();
         if let Some(reason) = end {
-            self.send_away(reason, &reloadable);
+            self.redirect(reason, &reloadable);
         }
     }
 
-    pub(super) fn on_stop(&mut self) {
-        self.send_on(ReasonCode::ShuttingDown);
-    }
-
-    /// To another server, where one is known.
-    fn send_on(&mut self, otherwise: ReasonCode) {
+    /// Redirects the client if another server is configured, and otherwise disconnects it.
+    pub(super) fn redirect_or(&mut self, otherwise: ReasonCode) {
         let reloadable = self.service.reloadable();
         let reason = match reloadable.server_reference {
             Some(_) => ReasonCode::UseAnotherServer,
             None => otherwise,
         };
-        self.send_away(reason, &reloadable);
+        self.redirect(reason, &reloadable);
     }
 
-    fn send_away(&mut self, reason: ReasonCode, reloadable: &Reloadable) {
-        let now_ms = self.state.node.clock.now_ms();
+    fn redirect(&mut self, reason: ReasonCode, reloadable: &Reloadable) {
+        let now_ms = self.state.now_ms();
         let server = reloadable.server_reference.as_deref();
         self.in_batch(|inbound, executor| inbound.redirect(now_ms, reason, server, executor));
     }
@@ -213,11 +197,11 @@ impl Connection {
     }
 
     /// Counts all, and logs the first of a connection unless many others did just now.
-    pub(super) fn tell_of_denial(&mut self, count: u64, topic: &[u8]) {
+    pub(super) fn log_denied_publish(&mut self, count: u64, topic: &[u8]) {
         let node = &self.state.node;
         node.mqtt_denied.fetch_add(count, Ordering::Relaxed);
-        if !self.denials_told.publish && self.service.may_log_denial(node.clock.uptime_ms()) {
-            self.denials_told.publish = true;
+        if !self.denials_logged.publish && self.service.may_log_denial(node.clock.uptime_ms()) {
+            self.denials_logged.publish = true;
             let what = "publish denied; no other of this connection is logged";
             let why = self.authorization.why_not_publish(topic);
             self.warn(
@@ -228,11 +212,11 @@ impl Connection {
         }
     }
 
-    /// Logs as [`Self::tell_of_denial`] does.
-    pub(super) fn tell_of_denied_filter(&mut self, filter: &[u8]) {
+    /// Logs as [`Self::log_denied_publish`] does.
+    pub(super) fn log_denied_subscription(&mut self, filter: &[u8]) {
         let now_ms = self.state.node.clock.uptime_ms();
-        if !self.denials_told.subscription && self.service.may_log_denial(now_ms) {
-            self.denials_told.subscription = true;
+        if !self.denials_logged.subscription && self.service.may_log_denial(now_ms) {
+            self.denials_logged.subscription = true;
             let what = format!(
                 "subscription denied: it needs {}",
                 self.authorization.lacking(Right::Read, filter)
@@ -258,7 +242,7 @@ impl Connection {
 
 /// Which kinds of denial the log has of a connection.
 #[derive(Default)]
-pub(super) struct DenialsTold {
+pub(super) struct DenialsLogged {
     publish: bool,
     subscription: bool,
 }

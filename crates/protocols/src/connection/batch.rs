@@ -1,0 +1,72 @@
+//! Access to the shard while one read is processed.
+//!
+//! The shard is locked at the first command and stays locked until the batch ends, so all commands
+//! of one read share one lock.
+
+use std::sync::Arc;
+
+use menzil_node::driver::Node;
+use menzil_node::driver::link::Link;
+use menzil_node::driver::outbound::Outbound;
+use menzil_node::driver::shard_driver::{Batch, Touched};
+
+/// A connection's batch, which locks the shard when it is first needed.
+pub(crate) struct LazyBatch<'a> {
+    pub(crate) node: &'a Node,
+    pub(crate) link: &'a Arc<Link>,
+    /// `Some` while the shard is locked.
+    pub(crate) locked: Option<Batch<'a>>,
+    touched: Touched,
+    has_output: bool,
+}
+
+impl<'a> LazyBatch<'a> {
+    pub(crate) fn new(node: &'a Node, link: &'a Arc<Link>, touched: Touched) -> Self {
+        Self {
+            node,
+            link,
+            locked: None,
+            touched,
+            has_output: false,
+        }
+    }
+
+    /// Locks the shard and returns the link's delivery credit to it. `None` before a virtual host
+    /// is open.
+    #[inline]
+    pub(crate) fn lock(&mut self) -> Option<(&mut Batch<'a>, &mut Touched)> {
+        let touched = &mut self.touched;
+        if self.locked.is_none() {
+            let mut batch = self.link.shard()?.batch_of(self.node, self.link);
+            batch.give_back(self.link, touched);
+            self.locked = Some(batch);
+        }
+        self.locked.as_mut().map(|batch| (batch, touched))
+    }
+
+    /// Uses the connection's outbound, whose lock a running batch may already hold.
+    pub(crate) fn outbound<T>(
+        &mut self,
+        work: impl FnOnce(&mut Outbound) -> Option<T>,
+    ) -> Option<T> {
+        match &mut self.locked {
+            Some(batch) => work(batch.outbound(self.link, &mut self.touched)?),
+            None => work(&mut self.link.outbound()),
+        }
+    }
+
+    /// Like [`Self::outbound`], and has the connection flushed after the batch.
+    pub(crate) fn send(&mut self, work: impl FnOnce(&mut Outbound) -> Option<()>) {
+        self.has_output = true;
+        self.outbound(work);
+    }
+
+    /// Unlocks the shard. Returns the links to flush.
+    pub(crate) fn finish(mut self) -> Touched {
+        drop(self.locked);
+        if self.has_output && self.link.touch() {
+            self.touched.push(Arc::clone(self.link));
+        }
+        self.touched
+    }
+}
