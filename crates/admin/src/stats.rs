@@ -1,42 +1,42 @@
 //! The counters that `menzil stats` shows.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
+use menzil_base::config::Protocol;
 use menzil_model::text_of;
 use menzil_node::alarms::Alarm;
 use menzil_node::driver::Node;
-use menzil_node::driver::link::Protocol;
 use menzil_node::driver::shard_driver::ShardDriver;
 use serde_json::{Value, json};
 
 pub(crate) fn all(node: &Node) -> Value {
     let journal = node.journal.counters();
     let (bytes_in, bytes_out) = node.socket_bytes();
-    let (mut amqp, mut mqtt, mut mqtt_ws) = (0_u64, 0_u64, 0_u64);
+    let mut open: BTreeMap<_, u64> = Protocol::all().map(|protocol| (protocol, 0)).collect();
     for link in node.links.lock().values() {
-        match link.protocol {
-            Protocol::Amqp => amqp += 1,
-            Protocol::Mqtt => mqtt += 1,
-            Protocol::MqttWs => mqtt_ws += 1,
-        }
+        *open.entry(link.protocol).or_default() += 1;
+    }
+    let mut connections = json!({
+        "open": open.values().sum::<u64>(),
+        "accepted": node.connections_accepted.load(Ordering::Relaxed),
+        "refused": node.connections_refused.load(Ordering::Relaxed),
+        "mqtt_denied": node.mqtt_denied.load(Ordering::Relaxed),
+        "bytes_in": bytes_in,
+        "bytes_out": bytes_out,
+        "assembling_bytes": node.assembling_bytes.load(Ordering::Relaxed),
+    });
+    if let Some(fields) = connections.as_object_mut() {
+        fields.extend(open.into_iter().filter_map(|(protocol, count)| {
+            Some((protocol.names().stats?.to_owned(), count.into()))
+        }));
     }
     json!({
         "version": env!("CARGO_PKG_VERSION"),
         "uptime_ms": node.clock.uptime_ms(),
         "disk_full": node.is_disk_full(),
         "disk_stalled": node.alarms.is_raised(Alarm::DiskStalled),
-        "connections": {
-            "open": amqp + mqtt + mqtt_ws,
-            "amqp": amqp,
-            "mqtt": mqtt,
-            "mqtt_ws": mqtt_ws,
-            "accepted": node.connections_accepted.load(Ordering::Relaxed),
-            "refused": node.connections_refused.load(Ordering::Relaxed),
-            "mqtt_denied": node.mqtt_denied.load(Ordering::Relaxed),
-            "bytes_in": bytes_in,
-            "bytes_out": bytes_out,
-            "assembling_bytes": node.assembling_bytes.load(Ordering::Relaxed),
-        },
+        "connections": connections,
         "journal": {
             "syncs": journal.syncs,
             "batches": journal.batches,

@@ -9,6 +9,7 @@ mod file;
 mod layers;
 mod lines;
 mod listeners;
+mod protocols;
 mod rules;
 mod size;
 mod text;
@@ -33,7 +34,8 @@ pub use transport::{LoginFrom, Network, SanType};
 pub use watermark::Watermark;
 
 pub use lines::read_lines;
-pub use listeners::MqttListener;
+pub use listeners::Listener;
+pub use protocols::{Protocol, ProtocolNames};
 pub(crate) use transport::TLS_VERSIONS;
 
 use crate::password::{PasswordHash, ScramKeys};
@@ -576,7 +578,7 @@ impl Settings {
             ));
         }
         self.check_transport()?;
-        self.listeners_of_mqtt()
+        self.listeners()
             .map(drop)
             .map_err(|what| ("mqtt_listeners", what))
     }

@@ -5,14 +5,7 @@
 use std::net::IpAddr;
 
 use crate::Secret;
-
-/// The protocol over which a client logs in.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum LoginProtocol {
-    Amqp,
-    Mqtt,
-    Http,
-}
+use crate::config::Protocol;
 
 /// The credentials and origin of a login.
 #[derive(Clone, Debug)]
@@ -21,7 +14,7 @@ pub struct Attempt<'a> {
     /// Or a token.
     pub password: Secret,
     pub from: IpAddr,
-    pub protocol: LoginProtocol,
+    pub protocol: Protocol,
 }
 
 /// Why a login was refused. The client learns little more than whether to try again.

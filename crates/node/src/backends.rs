@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use menzil_base::Secret;
 use menzil_base::clock::Clock;
-use menzil_base::config::Settings;
-use menzil_base::login::{LoginProtocol, LoginRefused};
+use menzil_base::config::{Protocol, Settings};
+use menzil_base::login::LoginRefused;
 
 use crate::access::Identity;
 use crate::users::Users;
@@ -44,7 +44,7 @@ pub(crate) struct Claim<'a> {
     pub(crate) user: &'a [u8],
     pub(crate) proof: Proof<'a>,
     pub(crate) from: IpAddr,
-    pub(crate) protocol: LoginProtocol,
+    pub(crate) protocol: Protocol,
 }
 
 /// Why that should be believed.

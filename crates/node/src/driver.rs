@@ -52,6 +52,13 @@ const DEBT_SEGMENTS_MAX: u64 = 8;
 /// Times that one flush gives credit back and sends what that brings; see ADR 0001.
 const ROUNDS_MAX: u32 = 4;
 
+/// A bound listener.
+pub struct Endpoint {
+    pub protocol: menzil_base::config::Protocol,
+    pub is_tls: bool,
+    pub address: std::net::SocketAddr,
+}
+
 /// Everything that the tasks and threads of a server share.
 pub struct Node {
     pub settings: Settings,
@@ -93,8 +100,8 @@ pub struct Node {
     pub discards: crate::discards::Discards,
     pub(crate) subscriber_memory: crate::subscriber_memory::SubscriberMemory,
     pub metrics: Metrics,
-    /// Listeners, by the names that RabbitMQ has for their protocols.
-    pub listening: Mutex<Vec<(&'static str, std::net::SocketAddr)>>,
+    /// The listeners that accept connections.
+    pub listening: Mutex<Vec<Endpoint>>,
     /// True once the server stops.
     pub stopping: watch::Sender<bool>,
 }
@@ -144,7 +151,7 @@ impl Node {
     fn credit_step(&self, link: &Link) -> u64 {
         let usual = self.settings.delivery_credit_bytes.0 / 2;
         let reduced = self.subscriber_memory.credit_step();
-        let reduced = reduced.filter(|_| link.protocol != link::Protocol::Amqp);
+        let reduced = reduced.filter(|_| link.protocol.is_mqtt());
         reduced.map_or(usual, |step| step.min(usual))
     }
 

@@ -9,9 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use menzil_base::clock::system_ms;
-use menzil_base::config::Settings;
+use menzil_base::config::{Protocol, Settings};
 use menzil_base::log::Field;
-use menzil_base::login::LoginProtocol;
 use menzil_core::{Notice, NoticeKind};
 use menzil_journal::Marks;
 use menzil_model::{Name, Value};
@@ -83,11 +82,11 @@ impl Events {
         &self,
         user: &Name,
         from: IpAddr,
-        protocol: LoginProtocol,
+        protocol: Protocol,
         has_passed: bool,
     ) {
         let routing_key = match (has_passed, protocol) {
-            (true, LoginProtocol::Http) => return,
+            (true, Protocol::Http) => return,
             (true, _) => "user.authentication.success",
             (false, _) => "user.authentication.failure",
         };

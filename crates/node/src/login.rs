@@ -6,7 +6,8 @@
 use std::hash::BuildHasher as _;
 use std::net::IpAddr;
 
-use menzil_base::login::{Attempt, LoginProtocol, LoginRefused};
+use menzil_base::config::Protocol;
+use menzil_base::login::{Attempt, LoginRefused};
 use menzil_model::Name;
 
 use crate::access::Identity;
@@ -41,7 +42,7 @@ pub async fn login_proved(
     node: &Node,
     user: &[u8],
     from: IpAddr,
-    protocol: LoginProtocol,
+    protocol: Protocol,
 ) -> Result<Identity, LoginRefused> {
     let claim = Claim {
         user,
@@ -63,7 +64,7 @@ pub async fn login_proved(
 /// that neither many attempts at once nor abandoned ones get past the limit.
 pub struct Trial<'a> {
     node: &'a Node,
-    protocol: LoginProtocol,
+    protocol: Protocol,
     user: Name,
     from: IpAddr,
     /// `None` of a token, which is not guessed, and of which many expire at once.
@@ -115,7 +116,7 @@ impl<'a> Trial<'a> {
 fn record(
     node: &Node,
     user: &Name,
-    (from, protocol): (IpAddr, LoginProtocol),
+    (from, protocol): (IpAddr, Protocol),
     refused: Option<LoginRefused>,
 ) {
     if !matches!(

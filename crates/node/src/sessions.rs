@@ -6,7 +6,7 @@ pub mod permissions;
 pub mod review;
 mod rules;
 
-use menzil_base::config::{MqttListener, Settings};
+use menzil_base::config::{Listener, Settings};
 use menzil_core::SessionSettings;
 use menzil_model::Name;
 
@@ -14,7 +14,7 @@ pub use rules::TopicRules;
 
 /// What a shard is to know of sessions.
 pub(crate) fn session_settings(settings: &Settings) -> SessionSettings {
-    let listeners = settings.listeners_of_mqtt().unwrap_or_default();
+    let listeners = settings.listeners().unwrap_or_default();
     SessionSettings {
         exchange: settings.mqtt_exchange.clone(),
         other_exchanges: listeners
@@ -37,7 +37,7 @@ pub(crate) fn session_settings(settings: &Settings) -> SessionSettings {
 }
 
 /// The listener's exchange, where it is not the usual one.
-pub fn other_exchange(common: &Settings, listener: &MqttListener) -> Option<Name> {
+pub fn other_exchange(common: &Settings, listener: &Listener) -> Option<Name> {
     let own = &listener.settings.mqtt_exchange;
     (*own != common.mqtt_exchange).then(|| Name::cut(own.as_bytes()))
 }

@@ -19,10 +19,10 @@ use std::time::Duration;
 use blake2::Blake2bMac512;
 use blake2::digest::{FixedOutput, KeyInit, Update};
 use menzil_base::Secret;
-use menzil_base::config::Settings;
+use menzil_base::config::{Protocol, Settings};
 use menzil_base::host::is_loopback;
+use menzil_base::login::Attempt;
 use menzil_base::login::LoginRefused;
-use menzil_base::login::{Attempt, LoginProtocol};
 use menzil_base::password::Memory;
 use menzil_mqtt::ScramCredentials;
 use parking_lot::Mutex;
@@ -128,7 +128,7 @@ impl Users {
             user,
             password,
             from,
-            protocol: LoginProtocol::Amqp,
+            protocol: Protocol::Amqp,
         })
         .await
     }

@@ -3,9 +3,33 @@
 //! This crate is internal; the stable paths are those that `menzil-server` re-exports.
 #![expect(missing_docs, reason = "internal crate")]
 
-pub mod amqp;
+mod amqp;
 mod connection;
-pub mod mqtt;
+mod mqtt;
 pub mod preamble;
+mod service;
 #[cfg(test)]
 mod tests;
+
+use std::sync::Arc;
+
+use menzil_base::config::{Listener, Protocol};
+use menzil_node::driver::Node;
+use menzil_node::sessions::TopicRules;
+
+pub use service::Service;
+
+/// The service for a listener's messaging clients; `None` if it has none.
+pub fn service_for(
+    node: &Node,
+    listener: &Listener,
+    rules: Option<Arc<TopicRules>>,
+) -> Option<Arc<dyn Service>> {
+    Some(match listener.protocol {
+        Protocol::Amqp => Arc::new(amqp::Service::new(&node.settings)),
+        Protocol::Mqtt | Protocol::MqttWs | Protocol::Http => {
+            Arc::new(mqtt::Service::new(node, listener, rules)?)
+        }
+        Protocol::Metrics => return None,
+    })
+}

@@ -6,5 +6,4 @@ mod executor;
 mod login;
 mod service;
 
-pub use connection::Connection;
-pub use service::{Reloadable, Service};
+pub(crate) use service::Service;

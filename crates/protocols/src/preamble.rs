@@ -4,7 +4,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use menzil_base::config::Settings;
+use menzil_base::config::{Listener, Settings};
 use menzil_base::host::is_loopback;
 use menzil_base::log;
 use menzil_base::rate_limit::RateLimiter;
@@ -25,11 +25,11 @@ pub struct Preamble {
 
 impl Preamble {
     /// `None` where the listener of that setting asks for nothing.
-    pub fn of(settings: &Settings, listener: &str) -> Option<Self> {
-        let has_proxy = settings.proxy_listeners.iter().any(|one| one == listener);
-        let has_tls = settings.is_tls(listener);
+    pub fn of(settings: &Settings, listener: &Listener) -> Option<Self> {
+        let has_proxy = settings.proxy_listeners.contains(&listener.name);
+        let has_tls = listener.is_tls;
         (has_proxy || has_tls).then(|| Self {
-            listener: listener.to_owned(),
+            listener: listener.name.clone(),
             has_proxy,
             has_tls,
             places: Semaphore::new(settings.connections_max),

@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use menzil_base::config::{Settings, Size};
 use menzil_base::transport::Stream;
-use menzil_model::ConnectionId;
-use menzil_node::driver::link::Protocol;
+
 use menzil_node::startup::Startup;
 use tokio::net::TcpListener;
 
 use crate::connection::isolation::planted::{IN_READ, IN_SESSION, Planted};
-use crate::{amqp, mqtt};
+use crate::service_for;
 
 struct Client(TcpStream);
 
@@ -100,20 +99,17 @@ fn a_panic_on_one_connection_ends_only_that_connection() {
     let [amqp, mqtt] = sockets.each_ref().map(|one| one.local_addr().unwrap());
     runtime.spawn(async move {
         menzil_node::tasks::spawn_tasks(&node);
-        let config = Arc::new(amqp::session_config(&node.settings));
-        let listeners = node.settings.listeners_of_mqtt().unwrap();
-        let service = mqtt::Service::new(&node, listeners.first().unwrap(), None);
-        let service = Arc::new(service.unwrap());
-        for id in (1..).map(ConnectionId) {
-            tokio::select! {
-                Ok((socket, peer)) = sockets[0].accept() => {
-                    amqp::Connection::new(&node, &config, id, Stream::Plain(socket), peer).spawn();
-                }
-                Ok((socket, peer)) = sockets[1].accept() => {
-                    let (id, stream) = ((id, Protocol::Mqtt), Stream::Plain(socket));
-                    mqtt::Connection::new(&node, &service, id, stream, peer).spawn(&mut []);
-                }
-            }
+        let listeners = node.settings.listeners().unwrap();
+        let services = ["amqp", "mqtt"].map(|name| {
+            let listener = listeners.iter().find(|one| one.name == name).unwrap();
+            service_for(&node, listener, None).unwrap()
+        });
+        loop {
+            let (service, (socket, peer)) = tokio::select! {
+                Ok(accepted) = sockets[0].accept() => (&services[0], accepted),
+                Ok(accepted) = sockets[1].accept() => (&services[1], accepted),
+            };
+            Arc::clone(service).accept(&node, Stream::Plain(socket), peer, &mut []);
         }
     });
 

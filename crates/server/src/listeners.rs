@@ -1,152 +1,108 @@
-//! All listeners of a server: bound before the data folder is opened, served once it is recovered.
+//! All listeners of a server. They are bound before the data directory is opened, and accept
+//! connections once it is recovered.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use menzil_admin::http;
-use menzil_base::config::{MqttListener, Settings};
+use menzil_base::config::{Listener, Protocol, Settings};
 use menzil_base::log;
-use menzil_node::driver::link::Protocol;
+use menzil_node::driver::Endpoint;
 use menzil_node::sessions::TopicRules;
-use menzil_protocols::mqtt::Service;
 use menzil_protocols::preamble::Preamble;
+use menzil_protocols::{Service, service_for};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use crate::listener::{self, Speaks};
+use crate::listener::{self, Acceptor};
 
-/// See the module. One that is off has no socket.
 pub(crate) struct Listeners {
-    amqp: Option<TcpListener>,
-    amqp_tls: Option<TcpListener>,
-    metrics: Option<TcpListener>,
-    metrics_tls: Option<TcpListener>,
-    mqtt: Vec<(MqttListener, Option<TcpListener>)>,
+    /// A listener that is off has no socket.
+    all: Vec<(Listener, Option<TcpListener>)>,
     rules: Option<Arc<TopicRules>>,
 }
+
+/// The services that a reload must reach, each with the name of its listener.
+pub(crate) type Services = Vec<(String, Arc<dyn Service>)>;
 
 impl Listeners {
     pub(crate) async fn bind(settings: &Settings) -> Result<Self, String> {
         let rules = TopicRules::load(settings)?.map(Arc::new);
-        let amqp = listener::bind("amqp", &settings.amqp).await?;
-        let amqp_tls = listener::bind("amqp_tls", &settings.amqp_tls).await?;
-        let mut mqtt = Vec::new();
-        for one in settings.listeners_of_mqtt()? {
-            let socket = listener::bind(&one.name, &one.address).await?;
-            mqtt.push((one, socket));
+        let mut all: Vec<_> = settings
+            .listeners()?
+            .into_iter()
+            .map(|one| (one, None))
+            .collect();
+        // Metrics last, so that a port conflict names a listener for clients first.
+        let mut order: Vec<_> = all.iter_mut().collect();
+        order.sort_by_key(|(one, _)| one.protocol == Protocol::Metrics);
+        for (one, socket) in order {
+            *socket = listener::bind(one).await?;
         }
-        Ok(Self {
-            amqp,
-            amqp_tls,
-            metrics: listener::bind("metrics", &settings.metrics).await?,
-            metrics_tls: listener::bind("metrics_tls", &settings.metrics_tls).await?,
-            mqtt,
-            rules,
-        })
+        Ok(Self { all, rules })
     }
 
-    /// Each by its setting, with where it listens and, if it is one of MQTT, what holds there.
-    pub(crate) fn each(
-        &self,
-    ) -> impl Iterator<Item = (&str, Option<SocketAddr>, Option<&Settings>)> {
+    /// Each listener with its bound address, in the order of the ready line: `amqp`, those that
+    /// accept MQTT, then the rest.
+    pub(crate) fn each(&self) -> impl Iterator<Item = (&Listener, Option<SocketAddr>)> {
         let address = |socket: &Option<TcpListener>| socket.as_ref()?.local_addr().ok();
-        let mqtt = self
-            .mqtt
+        let mut all: Vec<_> = self
+            .all
             .iter()
-            .map(move |(one, socket)| (one.name.as_str(), address(socket), Some(&one.settings)));
-        std::iter::once(("amqp", address(&self.amqp), None))
-            .chain(mqtt)
-            .chain([
-                ("amqp_tls", address(&self.amqp_tls), None),
-                ("metrics", address(&self.metrics), None),
-                ("metrics_tls", address(&self.metrics_tls), None),
-            ])
+            .map(|(one, socket)| (one, address(socket)))
+            .collect();
+        if let [_amqp, rest @ ..] = all.as_mut_slice() {
+            rest.sort_by_key(|(one, _)| !one.protocol.accepts_mqtt());
+        }
+        all.into_iter()
     }
 
-    /// The topic rules that were read at the start.
+    /// The topic rules that were read at startup.
     pub(crate) fn rules(&self) -> Option<&TopicRules> {
         self.rules.as_deref()
     }
 
-    /// Starts to accept. Returns what a reload has to reach.
+    /// Starts accepting connections.
     pub(crate) fn serve(
         self,
         admin: &http::Admin,
         api: &axum::Router,
         tasks: &mut Vec<JoinHandle<()>>,
-    ) -> Vec<Arc<Service>> {
+    ) -> Services {
         let node = &admin.node;
-        let amqp = Arc::new(menzil_protocols::amqp::session_config(&node.settings));
-        let mut start = |setting: &str, socket: TcpListener, protocol: &str, speaks: Speaks| {
+        let mut services = Services::new();
+        for (one, socket) in self.all {
+            let Some(socket) = socket else { continue };
+            let (protocol, is_tls) = (one.protocol, one.is_tls);
+            let router = if protocol == Protocol::Metrics {
+                Some(http::metrics_router(admin))
+            } else {
+                (protocol == Protocol::Http).then(|| api.clone())
+            };
+            let messaging = service_for(node, &one, self.rules.clone());
+            if router.is_none() && messaging.is_none() {
+                continue;
+            }
             if let Ok(address) = socket.local_addr() {
-                let name = match setting {
-                    "metrics" => "http/prometheus",
-                    "metrics_tls" => "https/prometheus",
-                    _ => speaks.name(node.settings.is_tls(setting)),
-                };
-                node.listening.lock().push((name, address));
+                node.listening.lock().push(Endpoint {
+                    protocol,
+                    is_tls,
+                    address,
+                });
+                let name = protocol.names().log;
                 log::info(
                     "listening",
-                    &[
-                        ("protocol", &protocol),
-                        ("address", &address),
-                        ("tls", &node.settings.is_tls(setting)),
-                    ],
+                    &[("protocol", &name), ("address", &address), ("tls", &is_tls)],
                 );
             }
-            tasks.push(tokio::spawn(listener::accept_loop(
-                Arc::clone(node),
-                socket,
-                Preamble::of(&node.settings, setting).map(Arc::new),
-                speaks,
-            )));
-        };
-        for (setting, socket) in [("amqp", self.amqp), ("amqp_tls", self.amqp_tls)] {
-            if let Some(socket) = socket {
-                start(
-                    setting,
-                    socket,
-                    "amqp 0-9-1",
-                    Speaks::Amqp(Arc::clone(&amqp)),
-                );
-            }
-        }
-        for (setting, socket) in [("metrics", self.metrics), ("metrics_tls", self.metrics_tls)] {
-            if let Some(socket) = socket {
-                let service = http::Service::new(http::metrics_router(admin));
-                start(setting, socket, "metrics", Speaks::Http(service, None));
-            }
-        }
-        let mut services = Vec::new();
-        for (one, socket) in self.mqtt {
-            let service = Service::new(node, &one, self.rules.clone()).map(Arc::new);
-            let Some(socket) = socket else { continue };
-            if matches!(one.name.as_str(), "http" | "http_tls") {
-                let api = http::Service::new(api.clone());
-                start(
-                    &one.name,
-                    socket,
-                    "http",
-                    Speaks::Http(api, service.clone()),
-                );
-                services.extend(service);
-                continue;
-            }
-            let Some(service) = service else {
-                continue;
-            };
-            let (name, protocol) = if one.is_websocket {
-                ("mqtt over websocket", Protocol::MqttWs)
-            } else {
-                ("mqtt", Protocol::Mqtt)
-            };
-            start(
-                &one.name,
-                socket,
-                name,
-                Speaks::Mqtt(Arc::clone(&service), protocol),
-            );
-            services.push(service);
+            let acceptor = Arc::new(Acceptor {
+                node: Arc::clone(node),
+                preamble: Preamble::of(&node.settings, &one),
+                http: router.map(http::Service::new),
+                messaging: messaging.clone(),
+            });
+            tasks.push(tokio::spawn(acceptor.run(socket)));
+            services.extend(messaging.map(|service| (one.name, service)));
         }
         services
     }

@@ -6,29 +6,31 @@ use menzil_base::config::{self, Settings, Sources};
 use menzil_base::log;
 use menzil_node::driver::Node;
 use menzil_node::sessions::{TopicRules, review};
-use menzil_protocols::mqtt::{Reloadable, Service};
+
 use toml::{Table, Value};
 
+use crate::listeners::Services;
+
 /// Reads files, so not for a connection's task. The log says how it went.
-pub(crate) fn reload(node: &Node, services: &[Arc<Service>], sources: &Sources) {
+pub(crate) fn reload(node: &Node, services: &Services, sources: &Sources) {
     match try_reload(node, services, sources) {
         Ok(()) => log::info("reloaded users, topic rules, redirections and TLS", &[]),
         Err(why) => log::error("not reloaded: everything stays as it was", &[("why", &why)]),
     }
 }
 
-fn try_reload(node: &Node, services: &[Arc<Service>], sources: &Sources) -> Result<(), String> {
+fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(), String> {
     let settings = config::load(sources).map_err(|error| error.to_string())?;
-    let listeners = settings.listeners_of_mqtt()?;
+    let listeners = settings.listeners()?;
     let rules = TopicRules::load(&settings)?.map(Arc::new);
     let tls = node.tls.prepare(&settings)?;
     // The last that can fail, and the first that changes something.
     node.users.reload(&settings)?;
     node.tls.replace(tls);
-    for service in services {
-        let own = listeners.iter().find(|one| one.name == service.name);
+    for (name, service) in services {
+        let own = listeners.iter().find(|one| one.name == *name);
         let own = own.map_or(&settings, |one| &one.settings);
-        service.set_reloadable(Reloadable::new(own, rules.clone()));
+        service.reload(own, rules.clone());
     }
     for link in node.links.lock().values() {
         link.ask_for_review();

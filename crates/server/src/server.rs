@@ -8,7 +8,7 @@ use std::{fmt, io};
 
 use menzil_admin::definitions::at_start;
 use menzil_admin::http::{self, Admin};
-use menzil_base::config::{Anonymous, Settings, Sources};
+use menzil_base::config::{Anonymous, Protocol, Settings, Sources};
 use menzil_base::host::is_loopback;
 use menzil_base::log;
 use menzil_base::systemd::notify;
@@ -111,8 +111,8 @@ impl Server {
             let listening = Ready {
                 listeners: listeners
                     .each()
-                    .filter(|(name, address, _)| address.is_some() || !node.settings.is_tls(name))
-                    .map(|(name, address, _)| (name.to_owned(), address))
+                    .filter(|(listener, address)| address.is_some() || !listener.is_tls)
+                    .map(|(listener, address)| (listener.name.clone(), address))
                     .collect(),
                 data_dir: node.settings.data_dir.clone(),
             };
@@ -166,17 +166,17 @@ fn warn_about_users(node: &Node) {
 
 /// Says what the settings make of who can log in from where.
 fn warn_about(settings: &Settings, listeners: &Listeners) {
-    for (listener, address, of_mqtt) in listeners.each() {
+    for (listener, address) in listeners.each() {
         let Some(address) = address.filter(|address| !is_loopback(address.ip())) else {
             continue;
         };
-        let fields: &[log::Field<'_>] = &[("listener", &listener), ("address", &address)];
-        if listener.starts_with("metrics") {
+        let fields: &[log::Field<'_>] = &[("listener", &listener.name), ("address", &address)];
+        if listener.protocol == Protocol::Metrics {
             log::warn(
                 "remote hosts can read metrics and queue names without authentication",
                 fields,
             );
-        } else if !settings.is_tls(listener) {
+        } else if !listener.is_tls {
             log::warn(exposed(settings), fields);
         } else if settings.guest && !settings.loopback_users.iter().any(|user| user == "guest") {
             log::warn(
@@ -184,7 +184,8 @@ fn warn_about(settings: &Settings, listeners: &Listeners) {
                 fields,
             );
         }
-        if of_mqtt.is_some_and(|own| own.mqtt_anonymous == Anonymous::Always) {
+        if listener.protocol.accepts_mqtt() && listener.settings.mqtt_anonymous == Anonymous::Always
+        {
             log::warn(
                 "remote MQTT clients need no user name, because mqtt_anonymous is \"always\"",
                 fields,

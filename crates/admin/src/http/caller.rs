@@ -8,7 +8,8 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
 use base64ct::{Base64, Encoding as _};
 use menzil_base::Secret;
-use menzil_base::login::{Attempt, LoginProtocol, LoginRefused};
+use menzil_base::config::Protocol;
+use menzil_base::login::{Attempt, LoginRefused};
 use menzil_model::{Name, text_of};
 use menzil_node::access::{Ask, Identity};
 use menzil_node::driver::Node;
@@ -125,7 +126,7 @@ impl Caller {
             user,
             password,
             from,
-            protocol: LoginProtocol::Http,
+            protocol: Protocol::Http,
         };
         let refused = match menzil_node::login::login(node, attempt).await {
             Ok(identity) => return Self::of(node, identity).await,

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use axum::http::HeaderMap;
 use menzil_base::{host, log, tls};
 use menzil_model::text_of;
-use menzil_node::driver::connection_view::{ConnectionView, Terms};
+use menzil_node::driver::connection_view::{ClientInfo, ConnectionView};
 use menzil_node::users::Tag;
 use menzil_node::views;
 
@@ -159,25 +159,22 @@ fn json(survey: &Survey, connection: &ConnectionView, figures: &Figures<'_>) -> 
         "connected_at": opened.at_ms,
         "send_pend": link.pending_bytes.load(Ordering::Relaxed),
     });
-    let terms = match &opened.terms {
-        Terms::Amqp(terms) => json!({
-            "auth_mechanism": terms.mechanism.name(),
+    let handshake = &opened.handshake;
+    if let Some(channels) = &handshake.channels {
+        let negotiated = json!({
+            "auth_mechanism": channels.auth_mechanism,
             "channels": shard.look(|shard| shard.channel_count(link.id)),
-            "channel_max": terms.channel_max,
-            "frame_max": terms.frame_max,
-            "timeout": terms.heartbeat_seconds,
-            "client_properties": json_of(&terms.client_properties),
-        }),
-        Terms::Mqtt {
-            client_id,
-            keep_alive_seconds,
-            ..
-        } => json!({
-            "timeout": keep_alive_seconds,
-            "client_properties": { "client_id": text_of(client_id) },
-        }),
+            "channel_max": channels.channel_max,
+            "frame_max": channels.frame_max,
+        });
+        extend(&mut object, negotiated);
+    }
+    let properties = match &handshake.client {
+        ClientInfo::Properties(properties) => json_of(properties),
+        ClientInfo::Id(client_id) => json!({ "client_id": text_of(client_id) }),
     };
-    extend(&mut object, terms);
+    let client = json!({ "timeout": handshake.timeout_seconds, "client_properties": properties });
+    extend(&mut object, client);
     extend(&mut object, of_tls(link.tls()));
     extend(&mut object, details(connection));
     figures.add(&mut object, Reading::of_connection(connection));

@@ -1,5 +1,6 @@
 //! `/api/health/checks`: 200 or 503. Those that probes use need no login, as in RabbitMQ.
 
+use menzil_base::config::Protocol;
 use menzil_base::{host, log};
 
 use super::prelude::*;
@@ -56,7 +57,7 @@ async fn check_port(State(node): State<Arc<Node>>, _: Caller, Path(port): Path<S
         .listening
         .lock()
         .iter()
-        .map(|(_, address)| address.port())
+        .map(|one| one.address.port())
         .collect();
     if ports.contains(&port) {
         return ok(&json!({"status": "ok", "port": port}));
@@ -79,14 +80,14 @@ async fn check_protocols(
         .listening
         .lock()
         .iter()
-        .map(|(name, _)| *name)
+        .map(|one| one.protocol.api_name(one.is_tls))
         .collect();
     spoken.sort_unstable();
     spoken.dedup();
     let asked = asked.to_lowercase();
     let missing: Vec<_> = asked
         .split(',')
-        .map(listener_name)
+        .map(|name| Protocol::resolve_alias(name).unwrap_or(name))
         .filter(|name| !spoken.contains(name))
         .collect();
     if missing.is_empty() {
@@ -95,19 +96,6 @@ async fn check_protocols(
     failed(&json!({
         "status": "failed", "reason": NO_LISTENER, "missing": missing, "protocols": spoken,
     }))
-}
-
-fn listener_name(protocol: &str) -> &str {
-    match protocol {
-        "amqp091" | "amqp0.9.1" | "amqp0-9-1" | "amqp0_9_1" => "amqp",
-        "amqps" => "amqp/ssl",
-        "mqtt31" | "mqtt311" | "mqtt3.1" | "mqtt3.1.1" | "mqtt5" => "mqtt",
-        "mqtts" => "mqtt/ssl",
-        "management" | "http_api" | "ui" => "http",
-        "web-mqtt" | "web_mqtt" | "webmqtt" => "http/web-mqtt",
-        "prometheus" => "http/prometheus",
-        other => other,
-    }
 }
 
 /// Fails where a certificate ends within so many days, weeks, months or years.

@@ -1,6 +1,7 @@
 //! `/api/overview` and `/api/nodes`. Figures of an Erlang runtime are left out; its versions and
 //! its limit of processes, which typed clients insist on, are empty and 0.
 
+use menzil_base::config::Protocol;
 use menzil_base::host::{self, RABBITMQ_VERSION};
 use menzil_core::Shard;
 use menzil_model::fact::ExchangeKind;
@@ -92,11 +93,11 @@ fn product(node: &Node) -> Value {
 
 fn listeners(node: &Node) -> Value {
     let (name, mut listeners, mut contexts) = (host::node_name(), Vec::new(), Vec::new());
-    for (protocol, address) in node.listening.lock().iter() {
-        let (ip, port) = (address.ip(), address.port());
-        let tls = protocol.starts_with("https") || protocol.ends_with("/ssl");
+    for endpoint in node.listening.lock().iter() {
+        let (ip, port) = (endpoint.address.ip(), endpoint.address.port());
+        let (protocol, tls) = (endpoint.protocol.api_name(endpoint.is_tls), endpoint.is_tls);
         listeners.push(json!({ "node": name, "protocol": protocol, "ip_address": ip, "port": port, "tls": tls }));
-        if matches!(*protocol, "http" | "https") {
+        if endpoint.protocol == Protocol::Http {
             let port = port.to_string();
             contexts.push(
                 json!({ "node": name, "description": "HTTP API", "path": "/", "port": port }),

@@ -3,7 +3,8 @@
 use std::net::Ipv4Addr;
 
 use menzil_base::Secret;
-use menzil_base::login::{Attempt, LoginProtocol};
+use menzil_base::config::Protocol;
+use menzil_base::login::Attempt;
 
 use super::prelude::*;
 
@@ -29,7 +30,7 @@ async fn verify(
         user: asked.username.as_bytes(),
         password: Secret::new(asked.password),
         from: Ipv4Addr::LOCALHOST.into(),
-        protocol: LoginProtocol::Http,
+        protocol: Protocol::Http,
     };
     ok(&match menzil_node::login::login(&node, attempt).await {
         Ok(_) => json!({"authenticated": true}),

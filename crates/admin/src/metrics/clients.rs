@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use menzil_core::{ChannelView, Traffic};
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::ConnectionView;
-use menzil_node::driver::link::Protocol;
+
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
 
@@ -94,9 +94,8 @@ pub(super) fn write(
     let of_amqp = channels
         .iter()
         .filter(|(_, channel)| channel.publishes.published > 0);
-    let of_mqtt = links().filter(|link| {
-        link.protocol != Protocol::Amqp && link.flow.publisher.load(Ordering::Relaxed)
-    });
+    let of_mqtt = links()
+        .filter(|link| link.protocol.is_mqtt() && link.flow.publisher.load(Ordering::Relaxed));
     page.family(
         "rabbitmq_global_publishers",
         "Channels, and connections of MQTT, that have published.",

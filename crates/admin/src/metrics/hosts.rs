@@ -1,5 +1,6 @@
 //! Families that are sums over all virtual hosts.
 
+use menzil_base::config::Protocol;
 use menzil_core::{Shard, Summary};
 use menzil_node::driver::Node;
 use menzil_node::meters::histogram::{BYTES, MICROSECONDS, Scale};
@@ -74,7 +75,7 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
 }
 
 pub(super) fn protocols() -> [Labels; 2] {
-    ["amqp091", "mqtt"].map(|name| Labels::of("protocol", name))
+    [Protocol::Amqp, Protocol::Mqtt].map(|one| Labels::of("protocol", one.names().label))
 }
 
 #[rustfmt::skip]

@@ -1,29 +1,46 @@
-//! MQTT listeners: `mqtt`, `mqtt_ws`, `http` and the `[mqtt_listeners.NAME]` tables.
+//! The listeners of a configuration: the built-in ones and the `[mqtt_listeners.NAME]` tables.
 //!
-//! A table has its own keys only for where it listens and how many connections it takes. Its other
-//! keys override the `mqtt_` settings of the same name, and omitted keys inherit them.
+//! A table sets its address, transport, TLS and connection limit. Its other keys override the
+//! settings of the same name with the prefix `mqtt_`; omitted keys inherit them.
 
 use std::collections::BTreeMap;
 
 use toml::{Table, Value};
 
+use super::protocols::{LISTENERS, built_in};
 use super::rules::{Rule, rule};
-use super::{Address, Settings};
+use super::{Address, Protocol, Settings};
 
-/// One listener, with all that holds there.
+/// One listener, with the settings that apply to it.
 #[derive(Clone, Debug)]
-pub struct MqttListener {
-    /// The setting that makes it, such as `mqtt`, `http_tls` or `mqtt_listeners.NAME`.
+pub struct Listener {
+    /// The setting that defines it, such as `mqtt`, `http_tls` or `mqtt_listeners.NAME`.
     pub name: String,
     pub address: Address,
-    pub is_websocket: bool,
-    /// Its `mqtt_…` and `connections_max`; without users and topic rules, which all share.
+    pub protocol: Protocol,
+    pub is_tls: bool,
+    /// Without users and topic rules, which all listeners share.
     pub settings: Settings,
 }
 
+impl Listener {
+    /// How a user changes its address, for error messages.
+    pub fn address_option(&self) -> String {
+        let name = &self.name;
+        match built_in(name) {
+            Some(listener) if listener.has_flag => {
+                let (flag, variable) = (name.replace('_', "-"), name.to_ascii_uppercase());
+                format!("--{flag} ADDR or MENZIL_{variable}")
+            }
+            Some(_) => format!("--set {name}=ADDR"),
+            None => format!("address in [{name}]"),
+        }
+    }
+}
+
 impl Settings {
-    /// All of them, those that are off too.
-    pub fn listeners_of_mqtt(&self) -> Result<Vec<MqttListener>, String> {
+    /// All listeners, including those that are off.
+    pub fn listeners(&self) -> Result<Vec<Listener>, String> {
         let common = Self {
             users: BTreeMap::new(),
             mqtt_listeners: BTreeMap::new(),
@@ -32,19 +49,12 @@ impl Settings {
             tls_client_optional: Vec::new(),
             ..self.clone()
         };
-        let usual = [
-            ("mqtt", &self.mqtt, false),
-            ("mqtt_ws", &self.mqtt_ws, true),
-            ("http", &self.http, true),
-            ("mqtt_tls", &self.mqtt_tls, false),
-            ("mqtt_wss", &self.mqtt_wss, true),
-            ("http_tls", &self.http_tls, true),
-        ];
-        let usual = usual.map(|(name, address, is_websocket)| {
-            Ok(MqttListener {
-                name: name.to_owned(),
-                address: address.clone(),
-                is_websocket,
+        let usual = LISTENERS.iter().map(|one| {
+            Ok(Listener {
+                name: one.setting.to_owned(),
+                address: (one.address)(self).clone(),
+                protocol: one.protocol,
+                is_tls: one.is_tls,
                 settings: common.clone(),
             })
         });
@@ -52,7 +62,7 @@ impl Settings {
             let name = format!("mqtt_listeners.{name}");
             overlay(&common, &name, own).map_err(|what| format!("{name}: {what}"))
         });
-        usual.into_iter().chain(further).collect()
+        usual.chain(further).collect()
     }
 
     /// Whether `mqtt_anonymous_user` names that user, on any listener.
@@ -65,7 +75,7 @@ impl Settings {
     }
 }
 
-fn overlay(common: &Settings, name: &str, own: &Table) -> Result<MqttListener, String> {
+fn overlay(common: &Settings, name: &str, own: &Table) -> Result<Listener, String> {
     let mut all = Table::try_from(common).map_err(|error| error.to_string())?;
     all.extend(
         own.iter()
@@ -76,15 +86,25 @@ fn overlay(common: &Settings, name: &str, own: &Table) -> Result<MqttListener, S
         .map_err(|error: toml::de::Error| error.message().to_owned())?;
     settings.check().map_err(|(_, what)| what)?;
     let text = |key| own.get(key).and_then(Value::as_str).unwrap_or_default();
-    Ok(MqttListener {
+    Ok(Listener {
         name: name.to_owned(),
         address: text("address").parse()?,
-        is_websocket: text("transport") == "websocket",
+        protocol: if text("transport") == "websocket" {
+            Protocol::MqttWs
+        } else {
+            Protocol::Mqtt
+        },
+        is_tls: has_tls(own),
         settings,
     })
 }
 
-/// The setting that a key of a listener stands in for.
+/// Whether an `[mqtt_listeners.NAME]` table turns TLS on.
+pub(super) fn has_tls(own: &Table) -> bool {
+    own.get("tls").and_then(Value::as_bool) == Some(true)
+}
+
+/// The setting that a key of a listener overrides.
 fn setting_of(key: &str) -> Option<String> {
     if key == "connections_max" {
         return Some(key.to_owned());
@@ -92,7 +112,7 @@ fn setting_of(key: &str) -> Option<String> {
     OWN.contains(&key).then(|| format!("mqtt_{key}"))
 }
 
-/// What a key of a listener may be, or why there is no such key.
+/// The rule for a key of a listener, or why there is no such key.
 pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
     match key {
         "address" => Ok(Rule::Listener),
@@ -118,7 +138,7 @@ fn unknown(key: &str) -> String {
     }
 }
 
-/// Settings that a listener may have otherwise, without their `mqtt_`.
+/// Settings that a listener may override, without the prefix `mqtt_`.
 const OWN: &[&str] = &[
     "virtual_host",
     "exchange",

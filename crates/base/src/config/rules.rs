@@ -7,6 +7,7 @@ use std::fmt;
 
 use toml::Value;
 
+use super::protocols::built_in;
 use super::watermark::{FORMS, Watermark};
 use super::{Address, MQTT_VERSIONS, Size, TLS_VERSIONS};
 use crate::password::{PasswordHash, ScramKeys};
@@ -52,11 +53,6 @@ pub(super) enum Rule {
 
 const RULES: &[(&str, Rule)] = &[
     ("data_dir", Rule::Text),
-    ("amqp", Rule::Listener),
-    ("mqtt", Rule::Listener),
-    ("mqtt_ws", Rule::Listener),
-    ("http", Rule::Listener),
-    ("metrics", Rule::Listener),
     ("http_session_seconds", Rule::Number(1, 2_592_000)),
     ("history_bytes_max", Rule::Bytes(0, 4096 * MIB)),
     ("definitions", Rule::Text),
@@ -151,11 +147,6 @@ const RULES: &[(&str, Rule)] = &[
     ("mqtt_retained_bytes_max", Rule::Bytes(0, 1024 * GIB)),
     ("mqtt_reason_strings", Rule::Truth),
     ("mqtt_dollar_topics", Rule::Truth),
-    ("amqp_tls", Rule::Listener),
-    ("mqtt_tls", Rule::Listener),
-    ("mqtt_wss", Rule::Listener),
-    ("http_tls", Rule::Listener),
-    ("metrics_tls", Rule::Listener),
     ("tls_certificate", Rule::Text),
     ("tls_key", Rule::Text),
     ("tls_client_ca", Rule::Text),
@@ -219,7 +210,8 @@ const RULES: &[(&str, Rule)] = &[
 /// The rule of a setting; `None` where there is no such setting.
 pub(super) fn rule(key: &str) -> Option<Rule> {
     let found = RULES.iter().find(|(name, _)| *name == key);
-    found.map(|(_, rule)| *rule)
+    let listener = || built_in(key).map(|_| Rule::Listener);
+    found.map(|(_, rule)| *rule).or_else(listener)
 }
 
 impl Rule {
@@ -358,6 +350,7 @@ impl fmt::Display for Shown<'_> {
 mod tests {
     use super::*;
     use crate::config::Settings;
+    use crate::config::protocols::LISTENERS;
 
     #[test]
     fn every_setting_has_a_rule_that_its_default_follows() {
@@ -365,7 +358,7 @@ mod tests {
         for (key, value) in &defaults {
             assert_eq!(rule(key).unwrap().check(key, value), Ok(()), "{key}");
         }
-        assert_eq!(RULES.len(), defaults.len());
+        assert_eq!(RULES.len() + LISTENERS.len(), defaults.len());
     }
 
     #[test]

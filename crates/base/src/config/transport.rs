@@ -7,7 +7,9 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::{Address, Settings};
+use super::Settings;
+use super::listeners::has_tls;
+use super::protocols::{LISTENERS, built_in};
 
 /// As `tls_versions` has them, the oldest first.
 pub(crate) const TLS_VERSIONS: [&str; 2] = ["1.2", "1.3"];
@@ -76,33 +78,16 @@ impl Settings {
     /// Whether the listener of that setting has TLS.
     pub fn is_tls(&self, listener: &str) -> bool {
         match self.further_listener(listener) {
-            Some(own) => own.get("tls").and_then(toml::Value::as_bool) == Some(true),
-            None => self
-                .listeners_of_tls()
-                .iter()
-                .any(|(name, _)| *name == listener),
+            Some(own) => has_tls(own),
+            None => built_in(listener).is_some_and(|one| one.is_tls),
         }
     }
 
     /// Whether any listener uses TLS, so that a certificate is needed.
     pub fn has_tls(&self) -> bool {
-        self.listeners_of_tls()
-            .iter()
-            .any(|(_, address)| address.host_and_port().is_some())
-            || self
-                .mqtt_listeners
-                .keys()
-                .any(|name| self.is_tls(&format!("mqtt_listeners.{name}")))
-    }
-
-    fn listeners_of_tls(&self) -> [(&'static str, &Address); 5] {
-        [
-            ("amqp_tls", &self.amqp_tls),
-            ("mqtt_tls", &self.mqtt_tls),
-            ("mqtt_wss", &self.mqtt_wss),
-            ("http_tls", &self.http_tls),
-            ("metrics_tls", &self.metrics_tls),
-        ]
+        let mut tls = LISTENERS.iter().filter(|one| one.is_tls);
+        tls.any(|one| (one.address)(self).host_and_port().is_some())
+            || self.mqtt_listeners.values().any(has_tls)
     }
 
     fn further_listener(&self, listener: &str) -> Option<&toml::Table> {
@@ -113,9 +98,8 @@ impl Settings {
     /// As [`Settings::check`]. What would silently protect nothing is an error.
     pub(super) fn check_transport(&self) -> Result<(), (&'static str, String)> {
         let wrong = |key, what: &str| Err((key, format!("{key} {what}")));
-        let is_listener = |name: &str| {
-            PLAIN.contains(&name) || self.is_tls(name) || self.further_listener(name).is_some()
-        };
+        let is_listener =
+            |name: &str| built_in(name).is_some() || self.further_listener(name).is_some();
         if let Some(name) = self.proxy_listeners.iter().find(|name| !is_listener(name)) {
             let what =
                 format!("has {name:?}: use the name of a listener setting, such as \"amqp\"");
@@ -146,5 +130,3 @@ impl Settings {
         Ok(())
     }
 }
-
-const PLAIN: [&str; 5] = ["amqp", "mqtt", "mqtt_ws", "http", "metrics"];

@@ -8,15 +8,15 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::RandomState;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use menzil_base::config::Protocol;
 use menzil_base::log;
-use menzil_base::login::LoginProtocol;
 use menzil_base::rate_limit::RateLimiter;
 use parking_lot::Mutex;
 
 /// See the module.
 #[derive(Default)]
 pub struct Logins {
-    counts: Mutex<BTreeMap<LoginProtocol, (u64, u64)>>,
+    counts: Mutex<BTreeMap<Protocol, (u64, u64)>>,
     /// By address and user.
     guesses: Mutex<HashMap<u64, Guesses>>,
     pub(crate) hasher: RandomState,
@@ -34,19 +34,14 @@ struct Guesses {
 impl Logins {
     /// Of each protocol that was tried, by RabbitMQ's name for it: succeeded and failed.
     pub fn counts(&self) -> Vec<(&'static str, u64, u64)> {
-        let name = |protocol| match protocol {
-            LoginProtocol::Amqp => "amqp091",
-            LoginProtocol::Mqtt => "mqtt",
-            LoginProtocol::Http => "http",
-        };
         self.counts
             .lock()
             .iter()
-            .map(|(protocol, (succeeded, failed))| (name(*protocol), *succeeded, *failed))
+            .map(|(protocol, (succeeded, failed))| (protocol.names().label, *succeeded, *failed))
             .collect()
     }
 
-    pub fn count(&self, protocol: LoginProtocol, has_succeeded: bool) {
+    pub fn count(&self, protocol: Protocol, has_succeeded: bool) {
         let mut counts = self.counts.lock();
         let (succeeded, failed) = counts.entry(protocol).or_default();
         *(if has_succeeded { succeeded } else { failed }) += 1;

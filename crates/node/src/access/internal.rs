@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use menzil_base::login::{LoginProtocol, LoginRefused};
+use menzil_base::config::Protocol;
+use menzil_base::login::LoginRefused;
 use menzil_model::Name;
 use parking_lot::Mutex;
 
@@ -129,11 +130,11 @@ pub fn known(
     users: &Arc<Users>,
     user: &[u8],
     from: IpAddr,
-    protocol: LoginProtocol,
+    protocol: Protocol,
 ) -> Result<Identity, LoginRefused> {
     let stamp = users.stamp(user).ok_or(LoginRefused::Credentials)?;
     users.may_come(user, from)?;
-    if protocol != LoginProtocol::Mqtt && users.is_mqtt_only(user) {
+    if protocol != Protocol::Mqtt && users.is_mqtt_only(user) {
         return Err(LoginRefused::MqttOnly);
     }
     let name = Name::cut(user);

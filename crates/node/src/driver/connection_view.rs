@@ -1,40 +1,51 @@
-//! Connections of clients that were let in, of every protocol.
+//! A protocol-independent view of open connections, for listings and events.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use menzil_amqp::Negotiated;
+
 use menzil_base::host;
 use menzil_core::{Notice, NoticeKind};
-use menzil_model::Value;
-use menzil_model::{ChannelId, ConnectionId, Name};
-use menzil_mqtt::codec::Version;
+use menzil_model::{ChannelId, ConnectionId, Name, Table, Value};
 
 use crate::driver::Node;
-use crate::driver::link::{Link, Protocol};
+use crate::driver::link::Link;
 use crate::driver::shard_driver::ShardDriver;
 
-/// What is known of a connection once its handshake is through, and stays.
+/// The facts about a connection that are fixed once it is open.
 pub struct Opened {
     pub at_ms: u64,
-    /// Our end.
+    /// The server's end of the socket.
     pub local: SocketAddr,
     pub user: Name,
-    pub terms: Terms,
+    pub handshake: Handshake,
 }
 
-/// What the handshake came to.
-pub enum Terms {
-    Amqp(Negotiated),
-    Mqtt {
-        version: Version,
-        client_id: Bytes,
-        keep_alive_seconds: u64,
-    },
+/// What the client and the server negotiated.
+pub struct Handshake {
+    /// The protocol and its version as RabbitMQ writes them, such as `Web MQTT 3-1-1`.
+    pub protocol: &'static str,
+    /// The heartbeat or keep-alive interval; 0 is none.
+    pub timeout_seconds: u64,
+    pub client: ClientInfo,
+    pub channels: Option<Box<ChannelHandshake>>,
 }
 
-/// See the module. It keeps the socket open: not to be kept.
+/// What a protocol with SASL and channels negotiates in addition.
+pub struct ChannelHandshake {
+    pub auth_mechanism: &'static str,
+    pub channel_max: u16,
+    pub frame_max: u32,
+}
+
+/// How the client describes itself.
+pub enum ClientInfo {
+    Properties(Table),
+    Id(Bytes),
+}
+
+/// An open connection. Do not store it: it keeps the socket open.
 #[derive(Clone)]
 pub struct ConnectionView {
     pub link: Arc<Link>,
@@ -42,7 +53,7 @@ pub struct ConnectionView {
     pub opened: Arc<Opened>,
 }
 
-/// All, in no order.
+/// All open connections, in no particular order.
 pub fn connections(node: &Node) -> impl Iterator<Item = ConnectionView> + use<> {
     let links: Vec<_> = node.links.lock().values().cloned().collect();
     links.into_iter().filter_map(ConnectionView::of)
@@ -72,34 +83,18 @@ impl ConnectionView {
     }
 
     /// As RabbitMQ writes it.
-    pub fn protocol(&self) -> String {
-        let Terms::Mqtt { version, .. } = &self.opened.terms else {
-            return "AMQP 0-9-1".to_owned();
-        };
-        let web = if self.link.protocol == Protocol::MqttWs {
-            "Web "
-        } else {
-            ""
-        };
-        let version = match version {
-            Version::V3_1 => "3-1",
-            Version::V3_1_1 => "3-1-1",
-            Version::V5 => "5-0",
-        };
-        format!("{web}MQTT {version}")
+    pub fn protocol(&self) -> &'static str {
+        self.opened.handshake.protocol
     }
 
     /// Publishes on that channel whose confirms wait for the disk.
     pub fn unconfirmed(&self, channel: ChannelId) -> u64 {
-        let mut outbound = self.link.outbound();
-        outbound
-            .amqp()
-            .map_or(0, |outbound| outbound.unconfirmed(channel))
+        self.link.outbound().unconfirmed(channel)
     }
 }
 
 impl Node {
-    /// Tells of a connection, if it was let in.
+    /// Raises an event about a connection, if it has been opened.
     pub fn raise_of_connection(&self, routing_key: &str, link: &Arc<Link>) {
         let wanted = self.events.are_wanted().then(|| Arc::clone(link));
         let Some(connection) = wanted.and_then(ConnectionView::of) else {
@@ -114,19 +109,18 @@ impl Node {
                 "connected_at",
                 Value::I64(connection.opened.at_ms.cast_signed()),
             );
-        let notice = match &connection.opened.terms {
-            Terms::Amqp(terms) => notice.with(
-                "client_properties",
-                Value::Table(terms.client_properties.fields()),
-            ),
-            Terms::Mqtt { client_id, .. } => notice.text("client_id", client_id),
+        let notice = match &connection.opened.handshake.client {
+            ClientInfo::Properties(properties) => {
+                notice.with("client_properties", Value::Table(properties.fields()))
+            }
+            ClientInfo::Id(client_id) => notice.text("client_id", client_id),
         };
         let shard = &connection.shard;
         self.events.pass_on(&shard.name, notice, (&shard.marks, 0));
     }
 }
 
-/// With the node and the user of that connection.
+/// Adds the node and the connection's user to a notice.
 pub(crate) fn signed(notice: Notice, connection: &ConnectionView) -> Notice {
     let user = connection.opened.user.as_bytes();
     let notice = notice

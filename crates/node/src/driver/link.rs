@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use menzil_base::combiner::Combiner;
+use menzil_base::config::Protocol;
 use menzil_base::tls::{Certificate, Details, Records};
 use menzil_base::transport::Writer;
 use menzil_base::websocket::{Frames, Saying};
@@ -105,17 +106,6 @@ pub enum Refused {
     Connection,
     /// The shard ended the connection of an MQTT session.
     Session(EndReason),
-}
-
-/// What is spoken on a connection, and over what.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
-    /// AMQP 0-9-1.
-    Amqp,
-    /// MQTT over TCP.
-    Mqtt,
-    /// MQTT over WebSocket.
-    MqttWs,
 }
 
 impl Link {

@@ -1,11 +1,11 @@
-//! The transmitting half of a connection, whatever it speaks.
+//! The sending half of a protocol session. It is an enum so that deliveries need no dynamic call.
 //!
-//! Both kinds are of the same shape: effects and what the protocol session has to say go in, and
-//! bytes come out, none of them before the journal has committed what it waits for.
+//! Effects and the session's replies go in and bytes come out, none before the journal has committed
+//! what they depend on.
 
 use menzil_core::{ChannelKey, Copy, Delivering, Effect, Sending, SessionRequest};
+use menzil_model::ChannelId;
 
-/// See the module.
 pub enum Outbound {
     /// AMQP 0-9-1.
     Amqp(menzil_amqp::Outbound),
@@ -13,8 +13,17 @@ pub enum Outbound {
     Mqtt(menzil_mqtt::Outbound),
 }
 
+/// Evaluates `$body` for whichever variant it is. The variants share method names, not a trait.
+macro_rules! each {
+    ($self:ident, $outbound:ident => $body:expr) => {
+        match $self {
+            Self::Amqp($outbound) => $body,
+            Self::Mqtt($outbound) => $body,
+        }
+    };
+}
+
 impl Outbound {
-    /// Where AMQP is spoken.
     pub fn amqp(&mut self) -> Option<&mut menzil_amqp::Outbound> {
         match self {
             Self::Amqp(outbound) => Some(outbound),
@@ -22,7 +31,6 @@ impl Outbound {
         }
     }
 
-    /// Where MQTT is spoken.
     pub fn mqtt(&mut self) -> Option<&mut menzil_mqtt::Outbound> {
         match self {
             Self::Amqp(_) => None,
@@ -31,15 +39,11 @@ impl Outbound {
     }
 
     pub(crate) fn handle(&mut self, effect: Effect) {
-        match self {
-            Self::Amqp(outbound) => outbound.handle(effect),
-            Self::Mqtt(outbound) => outbound.handle(effect),
-        }
+        each!(self, outbound => outbound.handle(effect))
     }
 
     #[inline]
     pub(crate) fn deliver(&mut self, delivery: &Delivering<'_>) {
-        // Nothing of a channel is for a session's client.
         if let Self::Amqp(outbound) = self {
             outbound.deliver(delivery);
         }
@@ -47,7 +51,6 @@ impl Outbound {
 
     #[inline]
     pub(crate) fn deliver_copy(&mut self, copy: &Copy<'_>) {
-        // Nothing of a session is for a channel.
         if let Self::Mqtt(outbound) = self {
             outbound.deliver_copy(copy);
         }
@@ -60,39 +63,32 @@ impl Outbound {
         }
     }
 
-    /// Up to there is committed.
+    /// Publishes on that channel whose confirms wait for a commit.
+    pub(crate) fn unconfirmed(&mut self, channel: ChannelId) -> u64 {
+        self.amqp().map_or(0, |amqp| amqp.unconfirmed(channel))
+    }
+
+    /// The journal has committed up to `index`.
     pub(crate) fn committed(&mut self, index: u64) {
-        match self {
-            Self::Amqp(outbound) => outbound.committed(index),
-            Self::Mqtt(outbound) => outbound.committed(index),
-        }
+        each!(self, outbound => outbound.committed(index))
     }
 
     /// Encodes what is due.
     pub(crate) fn flush(&mut self) {
-        match self {
-            Self::Amqp(outbound) => outbound.flush(),
-            Self::Mqtt(outbound) => outbound.flush(),
-        }
+        each!(self, outbound => outbound.flush())
     }
 
-    /// The index that the first that waits, waits for.
+    /// The journal index that the oldest waiting output needs.
     pub(crate) fn waits_for(&self) -> Option<u64> {
-        match self {
-            Self::Amqp(outbound) => outbound.waits_for(),
-            Self::Mqtt(outbound) => outbound.waits_for(),
-        }
+        each!(self, outbound => outbound.waits_for())
     }
 
     /// Credit of deliveries that were dropped instead of sent.
     pub(crate) fn take_credit(&mut self) -> u64 {
-        match self {
-            Self::Amqp(outbound) => outbound.take_credit(),
-            Self::Mqtt(outbound) => outbound.take_credit(),
-        }
+        each!(self, outbound => outbound.take_credit())
     }
 
-    /// Whether the shard is to be asked for something: what cannot be sent is done with.
+    /// Whether it has requests for the shard, such as to settle a message that cannot be sent.
     pub(crate) fn has_requests(&self) -> bool {
         match self {
             Self::Amqp(_) => false,
@@ -108,31 +104,22 @@ impl Outbound {
         }
     }
 
-    /// Hands over what is to be sent, if everything of before is sent.
+    /// Moves encoded bytes to `sending`, if that is empty.
     pub(crate) fn hand_over(&mut self, sending: &mut Sending) {
-        match self {
-            Self::Amqp(outbound) => outbound.hand_over(sending),
-            Self::Mqtt(outbound) => outbound.hand_over(sending),
-        }
+        each!(self, outbound => outbound.hand_over(sending))
     }
 
-    /// Something that was handed over was sent.
+    /// Records a write to the socket.
     pub(crate) fn has_sent(&mut self, now_ms: u64) {
-        match self {
-            Self::Amqp(outbound) => outbound.has_sent(now_ms),
-            Self::Mqtt(outbound) => outbound.has_sent(now_ms),
-        }
+        each!(self, outbound => outbound.has_sent(now_ms))
     }
 
     /// Bytes that are encoded and not handed over.
     pub fn pending_bytes(&self) -> usize {
-        match self {
-            Self::Amqp(outbound) => outbound.pending_bytes(),
-            Self::Mqtt(outbound) => outbound.pending_bytes(),
-        }
+        each!(self, outbound => outbound.pending_bytes())
     }
 
-    /// An idle connection says that it lives where that is due, and keeps no buffers.
+    /// Sends a heartbeat if one is due, and frees the buffers of an idle connection.
     pub(crate) fn rest(&mut self, now_ms: u64) {
         match self {
             Self::Amqp(outbound) => outbound.heartbeat(now_ms),
@@ -140,11 +127,8 @@ impl Outbound {
         }
     }
 
-    /// Something cannot be sent: the own task is to look.
+    /// Whether something cannot be sent, so that the connection's task must close it.
     pub(crate) fn has_failed(&self) -> bool {
-        match self {
-            Self::Amqp(outbound) => outbound.failure().is_some(),
-            Self::Mqtt(outbound) => outbound.failure().is_some(),
-        }
+        each!(self, outbound => outbound.failure().is_some())
     }
 }

@@ -15,7 +15,8 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use menzil_base::Secret;
-use menzil_base::login::{Attempt, LoginProtocol};
+use menzil_base::config::Protocol;
+use menzil_base::login::Attempt;
 use menzil_base::password::Memory;
 use menzil_model::Name;
 use parking_lot::Mutex;
@@ -55,7 +56,7 @@ type Listeners = Vec<oneshot::Sender<bool>>;
 /// One level of a check's path in [`FairQueue`].
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Step {
-    Protocol(LoginProtocol),
+    Protocol(Protocol),
     Peer(IpAddr),
     User(Name),
     Login(Proof),
@@ -241,7 +242,7 @@ mod tests {
                     user: user.as_bytes(),
                     password,
                     from,
-                    protocol: LoginProtocol::Mqtt,
+                    protocol: Protocol::Mqtt,
                 };
                 checks.ask(proof, attempt).await
             })

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use menzil_amqp::{
     Action, AuthError, CloseReason, Code, Inbound, Outgoing, SessionConfig, Sink as _, Violation,
 };
+use menzil_base::config::Protocol;
 use menzil_base::entropy::entropy;
 use menzil_base::log;
 use menzil_base::login::LoginRefused;
@@ -18,7 +19,7 @@ use menzil_core::Command;
 use menzil_model::{ConnectionId, Escaped, Name, text_of};
 use menzil_node::access::Guard;
 use menzil_node::driver::Node;
-use menzil_node::driver::link::{Link, Protocol, Refused};
+use menzil_node::driver::link::{Link, Refused};
 use menzil_node::driver::outbound::Outbound;
 use menzil_node::maintenance;
 
@@ -32,7 +33,7 @@ use authorization::Authorization;
 pub(crate) use authorization::log_refusal;
 
 /// One AMQP connection.
-pub struct Connection {
+pub(super) struct Connection {
     state: ConnectionState<CloseReason>,
     inbound: Inbound,
     user: Name,
@@ -275,7 +276,7 @@ impl Handler for Connection {
 }
 
 impl Connection {
-    pub fn new(
+    pub(super) fn new(
         node: &Arc<Node>,
         config: &Arc<SessionConfig>,
         id: ConnectionId,
@@ -297,10 +298,6 @@ impl Connection {
             is_closing: false,
             blocked_sent: false,
         }
-    }
-
-    pub fn spawn(self) {
-        connection::spawn(self, &mut []);
     }
 
     fn has_deferred(&self) -> bool {

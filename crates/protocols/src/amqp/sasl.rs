@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use menzil_amqp::{Mechanism, SessionConfig};
 use menzil_base::Secret;
-use menzil_base::config::Settings;
-use menzil_base::login::{Attempt, LoginProtocol, LoginRefused};
+use menzil_base::config::{Protocol, Settings};
+use menzil_base::login::{Attempt, LoginRefused};
 use menzil_node::access::{Ask, Identity};
 use menzil_node::driver::Node;
 use menzil_node::driver::link::Link;
@@ -37,7 +37,7 @@ impl Response {
         if let Some(identity) = link.identity().filter(|now| now.expires_at_ms.is_none()) {
             return Ok(identity);
         }
-        let (user, from, protocol) = (&self.user(node, link), link.peer.ip(), LoginProtocol::Amqp);
+        let (user, from, protocol) = (&self.user(node, link), link.peer.ip(), Protocol::Amqp);
         let password = match self.mechanism {
             Mechanism::Plain | Mechanism::AmqPlain => self.password,
             // So it opens nothing that is not open to everybody who knows RabbitMQ.

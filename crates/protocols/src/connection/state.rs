@@ -14,7 +14,7 @@ use menzil_core::Command;
 use menzil_model::Name;
 use menzil_node::alarms::Alarm;
 use menzil_node::driver::Node;
-use menzil_node::driver::connection_view::{Opened, Terms};
+use menzil_node::driver::connection_view::{Handshake, Opened};
 use menzil_node::driver::link::Link;
 use menzil_node::driver::shard_driver::Touched;
 use menzil_node::slot::ConnectionSlot;
@@ -74,7 +74,7 @@ impl<R> ConnectionState<R> {
     }
 
     /// The handshake is complete: the connection appears in listings and events.
-    pub(crate) fn set_open(&self, user: Name, terms: Terms) {
+    pub(crate) fn set_open(&self, user: Name, handshake: Handshake) {
         if let Ok(local) = self.link.socket().local_addr() {
             let at_ms = menzil_base::clock::system_ms();
             let is_new = self.link.opened.get().is_none();
@@ -83,7 +83,7 @@ impl<R> ConnectionState<R> {
                     at_ms,
                     local,
                     user,
-                    terms,
+                    handshake,
                 })
             });
             if is_new {

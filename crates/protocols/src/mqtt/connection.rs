@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use menzil_base::config::Protocol;
 use menzil_base::entropy::entropy;
 use menzil_base::log;
 use menzil_base::transport::Stream;
@@ -18,17 +19,17 @@ use menzil_model::ConnectionId;
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{CloseReason, Inbound, Login, Outbound};
 use menzil_node::access::Guard;
-use menzil_node::driver::link::{Link, Protocol, Refused};
+use menzil_node::driver::link::{Link, Refused};
 use menzil_node::driver::{Node, outbound};
 
 use super::Service;
 use super::authorization::Authorization;
 use super::executor::Executor;
 use super::login::Challenge;
-use crate::connection::{self, ConnectionState, End, Handler, LazyBatch, ServerClose, isolation};
+use crate::connection::{ConnectionState, End, Handler, LazyBatch, ServerClose, isolation};
 
 /// One MQTT connection.
-pub struct Connection {
+pub(super) struct Connection {
     state: ConnectionState<CloseReason>,
     websocket: Option<Box<WebSocket>>,
     /// Why the WebSocket ended, and the reply. Both wait for earlier packets to be processed.
@@ -239,10 +240,10 @@ impl Handler for Connection {
 }
 
 impl Connection {
-    pub fn new(
+    pub(super) fn new(
         node: &Arc<Node>,
         service: &Arc<Service>,
-        (id, protocol): (ConnectionId, Protocol),
+        id: ConnectionId,
         stream: Stream,
         peer: SocketAddr,
     ) -> Self {
@@ -250,6 +251,7 @@ impl Connection {
         let (reader, socket) = stream.into_split();
         let now_ms = node.clock.now_ms();
         let outbound = outbound::Outbound::Mqtt(Outbound::new(now_ms));
+        let protocol = service.protocol;
         let link = Link::new((id, peer, protocol), socket, outbound);
         Self {
             state: ConnectionState::new(node, link, reader),
@@ -266,10 +268,6 @@ impl Connection {
             has_left: false,
             denials_logged: admission::DenialsLogged::default(),
         }
-    }
-
-    pub fn spawn(self, first: &mut [u8]) {
-        connection::spawn(self, first);
     }
 
     fn count_assembling(&mut self) {

@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 
 use menzil_base::Secret;
-use menzil_base::config::Anonymous;
+use menzil_base::config::{Anonymous, Protocol};
 use menzil_base::entropy::entropy;
 use menzil_base::host::is_loopback;
-use menzil_base::login::{Attempt, LoginProtocol, LoginRefused};
+use menzil_base::login::{Attempt, LoginRefused};
 use menzil_base::tls::Certificate;
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{AuthStep, Login, SCRAM_SHA_256, ScramExchange, ScramFirst};
@@ -51,8 +51,7 @@ pub(super) async fn admit(
         }
         let user = certificate.user(&node.settings)?;
         let identity =
-            menzil_node::login::login_proved(node, user.as_bytes(), from, LoginProtocol::Mqtt)
-                .await?;
+            menzil_node::login::login_proved(node, user.as_bytes(), from, Protocol::Mqtt).await?;
         return Ok(Progress::Proved(identity, None));
     }
     if let Some(step) = &login.step {
@@ -79,7 +78,7 @@ pub(super) async fn admit(
         user,
         password: Secret::new(password),
         from,
-        protocol: LoginProtocol::Mqtt,
+        protocol: Protocol::Mqtt,
     };
     Ok(Progress::Proved(
         menzil_node::login::login(node, attempt).await?,
@@ -122,12 +121,12 @@ fn finish_scram(
             user: &user,
             password,
             from,
-            protocol: LoginProtocol::Mqtt,
+            protocol: Protocol::Mqtt,
         },
     )?;
     let data = exchange.finish(&step.data).ok();
     let verdict = data.ok_or(LoginRefused::Credentials).and_then(|data| {
-        let identity = access::known(&node.users, &user, from, LoginProtocol::Mqtt)?;
+        let identity = access::known(&node.users, &user, from, Protocol::Mqtt)?;
         // The user may have changed since the challenge.
         if identity.stamp != stamp {
             return Err(LoginRefused::Credentials);
@@ -149,7 +148,7 @@ fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Progress, R
             advice: "mqtt_anonymous is \"never\": set user and password in the client",
         }),
         Anonymous::Loopback | Anonymous::Always => {
-            node.logins.count(LoginProtocol::Mqtt, true);
+            node.logins.count(Protocol::Mqtt, true);
             let user = service.anonymous_user.clone();
             Ok(Progress::Proved(
                 menzil_node::sessions::anonymous::identity(node, user),

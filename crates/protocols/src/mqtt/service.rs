@@ -1,10 +1,12 @@
-//! What the connections of a listener have in common.
+//! The state that the MQTT connections of one listener share.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
-use menzil_base::config::{Anonymous, MQTT_VERSIONS, MqttListener, Redirect, Settings};
+use menzil_base::config::{Anonymous, Listener, MQTT_VERSIONS, Protocol, Redirect, Settings};
 use menzil_base::rate_limit::RateLimiter;
+use menzil_base::transport::Stream;
 use menzil_model::Name;
 use menzil_mqtt::codec::{Qos, ReasonCode, TextPolicy, Version};
 use menzil_mqtt::{MqttConfig, Rate};
@@ -14,10 +16,12 @@ use menzil_node::sessions::TopicRules;
 use menzil_node::sessions::other_exchange;
 use parking_lot::Mutex;
 
-/// See the module.
-pub struct Service {
-    /// The listener's.
-    pub name: String,
+use super::connection::Connection;
+use crate::{connection, service};
+
+pub(crate) struct Service {
+    /// Over TCP or over WebSocket.
+    pub(crate) protocol: Protocol,
     pub(crate) config: Arc<MqttConfig>,
     /// Of the virtual host that its clients are in.
     pub(crate) shard: Arc<ShardDriver>,
@@ -34,8 +38,8 @@ pub struct Service {
     /// Who has a certificate is its user.
     pub(crate) certificate_login: bool,
     /// Connections now, and at most.
-    pub open: AtomicUsize,
-    pub connections_max: usize,
+    pub(crate) open: AtomicUsize,
+    pub(crate) connections_max: usize,
     reloadable: Mutex<Arc<Reloadable>>,
     connects: Mutex<Rate>,
     reloads: AtomicU32,
@@ -43,7 +47,7 @@ pub struct Service {
 }
 
 /// What of it a reload changes.
-pub struct Reloadable {
+pub(super) struct Reloadable {
     /// `None` where everybody may do everything.
     pub(super) rules: Option<Arc<TopicRules>>,
     /// All clients are sent away, with that code.
@@ -52,11 +56,32 @@ pub struct Reloadable {
     pub(super) server_reference: Option<String>,
 }
 
+impl service::Service for Service {
+    fn accept(
+        self: Arc<Self>,
+        node: &Arc<Node>,
+        stream: Stream,
+        peer: SocketAddr,
+        first: &mut [u8],
+    ) {
+        let is_full = self.open.load(Ordering::Relaxed) >= self.connections_max;
+        if let Some(id) = service::admit(node, is_full.then_some(self.connections_max), peer) {
+            connection::spawn(Connection::new(node, &self, id, stream, peer), first);
+        }
+    }
+
+    /// Connections apply the change when they next wake or read.
+    fn reload(&self, settings: &Settings, rules: Option<Arc<TopicRules>>) {
+        *self.reloadable.lock() = Arc::new(Reloadable::new(settings, rules));
+        self.reloads.fetch_add(1, Ordering::Release);
+    }
+}
+
 impl Service {
     /// `None` without the virtual host, which the settings make sure of.
-    pub fn new(
+    pub(crate) fn new(
         node: &Node,
-        listener: &MqttListener,
+        listener: &Listener,
         rules: Option<Arc<TopicRules>>,
     ) -> Option<Self> {
         let settings = &listener.settings;
@@ -64,7 +89,11 @@ impl Service {
         let virtual_host = named.or_else(|| settings.virtual_hosts.first())?;
         let shard = node.shards.get(virtual_host.as_bytes())?;
         Some(Self {
-            name: listener.name.clone(),
+            protocol: if listener.protocol == Protocol::Mqtt {
+                Protocol::Mqtt
+            } else {
+                Protocol::MqttWs
+            },
             config: Arc::new(config(settings, other_exchange(&node.settings, listener))),
             shard,
             is_confined: named.is_some(),
@@ -89,13 +118,7 @@ impl Service {
         Arc::clone(&self.reloadable.lock())
     }
 
-    /// Connections see it when they are next woken, or read something.
-    pub fn set_reloadable(&self, reloadable: Reloadable) {
-        *self.reloadable.lock() = Arc::new(reloadable);
-        self.reloads.fetch_add(1, Ordering::Release);
-    }
-
-    /// How often that was done.
+    /// The number of reloads so far.
     pub(super) fn reloads(&self) -> u32 {
         self.reloads.load(Ordering::Acquire)
     }
@@ -115,8 +138,7 @@ impl Service {
 }
 
 impl Reloadable {
-    /// Of a listener with these settings.
-    pub fn new(settings: &Settings, rules: Option<Arc<TopicRules>>) -> Self {
+    fn new(settings: &Settings, rules: Option<Arc<TopicRules>>) -> Self {
         Self {
             rules,
             redirect: match settings.mqtt_redirect {

@@ -8,7 +8,7 @@ use super::{Batch, ShardDriver, State, Touched};
 use crate::driver::Node;
 use crate::driver::connection_view::ConnectionView;
 use crate::driver::connection_view::signed;
-use crate::driver::link::{Link, Protocol};
+use crate::driver::link::Link;
 use crate::meters::histogram::BYTES;
 use crate::meters::{Answer, Fates, Totals, Wait};
 
@@ -99,11 +99,11 @@ impl Batch<'_> {
         };
         self.node.alarms.charge(&visit.link.flow, growth_bytes);
         let fates = Fates::of(&self.state.shard.counters()).minus(visit.before);
-        let confirm = if visit.link.protocol == Protocol::Amqp {
-            Answer::AmqpConfirm
-        } else {
+        let confirm = if visit.link.protocol.is_mqtt() {
             self.state.meters.mqtt += fates;
             Answer::MqttConfirm
+        } else {
+            Answer::AmqpConfirm
         };
         let (since, index) = (visit.since, self.log.awaited);
         for (answer, count) in [

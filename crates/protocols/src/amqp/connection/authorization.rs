@@ -1,11 +1,11 @@
 //! Opens a virtual host for a connection, and checks its permissions again when they change.
 
-use menzil_amqp::OpenError;
+use menzil_amqp::{Negotiated, OpenError};
 use menzil_base::log;
 use menzil_base::login::LoginRefused;
 use menzil_model::Name;
 use menzil_node::access::{Ask, Guard};
-use menzil_node::driver::connection_view::Terms;
+use menzil_node::driver::connection_view::{ChannelHandshake, ClientInfo, Handshake};
 use menzil_node::driver::link::Link;
 use menzil_node::slot::{ConnectionSlot, close_reason};
 use menzil_node::users::Tag;
@@ -39,7 +39,7 @@ impl Connection {
         }
         if verdict.is_ok() {
             self.state
-                .set_open(self.user.clone(), Terms::Amqp(self.inbound.negotiated()));
+                .set_open(self.user.clone(), handshake(self.inbound.negotiated()));
         }
         let now_ms = node.clock.now_ms();
         if verdict == Err(OpenError::Down) {
@@ -104,6 +104,19 @@ pub(crate) fn log_refusal(link: &Link, virtual_host: &Name, why: &str) {
             ("why", &why),
         ],
     );
+}
+
+fn handshake(negotiated: Negotiated) -> Handshake {
+    Handshake {
+        protocol: "AMQP 0-9-1",
+        timeout_seconds: negotiated.heartbeat_seconds,
+        client: ClientInfo::Properties(negotiated.client_properties),
+        channels: Some(Box::new(ChannelHandshake {
+            auth_mechanism: negotiated.mechanism.name(),
+            channel_max: negotiated.channel_max,
+            frame_max: negotiated.frame_max,
+        })),
+    }
 }
 
 fn why_not_opened(error: OpenError) -> &'static str {

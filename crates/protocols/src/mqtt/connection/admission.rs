@@ -9,9 +9,10 @@ use menzil_base::host::is_loopback;
 use menzil_base::log;
 use menzil_base::websocket::WebSocket;
 use menzil_model::Escaped;
-use menzil_mqtt::codec::ReasonCode;
+use menzil_mqtt::codec::{ReasonCode, Version};
 use menzil_mqtt::{Admission, Login};
 use menzil_node::access::{Ask, Right};
+use menzil_node::driver::connection_view::{ClientInfo, Handshake};
 use menzil_node::sessions::anonymous;
 use menzil_node::slot::close_reason;
 
@@ -91,13 +92,14 @@ impl Connection {
             return;
         }
         if opens && let Some(version) = self.inbound.version() {
-            let terms = menzil_node::driver::connection_view::Terms::Mqtt {
-                version,
-                client_id: self.inbound.client_id().clone(),
-                keep_alive_seconds: self.inbound.keep_alive_seconds(),
+            let handshake = Handshake {
+                protocol: protocol_name(version, self.websocket.is_some()),
+                timeout_seconds: self.inbound.keep_alive_seconds(),
+                client: ClientInfo::Id(self.inbound.client_id().clone()),
+                channels: None,
             };
             self.state
-                .set_open(self.authorization.user().clone(), terms);
+                .set_open(self.authorization.user().clone(), handshake);
         }
         self.review();
         self.decode(&[]);
@@ -250,6 +252,19 @@ pub(super) struct DenialsLogged {
 /// As much of a name that a client chose as a log line has room for.
 pub(super) fn shown(name: &[u8]) -> Escaped<'_> {
     Escaped(name.get(..SHOWN_BYTES_MAX).unwrap_or(name))
+}
+
+fn protocol_name(version: Version, is_websocket: bool) -> &'static str {
+    let name = match version {
+        Version::V3_1 => "Web MQTT 3-1",
+        Version::V3_1_1 => "Web MQTT 3-1-1",
+        Version::V5 => "Web MQTT 5-0",
+    };
+    if is_websocket {
+        name
+    } else {
+        name.trim_start_matches("Web ")
+    }
 }
 
 const SHOWN_BYTES_MAX: usize = 256;

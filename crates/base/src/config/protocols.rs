@@ -1,0 +1,158 @@
+//! The protocol table: every protocol that the server listens for, its names and its listeners.
+//!
+//! Validation of settings, binding, the ready line, health checks, statistics, login counters and
+//! metric labels all follow this table.
+
+use super::{Address, Settings};
+
+/// What a listener serves, or what a client connects or logs in with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Protocol {
+    /// AMQP 0-9-1.
+    Amqp,
+    /// MQTT over TCP. All MQTT logins count under it.
+    Mqtt,
+    /// MQTT over WebSocket.
+    MqttWs,
+    /// The management API, with MQTT over WebSocket at `/mqtt`.
+    Http,
+    /// The Prometheus endpoint.
+    Metrics,
+}
+
+/// What a protocol is called in each interface. Pairs are without and with TLS.
+pub struct ProtocolNames {
+    pub log: &'static str,
+    /// The value of the `protocol` label in metrics and login counters.
+    pub label: &'static str,
+    /// The field of the statistics that counts its open connections.
+    pub stats: Option<&'static str>,
+    /// As in RabbitMQ's list of listeners.
+    api: [&'static str; 2],
+    /// Other names that the `protocol-listener` health check accepts.
+    aliases: [&'static [&'static str]; 2],
+}
+
+/// A listener that has a setting of its own.
+pub(super) struct BuiltIn {
+    pub(super) setting: &'static str,
+    pub(super) protocol: Protocol,
+    pub(super) is_tls: bool,
+    /// Whether `menzil server` has a flag for the setting.
+    pub(super) has_flag: bool,
+    pub(super) address: fn(&Settings) -> &Address,
+}
+
+/// In the order in which they start to accept connections.
+#[rustfmt::skip]
+pub(super) const LISTENERS: &[BuiltIn] = &[
+    BuiltIn { setting: "amqp", protocol: Protocol::Amqp, is_tls: false, has_flag: true,
+        address: |settings| &settings.amqp },
+    BuiltIn { setting: "amqp_tls", protocol: Protocol::Amqp, is_tls: true, has_flag: false,
+        address: |settings| &settings.amqp_tls },
+    BuiltIn { setting: "metrics", protocol: Protocol::Metrics, is_tls: false, has_flag: true,
+        address: |settings| &settings.metrics },
+    BuiltIn { setting: "metrics_tls", protocol: Protocol::Metrics, is_tls: true, has_flag: false,
+        address: |settings| &settings.metrics_tls },
+    BuiltIn { setting: "mqtt", protocol: Protocol::Mqtt, is_tls: false, has_flag: true,
+        address: |settings| &settings.mqtt },
+    BuiltIn { setting: "mqtt_ws", protocol: Protocol::MqttWs, is_tls: false, has_flag: true,
+        address: |settings| &settings.mqtt_ws },
+    BuiltIn { setting: "http", protocol: Protocol::Http, is_tls: false, has_flag: true,
+        address: |settings| &settings.http },
+    BuiltIn { setting: "mqtt_tls", protocol: Protocol::Mqtt, is_tls: true, has_flag: false,
+        address: |settings| &settings.mqtt_tls },
+    BuiltIn { setting: "mqtt_wss", protocol: Protocol::MqttWs, is_tls: true, has_flag: false,
+        address: |settings| &settings.mqtt_wss },
+    BuiltIn { setting: "http_tls", protocol: Protocol::Http, is_tls: true, has_flag: false,
+        address: |settings| &settings.http_tls },
+];
+
+impl Protocol {
+    #[rustfmt::skip]
+    pub fn names(self) -> &'static ProtocolNames {
+        match self {
+            Self::Amqp => &ProtocolNames {
+                log: "amqp 0-9-1", label: "amqp091", stats: Some("amqp"),
+                api: ["amqp", "amqp/ssl"],
+                aliases: [&["amqp091", "amqp0.9.1", "amqp0-9-1", "amqp0_9_1"], &["amqps"]],
+            },
+            Self::Mqtt => &ProtocolNames {
+                log: "mqtt", label: "mqtt", stats: Some("mqtt"),
+                api: ["mqtt", "mqtt/ssl"],
+                aliases: [&["mqtt31", "mqtt311", "mqtt3.1", "mqtt3.1.1", "mqtt5"], &["mqtts"]],
+            },
+            Self::MqttWs => &ProtocolNames {
+                log: "mqtt over websocket", label: "mqtt", stats: Some("mqtt_ws"),
+                api: ["http/web-mqtt", "https/web-mqtt"],
+                aliases: [&["web-mqtt", "web_mqtt", "webmqtt"], &[]],
+            },
+            Self::Http => &ProtocolNames {
+                log: "http", label: "http", stats: None,
+                api: ["http", "https"],
+                aliases: [&["management", "http_api", "ui"], &[]],
+            },
+            Self::Metrics => &ProtocolNames {
+                log: "metrics", label: "http", stats: None,
+                api: ["http/prometheus", "https/prometheus"],
+                aliases: [&["prometheus"], &[]],
+            },
+        }
+    }
+
+    /// Every protocol, once.
+    pub fn all() -> impl Iterator<Item = Self> {
+        LISTENERS
+            .iter()
+            .filter(|one| !one.is_tls)
+            .map(|one| one.protocol)
+    }
+
+    /// Whether its connections use MQTT sessions rather than channels.
+    #[inline]
+    pub fn is_mqtt(self) -> bool {
+        matches!(self, Self::Mqtt | Self::MqttWs)
+    }
+
+    /// Whether MQTT clients can connect to its listeners.
+    pub fn accepts_mqtt(self) -> bool {
+        self.is_mqtt() || self == Self::Http
+    }
+
+    /// The name of its listeners in the management API.
+    pub fn api_name(self, is_tls: bool) -> &'static str {
+        pick(self.names().api, is_tls)
+    }
+
+    /// The [`Self::api_name`] that an alias stands for.
+    pub fn resolve_alias(alias: &str) -> Option<&'static str> {
+        let is_meant =
+            |one: &&BuiltIn| pick(one.protocol.names().aliases, one.is_tls).contains(&alias);
+        let listener = LISTENERS.iter().find(is_meant)?;
+        Some(listener.protocol.api_name(listener.is_tls))
+    }
+}
+
+fn pick<T>([plain, tls]: [T; 2], is_tls: bool) -> T {
+    if is_tls { tls } else { plain }
+}
+
+pub(super) fn built_in(setting: &str) -> Option<&'static BuiltIn> {
+    LISTENERS.iter().find(|one| one.setting == setting)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_listener_reads_the_setting_that_it_names() {
+        for listener in LISTENERS {
+            let settings = toml::from_str(&format!("{} = 'host:1'", listener.setting)).unwrap();
+            assert_eq!(
+                (listener.address)(&settings).host_and_port(),
+                Some("host:1")
+            );
+        }
+    }
+}
