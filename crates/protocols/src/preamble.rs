@@ -1,5 +1,6 @@
-//! What a listener reads before its protocol begins: a PROXY header and a TLS handshake. They are
-//! limited in time and number, and never run on the accepting task.
+//! The PROXY header and the TLS handshake that precede a protocol's first byte.
+//!
+//! Both are limited in time and number, and never run on the accepting task.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -13,9 +14,8 @@ use menzil_node::driver::Node;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
-/// See the module.
 pub struct Preamble {
-    /// The setting that makes it.
+    /// The listener's name.
     listener: String,
     has_proxy: bool,
     has_tls: bool,
@@ -24,7 +24,7 @@ pub struct Preamble {
 }
 
 impl Preamble {
-    /// `None` where the listener of that setting asks for nothing.
+    /// `None` if the listener uses neither PROXY nor TLS.
     pub fn of(settings: &Settings, listener: &Listener) -> Option<Self> {
         let has_proxy = settings.proxy_listeners.contains(&listener.name);
         let has_tls = listener.is_tls;
@@ -37,7 +37,7 @@ impl Preamble {
         })
     }
 
-    /// The stream and where its client is, unless that does not get through.
+    /// Returns the stream and the client's address, or logs why the connection is rejected.
     pub async fn pass(
         &self,
         node: &Node,
@@ -48,18 +48,18 @@ impl Preamble {
         let why = match tokio::time::timeout(patience, self.open(node, socket, &mut peer)).await {
             Ok(Ok(stream)) => return Some((stream?, peer)),
             Ok(Err(why)) => why,
-            Err(_) => "the handshake took too long".to_owned(),
+            Err(_) => "handshake timed out".to_owned(),
         };
         if self.lines.take(node.clock.uptime_ms()) {
             log::info(
-                "not let in",
+                "connection rejected",
                 &[("listener", &self.listener), ("peer", &peer), ("why", &why)],
             );
         }
         None
     }
 
-    /// `None` of who leaves without a word, as a balancer's health check does.
+    /// `None` if the peer closes without sending anything, as a load balancer's health check does.
     async fn open(
         &self,
         node: &Node,
@@ -69,7 +69,7 @@ impl Preamble {
         let _place = self
             .places
             .try_acquire()
-            .map_err(|_| "as many as connections_max are in their handshake")?;
+            .map_err(|_| "the number of pending handshakes has reached connections_max")?;
         if self.has_proxy {
             if !node
                 .settings
@@ -78,7 +78,7 @@ impl Preamble {
                 .any(|network| network.contains(peer.ip()))
             {
                 return Err(
-                    "this listener is for proxies, and the peer is none of proxy_trusted"
+                    "this listener expects a proxy, and the peer is not in proxy_trusted"
                         .to_owned(),
                 );
             }
@@ -99,21 +99,21 @@ impl Preamble {
         let acceptor = node
             .tls
             .acceptor(&self.listener)
-            .ok_or("there is no certificate")?;
+            .ok_or("no server certificate is loaded")?;
         let stream = acceptor
             .accept(socket)
             .await
-            .map_err(|error| told(&error))?;
+            .map_err(|error| describe(&error))?;
         Ok(Some(Stream::Tls(Box::new(stream))))
     }
 }
 
-/// Waits for the next byte.
+/// Waits for the next byte; true if the peer closes instead.
 async fn has_left(socket: &TcpStream) -> bool {
     !matches!(socket.peek(&mut [0]).await, Ok(1))
 }
 
-/// Where the client of a proxy is. It is on loopback only if it is known to be on this machine.
+/// The address of a proxy's client. It is loopback only if the client is known to be local.
 fn client(proxy: SocketAddr, source: Option<SocketAddr>) -> SocketAddr {
     match (source, is_loopback(proxy.ip())) {
         (Some(source), false) if is_loopback(source.ip()) => proxy,
@@ -123,10 +123,10 @@ fn client(proxy: SocketAddr, source: Option<SocketAddr>) -> SocketAddr {
     }
 }
 
-fn told(error: &std::io::Error) -> String {
+fn describe(error: &std::io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
-            "this port has TLS, and the client began without it".to_owned()
+            "this port requires TLS, but the client did not start a TLS handshake".to_owned()
         }
         _ => format!("TLS: {error}"),
     }

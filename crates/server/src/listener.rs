@@ -44,12 +44,12 @@ pub(crate) async fn bind(listener: &Listener) -> Result<Option<TcpListener>, Str
             Some(format!(", such as {host}:{next}"))
         });
         format!(
-            "another program listens there: stop it, or choose another port with {option}{} \
-             (port 0 picks a free one, off listens nowhere)",
+            "stop the program that uses the port, or choose another port with {option}{} (port 0 \
+             picks a free port; off disables the listener)",
             next.unwrap_or_default()
         )
     } else {
-        format!("choose an address of this machine and a port that may be used with {option}")
+        format!("choose a local address and a permitted port with {option}")
     };
     Err(format!("cannot listen on {address}: {error}; {advice}"))
 }

@@ -1,4 +1,4 @@
-//! SIGHUP: users, TLS, rules of topics and redirections are read anew, all of them or none.
+//! Reloads users, TLS files, topic rules and redirections on SIGHUP: all of them, or none.
 
 use std::sync::Arc;
 
@@ -11,11 +11,14 @@ use toml::{Table, Value};
 
 use crate::listeners::Services;
 
-/// Reads files, so not for a connection's task. The log says how it went.
+/// Logs the outcome. It reads files, so it must not run on a connection's task.
 pub(crate) fn reload(node: &Node, services: &Services, sources: &Sources) {
     match try_reload(node, services, sources) {
         Ok(()) => log::info("reloaded users, topic rules, redirections and TLS", &[]),
-        Err(why) => log::error("not reloaded: everything stays as it was", &[("why", &why)]),
+        Err(why) => log::error(
+            "configuration not reloaded; keeping the previous settings",
+            &[("why", &why)],
+        ),
     }
 }
 
@@ -24,7 +27,7 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
     let listeners = settings.listeners()?;
     let rules = TopicRules::load(&settings)?.map(Arc::new);
     let tls = node.tls.prepare(&settings)?;
-    // The last that can fail, and the first that changes something.
+    // This is the last step that can fail, and the first that changes anything.
     node.users.reload(&settings)?;
     node.tls.replace(tls);
     for (name, service) in services {
@@ -45,7 +48,7 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
     Ok(())
 }
 
-/// The settings that hold from start to stop.
+/// The settings that only a restart changes.
 fn fixed(settings: &Settings) -> Table {
     let mut all = Table::try_from(settings).unwrap_or_default();
     all.retain(|key, _| !RELOADED.contains(&key));

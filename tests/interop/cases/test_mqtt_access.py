@@ -164,7 +164,7 @@ def test_a_denied_publish_is_logged_with_what_denied_it(node, until):
         until(lambda: why in menzil.logged(), why)
 
     is_denied("$SYS/a", "only the server")
-    is_denied("news/a", "needs write by the rules of mqtt_topics")
+    is_denied("news/a", "needs write access in mqtt_topics")
     is_denied("news/secret/a", "denies news/secret/")
     menzil.api().put("topic-permissions/%2F/guest", {"exchange": "amq.topic", "write": "", "read": ""})
     is_denied("inbox/a", "needs the topic permission write", **GUEST)

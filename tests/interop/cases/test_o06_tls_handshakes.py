@@ -23,7 +23,7 @@ def test_a_good_client_is_served_while_others_stall(node, pki):
     others = crowd(broker)
     assert logs_in(broker, sock=dial(broker, "amqp-tls", pki.context()))
     assert broker.knock(sock=dial(broker, "mqtt-tls", pki.context())).reason == 0
-    until(lambda: "began without it" in broker.logged())
+    until(lambda: "did not start a TLS handshake" in broker.logged())
     for sock in others:
         sock.close()
 
@@ -40,7 +40,7 @@ def test_they_go_at_the_deadline_with_few_lines_in_the_log(node, pki):
 def test_handshakes_at_once_are_bounded(node, pki):
     broker = node(**pki.settings, handshake_timeout_seconds=3600, connections_max=2)
     with dial(broker, "amqp-tls"), dial(broker, "amqp-tls"), dial(broker, "amqp-tls"):
-        until(lambda: "are in their handshake" in broker.logged())
+        until(lambda: "pending handshakes has reached" in broker.logged())
 
 
 @pytest.mark.parametrize("version, key, said", [("-tls1_2", b"R\n", b"no renegotiation"), ("-tls1_3", b"K\n", b"KEYUPDATE")])

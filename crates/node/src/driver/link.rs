@@ -1,9 +1,8 @@
-//! The sending side of a connection: what every thread that has something for it may use.
+//! The sending side of a connection, which any thread may use.
 //!
-//! Anybody may hand effects to a link and flush it; its own task is woken only when the socket
-//! takes no more. Lock order: shard or what
-//! is being sent, then outbound, then the shard's list of those that wait.
-//! Nothing here is held across an await.
+//! Any thread may hand effects to a link and flush it. The connection's task is woken only when the
+//! socket is full. Lock order: the shard or `sending`, then the outbound, then the shard's list of
+//! waiting links. No lock is held across an await.
 
 use std::io::IoSlice;
 use std::net::SocketAddr;
@@ -35,16 +34,16 @@ pub struct Link {
     pub protocol: Protocol,
     writer: Writer,
     outbound: Arc<Mutex<Outbound>>,
-    /// What is on its way into the socket, for whom the combiner let in.
+    /// Bytes being written, used by the thread that the combiner admits.
     sending: Mutex<Leaving>,
     combiner: Combiner,
-    /// Somebody who handed it something will flush it.
+    /// A thread that gave it output will flush it.
     touched: AtomicBool,
-    /// Where the batch that held its outbound last had it; only who holds the shard looks.
+    /// Its index among the outbounds that a batch holds. Read only with the shard locked.
     pub(super) held_at: AtomicUsize,
-    /// It is in its shard's list of those that wait for a commit.
+    /// It is in its shard's list of links that wait for a commit.
     waits: AtomicBool,
-    /// The socket took less than there was; the own task waits until it takes more.
+    /// The socket is full; the connection's task waits until it is writable.
     pub blocked: AtomicBool,
     /// Writing failed: the peer is gone.
     pub broken: AtomicBool,
@@ -52,25 +51,25 @@ pub struct Link {
     pub pending_bytes: AtomicU64,
     /// Bytes of deliveries that left since the shard was last told.
     drained: AtomicU64,
-    /// The shard is to be asked for what the outbound has for it.
+    /// The outbound has requests for the shard.
     has_requests: AtomicBool,
-    /// Wakes the own task.
+    /// Wakes the connection's task.
     pub wake: Notify,
-    /// A channel of it waits for the journal: it is not read.
+    /// One of its channels waits for the journal, so the socket is not read.
     pub parked: AtomicBool,
     pub flow: Flow,
-    /// What the shard refused, for the receiving side to hear before its next input.
+    /// The shard's refusals, which the receiving side applies before its next input.
     refusals: Mutex<Vec<Refused>>,
     has_refusals: AtomicBool,
     identity: Mutex<Option<Identity>>,
-    /// Its user or its virtual host is not what it was.
+    /// Its user or its virtual host has changed.
     wants_review: AtomicBool,
     shard: OnceLock<Arc<ShardDriver>>,
-    /// Set when its client is let in.
+    /// Set when the handshake is complete.
     pub opened: OnceLock<Arc<Opened>>,
     /// Why an operator wants it closed.
     closing: Mutex<Option<Box<str>>>,
-    /// Bytes of messages that it has partly received. Written by its own task.
+    /// Bytes of messages that it has partly received. Written by the connection's task.
     pub assembling_bytes: AtomicU64,
     pub bytes_in: AtomicU64,
     pub bytes_out: AtomicU64,
@@ -80,7 +79,7 @@ pub struct Link {
 struct Leaving {
     /// Bytes of the protocol.
     bytes: Sending,
-    /// Over WebSocket, what they leave in.
+    /// The WebSocket frames that carry them.
     frames: Option<Box<Frames>>,
 }
 
@@ -97,7 +96,7 @@ impl Leaving {
 /// An outbound, locked.
 pub(crate) type OutboundGuard = ArcMutexGuard<RawMutex, Outbound>;
 
-/// What ended, and how.
+/// What the shard has closed.
 #[derive(Clone, Copy, Debug)]
 pub enum Refused {
     /// Not a refusal: the client closed it.
@@ -167,28 +166,28 @@ impl Link {
         self.writer.records.as_deref()
     }
 
-    /// What its handshake came to.
+    /// The result of the TLS handshake.
     pub fn tls(&self) -> Option<&Details> {
         Some(&self.records()?.details)
     }
 
-    /// The client's, verified.
+    /// The client's verified certificate.
     pub fn certificate(&self) -> Option<&Certificate> {
         self.tls()?.peer.as_ref()
     }
 
-    /// Who has logged in on it.
+    /// The authenticated user.
     pub fn identity(&self) -> Option<Identity> {
         self.identity.lock().clone()
     }
 
-    /// At the login, and whenever the client proves itself anew.
+    /// Called at login and at each re-authentication.
     pub fn set_identity(&self, identity: Identity) {
         *self.identity.lock() = Some(identity);
         self.wants_review.store(true, Ordering::Release);
     }
 
-    /// Its own task is to look at its permissions again, before it takes any more input.
+    /// Makes the connection check its permissions again before it processes more input.
     pub fn ask_for_review(&self) {
         self.wants_review.store(true, Ordering::Release);
         self.wake.notify_one();
@@ -203,13 +202,13 @@ impl Link {
         self.shard.get()
     }
 
-    /// Said once, before the shard hears of the connection.
+    /// Called once, before the shard learns of the connection.
     pub(crate) fn set_shard(&self, shard: Arc<ShardDriver>) {
         // A second opening is refused by the protocol session.
         let _ = self.shard.set(shard);
     }
 
-    /// Has its own task close it: AMQP with 320 and that text, MQTT as an administrative action.
+    /// Asks the connection's task to close it on behalf of an operator.
     pub fn close(&self, reason: &str) {
         *self.closing.lock() = Some(reason.into());
         self.wake.notify_one();
@@ -219,7 +218,7 @@ impl Link {
         self.closing.lock().take()
     }
 
-    /// Notes it as to be flushed; false where somebody will do so anyway.
+    /// Marks it for flushing. Returns false if another thread will flush it anyway.
     pub fn touch(&self) -> bool {
         !self.touched.swap(true, Ordering::AcqRel)
     }
@@ -257,7 +256,7 @@ impl Link {
         self.has_requests.load(Ordering::Relaxed) && self.has_requests.swap(false, Ordering::AcqRel)
     }
 
-    /// The shard refused a request: its own task is to hear of it.
+    /// Tells the connection's task that the shard refused a request.
     pub(crate) fn refused(&self, refused: Refused) {
         self.refusals.lock().push(refused);
         self.has_refusals.store(true, Ordering::Release);
@@ -271,7 +270,7 @@ impl Link {
         std::mem::take(&mut *self.refusals.lock())
     }
 
-    /// From the journal's list of those that wait: it is in the list no more.
+    /// It was removed from the list of links that wait for a commit.
     pub(crate) fn released(&self) {
         self.waits.store(false, Ordering::Release);
     }
@@ -338,7 +337,7 @@ impl Link {
         }
     }
 
-    /// The own task is to go on once the socket takes more, which may be now.
+    /// Leaves the rest to the connection's task, for when the socket is writable.
     fn leave_to_own_task(&self) {
         if !self.blocked.swap(true, Ordering::AcqRel) {
             self.wake.notify_one();
@@ -407,8 +406,8 @@ impl Link {
         }
     }
 
-    /// Over WebSocket, says something beside the protocol; it is sent with the next flush. Not
-    /// within a batch: who holds an outbound does not wait for what is being sent.
+    /// Queues a WebSocket handshake reply or control frame for the next flush. Do not call it
+    /// within a batch: that would lock `sending` after an outbound.
     pub fn say(&self, saying: Saying) {
         if let Some(frames) = &mut self.sending.lock().frames {
             frames.say(saying);

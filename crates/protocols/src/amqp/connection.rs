@@ -226,40 +226,41 @@ impl Handler for Connection {
             End::Closed(CloseReason::Refused(violation))
                 if matches!(violation.code, Code::AccessRefused | Code::ConnectionForced) =>
             {
-                (log::debug, told("login refused", violation))
+                (log::debug, describe("login refused", violation))
             }
             End::Closed(CloseReason::Refused(violation)) => {
-                (log::info, told("refused in the handshake", violation))
+                (log::info, describe("handshake refused", violation))
             }
             End::Closed(CloseReason::Violated(violation))
                 if violation.code == Code::ConnectionForced =>
             {
-                (log::info, told("closed by the server", violation))
+                (log::info, describe("closed by the server", violation))
             }
             End::Closed(CloseReason::Violated(violation)) => {
-                (log::info, told("violated the protocol", violation))
+                (log::info, describe("protocol violation", violation))
             }
-            End::Closed(CloseReason::ProtocolHeader(header)) => (log::info, foreign(*header)),
+            End::Closed(CloseReason::ProtocolHeader(header)) => {
+                (log::info, describe_header(*header))
+            }
             End::Closed(CloseReason::HandshakeTimeout) => {
-                (log::info, "the handshake took too long".to_owned())
+                (log::info, "handshake timed out".to_owned())
             }
-            End::Closed(CloseReason::HeartbeatTimeout) => (
-                log::info,
-                "nothing was heard for two heartbeat intervals".to_owned(),
-            ),
+            End::Closed(CloseReason::HeartbeatTimeout) => {
+                (log::info, "missed two heartbeats".to_owned())
+            }
             End::Closed(CloseReason::CoreRefused) => {
-                (log::info, "a request ended the connection".to_owned())
+                (log::info, "a request caused a connection error".to_owned())
             }
             End::Closed(CloseReason::Forced) if *self.state.node.stopping.borrow() => {
-                (log::info, "the server stops".to_owned())
+                (log::info, "the server is shutting down".to_owned())
             }
             End::Closed(CloseReason::Forced) if self.state.node.maintenance.is_draining() => {
-                (log::info, "the node is drained".to_owned())
+                (log::info, "the node is in maintenance mode".to_owned())
             }
             End::Closed(CloseReason::Forced) => (log::info, "closed by the server".to_owned()),
             End::Closed(CloseReason::Ahead) => (
                 log::info,
-                "the client sent too much ahead of an answer".to_owned(),
+                "the client sent too much data without waiting for a reply".to_owned(),
             ),
             End::Aborted(why) | End::Transport(why) => (log::debug, why.clone()),
         };
@@ -475,18 +476,18 @@ fn with_cluster_name(node: &Node, mut config: Arc<SessionConfig>) -> Arc<Session
 }
 
 /// A violation with the reply text that the client received.
-fn told(what: &str, violation: &Violation) -> String {
+fn describe(what: &str, violation: &Violation) -> String {
     let (code, detail) = (violation.code, text_of(&violation.detail));
     format!("{what}: {} {} - {detail}", code.number(), code.name())
 }
 
 /// Describes bytes that are not the AMQP 0-9-1 protocol header.
-fn foreign(header: [u8; 8]) -> String {
+fn describe_header(header: [u8; 8]) -> String {
     let is_plain = header.iter().all(|byte| matches!(byte, b' '..=b'~'));
     match header {
-        // The record of a client hello.
+        // A TLS record with a ClientHello.
         [22, 3, _, _, _, 1, ..] => {
-            "the client began with TLS, and this port speaks AMQP 0-9-1 without it".to_owned()
+            "the client started a TLS handshake on a plain AMQP 0-9-1 port".to_owned()
         }
         [b'A', b'M', b'Q', b'P', version @ ..] => {
             let version = version.map(|byte| byte.to_string()).join("-");
@@ -500,8 +501,8 @@ fn foreign(header: [u8; 8]) -> String {
     }
 }
 
-const NEAR_LIMIT_TEXT: &str =
-    "an alarm blocks publishers, and the last connections are kept for consumers: try again later";
+const NEAR_LIMIT_TEXT: &str = "an alarm blocks publishers and the remaining connections are reserved for consumers; try \
+     again later";
 
 fn auth_error(refused: LoginRefused) -> AuthError {
     if refused == LoginRefused::NotLoopback {
@@ -516,8 +517,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_protocol_header_is_told_in_words() {
-        for (header, told) in [
+    fn a_wrong_protocol_header_is_described() {
+        for (header, description) in [
             (b"GET / HT", "the client sent \"GET / HT\", not AMQP 0-9-1"),
             (
                 b"AMQP\x00\x01\x00\x00",
@@ -525,14 +526,14 @@ mod tests {
             ),
             (
                 b"\x16\x03\x01\x02\x00\x01\x00\x01",
-                "the client began with TLS, and this port speaks AMQP 0-9-1 without it",
+                "the client started a TLS handshake on a plain AMQP 0-9-1 port",
             ),
             (
                 b"\x00\x01abcdef",
                 "the client sent \\x00\\x01abcdef, not AMQP 0-9-1",
             ),
         ] {
-            assert_eq!(foreign(*header), told);
+            assert_eq!(describe_header(*header), description);
         }
     }
 }

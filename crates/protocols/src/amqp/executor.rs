@@ -43,7 +43,7 @@ pub(crate) struct Done {
 #[derive(PartialEq)]
 enum Verdict {
     Permitted,
-    /// The client has been told.
+    /// The client has been sent the refusal.
     Denied,
     /// The request is deferred until the backend answers.
     Unknown,
@@ -111,7 +111,7 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// Permissions, and what the user's limits count.
+    /// Checks permissions, and counts channels against the user's limit.
     fn admit(&mut self, command: &Command) -> Verdict {
         match (command, &mut *self.slot) {
             (Command::Request { channel, request }, _) if self.guard.is_some() => {

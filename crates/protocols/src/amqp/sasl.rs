@@ -1,4 +1,4 @@
-//! Logins over AMQP: which mechanisms a client is offered, and who it is by the one that it chose.
+//! SASL for AMQP: the mechanisms offered to a client, and authentication with the one it chose.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use menzil_node::access::{Ask, Identity};
 use menzil_node::driver::Node;
 use menzil_node::driver::link::Link;
 
-/// What `connection.start-ok` or `connection.update-secret` said.
+/// The credentials from `connection.start-ok` or `connection.update-secret`.
 #[derive(Debug)]
 pub(crate) struct Response {
     pub(crate) mechanism: Mechanism,
@@ -19,7 +19,7 @@ pub(crate) struct Response {
 }
 
 impl Response {
-    /// Who it is meant to be; empty where a certificate does not say.
+    /// The claimed user name; empty if the certificate names none.
     pub(crate) fn user(&self, node: &Node, link: &Link) -> Vec<u8> {
         let anonymous = &node.settings.amqp_anonymous_user;
         match self.mechanism {
@@ -30,7 +30,7 @@ impl Response {
         }
     }
 
-    /// Who it is.
+    /// Authenticates the client.
     pub(crate) async fn check(self, node: &Node, link: &Link) -> Result<Identity, LoginRefused> {
         // Only a token can be renewed. As in RabbitMQ, `connection.update-secret` succeeds for any
         // other login and changes nothing.
@@ -40,7 +40,7 @@ impl Response {
         let (user, from, protocol) = (&self.user(node, link), link.peer.ip(), Protocol::Amqp);
         let password = match self.mechanism {
             Mechanism::Plain | Mechanism::AmqPlain => self.password,
-            // So it opens nothing that is not open to everybody who knows RabbitMQ.
+            // This grants nothing beyond RabbitMQ's well-known default login.
             Mechanism::Anonymous if node.settings.amqp_anonymous_user.is_empty() => {
                 Secret::new(GUEST)
             }
@@ -71,7 +71,9 @@ impl Response {
             .identity()
             .is_some_and(|before| before.name != identity.name)
         {
-            return Err(LoginRefused::Unproved("the new secret is another user's"));
+            return Err(LoginRefused::Unproved(
+                "the new secret belongs to a different user",
+            ));
         }
         if let Some(shard) = link.shard()
             && !identity
@@ -80,14 +82,14 @@ impl Response {
                 .ok_or(LoginRefused::Unreachable)?
         {
             return Err(LoginRefused::Unproved(
-                "the new secret is not for this virtual host",
+                "the new secret grants no access to this virtual host",
             ));
         }
         Ok(identity)
     }
 }
 
-/// Those of `amqp_mechanisms` that such a client can use.
+/// The mechanisms in `amqp_mechanisms` that the client can use.
 pub(crate) fn offered(settings: &Settings, has_certificate: bool) -> Vec<Mechanism> {
     let names = settings.amqp_mechanisms.iter();
     names
@@ -96,7 +98,7 @@ pub(crate) fn offered(settings: &Settings, has_certificate: bool) -> Vec<Mechani
         .collect()
 }
 
-/// The listener's, with what is offered on that connection.
+/// The listener's configuration, with the mechanisms offered on this connection.
 pub(super) fn session_config(
     node: &Node,
     common: &Arc<SessionConfig>,

@@ -1,7 +1,9 @@
 //! The state of a connection that an alarm blocks.
 //!
-//! Blocked publishers must not use up the connections that consumers need to end the alarm. A socket
-//! that is not read does not report its close, and heartbeats are suspended meanwhile, so the socket
+//! Blocked publishers must not use up the connections that consumers need to end the alarm. A
+//! socket
+//! that is not read does not report its close, and heartbeats are suspended meanwhile, so the
+//! socket
 //! is polled for a close and TCP keep-alive is turned on (ADR 0022).
 
 use std::pin::pin;
@@ -113,14 +115,14 @@ pub(super) fn report(node: &Node, link: &Link) {
     node.metrics.ended_blocked.fetch_add(1, Ordering::Relaxed);
     if node.alarms.lines.take(node.clock.uptime_ms()) {
         log::warn(
-            "a publisher's connection ended while an alarm blocked it: what was not acknowledged \
-             may not have been taken",
+            "a publisher's connection ended while an alarm blocked it; its unconfirmed messages \
+             may be lost",
             &[("connection", &link.id), ("peer", &link.peer)],
         );
     }
 }
 
-/// Whether a close or a reset has come, behind however many unread bytes.
+/// Whether a close or a reset has arrived, even behind unread bytes.
 fn has_ended(socket: &TcpStream) -> bool {
     let ready = pin!(socket.ready(Interest::READABLE));
     match ready.poll(&mut Context::from_waker(Waker::noop())) {
@@ -138,7 +140,7 @@ fn probe(socket: &TcpStream) -> rustix::io::Result<()> {
 }
 
 const CHECK_INTERVAL_MS: u64 = 1000;
-/// Two minutes in all, as two heartbeats of the usual interval.
+/// Two minutes in total, like two heartbeats at the default interval.
 const PROBE_EVERY: Duration = Duration::from_secs(20);
 const PROBES: u32 = 5;
 

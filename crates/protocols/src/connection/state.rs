@@ -201,7 +201,7 @@ impl<R> ConnectionState<R> {
             let now = all.fetch_add(bytes - before, Ordering::Relaxed) + (bytes - before);
             if now > self.node.settings.assembling_bytes_per_node.0 {
                 log::warn(
-                    "connection dropped: half-received messages of all connections are over \
+                    "connection dropped: incomplete messages on this node exceed \
                      assembling_bytes_per_node",
                     &[("connection", &self.link.id), ("peer", &self.link.peer)],
                 );

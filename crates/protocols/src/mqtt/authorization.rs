@@ -1,7 +1,7 @@
-//! What a client may publish and subscribe to.
+//! What an MQTT client may publish and subscribe to.
 //!
-//! Both rules and permissions have to allow it; and what the server says of itself
-//! nobody else may say.
+//! Both the topic rules and the user's permissions must allow an operation. Only the server
+//! publishes to `$SYS`.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use menzil_node::sessions::permissions::Permissions;
 
 use super::service::Reloadable;
 
-/// The rights of a client that was let in.
+/// An authenticated client's identity, topic rules and permissions.
 pub(super) struct Authorization {
     identity: Identity,
     /// `None` where there are no rules.
@@ -24,7 +24,7 @@ pub(super) struct Authorization {
 }
 
 impl Authorization {
-    /// What stands in their place until then: nothing is asked before a login.
+    /// A placeholder: no permission is checked before the login.
     pub(super) fn before_login() -> Self {
         Self {
             identity: Identity {
@@ -36,7 +36,7 @@ impl Authorization {
         }
     }
 
-    /// Those of that client.
+    /// Applies the topic rules to a client.
     pub(super) fn of(identity: Identity, client_id: &[u8], reloadable: &Reloadable) -> Self {
         let (user, is_anonymous) = (identity.name.as_bytes(), identity.is_anonymous);
         let rules = reloadable.rules.as_ref();
@@ -48,17 +48,15 @@ impl Authorization {
         }
     }
 
-    /// Whose they are.
     pub(super) fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// Its user.
     pub(super) fn user(&self) -> &Name {
         &self.identity.name
     }
 
-    /// For those who send to the client.
+    /// The topic rules, for filtering deliveries to the client.
     pub(super) fn topics(&self) -> Option<Arc<TopicRights>> {
         self.topics.clone()
     }
@@ -74,9 +72,9 @@ impl Authorization {
             .map_or(Some(true), |all| all.may(right, text))
     }
 
-    /// Whether the topic is the client's to publish to.
+    /// Whether the client may publish to the topic.
     pub(super) fn may_publish(&mut self, topic: &[u8]) -> bool {
-        !is_of_the_server(topic)
+        !is_sys_topic(topic)
             && self.is_permitted(Right::Write, topic) == Some(true)
             && self
                 .topics
@@ -84,29 +82,26 @@ impl Authorization {
                 .is_none_or(|topics| topics.may_write(topic))
     }
 
-    /// What the client would need to read that filter, or write that topic, which was denied.
+    /// The permission that the client lacks for a denied filter or topic.
     pub(super) fn lacking(&mut self, right: Right, text: &[u8]) -> String {
         let is_permitted = self.is_permitted(right, text) == Some(true);
         match self.permissions.as_mut().filter(|_| !is_permitted) {
             Some(permissions) => permissions.lacking(right),
-            None => format!(
-                "{} by the rules of mqtt_topics or mqtt_acl_file",
-                right.name()
-            ),
+            None => format!("{} access in mqtt_topics or mqtt_acl_file", right.name()),
         }
     }
 
-    /// Why [`Self::may_publish`] said no. It may hold text that the client chose.
+    /// Why [`Self::may_publish`] returned false. May contain client-supplied text.
     pub(super) fn why_not_publish(&mut self, topic: &[u8]) -> String {
-        if is_of_the_server(topic) {
+        if is_sys_topic(topic) {
             return "only the server publishes to $SYS".to_owned();
         }
         match self.topics.as_ref().and_then(|all| all.denying(topic)) {
             Some(filter) => format!(
-                "a rule of mqtt_topics or mqtt_acl_file denies {}",
+                "a rule in mqtt_topics or mqtt_acl_file denies {}",
                 Name::cut(filter)
             ),
-            None => format!("it needs {}", self.lacking(Right::Write, topic)),
+            None => format!("the client needs {}", self.lacking(Right::Write, topic)),
         }
     }
 
@@ -129,7 +124,7 @@ impl Authorization {
 }
 
 /// `$SYS` and what is below it (MQTT 5.0 §4.7.2).
-fn is_of_the_server(topic: &[u8]) -> bool {
+fn is_sys_topic(topic: &[u8]) -> bool {
     let rest = topic.strip_prefix(b"$SYS");
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(b"/"))
 }
@@ -139,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_server_says_of_itself_nobody_else_says() {
+    fn clients_cannot_publish_to_sys_topics() {
         let mut authorization = Authorization::before_login();
         for topic in ["$SYS", "$SYS/", "$SYS/broker/uptime"] {
             assert!(!authorization.may_publish(topic.as_bytes()), "{topic}");

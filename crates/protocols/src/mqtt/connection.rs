@@ -206,14 +206,14 @@ impl Handler for Connection {
             }
             End::Closed(CloseReason::Ended(EndReason::NoRoom)) => (
                 log::info,
-                "refused: the disk has no room for its session or will".to_owned(),
+                "refused: not enough disk space for the session or will".to_owned(),
             ),
             End::Closed(CloseReason::Violated(fault)) => {
-                (log::info, format!("violated the protocol: {fault}"))
+                (log::info, format!("protocol violation: {fault}"))
             }
             End::Closed(CloseReason::Ended(EndReason::TakenOver)) => (
                 log::info,
-                "another connection came with this client identifier".to_owned(),
+                "session taken over by a connection with the same client identifier".to_owned(),
             ),
             // Refused logins and limits have their own, rate-limited lines.
             End::Closed(CloseReason::Refused(

@@ -44,8 +44,8 @@ impl<'a> Executor<'a> {
         self.done.end.is_some()
     }
 
-    /// Whether that client has a session, or there may be one more. The shard is held from here
-    /// on, so that no other takes the place.
+    /// Whether the client has a session or the limit allows another. The shard stays locked, so
+    /// that no other client takes the last one.
     pub(super) fn has_place_for(&mut self, client_id: &[u8]) -> bool {
         let most = self.batch.node.settings.mqtt_sessions_max;
         most == 0
@@ -117,7 +117,7 @@ impl Sink for Executor<'_> {
     fn publish(&mut self, publish: &TopicPublish<'_>) {
         if !self.is_past_alarms && !self.makes_room(publish) {
             self.is_past_alarms = true;
-            // What was begun before an alarm is taken; the next read waits.
+            // A publish that began before an alarm is accepted; the next read waits.
             self.batch.node.alarms.catch(&self.batch.link.flow);
         }
         let link = self.batch.link;

@@ -1,4 +1,4 @@
-//! Who is let in.
+//! MQTT authentication: passwords, certificates, SCRAM and anonymous clients.
 
 use std::net::IpAddr;
 
@@ -16,7 +16,7 @@ use menzil_node::users::{Stamp, Users};
 
 use super::Service;
 
-/// How far a login is, and what its method says to the client.
+/// The state of a login, with the authentication data for the client.
 pub(super) enum Progress {
     Proved(Identity, Option<Vec<u8>>),
     Challenged(Box<Challenge>, Vec<u8>),
@@ -28,14 +28,14 @@ pub(super) struct Challenge {
     stamp: Option<Stamp>,
 }
 
-/// Why a client is not let in: what it is told, and what the log is.
+/// A refused login: the reason code for the client and the explanation for the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Refused {
     pub(super) reason: ReasonCode,
     pub(super) advice: &'static str,
 }
 
-/// Which user the client is. Waits for its turn where many come at once.
+/// Authenticates the client. Password checks queue when many clients connect at once.
 pub(super) async fn admit(
     node: &Node,
     service: &Service,
@@ -46,7 +46,8 @@ pub(super) async fn admit(
         if login.step.is_some() {
             return Err(Refused {
                 reason: ReasonCode::BadAuthenticationMethod,
-                advice: "mqtt_certificate_login is set: who has a certificate uses no other method",
+                advice: "mqtt_certificate_login is set: a client with a certificate cannot use \
+                         another authentication method",
             });
         }
         let user = certificate.user(&node.settings)?;
@@ -61,7 +62,7 @@ pub(super) async fn admit(
         };
     }
     let Some(user) = &login.user else {
-        // A password alone (5.0) says nothing of who it is.
+        // A password without a user name (MQTT 5.0) identifies nobody.
         return anonymous(node, service, from);
     };
     if node.users.stamp(user).is_none()
@@ -90,13 +91,13 @@ fn begin_scram(users: &Users, step: &AuthStep) -> Result<Progress, Refused> {
     if step.method != SCRAM_SHA_256 || !users.has_scram() {
         return Err(Refused {
             reason: ReasonCode::BadAuthenticationMethod,
-            advice: "the one authentication method is SCRAM-SHA-256, for users that were made with \
-                     `menzil hash-password --scram`",
+            advice: "the only supported authentication method is SCRAM-SHA-256, for users \
+                     created with `menzil hash-password --scram`",
         });
     }
     let first = ScramFirst::read(&step.data).map_err(|_| Refused {
         reason: ReasonCode::BadCredentials,
-        advice: "its authentication data is not n,,n=USER,r=NONCE",
+        advice: "malformed authentication data: expected n,,n=USER,r=NONCE",
     })?;
     let stamp = users.stamp(first.user());
     let credentials = users.scram(first.user()).ok_or(LoginRefused::Credentials)?;
@@ -140,12 +141,12 @@ fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Progress, R
     match service.anonymous {
         Anonymous::Loopback if !is_loopback(from) => Err(Refused {
             reason: ReasonCode::NotAuthorized,
-            advice: "clients without a user name may come over loopback only: set user and \
-                     password in the client, or mqtt_anonymous = \"always\"",
+            advice: "anonymous clients may connect over loopback only: configure a user name and \
+                     password in the client, or set mqtt_anonymous = \"always\"",
         }),
         Anonymous::Never => Err(Refused {
             reason: ReasonCode::NotAuthorized,
-            advice: "mqtt_anonymous is \"never\": set user and password in the client",
+            advice: "mqtt_anonymous is \"never\": configure a user name and password in the client",
         }),
         Anonymous::Loopback | Anonymous::Always => {
             node.logins.count(Protocol::Mqtt, true);

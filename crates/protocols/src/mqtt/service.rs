@@ -23,21 +23,21 @@ pub(crate) struct Service {
     /// Over TCP or over WebSocket.
     pub(crate) protocol: Protocol,
     pub(crate) config: Arc<MqttConfig>,
-    /// Of the virtual host that its clients are in.
+    /// The listener's virtual host.
     pub(crate) shard: Arc<ShardDriver>,
-    /// The settings name it, so clients cannot choose another.
+    /// The settings name the virtual host, so clients cannot choose another.
     pub(crate) is_confined: bool,
-    /// What their permissions are asked of.
+    /// The exchange that permissions are checked against.
     pub(crate) exchange: Name,
-    /// Where clients without a user name may come from.
+    /// Where anonymous clients may connect from.
     pub(crate) anonymous: Anonymous,
-    /// The name under which they are listed.
+    /// The user name under which anonymous clients are listed.
     pub(crate) anonymous_user: Name,
-    /// Those whose user name nobody has are among them.
+    /// A client with an unknown user name counts as anonymous.
     pub(crate) unknown_as_anonymous: bool,
-    /// Who has a certificate is its user.
+    /// A client certificate identifies the user.
     pub(crate) certificate_login: bool,
-    /// Connections now, and at most.
+    /// The number of open connections.
     pub(crate) open: AtomicUsize,
     pub(crate) connections_max: usize,
     reloadable: Mutex<Arc<Reloadable>>,
@@ -46,13 +46,13 @@ pub(crate) struct Service {
     denials_logged: RateLimiter,
 }
 
-/// What of it a reload changes.
+/// The settings that a reload changes.
 pub(super) struct Reloadable {
-    /// `None` where everybody may do everything.
+    /// `None` if there are no topic rules.
     pub(super) rules: Option<Arc<TopicRules>>,
-    /// All clients are sent away, with that code.
+    /// All clients are redirected with this reason code.
     pub(super) redirect: Option<ReasonCode>,
-    /// Where to.
+    /// The server that clients are redirected to.
     pub(super) server_reference: Option<String>,
 }
 
@@ -78,7 +78,7 @@ impl service::Service for Service {
 }
 
 impl Service {
-    /// `None` without the virtual host, which the settings make sure of.
+    /// `None` if the virtual host does not exist, which validation of the settings rules out.
     pub(crate) fn new(
         node: &Node,
         listener: &Listener,
@@ -123,7 +123,7 @@ impl Service {
         self.reloads.load(Ordering::Acquire)
     }
 
-    /// Counts a CONNECT. False where it is one too many.
+    /// Counts a CONNECT. Returns false if it exceeds the rate limit.
     pub(super) fn takes_connect(&self, now_ms: u64) -> bool {
         let mut connects = self.connects.lock();
         let is_taken = connects.ready_at_ms() <= now_ms;
@@ -131,7 +131,8 @@ impl Service {
         is_taken
     }
 
-    /// A client that is closed for a denied publish comes back at once and does it again.
+    /// Rate-limited, because a client that is closed for a denied publish reconnects and repeats
+    /// it.
     pub(super) fn may_log_denial(&self, uptime_ms: u64) -> bool {
         self.denials_logged.take(uptime_ms)
     }

@@ -121,11 +121,11 @@ fn handshake(negotiated: Negotiated) -> Handshake {
 
 fn why_not_opened(error: OpenError) -> &'static str {
     match error {
-        OpenError::NotFound => "there is no such virtual host",
-        OpenError::Refused => "the user has no permissions there",
+        OpenError::NotFound => "virtual host not found",
+        OpenError::Refused => "the user has no permissions in this virtual host",
         OpenError::Down => "the authentication backend is unreachable",
-        OpenError::VhostLimit(_) => "the virtual host is at its limit of connections",
-        OpenError::UserLimit(_) => "the user is at its limit of connections",
-        OpenError::NodeLimit(_) => "the node is at its limit of connections",
+        OpenError::VhostLimit(_) => "the virtual host has reached its connection limit",
+        OpenError::UserLimit(_) => "the user has reached its connection limit",
+        OpenError::NodeLimit(_) => "the node has reached its connection limit",
     }
 }

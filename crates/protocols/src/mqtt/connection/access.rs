@@ -16,7 +16,8 @@ use super::super::login::Refused;
 use super::Connection;
 
 impl Connection {
-    /// The listener's; or as in RabbitMQ that of a user name `VHOST:USER`, which then loses it.
+    /// The listener's virtual host or, as in RabbitMQ, the one in a user name `VHOST:USER`. The
+    /// prefix is then removed from the user name.
     pub(super) fn virtual_host_of(&self, login: &mut Login) -> Name {
         let node = &self.state.node;
         let named = login
@@ -42,7 +43,7 @@ impl Connection {
         shard.name.clone()
     }
 
-    /// Lets a client that has proved who it is into the virtual host, if it may come.
+    /// Opens the virtual host for an authenticated client, if permissions and limits allow it.
     pub(super) async fn open_virtual_host(
         &mut self,
         identity: Identity,
@@ -71,15 +72,15 @@ impl Connection {
                 permissions.guard.look_up().await;
             }
         }
-        // Refused and not begun anew, for the no may be a mistake or a back-end's failure.
+        // Refuse rather than discard the session: the denial may be an error or a backend failure.
         if self.resumes_deliveries()
             && let Some(permissions) = &mut self.authorization.permissions
             && !permissions.may_consume().await
         {
             return Err(Refused {
                 reason: ReasonCode::NotAuthorized,
-                advice: "its session needs read on the queue mqtt-subscription-CLIENTIDqos1: \
-                         give that, or connect with a clean start",
+                advice: "resuming the session needs read permission on the queue \
+                         mqtt-subscription-CLIENTIDqos1: grant it, or connect with a clean start",
             });
         }
         if self.inbound.wants_to_resume() {
@@ -88,7 +89,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether a client whose permissions are limited comes back to messages or subscriptions.
+    /// Whether a client with limited permissions resumes a session with messages or subscriptions.
     fn resumes_deliveries(&self) -> bool {
         let matters = self.authorization.permissions.is_some() && self.inbound.wants_to_resume();
         let shard = self.state.link.shard().filter(|_| matters);
@@ -98,7 +99,7 @@ impl Connection {
         session.is_some_and(|session| session.subscriptions + session.ready + session.in_flight > 0)
     }
 
-    /// The session with its client identifier, unless that belongs to somebody else.
+    /// The session with its client identifier, unless another user owns it.
     fn own_session(&self, shard: &Shard) -> Option<SessionClient> {
         let client = shard.session_client(shard.session_id(self.inbound.client_id())?)?;
         let owner = anonymous::owner_of(&self.state.node, self.authorization.identity());
@@ -120,7 +121,7 @@ impl Connection {
         }
     }
 
-    /// Those that the rules and permissions give it now.
+    /// Computes the client's authorization from the current topic rules and permissions.
     pub(super) fn authorize(&mut self, identity: Identity) {
         let (client_id, now_ms) = (
             self.inbound.client_id().clone(),
@@ -146,12 +147,12 @@ impl Connection {
             .map(Box::new);
     }
 
-    /// Applies its rights to its session. What the back-end has not answered yet stays as it is.
+    /// Applies the permissions to the session. Whatever awaits the backend's answer is unchanged.
     pub(super) fn review_subscriptions(&mut self) {
         self.review_session(false);
     }
 
-    /// After the connection has ended: applies changes of rights that it had not seen yet, because
+    /// After the connection has ended: applies permission changes that it had not seen yet, because
     /// the review of offline sessions may have skipped its session.
     pub(super) fn review_after_leaving(&mut self) {
         let is_due = self.state.link.take_review() || self.service.reloads() != self.reloads;
@@ -161,7 +162,7 @@ impl Connection {
         }
     }
 
-    /// Before it `resumes` the session, that may still have an older connection.
+    /// If the client `resumes` the session, an older connection may still be attached to it.
     fn review_session(&mut self, resumes: bool) {
         let (node, link) = (&self.state.node, &self.state.link);
         let Some(shard) = link.shard() else {
@@ -196,11 +197,12 @@ impl From<OpenError> for Refused {
             OpenError::Down => menzil_base::login::LoginRefused::Unreachable.into(),
             OpenError::NotFound | OpenError::Refused => Self {
                 reason: ReasonCode::NotAuthorized,
-                advice: "the user has no permissions in the virtual host: see set_permissions",
+                advice: "the user has no permissions in this virtual host: grant them with \
+                         set_permissions",
             },
             OpenError::VhostLimit(_) | OpenError::UserLimit(_) | OpenError::NodeLimit(_) => Self {
                 reason: ReasonCode::QuotaExceeded,
-                advice: "the user or the virtual host has reached its limit max-connections",
+                advice: "the user or the virtual host has reached its max-connections limit",
             },
         }
     }

@@ -22,7 +22,7 @@ use super::Connection;
 use crate::connection::{self, ConnectionState};
 
 impl Connection {
-    /// Answers the session, which then goes on with the input that it kept meanwhile.
+    /// Decides on a login. The session then continues with the input that it buffered.
     pub(super) async fn answer(&mut self, login: &mut Login) {
         let reloadable = self.service.reloadable();
         if let Some(reason) = reloadable.redirect {
@@ -33,7 +33,7 @@ impl Connection {
             self.redirect_or(ReasonCode::ServerUnavailable);
             return;
         }
-        // Before the password is looked at, which is what a storm of clients costs.
+        // Checked before the password, whose hashing is the main cost of a connection storm.
         let is_connect = !login.is_renewal && self.challenge.is_none();
         if is_connect && !self.service.takes_connect(self.state.now_ms()) {
             self.refuse_by_limit(
@@ -45,7 +45,7 @@ impl Connection {
         }
         let vhost = self.virtual_host_of(login);
         let mut progress = self.check_login(login).await;
-        // Who proves itself anew keeps its rights, or is another and has to go.
+        // Re-authentication keeps the permissions; a different user is disconnected.
         if let Some(Ok(Progress::Proved(identity, _))) = &progress
             && !login.is_renewal
             && let Err(refused) = self.open_virtual_host(identity.clone(), &vhost).await
@@ -109,7 +109,11 @@ impl Connection {
         let clock = self.state.node.clock;
         if self.service.may_log_denial(clock.uptime_ms()) {
             let user = login.user.as_deref().unwrap_or_default();
-            self.warn("client refused by a limit", user, &[("setting", &setting)]);
+            self.warn(
+                "client refused: limit reached",
+                user,
+                &[("setting", &setting)],
+            );
         }
         let (now_ms, refused) = (clock.now_ms(), Admission::Refused { reason });
         self.in_batch(|inbound, executor| inbound.authenticated(now_ms, refused, executor));
@@ -124,7 +128,7 @@ impl Connection {
         connection::await_login(self, login.is_renewal, admitted).await
     }
 
-    /// After a reload or a change of its user, the client has what it would have if it came now.
+    /// After a reload or a change to its user, treats the client as a new login would be treated.
     pub(super) fn review(&mut self) {
         let (node, link, reloads) = (&self.state.node, &self.state.link, self.service.reloads());
         let is_reloaded = reloads != self.reloads;
@@ -150,10 +154,10 @@ impl Connection {
             != Some(false);
         let why = refused
             .or_else(|| close_reason(node, link, &identity))
-            .or_else(|| (!may_stay).then(|| "its permissions are cleared".to_owned()));
+            .or_else(|| (!may_stay).then(|| "the user's permissions were cleared".to_owned()));
         let end = if let Some(why) = why {
-            self.warn("login holds no more", user, &[("why", &why)]);
-            // So that the client knows that a new token will do.
+            self.warn("login is no longer valid", user, &[("why", &why)]);
+            // This tells the client to reconnect with a new token.
             Some(if identity.has_expired(&node.clock) {
                 ReasonCode::MaximumConnectTime
             } else {
@@ -188,7 +192,7 @@ impl Connection {
         self.in_batch(|inbound, executor| inbound.redirect(now_ms, reason, server, executor));
     }
 
-    /// Where the client is, as far as its rights go.
+    /// The client's address for access checks.
     fn address(&self) -> IpAddr {
         let peer = self.state.link.peer.ip();
         if is_loopback(peer) && self.websocket.as_deref().is_some_and(WebSocket::is_foreign) {
@@ -198,13 +202,13 @@ impl Connection {
         }
     }
 
-    /// Counts all, and logs the first of a connection unless many others did just now.
+    /// Counts every denial, and logs a connection's first, subject to a rate limit.
     pub(super) fn log_denied_publish(&mut self, count: u64, topic: &[u8]) {
         let node = &self.state.node;
         node.mqtt_denied.fetch_add(count, Ordering::Relaxed);
         if !self.denials_logged.publish && self.service.may_log_denial(node.clock.uptime_ms()) {
             self.denials_logged.publish = true;
-            let what = "publish denied; no other of this connection is logged";
+            let what = "publish denied; further denials on this connection are not logged";
             let why = self.authorization.why_not_publish(topic);
             self.warn(
                 what,
@@ -214,13 +218,13 @@ impl Connection {
         }
     }
 
-    /// Logs as [`Self::log_denied_publish`] does.
+    /// Logs a connection's first denial, subject to a rate limit.
     pub(super) fn log_denied_subscription(&mut self, filter: &[u8]) {
         let now_ms = self.state.node.clock.uptime_ms();
         if !self.denials_logged.subscription && self.service.may_log_denial(now_ms) {
             self.denials_logged.subscription = true;
             let what = format!(
-                "subscription denied: it needs {}",
+                "subscription denied: the client needs {}",
                 self.authorization.lacking(Right::Read, filter)
             );
             self.warn(
@@ -242,14 +246,14 @@ impl Connection {
     }
 }
 
-/// Which kinds of denial the log has of a connection.
+/// The kinds of denial already logged for a connection.
 #[derive(Default)]
 pub(super) struct DenialsLogged {
     publish: bool,
     subscription: bool,
 }
 
-/// As much of a name that a client chose as a log line has room for.
+/// A client-supplied name, truncated and escaped for the log.
 pub(super) fn shown(name: &[u8]) -> Escaped<'_> {
     Escaped(name.get(..SHOWN_BYTES_MAX).unwrap_or(name))
 }
