@@ -4,30 +4,23 @@ mod connection;
 mod executor;
 mod sasl;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use menzil_amqp::SessionConfig;
-use menzil_base::config::Settings;
-use menzil_base::transport::Stream;
-use menzil_node::driver::Node;
+use menzil_base::config::{Protocol, Settings};
+use menzil_node::driver::outbound::Outbound;
 
-use crate::service;
+use crate::service::{self, Incoming};
 use connection::Connection;
 
 /// The configuration that the connections of an AMQP listener share.
 pub(crate) struct Service(Arc<SessionConfig>);
 
 impl service::Service for Service {
-    fn accept(
-        self: Arc<Self>,
-        node: &Arc<Node>,
-        stream: Stream,
-        peer: SocketAddr,
-        first: &mut [u8],
-    ) {
-        if let Some(id) = service::admit(node, None, peer) {
-            crate::connection::spawn(Connection::new(node, &self.0, id, stream, peer), first);
+    fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
+        let outbound = Outbound::Amqp(menzil_amqp::Outbound::new(incoming.node.clock.now_ms()));
+        if let Some(state) = incoming.admit(Protocol::Amqp, outbound, None) {
+            crate::connection::spawn(Connection::new(state, &self.0), first);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The connection loop, shared by all protocols.
 //!
 //! Each connection is one task. It wakes for input, for room in a full socket, for its timer, for
-//! a notification on its [`Link`] and for shutdown, but never for a message: whoever produces
+//! a notification on its link and for shutdown, but never for a message: whoever produces
 //! output writes it. A protocol supplies the decisions by implementing [`Handler`].
 //!
 //! Invariant: the shard is locked only within a [`LazyBatch`], never across an await.
@@ -19,10 +19,9 @@ use std::task::{Context, Poll, ready};
 
 use menzil_base::log;
 use menzil_node::access::Guard;
-#[cfg(doc)]
-use menzil_node::driver::link::Link;
+
 use menzil_node::driver::link::Refused;
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
 
 pub(crate) use batch::LazyBatch;
 pub(crate) use blocked::CloseCause;
@@ -57,8 +56,6 @@ pub(crate) trait Handler: Send + Sized + 'static {
 
     /// Decides on a login or on access to a virtual host.
     fn authenticate(&mut self) -> impl Future<Output = ()> + Send;
-
-    fn restart_handshake_timer(&mut self, now_ms: u64);
 
     /// Applies changes to the user or its permissions, if there are any.
     fn review_permissions(&mut self);
@@ -104,6 +101,9 @@ pub(crate) enum End<R> {
     Aborted(String),
 }
 
+/// The log function of a level, such as [`log::info`].
+pub(crate) type Logger = fn(&str, &[log::Field<'_>]);
+
 /// Why the server closes a healthy connection.
 #[derive(Clone, Copy)]
 pub(crate) enum ServerClose<'a> {
@@ -125,8 +125,9 @@ pub(crate) fn spawn(handler: impl Handler, first: &mut [u8]) {
 
 /// Waits for a login check while timers keep running; `None` if the connection ends first. The
 /// wait is the server's delay, so it does not count against the handshake timeout.
-pub(crate) async fn await_login<T>(
-    handler: &mut impl Handler,
+pub(crate) async fn await_login<H: Handler, T>(
+    handler: &mut H,
+    restart_handshake_timer: fn(&mut H, u64),
     is_renewal: bool,
     mut login: Pin<&mut impl Future<Output = T>>,
 ) -> Option<T> {
@@ -135,11 +136,12 @@ pub(crate) async fn await_login<T>(
             verdict = login.as_mut() => return Some(verdict),
             () = tokio::time::sleep_until(deadline(handler)) => {}
         }
-        if !is_renewal && handler.state().has_peer_closed() {
-            handler.state().abort(state::CLOSED_BY_PEER);
+        let state = handler.state();
+        if !is_renewal && blocked::has_peer_closed(state.link.socket().as_ref()) {
+            state.abort(state::CLOSED_BY_PEER);
         } else {
-            let now_ms = handler.state().now_ms();
-            handler.restart_handshake_timer(now_ms);
+            let now_ms = state.now_ms();
+            restart_handshake_timer(handler, now_ms);
             on_timer(handler);
         }
     }
@@ -180,6 +182,13 @@ fn deadline(handler: &mut impl Handler) -> Instant {
     state.node.clock.instant(at_ms).into()
 }
 
+/// Moves the timer only to an earlier time: firing early costs less than moving it for every batch.
+fn arm(timer: Pin<&mut Sleep>, due: Instant) {
+    if due < timer.deadline() || timer.is_elapsed() {
+        timer.reset(due);
+    }
+}
+
 fn on_timer(handler: &mut impl Handler) {
     let now_ms = handler.state().now_ms();
     handler.on_timer(now_ms);
@@ -191,11 +200,7 @@ struct Task<H: Handler>(H);
 
 impl<H: Handler> Task<H> {
     async fn run(&mut self) {
-        let link = &self.0.state().link;
-        log::debug(
-            "connected",
-            &[("connection", &link.id), ("peer", &link.peer)],
-        );
+        log::debug("connected", &self.0.state().link.fields(&[]));
         let end = self.serve().await;
         self.0.leave();
         if !matches!(end, End::Aborted(_)) {
@@ -241,11 +246,7 @@ impl<H: Handler> Task<H> {
                 let now_ms = self.0.state().now_ms();
                 self.0.set_paused(now_ms, is_paused);
             }
-            // A timer that fires early costs less than moving it for every batch.
-            let due = deadline(&mut self.0);
-            if due < timer.deadline() || timer.is_elapsed() {
-                timer.as_mut().reset(due);
-            }
+            arm(timer.as_mut(), deadline(&mut self.0));
             let writes = link.blocked.load(Ordering::Acquire);
             tokio::select! {
                 () = poll_fn(|cx| self.poll_read(cx)), if !is_paused => {}

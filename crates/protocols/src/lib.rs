@@ -17,7 +17,7 @@ use menzil_base::config::{Listener, Protocol};
 use menzil_node::driver::Node;
 use menzil_node::sessions::TopicRules;
 
-pub use service::Service;
+pub use service::{Incoming, Service};
 
 /// The service for a listener's messaging clients; `None` if it has none.
 pub fn service_for(

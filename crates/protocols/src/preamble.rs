@@ -71,16 +71,9 @@ impl Preamble {
             .try_acquire()
             .map_err(|_| "the number of pending handshakes has reached connections_max")?;
         if self.has_proxy {
-            if !node
-                .settings
-                .proxy_trusted
-                .iter()
-                .any(|network| network.contains(peer.ip()))
-            {
-                return Err(
-                    "this listener expects a proxy, and the peer is not in proxy_trusted"
-                        .to_owned(),
-                );
+            let trusted = &node.settings.proxy_trusted;
+            if !trusted.iter().any(|network| network.contains(peer.ip())) {
+                return Err("PROXY: the peer is not in proxy_trusted".to_owned());
             }
             if has_left(&socket).await {
                 return Ok(None);

@@ -4,51 +4,62 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use menzil_base::config::Settings;
+use menzil_base::config::{Protocol, Settings};
 use menzil_base::log;
 use menzil_base::transport::Stream;
 use menzil_model::ConnectionId;
 use menzil_node::driver::Node;
+use menzil_node::driver::link::Link;
+use menzil_node::driver::outbound::Outbound;
 use menzil_node::sessions::TopicRules;
+
+use crate::connection::ConnectionState;
 
 /// The state that the connections of one listener share.
 pub trait Service: Send + Sync {
     /// Starts a connection, or drops it if a connection limit is reached. `first` is input that
     /// was already read from the stream.
-    fn accept(
-        self: Arc<Self>,
-        node: &Arc<Node>,
-        stream: Stream,
-        peer: SocketAddr,
-        first: &mut [u8],
-    );
+    fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]);
 
     /// Applies the listener's reloaded settings.
     fn reload(&self, _settings: &Settings, _rules: Option<Arc<TopicRules>>) {}
 }
 
-/// Counts a new connection and numbers it. `None` if the node is at its `connections_max`, or if
-/// `limit_reached` holds a limit of the listener.
-pub(crate) fn admit(
-    node: &Node,
-    limit_reached: Option<usize>,
-    peer: SocketAddr,
-) -> Option<ConnectionId> {
-    let number = node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1;
-    let of_node =
-        || Some(node.settings.connections_max).filter(|max| node.links.lock().len() >= *max);
-    let Some(limit) = limit_reached.or_else(of_node) else {
-        return Some(ConnectionId(number));
-    };
-    let refused = node.connections_refused.fetch_add(1, Ordering::Relaxed);
-    if refused.is_multiple_of(REFUSALS_PER_LOG_LINE) {
-        log::warn(
-            "connection refused: connections_max is reached; raise it, or check for clients \
-             that leak connections",
-            &[("peer", &peer), ("connections_max", &limit)],
-        );
+/// An accepted socket, after its PROXY header and TLS handshake.
+pub struct Incoming<'a> {
+    pub node: &'a Arc<Node>,
+    pub stream: Stream,
+    pub peer: SocketAddr,
+}
+
+impl Incoming<'_> {
+    /// Counts and registers the connection. `None` if the node is at its `connections_max`, or if
+    /// `limit_reached` holds a limit of the listener.
+    pub(crate) fn admit<R>(
+        self,
+        protocol: Protocol,
+        outbound: Outbound,
+        limit_reached: Option<usize>,
+    ) -> Option<ConnectionState<R>> {
+        let Self { node, stream, peer } = self;
+        let number = node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1;
+        let max = node.settings.connections_max;
+        let of_node = || (node.links.lock().len() >= max).then_some(max);
+        let Some(limit) = limit_reached.or_else(of_node) else {
+            let (reader, writer) = stream.into_split();
+            let link = Link::new((ConnectionId(number), peer, protocol), writer, outbound);
+            return Some(ConnectionState::new(node, link, reader));
+        };
+        let refused = node.connections_refused.fetch_add(1, Ordering::Relaxed);
+        if refused.is_multiple_of(REFUSALS_PER_LOG_LINE) {
+            log::warn(
+                "connection refused: connections_max is reached; raise it, or check for clients \
+                 that leak connections",
+                &[("peer", &peer), ("connections_max", &limit)],
+            );
+        }
+        None
     }
-    None
 }
 
 const REFUSALS_PER_LOG_LINE: u64 = 1000;

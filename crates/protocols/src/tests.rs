@@ -12,7 +12,7 @@ use menzil_node::startup::Startup;
 use tokio::net::TcpListener;
 
 use crate::connection::isolation::planted::{IN_READ, IN_SESSION, Planted};
-use crate::service_for;
+use crate::{Incoming, service_for};
 
 struct Client(TcpStream);
 
@@ -109,7 +109,8 @@ fn a_panic_on_one_connection_ends_only_that_connection() {
                 Ok(accepted) = sockets[0].accept() => (&services[0], accepted),
                 Ok(accepted) = sockets[1].accept() => (&services[1], accepted),
             };
-            Arc::clone(service).accept(&node, Stream::Plain(socket), peer, &mut []);
+            let (node, stream) = (&node, Stream::Plain(socket));
+            Arc::clone(service).accept(Incoming { node, stream, peer }, &mut []);
         }
     });
 

@@ -11,8 +11,8 @@ use menzil_base::config::Listener;
 use menzil_base::log;
 use menzil_base::transport::Stream;
 use menzil_node::driver::Node;
-use menzil_protocols::Service;
 use menzil_protocols::preamble::Preamble;
+use menzil_protocols::{Incoming, Service};
 use tokio::net::{TcpListener, TcpStream};
 
 /// Where the connections of one listener go.
@@ -139,7 +139,8 @@ impl Acceptor {
 
     fn start_messaging(&self, stream: Stream, peer: SocketAddr, first: &mut [u8]) {
         if let Some(service) = self.messaging.clone() {
-            service.accept(&self.node, stream, peer, first);
+            let node = &self.node;
+            service.accept(Incoming { node, stream, peer }, first);
         }
     }
 }

@@ -3,6 +3,7 @@
 //! Validation of settings, binding, the ready line, health checks, statistics, login counters and
 //! metric labels all follow this table.
 
+use self::Protocol::{Amqp, Http, Metrics, Mqtt, MqttWs};
 use super::{Address, Settings};
 
 /// What a listener serves, or what a client connects or logs in with.
@@ -46,26 +47,16 @@ pub(super) struct BuiltIn {
 /// In the order in which they start to accept connections.
 #[rustfmt::skip]
 pub(super) const LISTENERS: &[BuiltIn] = &[
-    BuiltIn { setting: "amqp", protocol: Protocol::Amqp, is_tls: false, has_flag: true,
-        address: |settings| &settings.amqp },
-    BuiltIn { setting: "amqp_tls", protocol: Protocol::Amqp, is_tls: true, has_flag: false,
-        address: |settings| &settings.amqp_tls },
-    BuiltIn { setting: "metrics", protocol: Protocol::Metrics, is_tls: false, has_flag: true,
-        address: |settings| &settings.metrics },
-    BuiltIn { setting: "metrics_tls", protocol: Protocol::Metrics, is_tls: true, has_flag: false,
-        address: |settings| &settings.metrics_tls },
-    BuiltIn { setting: "mqtt", protocol: Protocol::Mqtt, is_tls: false, has_flag: true,
-        address: |settings| &settings.mqtt },
-    BuiltIn { setting: "mqtt_ws", protocol: Protocol::MqttWs, is_tls: false, has_flag: true,
-        address: |settings| &settings.mqtt_ws },
-    BuiltIn { setting: "http", protocol: Protocol::Http, is_tls: false, has_flag: true,
-        address: |settings| &settings.http },
-    BuiltIn { setting: "mqtt_tls", protocol: Protocol::Mqtt, is_tls: true, has_flag: false,
-        address: |settings| &settings.mqtt_tls },
-    BuiltIn { setting: "mqtt_wss", protocol: Protocol::MqttWs, is_tls: true, has_flag: false,
-        address: |settings| &settings.mqtt_wss },
-    BuiltIn { setting: "http_tls", protocol: Protocol::Http, is_tls: true, has_flag: false,
-        address: |settings| &settings.http_tls },
+    BuiltIn { setting: "amqp", protocol: Amqp, is_tls: false, has_flag: true, address: |s| &s.amqp },
+    BuiltIn { setting: "amqp_tls", protocol: Amqp, is_tls: true, has_flag: false, address: |s| &s.amqp_tls },
+    BuiltIn { setting: "metrics", protocol: Metrics, is_tls: false, has_flag: true, address: |s| &s.metrics },
+    BuiltIn { setting: "metrics_tls", protocol: Metrics, is_tls: true, has_flag: false, address: |s| &s.metrics_tls },
+    BuiltIn { setting: "mqtt", protocol: Mqtt, is_tls: false, has_flag: true, address: |s| &s.mqtt },
+    BuiltIn { setting: "mqtt_ws", protocol: MqttWs, is_tls: false, has_flag: true, address: |s| &s.mqtt_ws },
+    BuiltIn { setting: "http", protocol: Http, is_tls: false, has_flag: true, address: |s| &s.http },
+    BuiltIn { setting: "mqtt_tls", protocol: Mqtt, is_tls: true, has_flag: false, address: |s| &s.mqtt_tls },
+    BuiltIn { setting: "mqtt_wss", protocol: MqttWs, is_tls: true, has_flag: false, address: |s| &s.mqtt_wss },
+    BuiltIn { setting: "http_tls", protocol: Http, is_tls: true, has_flag: false, address: |s| &s.http_tls },
 ];
 
 impl Protocol {

@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 
 use menzil_base::combiner::Combiner;
 use menzil_base::config::Protocol;
+use menzil_base::log::Field;
 use menzil_base::tls::{Certificate, Details, Records};
 use menzil_base::transport::Writer;
 use menzil_base::websocket::{Frames, Saying};
@@ -146,6 +147,12 @@ impl Link {
             bytes_in: AtomicU64::new(0),
             bytes_out: AtomicU64::new(0),
         }
+    }
+
+    /// The log fields that identify the connection, followed by `more`.
+    pub fn fields<'a>(&'a self, more: &[Field<'a>]) -> Vec<Field<'a>> {
+        let own: [Field<'_>; 2] = [("connection", &self.id), ("peer", &self.peer)];
+        [&own, more].concat()
     }
 
     pub fn outbound(&self) -> MutexGuard<'_, Outbound> {

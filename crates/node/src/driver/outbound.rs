@@ -39,7 +39,7 @@ impl Outbound {
     }
 
     pub(crate) fn handle(&mut self, effect: Effect) {
-        each!(self, outbound => outbound.handle(effect))
+        each!(self, outbound => outbound.handle(effect));
     }
 
     #[inline]
@@ -70,12 +70,12 @@ impl Outbound {
 
     /// The journal has committed up to `index`.
     pub(crate) fn committed(&mut self, index: u64) {
-        each!(self, outbound => outbound.committed(index))
+        each!(self, outbound => outbound.committed(index));
     }
 
     /// Encodes what is due.
     pub(crate) fn flush(&mut self) {
-        each!(self, outbound => outbound.flush())
+        each!(self, outbound => outbound.flush());
     }
 
     /// The journal index that the oldest waiting output needs.
@@ -106,12 +106,12 @@ impl Outbound {
 
     /// Moves encoded bytes to `sending`, if that is empty.
     pub(crate) fn hand_over(&mut self, sending: &mut Sending) {
-        each!(self, outbound => outbound.hand_over(sending))
+        each!(self, outbound => outbound.hand_over(sending));
     }
 
     /// Records a write to the socket.
     pub(crate) fn has_sent(&mut self, now_ms: u64) {
-        each!(self, outbound => outbound.has_sent(now_ms))
+        each!(self, outbound => outbound.has_sent(now_ms));
     }
 
     /// Bytes that are encoded and not handed over.

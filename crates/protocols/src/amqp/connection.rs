@@ -2,7 +2,6 @@
 
 mod authorization;
 
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,23 +9,21 @@ use std::sync::atomic::Ordering;
 use menzil_amqp::{
     Action, AuthError, CloseReason, Code, Inbound, Outgoing, SessionConfig, Sink as _, Violation,
 };
-use menzil_base::config::Protocol;
 use menzil_base::entropy::entropy;
 use menzil_base::log;
 use menzil_base::login::LoginRefused;
-use menzil_base::transport::Stream;
 use menzil_core::Command;
-use menzil_model::{ConnectionId, Escaped, Name, text_of};
+use menzil_model::{Escaped, Name, text_of};
 use menzil_node::access::Guard;
 use menzil_node::driver::Node;
-use menzil_node::driver::link::{Link, Refused};
-use menzil_node::driver::outbound::Outbound;
+use menzil_node::driver::link::Refused;
 use menzil_node::maintenance;
 
 use crate::amqp::executor::{AuthRequest, Executor};
 use crate::amqp::sasl::{self, Response};
 use crate::connection::{
-    self, CloseCause, ConnectionState, End, Handler, LazyBatch, ServerClose, isolation,
+    self, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, ServerClose, await_login,
+    isolation,
 };
 
 use authorization::Authorization;
@@ -37,7 +34,7 @@ pub(super) struct Connection {
     state: ConnectionState<CloseReason>,
     inbound: Inbound,
     user: Name,
-    authorization: Authorization,
+    access: Authorization,
     /// Actions that were decoded but not executed yet, in order.
     actions: Vec<Action>,
     auth_request: Option<AuthRequest>,
@@ -56,7 +53,7 @@ impl Handler for Connection {
     }
 
     fn guard(&mut self) -> Option<&mut Guard> {
-        self.authorization.guard.as_deref_mut()
+        self.access.guard.as_deref_mut()
     }
 
     fn wants_input(&self) -> bool {
@@ -114,10 +111,6 @@ impl Handler for Connection {
         // Continue with the input that the session buffered meanwhile.
         self.review_permissions();
         self.decode(&[]);
-    }
-
-    fn restart_handshake_timer(&mut self, now_ms: u64) {
-        self.inbound.restart_handshake_timer(now_ms);
     }
 
     fn review_permissions(&mut self) {
@@ -179,13 +172,13 @@ impl Handler for Connection {
         let all = [
             self.inbound.deadline(),
             heartbeat,
-            self.authorization.expires_at_ms,
+            self.access.expires_at_ms,
         ];
         all.into_iter().flatten().min()
     }
 
     fn on_timer(&mut self, now_ms: u64) {
-        let expires_at_ms = self.authorization.expires_at_ms;
+        let expires_at_ms = self.access.expires_at_ms;
         if expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
             self.review();
         }
@@ -220,80 +213,20 @@ impl Handler for Connection {
     }
 
     fn log_end(&self, end: &End<CloseReason>) {
-        let (level, why): (fn(&str, &[log::Field<'_>]), String) = match end {
-            End::Closed(CloseReason::Closed) => (log::debug, "closed by the client".to_owned()),
-            // Refused logins have their own, rate-limited line.
-            End::Closed(CloseReason::Refused(violation))
-                if matches!(violation.code, Code::AccessRefused | Code::ConnectionForced) =>
-            {
-                (log::debug, describe("login refused", violation))
-            }
-            End::Closed(CloseReason::Refused(violation)) => {
-                (log::info, describe("handshake refused", violation))
-            }
-            End::Closed(CloseReason::Violated(violation))
-                if violation.code == Code::ConnectionForced =>
-            {
-                (log::info, describe("closed by the server", violation))
-            }
-            End::Closed(CloseReason::Violated(violation)) => {
-                (log::info, describe("protocol violation", violation))
-            }
-            End::Closed(CloseReason::ProtocolHeader(header)) => {
-                (log::info, describe_header(*header))
-            }
-            End::Closed(CloseReason::HandshakeTimeout) => {
-                (log::info, "handshake timed out".to_owned())
-            }
-            End::Closed(CloseReason::HeartbeatTimeout) => {
-                (log::info, "missed two heartbeats".to_owned())
-            }
-            End::Closed(CloseReason::CoreRefused) => {
-                (log::info, "a request caused a connection error".to_owned())
-            }
-            End::Closed(CloseReason::Forced) if *self.state.node.stopping.borrow() => {
-                (log::info, "the server is shutting down".to_owned())
-            }
-            End::Closed(CloseReason::Forced) if self.state.node.maintenance.is_draining() => {
-                (log::info, "the node is in maintenance mode".to_owned())
-            }
-            End::Closed(CloseReason::Forced) => (log::info, "closed by the server".to_owned()),
-            End::Closed(CloseReason::Ahead) => (
-                log::info,
-                "the client sent too much data without waiting for a reply".to_owned(),
-            ),
-            End::Aborted(why) | End::Transport(why) => (log::debug, why.clone()),
-        };
-        level(
-            "disconnected",
-            &[
-                ("connection", &self.state.link.id),
-                ("peer", &self.state.link.peer),
-                ("user", &self.user),
-                ("why", &why),
-            ],
-        );
+        let describe = |reason: &_| describe_close(&self.state.node, reason);
+        self.state.log_end(end, describe, &[("user", &self.user)]);
     }
 }
 
 impl Connection {
-    pub(super) fn new(
-        node: &Arc<Node>,
-        config: &Arc<SessionConfig>,
-        id: ConnectionId,
-        stream: Stream,
-        peer: SocketAddr,
-    ) -> Self {
-        let (reader, socket) = stream.into_split();
-        let now_ms = node.clock.now_ms();
-        let outbound = Outbound::Amqp(menzil_amqp::Outbound::new(now_ms));
-        let link = Link::new((id, peer, Protocol::Amqp), socket, outbound);
-        let config = sasl::session_config(node, config, &link);
+    pub(super) fn new(state: ConnectionState<CloseReason>, config: &Arc<SessionConfig>) -> Self {
+        let config = sasl::session_config(&state.node, config, &state.link);
+        let config = with_cluster_name(&state.node, config);
         Self {
-            state: ConnectionState::new(node, link, reader),
-            inbound: Inbound::new(with_cluster_name(node, config), id, now_ms),
+            inbound: Inbound::new(config, state.link.id, state.now_ms()),
+            state,
             user: Name::empty(),
-            authorization: Authorization::default(),
+            access: Authorization::default(),
             actions: Vec::new(),
             auth_request: None,
             is_closing: false,
@@ -347,18 +280,12 @@ impl Connection {
 
     /// Runs `work` with an executor for its actions, then flushes the affected connections.
     fn in_batch(&mut self, work: impl FnOnce(&mut Inbound, &mut Executor<'_>)) {
-        let ConnectionState {
-            node,
-            link,
-            touched,
-            slot,
-            ..
-        } = &mut self.state;
-        let batch = LazyBatch::new(node, link, std::mem::take(touched));
-        let mut executor = Executor::new(batch, slot, self.authorization.guard.as_deref_mut());
-        let survived = isolation::survives(link, || work(&mut self.inbound, &mut executor));
-        let done = executor.finish(touched);
-        node.flush(touched);
+        let state = &mut self.state;
+        let batch = LazyBatch::new(&state.node, &state.link, &mut state.touched);
+        let mut executor = Executor::new(batch, &mut state.slot, self.access.guard.as_deref_mut());
+        let survived = isolation::survives(&state.link, || work(&mut self.inbound, &mut executor));
+        let done = executor.finish();
+        state.node.flush(&mut state.touched);
         if !survived {
             return self.abandon();
         }
@@ -424,22 +351,14 @@ impl Connection {
         let node = Arc::clone(&self.state.node);
         let link = Arc::clone(&self.state.link);
         let user = &response.user(&node, &link);
-        let (is_renewal, login) = (
-            link.identity().is_some(),
-            pin!(response.check(&node, &link)),
-        );
-        let verdict = connection::await_login(self, is_renewal, login).await?;
+        let login = pin!(response.check(&node, &link));
+        let restart = |this: &mut Self, now_ms| this.inbound.restart_handshake_timer(now_ms);
+        let verdict = await_login(self, restart, link.identity().is_some(), login).await?;
         self.user = Name::cut(user);
         if let Err(refused) = verdict {
-            node.logins.log_refusal(
-                node.clock.uptime_ms(),
-                &[
-                    ("connection", &self.state.link.id),
-                    ("peer", &self.state.link.peer),
-                    ("user", &Escaped(user)),
-                    ("why", &refused.advice()),
-                ],
-            );
+            let (user, why) = (Escaped(user), refused.advice());
+            let fields = link.fields(&[("user", &user), ("why", &why)]);
+            node.logins.log_refusal(node.clock.uptime_ms(), &fields);
         }
         Some(verdict.map(|identity| {
             self.user = identity.name.clone();
@@ -450,10 +369,8 @@ impl Connection {
 }
 
 fn forced(text: &str) -> End<CloseReason> {
-    End::Closed(CloseReason::Violated(Violation::new(
-        Code::ConnectionForced,
-        text,
-    )))
+    let violation = Violation::new(Code::ConnectionForced, text);
+    End::Closed(CloseReason::Violated(violation))
 }
 
 /// Whether the action ends the connection.
@@ -473,6 +390,32 @@ fn with_cluster_name(node: &Node, mut config: Arc<SessionConfig>) -> Arc<Session
             .clone_into(&mut Arc::make_mut(&mut config).cluster_name);
     }
     config
+}
+
+fn describe_close(node: &Node, reason: &CloseReason) -> (Logger, String) {
+    let why = match reason {
+        CloseReason::Closed => return (log::debug, "closed by the client".to_owned()),
+        // Refused logins have their own, rate-limited line.
+        CloseReason::Refused(violation)
+            if matches!(violation.code, Code::AccessRefused | Code::ConnectionForced) =>
+        {
+            return (log::debug, describe("login refused", violation));
+        }
+        CloseReason::Refused(violation) => &describe("handshake refused", violation),
+        CloseReason::Violated(violation) if violation.code == Code::ConnectionForced => {
+            &describe("closed by the server", violation)
+        }
+        CloseReason::Violated(violation) => &describe("protocol violation", violation),
+        CloseReason::ProtocolHeader(header) => &describe_header(*header),
+        CloseReason::HandshakeTimeout => "handshake timed out",
+        CloseReason::HeartbeatTimeout => "missed two heartbeats",
+        CloseReason::CoreRefused => "a request caused a connection error",
+        CloseReason::Forced if *node.stopping.borrow() => "the server is shutting down",
+        CloseReason::Forced if node.maintenance.is_draining() => "the node is in maintenance mode",
+        CloseReason::Forced => "closed by the server",
+        CloseReason::Ahead => "the client sent too much data without waiting for a reply",
+    };
+    (log::info, why.to_owned())
 }
 
 /// A violation with the reply text that the client received.

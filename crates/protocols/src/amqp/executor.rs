@@ -8,7 +8,7 @@ use menzil_core::{ChannelKey, Command, PublishRef, Refusal, Request, Shard, Subj
 use menzil_model::{DeliveryTag, Name, text_of};
 use menzil_node::access::Guard;
 use menzil_node::driver::link::Link;
-use menzil_node::driver::shard_driver::{Batch, Touched};
+use menzil_node::driver::shard_driver::Batch;
 use menzil_node::slot::ConnectionSlot;
 
 use crate::amqp::connection::log_refusal;
@@ -72,10 +72,10 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// Unlocks the shard, and stores the links to flush in `touched`.
-    pub(crate) fn finish(self, touched: &mut Touched) -> Done {
+    /// Unlocks the shard.
+    pub(crate) fn finish(self) -> Done {
         let link = self.batch.link;
-        *touched = self.batch.finish();
+        self.batch.finish();
         for refusal in &self.denied {
             log_denial(link, refusal);
         }

@@ -9,6 +9,7 @@ use menzil_base::login::{Attempt, LoginRefused};
 use menzil_node::access::{Ask, Identity};
 use menzil_node::driver::Node;
 use menzil_node::driver::link::Link;
+use menzil_node::login::{login, login_proved};
 
 /// The credentials from `connection.start-ok` or `connection.update-secret`.
 #[derive(Debug)]
@@ -45,28 +46,19 @@ impl Response {
                 Secret::new(GUEST)
             }
             Mechanism::Anonymous => {
-                return menzil_node::login::login_proved(node, user, from, protocol).await;
+                return login_proved(node, user, from, protocol).await;
             }
             Mechanism::External => {
-                return menzil_node::login::login_proved(
-                    node,
-                    &certified(node, link)?,
-                    from,
-                    protocol,
-                )
-                .await;
+                return login_proved(node, &certified(node, link)?, from, protocol).await;
             }
         };
-        let identity = menzil_node::login::login(
-            node,
-            Attempt {
-                user,
-                password,
-                from,
-                protocol,
-            },
-        )
-        .await?;
+        let attempt = Attempt {
+            user,
+            password,
+            from,
+            protocol,
+        };
+        let identity = login(node, attempt).await?;
         if link
             .identity()
             .is_some_and(|before| before.name != identity.name)

@@ -16,12 +16,12 @@ pub(crate) struct LazyBatch<'a> {
     pub(crate) link: &'a Arc<Link>,
     /// `Some` while the shard is locked.
     pub(crate) locked: Option<Batch<'a>>,
-    touched: Touched,
+    touched: &'a mut Touched,
     has_output: bool,
 }
 
 impl<'a> LazyBatch<'a> {
-    pub(crate) fn new(node: &'a Node, link: &'a Arc<Link>, touched: Touched) -> Self {
+    pub(crate) fn new(node: &'a Node, link: &'a Arc<Link>, touched: &'a mut Touched) -> Self {
         Self {
             node,
             link,
@@ -35,7 +35,7 @@ impl<'a> LazyBatch<'a> {
     /// is open.
     #[inline]
     pub(crate) fn lock(&mut self) -> Option<(&mut Batch<'a>, &mut Touched)> {
-        let touched = &mut self.touched;
+        let touched = &mut *self.touched;
         if self.locked.is_none() {
             let mut batch = self.link.shard()?.batch_of(self.node, self.link);
             batch.give_back(self.link, touched);
@@ -50,7 +50,7 @@ impl<'a> LazyBatch<'a> {
         work: impl FnOnce(&mut Outbound) -> Option<T>,
     ) -> Option<T> {
         match &mut self.locked {
-            Some(batch) => work(batch.outbound(self.link, &mut self.touched)?),
+            Some(batch) => work(batch.outbound(self.link, self.touched)?),
             None => work(&mut self.link.outbound()),
         }
     }
@@ -61,12 +61,11 @@ impl<'a> LazyBatch<'a> {
         self.outbound(work);
     }
 
-    /// Unlocks the shard. Returns the links to flush.
-    pub(crate) fn finish(mut self) -> Touched {
+    /// Unlocks the shard. The caller then flushes `touched`.
+    pub(crate) fn finish(self) {
         drop(self.locked);
         if self.has_output && self.link.touch() {
             self.touched.push(Arc::clone(self.link));
         }
-        self.touched
     }
 }

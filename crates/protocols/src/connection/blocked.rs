@@ -90,7 +90,7 @@ impl BlockedState {
                 let _ = probe(socket);
                 Self::Blocked { check_at_ms }
             }
-            Self::Blocked { .. } if has_ended(socket) => Self::Left {
+            Self::Blocked { .. } if has_peer_closed(socket) => Self::Left {
                 until_ms: now_ms + node.settings.blocked_linger_seconds * 1000,
             },
             Self::Blocked { .. } => Self::Blocked { check_at_ms },
@@ -117,16 +117,16 @@ pub(super) fn report(node: &Node, link: &Link) {
         log::warn(
             "a publisher's connection ended while an alarm blocked it; its unconfirmed messages \
              may be lost",
-            &[("connection", &link.id), ("peer", &link.peer)],
+            &link.fields(&[]),
         );
     }
 }
 
 /// Whether a close or a reset has arrived, even behind unread bytes.
-fn has_ended(socket: &TcpStream) -> bool {
+pub(super) fn has_peer_closed(socket: &TcpStream) -> bool {
     let ready = pin!(socket.ready(Interest::READABLE));
     match ready.poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(ready) => ready.is_ok_and(Ready::is_read_closed),
+        Poll::Ready(ready) => ready.map_or(true, Ready::is_read_closed),
         Poll::Pending => false,
     }
 }

@@ -21,7 +21,7 @@ pub(crate) fn survives(link: &Link, work: impl FnOnce()) -> bool {
         planted::panic_if_planted(&planted::IN_SESSION, link);
     }));
     if outcome.is_err() {
-        log::error(CLOSED, &[("connection", &link.id), ("peer", &link.peer)]);
+        log::error(CLOSED, &link.fields(&[]));
     }
     outcome.is_ok()
 }

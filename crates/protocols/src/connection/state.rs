@@ -2,10 +2,10 @@
 
 use std::cell::RefCell;
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use menzil_base::log;
@@ -18,11 +18,13 @@ use menzil_node::driver::connection_view::{Handshake, Opened};
 use menzil_node::driver::link::Link;
 use menzil_node::driver::shard_driver::Touched;
 use menzil_node::slot::ConnectionSlot;
-use tokio::io::{AsyncRead as _, Interest, ReadBuf};
+use tokio::io::{AsyncRead as _, ReadBuf};
 use tokio::net::tcp::OwnedReadHalf;
 
-use super::End;
 use super::blocked::{self, BlockedState, CloseCause};
+#[cfg(test)]
+use super::isolation::planted;
+use super::{End, Logger};
 
 /// What every connection has. `R` is the protocol's reason for closing.
 pub(crate) struct ConnectionState<R> {
@@ -75,22 +77,20 @@ impl<R> ConnectionState<R> {
 
     /// The handshake is complete: the connection appears in listings and events.
     pub(crate) fn set_open(&self, user: Name, handshake: Handshake) {
-        if let Ok(local) = self.link.socket().local_addr() {
-            let at_ms = menzil_base::clock::system_ms();
-            let is_new = self.link.opened.get().is_none();
-            self.link.opened.get_or_init(|| {
-                Arc::new(Opened {
-                    at_ms,
-                    local,
-                    user,
-                    handshake,
-                })
-            });
-            if is_new {
-                self.node.metrics.opened.fetch_add(1, Ordering::Relaxed);
-                self.node
-                    .raise_of_connection("connection.created", &self.link);
-            }
+        let Ok(local) = self.link.socket().local_addr() else {
+            return;
+        };
+        let at_ms = menzil_base::clock::system_ms();
+        let opened = Arc::new(Opened {
+            at_ms,
+            local,
+            user,
+            handshake,
+        });
+        if self.link.opened.set(opened).is_ok() {
+            self.node.metrics.opened.fetch_add(1, Ordering::Relaxed);
+            self.node
+                .raise_of_connection("connection.created", &self.link);
         }
     }
 
@@ -119,24 +119,11 @@ impl<R> ConnectionState<R> {
             return Poll::Ready(Err(CLOSED_BY_PEER.to_owned()));
         }
         #[cfg(test)]
-        super::isolation::planted::panic_if_planted(
-            &super::isolation::planted::IN_READ,
-            &self.link,
-        );
+        planted::panic_if_planted(&planted::IN_READ, &self.link);
         self.link
             .bytes_in
             .fetch_add(count as u64, Ordering::Relaxed);
         Poll::Ready(Ok(buffer.get_mut(..count).unwrap_or_default()))
-    }
-
-    /// Whether the peer has closed its side, even if bytes are still unread.
-    pub(super) fn has_peer_closed(&self) -> bool {
-        let ready = pin!(self.reader.ready(Interest::READABLE));
-        match ready.poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(Ok(ready)) => ready.is_read_closed(),
-            Poll::Ready(Err(_)) => true,
-            Poll::Pending => false,
-        }
     }
 
     /// When alarms need the timer to fire. That frees an idle connection's buffers, which may be
@@ -203,7 +190,7 @@ impl<R> ConnectionState<R> {
                 log::warn(
                     "connection dropped: incomplete messages on this node exceed \
                      assembling_bytes_per_node",
-                    &[("connection", &self.link.id), ("peer", &self.link.peer)],
+                    &self.link.fields(&[]),
                 );
                 self.abort("not enough memory for its message");
             }
@@ -228,6 +215,22 @@ impl<R> ConnectionState<R> {
         }
         drop(batch);
         self.node.flush(&mut self.touched);
+    }
+
+    /// Logs why the connection ended. `client` are the fields that identify its client.
+    pub(crate) fn log_end(
+        &self,
+        end: &End<R>,
+        describe: impl FnOnce(&R) -> (Logger, String),
+        client: &[log::Field<'_>],
+    ) {
+        let (level, why): (Logger, _) = match end {
+            End::Closed(reason) => describe(reason),
+            End::Transport(why) | End::Aborted(why) => (log::debug, why.clone()),
+        };
+        let mut fields = self.link.fields(client);
+        fields.push(("why", &why));
+        level("disconnected", &fields);
     }
 
     /// Sends pending output, shuts down the write side and discards input for a moment. Closing a

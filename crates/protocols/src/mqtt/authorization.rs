@@ -16,9 +16,9 @@ use super::service::Reloadable;
 
 /// An authenticated client's identity, topic rules and permissions.
 pub(super) struct Authorization {
-    identity: Identity,
-    /// `None` where there are no rules.
-    topics: Option<Arc<TopicRights>>,
+    pub(super) identity: Identity,
+    /// `None` if there are no topic rules.
+    pub(super) topics: Option<Arc<TopicRights>>,
     /// `None` where its user may do everything.
     pub(super) permissions: Option<Box<Permissions>>,
 }
@@ -48,17 +48,8 @@ impl Authorization {
         }
     }
 
-    pub(super) fn identity(&self) -> &Identity {
-        &self.identity
-    }
-
     pub(super) fn user(&self) -> &Name {
         &self.identity.name
-    }
-
-    /// The topic rules, for filtering deliveries to the client.
-    pub(super) fn topics(&self) -> Option<Arc<TopicRights>> {
-        self.topics.clone()
     }
 
     pub(super) fn guard(&mut self) -> Option<&mut Guard> {
@@ -110,16 +101,10 @@ impl Authorization {
         if self.is_permitted(Right::Read, filter) != Some(true) {
             return Permission::Denied(ReasonCode::NotAuthorized);
         }
-        match self
-            .topics
-            .as_ref()
-            .and_then(|topics| topics.refusal(filter))
-        {
-            None => Permission::Granted,
-            Some(code) => {
-                Permission::Denied(ReasonCode::new(code).unwrap_or(ReasonCode::NotAuthorized))
-            }
-        }
+        let refusal = self.topics.as_ref().and_then(|all| all.refusal(filter));
+        refusal.map_or(Permission::Granted, |code| {
+            Permission::Denied(ReasonCode::new(code).unwrap_or(ReasonCode::NotAuthorized))
+        })
     }
 }
 
@@ -135,12 +120,12 @@ mod tests {
 
     #[test]
     fn clients_cannot_publish_to_sys_topics() {
-        let mut authorization = Authorization::before_login();
+        let mut access = Authorization::before_login();
         for topic in ["$SYS", "$SYS/", "$SYS/broker/uptime"] {
-            assert!(!authorization.may_publish(topic.as_bytes()), "{topic}");
+            assert!(!access.may_publish(topic.as_bytes()), "{topic}");
         }
         for topic in ["$SYSTEM", "$sys/x", "a/$SYS", "a"] {
-            assert!(authorization.may_publish(topic.as_bytes()), "{topic}");
+            assert!(access.may_publish(topic.as_bytes()), "{topic}");
         }
     }
 }

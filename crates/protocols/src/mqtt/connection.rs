@@ -2,9 +2,6 @@
 
 mod access;
 mod admission;
-mod blocked;
-
-use std::net::SocketAddr;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,21 +9,21 @@ use std::sync::atomic::Ordering;
 use menzil_base::config::Protocol;
 use menzil_base::entropy::entropy;
 use menzil_base::log;
-use menzil_base::transport::Stream;
 use menzil_base::websocket::{Came, NORMAL, Saying, WebSocket};
 use menzil_core::{Command, EndReason};
-use menzil_model::ConnectionId;
 use menzil_mqtt::codec::ReasonCode;
-use menzil_mqtt::{CloseReason, Inbound, Login, Outbound};
+use menzil_mqtt::{CloseReason, Inbound, Login};
 use menzil_node::access::Guard;
-use menzil_node::driver::link::{Link, Refused};
-use menzil_node::driver::{Node, outbound};
+use menzil_node::driver::link::Refused;
+use menzil_node::slot::takes_last_places;
 
 use super::Service;
 use super::authorization::Authorization;
 use super::executor::Executor;
 use super::login::Challenge;
-use crate::connection::{ConnectionState, End, Handler, LazyBatch, ServerClose, isolation};
+use crate::connection::{
+    self, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, ServerClose, isolation,
+};
 
 /// One MQTT connection.
 pub(super) struct Connection {
@@ -36,7 +33,7 @@ pub(super) struct Connection {
     websocket_end: Option<Box<(String, Saying)>>,
     service: Arc<Service>,
     inbound: Inbound,
-    authorization: Authorization,
+    access: Authorization,
     /// The service's reload count at the last review.
     reloads: u32,
     /// The SCRAM challenge that the client must answer.
@@ -58,7 +55,7 @@ impl Handler for Connection {
     }
 
     fn guard(&mut self) -> Option<&mut Guard> {
-        self.authorization.guard()
+        self.access.guard()
     }
 
     fn wants_input(&self) -> bool {
@@ -100,10 +97,6 @@ impl Handler for Connection {
         }
     }
 
-    fn restart_handshake_timer(&mut self, now_ms: u64) {
-        self.inbound.restart_connect_timer(now_ms);
-    }
-
     fn review_permissions(&mut self) {
         self.review();
     }
@@ -140,17 +133,13 @@ impl Handler for Connection {
         let all = [
             self.inbound.throttled_until_ms(),
             self.inbound.deadline(),
-            self.authorization.identity().expires_at_ms,
+            self.access.identity.expires_at_ms,
         ];
         all.into_iter().flatten().min()
     }
 
     fn on_timer(&mut self, now_ms: u64) {
-        if self
-            .authorization
-            .identity()
-            .has_expired(&self.state.node.clock)
-        {
+        if self.access.identity.has_expired(&self.state.node.clock) {
             self.state.link.ask_for_review();
             self.review();
         }
@@ -165,7 +154,7 @@ impl Handler for Connection {
     fn close(&mut self, cause: ServerClose<'_>) {
         match cause {
             ServerClose::Shutdown | ServerClose::Maintenance => {
-                self.redirect_or(ReasonCode::ShuttingDown)
+                self.redirect_or(ReasonCode::ShuttingDown);
             }
             ServerClose::Operator(_) => {
                 // A revoked login has the more specific reason code.
@@ -181,12 +170,12 @@ impl Handler for Connection {
         }
         self.state.release_limits();
         let connection = self.state.link.id;
-        let request = self.inbound.disconnected();
+        let command = |request| Command::Session {
+            connection,
+            request,
+        };
         self.state
-            .leave_shard(request.map(|request| Command::Session {
-                connection,
-                request,
-            }));
+            .leave_shard(self.inbound.disconnected().map(command));
         self.review_after_leaving();
     }
 
@@ -197,76 +186,27 @@ impl Handler for Connection {
     }
 
     fn log_end(&self, end: &End<CloseReason>) {
-        let (level, why): (fn(&str, &[log::Field<'_>]), String) = match end {
-            End::Closed(CloseReason::Goodbye(_)) => (log::debug, "closed by the client".to_owned()),
-            End::Closed(CloseReason::Violated(fault))
-                if fault.reason == ReasonCode::QuotaExceeded =>
-            {
-                (log::info, format!("refused: {fault}"))
-            }
-            End::Closed(CloseReason::Ended(EndReason::NoRoom)) => (
-                log::info,
-                "refused: not enough disk space for the session or will".to_owned(),
-            ),
-            End::Closed(CloseReason::Violated(fault)) => {
-                (log::info, format!("protocol violation: {fault}"))
-            }
-            End::Closed(CloseReason::Ended(EndReason::TakenOver)) => (
-                log::info,
-                "session taken over by a connection with the same client identifier".to_owned(),
-            ),
-            // Refused logins and limits have their own, rate-limited lines.
-            End::Closed(CloseReason::Refused(
-                reason @ (ReasonCode::BadCredentials
-                | ReasonCode::NotAuthorized
-                | ReasonCode::ServerBusy
-                | ReasonCode::ServerUnavailable
-                | ReasonCode::ConnectionRateExceeded),
-            )) => (log::debug, format!("refused: {reason:?}")),
-            End::Closed(reason) => (log::info, format!("{reason:?}")),
-            End::Aborted(why) | End::Transport(why) => (log::debug, why.clone()),
-        };
-        level(
-            "disconnected",
-            &[
-                ("connection", &self.state.link.id),
-                ("peer", &self.state.link.peer),
-                ("client_id", &admission::shown(self.inbound.client_id())),
-                ("user", self.authorization.user()),
-                ("why", &why),
-            ],
-        );
+        let client_id = admission::shown(self.inbound.client_id());
+        let client: [log::Field<'_>; 2] = [("client_id", &client_id), ("user", self.access.user())];
+        self.state.log_end(end, describe_close, &client);
     }
 }
 
 impl Connection {
-    pub(super) fn new(
-        node: &Arc<Node>,
-        service: &Arc<Service>,
-        id: ConnectionId,
-        stream: Stream,
-        peer: SocketAddr,
-    ) -> Self {
+    pub(super) fn new(state: ConnectionState<CloseReason>, service: Arc<Service>) -> Self {
         service.open.fetch_add(1, Ordering::Relaxed);
-        let (reader, socket) = stream.into_split();
-        let now_ms = node.clock.now_ms();
-        let outbound = outbound::Outbound::Mqtt(Outbound::new(now_ms));
-        let protocol = service.protocol;
-        let link = Link::new((id, peer, protocol), socket, outbound);
         Self {
-            state: ConnectionState::new(node, link, reader),
-            websocket: (protocol == Protocol::MqttWs).then(|| Box::new(WebSocket::new())),
+            websocket: (service.protocol == Protocol::MqttWs).then(|| Box::new(WebSocket::new())),
             websocket_end: None,
-            service: Arc::clone(service),
-            inbound: Inbound::new(Arc::clone(&service.config), id, now_ms),
-            authorization: Authorization::before_login(),
-
+            inbound: Inbound::new(Arc::clone(&service.config), state.link.id, state.now_ms()),
+            access: Authorization::before_login(),
             reloads: service.reloads(),
             challenge: None,
             login: None,
-
             has_left: false,
             denials_logged: admission::DenialsLogged::default(),
+            state,
+            service,
         }
     }
 
@@ -313,6 +253,46 @@ impl Connection {
         }
     }
 
+    /// Resumes or ends a publisher that is not being read. Returns whether it changed anything.
+    fn update_blocked(&mut self) -> bool {
+        let (state, service) = (&mut self.state, &self.service);
+        let cause = state.check_alarms(|| {
+            let open = service.open.load(Ordering::Relaxed);
+            takes_last_places(open as u64, service.connections_max as u64)
+        });
+        let is_broken = state.link.broken.load(Ordering::Acquire);
+        if is_broken {
+            // Input that has already arrived is still read, and then the stream ends.
+            let socket = state.link.socket().as_ref();
+            let _ = rustix::net::shutdown(socket, rustix::net::Shutdown::Read);
+        }
+        match cause {
+            Some(CloseCause::NearLimit) => self.disconnect(ReasonCode::ServerBusy),
+            Some(CloseCause::PeerGone) => self.skim(),
+            None if is_broken && state.is_outbox_full() => self.skim(),
+            None if self.inbound.is_blocked() && state.has_room() => {
+                self.inbound.unblock();
+                self.decode_buffered();
+            }
+            None => return false,
+        }
+        true
+    }
+
+    /// Reads the rest of the input of a peer that is gone, so that its DISCONNECT is seen.
+    fn skim(&mut self) {
+        self.state.unblock();
+        self.inbound.skim();
+        self.decode_buffered();
+    }
+
+    /// Continues with buffered input, under the current permissions.
+    fn decode_buffered(&mut self) {
+        connection::catch_up(self);
+        self.decode(&[]);
+        self.count_assembling();
+    }
+
     fn disconnect(&mut self, reason: ReasonCode) {
         let now_ms = self.state.now_ms();
         self.in_batch(|inbound, executor| inbound.close(now_ms, reason, executor));
@@ -320,23 +300,17 @@ impl Connection {
 
     /// Runs `work` with an executor for its actions, then flushes the affected connections.
     fn in_batch(&mut self, work: impl FnOnce(&mut Inbound, &mut Executor<'_>)) {
-        let ConnectionState {
-            node,
-            link,
-            touched,
-            end,
-            ..
-        } = &mut self.state;
-        let batch = LazyBatch::new(node, link, std::mem::take(touched));
-        let mut executor = Executor::new(batch, &mut self.authorization);
+        let (node, link) = (&self.state.node, &self.state.link);
+        let batch = LazyBatch::new(node, link, &mut self.state.touched);
+        let mut executor = Executor::new(batch, &mut self.access);
         self.inbound.set_alarm(node.alarms.is_past_watermark());
         if !isolation::survives(link, || work(&mut self.inbound, &mut executor)) {
             // The session's state cannot be trusted after a panic, so tell the shard from here.
             let _ = self.inbound.disconnected();
             executor.abandon();
-            *end = Some(End::Aborted("internal error".to_owned()));
+            self.state.end = Some(End::Aborted("internal error".to_owned()));
         }
-        let done = executor.finish(touched);
+        let done = executor.finish();
         if self.inbound.is_blocked() {
             node.alarms.catch(&link.flow);
         }
@@ -344,9 +318,9 @@ impl Connection {
             self.login = done.login;
         }
         if let Some(reason) = done.end {
-            *end = Some(End::Closed(reason));
+            self.state.end = Some(End::Closed(reason));
         }
-        node.flush(touched);
+        node.flush(&mut self.state.touched);
         if let Some(shard) = link.shard() {
             *shard.mqtt_received.lock() += self.inbound.take_traffic();
         }
@@ -363,4 +337,32 @@ impl Drop for Connection {
     fn drop(&mut self) {
         self.service.open.fetch_sub(1, Ordering::Relaxed);
     }
+}
+
+fn describe_close(reason: &CloseReason) -> (Logger, String) {
+    let why = match reason {
+        CloseReason::Goodbye(_) => return (log::debug, "closed by the client".to_owned()),
+        // Refused logins and limits have their own, rate-limited lines.
+        CloseReason::Refused(
+            reason @ (ReasonCode::BadCredentials
+            | ReasonCode::NotAuthorized
+            | ReasonCode::ServerBusy
+            | ReasonCode::ServerUnavailable
+            | ReasonCode::ConnectionRateExceeded),
+        ) => return (log::debug, format!("refused: {reason:?}")),
+        CloseReason::Violated(fault) if fault.reason == ReasonCode::QuotaExceeded => {
+            &format!("refused: {fault}")
+        }
+        CloseReason::Violated(fault) => &format!("protocol violation: {fault}"),
+        CloseReason::Refused(reason) => &format!("refused: {reason:?}"),
+        CloseReason::Ended(EndReason::NoRoom) => "refused: no disk space for the session or will",
+        CloseReason::Ended(EndReason::TakenOver) => "session taken over by another connection",
+        CloseReason::Ended(reason) => &format!("session ended: {reason:?}"),
+        CloseReason::Stopped(reason) => &format!("closed by the server: {reason:?}"),
+        CloseReason::ConnectTimeout => "timed out waiting for CONNECT",
+        CloseReason::KeepAliveTimeout => "keep-alive timed out",
+        CloseReason::Denied => "a publish was denied or refused",
+        CloseReason::Ahead => "the client sent too much data without waiting for a reply",
+    };
+    (log::info, why.to_owned())
 }

@@ -3,15 +3,14 @@
 use std::sync::Arc;
 
 use menzil_core::{Command, Right, SessionRequest, TopicPublish, TopicRights};
-use menzil_mqtt::{Action, CloseReason, Login, Outgoing, Permission, Sink};
-use menzil_node::driver::shard_driver::Touched;
+use menzil_mqtt::{Action, CloseReason, Login, Permission, Sink};
 
 use super::authorization::Authorization;
 use crate::connection::LazyBatch;
 
 pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
-    authorization: &'a mut Authorization,
+    access: &'a mut Authorization,
     /// The alarms were already checked for a publish of this batch.
     is_past_alarms: bool,
     done: Done,
@@ -30,10 +29,10 @@ pub(super) struct Done {
 }
 
 impl<'a> Executor<'a> {
-    pub(super) fn new(batch: LazyBatch<'a>, authorization: &'a mut Authorization) -> Self {
+    pub(super) fn new(batch: LazyBatch<'a>, access: &'a mut Authorization) -> Self {
         Self {
             batch,
-            authorization,
+            access,
             is_past_alarms: false,
             done: Done::default(),
         }
@@ -64,9 +63,9 @@ impl<'a> Executor<'a> {
         });
     }
 
-    /// Unlocks the shard, and stores the links to flush in `touched`.
-    pub(super) fn finish(self, touched: &mut Touched) -> Done {
-        *touched = self.batch.finish();
+    /// Unlocks the shard.
+    pub(super) fn finish(self) -> Done {
+        self.batch.finish();
         self.done
     }
 
@@ -76,11 +75,6 @@ impl<'a> Executor<'a> {
             .lock()
             .is_some_and(|(batch, _)| batch.shard().clears_retained(publish))
     }
-
-    fn send(&mut self, outgoing: Outgoing) {
-        self.batch
-            .send(|outbound| outbound.mqtt().map(|mqtt| mqtt.send(outgoing)));
-    }
 }
 
 impl Sink for Executor<'_> {
@@ -89,7 +83,9 @@ impl Sink for Executor<'_> {
             Action::Authenticate(login) => self.done.login = Some(login),
             Action::Request(request) => self.request(request),
             Action::Publish(publish) => self.publish(&publish.borrowed()),
-            Action::Send(outgoing) => self.send(outgoing),
+            Action::Send(outgoing) => self
+                .batch
+                .send(|out| out.mqtt().map(|mqtt| mqtt.send(outgoing))),
             Action::Denied { topic, .. } => {
                 self.done.denied += 1;
                 self.done.denied_topic = topic;
@@ -127,11 +123,11 @@ impl Sink for Executor<'_> {
     }
 
     fn may_publish(&mut self, topic: &[u8]) -> bool {
-        self.authorization.may_publish(topic)
+        self.access.may_publish(topic)
     }
 
     fn may_subscribe(&mut self, filter: &[u8]) -> Permission {
-        let permission = self.authorization.may_subscribe(filter);
+        let permission = self.access.may_subscribe(filter);
         if matches!(permission, Permission::Denied(_)) {
             self.done
                 .denied_filter
@@ -141,11 +137,11 @@ impl Sink for Executor<'_> {
     }
 
     fn can_answer(&mut self, right: Right, text: &[u8]) -> bool {
-        self.authorization.is_permitted(right, text).is_some()
+        self.access.is_permitted(right, text).is_some()
     }
 
     fn rights(&mut self) -> Option<Arc<TopicRights>> {
-        self.authorization.topics()
+        self.access.topics.clone()
     }
 
     fn answered(&mut self) -> u64 {

@@ -12,6 +12,8 @@ use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{AuthStep, Login, SCRAM_SHA_256, ScramExchange, ScramFirst};
 use menzil_node::access::{self, Identity};
 use menzil_node::driver::Node;
+use menzil_node::login::{Trial, login as password_login, login_proved};
+use menzil_node::sessions::anonymous;
 use menzil_node::users::{Stamp, Users};
 
 use super::Service;
@@ -51,8 +53,7 @@ pub(super) async fn admit(
             });
         }
         let user = certificate.user(&node.settings)?;
-        let identity =
-            menzil_node::login::login_proved(node, user.as_bytes(), from, Protocol::Mqtt).await?;
+        let identity = login_proved(node, user.as_bytes(), from, Protocol::Mqtt).await?;
         return Ok(Progress::Proved(identity, None));
     }
     if let Some(step) = &login.step {
@@ -81,10 +82,7 @@ pub(super) async fn admit(
         from,
         protocol: Protocol::Mqtt,
     };
-    Ok(Progress::Proved(
-        menzil_node::login::login(node, attempt).await?,
-        None,
-    ))
+    Ok(Progress::Proved(password_login(node, attempt).await?, None))
 }
 
 fn begin_scram(users: &Users, step: &AuthStep) -> Result<Progress, Refused> {
@@ -115,16 +113,13 @@ fn finish_scram(
     from: IpAddr,
 ) -> Result<Progress, Refused> {
     let user = exchange.user().to_vec();
-    let password = Secret::new(step.data.as_ref());
-    let trial = menzil_node::login::Trial::begin(
-        node,
-        &Attempt {
-            user: &user,
-            password,
-            from,
-            protocol: Protocol::Mqtt,
-        },
-    )?;
+    let attempt = Attempt {
+        user: &user,
+        password: Secret::new(step.data.as_ref()),
+        from,
+        protocol: Protocol::Mqtt,
+    };
+    let trial = Trial::begin(node, &attempt)?;
     let data = exchange.finish(&step.data).ok();
     let verdict = data.ok_or(LoginRefused::Credentials).and_then(|data| {
         let identity = access::known(&node.users, &user, from, Protocol::Mqtt)?;
@@ -151,10 +146,7 @@ fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Progress, R
         Anonymous::Loopback | Anonymous::Always => {
             node.logins.count(Protocol::Mqtt, true);
             let user = service.anonymous_user.clone();
-            Ok(Progress::Proved(
-                menzil_node::sessions::anonymous::identity(node, user),
-                None,
-            ))
+            Ok(Progress::Proved(anonymous::identity(node, user), None))
         }
     }
 }

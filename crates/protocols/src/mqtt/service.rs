@@ -1,23 +1,22 @@
 //! The state that the MQTT connections of one listener share.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
 use menzil_base::config::{Anonymous, Listener, MQTT_VERSIONS, Protocol, Redirect, Settings};
 use menzil_base::rate_limit::RateLimiter;
-use menzil_base::transport::Stream;
 use menzil_model::Name;
 use menzil_mqtt::codec::{Qos, ReasonCode, TextPolicy, Version};
 use menzil_mqtt::{MqttConfig, Rate};
 use menzil_node::driver::Node;
+use menzil_node::driver::outbound::Outbound;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::sessions::TopicRules;
-use menzil_node::sessions::other_exchange;
+use menzil_node::sessions::{TopicRules, other_exchange};
 use parking_lot::Mutex;
 
 use super::connection::Connection;
-use crate::{connection, service};
+use crate::connection;
+use crate::service::{self, Incoming};
 
 pub(crate) struct Service {
     /// Over TCP or over WebSocket.
@@ -57,16 +56,12 @@ pub(super) struct Reloadable {
 }
 
 impl service::Service for Service {
-    fn accept(
-        self: Arc<Self>,
-        node: &Arc<Node>,
-        stream: Stream,
-        peer: SocketAddr,
-        first: &mut [u8],
-    ) {
-        let is_full = self.open.load(Ordering::Relaxed) >= self.connections_max;
-        if let Some(id) = service::admit(node, is_full.then_some(self.connections_max), peer) {
-            connection::spawn(Connection::new(node, &self, id, stream, peer), first);
+    fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
+        let max = self.connections_max;
+        let limit_reached = (self.open.load(Ordering::Relaxed) >= max).then_some(max);
+        let outbound = Outbound::Mqtt(menzil_mqtt::Outbound::new(incoming.node.clock.now_ms()));
+        if let Some(state) = incoming.admit(self.protocol, outbound, limit_reached) {
+            connection::spawn(Connection::new(state, self), first);
         }
     }
 

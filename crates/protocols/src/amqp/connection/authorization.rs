@@ -59,14 +59,14 @@ impl Connection {
             return;
         };
         let now_ms = node.clock.now_ms();
-        self.authorization.guard = Guard::of(&identity, &shard.name, None, now_ms);
+        self.access.guard = Guard::of(&identity, &shard.name, None, now_ms);
         if let Some(why) = close_reason(node, link, &identity) {
-            self.authorization.expires_at_ms = None;
+            self.access.expires_at_ms = None;
             self.force_close(&why);
             return;
         }
-        self.authorization.expires_at_ms = identity.expires_at_ms;
-        self.authorization.is_impersonator = identity.tags_now().has(Tag::Impersonator);
+        self.access.expires_at_ms = identity.expires_at_ms;
+        self.access.is_impersonator = identity.tags_now().has(Tag::Impersonator);
         self.review_consumers();
     }
 
@@ -75,13 +75,9 @@ impl Connection {
         let Some(shard) = self.state.link.shard() else {
             return;
         };
-        let Authorization {
-            guard,
-            is_impersonator,
-            ..
-        } = &mut self.authorization;
+        let guard = &mut self.access.guard;
         shard.batch(&self.state.node).review_connection(
-            (self.state.link.id, *is_impersonator),
+            (self.state.link.id, self.access.is_impersonator),
             &mut |subject| guard.as_mut().and_then(|guard| guard.may(subject)) != Some(false),
             &mut self.state.touched,
         );
@@ -90,19 +86,13 @@ impl Connection {
 }
 
 /// The caller applies the log rate limit, and must not hold the shard.
-pub(crate) fn log_refusal(link: &Link, virtual_host: &Name, why: &str) {
+pub(crate) fn log_refusal(link: &Link, vhost: &Name, why: &str) {
     let user = link
         .identity()
         .map_or_else(Name::empty, |identity| identity.name.clone());
     log::warn(
         "access refused",
-        &[
-            ("connection", &link.id),
-            ("peer", &link.peer),
-            ("user", &user),
-            ("virtual_host", virtual_host),
-            ("why", &why),
-        ],
+        &link.fields(&[("user", &user), ("virtual_host", vhost), ("why", &why)]),
     );
 }
 

@@ -63,7 +63,7 @@ impl Connection {
         self.state.link.set_identity(identity.clone());
         self.authorize(identity);
         if let Some((permissions, topic)) = self
-            .authorization
+            .access
             .permissions
             .as_mut()
             .zip(self.inbound.will_topic())
@@ -74,7 +74,7 @@ impl Connection {
         }
         // Refuse rather than discard the session: the denial may be an error or a backend failure.
         if self.resumes_deliveries()
-            && let Some(permissions) = &mut self.authorization.permissions
+            && let Some(permissions) = &mut self.access.permissions
             && !permissions.may_consume().await
         {
             return Err(Refused {
@@ -91,7 +91,7 @@ impl Connection {
 
     /// Whether a client with limited permissions resumes a session with messages or subscriptions.
     fn resumes_deliveries(&self) -> bool {
-        let matters = self.authorization.permissions.is_some() && self.inbound.wants_to_resume();
+        let matters = self.access.permissions.is_some() && self.inbound.wants_to_resume();
         let shard = self.state.link.shard().filter(|_| matters);
         let session = shard.and_then(|shard| {
             shard.look(|shard| shard.view_session(&self.own_session(shard)?.client_id))
@@ -102,7 +102,7 @@ impl Connection {
     /// The session with its client identifier, unless another user owns it.
     fn own_session(&self, shard: &Shard) -> Option<SessionClient> {
         let client = shard.session_client(shard.session_id(self.inbound.client_id())?)?;
-        let owner = anonymous::owner_of(&self.state.node, self.authorization.identity());
+        let owner = anonymous::owner_of(&self.state.node, &self.access.identity);
         client.owner.admits(&owner).then_some(client)
     }
 
@@ -110,11 +110,7 @@ impl Connection {
     async fn prepare_session(&mut self) {
         loop {
             self.review_session(true);
-            match self
-                .authorization
-                .guard()
-                .filter(|guard| guard.has_unknown())
-            {
+            match self.access.guard().filter(|guard| guard.has_unknown()) {
                 Some(guard) => guard.look_up().await,
                 None => return,
             }
@@ -123,28 +119,18 @@ impl Connection {
 
     /// Computes the client's authorization from the current topic rules and permissions.
     pub(super) fn authorize(&mut self, identity: Identity) {
-        let (client_id, now_ms) = (
-            self.inbound.client_id().clone(),
-            self.state.node.clock.now_ms(),
-        );
+        let (client_id, now_ms) = (self.inbound.client_id().clone(), self.state.now_ms());
         let shard = self.state.link.shard();
         let guard = shard
             .and_then(|shard| Guard::of(&identity, &shard.name, Some(client_id.clone()), now_ms));
         if guard.is_some() && !identity.authority.is_at_hand() {
             self.inbound.ask_ahead();
         }
-        self.authorization = Authorization::of(identity, &client_id, &self.service.reloadable());
+        self.access = Authorization::of(identity, &client_id, &self.service.reloadable());
         let translation = self.state.node.settings.mqtt_translation.into();
-        self.authorization.permissions = guard
-            .map(|guard| {
-                Permissions::new(
-                    guard,
-                    self.service.exchange.clone(),
-                    translation,
-                    &client_id,
-                )
-            })
-            .map(Box::new);
+        let exchange = &self.service.exchange;
+        let new = |guard| Permissions::new(guard, exchange.clone(), translation, &client_id);
+        self.access.permissions = guard.map(new).map(Box::new);
     }
 
     /// Applies the permissions to the session. Whatever awaits the backend's answer is unchanged.
@@ -157,7 +143,7 @@ impl Connection {
     pub(super) fn review_after_leaving(&mut self) {
         let is_due = self.state.link.take_review() || self.service.reloads() != self.reloads;
         if is_due && self.state.link.opened.get().is_some() {
-            self.authorize(self.authorization.identity().clone());
+            self.authorize(self.access.identity.clone());
             self.review_session(false);
         }
     }
@@ -174,15 +160,15 @@ impl Connection {
         if let Some(client) = client.filter(|client| resumes || is_ours(client)) {
             let (id, touched) = (client.session, &mut self.state.touched);
             if resumes {
-                let owner = anonymous::owner_of(node, self.authorization.identity());
+                let owner = anonymous::owner_of(node, &self.access.identity);
                 batch.set_session_owner(id, &owner, touched);
             } else {
-                batch.review_rules(id, self.authorization.topics(), touched);
+                batch.review_rules(id, self.access.topics.clone(), touched);
             }
-            let authorization = &mut self.authorization;
+            let access = &mut self.access;
             batch.review_permissions(
                 id,
-                &mut |right, text| authorization.is_permitted(right, text),
+                &mut |right, text| access.is_permitted(right, text),
                 touched,
             );
         }

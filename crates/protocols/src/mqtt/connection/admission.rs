@@ -36,12 +36,8 @@ impl Connection {
         // Checked before the password, whose hashing is the main cost of a connection storm.
         let is_connect = !login.is_renewal && self.challenge.is_none();
         if is_connect && !self.service.takes_connect(self.state.now_ms()) {
-            self.refuse_by_limit(
-                login,
-                ReasonCode::ConnectionRateExceeded,
-                "mqtt_connects_per_second",
-            );
-            return;
+            let reason = ReasonCode::ConnectionRateExceeded;
+            return self.refuse_by_limit(login, reason, "mqtt_connects_per_second");
         }
         let vhost = self.virtual_host_of(login);
         let mut progress = self.check_login(login).await;
@@ -63,18 +59,12 @@ impl Connection {
                 Admission::Challenge { data }
             }
             Some(Err(Refused { reason, advice })) => {
-                let user = login.user.as_deref().unwrap_or_default();
+                let user = shown(login.user.as_deref().unwrap_or_default());
+                let client_id = shown(self.inbound.client_id());
                 let ConnectionState { node, link, .. } = &self.state;
-                node.logins.log_refusal(
-                    node.clock.uptime_ms(),
-                    &[
-                        ("connection", &link.id),
-                        ("peer", &link.peer),
-                        ("client_id", &shown(self.inbound.client_id())),
-                        ("user", &shown(user)),
-                        ("why", &advice),
-                    ],
-                );
+                let fields =
+                    link.fields(&[("client_id", &client_id), ("user", &user), ("why", &advice)]);
+                node.logins.log_refusal(node.clock.uptime_ms(), &fields);
                 Admission::Refused { reason }
             }
         };
@@ -98,8 +88,7 @@ impl Connection {
                 client: ClientInfo::Id(self.inbound.client_id().clone()),
                 channels: None,
             };
-            self.state
-                .set_open(self.authorization.user().clone(), handshake);
+            self.state.set_open(self.access.user().clone(), handshake);
         }
         self.review();
         self.decode(&[]);
@@ -109,11 +98,7 @@ impl Connection {
         let clock = self.state.node.clock;
         if self.service.may_log_denial(clock.uptime_ms()) {
             let user = login.user.as_deref().unwrap_or_default();
-            self.warn(
-                "client refused: limit reached",
-                user,
-                &[("setting", &setting)],
-            );
+            self.warn("client refused by a limit", user, &[("setting", &setting)]);
         }
         let (now_ms, refused) = (clock.now_ms(), Admission::Refused { reason });
         self.in_batch(|inbound, executor| inbound.authenticated(now_ms, refused, executor));
@@ -125,7 +110,8 @@ impl Connection {
         let (link, challenge) = (Arc::clone(&self.state.link), self.challenge.take());
         let from = (self.address(), link.certificate());
         let admitted = pin!(login::admit(&node, &service, (login, challenge), from));
-        connection::await_login(self, login.is_renewal, admitted).await
+        let restart = |this: &mut Self, now_ms| this.inbound.restart_connect_timer(now_ms);
+        connection::await_login(self, restart, login.is_renewal, admitted).await
     }
 
     /// After a reload or a change to its user, treats the client as a new login would be treated.
@@ -136,10 +122,8 @@ impl Connection {
             return;
         };
         self.reloads = reloads;
-        let (reloadable, identity) = (
-            self.service.reloadable(),
-            self.authorization.identity().clone(),
-        );
+        let reloadable = self.service.reloadable();
+        let identity = self.access.identity.clone();
         let user = identity.name.as_bytes();
         let users = &self.state.node.users;
         let holds = identity
@@ -209,12 +193,9 @@ impl Connection {
         if !self.denials_logged.publish && self.service.may_log_denial(node.clock.uptime_ms()) {
             self.denials_logged.publish = true;
             let what = "publish denied; further denials on this connection are not logged";
-            let why = self.authorization.why_not_publish(topic);
-            self.warn(
-                what,
-                self.authorization.user().as_bytes(),
-                &[("topic", &shown(topic)), ("why", &why)],
-            );
+            let why = self.access.why_not_publish(topic);
+            let user = self.access.user().as_bytes();
+            self.warn(what, user, &[("topic", &shown(topic)), ("why", &why)]);
         }
     }
 
@@ -223,26 +204,20 @@ impl Connection {
         let now_ms = self.state.node.clock.uptime_ms();
         if !self.denials_logged.subscription && self.service.may_log_denial(now_ms) {
             self.denials_logged.subscription = true;
-            let what = format!(
-                "subscription denied: the client needs {}",
-                self.authorization.lacking(Right::Read, filter)
-            );
-            self.warn(
-                &what,
-                self.authorization.user().as_bytes(),
-                &[("filter", &shown(filter))],
-            );
+            let lacking = self.access.lacking(Right::Read, filter);
+            let what = format!("subscription denied: the client needs {lacking}");
+            let user = self.access.user().as_bytes();
+            self.warn(&what, user, &[("filter", &shown(filter))]);
         }
     }
 
     fn warn(&self, what: &str, user: &[u8], more: &[log::Field<'_>]) {
-        let who: [log::Field<'_>; 4] = [
-            ("connection", &self.state.link.id),
-            ("peer", &self.state.link.peer),
-            ("client_id", &shown(self.inbound.client_id())),
-            ("user", &shown(user)),
-        ];
-        log::warn(what, &[&who, more].concat());
+        let (client_id, user) = (shown(self.inbound.client_id()), shown(user));
+        let client = self
+            .state
+            .link
+            .fields(&[("client_id", &client_id), ("user", &user)]);
+        log::warn(what, &[&client, more].concat());
     }
 }
 
@@ -259,15 +234,13 @@ pub(super) fn shown(name: &[u8]) -> Escaped<'_> {
 }
 
 fn protocol_name(version: Version, is_websocket: bool) -> &'static str {
-    let name = match version {
-        Version::V3_1 => "Web MQTT 3-1",
-        Version::V3_1_1 => "Web MQTT 3-1-1",
-        Version::V5 => "Web MQTT 5-0",
-    };
-    if is_websocket {
-        name
-    } else {
-        name.trim_start_matches("Web ")
+    match (version, is_websocket) {
+        (Version::V3_1, false) => "MQTT 3-1",
+        (Version::V3_1_1, false) => "MQTT 3-1-1",
+        (Version::V5, false) => "MQTT 5-0",
+        (Version::V3_1, true) => "Web MQTT 3-1",
+        (Version::V3_1_1, true) => "Web MQTT 3-1-1",
+        (Version::V5, true) => "Web MQTT 5-0",
     }
 }
 
