@@ -7,18 +7,18 @@
 //!
 //! [`Caller`]: caller::Caller
 
-mod absent;
 mod admin;
 mod auth;
 mod backup;
 mod bindings;
 mod body;
+mod body_memory;
 mod browser;
-mod budget;
 mod caller;
 mod catalog;
 mod change;
 mod channels;
+mod client_io;
 mod connections;
 mod consumers;
 mod control;
@@ -30,7 +30,6 @@ mod error;
 mod exchanges;
 mod explain;
 mod fields;
-mod figures;
 mod health;
 mod limits;
 mod list;
@@ -49,14 +48,15 @@ pub(crate) mod properties;
 mod query;
 mod queues;
 mod quota;
+mod read_request;
 mod reply;
 mod serve;
 mod sessions;
 mod slots;
 mod socket;
+mod statistics;
 mod stats;
-mod stream;
-mod survey;
+mod unsupported;
 mod users;
 mod verify;
 mod vhosts;
@@ -103,7 +103,7 @@ pub fn router(admin: &Admin) -> Router {
         backup::routes(),
         maintenance::routes(),
         verify::routes(),
-        absent::routes(),
+        unsupported::routes(),
         bindings::routes(),
         channels::routes(),
         connections::routes(),

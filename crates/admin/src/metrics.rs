@@ -5,12 +5,12 @@
 
 mod clients;
 mod exchanges;
-mod hosts;
 mod journal;
 mod page;
 mod process;
 mod queues;
 mod traffic;
+mod vhosts;
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ pub(crate) async fn scrape(
         let totals = node.shards.totals();
         let mut page = Page::new(&scope);
         process::write(&mut page, &node);
-        hosts::write(&mut page, &node, &totals);
+        vhosts::write(&mut page, &node, &totals);
         journal::write(&mut page, &node);
         queues::write(&mut page, &shards, &totals.traffic, node.clock.now_ms());
         exchanges::write(&mut page, &shards, &totals.traffic);

@@ -13,7 +13,7 @@ use super::change::Change;
 use super::fields::{Arguments, Rest, Short};
 use super::list::Lazy;
 use super::prelude::*;
-use super::survey::{Survey, found, text};
+use super::read_request::{ReadRequest, found, text};
 use super::{exchanges, queues};
 use crate::definitions::json_of;
 
@@ -30,14 +30,14 @@ pub(super) fn routes() -> Routes {
 
 /// Bindings of all virtual hosts.
 #[utoipa::path(get, path = "/api/bindings", tag = "bindings")]
-async fn list(survey: Survey) -> Reply {
-    listed(survey, Bindings::All).await
+async fn list(request: ReadRequest) -> Reply {
+    listed(request, Bindings::All).await
 }
 
 /// Bindings of one virtual host.
 #[utoipa::path(get, path = "/api/bindings/{vhost}", tag = "bindings")]
-async fn list_in(survey: Survey) -> Reply {
-    list(survey).await
+async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
 }
 
 /// Bindings that begin at an exchange.
@@ -46,9 +46,9 @@ async fn list_in(survey: Survey) -> Reply {
     path = "/api/exchanges/{vhost}/{name}/bindings/source",
     tag = "bindings"
 )]
-async fn from_exchange(survey: Survey, Path((_, name)): Path<(String, Short)>) -> Reply {
-    let name = exchanges::find(survey.shard()?, &name)?.definition.name;
-    listed(survey, Bindings::From(name)).await
+async fn from_exchange(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+    let name = exchanges::find(request.shard()?, &name)?.definition.name;
+    listed(request, Bindings::From(name)).await
 }
 
 /// Bindings that end at an exchange.
@@ -57,31 +57,31 @@ async fn from_exchange(survey: Survey, Path((_, name)): Path<(String, Short)>) -
     path = "/api/exchanges/{vhost}/{name}/bindings/destination",
     tag = "bindings"
 )]
-async fn to_exchange(survey: Survey, Path((_, name)): Path<(String, Short)>) -> Reply {
-    let name = exchanges::find(survey.shard()?, &name)?.definition.name;
-    listed(survey, Bindings::To(Object::Exchange(name))).await
+async fn to_exchange(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+    let name = exchanges::find(request.shard()?, &name)?.definition.name;
+    listed(request, Bindings::To(Object::Exchange(name))).await
 }
 
 /// Bindings that end at a queue.
 #[utoipa::path(get, path = "/api/queues/{vhost}/{name}/bindings", tag = "bindings")]
-async fn to_queue(survey: Survey, Path((_, name)): Path<(String, Short)>) -> Reply {
-    let name = queues::find(survey.shard()?, &name)?.definition.name;
-    listed(survey, Bindings::To(Object::Queue(name))).await
+async fn to_queue(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+    let name = queues::find(request.shard()?, &name)?.definition.name;
+    listed(request, Bindings::To(Object::Queue(name))).await
 }
 
-async fn listed(survey: Survey, which: Bindings) -> Reply {
-    survey
-        .answer(move |survey, _| answer(survey, |shard| all(shard, &which)))
+async fn listed(request: ReadRequest, which: Bindings) -> Reply {
+    request
+        .answer(move |request, _| answer(request, |shard| all(shard, &which)))
         .await
 }
 
-fn answer(survey: &Survey, of: impl Fn(&ShardDriver) -> Vec<BindingView>) -> Reply {
-    let items = survey.shards.iter().flat_map(|shard| {
+fn answer(request: &ReadRequest, of: impl Fn(&ShardDriver) -> Vec<BindingView>) -> Reply {
+    let items = request.shards.iter().flat_map(|shard| {
         of(shard)
             .into_iter()
             .map(move |one| Lazy(text(&one.source), move || json(shard, &one)))
     });
-    survey.query.list(items.collect())
+    request.query.list(items.collect())
 }
 
 /// In order, with those that the default exchange has by itself.
@@ -156,9 +156,9 @@ impl Ends {
     path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}",
     tag = "bindings"
 )]
-async fn between(survey: Survey, Path(ends): Path<Ends>) -> Reply {
-    survey
-        .answer(move |survey, _| answer(survey, |shard| ends.all(shard)))
+async fn between(request: ReadRequest, Path(ends): Path<Ends>) -> Reply {
+    request
+        .answer(move |request, _| answer(request, |shard| ends.all(shard)))
         .await
 }
 
@@ -203,10 +203,10 @@ async fn bind(change: Change, Path(ends): Path<Ends>, Body(body): Body<NewBindin
     path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}",
     tag = "bindings"
 )]
-async fn show(survey: Survey, Path(ends): Path<Ends>) -> Reply {
-    let shard = Arc::clone(survey.shard()?);
-    survey
-        .answer(move |survey, _| survey.query.one(json(&shard, &ends.find(&shard)?)))
+async fn show(request: ReadRequest, Path(ends): Path<Ends>) -> Reply {
+    let shard = Arc::clone(request.shard()?);
+    request
+        .answer(move |request, _| request.query.one(json(&shard, &ends.find(&shard)?)))
         .await
 }
 

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
 use super::Admin;
-use super::budget::Share;
+use super::body_memory::Reservation;
 use super::caller::Caller;
 use super::error::ApiError;
 
@@ -36,7 +36,7 @@ pub(super) struct Kept(Arc<OnceLock<Bytes>>);
 /// A body with its share of memory.
 struct Counted {
     bytes: Vec<u8>,
-    _share: Option<Share>,
+    _reservation: Option<Reservation>,
 }
 
 impl AsRef<[u8]> for Counted {
@@ -81,7 +81,12 @@ pub(crate) async fn read_body(
         .extensions
         .get::<Caller>()
         .ok_or_else(ApiError::login_needed)?;
-    let bytes = read_bounded(body, bytes_max, Some(Share::new(&caller.quota, bytes_max))).await?;
+    let bytes = read_bounded(
+        body,
+        bytes_max,
+        Some(Reservation::new(&caller.quota, bytes_max)),
+    )
+    .await?;
     caller.confirm(node)?;
     if let Some(Kept(kept)) = parts.extensions.get() {
         kept.get_or_init(|| bytes.clone());
@@ -89,11 +94,11 @@ pub(crate) async fn read_body(
     Ok(bytes)
 }
 
-/// A whole body: 413 where it has more bytes than that, 408 where it trickles. See [`Share`] too.
+/// A whole body: 413 where it has more bytes than that, 408 where it trickles. See [`Reservation`] too.
 pub(super) async fn read_bounded(
     mut body: axum::body::Body,
     bytes_max: usize,
-    mut share: Option<Share>,
+    mut reservation: Option<Reservation>,
 ) -> Result<Bytes, ApiError> {
     let too_large = || {
         let reason = format!("the body may have {bytes_max} bytes at most");
@@ -110,15 +115,15 @@ pub(super) async fn read_bounded(
         let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(too_slow)? else {
             return Ok(Bytes::from_owner(Counted {
                 bytes,
-                _share: share,
+                _reservation: reservation,
             }));
         };
         if let Some(data) = frame.map_err(ApiError::bad_request)?.data_ref() {
             if bytes.len() + data.len() > bytes_max {
                 return Err(too_large());
             }
-            if let Some(share) = &mut share {
-                share.grow(data)?;
+            if let Some(reservation) = &mut reservation {
+                reservation.grow(data)?;
             }
             bytes.extend_from_slice(data);
         }

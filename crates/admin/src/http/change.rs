@@ -11,7 +11,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 
 use super::Admin;
 use super::prelude::*;
-use super::survey::{found, vhost_of};
+use super::read_request::{found, vhost_of};
 
 /// Who asks, in the path's `{vhost}`.
 pub(super) struct Change {

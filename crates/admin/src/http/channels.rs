@@ -6,10 +6,10 @@ use menzil_model::{ConnectionId, Map};
 use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::views;
 
-use super::figures::Figures;
 use super::list::Lazy;
 use super::prelude::*;
-use super::survey::{Survey, extend, found, text};
+use super::read_request::{ReadRequest, extend, found, text};
+use super::statistics::Statistics;
 use super::{connections, consumers};
 use crate::history::Reading;
 
@@ -23,70 +23,70 @@ pub(super) fn routes() -> Routes {
 
 /// Channels; without the tag `monitoring`, the caller's own.
 #[utoipa::path(get, path = "/api/channels", tag = "channels")]
-async fn list(survey: Survey) -> Reply {
-    survey
-        .answer(|survey, figures| listed(survey, figures, connections::seen(survey)))
+async fn list(request: ReadRequest) -> Reply {
+    request
+        .answer(|request, stats| listed(request, stats, connections::seen(request)))
         .await
 }
 
 /// Channels of one virtual host.
 #[utoipa::path(get, path = "/api/vhosts/{vhost}/channels", tag = "channels")]
-async fn list_in(survey: Survey) -> Reply {
-    list(survey).await
+async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
 }
 
 /// Channels of one connection.
 #[utoipa::path(get, path = "/api/connections/{name}/channels", tag = "channels")]
-async fn list_of(survey: Survey, Path(name): Path<String>) -> Reply {
-    survey
-        .answer(move |survey, figures| listed(survey, figures, [connections::find(survey, &name)?]))
+async fn list_of(request: ReadRequest, Path(name): Path<String>) -> Reply {
+    request
+        .answer(move |request, stats| listed(request, stats, [connections::find(request, &name)?]))
         .await
 }
 
 /// One channel, with its consumers.
 #[utoipa::path(get, path = "/api/channels/{name}", tag = "channels")]
-async fn show(survey: Survey, Path(name): Path<String>) -> Reply {
-    survey
-        .answer(move |survey, figures| one(survey, figures, &name))
+async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
+    request
+        .answer(move |request, stats| one(request, stats, &name))
         .await
 }
 
-fn one(survey: &Survey, figures: &Figures<'_>, name: &str) -> Reply {
-    let connection = connections::find(survey, found(name.rsplit_once(' '))?.0)?;
+fn one(request: &ReadRequest, stats: &Statistics<'_>, name: &str) -> Reply {
+    let connection = connections::find(request, found(name.rsplit_once(' '))?.0)?;
     let shard = &connection.shard;
     let mut own = views::channels(shard).filter(|one| one.key.connection == connection.link.id);
     let channel = found(own.find(|one| connection.channel_name(one.key.channel) == name))?;
     let own = views::consumers(shard).filter(|one| one.channel == channel.key);
     let details: Value = own
-        .map(|one| consumers::json(&survey.node, shard, &one))
+        .map(|one| consumers::json(&request.node, shard, &one))
         .collect();
-    let mut object = json(&connection, &channel, figures);
+    let mut object = json(&connection, &channel, stats);
     extend(&mut object, json!({ "consumer_details": details }));
-    survey.query.one(object)
+    request.query.one(object)
 }
 
 fn listed(
-    survey: &Survey,
-    figures: &Figures<'_>,
+    request: &ReadRequest,
+    stats: &Statistics<'_>,
     of: impl IntoIterator<Item = ConnectionView>,
 ) -> Reply {
     let of: Map<ConnectionId, _> = of.into_iter().map(|one| (one.link.id, one)).collect();
     let mut items = Vec::new();
-    for channel in survey
+    for channel in request
         .shards
         .iter()
         .flat_map(|shard| views::channels(shard))
     {
         if let Some(connection) = of.get(&channel.key.connection) {
             let name = connection.channel_name(channel.key.channel);
-            items.push(Lazy(name, move || json(connection, &channel, figures)));
+            items.push(Lazy(name, move || json(connection, &channel, stats)));
         }
     }
     items.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-    survey.query.list(items)
+    request.query.list(items)
 }
 
-fn json(connection: &ConnectionView, channel: &ChannelView, figures: &Figures<'_>) -> Value {
+fn json(connection: &ConnectionView, channel: &ChannelView, stats: &Statistics<'_>) -> Value {
     let id = channel.key.channel;
     let (publishes, settles) = channel.uncommitted.unwrap_or_default();
     let mut object = json!({
@@ -107,6 +107,6 @@ fn json(connection: &ConnectionView, channel: &ChannelView, figures: &Figures<'_
         "messages_uncommitted": publishes,
         "acks_uncommitted": settles,
     });
-    figures.add(&mut object, Reading::of_channel(channel));
+    stats.add(&mut object, Reading::of_channel(channel));
     object
 }

@@ -10,10 +10,10 @@ use menzil_node::users::Tag;
 use menzil_node::views;
 
 use super::caller::allowed;
-use super::figures::Figures;
 use super::list::Lazy;
 use super::prelude::*;
-use super::survey::{Survey, extend, found, text};
+use super::read_request::{ReadRequest, extend, found, text};
+use super::statistics::Statistics;
 use crate::definitions::json_of;
 use crate::history::Reading;
 
@@ -27,34 +27,34 @@ pub(super) fn routes() -> Routes {
 
 /// Connections; without the tag `monitoring`, the caller's own.
 #[utoipa::path(get, path = "/api/connections", tag = "connections")]
-async fn list(survey: Survey) -> Reply {
-    survey
-        .answer(|survey, figures| listed(survey, figures, seen(survey)))
+async fn list(request: ReadRequest) -> Reply {
+    request
+        .answer(|request, stats| listed(request, stats, seen(request)))
         .await
 }
 
 /// Connections of one virtual host.
 #[utoipa::path(get, path = "/api/vhosts/{vhost}/connections", tag = "connections")]
-async fn list_in(survey: Survey) -> Reply {
-    list(survey).await
+async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
 }
 
 /// Connections of one user.
 #[utoipa::path(get, path = "/api/connections/username/{user}", tag = "connections")]
-async fn list_of_user(survey: Survey, Path(user): Path<String>) -> Reply {
-    survey
-        .answer(move |survey, figures| listed(survey, figures, of_user(survey, &user)))
+async fn list_of_user(request: ReadRequest, Path(user): Path<String>) -> Reply {
+    request
+        .answer(move |request, stats| listed(request, stats, of_user(request, &user)))
         .await
 }
 
 /// One connection.
 #[utoipa::path(get, path = "/api/connections/{name}", tag = "connections")]
-async fn show(survey: Survey, Path(name): Path<String>) -> Reply {
-    survey
-        .answer(move |survey, figures| {
-            survey
+async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
+    request
+        .answer(move |request, stats| {
+            request
                 .query
-                .one(json(survey, &find(survey, &name)?, figures))
+                .one(json(request, &find(request, &name)?, stats))
         })
         .await
 }
@@ -63,25 +63,29 @@ async fn show(survey: Survey, Path(name): Path<String>) -> Reply {
 #[utoipa::path(delete, path = "/api/connections/{name}", tag = "connections", params(
     ("X-Reason" = Option<String>, Header, description = "What a client of AMQP is told"),
 ))]
-async fn close(survey: Survey, Path(name): Path<String>, headers: HeaderMap) -> Reply {
-    survey
-        .answer(move |survey, _| {
-            let connection = find(survey, &name)?;
-            allowed(may_close(&survey.caller, &connection), NOT_OWN)?;
-            close_all(&survey.caller, [connection], &headers)
+async fn close(request: ReadRequest, Path(name): Path<String>, headers: HeaderMap) -> Reply {
+    request
+        .answer(move |request, _| {
+            let connection = find(request, &name)?;
+            allowed(may_close(&request.caller, &connection), NOT_OWN)?;
+            close_all(&request.caller, [connection], &headers)
         })
         .await
 }
 
 /// Closes the connections of one user.
 #[utoipa::path(delete, path = "/api/connections/username/{user}", tag = "connections")]
-async fn close_of_user(survey: Survey, Path(user): Path<String>, headers: HeaderMap) -> Reply {
+async fn close_of_user(
+    request: ReadRequest,
+    Path(user): Path<String>,
+    headers: HeaderMap,
+) -> Reply {
     allowed(
-        survey.caller.has(Tag::Administrator) || survey.caller.name() == user,
+        request.caller.has(Tag::Administrator) || request.caller.name() == user,
         NOT_OWN,
     )?;
-    survey
-        .answer(move |survey, _| close_all(&survey.caller, of_user(survey, &user), &headers))
+    request
+        .answer(move |request, _| close_all(&request.caller, of_user(request, &user), &headers))
         .await
 }
 
@@ -108,31 +112,31 @@ fn may_close(caller: &Caller, connection: &ConnectionView) -> bool {
     caller.has(Tag::Administrator) || caller.owns(connection)
 }
 
-pub(super) fn seen(survey: &Survey) -> impl Iterator<Item = ConnectionView> {
-    views::connections(&survey.node).filter(|one| survey.sees(one))
+pub(super) fn seen(request: &ReadRequest) -> impl Iterator<Item = ConnectionView> {
+    views::connections(&request.node).filter(|one| request.sees(one))
 }
 
-fn of_user(survey: &Survey, user: &str) -> impl Iterator<Item = ConnectionView> {
-    seen(survey).filter(|one| one.opened.user.as_bytes() == user.as_bytes())
+fn of_user(request: &ReadRequest, user: &str) -> impl Iterator<Item = ConnectionView> {
+    seen(request).filter(|one| one.opened.user.as_bytes() == user.as_bytes())
 }
 
-pub(super) fn find(survey: &Survey, name: &str) -> Result<ConnectionView, ApiError> {
+pub(super) fn find(request: &ReadRequest, name: &str) -> Result<ConnectionView, ApiError> {
     let peer = name.split(' ').next().and_then(|peer| peer.parse().ok());
-    let mut all = views::connections(&survey.node);
+    let mut all = views::connections(&request.node);
     let connection = found(all.find(|one| Some(one.link.peer) == peer && one.name() == name))?;
-    allowed(survey.sees(&connection), NOT_OWN).map(|()| connection)
+    allowed(request.sees(&connection), NOT_OWN).map(|()| connection)
 }
 
 fn listed(
-    survey: &Survey,
-    figures: &Figures<'_>,
+    request: &ReadRequest,
+    stats: &Statistics<'_>,
     all: impl Iterator<Item = ConnectionView>,
 ) -> Reply {
     let mut items: Vec<_> = all
-        .map(|one| Lazy(one.name(), move || json(survey, &one, figures)))
+        .map(|one| Lazy(one.name(), move || json(request, &one, stats)))
         .collect();
     items.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-    survey.query.list(items)
+    request.query.list(items)
 }
 
 /// What other objects say of their connection.
@@ -141,7 +145,7 @@ pub(super) fn details(connection: &ConnectionView) -> Value {
     json!({ "name": connection.name(), "peer_host": peer.ip(), "peer_port": peer.port() })
 }
 
-fn json(survey: &Survey, connection: &ConnectionView, figures: &Figures<'_>) -> Value {
+fn json(request: &ReadRequest, connection: &ConnectionView, stats: &Statistics<'_>) -> Value {
     let ConnectionView {
         link,
         shard,
@@ -151,7 +155,7 @@ fn json(survey: &Survey, connection: &ConnectionView, figures: &Figures<'_>) -> 
         "node": host::node_name(),
         "type": "network",
         "protocol": connection.protocol(),
-        "state": survey.node.alarms.state_of(&link.flow),
+        "state": request.node.alarms.state_of(&link.flow),
         "vhost": text(&shard.name),
         "user": text(&opened.user),
         "host": opened.local.ip(),
@@ -177,7 +181,7 @@ fn json(survey: &Survey, connection: &ConnectionView, figures: &Figures<'_>) -> 
     extend(&mut object, client);
     extend(&mut object, of_tls(link.tls()));
     extend(&mut object, details(connection));
-    figures.add(&mut object, Reading::of_connection(connection));
+    stats.add(&mut object, Reading::of_connection(connection));
     object
 }
 

@@ -7,7 +7,7 @@ use menzil_node::views;
 
 use super::list::Lazy;
 use super::prelude::*;
-use super::survey::{Survey, text};
+use super::read_request::{ReadRequest, text};
 use crate::definitions::json_of;
 
 pub(super) fn routes() -> Routes {
@@ -18,28 +18,28 @@ pub(super) fn routes() -> Routes {
 
 /// Consumers of all virtual hosts.
 #[utoipa::path(get, path = "/api/consumers", tag = "channels")]
-async fn list(survey: Survey) -> Reply {
-    survey.answer(|survey, _| all(survey)).await
+async fn list(request: ReadRequest) -> Reply {
+    request.answer(|request, _| all(request)).await
 }
 
 /// Consumers of one virtual host.
 #[utoipa::path(get, path = "/api/consumers/{vhost}", tag = "channels")]
-async fn list_in(survey: Survey) -> Reply {
-    list(survey).await
+async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
 }
 
-fn all(survey: &Survey) -> Reply {
+fn all(request: &ReadRequest) -> Reply {
     let mut items = Vec::new();
-    for shard in &survey.shards {
+    for shard in &request.shards {
         let mut all: Vec<_> = views::consumers(shard).collect();
         all.sort_by(|a, b| (&a.queue, &a.tag).cmp(&(&b.queue, &b.tag)));
         for one in all {
             items.push(Lazy(text(&one.tag), move || {
-                json(&survey.node, shard, &one)
+                json(&request.node, shard, &one)
             }));
         }
     }
-    survey.query.list(items)
+    request.query.list(items)
 }
 
 pub(super) fn json(node: &Node, shard: &ShardDriver, consumer: &ConsumerView) -> Value {

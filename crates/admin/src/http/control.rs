@@ -7,7 +7,7 @@ use menzil_model::Name;
 
 use super::change::existing_shard;
 use super::prelude::*;
-use super::survey::extend;
+use super::read_request::extend;
 use super::{delays, effective, explain, stats};
 use crate::definitions::{self, CONTENT_BYTES_MAX, PolicyParts};
 use crate::policies;

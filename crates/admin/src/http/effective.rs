@@ -6,7 +6,7 @@ use menzil_model::text_of;
 use super::change::{existing_shard, missing_object};
 use super::fields::Short;
 use super::prelude::*;
-use super::survey::text;
+use super::read_request::text;
 
 pub(super) fn routes() -> Routes {
     Routes::default()

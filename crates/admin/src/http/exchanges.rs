@@ -7,10 +7,10 @@ use menzil_node::views;
 
 use super::change::Change;
 use super::fields::{Arguments, Flag, Rest, Short};
-use super::figures::Figures;
 use super::list::Lazy;
 use super::prelude::*;
-use super::survey::{Survey, add_policies, found, text};
+use super::read_request::{ReadRequest, add_policies, found, text};
+use super::statistics::Statistics;
 use crate::definitions::json_of;
 use crate::history::Reading;
 
@@ -23,44 +23,44 @@ pub(super) fn routes() -> Routes {
 
 /// Exchanges of all virtual hosts.
 #[utoipa::path(get, path = "/api/exchanges", tag = "exchanges")]
-async fn list(survey: Survey) -> Reply {
-    survey.answer(all).await
+async fn list(request: ReadRequest) -> Reply {
+    request.answer(all).await
 }
 
 /// Exchanges of one virtual host.
 #[utoipa::path(get, path = "/api/exchanges/{vhost}", tag = "exchanges")]
-async fn list_in(survey: Survey) -> Reply {
-    list(survey).await
+async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
 }
 
-fn all(survey: &Survey, figures: &Figures<'_>) -> Reply {
-    let policies: Vec<_> = survey
+fn all(request: &ReadRequest, stats: &Statistics<'_>) -> Reply {
+    let policies: Vec<_> = request
         .shards
         .iter()
         .map(|one| one.look(Shard::view_policies))
         .collect();
     let mut items = Vec::new();
-    for (shard, policies) in survey.shards.iter().zip(&policies) {
+    for (shard, policies) in request.shards.iter().zip(&policies) {
         let mut all: Vec<_> = views::exchanges(shard).collect();
         all.sort_unstable_by(|a, b| a.definition.name.cmp(&b.definition.name));
         for one in all {
             items.push(Lazy(text(&one.definition.name), move || {
-                json(shard, policies, &one, figures)
+                json(shard, policies, &one, stats)
             }));
         }
     }
-    survey.query.list(items)
+    request.query.list(items)
 }
 
 /// One exchange.
 #[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges")]
-async fn show(survey: Survey, Path((_, name)): Path<(String, Short)>) -> Reply {
-    let work = move |survey: &Survey, figures: &Figures<'_>| {
-        let shard = survey.shard()?;
+async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+    let work = move |request: &ReadRequest, stats: &Statistics<'_>| {
+        let shard = request.shard()?;
         let (exchange, policies) = (find(shard, &name)?, shard.look(Shard::view_policies));
-        survey.query.one(json(shard, &policies, &exchange, figures))
+        request.query.one(json(shard, &policies, &exchange, stats))
     };
-    survey.answer(work).await
+    request.answer(work).await
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -130,7 +130,7 @@ fn json(
     shard: &ShardDriver,
     policies: &PoliciesView,
     exchange: &ExchangeView,
-    figures: &Figures<'_>,
+    stats: &Statistics<'_>,
 ) -> Value {
     let definition = &exchange.definition;
     let mut object = json!({
@@ -143,6 +143,6 @@ fn json(
         "arguments": json_of(&definition.arguments),
     });
     add_policies(&mut object, &policies.of_exchange(&definition.name));
-    figures.add(&mut object, Reading::of_exchange(shard.id, exchange));
+    stats.add(&mut object, Reading::of_exchange(shard.id, exchange));
     object
 }

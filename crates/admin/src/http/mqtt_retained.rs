@@ -8,7 +8,7 @@ use menzil_node::views;
 
 use super::change::Change;
 use super::prelude::*;
-use super::survey::Survey;
+use super::read_request::ReadRequest;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -22,9 +22,9 @@ pub(super) fn routes() -> Routes {
     ("after" = Option<String>, Query, description = "The `next` of the page before"),
     ("page_size" = Option<u64>, Query, description = "From 1 to 10000; else 1000"),
 ))]
-async fn list(_: Monitor, survey: Survey) -> Reply {
-    let after = survey.query.text("after").unwrap_or_default().to_owned();
-    list_after(Monitor, survey, Body(Cursor { after })).await
+async fn list(_: Monitor, request: ReadRequest) -> Reply {
+    let after = request.query.text("after").unwrap_or_default().to_owned();
+    list_after(Monitor, request, Body(Cursor { after })).await
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -36,9 +36,13 @@ struct Cursor {
 
 /// The same list with `after` in the body, for a topic may be longer than a URL.
 #[utoipa::path(post, path = "/api/mqtt/retained/{vhost}/page", tag = "mqtt", request_body = Cursor)]
-async fn list_after(_: Monitor, survey: Survey, Body(Cursor { after }): Body<Cursor>) -> Reply {
-    survey
-        .answer(move |survey, _| page(survey, after.as_bytes()))
+async fn list_after(
+    _: Monitor,
+    request: ReadRequest,
+    Body(Cursor { after }): Body<Cursor>,
+) -> Reply {
+    request
+        .answer(move |request, _| page(request, after.as_bytes()))
         .await
 }
 
@@ -65,8 +69,8 @@ async fn delete(_: Administrator, change: Change, query: Query) -> Reply {
     .await
 }
 
-fn page(survey: &Survey, after: &[u8]) -> Reply {
-    let query = &survey.query;
+fn page(request: &ReadRequest, after: &[u8]) -> Reply {
+    let query = &request.query;
     let filter = checked(query.text("filter").unwrap_or("#"))?;
     let size @ 1..=PAGE_SIZE_MAX = query.number("page_size")?.unwrap_or(PAGE_SIZE) else {
         return Err(ApiError::bad_request(format_args!(
@@ -74,7 +78,7 @@ fn page(survey: &Survey, after: &[u8]) -> Reply {
         )));
     };
     let (mut items, mut bytes, mut next) = (Vec::<RetainedView>::new(), 0, None);
-    for one in views::retained(survey.shard()?, filter, after) {
+    for one in views::retained(request.shard()?, filter, after) {
         if items.len() as u64 == size || bytes > PAGE_TOPIC_BYTES {
             next = items.last().map(|last| text_of(&last.topic));
             break;
@@ -82,7 +86,7 @@ fn page(survey: &Survey, after: &[u8]) -> Reply {
         bytes += one.topic.len();
         items.push(one);
     }
-    let items: Value = items.iter().map(|one| json(&survey.node, one)).collect();
+    let items: Value = items.iter().map(|one| json(&request.node, one)).collect();
     ok(&json!({ "items": items, "next": next }))
 }
 

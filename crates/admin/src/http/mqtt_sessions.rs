@@ -11,7 +11,7 @@ use menzil_node::views;
 use super::change::Change;
 use super::list::Lazy;
 use super::prelude::*;
-use super::survey::{Survey, extend, found, text};
+use super::read_request::{ReadRequest, extend, found, text};
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -22,21 +22,21 @@ pub(super) fn routes() -> Routes {
 
 /// MQTT sessions; without the tag `monitoring`, the caller's own.
 #[utoipa::path(get, path = "/api/mqtt/sessions", tag = "mqtt")]
-async fn list(survey: Survey) -> Reply {
-    survey.answer(|survey, _| all(survey)).await
+async fn list(request: ReadRequest) -> Reply {
+    request.answer(|request, _| all(request)).await
 }
 
 /// MQTT sessions of one virtual host.
 #[utoipa::path(get, path = "/api/mqtt/sessions/{vhost}", tag = "mqtt")]
-async fn list_in(survey: Survey) -> Reply {
-    list(survey).await
+async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
 }
 
 /// One session, with its subscriptions.
 #[utoipa::path(get, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt")]
-async fn show(survey: Survey, Path((_, client_id)): Path<(String, String)>) -> Reply {
-    survey
-        .answer(move |survey, _| one(survey, client_id.as_bytes()))
+async fn show(request: ReadRequest, Path((_, client_id)): Path<(String, String)>) -> Reply {
+    request
+        .answer(move |request, _| one(request, client_id.as_bytes()))
         .await
 }
 
@@ -116,24 +116,24 @@ fn reach(node: &Node, caller: &Caller, tag: Tag) -> impl Fn(&SessionSummary) -> 
     }
 }
 
-fn all(survey: &Survey) -> Reply {
-    let sees = reach(&survey.node, &survey.caller, Tag::Monitoring);
+fn all(request: &ReadRequest) -> Reply {
+    let sees = reach(&request.node, &request.caller, Tag::Monitoring);
     let mut items = Vec::new();
-    for shard in &survey.shards {
+    for shard in &request.shards {
         let seen = views::sessions(shard).filter(&sees);
         items.extend(seen.map(|one| {
             Lazy(text_of(&one.client_id), move || {
-                json(&survey.node, &shard.name, &one)
+                json(&request.node, &shard.name, &one)
             })
         }));
     }
     items.sort_by(|a, b| a.0.cmp(&b.0));
-    survey.query.list(items)
+    request.query.list(items)
 }
 
-fn one(survey: &Survey, client_id: &[u8]) -> Reply {
-    let sees = reach(&survey.node, &survey.caller, Tag::Monitoring);
-    let driver = survey.shard()?;
+fn one(request: &ReadRequest, client_id: &[u8]) -> Reply {
+    let sees = reach(&request.node, &request.caller, Tag::Monitoring);
+    let driver = request.shard()?;
     let (session, subscriptions) = found(driver.look(|shard| {
         let session = shard.view_session(client_id);
         let session = session.filter(&sees)?;
@@ -142,10 +142,10 @@ fn one(survey: &Survey, client_id: &[u8]) -> Reply {
             shard.view_subscriptions(client_id, SUBSCRIPTIONS_SHOWN)?,
         ))
     }))?;
-    let mut object = json(&survey.node, &driver.name, &session);
+    let mut object = json(&request.node, &driver.name, &session);
     let details: Value = subscriptions.iter().map(of_subscription).collect();
     extend(&mut object, json!({ "subscription_details": details }));
-    survey.query.one(object)
+    request.query.one(object)
 }
 
 fn json(node: &Node, vhost: &Name, session: &SessionSummary) -> Value {

@@ -11,9 +11,9 @@ use rustix::process::{Resource, getrlimit};
 
 use super::change::Change;
 use super::connections;
-use super::figures::Figures;
 use super::prelude::*;
-use super::survey::{Survey, extend, found};
+use super::read_request::{ReadRequest, extend, found};
+use super::statistics::Statistics;
 use crate::history::{Group, Lengths, Reading};
 
 pub(super) fn routes() -> Routes {
@@ -31,16 +31,16 @@ pub(super) fn routes() -> Routes {
 
 /// Versions, listeners, and totals of the virtual hosts that the caller sees.
 #[utoipa::path(get, path = "/api/overview", tag = "node")]
-async fn overview(survey: Survey) -> Reply {
-    survey
-        .answer(|survey, figures| survey.query.one(overview_of(survey, figures)))
+async fn overview(request: ReadRequest) -> Reply {
+    request
+        .answer(|request, stats| request.query.one(overview_of(request, stats)))
         .await
 }
 
-fn overview_of(survey: &Survey, figures: &Figures<'_>) -> Value {
-    let (node, mut readings) = (&survey.node, Vec::new());
+fn overview_of(request: &ReadRequest, stats: &Statistics<'_>) -> Value {
+    let (node, mut readings) = (&request.node, Vec::new());
     let (mut queues, mut exchanges, mut channels, mut consumers) = (0, 0, 0, 0);
-    for shard in &survey.shards {
+    for shard in &request.shards {
         let (lengths, objects) = (
             Lengths::of(views::queues(shard)),
             shard.look(Shard::summary_of_objects),
@@ -51,8 +51,8 @@ fn overview_of(survey: &Survey, figures: &Figures<'_>) -> Value {
         channels += objects.channels;
         consumers += objects.consumers;
     }
-    let mut churn = figures.sum(&readings, Group::Churn);
-    churn.extend(figures.sum(&[Reading::of_node(node)], Group::Churn));
+    let mut churn = stats.sum(&readings, Group::Churn);
+    churn.extend(stats.sum(&[Reading::of_node(node)], Group::Churn));
     let mut object = json!({
         "cluster_name": node.catalog.read().cluster_name(),
         "management_version": RABBITMQ_VERSION,
@@ -62,11 +62,11 @@ fn overview_of(survey: &Survey, figures: &Figures<'_>) -> Value {
         "is_op_policy_updating_enabled": true,
         "disable_stats": false,
         "statistics_db_event_queue": 0,
-        "message_stats": figures.sum(&readings, Group::Messages),
-        "queue_totals": figures.sum(&readings, Group::Length),
+        "message_stats": stats.sum(&readings, Group::Messages),
+        "queue_totals": stats.sum(&readings, Group::Length),
         "churn_rates": churn,
         "object_totals": {
-            "connections": connections::seen(survey).count(),
+            "connections": connections::seen(request).count(),
             "channels": channels,
             "consumers": consumers,
             "exchanges": exchanges,
@@ -74,7 +74,7 @@ fn overview_of(survey: &Survey, figures: &Figures<'_>) -> Value {
         },
     });
     extend(&mut object, product(node));
-    if survey.caller.has(Tag::Monitoring) {
+    if request.caller.has(Tag::Monitoring) {
         extend(&mut object, listeners(node));
     }
     object
@@ -115,22 +115,22 @@ async fn version(_: Caller) -> Reply {
 
 /// The one node, in a list.
 #[utoipa::path(get, path = "/api/nodes", tag = "node")]
-async fn list(_: Monitor, survey: Survey) -> Reply {
-    survey
-        .answer(|survey, figures| survey.query.list(vec![node_of(&survey.node, figures)]))
+async fn list(_: Monitor, request: ReadRequest) -> Reply {
+    request
+        .answer(|request, stats| request.query.list(vec![node_of(&request.node, stats)]))
         .await
 }
 
 /// Memory, disk, files and alarms.
 #[utoipa::path(get, path = "/api/nodes/{node}", tag = "node")]
-async fn show(_: Monitor, survey: Survey, Path(name): Path<String>) -> Reply {
-    check_node(&survey.caller, &name)?;
-    survey
-        .answer(|survey, figures| survey.query.one(node_of(&survey.node, figures)))
+async fn show(_: Monitor, request: ReadRequest, Path(name): Path<String>) -> Reply {
+    check_node(&request.caller, &name)?;
+    request
+        .answer(|request, stats| request.query.one(node_of(&request.node, stats)))
         .await
 }
 
-fn node_of(node: &Node, figures: &Figures<'_>) -> Value {
+fn node_of(node: &Node, stats: &Statistics<'_>) -> Value {
     let limits = node.alarms.reading();
     let mut object = json!({
         "name": host::node_name(),
@@ -155,15 +155,15 @@ fn node_of(node: &Node, figures: &Figures<'_>) -> Value {
         "enabled_plugins": [],
     });
     extend(&mut object, product(node));
-    figures.add(&mut object, Reading::of_node(node));
+    stats.add(&mut object, Reading::of_node(node));
     object
 }
 
 /// Bytes of memory: in all, of cached messages (`binary`) and of packed index pages (`msg_index`).
 #[utoipa::path(get, path = "/api/nodes/{node}/memory", tag = "node")]
-async fn memory(_: Monitor, survey: Survey, Path(name): Path<String>) -> Reply {
-    check_node(&survey.caller, &name)?;
-    let all: Vec<_> = survey
+async fn memory(_: Monitor, request: ReadRequest, Path(name): Path<String>) -> Reply {
+    check_node(&request.caller, &name)?;
+    let all: Vec<_> = request
         .shards
         .iter()
         .map(|one| one.look(Shard::summary_of_objects))
@@ -172,7 +172,7 @@ async fn memory(_: Monitor, survey: Survey, Path(name): Path<String>) -> Reply {
         "binary": all.iter().map(|one| one.content_bytes).sum::<u64>(),
         "msg_index": all.iter().map(|one| one.index_bytes).sum::<u64>(),
         "strategy": "rss",
-        "total": { "rss": survey.node.alarms.reading().memory_used },
+        "total": { "rss": request.node.alarms.reading().memory_used },
     }}))
 }
 
@@ -191,10 +191,10 @@ async fn rebalance(_: Administrator) -> Reply {
 
 /// Forgets the history of rates and lengths. Counters go on.
 #[utoipa::path(delete, path = "/api/reset", tag = "node")]
-async fn reset(_: Administrator, survey: Survey) -> Reply {
-    survey
-        .answer(|survey, _| {
-            survey.history.forget();
+async fn reset(_: Administrator, request: ReadRequest) -> Reply {
+    request
+        .answer(|request, _| {
+            request.history.forget();
             no_content()
         })
         .await
@@ -204,11 +204,11 @@ async fn reset(_: Administrator, survey: Survey) -> Reply {
 #[utoipa::path(delete, path = "/api/reset/{node}", tag = "node")]
 async fn reset_node(
     administrator: Administrator,
-    survey: Survey,
+    request: ReadRequest,
     Path(name): Path<String>,
 ) -> Reply {
-    check_node(&survey.caller, &name)?;
-    reset(administrator, survey).await
+    check_node(&request.caller, &name)?;
+    reset(administrator, request).await
 }
 
 /// That the caller may look at nodes, and that this is the one.

@@ -7,7 +7,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use super::change::Change;
 use super::fields::Rest;
 use super::prelude::*;
-use super::survey::{Survey, extend, found};
+use super::read_request::{ReadRequest, extend, found};
 use crate::definitions::PolicyParts;
 use crate::policies;
 
@@ -44,20 +44,20 @@ struct NewPolicy {
 
 /// Policies of all virtual hosts.
 #[utoipa::path(get, path = "/api/policies", tag = "policies")]
-async fn list(survey: Survey) -> Reply {
-    survey.answer(|survey, _| all(survey, false)).await
+async fn list(request: ReadRequest) -> Reply {
+    request.answer(|request, _| all(request, false)).await
 }
 
 /// Policies of one virtual host.
 #[utoipa::path(get, path = "/api/policies/{vhost}", tag = "policies")]
-async fn list_in(survey: Survey) -> Reply {
-    list(survey).await
+async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
 }
 
 /// One policy.
 #[utoipa::path(get, path = "/api/policies/{vhost}/{name}", tag = "policies")]
-async fn show(_: Policymaker, survey: Survey, Path((_, name)): Named) -> Reply {
-    survey.query.one(find(survey.shard()?, &name, false)?)
+async fn show(_: Policymaker, request: ReadRequest, Path((_, name)): Named) -> Reply {
+    request.query.one(find(request.shard()?, &name, false)?)
 }
 
 /// Creates or replaces a policy, and responds once it is applied.
@@ -83,20 +83,20 @@ async fn delete(_: Policymaker, change: Change, Path((_, name)): Named) -> Reply
 
 /// Operator policies of all virtual hosts.
 #[utoipa::path(get, path = "/api/operator-policies", tag = "policies")]
-async fn list_operators(survey: Survey) -> Reply {
-    survey.answer(|survey, _| all(survey, true)).await
+async fn list_operators(request: ReadRequest) -> Reply {
+    request.answer(|request, _| all(request, true)).await
 }
 
 /// Operator policies of one virtual host.
 #[utoipa::path(get, path = "/api/operator-policies/{vhost}", tag = "policies")]
-async fn list_operators_in(survey: Survey) -> Reply {
-    list_operators(survey).await
+async fn list_operators_in(request: ReadRequest) -> Reply {
+    list_operators(request).await
 }
 
 /// One operator policy.
 #[utoipa::path(get, path = "/api/operator-policies/{vhost}/{name}", tag = "policies")]
-async fn show_operators(_: Administrator, survey: Survey, Path((_, name)): Named) -> Reply {
-    survey.query.one(find(survey.shard()?, &name, true)?)
+async fn show_operators(_: Administrator, request: ReadRequest, Path((_, name)): Named) -> Reply {
+    request.query.one(find(request.shard()?, &name, true)?)
 }
 
 /// Creates or replaces an operator policy. Takes `?describe=true` as a policy does.
@@ -121,15 +121,15 @@ async fn delete_operators(_: Administrator, change: Change, Path((_, name)): Nam
     blocking(move || clear(&change, &name, true)).await
 }
 
-fn all(survey: &Survey, is_operator: bool) -> Reply {
+fn all(request: &ReadRequest, is_operator: bool) -> Reply {
     let mut items = Vec::new();
-    for shard in &survey.shards {
+    for shard in &request.shards {
         let mut all = shard.policies();
         all.retain(|one| one.is_operator == is_operator);
         all.sort_by_key(|one| one.priority);
         items.extend(all.iter().map(|one| policies::json(&shard.name, one)));
     }
-    survey.query.list(items)
+    request.query.list(items)
 }
 
 fn find(shard: &ShardDriver, name: &str, is_operator: bool) -> Result<Value, ApiError> {

@@ -11,10 +11,10 @@ use menzil_node::views;
 
 use super::change::Change;
 use super::fields::{Arguments, Flag, Rest, Short};
-use super::figures::Figures;
 use super::list::Listed;
 use super::prelude::*;
-use super::survey::{Survey, add_policies, extend, found, text};
+use super::read_request::{ReadRequest, add_policies, extend, found, text};
+use super::statistics::Statistics;
 use super::{connections, consumers};
 use crate::definitions::json_of;
 use crate::history::Reading;
@@ -30,24 +30,24 @@ pub(super) fn routes() -> Routes {
 
 /// Queues of all virtual hosts.
 #[utoipa::path(get, path = "/api/queues", tag = "queues")]
-async fn list(survey: Survey) -> Reply {
-    survey.answer(all).await
+async fn list(request: ReadRequest) -> Reply {
+    request.answer(all).await
 }
 
 /// The same as `/api/queues`.
 #[utoipa::path(get, path = "/api/queues/detailed", tag = "queues")]
-async fn list_detailed(survey: Survey) -> Reply {
-    list(survey).await
+async fn list_detailed(request: ReadRequest) -> Reply {
+    list(request).await
 }
 
 /// Queues of one virtual host.
 #[utoipa::path(get, path = "/api/queues/{vhost}", tag = "queues")]
-async fn list_in(survey: Survey) -> Reply {
-    list(survey).await
+async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
 }
 
-fn all(survey: &Survey, figures: &Figures<'_>) -> Reply {
-    let copies: Vec<_> = survey
+fn all(request: &ReadRequest, stats: &Statistics<'_>) -> Reply {
+    let copies: Vec<_> = request
         .shards
         .iter()
         .map(|shard| Copied::of(shard))
@@ -60,7 +60,7 @@ fn all(survey: &Survey, figures: &Figures<'_>) -> Reply {
             queues,
             names,
         },
-    ) in survey.shards.iter().zip(&copies)
+    ) in request.shards.iter().zip(&copies)
     {
         let named = queues
             .iter()
@@ -74,10 +74,10 @@ fn all(survey: &Survey, figures: &Figures<'_>) -> Reply {
             shard,
             policies,
             queue,
-            figures,
+            stats,
         }));
     }
-    survey.query.list(items)
+    request.query.list(items)
 }
 
 /// The queues of a virtual host.
@@ -111,21 +111,21 @@ impl Copied {
     ("msg_rates_age" = Option<u64>, Query, description = "Seconds of history of its counters"),
     ("msg_rates_incr" = Option<u64>, Query, description = "Seconds between their samples"),
 ))]
-async fn show(survey: Survey, Path((_, name)): Path<(String, Short)>) -> Reply {
-    survey
-        .answer(move |survey, figures| one(survey, figures, &name))
+async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+    request
+        .answer(move |request, stats| one(request, stats, &name))
         .await
 }
 
-fn one(survey: &Survey, figures: &Figures<'_>, name: &Short) -> Reply {
-    let (node, shard) = (&survey.node, survey.shard()?);
+fn one(request: &ReadRequest, stats: &Statistics<'_>, name: &Short) -> Reply {
+    let (node, shard) = (&request.node, request.shard()?);
     let (queue, policies) = (&find(shard, name)?, &shard.look(Shard::view_policies));
     let mut object = Item {
         name: &text(&queue.definition.name),
         shard,
         policies,
         queue,
-        figures,
+        stats,
     }
     .json();
     let all: Vec<_> = views::consumers_of(shard, name.as_bytes()).collect();
@@ -146,7 +146,7 @@ fn one(survey: &Survey, figures: &Figures<'_>, name: &Short) -> Reply {
             json!({ "owner_pid_details": connections::details(&owner) }),
         );
     }
-    survey.query.one(object)
+    request.query.one(object)
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -244,7 +244,7 @@ struct Item<'a> {
     shard: &'a ShardDriver,
     policies: &'a PoliciesView,
     queue: &'a QueueView,
-    figures: &'a Figures<'a>,
+    stats: &'a Statistics<'a>,
 }
 
 impl Listed for Item<'_> {
@@ -260,7 +260,7 @@ impl Listed for Item<'_> {
             json!({ "effective_policy_definition": json_of(&applied.definition) }),
         );
         add_policies(&mut object, &applied);
-        self.figures
+        self.stats
             .add(&mut object, Reading::of_queue(self.shard.id, self.queue));
         object
     }
@@ -269,14 +269,14 @@ impl Listed for Item<'_> {
         match PLAIN.iter().find(|(field, _)| *field == path) {
             Some((_, of)) => Some(of(self)),
             None => self
-                .figures
+                .stats
                 .field(&Reading::of_queue(self.shard.id, self.queue), path),
         }
     }
 }
 
 fn capacity(item: &Item<'_>) -> Value {
-    item.queue.consumer_capacity(item.figures.now_ms).into()
+    item.queue.consumer_capacity(item.stats.now_ms).into()
 }
 
 type Field = (&'static str, fn(&Item<'_>) -> Value);

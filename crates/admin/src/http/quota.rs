@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-use super::budget::OF_A_USER_BYTES_MAX;
+use super::body_memory::OF_A_USER_BYTES_MAX;
 use super::slots::Slot;
 
 /// Whose requests count together.
@@ -37,7 +37,7 @@ pub(super) struct Quota {
     reads: Arc<Line>,
     /// Apart, for these wait for the disk, and one wants to look why.
     changes: Arc<Line>,
-    pub(super) surveys: Arc<Semaphore>,
+    pub(super) read_requests: Arc<Semaphore>,
     pub(super) body_bytes: Arc<Semaphore>,
 }
 
@@ -56,7 +56,7 @@ impl Quota {
             Arc::new(Self {
                 reads: Line::new(stall_max),
                 changes: Line::new(stall_max),
-                surveys: permits(1),
+                read_requests: permits(1),
                 body_bytes: permits(OF_A_USER_BYTES_MAX),
             })
         }))

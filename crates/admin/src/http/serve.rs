@@ -19,9 +19,9 @@ use tower_service::Service as _;
 
 use super::body::Kept;
 use super::browser;
+use super::client_io::ClientIo;
 use super::quota::Place;
 use super::slots::{Slot, Slots};
-use super::stream::Stream;
 
 /// Where requests come from.
 #[derive(Clone, Copy, Debug)]
@@ -59,7 +59,7 @@ impl Service {
         (peer, slot): (Peer, &Arc<Slot>),
         first: Vec<u8>,
     ) {
-        let lent = Stream::new(&mut stream, first.into(), 3 * patience(node));
+        let lent = ClientIo::new(&mut stream, first.into(), 3 * patience(node));
         self.converse(node, lent, peer, Arc::clone(slot)).await;
         // Closing with a refused body unread would take the refusal back.
         let _ = timeout(
@@ -69,7 +69,7 @@ impl Service {
         .await;
     }
 
-    async fn converse(&self, node: &Node, stream: Stream<'_>, peer: Peer, slot: Arc<Slot>) {
+    async fn converse(&self, node: &Node, stream: ClientIo<'_>, peer: Peer, slot: Arc<Slot>) {
         let router = self.router.clone();
         let service = hyper::service::service_fn(move |request| {
             answer(router.clone(), peer, Place::new(&slot), request)

@@ -8,10 +8,10 @@ use menzil_node::driver::shard_driver::ShardDriver;
 
 use super::catalog::change;
 use super::fields::{Flag, Rest};
-use super::figures::Figures;
 use super::overview::check_node;
 use super::prelude::*;
-use super::survey::Survey;
+use super::read_request::ReadRequest;
+use super::statistics::Statistics;
 use crate::definitions::export;
 
 pub(super) fn routes() -> Routes {
@@ -24,31 +24,31 @@ pub(super) fn routes() -> Routes {
 
 /// The virtual hosts that the caller may see.
 #[utoipa::path(get, path = "/api/vhosts", tag = "virtual hosts")]
-async fn list(survey: Survey) -> Reply {
-    survey
-        .answer(|survey, figures| {
-            let all = survey
+async fn list(request: ReadRequest) -> Reply {
+    request
+        .answer(|request, stats| {
+            let all = request
                 .shards
                 .iter()
-                .map(|shard| shown(&survey.node, shard, figures));
-            survey.query.list(all.collect())
+                .map(|shard| shown(&request.node, shard, stats));
+            request.query.list(all.collect())
         })
         .await
 }
 
 /// One virtual host.
 #[utoipa::path(get, path = "/api/vhosts/{vhost}", tag = "virtual hosts")]
-async fn show(_: Administrator, survey: Survey) -> Reply {
-    survey
-        .answer(|survey, figures| {
-            survey
+async fn show(_: Administrator, request: ReadRequest) -> Reply {
+    request
+        .answer(|request, stats| {
+            request
                 .query
-                .one(shown(&survey.node, survey.shard()?, figures))
+                .one(shown(&request.node, request.shard()?, stats))
         })
         .await
 }
 
-fn shown(node: &Node, shard: &ShardDriver, figures: &Figures<'_>) -> Value {
+fn shown(node: &Node, shard: &ShardDriver, stats: &Statistics<'_>) -> Value {
     let catalog = node.catalog.read();
     let vhost = catalog.vhost(shard.name.as_bytes());
     let mut object = json!({
@@ -61,7 +61,7 @@ fn shown(node: &Node, shard: &ShardDriver, figures: &Figures<'_>) -> Value {
         "tracing": vhost.tracing,
         "cluster_state": { host::node_name(): "running" },
     });
-    figures.add_of_virtual_host(&mut object, shard);
+    stats.add_of_virtual_host(&mut object, shard);
     object
 }
 

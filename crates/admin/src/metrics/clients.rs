@@ -90,7 +90,7 @@ pub(super) fn write(
         in_state("flow"),
         "Connections that wait because their queues grow or the journal is behind.",
     );
-    let [amqp, mqtt] = &super::hosts::protocols();
+    let [amqp, mqtt] = &super::vhosts::protocols();
     let of_amqp = channels
         .iter()
         .filter(|(_, channel)| channel.publishes.published > 0);

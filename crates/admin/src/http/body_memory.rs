@@ -17,7 +17,7 @@ static BYTES: Semaphore = Semaphore::const_new(TOGETHER_BYTES_MAX);
 static BYTES_OF_DEFINITIONS: Semaphore = Semaphore::const_new(TOGETHER_BYTES_MAX);
 
 /// What one body has of the budget, until it is dropped.
-pub(super) struct Share {
+pub(super) struct Reservation {
     /// Its user's part of the budget. Definitions have none: only administrators send them.
     own: Option<Arc<Semaphore>>,
     together: &'static Semaphore,
@@ -35,7 +35,7 @@ enum Within {
     Escape,
 }
 
-impl Share {
+impl Reservation {
     /// For a body that may be so long.
     pub(super) fn new(quota: &Quota, bytes_max: usize) -> Self {
         let (own, together) = if bytes_max == CONTENT_BYTES_MAX {
@@ -107,7 +107,7 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.together.add_permits(self.taken_bytes);
         if let Some(own) = &self.own {

@@ -16,7 +16,7 @@ pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
 
 /// See the module.
-pub(super) struct Stream<'s> {
+pub(super) struct ClientIo<'s> {
     inner: &'s mut dyn Duplex,
     first: Bytes,
     patience: Duration,
@@ -24,7 +24,7 @@ pub(super) struct Stream<'s> {
     stalled: Option<Pin<Box<Sleep>>>,
 }
 
-impl<'s> Stream<'s> {
+impl<'s> ClientIo<'s> {
     pub(super) fn new(inner: &'s mut dyn Duplex, first: Bytes, patience: Duration) -> Self {
         Self {
             inner,
@@ -49,7 +49,7 @@ impl<'s> Stream<'s> {
     }
 }
 
-impl AsyncRead for Stream<'_> {
+impl AsyncRead for ClientIo<'_> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -64,7 +64,7 @@ impl AsyncRead for Stream<'_> {
     }
 }
 
-impl AsyncWrite for Stream<'_> {
+impl AsyncWrite for ClientIo<'_> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

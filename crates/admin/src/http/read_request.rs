@@ -10,11 +10,11 @@ use menzil_node::users::Tag;
 use tokio::sync::Semaphore;
 
 use super::Admin;
-use super::figures::Figures;
 use super::prelude::*;
+use super::statistics::Statistics;
 
 /// Who asks, for what, and where: in the path's `{vhost}`, else in all that the caller sees.
-pub(super) struct Survey {
+pub(super) struct ReadRequest {
     pub(super) node: Arc<Node>,
     pub(super) history: Arc<crate::history::History>,
     pub(super) caller: Caller,
@@ -22,7 +22,7 @@ pub(super) struct Survey {
     pub(super) shards: Vec<Arc<ShardDriver>>,
 }
 
-impl FromRequestParts<Admin> for Survey {
+impl FromRequestParts<Admin> for ReadRequest {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
@@ -50,20 +50,22 @@ pub(super) async fn vhost_of(parts: &mut Parts) -> Result<Option<String>, ApiErr
         .find_map(|(key, value)| (key == "vhost").then_some(value)))
 }
 
-impl Survey {
+impl ReadRequest {
     /// Works the answer out when it is its turn: however many ask, few copy and sort at once.
     pub(super) async fn answer(
         self,
-        work: impl FnOnce(&Self, &Figures<'_>) -> Reply + Send + 'static,
+        work: impl FnOnce(&Self, &Statistics<'_>) -> Reply + Send + 'static,
     ) -> Reply {
         static TURNS: Semaphore = Semaphore::const_new(2);
-        let own = Arc::clone(&self.caller.quota.surveys).acquire_owned().await;
+        let own = Arc::clone(&self.caller.quota.read_requests)
+            .acquire_owned()
+            .await;
         let turn = TURNS.acquire().await;
         blocking(move || {
             let _turns = (own, turn);
             work(
                 &self,
-                &Figures::new(&self.node, &self.history, &self.query)?,
+                &Statistics::new(&self.node, &self.history, &self.query)?,
             )
         })
         .await

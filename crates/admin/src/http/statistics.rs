@@ -12,7 +12,7 @@ use crate::history::History;
 use crate::history::{Group, Key, Lengths, Reading, slope};
 
 /// How one request wants them.
-pub(super) struct Figures<'a> {
+pub(super) struct Statistics<'a> {
     history: &'a History,
     /// One moment for the whole answer.
     pub(super) now_ms: u64,
@@ -23,7 +23,7 @@ pub(super) struct Figures<'a> {
     samples_left: Cell<usize>,
 }
 
-impl<'a> Figures<'a> {
+impl<'a> Statistics<'a> {
     pub(super) fn new(node: &Node, history: &'a History, query: &Query) -> Result<Self, ApiError> {
         let mut ranges = Vec::new();
         for (group, option) in OPTIONS {
