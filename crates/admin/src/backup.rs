@@ -1,4 +1,4 @@
-//! Reads a backup off the journal, on a thread of its own, as fast as it is taken (ADR 0023).
+//! Streams a backup from the journal on a dedicated thread, at the client's pace (ADR 0023).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,7 +32,7 @@ impl Backups {
         self.is_finishing.store(true, Ordering::Release);
         let all = self.seats.acquire_many(SEATS.into());
         if tokio::time::timeout(FINISH_MAX, all).await.is_err() {
-            log::warn("a backup did not take its end in time", &[]);
+            log::warn("timed out waiting for a backup during shutdown", &[]);
         }
     }
 }
@@ -47,17 +47,19 @@ pub fn start(
 ) -> io::Result<mpsc::Receiver<Vec<u8>>> {
     let seat = Arc::clone(&backups.seats)
         .try_acquire_owned()
-        .map_err(|_| io::Error::other("four backups are under way: wait for one of them"))?;
+        .map_err(|_| {
+            io::Error::other("four backups are already running; wait for one to finish")
+        })?;
     let user = text_of(reader.name.as_bytes());
     let (mailbox, pieces) = mpsc::channel(2);
     thread::Builder::new()
         .name("backup".to_owned())
         .spawn(move || {
-            log::info("backup begun", &[("user", &user), ("follows", &follows)]);
+            log::info("backup started", &[("user", &user), ("follows", &follows)]);
             match send(&node, &backups, &reader, follows, &mailbox) {
                 Ok(()) => log::info("backup sent", &[("user", &user)]),
                 Err(why) => log::warn(
-                    "backup ended",
+                    "backup aborted",
                     &[("user", &user), ("why", &why.to_string())],
                 ),
             }
@@ -76,11 +78,13 @@ fn send(
     let post = |bytes| {
         let now = reader.renewed(&node.users, &node.clock);
         if !now.is_some_and(|now| now.tags.has(Tag::Administrator)) {
-            return Err(io::Error::other("its reader's login holds no more"));
+            return Err(io::Error::other(
+                "the client's login expired or lost the administrator tag",
+            ));
         }
         mailbox
             .blocking_send(bytes)
-            .map_err(|_| io::Error::other("its reader left or stalled"))
+            .map_err(|_| io::Error::other("the client disconnected or stopped reading"))
     };
     let mut sender = node.journal.backup()?;
     let mut round = || -> Result<(), BackupError> {
@@ -90,7 +94,7 @@ fn send(
                 Next::Last(bytes) => return Ok(post(bytes)?),
             }
         }
-        Err(io::Error::other("the server stops").into())
+        Err(io::Error::other("the server is shutting down").into())
     };
     if !follows {
         return round();

@@ -1,9 +1,9 @@
-//! What counters and lengths were: every 5 s for a minute, every minute for an hour, every 5 min
-//! for a day.
+//! Samples of counters and queue lengths: every 5 seconds for a minute, every minute for an hour
+//! and every 5 minutes for a day.
 //!
-//! Only changes are kept, so an object at rest costs next to nothing. Over `history_bytes_max` the
-//! longest series lose their oldest samples, down to the two that a rate needs; those of virtual
-//! hosts and of the node stay whole.
+//! Only changes are stored, so an idle object uses almost no memory. Above `history_bytes_max` the
+//! longest series lose their oldest samples, down to the two that a rate needs. The series of
+//! virtual hosts and of the node are never shortened.
 
 mod reading;
 mod series;

@@ -150,6 +150,6 @@ async fn other_method(method: Method) -> reply::Reply {
     Err(ApiError::new(
         StatusCode::METHOD_NOT_ALLOWED,
         "method_not_allowed",
-        "the header Allow has the methods of this path",
+        "the Allow header lists the methods that this path supports",
     ))
 }

@@ -1,5 +1,5 @@
-//! What `menzil journal repair` saves of a shard whose state is lost, and the state that the shard
-//! continues with.
+//! Exports the readable messages of a virtual host whose state `menzil journal repair` cannot
+//! recover, and builds the empty state that replaces it.
 //!
 //! Invariant: a lost catalog never grants access. It is replaced by one without users, in which
 //! `guest` is deleted.
@@ -76,7 +76,7 @@ pub fn salvage(data_dir: &Path, lost: &LostShard<'_>) -> io::Result<Salvaged> {
     let summary = format!(
         "{host} has lost its exchanges, queues, bindings, policies and sessions, and starts \
          empty; if `menzil ctl list_vhosts` does not show it, create it again. {exported} messages were exported to {} ({settled} of them are known to be \
-         settled); {incomplete} could not be, because a part of the body is gone",
+         settled); {incomplete} could not be exported because part of the body is missing",
         path.display()
     );
     Ok(Salvaged {
@@ -97,7 +97,7 @@ fn empty_catalog() -> Salvaged {
     }
     let summary = format!(
         "users, permissions, limits and parameters are lost. The users {GUEST} and {ANONYMOUS} \
-         are disabled; users of the settings file can access every virtual host. Start the \
+         are disabled; users in the configuration file can access every virtual host. Start the \
          server, then run `menzil ctl import_definitions FILE` or `menzil ctl add_user`"
     );
     Salvaged {

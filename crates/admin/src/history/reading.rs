@@ -1,4 +1,4 @@
-//! Which figures of an object have a history, by the names that RabbitMQ's API has for them.
+//! The values that are sampled for each kind of object, under their names in RabbitMQ's API.
 
 use std::sync::atomic::Ordering;
 

@@ -1,4 +1,4 @@
-//! The past of one object.
+//! The samples of one object, with fewer kept as they get older.
 
 /// Its values at the seconds when they had changed, the oldest first.
 pub(super) struct Series {

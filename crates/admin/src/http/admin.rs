@@ -1,4 +1,4 @@
-//! The state that all handlers share.
+//! The state shared by all handlers.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Counts of logins, and hashes of passwords.
+//! `/api/auth`: login attempt counters and password hashing.
 
 use menzil_base::Secret;
 use menzil_base::password::StoredPassword;
@@ -13,7 +13,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(hash_password))
 }
 
-/// Logins since the start, by protocol.
+/// Lists the number of login attempts since the node started, by protocol.
 #[utoipa::path(get, path = "/api/auth/attempts/{node}", tag = "users")]
 async fn attempts(
     State(node): State<Arc<Node>>,
@@ -38,7 +38,7 @@ async fn attempts(
     query.list(counts.collect())
 }
 
-/// Counts from zero, and lets those try again who had to wait.
+/// Resets the login attempt counters and clears the delays imposed after failed logins.
 #[utoipa::path(delete, path = "/api/auth/attempts/{node}", tag = "users")]
 async fn reset_attempts(
     State(node): State<Arc<Node>>,
@@ -50,7 +50,7 @@ async fn reset_attempts(
     no_content()
 }
 
-/// A `password_hash` of the kind that the setting `password_hashing` names.
+/// Hashes a password for use as `password_hash`, with the `password_hashing` setting's algorithm.
 #[utoipa::path(get, path = "/api/auth/hash_password/{password}", tag = "users")]
 async fn hash_password(
     State(node): State<Arc<Node>>,

@@ -1,4 +1,4 @@
-//! `/api/backup`, which is Menzil's own.
+//! `/api/backup`: streams a backup (a Menzil extension).
 
 use super::prelude::*;
 use super::reply::streamed;
@@ -8,7 +8,7 @@ pub(super) fn routes() -> Routes {
     Routes::default().routes(routes!(stream))
 }
 
-/// All that is on disk, for `menzil backup`; with `follow=true` also all that comes.
+/// Streams a backup for `menzil backup`. With `follow=true`, continues to stream new data.
 #[utoipa::path(get, path = "/api/backup", tag = "service")]
 async fn stream(
     State(admin): State<Admin>,

@@ -1,4 +1,4 @@
-//! `/api/bindings`, and those of an exchange or a queue.
+//! `/api/bindings`, and the bindings of one exchange or queue.
 
 use axum::http::header;
 use axum::response::IntoResponse as _;
@@ -28,19 +28,19 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(show, unbind))
 }
 
-/// Bindings of all virtual hosts.
+/// Lists the bindings of all virtual hosts.
 #[utoipa::path(get, path = "/api/bindings", tag = "bindings")]
 async fn list(request: ReadRequest) -> Reply {
     listed(request, Bindings::All).await
 }
 
-/// Bindings of one virtual host.
+/// Lists the bindings of a virtual host.
 #[utoipa::path(get, path = "/api/bindings/{vhost}", tag = "bindings")]
 async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
-/// Bindings that begin at an exchange.
+/// Lists the bindings whose source is this exchange.
 #[utoipa::path(
     get,
     path = "/api/exchanges/{vhost}/{name}/bindings/source",
@@ -51,7 +51,7 @@ async fn from_exchange(request: ReadRequest, Path((_, name)): Path<(String, Shor
     listed(request, Bindings::From(name)).await
 }
 
-/// Bindings that end at an exchange.
+/// Lists the bindings whose destination is this exchange.
 #[utoipa::path(
     get,
     path = "/api/exchanges/{vhost}/{name}/bindings/destination",
@@ -62,7 +62,7 @@ async fn to_exchange(request: ReadRequest, Path((_, name)): Path<(String, Short)
     listed(request, Bindings::To(Object::Exchange(name))).await
 }
 
-/// Bindings that end at a queue.
+/// Lists the bindings of a queue.
 #[utoipa::path(get, path = "/api/queues/{vhost}/{name}/bindings", tag = "bindings")]
 async fn to_queue(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     let name = queues::find(request.shard()?, &name)?.definition.name;
@@ -150,7 +150,7 @@ impl Ends {
     }
 }
 
-/// Bindings from an exchange to a queue (`kind` is `q`) or to an exchange (`e`).
+/// Lists the bindings from an exchange to a queue (`kind` is `q`) or an exchange (`kind` is `e`).
 #[utoipa::path(
     get,
     path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}",
@@ -173,9 +173,9 @@ struct NewBinding {
     _rest: Rest,
 }
 
-/// Binds.
+/// Creates a binding.
 #[utoipa::path(post, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}", tag = "bindings",
-    request_body = NewBinding, responses((status = 201, description = "`Location` names the binding")))]
+    request_body = NewBinding, responses((status = 201, description = "Created; `Location` has the binding's path")))]
 async fn bind(change: Change, Path(ends): Path<Ends>, Body(body): Body<NewBinding>) -> Reply {
     let binding = BindingView {
         source: ends.source.exchange(),
@@ -197,7 +197,7 @@ async fn bind(change: Change, Path(ends): Path<Ends>, Body(body): Body<NewBindin
         .into_response())
 }
 
-/// One binding, by the `properties_key` that lists show.
+/// Returns a binding, identified by the `properties_key` shown in binding lists.
 #[utoipa::path(
     get,
     path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}",
@@ -210,7 +210,7 @@ async fn show(request: ReadRequest, Path(ends): Path<Ends>) -> Reply {
         .await
 }
 
-/// Unbinds.
+/// Deletes a binding.
 #[utoipa::path(
     delete,
     path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}",

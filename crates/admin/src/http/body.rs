@@ -1,4 +1,4 @@
-//! Bodies of requests, bounded in size and in time.
+//! Reads and parses request bodies, with limits on their size and transfer time.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -50,7 +50,11 @@ pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     let bytes = match bytes.trim_ascii() {
         b"" | b"null" => b"{}",
         [b'{', ..] => bytes,
-        _ => return Err(ApiError::bad_request("not_json: the body is no object")),
+        _ => {
+            return Err(ApiError::bad_request(
+                "not_json: the body must be a JSON object",
+            ));
+        }
     };
     let mut reader = serde_json::Deserializer::from_slice(bytes);
     let parsed = serde_path_to_error::deserialize(&mut reader).map_err(|error| {
@@ -101,10 +105,16 @@ pub(super) async fn read_bounded(
     mut reservation: Option<Reservation>,
 ) -> Result<Bytes, ApiError> {
     let too_large = || {
-        let reason = format!("the body may have {bytes_max} bytes at most");
+        let reason = format!("the request body exceeds the limit of {bytes_max} bytes");
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "payload_too_large", reason)
     };
-    let too_slow = |_| ApiError::new(StatusCode::REQUEST_TIMEOUT, "timeout", "the body stalls");
+    let too_slow = |_| {
+        ApiError::new(
+            StatusCode::REQUEST_TIMEOUT,
+            "timeout",
+            "timed out reading the request body",
+        )
+    };
     if body.size_hint().lower() > bytes_max as u64 {
         return Err(too_large());
     }

@@ -1,6 +1,7 @@
-//! The memory that bodies take, each and together, reckoned as they come and before any is parsed.
+//! Limits the memory used by request bodies, individually and in total.
 //!
-//! The length of JSON says little of that: `{"":0},` has 7 bytes and takes a hundred times as many.
+//! Memory is estimated as a body arrives, before it is parsed. Length alone is a poor estimate:
+//! `{"":0},` is 7 bytes long and takes a hundred times as much once parsed.
 
 use std::sync::Arc;
 
@@ -68,7 +69,7 @@ impl Reservation {
             return Err(ApiError::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
                 "payload_too_large",
-                "the body has too many objects, lists and values: send it in parts",
+                "the request body has too many objects, arrays and values; split it into several requests",
             ));
         }
         let needed = self
@@ -77,7 +78,8 @@ impl Reservation {
         // What is larger than the budget takes all of it, and is alone.
         let needed = needed.saturating_sub(FREE_BYTES).min(most);
         let more = u32::try_from(needed - self.taken_bytes).unwrap_or(u32::MAX);
-        let busy = |_| ApiError::unavailable("too many large bodies at once: try again");
+        let busy =
+            |_| ApiError::unavailable("too many large requests are in progress; try again later");
         let own = self.own.as_ref().map(|own| own.try_acquire_many(more));
         let own = own.transpose().map_err(busy)?;
         self.together.try_acquire_many(more).map_err(busy)?.forget();

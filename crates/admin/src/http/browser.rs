@@ -1,4 +1,4 @@
-//! What keeps a page of another site from using an operator's browser against the broker.
+//! Browser protections: cross-site request forgery, DNS rebinding and security headers.
 
 use std::net::IpAddr;
 
@@ -22,7 +22,7 @@ pub(super) fn refuse_forgery(method: &Method, headers: &HeaderMap) -> Result<(),
     if is_own || method.is_safe() {
         return Ok(());
     }
-    let reason = "Origin: a page of another site may change nothing here";
+    let reason = "Origin: cross-origin requests cannot make changes";
     Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", reason))
 }
 

@@ -1,4 +1,4 @@
-//! Who asks, and what the tags of that user allow.
+//! Authenticates a request and checks the user's tags and virtual host access.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -181,7 +181,7 @@ impl Caller {
         let mut before = self.identity.tags.names().iter();
         allowed(
             before.all(|tag| now.tags.names().contains(tag)),
-            "User has lost a tag",
+            "A tag was removed from the user during the request",
         )
     }
 

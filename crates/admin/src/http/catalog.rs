@@ -1,4 +1,4 @@
-//! What the resources of the catalog have in common.
+//! Helpers for handlers that change the catalog: users, virtual hosts, permissions and parameters.
 
 use menzil_node::changes::{self, ChangeError, Draft};
 

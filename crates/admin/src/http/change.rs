@@ -1,4 +1,5 @@
-//! A request that changes something in a virtual host, as a client of AMQP could.
+//! Runs a request that modifies a virtual host through an in-process client, with the caller's
+//! permissions.
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;

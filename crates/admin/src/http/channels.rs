@@ -1,4 +1,4 @@
-//! `/api/channels`.
+//! `/api/channels`: lists and shows channels.
 
 use menzil_base::host;
 use menzil_core::ChannelView;
@@ -21,7 +21,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(show))
 }
 
-/// Channels; without the tag `monitoring`, the caller's own.
+/// Lists channels. Users without the `monitoring` tag see only their own.
 #[utoipa::path(get, path = "/api/channels", tag = "channels")]
 async fn list(request: ReadRequest) -> Reply {
     request
@@ -29,13 +29,13 @@ async fn list(request: ReadRequest) -> Reply {
         .await
 }
 
-/// Channels of one virtual host.
+/// Lists the channels of a virtual host.
 #[utoipa::path(get, path = "/api/vhosts/{vhost}/channels", tag = "channels")]
 async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
-/// Channels of one connection.
+/// Lists the channels of a connection.
 #[utoipa::path(get, path = "/api/connections/{name}/channels", tag = "channels")]
 async fn list_of(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
@@ -43,7 +43,7 @@ async fn list_of(request: ReadRequest, Path(name): Path<String>) -> Reply {
         .await
 }
 
-/// One channel, with its consumers.
+/// Returns a channel and its consumers.
 #[utoipa::path(get, path = "/api/channels/{name}", tag = "channels")]
 async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request

@@ -1,5 +1,5 @@
-//! A stream as hyper is to have it: with what was read of it already, and an end to waiting for a
-//! client that does not read.
+//! Wraps a client's socket for hyper: replays the bytes that were read to detect the protocol, and
+//! times out writes to a client that has stopped reading.
 
 use std::io;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! `/api/connections`, of AMQP and of MQTT.
+//! `/api/connections`: lists, shows and closes client connections of every protocol.
 
 use std::sync::atomic::Ordering;
 
@@ -25,7 +25,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(list_of_user, close_of_user))
 }
 
-/// Connections; without the tag `monitoring`, the caller's own.
+/// Lists connections. Users without the `monitoring` tag see only their own.
 #[utoipa::path(get, path = "/api/connections", tag = "connections")]
 async fn list(request: ReadRequest) -> Reply {
     request
@@ -33,13 +33,13 @@ async fn list(request: ReadRequest) -> Reply {
         .await
 }
 
-/// Connections of one virtual host.
+/// Lists the connections of a virtual host.
 #[utoipa::path(get, path = "/api/vhosts/{vhost}/connections", tag = "connections")]
 async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
-/// Connections of one user.
+/// Lists the connections of a user.
 #[utoipa::path(get, path = "/api/connections/username/{user}", tag = "connections")]
 async fn list_of_user(request: ReadRequest, Path(user): Path<String>) -> Reply {
     request
@@ -47,7 +47,7 @@ async fn list_of_user(request: ReadRequest, Path(user): Path<String>) -> Reply {
         .await
 }
 
-/// One connection.
+/// Returns a connection.
 #[utoipa::path(get, path = "/api/connections/{name}", tag = "connections")]
 async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
@@ -61,7 +61,7 @@ async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
 
 /// Closes a connection.
 #[utoipa::path(delete, path = "/api/connections/{name}", tag = "connections", params(
-    ("X-Reason" = Option<String>, Header, description = "What a client of AMQP is told"),
+    ("X-Reason" = Option<String>, Header, description = "The close reason sent to an AMQP client"),
 ))]
 async fn close(request: ReadRequest, Path(name): Path<String>, headers: HeaderMap) -> Reply {
     request
@@ -73,7 +73,7 @@ async fn close(request: ReadRequest, Path(name): Path<String>, headers: HeaderMa
         .await
 }
 
-/// Closes the connections of one user.
+/// Closes all connections of a user.
 #[utoipa::path(delete, path = "/api/connections/username/{user}", tag = "connections")]
 async fn close_of_user(
     request: ReadRequest,

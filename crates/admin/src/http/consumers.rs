@@ -1,4 +1,4 @@
-//! `/api/consumers`.
+//! `/api/consumers`: lists consumers.
 
 use menzil_base::host;
 use menzil_core::ConsumerView;
@@ -16,13 +16,13 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(list_in))
 }
 
-/// Consumers of all virtual hosts.
+/// Lists the consumers of all virtual hosts.
 #[utoipa::path(get, path = "/api/consumers", tag = "channels")]
 async fn list(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request)).await
 }
 
-/// Consumers of one virtual host.
+/// Lists the consumers of a virtual host.
 #[utoipa::path(get, path = "/api/consumers/{vhost}", tag = "channels")]
 async fn list_in(request: ReadRequest) -> Reply {
     list(request).await

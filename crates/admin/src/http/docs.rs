@@ -1,5 +1,4 @@
-//! The API's own reference: `/api/openapi.json`, and a page that shows it and needs nothing of
-//! another host.
+//! The API reference: `/api/openapi.json`, and a self-contained page that displays it.
 
 use axum::Router;
 use axum::http::header;
@@ -50,11 +49,14 @@ fn completed(mut api: OpenApi) -> OpenApi {
     }
     for (path, item) in &mut api.paths.paths {
         for (operation, usual) in [
-            (&mut item.get, &[("200", "Found")][..]),
-            (&mut item.put, &[("201", "Created"), ("204", "Was there")]),
-            (&mut item.post, &[("2XX", "Done")]),
-            (&mut item.patch, &[("204", "Done")]),
-            (&mut item.delete, &[("204", "Done")]),
+            (&mut item.get, &[("200", "OK")][..]),
+            (
+                &mut item.put,
+                &[("201", "Created"), ("204", "Already existed")],
+            ),
+            (&mut item.post, &[("2XX", "Success")]),
+            (&mut item.patch, &[("204", "Updated")]),
+            (&mut item.delete, &[("204", "Deleted")]),
         ] {
             if let Some(operation) = operation {
                 complete(operation, path, usual);
@@ -71,7 +73,7 @@ fn complete(operation: &mut Operation, path: &str, usual: &[(&str, &str)]) {
     let usual = if responses.is_empty() { usual } else { &[] };
     for (status, text) in usual
         .iter()
-        .chain([&("4XX", "Refused: `error` and `reason` say why")])
+        .chain([&("4XX", "Request rejected; see `error` and `reason`")])
     {
         responses.insert((*status).to_owned(), Response::new(*text).into());
     }

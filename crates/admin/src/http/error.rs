@@ -1,4 +1,4 @@
-//! Errors as RabbitMQ's tools read them: a status and `{"error": kind, "reason": text}`.
+//! Error responses in RabbitMQ's format: a status and `{"error": kind, "reason": text}`.
 
 use std::fmt::Display;
 

@@ -1,4 +1,4 @@
-//! `/api/exchanges`.
+//! `/api/exchanges`: lists, shows, declares and deletes exchanges.
 
 use menzil_core::{ExchangeDeclare, ExchangeView, PoliciesView, Request, Shard};
 use menzil_model::Name;
@@ -21,13 +21,13 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(show, declare, delete))
 }
 
-/// Exchanges of all virtual hosts.
+/// Lists the exchanges of all virtual hosts.
 #[utoipa::path(get, path = "/api/exchanges", tag = "exchanges")]
 async fn list(request: ReadRequest) -> Reply {
     request.answer(all).await
 }
 
-/// Exchanges of one virtual host.
+/// Lists the exchanges of a virtual host.
 #[utoipa::path(get, path = "/api/exchanges/{vhost}", tag = "exchanges")]
 async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
@@ -52,7 +52,7 @@ fn all(request: &ReadRequest, stats: &Statistics<'_>) -> Reply {
     request.query.list(items)
 }
 
-/// One exchange.
+/// Returns an exchange.
 #[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges")]
 async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     let work = move |request: &ReadRequest, stats: &Statistics<'_>| {
@@ -65,17 +65,17 @@ async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> R
 
 #[derive(Deserialize, ToSchema)]
 struct NewExchange {
-    /// Default `direct`.
+    /// The exchange type. Default: `direct`.
     #[serde(rename = "type")]
     #[schema(value_type = Option<String>)]
     kind: Option<Short>,
-    /// Survives a restart. Default false.
+    /// Whether the exchange survives a restart. Default: false.
     #[serde(default)]
     durable: Flag,
-    /// Goes with the last binding from it.
+    /// Whether the exchange is deleted when its last outgoing binding is removed.
     #[serde(default)]
     auto_delete: Flag,
-    /// Takes messages from exchanges only.
+    /// Whether the exchange accepts messages only from other exchanges.
     #[serde(default)]
     internal: Flag,
     #[serde(default)]
@@ -109,9 +109,9 @@ async fn declare(
     created(is_new)
 }
 
-/// Deletes an exchange with its bindings.
+/// Deletes an exchange and its bindings.
 #[utoipa::path(delete, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges", params(
-    ("if-unused" = Option<bool>, Query, description = "Only without bindings from it"),
+    ("if-unused" = Option<bool>, Query, description = "Delete only if the exchange is the source of no binding"),
 ))]
 async fn delete(change: Change, Path((_, name)): Path<(String, Short)>, query: Query) -> Reply {
     let request = Request::ExchangeDelete {

@@ -1,4 +1,4 @@
-//! Fields of bodies, in the forms that RabbitMQ's tools send them in.
+//! Types of request body fields, which accept the forms that RabbitMQ's tools send.
 
 use menzil_model::{Name, Table};
 use serde_json::Map;
@@ -6,7 +6,7 @@ use serde_json::Map;
 use super::prelude::*;
 use crate::definitions::table_of_fields;
 
-/// Yes or no; also as a text.
+/// A boolean, or the string `true` or `false`.
 #[derive(Clone, Copy, Default, Deserialize, ToSchema)]
 #[serde(try_from = "Value")]
 pub(super) struct Flag(pub(super) bool);
@@ -20,7 +20,7 @@ impl TryFrom<Value> for Flag {
     }
 }
 
-/// A whole number; also as a text.
+/// A non-negative integer, as a number or a string.
 #[derive(Clone, Copy, Deserialize, ToSchema)]
 #[serde(try_from = "Value")]
 pub(super) struct Count(pub(super) u64);
@@ -30,11 +30,11 @@ impl TryFrom<Value> for Count {
 
     fn try_from(value: Value) -> Result<Self, Self::Error> {
         let count = value.as_u64().or_else(|| value.as_str()?.parse().ok());
-        count.map(Self).ok_or("expected a whole number from 0")
+        count.map(Self).ok_or("expected a non-negative integer")
     }
 }
 
-/// A text of 255 bytes at most.
+/// A string of at most 255 bytes.
 #[derive(Default, Deserialize, ToSchema)]
 #[serde(try_from = "String")]
 pub(super) struct Short(String);
@@ -60,7 +60,7 @@ impl Short {
     /// Of what is to be declared. AMQP takes line ends out of names, and could not reach it.
     pub(super) fn check_new(&self) -> Result<(), ApiError> {
         if self.0.contains(['\r', '\n']) {
-            return Err(ApiError::bad_request("name: it may have no line end"));
+            return Err(ApiError::bad_request("name: must not contain a line break"));
         }
         Ok(())
     }
@@ -72,11 +72,11 @@ impl TryFrom<String> for Short {
     fn try_from(text: String) -> Result<Self, Self::Error> {
         (text.len() <= Name::BYTES_MAX)
             .then_some(Self(text))
-            .ok_or("a name or key has 255 bytes at most")
+            .ok_or("a name or key must not exceed 255 bytes")
     }
 }
 
-/// A field table; an empty one also as `[]` or `null`.
+/// An AMQP field table. `[]` and `null` are accepted as an empty table.
 #[derive(Default, Deserialize, ToSchema)]
 #[serde(try_from = "Value")]
 #[schema(value_type = Object)]
@@ -94,8 +94,8 @@ impl TryFrom<Value> for Arguments {
     }
 }
 
-/// The other fields of a body. Tools repeat there what the path says and what a `GET` gave; any
-/// more is a mistake.
+/// Other fields of a request body. Fields that repeat the path or a `GET` response are ignored;
+/// unknown fields are rejected.
 #[derive(Deserialize, ToSchema)]
 #[serde(try_from = "Map<String, Value>")]
 pub(super) struct Rest {}

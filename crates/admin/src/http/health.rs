@@ -1,4 +1,5 @@
-//! `/api/health/checks`: 200 or 503. Those that probes use need no login, as in RabbitMQ.
+//! `/api/health/checks`: each check returns 200 or 503. As in RabbitMQ, the checks used by probes
+//! need no authentication.
 
 use menzil_base::config::Protocol;
 use menzil_base::{host, log};
@@ -23,13 +24,13 @@ pub(super) fn routes() -> Routes {
     })
 }
 
-/// Fails while an alarm stands.
+/// Fails if an alarm is active.
 #[utoipa::path(get, path = "/api/health/checks/alarms", tag = "health")]
 async fn check_alarms(State(node): State<Arc<Node>>, _: Caller) -> Reply {
     alarms(&node, "There are alarms in effect in the cluster")
 }
 
-/// The same, there being one node.
+/// Fails if an alarm is active on this node.
 #[utoipa::path(get, path = "/api/health/checks/local-alarms", tag = "health")]
 async fn check_local_alarms(State(node): State<Arc<Node>>, _: Caller) -> Reply {
     alarms(&node, "There are alarms in effect on the node")
@@ -47,7 +48,7 @@ fn alarms(node: &Node, reason: &str) -> Reply {
     failed(&json!({"status": "failed", "reason": reason, "alarms": alarms}))
 }
 
-/// Fails where nothing listens on that port.
+/// Fails if no listener uses the port.
 #[utoipa::path(get, path = "/api/health/checks/port-listener/{port}", tag = "health")]
 async fn check_port(State(node): State<Arc<Node>>, _: Caller, Path(port): Path<String>) -> Reply {
     let port: u16 = port
@@ -65,7 +66,7 @@ async fn check_port(State(node): State<Arc<Node>>, _: Caller, Path(port): Path<S
     failed(&json!({"status": "failed", "reason": NO_LISTENER, "missing": port, "ports": ports}))
 }
 
-/// Fails where nothing listens for one of these protocols, which have commas between them.
+/// Fails if any protocol in the comma-separated list has no listener.
 #[utoipa::path(
     get,
     path = "/api/health/checks/protocol-listener/{protocols}",
@@ -98,7 +99,7 @@ async fn check_protocols(
     }))
 }
 
-/// Fails where a certificate ends within so many days, weeks, months or years.
+/// Fails if a certificate expires within the given number of `days`, `weeks`, `months` or `years`.
 #[utoipa::path(
     get,
     path = "/api/health/checks/certificate-expiration/{within}/{unit}",
@@ -137,7 +138,7 @@ async fn check_certificates(
     failed(&json!({"status": "failed", "reason": "Certificates expiring", "expired": expired}))
 }
 
-/// Passes: there is no quorum to lose.
+/// Always passes, because a single node has no quorum to lose.
 #[utoipa::path(
     get,
     path = "/api/health/checks/node-is-quorum-critical",
@@ -147,7 +148,7 @@ async fn check_quorum(_: Caller) -> Reply {
     ok(&json!({"status": "ok", "reason": "single node cluster"}))
 }
 
-/// Passes: the target is one node. No login.
+/// Always passes, because the target size is one node. Needs no authentication.
 #[utoipa::path(
     get,
     path = "/api/health/checks/reached-target-cluster-size",
@@ -157,19 +158,19 @@ async fn check_cluster_size() -> Reply {
     passed()
 }
 
-/// Passes: a node listens only once everything is recovered, and stops as a whole.
+/// Always passes, because a node listens only after it has recovered every virtual host.
 #[utoipa::path(get, path = "/api/health/checks/virtual-hosts", tag = "health")]
 async fn check_recovered(_: Caller) -> Reply {
     passed()
 }
 
-/// Fails while the node is drained or stops. No login.
+/// Fails if the node is drained or shutting down. Needs no authentication.
 #[utoipa::path(get, path = "/api/health/checks/is-in-service", tag = "health")]
 async fn check_service(State(node): State<Arc<Node>>) -> Reply {
     out_of_service(&node).unwrap_or_else(passed)
 }
 
-/// Fails while no further client would be let in. No login.
+/// Fails if the node has reached its connection limit. Needs no authentication.
 #[utoipa::path(
     get,
     path = "/api/health/checks/below-node-connection-limit",
@@ -179,7 +180,7 @@ async fn check_connections(State(node): State<Arc<Node>>) -> Reply {
     crowded(&node).unwrap_or_else(passed)
 }
 
-/// Fails where the node is not in service or at its limit of connections. No login.
+/// Fails if the node is out of service or at its connection limit. Needs no authentication.
 #[utoipa::path(
     get,
     path = "/api/health/checks/ready-to-serve-clients",
@@ -193,7 +194,9 @@ async fn check_readiness(State(node): State<Arc<Node>>) -> Reply {
 
 fn out_of_service(node: &Node) -> Option<Reply> {
     let is_out = node.maintenance.is_draining() || *node.stopping.borrow();
-    is_out.then(|| failed(&json!({"status": "failed", "reason": "the node is drained, or stops"})))
+    is_out.then(|| {
+        failed(&json!({"status": "failed", "reason": "the node is drained or shutting down"}))
+    })
 }
 
 fn crowded(node: &Node) -> Option<Reply> {

@@ -1,4 +1,4 @@
-//! Limits of virtual hosts and of users.
+//! `/api/vhost-limits` and `/api/user-limits`.
 
 use menzil_model::text_of;
 use menzil_node::driver::shard_driver::ShardDriver;
@@ -20,19 +20,19 @@ pub(super) fn routes() -> Routes {
 
 #[derive(Deserialize, ToSchema)]
 struct LimitBody {
-    /// A negative one is no limit.
+    /// The limit. A negative value means unlimited.
     value: i64,
     #[serde(flatten)]
     _rest: Rest,
 }
 
-/// The limits of the virtual hosts that the caller may see.
+/// Lists the limits of the virtual hosts visible to the user.
 #[utoipa::path(get, path = "/api/vhost-limits", tag = "limits")]
 async fn list_of_vhosts(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
     query.list(of_vhosts(&node, &caller.seen_shards(&node)))
 }
 
-/// Those of one.
+/// Lists the limits of a virtual host.
 #[utoipa::path(get, path = "/api/vhost-limits/{vhost}", tag = "limits")]
 async fn show_of_vhost(
     State(node): State<Arc<Node>>,
@@ -53,7 +53,7 @@ fn of_vhosts(node: &Node, shards: &[Arc<ShardDriver>]) -> Vec<Value> {
     limited.collect()
 }
 
-/// Sets `max-connections` or `max-queues`.
+/// Sets `max-connections` or `max-queues` for a virtual host.
 #[utoipa::path(
     put,
     path = "/api/vhost-limits/{vhost}/{name}",
@@ -73,7 +73,7 @@ async fn put_of_vhost(
     no_content()
 }
 
-/// Lifts a limit of a virtual host.
+/// Clears a limit of a virtual host.
 #[utoipa::path(delete, path = "/api/vhost-limits/{vhost}/{name}", tag = "limits")]
 async fn delete_of_vhost(
     State(node): State<Arc<Node>>,
@@ -89,7 +89,7 @@ async fn delete_of_vhost(
     no_content()
 }
 
-/// The limits of all users.
+/// Lists the limits of all users.
 #[utoipa::path(get, path = "/api/user-limits", tag = "limits")]
 async fn list_of_users(State(node): State<Arc<Node>>, _: Administrator, query: Query) -> Reply {
     blocking(move || {
@@ -102,7 +102,7 @@ async fn list_of_users(State(node): State<Arc<Node>>, _: Administrator, query: Q
     .await
 }
 
-/// Those of one; everybody may see their own.
+/// Lists the limits of a user. Users who are not administrators see only their own.
 #[utoipa::path(get, path = "/api/user-limits/{user}", tag = "limits")]
 async fn show_of_user(
     State(node): State<Arc<Node>>,
@@ -125,7 +125,7 @@ fn of_user(all: Directory<'_>, user: &[u8]) -> Option<Value> {
     Some(json!({ "user": text_of(user), "value": limits }))
 }
 
-/// Sets `max-connections` or `max-channels`.
+/// Sets `max-connections` or `max-channels` for a user.
 #[utoipa::path(
     put,
     path = "/api/user-limits/{user}/{name}",
@@ -147,7 +147,7 @@ async fn put_of_user(
     no_content()
 }
 
-/// Lifts a limit of a user.
+/// Clears a limit of a user.
 #[utoipa::path(delete, path = "/api/user-limits/{user}/{name}", tag = "limits")]
 async fn delete_of_user(
     State(node): State<Arc<Node>>,

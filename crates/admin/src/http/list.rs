@@ -1,6 +1,7 @@
-//! Lists as RabbitMQ answers them: filtered by name, sorted, cut into pages and into columns.
+//! Filtering, sorting, pagination and column selection for lists, as in RabbitMQ.
 //!
-//! An item becomes JSON only when it is written, so a page costs little more than its items.
+//! An item is converted to JSON only when it is written, so a page costs little more than its
+//! items.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -126,7 +127,7 @@ impl Query {
             items.retain(|item| !is_late() && pattern.is_match(item.name().as_bytes()));
             if is_late() {
                 return Err(ApiError::bad_request(
-                    "name: the pattern takes too long: use a simpler one",
+                    "name: the pattern takes too long to match; use a simpler one",
                 ));
             }
         } else {
@@ -160,7 +161,7 @@ impl Query {
         let paths: Vec<_> = paths.collect();
         if paths.len() > COLUMNS_MAX {
             return Err(ApiError::bad_request(format_args!(
-                "columns: {COLUMNS_MAX} at most"
+                "columns: at most {COLUMNS_MAX} can be selected"
             )));
         }
         Ok(Columns(paths))

@@ -1,4 +1,4 @@
-//! `/api/login` and `/api/whoami`.
+//! `/api/login` and `/api/whoami`: session tokens and the current user.
 
 use axum::extract::Request;
 use axum::http::HeaderMap;
@@ -13,7 +13,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(log_in, log_out))
 }
 
-/// The caller's name and tags.
+/// Returns the name and tags of the authenticated user.
 #[utoipa::path(get, path = "/api/whoami", tag = "login")]
 async fn whoami(caller: Caller, query: Query) -> Reply {
     query.one(user(&caller))
@@ -26,9 +26,9 @@ struct Login {
     password: String,
 }
 
-/// Opens a session.
+/// Logs in and creates a session.
 ///
-/// Takes JSON or a form. `token.value` of the answer is a bearer token, good for `expires_in`
+/// Accepts JSON or a form. `token.value` in the response is a bearer token, valid for `expires_in`
 /// seconds or until the user's password changes.
 #[utoipa::path(post, path = "/api/login", tag = "login", request_body = Login, security(()))]
 async fn log_in(State(Admin { node, sessions, .. }): State<Admin>, request: Request) -> Reply {
@@ -59,7 +59,7 @@ async fn log_in(State(Admin { node, sessions, .. }): State<Admin>, request: Requ
     }))
 }
 
-/// Ends the session of the bearer token.
+/// Logs out and invalidates the bearer token.
 #[utoipa::path(delete, path = "/api/login", tag = "login")]
 async fn log_out(State(Admin { sessions, .. }): State<Admin>, headers: HeaderMap) -> Reply {
     if let Some(token) = credentials(&headers, "bearer") {

@@ -1,4 +1,4 @@
-//! `/api/maintenance`, which is Menzil's own: drain and revive.
+//! `/api/maintenance`: drains and revives the node (a Menzil extension).
 
 use menzil_base::log;
 use menzil_node::maintenance::Stage;
@@ -12,11 +12,11 @@ pub(super) fn routes() -> Routes {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Drain {
-    /// With false, clients that are connected go on.
+    /// Whether to close existing connections. Default: true.
     close_connections: Option<bool>,
 }
 
-/// Whether the node is being drained, and how many clients it has.
+/// Returns whether the node is drained, and its number of client connections.
 #[utoipa::path(get, path = "/api/maintenance", tag = "service")]
 async fn show(State(node): State<Arc<Node>>, _: Monitor) -> Reply {
     ok(&json!({
@@ -25,7 +25,7 @@ async fn show(State(node): State<Arc<Node>>, _: Monitor) -> Reply {
     }))
 }
 
-/// Refuses new clients and sends the others away, until a DELETE or a restart.
+/// Refuses new connections and closes existing ones, until a `DELETE` or a restart.
 #[utoipa::path(put, path = "/api/maintenance", tag = "service", request_body = Drain)]
 async fn drain(
     State(node): State<Arc<Node>>,
@@ -34,7 +34,7 @@ async fn drain(
 ) -> Reply {
     let closes = asked.close_connections.unwrap_or(true);
     log::warn(
-        "draining: clients are refused",
+        "draining: refusing new connections",
         &[("user", &caller.name()), ("close_connections", &closes)],
     );
     node.enter_maintenance(if closes {
@@ -45,10 +45,13 @@ async fn drain(
     no_content()
 }
 
-/// Serves clients again.
+/// Revives a drained node, so that it accepts connections again.
 #[utoipa::path(delete, path = "/api/maintenance", tag = "service")]
 async fn revive(State(node): State<Arc<Node>>, Administrator(caller): Administrator) -> Reply {
-    log::info("revived: clients are served", &[("user", &caller.name())]);
+    log::info(
+        "revived: accepting connections",
+        &[("user", &caller.name())],
+    );
     node.enter_maintenance(Stage::Serving);
     no_content()
 }

@@ -1,4 +1,4 @@
-//! Publishing, getting and replaying messages.
+//! Publishes, gets and replays messages.
 
 use base64ct::{Base64, Encoding as _};
 use bytes::Bytes;
@@ -23,20 +23,20 @@ struct NewMessage {
     routing_key: Short,
     payload: String,
     payload_encoding: PayloadEncoding,
-    /// Those of AMQP, such as `delivery_mode` (2 is persistent) and `headers`.
+    /// AMQP message properties, such as `delivery_mode` (2 is persistent) and `headers`.
     #[serde(default)]
     #[schema(value_type = Object)]
     properties: properties::Given,
-    /// Has no effect: see `properties`.
+    /// Ignored; use `properties`.
     #[serde(default, rename = "delivery_mode")]
     _delivery_mode: Value,
-    /// Has no effect: see `properties`.
+    /// Ignored; use `properties`.
     #[serde(default, rename = "headers")]
     _headers: Value,
-    /// Has no effect: see `properties`.
+    /// Ignored; use `properties`.
     #[serde(default, rename = "props")]
     _props: Value,
-    /// Has no effect: the answer always has `routed`.
+    /// Ignored; the response always includes `routed`.
     #[serde(default, rename = "mandatory")]
     _mandatory: Value,
     #[serde(flatten)]
@@ -52,9 +52,9 @@ enum PayloadEncoding {
 
 /// Publishes a message.
 ///
-/// Like a confirm, the answer comes once a persistent message is on disk.
+/// Like a publisher confirm, the response to a persistent message is sent once it is on disk.
 #[utoipa::path(post, path = "/api/exchanges/{vhost}/{name}/publish", tag = "messages", request_body = NewMessage, responses(
-    (status = 200, description = "`routed` says whether a queue took it"),
+    (status = 200, description = "`routed` is true if the message reached a queue"),
     (status = 503, description = "An alarm blocks publishers, or the node is drained"),
 ))]
 async fn publish(
@@ -86,20 +86,18 @@ fn publish_of(node: &Node, exchange: &Short, message: NewMessage) -> Result<Publ
     let settings = &node.settings;
     let payload = match message.payload_encoding {
         PayloadEncoding::String => message.payload.into_bytes(),
-        PayloadEncoding::Base64 => {
-            Base64::decode_vec(&message.payload.replace(['\r', '\n'], ""))
-                .map_err(|_| ApiError::bad_request("payload: it is not base64"))?
-        }
+        PayloadEncoding::Base64 => Base64::decode_vec(&message.payload.replace(['\r', '\n'], ""))
+            .map_err(|_| ApiError::bad_request("payload: invalid base64"))?,
     };
     if payload.len() as u64 > settings.message_bytes_max.0 {
         return Err(ApiError::bad_request(
-            "payload: it is over message_bytes_max",
+            "payload: larger than message_bytes_max",
         ));
     }
     let properties = message.properties.encoded();
     // No consumer could be sent it.
     if properties.len() as u64 + HEADER_FRAME_BYTES > settings.frame_max.0 {
-        return Err(ApiError::bad_request("properties: they are over frame_max"));
+        return Err(ApiError::bad_request("properties: larger than frame_max"));
     }
     Ok(Publish {
         exchange: exchange.exchange(),
@@ -115,16 +113,16 @@ fn publish_of(node: &Node, exchange: &Short, message: NewMessage) -> Result<Publ
 
 #[derive(Deserialize, ToSchema)]
 struct Wanted {
-    /// How many at most. An answer ends at 10,000 messages or 20 MiB.
+    /// Maximum number of messages. A response is limited to 10,000 messages or 20 MiB.
     count: Count,
     ackmode: AckMode,
-    /// `auto` is text where the payload is UTF-8.
+    /// `auto` returns UTF-8 payloads as strings and others as base64.
     #[serde(default)]
     encoding: Encoding,
-    /// Bytes of each payload that are shown.
+    /// Truncates each payload to this many bytes.
     #[schema(value_type = Option<u64>)]
     truncate: Option<Count>,
-    /// Has no effect: `ackmode` decides.
+    /// Ignored; use `ackmode`.
     #[serde(default, rename = "requeue")]
     _requeue: Value,
     #[serde(flatten)]
@@ -148,9 +146,10 @@ enum Encoding {
     Base64,
 }
 
-/// Takes messages from the head of a queue, or looks at them.
+/// Gets messages from the head of a queue.
 ///
-/// What is not requeued is gone before the answer is sent: this is for looking, not for consuming.
+/// Messages that are not requeued are removed before the response is sent, and are lost if it does
+/// not arrive. Use this for inspection, not for consuming.
 #[utoipa::path(post, path = "/api/queues/{vhost}/{name}/get", tag = "messages", request_body = Wanted)]
 async fn get(
     change: Change,
@@ -208,14 +207,14 @@ fn json(got: &Got, wanted: &Wanted) -> Value {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Replay {
-    /// How many messages to look at, from the head. Default: all that are ready.
+    /// Number of messages to process, from the head of the queue. Default: all ready messages.
     count: Option<u64>,
 }
 
-/// Routes what an alternate exchange captured through its original exchange again.
+/// Routes messages captured by an alternate exchange through their original exchange again.
 ///
-/// Each message moves in one record, so a crash neither loses nor doubles it. One that still finds
-/// no queue, or a full one, keeps its place.
+/// Each message moves in one journal record, so a crash cannot lose or duplicate it. A message that
+/// is still unroutable, or whose target queue is full, keeps its position.
 #[utoipa::path(post, path = "/api/queues/{vhost}/{name}/replay", tag = "messages", request_body = Replay, responses(
     (status = 200, description = "The counts `replayed`, `unroutable`, `refused`, `denied` and `remaining`"),
 ))]

@@ -1,4 +1,4 @@
-//! `/metrics`: for monitors on the API's port, for everybody on the port of metrics.
+//! `/metrics`: needs the `monitoring` tag on the API port, and no login on the metrics port.
 
 use axum::http::Method;
 use axum::http::header::CONTENT_TYPE;
@@ -35,13 +35,13 @@ pub fn metrics_router(admin: &Admin) -> Router {
         .with_state(admin.clone())
 }
 
-/// Metrics for Prometheus, summed over all objects.
+/// Returns Prometheus metrics, aggregated over all objects.
 #[utoipa::path(get, path = "/metrics", tag = "health")]
 async fn metrics_summed(State(admin): State<Admin>, _: Monitor) -> Reply {
     scrape(admin, Scope::Aggregated).await
 }
 
-/// Metrics of each object: `per-object`, or `detailed?family=…&vhost=…&queue=…`.
+/// Returns per-object metrics. `scope` is `per-object` or `detailed?family=…&vhost=…&queue=…`.
 #[utoipa::path(get, path = "/metrics/{scope}", tag = "health")]
 async fn metrics_of_scope(
     State(admin): State<Admin>,

@@ -1,4 +1,5 @@
-//! `/api/mqtt/retained`. There may be millions, so a page is asked for by the topic before it.
+//! `/api/mqtt/retained`: lists and deletes retained messages. There can be millions, so lists are
+//! paginated with a topic as the cursor.
 
 use menzil_base::log;
 use menzil_core::RetainedView;
@@ -16,11 +17,11 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(list_after))
 }
 
-/// Retained messages, without their content. Needs the tag `monitoring`.
+/// Lists retained messages without their payloads. Needs the `monitoring` tag.
 #[utoipa::path(get, path = "/api/mqtt/retained/{vhost}", tag = "mqtt", params(
-    ("filter" = Option<String>, Query, description = "A topic filter; else `#`"),
-    ("after" = Option<String>, Query, description = "The `next` of the page before"),
-    ("page_size" = Option<u64>, Query, description = "From 1 to 10000; else 1000"),
+    ("filter" = Option<String>, Query, description = "A topic filter. Default: `#`"),
+    ("after" = Option<String>, Query, description = "The `next` value of the previous page"),
+    ("page_size" = Option<u64>, Query, description = "From 1 to 10000. Default: 1000"),
 ))]
 async fn list(_: Monitor, request: ReadRequest) -> Reply {
     let after = request.query.text("after").unwrap_or_default().to_owned();
@@ -30,11 +31,11 @@ async fn list(_: Monitor, request: ReadRequest) -> Reply {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Cursor {
-    /// The `next` of the page before.
+    /// The `next` value of the previous page.
     after: String,
 }
 
-/// The same list with `after` in the body, for a topic may be longer than a URL.
+/// Lists retained messages, with `after` in the body for topics that are too long for a URL.
 #[utoipa::path(post, path = "/api/mqtt/retained/{vhost}/page", tag = "mqtt", request_body = Cursor)]
 async fn list_after(
     _: Monitor,
@@ -46,7 +47,7 @@ async fn list_after(
         .await
 }
 
-/// Takes away the retained messages that a filter matches. Needs the tag `administrator`.
+/// Deletes the retained messages that match a topic filter. Needs the `administrator` tag.
 #[utoipa::path(delete, path = "/api/mqtt/retained/{vhost}", tag = "mqtt", params(
     ("filter" = String, Query, description = "A topic filter"),
 ))]
@@ -54,7 +55,7 @@ async fn delete(_: Administrator, change: Change, query: Query) -> Reply {
     blocking(move || {
         let filter = checked(query.text("filter").unwrap_or_default())?;
         let count = change.shard.delete_retained(&change.node, filter);
-        let count = count.ok_or_else(|| ApiError::unavailable("the server stops"))?;
+        let count = count.ok_or_else(|| ApiError::unavailable("the server is shutting down"))?;
         log::info(
             "retained messages deleted by an operator",
             &[
@@ -74,7 +75,7 @@ fn page(request: &ReadRequest, after: &[u8]) -> Reply {
     let filter = checked(query.text("filter").unwrap_or("#"))?;
     let size @ 1..=PAGE_SIZE_MAX = query.number("page_size")?.unwrap_or(PAGE_SIZE) else {
         return Err(ApiError::bad_request(format_args!(
-            "page_size: from 1 to {PAGE_SIZE_MAX}"
+            "page_size: must be from 1 to {PAGE_SIZE_MAX}"
         )));
     };
     let (mut items, mut bytes, mut next) = (Vec::<RetainedView>::new(), 0, None);

@@ -1,4 +1,5 @@
-//! `/api/mqtt/sessions`, with a client or without. Who may see and end one is as for connections.
+//! `/api/mqtt/sessions`: lists, shows and deletes online and offline sessions, with the same access
+//! rules as connections.
 
 use bytes::Bytes;
 use menzil_base::log;
@@ -20,19 +21,19 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(show, delete))
 }
 
-/// MQTT sessions; without the tag `monitoring`, the caller's own.
+/// Lists MQTT sessions. Users without the `monitoring` tag see only their own.
 #[utoipa::path(get, path = "/api/mqtt/sessions", tag = "mqtt")]
 async fn list(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request)).await
 }
 
-/// MQTT sessions of one virtual host.
+/// Lists the MQTT sessions of a virtual host.
 #[utoipa::path(get, path = "/api/mqtt/sessions/{vhost}", tag = "mqtt")]
 async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
-/// One session, with its subscriptions.
+/// Returns an MQTT session and its subscriptions.
 #[utoipa::path(get, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt")]
 async fn show(request: ReadRequest, Path((_, client_id)): Path<(String, String)>) -> Reply {
     request
@@ -40,7 +41,7 @@ async fn show(request: ReadRequest, Path((_, client_id)): Path<(String, String)>
         .await
 }
 
-/// Ends a session with all that waits in it, and its connection. Its will is published.
+/// Deletes a session and its queued messages, closes its connection and publishes its will.
 #[utoipa::path(delete, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt")]
 async fn delete(change: Change, Path((_, client_id)): Path<(String, String)>) -> Reply {
     blocking(move || {
@@ -53,14 +54,14 @@ async fn delete(change: Change, Path((_, client_id)): Path<(String, String)>) ->
     .await
 }
 
-/// Ends the sessions whose clients have been away for some time.
+/// Deletes the sessions whose clients have been offline for a given time.
 #[utoipa::path(delete, path = "/api/mqtt/sessions/{vhost}", tag = "mqtt", params(
-    ("away_seconds" = u64, Query, description = "At least so long; 0 is all that are away"),
+    ("away_seconds" = u64, Query, description = "Minimum time offline, in seconds; 0 deletes all offline sessions"),
 ))]
 async fn delete_away(change: Change, query: Query) -> Reply {
     let seconds = query.number("away_seconds")?;
     let seconds = seconds.ok_or_else(|| {
-        ApiError::bad_request("away_seconds: say how long a client must have been away")
+        ApiError::bad_request("away_seconds: required; specify the minimum time offline")
     })?;
     let until = change
         .node

@@ -1,5 +1,5 @@
-//! `/api/overview` and `/api/nodes`. Figures of an Erlang runtime are left out; its versions and
-//! its limit of processes, which typed clients insist on, are empty and 0.
+//! `/api/overview` and `/api/nodes`. Erlang runtime statistics are omitted, except the versions and
+//! the process limit, which typed clients require; these are empty and 0.
 
 use menzil_base::config::Protocol;
 use menzil_base::host::{self, RABBITMQ_VERSION};
@@ -29,7 +29,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(reset_node))
 }
 
-/// Versions, listeners, and totals of the virtual hosts that the caller sees.
+/// Returns versions, listeners, and totals for the virtual hosts visible to the user.
 #[utoipa::path(get, path = "/api/overview", tag = "node")]
 async fn overview(request: ReadRequest) -> Reply {
     request
@@ -107,13 +107,13 @@ fn listeners(node: &Node) -> Value {
     json!({ "node": name, "listeners": listeners, "contexts": contexts })
 }
 
-/// The version of RabbitMQ whose API this is.
+/// Returns the RabbitMQ version whose API is implemented.
 #[utoipa::path(get, path = "/api/version", tag = "node")]
 async fn version(_: Caller) -> Reply {
     ok(&RABBITMQ_VERSION)
 }
 
-/// The one node, in a list.
+/// Lists nodes. There is always one.
 #[utoipa::path(get, path = "/api/nodes", tag = "node")]
 async fn list(_: Monitor, request: ReadRequest) -> Reply {
     request
@@ -121,7 +121,7 @@ async fn list(_: Monitor, request: ReadRequest) -> Reply {
         .await
 }
 
-/// Memory, disk, files and alarms.
+/// Returns a node's memory, disk and file descriptor usage, and its alarms.
 #[utoipa::path(get, path = "/api/nodes/{node}", tag = "node")]
 async fn show(_: Monitor, request: ReadRequest, Path(name): Path<String>) -> Reply {
     check_node(&request.caller, &name)?;
@@ -159,7 +159,7 @@ fn node_of(node: &Node, stats: &Statistics<'_>) -> Value {
     object
 }
 
-/// Bytes of memory: in all, of cached messages (`binary`) and of packed index pages (`msg_index`).
+/// Returns memory use in bytes: total, cached messages (`binary`) and queue indexes (`msg_index`).
 #[utoipa::path(get, path = "/api/nodes/{node}/memory", tag = "node")]
 async fn memory(_: Monitor, request: ReadRequest, Path(name): Path<String>) -> Reply {
     check_node(&request.caller, &name)?;
@@ -176,20 +176,20 @@ async fn memory(_: Monitor, request: ReadRequest, Path(name): Path<String>) -> R
     }}))
 }
 
-/// Whether a channel can be opened in that virtual host, and the journal commits.
+/// Checks that a channel can be opened in the virtual host and that the journal is committing.
 #[utoipa::path(get, path = "/api/aliveness-test/{vhost}", tag = "node")]
 async fn aliveness(change: Change) -> Reply {
     change.carry_out(|_| async { Ok(()) }).await?;
     ok(&json!({ "status": "ok" }))
 }
 
-/// Has nothing to do on a single node.
+/// Has no effect on a single node.
 #[utoipa::path(post, path = "/api/rebalance/queues", tag = "node")]
 async fn rebalance(_: Administrator) -> Reply {
     no_content()
 }
 
-/// Forgets the history of rates and lengths. Counters go on.
+/// Clears the history of rates and queue lengths. Counters are not reset.
 #[utoipa::path(delete, path = "/api/reset", tag = "node")]
 async fn reset(_: Administrator, request: ReadRequest) -> Reply {
     request
@@ -200,7 +200,7 @@ async fn reset(_: Administrator, request: ReadRequest) -> Reply {
         .await
 }
 
-/// The same as `/api/reset`.
+/// Same as `/api/reset`.
 #[utoipa::path(delete, path = "/api/reset/{node}", tag = "node")]
 async fn reset_node(
     administrator: Administrator,

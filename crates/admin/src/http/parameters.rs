@@ -1,4 +1,4 @@
-//! Parameters of virtual hosts, global ones, and the cluster's name.
+//! `/api/parameters`, `/api/global-parameters` and `/api/cluster-name`.
 
 use menzil_node::catalog::CLUSTER_NAME;
 use menzil_node::changes::VHOST_LIMITS;
@@ -26,7 +26,7 @@ struct ParameterBody {
     _rest: Rest,
 }
 
-/// All parameters; limits of virtual hosts and operator policies are among them.
+/// Lists all parameters, including virtual host limits and operator policies.
 #[utoipa::path(get, path = "/api/parameters", tag = "parameters")]
 async fn list(
     State(node): State<Arc<Node>>,
@@ -36,7 +36,7 @@ async fn list(
     query.list(find(&node, &caller, [None; 3])?)
 }
 
-/// Those of a component.
+/// Lists the parameters of a component.
 #[utoipa::path(get, path = "/api/parameters/{component}", tag = "parameters")]
 async fn list_of_component(
     State(node): State<Arc<Node>>,
@@ -47,7 +47,7 @@ async fn list_of_component(
     query.list(find(&node, &caller, [Some(&component), None, None])?)
 }
 
-/// Those of a component in a virtual host.
+/// Lists the parameters of a component in a virtual host.
 #[utoipa::path(get, path = "/api/parameters/{component}/{vhost}", tag = "parameters")]
 async fn list_of_vhost(
     State(node): State<Arc<Node>>,
@@ -62,7 +62,7 @@ async fn list_of_vhost(
     )?)
 }
 
-/// One parameter.
+/// Returns a parameter.
 #[utoipa::path(
     get,
     path = "/api/parameters/{component}/{vhost}/{name}",
@@ -106,7 +106,7 @@ fn find(
     Ok(found.map(|one| json!(one)).collect())
 }
 
-/// Sets one of `vhost-limits`. There are no shovels and no federation to take others.
+/// Sets a parameter. Only the component `vhost-limits` is supported.
 #[utoipa::path(
     put,
     path = "/api/parameters/{component}/{vhost}/{name}",
@@ -134,7 +134,7 @@ async fn put(
     created(is_new.await?)
 }
 
-/// Removes a parameter.
+/// Deletes a parameter.
 #[utoipa::path(
     delete,
     path = "/api/parameters/{component}/{vhost}/{name}",
@@ -171,19 +171,19 @@ fn check_changeable(
     match component {
         VHOST_LIMITS => caller.administrator(),
         OPERATOR_POLICY => Err(ApiError::bad_request(
-            "component: these are changed at /api/operator-policies",
+            "component: use /api/operator-policies to change operator policies",
         )),
         _ => Ok(()),
     }
 }
 
-/// All global parameters.
+/// Lists global parameters.
 #[utoipa::path(get, path = "/api/global-parameters", tag = "parameters")]
 async fn list_global(State(node): State<Arc<Node>>, _: Policymaker, query: Query) -> Reply {
     query.list(export::global_parameters(&node.catalog.read()))
 }
 
-/// One global parameter.
+/// Returns a global parameter.
 #[utoipa::path(get, path = "/api/global-parameters/{name}", tag = "parameters")]
 async fn show_global(
     State(node): State<Arc<Node>>,
@@ -199,7 +199,7 @@ async fn show_global(
     query.one(json!({ "name": name, "value": value }))
 }
 
-/// Sets it. Only `cluster_name` means something to the broker.
+/// Sets a global parameter. Only `cluster_name` affects the broker.
 #[utoipa::path(
     put,
     path = "/api/global-parameters/{name}",
@@ -222,7 +222,7 @@ async fn put_global(
     )
 }
 
-/// Removes it.
+/// Deletes a global parameter.
 #[utoipa::path(delete, path = "/api/global-parameters/{name}", tag = "parameters")]
 async fn delete_global(
     State(node): State<Arc<Node>>,
@@ -236,7 +236,7 @@ async fn delete_global(
     no_content()
 }
 
-/// What clients and tools are told that this broker is called.
+/// Returns the cluster name that is reported to clients and tools.
 #[utoipa::path(get, path = "/api/cluster-name", tag = "parameters")]
 async fn show_cluster_name(State(node): State<Arc<Node>>, _: Caller) -> Reply {
     ok(&json!({ "name": node.catalog.read().cluster_name() }))
@@ -248,7 +248,7 @@ struct ClusterName {
     name: String,
 }
 
-/// Gives it another name.
+/// Sets the cluster name.
 #[utoipa::path(put, path = "/api/cluster-name", tag = "parameters", request_body = ClusterName)]
 async fn put_cluster_name(
     State(node): State<Arc<Node>>,

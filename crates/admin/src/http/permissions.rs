@@ -1,4 +1,4 @@
-//! Permissions and topic permissions.
+//! `/api/permissions` and `/api/topic-permissions`.
 
 use menzil_node::catalog::{Expression, Permission, TopicPermission};
 use menzil_node::changes::ChangeError;
@@ -21,7 +21,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(delete_topic, show_topic))
 }
 
-/// All permissions.
+/// Lists all permissions.
 #[utoipa::path(get, path = "/api/permissions", tag = "permissions")]
 async fn list(
     State(node): State<Arc<Node>>,
@@ -31,7 +31,7 @@ async fn list(
     query.list(find(node, &caller, Kind::Resources, None, None).await?)
 }
 
-/// The permissions in a virtual host.
+/// Lists the permissions in a virtual host.
 #[utoipa::path(get, path = "/api/vhosts/{vhost}/permissions", tag = "permissions")]
 async fn list_of_vhost(
     State(node): State<Arc<Node>>,
@@ -42,7 +42,7 @@ async fn list_of_vhost(
     query.list(find(node, &caller, Kind::Resources, Some(vhost), None).await?)
 }
 
-/// The permissions of a user.
+/// Lists the permissions of a user.
 #[utoipa::path(get, path = "/api/users/{user}/permissions", tag = "permissions")]
 async fn list_of_user(
     State(node): State<Arc<Node>>,
@@ -53,7 +53,7 @@ async fn list_of_user(
     query.list(find(node, &caller, Kind::Resources, None, Some(user)).await?)
 }
 
-/// All topic permissions.
+/// Lists all topic permissions.
 #[utoipa::path(get, path = "/api/topic-permissions", tag = "permissions")]
 async fn list_topics(
     State(node): State<Arc<Node>>,
@@ -63,7 +63,7 @@ async fn list_topics(
     query.list(find(node, &caller, Kind::Topics, None, None).await?)
 }
 
-/// The topic permissions in a virtual host.
+/// Lists the topic permissions in a virtual host.
 #[utoipa::path(
     get,
     path = "/api/vhosts/{vhost}/topic-permissions",
@@ -78,7 +78,7 @@ async fn list_topics_of_vhost(
     query.list(find(node, &caller, Kind::Topics, Some(vhost), None).await?)
 }
 
-/// The topic permissions of a user.
+/// Lists the topic permissions of a user.
 #[utoipa::path(get, path = "/api/users/{user}/topic-permissions", tag = "permissions")]
 async fn list_topics_of_user(
     State(node): State<Arc<Node>>,
@@ -89,7 +89,7 @@ async fn list_topics_of_user(
     query.list(find(node, &caller, Kind::Topics, None, Some(user)).await?)
 }
 
-/// What a user may do in a virtual host.
+/// Returns a user's permissions in a virtual host.
 #[utoipa::path(get, path = "/api/permissions/{vhost}/{user}", tag = "permissions")]
 async fn show(
     State(node): State<Arc<Node>>,
@@ -101,7 +101,7 @@ async fn show(
     query.one(found.pop().ok_or_else(ApiError::not_found)?)
 }
 
-/// Regular expressions over the names of queues and exchanges.
+/// Regular expressions matched against queue and exchange names.
 #[derive(Deserialize, ToSchema)]
 struct PermissionBody {
     configure: String,
@@ -111,7 +111,7 @@ struct PermissionBody {
     _rest: Rest,
 }
 
-/// Sets it, for connections that are open too.
+/// Sets a user's permissions in a virtual host. Also applies to open connections.
 #[utoipa::path(
     put,
     path = "/api/permissions/{vhost}/{user}",
@@ -140,7 +140,7 @@ async fn put(
     )
 }
 
-/// Takes all of it away.
+/// Revokes a user's permissions in a virtual host.
 #[utoipa::path(delete, path = "/api/permissions/{vhost}/{user}", tag = "permissions")]
 async fn delete(
     State(node): State<Arc<Node>>,
@@ -154,7 +154,7 @@ async fn delete(
     no_content()
 }
 
-/// The topic permissions of a user in a virtual host.
+/// Lists a user's topic permissions in a virtual host.
 #[utoipa::path(
     get,
     path = "/api/topic-permissions/{vhost}/{user}",
@@ -174,7 +174,7 @@ async fn show_topics(
     }
 }
 
-/// Regular expressions over routing keys and binding keys.
+/// Regular expressions matched against routing keys and binding keys.
 #[derive(Deserialize, ToSchema)]
 struct TopicPermissionBody {
     exchange: String,
@@ -184,7 +184,7 @@ struct TopicPermissionBody {
     _rest: Rest,
 }
 
-/// Sets that of one exchange.
+/// Sets a user's topic permissions for one exchange.
 #[utoipa::path(
     put,
     path = "/api/topic-permissions/{vhost}/{user}",
@@ -224,7 +224,7 @@ async fn put_topic(
     created(is_new.await?)
 }
 
-/// Lifts those of all exchanges.
+/// Clears a user's topic permissions for all exchanges of a virtual host.
 #[utoipa::path(
     delete,
     path = "/api/topic-permissions/{vhost}/{user}",
@@ -245,7 +245,7 @@ async fn delete_topics(
     no_content()
 }
 
-/// Lifts that of one exchange.
+/// Clears a user's topic permissions for one exchange.
 #[utoipa::path(
     delete,
     path = "/api/topic-permissions/{vhost}/{user}/{exchange}",
@@ -268,7 +268,7 @@ async fn delete_topic(
     no_content()
 }
 
-/// That of one exchange, in a list.
+/// Returns a user's topic permissions for one exchange, as a list.
 #[utoipa::path(
     get,
     path = "/api/topic-permissions/{vhost}/{user}/{exchange}",

@@ -1,4 +1,4 @@
-//! `/api/stop` and `/api/log-level`, which are Menzil's own.
+//! `/api/stop` and `/api/log-level` (Menzil extensions).
 
 use axum::Extension;
 use menzil_base::config::LogLevel;
@@ -13,7 +13,10 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(set_log_level))
 }
 
-/// Begins a clean stop. Only on the data folder's socket: no password can start a server again.
+/// Starts a graceful shutdown.
+///
+/// Available only on the socket in the data directory, because a remote user could not start the
+/// server again.
 #[utoipa::path(post, path = "/api/stop", tag = "service")]
 async fn stop(
     State(node): State<Arc<Node>>,
@@ -24,7 +27,7 @@ async fn stop(
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
             "forbidden",
-            "a server is stopped through its data folder, not a port: `menzil ctl --data-dir DIR stop`",
+            "the server can only be stopped through its data directory; run `menzil ctl --data-dir DIR stop`",
         ));
     }
     node.stop_asked.notify_one();
@@ -39,7 +42,7 @@ struct NewLevel {
     level: LogLevel,
 }
 
-/// Changes what is logged, until the server stops.
+/// Sets the log level until the server restarts.
 #[utoipa::path(put, path = "/api/log-level", tag = "service", request_body = NewLevel)]
 async fn set_log_level(
     Administrator(caller): Administrator,

@@ -1,4 +1,4 @@
-//! The properties of a message, in JSON.
+//! Converts AMQP message properties to and from JSON.
 
 use bytes::Bytes;
 use menzil_model::{Properties, Table, text_of};

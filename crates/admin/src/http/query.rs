@@ -1,4 +1,4 @@
-//! What a request's target says: parts of its path, and options.
+//! Extractors for path parameters and query strings.
 
 use std::convert::Infallible;
 
@@ -67,7 +67,9 @@ impl Query {
     /// 400 where it is there and no whole number.
     pub(crate) fn number(&self, key: &str) -> Result<Option<u64>, ApiError> {
         let number = self.text(key).map(str::parse).transpose();
-        number.map_err(|_| ApiError::bad_request(format_args!("{key}: expected a whole number")))
+        number.map_err(|_| {
+            ApiError::bad_request(format_args!("{key}: expected a non-negative integer"))
+        })
     }
 }
 

@@ -1,4 +1,4 @@
-//! `/api/queues`.
+//! `/api/queues`: lists, shows, declares, purges and deletes queues.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -28,19 +28,19 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(purge))
 }
 
-/// Queues of all virtual hosts.
+/// Lists the queues of all virtual hosts.
 #[utoipa::path(get, path = "/api/queues", tag = "queues")]
 async fn list(request: ReadRequest) -> Reply {
     request.answer(all).await
 }
 
-/// The same as `/api/queues`.
+/// Same as `/api/queues`.
 #[utoipa::path(get, path = "/api/queues/detailed", tag = "queues")]
 async fn list_detailed(request: ReadRequest) -> Reply {
     list(request).await
 }
 
-/// Queues of one virtual host.
+/// Lists the queues of a virtual host.
 #[utoipa::path(get, path = "/api/queues/{vhost}", tag = "queues")]
 async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
@@ -104,12 +104,12 @@ impl Copied {
     }
 }
 
-/// One queue, with its consumers.
+/// Returns a queue and its consumers.
 #[utoipa::path(get, path = "/api/queues/{vhost}/{name}", tag = "queues", params(
-    ("lengths_age" = Option<u64>, Query, description = "Seconds of history of its lengths"),
-    ("lengths_incr" = Option<u64>, Query, description = "Seconds between their samples"),
-    ("msg_rates_age" = Option<u64>, Query, description = "Seconds of history of its counters"),
-    ("msg_rates_incr" = Option<u64>, Query, description = "Seconds between their samples"),
+    ("lengths_age" = Option<u64>, Query, description = "Seconds of queue length history to return"),
+    ("lengths_incr" = Option<u64>, Query, description = "Seconds between queue length samples"),
+    ("msg_rates_age" = Option<u64>, Query, description = "Seconds of message rate history to return"),
+    ("msg_rates_incr" = Option<u64>, Query, description = "Seconds between message rate samples"),
 ))]
 async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     request
@@ -151,17 +151,17 @@ fn one(request: &ReadRequest, stats: &Statistics<'_>, name: &Short) -> Reply {
 
 #[derive(Deserialize, ToSchema)]
 struct NewQueue {
-    /// Survives a restart. Default false.
+    /// Whether the queue survives a restart. Default: false.
     #[serde(default)]
     durable: Flag,
-    /// Goes with its last consumer.
+    /// Whether the queue is deleted when its last consumer is cancelled.
     #[serde(default)]
     auto_delete: Flag,
-    /// Has no effect: there is no connection that could own it.
+    /// Ignored, because there is no connection to own the queue.
     #[serde(rename = "exclusive")]
     #[serde(default)]
     _exclusive: Flag,
-    /// Stands for the argument `x-queue-type`.
+    /// Shorthand for the `x-queue-type` argument.
     #[serde(rename = "type", alias = "queue_type")]
     kind: Option<String>,
     #[serde(default)]
@@ -179,9 +179,7 @@ async fn declare(
 ) -> Reply {
     name.check_new()?;
     if name.as_bytes().starts_with(menzil_core::DIRECT_REPLY_TO) {
-        return Err(ApiError::bad_request(
-            "name: it is reserved for direct replies",
-        ));
+        return Err(ApiError::bad_request("name: reserved for direct reply-to"));
     }
     let request = Request::QueueDeclare(QueueDeclare {
         queue: name.name(),
@@ -208,10 +206,10 @@ fn with_type(arguments: Table, kind: Option<&str>) -> Table {
     Table::copy_from(&[arguments.as_bytes(), more.build().as_bytes()].concat()).unwrap_or(arguments)
 }
 
-/// Deletes a queue with its messages.
+/// Deletes a queue and its messages.
 #[utoipa::path(delete, path = "/api/queues/{vhost}/{name}", tag = "queues", params(
-    ("if-empty" = Option<bool>, Query, description = "Only without ready messages"),
-    ("if-unused" = Option<bool>, Query, description = "Only without consumers"),
+    ("if-empty" = Option<bool>, Query, description = "Delete only if the queue has no ready messages"),
+    ("if-unused" = Option<bool>, Query, description = "Delete only if the queue has no consumers"),
 ))]
 async fn delete(change: Change, Path((_, name)): Path<(String, Short)>, query: Query) -> Reply {
     let request = Request::QueueDelete {
@@ -223,7 +221,7 @@ async fn delete(change: Change, Path((_, name)): Path<(String, Short)>, query: Q
     change.ask(request).await
 }
 
-/// Drops the messages that are ready.
+/// Purges the ready messages of a queue.
 #[utoipa::path(delete, path = "/api/queues/{vhost}/{name}/contents", tag = "queues")]
 async fn purge(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
     let queue = find(&change.shard, &name)?.definition.name;

@@ -1,7 +1,7 @@
-//! What one user may have of the API at a time, so that none has all threads or all memory.
+//! Per-user limits on concurrent requests, so that no user can take all threads or memory.
 //!
-//! A request keeps its place until its answer has been read. A request that waits for a place
-//! closes a connection whose client has stopped reading.
+//! A request counts until its response has been read. While a request waits for the limit, it
+//! closes connections of the same user whose clients have stopped reading.
 
 use std::collections::BTreeMap;
 use std::pin::{Pin, pin};

@@ -1,4 +1,4 @@
-//! A request that looks at objects of virtual hosts.
+//! The context of a request that reads objects of virtual hosts, and helpers for its JSON.
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;

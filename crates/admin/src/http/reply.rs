@@ -1,4 +1,4 @@
-//! Answers that say yes.
+//! Success responses, and running blocking work for a handler.
 #![expect(clippy::unnecessary_wraps, reason = "each is a handler's last line")]
 
 use std::convert::Infallible;
@@ -65,5 +65,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|_| ApiError::internal("the request failed: this is a bug, please report it"))?
+    done.map_err(|_| {
+        ApiError::internal("internal error while handling the request; please report this as a bug")
+    })?
 }

@@ -1,4 +1,4 @@
-//! HTTP/1.1 on one stream, of whatever kind.
+//! Serves HTTP/1.1 on one TCP, TLS or Unix socket connection.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,4 @@
-//! Logins that a token stands for, so that a page need not keep a password. A restart ends them.
+//! Session tokens, so that a web page need not store a password. They do not survive a restart.
 
 use std::collections::HashMap;
 

@@ -1,7 +1,7 @@
-//! The connections of one HTTP listener, which are limited in number.
+//! Limits the number of connections to one HTTP listener.
 //!
-//! When all slots are taken, a new connection replaces one that has not logged in: the oldest of
-//! the address that has the most of those. So strangers cannot keep users out.
+//! When all slots are taken, a new connection replaces an unauthenticated one: the oldest from the
+//! address that has the most. Unauthenticated clients therefore cannot lock users out.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};

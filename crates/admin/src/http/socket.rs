@@ -1,4 +1,4 @@
-//! The API on the Unix socket in the data folder. Only the owner of the folder may connect.
+//! Serves the API on the Unix socket in the data directory, which only its owner can open.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -28,7 +28,7 @@ impl Socket {
             Ok(listener) => Some(Self { listener, path }),
             Err(error) => {
                 log::warn(
-                    "`menzil stats` will not work: its socket cannot be made",
+                    "cannot create the control socket; commands that use --data-dir will not work",
                     &[("path", &path.display()), ("why", &error)],
                 );
                 None

@@ -1,5 +1,5 @@
-//! Figures as the API shows them: `"ack": 7, "ack_details": {"rate": 0.2}`, with samples where
-//! options such as `lengths_age` and `lengths_incr` ask for them.
+//! Formats statistics as the API shows them: `"ack": 7, "ack_details": {"rate": 0.2}`, with samples
+//! when options such as `lengths_age` and `lengths_incr` request them.
 
 use std::cell::Cell;
 
@@ -36,7 +36,7 @@ impl<'a> Statistics<'a> {
                 .checked_div(range.1)
                 .is_none_or(|count| count > SAMPLES_MAX)
             {
-                let reason = format!("{age} may be {SAMPLES_MAX} times {step} at most");
+                let reason = format!("{age} must not exceed {SAMPLES_MAX} times {step}");
                 return Err(ApiError::new(
                     StatusCode::BAD_REQUEST,
                     "invalid_range_parameters",

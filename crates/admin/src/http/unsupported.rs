@@ -1,5 +1,5 @@
-//! What RabbitMQ has and Menzil has not. Lists of such things are empty, so that agents which ask
-//! for all go on; everything else says why it is not there.
+//! Routes for RabbitMQ features that Menzil does not have. Lists are empty, so that monitoring
+//! agents keep working; every other route returns 404 with the reason.
 
 use axum::routing::{any, get};
 
@@ -41,15 +41,15 @@ const EMPTY: [&str; 14] = [
 
 const REASONS: [(&str, &[&str]); 10] = [
     (
-        "logins are counted by protocol; the log has the address of each refused one",
+        "login attempts are counted by protocol only; see the log for the addresses of failed logins",
         &["auth/attempts/{node}/source"],
     ),
     (
-        "settings are shown by `menzil server --print-config`",
+        "run `menzil server --print-config` to show the settings",
         &["config/effective"],
     ),
     (
-        "this is a single node, and queues have no replicas",
+        "queue replicas are not supported on a single node",
         &[
             "queues/{vhost}/{name}/actions",
             "queues/quorum/{vhost}/{name}/status",
@@ -58,26 +58,32 @@ const REASONS: [(&str, &[&str]); 10] = [
         ],
     ),
     (
-        "there are no feature flags",
+        "feature flags are not supported",
         &["feature-flags/{name}/enable"],
     ),
-    ("there are no streams", &["stream/{*rest}"]),
+    ("streams are not supported", &["stream/{*rest}"]),
     (
-        "there are no shovels and no federation",
+        "shovels and federation are not supported",
         &["shovels/vhost/{*rest}", "federation-links/vhost/{*rest}"],
     ),
-    ("there is no AMQP 1.0", &["connections/{name}/sessions"]),
     (
-        "there is no Erlang runtime",
+        "AMQP 1.0 is not supported",
+        &["connections/{name}/sessions"],
+    ),
+    (
+        "Menzil has no Erlang runtime",
         &[
             "top/{*rest}",
             "process/{pid}",
             "nodes/{node}/memory/{*rest}",
         ],
     ),
-    ("who declared a queue is not kept", &["users/{name}/queues"]),
     (
-        "traces are not written to files: consume from amq.rabbitmq.trace",
+        "the user who declared a queue is not recorded",
+        &["users/{name}/queues"],
+    ),
+    (
+        "trace files are not supported; bind a queue to amq.rabbitmq.trace instead",
         &[
             "traces",
             "traces/{*rest}",

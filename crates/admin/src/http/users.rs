@@ -1,4 +1,4 @@
-//! Users.
+//! `/api/users`: lists, creates, updates and deletes users.
 
 use axum::http::HeaderMap;
 use axum::http::header::IF_NONE_MATCH;
@@ -20,7 +20,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(bulk_delete))
 }
 
-/// All users.
+/// Lists all users.
 #[utoipa::path(get, path = "/api/users", tag = "users")]
 async fn list(State(node): State<Arc<Node>>, _: Administrator, query: Query) -> Reply {
     blocking(move || {
@@ -32,7 +32,7 @@ async fn list(State(node): State<Arc<Node>>, _: Administrator, query: Query) -> 
     .await
 }
 
-/// Those who may come into no virtual host.
+/// Lists the users who have no permissions in any virtual host.
 #[utoipa::path(get, path = "/api/users/without-permissions", tag = "users")]
 async fn without_permissions(
     State(node): State<Arc<Node>>,
@@ -50,7 +50,7 @@ async fn without_permissions(
     .await
 }
 
-/// One user.
+/// Returns a user.
 #[utoipa::path(get, path = "/api/users/{user}", tag = "users")]
 async fn show(
     State(node): State<Arc<Node>>,
@@ -69,11 +69,11 @@ async fn show(
 struct UserBody {
     password: Option<String>,
     password_hash: Option<String>,
-    /// For `password`, where it is not to be that of the setting `password_hashing`.
+    /// The algorithm used to hash `password`. Default: the `password_hashing` setting.
     #[schema(value_type = Option<String>)]
     #[serde(default, deserialize_with = "unless_empty")]
     hashing_algorithm: Option<Hashing>,
-    /// A list, or one text with commas. Required by `PUT`.
+    /// A list or a comma-separated string. Required by `PUT`.
     #[schema(value_type = Option<Vec<String>>)]
     tags: Option<TagList>,
     #[schema(value_type = Option<Object>)]
@@ -88,10 +88,10 @@ fn unless_empty<'de, D: serde::Deserializer<'de>>(given: D) -> Result<Option<Has
     serde_json::from_value(name.into()).map_err(serde::de::Error::custom)
 }
 
-/// Makes a user, or sets its password and tags.
+/// Creates a user, or replaces its password and tags.
 ///
-/// With neither `password` nor `password_hash`, no password lets the user in. With the header
-/// `If-None-Match: *` an existing user is not changed, and the answer is 412.
+/// Without `password` or `password_hash`, the user cannot log in with a password. With the header
+/// `If-None-Match: *`, an existing user is not changed and the response is 412.
 #[utoipa::path(put, path = "/api/users/{user}", tag = "users", request_body = UserBody)]
 async fn put(
     State(node): State<Arc<Node>>,
@@ -182,7 +182,7 @@ struct UserNames {
     users: Vec<String>,
 }
 
-/// Deletes those of them that are there and not protected.
+/// Deletes the listed users. Unknown and protected users are skipped.
 #[utoipa::path(post, path = "/api/users/bulk-delete", tag = "users", request_body = UserNames)]
 async fn bulk_delete(
     State(node): State<Arc<Node>>,

@@ -1,4 +1,4 @@
-//! `/api/auth/verify`, which is Menzil's own: `authenticate_user` has no path in RabbitMQ's API.
+//! `/api/auth/verify`: checks a password for `authenticate_user` (a Menzil extension).
 
 use std::net::Ipv4Addr;
 
@@ -19,7 +19,7 @@ struct Verify {
     password: String,
 }
 
-/// Whether a user could log in with a password from this machine. It counts as an attempt.
+/// Checks whether a user could log in from localhost with a password. Counts as a login attempt.
 #[utoipa::path(post, path = "/api/auth/verify", tag = "service", request_body = Verify)]
 async fn verify(
     State(node): State<Arc<Node>>,

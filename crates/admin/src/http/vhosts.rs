@@ -1,4 +1,4 @@
-//! Virtual hosts.
+//! `/api/vhosts`: lists, creates, updates and deletes virtual hosts.
 
 use menzil_base::host;
 use menzil_model::text_of;
@@ -22,7 +22,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(start))
 }
 
-/// The virtual hosts that the caller may see.
+/// Lists the virtual hosts visible to the user.
 #[utoipa::path(get, path = "/api/vhosts", tag = "virtual hosts")]
 async fn list(request: ReadRequest) -> Reply {
     request
@@ -36,7 +36,7 @@ async fn list(request: ReadRequest) -> Reply {
         .await
 }
 
-/// One virtual host.
+/// Returns a virtual host.
 #[utoipa::path(get, path = "/api/vhosts/{vhost}", tag = "virtual hosts")]
 async fn show(_: Administrator, request: ReadRequest) -> Reply {
     request
@@ -65,11 +65,11 @@ fn shown(node: &Node, shard: &ShardDriver, stats: &Statistics<'_>) -> Value {
     object
 }
 
-/// What is left out stays as it is.
+/// Omitted fields keep their current values.
 #[derive(Deserialize, ToSchema)]
 struct VirtualHostBody {
     description: Option<String>,
-    /// A list, or one text with commas.
+    /// A list or a comma-separated string.
     #[schema(value_type = Option<Vec<String>>)]
     tags: Option<TagList>,
     /// `classic` or `quorum`.
@@ -78,14 +78,14 @@ struct VirtualHostBody {
     protected_from_deletion: Option<bool>,
     #[schema(value_type = Option<bool>)]
     tracing: Option<Flag>,
-    /// The same fields, as a `GET` has them. Those beside it win.
+    /// The same fields, nested as in a `GET` response. Top-level fields take precedence.
     #[schema(value_type = Option<Object>)]
     metadata: Option<Description>,
     #[serde(flatten)]
     _rest: Rest,
 }
 
-/// Makes a virtual host, in which the caller may then do everything; or changes it.
+/// Creates or updates a virtual host. The user who creates it gets full permissions in it.
 #[utoipa::path(
     put,
     path = "/api/vhosts/{vhost}",
@@ -166,7 +166,7 @@ async fn protect(
     set_protection(node, caller, vhost, true).await
 }
 
-/// Lifts that protection.
+/// Removes a virtual host's deletion protection.
 #[utoipa::path(
     delete,
     path = "/api/vhosts/{vhost}/deletion/protection",
@@ -193,7 +193,7 @@ async fn set_protection(
     no_content()
 }
 
-/// Has nothing to do: a virtual host runs as long as its node does.
+/// Has no effect, because a virtual host runs whenever its node does.
 #[utoipa::path(post, path = "/api/vhosts/{vhost}/start/{node}", tag = "virtual hosts")]
 async fn start(
     State(node): State<Arc<Node>>,

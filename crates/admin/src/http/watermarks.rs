@@ -1,4 +1,4 @@
-//! `/api/watermarks`: what `set_vm_memory_high_watermark` and `set_disk_free_limit` change.
+//! `/api/watermarks`: the limits set by `set_vm_memory_high_watermark` and `set_disk_free_limit`.
 
 use menzil_base::config::Watermark;
 use menzil_node::alarms::Alarm;
@@ -10,19 +10,19 @@ pub(super) fn routes() -> Routes {
     Routes::default().routes(routes!(show_watermarks, move_watermarks))
 }
 
-/// What is left out stays.
+/// Omitted fields keep their current values.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct WatermarksBody {
-    /// Bytes, a size such as "2 GiB", or a share of the memory such as 0.6.
+    /// Bytes, a size such as "2 GiB", or a fraction of total memory such as 0.6.
     #[schema(value_type = Option<Value>)]
     memory_high_watermark: Option<Watermark>,
-    /// Likewise.
+    /// Same formats as `memory_high_watermark`.
     #[schema(value_type = Option<Value>)]
     disk_free_limit: Option<Watermark>,
 }
 
-/// The watermarks, memory and disk in bytes, and the alarms that stand.
+/// Returns the watermarks, used memory and free disk space in bytes, and the active alarms.
 #[utoipa::path(get, path = "/api/watermarks", tag = "health")]
 async fn show_watermarks(State(node): State<Arc<Node>>, _: Monitor) -> Reply {
     blocking(move || {
@@ -40,7 +40,7 @@ async fn show_watermarks(State(node): State<Arc<Node>>, _: Monitor) -> Reply {
     .await
 }
 
-/// Moves watermarks until the server stops.
+/// Sets the watermarks until the server restarts.
 #[utoipa::path(put, path = "/api/watermarks", tag = "health", request_body = WatermarksBody)]
 async fn move_watermarks(
     State(node): State<Arc<Node>>,

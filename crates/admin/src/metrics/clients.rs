@@ -1,5 +1,5 @@
-//! Families of connections and channels. Both have the label `channel`, as in RabbitMQ; it holds
-//! the name that the API gives them.
+//! Metrics of connections and channels. As in RabbitMQ, both have a `channel` label, which holds
+//! the object's name in the API.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -78,17 +78,17 @@ pub(super) fn write(
     page.group(&[]).single(
         "rabbitmq_connections",
         clients.len(),
-        "Connections of all protocols.",
+        "Open connections of all protocols.",
     );
     page.single(
         "menzil_connections_blocked",
         in_state("blocked"),
-        "Connections that an alarm blocks.",
+        "Connections blocked by an alarm.",
     );
     page.single(
         "menzil_connections_slowed",
         in_state("flow"),
-        "Connections that wait because their queues grow or the journal is behind.",
+        "Connections throttled because their queues are growing or the journal is behind.",
     );
     let [amqp, mqtt] = &super::vhosts::protocols();
     let of_amqp = channels
@@ -98,7 +98,7 @@ pub(super) fn write(
         .filter(|link| link.protocol.is_mqtt() && link.flow.publisher.load(Ordering::Relaxed));
     page.family(
         "rabbitmq_global_publishers",
-        "Channels, and connections of MQTT, that have published.",
+        "AMQP channels and MQTT connections that have published.",
     )
     .sample(amqp, of_amqp.count())
     .sample(mqtt, of_mqtt.count());
@@ -123,11 +123,11 @@ const CHANNEL: &str = "rabbitmq_channel_";
 #[rustfmt::skip]
 const CHURN: &[Family<Node>] = &[
     ("rabbitmq_connections_opened_total", |node| node.metrics.opened.load(Ordering::Relaxed),
-        "Connections that were let in."),
+        "Connections opened after successful authentication."),
     ("rabbitmq_connections_closed_total", |node| node.metrics.closed.load(Ordering::Relaxed),
-        "Connections that were let in and have ended."),
+        "Authenticated connections closed."),
     ("menzil_connections_ended_blocked_total", |node| node.metrics.ended_blocked.load(Ordering::Relaxed),
-        "Connections that ended while an alarm blocked them, maybe with messages that were not taken."),
+        "Connections closed while blocked by an alarm; any unread messages were discarded."),
 ];
 
 #[rustfmt::skip]
@@ -147,7 +147,7 @@ const CHANNELS: &[Family<Client>] = &[
 #[rustfmt::skip]
 const UNCONFIRMED: &[Family<u64>] = &[
     ("rabbitmq_channel_messages_unconfirmed", |count| *count,
-        "Publishes whose confirms wait for the disk."),
+        "Published messages whose confirms wait for the disk."),
 ];
 
 #[rustfmt::skip]
@@ -155,13 +155,13 @@ const STATES: &[Family<ChannelView>] = &[
     ("rabbitmq_channel_consumers", |channel| channel.consumers,
         "Consumers."),
     ("rabbitmq_channel_messages_unacked", |channel| channel.unsettled,
-        "Deliveries that are out."),
+        "Messages delivered but not yet acknowledged."),
     ("rabbitmq_channel_messages_uncommitted", |channel| channel.uncommitted.unwrap_or_default().0,
-        "Publishes that wait for tx.commit."),
+        "Messages published in an uncommitted transaction."),
     ("rabbitmq_channel_acks_uncommitted", |channel| channel.uncommitted.unwrap_or_default().1,
-        "Settles that wait for tx.commit."),
+        "Acknowledgements and rejections in an uncommitted transaction."),
     ("rabbitmq_consumer_prefetch", |channel| channel.prefetch,
-        "Prefetch count of each new consumer."),
+        "Prefetch limit for each new consumer."),
     ("rabbitmq_channel_prefetch", |channel| channel.global_prefetch,
-        "Prefetch count of the whole channel."),
+        "Prefetch limit for the whole channel."),
 ];

@@ -1,4 +1,4 @@
-//! Families of exchanges.
+//! Metrics of exchanges.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -63,14 +63,14 @@ fn write_routing(page: &mut Page<'_>, exchanges: &[(Labels, Exchange)]) {
     page.table(ROUTING, exchanges);
     page.family(
         "menzil_exchange_routing_seconds_total",
-        "Time of walks that began at it, from a sample.",
+        "Time spent computing routes from the exchange, estimated from a sample.",
     );
     for (labels, exchange) in exchanges {
         page.sample(labels, ratio(exchange.cost.nanoseconds, 1_000_000_000));
     }
     page.family(
         "menzil_hash_binding_info",
-        "1 for each queue of a hash exchange.",
+        "1 for each queue bound to a hash exchange.",
     );
     for (
         labels,
@@ -99,22 +99,22 @@ fn write_routing(page: &mut Page<'_>, exchanges: &[(Labels, Exchange)]) {
 #[rustfmt::skip]
 const ROUTING: &[Family<Exchange>] = &[
     ("menzil_exchange_publish_in_total", |exchange| exchange.publishes.published,
-        "Publishes to it."),
+        "Messages published to the exchange."),
     ("menzil_exchange_publish_out_total", |exchange| exchange.publishes.copies,
-        "Queues and sessions that they were routed to, summed."),
+        "Copies of those messages routed to queues and MQTT sessions."),
     ("menzil_exchange_unroutable_total",
         |exchange| exchange.publishes.dropped + exchange.publishes.returned,
-        "Publishes to it that found nobody."),
+        "Unroutable messages published to the exchange."),
     ("menzil_exchange_routing_walks_total", |exchange| exchange.cost.walks,
-        "Publishes to it whose way had to be found."),
+        "Publishes to the exchange whose route was not cached and had to be computed."),
     ("menzil_exchange_bindings_visited_total", |exchange| exchange.cost.visits,
-        "Bindings and nodes of topic and headers exchanges that were looked at for them."),
+        "Bindings and index nodes of topic and headers exchanges examined for those routes."),
 ];
 
 #[rustfmt::skip]
 const BINDINGS: &[Family<Exchange>] = &[
     ("rabbitmq_cluster_exchange_bindings", |exchange| exchange.bindings,
-        "Bindings that begin at it."),
+        "Bindings whose source is the exchange."),
 ];
 
 #[rustfmt::skip]

@@ -1,4 +1,4 @@
-//! Families of the journal and the pager.
+//! Metrics of the journal and the pager.
 
 use menzil_journal::{BATCH_RECORDS_BOUNDS, COMMIT_BOUNDS_US, Counters};
 use menzil_node::driver::Node;
@@ -14,14 +14,14 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node) {
     page.singles(PAGING, &node.pager.usage());
     page.family(
         "menzil_journal_written_bytes_total",
-        "What was written to the disk.",
+        "Bytes written to disk by the journal, by purpose.",
     );
     for (purpose, bytes) in written(&counters) {
         page.sample(&Labels::of("purpose", purpose), bytes);
     }
     page.histograms(
         "menzil_journal_batch_records",
-        "Records that shared a sync.",
+        "Journal records written per sync.",
     )
     .buckets(
         UNLABELLED,
@@ -31,7 +31,7 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node) {
     );
     page.histograms(
         "menzil_journal_commit_seconds",
-        "Write and sync of a batch.",
+        "Time to write and sync one batch of journal records.",
     )
     .buckets(
         UNLABELLED,
@@ -63,35 +63,35 @@ const COMMIT: Scale = Scale {
 #[rustfmt::skip]
 const PAGING: &[Family<Usage>] = &[
     ("menzil_paging_bytes", |usage| usage.used_bytes,
-        "Disk space of queued messages that are not in the journal."),
+        "Disk space used by queued messages in paging files."),
     ("menzil_paging_written_bytes_total", |usage| usage.written_bytes,
-        "Bytes that were written to paging files."),
+        "Bytes written to paging files."),
     ("menzil_paging_read_bytes_total", |usage| usage.read_bytes,
-        "Bytes that were read from paging files."),
+        "Bytes read from paging files."),
 ];
 
 #[rustfmt::skip]
 const COUNTERS: &[Family<Counters>] = &[
     ("menzil_journal_syncs_total", |journal| journal.syncs,
-        "Syncs of segments."),
+        "Syncs of journal segments."),
     ("menzil_journal_checkpoints_total", |journal| journal.checkpoints,
-        "Checkpoints that were installed."),
+        "Checkpoints written."),
     ("menzil_journal_segments_recycled_total", |journal| journal.segments_recycled,
-        "Segments that were set free."),
+        "Journal segments freed."),
     ("menzil_journal_reads_total", |journal| journal.reads,
-        "Records that were read back."),
+        "Records read from the journal."),
     ("menzil_journal_read_bytes_total", |journal| journal.read_bytes,
-        "Bytes that were read back."),
+        "Bytes read from the journal."),
     ("menzil_evacuated_segments_total", |journal| journal.segments_evacuated,
-        "Files whose last living records were moved out."),
+        "Journal files emptied by space reclamation."),
     ("menzil_evacuated_records_total", |journal| journal.records_evacuated,
-        "Records that were moved to cold files."),
+        "Records moved to cold files by space reclamation."),
 ];
 
 #[rustfmt::skip]
 const GAUGES: &[Family<Node>] = &[
     ("menzil_journal_pending_bytes", |node| node.journal.pending_bytes(),
-        "What waits for the disk."),
+        "Journal data not yet on disk."),
     ("menzil_evacuation_debt_bytes", |node| node.journal.evacuation_debt_bytes(),
-        "Dead bytes that wait for an evacuation."),
+        "Obsolete journal data whose disk space is not yet reclaimed."),
 ];

@@ -1,4 +1,5 @@
-//! One answer to a scrape, in version 0.0.4 of the text format. Label values are escaped here.
+//! Writes one scrape response in version 0.0.4 of the Prometheus text format, escaping label
+//! values.
 
 use std::fmt::{Display, Write as _};
 

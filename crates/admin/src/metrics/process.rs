@@ -1,4 +1,4 @@
-//! Families of the process: who it is, what it uses, its alarms and its logins.
+//! Metrics of the process: identity, resource usage, alarms and logins.
 
 use std::sync::atomic::Ordering;
 
@@ -14,19 +14,25 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node) {
     let identity = Labels::of("rabbitmq_node", host::node_name())
         .and("rabbitmq_cluster", node.catalog.read().cluster_name())
         .and("rabbitmq_endpoint", page.scope.name());
-    page.family("rabbitmq_identity_info", "Who answers.")
-        .sample(&identity, 1);
+    page.family(
+        "rabbitmq_identity_info",
+        "Node and cluster names, and the endpoint that was scraped.",
+    )
+    .sample(&identity, 1);
     let build = Labels::of("menzil_version", env!("CARGO_PKG_VERSION"))
         .and("rabbitmq_version", host::RABBITMQ_VERSION);
-    page.family("rabbitmq_build_info", "What runs.")
-        .sample(&build, 1);
+    page.family(
+        "rabbitmq_build_info",
+        "Menzil version, and the RabbitMQ version that it reports.",
+    )
+    .sample(&build, 1);
 
     page.group(&["node_coarse_metrics"]).singles(USE, node);
     if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
         page.single(
             "rabbitmq_process_open_fds",
             files.count(),
-            "Open files and sockets.",
+            "Open file descriptors.",
         );
     }
     page.group(&["node_metrics"]).singles(LIMITS, node);
@@ -34,14 +40,14 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node) {
         page.single(
             "rabbitmq_process_max_fds",
             most,
-            "Files and sockets that may be open.",
+            "Limit on open file descriptors.",
         );
     }
     let uptime = ratio(node.clock.uptime_ms(), 1000);
     page.single(
         "rabbitmq_erlang_uptime_seconds",
         uptime,
-        "Uptime, by the name that dashboards ask for.",
+        "Node uptime; named for compatibility with RabbitMQ dashboards.",
     );
     page.group(&["auth_attempt_metrics"]);
     for (name, value, help) in LOGINS {
@@ -65,10 +71,13 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node) {
         page.single(
             "menzil_certificate_expiry_timestamp_seconds",
             first,
-            "When the first of the server's chain and the clients' authorities ends.",
+            "Earliest expiry time in the server's certificate chain and the client CA certificates.",
         );
     }
-    page.family("menzil_alarm", "1 while it blocks publishers.");
+    page.family(
+        "menzil_alarm",
+        "1 if the alarm is active and blocks publishers.",
+    );
     for alarm in Alarm::ALL {
         page.sample(
             &Labels::of("alarm", alarm.name()),
@@ -77,7 +86,7 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node) {
     }
     page.family(
         "menzil_mqtt_reason_codes_total",
-        "What MQTT clients were told other than success.",
+        "Reason codes other than success sent to MQTT clients.",
     );
     let reasons = node.metrics.mqtt_reasons.lock().clone();
     for ((packet, code), count) in reasons.counts() {
@@ -104,7 +113,7 @@ const USE: &[Family<Node>] = &[
     ("rabbitmq_process_resident_memory_bytes", |node| node.alarms.reading().memory_used,
         "Resident memory."),
     ("rabbitmq_disk_space_available_bytes", |node| node.alarms.reading().disk_free,
-        "Free space of the data folder's disk."),
+        "Free space on the data directory's disk."),
 ];
 
 #[rustfmt::skip]
@@ -112,33 +121,33 @@ const LIMITS: &[Family<Node>] = &[
     ("rabbitmq_resident_memory_limit_bytes", |node| node.alarms.reading().memory_limit,
         "Resident memory at which publishers are blocked."),
     ("rabbitmq_disk_space_available_limit_bytes", |node| node.alarms.reading().disk_free_limit,
-        "Free space at which publishers are blocked."),
+        "Free disk space below which publishers are blocked."),
 ];
 
 #[rustfmt::skip]
 const LOGINS: &[Family<(u64, u64)>] = &[
     ("rabbitmq_auth_attempts_total", |logins| logins.0 + logins.1,
-        "Logins that were tried."),
+        "Authentication attempts."),
     ("rabbitmq_auth_attempts_succeeded_total", |logins| logins.0,
-        "Logins that succeeded."),
+        "Successful authentication attempts."),
     ("rabbitmq_auth_attempts_failed_total", |logins| logins.1,
-        "Logins that were refused."),
+        "Failed authentication attempts."),
 ];
 
 #[rustfmt::skip]
 const TROUBLES: &[Family<Node>] = &[
     ("rabbitmq_alarms_memory_used_watermark", |node| node.alarms.is_raised(Alarm::Memory).into(),
-        "1 while memory is over its watermark."),
+        "1 if memory use is above the high watermark."),
     ("rabbitmq_alarms_free_disk_space_watermark", |node| node.alarms.is_disk_raised().into(),
-        "1 while the disk is under its limit, or full."),
+        "1 if free disk space is below the limit or the disk is full."),
     ("menzil_drained", |node| node.maintenance.is_draining().into(),
-        "1 while a drain keeps clients out."),
+        "1 if the node is drained and refuses new connections."),
     ("menzil_watermark_near", |node| node.alarms.is_tight().into(),
-        "1 while publishers whose queues grow are slowed."),
+        "1 if a watermark is near and publishers to growing queues are throttled."),
     ("menzil_connections_refused_total", |node| node.connections_refused.load(Ordering::Relaxed),
-        "Sockets that were closed as they came, being too many."),
+        "Connections refused because of the connection limit."),
     ("menzil_events_dropped_total", |node| node.events.events_dropped.load(Ordering::Relaxed),
-        "Events that there was no room or no virtual host for."),
+        "Events dropped because the buffer was full or their virtual host does not exist."),
     ("menzil_traces_dropped_total", |node| node.events.traces_dropped.load(Ordering::Relaxed),
-        "Messages of the firehose that there was no room for."),
+        "Firehose trace messages dropped because the buffer was full."),
 ];

@@ -1,4 +1,4 @@
-//! Families of queues.
+//! Metrics of queues.
 
 use std::sync::Arc;
 
@@ -54,7 +54,10 @@ pub(super) fn write(
         "rabbitmq_queue_consumer_capacity",
         "rabbitmq_queue_consumer_utilisation",
     ] {
-        page.family(name, "Share of recent time in which its consumers kept up.");
+        page.family(
+            name,
+            "Fraction of recent time in which no message waited for a consumer.",
+        );
         for (labels, queue) in &queues {
             page.sample(labels, queue.consumer_capacity(now_ms));
         }
@@ -64,7 +67,7 @@ pub(super) fn write(
         "queue_consumer_count",
         "queue_metrics",
     ]);
-    page.family("rabbitmq_queue_info", "The type that it was declared with.");
+    page.family("rabbitmq_queue_info", "The declared type of each queue.");
     for (labels, queue) in &queues {
         let labels = labels
             .clone()
@@ -72,7 +75,10 @@ pub(super) fn write(
         page.sample(&labels.and("membership", "leader"), 1);
     }
     page.group(&["menzil_queues"]).table(GROWTH, &queues);
-    page.family("menzil_queue_nacks_total", "Messages that it refused.");
+    page.family(
+        "menzil_queue_nacks_total",
+        "Messages refused by the queue, by reason.",
+    );
     for (labels, QueueView { counters, .. }) in &queues {
         let for_length = counters.refused - counters.refused_for_disk;
         page.sample(&labels.clone().and("reason", "max_length"), for_length);
@@ -88,11 +94,11 @@ const PREFIX: &str = "rabbitmq_queue_";
 #[rustfmt::skip]
 const LENGTHS: &[Family<QueueView>] = &[
     ("rabbitmq_queue_messages", |queue| queue.ready + queue.unsettled,
-        "Entries, ready or out."),
+        "Ready and unacknowledged messages."),
     ("rabbitmq_queue_messages_ready", |queue| queue.ready,
-        "Entries that wait."),
+        "Messages ready for delivery."),
     ("rabbitmq_queue_messages_unacked", |queue| queue.unsettled,
-        "Entries that are out."),
+        "Unacknowledged messages."),
 ];
 
 #[rustfmt::skip]
@@ -104,13 +110,13 @@ const CONSUMERS: &[Family<QueueView>] = &[
 #[rustfmt::skip]
 const BYTES: &[Family<QueueView>] = &[
     ("rabbitmq_queue_messages_ready_bytes", |queue| queue.ready_bytes,
-        "Bodies that wait."),
+        "Body size of ready messages."),
     ("rabbitmq_queue_messages_unacked_bytes", |queue| queue.unsettled_bytes,
-        "Bodies that are out."),
+        "Body size of unacknowledged messages."),
     ("rabbitmq_queue_messages_bytes", |queue| queue.ready_bytes + queue.unsettled_bytes,
-        "Bodies, ready or out."),
+        "Body size of ready and unacknowledged messages."),
     ("rabbitmq_queue_process_memory_bytes", |queue| queue.memory_bytes,
-        "Memory of entries and their messages, about."),
+        "Approximate memory used by the queue and its messages."),
 ];
 
 #[rustfmt::skip]
@@ -122,9 +128,9 @@ const ENQUEUED: &[Family<u64>] = &[
 #[rustfmt::skip]
 const GROWTH: &[Family<QueueView>] = &[
     ("menzil_queue_entered_total", |queue| queue.counters.entered,
-        "Entries that came in or were recovered."),
+        "Messages enqueued."),
     ("menzil_queue_left_total", |queue| queue.counters.left(),
-        "Entries that left for good, in whatever way."),
+        "Messages removed from the queue for any reason."),
     ("menzil_queue_backlog_messages", |queue| queue.ready + queue.unsettled,
-        "Entries that it holds; the slope is its growth."),
+        "Messages in the queue; its rate of change is the queue's growth."),
 ];

@@ -30,9 +30,9 @@ function entry(method, path, operation) {
     ]),
     element("div", [
       element("p", prose(operation.description)),
-      table("Options", options.map((one) => [`\`${one.name}\``, one.in, one.description])),
-      table("Body", fields),
-      table("Answers", Object.entries(operation.responses).map(([status, one]) => [status, one.description])),
+      table("Parameters", options.map((one) => [`\`${one.name}\``, one.in, one.description])),
+      table("Request body", fields),
+      table("Responses", Object.entries(operation.responses).map(([status, one]) => [status, one.description])),
       element("pre", [`curl -u USER -X ${verb} ${address}${fields.length ? " -d @body.json" : ""}`]),
     ]),
   ]);
