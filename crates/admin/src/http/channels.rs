@@ -8,8 +8,8 @@ use menzil_node::views;
 
 use super::list::Lazy;
 use super::prelude::*;
+use super::rates::Rates;
 use super::read_request::{ReadRequest, extend, found, text};
-use super::statistics::Statistics;
 use super::{connections, consumers};
 use crate::history::Reading;
 
@@ -25,7 +25,7 @@ pub(super) fn routes() -> Routes {
 #[utoipa::path(get, path = "/api/channels", tag = "channels")]
 async fn list(request: ReadRequest) -> Reply {
     request
-        .answer(|request, stats| listed(request, stats, connections::seen(request)))
+        .answer(|request, rates| listed(request, rates, connections::seen(request)))
         .await
 }
 
@@ -39,7 +39,7 @@ async fn list_in(request: ReadRequest) -> Reply {
 #[utoipa::path(get, path = "/api/connections/{name}/channels", tag = "channels")]
 async fn list_of(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
-        .answer(move |request, stats| listed(request, stats, [connections::find(request, &name)?]))
+        .answer(move |request, rates| listed(request, rates, [connections::find(request, &name)?]))
         .await
 }
 
@@ -47,11 +47,11 @@ async fn list_of(request: ReadRequest, Path(name): Path<String>) -> Reply {
 #[utoipa::path(get, path = "/api/channels/{name}", tag = "channels")]
 async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
-        .answer(move |request, stats| one(request, stats, &name))
+        .answer(move |request, rates| one(request, rates, &name))
         .await
 }
 
-fn one(request: &ReadRequest, stats: &Statistics<'_>, name: &str) -> Reply {
+fn one(request: &ReadRequest, rates: &Rates<'_>, name: &str) -> Reply {
     let connection = connections::find(request, found(name.rsplit_once(' '))?.0)?;
     let shard = &connection.shard;
     let mut own = views::channels(shard).filter(|one| one.key.connection == connection.link.id);
@@ -60,14 +60,14 @@ fn one(request: &ReadRequest, stats: &Statistics<'_>, name: &str) -> Reply {
     let details: Value = own
         .map(|one| consumers::json(&request.node, shard, &one))
         .collect();
-    let mut object = json(&connection, &channel, stats);
+    let mut object = json(&connection, &channel, rates);
     extend(&mut object, json!({ "consumer_details": details }));
     request.query.one(object)
 }
 
 fn listed(
     request: &ReadRequest,
-    stats: &Statistics<'_>,
+    rates: &Rates<'_>,
     of: impl IntoIterator<Item = ConnectionView>,
 ) -> Reply {
     let of: Map<ConnectionId, _> = of.into_iter().map(|one| (one.link.id, one)).collect();
@@ -79,14 +79,14 @@ fn listed(
     {
         if let Some(connection) = of.get(&channel.key.connection) {
             let name = connection.channel_name(channel.key.channel);
-            items.push(Lazy(name, move || json(connection, &channel, stats)));
+            items.push(Lazy(name, move || json(connection, &channel, rates)));
         }
     }
     items.sort_unstable_by(|a, b| a.0.cmp(&b.0));
     request.query.list(items)
 }
 
-fn json(connection: &ConnectionView, channel: &ChannelView, stats: &Statistics<'_>) -> Value {
+fn json(connection: &ConnectionView, channel: &ChannelView, rates: &Rates<'_>) -> Value {
     let id = channel.key.channel;
     let (publishes, settles) = channel.uncommitted.unwrap_or_default();
     let mut object = json!({
@@ -107,6 +107,6 @@ fn json(connection: &ConnectionView, channel: &ChannelView, stats: &Statistics<'
         "messages_uncommitted": publishes,
         "acks_uncommitted": settles,
     });
-    stats.add(&mut object, Reading::of_channel(channel));
+    rates.add(&mut object, Reading::of_channel(channel));
     object
 }

@@ -12,8 +12,8 @@ use menzil_node::views;
 use super::caller::allowed;
 use super::list::Lazy;
 use super::prelude::*;
+use super::rates::Rates;
 use super::read_request::{ReadRequest, extend, found, text};
-use super::statistics::Statistics;
 use crate::definitions::json_of;
 use crate::history::Reading;
 
@@ -29,7 +29,7 @@ pub(super) fn routes() -> Routes {
 #[utoipa::path(get, path = "/api/connections", tag = "connections")]
 async fn list(request: ReadRequest) -> Reply {
     request
-        .answer(|request, stats| listed(request, stats, seen(request)))
+        .answer(|request, rates| listed(request, rates, seen(request)))
         .await
 }
 
@@ -43,7 +43,7 @@ async fn list_in(request: ReadRequest) -> Reply {
 #[utoipa::path(get, path = "/api/connections/username/{user}", tag = "connections")]
 async fn list_of_user(request: ReadRequest, Path(user): Path<String>) -> Reply {
     request
-        .answer(move |request, stats| listed(request, stats, of_user(request, &user)))
+        .answer(move |request, rates| listed(request, rates, of_user(request, &user)))
         .await
 }
 
@@ -51,10 +51,10 @@ async fn list_of_user(request: ReadRequest, Path(user): Path<String>) -> Reply {
 #[utoipa::path(get, path = "/api/connections/{name}", tag = "connections")]
 async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
-        .answer(move |request, stats| {
+        .answer(move |request, rates| {
             request
                 .query
-                .one(json(request, &find(request, &name)?, stats))
+                .one(json(request, &find(request, &name)?, rates))
         })
         .await
 }
@@ -129,11 +129,11 @@ pub(super) fn find(request: &ReadRequest, name: &str) -> Result<ConnectionView, 
 
 fn listed(
     request: &ReadRequest,
-    stats: &Statistics<'_>,
+    rates: &Rates<'_>,
     all: impl Iterator<Item = ConnectionView>,
 ) -> Reply {
     let mut items: Vec<_> = all
-        .map(|one| Lazy(one.name(), move || json(request, &one, stats)))
+        .map(|one| Lazy(one.name(), move || json(request, &one, rates)))
         .collect();
     items.sort_unstable_by(|a, b| a.0.cmp(&b.0));
     request.query.list(items)
@@ -145,7 +145,7 @@ pub(super) fn details(connection: &ConnectionView) -> Value {
     json!({ "name": connection.name(), "peer_host": peer.ip(), "peer_port": peer.port() })
 }
 
-fn json(request: &ReadRequest, connection: &ConnectionView, stats: &Statistics<'_>) -> Value {
+fn json(request: &ReadRequest, connection: &ConnectionView, rates: &Rates<'_>) -> Value {
     let ConnectionView {
         link,
         shard,
@@ -181,7 +181,7 @@ fn json(request: &ReadRequest, connection: &ConnectionView, stats: &Statistics<'
     extend(&mut object, client);
     extend(&mut object, of_tls(link.tls()));
     extend(&mut object, details(connection));
-    stats.add(&mut object, Reading::of_connection(connection));
+    rates.add(&mut object, Reading::of_connection(connection));
     object
 }
 

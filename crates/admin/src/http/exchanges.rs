@@ -9,8 +9,8 @@ use super::change::Change;
 use super::fields::{Arguments, Flag, Rest, Short};
 use super::list::Lazy;
 use super::prelude::*;
+use super::rates::Rates;
 use super::read_request::{ReadRequest, add_policies, found, text};
-use super::statistics::Statistics;
 use crate::definitions::json_of;
 use crate::history::Reading;
 
@@ -33,7 +33,7 @@ async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
-fn all(request: &ReadRequest, stats: &Statistics<'_>) -> Reply {
+fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
     let policies: Vec<_> = request
         .shards
         .iter()
@@ -45,7 +45,7 @@ fn all(request: &ReadRequest, stats: &Statistics<'_>) -> Reply {
         all.sort_unstable_by(|a, b| a.definition.name.cmp(&b.definition.name));
         for one in all {
             items.push(Lazy(text(&one.definition.name), move || {
-                json(shard, policies, &one, stats)
+                json(shard, policies, &one, rates)
             }));
         }
     }
@@ -55,10 +55,10 @@ fn all(request: &ReadRequest, stats: &Statistics<'_>) -> Reply {
 /// Returns an exchange.
 #[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges")]
 async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
-    let work = move |request: &ReadRequest, stats: &Statistics<'_>| {
+    let work = move |request: &ReadRequest, rates: &Rates<'_>| {
         let shard = request.shard()?;
         let (exchange, policies) = (find(shard, &name)?, shard.look(Shard::view_policies));
-        request.query.one(json(shard, &policies, &exchange, stats))
+        request.query.one(json(shard, &policies, &exchange, rates))
     };
     request.answer(work).await
 }
@@ -130,7 +130,7 @@ fn json(
     shard: &ShardDriver,
     policies: &PoliciesView,
     exchange: &ExchangeView,
-    stats: &Statistics<'_>,
+    rates: &Rates<'_>,
 ) -> Value {
     let definition = &exchange.definition;
     let mut object = json!({
@@ -143,6 +143,6 @@ fn json(
         "arguments": json_of(&definition.arguments),
     });
     add_policies(&mut object, &policies.of_exchange(&definition.name));
-    stats.add(&mut object, Reading::of_exchange(shard.id, exchange));
+    rates.add(&mut object, Reading::of_exchange(shard.id, exchange));
     object
 }

@@ -12,8 +12,8 @@ use rustix::process::{Resource, getrlimit};
 use super::change::Change;
 use super::connections;
 use super::prelude::*;
+use super::rates::Rates;
 use super::read_request::{ReadRequest, extend, found};
-use super::statistics::Statistics;
 use crate::history::{Group, Lengths, Reading};
 
 pub(super) fn routes() -> Routes {
@@ -33,11 +33,11 @@ pub(super) fn routes() -> Routes {
 #[utoipa::path(get, path = "/api/overview", tag = "node")]
 async fn overview(request: ReadRequest) -> Reply {
     request
-        .answer(|request, stats| request.query.one(overview_of(request, stats)))
+        .answer(|request, rates| request.query.one(overview_of(request, rates)))
         .await
 }
 
-fn overview_of(request: &ReadRequest, stats: &Statistics<'_>) -> Value {
+fn overview_of(request: &ReadRequest, rates: &Rates<'_>) -> Value {
     let (node, mut readings) = (&request.node, Vec::new());
     let (mut queues, mut exchanges, mut channels, mut consumers) = (0, 0, 0, 0);
     for shard in &request.shards {
@@ -51,8 +51,8 @@ fn overview_of(request: &ReadRequest, stats: &Statistics<'_>) -> Value {
         channels += objects.channels;
         consumers += objects.consumers;
     }
-    let mut churn = stats.sum(&readings, Group::Churn);
-    churn.extend(stats.sum(&[Reading::of_node(node)], Group::Churn));
+    let mut churn = rates.sum(&readings, Group::Churn);
+    churn.extend(rates.sum(&[Reading::of_node(node)], Group::Churn));
     let mut object = json!({
         "cluster_name": node.catalog.read().cluster_name(),
         "management_version": RABBITMQ_VERSION,
@@ -62,8 +62,8 @@ fn overview_of(request: &ReadRequest, stats: &Statistics<'_>) -> Value {
         "is_op_policy_updating_enabled": true,
         "disable_stats": false,
         "statistics_db_event_queue": 0,
-        "message_stats": stats.sum(&readings, Group::Messages),
-        "queue_totals": stats.sum(&readings, Group::Length),
+        "message_stats": rates.sum(&readings, Group::Messages),
+        "queue_totals": rates.sum(&readings, Group::Length),
         "churn_rates": churn,
         "object_totals": {
             "connections": connections::seen(request).count(),
@@ -117,7 +117,7 @@ async fn version(_: Caller) -> Reply {
 #[utoipa::path(get, path = "/api/nodes", tag = "node")]
 async fn list(_: Monitor, request: ReadRequest) -> Reply {
     request
-        .answer(|request, stats| request.query.list(vec![node_of(&request.node, stats)]))
+        .answer(|request, rates| request.query.list(vec![node_of(&request.node, rates)]))
         .await
 }
 
@@ -126,11 +126,11 @@ async fn list(_: Monitor, request: ReadRequest) -> Reply {
 async fn show(_: Monitor, request: ReadRequest, Path(name): Path<String>) -> Reply {
     check_node(&request.caller, &name)?;
     request
-        .answer(|request, stats| request.query.one(node_of(&request.node, stats)))
+        .answer(|request, rates| request.query.one(node_of(&request.node, rates)))
         .await
 }
 
-fn node_of(node: &Node, stats: &Statistics<'_>) -> Value {
+fn node_of(node: &Node, rates: &Rates<'_>) -> Value {
     let limits = node.alarms.reading();
     let mut object = json!({
         "name": host::node_name(),
@@ -155,7 +155,7 @@ fn node_of(node: &Node, stats: &Statistics<'_>) -> Value {
         "enabled_plugins": [],
     });
     extend(&mut object, product(node));
-    stats.add(&mut object, Reading::of_node(node));
+    rates.add(&mut object, Reading::of_node(node));
     object
 }
 

@@ -13,8 +13,8 @@ use super::change::Change;
 use super::fields::{Arguments, Flag, Rest, Short};
 use super::list::Listed;
 use super::prelude::*;
+use super::rates::Rates;
 use super::read_request::{ReadRequest, add_policies, extend, found, text};
-use super::statistics::Statistics;
 use super::{connections, consumers};
 use crate::definitions::json_of;
 use crate::history::Reading;
@@ -46,7 +46,7 @@ async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
-fn all(request: &ReadRequest, stats: &Statistics<'_>) -> Reply {
+fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
     let copies: Vec<_> = request
         .shards
         .iter()
@@ -74,7 +74,7 @@ fn all(request: &ReadRequest, stats: &Statistics<'_>) -> Reply {
             shard,
             policies,
             queue,
-            stats,
+            rates,
         }));
     }
     request.query.list(items)
@@ -113,11 +113,11 @@ impl Copied {
 ))]
 async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     request
-        .answer(move |request, stats| one(request, stats, &name))
+        .answer(move |request, rates| one(request, rates, &name))
         .await
 }
 
-fn one(request: &ReadRequest, stats: &Statistics<'_>, name: &Short) -> Reply {
+fn one(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply {
     let (node, shard) = (&request.node, request.shard()?);
     let (queue, policies) = (&find(shard, name)?, &shard.look(Shard::view_policies));
     let mut object = Item {
@@ -125,7 +125,7 @@ fn one(request: &ReadRequest, stats: &Statistics<'_>, name: &Short) -> Reply {
         shard,
         policies,
         queue,
-        stats,
+        rates,
     }
     .json();
     let all: Vec<_> = views::consumers_of(shard, name.as_bytes()).collect();
@@ -242,7 +242,7 @@ struct Item<'a> {
     shard: &'a ShardDriver,
     policies: &'a PoliciesView,
     queue: &'a QueueView,
-    stats: &'a Statistics<'a>,
+    rates: &'a Rates<'a>,
 }
 
 impl Listed for Item<'_> {
@@ -258,7 +258,7 @@ impl Listed for Item<'_> {
             json!({ "effective_policy_definition": json_of(&applied.definition) }),
         );
         add_policies(&mut object, &applied);
-        self.stats
+        self.rates
             .add(&mut object, Reading::of_queue(self.shard.id, self.queue));
         object
     }
@@ -267,14 +267,14 @@ impl Listed for Item<'_> {
         match PLAIN.iter().find(|(field, _)| *field == path) {
             Some((_, of)) => Some(of(self)),
             None => self
-                .stats
+                .rates
                 .field(&Reading::of_queue(self.shard.id, self.queue), path),
         }
     }
 }
 
 fn capacity(item: &Item<'_>) -> Value {
-    item.queue.consumer_capacity(item.stats.now_ms).into()
+    item.queue.consumer_capacity(item.rates.now_ms).into()
 }
 
 type Field = (&'static str, fn(&Item<'_>) -> Value);

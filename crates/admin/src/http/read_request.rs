@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 
 use super::Admin;
 use super::prelude::*;
-use super::statistics::Statistics;
+use super::rates::Rates;
 
 /// Who asks, for what, and where: in the path's `{vhost}`, else in all that the caller sees.
 pub(super) struct ReadRequest {
@@ -54,7 +54,7 @@ impl ReadRequest {
     /// Works the answer out when it is its turn: however many ask, few copy and sort at once.
     pub(super) async fn answer(
         self,
-        work: impl FnOnce(&Self, &Statistics<'_>) -> Reply + Send + 'static,
+        work: impl FnOnce(&Self, &Rates<'_>) -> Reply + Send + 'static,
     ) -> Reply {
         static TURNS: Semaphore = Semaphore::const_new(2);
         let own = Arc::clone(&self.caller.quota.read_requests)
@@ -63,10 +63,7 @@ impl ReadRequest {
         let turn = TURNS.acquire().await;
         blocking(move || {
             let _turns = (own, turn);
-            work(
-                &self,
-                &Statistics::new(&self.node, &self.history, &self.query)?,
-            )
+            work(&self, &Rates::new(&self.node, &self.history, &self.query)?)
         })
         .await
     }

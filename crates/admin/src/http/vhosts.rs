@@ -10,8 +10,8 @@ use super::catalog::change;
 use super::fields::{Flag, Rest};
 use super::overview::check_node;
 use super::prelude::*;
+use super::rates::Rates;
 use super::read_request::ReadRequest;
-use super::statistics::Statistics;
 use crate::definitions::export;
 
 pub(super) fn routes() -> Routes {
@@ -26,11 +26,11 @@ pub(super) fn routes() -> Routes {
 #[utoipa::path(get, path = "/api/vhosts", tag = "virtual hosts")]
 async fn list(request: ReadRequest) -> Reply {
     request
-        .answer(|request, stats| {
+        .answer(|request, rates| {
             let all = request
                 .shards
                 .iter()
-                .map(|shard| shown(&request.node, shard, stats));
+                .map(|shard| shown(&request.node, shard, rates));
             request.query.list(all.collect())
         })
         .await
@@ -40,15 +40,15 @@ async fn list(request: ReadRequest) -> Reply {
 #[utoipa::path(get, path = "/api/vhosts/{vhost}", tag = "virtual hosts")]
 async fn show(_: Administrator, request: ReadRequest) -> Reply {
     request
-        .answer(|request, stats| {
+        .answer(|request, rates| {
             request
                 .query
-                .one(shown(&request.node, request.shard()?, stats))
+                .one(shown(&request.node, request.shard()?, rates))
         })
         .await
 }
 
-fn shown(node: &Node, shard: &ShardDriver, stats: &Statistics<'_>) -> Value {
+fn shown(node: &Node, shard: &ShardDriver, rates: &Rates<'_>) -> Value {
     let catalog = node.catalog.read();
     let vhost = catalog.vhost(shard.name.as_bytes());
     let mut object = json!({
@@ -61,7 +61,7 @@ fn shown(node: &Node, shard: &ShardDriver, stats: &Statistics<'_>) -> Value {
         "tracing": vhost.tracing,
         "cluster_state": { host::node_name(): "running" },
     });
-    stats.add_of_virtual_host(&mut object, shard);
+    rates.add_of_virtual_host(&mut object, shard);
     object
 }
 

@@ -1,4 +1,4 @@
-//! Formats statistics as the API shows them: `"ack": 7, "ack_details": {"rate": 0.2}`, with samples
+//! Formats counters with their rates: `"ack": 7, "ack_details": {"rate": 0.2}`, with samples
 //! when options such as `lengths_age` and `lengths_incr` request them.
 
 use std::cell::Cell;
@@ -12,7 +12,7 @@ use crate::history::History;
 use crate::history::{Group, Key, Lengths, Reading, slope};
 
 /// How one request wants them.
-pub(super) struct Statistics<'a> {
+pub(super) struct Rates<'a> {
     history: &'a History,
     /// One moment for the whole answer.
     pub(super) now_ms: u64,
@@ -23,7 +23,7 @@ pub(super) struct Statistics<'a> {
     samples_left: Cell<usize>,
 }
 
-impl<'a> Statistics<'a> {
+impl<'a> Rates<'a> {
     pub(super) fn new(node: &Node, history: &'a History, query: &Query) -> Result<Self, ApiError> {
         let mut ranges = Vec::new();
         for (group, option) in OPTIONS {
