@@ -1,10 +1,10 @@
 //! The connection loop, shared by all protocols.
 //!
-//! Each connection is one task. It wakes for input, for room in a full socket, for its timer, for
-//! a notification on its link and for shutdown, but never for a message: whoever produces
+//! Each connection is one task. It wakes for input, for room in a full socket, for its timer, for a
+//! notification on its link and for shutdown, but never for a message: the thread that produces
 //! output writes it. A protocol supplies the decisions by implementing [`Handler`].
 //!
-//! Invariant: the shard is locked only within a [`LazyBatch`], never across an await.
+//! Invariant: the shard is never locked across an await.
 
 mod batch;
 mod blocked;

@@ -230,16 +230,16 @@ impl Link {
         !self.touched.swap(true, Ordering::AcqRel)
     }
 
-    /// Sends what can be sent. What was handed over before this call is on its way after it,
-    /// by this thread or the one that is at it, or the own task was told to wait for room.
+    /// Writes pending output. On return it is written, another thread is writing it, or the
+    /// connection's task has been told to wait for room in the socket.
     pub fn flush(self: &Arc<Self>, node: &Node) {
         self.touched.store(false, Ordering::Release);
         self.combiner
             .enter(|| self.pump(node), || self.leave_to_own_task());
     }
 
-    /// Whether bytes wait for the socket or a commit now: `pending_bytes` does not know of those
-    /// that a flush left to the thread that is at it. Not within a batch.
+    /// Whether any output is unsent. Unlike `pending_bytes`, this includes output that another
+    /// thread is writing. Do not call it within a batch.
     pub fn has_unsent(&self) -> bool {
         let sending = self.sending.lock();
         sending.pending_bytes() + self.outbound.lock().pending_bytes() > 0
@@ -250,7 +250,7 @@ impl Link {
         self.drained.load(Ordering::Relaxed) >= least.max(1)
     }
 
-    /// Deliveries that left, if they are enough to tell the shard; telling is up to the caller.
+    /// Takes the bytes of sent deliveries if there are at least `least`, for the shard's credit.
     pub(crate) fn take_drained(&self, least: u64) -> u64 {
         if self.drained.load(Ordering::Relaxed) < least.max(1) {
             return 0;
@@ -282,8 +282,8 @@ impl Link {
         self.waits.store(false, Ordering::Release);
     }
 
-    /// Sends until nothing is left or the socket takes no more. The outbound is held only to
-    /// take bytes over from it: whoever has something for the connection never waits for a write.
+    /// Writes until nothing is left or the socket is full. The outbound is locked only to take its
+    /// bytes, so a thread with output for the connection never waits for a write.
     fn pump(self: &Arc<Self>, node: &Node) {
         let mut sending = self.sending.lock();
         let (mut has_sent, mut oversized) = (false, 0);
@@ -331,9 +331,9 @@ impl Link {
         }
     }
 
-    /// Releases what is committed. What still waits is entered in the list first and the mark
-    /// read again after, so that a commit in between is either seen here or finds the entry.
-    /// What is due is flushed before asking what waits: only the oldest verdict is looked at.
+    /// Releases committed output. The link joins the waiting list before the commit index is read
+    /// again, so a commit in between is either seen here or finds the entry. The flush precedes
+    /// `waits_for`, which considers only the oldest confirm.
     fn release(self: &Arc<Self>, shard: &ShardDriver, outbound: &mut Outbound) {
         outbound.committed(shard.marks.committed());
         outbound.flush();

@@ -1,7 +1,7 @@
 //! The sending half of a protocol session. It is an enum so that deliveries need no dynamic call.
 //!
-//! Effects and the session's replies go in and bytes come out, none before the journal has committed
-//! what they depend on.
+//! Effects and the session's replies go in and bytes come out, but never before the journal has
+//! committed what they depend on.
 
 use menzil_core::{ChannelKey, Copy, Delivering, Effect, Sending, SessionRequest};
 use menzil_model::ChannelId;

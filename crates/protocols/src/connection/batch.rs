@@ -31,8 +31,7 @@ impl<'a> LazyBatch<'a> {
         }
     }
 
-    /// Locks the shard and returns the link's delivery credit to it. `None` before a virtual host
-    /// is open.
+    /// Locks the shard, if the link has one yet, and returns the link's delivery credit to it.
     #[inline]
     pub(crate) fn lock(&mut self) -> Option<(&mut Batch<'a>, &mut Touched)> {
         let touched = &mut *self.touched;

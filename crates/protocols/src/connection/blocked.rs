@@ -1,9 +1,7 @@
 //! The state of a connection that an alarm blocks.
 //!
 //! Blocked publishers must not use up the connections that consumers need to end the alarm. A
-//! socket
-//! that is not read does not report its close, and heartbeats are suspended meanwhile, so the
-//! socket
+//! socket that is not read does not report its close, and heartbeats are suspended meanwhile, so it
 //! is polled for a close and TCP keep-alive is turned on (ADR 0022).
 
 use std::pin::pin;

@@ -126,8 +126,7 @@ impl Service {
         is_taken
     }
 
-    /// Rate-limited, because a client that is closed for a denied publish reconnects and repeats
-    /// it.
+    /// Rate-limited: a client that is closed for a denied publish reconnects and repeats it.
     pub(super) fn may_log_denial(&self, uptime_ms: u64) -> bool {
         self.denials_logged.take(uptime_ms)
     }
