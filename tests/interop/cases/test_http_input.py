@@ -39,7 +39,7 @@ QUEUE, PUBLISH = "queues/%2F/wrong", "exchanges/%2F/amq.default/publish"
     ("GET", "queues?page=1&use_regex=true&name=(", None, "name"),
     ("GET", "queues?columns=" + "," * 100, None, "columns"),
     ("PUT", "queues/%2F/amq.rabbitmq.reply-to", {}, "name"),
-    ("PUT", "global-parameters/deep", '{"value":' + "[" * 99 + "]" * 99 + "}", "nested"),
+    ("PUT", "global-parameters/deep", '{"value":' + "[" * 99 + "]" * 99 + "}", "nesting is limited"),
     ("POST", "definitions/%2F", {"policies": [{"name": "p", "pattern": "", "definition": {"ha-mode": "all"}}]}, "remove the ha-*"),
     ("GET", "overview?lengths_age=60&lengths_incr=0", None, "lengths_incr"),
 ], ids=lambda value: str(value)[:20])
