@@ -175,9 +175,8 @@ async fn get(
     };
     let (messages, wanted) = change.carry_out(work).await?;
     blocking(move || {
-        ok(&Vec::from_iter(
-            messages.iter().map(|got| json(got, &wanted)),
-        ))
+        let shown: Vec<_> = messages.iter().map(|got| json(got, &wanted)).collect();
+        ok(&shown)
     })
     .await
 }
