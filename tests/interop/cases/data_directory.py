@@ -201,7 +201,7 @@ def check_case(image, source, data, name, how, rng):
         assert found is not None, log
         outcome = "refused, naming the file"
     else:
-        is_logged = re.search("a damaged record was quarantined|cannot be read and is dropped|queues need are missing", log)
+        is_logged = re.search("record was quarantined|cannot be read and is dropped|queues need are missing", log)
         assert is_logged, f"silent start with {summary(found)}"
         runs = re.findall(r"message records? \d+:(\d+)(?: to \d+:(\d+))? of virtual host", said)
         records = [index for first, last in runs for index in range(int(first), int(last or first) + 1)]

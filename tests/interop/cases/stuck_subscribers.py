@@ -42,5 +42,6 @@ def flood(menzil: Node, filters: list[str], count: int, qos: int = 0) -> Outcome
         assert prompt.payloads(BURST) == list(sent.values())
         assert all(publisher.ack(rawmqtt.PUBACK) for _ in range(qos * BURST))
         peak_bytes = max(peak_bytes, menzil.resident_bytes())
-        assert "approaching a memory or disk limit" not in menzil.logged(), f"after {first} messages, at {peak_bytes >> 20} MiB"
+        is_throttled = "approaching a memory or disk limit" in menzil.logged()
+        assert not is_throttled, f"after {first} messages, at {peak_bytes >> 20} MiB"
     return Outcome(peak_bytes, menzil.virtual_host()["counters"]["session_limit_dropped"], stuck)
