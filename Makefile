@@ -1,20 +1,26 @@
 # The two that matter: `make run` and `make test`. CI runs the second on a clean clone.
 BIN := target/release/menzil
+QUICK := target/quick/menzil
 
-# Nothing stays in memory and everything on disk is small: what only happens at scale happens at once.
+# Nothing stays in memory and everything on disk is small, so that small tests reach the code for large backlogs.
 TINY_SETTINGS := body_cache_bytes=0;index_page_entries=4;index_bytes_max=0;segment_bytes=65536
 TINY := $(addprefix --again ,$(subst ;, ,$(TINY_SETTINGS)))
 
 # Wire-level suites that run at once. Most of their time is spent waiting.
-JOBS ?= 3
+JOBS ?= 5
+WIRE := tests/interop/run --broker menzil --jobs $(JOBS)
 
-PROCESS_TESTS := cargo test --all-features --locked -p menzil --test process
+# Every debug build selects the same packages and features, so that cargo compiles them once.
+TEST := cargo test --workspace --all-features --locked
 
-.PHONY: run build deb test lint lint-python unit interop instructions conformance backends bench differential
-.PHONY: soak soak-random soak-tests
+.PHONY: run quick build deb test lint lint-python unit debug wire interop instructions conformance backends docs
+.PHONY: bench differential soak soak-random soak-tests
 
-run: build
-	$(BIN) server
+run: quick
+	$(QUICK) server
+
+quick:
+	cargo build --profile quick --locked -p menzil
 
 build:
 	cargo build --release --locked -p menzil
@@ -22,8 +28,9 @@ build:
 deb: build
 	packaging/deb
 
+# Stages joined by + run at the same time.
 test:
-	scripts/stages lint-python lint unit backends build conformance instructions interop
+	scripts/stages lint+lint-python unit quick instructions conformance+backends+docs interop
 
 lint:
 	scripts/lint
@@ -33,23 +40,32 @@ lint-python:
 
 unit:
 	python3 tests/interop/install.py mqtt-sequences
-	cargo test --workspace --all-features --locked --no-fail-fast
-	MENZIL_TEST_SETTINGS="$(TINY_SETTINGS)" $(PROCESS_TESTS)
+	$(TEST) --no-fail-fast
+	MENZIL_TEST_SETTINGS="$(TINY_SETTINGS)" $(TEST) --test process
 
-interop: build
-	tests/interop/run --broker menzil --binary $(BIN) --jobs $(JOBS) $(TINY)
+debug:
+	$(TEST) --test explain --no-run
 
-instructions: build
-	scripts/instructions --binary $(BIN)
+# The edit loop: `make wire ONLY=cases-NAME` rebuilds the debug binary and runs those suites.
+wire: debug
+	$(WIRE) --binary target/debug/menzil --only $(ONLY)
 
-conformance: build
-	tests/conformance/sequences --binary $(BIN)
+interop: quick
+	$(WIRE) --binary $(QUICK) $(TINY)
 
-# What is behind features. The binary is built as `unit` builds it, so after that nothing is compiled.
-backends:
-	$(PROCESS_TESTS) --no-run
-	tests/interop/run --broker menzil --binary target/debug/menzil --jobs $(JOBS) --skips none \
-		--only cases-auth_backends cases-log
+instructions: quick
+	scripts/instructions --build quick
+
+conformance: quick
+	tests/conformance/sequences --binary $(QUICK)
+
+docs: quick
+	scripts/check-docs links
+	scripts/check-docs examples --binary $(QUICK)
+
+# The optional features, which only the debug binary has.
+backends: debug
+	$(WIRE) --binary target/debug/menzil --skips none --only cases-auth_backends cases-log
 
 bench: build
 	scripts/bench
@@ -61,6 +77,7 @@ soak-random:
 	scripts/soak
 
 soak-tests: build
+	scripts/instructions --build release
 	scripts/soak-tests $(BIN)
 
 differential: build
