@@ -90,10 +90,11 @@ fn a_panic_on_one_connection_ends_only_that_connection() {
         segment_bytes: Size::mib(1),
         ..Settings::default()
     };
-    let (node, _threads) = Startup::new(settings)
+    let (running, threads) = Startup::new(settings)
         .unwrap()
         .open(|_, _, _| Ok(()))
         .unwrap();
+    let node = Arc::clone(&running);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let sockets = [(); 2].map(|()| runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap());
     let [amqp, mqtt] = sockets.each_ref().map(|one| one.local_addr().unwrap());
@@ -124,4 +125,6 @@ fn a_panic_on_one_connection_ends_only_that_connection() {
     }
     // The exclusive queue was released with its connection.
     Client::amqp(amqp);
+    drop(runtime);
+    threads.stop(&running);
 }

@@ -5,22 +5,41 @@ use menzil_core::{Consume, QueueDeclare};
 use menzil_model::Table;
 
 use super::*;
-use crate::startup::Startup;
+use crate::startup::{Startup, Threads};
 
 const CREDIT_BYTES: u64 = 64 << 10;
 
+/// Stops the node before its directory is removed, which would be a fatal storage error.
+struct Running {
+    node: Arc<Node>,
+    threads: Option<Threads>,
+    _directory: tempfile::TempDir,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.threads.take().unwrap().stop(&self.node);
+    }
+}
+
 /// A client that has declared the durable queue `q`.
-async fn client(directory: &tempfile::TempDir) -> Client {
+async fn client() -> (Running, Client) {
+    let directory = tempfile::tempdir().unwrap();
     let settings = Settings {
         data_dir: directory.path().into(),
         segment_bytes: Size::mib(4),
         delivery_credit_bytes: Size(CREDIT_BYTES),
         ..Settings::default()
     };
-    let (node, _threads) = Startup::new(settings)
+    let (node, threads) = Startup::new(settings)
         .unwrap()
         .open(|_, _, _| Ok(()))
         .unwrap();
+    let running = Running {
+        node: Arc::clone(&node),
+        threads: Some(threads),
+        _directory: directory,
+    };
     let shard = node.shards.get(b"/").unwrap();
     let mut client = Client::open(node, shard, &Identity::owner()).await.unwrap();
     let declare = QueueDeclare {
@@ -34,7 +53,7 @@ async fn client(directory: &tempfile::TempDir) -> Client {
         entropy: 0,
     };
     client.ask(Request::QueueDeclare(declare)).await.unwrap();
-    client
+    (running, client)
 }
 
 fn persistent() -> Publish {
@@ -49,8 +68,7 @@ fn persistent() -> Publish {
 
 #[tokio::test]
 async fn publishes_are_limited_by_credit_and_confirmed_after_their_commit() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut client = client(&directory).await;
+    let (_running, mut client) = client().await;
     let marks = Arc::clone(&client.shard.marks);
     for number in 1..=20 {
         assert_eq!(client.publish(persistent()).await.unwrap(), number);
@@ -70,8 +88,7 @@ async fn publishes_are_limited_by_credit_and_confirmed_after_their_commit() {
 
 #[tokio::test]
 async fn deliveries_are_limited_by_credit_and_requeued_on_drop() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut client = client(&directory).await;
+    let (_running, mut client) = client().await;
     for _ in 0..500 {
         client.publish(persistent()).await.unwrap();
     }
@@ -102,8 +119,7 @@ async fn deliveries_are_limited_by_credit_and_requeued_on_drop() {
 
 #[tokio::test]
 async fn deleting_the_virtual_host_ends_a_wait() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut client = client(&directory).await;
+    let (_running, mut client) = client().await;
     let (node, shard) = (Arc::clone(&client.node), Arc::clone(&client.shard));
     let (next, ()) =
         tokio::join!(biased; client.next(), async { node.shards.delete(&node, &shard) });
