@@ -127,6 +127,8 @@ def test_so_is_who_feeds_what_grows_beside_a_backlog(node, until, grows):
     until(publish, "it waits")
 
 
+# With paging, only half of this backlog would be in memory, and the alarm would end without the purge.
+@pytest.mark.parametrize("node", [["paging_bytes_max=0"]], indirect=True, ids=["unpaged"])
 def test_memory_that_a_backlog_took_comes_back(node, until):
     conn = node.amqp("q", "stays", confirms=True)
     before = node.watermarks(memory_high_watermark=0.6)["memory_used"]

@@ -31,7 +31,7 @@ def test_a_drain_sends_all_away_and_loses_nothing(node):
     assert device.closed() == 0x8B
     ctl("drain", "--grace", 100)
     assert ctl.rows("list_connections") == []
-    assert "drained" in ctl("publish", "routing_key=work", "payload=late", code=69)
+    assert "maintenance mode" in ctl("publish", "routing_key=work", "payload=late", code=69)
 
     ctl("revive")
     ctl("check_in_service")

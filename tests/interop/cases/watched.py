@@ -64,7 +64,7 @@ def promtool(*words, text=None):
 
 @pytest.fixture
 def node(tmp_path, request):
-    node = Watched(tmp_path / "data", getattr(request.module, "SETTINGS", ()))
+    node = Watched(tmp_path / "data", [*getattr(request.module, "SETTINGS", ()), *getattr(request, "param", ())])
     node.start()
     yield node
     node.close()
