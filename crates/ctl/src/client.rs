@@ -212,6 +212,10 @@ impl Client {
         let why = why.trim_start_matches("io: ");
         let fix = if why.contains("UnknownIssuer") {
             "; pass the CA certificate with --ca-file"
+        } else if why.contains("InvalidContentType") {
+            "; this port does not use TLS: try http://, or the port of http_tls"
+        } else if why.contains("http parse fail") {
+            "; this is not a plain HTTP port: try https://, or the port of http (default 15672)"
         } else if self.folder.is_some() && why.contains("Permission denied") {
             "; run this command as root or as the owner of the data directory"
         } else if self.folder.is_some() {

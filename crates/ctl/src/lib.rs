@@ -26,7 +26,7 @@ pub type AskPassword = fn() -> Result<String, String>;
 
 /// The words behind `menzil ctl`.
 #[derive(Debug, Args)]
-#[command(subcommand_value_name = "VERB", subcommand_help_heading = "Verbs", after_help = AFTER_HELP)]
+#[command( after_help = AFTER_HELP)]
 pub struct Arguments {
     #[command(subcommand)]
     verb: Verb,
@@ -124,7 +124,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
 /// Who meant a virtual host by `-p` is not to change `/`.
 fn unused_password(why: &str) -> Error {
     Exit::Usage.because(format!(
-        "for this verb -p sets the password, but {why}; use -V to select a virtual host"
+        "for this command -p sets the password, but {why}; use -V to select a virtual host"
     ))
 }
 

@@ -82,7 +82,7 @@ impl Verb {
 
 pub(crate) fn absent() -> Error {
     Exit::Usage.because(
-        "this verb manages Erlang or a cluster, and Menzil is a single process; use `stop` to \
+        "this command manages Erlang or a cluster, and Menzil is a single process; use `stop` to \
          stop it, or `drain` and `revive` to take it out of service and back",
     )
 }

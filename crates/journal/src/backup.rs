@@ -62,7 +62,10 @@ impl fmt::Display for BackupError {
             Self::Malformed => {
                 f.write_str("the server's response is not a backup that this release can read")
             }
-            Self::Unfinished => f.write_str("not a backup, or an unfinished one"),
+            Self::Unfinished => f.write_str(
+                "not a backup, or an unfinished one; a copy of a data directory needs no restore: \
+                 start the server on it",
+            ),
             Self::Incomplete => f.write_str("backup files are missing, truncated or damaged"),
             Self::Outside(_) => f.write_str("the restore point is outside the range of the backup"),
             Self::Open(error) => error.fmt(f),

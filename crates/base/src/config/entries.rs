@@ -125,7 +125,10 @@ impl Entry<'_> {
             return Err(at(self.line, format!("{entry} is not a table; {way_out}")));
         };
         for Key { line, name } in &self.keys {
-            let rule = rule_of(name).map_err(|hint| {
+            let rule = rule_of(name).map_err(|mut hint| {
+                if super::rules::rule(name).is_some() {
+                    hint += "; if you mean the top-level setting, move it above the first table";
+                }
                 at(
                     *line,
                     format!("unknown setting `{name}` of {entry}: {hint}"),

@@ -242,6 +242,11 @@ mod tests {
                 2,
                 &["unknown setting server", "--print-config"],
             ),
+            (
+                "[users.a]\namqp_tls = 'off'",
+                3,
+                &["unknown setting `amqp_tls` of users.a", "move it above"],
+            ),
             ("this is nonsense", 2, &["NAME = VALUE"]),
             (
                 "[mqtt_listeners.a]",

@@ -1,6 +1,7 @@
 //! Which server is meant. Invariant: one that is named is never replaced by one that is found.
 
 use std::env;
+use std::io::Write as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -109,6 +110,10 @@ impl Target {
             || self.port.is_some()
         {
             return self.client(COMMAND_TIMEOUT);
+        }
+        if env::var_os("MENZIL_URL").is_some() {
+            let note = "this command ignores MENZIL_URL and uses the local server; pass --url to select another";
+            let _ = writeln!(std::io::stderr(), "menzil: note: {note}");
         }
         Ok(of_folder(&usual_folder(), COMMAND_TIMEOUT))
     }

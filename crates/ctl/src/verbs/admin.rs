@@ -69,7 +69,7 @@ pub(crate) struct Object {
 
 #[derive(Debug, Args)]
 pub(crate) struct Fields {
-    /// For example: name=q arguments='{"x-max-length":5}'
+    /// Fields as in rabbitmqadmin. Arguments and properties are JSON: arguments='{"x-max-length":5}'
     #[arg(value_name = "FIELD=VALUE", value_parser = parse_field)]
     pairs: Vec<(String, Value)>,
 }
@@ -171,7 +171,8 @@ impl Fields {
                     Some((_, Some(name))) => path(&[&text(&name)]),
                     Some(("vhost", None)) => path(&[context.vhost()]),
                     Some((key, None)) => {
-                        return Err(Exit::Usage.because(format!("{key}=... is missing")));
+                        return Err(Exit::Usage
+                            .because(format!("the field {key} is required: add {key}=VALUE")));
                     }
                 },
             );
