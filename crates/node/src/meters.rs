@@ -168,7 +168,7 @@ const WAITS_MAX: usize = 16_384;
 /// What belongs to no virtual host.
 #[derive(Default)]
 pub struct Metrics {
-    /// Connections that were let in.
+    /// Connections that completed their login.
     pub opened: AtomicU64,
     /// Of these, those that have ended.
     pub closed: AtomicU64,

@@ -94,7 +94,7 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
 
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 
-/// The socket's path in a data folder.
+/// The socket's path in a data directory.
 pub fn stats_socket(data_dir: &Path) -> PathBuf {
     data_dir.join("menzil.sock")
 }

@@ -93,7 +93,7 @@ impl Log for ShardLog<'_> {
         if space == Space::Ample && self.journal.fits(bytes.saturating_add(uncounted)) {
             return true;
         }
-        // The journal counts a batch when it ends, and whoever prepares may need its lock.
+        // The journal counts a batch when it ends, and preparing a segment may need its lock.
         *batch = None;
         match space {
             Space::Ample => self.journal.make_room(bytes),
