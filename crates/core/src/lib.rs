@@ -36,6 +36,10 @@ pub use policy::{
 };
 pub use queue::QueueCounters;
 pub use shard::{
+    CAPTURE_PREFIX, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
+    UnroutableExchange, UnroutableFate, UnroutableKey, UnroutableSample,
+};
+pub use shard::{
     Census, ChannelView, ConsumerView, Definition, Definitions, Delay, DelaySummary, Draft,
     Effective, Frozen, Outline, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, QueueView,
     RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionSummary, Setting,

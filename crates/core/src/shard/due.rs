@@ -319,6 +319,7 @@ impl Shard {
             return Sent::Refused(left);
         }
         self.counters.routed += u64::from(!way.is_rest && intake.reaches_a_queue());
+        self.note_if_captured(cx.now, None, held);
         pending.chunks = item.extent.chunks;
         self.refuse_letters(&intake.dead_letters, &held.message, None);
         let gone = settled(id, item.sequence, Why::Acknowledged);
@@ -477,7 +478,9 @@ impl Shard {
         if Notes::of(message).queues_left().next().is_none() {
             self.counters.unroutable_delayed += 1;
             self.note_stray(id, item, message, false);
-            let source = super::DiscardSource::Exchange(self.exchange_of_store(id));
+            let exchange = self.exchange_of_store(id);
+            self.note_unroutable_due(cx.now, &exchange, message);
+            let source = super::DiscardSource::Exchange(exchange);
             self.note_discard_of(source, super::DiscardReason::DelayedUnroutable, 1);
         }
         let settled = settled(id, item.sequence, Why::Acknowledged);

@@ -212,8 +212,9 @@ impl Shard {
         let is_reply = !route.replies.is_empty();
         let is_answered = is_reply && (transactional || self.reply_with(cx, kept, route));
         let unroutable = route.is_unroutable() && !is_answered;
-        if unroutable && !publish.mandatory && !is_kept {
-            self.counters.unroutable_dropped += 1;
+        if unroutable && !is_kept {
+            self.counters.unroutable_dropped += u64::from(!publish.mandatory);
+            self.note_unroutable(cx.now, key.connection, publish);
         }
         if unroutable && publish.mandatory && !transactional {
             self.counters.unroutable_returned += 1;
@@ -250,6 +251,7 @@ impl Shard {
             delay: route.delay,
             is_moved: false,
         };
+        self.note_if_captured(cx.now, Some(key.connection), &held);
         if transactional {
             return self.hold_publish(key, held);
         }

@@ -1,5 +1,5 @@
-//! What a shard does for those who look at it: growth, costs of routing, traces, events and
-//! discarded messages.
+//! What a shard does for those who look at it: growth, costs of routing, traces, events, and
+//! discarded and unroutable messages.
 //!
 //! Nothing here is durable or changes the fate of a message. While nobody asks, a publish and a
 //! delivery pay one branch each.
@@ -7,10 +7,13 @@
 mod cost;
 mod discard;
 mod event;
+mod frequent;
 mod growth;
 mod notice;
+mod sample;
 mod trace;
 mod traffic;
+mod unroutable;
 
 use menzil_model::{ConnectionId, ExchangeId, Map, QueueId};
 
@@ -22,8 +25,13 @@ use crate::statistics::Traffic;
 
 pub use cost::RoutingCost;
 pub use discard::{Discard, DiscardReason, DiscardSource};
+pub use frequent::{UNROUTABLE_KEYS_MAX, UnroutableKey};
 pub(super) use notice::EVENT_EXCHANGE;
 pub use notice::{Notice, NoticeKind};
+pub use sample::UnroutableSample;
+pub use unroutable::{
+    CAPTURE_PREFIX, UNROUTABLE_WINDOW_MS, UnroutableCounts, UnroutableExchange, UnroutableFate,
+};
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -45,6 +53,7 @@ pub(super) struct Watch {
     notices: Vec<Notice>,
     /// See [`Shard::take_discards`].
     discards: Map<(DiscardSource, DiscardReason), u64>,
+    unroutable: unroutable::Unroutable,
 }
 
 impl Watch {
@@ -60,6 +69,7 @@ impl Watch {
 
     pub(super) fn forget_exchange(&mut self, id: ExchangeId) {
         self.costs.remove(&id);
+        self.unroutable.forget(id);
     }
 }
 

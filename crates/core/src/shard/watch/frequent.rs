@@ -1,0 +1,107 @@
+//! The most frequent unroutable routing keys of one exchange.
+//!
+//! This is the Space-Saving algorithm with decay. A new key replaces the entry with the lowest
+//! weight and inherits that weight, and all weights are halved periodically, so a key that becomes
+//! frequent enters the table however large the older counts are. Reported counts are never
+//! inherited: they are exact since the key entered.
+
+use std::cmp::Reverse;
+use std::hash::BuildHasher;
+
+use menzil_model::{Name, Set};
+
+use super::unroutable::{UnroutableCounts, UnroutableFate};
+
+/// Routing keys that are tracked for one exchange.
+pub const UNROUTABLE_KEYS_MAX: usize = 50;
+/// The keys with the highest counts are not replaced, so that a flood of distinct keys cannot
+/// erase a large loss.
+const PROTECTED: usize = 10;
+/// Messages between two halvings of the weights.
+const DECAY_MESSAGES: u32 = 1024;
+
+/// A routing key that matched no binding.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UnroutableKey {
+    /// The routing key.
+    pub key: Name,
+    /// Its messages since `first_at`.
+    pub counts: UnroutableCounts,
+    /// When the key entered the table, in milliseconds since 1970.
+    pub first_at: u64,
+    /// When its last message was routed, in milliseconds since 1970.
+    pub last_at: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct FrequentKeys {
+    entries: Vec<Entry>,
+    since_decay: u32,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    hash: u64,
+    weight: u32,
+    key: Vec<u8>,
+    counts: UnroutableCounts,
+    first_at: u64,
+    last_at: u64,
+}
+
+impl FrequentKeys {
+    pub(super) fn count(&mut self, key: &[u8], fate: UnroutableFate, at: u64) {
+        let hash = Set::<()>::default().hasher().hash_one(key);
+        let known = (self.entries.iter()).position(|entry| entry.hash == hash && entry.key == key);
+        let index = known.unwrap_or_else(|| self.make_room());
+        let Some(entry) = self.entries.get_mut(index) else {
+            return;
+        };
+        if known.is_none() {
+            key.clone_into(&mut entry.key);
+            (entry.hash, entry.first_at) = (hash, at);
+            entry.counts = UnroutableCounts::default();
+        }
+        entry.weight += 1;
+        entry.last_at = at;
+        entry.counts.count(fate);
+        self.since_decay += 1;
+        if self.since_decay == DECAY_MESSAGES {
+            self.since_decay = 0;
+            for entry in &mut self.entries {
+                entry.weight /= 2;
+            }
+            self.rank();
+        }
+    }
+
+    /// The index of the entry that a new key takes.
+    fn make_room(&mut self) -> usize {
+        if self.entries.len() < UNROUTABLE_KEYS_MAX {
+            self.rank();
+            self.entries.push(Entry::default());
+            return self.entries.len() - 1;
+        }
+        let replaceable = self.entries.iter().enumerate().skip(PROTECTED);
+        let lightest = replaceable.min_by_key(|(_, entry)| entry.weight);
+        lightest.map_or(PROTECTED, |(index, _)| index)
+    }
+
+    fn rank(&mut self) {
+        (self.entries).sort_by_key(|entry| Reverse(entry.counts.total()));
+    }
+
+    /// The keys, the highest count first.
+    pub(super) fn view(&self) -> Vec<UnroutableKey> {
+        let keys = self.entries.iter().map(|entry| UnroutableKey {
+            key: Name::cut(&entry.key),
+            counts: entry.counts,
+            first_at: entry.first_at,
+            last_at: entry.last_at,
+        });
+        let mut keys: Vec<_> = keys.collect();
+        keys.sort_by_key(|key| Reverse((key.counts.total(), key.last_at)));
+        keys
+    }
+}

@@ -1,0 +1,282 @@
+//! Unroutable messages by the exchange that they were published to: counts, frequent routing keys
+//! and samples. The table is kept in memory only.
+//!
+//! MQTT publishes are left out, because a topic without a subscriber is normal. As in the
+//! exchange's own counters, a publish in a transaction is counted when it is routed.
+
+use menzil_model::{ConnectionId, ExchangeId, Map, Message, Name};
+
+use super::Shard;
+use super::frequent::{FrequentKeys, UnroutableKey};
+use super::sample::{Samples, UnroutableSample};
+use crate::api::{Body, PublishRef};
+use crate::delivery::HeldPublish;
+
+/// A message that reaches only a queue whose name has this prefix is counted as captured.
+pub const CAPTURE_PREFIX: &str = "menzil.unroutable.";
+/// Exchanges that are tracked in one virtual host. A new one replaces the least recently used.
+const EXCHANGES_MAX: usize = 256;
+/// The shortest time between two replacements, which limits their cost during a flood.
+const REPLACEMENT_INTERVAL_MS: u64 = 100;
+/// The period that [`UnroutableExchange::recent`] covers.
+pub const UNROUTABLE_WINDOW_MS: u64 = 5000;
+
+/// What happened to an unroutable message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnroutableFate {
+    /// It was discarded.
+    Dropped,
+    /// It was mandatory, and was returned to its publisher.
+    Returned,
+    /// It went to a capture queue; see [`CAPTURE_PREFIX`].
+    Captured,
+}
+
+/// Unroutable messages by [`UnroutableFate`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UnroutableCounts {
+    /// Discarded.
+    pub dropped: u64,
+    /// Returned to the publisher.
+    pub returned: u64,
+    /// Sent to a capture queue.
+    pub captured: u64,
+}
+
+impl UnroutableCounts {
+    /// The sum of all three.
+    pub fn total(&self) -> u64 {
+        self.dropped + self.returned + self.captured
+    }
+
+    pub(super) fn count(&mut self, fate: UnroutableFate) {
+        match fate {
+            UnroutableFate::Dropped => self.dropped += 1,
+            UnroutableFate::Returned => self.returned += 1,
+            UnroutableFate::Captured => self.captured += 1,
+        }
+    }
+}
+
+/// The unroutable messages of one exchange.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UnroutableExchange {
+    /// The exchange that they were published to.
+    pub exchange: Name,
+    /// All of them since `first_at`, including those whose keys are no longer listed.
+    pub counts: UnroutableCounts,
+    /// An estimate of those in the last [`UNROUTABLE_WINDOW_MS`].
+    pub recent: UnroutableCounts,
+    /// When the first one was routed, in milliseconds since 1970.
+    pub first_at: u64,
+    /// When the last one was routed, in milliseconds since 1970.
+    pub last_at: u64,
+    /// The most frequent routing keys, the highest count first.
+    pub keys: Vec<UnroutableKey>,
+}
+
+/// One unroutable message.
+pub(super) struct Missed<'a> {
+    exchange: &'a [u8],
+    pub(super) key: &'a [u8],
+    pub(super) properties: &'a [u8],
+    pub(super) body_head: &'a [u8],
+    pub(super) body_bytes: u64,
+    pub(super) fate: UnroutableFate,
+}
+
+impl<'a> Missed<'a> {
+    fn of(message: &'a Message, fate: UnroutableFate) -> Self {
+        let first_chunk = message.chunks().first().map(|chunk| &**chunk);
+        Self {
+            exchange: message.exchange(),
+            key: message.routing_key(),
+            properties: message.properties(),
+            body_head: first_chunk.unwrap_or_else(|| message.inline_body()),
+            body_bytes: message.body_bytes(),
+            fate,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Unroutable {
+    tables: Map<Name, Table>,
+    replaced_at: u64,
+}
+
+#[derive(Debug)]
+struct Table {
+    id: ExchangeId,
+    counts: UnroutableCounts,
+    /// Counts of the window that contains `last_at`, and of the window before it.
+    windows: [UnroutableCounts; 2],
+    first_at: u64,
+    last_at: u64,
+    keys: FrequentKeys,
+    samples: Samples,
+}
+
+impl Unroutable {
+    pub(super) fn forget(&mut self, id: ExchangeId) {
+        self.tables.retain(|_, table| table.id != id);
+    }
+
+    /// Starts a table for an exchange, if there is room.
+    fn admit(&mut self, name: &Name, id: ExchangeId, at: u64) -> Option<&mut Table> {
+        if self.tables.len() >= EXCHANGES_MAX {
+            if at < self.replaced_at + REPLACEMENT_INTERVAL_MS {
+                return None;
+            }
+            self.replaced_at = at;
+            let oldest = self.tables.values().min_by_key(|table| table.last_at)?;
+            self.forget(oldest.id);
+        }
+        Some(self.tables.entry(name.clone()).or_insert_with(|| Table {
+            id,
+            counts: UnroutableCounts::default(),
+            windows: Default::default(),
+            first_at: at,
+            last_at: at,
+            keys: FrequentKeys::default(),
+            samples: Samples::default(),
+        }))
+    }
+}
+
+impl Table {
+    /// Counts of the window that contains `at`, and of the window before it.
+    fn windows_at(&self, at: u64) -> [UnroutableCounts; 2] {
+        let [last, _] = self.windows;
+        match (at / UNROUTABLE_WINDOW_MS).saturating_sub(self.last_at / UNROUTABLE_WINDOW_MS) {
+            0 => self.windows,
+            1 => [UnroutableCounts::default(), last],
+            _ => Default::default(),
+        }
+    }
+
+    fn count(&mut self, missed: &Missed<'_>, at: u64) {
+        let [mut current, previous] = self.windows_at(at);
+        current.count(missed.fate);
+        (self.windows, self.last_at) = ([current, previous], at);
+        self.counts.count(missed.fate);
+        self.keys.count(missed.key, missed.fate, at);
+    }
+
+    fn view(&self, exchange: &Name, at: u64) -> UnroutableExchange {
+        let [current, previous] = self.windows_at(at);
+        let overlap_ms = UNROUTABLE_WINDOW_MS - at % UNROUTABLE_WINDOW_MS;
+        let part = |count: u64| (count * overlap_ms).div_ceil(UNROUTABLE_WINDOW_MS);
+        UnroutableExchange {
+            exchange: exchange.clone(),
+            counts: self.counts,
+            recent: UnroutableCounts {
+                dropped: current.dropped + part(previous.dropped),
+                returned: current.returned + part(previous.returned),
+                captured: current.captured + part(previous.captured),
+            },
+            first_at: self.first_at,
+            last_at: self.last_at,
+            keys: self.keys.view(),
+        }
+    }
+}
+
+impl Shard {
+    /// The exchanges that had unroutable messages since the process started; at most 256, in no
+    /// particular order.
+    pub fn unroutable(&self, now: u64) -> Vec<UnroutableExchange> {
+        let (tables, at) = (self.watch.unroutable.tables.iter(), self.by_calendar(now));
+        tables.map(|(name, table)| table.view(name, at)).collect()
+    }
+
+    /// As [`Shard::unroutable`], for one exchange.
+    pub fn unroutable_of(&self, now: u64, exchange: &[u8]) -> Option<UnroutableExchange> {
+        let (name, table) = self.watch.unroutable.tables.get_key_value(exchange)?;
+        Some(table.view(name, self.by_calendar(now)))
+    }
+
+    /// The last unroutable messages of an exchange; at most 10, the newest first.
+    pub fn unroutable_samples(&self, exchange: &[u8]) -> Vec<UnroutableSample> {
+        let table = self.watch.unroutable.tables.get(exchange);
+        table.map_or_else(Vec::new, |table| table.samples.view())
+    }
+
+    /// Notes a publish that is dropped or returned.
+    #[cold]
+    pub(in super::super) fn note_unroutable(
+        &mut self,
+        now: u64,
+        from: ConnectionId,
+        publish: &PublishRef<'_>,
+    ) {
+        let missed = Missed {
+            exchange: publish.exchange,
+            key: publish.routing_key,
+            properties: publish.properties,
+            body_head: match publish.body {
+                Body::Whole(body) => body,
+                Body::Parts(parts) => parts.first().map(|part| &**part).unwrap_or_default(),
+            },
+            body_bytes: publish.body_bytes(),
+            fate: if publish.mandatory {
+                UnroutableFate::Returned
+            } else {
+                UnroutableFate::Dropped
+            },
+        };
+        self.note_missed(now, Some(from), &missed);
+    }
+
+    /// Notes a delayed message that is unroutable in `exchange` when it is due.
+    pub(in super::super) fn note_unroutable_due(
+        &mut self,
+        now: u64,
+        exchange: &Name,
+        message: &Message,
+    ) {
+        let mut missed = Missed::of(message, UnroutableFate::Dropped);
+        missed.exchange = exchange.as_bytes();
+        self.note_missed(now, None, &missed);
+    }
+
+    /// Notes the message if it reaches only a capture queue. A capture queue has a length limit, so
+    /// its messages never take a fast path.
+    #[inline]
+    pub(in super::super) fn note_if_captured(
+        &mut self,
+        now: u64,
+        from: Option<ConnectionId>,
+        held: &HeldPublish,
+    ) {
+        let mut queues = held.targets.iter().filter(|id| !id.is_store());
+        if let (Some(id), None) = (queues.next(), queues.next())
+            && let Some(queue) = self.queues.get(id)
+            && (queue.definition.name.as_bytes()).starts_with(CAPTURE_PREFIX.as_bytes())
+            && held.sessions.is_empty()
+            && held.groups.is_empty()
+            && !held.message.exchange().is_empty()
+        {
+            let missed = Missed::of(&held.message, UnroutableFate::Captured);
+            self.note_missed(now, from, &missed);
+        }
+    }
+
+    #[cold]
+    fn note_missed(&mut self, now: u64, from: Option<ConnectionId>, missed: &Missed<'_>) {
+        let at = self.by_calendar(now);
+        let unroutable = &mut self.watch.unroutable;
+        let table = match unroutable.tables.get_mut(missed.exchange) {
+            Some(table) => Some(table),
+            None => (self.topology.exchange(missed.exchange))
+                .and_then(|exchange| unroutable.admit(&exchange.name, exchange.id, at)),
+        };
+        let Some(table) = table else { return };
+        table.count(missed, at);
+        let connections = &self.connections;
+        let publisher = || from.and_then(|id| Some((id, connections.get(&id)?.user.clone())));
+        table.samples.offer(missed, at, publisher);
+    }
+}
