@@ -41,6 +41,14 @@ pub(crate) struct Connection {
 impl Connection {
     /// Connects, logs in with PLAIN, agrees to no heartbeats and opens channel 1.
     pub(crate) fn open(target: &Target) -> Result<Self, BenchError> {
+        Self::open_as(target, &[("product", "menzil-bench")])
+    }
+
+    /// As [`open`](Self::open), with these client properties.
+    pub(crate) fn open_as(
+        target: &Target,
+        properties: &[(&str, &str)],
+    ) -> Result<Self, BenchError> {
         let stream = TcpStream::connect((target.host.as_str(), target.port)).map_err(|error| {
             BenchError::Connect {
                 address: target.address(),
@@ -64,7 +72,7 @@ impl Connection {
             .map_err(BenchError::Io)
             .and_then(|()| connection.wait_for(id::CONNECTION_START));
         greeted.map_err(|error| refused(error, target))?;
-        connection.log_in(target)?;
+        connection.log_in(target, properties)?;
         connection.tune()?;
         connection.queue(0, id::CONNECTION_OPEN, |out| {
             wire::put_short(out, &target.virtual_host);
@@ -166,6 +174,11 @@ impl Connection {
         publish.put(&mut self.output);
     }
 
+    /// The output, for frames that the caller encodes.
+    pub(crate) fn output(&mut self) -> &mut Vec<u8> {
+        &mut self.output
+    }
+
     /// Fails where the broker ended the connection meanwhile.
     pub(crate) fn is_alive(&self) -> Result<(), BenchError> {
         self.set_nonblocking()?;
@@ -255,10 +268,12 @@ impl Connection {
         drop(farewell(&mut self));
     }
 
-    fn log_in(&mut self, target: &Target) -> Result<(), BenchError> {
+    fn log_in(&mut self, target: &Target, properties: &[(&str, &str)]) -> Result<(), BenchError> {
         self.queue(0, id::CONNECTION_START_OK, |out| {
             wire::put_long(out, |table| {
-                wire::put_text_entry(table, "product", "menzil-bench");
+                for (key, value) in properties {
+                    wire::put_text_entry(table, key, value);
+                }
                 wire::put_short(table, "capabilities");
                 table.push(b'F');
                 wire::put_long(table, |capabilities| {

@@ -6,6 +6,8 @@
 //!
 //! It uses no async runtime and no protocol library, and supports neither reconnection nor TLS.
 //! Everything it declares has a random name and is deleted at the end.
+//!
+//! [`demo`] uses the same clients for the traffic of `menzil demo`.
 
 mod backlog;
 mod churn;
@@ -13,6 +15,7 @@ mod cli;
 mod connection;
 mod consumer;
 mod deletion;
+pub mod demo;
 mod disk;
 mod engine;
 mod error;

@@ -9,7 +9,7 @@ mod crowds;
 mod engine;
 mod flight;
 mod flow;
-mod link;
+pub(crate) mod link;
 mod names;
 mod offline;
 mod options;
@@ -18,7 +18,7 @@ mod publisher;
 mod retained;
 pub(crate) mod scenario;
 mod subscriber;
-mod wire;
+pub(crate) mod wire;
 
 use crate::BenchError;
 pub(crate) use options::Options;

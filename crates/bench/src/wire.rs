@@ -12,7 +12,7 @@ const FRAME_OVERHEAD_BYTES: usize = 8;
 
 const FRAME_HEAD_BYTES: usize = 7;
 const FRAME_END: u8 = 0xCE;
-const CLASS_BASIC: u16 = 60;
+pub(crate) const CLASS_BASIC: u16 = 60;
 const FLAG_HEADERS: u16 = 1 << 13;
 const FLAG_DELIVERY_MODE: u16 = 1 << 12;
 const FLAG_EXPIRATION: u16 = 1 << 8;
@@ -54,6 +54,7 @@ pub(crate) mod id {
     pub(crate) const BASIC_PUBLISH: Method = (60, 40);
     pub(crate) const BASIC_DELIVER: Method = (60, 60);
     pub(crate) const BASIC_ACK: Method = (60, 80);
+    pub(crate) const BASIC_REJECT: Method = (60, 90);
     pub(crate) const BASIC_NACK: Method = (60, 120);
     pub(crate) const CONFIRM_SELECT: Method = (85, 10);
     pub(crate) const CONFIRM_SELECT_OK: Method = (85, 11);
@@ -171,7 +172,13 @@ pub(crate) fn put_long(out: &mut Vec<u8>, fill: impl FnOnce(&mut Vec<u8>)) {
     }
 }
 
-fn put_frame(out: &mut Vec<u8>, kind: u8, channel: u16, fill: impl FnOnce(&mut Vec<u8>)) {
+/// Appends a frame of that type.
+pub(crate) fn put_frame(
+    out: &mut Vec<u8>,
+    kind: u8,
+    channel: u16,
+    fill: impl FnOnce(&mut Vec<u8>),
+) {
     out.push(kind);
     out.extend_from_slice(&channel.to_be_bytes());
     put_long(out, fill);

@@ -18,6 +18,12 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Run the broker
     Server(ServerArguments),
+    /// Run a temporary broker with example traffic
+    ///
+    /// It listens on loopback only, and ignores configuration files and MENZIL_*
+    /// variables. Ctrl-C stops it and deletes its data.
+    #[command(verbatim_doc_comment)]
+    Demo(crate::demo::DemoArguments),
     /// Manage a running server with rabbitmqctl's commands
     Ctl(Box<menzil_ctl::Arguments>),
     /// Back up a running server

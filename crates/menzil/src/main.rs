@@ -3,6 +3,7 @@
 mod backup;
 mod cli;
 mod ctl;
+mod demo;
 mod explain;
 mod hash_password;
 mod journal;
@@ -52,6 +53,7 @@ impl Failure {
 fn main() -> ExitCode {
     let done = match ctl::parse().command {
         cli::Command::Server(arguments) => server::run(&arguments),
+        cli::Command::Demo(arguments) => demo::run(&arguments),
         cli::Command::Ctl(arguments) => ctl::run(*arguments),
         cli::Command::Backup(arguments) => backup::backup(&arguments),
         cli::Command::Restore(arguments) => backup::restore(&arguments),

@@ -11,7 +11,7 @@ use crate::BenchError;
 use crate::connection::Connection;
 use crate::engine::Tally;
 use std::io::{ErrorKind, Read, Write};
-use std::net::{Shutdown, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -55,8 +55,17 @@ impl Link {
         client_id: &str,
         session: Session,
     ) -> Result<(Self, Accepted), BenchError> {
-        let stream = TcpStream::connect(options.address).map_err(|error| BenchError::Connect {
-            address: options.address.to_string(),
+        Self::connect(options.address, options.connect(client_id, session))
+    }
+
+    /// As [`open`](Self::open), with this CONNECT.
+    pub(crate) fn connect(
+        address: SocketAddr,
+        connect: Connect<'_>,
+    ) -> Result<(Self, Accepted), BenchError> {
+        let version = connect.version;
+        let stream = TcpStream::connect(address).map_err(|error| BenchError::Connect {
+            address: address.to_string(),
             error,
         })?;
         stream.set_nodelay(true)?;
@@ -64,7 +73,7 @@ impl Link {
         stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
         let mut link = Self {
             stream,
-            version: options.version,
+            version,
             role: Role::Nobody,
             partial: Vec::new(),
             output: Vec::new(),
@@ -72,10 +81,9 @@ impl Link {
             run: None,
             blocked: false,
         };
-        options.connect(client_id, session).put(&mut link.output);
-        let version = options.version;
+        connect.put(&mut link.output);
         let greeted = link.call(kind::CONNACK, |packet| Accepted::of(packet, version));
-        let accepted = greeted.map_err(|error| refused(error, options))?;
+        let accepted = greeted.map_err(|error| refused(error, address))?;
         if accepted.code != 0 {
             return Err(BenchError::Denied {
                 what: "CONNECT",
@@ -109,6 +117,11 @@ impl Link {
     /// Puts a SUBSCRIBE into the output without sending it.
     pub(crate) fn queue_subscribe(&mut self, filter: &str, qos: u8) {
         wire::put_subscribe(&mut self.output, self.version, 1, [filter].into_iter(), qos);
+    }
+
+    /// The output, for packets that the caller encodes.
+    pub(crate) fn output(&mut self) -> &mut Vec<u8> {
+        &mut self.output
     }
 
     pub(crate) fn set_nonblocking(&self) -> Result<(), BenchError> {
@@ -321,10 +334,10 @@ fn ended(packet: Packet<'_>) -> BenchError {
 }
 
 /// An end before the CONNACK is one of the whole connection.
-fn refused(error: BenchError, options: &Options) -> BenchError {
+fn refused(error: BenchError, address: SocketAddr) -> BenchError {
     if matches!(error, BenchError::HungUp) {
         return BenchError::Refused {
-            address: options.address.to_string(),
+            address: address.to_string(),
         };
     }
     error

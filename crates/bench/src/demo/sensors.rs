@@ -1,0 +1,114 @@
+//! The demo's MQTT clients: sensors, a dashboard, and a tablet that is offline.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::thread;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::{now, wave};
+use crate::BenchError;
+use crate::engine::Tally;
+use crate::mqtt::link::Link;
+use crate::mqtt::wire::{Connect, Publish, Session, Version};
+
+/// Where a sensor is, and its usual temperature in °C.
+pub(super) struct Room(&'static str, f64);
+
+pub(super) const ROOMS: &[Room] = &[
+    Room("warehouse/freezer", -18.0),
+    Room("warehouse/dock", 12.0),
+    Room("office/lobby", 21.0),
+];
+
+const VERSION: Version = Version::V5;
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Publishes retained readings, and an occasional alert, until the connection fails.
+pub(super) fn measure(address: SocketAddr, room: &Room) -> Result<Infallible, BenchError> {
+    let Room(place, usual) = room;
+    let client_id = format!("sensor-{}", place.replace('/', "-"));
+    let link = connect(address, &client_id, Session::Clean)?;
+    let mut packet_id = 0;
+    repeat(link, |out| {
+        let mut send = |name: &str, retain, payload: Value| {
+            packet_id = packet_id % u16::MAX + 1;
+            put_publish(
+                out,
+                &format!("sensors/{place}/{name}"),
+                packet_id,
+                retain,
+                &payload,
+            );
+        };
+        let time = now().as_secs();
+        let reading = |value: f64, unit| {
+            let value = ((value + fastrand::f64() * 0.4) * 10.0).round() / 10.0;
+            json!({"value": value, "unit": unit, "time": time})
+        };
+        send("temperature", true, reading(usual + wave(600.0), "°C"));
+        send("humidity", true, reading(45.0 + 5.0 * wave(900.0), "%"));
+        if fastrand::u8(..100) < 15 {
+            send("alerts", false, json!({"alert": "door open", "time": time}));
+        }
+    })
+}
+
+/// Receives all readings until the connection fails.
+pub(super) fn watch(address: SocketAddr) -> Result<Infallible, BenchError> {
+    let mut link = connect(address, "dashboard", Session::Clean)?;
+    link.subscribe(&["sensors/#".to_owned()], 0)?;
+    repeat(link, |_| ())
+}
+
+/// Leaves a persistent session in which alerts accumulate, up to the broker's session limit.
+pub(super) fn leave_session(address: SocketAddr) -> Result<(), BenchError> {
+    let mut link = connect(address, "maintenance-tablet", Session::Durable)?;
+    link.subscribe(&["sensors/+/+/alerts".to_owned()], 1)?;
+    link.close();
+    Ok(())
+}
+
+fn connect(address: SocketAddr, client_id: &str, session: Session) -> Result<Link, BenchError> {
+    let connect = Connect {
+        version: VERSION,
+        client_id,
+        session,
+        user: Some("guest"),
+        password: Some("guest"),
+    };
+    Link::connect(address, connect).map(|(link, _)| link)
+}
+
+/// Sends what `produce` appends, once per interval, and discards the input.
+fn repeat(mut link: Link, mut produce: impl FnMut(&mut Vec<u8>)) -> Result<Infallible, BenchError> {
+    link.set_nonblocking()?;
+    let (mut input, mut tally) = (Vec::new(), Tally::new());
+    loop {
+        link.read(&mut input, 0, &mut tally)?;
+        if !link.has_output() {
+            produce(link.output());
+        }
+        link.flush()?;
+        thread::sleep(INTERVAL);
+    }
+}
+
+/// Appends a PUBLISH with QoS 1.
+fn put_publish(out: &mut Vec<u8>, topic: &str, packet_id: u16, retain: bool, payload: &Value) {
+    let payload = payload.to_string();
+    let publish = Publish {
+        version: VERSION,
+        topic,
+        qos: 1,
+        retain,
+        payload_bytes: payload.len(),
+    };
+    publish.put(out);
+    // Replace the template's end: the packet identifier, empty properties and the payload.
+    out.truncate(out.len() - publish.distances().id);
+    out.extend_from_slice(&packet_id.to_be_bytes());
+    out.push(0);
+    out.extend_from_slice(payload.as_bytes());
+}

@@ -1,0 +1,114 @@
+"""`menzil demo`: its traffic, its recovery from changes, and its clean-up."""
+
+import contextlib
+import os
+import pathlib
+import re
+import signal
+import socket
+import subprocess
+import tempfile
+import types
+
+import pytest
+from command_line import binary
+
+from management import Api, path
+
+SERVICES = {"checkout", "mobile-checkout", "billing", "payments", "shipping", "email", "audit", "analytics"}
+
+
+@contextlib.contextmanager
+def running(*words, **environment):
+    with tempfile.TemporaryDirectory() as temporary:
+        process = subprocess.Popen([binary(), "demo", *words], stdout=subprocess.PIPE, text=True,
+                                   env={**os.environ, "TMPDIR": temporary, **environment})
+        try:
+            text = ""
+            while "Ctrl-C" not in text:
+                line = process.stdout.readline()
+                assert line, f"the demo exited after printing {text!r}"
+                text += line
+            port = int(re.search(r"Console +http://127\.0\.0\.1:(\d+)/\n", text)[1])
+            yield types.SimpleNamespace(process=process, text=text, port=port, api=Api("127.0.0.1", port),
+                                        temporary=pathlib.Path(temporary))
+        finally:
+            process.kill()
+            process.communicate()
+
+
+@pytest.fixture(scope="module")
+def api():
+    with running("--free-ports") as demo:
+        yield demo.api
+
+
+def connections(api):
+    return {one["client_properties"].get("connection_name"): one["name"] for one in api.get("connections")}
+
+
+def consumed_queues(api):
+    return {one["queue"]["name"] for one in api.get("consumers")}
+
+
+def test_named_clients_work_on_bounded_queues(api, until):
+    until(lambda: set(connections(api)) >= SERVICES, "all services")
+    until(lambda: api.get("queues/%2F/orders.email").get("message_stats", {}).get("ack"), "an order's last step")
+    queues = api.get("queues")
+    assert len(queues) == 9 and all(queue["arguments"]["x-max-length"] for queue in queues)
+    assert api.get("queues/%2F/payments.charge")["policy"] == "payment-retries"
+
+
+def test_a_wrong_routing_key_loses_messages(api, until):
+    until(lambda: api.get("overview")["message_stats"].get("drop_unroutable"), "an unroutable message")
+
+
+def test_reminders_are_delayed(api, until):
+    until(lambda: "cart.abandoned" in str(api.post("control/delays", {"vhost": "/"})), "a delayed message", limit=90)
+
+
+def test_sensors_retain_readings_and_fill_an_offline_session(api, until):
+    until(lambda: len(api.get("mqtt/retained/%2F")["items"]) == 6, "retained readings")
+    until(lambda: any(one["client_id"] == "maintenance-tablet" and one["queued"] and not one["connected"]
+                      for one in api.get("mqtt/sessions")), "an alert for the offline session", limit=90)
+    assert api.get("mqtt/sessions/%2F/dashboard")["connected"]
+
+
+def test_payments_are_dead_lettered_for_three_reasons(api, until):
+    def letters():
+        return api.post("queues/%2F/payments.dead/get", {"count": 100, "ackmode": "ack_requeue_true", "encoding": "auto"})
+
+    until(lambda: {one["properties"]["headers"]["x-first-death-reason"] for one in letters()}
+          == {"rejected", "expired", "delivery_limit"}, "dead letters", limit=120, pause=0.5)
+    letter = letters()[0]
+    assert letter["properties"]["content_type"] == "application/json" and '"order_id"' in letter["payload"]
+
+
+def test_clients_recover_from_closed_connections_and_deleted_objects(api, until):
+    before = until(lambda: connections(api).get("billing"))
+    api.delete(path("connections", before))
+    api.delete("queues/%2F/orders.audit")
+    api.delete("exchanges/%2F/orders")
+    until(lambda: connections(api).get("billing", before) != before, "a new connection")
+    until(lambda: "orders.audit" in consumed_queues(api), "the deleted queue's consumer")
+    until(lambda: api.get("queues/%2F/orders.audit").get("message_stats", {}).get("ack"), "traffic in the new queue")
+
+
+@pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_it_ignores_the_environment_and_deletes_its_data(stop, tmp_path):
+    real = tmp_path / "real"
+    with running("--free-ports", MENZIL_DATA_DIR=str(real), MENZIL_AMQP="0.0.0.0:0", MENZIL_GUEST="false") as demo:
+        assert "amqp://guest:guest@127.0.0.1:" in demo.text and demo.api.get("whoami")["name"] == "guest"
+        assert list(demo.temporary.glob("menzil-demo-*/data/menzil.sock"))
+        demo.process.send_signal(stop)
+        assert demo.process.wait(60) == 0
+        assert not list(demo.temporary.iterdir()) and not real.exists()
+
+
+def test_a_default_port_that_is_taken_is_replaced():
+    with contextlib.ExitStack() as taken:
+        for port in 5672, 1883, 15672, 15692:
+            with contextlib.suppress(OSError):  # Another server already has it.
+                taken.enter_context(socket.create_server(("127.0.0.1", port)))
+        with running() as demo:
+            assert demo.port != 15672 and demo.api.get("whoami")["name"] == "guest"
