@@ -51,6 +51,7 @@ mod quota;
 mod rates;
 mod read_request;
 mod reply;
+mod schemas;
 mod serve;
 mod sessions;
 mod slots;
@@ -80,7 +81,7 @@ mod prelude {
 
     pub(super) use axum::extract::State;
     pub(super) use axum::http::StatusCode;
-    pub(super) use serde::Deserialize;
+    pub(super) use serde::{Deserialize, Serialize};
     pub(super) use serde_json::{Value, json};
     pub(super) use utoipa::ToSchema;
     pub(super) use utoipa_axum::routes;
@@ -88,9 +89,10 @@ mod prelude {
     pub(super) use super::body::{Body, read_body};
     pub(super) use super::caller::{Administrator, Caller, Monitor, Policymaker};
     pub(super) use super::error::ApiError;
+    pub(super) use super::list::Listing;
     pub(super) use super::query::{Path, Query};
     pub(super) use super::reply::{Reply, blocking, created, no_content, ok};
-    pub(super) use super::{Admin, Routes};
+    pub(super) use super::{Admin, Routes, schemas};
     pub(super) use menzil_node::driver::Node;
 }
 

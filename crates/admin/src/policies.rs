@@ -7,7 +7,9 @@ use menzil_model::fact::PolicyDefinition;
 use menzil_model::{Name, text_of};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::{ShardDriver, Touched};
+use serde::Serialize;
 use serde_json::{Value, json};
+use utoipa::ToSchema;
 
 use crate::definitions::{self, PolicyParts, json_of};
 
@@ -42,15 +44,29 @@ pub(crate) fn clear(node: &Node, shard: &ShardDriver, (name, is_operator): (&str
     was_there
 }
 
+/// A policy or an operator policy.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct Policy {
+    vhost: String,
+    name: String,
+    pattern: String,
+    /// `all`, `exchanges`, `queues`, `classic_queues` or `quorum_queues`.
+    #[serde(rename = "apply-to")]
+    apply_to: &'static str,
+    priority: i64,
+    #[schema(value_type = Object)]
+    definition: Value,
+}
+
 /// As RabbitMQ shows one.
 pub(crate) fn json(vhost: &Name, policy: &PolicyDefinition) -> Value {
-    json!({
-        "vhost": text_of(vhost.as_bytes()),
-        "name": text_of(policy.name.as_bytes()),
-        "pattern": text_of(&policy.pattern),
-        "apply-to": policy.apply_to.name(),
-        "priority": policy.priority,
-        "definition": json_of(&policy.definition),
+    json!(Policy {
+        vhost: text_of(vhost.as_bytes()),
+        name: text_of(policy.name.as_bytes()),
+        pattern: text_of(&policy.pattern),
+        apply_to: policy.apply_to.name(),
+        priority: policy.priority,
+        definition: json_of(&policy.definition),
     })
 }
 

@@ -248,10 +248,21 @@ pub(crate) fn parameters(catalog: &Catalog, shard: &ShardDriver) -> Vec<Paramete
     all
 }
 
+#[derive(Serialize, utoipa::ToSchema)]
+pub(crate) struct GlobalParameter {
+    pub(crate) name: String,
+    pub(crate) value: Value,
+}
+
 pub(crate) fn global_parameters(catalog: &Catalog) -> Vec<Value> {
     let all = catalog.global_parameters.iter();
-    all.map(|([name], value)| json!({ "name": text(name), "value": value }))
-        .collect()
+    all.map(|([name], value)| {
+        json!(GlobalParameter {
+            name: text(name),
+            value: value.clone()
+        })
+    })
+    .collect()
 }
 
 fn policies(shard: &ShardDriver, of_operator: bool) -> impl Iterator<Item = PolicyDefinition> {

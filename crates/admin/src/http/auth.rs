@@ -13,8 +13,17 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(hash_password))
 }
 
+#[derive(Serialize, ToSchema)]
+struct AuthAttempts {
+    protocol: &'static str,
+    auth_attempts: u64,
+    auth_attempts_succeeded: u64,
+    auth_attempts_failed: u64,
+}
+
 /// Lists the number of login attempts since the node started, by protocol.
-#[utoipa::path(get, path = "/api/auth/attempts/{node}", tag = "users")]
+#[utoipa::path(get, path = "/api/auth/attempts/{node}", tag = "users",
+    responses((status = 200, body = Listing<AuthAttempts>)))]
 async fn attempts(
     State(node): State<Arc<Node>>,
     _: Monitor,
@@ -28,11 +37,11 @@ async fn attempts(
         .counts()
         .into_iter()
         .map(|(protocol, succeeded, failed)| {
-            json!({
-                "protocol": protocol,
-                "auth_attempts": succeeded + failed,
-                "auth_attempts_succeeded": succeeded,
-                "auth_attempts_failed": failed,
+            json!(AuthAttempts {
+                protocol,
+                auth_attempts: succeeded + failed,
+                auth_attempts_succeeded: succeeded,
+                auth_attempts_failed: failed,
             })
         });
     query.list(counts.collect())

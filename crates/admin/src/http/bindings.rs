@@ -29,41 +29,38 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists the bindings of all virtual hosts.
-#[utoipa::path(get, path = "/api/bindings", tag = "bindings")]
+#[utoipa::path(get, path = "/api/bindings", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>)))]
 async fn list(request: ReadRequest) -> Reply {
     listed(request, Bindings::All).await
 }
 
 /// Lists the bindings of a virtual host.
-#[utoipa::path(get, path = "/api/bindings/{vhost}", tag = "bindings")]
+#[utoipa::path(get, path = "/api/bindings/{vhost}", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>)))]
 async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// Lists the bindings whose source is this exchange.
-#[utoipa::path(
-    get,
-    path = "/api/exchanges/{vhost}/{name}/bindings/source",
-    tag = "bindings"
-)]
+#[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/bindings/source", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>)))]
 async fn from_exchange(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     let name = exchanges::find(request.shard()?, &name)?.definition.name;
     listed(request, Bindings::From(name)).await
 }
 
 /// Lists the bindings whose destination is this exchange.
-#[utoipa::path(
-    get,
-    path = "/api/exchanges/{vhost}/{name}/bindings/destination",
-    tag = "bindings"
-)]
+#[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/bindings/destination", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>)))]
 async fn to_exchange(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     let name = exchanges::find(request.shard()?, &name)?.definition.name;
     listed(request, Bindings::To(Object::Exchange(name))).await
 }
 
 /// Lists the bindings of a queue.
-#[utoipa::path(get, path = "/api/queues/{vhost}/{name}/bindings", tag = "bindings")]
+#[utoipa::path(get, path = "/api/queues/{vhost}/{name}/bindings", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>)))]
 async fn to_queue(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     let name = queues::find(request.shard()?, &name)?.definition.name;
     listed(request, Bindings::To(Object::Queue(name))).await
@@ -151,11 +148,8 @@ impl Ends {
 }
 
 /// Lists the bindings from an exchange to a queue (`kind` is `q`) or an exchange (`kind` is `e`).
-#[utoipa::path(
-    get,
-    path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}",
-    tag = "bindings"
-)]
+#[utoipa::path(get, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>)))]
 async fn between(request: ReadRequest, Path(ends): Path<Ends>) -> Reply {
     request
         .answer(move |request, _| answer(request, |shard| ends.all(shard)))
@@ -198,11 +192,8 @@ async fn bind(change: Change, Path(ends): Path<Ends>, Body(body): Body<NewBindin
 }
 
 /// Returns a binding, identified by the `properties_key` shown in binding lists.
-#[utoipa::path(
-    get,
-    path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}",
-    tag = "bindings"
-)]
+#[utoipa::path(get, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}", tag = "bindings",
+    responses((status = 200, body = Binding)))]
 async fn show(request: ReadRequest, Path(ends): Path<Ends>) -> Reply {
     let shard = Arc::clone(request.shard()?);
     request
@@ -275,15 +266,30 @@ fn quoted(bytes: &[u8]) -> String {
         .replace('*', "%2A")
 }
 
+#[derive(Serialize, ToSchema)]
+struct Binding {
+    /// Empty for the default exchange.
+    source: String,
+    vhost: String,
+    destination: String,
+    /// `queue` or `exchange`.
+    destination_type: &'static str,
+    routing_key: String,
+    #[schema(value_type = schemas::FieldTable)]
+    arguments: Value,
+    /// Identifies the binding among those with the same source and destination.
+    properties_key: String,
+}
+
 fn json(shard: &ShardDriver, binding: &BindingView) -> Value {
     let (destination, kind) = end_of(binding);
-    json!({
-        "source": text(&binding.source),
-        "vhost": text(&shard.name),
-        "destination": text(destination),
-        "destination_type": kind,
-        "routing_key": text(&binding.key),
-        "arguments": json_of(&binding.arguments),
-        "properties_key": properties_key(binding),
+    json!(Binding {
+        source: text(&binding.source),
+        vhost: text(&shard.name),
+        destination: text(destination),
+        destination_type: kind,
+        routing_key: text(&binding.key),
+        arguments: json_of(&binding.arguments),
+        properties_key: properties_key(binding),
     })
 }

@@ -22,7 +22,8 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists channels. Users without the `monitoring` tag see only their own.
-#[utoipa::path(get, path = "/api/channels", tag = "channels")]
+#[utoipa::path(get, path = "/api/channels", tag = "channels",
+    responses((status = 200, body = Listing<schemas::Channel>)))]
 async fn list(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| listed(request, rates, connections::seen(request)))
@@ -30,13 +31,15 @@ async fn list(request: ReadRequest) -> Reply {
 }
 
 /// Lists the channels of a virtual host.
-#[utoipa::path(get, path = "/api/vhosts/{vhost}/channels", tag = "channels")]
+#[utoipa::path(get, path = "/api/vhosts/{vhost}/channels", tag = "channels",
+    responses((status = 200, body = Listing<schemas::Channel>)))]
 async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// Lists the channels of a connection.
-#[utoipa::path(get, path = "/api/connections/{name}/channels", tag = "channels")]
+#[utoipa::path(get, path = "/api/connections/{name}/channels", tag = "channels",
+    responses((status = 200, body = Listing<schemas::Channel>)))]
 async fn list_of(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
         .answer(move |request, rates| listed(request, rates, [connections::find(request, &name)?]))
@@ -44,7 +47,8 @@ async fn list_of(request: ReadRequest, Path(name): Path<String>) -> Reply {
 }
 
 /// Returns a channel and its consumers.
-#[utoipa::path(get, path = "/api/channels/{name}", tag = "channels")]
+#[utoipa::path(get, path = "/api/channels/{name}", tag = "channels",
+    responses((status = 200, body = schemas::Channel)))]
 async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
         .answer(move |request, rates| one(request, rates, &name))

@@ -26,7 +26,8 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists connections. Users without the `monitoring` tag see only their own.
-#[utoipa::path(get, path = "/api/connections", tag = "connections")]
+#[utoipa::path(get, path = "/api/connections", tag = "connections",
+    responses((status = 200, body = Listing<schemas::Connection>)))]
 async fn list(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| listed(request, rates, seen(request)))
@@ -34,13 +35,15 @@ async fn list(request: ReadRequest) -> Reply {
 }
 
 /// Lists the connections of a virtual host.
-#[utoipa::path(get, path = "/api/vhosts/{vhost}/connections", tag = "connections")]
+#[utoipa::path(get, path = "/api/vhosts/{vhost}/connections", tag = "connections",
+    responses((status = 200, body = Listing<schemas::Connection>)))]
 async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// Lists the connections of a user.
-#[utoipa::path(get, path = "/api/connections/username/{user}", tag = "connections")]
+#[utoipa::path(get, path = "/api/connections/username/{user}", tag = "connections",
+    responses((status = 200, body = Listing<schemas::Connection>)))]
 async fn list_of_user(request: ReadRequest, Path(user): Path<String>) -> Reply {
     request
         .answer(move |request, rates| listed(request, rates, of_user(request, &user)))
@@ -48,7 +51,8 @@ async fn list_of_user(request: ReadRequest, Path(user): Path<String>) -> Reply {
 }
 
 /// Returns a connection.
-#[utoipa::path(get, path = "/api/connections/{name}", tag = "connections")]
+#[utoipa::path(get, path = "/api/connections/{name}", tag = "connections",
+    responses((status = 200, body = schemas::Connection)))]
 async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
         .answer(move |request, rates| {

@@ -17,13 +17,15 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists the consumers of all virtual hosts.
-#[utoipa::path(get, path = "/api/consumers", tag = "channels")]
+#[utoipa::path(get, path = "/api/consumers", tag = "channels",
+    responses((status = 200, body = Listing<schemas::Consumer>)))]
 async fn list(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request)).await
 }
 
 /// Lists the consumers of a virtual host.
-#[utoipa::path(get, path = "/api/consumers/{vhost}", tag = "channels")]
+#[utoipa::path(get, path = "/api/consumers/{vhost}", tag = "channels",
+    responses((status = 200, body = Listing<schemas::Consumer>)))]
 async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }

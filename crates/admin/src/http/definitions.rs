@@ -19,7 +19,8 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Exports all definitions in RabbitMQ's format.
-#[utoipa::path(get, path = "/api/definitions", tag = "definitions")]
+#[utoipa::path(get, path = "/api/definitions", tag = "definitions",
+    responses((status = 200, body = schemas::Definitions)))]
 async fn export(State(node): State<Arc<Node>>, Administrator(caller): Administrator) -> Reply {
     blocking(move || ok(&Export::of_node(&node, &caller.identity.name))).await
 }
@@ -39,7 +40,8 @@ async fn import(
 }
 
 /// Exports the definitions of one virtual host.
-#[utoipa::path(get, path = "/api/definitions/{vhost}", tag = "definitions")]
+#[utoipa::path(get, path = "/api/definitions/{vhost}", tag = "definitions",
+    responses((status = 200, body = schemas::Definitions)))]
 async fn export_vhost(
     State(node): State<Arc<Node>>,
     Administrator(caller): Administrator,

@@ -5,13 +5,18 @@ use axum::http::header;
 use axum::response::Redirect;
 use axum::routing::{MethodRouter, get};
 use bytes::Bytes;
-use utoipa::PartialSchema as _;
+use serde_json::{Value, json};
 use utoipa::openapi::path::{Operation, ParameterBuilder, ParameterIn};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
-use utoipa::openapi::{Info, OpenApi, Required, Response};
+use utoipa::openapi::{Content, Info, OpenApi, Ref, RefOr, Required, Response};
+use utoipa::{PartialSchema as _, ToSchema as _};
+
+use super::error::ErrorBody;
+
+mod parameters;
 
 pub(super) fn routes(described: OpenApi) -> Router<super::Admin> {
-    let document = completed(described).to_json().unwrap_or_default();
+    let document = document(described);
     let to_the_page = get(async || Redirect::temporary("/api/docs"));
     Router::new()
         .route("/", to_the_page.clone())
@@ -35,6 +40,27 @@ fn file(content_type: &'static str, content: impl Into<Bytes>) -> MethodRouter<s
     get(([(header::CONTENT_TYPE, content_type)], content.into()))
 }
 
+fn document(described: OpenApi) -> String {
+    let mut document = json!(completed(described));
+    open_tables(&mut document);
+    document.to_string()
+}
+
+/// Marks objects without listed properties as free-form. Code generators treat them as empty otherwise.
+fn open_tables(value: &mut Value) {
+    if let Value::Object(fields) = value {
+        let kind = fields.get("type").map(|kind| kind.get(0).unwrap_or(kind));
+        if kind.is_some_and(|kind| kind == "object") && !fields.contains_key("properties") {
+            fields
+                .entry("additionalProperties")
+                .or_insert(Value::Bool(true));
+        }
+        fields.values_mut().for_each(open_tables);
+    } else if let Value::Array(items) = value {
+        items.iter_mut().for_each(open_tables);
+    }
+}
+
 /// Adds what is the same for all handlers, so that none has to say it.
 fn completed(mut api: OpenApi) -> OpenApi {
     api.info = Info::new("Menzil HTTP API", env!("CARGO_PKG_VERSION"));
@@ -47,6 +73,8 @@ fn completed(mut api: OpenApi) -> OpenApi {
         let needed = SecurityRequirement::new(name, [""; 0]);
         api.security.get_or_insert_default().push(needed);
     }
+    let schemas = &mut api.components.get_or_insert_default().schemas;
+    schemas.insert(ErrorBody::name().into(), ErrorBody::schema());
     for (path, item) in &mut api.paths.paths {
         for (operation, usual) in [
             (&mut item.get, &[("200", "OK")][..]),
@@ -71,12 +99,26 @@ fn complete(operation: &mut Operation, path: &str, usual: &[(&str, &str)]) {
     operation.operation_id = None;
     let responses = &mut operation.responses.responses;
     let usual = if responses.is_empty() { usual } else { &[] };
-    for (status, text) in usual
-        .iter()
-        .chain([&("4XX", "Request rejected; see `error` and `reason`")])
-    {
+    for (status, text) in usual {
         responses.insert((*status).to_owned(), Response::new(*text).into());
     }
+    for (status, response) in responses.iter_mut() {
+        if let RefOr::T(response) = response
+            && response.description.is_empty()
+        {
+            let is_success = status.starts_with('2');
+            response
+                .description
+                .push_str(if is_success { "OK" } else { "Failed" });
+        }
+    }
+    let mut rejected = Response::new("Request rejected; see `error` and `reason`");
+    let body = Content::new(Some(Ref::from_schema_name(ErrorBody::name())));
+    rejected
+        .content
+        .insert("application/json".to_owned(), body.into());
+    responses.insert("4XX".to_owned(), rejected.into());
+    parameters::add_common(operation);
     let names = path
         .split('/')
         .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));

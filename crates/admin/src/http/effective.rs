@@ -16,32 +16,45 @@ pub(super) fn routes() -> Routes {
 
 type Named = Path<(String, Short)>;
 
+#[derive(Serialize, ToSchema)]
+struct EffectiveSettings {
+    settings: Vec<EffectiveSetting>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct EffectiveSetting {
+    key: String,
+    /// A string, number or boolean; for other field types, an object that names the `type`.
+    value: Value,
+    /// `argument`, `policy` or `operator policy`.
+    origin: &'static str,
+    /// The name of the policy.
+    by: Option<String>,
+}
+
 /// The `settings` of a queue, each with the argument or policy that it comes from.
-#[utoipa::path(
-    get,
-    path = "/api/queues/{vhost}/{name}/effective-settings",
-    tag = "policies"
-)]
-async fn queue(
-    State(node): State<Arc<Node>>,
-    _: Administrator,
-    Path((vhost, name)): Named,
-) -> Reply {
+#[utoipa::path(get, path = "/api/queues/{vhost}/{name}/effective-settings", tag = "policies",
+    responses((status = 200, body = EffectiveSettings)))]
+async fn queue(State(node): State<Arc<Node>>, caller: Caller, Path((vhost, name)): Named) -> Reply {
+    check_visible(&node, &caller, &vhost)?;
     blocking(move || ok(&of(&node, &vhost, &Object::Queue(name.name()))?)).await
 }
 
 /// The `settings` of an exchange, each with the argument or policy that it comes from.
-#[utoipa::path(
-    get,
-    path = "/api/exchanges/{vhost}/{name}/effective-settings",
-    tag = "policies"
-)]
+#[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/effective-settings", tag = "policies",
+    responses((status = 200, body = EffectiveSettings)))]
 async fn exchange(
     State(node): State<Arc<Node>>,
-    _: Administrator,
+    caller: Caller,
     Path((vhost, name)): Named,
 ) -> Reply {
+    check_visible(&node, &caller, &vhost)?;
     blocking(move || ok(&of(&node, &vhost, &Object::Exchange(name.exchange()))?)).await
+}
+
+fn check_visible(node: &Node, caller: &Caller, vhost: &str) -> Result<(), ApiError> {
+    existing_shard(node, vhost)?;
+    caller.seen_shard(node, vhost).map(drop)
 }
 
 pub(super) fn of(node: &Node, vhost: &str, object: &Object) -> Result<Value, ApiError> {
@@ -62,7 +75,14 @@ pub(super) fn of(node: &Node, vhost: &str, object: &Object) -> Result<Value, Api
             SettingOrigin::Policy(name) => ("policy", Some(text(name))),
             SettingOrigin::OperatorPolicy(name) => ("operator policy", Some(text(name))),
         };
-        json!({ "key": setting.key.to_string(), "value": value, "origin": origin, "by": by })
+        EffectiveSetting {
+            key: setting.key.to_string(),
+            value,
+            origin,
+            by,
+        }
     });
-    Ok(json!({ "settings": settings.collect::<Vec<_>>() }))
+    Ok(json!(EffectiveSettings {
+        settings: settings.collect()
+    }))
 }

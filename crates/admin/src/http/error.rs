@@ -6,7 +6,8 @@ use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use menzil_base::login::LoginRefused;
-use serde_json::json;
+use serde::Serialize;
+use utoipa::ToSchema;
 
 /// Why a request was not carried out.
 #[derive(Debug)]
@@ -84,9 +85,19 @@ impl From<LoginRefused> for ApiError {
     }
 }
 
+#[derive(Serialize, ToSchema)]
+pub(super) struct ErrorBody {
+    /// The kind of error, such as `bad_request` or `not_authorised`.
+    error: &'static str,
+    reason: String,
+}
+
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let body = Json(json!({ "error": self.error, "reason": self.reason }));
+        let body = Json(ErrorBody {
+            error: self.error,
+            reason: self.reason,
+        });
         let mut response = (self.status, body).into_response();
         if self.challenges {
             let challenge = HeaderValue::from_static("Basic realm=\"RabbitMQ Management\"");

@@ -22,13 +22,15 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists the exchanges of all virtual hosts.
-#[utoipa::path(get, path = "/api/exchanges", tag = "exchanges")]
+#[utoipa::path(get, path = "/api/exchanges", tag = "exchanges",
+    responses((status = 200, body = Listing<schemas::Exchange>)))]
 async fn list(request: ReadRequest) -> Reply {
     request.answer(all).await
 }
 
 /// Lists the exchanges of a virtual host.
-#[utoipa::path(get, path = "/api/exchanges/{vhost}", tag = "exchanges")]
+#[utoipa::path(get, path = "/api/exchanges/{vhost}", tag = "exchanges",
+    responses((status = 200, body = Listing<schemas::Exchange>)))]
 async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
@@ -53,7 +55,8 @@ fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
 }
 
 /// Returns an exchange.
-#[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges")]
+#[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges",
+    responses((status = 200, body = schemas::Exchange)))]
 async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     let work = move |request: &ReadRequest, rates: &Rates<'_>| {
         let shard = request.shard()?;

@@ -5,6 +5,7 @@ use menzil_base::config::Protocol;
 use menzil_base::{host, log};
 
 use super::prelude::*;
+use super::schemas::HealthCheck;
 
 pub(super) fn routes() -> Routes {
     let checks = Routes::default()
@@ -25,13 +26,15 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Fails if an alarm is active.
-#[utoipa::path(get, path = "/api/health/checks/alarms", tag = "health")]
+#[utoipa::path(get, path = "/api/health/checks/alarms", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_alarms(State(node): State<Arc<Node>>, _: Caller) -> Reply {
     alarms(&node, "There are alarms in effect in the cluster")
 }
 
 /// Fails if an alarm is active on this node.
-#[utoipa::path(get, path = "/api/health/checks/local-alarms", tag = "health")]
+#[utoipa::path(get, path = "/api/health/checks/local-alarms", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_local_alarms(State(node): State<Arc<Node>>, _: Caller) -> Reply {
     alarms(&node, "There are alarms in effect on the node")
 }
@@ -49,7 +52,8 @@ fn alarms(node: &Node, reason: &str) -> Reply {
 }
 
 /// Fails if no listener uses the port.
-#[utoipa::path(get, path = "/api/health/checks/port-listener/{port}", tag = "health")]
+#[utoipa::path(get, path = "/api/health/checks/port-listener/{port}", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_port(State(node): State<Arc<Node>>, _: Caller, Path(port): Path<String>) -> Reply {
     let port: u16 = port
         .parse()
@@ -67,11 +71,8 @@ async fn check_port(State(node): State<Arc<Node>>, _: Caller, Path(port): Path<S
 }
 
 /// Fails if any protocol in the comma-separated list has no listener.
-#[utoipa::path(
-    get,
-    path = "/api/health/checks/protocol-listener/{protocols}",
-    tag = "health"
-)]
+#[utoipa::path(get, path = "/api/health/checks/protocol-listener/{protocols}", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_protocols(
     State(node): State<Arc<Node>>,
     _: Caller,
@@ -100,11 +101,8 @@ async fn check_protocols(
 }
 
 /// Fails if a certificate expires within the given number of `days`, `weeks`, `months` or `years`.
-#[utoipa::path(
-    get,
-    path = "/api/health/checks/certificate-expiration/{within}/{unit}",
-    tag = "health"
-)]
+#[utoipa::path(get, path = "/api/health/checks/certificate-expiration/{within}/{unit}", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_certificates(
     State(node): State<Arc<Node>>,
     _: Caller,
@@ -139,53 +137,43 @@ async fn check_certificates(
 }
 
 /// Always passes, because a single node has no quorum to lose.
-#[utoipa::path(
-    get,
-    path = "/api/health/checks/node-is-quorum-critical",
-    tag = "health"
-)]
+#[utoipa::path(get, path = "/api/health/checks/node-is-quorum-critical", tag = "health",
+    responses((status = 200, body = HealthCheck)))]
 async fn check_quorum(_: Caller) -> Reply {
     ok(&json!({"status": "ok", "reason": "single node cluster"}))
 }
 
 /// Always passes, because the target size is one node. Needs no authentication.
-#[utoipa::path(
-    get,
-    path = "/api/health/checks/reached-target-cluster-size",
-    tag = "health"
-)]
+#[utoipa::path(get, path = "/api/health/checks/reached-target-cluster-size", tag = "health",
+    responses((status = 200, body = HealthCheck)))]
 async fn check_cluster_size() -> Reply {
     passed()
 }
 
 /// Always passes, because a node listens only after it has recovered every virtual host.
-#[utoipa::path(get, path = "/api/health/checks/virtual-hosts", tag = "health")]
+#[utoipa::path(get, path = "/api/health/checks/virtual-hosts", tag = "health",
+    responses((status = 200, body = HealthCheck)))]
 async fn check_recovered(_: Caller) -> Reply {
     passed()
 }
 
 /// Fails if the node is drained or shutting down. Needs no authentication.
-#[utoipa::path(get, path = "/api/health/checks/is-in-service", tag = "health")]
+#[utoipa::path(get, path = "/api/health/checks/is-in-service", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_service(State(node): State<Arc<Node>>) -> Reply {
     out_of_service(&node).unwrap_or_else(passed)
 }
 
 /// Fails if the node has reached its connection limit. Needs no authentication.
-#[utoipa::path(
-    get,
-    path = "/api/health/checks/below-node-connection-limit",
-    tag = "health"
-)]
+#[utoipa::path(get, path = "/api/health/checks/below-node-connection-limit", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_connections(State(node): State<Arc<Node>>) -> Reply {
     crowded(&node).unwrap_or_else(passed)
 }
 
 /// Fails if the node is out of service or at its connection limit. Needs no authentication.
-#[utoipa::path(
-    get,
-    path = "/api/health/checks/ready-to-serve-clients",
-    tag = "health"
-)]
+#[utoipa::path(get, path = "/api/health/checks/ready-to-serve-clients", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_readiness(State(node): State<Arc<Node>>) -> Reply {
     out_of_service(&node)
         .or_else(|| crowded(&node))

@@ -1,5 +1,7 @@
 //! `/api/vhost-limits` and `/api/user-limits`.
 
+use std::collections::BTreeMap;
+
 use menzil_model::text_of;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::users::Directory;
@@ -26,14 +28,30 @@ struct LimitBody {
     _rest: Rest,
 }
 
+#[derive(Serialize, ToSchema)]
+struct VirtualHostLimits {
+    vhost: String,
+    /// `max-connections` and `max-queues`, where set.
+    value: BTreeMap<String, i64>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct UserLimits {
+    user: String,
+    /// `max-connections` and `max-channels`, where set.
+    value: BTreeMap<String, i64>,
+}
+
 /// Lists the limits of the virtual hosts visible to the user.
-#[utoipa::path(get, path = "/api/vhost-limits", tag = "limits")]
+#[utoipa::path(get, path = "/api/vhost-limits", tag = "limits",
+    responses((status = 200, body = Listing<VirtualHostLimits>)))]
 async fn list_of_vhosts(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
     query.list(of_vhosts(&node, &caller.seen_shards(&node)))
 }
 
 /// Lists the limits of a virtual host.
-#[utoipa::path(get, path = "/api/vhost-limits/{vhost}", tag = "limits")]
+#[utoipa::path(get, path = "/api/vhost-limits/{vhost}", tag = "limits",
+    responses((status = 200, body = Listing<VirtualHostLimits>)))]
 async fn show_of_vhost(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -48,7 +66,12 @@ fn of_vhosts(node: &Node, shards: &[Arc<ShardDriver>]) -> Vec<Value> {
     let limited = shards.iter().filter_map(|shard| {
         let name = shard.name.as_bytes();
         let limits = &catalog.vhost(name).limits;
-        (!limits.0.is_empty()).then(|| json!({ "vhost": text_of(name), "value": limits }))
+        (!limits.0.is_empty()).then(|| {
+            json!(VirtualHostLimits {
+                vhost: text_of(name),
+                value: limits.0.clone()
+            })
+        })
     });
     limited.collect()
 }
@@ -90,7 +113,8 @@ async fn delete_of_vhost(
 }
 
 /// Lists the limits of all users.
-#[utoipa::path(get, path = "/api/user-limits", tag = "limits")]
+#[utoipa::path(get, path = "/api/user-limits", tag = "limits",
+    responses((status = 200, body = Listing<UserLimits>)))]
 async fn list_of_users(State(node): State<Arc<Node>>, _: Administrator, query: Query) -> Reply {
     blocking(move || {
         query.list(node.users.look(|all| {
@@ -103,7 +127,8 @@ async fn list_of_users(State(node): State<Arc<Node>>, _: Administrator, query: Q
 }
 
 /// Lists the limits of a user. Users who are not administrators see only their own.
-#[utoipa::path(get, path = "/api/user-limits/{user}", tag = "limits")]
+#[utoipa::path(get, path = "/api/user-limits/{user}", tag = "limits",
+    responses((status = 200, body = Listing<UserLimits>)))]
 async fn show_of_user(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -122,7 +147,10 @@ async fn show_of_user(
 
 fn of_user(all: Directory<'_>, user: &[u8]) -> Option<Value> {
     let limits = all.catalog.user_limits.get([user])?;
-    Some(json!({ "user": text_of(user), "value": limits }))
+    Some(json!(UserLimits {
+        user: text_of(user),
+        value: limits.0.clone()
+    }))
 }
 
 /// Sets `max-connections` or `max-channels` for a user.

@@ -14,9 +14,10 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Returns the name and tags of the authenticated user.
-#[utoipa::path(get, path = "/api/whoami", tag = "login")]
+#[utoipa::path(get, path = "/api/whoami", tag = "login",
+    responses((status = 200, body = CurrentUser)))]
 async fn whoami(caller: Caller, query: Query) -> Reply {
-    query.one(user(&caller))
+    query.one(json!(user(&caller)))
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -30,7 +31,8 @@ struct Login {
 ///
 /// Accepts JSON or a form. `token.value` in the response is a bearer token, valid for `expires_in`
 /// seconds or until the user's password changes.
-#[utoipa::path(post, path = "/api/login", tag = "login", request_body = Login, security(()))]
+#[utoipa::path(post, path = "/api/login", tag = "login", request_body = Login, security(()),
+    responses((status = 200, body = LoginSession)))]
 async fn log_in(State(Admin { node, sessions, .. }): State<Admin>, request: Request) -> Reply {
     let (parts, body) = request.into_parts();
     // It is short and becomes no tree: a stranger takes nothing of what users share.
@@ -52,11 +54,14 @@ async fn log_in(State(Admin { node, sessions, .. }): State<Admin>, request: Requ
         .min(node.settings.http_session_seconds * 1000);
     let token = sessions.open(caller.identity.clone(), now_ms, lasts_ms);
     let token = token.ok_or_else(|| ApiError::unavailable("too many sessions are open"))?;
-    ok(&json!({
-        "user": user(&caller),
-        "token": { "type": "bearer", "value": token },
-        "expires_in": lasts_ms / 1000,
-    }))
+    ok(&LoginSession {
+        user: user(&caller),
+        token: SessionToken {
+            r#type: "bearer",
+            value: token,
+        },
+        expires_in: lasts_ms / 1000,
+    })
 }
 
 /// Logs out and invalidates the bearer token.
@@ -68,12 +73,34 @@ async fn log_out(State(Admin { sessions, .. }): State<Admin>, headers: HeaderMap
     no_content()
 }
 
-fn user(caller: &Caller) -> Value {
-    json!({
-        "name": caller.name(),
-        "tags": caller.identity.tags.names(),
-        "is_internal_user": caller.identity.stamp.is_some(),
-    })
+#[derive(Serialize, ToSchema)]
+struct LoginSession {
+    user: CurrentUser,
+    token: SessionToken,
+    /// Seconds until the token expires.
+    expires_in: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+struct SessionToken {
+    r#type: &'static str,
+    value: String,
+}
+
+#[derive(Serialize, ToSchema)]
+struct CurrentUser {
+    name: String,
+    tags: Vec<String>,
+    /// False for a user of an external authentication back-end.
+    is_internal_user: bool,
+}
+
+fn user(caller: &Caller) -> CurrentUser {
+    CurrentUser {
+        name: caller.name(),
+        tags: caller.identity.tags.names().to_vec(),
+        is_internal_user: caller.identity.stamp.is_some(),
+    }
 }
 
 const LOGIN_BYTES_MAX: usize = 16 << 10;

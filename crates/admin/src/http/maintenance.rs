@@ -16,13 +16,20 @@ struct Drain {
     close_connections: Option<bool>,
 }
 
+#[derive(Serialize, ToSchema)]
+struct Maintenance {
+    being_drained: bool,
+    connections: usize,
+}
+
 /// Returns whether the node is drained, and its number of client connections.
-#[utoipa::path(get, path = "/api/maintenance", tag = "service")]
+#[utoipa::path(get, path = "/api/maintenance", tag = "service",
+    responses((status = 200, body = Maintenance)))]
 async fn show(State(node): State<Arc<Node>>, _: Monitor) -> Reply {
-    ok(&json!({
-        "being_drained": node.maintenance.is_draining(),
-        "connections": node.clients(),
-    }))
+    ok(&Maintenance {
+        being_drained: node.maintenance.is_draining(),
+        connections: node.clients(),
+    })
 }
 
 /// Refuses new connections and closes existing ones, until a `DELETE` or a restart.

@@ -8,6 +8,7 @@ use menzil_mqtt::codec::{TextPolicy, TopicFilter};
 use menzil_node::views;
 
 use super::change::Change;
+use super::mqtt_sessions::DeletedCount;
 use super::prelude::*;
 use super::read_request::ReadRequest;
 
@@ -22,7 +23,8 @@ pub(super) fn routes() -> Routes {
     ("filter" = Option<String>, Query, description = "A topic filter. Default: `#`"),
     ("after" = Option<String>, Query, description = "The `next` value of the previous page"),
     ("page_size" = Option<u64>, Query, description = "From 1 to 10000. Default: 1000"),
-))]
+),
+    responses((status = 200, body = RetainedPage)))]
 async fn list(_: Monitor, request: ReadRequest) -> Reply {
     let after = request.query.text("after").unwrap_or_default().to_owned();
     list_after(Monitor, request, Body(Cursor { after })).await
@@ -36,7 +38,8 @@ struct Cursor {
 }
 
 /// Lists retained messages, with `after` in the body for topics that are too long for a URL.
-#[utoipa::path(post, path = "/api/mqtt/retained/{vhost}/page", tag = "mqtt", request_body = Cursor)]
+#[utoipa::path(post, path = "/api/mqtt/retained/{vhost}/page", tag = "mqtt", request_body = Cursor,
+    responses((status = 200, body = RetainedPage)))]
 async fn list_after(
     _: Monitor,
     request: ReadRequest,
@@ -50,7 +53,8 @@ async fn list_after(
 /// Deletes the retained messages that match a topic filter. Needs the `administrator` tag.
 #[utoipa::path(delete, path = "/api/mqtt/retained/{vhost}", tag = "mqtt", params(
     ("filter" = String, Query, description = "A topic filter"),
-))]
+),
+    responses((status = 200, body = DeletedCount)))]
 async fn delete(_: Administrator, change: Change, query: Query) -> Reply {
     blocking(move || {
         let filter = checked(query.text("filter").unwrap_or_default())?;
@@ -65,7 +69,7 @@ async fn delete(_: Administrator, change: Change, query: Query) -> Reply {
                 ("by", &change.caller.name()),
             ],
         );
-        ok(&json!({ "deleted": count }))
+        ok(&DeletedCount { deleted: count })
     })
     .await
 }
@@ -87,8 +91,8 @@ fn page(request: &ReadRequest, after: &[u8]) -> Reply {
         bytes += one.topic.len();
         items.push(one);
     }
-    let items: Value = items.iter().map(|one| json(&request.node, one)).collect();
-    ok(&json!({ "items": items, "next": next }))
+    let items = items.iter().map(|one| shown(&request.node, one)).collect();
+    ok(&RetainedPage { items, next })
 }
 
 fn checked(filter: &str) -> Result<&[u8], ApiError> {
@@ -100,14 +104,32 @@ fn checked(filter: &str) -> Result<&[u8], ApiError> {
     }
 }
 
-fn json(node: &Node, retained: &RetainedView) -> Value {
-    json!({
-        "topic": text_of(&retained.topic),
-        "qos": retained.qos,
-        "payload_bytes": retained.payload_bytes,
-        "bytes": retained.total_bytes,
-        "expires_at": retained.expires_at.map(|at| node.clock.by_calendar(at)),
-    })
+#[derive(Serialize, ToSchema)]
+struct RetainedPage {
+    items: Vec<RetainedMessage>,
+    /// The `after` value for the next page; null on the last page.
+    next: Option<String>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct RetainedMessage {
+    topic: String,
+    qos: u8,
+    payload_bytes: u64,
+    /// The size that counts towards the limit on retained messages.
+    bytes: u64,
+    /// Milliseconds since 1970.
+    expires_at: Option<u64>,
+}
+
+fn shown(node: &Node, retained: &RetainedView) -> RetainedMessage {
+    RetainedMessage {
+        topic: text_of(&retained.topic),
+        qos: retained.qos,
+        payload_bytes: retained.payload_bytes,
+        bytes: retained.total_bytes,
+        expires_at: retained.expires_at.map(|at| node.clock.by_calendar(at)),
+    }
 }
 
 const PAGE_SIZE: u64 = 1000;

@@ -22,19 +22,22 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists MQTT sessions. Users without the `monitoring` tag see only their own.
-#[utoipa::path(get, path = "/api/mqtt/sessions", tag = "mqtt")]
+#[utoipa::path(get, path = "/api/mqtt/sessions", tag = "mqtt",
+    responses((status = 200, body = Listing<MqttSession>)))]
 async fn list(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request)).await
 }
 
 /// Lists the MQTT sessions of a virtual host.
-#[utoipa::path(get, path = "/api/mqtt/sessions/{vhost}", tag = "mqtt")]
+#[utoipa::path(get, path = "/api/mqtt/sessions/{vhost}", tag = "mqtt",
+    responses((status = 200, body = Listing<MqttSession>)))]
 async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// Returns an MQTT session and its subscriptions.
-#[utoipa::path(get, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt")]
+#[utoipa::path(get, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt",
+    responses((status = 200, body = MqttSession)))]
 async fn show(request: ReadRequest, Path((_, client_id)): Path<(String, String)>) -> Reply {
     request
         .answer(move |request, _| one(request, client_id.as_bytes()))
@@ -57,7 +60,8 @@ async fn delete(change: Change, Path((_, client_id)): Path<(String, String)>) ->
 /// Deletes the sessions whose clients have been offline for a given time.
 #[utoipa::path(delete, path = "/api/mqtt/sessions/{vhost}", tag = "mqtt", params(
     ("away_seconds" = u64, Query, description = "Minimum time offline, in seconds; 0 deletes all offline sessions"),
-))]
+),
+    responses((status = 200, body = DeletedCount)))]
 async fn delete_away(change: Change, query: Query) -> Reply {
     let seconds = query.number("away_seconds")?;
     let seconds = seconds.ok_or_else(|| {
@@ -74,7 +78,7 @@ async fn delete_away(change: Change, query: Query) -> Reply {
             .filter(is_away)
             .map(|one| one.client_id);
         let count = end(&change, clients, is_away, ("away_seconds", &seconds));
-        ok(&json!({ "deleted": count }))
+        ok(&DeletedCount { deleted: count })
     })
     .await
 }
@@ -144,42 +148,87 @@ fn one(request: &ReadRequest, client_id: &[u8]) -> Reply {
         ))
     }))?;
     let mut object = json(&request.node, &driver.name, &session);
-    let details: Value = subscriptions.iter().map(of_subscription).collect();
+    let details: Vec<_> = subscriptions.iter().map(of_subscription).collect();
     extend(&mut object, json!({ "subscription_details": details }));
     request.query.one(object)
 }
 
+#[derive(Serialize, ToSchema)]
+struct MqttSession {
+    vhost: String,
+    client_id: String,
+    user: String,
+    anonymous: bool,
+    connected: bool,
+    /// Whether the session survives a restart.
+    durable: bool,
+    /// How long the session outlives its connection; 4294967295 means that it does not expire.
+    expiry_seconds: u32,
+    /// Milliseconds since 1970.
+    disconnected_at: Option<u64>,
+    /// Milliseconds since 1970.
+    expires_at: Option<u64>,
+    /// Whether a will message is pending.
+    will: bool,
+    subscriptions: u64,
+    queued: u64,
+    queued_bytes: u64,
+    in_flight: u64,
+    /// Messages dropped because of a session limit.
+    dropped: u64,
+    /// The first 1000 subscriptions. Not in lists.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    subscription_details: Option<Vec<MqttSubscription>>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct MqttSubscription {
+    filter: String,
+    qos: u8,
+    /// Whether delivery is suspended because the user lacks a permission.
+    suspended: bool,
+    no_local: bool,
+    retain_as_published: bool,
+    identifier: Option<u32>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct DeletedCount {
+    pub(super) deleted: usize,
+}
+
 fn json(node: &Node, vhost: &Name, session: &SessionSummary) -> Value {
     let owner = SessionOwner::decode(&session.user);
-    json!({
-        "vhost": text(vhost),
-        "client_id": text_of(&session.client_id),
-        "user": text(owner.name()),
-        "anonymous": owner.is_anonymous(),
-        "connected": session.connection.is_some(),
-        "durable": session.durable,
-        "expiry_seconds": session.expiry,
-        "disconnected_at": session.left_at.map(|at| node.clock.by_calendar(at)),
-        "expires_at": session.ends_at.map(|at| node.clock.by_calendar(at)),
-        "will": session.has_will,
-        "subscriptions": session.subscriptions,
-        "queued": session.ready,
-        "queued_bytes": session.ready_bytes,
-        "in_flight": session.in_flight,
-        "dropped": session.dropped,
+    json!(MqttSession {
+        vhost: text(vhost),
+        client_id: text_of(&session.client_id),
+        user: text(owner.name()),
+        anonymous: owner.is_anonymous(),
+        connected: session.connection.is_some(),
+        durable: session.durable,
+        expiry_seconds: session.expiry,
+        disconnected_at: session.left_at.map(|at| node.clock.by_calendar(at)),
+        expires_at: session.ends_at.map(|at| node.clock.by_calendar(at)),
+        will: session.has_will,
+        subscriptions: session.subscriptions,
+        queued: session.ready,
+        queued_bytes: session.ready_bytes,
+        in_flight: session.in_flight,
+        dropped: session.dropped,
+        subscription_details: None,
     })
 }
 
-fn of_subscription(subscription: &Subscription) -> Value {
+fn of_subscription(subscription: &Subscription) -> MqttSubscription {
     let options = Options(subscription.options);
-    json!({
-        "filter": text_of(&subscription.filter),
-        "qos": options.qos(),
-        "suspended": options.is_suspended(),
-        "no_local": options.no_local(),
-        "retain_as_published": options.retain_as_published(),
-        "identifier": Some(subscription.id).filter(|id| *id != 0),
-    })
+    MqttSubscription {
+        filter: text_of(&subscription.filter),
+        qos: options.qos(),
+        suspended: options.is_suspended(),
+        no_local: options.no_local(),
+        retain_as_published: options.retain_as_published(),
+        identifier: Some(subscription.id).filter(|id| *id != 0),
+    }
 }
 
 const SUBSCRIPTIONS_SHOWN: usize = 1000;

@@ -30,7 +30,8 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Returns versions, listeners, and totals for the virtual hosts visible to the user.
-#[utoipa::path(get, path = "/api/overview", tag = "node")]
+#[utoipa::path(get, path = "/api/overview", tag = "node",
+    responses((status = 200, body = schemas::Overview)))]
 async fn overview(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| request.query.one(overview_of(request, rates)))
@@ -108,13 +109,15 @@ fn listeners(node: &Node) -> Value {
 }
 
 /// Returns the RabbitMQ version whose API is implemented.
-#[utoipa::path(get, path = "/api/version", tag = "node")]
+#[utoipa::path(get, path = "/api/version", tag = "node",
+    responses((status = 200, body = String, content_type = "application/json")))]
 async fn version(_: Caller) -> Reply {
     ok(&RABBITMQ_VERSION)
 }
 
 /// Lists nodes. There is always one.
-#[utoipa::path(get, path = "/api/nodes", tag = "node")]
+#[utoipa::path(get, path = "/api/nodes", tag = "node",
+    responses((status = 200, body = Listing<schemas::Node>)))]
 async fn list(_: Monitor, request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| request.query.list(vec![node_of(&request.node, rates)]))
@@ -122,7 +125,8 @@ async fn list(_: Monitor, request: ReadRequest) -> Reply {
 }
 
 /// Returns a node's memory, disk and file descriptor usage, and its alarms.
-#[utoipa::path(get, path = "/api/nodes/{node}", tag = "node")]
+#[utoipa::path(get, path = "/api/nodes/{node}", tag = "node",
+    responses((status = 200, body = schemas::Node)))]
 async fn show(_: Monitor, request: ReadRequest, Path(name): Path<String>) -> Reply {
     check_node(&request.caller, &name)?;
     request
@@ -160,7 +164,8 @@ fn node_of(node: &Node, rates: &Rates<'_>) -> Value {
 }
 
 /// Returns memory use in bytes: total, cached messages (`binary`) and queue indexes (`msg_index`).
-#[utoipa::path(get, path = "/api/nodes/{node}/memory", tag = "node")]
+#[utoipa::path(get, path = "/api/nodes/{node}/memory", tag = "node",
+    responses((status = 200, body = schemas::NodeMemory)))]
 async fn memory(_: Monitor, request: ReadRequest, Path(name): Path<String>) -> Reply {
     check_node(&request.caller, &name)?;
     let all: Vec<_> = request
@@ -177,7 +182,8 @@ async fn memory(_: Monitor, request: ReadRequest, Path(name): Path<String>) -> R
 }
 
 /// Checks that a channel can be opened in the virtual host and that the journal is committing.
-#[utoipa::path(get, path = "/api/aliveness-test/{vhost}", tag = "node")]
+#[utoipa::path(get, path = "/api/aliveness-test/{vhost}", tag = "node",
+    responses((status = 200, body = schemas::HealthCheck)))]
 async fn aliveness(change: Change) -> Reply {
     change.carry_out(|_| async { Ok(()) }).await?;
     ok(&json!({ "status": "ok" }))

@@ -27,7 +27,8 @@ struct ParameterBody {
 }
 
 /// Lists all parameters, including virtual host limits and operator policies.
-#[utoipa::path(get, path = "/api/parameters", tag = "parameters")]
+#[utoipa::path(get, path = "/api/parameters", tag = "parameters",
+    responses((status = 200, body = Listing<schemas::Parameter>)))]
 async fn list(
     State(node): State<Arc<Node>>,
     Policymaker(caller): Policymaker,
@@ -37,7 +38,8 @@ async fn list(
 }
 
 /// Lists the parameters of a component.
-#[utoipa::path(get, path = "/api/parameters/{component}", tag = "parameters")]
+#[utoipa::path(get, path = "/api/parameters/{component}", tag = "parameters",
+    responses((status = 200, body = Listing<schemas::Parameter>)))]
 async fn list_of_component(
     State(node): State<Arc<Node>>,
     Policymaker(caller): Policymaker,
@@ -48,7 +50,8 @@ async fn list_of_component(
 }
 
 /// Lists the parameters of a component in a virtual host.
-#[utoipa::path(get, path = "/api/parameters/{component}/{vhost}", tag = "parameters")]
+#[utoipa::path(get, path = "/api/parameters/{component}/{vhost}", tag = "parameters",
+    responses((status = 200, body = Listing<schemas::Parameter>)))]
 async fn list_of_vhost(
     State(node): State<Arc<Node>>,
     Policymaker(caller): Policymaker,
@@ -63,11 +66,8 @@ async fn list_of_vhost(
 }
 
 /// Returns a parameter.
-#[utoipa::path(
-    get,
-    path = "/api/parameters/{component}/{vhost}/{name}",
-    tag = "parameters"
-)]
+#[utoipa::path(get, path = "/api/parameters/{component}/{vhost}/{name}", tag = "parameters",
+    responses((status = 200, body = schemas::Parameter)))]
 async fn show(
     State(node): State<Arc<Node>>,
     Policymaker(caller): Policymaker,
@@ -178,13 +178,15 @@ fn check_changeable(
 }
 
 /// Lists global parameters.
-#[utoipa::path(get, path = "/api/global-parameters", tag = "parameters")]
+#[utoipa::path(get, path = "/api/global-parameters", tag = "parameters",
+    responses((status = 200, body = Listing<export::GlobalParameter>)))]
 async fn list_global(State(node): State<Arc<Node>>, _: Policymaker, query: Query) -> Reply {
     query.list(export::global_parameters(&node.catalog.read()))
 }
 
 /// Returns a global parameter.
-#[utoipa::path(get, path = "/api/global-parameters/{name}", tag = "parameters")]
+#[utoipa::path(get, path = "/api/global-parameters/{name}", tag = "parameters",
+    responses((status = 200, body = export::GlobalParameter)))]
 async fn show_global(
     State(node): State<Arc<Node>>,
     _: Policymaker,
@@ -196,7 +198,8 @@ async fn show_global(
         .global_parameters
         .get([&name])
         .ok_or_else(ApiError::not_found)?;
-    query.one(json!({ "name": name, "value": value }))
+    let value = value.clone();
+    query.one(json!(export::GlobalParameter { name, value }))
 }
 
 /// Sets a global parameter. Only `cluster_name` affects the broker.
@@ -237,12 +240,14 @@ async fn delete_global(
 }
 
 /// Returns the cluster name that is reported to clients and tools.
-#[utoipa::path(get, path = "/api/cluster-name", tag = "parameters")]
+#[utoipa::path(get, path = "/api/cluster-name", tag = "parameters",
+    responses((status = 200, body = ClusterName)))]
 async fn show_cluster_name(State(node): State<Arc<Node>>, _: Caller) -> Reply {
-    ok(&json!({ "name": node.catalog.read().cluster_name() }))
+    let name = node.catalog.read().cluster_name().to_owned();
+    ok(&ClusterName { name })
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize, Serialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ClusterName {
     name: String,

@@ -22,7 +22,8 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists all permissions.
-#[utoipa::path(get, path = "/api/permissions", tag = "permissions")]
+#[utoipa::path(get, path = "/api/permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::Permission>)))]
 async fn list(
     State(node): State<Arc<Node>>,
     Administrator(caller): Administrator,
@@ -32,7 +33,8 @@ async fn list(
 }
 
 /// Lists the permissions in a virtual host.
-#[utoipa::path(get, path = "/api/vhosts/{vhost}/permissions", tag = "permissions")]
+#[utoipa::path(get, path = "/api/vhosts/{vhost}/permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::Permission>)))]
 async fn list_of_vhost(
     State(node): State<Arc<Node>>,
     Administrator(caller): Administrator,
@@ -43,7 +45,8 @@ async fn list_of_vhost(
 }
 
 /// Lists the permissions of a user.
-#[utoipa::path(get, path = "/api/users/{user}/permissions", tag = "permissions")]
+#[utoipa::path(get, path = "/api/users/{user}/permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::Permission>)))]
 async fn list_of_user(
     State(node): State<Arc<Node>>,
     Administrator(caller): Administrator,
@@ -54,7 +57,8 @@ async fn list_of_user(
 }
 
 /// Lists all topic permissions.
-#[utoipa::path(get, path = "/api/topic-permissions", tag = "permissions")]
+#[utoipa::path(get, path = "/api/topic-permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::TopicPermission>)))]
 async fn list_topics(
     State(node): State<Arc<Node>>,
     Administrator(caller): Administrator,
@@ -64,11 +68,8 @@ async fn list_topics(
 }
 
 /// Lists the topic permissions in a virtual host.
-#[utoipa::path(
-    get,
-    path = "/api/vhosts/{vhost}/topic-permissions",
-    tag = "permissions"
-)]
+#[utoipa::path(get, path = "/api/vhosts/{vhost}/topic-permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::TopicPermission>)))]
 async fn list_topics_of_vhost(
     State(node): State<Arc<Node>>,
     Administrator(caller): Administrator,
@@ -79,7 +80,8 @@ async fn list_topics_of_vhost(
 }
 
 /// Lists the topic permissions of a user.
-#[utoipa::path(get, path = "/api/users/{user}/topic-permissions", tag = "permissions")]
+#[utoipa::path(get, path = "/api/users/{user}/topic-permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::TopicPermission>)))]
 async fn list_topics_of_user(
     State(node): State<Arc<Node>>,
     Administrator(caller): Administrator,
@@ -90,7 +92,8 @@ async fn list_topics_of_user(
 }
 
 /// Returns a user's permissions in a virtual host.
-#[utoipa::path(get, path = "/api/permissions/{vhost}/{user}", tag = "permissions")]
+#[utoipa::path(get, path = "/api/permissions/{vhost}/{user}", tag = "permissions",
+    responses((status = 200, body = schemas::Permission)))]
 async fn show(
     State(node): State<Arc<Node>>,
     Administrator(caller): Administrator,
@@ -155,11 +158,8 @@ async fn delete(
 }
 
 /// Lists a user's topic permissions in a virtual host.
-#[utoipa::path(
-    get,
-    path = "/api/topic-permissions/{vhost}/{user}",
-    tag = "permissions"
-)]
+#[utoipa::path(get, path = "/api/topic-permissions/{vhost}/{user}", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::TopicPermission>)))]
 async fn show_topics(
     State(node): State<Arc<Node>>,
     Administrator(caller): Administrator,
@@ -269,11 +269,8 @@ async fn delete_topic(
 }
 
 /// Returns a user's topic permissions for one exchange, as a list.
-#[utoipa::path(
-    get,
-    path = "/api/topic-permissions/{vhost}/{user}/{exchange}",
-    tag = "permissions"
-)]
+#[utoipa::path(get, path = "/api/topic-permissions/{vhost}/{user}/{exchange}", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::TopicPermission>)))]
 async fn show_topic(
     State(node): State<Arc<Node>>,
     Administrator(caller): Administrator,

@@ -43,19 +43,22 @@ struct NewPolicy {
 }
 
 /// Policies of all virtual hosts.
-#[utoipa::path(get, path = "/api/policies", tag = "policies")]
+#[utoipa::path(get, path = "/api/policies", tag = "policies",
+    responses((status = 200, body = Listing<policies::Policy>)))]
 async fn list(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request, false)).await
 }
 
 /// Policies of one virtual host.
-#[utoipa::path(get, path = "/api/policies/{vhost}", tag = "policies")]
+#[utoipa::path(get, path = "/api/policies/{vhost}", tag = "policies",
+    responses((status = 200, body = Listing<policies::Policy>)))]
 async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// One policy.
-#[utoipa::path(get, path = "/api/policies/{vhost}/{name}", tag = "policies")]
+#[utoipa::path(get, path = "/api/policies/{vhost}/{name}", tag = "policies",
+    responses((status = 200, body = policies::Policy)))]
 async fn show(_: Policymaker, request: ReadRequest, Path((_, name)): Named) -> Reply {
     request.query.one(find(request.shard()?, &name, false)?)
 }
@@ -82,19 +85,22 @@ async fn delete(_: Policymaker, change: Change, Path((_, name)): Named) -> Reply
 }
 
 /// Operator policies of all virtual hosts.
-#[utoipa::path(get, path = "/api/operator-policies", tag = "policies")]
+#[utoipa::path(get, path = "/api/operator-policies", tag = "policies",
+    responses((status = 200, body = Listing<policies::Policy>)))]
 async fn list_operators(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request, true)).await
 }
 
 /// Operator policies of one virtual host.
-#[utoipa::path(get, path = "/api/operator-policies/{vhost}", tag = "policies")]
+#[utoipa::path(get, path = "/api/operator-policies/{vhost}", tag = "policies",
+    responses((status = 200, body = Listing<policies::Policy>)))]
 async fn list_operators_in(request: ReadRequest) -> Reply {
     list_operators(request).await
 }
 
 /// One operator policy.
-#[utoipa::path(get, path = "/api/operator-policies/{vhost}/{name}", tag = "policies")]
+#[utoipa::path(get, path = "/api/operator-policies/{vhost}/{name}", tag = "policies",
+    responses((status = 200, body = policies::Policy)))]
 async fn show_operators(_: Administrator, request: ReadRequest, Path((_, name)): Named) -> Reply {
     request.query.one(find(request.shard()?, &name, true)?)
 }

@@ -29,19 +29,22 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists the queues of all virtual hosts.
-#[utoipa::path(get, path = "/api/queues", tag = "queues")]
+#[utoipa::path(get, path = "/api/queues", tag = "queues",
+    responses((status = 200, body = Listing<schemas::Queue>)))]
 async fn list(request: ReadRequest) -> Reply {
     request.answer(all).await
 }
 
 /// Same as `/api/queues`.
-#[utoipa::path(get, path = "/api/queues/detailed", tag = "queues")]
+#[utoipa::path(get, path = "/api/queues/detailed", tag = "queues",
+    responses((status = 200, body = Listing<schemas::Queue>)))]
 async fn list_detailed(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// Lists the queues of a virtual host.
-#[utoipa::path(get, path = "/api/queues/{vhost}", tag = "queues")]
+#[utoipa::path(get, path = "/api/queues/{vhost}", tag = "queues",
+    responses((status = 200, body = Listing<schemas::Queue>)))]
 async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
@@ -105,12 +108,8 @@ impl Copied {
 }
 
 /// Returns a queue and its consumers.
-#[utoipa::path(get, path = "/api/queues/{vhost}/{name}", tag = "queues", params(
-    ("lengths_age" = Option<u64>, Query, description = "Seconds of queue length history to return"),
-    ("lengths_incr" = Option<u64>, Query, description = "Seconds between queue length samples"),
-    ("msg_rates_age" = Option<u64>, Query, description = "Seconds of message rate history to return"),
-    ("msg_rates_incr" = Option<u64>, Query, description = "Seconds between message rate samples"),
-))]
+#[utoipa::path(get, path = "/api/queues/{vhost}/{name}", tag = "queues",
+    responses((status = 200, body = schemas::Queue)))]
 async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     request
         .answer(move |request, rates| one(request, rates, &name))

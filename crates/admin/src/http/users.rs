@@ -21,7 +21,8 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists all users.
-#[utoipa::path(get, path = "/api/users", tag = "users")]
+#[utoipa::path(get, path = "/api/users", tag = "users",
+    responses((status = 200, body = Listing<schemas::User>)))]
 async fn list(State(node): State<Arc<Node>>, _: Administrator, query: Query) -> Reply {
     blocking(move || {
         query.list(
@@ -33,7 +34,8 @@ async fn list(State(node): State<Arc<Node>>, _: Administrator, query: Query) -> 
 }
 
 /// Lists the users who have no permissions in any virtual host.
-#[utoipa::path(get, path = "/api/users/without-permissions", tag = "users")]
+#[utoipa::path(get, path = "/api/users/without-permissions", tag = "users",
+    responses((status = 200, body = Listing<schemas::User>)))]
 async fn without_permissions(
     State(node): State<Arc<Node>>,
     _: Administrator,
@@ -51,7 +53,8 @@ async fn without_permissions(
 }
 
 /// Returns a user.
-#[utoipa::path(get, path = "/api/users/{user}", tag = "users")]
+#[utoipa::path(get, path = "/api/users/{user}", tag = "users",
+    responses((status = 200, body = schemas::User)))]
 async fn show(
     State(node): State<Arc<Node>>,
     _: Administrator,

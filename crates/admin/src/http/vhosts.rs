@@ -23,7 +23,8 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists the virtual hosts visible to the user.
-#[utoipa::path(get, path = "/api/vhosts", tag = "virtual hosts")]
+#[utoipa::path(get, path = "/api/vhosts", tag = "virtual hosts",
+    responses((status = 200, body = Listing<schemas::VirtualHost>)))]
 async fn list(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| {
@@ -37,7 +38,8 @@ async fn list(request: ReadRequest) -> Reply {
 }
 
 /// Returns a virtual host.
-#[utoipa::path(get, path = "/api/vhosts/{vhost}", tag = "virtual hosts")]
+#[utoipa::path(get, path = "/api/vhosts/{vhost}", tag = "virtual hosts",
+    responses((status = 200, body = schemas::VirtualHost)))]
 async fn show(_: Administrator, request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| {

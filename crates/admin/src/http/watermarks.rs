@@ -22,20 +22,34 @@ struct WatermarksBody {
     disk_free_limit: Option<Watermark>,
 }
 
+#[derive(Serialize, ToSchema)]
+struct Watermarks {
+    /// A size, or a fraction of `memory_total`.
+    #[schema(value_type = String)]
+    memory_high_watermark: Watermark,
+    memory_used: u64,
+    memory_limit: u64,
+    memory_total: u64,
+    disk_free: u64,
+    disk_free_limit: u64,
+    alarms: Vec<&'static str>,
+}
+
 /// Returns the watermarks, used memory and free disk space in bytes, and the active alarms.
-#[utoipa::path(get, path = "/api/watermarks", tag = "health")]
+#[utoipa::path(get, path = "/api/watermarks", tag = "health",
+    responses((status = 200, body = Watermarks)))]
 async fn show_watermarks(State(node): State<Arc<Node>>, _: Monitor) -> Reply {
     blocking(move || {
         let reading = node.alarms.reading();
-        ok(&json!({
-            "memory_high_watermark": watermarks::of_memory(&node),
-            "memory_used": reading.memory_used,
-            "memory_limit": reading.memory_limit,
-            "memory_total": reading.memory_total,
-            "disk_free": reading.disk_free,
-            "disk_free_limit": reading.disk_free_limit,
-            "alarms": node.alarms.raised().map(Alarm::name).collect::<Vec<_>>(),
-        }))
+        ok(&Watermarks {
+            memory_high_watermark: watermarks::of_memory(&node),
+            memory_used: reading.memory_used,
+            memory_limit: reading.memory_limit,
+            memory_total: reading.memory_total,
+            disk_free: reading.disk_free,
+            disk_free_limit: reading.disk_free_limit,
+            alarms: node.alarms.raised().map(Alarm::name).collect(),
+        })
     })
     .await
 }

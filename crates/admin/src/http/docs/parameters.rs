@@ -1,0 +1,109 @@
+//! The query parameters that many routes share. A route's response schema decides which it takes.
+
+use serde_json::{Value, json};
+use utoipa::PartialSchema as _;
+use utoipa::openapi::path::{Operation, ParameterBuilder, ParameterIn};
+use utoipa::openapi::{RefOr, Required, Schema};
+
+/// Adds the list and history parameters that the operation does not describe itself.
+pub(super) fn add_common(operation: &mut Operation) {
+    let responses = json!(operation.responses);
+    let schema = responses.pointer("/200/content/application~1json/schema/$ref");
+    let Some((_, schema)) = schema
+        .and_then(Value::as_str)
+        .and_then(|path| path.rsplit_once('/'))
+    else {
+        return;
+    };
+    let item = schema.strip_prefix("Listing_");
+    let history = HISTORY.iter().find(|(of, _)| *of == item.unwrap_or(schema));
+    if item.is_some() {
+        for (name, schema, description) in LIST {
+            add(operation, name, schema(), description);
+        }
+    }
+    if item.is_some() || history.is_some() {
+        let description = "Comma-separated fields to return, such as `name,message_stats.publish`; all others are omitted";
+        add(operation, "columns", String::schema(), description);
+    }
+    if let Some((_, series)) = history {
+        for (name, what) in *series {
+            let (age, step) = (format!("{name}_age"), format!("{name}_incr"));
+            let description = format!("Seconds of {what} history to return; needs `{step}`");
+            add(operation, &age, u64::schema(), &description);
+            let description = format!("Seconds between {what} samples");
+            add(operation, &step, u64::schema(), &description);
+        }
+        add(
+            operation,
+            "disable_stats",
+            bool::schema(),
+            "Omit rates and samples",
+        );
+    }
+}
+
+fn add(operation: &mut Operation, name: &str, schema: RefOr<Schema>, description: &str) {
+    let all = operation.parameters.get_or_insert_default();
+    if !all
+        .iter()
+        .any(|one| matches!(one, RefOr::T(one) if one.name == name))
+    {
+        let parameter = ParameterBuilder::new()
+            .name(name)
+            .parameter_in(ParameterIn::Query)
+            .required(Required::False)
+            .description(Some(description))
+            .schema(Some(schema));
+        all.push(parameter.build().into());
+    }
+}
+
+type Described = (&'static str, fn() -> RefOr<Schema>, &'static str);
+
+const LIST: [Described; 7] = [
+    (
+        "page",
+        u64::schema,
+        "The page to return, from 1. Without it the response is an array of all items",
+    ),
+    ("page_size", u64::schema, "From 1 to 500. Default: 100"),
+    (
+        "name",
+        String::schema,
+        "Keep the items whose name contains this text, ignoring case; needs `page`",
+    ),
+    (
+        "search",
+        String::schema,
+        "Like `name`, but also matches other identifying fields",
+    ),
+    (
+        "use_regex",
+        bool::schema,
+        "Treat `name` and `search` as regular expressions",
+    ),
+    (
+        "sort",
+        String::schema,
+        "The field to sort by, such as `message_stats.publish_details.rate`",
+    ),
+    ("sort_reverse", bool::schema, "Reverse the order"),
+];
+
+/// The prefix of a pair of parameters, and what they select.
+type Series = (&'static str, &'static str);
+
+const LENGTHS: Series = ("lengths", "queue length");
+const MESSAGES: Series = ("msg_rates", "message rate");
+
+/// The schemas that have history.
+const HISTORY: [(&str, &[Series]); 7] = [
+    ("Overview", &[LENGTHS, MESSAGES]),
+    ("VirtualHost", &[LENGTHS, MESSAGES]),
+    ("Queue", &[LENGTHS, MESSAGES]),
+    ("Exchange", &[MESSAGES]),
+    ("Channel", &[MESSAGES]),
+    ("Connection", &[("data_rates", "data rate")]),
+    ("Node", &[("node_stats", "resource use")]),
+];

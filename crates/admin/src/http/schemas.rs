@@ -1,0 +1,21 @@
+//! Response schemas of objects that are assembled at run time from views, rates and policies.
+//!
+//! These types only describe JSON. The wire suite `cases-api_schemas` compares them with real
+//! responses. A response that is a plain struct is defined beside its handler instead.
+#![expect(dead_code, reason = "the types are described and never constructed")]
+
+mod access;
+mod clients;
+mod node;
+mod objects;
+mod rates;
+
+pub(super) use access::{Definitions, Parameter, Permission, TopicPermission, User, VirtualHost};
+pub(super) use clients::{Channel, Connection, Consumer};
+pub(super) use node::{HealthCheck, Node, NodeMemory, Overview};
+pub(super) use objects::{Exchange, Queue};
+
+/// A table with arbitrary keys and values.
+#[derive(utoipa::ToSchema)]
+#[schema(value_type = Object)]
+pub(super) struct FieldTable(());

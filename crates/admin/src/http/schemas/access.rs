@@ -1,0 +1,104 @@
+//! Schemas of users, permissions, virtual hosts, parameters and definitions.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+use utoipa::ToSchema;
+
+use super::FieldTable;
+use super::rates::{MessageStats, QueueLengths};
+
+#[derive(ToSchema)]
+pub(crate) struct User {
+    name: String,
+    /// Empty if the user cannot log in with a password.
+    password_hash: String,
+    hashing_algorithm: String,
+    tags: Vec<String>,
+    limits: BTreeMap<String, i64>,
+}
+
+/// Regular expressions matched against queue and exchange names.
+#[derive(ToSchema)]
+pub(crate) struct Permission {
+    user: String,
+    vhost: String,
+    configure: String,
+    write: String,
+    read: String,
+}
+
+/// Regular expressions matched against the routing keys and binding keys of one exchange.
+#[derive(ToSchema)]
+pub(crate) struct TopicPermission {
+    user: String,
+    vhost: String,
+    exchange: String,
+    write: String,
+    read: String,
+}
+
+#[derive(ToSchema)]
+pub(crate) struct VirtualHost {
+    name: String,
+    #[serde(flatten)]
+    described: VirtualHostMetadata,
+    metadata: VirtualHostMetadata,
+    tracing: bool,
+    cluster_state: BTreeMap<String, String>,
+    #[serde(flatten)]
+    lengths: QueueLengths,
+    message_stats: Option<MessageStats>,
+}
+
+#[derive(ToSchema)]
+struct VirtualHostMetadata {
+    description: String,
+    tags: Vec<String>,
+    default_queue_type: String,
+    protected_from_deletion: bool,
+}
+
+#[derive(ToSchema)]
+pub(crate) struct Parameter {
+    vhost: String,
+    component: String,
+    name: String,
+    value: Value,
+}
+
+/// A definitions file in RabbitMQ's format, for the whole node or for one virtual host.
+#[derive(ToSchema)]
+pub(crate) struct Definitions {
+    rabbit_version: String,
+    rabbitmq_version: String,
+    product_name: String,
+    product_version: String,
+    /// `cluster` or `single_virtual_host`.
+    rabbitmq_definition_format: String,
+    parameters: Vec<FieldTable>,
+    policies: Vec<FieldTable>,
+    exchanges: Vec<FieldTable>,
+    queues: Vec<FieldTable>,
+    bindings: Vec<FieldTable>,
+    /// Whole node only.
+    original_cluster_name: Option<String>,
+    /// Whole node only.
+    users: Option<Vec<User>>,
+    /// Whole node only.
+    vhosts: Option<Vec<FieldTable>>,
+    /// Whole node only.
+    permissions: Option<Vec<Permission>>,
+    /// Whole node only.
+    topic_permissions: Option<Vec<TopicPermission>>,
+    /// Whole node only.
+    global_parameters: Option<Vec<FieldTable>>,
+    /// One virtual host only.
+    original_vhost_name: Option<String>,
+    /// One virtual host only.
+    description: Option<String>,
+    /// One virtual host only.
+    metadata: Option<VirtualHostMetadata>,
+    /// One virtual host only.
+    limits: Option<BTreeMap<String, i64>>,
+}

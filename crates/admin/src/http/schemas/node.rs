@@ -1,0 +1,153 @@
+//! Schemas of the overview, nodes and health checks.
+
+use serde_json::Value;
+use utoipa::ToSchema;
+
+use super::rates::{ChurnRates, MessageStats, NodeResources, QueueTotals};
+
+#[derive(ToSchema)]
+pub(crate) struct Overview {
+    #[serde(flatten)]
+    product: Product,
+    cluster_name: String,
+    management_version: String,
+    erlang_version: String,
+    erlang_full_version: String,
+    default_queue_type: String,
+    is_op_policy_updating_enabled: bool,
+    disable_stats: bool,
+    statistics_db_event_queue: u64,
+    message_stats: MessageStats,
+    queue_totals: QueueTotals,
+    churn_rates: ChurnRates,
+    object_totals: ObjectTotals,
+    /// Needs the `monitoring` tag.
+    node: Option<String>,
+    /// Needs the `monitoring` tag.
+    listeners: Option<Vec<Listener>>,
+    /// Needs the `monitoring` tag.
+    contexts: Option<Vec<WebContext>>,
+}
+
+#[derive(ToSchema)]
+struct Product {
+    product_name: String,
+    product_version: String,
+    /// The RabbitMQ version whose API is implemented.
+    rabbitmq_version: String,
+    /// `basic`, or `none` if history is disabled.
+    rates_mode: String,
+    exchange_types: Vec<ExchangeType>,
+}
+
+#[derive(ToSchema)]
+struct ExchangeType {
+    name: String,
+    enabled: bool,
+}
+
+#[derive(ToSchema)]
+struct ObjectTotals {
+    connections: u64,
+    channels: u64,
+    consumers: u64,
+    exchanges: u64,
+    queues: u64,
+}
+
+#[derive(ToSchema)]
+struct Listener {
+    node: String,
+    protocol: String,
+    ip_address: String,
+    port: u16,
+    tls: bool,
+}
+
+#[derive(ToSchema)]
+struct WebContext {
+    node: String,
+    description: String,
+    path: String,
+    port: String,
+}
+
+#[derive(ToSchema)]
+pub(crate) struct Node {
+    #[serde(flatten)]
+    product: Product,
+    #[serde(flatten)]
+    resources: NodeResources,
+    name: String,
+    r#type: String,
+    running: bool,
+    being_drained: bool,
+    os_pid: String,
+    /// In milliseconds.
+    uptime: u64,
+    processors: Option<u64>,
+    db_dir: String,
+    fd_used: Option<u64>,
+    fd_total: Option<u64>,
+    /// The `connections_max` setting.
+    sockets_total: u64,
+    mem_limit: u64,
+    mem_alarm: bool,
+    disk_free_limit: u64,
+    disk_free_alarm: bool,
+    run_queue: u64,
+    proc_total: u64,
+    partitions: Vec<String>,
+    cluster_links: Vec<Value>,
+    enabled_plugins: Vec<String>,
+}
+
+#[derive(ToSchema)]
+pub(crate) struct NodeMemory {
+    memory: MemoryUse,
+}
+
+/// In bytes.
+#[derive(ToSchema)]
+struct MemoryUse {
+    /// Cached messages.
+    binary: u64,
+    /// Queue indexes.
+    msg_index: u64,
+    strategy: String,
+    total: MemoryTotal,
+}
+
+#[derive(ToSchema)]
+struct MemoryTotal {
+    rss: u64,
+}
+
+/// The result of a health check. The fields other than `status` depend on the check.
+#[derive(ToSchema)]
+pub(crate) struct HealthCheck {
+    /// `ok` or `failed`.
+    status: String,
+    reason: Option<String>,
+    alarms: Option<Vec<ResourceAlarm>>,
+    port: Option<u16>,
+    ports: Option<Vec<u16>>,
+    protocols: Option<Vec<String>>,
+    /// The port, or the list of protocols, without a listener.
+    missing: Option<Value>,
+    expired: Option<Vec<ExpiringCertificate>>,
+    connections: Option<u64>,
+}
+
+#[derive(ToSchema)]
+struct ResourceAlarm {
+    node: String,
+    resource: String,
+}
+
+#[derive(ToSchema)]
+struct ExpiringCertificate {
+    node: String,
+    subject: String,
+    certfile_expires_on: Vec<String>,
+}

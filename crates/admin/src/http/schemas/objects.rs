@@ -1,0 +1,60 @@
+//! Schemas of queues and exchanges.
+
+use utoipa::ToSchema;
+
+use super::FieldTable;
+use super::clients::{ConnectionDetails, Consumer};
+use super::rates::{MessageStats, QueueLengths};
+
+#[derive(ToSchema)]
+pub(crate) struct Queue {
+    name: String,
+    vhost: String,
+    node: String,
+    state: String,
+    /// `classic` or `quorum`.
+    r#type: String,
+    durable: bool,
+    auto_delete: bool,
+    exclusive: bool,
+    arguments: FieldTable,
+    policy: Option<String>,
+    operator_policy: Option<String>,
+    effective_policy_definition: FieldTable,
+    consumers: u64,
+    /// The fraction of time during which consumers could accept a message, from 0 to 1.
+    consumer_capacity: f64,
+    /// Same as `consumer_capacity`.
+    consumer_utilisation: f64,
+    #[serde(flatten)]
+    lengths: QueueLengths,
+    message_bytes: u64,
+    message_bytes_ready: u64,
+    message_bytes_unacknowledged: u64,
+    /// In bytes.
+    memory: u64,
+    message_stats: Option<MessageStats>,
+    /// Not in lists.
+    consumer_details: Option<Vec<Consumer>>,
+    /// Not in lists.
+    exclusive_consumer_tag: Option<String>,
+    /// Not in lists.
+    single_active_consumer_tag: Option<String>,
+    /// The connection that owns an exclusive queue. Not in lists.
+    owner_pid_details: Option<ConnectionDetails>,
+}
+
+#[derive(ToSchema)]
+pub(crate) struct Exchange {
+    /// Empty for the default exchange, which is `amq.default` in paths.
+    name: String,
+    vhost: String,
+    r#type: String,
+    durable: bool,
+    auto_delete: bool,
+    internal: bool,
+    arguments: FieldTable,
+    policy: Option<String>,
+    operator_policy: Option<String>,
+    message_stats: Option<MessageStats>,
+}
