@@ -8,6 +8,7 @@ mod client;
 mod commands;
 mod error;
 mod output;
+mod top;
 mod verbs;
 
 use std::time::Duration;
@@ -18,6 +19,7 @@ pub use client::{Client, Target, of_folder, usual_folder};
 pub use commands::Command;
 pub use error::{Error, Exit};
 use output::Output;
+pub use top::Top;
 pub use verbs::read_file;
 use verbs::{Context, Verb};
 

@@ -26,6 +26,12 @@ pub(crate) enum Command {
     Demo(crate::demo::DemoArguments),
     /// Manage a running server with rabbitmqctl's commands
     Ctl(Box<menzil_ctl::Arguments>),
+    /// Watch the queues, connections and rates of a server
+    ///
+    /// It also works with RabbitMQ's management API. Without a terminal it prints one
+    /// snapshot.
+    #[command(verbatim_doc_comment)]
+    Top(menzil_ctl::Top),
     /// Back up a running server
     Backup(BackupArguments),
     /// Restore a backup, optionally to a point in time

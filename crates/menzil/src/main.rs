@@ -55,6 +55,7 @@ fn main() -> ExitCode {
         cli::Command::Server(arguments) => server::run(&arguments),
         cli::Command::Demo(arguments) => demo::run(&arguments),
         cli::Command::Ctl(arguments) => ctl::run(*arguments),
+        cli::Command::Top(arguments) => top(arguments),
         cli::Command::Backup(arguments) => backup::backup(&arguments),
         cli::Command::Restore(arguments) => backup::restore(&arguments),
         cli::Command::Completions { shell } => manual::completions(shell),
@@ -79,6 +80,16 @@ fn main() -> ExitCode {
 fn bench(words: Vec<String>) -> Result<(), Failure> {
     menzil_bench::run(words).map_err(|error| {
         if matches!(error, menzil_bench::BenchError::Usage(_)) {
+            Failure::usage(error)
+        } else {
+            Failure::new(error)
+        }
+    })
+}
+
+fn top(arguments: menzil_ctl::Top) -> Result<(), Failure> {
+    arguments.run().map_err(|error| {
+        if error.exit == menzil_ctl::Exit::Usage {
             Failure::usage(error)
         } else {
             Failure::new(error)

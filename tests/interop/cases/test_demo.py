@@ -76,7 +76,8 @@ def test_sensors_retain_readings_and_fill_an_offline_session(api, until):
 
 def test_payments_are_dead_lettered_for_three_reasons(api, until):
     def letters():
-        return api.post("queues/%2F/payments.dead/get", {"count": 100, "ackmode": "ack_requeue_true", "encoding": "auto"})
+        request = {"count": 100, "ackmode": "ack_requeue_true", "encoding": "auto"}
+        return api.post("queues/%2F/payments.dead/get", request)
 
     until(lambda: {one["properties"]["headers"]["x-first-death-reason"] for one in letters()}
           == {"rejected", "expired", "delivery_limit"}, "dead letters", limit=120, pause=0.5)

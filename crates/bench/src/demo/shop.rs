@@ -73,9 +73,9 @@ pub(super) const SERVICES: &[Service] = &[
     },
 ];
 
-/// Between 3 and 9 orders a second, and some cancellations and reminders.
+/// About 7 orders a second, and some cancellations and reminders.
 fn checkout(out: &mut Vec<Message>) {
-    let per_second = 6.0 + 2.0 * wave(240.0) + wave(53.0);
+    let per_second = 7.0 + 1.5 * wave(240.0) + wave(53.0);
     for _ in 0..3 {
         if happens(per_second / 3.0) {
             out.push(message("orders", "order.created", new_order()));

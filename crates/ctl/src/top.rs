@@ -1,0 +1,74 @@
+//! `menzil top`: totals, rates and one page of queues, connections or exchanges in the terminal.
+//!
+//! The server filters, sorts and pages. Every field of its responses is optional, because RabbitMQ
+//! omits those that it has no statistics for.
+
+mod cell;
+mod columns;
+mod fetch;
+mod screen;
+mod terminal;
+mod view;
+
+use std::io::{self, IsTerminal as _};
+use std::time::Duration;
+
+use clap::Args;
+
+use crate::client::Target;
+use crate::error::{Error, Exit};
+use crate::output::{joined, line};
+use columns::Tab;
+use fetch::Source;
+use view::{Selection, View};
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+const SNAPSHOT_ROWS: usize = 20;
+
+/// The arguments of `menzil top`.
+#[derive(Debug, Args)]
+pub struct Top {
+    /// List to show first
+    #[arg(long, value_name = "LIST", default_value = "queues")]
+    tab: Tab,
+    /// Column to sort by, such as ready or growth
+    #[arg(long, value_name = "COLUMN")]
+    sort: Option<String>,
+    /// Show only names that contain this text
+    #[arg(long, value_name = "TEXT")]
+    filter: Option<String>,
+    /// Time between updates
+    #[arg(long, value_name = "SECONDS", default_value_t = 2,
+          value_parser = clap::value_parser!(u64).range(1..=3600))]
+    interval: u64,
+    /// Print the first 20 rows and exit, as without a terminal
+    #[arg(long)]
+    once: bool,
+    #[command(flatten)]
+    server: Target,
+}
+
+impl Top {
+    /// Runs until the user quits. Fails if the first request fails; later failures are retried.
+    pub fn run(self) -> Result<(), Error> {
+        let mut selection = Selection::new(self.tab, SNAPSHOT_ROWS);
+        selection.filter = self.filter.unwrap_or_default();
+        if let Some(name) = &self.sort {
+            selection.sort_by(self.tab.column_named(name)?);
+        }
+        let mut source = Source::new(self.server.client(TIMEOUT)?);
+        let view = View::new(source.fetch(selection)?);
+        let is_dumb = std::env::var_os("TERM").is_some_and(|name| name == "dumb");
+        if self.once || is_dumb || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
+            let lines = screen::snapshot(&view);
+            let plain = lines
+                .iter()
+                .map(|one| one.to_string().trim_end().to_owned());
+            line(&joined(plain, "\n"));
+            return Ok(());
+        }
+        terminal::run(view, source, Duration::from_secs(self.interval)).map_err(|error| {
+            Exit::Unavailable.because(format!("cannot use the terminal: {error}; try --once"))
+        })
+    }
+}

@@ -1,0 +1,108 @@
+//! Values as terminal text. Invariant: the result has no control or text direction characters.
+
+use ratatui::text::Span;
+use serde_json::Value;
+
+use crate::output::{shown, text};
+
+const MISSING: &str = "-";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Format {
+    /// An object's name, which is empty for the default exchange.
+    Name,
+    Text,
+    Count,
+    Rate,
+    /// A rate with its sign.
+    Change,
+    /// Bytes per second.
+    Bytes,
+}
+
+impl Format {
+    pub(super) fn is_number(self) -> bool {
+        !matches!(self, Self::Name | Self::Text)
+    }
+
+    pub(super) fn of(self, value: &Value) -> String {
+        match (self, value.as_f64()) {
+            (Self::Name, _) if value == "" => "(AMQP default)".to_owned(),
+            (Self::Name | Self::Text, _) if !value.is_null() => safe(&text(value)),
+            (Self::Count, Some(number)) => grouped(number),
+            (Self::Rate, Some(number)) => rate(number),
+            (Self::Change, Some(number)) if number > 0.0 => format!("+{}", rate(number)),
+            (Self::Change, Some(number)) if number < 0.0 => format!("-{}", rate(-number)),
+            (Self::Change, Some(_)) => rate(0.0),
+            (Self::Bytes, Some(number)) => bytes(number),
+            _ => MISSING.to_owned(),
+        }
+    }
+}
+
+/// Escapes control characters, and those that would reorder or break a line.
+pub(super) fn safe(text: &str) -> String {
+    let mut safe = String::with_capacity(text.len());
+    for character in shown(text).chars() {
+        match character {
+            '\u{61c}'
+            | '\u{200e}'
+            | '\u{200f}'
+            | '\u{2028}'..='\u{202e}'
+            | '\u{2066}'..='\u{2069}' => {
+                safe.extend(character.escape_unicode());
+            }
+            _ => safe.push(character),
+        }
+    }
+    safe
+}
+
+/// The number of terminal cells that the text takes.
+pub(super) fn width(text: &str) -> usize {
+    Span::raw(text).width()
+}
+
+/// Cuts the text to that many cells, with an ellipsis if it was longer.
+pub(super) fn clipped(text: &str, cells: usize) -> String {
+    if width(text) <= cells {
+        return text.to_owned();
+    }
+    let mut used = 0;
+    let fits = |character: &char| {
+        used += width(character.encode_utf8(&mut [0; 4]));
+        used < cells
+    };
+    text.chars().take_while(fits).chain(['…']).collect()
+}
+
+/// A whole number with thousands separators.
+fn grouped(number: f64) -> String {
+    let mut digits = format!("{:.0}", number.max(0.0));
+    for at in (1..=digits.len().saturating_sub(3)).rev().step_by(3) {
+        digits.insert(at, ',');
+    }
+    digits
+}
+
+fn rate(number: f64) -> String {
+    match number {
+        ..0.05 => "0".to_owned(),
+        ..100.0 => format!("{number:.1}"),
+        ..999_999.5 => grouped(number),
+        _ => format!("{:.2}M", number / 1e6),
+    }
+}
+
+fn bytes(number: f64) -> String {
+    let mut scaled = number;
+    let mut unit = "B";
+    for larger in ["KiB", "MiB", "GiB"] {
+        if scaled >= 1000.0 {
+            scaled /= 1024.0;
+            unit = larger;
+        }
+    }
+    let decimals = usize::from(unit != "B");
+    format!("{scaled:.decimals$} {unit}/s")
+}

@@ -1,0 +1,92 @@
+//! The requests of one update.
+
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::columns::CLIENT_ID;
+use super::view::Selection;
+use crate::client::{Client, path};
+use crate::error::Error;
+use crate::output::{field, items};
+
+/// Findings change slowly, and cost the server more than a page does.
+const FINDINGS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The responses of one update.
+pub(super) struct Snapshot {
+    /// What the rows are.
+    pub(super) selection: Selection,
+    pub(super) overview: Value,
+    /// `None` if the server has no such route, or refuses it.
+    pub(super) findings: Option<Vec<Value>>,
+    pub(super) rows: Vec<Value>,
+    /// The number of rows on all pages.
+    pub(super) count: usize,
+    pub(super) taken_at: Instant,
+}
+
+pub(super) struct Source {
+    client: Client,
+    findings: Option<Vec<Value>>,
+    findings_due: Instant,
+}
+
+impl Source {
+    pub(super) fn new(client: Client) -> Self {
+        Self {
+            client,
+            findings: None,
+            findings_due: Instant::now(),
+        }
+    }
+
+    /// If the selected page no longer exists, the result has the first page.
+    pub(super) fn fetch(&mut self, mut selection: Selection) -> Result<Snapshot, Error> {
+        let overview = self.client.get(&["overview"])?;
+        let page = match self.page(&selection) {
+            Err(error) if error.status == Some(400) && selection.page > 0 => {
+                selection.page = 0;
+                self.page(&selection)?
+            }
+            other => other?,
+        };
+        if self.findings_due <= Instant::now() {
+            let report = self.client.get(&["doctor"]).unwrap_or_default();
+            self.findings = field(&report, "findings").as_array().cloned();
+            self.findings_due = Instant::now() + FINDINGS_INTERVAL;
+        }
+        let rows = items(page.get("items").unwrap_or(&page));
+        let count = field(&page, "filtered_count").as_u64();
+        Ok(Snapshot {
+            overview,
+            findings: self.findings.clone(),
+            rows: rows.iter().take(selection.page_size).cloned().collect(),
+            count: count
+                .and_then(|count| count.try_into().ok())
+                .unwrap_or(rows.len()),
+            selection,
+            taken_at: Instant::now(),
+        })
+    }
+
+    fn page(&self, selection: &Selection) -> Result<Value, Error> {
+        let fields: Vec<_> = selection
+            .tab
+            .columns()
+            .iter()
+            .map(|one| one.field)
+            .collect();
+        let target = format!(
+            "{}?page={}&page_size={}&sort={}&sort_reverse={}&name={}&use_regex=false&columns={},{CLIENT_ID}",
+            selection.tab.title().to_lowercase(),
+            selection.page + 1,
+            selection.page_size,
+            selection.sort.field,
+            selection.is_descending,
+            path(&[&selection.filter]),
+            fields.join(","),
+        );
+        self.client.send(self.client.request("GET", &target), &[])
+    }
+}

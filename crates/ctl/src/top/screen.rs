@@ -1,0 +1,248 @@
+//! The lines of `menzil top`, for a terminal or as a plain snapshot.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use ratatui::style::Stylize as _;
+use ratatui::text::{Line, Span};
+use serde_json::Value;
+
+use super::cell::{Format, clipped, safe, width};
+use super::columns::{Column, Tab};
+use super::view::View;
+use crate::output::{field, joined, text};
+
+/// Lines of the summary, which a terminal lower than `SUMMARY_FROM_HEIGHT` does not show.
+const SUMMARY_LINES: usize = 4;
+const SUMMARY_FROM_HEIGHT: usize = 12;
+/// The status line, the tabs, the column titles and the help line.
+const FIXED_LINES: usize = 4;
+/// A request that takes longer is announced.
+const SLOW: Duration = Duration::from_secs(2);
+const HELP: &str = "q quit  Tab list  first letter: sort  / filter  ↑↓ page  Space pause";
+
+/// A label, the field's path in the overview, and its format.
+type Figure = (&'static str, &'static str, Format);
+
+#[rustfmt::skip]
+const SUMMARY: [(&str, &[Figure]); 3] = [
+    ("Messages", &[
+        ("ready", "queue_totals.messages_ready", Format::Count),
+        ("unacked", "queue_totals.messages_unacknowledged", Format::Count),
+        ("growth/s", "queue_totals.messages_details.rate", Format::Change),
+    ]),
+    ("Rates/s", &[
+        ("publish", "message_stats.publish_details.rate", Format::Rate),
+        ("deliver", "message_stats.deliver_get_details.rate", Format::Rate),
+        ("ack", "message_stats.ack_details.rate", Format::Rate),
+        ("dropped", "message_stats.drop_unroutable_details.rate", Format::Rate),
+        ("redeliver", "message_stats.redeliver_details.rate", Format::Rate),
+    ]),
+    ("Objects", &[
+        ("queues", "object_totals.queues", Format::Count),
+        ("connections", "object_totals.connections", Format::Count),
+        ("channels", "object_totals.channels", Format::Count),
+        ("consumers", "object_totals.consumers", Format::Count),
+    ]),
+];
+
+/// How many rows of the list fit into a terminal of that height.
+pub(super) fn rows(height: usize) -> usize {
+    let summary = if height < SUMMARY_FROM_HEIGHT {
+        0
+    } else {
+        SUMMARY_LINES
+    };
+    height.saturating_sub(FIXED_LINES + summary)
+}
+
+/// The whole screen. `waited` is the age of the request in flight.
+pub(super) fn screen(
+    view: &View,
+    cells: usize,
+    height: usize,
+    waited: Duration,
+) -> Vec<Line<'static>> {
+    let mut lines = vec![status(view, waited)];
+    if height >= SUMMARY_FROM_HEIGHT {
+        lines.extend(summary(view));
+        lines.push(findings(view, cells).unwrap_or_default());
+    }
+    lines.push(tabs(view));
+    lines.extend(table(view, &fitting_columns(view, cells)));
+    lines.resize(height.saturating_sub(1), Line::default());
+    lines.push(help(view, cells));
+    lines
+}
+
+/// The same figures, with all columns and no text cut.
+pub(super) fn snapshot(view: &View) -> Vec<Line<'static>> {
+    let widest = |column: &'static Column| {
+        let values = view.snapshot.rows.iter().map(|row| width(&column.of(row)));
+        (column, values.fold(column.title.len() + 1, usize::max) + 1)
+    };
+    let columns: Vec<_> = view.selection.tab.columns().iter().map(widest).collect();
+    let mut lines = vec![status(view, Duration::ZERO)];
+    lines.extend(summary(view));
+    lines.extend(findings(view, usize::MAX));
+    lines.push(Line::default());
+    lines.push(format!("{} {}", view.selection.tab.title(), range(view)).into());
+    lines.extend(table(view, &columns));
+    lines
+}
+
+fn status(view: &View, waited: Duration) -> Line<'static> {
+    let age = view.snapshot.taken_at.elapsed().as_secs();
+    if let Some(error) = &view.error {
+        let error = safe(&error.to_string());
+        return format!("No update for {age} s, retrying: {error}")
+            .red()
+            .bold()
+            .into();
+    }
+    if waited > SLOW {
+        return format!("No update for {age} s: waiting for the server")
+            .yellow()
+            .bold()
+            .into();
+    }
+    let part = |name| safe(&text(field(&view.snapshot.overview, name)));
+    let product = format!("{} {}", part("product_name"), part("product_version"));
+    let paused = if view.is_paused { "Paused  " } else { "" };
+    Line::from(vec![
+        paused.yellow().bold(),
+        product.bold(),
+        "  ".into(),
+        part("node").into(),
+    ])
+}
+
+fn summary(view: &View) -> [Line<'static>; 3] {
+    SUMMARY.map(|(title, figures)| {
+        let mut line = Line::from(format!("{title:<10}"));
+        for (label, path, format) in figures {
+            line.push_span(format.of(field(&view.snapshot.overview, path)).bold());
+            line.push_span(format!(" {label}  "));
+        }
+        line
+    })
+}
+
+/// The first of the most severe findings.
+fn findings(view: &View, cells: usize) -> Option<Line<'static>> {
+    const TITLE: &str = "Findings  ";
+    let all = view.snapshot.findings.as_ref()?;
+    let is_serious = |finding: &Value| field(finding, "severity") == "serious";
+    let Some(first) = all.iter().min_by_key(|finding| !is_serious(finding)) else {
+        return Some(Line::from(vec![TITLE.into(), "none".green()]));
+    };
+    let (count, severity) = (all.len(), text(field(first, "severity")));
+    let message = format!("1 of {count}, {severity}: {}", text(field(first, "text")));
+    let message = clipped(&safe(&message), cells.saturating_sub(TITLE.len()));
+    let message = if is_serious(first) {
+        message.red()
+    } else {
+        message.yellow()
+    };
+    Some(Line::from(vec![TITLE.into(), message]))
+}
+
+fn tabs(view: &View) -> Line<'static> {
+    let tab = |(number, tab): (u8, Tab)| {
+        if tab == view.selection.tab {
+            format!("[{number} {}]", tab.title()).cyan().bold()
+        } else {
+            format!(" {number} {} ", tab.title()).into()
+        }
+    };
+    let mut line: Line<'_> = (1..).zip(Tab::ALL).map(tab).collect();
+    line.push_span(format!("  {}", range(view)));
+    line
+}
+
+/// Which rows are shown.
+fn range(view: &View) -> String {
+    let (snapshot, shown) = (&view.snapshot, &view.snapshot.selection);
+    let before = shown.page * shown.page_size;
+    let count = |number: usize| Format::Count.of(&number.into());
+    let range = match snapshot.rows.len() {
+        _ if shown.tab != view.selection.tab => return "loading".to_owned(),
+        0 => "none".to_owned(),
+        rows => {
+            let [first, last, all] = [before + 1, before + rows, snapshot.count].map(count);
+            format!("{first}-{last} of {all}")
+        }
+    };
+    match shown.filter.as_str() {
+        "" => range,
+        filter => format!("{range} matching \"{}\"", safe(filter)),
+    }
+}
+
+/// The columns that fit, with their widths. The first and the sorted one are always among them.
+fn fitting_columns(view: &View, cells: usize) -> Vec<(&'static Column, usize)> {
+    let all = view.selection.tab.columns();
+    let mut kept: Vec<_> = all.iter().map(|column| (column, column.width)).collect();
+    let others = |kept: &[(&Column, usize)]| -> usize {
+        kept.iter().skip(1).map(|(_, width)| width + 1).sum()
+    };
+    let is_optional = |column: &&Column| column.rank > 0 && *column != view.selection.sort;
+    let mut optional: Vec<_> = all.iter().rev().filter(is_optional).collect();
+    optional.sort_by_key(|column| Reverse(column.rank));
+    let name_min = all.first().map_or(0, |name| name.width);
+    for column in optional {
+        if name_min + others(&kept) > cells {
+            kept.retain(|(other, _)| *other != column);
+        }
+    }
+    let left = cells.saturating_sub(others(&kept));
+    if let Some((_, name_width)) = kept.first_mut() {
+        *name_width = left.max(1);
+    }
+    kept
+}
+
+/// The column titles and the rows.
+fn table(view: &View, columns: &[(&'static Column, usize)]) -> Vec<Line<'static>> {
+    let (selection, snapshot) = (&view.selection, &view.snapshot);
+    let line = |value: &dyn Fn(&Column) -> String| {
+        let padded = |(column, cells): &(&Column, usize)| {
+            let value = clipped(&value(column), *cells);
+            let padding = " ".repeat(cells.saturating_sub(width(&value)));
+            if column.format.is_number() {
+                padding + &value
+            } else {
+                value + &padding
+            }
+        };
+        Line::from(joined(columns.iter().map(padded), " "))
+    };
+    let titles = line(
+        &|column| match (column == selection.sort, selection.is_descending) {
+            (false, _) => column.title.to_owned(),
+            (true, true) => format!("{}↓", column.title),
+            (true, false) => format!("{}↑", column.title),
+        },
+    );
+    let mut lines = vec![titles.reversed()];
+    if snapshot.selection.tab == selection.tab {
+        let rows = snapshot
+            .rows
+            .iter()
+            .map(|row| line(&|column| column.of(row)));
+        lines.extend(rows.map(|row| if view.error.is_some() { row.dim() } else { row }));
+    }
+    lines
+}
+
+fn help(view: &View, cells: usize) -> Line<'static> {
+    if !view.is_editing_filter {
+        return clipped(HELP, cells).dim().into();
+    }
+    Line::from(vec![
+        "Filter: ".bold(),
+        Span::from(safe(&view.selection.filter)),
+        " ".reversed(),
+        "  Enter keep  Esc clear".dim(),
+    ])
+}

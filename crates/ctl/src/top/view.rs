@@ -1,0 +1,158 @@
+//! What `menzil top` shows, and how keys change it.
+
+use ratatui::crossterm::event::KeyCode;
+
+use super::columns::{Column, Tab};
+use super::fetch::Snapshot;
+use crate::error::Error;
+
+/// The API's limit.
+const PAGE_SIZE_MAX: usize = 500;
+const FILTER_BYTES_MAX: usize = 255;
+
+/// One page of one list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Selection {
+    pub(super) tab: Tab,
+    pub(super) sort: &'static Column,
+    pub(super) is_descending: bool,
+    pub(super) filter: String,
+    /// From 0.
+    pub(super) page: usize,
+    pub(super) page_size: usize,
+}
+
+impl Selection {
+    pub(super) fn new(tab: Tab, page_size: usize) -> Self {
+        Self {
+            tab,
+            sort: tab.default_sort(),
+            is_descending: true,
+            filter: String::new(),
+            page: 0,
+            page_size,
+        }
+    }
+
+    /// Numbers start with the largest, and text with the first.
+    pub(super) fn sort_by(&mut self, column: &'static Column) {
+        self.sort = column;
+        self.is_descending = column.format.is_number();
+        self.page = 0;
+    }
+}
+
+pub(super) struct View {
+    /// What the user has asked for. The snapshot follows once the server responds.
+    pub(super) selection: Selection,
+    pub(super) snapshot: Snapshot,
+    /// Why the last update failed.
+    pub(super) error: Option<Error>,
+    pub(super) is_paused: bool,
+    pub(super) is_editing_filter: bool,
+}
+
+impl View {
+    pub(super) fn new(snapshot: Snapshot) -> Self {
+        Self {
+            selection: snapshot.selection.clone(),
+            snapshot,
+            error: None,
+            is_paused: false,
+            is_editing_filter: false,
+        }
+    }
+
+    /// Takes the result of the request for `requested`.
+    pub(super) fn update(&mut self, requested: &Selection, result: Result<Snapshot, Error>) {
+        match result {
+            // The user paused while this update was in flight.
+            Ok(snapshot)
+                if self.is_paused
+                    && snapshot.selection == self.snapshot.selection
+                    && self.selection == snapshot.selection =>
+            {
+                self.error = None;
+            }
+            Ok(snapshot) => {
+                self.snapshot = snapshot;
+                self.error = None;
+                if self.selection == *requested {
+                    self.selection.page = self.snapshot.selection.page.min(self.last_page());
+                }
+            }
+            Err(error) => self.error = Some(error),
+        }
+    }
+
+    pub(super) fn resize(&mut self, rows: usize) {
+        let selection = &mut self.selection;
+        let page_size = rows.clamp(1, PAGE_SIZE_MAX);
+        selection.page = selection.page * selection.page_size / page_size;
+        selection.page_size = page_size;
+    }
+
+    /// Returns false if the key ends the program.
+    pub(super) fn press(&mut self, key: KeyCode) -> bool {
+        if self.is_editing_filter {
+            self.edit_filter(key);
+            return true;
+        }
+        let (page, last_page) = (self.selection.page, self.last_page());
+        #[expect(clippy::wildcard_enum_match_arm, reason = "other keys do nothing")]
+        match key {
+            KeyCode::Char('q') => return false,
+            KeyCode::Char(' ') => self.is_paused = !self.is_paused,
+            KeyCode::Char('/') => self.is_editing_filter = true,
+            KeyCode::Esc => self.edit_filter(key),
+            KeyCode::Char('1') => self.show(Tab::Queues),
+            KeyCode::Char('2') => self.show(Tab::Connections),
+            KeyCode::Char('3') => self.show(Tab::Exchanges),
+            KeyCode::Tab | KeyCode::Right => self.show(self.selection.tab.next()),
+            KeyCode::BackTab | KeyCode::Left => self.show(self.selection.tab.next().next()),
+            KeyCode::Down | KeyCode::PageDown => self.selection.page = last_page.min(page + 1),
+            KeyCode::Up | KeyCode::PageUp => self.selection.page = page.saturating_sub(1),
+            KeyCode::Home => self.selection.page = 0,
+            KeyCode::End => self.selection.page = last_page,
+            KeyCode::Char(letter) => self.sort(letter.to_ascii_uppercase()),
+            _ => {}
+        }
+        true
+    }
+
+    fn last_page(&self) -> usize {
+        self.snapshot.count.saturating_sub(1) / self.selection.page_size
+    }
+
+    fn show(&mut self, tab: Tab) {
+        if tab != self.selection.tab {
+            self.selection = Selection::new(tab, self.selection.page_size);
+        }
+    }
+
+    fn sort(&mut self, letter: char) {
+        let selection = &mut self.selection;
+        let mut columns = selection.tab.columns().iter();
+        match columns.find(|column| column.title.starts_with(letter)) {
+            Some(column) if column == selection.sort => {
+                selection.is_descending = !selection.is_descending;
+                selection.page = 0;
+            }
+            Some(column) => selection.sort_by(column),
+            None => {}
+        }
+    }
+
+    fn edit_filter(&mut self, key: KeyCode) {
+        let filter = &mut self.selection.filter;
+        #[expect(clippy::wildcard_enum_match_arm, reason = "other keys do nothing")]
+        match key {
+            KeyCode::Char(character) if filter.len() < FILTER_BYTES_MAX => filter.push(character),
+            KeyCode::Backspace => drop(filter.pop()),
+            KeyCode::Esc => filter.clear(),
+            _ => {}
+        }
+        self.is_editing_filter = !matches!(key, KeyCode::Enter | KeyCode::Esc);
+        self.selection.page = 0;
+    }
+}
