@@ -88,7 +88,8 @@ class PytestSuite(Suite):
         self.arguments, self.requirement, self.plugins, self.listed = arguments, requirement, plugins, listed
 
     def prepare(self):
-        self.python = install.python()
+        own = HERE / "suites" / f"{self.name}.requirements"
+        self.python = install.python(self.name, own) if own.exists() else install.python()
         if self.needs:
             install.debian(*self.needs)
         self.folder = install.sdist(install.pinned(self.requirement)) if self.requirement else HERE
