@@ -1,5 +1,7 @@
 //! `/api/bindings`, and the bindings of one exchange or queue.
 
+use std::borrow::Cow;
+
 use axum::http::header;
 use axum::response::IntoResponse as _;
 use base64ct::{Base64UrlUnpadded, Encoding as _};
@@ -11,7 +13,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::change::Change;
 use super::fields::{Arguments, Rest, Short};
-use super::list::Lazy;
+use super::list::Listed;
 use super::prelude::*;
 use super::read_request::{ReadRequest, found, text};
 use super::{exchanges, queues};
@@ -76,9 +78,38 @@ fn answer(request: &ReadRequest, of: impl Fn(&ShardDriver) -> Vec<BindingView>) 
     let items = request.shards.iter().flat_map(|shard| {
         of(shard)
             .into_iter()
-            .map(move |one| Lazy(text(&one.source), move || json(shard, &one)))
+            .map(move |binding| Item { shard, binding })
     });
     request.query.list(items.collect())
+}
+
+struct Item<'a> {
+    shard: &'a ShardDriver,
+    binding: BindingView,
+}
+
+impl Listed for Item<'_> {
+    const SEARCHED: &'static [&'static str] = &["destination", "routing_key"];
+
+    fn name(&self) -> Cow<'_, str> {
+        text(&self.binding.source).into()
+    }
+
+    fn json(&self) -> Value {
+        json(self.shard, &self.binding)
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        let (destination, kind) = end_of(&self.binding);
+        Some(match path {
+            "name" | "source" => self.name().into(),
+            "vhost" => text(&self.shard.name).into(),
+            "destination" => text(destination).into(),
+            "destination_type" => kind.into(),
+            "routing_key" => text(&self.binding.key).into(),
+            _ => return None,
+        })
+    }
 }
 
 /// In order, with those that the default exchange has by itself.

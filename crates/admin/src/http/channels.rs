@@ -1,12 +1,14 @@
 //! `/api/channels`: lists and shows channels.
 
+use std::borrow::Cow;
+
 use menzil_base::host;
 use menzil_core::ChannelView;
 use menzil_model::{ConnectionId, Map};
 use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::views;
 
-use super::list::Lazy;
+use super::list::Listed;
 use super::prelude::*;
 use super::rates::Rates;
 use super::read_request::{ReadRequest, extend, found, text};
@@ -83,11 +85,55 @@ fn listed(
     {
         if let Some(connection) = of.get(&channel.key.connection) {
             let name = connection.channel_name(channel.key.channel);
-            items.push(Lazy(name, move || json(connection, &channel, rates)));
+            items.push(Item {
+                name,
+                connection,
+                channel,
+                rates,
+            });
         }
     }
-    items.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+    items.sort_unstable_by(|a, b| a.name.cmp(&b.name));
     request.query.list(items)
+}
+
+struct Item<'a> {
+    name: String,
+    connection: &'a ConnectionView,
+    channel: ChannelView,
+    rates: &'a Rates<'a>,
+}
+
+impl Listed for Item<'_> {
+    const SEARCHED: &'static [&'static str] = &["user", "connection_name"];
+
+    fn name(&self) -> Cow<'_, str> {
+        Cow::from(&self.name)
+    }
+
+    fn json(&self) -> Value {
+        json(self.connection, &self.channel, self.rates)
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        let (connection, channel) = (self.connection, &self.channel);
+        Some(match path {
+            "name" => self.name().into(),
+            "vhost" => text(&connection.shard.name).into(),
+            "user" => text(&connection.opened.user).into(),
+            // Not in the JSON: the name that the client gave its connection.
+            "connection_name" => connections::client_property(connection, path)?,
+            "number" => channel.key.channel.number().into(),
+            "confirm" => channel.confirms.is_some().into(),
+            "transactional" => channel.uncommitted.is_some().into(),
+            "consumer_count" => channel.consumers.into(),
+            "prefetch_count" => channel.prefetch.into(),
+            "global_prefetch_count" => channel.global_prefetch.into(),
+            "messages_unacknowledged" => channel.unsettled.into(),
+            "messages_unconfirmed" => connection.unconfirmed(channel.key.channel).into(),
+            _ => self.rates.field(&Reading::of_channel(channel), path)?,
+        })
+    }
 }
 
 fn json(connection: &ConnectionView, channel: &ChannelView, rates: &Rates<'_>) -> Value {

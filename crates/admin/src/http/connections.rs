@@ -1,5 +1,6 @@
 //! `/api/connections`: lists, shows and closes client connections of every protocol.
 
+use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 
 use axum::http::HeaderMap;
@@ -10,7 +11,7 @@ use menzil_node::users::Tag;
 use menzil_node::views;
 
 use super::caller::allowed;
-use super::list::Lazy;
+use super::list::Listed;
 use super::prelude::*;
 use super::rates::Rates;
 use super::read_request::{ReadRequest, extend, found, text};
@@ -137,10 +138,77 @@ fn listed(
     all: impl Iterator<Item = ConnectionView>,
 ) -> Reply {
     let mut items: Vec<_> = all
-        .map(|one| Lazy(one.name(), move || json(request, &one, rates)))
+        .map(|one| Item {
+            name: one.name(),
+            connection: one,
+            request,
+            rates,
+        })
         .collect();
-    items.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+    items.sort_unstable_by(|a, b| a.name.cmp(&b.name));
     request.query.list(items)
+}
+
+struct Item<'a> {
+    name: String,
+    connection: ConnectionView,
+    request: &'a ReadRequest,
+    rates: &'a Rates<'a>,
+}
+
+impl Listed for Item<'_> {
+    const SEARCHED: &'static [&'static str] = &[
+        "user",
+        "client_properties.connection_name",
+        "client_properties.client_id",
+    ];
+
+    fn name(&self) -> Cow<'_, str> {
+        Cow::from(&self.name)
+    }
+
+    fn json(&self) -> Value {
+        json(self.request, &self.connection, self.rates)
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        let ConnectionView {
+            link,
+            shard,
+            opened,
+        } = &self.connection;
+        Some(match path {
+            "name" => self.name().into(),
+            "vhost" => text(&shard.name).into(),
+            "user" => text(&opened.user).into(),
+            "protocol" => self.connection.protocol().into(),
+            "state" => self.request.node.alarms.state_of(&link.flow).into(),
+            "connected_at" => opened.at_ms.into(),
+            "peer_host" => link.peer.ip().to_string().into(),
+            "ssl" => link.tls().is_some().into(),
+            "timeout" => opened.handshake.timeout_seconds.into(),
+            "send_pend" => link.pending_bytes.load(Ordering::Relaxed).into(),
+            "channels" => shard.look(|shard| shard.channel_count(link.id)).into(),
+            _ => match path.strip_prefix("client_properties.") {
+                Some(key) => client_property(&self.connection, key)?,
+                None => self
+                    .rates
+                    .field(&Reading::of_connection(&self.connection), path)?,
+            },
+        })
+    }
+}
+
+/// A client property if it is a string, null if it is absent, and otherwise `None`.
+pub(super) fn client_property(connection: &ConnectionView, key: &str) -> Option<Value> {
+    match &connection.opened.handshake.client {
+        ClientInfo::Id(id) => Some((key == "client_id").then(|| text_of(id)).into()),
+        ClientInfo::Properties(all) => match all.find(key.as_bytes()) {
+            Some(menzil_model::Value::LongString(value)) => Some(text_of(value).into()),
+            None if !key.contains('.') => Some(Value::Null),
+            Some(_) | None => None,
+        },
+    }
 }
 
 /// What other objects say of their connection.

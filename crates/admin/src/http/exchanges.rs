@@ -1,5 +1,7 @@
 //! `/api/exchanges`: lists, shows, declares and deletes exchanges.
 
+use std::borrow::Cow;
+
 use menzil_core::{ExchangeDeclare, ExchangeView, PoliciesView, Request, Shard};
 use menzil_model::Name;
 use menzil_node::driver::shard_driver::ShardDriver;
@@ -7,7 +9,7 @@ use menzil_node::views;
 
 use super::change::Change;
 use super::fields::{Arguments, Flag, Rest, Short};
-use super::list::Lazy;
+use super::list::Listed;
 use super::prelude::*;
 use super::rates::Rates;
 use super::read_request::{ReadRequest, add_policies, found, text};
@@ -45,13 +47,42 @@ fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
     for (shard, policies) in request.shards.iter().zip(&policies) {
         let mut all: Vec<_> = views::exchanges(shard).collect();
         all.sort_unstable_by(|a, b| a.definition.name.cmp(&b.definition.name));
-        for one in all {
-            items.push(Lazy(text(&one.definition.name), move || {
-                json(shard, policies, &one, rates)
-            }));
-        }
+        items.extend(all.into_iter().map(|exchange| Item {
+            shard,
+            policies,
+            exchange,
+            rates,
+        }));
     }
     request.query.list(items)
+}
+
+struct Item<'a> {
+    shard: &'a ShardDriver,
+    policies: &'a PoliciesView,
+    exchange: ExchangeView,
+    rates: &'a Rates<'a>,
+}
+
+impl Listed for Item<'_> {
+    fn name(&self) -> Cow<'_, str> {
+        text(&self.exchange.definition.name).into()
+    }
+
+    fn json(&self) -> Value {
+        json(self.shard, self.policies, &self.exchange, self.rates)
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        Some(match path {
+            "name" => self.name().into(),
+            "vhost" => text(&self.shard.name).into(),
+            "type" => self.exchange.definition.kind.name().into(),
+            _ => self
+                .rates
+                .field(&Reading::of_exchange(self.shard.id, &self.exchange), path)?,
+        })
+    }
 }
 
 /// Returns an exchange.

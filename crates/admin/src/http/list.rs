@@ -32,9 +32,15 @@ pub(crate) trait Listed {
     fn field(&self, _path: &str) -> Option<Value> {
         None
     }
+
+    /// The fields that the option `search` looks at besides the name. [`Listed::field`] must
+    /// provide them.
+    const SEARCHED: &'static [&'static str] = &[];
 }
 
 impl Listed for Value {
+    const SEARCHED: &'static [&'static str] = &["user", "vhost", "exchange", "pattern"];
+
     fn name(&self) -> Cow<'_, str> {
         let name = self.get("name").and_then(Self::as_str);
         name.unwrap_or_default().into()
@@ -42,6 +48,12 @@ impl Listed for Value {
 
     fn json(&self) -> Value {
         self.clone()
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        path.split('.')
+            .try_fold(self, |at, key| at.get(key))
+            .cloned()
     }
 }
 
@@ -71,11 +83,12 @@ impl Query {
     /// The items, which come in the order that they have unless another is asked for.
     pub(crate) fn list<T: Listed>(&self, mut items: Vec<T>) -> Reply {
         let columns = self.columns()?;
+        let total_count = items.len();
+        self.filter(&mut items, "search", T::SEARCHED)?;
         let Some((page, page_size)) = self.page()? else {
             return ok(&Items(columns, &self.sorted(items)));
         };
-        let total_count = items.len();
-        self.filter(&mut items)?;
+        self.filter(&mut items, "name", &[])?;
         let items = self.sorted(items);
         let filtered_count = items.len();
         let shown = items.chunks(page_size).nth(page - 1).unwrap_or_default();
@@ -119,24 +132,34 @@ impl Query {
         }
     }
 
-    fn filter<T: Listed>(&self, items: &mut Vec<T>) -> Result<(), ApiError> {
-        let Some(name) = self.text("name") else {
+    /// Keeps the items whose name, or one of whose `fields`, matches the option.
+    fn filter<T: Listed>(
+        &self,
+        items: &mut Vec<T>,
+        option: &str,
+        fields: &[&str],
+    ) -> Result<(), ApiError> {
+        let Some(wanted) = self.text(option) else {
             return Ok(());
         };
+        let has = |item: &T, is_match: &dyn Fn(&str) -> bool| {
+            let mut others = fields.iter().filter_map(|path| item.field(path));
+            is_match(&item.name()) || others.any(|one| one.as_str().is_some_and(is_match))
+        };
         if self.flag("use_regex") {
-            let pattern = Pattern::caseless(name.as_bytes())
-                .map_err(|error| ApiError::bad_request(format_args!("name: {error}")))?;
+            let pattern = Pattern::caseless(wanted.as_bytes())
+                .map_err(|error| ApiError::bad_request(format_args!("{option}: {error}")))?;
             let began = Instant::now();
             let is_late = || began.elapsed() > MATCHING_MAX;
-            items.retain(|item| !is_late() && pattern.is_match(item.name().as_bytes()));
+            items.retain(|item| !is_late() && has(item, &|text| pattern.is_match(text.as_bytes())));
             if is_late() {
-                return Err(ApiError::bad_request(
-                    "name: the pattern takes too long to match; use a simpler one",
-                ));
+                return Err(ApiError::bad_request(format_args!(
+                    "{option}: the pattern takes too long to match; use a simpler one"
+                )));
             }
         } else {
-            let part = name.to_lowercase();
-            items.retain(|item| item.name().to_lowercase().contains(&part));
+            let part = wanted.to_lowercase();
+            items.retain(|item| has(item, &|text| text.to_lowercase().contains(&part)));
         }
         Ok(())
     }

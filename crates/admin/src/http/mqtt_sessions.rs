@@ -1,6 +1,8 @@
 //! `/api/mqtt/sessions`: lists, shows and deletes online and offline sessions, with the same access
 //! rules as connections.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use menzil_base::log;
 use menzil_core::{Options, SessionOwner, SessionSummary};
@@ -10,7 +12,7 @@ use menzil_node::users::Tag;
 use menzil_node::views;
 
 use super::change::Change;
-use super::list::Lazy;
+use super::list::Listed;
 use super::prelude::*;
 use super::read_request::{ReadRequest, extend, found, text};
 
@@ -126,14 +128,53 @@ fn all(request: &ReadRequest) -> Reply {
     let mut items = Vec::new();
     for shard in &request.shards {
         let seen = views::sessions(shard).filter(&sees);
-        items.extend(seen.map(|one| {
-            Lazy(text_of(&one.client_id), move || {
-                json(&request.node, &shard.name, &one)
-            })
+        items.extend(seen.map(|session| Item {
+            client_id: text_of(&session.client_id),
+            node: &request.node,
+            vhost: &shard.name,
+            session,
         }));
     }
-    items.sort_by(|a, b| a.0.cmp(&b.0));
+    items.sort_by(|a, b| a.client_id.cmp(&b.client_id));
     request.query.list(items)
+}
+
+struct Item<'a> {
+    client_id: String,
+    node: &'a Node,
+    vhost: &'a Name,
+    session: SessionSummary,
+}
+
+impl Listed for Item<'_> {
+    const SEARCHED: &'static [&'static str] = &["user"];
+
+    fn name(&self) -> Cow<'_, str> {
+        Cow::from(&self.client_id)
+    }
+
+    fn json(&self) -> Value {
+        json(self.node, self.vhost, &self.session)
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        let session = &self.session;
+        Some(match path {
+            "name" | "client_id" => self.name().into(),
+            "vhost" => text(self.vhost).into(),
+            "user" => text(SessionOwner::decode(&session.user).name()).into(),
+            "connected" => session.connection.is_some().into(),
+            // Only the order matters, so times are not converted to the calendar.
+            "disconnected_at" => session.left_at.into(),
+            "expires_at" => session.ends_at.into(),
+            "subscriptions" => session.subscriptions.into(),
+            "queued" => session.ready.into(),
+            "queued_bytes" => session.ready_bytes.into(),
+            "in_flight" => session.in_flight.into(),
+            "dropped" => session.dropped.into(),
+            _ => return None,
+        })
+    }
 }
 
 fn one(request: &ReadRequest, client_id: &[u8]) -> Reply {

@@ -76,7 +76,7 @@ const LIST: [Described; 7] = [
     (
         "search",
         String::schema,
-        "Like `name`, but also matches other identifying fields",
+        "Like `name`, but also matches fields such as the user, connection name or routing key",
     ),
     (
         "use_regex",
