@@ -14,6 +14,7 @@ mod ignored;
 mod import;
 mod json;
 mod plan;
+mod preview;
 mod space;
 
 use std::collections::BTreeMap;
@@ -32,6 +33,7 @@ pub(crate) use file::PolicyParts;
 pub(crate) use import::import;
 pub(crate) use json::{json_of, table_of_fields};
 pub(crate) use plan::{OPERATOR_POLICY, Plan, policy_of};
+pub(crate) use preview::{ImportPreview, preview};
 
 /// The size limit of a definitions file sent over HTTP.
 pub(crate) const CONTENT_BYTES_MAX: usize = 256 << 20;

@@ -43,6 +43,7 @@ mod overview;
 mod parameters;
 mod permissions;
 mod policies;
+mod previews;
 mod process;
 pub(crate) mod properties;
 mod query;
@@ -51,6 +52,7 @@ mod quota;
 mod rates;
 mod read_request;
 mod reply;
+mod rights;
 mod schemas;
 mod serve;
 mod sessions;
@@ -121,6 +123,8 @@ pub fn router(admin: &Admin) -> Router {
         mqtt_sessions::routes(),
         overview::routes(),
         policies::routes(),
+        previews::routes(),
+        rights::routes(),
         process::routes(),
         queues::routes(),
         login::routes(),

@@ -32,7 +32,8 @@ pub use mqtt::{
     is_plain_character, matches, plain_filter,
 };
 pub use policy::{
-    Applied, Pattern, PoliciesView, PolicyMistake, PolicyRequest, Reach as PolicyReach,
+    Applied, Pattern, PoliciesView, PolicyMistake, PolicyOutcome, PolicyRequest, PolicyTrial,
+    Reach as PolicyReach,
 };
 pub use queue::QueueCounters;
 pub use shard::{

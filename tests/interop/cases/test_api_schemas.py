@@ -15,7 +15,7 @@ HISTORY = {f"{series}_{option}": 5 for series in ("lengths", "msg_rates", "data_
 EXPECTED = set("""Overview Node NodeMemory Queue Exchange Binding Connection Channel Consumer MqttSession
     MqttSubscription RetainedMessage User Permission TopicPermission VirtualHost VirtualHostLimits UserLimits Policy
     Parameter GlobalParameter EffectiveSetting Definitions CurrentUser ClusterName Watermarks Maintenance HealthCheck
-    AuthAttempts MessageStats Rate Sample Listener""".split())
+    AuthAttempts MessageStats Rate Sample Listener Rights""".split())
 
 
 def closed(schema, is_whole=True):
@@ -136,6 +136,9 @@ def test_other_responses_match_their_schemas(broker):
     answers = [
         ("get", "/api/overview", api.as_user("outsider", "pw").get("overview")),
         ("post", "/api/login", api.post("login", {"username": "ada", "password": "pw"})),
+        ("post", "/api/definitions", api.post("definitions", api.get("definitions") | {"other": [1]}, dry_run="true")),
+        ("post", "/api/previews/policy/{vhost}", api.post("previews/policy/%2F", api.get("policies/%2F/p"))),
+        ("post", "/api/previews/permissions/{vhost}", api.post("previews/permissions/%2F", ALL)),
         ("post", "/api/mqtt/retained/{vhost}/page", api.post("mqtt/retained/%2F/page", {"after": ""})),
         ("delete", "/api/mqtt/retained/{vhost}", api.delete("mqtt/retained/%2F", filter="#")),
         ("delete", "/api/mqtt/sessions/{vhost}", api.delete("mqtt/sessions/%2F", away_seconds=0)),

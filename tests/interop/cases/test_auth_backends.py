@@ -77,6 +77,8 @@ def test_a_web_service_decides(node, pki, tmp_path, method):
         client.publish("open", b"heard")
         assert client.message().payload == b"heard"
         assert broker.api().as_user(*alice.values()).get("whoami")["tags"] == ["management"]
+        rights = [broker.api().as_user(*alice.values()).get("rights/%2F", queue=name) for name in ("q", "secret")]
+        assert [one["read"] for one in rights] == [True, False]
         for user, password in [("alice", "wrong"), ("alice", ""), *((user, "x") for user in odd)]:
             assert not logs_in(broker, 320 if user in odd else 403, user=user, password=password), user
         over.set()

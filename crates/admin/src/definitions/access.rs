@@ -73,20 +73,35 @@ pub(super) struct Entered {
     pub(super) new: u64,
     pub(super) kept: u64,
     pub(super) passed_over: Vec<Ignored>,
+    pub(super) entries: Vec<CatalogEntry>,
+}
+
+/// An entry of the file, and whether it changed the draft.
+#[derive(Clone, Debug)]
+pub(super) struct CatalogEntry {
+    pub(super) list: &'static str,
+    number: usize,
+    pub(super) differs: bool,
 }
 
 impl Entered {
     fn one(
         &mut self,
         draft: &mut Draft<'_>,
-        (list, number, name): (&str, usize, &str),
+        (list, number, name): (&'static str, usize, &str),
         enter: impl FnOnce(&mut Draft<'_>) -> Result<(), ChangeError>,
     ) -> Result<(), ImportError> {
         let before = draft.change_count();
         enter(draft).map_err(|why| {
             ImportError::new(format!("{list}[{number}] {name:?}"), why.to_string())
         })?;
-        if draft.change_count() > before {
+        let differs = draft.change_count() > before;
+        self.entries.push(CatalogEntry {
+            list,
+            number,
+            differs,
+        });
+        if differs {
             self.new += 1;
         } else if list != "vhosts" {
             // A virtual host that is there only says where the rest belongs.
@@ -105,6 +120,53 @@ impl Access {
             || self.parameters.iter().any(|(_, one)| {
                 one.component == VHOST_LIMITS && one.vhost.as_deref() == Some(vhost)
             })
+    }
+
+    /// The virtual host and name of an entry, and whether the draft has one with its key.
+    pub(super) fn look_up(
+        &self,
+        entry: &CatalogEntry,
+        draft: &Draft<'_>,
+    ) -> Option<(Option<&str>, &str, bool)> {
+        let (all, catalog, number) = (draft.directory(), &draft.catalog, entry.number);
+        Some(match entry.list {
+            "vhosts" => {
+                let name = &self.vhosts.get(number)?.name;
+                (None, name, draft.vhosts.contains(name.as_bytes()))
+            }
+            "users" => {
+                let name = &self.users.get(number)?.name;
+                (None, name, all.account(name.as_bytes()).is_some())
+            }
+            "permissions" => {
+                let Granted { user, vhost, .. } = self.permissions.get(number)?;
+                let current = all.permission(user.as_bytes(), vhost.as_bytes());
+                (Some(vhost), user, current.is_some())
+            }
+            "topic_permissions" => {
+                let Granted { user, vhost, what } = self.topic_permissions.get(number)?;
+                let current = catalog.topic_permissions.get([user, vhost, &what.exchange]);
+                (Some(vhost), user, current.is_some())
+            }
+            "parameters" => {
+                let place = self.parameters.binary_search_by_key(&number, |one| one.0);
+                let (_, one) = self.parameters.get(place.ok()?)?;
+                let vhost = one.vhost.as_ref()?;
+                let exists = if one.component == VHOST_LIMITS {
+                    !catalog.vhost(vhost.as_bytes()).limits.0.is_empty()
+                } else {
+                    catalog
+                        .parameters
+                        .get([vhost, &one.component, &one.name])
+                        .is_some()
+                };
+                (Some(vhost), &one.name, exists)
+            }
+            _ => {
+                let name = &self.global_parameters.get(number)?.name;
+                (None, name, catalog.global_parameters.get([name]).is_some())
+            }
+        })
     }
 
     /// What the file has takes the place of what has its name; nothing is removed.

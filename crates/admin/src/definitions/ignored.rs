@@ -3,7 +3,8 @@
 use serde::Serialize;
 
 /// Some of a section, and why.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+#[schema(as = ImportIgnored)]
 pub(crate) struct Ignored {
     /// The section of the file, and which part of it.
     pub(crate) what: String,

@@ -14,6 +14,7 @@ use menzil_node::driver::shard_driver::{ShardDriver, Touched};
 use menzil_node::null_log::{NullLog, new_shard};
 use serde::Serialize;
 
+use super::access::CatalogEntry;
 use super::ignored::Ignored;
 use super::space::ImportSpace;
 use super::{ImportError, Parsed, Plan, finish, parse, text_of};
@@ -26,7 +27,9 @@ pub(crate) struct Imported {
     /// What was there already.
     kept: u64,
     /// What of the file has no use here.
-    passed_over: Vec<Ignored>,
+    pub(super) passed_over: Vec<Ignored>,
+    #[serde(skip)]
+    pub(super) entries: Vec<CatalogEntry>,
 }
 
 /// Hears how many objects are done, of how many.
@@ -118,6 +121,7 @@ pub(super) fn prepare(
         new: entered.new,
         kept: entered.kept,
         passed_over: [entered.passed_over, parsed.passed_over.clone()].concat(),
+        entries: entered.entries,
     })
 }
 

@@ -6,7 +6,7 @@ use super::catalog::vhost_not_found;
 use super::prelude::*;
 use super::reply::streamed;
 use crate::definitions::export::Export;
-use crate::definitions::{self, CONTENT_BYTES_MAX, ImportError};
+use crate::definitions::{self, CONTENT_BYTES_MAX, ImportError, ImportPreview};
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -29,6 +29,10 @@ async fn export(State(node): State<Arc<Node>>, Administrator(caller): Administra
 #[utoipa::path(post, path = "/api/definitions", tag = "definitions", params(
     ("progress" = Option<bool>, Query, description = "Respond with lines of JSON; the last is the result or the error"),
     ("default_vhost" = Option<String>, Query, description = "Virtual host for objects that name none"),
+    ("dry_run" = Option<bool>, Query, description = "Check the file and report what would change, without importing it"),
+), request_body = schemas::FieldTable, responses(
+    (status = 200, description = "The result of a dry run", body = ImportPreview),
+    (status = 204, description = "Imported"),
 ))]
 async fn import(
     State(node): State<Arc<Node>>,
@@ -55,7 +59,12 @@ async fn export_vhost(
 }
 
 /// Imports into this virtual host, regardless of those that the file names.
-#[utoipa::path(post, path = "/api/definitions/{vhost}", tag = "definitions")]
+#[utoipa::path(post, path = "/api/definitions/{vhost}", tag = "definitions", params(
+    ("dry_run" = Option<bool>, Query, description = "Check the file and report what would change, without importing it"),
+), request_body = schemas::FieldTable, responses(
+    (status = 200, description = "The result of a dry run", body = ImportPreview),
+    (status = 204, description = "Imported"),
+))]
 async fn import_vhost(
     State(node): State<Arc<Node>>,
     Administrator(caller): Administrator,
@@ -78,13 +87,26 @@ async fn run(
 ) -> Reply {
     let bytes = read_body(&node, request, CONTENT_BYTES_MAX).await?;
     let reports_progress = query.flag("progress");
-    let import = move |progress: &mut dyn FnMut(u64, u64)| {
+    let is_dry_run = query.condition("dry_run")?;
+    let parse = move || {
         let file = uploaded(&bytes).unwrap_or(&bytes);
-        let parsed = match &vhost {
+        match &vhost {
             Some(vhost) => definitions::parse_into(file, vhost),
             None => definitions::parse(file, query.text("default_vhost")),
-        };
-        definitions::import(&node, &caller.identity.name, parsed?, progress)
+        }
+    };
+    if is_dry_run {
+        return blocking(move || {
+            ok(&definitions::preview(
+                &node,
+                &caller.identity.name,
+                parse()?,
+            )?)
+        })
+        .await;
+    }
+    let import = move |progress: &mut dyn FnMut(u64, u64)| {
+        definitions::import(&node, &caller.identity.name, parse()?, progress)
     };
     if !reports_progress {
         blocking(move || Ok(import(&mut |_, _| ())?)).await?;

@@ -106,12 +106,23 @@ async fn show(
 
 /// Regular expressions matched against queue and exchange names.
 #[derive(Deserialize, ToSchema)]
-struct PermissionBody {
+pub(super) struct PermissionBody {
     configure: String,
     write: String,
     read: String,
     #[serde(flatten)]
     _rest: Rest,
+}
+
+impl From<PermissionBody> for Permission {
+    fn from(body: PermissionBody) -> Self {
+        let [configure, write, read] = [body.configure, body.write, body.read].map(Expression::new);
+        Self {
+            configure,
+            write,
+            read,
+        }
+    }
 }
 
 /// Sets a user's permissions in a virtual host. Also applies to open connections.
@@ -127,16 +138,10 @@ async fn put(
     Path((vhost, user)): Path<(String, String)>,
     Body(body): Body<PermissionBody>,
 ) -> Reply {
-    let [configure, write, read] = [body.configure, body.write, body.read].map(Expression::new);
-    let permission = Permission {
-        configure,
-        write,
-        read,
-    };
     created(
         change(node, caller, move |draft| {
             draft
-                .set_permission(&user, &vhost, permission)
+                .set_permission(&user, &vhost, body.into())
                 .map_err(as_mistake)
         })
         .await?,

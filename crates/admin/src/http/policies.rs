@@ -24,7 +24,7 @@ pub(super) fn routes() -> Routes {
 type Named = Path<(String, String)>;
 
 #[derive(Deserialize, ToSchema)]
-struct NewPolicy {
+pub(super) struct NewPolicy {
     /// A regular expression that selects queues and exchanges by name.
     #[schema(value_type = String)]
     pattern: Option<Value>,
@@ -40,6 +40,17 @@ struct NewPolicy {
     apply_to: Option<Value>,
     #[serde(flatten)]
     _rest: Rest,
+}
+
+impl From<NewPolicy> for PolicyParts {
+    fn from(body: NewPolicy) -> Self {
+        Self {
+            pattern: body.pattern,
+            apply_to: body.apply_to,
+            priority: body.priority,
+            definition: body.definition,
+        }
+    }
 }
 
 /// Policies of all virtual hosts.
@@ -146,12 +157,7 @@ fn find(shard: &ShardDriver, name: &str, is_operator: bool) -> Result<Value, Api
 }
 
 fn set(change: &Change, name: &str, is_operator: bool, query: &Query, body: NewPolicy) -> Reply {
-    let parts = PolicyParts {
-        pattern: body.pattern,
-        apply_to: body.apply_to,
-        priority: body.priority,
-        definition: body.definition,
-    };
+    let parts = body.into();
     let is_new = find(&change.shard, name, is_operator).is_err();
     let set = policies::set(&change.node, &change.shard, (name, is_operator), &parts);
     if query.flag("describe") {
@@ -166,15 +172,17 @@ pub(super) fn described(
     shard: &ShardDriver,
     set: Result<PolicyDefinition, Vec<PolicyMistake>>,
 ) -> Result<Value, ApiError> {
-    let policy = set.map_err(|mistakes| {
-        let plain: Vec<String> = mistakes.into_iter().map(|mistake| mistake.plain).collect();
-        ApiError::bad_request(plain.join("; "))
-    })?;
+    let policy = set.map_err(invalid_in_plain_words)?;
     let PolicyReach { exchanges, queues } = PolicyReach::of(&policy);
     let mut shown = policies::json(&shard.name, &policy);
     let more = json!({"operator": policy.is_operator, "exchanges": exchanges, "queues": queues});
     extend(&mut shown, more);
     Ok(shown)
+}
+
+pub(super) fn invalid_in_plain_words(mistakes: Vec<PolicyMistake>) -> ApiError {
+    let plain: Vec<String> = mistakes.into_iter().map(|mistake| mistake.plain).collect();
+    ApiError::bad_request(plain.join("; "))
 }
 
 /// Each in RabbitMQ's words, which tools look for, and in plain ones.

@@ -15,6 +15,7 @@ mod reach;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod trial;
 mod view;
 
 use menzil_model::fact::{ApplyTo, PolicyDefinition};
@@ -28,6 +29,7 @@ pub(crate) use keys::{Key, RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES};
 pub use mistake::PolicyMistake;
 pub use reach::Reach;
 pub(crate) use settings::{argument_of, settings_of};
+pub use trial::{PolicyOutcome, PolicyTrial};
 pub use view::{Applied, PoliciesView};
 
 /// What a policy may be for.

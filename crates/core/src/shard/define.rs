@@ -210,7 +210,8 @@ impl Shard {
         new.map(|one| one.bytes() as u64).collect()
     }
 
-    fn is_defined(&self, definition: Definition<'_>) -> bool {
+    /// Whether it exists already, so that [`Shard::define`] would change nothing.
+    pub fn is_defined(&self, definition: Definition<'_>) -> bool {
         let topology = &self.topology;
         match definition {
             Definition::Policy(policy) => {

@@ -4,7 +4,7 @@
 
 use std::pin::Pin;
 
-use menzil_core::Subject;
+use menzil_core::{Right, Subject};
 
 /// May the user do this?
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -56,5 +56,10 @@ pub trait Authority: Send + Sync {
     /// The same of every key of one exchange.
     fn allows_every_topic(&self, _vhost: &[u8], _exchange: &[u8]) -> bool {
         false
+    }
+
+    /// False if it is known that the user has this right on no queue or exchange of the virtual host.
+    fn allows_some_name(&self, _vhost: &[u8], _right: Right) -> bool {
+        true
     }
 }

@@ -61,7 +61,7 @@ impl Internal {
         match ask.subject {
             Subject::VirtualHost => true,
             Subject::Queue(name, right) | Subject::Exchange(name, right) => {
-                permission.of(right).is_match(name)
+                permission.allows(right, name)
             }
             Subject::Topic {
                 exchange,
@@ -115,6 +115,13 @@ impl Authority for Internal {
             self.permission(all, vhost)
                 .is_some_and(Permission::is_everything)
                 && topics.all(|([_, other, _], _)| other.as_bytes() != vhost)
+        })
+    }
+
+    fn allows_some_name(&self, vhost: &[u8], right: Right) -> bool {
+        self.users.look(|all| {
+            self.permission(all, vhost)
+                .is_some_and(|permission| !permission.of(right).is_nothing())
         })
     }
 

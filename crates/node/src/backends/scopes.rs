@@ -88,6 +88,10 @@ impl Authority for Grants {
         })
     }
 
+    fn allows_some_name(&self, vhost: &[u8], right: Right) -> bool {
+        self.within(vhost).any(|grant| grant.right == right)
+    }
+
     fn allows_every_topic(&self, vhost: &[u8], exchange: &[u8]) -> bool {
         [Right::Write, Right::Read].into_iter().all(|right| {
             self.about(vhost, exchange)

@@ -37,6 +37,18 @@ impl Permission {
         }
     }
 
+    /// Checks that the three patterns are valid. The error names the field.
+    pub fn check(&self) -> Result<(), String> {
+        [Right::Configure, Right::Write, Right::Read]
+            .into_iter()
+            .try_for_each(|right| self.of(right).check(right.name()))
+    }
+
+    /// Whether it grants that right on a queue or exchange with that name.
+    pub fn allows(&self, right: Right, name: &[u8]) -> bool {
+        self.of(right).is_match(name)
+    }
+
     pub(crate) fn is_everything(&self) -> bool {
         self.configure.is_everything() && self.write.is_everything() && self.read.is_everything()
     }

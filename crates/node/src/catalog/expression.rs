@@ -56,6 +56,11 @@ impl Expression {
         matches!(self.text.as_str(), ".*" | "^.*" | "^")
     }
 
+    /// Whether it is one of the usual ways to grant nothing.
+    pub(crate) fn is_nothing(&self) -> bool {
+        matches!(self.text.as_str(), "" | "^$")
+    }
+
     pub(crate) fn has_variables(&self) -> bool {
         VARIABLES
             .iter()

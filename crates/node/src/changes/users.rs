@@ -4,7 +4,6 @@
 
 use menzil_base::entropy::entropy;
 use menzil_base::password::StoredPassword;
-use menzil_core::Right;
 use menzil_model::Name;
 
 use super::draft::{check_new_name, name_of};
@@ -87,9 +86,7 @@ impl Draft<'_> {
         permission: Permission,
     ) -> Result<bool, ChangeError> {
         let key = [self.user(user)?, self.vhost(vhost)?];
-        for right in [Right::Configure, Right::Write, Right::Read] {
-            permission.of(right).check(right.name())?;
-        }
+        permission.check()?;
         let before = self
             .directory()
             .permission(user.as_bytes(), vhost.as_bytes());

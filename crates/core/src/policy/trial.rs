@@ -1,0 +1,76 @@
+//! Which policy would apply to an object if one more policy were set.
+
+use menzil_model::Name;
+use menzil_model::fact::{PolicyDefinition, QueueDefinition};
+
+use super::{PoliciesView, Policy, Subject};
+
+/// A candidate policy, and the existing policies of its kind: operator policies or ordinary ones.
+#[derive(Clone, Debug)]
+pub struct PolicyTrial {
+    candidate: Policy,
+    existing: Vec<Policy>,
+}
+
+/// The effect of a candidate policy on one object. Both names are `None` if neither the candidate
+/// nor the policy that it replaces matches the object.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct PolicyOutcome<'a> {
+    /// Whether the candidate matches the object.
+    pub matches: bool,
+    /// The policy that takes precedence now.
+    pub before: Option<&'a Name>,
+    /// The policy that would take precedence.
+    pub after: Option<&'a Name>,
+}
+
+impl PoliciesView {
+    /// Compares these policies with those that would result from setting `candidate`.
+    pub fn trial(&self, candidate: PolicyDefinition) -> PolicyTrial {
+        PolicyTrial {
+            existing: self.0.list(candidate.is_operator).clone(),
+            candidate: Policy::new(candidate),
+        }
+    }
+}
+
+impl PolicyTrial {
+    /// The effect on a queue.
+    pub fn of_queue(&self, queue: &QueueDefinition) -> PolicyOutcome<'_> {
+        self.outcome(Subject::of_queue(queue), queue.name.as_bytes())
+    }
+
+    /// The effect on an exchange. No policy applies to the default exchange.
+    pub fn of_exchange(&self, name: &Name) -> PolicyOutcome<'_> {
+        if name.is_empty() {
+            return PolicyOutcome::default();
+        }
+        self.outcome(Subject::Exchange, name.as_bytes())
+    }
+
+    fn outcome(&self, subject: Subject, name: &[u8]) -> PolicyOutcome<'_> {
+        let is_replaced = |one: &Policy| one.definition.name == self.candidate.definition.name;
+        let is_for = |one: &&Policy| one.is_for(subject, name);
+        let candidate = Some(&self.candidate).filter(is_for);
+        let replaced = || self.existing.iter().find(|one| is_replaced(one));
+        if candidate.is_none() && replaced().filter(is_for).is_none() {
+            return PolicyOutcome::default();
+        }
+        let mut matching = self.existing.iter().filter(is_for);
+        let before = matching.next();
+        let other = before
+            .into_iter()
+            .chain(matching)
+            .find(|one| !is_replaced(one));
+        let after = other
+            .into_iter()
+            .chain(candidate)
+            .min_by_key(|one| one.order());
+        PolicyOutcome {
+            matches: candidate.is_some(),
+            before: before.map(|one| &one.definition.name),
+            after: after.map(|one| &one.definition.name),
+        }
+    }
+}
