@@ -20,6 +20,7 @@ mod change;
 mod channels;
 mod client_io;
 mod connections;
+mod console;
 mod consumers;
 mod control;
 mod definitions;
@@ -33,12 +34,14 @@ mod fields;
 mod health;
 mod limits;
 mod list;
+mod live;
 mod login;
 mod maintenance;
 mod messages;
 mod metrics;
 mod mqtt_retained;
 mod mqtt_sessions;
+mod oauth2;
 mod overview;
 mod parameters;
 mod permissions;
@@ -127,7 +130,9 @@ pub fn router(admin: &Admin) -> Router {
         rights::routes(),
         process::routes(),
         queues::routes(),
+        live::routes(),
         login::routes(),
+        oauth2::routes(),
         watermarks::routes(),
         health::routes(),
         metrics::routes(),
@@ -141,11 +146,14 @@ pub fn router(admin: &Admin) -> Router {
     ];
     let all = resources.into_iter().fold(Routes::default(), Routes::merge);
     let (router, described) = all.split_for_parts();
-    router
+    let router = router
         .merge(docs::routes(described))
+        .merge(console::routes())
         .fallback(async || ApiError::not_found())
         .method_not_allowed_fallback(other_method)
-        .with_state(admin.clone())
+        .with_state(admin.clone());
+    let watchable = live::Watchable(router.clone());
+    router.layer(axum::Extension(watchable))
 }
 
 /// The router adds the header `Allow`, which is all that `OPTIONS` asks for.

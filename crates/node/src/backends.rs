@@ -23,12 +23,14 @@ use menzil_base::login::LoginRefused;
 use crate::access::Identity;
 use crate::users::Users;
 use internal::Internal;
+pub use oauth2::{AuthorizationServer, Grant, Tokens};
 use rehash::Rehashes;
 
 /// See the module.
 pub(crate) struct Backends {
     steps: Vec<Step>,
     internal: Internal,
+    pub(crate) authorization_server: Option<AuthorizationServer>,
 }
 
 /// An entry of `auth_backends`: `ldap`, or `ldap+internal`.
@@ -77,7 +79,11 @@ impl Backends {
             .iter()
             .map(|entry| Step::new(entry, settings, &internal));
         let steps = steps.collect::<Result<_, _>>()?;
-        Ok(Self { steps, internal })
+        Ok(Self {
+            steps,
+            internal,
+            authorization_server: AuthorizationServer::new(settings)?,
+        })
     }
 
     pub(crate) fn rehashes(&self) -> &Rehashes {

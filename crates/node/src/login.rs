@@ -11,6 +11,7 @@ use menzil_base::login::{Attempt, LoginRefused};
 use menzil_model::Name;
 
 use crate::access::Identity;
+pub use crate::backends::{AuthorizationServer, Grant, Tokens};
 use crate::backends::{Claim, Proof};
 use crate::driver::Node;
 use crate::users::lane_of;
@@ -24,6 +25,11 @@ pub async fn login(node: &Node, attempt: Attempt<'_>) -> Result<Identity, LoginR
         () = node.stopped() => Err(LoginRefused::Busy),
     };
     trial.end(verdict)
+}
+
+/// Where browsers log in with OAuth 2, if that is configured.
+pub fn authorization_server(node: &Node) -> Option<&AuthorizationServer> {
+    node.backends.authorization_server.as_ref()
 }
 
 /// Asks the back-ends.

@@ -16,6 +16,7 @@ pub struct Admin {
     pub backups: Arc<Backups>,
     pub(super) history: Arc<History>,
     pub(super) sessions: Arc<Sessions>,
+    pub(super) pace: Arc<super::live::Pace>,
     pub(super) scrapes: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -26,6 +27,7 @@ impl Admin {
             backups: Arc::new(Backups::new()),
             history: Arc::default(),
             sessions: Arc::default(),
+            pace: Arc::default(),
             scrapes: Arc::default(),
         }
     }

@@ -39,7 +39,8 @@ pub(super) fn is_from_elsewhere(headers: &HeaderMap) -> bool {
         || text(headers, "host").is_some_and(|host| !host.parse().is_ok_and(is_this_machine))
 }
 
-/// No answer is shown in a frame, taken for another type, kept, or runs a script of elsewhere.
+/// Forbids framing, type sniffing, caching and scripts of other origins, unless the response has
+/// its own header for that.
 pub(super) fn protect(headers: &mut HeaderMap) {
     for (name, value) in [
         (
@@ -51,7 +52,7 @@ pub(super) fn protect(headers: &mut HeaderMap) {
         (header::REFERRER_POLICY, "same-origin"),
         (header::CACHE_CONTROL, "no-store"),
     ] {
-        headers.insert(name, HeaderValue::from_static(value));
+        (headers.entry(name)).or_insert_with(|| HeaderValue::from_static(value));
     }
 }
 

@@ -185,6 +185,16 @@ impl Caller {
         )
     }
 
+    /// The caller of a long request, with its current rights. 401 once its login has ended.
+    pub(super) async fn renewed(&self, parts: &Parts, admin: &Admin) -> Result<Self, ApiError> {
+        let (node, token) = (&admin.node, credentials(&parts.headers, "bearer"));
+        if token.is_some_and(|token| token.starts_with(sessions::PREFIX)) {
+            return Self::of_request(parts, admin).await;
+        }
+        let identity = self.identity.renewed(&node.users, &node.clock);
+        Self::of(node, identity.ok_or_else(ApiError::login_refused)?).await
+    }
+
     async fn of_request(parts: &Parts, admin: &Admin) -> Result<Self, ApiError> {
         let node = &admin.node;
         if let Some(Peer::Owner) = parts.extensions.get() {

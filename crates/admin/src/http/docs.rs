@@ -17,10 +17,8 @@ mod parameters;
 
 pub(super) fn routes(described: OpenApi) -> Router<super::Admin> {
     let document = document(described);
-    let to_the_page = get(async || Redirect::temporary("/api/docs"));
     Router::new()
-        .route("/", to_the_page.clone())
-        .route("/api", to_the_page)
+        .route("/api", get(async || Redirect::temporary("/api/docs")))
         .route("/api/openapi.json", file("application/json", document))
         .route(
             "/api/docs",

@@ -10,7 +10,7 @@ use super::prelude::*;
 pub(super) fn routes() -> Routes {
     Routes::default()
         .routes(routes!(whoami))
-        .routes(routes!(log_in, log_out))
+        .routes(routes!(methods, log_in, log_out))
 }
 
 /// Returns the name and tags of the authenticated user.
@@ -18,6 +18,25 @@ pub(super) fn routes() -> Routes {
     responses((status = 200, body = CurrentUser)))]
 async fn whoami(caller: Caller, query: Query) -> Reply {
     query.one(json!(user(&caller)))
+}
+
+#[derive(Serialize, ToSchema)]
+struct LoginMethods {
+    /// Whether `/api/login/oauth2` is configured.
+    oauth2: bool,
+    /// Whether an access token is accepted as the password of an empty user name.
+    access_token: bool,
+}
+
+/// Returns the ways to log in that there are besides a password.
+#[utoipa::path(get, path = "/api/login", tag = "login", security(()),
+    responses((status = 200, body = LoginMethods)))]
+async fn methods(State(node): State<Arc<Node>>) -> Reply {
+    let mut backends = node.settings.auth_backends.iter();
+    ok(&LoginMethods {
+        oauth2: menzil_node::login::authorization_server(&node).is_some(),
+        access_token: backends.any(|entry| entry.starts_with("oauth2")),
+    })
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -33,7 +52,7 @@ struct Login {
 /// seconds or until the user's password changes.
 #[utoipa::path(post, path = "/api/login", tag = "login", request_body = Login, security(()),
     responses((status = 200, body = LoginSession)))]
-async fn log_in(State(Admin { node, sessions, .. }): State<Admin>, request: Request) -> Reply {
+async fn log_in(State(admin): State<Admin>, request: Request) -> Reply {
     let (parts, body) = request.into_parts();
     // It is short and becomes no tree: a stranger takes nothing of what users share.
     let body = super::body::read_bounded(body, LOGIN_BYTES_MAX, None).await?;
@@ -46,7 +65,13 @@ async fn log_in(State(Admin { node, sessions, .. }): State<Admin>, request: Requ
         },
         None => super::body::parse(&body)?,
     };
-    let caller = Caller::log_in(&node, &parts, username.as_bytes(), Secret::new(password)).await?;
+    let (user, password) = (username.as_bytes(), Secret::new(password));
+    let caller = Caller::log_in(&admin.node, &parts, user, password).await?;
+    ok(&open_session(&admin, &caller)?)
+}
+
+pub(super) fn open_session(admin: &Admin, caller: &Caller) -> Result<LoginSession, ApiError> {
+    let Admin { node, sessions, .. } = admin;
     let now_ms = node.clock.now_ms();
     let proof_ends_ms = caller.identity.expires_at_ms.unwrap_or(u64::MAX);
     let lasts_ms = proof_ends_ms
@@ -54,8 +79,8 @@ async fn log_in(State(Admin { node, sessions, .. }): State<Admin>, request: Requ
         .min(node.settings.http_session_seconds * 1000);
     let token = sessions.open(caller.identity.clone(), now_ms, lasts_ms);
     let token = token.ok_or_else(|| ApiError::unavailable("too many sessions are open"))?;
-    ok(&LoginSession {
-        user: user(&caller),
+    Ok(LoginSession {
+        user: user(caller),
         token: SessionToken {
             r#type: "bearer",
             value: token,
@@ -74,7 +99,7 @@ async fn log_out(State(Admin { sessions, .. }): State<Admin>, headers: HeaderMap
 }
 
 #[derive(Serialize, ToSchema)]
-struct LoginSession {
+pub(super) struct LoginSession {
     user: CurrentUser,
     token: SessionToken,
     /// Seconds until the token expires.
@@ -103,4 +128,4 @@ fn user(caller: &Caller) -> CurrentUser {
     }
 }
 
-const LOGIN_BYTES_MAX: usize = 16 << 10;
+pub(super) const LOGIN_BYTES_MAX: usize = 16 << 10;

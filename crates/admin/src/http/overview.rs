@@ -31,8 +31,12 @@ pub(super) fn routes() -> Routes {
 
 /// Returns versions, listeners, and totals for the virtual hosts visible to the user.
 #[utoipa::path(get, path = "/api/overview", tag = "node",
+    params(("vhost" = Option<String>, Query, description = "Limits the totals to this virtual host")),
     responses((status = 200, body = schemas::Overview)))]
-async fn overview(request: ReadRequest) -> Reply {
+async fn overview(mut request: ReadRequest) -> Reply {
+    if let Some(vhost) = request.query.text("vhost") {
+        request.shards = vec![request.caller.seen_shard(&request.node, vhost)?];
+    }
     request
         .answer(|request, rates| request.query.one(overview_of(request, rates)))
         .await

@@ -109,6 +109,7 @@ impl Copied {
 
 /// Returns a queue and its consumers.
 #[utoipa::path(get, path = "/api/queues/{vhost}/{name}", tag = "queues",
+    params(("consumer_details" = Option<bool>, Query, description = "`false` leaves the consumers out")),
     responses((status = 200, body = schemas::Queue)))]
 async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     request
@@ -127,7 +128,9 @@ fn one(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply {
         rates,
     }
     .json();
-    let all: Vec<_> = views::consumers_of(shard, name.as_bytes()).collect();
+    let has_consumers = request.query.text("consumer_details") != Some("false");
+    let all = has_consumers.then(|| views::consumers_of(shard, name.as_bytes()));
+    let all: Vec<_> = all.into_iter().flatten().collect();
     let tag = |is_it: fn(&&ConsumerView) -> bool| all.iter().find(is_it).map(|one| text(&one.tag));
     let details: Value = all
         .iter()

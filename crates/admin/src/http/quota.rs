@@ -39,6 +39,7 @@ pub(super) struct Quota {
     changes: Arc<Line>,
     pub(super) read_requests: Arc<Semaphore>,
     pub(super) body_bytes: Arc<Semaphore>,
+    pub(super) streams: Arc<Semaphore>,
 }
 
 impl Quota {
@@ -57,6 +58,7 @@ impl Quota {
                 reads: Line::new(stall_max),
                 changes: Line::new(stall_max),
                 read_requests: permits(1),
+                streams: permits(STREAMS_MAX),
                 body_bytes: permits(OF_A_USER_BYTES_MAX),
             })
         }))
@@ -210,6 +212,7 @@ impl HttpBody for Unread {
 }
 
 const REQUESTS_MAX: usize = 16;
+const STREAMS_MAX: usize = 64;
 const SCRAPER_STALL_MAX: Duration = Duration::from_millis(500);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 const PIECE_BYTES: usize = 64 << 10;

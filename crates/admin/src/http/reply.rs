@@ -1,14 +1,17 @@
 //! Success responses, and running blocking work for a handler.
 #![expect(clippy::unnecessary_wraps, reason = "each is a handler's last line")]
 
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use hyper::body::Frame;
+use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 
 use super::error::ApiError;
@@ -64,8 +67,27 @@ impl<F: FnMut(&mut Context<'_>) -> Poll<Option<Vec<u8>>> + Unpin> hyper::body::B
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|_| {
+    let timed = || {
+        let began = thread_time();
+        (work(), thread_time().saturating_sub(began))
+    };
+    let (result, used) = tokio::task::spawn_blocking(timed).await.map_err(|_| {
         ApiError::internal("internal error while handling the request; please report this as a bug")
-    })?
+    })?;
+    let _ = USED.try_with(|sum| sum.set(sum.get() + used));
+    result
+}
+
+/// Runs a request, and returns with its result the processor time that it used in [`blocking`].
+pub(super) async fn metered<T>(request: impl Future<Output = T>) -> (T, Duration) {
+    let measured = async { (request.await, USED.with(Cell::get)) };
+    USED.scope(Cell::default(), measured).await
+}
+
+tokio::task_local! {
+    static USED: Cell<Duration>;
+}
+
+fn thread_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

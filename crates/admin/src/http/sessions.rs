@@ -19,9 +19,7 @@ struct Session {
 impl Sessions {
     /// A new token. Of a user who has many the oldest ends; `None` where all together have too many.
     pub(super) fn open(&self, identity: Identity, now_ms: u64, lasts_ms: u64) -> Option<String> {
-        let mut secret = [0; 32];
-        getrandom::fill(&mut secret).ok()?;
-        let token = format!("{PREFIX}{}", Base64UrlUnpadded::encode_string(&secret));
+        let token = format!("{PREFIX}{}", random_text()?);
         let mut open = self.0.lock();
         open.retain(|_, session| session.ends_ms > now_ms);
         let own = open
@@ -49,6 +47,13 @@ impl Sessions {
     pub(super) fn close(&self, token: &str) {
         self.0.lock().remove(&digest(token));
     }
+}
+
+/// 256 random bits, safe in a URL.
+pub(super) fn random_text() -> Option<String> {
+    let mut secret = [0; 32];
+    getrandom::fill(&mut secret).ok()?;
+    Some(Base64UrlUnpadded::encode_string(&secret))
 }
 
 fn digest(token: &str) -> [u8; 32] {

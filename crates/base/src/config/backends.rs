@@ -33,6 +33,16 @@ pub struct OAuth2Settings {
     pub scope_aliases: BTreeMap<String, Vec<String>>,
     /// Claims to try for the user name, before `sub` and `client_id`.
     pub preferred_username_claims: Vec<String>,
+    /// The client that the web console logs in as. Without it, the console offers no OAuth 2 login.
+    pub client_id: Option<String>,
+    /// File with the secret of `client_id`, if it is a confidential client.
+    pub client_secret_file: Option<PathBuf>,
+    /// The scopes that the console requests, separated by spaces. Default `openid profile`.
+    pub login_scopes: Option<String>,
+    /// URL of the login page. Default: discovered from `issuer`.
+    pub authorization_endpoint: Option<String>,
+    /// URL that issues tokens. Default: discovered from `issuer`.
+    pub token_endpoint: Option<String>,
 }
 
 /// Settings of the HTTP backend.

@@ -3,6 +3,7 @@
 //! Invariant: no claim is read before the signature is verified. A token selects one of the
 //! configured keys and cannot supply its own (`jwk`, `jku` and `x5u` are ignored).
 
+mod authorization_server;
 mod claims;
 mod key;
 mod key_set;
@@ -16,6 +17,7 @@ use menzil_base::login::LoginRefused::{self, Credentials, Unproved};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
+pub use authorization_server::{AuthorizationServer, Grant, Tokens};
 use claims::Expectations;
 use key::{ALGORITHMS, Key};
 use key_set::KeySet;

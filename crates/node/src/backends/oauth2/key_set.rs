@@ -49,13 +49,7 @@ impl KeySet {
         let source = match (&own.jwks_uri, &own.issuer) {
             (Some(url), _) => Source::Keys(safe_url("oauth2.jwks_uri", url)?),
             _ if !own.signing_keys.is_empty() => return Ok(None),
-            (None, Some(issuer)) => {
-                let url = format!(
-                    "{}/.well-known/openid-configuration",
-                    issuer.trim_end_matches('/')
-                );
-                Source::Discovery(safe_url("oauth2.issuer", &url)?)
-            }
+            (None, Some(issuer)) => Source::Discovery(discovery_url(issuer)?),
             (None, None) => {
                 return Err("[oauth2] has no keys: set issuer, jwks_uri or signing_keys".into());
             }
@@ -141,8 +135,14 @@ impl KeySet {
     }
 }
 
-/// Who could change the keys on their way could log in as anybody.
-fn safe_url(setting: &str, text: &str) -> Result<Uri, String> {
+pub(super) fn discovery_url(issuer: &str) -> Result<Uri, String> {
+    let issuer = issuer.trim_end_matches('/');
+    let url = format!("{issuer}/.well-known/openid-configuration");
+    safe_url("oauth2.issuer", &url)
+}
+
+/// Requires TLS: anyone who could alter keys or read tokens in transit could log in.
+pub(super) fn safe_url(setting: &str, text: &str) -> Result<Uri, String> {
     let url = http_client::url(setting, text)?;
     let host = http_client::host(&url);
     if http_client::is_https(&url) || host == "localhost" || host.parse().is_ok_and(is_loopback) {

@@ -1,0 +1,96 @@
+//! Limits the processor time that live streams use, by lengthening their intervals.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+pub(super) const INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// 2 % of a core.
+const IDLE_PER_BUSY: u64 = 50;
+
+/// The watched requests of all streams.
+#[derive(Default)]
+pub(crate) struct Pace {
+    watches: AtomicU64,
+    /// The time that it takes to answer each of them once.
+    cost_us: AtomicU64,
+}
+
+/// One watched request's part, until it is dropped.
+pub(super) struct Share {
+    pace: Arc<Pace>,
+    cost_us: u64,
+}
+
+impl Pace {
+    pub(super) fn share(self: &Arc<Self>) -> Share {
+        self.watches.fetch_add(1, Relaxed);
+        Share {
+            pace: Arc::clone(self),
+            cost_us: 0,
+        }
+    }
+}
+
+impl Share {
+    pub(super) fn record(&mut self, cost: Duration) {
+        let cost_us = u64::from(u32::try_from(cost.as_micros()).unwrap_or(u32::MAX));
+        let before = std::mem::replace(&mut self.cost_us, cost_us);
+        (self.pace.cost_us).fetch_add(cost_us.wrapping_sub(before), Relaxed);
+    }
+
+    /// Requests of more than average cost share one interval. Cheaper ones repeat sooner, so that an
+    /// expensive request does not stall everybody; that can at most double the time used.
+    pub(super) fn interval(&self) -> Duration {
+        let as_if_all = self.cost_us * self.pace.watches.load(Relaxed);
+        let round_us = as_if_all.min(self.pace.cost_us.load(Relaxed));
+        Duration::from_micros(round_us * IDLE_PER_BUSY).max(INTERVAL_MIN)
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.record(Duration::ZERO);
+        self.pace.watches.fetch_sub(1, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shares(pace: &Arc<Pace>, costs_us: &[u64]) -> Vec<Share> {
+        let share = |cost_us: &u64| {
+            let mut share = pace.share();
+            share.record(Duration::from_micros(*cost_us));
+            share
+        };
+        costs_us.iter().map(share).collect()
+    }
+
+    #[test]
+    fn any_mix_of_requests_stays_under_4_percent_of_a_core() {
+        for costs_us in [
+            &[100; 500][..],
+            &[30_000; 10],
+            &[2_000_000, 900_000, 5_000, 1],
+        ] {
+            let shares = shares(&Arc::default(), costs_us);
+            let used = shares.iter().map(|share| {
+                Duration::from_micros(share.cost_us).div_duration_f64(share.interval())
+            });
+            assert!((0.019..=0.04).contains(&used.sum::<f64>()), "{costs_us:?}");
+        }
+    }
+
+    #[test]
+    fn an_expensive_request_delays_only_similar_ones_and_only_while_it_is_watched() {
+        let pace = Arc::default();
+        let (cheap, medium) = (shares(&pace, &[200]), shares(&pace, &[15_000]));
+        let expensive = shares(&pace, &[1_000_000]);
+        assert_eq!(cheap[0].interval(), INTERVAL_MIN);
+        assert!(medium[0].interval() > INTERVAL_MIN);
+        drop(expensive);
+        assert_eq!(medium[0].interval(), INTERVAL_MIN);
+    }
+}
