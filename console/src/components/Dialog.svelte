@@ -1,0 +1,45 @@
+<!-- @component A modal dialog that is open for as long as it is rendered. Without `onclose` it cannot be dismissed. -->
+<script lang="ts">
+  import type { Snippet } from 'svelte';
+  import { visible } from '../lib/format';
+
+  let { title, onclose, children }: { title: string; onclose?: () => void; children: Snippet } = $props();
+
+  const id = $props.id();
+
+  function modal(dialog: HTMLDialogElement): () => void {
+    const opener = document.activeElement;
+    dialog.showModal();
+    dialog.querySelector<HTMLElement>('input, textarea')?.focus();
+    return () => queueMicrotask(() => opener instanceof HTMLElement && opener.focus());
+  }
+</script>
+
+<dialog
+  aria-labelledby={id}
+  {@attach modal}
+  onclose={(event) => (onclose ? onclose() : event.currentTarget.showModal())}
+>
+  <div class="stack">
+    <header>
+      <h2 {id}>{visible(title)}</h2>
+      {#if onclose}<button class="quiet small" type="button" aria-label="Close dialog" onclick={onclose}>✕</button>{/if}
+    </header>
+    {@render children()}
+  </div>
+</dialog>
+
+<style>
+  header {
+    display: flex;
+    align-items: start;
+    justify-content: space-between;
+    gap: 8px;
+  }
+
+  h2 {
+    font-size: 16px;
+    line-height: 24px;
+    overflow-wrap: anywhere;
+  }
+</style>

@@ -1,0 +1,43 @@
+<!-- @component A form that shows the error of `onsubmit` and keeps what was typed. -->
+<script lang="ts">
+  import type { Snippet } from 'svelte';
+  import { messageOf } from '../api/http';
+  import { visible } from '../lib/format';
+
+  interface Props {
+    /** The submit button's label. */
+    action: string;
+    onsubmit: () => Promise<unknown>;
+    oncancel?: () => void;
+    danger?: boolean;
+    disabled?: boolean;
+    children?: Snippet;
+  }
+
+  let { action, onsubmit, oncancel, danger = false, disabled = false, children }: Props = $props();
+
+  let error = $state('');
+  let isBusy = $state(false);
+
+  async function submit(event: SubmitEvent): Promise<void> {
+    event.preventDefault();
+    if (isBusy) return;
+    [isBusy, error] = [true, ''];
+    try {
+      await onsubmit();
+    } catch (failure) {
+      error = messageOf(failure);
+    } finally {
+      isBusy = false;
+    }
+  }
+</script>
+
+<form class="stack" onsubmit={submit} aria-busy={isBusy}>
+  {@render children?.()}
+  {#if error}<p class="notice lost" role="alert">{visible(error, true)}</p>{/if}
+  <div class="row">
+    <button class={['primary', { danger }]} {disabled} aria-disabled={isBusy}>{action}{isBusy ? '…' : ''}</button>
+    {#if oncancel}<button type="button" onclick={oncancel}>Cancel</button>{/if}
+  </div>
+</form>

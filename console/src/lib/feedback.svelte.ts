@@ -1,0 +1,46 @@
+// Confirmation dialogs and short notices. `Feedback.svelte` shows them.
+
+import { messageOf } from '../api/http';
+
+export interface Confirmation {
+  title: string;
+  /** What will be destroyed, with numbers. */
+  text: string;
+  /** The button's label, such as "Purge 12 messages". */
+  action: string;
+  /** Text that the user must type first. */
+  mustType?: string;
+  /** The change. If it throws, the dialog shows the error and stays open. */
+  run: () => Promise<unknown>;
+}
+
+export const feedback = $state<{ confirmation?: Confirmation; toast?: { text: string; tone: 'ok' | 'error' } }>({});
+
+export function confirm(confirmation: Confirmation): void {
+  feedback.confirmation = confirmation;
+}
+
+/** Destroying more than 1,000 messages requires typing the object's name, if a keyboard can. */
+export function nameToType(name: string, messages: number): string | undefined {
+  if (messages <= 1000) return undefined;
+  return /^[ -~]{1,60}$/.test(name) ? name : 'delete';
+}
+
+let timer: number | undefined;
+
+/** An error stays until it is dismissed. */
+export function toast(text: string, tone: 'ok' | 'error' = 'ok'): void {
+  feedback.toast = { text, tone };
+  clearTimeout(timer);
+  if (tone === 'ok') timer = setTimeout(() => (feedback.toast = undefined), 6000);
+}
+
+/** Runs a button's action and reports the outcome. */
+export async function attempt(action: () => Promise<unknown>, success?: string): Promise<void> {
+  try {
+    await action();
+    if (success) toast(success);
+  } catch (error) {
+    toast(messageOf(error), 'error');
+  }
+}

@@ -1,0 +1,1 @@
+<h1>Not built yet</h1>

@@ -1,0 +1,1 @@
+<p>Not built yet</p>

@@ -1,0 +1,99 @@
+<!-- @component The findings of `menzil doctor`, each with its fix and links to where it is made. -->
+<script lang="ts">
+  import { session, type Schema } from '../../api';
+  import { plural, visible } from '../../lib/format';
+  import { href, to } from '../../lib/route.svelte';
+
+  type Finding = Schema['Finding'];
+
+  let { findings }: { findings: Finding[] } = $props();
+
+  const SHOWN = 3;
+  let showsAll = $state(false);
+  const serious = $derived(findings.filter(({ severity }) => severity === 'serious').length);
+
+  function links({ object_type, object, routing_key, connection, ...finding }: Finding): [string, string][] {
+    const vhost = finding.vhost ?? '';
+    const all: [string, string][] = [];
+    if (object_type === 'exchange' && typeof routing_key === 'string') {
+      all.push(
+        ['Inspect and capture', to.unroutable(vhost, object)],
+        ['Explain', to.explain(vhost, object, routing_key)],
+      );
+    } else if (object_type === 'exchange') all.push(['Open exchange', to.exchange(vhost, object)]);
+    else if (object_type === 'queue') all.push(['Open queue', to.queue(vhost, object)]);
+    else if (object_type === 'mqtt_session') all.push(['Open session', to.mqttSession(vhost, object)]);
+    else if (object_type === 'node' && session.has('monitoring')) all.push(['Open node', href(['node'])]);
+    const client = connection ?? (object_type === 'connection' ? object : undefined);
+    if (client && session.has('monitoring')) all.push(['Open connection', to.connection(client)]);
+    return all;
+  }
+</script>
+
+<p class="unseen" role="status">{serious ? plural(serious, 'serious finding') : ''}</p>
+{#if findings.length}
+  <section aria-label="Findings">
+    {#each showsAll ? findings : findings.slice(0, SHOWN) as finding, at (`${at} ${finding.kind}`)}
+      <article class={finding.severity === 'serious' ? 'lost' : 'warn'}>
+        <span class="badge">{finding.severity === 'serious' ? 'Serious' : 'Warning'}</span>
+        <div class="text">
+          <p>{visible(finding.text)}</p>
+          <p class="muted">{visible(finding.fix)}</p>
+        </div>
+        <div class="row">
+          {#each links(finding) as [label, address] (label)}<a class="button small" href={address}>{label}</a>{/each}
+        </div>
+      </article>
+    {/each}
+    {#if findings.length > SHOWN}
+      <button class="quiet" aria-expanded={showsAll} onclick={() => (showsAll = !showsAll)}>
+        {showsAll ? 'Show fewer findings' : `Show ${plural(findings.length - SHOWN, 'more finding')}`}
+      </button>
+    {/if}
+  </section>
+{:else}
+  <p class="notice ok"><b class="ok">✓</b>&ensp;No problems found.</p>
+{/if}
+
+<style>
+  section {
+    display: grid;
+    overflow: hidden;
+    border: 1px solid var(--line);
+    border-radius: 8px;
+    background: var(--surface);
+  }
+
+  article {
+    display: flex;
+    flex-wrap: wrap;
+    align-items: start;
+    gap: 6px 12px;
+    padding: 12px 16px;
+    box-shadow: inset 3px 0 var(--tone);
+  }
+
+  section > * + :is(article, button.quiet) {
+    border-top: 1px solid var(--line);
+    border-radius: 0;
+  }
+
+  .badge {
+    width: 68px;
+    margin-top: 1px;
+    text-align: center;
+  }
+
+  .text {
+    flex: 1 1 320px;
+    min-width: 0;
+    color: var(--text);
+    overflow-wrap: anywhere;
+  }
+
+  .muted {
+    margin-top: 2px;
+    font-size: 13px;
+    line-height: 18px;
+  }
+</style>

@@ -1,0 +1,118 @@
+<script lang="ts">
+  import { live, session, type Live, type Schema } from '../../api';
+  import Chart from '../../components/Chart.svelte';
+  import Figures from '../../components/Figures.svelte';
+  import Loaded from '../../components/Loaded.svelte';
+  import Page from '../../components/Page.svelte';
+  import RangePicker from '../../components/RangePicker.svelte';
+  import { bytes, count, duration, growth, rate, visible } from '../../lib/format';
+  import { samples } from '../../lib/history';
+  import { href, route } from '../../lib/route.svelte';
+  import Findings from './Findings.svelte';
+  import FirstRun from './FirstRun.svelte';
+  import TopQueues from './TopQueues.svelte';
+
+  let { diagnosis }: { diagnosis: Live<Schema['Diagnosis']> } = $props();
+
+  const overview = live('/api/overview', () => ({ vhost: route.vhost, ...samples('lengths', 'msg_rates') }));
+  const nodes = live('/api/nodes', () => (session.has('monitoring') ? {} : undefined));
+  const top = (sort: string) =>
+    live('/api/queues/{vhost}', () => ({
+      vhost: route.vhost,
+      sort,
+      sort_reverse: true,
+      page: 1,
+      page_size: 5,
+      columns: 'name,vhost,messages,messages_details,consumers',
+    }));
+  const [growing, longest] = [top('messages_details.rate'), top('messages')];
+  const node = $derived(Array.isArray(nodes.data) ? nodes.data[0] : undefined);
+</script>
+
+<Page title="Overview">
+  {#snippet badges()}
+    {#if overview.data}
+      <span class="muted">
+        {visible(overview.data.cluster_name)} · version {overview.data.product_version}
+        {#if node}· up {duration(node.uptime)}{/if}
+      </span>
+    {/if}
+  {/snippet}
+  {#snippet actions()}<RangePicker />{/snippet}
+
+  <Loaded of={diagnosis} what="virtual host">
+    {#snippet children({ findings })}<Findings {findings} />{/snippet}
+  </Loaded>
+  <Loaded of={overview} what="virtual host">
+    {#snippet children({ message_stats: stats, queue_totals: totals, object_totals: objects, listeners, rates_mode })}
+      {const dropped = $derived(stats.drop_unroutable_details?.rate)}
+      {const change = $derived(totals.messages_details?.rate)}
+      {const isUnused = $derived(!objects.queues && !objects.connections)}
+      {#if isUnused}<FirstRun listeners={listeners ?? []} />{/if}
+      <Figures
+        figures={[
+          { label: 'Publish', value: rate(stats.publish_details?.rate), href: href(['exchanges']) },
+          {
+            label: 'Deliver',
+            value: rate(stats.deliver_get_details?.rate),
+
+            href: href(['consumers']),
+          },
+          { label: 'Unroutable (drop)', value: rate(dropped), tone: !!dropped && 'lost', href: href(['unroutable']) },
+          { label: 'Queued', value: count(totals.messages), note: !!change && growth(change), href: href(['queues']) },
+          { label: 'Connections', value: count(objects.connections), href: href(['connections']) },
+          ...(node
+            ? [
+                { label: 'Memory', value: bytes(node.mem_used), tone: node.mem_alarm && 'lost', href: href(['node']) },
+                {
+                  label: 'Free disk space',
+                  value: bytes(node.disk_free),
+                  tone: node.disk_free_alarm && 'lost',
+                  href: href(['node']),
+                },
+              ]
+            : []),
+        ]}
+      />
+      {#if rates_mode === 'none'}
+        <p class="notice">Rates and charts are off, because history_bytes_max is 0.</p>
+      {:else if !isUnused}
+        <div class="columns">
+          <Chart
+            title="Message rates"
+            perSecond
+            series={[
+              { label: 'Publish', color: 'in', of: stats.publish_details },
+              { label: 'Deliver', color: 'out', of: stats.deliver_get_details },
+              { label: 'Ack', color: 'ok', of: stats.ack_details },
+              { label: 'Unroutable', color: 'lost', of: stats.drop_unroutable_details },
+            ]}
+          />
+          <Chart
+            title="Queued messages"
+            series={[
+              { label: 'Ready', color: 'in', of: totals.messages_ready_details },
+              { label: 'Unacked', color: 'out', of: totals.messages_unacknowledged_details },
+            ]}
+          />
+        </div>
+      {/if}
+      {#if objects.queues}
+        <div class="columns">
+          <TopQueues
+            title="Fastest growing queues"
+            list={growing}
+            by={(queue) => queue.messages_details?.rate}
+            empty="No queue is growing."
+          />
+          <TopQueues
+            title="Longest queues"
+            list={longest}
+            by={(queue) => queue.messages}
+            empty="All queues are empty."
+          />
+        </div>
+      {/if}
+    {/snippet}
+  </Loaded>
+</Page>

@@ -1,0 +1,111 @@
+<script lang="ts">
+  import { api, live, rights, type Schema } from '../../api';
+  import Dialog from '../../components/Dialog.svelte';
+  import Figures from '../../components/Figures.svelte';
+  import Loaded from '../../components/Loaded.svelte';
+  import Page from '../../components/Page.svelte';
+  import Tabs from '../../components/Tabs.svelte';
+  import { attempt, confirm, nameToType, toast } from '../../lib/feedback.svelte';
+  import { bytes, count, duration, growth, plural, rate } from '../../lib/format';
+  import { samples } from '../../lib/history';
+  import { href, route } from '../../lib/route.svelte';
+  import QueueConsumers from '../clients/QueueConsumers.svelte';
+  import QueueBindings from '../exchanges/QueueBindings.svelte';
+  import Messages from '../messages/Messages.svelte';
+  import PublishForm from '../messages/PublishForm.svelte';
+  import Features from './Features.svelte';
+  import QueueOverview from './QueueOverview.svelte';
+
+  let { vhost, name }: { vhost: string; name: string } = $props();
+
+  const queue = live('/api/queues/{vhost}/{name}', () => ({
+    vhost,
+    name,
+    consumer_details: false,
+    ...samples('lengths', 'msg_rates'),
+  }));
+  const may = rights(() => ({ vhost, queue: name }));
+  const mayPublish = rights(() => ({ vhost, exchange: '' }));
+  let isPublishing = $state(false);
+
+  /** The question gives the numbers of this moment, even while updates are paused. */
+  const current = (): Promise<Schema['Queue']> => api.get('/api/queues/{vhost}/{name}', { vhost, name });
+
+  async function purge(): Promise<void> {
+    const { messages_ready: ready, message_bytes_ready } = await current();
+    confirm({
+      title: `Purge ${name}?`,
+      text: `This destroys ${plural(ready, 'ready message')} (${bytes(message_bytes_ready)}) and any that arrive before you confirm. Unacknowledged messages stay. It cannot be undone.`,
+      action: `Purge ${plural(ready, 'message')}`,
+      mustType: nameToType(name, ready),
+      run: () =>
+        api.delete('/api/queues/{vhost}/{name}/contents', { vhost, name }).then(() => toast(`Purged ${name}.`)),
+    });
+  }
+
+  async function remove(): Promise<void> {
+    const { messages, message_bytes, consumers } = await current();
+    confirm({
+      title: `Delete ${name}?`,
+      text: `This destroys the queue, its bindings and ${plural(messages, 'message')} (${bytes(message_bytes)}), and cancels ${plural(consumers, 'consumer')}. It cannot be undone.`,
+      action: 'Delete queue',
+      mustType: nameToType(name, messages),
+      run: async () => {
+        await api.delete('/api/queues/{vhost}/{name}', { vhost, name });
+        toast(`Deleted ${name}.`);
+        route.go(href(['queues']));
+      },
+    });
+  }
+
+  function trend({ messages, messages_details }: Schema['Queue']): string | undefined {
+    const change = messages_details?.rate ?? 0;
+    return change < 0 && messages ? `empty in ${duration((messages / -change) * 1000)}` : undefined;
+  }
+</script>
+
+<Page title={name} parent={{ title: 'Queues', href: href(['queues']) }}>
+  {#snippet badges()}{#if queue.data}<Features queue={queue.data} />{/if}{/snippet}
+  {#snippet actions()}
+    {#if queue.data && !queue.error}
+      {#if mayPublish.write}<button onclick={() => (isPublishing = true)}>Publish message</button>{/if}
+      {#if may.read}<button class="danger" onclick={() => attempt(purge)}>Purge</button>{/if}
+      {#if may.configure}<button class="danger" onclick={() => attempt(remove)}>Delete</button>{/if}
+    {/if}
+  {/snippet}
+  <Loaded of={queue} what="queue">
+    {#snippet children(queue)}
+      {const change = $derived(queue.messages_details?.rate ?? 0)}
+      <Figures
+        figures={[
+          { label: 'Ready', value: count(queue.messages_ready), note: bytes(queue.message_bytes_ready) },
+          { label: 'Unacked', value: count(queue.messages_unacknowledged) },
+          { label: 'Growth', value: growth(change), tone: change > 0 && 'warn', note: trend(queue) },
+          { label: 'Incoming', value: rate(queue.message_stats?.publish_details?.rate) },
+          { label: 'Deliver', value: rate(queue.message_stats?.deliver_get_details?.rate) },
+          { label: 'Consumers', value: count(queue.consumers) },
+        ]}
+      />
+      <Tabs
+        tabs={[
+          { id: 'overview', title: 'Overview' },
+          { id: 'messages', title: 'Messages', hidden: !may.read },
+          { id: 'consumers', title: 'Consumers', count: queue.consumers },
+          { id: 'bindings', title: 'Bindings' },
+        ]}
+      >
+        {#snippet children(tab)}
+          {#if tab === 'messages'}<Messages {vhost} {name} />
+          {:else if tab === 'consumers'}<QueueConsumers {vhost} {name} />
+          {:else if tab === 'bindings'}<QueueBindings {vhost} {name} />
+          {:else}<QueueOverview {queue} />{/if}
+        {/snippet}
+      </Tabs>
+    {/snippet}
+  </Loaded>
+</Page>
+{#if isPublishing}
+  <Dialog title="Publish a message to {name}" onclose={() => (isPublishing = false)}>
+    <PublishForm {vhost} exchange="" routingKey={name} />
+  </Dialog>
+{/if}
