@@ -16,6 +16,7 @@ mod body_memory;
 mod browser;
 mod caller;
 mod catalog;
+mod cause;
 mod change;
 mod channels;
 mod client_io;
@@ -23,6 +24,7 @@ mod connections;
 mod console;
 mod consumers;
 mod control;
+mod dead_letters;
 mod definitions;
 mod delays;
 mod docs;
@@ -37,6 +39,7 @@ mod list;
 mod live;
 mod login;
 mod maintenance;
+mod message_filter;
 mod messages;
 mod metrics;
 mod mqtt_retained;
@@ -44,6 +47,8 @@ mod mqtt_sessions;
 mod oauth2;
 mod overview;
 mod parameters;
+mod payload;
+mod peek;
 mod permissions;
 mod policies;
 mod previews;
@@ -54,8 +59,10 @@ mod queues;
 mod quota;
 mod rates;
 mod read_request;
+mod replay;
 mod reply;
 mod rights;
+mod scan;
 mod schemas;
 mod serve;
 mod sessions;
@@ -122,6 +129,9 @@ pub fn router(admin: &Admin) -> Router {
         stats::routes(),
         exchanges::routes(),
         messages::routes(),
+        peek::routes(),
+        dead_letters::routes(),
+        replay::routes(),
         mqtt_retained::routes(),
         mqtt_sessions::routes(),
         overview::routes(),

@@ -25,6 +25,7 @@ pub use api::{
     PublishRef, QueueBind, QueueDeclare, Refusal, Rejection, Reply, Request, Right, Sending,
     Subject, Wanted, credit_bytes,
 };
+pub use headers::LastDeath;
 pub use memory::{PAGED, Pager, Scratch};
 pub use mqtt::{
     Copy, CopyContent, EndReason, Filter, Options, OwnedCopy, SessionOpen, SessionOutput,
@@ -35,7 +36,7 @@ pub use policy::{
     Applied, Pattern, PoliciesView, PolicyMistake, PolicyOutcome, PolicyRequest, PolicyTrial,
     Reach as PolicyReach,
 };
-pub use queue::QueueCounters;
+pub use queue::{EntryState, QueueCounters};
 pub use shard::{
     CAPTURE_PREFIX, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
     UnroutableExchange, UnroutableFate, UnroutableKey, UnroutableSample,
@@ -48,6 +49,7 @@ pub use shard::{
     VirtualHostTerms,
 };
 pub use shard::{Discard, DiscardReason, DiscardSource, Permitted, SessionClient};
+pub use shard::{Holder, PeekedEntry, QueueHead, QueueSlice, ReplayTarget};
 pub use shard::{Notice, NoticeKind, RoutingCost};
 pub use statistics::{Consumed, Counters, Manners, Publishes, Traffic};
 pub use topology::{

@@ -5,6 +5,7 @@
 //! reveals. Unread outputs are bounded, deliveries by the connection's credit and confirms by
 //! [`UNCONFIRMED_MAX`]. A dropped client holds no message.
 
+mod dead_letters;
 mod replay;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,9 @@ use crate::access::{Guard, Identity, Subject};
 use crate::driver::Node;
 use crate::driver::shard_driver::{Batch, ShardDriver, Touched};
 use crate::users::Tag;
+
+pub use dead_letters::{DeadLetterReplay, DeadLettersReplayed, Resume};
+pub use replay::Replayed;
 
 /// Publishes whose confirm may be unread at one time.
 pub const UNCONFIRMED_MAX: u64 = 1024;

@@ -25,6 +25,7 @@ pub mod meters;
 pub mod monitor;
 pub mod null_log;
 pub mod pager;
+pub mod peek;
 pub mod sessions;
 pub mod slot;
 pub mod startup;

@@ -17,6 +17,10 @@ pub fn queues(shard: &ShardDriver) -> impl Iterator<Item = QueueView> {
     in_slices(shard, Shard::view_queues)
 }
 
+pub(crate) fn heads(shard: &ShardDriver) -> impl Iterator<Item = menzil_core::QueueHead> {
+    in_slices(shard, Shard::view_heads)
+}
+
 pub fn exchanges(shard: &ShardDriver) -> impl Iterator<Item = ExchangeView> {
     in_slices(shard, |shard, from| shard.topology().view_exchanges(from))
 }

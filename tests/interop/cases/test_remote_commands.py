@@ -159,6 +159,10 @@ def test_a_user_without_the_tag_is_refused(server, commands):
     server.api().put("policies/%2F/p", POLICY)
     flags = ["--url", url(server, "ada:s3cret")]
     listed = menzil(*commands.pop("policy list"), "--json", *flags)
+    assert "max-length" in menzil(*commands.pop("policy effective"), *flags)
+    assert "first" in menzil(*commands.pop("delays list"), *flags)
+    server.api().put("permissions/%2F/ada", {"configure": "^$", "write": "^$", "read": ".*"})
+    assert "write or configure permission" in menzil(*commands.pop("delays cancel"), *flags, code=1)
     for name, words in commands.items():
         reason = "not authorised" if name in ("policy set", "policy clear") else "Not administrator user"
         assert reason in menzil(*words, *flags, code=1), name

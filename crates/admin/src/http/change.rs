@@ -4,8 +4,10 @@
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use menzil_amqp::Code;
-use menzil_core::Request;
+use menzil_base::login::LoginRefused;
+use menzil_core::{Request, Subject};
 use menzil_model::{Escaped, text_of};
+use menzil_node::access::Ask;
 use menzil_node::changes::unknown_vhost;
 use menzil_node::client::{Client, Failure};
 use menzil_node::driver::shard_driver::ShardDriver;
@@ -43,6 +45,16 @@ impl FromRequestParts<Admin> for Change {
 }
 
 impl Change {
+    /// Whether the caller has a permission in the virtual host.
+    pub(super) async fn may(&self, subject: Subject<'_>) -> Result<bool, ApiError> {
+        let ask = Ask {
+            subject,
+            ..Ask::virtual_host(self.shard.name.as_bytes())
+        };
+        let answer = self.caller.identity.may(ask).await;
+        Ok(answer.ok_or(LoginRefused::Unreachable)?)
+    }
+
     /// Makes one request, and answers 204.
     pub(super) async fn ask(self, request: Request) -> Reply {
         let work = |mut client: Client| async move { client.ask(request).await };

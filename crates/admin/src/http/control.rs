@@ -142,9 +142,11 @@ fn answer(
         }
         "delays" => read(body).and_then(|of: ListOf| {
             delays::page(node, &of.vhost, of.exchange.as_deref(), of.after, of.limit)
+                .map(|page| json!(page))
         }),
         "cancel-delays" => read(body)
-            .and_then(|of: CancelOf| delays::cancel_all(node, &of.vhost, &of.exchange, &of.ids)),
+            .and_then(|of: CancelOf| delays::cancel_all(node, &of.vhost, &of.exchange, &of.ids))
+            .map(|done| json!(done)),
         _ => Err(ApiError::bad_request(format_args!(
             "ask for stats, queue, explain, policies, set-policy, clear-policy, effective, import, \
              delays or cancel-delays, not {operation:?}"

@@ -4,13 +4,17 @@
 //! the journal afterwards. A message that becomes due in between is listed without its key.
 
 use menzil_base::log::{self, timestamp};
-use menzil_core::Delay;
+use menzil_core::{Delay, DelaySummary, Right, Subject};
 use menzil_model::fact::read_routing_key;
-use menzil_model::{Name, Sequence, text_of};
+use menzil_model::{Name, Sequence};
 use menzil_node::driver::shard_driver::{ShardDriver, Touched};
+use menzil_node::users::Tag;
+use serde::Serialize;
 
-use super::change::{existing_shard, missing};
+use super::change::{Change, existing_shard, missing};
+use super::list::{Lazy, Listing};
 use super::prelude::*;
+use super::read_request::{ReadRequest, text};
 
 /// Messages per page. Messages that share an ID in several exchanges may exceed it.
 const LISTED_MAX: usize = 1000;
@@ -21,6 +25,8 @@ const CANCELLED_AT_ONCE: usize = 100;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
+        .routes(routes!(list_exchanges))
+        .routes(routes!(list_exchanges_in))
         .routes(routes!(list))
         .routes(routes!(cancel))
 }
@@ -33,47 +39,161 @@ struct Cancellation {
     ids: Vec<Value>,
 }
 
-/// Delayed messages, in the order they are due.
+/// An exchange that delays messages.
+#[derive(Serialize, ToSchema)]
+struct DelayedExchange {
+    vhost: String,
+    name: String,
+    waiting: u64,
+    waiting_bytes: u64,
+    /// Messages that are due and wait for a full queue.
+    refused: u64,
+    /// When its first message is due.
+    next_due_at: Option<String>,
+}
+
+/// Delayed messages, and the totals of the exchanges that they are listed from.
+#[derive(Serialize, ToSchema)]
+pub(super) struct DelayPage {
+    delays: Vec<DelayedMessage>,
+    /// The `after` of the next page; null on the last one.
+    next: Option<String>,
+    /// Messages that are due and wait for a full queue.
+    refused: u64,
+    waiting: u64,
+    waiting_bytes: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+struct DelayedMessage {
+    body_bytes: u64,
+    due_at: String,
+    due_in_ms: u64,
+    exchange: String,
+    /// A string, because it has more digits than a JSON number can hold.
+    id: String,
+    /// It is due and waits for a full queue.
+    refused: bool,
+    /// Null if the message is not in the journal.
+    routing_key: Option<String>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct CancelResult {
+    /// IDs of messages that were no longer waiting.
+    absent: Vec<String>,
+    cancelled: Vec<String>,
+}
+
+/// Lists the exchanges that delay messages, with the number that wait in each.
+#[utoipa::path(get, path = "/api/delayed-exchanges", tag = "messages",
+    responses((status = 200, body = Listing<DelayedExchange>)))]
+async fn list_exchanges(request: ReadRequest) -> Reply {
+    let work = |request: &ReadRequest| {
+        let due_at = |at| timestamp(request.node.clock.by_calendar(at));
+        let all = request.shards.iter().flat_map(|shard| {
+            shard.delays().into_iter().map(move |one| {
+                let exchange = DelayedExchange {
+                    vhost: text(&shard.name),
+                    name: text(&one.exchange),
+                    waiting: one.count,
+                    waiting_bytes: one.body_bytes,
+                    refused: one.refused,
+                    next_due_at: one.next_due_at.map(due_at),
+                };
+                Lazy(exchange.name.clone(), move || json!(exchange))
+            })
+        });
+        request.query.list(all.collect())
+    };
+    request.answer(move |request, _| work(request)).await
+}
+
+/// Lists the exchanges of a virtual host that delay messages.
+#[utoipa::path(get, path = "/api/delayed-exchanges/{vhost}", tag = "messages",
+    responses((status = 200, body = Listing<DelayedExchange>)))]
+async fn list_exchanges_in(request: ReadRequest) -> Reply {
+    list_exchanges(request).await
+}
+
+/// Lists delayed messages in the order they are due.
+///
+/// Users without the `administrator` tag see only the exchanges on which they have read permission.
 #[utoipa::path(get, path = "/api/delays/{vhost}", tag = "messages", params(
     ("exchange" = Option<String>, Query, description = "List only this exchange"),
     ("limit" = Option<u64>, Query, description = "Page size; 1000 by default and at most"),
     ("after" = Option<String>, Query, description = "The `next` of the previous page"),
-), responses(
-    (status = 200, description = "`delays`, `next`, and the totals `waiting`, `waiting_bytes` and `refused`"),
-))]
+), responses((status = 200, body = DelayPage)))]
 async fn list(
     State(node): State<Arc<Node>>,
-    _: Administrator,
+    caller: Caller,
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
+    let change = enter(node, caller, &vhost)?;
+    let name = query.all("exchange").next();
+    if let Some(name) = name {
+        check(&change, name, &[Right::Read]).await?;
+    }
     let (after, limit) = (query.number("after")?.unwrap_or(0), query.number("limit")?);
-    blocking(move || {
-        ok(&page(
-            &node,
-            &vhost,
-            query.all("exchange").next(),
-            after,
-            limit,
-        )?)
-    })
-    .await
+    let mut readable = Vec::new();
+    for one in exchanges_of(&change.shard, name)? {
+        if has_any(&change, one.exchange.as_bytes(), &[Right::Read]).await? {
+            readable.push(one);
+        }
+    }
+    let Change { node, shard, .. } = change;
+    blocking(move || ok(&page_of(&node, &shard, &readable, after, limit))).await
 }
 
 /// Cancels delayed messages, and responds once that is on disk.
-#[utoipa::path(post, path = "/api/delays/{vhost}/{exchange}/cancel", tag = "messages", request_body = Cancellation, responses(
-    (status = 200, description = "The IDs that were `cancelled`, and those that were `absent`"),
-))]
+///
+/// Needs the `administrator` tag, or write or configure permission on the exchange.
+#[utoipa::path(post, path = "/api/delays/{vhost}/{exchange}/cancel", tag = "messages", request_body = Cancellation,
+    responses((status = 200, body = CancelResult)))]
 async fn cancel(
     State(node): State<Arc<Node>>,
-    _: Administrator,
+    caller: Caller,
     Path((vhost, exchange)): Path<(String, String)>,
     Body(body): Body<Cancellation>,
 ) -> Reply {
+    let change = enter(node, caller, &vhost)?;
+    check(&change, &exchange, &[Right::Write, Right::Configure]).await?;
     let number = |id: &Value| id.as_u64().or_else(|| id.as_str()?.parse().ok());
     let ids: Option<Vec<u64>> = body.ids.iter().map(number).collect();
     let ids = ids.ok_or_else(|| ApiError::bad_request("ids: expected non-negative integers"))?;
-    blocking(move || ok(&cancel_all(&node, &vhost, &exchange, &ids)?)).await
+    blocking(move || ok(&cancel_all(&change.node, &vhost, &exchange, &ids)?)).await
+}
+
+/// As the extractor of [`Change`], but an unknown virtual host is named in the error.
+fn enter(node: Arc<Node>, caller: Caller, vhost: &str) -> Result<Change, ApiError> {
+    existing_shard(&node, vhost)?;
+    let shard = caller.shard(&node, vhost)?;
+    Ok(Change {
+        node,
+        caller,
+        shard,
+    })
+}
+
+async fn has_any(change: &Change, exchange: &[u8], rights: &[Right]) -> Result<bool, ApiError> {
+    let mut has = change.caller.has(Tag::Administrator);
+    for right in rights {
+        has = has || change.may(Subject::exchange(exchange, *right)).await?;
+    }
+    Ok(has)
+}
+
+/// 401 unless the caller has one of the permissions.
+async fn check(change: &Change, exchange: &str, rights: &[Right]) -> Result<(), ApiError> {
+    if has_any(change, exchange.as_bytes(), rights).await? {
+        return Ok(());
+    }
+    let names: Vec<_> = rights.iter().map(|right| right.name()).collect();
+    Err(ApiError::not_authorised(format_args!(
+        "this needs {} permission on exchange {exchange:?}",
+        names.join(" or ")
+    )))
 }
 
 struct Listed {
@@ -88,20 +208,36 @@ pub(super) fn page(
     exchange: Option<&str>,
     after: u64,
     limit: Option<u64>,
-) -> Result<Value, ApiError> {
+) -> Result<DelayPage, ApiError> {
     let shard = &existing_shard(node, vhost)?;
+    let exchanges = exchanges_of(shard, exchange)?;
+    Ok(page_of(node, shard, &exchanges, after, limit))
+}
+
+/// All exchanges that delay, or the one with that name.
+fn exchanges_of(shard: &ShardDriver, name: Option<&str>) -> Result<Vec<DelaySummary>, ApiError> {
     let mut exchanges = shard.delays();
-    if let Some(name) = exchange {
+    if let Some(name) = name {
         exchanges.retain(|one| one.exchange.as_bytes() == name.as_bytes());
         if exchanges.is_empty() {
-            return Err(no_exchange(name, vhost));
+            return Err(no_exchange(name, &text(&shard.name)));
         }
     }
+    Ok(exchanges)
+}
+
+fn page_of(
+    node: &Node,
+    shard: &ShardDriver,
+    exchanges: &[DelaySummary],
+    after: u64,
+    limit: Option<u64>,
+) -> DelayPage {
     let limit = limit.and_then(|limit| usize::try_from(limit).ok());
     let limit = limit.unwrap_or(LISTED_MAX).clamp(1, LISTED_MAX);
     let after = Sequence(after);
     let mut listed: Vec<Listed> = Vec::new();
-    for one in &exchanges {
+    for one in exchanges {
         // One more than are shown tells whether there are more.
         let delays = shard.list_delays(one.exchange.as_bytes(), after, limit + 1);
         let delays = delays.unwrap_or_default().into_iter();
@@ -120,13 +256,13 @@ pub(super) fn page(
     read_keys(node, shard, &mut listed);
     let now = node.clock.now_ms();
     let next = listed.last().filter(|_| has_more);
-    Ok(json!({
-        "waiting": exchanges.iter().map(|one| one.count).sum::<u64>(),
-        "refused": exchanges.iter().map(|one| one.refused).sum::<u64>(),
-        "waiting_bytes": exchanges.iter().map(|one| one.body_bytes).sum::<u64>(),
-        "next": next.map(|one| one.delay.id.0.to_string()),
-        "delays": listed.iter().map(|one| of_listed(node, one, now)).collect::<Vec<_>>(),
-    }))
+    DelayPage {
+        delays: listed.iter().map(|one| of_listed(node, one, now)).collect(),
+        next: next.map(|one| one.delay.id.0.to_string()),
+        refused: exchanges.iter().map(|one| one.refused).sum(),
+        waiting: exchanges.iter().map(|one| one.count).sum(),
+        waiting_bytes: exchanges.iter().map(|one| one.body_bytes).sum(),
+    }
 }
 
 /// How many of them make so many or some more: pages end where a number does.
@@ -137,18 +273,17 @@ fn whole_places(listed: &[Listed], count: usize) -> usize {
     listed.partition_point(|one| one.delay.id <= last.delay.id)
 }
 
-fn of_listed(node: &Node, one: &Listed, now: u64) -> Value {
+fn of_listed(node: &Node, one: &Listed, now: u64) -> DelayedMessage {
     let delay = &one.delay;
-    json!({
-        // As text: it has more digits than the numbers of many programs.
-        "id": delay.id.0.to_string(),
-        "exchange": text_of(one.exchange.as_bytes()),
-        "routing_key": one.routing_key.as_ref().map(|key| text_of(key.as_bytes())),
-        "due_at": timestamp(node.clock.by_calendar(delay.due_at)),
-        "due_in_ms": delay.due_at.saturating_sub(now),
-        "body_bytes": delay.body_bytes,
-        "refused": delay.refused,
-    })
+    DelayedMessage {
+        body_bytes: delay.body_bytes,
+        due_at: timestamp(node.clock.by_calendar(delay.due_at)),
+        due_in_ms: delay.due_at.saturating_sub(now),
+        exchange: text(&one.exchange),
+        id: delay.id.0.to_string(),
+        refused: delay.refused,
+        routing_key: one.routing_key.as_ref().map(text),
+    }
 }
 
 fn read_keys(node: &Node, shard: &ShardDriver, listed: &mut [Listed]) {
@@ -177,7 +312,7 @@ pub(super) fn cancel_all(
     vhost: &str,
     name: &str,
     ids: &[u64],
-) -> Result<Value, ApiError> {
+) -> Result<CancelResult, ApiError> {
     let shard = &existing_shard(node, vhost)?;
     if ids.len() > CANCELLED_MAX {
         return Err(ApiError::bad_request(format_args!(
@@ -211,7 +346,7 @@ pub(super) fn cancel_all(
             ],
         );
     }
-    Ok(json!({ "cancelled": cancelled, "absent": absent }))
+    Ok(CancelResult { absent, cancelled })
 }
 
 fn no_exchange(name: &str, vhost: &str) -> ApiError {

@@ -1,13 +1,16 @@
-//! Publishes, gets and replays messages.
+//! Publishes and gets messages.
 
 use base64ct::{Base64, Encoding as _};
 use bytes::Bytes;
 use menzil_core::{Output, Publish};
-use menzil_model::text_of;
 use menzil_node::client::{Client, Got, Settle};
+use serde::Serialize;
 
 use super::change::{Change, missing};
 use super::fields::{Count, Rest, Short};
+use super::payload::{
+    Encoding, Format, MESSAGES_BYTES_MAX, MESSAGES_MAX, PayloadEncoding, QueueMessage,
+};
 use super::prelude::*;
 use super::{body, exchanges, properties, queues};
 
@@ -15,7 +18,6 @@ pub(super) fn routes() -> Routes {
     Routes::default()
         .routes(routes!(publish))
         .routes(routes!(get))
-        .routes(routes!(replay))
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -25,7 +27,7 @@ struct NewMessage {
     payload_encoding: PayloadEncoding,
     /// AMQP message properties, such as `delivery_mode` (2 is persistent) and `headers`.
     #[serde(default)]
-    #[schema(value_type = Object)]
+    #[schema(value_type = HashMap<String, Value>)]
     properties: properties::Given,
     /// Ignored; use `properties`.
     #[serde(default, rename = "delivery_mode")]
@@ -43,18 +45,17 @@ struct NewMessage {
     _rest: Rest,
 }
 
-#[derive(Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-enum PayloadEncoding {
-    String,
-    Base64,
+#[derive(Serialize, ToSchema)]
+struct PublishResult {
+    /// Whether the message reached a queue.
+    routed: bool,
 }
 
 /// Publishes a message.
 ///
 /// Like a publisher confirm, the response to a persistent message is sent once it is on disk.
 #[utoipa::path(post, path = "/api/exchanges/{vhost}/{name}/publish", tag = "messages", request_body = NewMessage, responses(
-    (status = 200, description = "`routed` is true if the message reached a queue"),
+    (status = 200, body = PublishResult),
     (status = 503, description = "An alarm blocks publishers, or the node is drained"),
 ))]
 async fn publish(
@@ -72,14 +73,14 @@ async fn publish(
     };
     // A return precedes the confirm of a message that was not routed.
     let Output::Confirm { accepted, .. } = change.carry_out(work).await? else {
-        return ok(&json!({ "routed": false }));
+        return ok(&PublishResult { routed: false });
     };
     if !accepted {
         return Err(ApiError::bad_request(
             "Unable to publish message. Check queue limits.",
         ));
     }
-    ok(&json!({ "routed": true }))
+    ok(&PublishResult { routed: true })
 }
 
 fn publish_of(node: &Node, exchange: &Short, message: NewMessage) -> Result<Publish, ApiError> {
@@ -138,19 +139,12 @@ enum AckMode {
     RejectRequeueFalse,
 }
 
-#[derive(Default, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-enum Encoding {
-    #[default]
-    Auto,
-    Base64,
-}
-
 /// Gets messages from the head of a queue.
 ///
 /// Messages that are not requeued are removed before the response is sent, and are lost if it does
-/// not arrive. Use this for inspection, not for consuming.
-#[utoipa::path(post, path = "/api/queues/{vhost}/{name}/get", tag = "messages", request_body = Wanted)]
+/// not arrive. To look at messages, use `GET …/messages`.
+#[utoipa::path(post, path = "/api/queues/{vhost}/{name}/get", tag = "messages", request_body = Wanted,
+    responses((status = 200, body = Vec<QueueMessage>)))]
 async fn get(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
@@ -175,60 +169,23 @@ async fn get(
     };
     let (messages, wanted) = change.carry_out(work).await?;
     blocking(move || {
-        let shown: Vec<_> = messages.iter().map(|got| json(got, &wanted)).collect();
-        ok(&shown)
+        let all: Vec<_> = messages.iter().map(|got| shown(got, &wanted)).collect();
+        ok(&all)
     })
     .await
 }
 
-fn json(got: &Got, wanted: &Wanted) -> Value {
-    let message = &got.message;
-    let mut body = message.body_parts().collect::<Vec<_>>().concat();
-    if let Some(Count(shown)) = wanted.truncate {
-        body.truncate(usize::try_from(shown).unwrap_or(usize::MAX));
-    }
-    let (payload, encoding) = match (&wanted.encoding, std::str::from_utf8(&body)) {
-        (Encoding::Auto, Ok(text)) => (text.to_owned(), "string"),
-        _ => (Base64::encode_string(&body), "base64"),
+fn shown(got: &Got, wanted: &Wanted) -> QueueMessage {
+    let format = Format {
+        encoding: wanted.encoding,
+        truncate: wanted.truncate.map(|bytes| bytes.0),
     };
-    json!({
-        "exchange": text_of(message.exchange()),
-        "routing_key": text_of(message.routing_key()),
-        "redelivered": got.redelivered,
-        "message_count": got.message_count,
-        "properties": properties::json(got.properties.as_deref().unwrap_or_else(|| message.properties())),
-        "payload": payload,
-        "payload_bytes": message.body_bytes(),
-        "payload_encoding": encoding,
-    })
+    QueueMessage {
+        message_count: got.message_count.into(),
+        redelivered: got.redelivered,
+        ..QueueMessage::of(&got.message, got.properties.as_deref(), format)
+    }
 }
 
-#[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-struct Replay {
-    /// Number of messages to process, from the head of the queue. Default: all ready messages.
-    count: Option<u64>,
-}
-
-/// Routes messages captured by an alternate exchange through their original exchange again.
-///
-/// Each message moves in one journal record, so a crash cannot lose or duplicate it. A message that
-/// is still unroutable, or whose target queue is full, keeps its position.
-#[utoipa::path(post, path = "/api/queues/{vhost}/{name}/replay", tag = "messages", request_body = Replay, responses(
-    (status = 200, description = "The counts `replayed`, `unroutable`, `refused`, `denied` and `remaining`"),
-))]
-async fn replay(
-    change: Change,
-    Path((_, name)): Path<(String, Short)>,
-    Body(asked): Body<Replay>,
-) -> Reply {
-    let ready = queues::find(&change.shard, &name)?.ready;
-    let count = asked.count.map_or(ready, |count| count.min(ready));
-    let work = move |mut client: Client| async move { client.replay(&name.name(), count).await };
-    ok(&change.carry_out(work).await?)
-}
-
-const MESSAGES_MAX: u64 = 10_000;
-const MESSAGES_BYTES_MAX: usize = 20 << 20;
 /// Around the properties (AMQP 0-9-1 §4.2.6.1).
 const HEADER_FRAME_BYTES: u64 = 20;

@@ -84,7 +84,7 @@ const DEATHS_BYTES_MAX: usize = 64 << 10;
 
 /// Bytes of flags and properties that fit into a content header of the usual frame size, 128 KiB
 /// with 20 bytes around them. What does not fit can be sent to nobody.
-const PROPERTIES_BYTES_MAX: usize = (128 << 10) - 20;
+pub(super) const PROPERTIES_BYTES_MAX: usize = (128 << 10) - 20;
 
 /// Flags of notes.
 const HISTORY: u8 = 1;
@@ -223,7 +223,7 @@ fn keys_of<'a>(properties: &Properties<'a>, header: &[u8]) -> SmallVec<[&'a [u8]
     items.filter_map(text).collect()
 }
 
-fn text(value: Value<'_>) -> Option<&[u8]> {
+pub(super) fn text(value: Value<'_>) -> Option<&[u8]> {
     let Value::LongString(text) = value else {
         return None;
     };
@@ -307,7 +307,9 @@ fn has_first_death(properties: &Properties<'_>) -> bool {
 }
 
 /// The history of a message, the last death first.
-fn history<'a>(properties: &Properties<'a>) -> impl Iterator<Item = Fields<'a>> + Clone + use<'a> {
+pub(super) fn history<'a>(
+    properties: &Properties<'a>,
+) -> impl Iterator<Item = Fields<'a>> + Clone + use<'a> {
     let found = properties.header_fields().find(|(name, _)| *name == DEATHS);
     let items = found.and_then(|(_, value)| {
         let Value::Array(items) = value else {
@@ -323,7 +325,7 @@ fn history<'a>(properties: &Properties<'a>) -> impl Iterator<Item = Fields<'a>> 
     })
 }
 
-fn text_of<'a>(mut fields: Fields<'a>, name: &[u8]) -> Option<&'a [u8]> {
+pub(super) fn text_of<'a>(mut fields: Fields<'a>, name: &[u8]) -> Option<&'a [u8]> {
     let (_, value) = fields.find(|(field, _)| *field == name)?;
     text(value)
 }

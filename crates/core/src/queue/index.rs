@@ -25,6 +25,7 @@ mod removal;
 mod returned;
 mod scan;
 mod size;
+mod slice;
 #[cfg(test)]
 mod tests;
 
@@ -45,6 +46,8 @@ pub(crate) use dying::Remains;
 pub(crate) use fetch::{Body, RunMax};
 pub(crate) use removal::Gone;
 pub(crate) use scan::Scanned;
+pub use slice::EntryState;
+pub(crate) use slice::Slice;
 
 /// How far ahead of the head a page is announced.
 const PAGES_AHEAD: usize = 3;
@@ -91,7 +94,7 @@ pub(crate) struct Index {
 }
 
 /// Entries that may have been delivered before a crash.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Recovered {
     /// None is from here on.
     below: u64,

@@ -182,6 +182,16 @@ impl Unsettled {
         slots.chain(self.late.values_mut()).rev()
     }
 
+    /// The entries from a position on, as two lists that are each in order.
+    pub(crate) fn starting_at(
+        &self,
+        first: Sequence,
+    ) -> (impl Iterator<Item = &Held>, impl Iterator<Item = &Held>) {
+        let slots = self.slots.range(self.place(first)..);
+        let late = self.late.range(first..).map(|(_, held)| held);
+        (slots.filter_map(|(_, held)| held.as_ref()), late)
+    }
+
     /// In no order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Held> {
         let slots = self.slots.iter().filter_map(|(_, held)| held.as_ref());

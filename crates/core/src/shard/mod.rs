@@ -26,6 +26,7 @@ mod groups;
 mod limit;
 mod outline;
 mod pass;
+mod peek;
 mod permit;
 mod policy;
 mod publish;
@@ -68,7 +69,8 @@ pub use define::{Definition, Definitions};
 pub use delays::{Delay, DelaySummary, Stray};
 pub use effective::{Effective, Setting, SettingOrigin, SettingValue};
 pub use outline::Outline;
-pub use reroute::Stays;
+pub use peek::{Holder, PeekedEntry, QueueHead, QueueSlice};
+pub use reroute::{ReplayTarget, Stays};
 pub use session::{
     Census, RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionSummary,
     SharedStrategy,

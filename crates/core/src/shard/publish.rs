@@ -400,7 +400,7 @@ impl Shard {
     }
 
     /// Whether one more entry would be over a limit and nobody takes it at once.
-    fn is_full(&self, id: QueueId, pending: &Pending, message: &Message) -> bool {
+    pub(super) fn is_full(&self, id: QueueId, pending: &Pending, message: &Message) -> bool {
         let Some(queue) = self.queues.get(&id) else {
             return false;
         };

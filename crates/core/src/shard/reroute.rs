@@ -1,13 +1,13 @@
-//! Routing a message that a queue has once more.
+//! Moves a queued message back to its exchange, or a dead letter back to its queue.
 //!
-//! What an alternate exchange captured still names the exchange that it was published to. Sending
-//! it through that again is a move as that of a dead letter (ADR 0011): one record, so that after
+//! A message that an alternate exchange captured still names the exchange that it was published
+//! to, and a dead letter has its origin in `x-death`. Each move is one record (ADR 0011), so after
 //! a crash the message is either where it was or where it went.
 
 use std::sync::Arc;
 
 use menzil_model::fact::Why;
-use menzil_model::{DeliveryTag, ExchangeId, Fact, Message, Properties};
+use menzil_model::{DeliveryTag, ExchangeId, Fact, Message, Name, Properties, QueueId, Sequence};
 
 use super::Shard;
 use super::publish::Pending;
@@ -16,6 +16,7 @@ use crate::api::{ChannelKey, Context, Effects, Log};
 use crate::arguments::parse_expiration;
 use crate::delivery::{Delivery, HeldPublish, ranges_of};
 use crate::headers::Notes;
+use crate::queue::Item;
 use crate::topology::{RoutingKeys, Targets, TrieScratch};
 
 /// Why a message stays where it is.
@@ -25,6 +26,15 @@ pub enum Stays {
     Unroutable,
     /// One of the queues that it would go to is full, or the disk is.
     Refused,
+}
+
+/// Where a dead letter is replayed to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplayTarget {
+    /// Only the queue that dead-lettered it.
+    Queue,
+    /// All queues that its original exchange routes it to now.
+    Exchange,
 }
 
 impl Shard {
@@ -53,6 +63,37 @@ impl Shard {
         moved
     }
 
+    /// Replaces a ready entry by `message` in the queue `origin`, or in the queues that its exchange
+    /// routes it to. `None` if the entry is not ready or has expired.
+    pub fn replay_dead_letter(
+        &mut self,
+        now: u64,
+        (source, sequence): (QueueId, Sequence),
+        (target, origin): (ReplayTarget, &Name),
+        message: &Arc<Message>,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Option<Result<(), Stays>> {
+        let mut cx = Context { now, log, effects };
+        let item = self.queues.get(&source)?.index.find_ready(sequence);
+        let item = item.filter(|item| !item.has_expired(now))?;
+        let held = match target {
+            ReplayTarget::Queue => self.address_to_queue(origin, message),
+            ReplayTarget::Exchange => self.address_to_exchange(message),
+        };
+        let moved = held.and_then(|held| {
+            // A full queue with `drop-head` would make room by discarding another message.
+            let is_full = |id: &QueueId| self.is_full(*id, &Pending::default(), message);
+            if held.targets.iter().any(is_full) {
+                return Err(Stays::Refused);
+            }
+            self.move_entry(&mut cx, (source, &item), held)
+        });
+        self.touch(source);
+        self.settle_down(&mut cx);
+        Some(moved)
+    }
+
     fn move_on(
         &mut self,
         cx: &mut Context<'_>,
@@ -61,15 +102,39 @@ impl Shard {
     ) -> Result<(), Stays> {
         let queue = self.queues.get(&delivery.queue);
         let item = queue.and_then(|queue| queue.index.out(delivery.sequence).copied());
-        let exchange = self.topology.exchange(message.exchange()).map(|one| one.id);
-        let (item, exchange) = item.zip(exchange).ok_or(Stays::Unroutable)?;
+        let item = item.ok_or(Stays::Unroutable)?;
+        let held = self.address_to_exchange(message)?;
+        self.move_entry(cx, (delivery.queue, &item), held)
+    }
+
+    fn address_to_exchange(&mut self, message: &Arc<Message>) -> Result<HeldPublish, Stays> {
+        let exchange = self.topology.exchange(message.exchange());
+        let exchange = exchange.ok_or(Stays::Unroutable)?.id;
         let properties = Properties::parse(message.properties()).unwrap_or_default();
         let mut targets = std::mem::take(&mut self.targets);
-        let mut held = self.route_again(exchange, (message, &properties), 0, &mut targets);
+        let held = self.route_again(exchange, (message, &properties), 0, &mut targets);
         self.targets = targets;
-        if held.is_for_nobody() || held.targets.contains(&delivery.queue) {
+        Ok(held)
+    }
+
+    fn address_to_queue(&self, name: &Name, message: &Arc<Message>) -> Result<HeldPublish, Stays> {
+        let queue = self.topology.queue(name.as_bytes());
+        let properties = Properties::parse(message.properties()).unwrap_or_default();
+        let targets = vec![queue.ok_or(Stays::Unroutable)?];
+        Ok(moved_to(targets, Arc::clone(message), &properties))
+    }
+
+    /// Settles an entry and puts its message into all of the targets, in one record.
+    fn move_entry(
+        &mut self,
+        cx: &mut Context<'_>,
+        (source, item): (QueueId, &Item),
+        mut held: HeldPublish,
+    ) -> Result<(), Stays> {
+        if held.is_for_nobody() || held.targets.contains(&source) {
             return Err(Stays::Unroutable);
         }
+        let properties = Properties::parse(held.message.properties()).unwrap_or_default();
         held.ttl = properties
             .expiration
             .and_then(|text| parse_expiration(text).ok());
@@ -85,8 +150,8 @@ impl Shard {
             return Err(Stays::Unroutable);
         }
         let settled = Fact::Settled {
-            queue: delivery.queue,
-            ranges: ranges_of(vec![delivery.sequence]),
+            queue: source,
+            ranges: ranges_of(vec![item.sequence]),
             why: Why::Acknowledged,
         };
         self.enter_queues(
@@ -117,23 +182,39 @@ impl Shard {
             (self.topology).route(exchange, &keys, properties, targets)
         };
         let found = self.subscribers(targets, (&keys, properties), &mut TrieScratch::default());
+        let message = if found.notes.is_empty() {
+            Arc::clone(message)
+        } else {
+            Arc::new(with_topic(message.as_ref().clone(), &found.notes))
+        };
+        let queues = [targets.queues(), targets.delays()].concat();
         HeldPublish {
-            message: if found.notes.is_empty() {
-                Arc::clone(message)
-            } else {
-                Arc::new(with_topic(message.as_ref().clone(), &found.notes))
-            },
-            persistent: properties.is_persistent(),
-            ttl: None,
-            priority: properties.priority.unwrap_or_default(),
-            targets: [targets.queues(), targets.delays()].concat(),
             sessions: found.sessions,
             groups: found.groups,
-            retain: false,
-            replies: Vec::new(),
-            unroutable: false,
             delay,
-            is_moved: true,
+            ..moved_to(queues, message, properties)
         }
+    }
+}
+
+/// A message that the broker moves to these queues.
+fn moved_to(
+    targets: Vec<QueueId>,
+    message: Arc<Message>,
+    properties: &Properties<'_>,
+) -> HeldPublish {
+    HeldPublish {
+        message,
+        persistent: properties.is_persistent(),
+        ttl: None,
+        priority: properties.priority.unwrap_or_default(),
+        targets,
+        sessions: Vec::new(),
+        groups: Vec::new(),
+        retain: false,
+        replies: Vec::new(),
+        unroutable: false,
+        delay: 0,
+        is_moved: true,
     }
 }

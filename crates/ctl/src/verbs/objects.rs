@@ -30,17 +30,21 @@ pub(crate) enum Verb {
         #[arg(long = "if-unused")]
         if_unused: bool,
     },
-    /// Republish messages captured as unroutable
+    /// Republish messages captured as unroutable, or dead letters
     ///
     /// Use it on the queue bound to an alternate exchange, after fixing the bindings.
     /// Each message is republished to its original exchange with its routing key.
-    /// Messages that are still unroutable stay in the queue, and the exit code is 65.
+    /// With --to, dead letters go back to the origin in their x-death header.
+    /// Messages that cannot be moved stay in the queue, and the exit code is 65.
     #[command(verbatim_doc_comment)]
     ReplayQueue {
         queue: String,
         /// Maximum number of messages [default: all]
         #[arg(long, value_name = "N")]
         count: Option<u64>,
+        /// Replay dead letters to their original queue only, or through their original exchange
+        #[arg(long, value_parser = ["queue", "exchange"])]
+        to: Option<String>,
     },
     /// Close a connection
     CloseConnection {
@@ -110,7 +114,7 @@ impl Verb {
                     .map(drop)
                     .or_missing(Exit::Usage, &what)
             }
-            Self::ReplayQueue { queue, count } => replay(context, &queue, count),
+            Self::ReplayQueue { queue, count, to } => replay(context, &queue, count, to),
             Self::CloseConnection { name, reason } => {
                 output.banner(&format!("Closing connection {name:?}"));
                 close(context, &["connections", &name], &reason)
@@ -158,10 +162,17 @@ fn close(context: &Context, names: &[&str], reason: &str) -> Result<(), Error> {
         .map(drop)
 }
 
-fn replay(context: &Context, queue: &str, count: Option<u64>) -> Result<(), Error> {
+fn replay(
+    context: &Context,
+    queue: &str,
+    count: Option<u64>,
+    to: Option<String>,
+) -> Result<(), Error> {
     let what = context.named("queue", queue);
     context.output.banner(&format!("Replaying {what}"));
-    let body: Value = count.map(|count| ("count", count)).into_iter().collect();
+    let count = count.map(|count| ("count", Value::from(count)));
+    let to = to.map(|to| ("to", Value::from(to)));
+    let body: Value = count.into_iter().chain(to).collect();
     let done = context
         .client
         .post(&["queues", context.vhost(), queue, "replay"], &body)
@@ -177,10 +188,11 @@ fn replay(context: &Context, queue: &str, count: Option<u64>) -> Result<(), Erro
         ),
         ("refused", "were refused"),
         ("denied", "may not be published by this user"),
+        ("skipped", "are not dead letters"),
     ];
     let reasons = reasons
         .into_iter()
-        .filter(|(key, _)| field(&done, key) != 0);
+        .filter(|(key, _)| field(&done, key).as_u64() > Some(0));
     match joined(
         reasons.map(|(key, why)| format!("{} {why}", field(&done, key))),
         ", ",

@@ -436,6 +436,11 @@ fn published_in(record: &[u8], part: u32) -> Result<(Arc<Message>, Extent), Fact
     Ok((published.message.ok_or(missing)?, published.extent))
 }
 
+/// The message that [`read_message`] would read. A body that is in chunks is left out.
+pub fn read_without_chunks(record: &[u8], part: u32) -> Result<Arc<Message>, FactError> {
+    Ok(published_in(record, part)?.0)
+}
+
 /// The routing key of the message that [`read_message`] would read, without its chunks.
 pub fn read_routing_key(record: &[u8], part: u32) -> Result<Name, FactError> {
     let (message, _) = published_in(record, part)?;

@@ -29,7 +29,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-pub use decode::{FactError, read_chunk, read_message, read_routing_key, read_short_message};
+pub use decode::{
+    FactError, read_chunk, read_message, read_routing_key, read_short_message, read_without_chunks,
+};
 pub use keyed::{Keys, MessageKey, SeenKey};
 pub use packed::{Packed, PackedEntries, PackedSummary, StoredEntry};
 pub use packing::Packing;

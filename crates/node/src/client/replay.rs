@@ -10,14 +10,27 @@ use super::{Client, Failure, Settle};
 
 /// What became of the messages.
 #[derive(Default, Serialize)]
+#[non_exhaustive]
 pub struct Replayed {
-    replayed: u64,
-    unroutable: u64,
-    refused: u64,
+    pub replayed: u64,
+    pub unroutable: u64,
+    pub refused: u64,
     /// The user may not publish them.
-    denied: u64,
+    pub denied: u64,
     /// Ready in the queue afterwards.
-    remaining: u64,
+    pub remaining: u64,
+}
+
+impl Replayed {
+    /// Counts one attempt. A failure is a missing permission.
+    pub(super) fn count(&mut self, outcome: &Result<Result<(), Stays>, Failure>) {
+        match outcome {
+            Ok(Ok(())) => self.replayed += 1,
+            Ok(Err(Stays::Unroutable)) => self.unroutable += 1,
+            Ok(Err(Stays::Refused)) => self.refused += 1,
+            Err(_) => self.denied += 1,
+        }
+    }
 }
 
 impl Client {
@@ -26,7 +39,7 @@ impl Client {
     pub async fn replay(&mut self, queue: &Name, count: u64) -> Result<Replayed, Failure> {
         let mut done = Replayed::default();
         for _ in 0..count {
-            if self.unsettled.len() >= HELD_MAX {
+            if self.unsettled.len() >= STAYING_MAX {
                 break;
             }
             let Some(got) = self.get(queue.clone()).await? else {
@@ -36,20 +49,22 @@ impl Client {
             let moved = self.if_permitted(as_publish(message), |_, batch, touched| {
                 batch.reroute(delivery, message, touched)
             });
-            match moved.await {
-                Ok(Ok(())) => {
-                    self.unsettled.pop();
-                    done.replayed += 1;
-                }
-                Ok(Err(Stays::Unroutable)) => done.unroutable += 1,
-                Ok(Err(Stays::Refused)) => done.refused += 1,
-                Err(_) => done.denied += 1,
+            let outcome = moved.await;
+            if matches!(outcome, Ok(Ok(()))) {
+                self.unsettled.pop();
             }
+            done.count(&outcome);
             if self.node.is_journal_behind() {
                 self.node.log.sync(self.shard.id).await;
             }
         }
         self.settle(Settle::Requeue);
+        self.finish_replay(queue, &mut done);
+        Ok(done)
+    }
+
+    /// Fills in `remaining` and logs the result.
+    pub(super) fn finish_replay(&self, queue: &Name, done: &mut Replayed) {
         done.remaining = self
             .shard
             .numbers_of(queue.as_bytes())
@@ -63,12 +78,11 @@ impl Client {
                 ("remaining", &done.remaining),
             ],
         );
-        Ok(done)
     }
 }
 
 /// As much of it as permissions look at.
-fn as_publish(message: &Message) -> Request {
+pub(super) fn as_publish(message: &Message) -> Request {
     Request::Publish(Publish {
         exchange: Name::cut(message.exchange()),
         routing_key: Name::cut(message.routing_key()),
@@ -78,4 +92,5 @@ fn as_publish(message: &Message) -> Request {
     })
 }
 
-const HELD_MAX: usize = 100_000;
+/// A replay stops after this many messages that it did not move.
+pub(super) const STAYING_MAX: usize = 100_000;

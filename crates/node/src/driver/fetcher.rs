@@ -168,11 +168,7 @@ pub(crate) fn fetch_loop(node: &Node) {
         };
         let spare = std::mem::take(&mut fetch.spare);
         let last = read_ahead_from(&fetch.wanted);
-        let (messages, unread) = if fetch.wanted.iter().any(Wanted::is_paged) {
-            read_with_paged(node, &fetch, spare)
-        } else {
-            read(node, &fetch, spare)
-        };
+        let (messages, unread) = read_run(node, &fetch, spare);
         node.fetches.release(&fetch);
         let queue = fetch.queue;
         let fetched = Command::Fetched { queue, messages };
@@ -190,6 +186,33 @@ pub(crate) fn fetch_loop(node: &Node) {
         if let Some(last) = last {
             node.journal.read_ahead(fetch.shard, last);
         }
+    }
+}
+
+/// Reads messages on the calling thread, for a reader other than their queue. `None` for one that
+/// is gone or damaged.
+pub(crate) fn read_now(
+    node: &Node,
+    shard: &ShardDriver,
+    wanted: Vec<Wanted>,
+) -> Vec<(Sequence, Option<Arc<Message>>)> {
+    let (shard, since) = shard.tenancy();
+    let fetch = Fetch {
+        shard,
+        since,
+        queue: QueueId(0),
+        wanted,
+        spare: Vec::new(),
+        reserved_bytes: 0,
+    };
+    read_run(node, &fetch, Vec::new()).0
+}
+
+fn read_run(node: &Node, fetch: &Fetch, spare: Vec<Arc<Message>>) -> Read {
+    if fetch.wanted.iter().any(Wanted::is_paged) {
+        read_with_paged(node, fetch, spare)
+    } else {
+        read(node, fetch, spare)
     }
 }
 

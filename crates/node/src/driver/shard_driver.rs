@@ -326,6 +326,18 @@ impl Batch<'_> {
         shard.reroute(outlet.now_ms, delivery, message, log, &mut outlet)
     }
 
+    /// See [`Shard::replay_dead_letter`].
+    pub(crate) fn replay_dead_letter(
+        &mut self,
+        entry: (menzil_model::QueueId, Sequence),
+        target: (menzil_core::ReplayTarget, &Name),
+        message: &Arc<Message>,
+        touched: &mut Touched,
+    ) -> Option<Result<(), Stays>> {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.replay_dead_letter(outlet.now_ms, entry, target, message, log, &mut outlet)
+    }
+
     /// See [`Shard::tell`].
     pub(crate) fn tell(&mut self, topic: &str, value: &str, touched: &mut Touched) {
         let (shard, mut outlet, log) = self.parts(touched);

@@ -42,6 +42,11 @@ impl Delayed {
         self.entries.values().map(|(_, held)| held)
     }
 
+    /// The entries from a position on, each with the end of its delay.
+    pub(super) fn starting_at(&self, first: Sequence) -> impl Iterator<Item = &(u64, Held)> {
+        self.entries.range(first..).map(|(_, entry)| entry)
+    }
+
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Held> {
         self.entries.values_mut().map(|(_, held)| held)
     }

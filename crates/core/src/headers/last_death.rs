@@ -1,0 +1,104 @@
+//! Reads where a dead letter came from, and restores the message for a replay.
+
+use menzil_model::table::write_value;
+use menzil_model::wire::Writer;
+use menzil_model::{Message, Name, Properties, Value};
+
+use super::death::{self, Notes};
+
+/// The header that counts how often a dead letter was replayed.
+const REPLAY_COUNT: &[u8] = b"x-replay-count";
+
+/// The newest entry of a message's `x-death` header.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct LastDeath<'a> {
+    /// The queue that dead-lettered it.
+    pub queue: &'a [u8],
+    /// `rejected`, `expired`, `maxlen` or `delivery_limit`.
+    pub reason: &'a [u8],
+    /// The exchange through which it had reached that queue.
+    pub exchange: &'a [u8],
+    /// Its routing key at that time.
+    pub routing_key: &'a [u8],
+    /// When it first left that queue for that reason, in seconds since 1970.
+    pub time: Option<u64>,
+    /// The header was published by a client, not written by the broker.
+    pub is_from_client: bool,
+    /// The keys of its `CC` header at that time.
+    copies: Vec<&'a [u8]>,
+}
+
+impl<'a> LastDeath<'a> {
+    /// `None` if the message has no `x-death` header that names a queue.
+    pub fn of(message: &'a Message) -> Option<Self> {
+        let properties = Properties::parse(message.properties()).ok()?;
+        let fields = death::history(&properties).next()?;
+        let name = |field| death::text_of(fields, field).filter(is_name);
+        let (mut time, mut keys) = (None, Vec::new());
+        for field in fields {
+            match field {
+                (b"time", Value::Timestamp(seconds)) => time = Some(seconds),
+                (b"routing-keys", Value::Array(items)) => {
+                    keys = items.filter_map(death::text).filter(is_name).collect();
+                }
+                _ => {}
+            }
+        }
+        let (routing_key, copies) = keys.split_first()?;
+        Some(Self {
+            queue: name(b"queue")?,
+            reason: name(b"reason")?,
+            exchange: name(b"exchange")?,
+            routing_key,
+            time,
+            is_from_client: !Notes::of(message).is_letter(),
+            copies: copies.to_vec(),
+        })
+    }
+
+    /// The dead letter with its earlier exchange and keys, and `x-replay-count` one higher.
+    /// Headers are added only if they fit in a frame.
+    pub fn restore(&self, letter: &Message) -> Message {
+        let written = death::with_headers(letter.properties(), &self.added_headers(letter));
+        let properties = if written.len() <= death::PROPERTIES_BYTES_MAX {
+            &written
+        } else {
+            letter.properties()
+        };
+        let message = if letter.chunks().is_empty() {
+            let body = letter.inline_body();
+            Message::copied(self.exchange, self.routing_key, properties, body)
+        } else {
+            let (exchange, key) = (Name::cut(self.exchange), Name::cut(self.routing_key));
+            Message::new(&exchange, &key, properties, letter.chunks().to_vec(), 0)
+        };
+        message.with_notes(&Notes::of(letter).without_queues())
+    }
+
+    fn added_headers(&self, letter: &Message) -> Vec<u8> {
+        let properties = Properties::parse(letter.properties()).unwrap_or_default();
+        let mut fields = properties.header_fields();
+        let count = fields.find(|(name, _)| *name == REPLAY_COUNT);
+        let count = count.and_then(|(_, value)| i64::try_from(value.as_integer()?).ok());
+        let mut headers = Vec::new();
+        headers.put_short_string(REPLAY_COUNT);
+        let count = count.unwrap_or(0).saturating_add(1);
+        write_value(&mut headers, Value::I64(count));
+        // A dead-letter routing key removes the `CC` header.
+        if !self.copies.is_empty() {
+            let mut keys = Vec::new();
+            for key in &self.copies {
+                write_value(&mut keys, Value::LongString(key));
+            }
+            headers.put_short_string(b"CC");
+            headers.put_u8(b'A');
+            headers.put_long_string(&keys);
+        }
+        headers
+    }
+}
+
+fn is_name(bytes: &&[u8]) -> bool {
+    bytes.len() <= Name::BYTES_MAX
+}

@@ -1,0 +1,138 @@
+//! Copies of consecutive entries, for a reader that changes nothing.
+//!
+//! A packed page may be in scratch space. A [`Slice`] therefore only shares the pages that it
+//! needs, and they are unpacked after the shard is unlocked.
+
+use menzil_model::Sequence;
+
+use super::{Index, Recovered};
+use crate::queue::item::{Held, Item};
+use crate::queue::page::Page;
+
+/// Which entries of a queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EntryState {
+    /// Waiting for a consumer.
+    Ready,
+    /// Delivered and not settled, or waiting to be dead-lettered.
+    Unacknowledged,
+    /// Waiting for a delayed retry.
+    Retrying,
+}
+
+/// The first `count` entries from `first` on are among `entries` and `pages`.
+#[derive(Debug)]
+pub(crate) struct Slice {
+    first: Sequence,
+    count: usize,
+    /// Each with the end of its retry delay, if it has one.
+    entries: Vec<(Held, Option<u64>)>,
+    pages: Vec<Page>,
+    /// Entries from `first` on, plus those of the first page that precede it.
+    remaining: u64,
+    durable: bool,
+    recovered: Recovered,
+}
+
+impl Slice {
+    /// The entries in order, and how many the queue had from the first of them on. It may read
+    /// from scratch space.
+    pub(crate) fn open(self) -> (Vec<(Held, Option<u64>)>, u64) {
+        let (mut entries, mut remaining) = (self.entries, self.remaining);
+        let paged = self.pages.into_iter();
+        for held in paged.flat_map(|page| page.open(self.durable)) {
+            if held.sequence() < self.first {
+                remaining -= 1;
+            } else {
+                entries.push((held, None));
+            }
+        }
+        entries.sort_by_key(|(held, _)| held.sequence());
+        entries.truncate(self.count);
+        for (held, _) in &mut entries {
+            held.item.redelivered |= self.recovered.was_out(held.sequence());
+        }
+        (entries, remaining)
+    }
+}
+
+impl Index {
+    /// Up to `count` entries in that state, from a position on. It reads no page.
+    pub(crate) fn slice(&self, state: EntryState, first: Sequence, count: usize) -> Slice {
+        let mut slice = Slice {
+            first,
+            count,
+            entries: Vec::new(),
+            pages: Vec::new(),
+            remaining: 0,
+            durable: self.durable,
+            recovered: self.recovered.clone(),
+        };
+        match state {
+            EntryState::Ready => self.slice_ready(&mut slice),
+            EntryState::Unacknowledged => {
+                let (slots, late) = self.unsettled.starting_at(first);
+                slice.add(slots.map(|held| (held.clone(), None)));
+                slice.add(late.map(|held| (held.clone(), None)));
+            }
+            EntryState::Retrying => {
+                let all = self.delayed.iter().flat_map(|all| all.starting_at(first));
+                slice.add(all.map(|(at, held)| (held.clone(), Some(*at))));
+            }
+        }
+        slice
+    }
+
+    fn slice_ready(&self, slice: &mut Slice) {
+        let first = slice.first;
+        let mut before = self.returned.range(..first).count();
+        let returned = self.returned.range(first..);
+        slice.add(returned.map(|(_, held)| (held.clone(), None)));
+        for list in [&self.head, &self.tail] {
+            let at = list.partition_point(|held| held.sequence() < first);
+            before += at;
+            slice.add(list.range(at..).map(|held| (held.clone(), None)));
+        }
+        let is_before = |item: &Item| item.sequence < first;
+        before += self.packed_tail_items().take_while(is_before).count();
+        let packed = self.packed_tail_items().skip_while(is_before);
+        slice.add(packed.map(|item| (Held::new(item, None), None)));
+
+        let at = self.pages.partition_point(|page| page.last < first);
+        let in_pages: u64 = self.pages.range(..at).map(|page| page.count).sum();
+        slice.remaining = self.ready_count - in_pages - before as u64;
+        let head = self.head.iter().rev();
+        let mut found = head.take_while(|held| held.sequence() >= first).count() as u64;
+        for page in self.pages.range(at..) {
+            if found >= slice.count as u64 {
+                break;
+            }
+            found += if page.first < first { 1 } else { page.count };
+            slice.pages.push(page.clone());
+        }
+    }
+
+    /// A ready entry, wherever it stands.
+    pub(crate) fn find_ready(&self, sequence: Sequence) -> Option<Item> {
+        let returned = self.returned.get(&sequence).map(|held| held.item);
+        let before = Sequence(sequence.0.saturating_sub(1));
+        let found = returned.or_else(|| self.ready_after(before).next());
+        found.filter(|item| item.sequence == sequence)
+    }
+
+    /// The next entry to be delivered, with its message if that is in memory.
+    pub(crate) fn first_held(&self) -> Option<Held> {
+        self.next_held().cloned()
+    }
+}
+
+impl Slice {
+    /// Adds the first of some entries, which are in order. One more than fits is counted, so that
+    /// the reader can tell whether any follow.
+    fn add(&mut self, mut entries: impl Iterator<Item = (Held, Option<u64>)>) {
+        let before = self.entries.len();
+        self.entries.extend(entries.by_ref().take(self.count));
+        let added = self.entries.len() - before + usize::from(entries.next().is_some());
+        self.remaining += added as u64;
+    }
+}

@@ -1,0 +1,237 @@
+//! Looks at the messages of a queue without changing anything.
+//!
+//! The shard only copies entries. The driver unpacks them and reads their messages after it has
+//! unlocked the shard, so a message may be gone by then.
+
+use std::sync::Arc;
+
+use menzil_model::fact::{Destination, ExchangeKind};
+use menzil_model::{Message, Name, Properties, QueueId, Sequence};
+
+use super::Shard;
+use super::returns::counted_properties;
+use crate::api::{ChannelKey, Wanted};
+use crate::queue::{EntryState, Held, Order, Slice};
+use crate::topology::{RoutingKeys, Targets, VIEWED_AT_ONCE};
+
+/// Deliveries that are searched for holders while the shard is locked.
+const DELIVERIES_AT_ONCE: usize = 100_000;
+
+/// Bindings of a dead-letter exchange that are searched for its queues.
+const BINDINGS_MAX: usize = 1000;
+
+/// Consecutive entries of a queue, still packed.
+#[derive(Debug)]
+pub struct QueueSlice {
+    slice: Slice,
+    order: Order,
+}
+
+/// A copy of an entry.
+#[derive(Clone, Debug)]
+pub struct PeekedEntry {
+    held: Held,
+    order: Order,
+    /// When its retry delay ends, in milliseconds since 1970.
+    pub retry_at: Option<u64>,
+    /// Entries in the same state behind it. Exact for ready ones; otherwise at least 1 if any.
+    pub behind: u64,
+}
+
+/// The channel that has not settled an entry yet.
+#[derive(Clone, Debug)]
+pub struct Holder {
+    /// The entry.
+    pub sequence: Sequence,
+    /// Where it was delivered.
+    pub channel: ChannelKey,
+    /// `None` after `basic.get`.
+    pub consumer_tag: Option<Name>,
+}
+
+/// What tells whether a queue has or receives dead letters.
+#[derive(Clone, Debug)]
+pub struct QueueHead {
+    /// The queue.
+    pub id: QueueId,
+    /// Its name.
+    pub name: Name,
+    /// Its ready messages.
+    pub ready: u64,
+    /// Its consumers.
+    pub consumers: u64,
+    /// Its dead-letter exchange and routing key.
+    pub dead_letter_route: Option<(Name, Option<Name>)>,
+    /// The next entry to be delivered.
+    pub head: Option<Box<PeekedEntry>>,
+}
+
+impl QueueSlice {
+    /// The entries in order. It may read from disk, so the shard must not be locked.
+    pub fn open(self) -> Vec<PeekedEntry> {
+        let (entries, remaining) = self.slice.open();
+        let numbered = (1..).zip(entries);
+        let peeked = numbered.map(|(number, (held, retry_at))| PeekedEntry {
+            held,
+            order: self.order,
+            retry_at,
+            behind: remaining.saturating_sub(number),
+        });
+        peeked.collect()
+    }
+}
+
+impl PeekedEntry {
+    /// Its position in the queue, which never changes.
+    pub fn sequence(&self) -> Sequence {
+        self.held.sequence()
+    }
+
+    /// Its number in the order of arrival; see [`Shard::next_arrival`].
+    pub fn arrival(&self) -> u64 {
+        self.order.counter(self.sequence())
+    }
+
+    /// Whether entries that arrived earlier can stand behind it.
+    pub fn has_priority(&self) -> bool {
+        matches!(self.order, Order::Priority(_))
+    }
+
+    /// The `redelivered` flag of its next delivery, or of the unacknowledged one.
+    pub fn is_redelivered(&self) -> bool {
+        self.held.item.redelivered
+    }
+
+    /// Whether its time to live has ended.
+    pub fn has_expired(&self, now: u64) -> bool {
+        self.held.item.has_expired(now)
+    }
+
+    /// The size of its body.
+    pub fn body_bytes(&self) -> u64 {
+        self.held.item.extent.body_bytes
+    }
+
+    /// The size of its whole message.
+    pub fn total_bytes(&self) -> u64 {
+        self.held.item.extent.total_bytes
+    }
+
+    /// Its message, if that was in memory.
+    pub fn content(&self) -> Option<&Arc<Message>> {
+        self.held.content.as_ref()
+    }
+
+    /// Where its message is on disk, if it is.
+    pub fn stored(&self) -> Option<Wanted> {
+        let item = &self.held.item;
+        item.is_stored().then(|| item.wanted())
+    }
+
+    /// The properties with delivery counts that a consumer gets in place of the message's, if any.
+    pub fn counted_properties(&self, message: &Message) -> Option<Vec<u8>> {
+        counted_properties(&self.held.item, message)
+    }
+}
+
+impl Shard {
+    /// Up to `count` entries of a queue from a position on; `None` if there is no such queue.
+    pub fn peek(
+        &self,
+        queue: QueueId,
+        state: EntryState,
+        first: Sequence,
+        count: usize,
+    ) -> Option<QueueSlice> {
+        let queue = self.queues.get(&queue)?;
+        Some(QueueSlice {
+            slice: queue.index.slice(state, first, count),
+            order: queue.order,
+        })
+    }
+
+    /// The [`PeekedEntry::arrival`] of the next message that enters a queue.
+    pub fn next_arrival(&self, queue: QueueId) -> Option<u64> {
+        Some(self.queues.get(&queue)?.next_sequence)
+    }
+
+    /// The holders of some entries, which ascend, among the channels from one slot on. Also
+    /// returns the slot to continue at; `None` past the last.
+    pub fn holders(
+        &self,
+        queue: QueueId,
+        sequences: &[Sequence],
+        from: usize,
+    ) -> Option<(Vec<Holder>, usize)> {
+        let (mut holders, mut next, mut seen) = (Vec::new(), from, 0);
+        while next < from + VIEWED_AT_ONCE
+            && seen < DELIVERIES_AT_ONCE
+            && let Some(slot) = self.channels.some_with_keys(next, 1)
+        {
+            for (key, channel) in slot {
+                seen += channel.deliveries.len();
+                let deliveries = channel.deliveries.iter().take(DELIVERIES_AT_ONCE);
+                let wanted = deliveries
+                    .filter(|one| one.queue == queue)
+                    .filter(|one| sequences.binary_search(&one.sequence).is_ok());
+                holders.extend(wanted.map(|one| {
+                    let consumer = one.consumer.and_then(|by| self.consumers.get(&by.consumer));
+                    Holder {
+                        sequence: one.sequence,
+                        channel: key,
+                        consumer_tag: consumer.map(|consumer| consumer.tag.clone()),
+                    }
+                }));
+            }
+            next += 1;
+        }
+        (next > from).then_some((holders, next))
+    }
+
+    /// As [`Shard::view_queues`].
+    pub fn view_heads(&self, from: usize) -> Option<Vec<QueueHead>> {
+        let some = self.queues.some(from, VIEWED_AT_ONCE)?;
+        let heads = some.filter(|queue| queue.is_named()).map(|queue| {
+            let (ready, letters) = (queue.index.ready_count(), &queue.settings.dead_letters);
+            let head = queue.index.first_held().map(|held| PeekedEntry {
+                held,
+                order: queue.order,
+                retry_at: None,
+                behind: ready.saturating_sub(1),
+            });
+            QueueHead {
+                id: queue.definition.id,
+                name: queue.definition.name.clone(),
+                ready,
+                consumers: queue.line.count() as u64,
+                dead_letter_route: (letters.as_deref())
+                    .map(|to| (to.exchange.clone(), to.routing_key.clone())),
+                head: head.map(Box::new),
+            }
+        });
+        Some(heads.collect())
+    }
+
+    /// The queues that a dead-letter exchange and routing key lead to. Where that depends on the
+    /// message, these are the queues that are bound to the exchange.
+    pub fn dead_letter_targets(&self, exchange: &Name, routing_key: Option<&Name>) -> Vec<QueueId> {
+        let Some(exchange) = self.topology.exchange(exchange.as_bytes()) else {
+            return Vec::new();
+        };
+        let is_by_key = matches!(exchange.kind, ExchangeKind::Direct | ExchangeKind::Topic);
+        if let Some(key) = routing_key.filter(|_| is_by_key) {
+            let (keys, mut targets) = (RoutingKeys::one(key.as_bytes()), Targets::new());
+            let _routed =
+                (self.topology).route(exchange.id, &keys, &Properties::default(), &mut targets);
+            return targets.queues().to_vec();
+        }
+        let bindings = self.topology.ranked_bindings_from(exchange.id);
+        let queues = bindings.take(BINDINGS_MAX).filter_map(|(_, binding)| {
+            let Destination::Queue(id) = binding.destination else {
+                return None;
+            };
+            Some(id)
+        });
+        queues.collect()
+    }
+}

@@ -1,0 +1,189 @@
+//! Moves dead letters back to where they came from.
+//!
+//! The queue is read with a [`Cursor`], so messages that are not moved stay untouched.
+
+use std::sync::Arc;
+
+use menzil_core::{EntryState, LastDeath, ReplayTarget, Request};
+use menzil_model::{Message, Name, QueueId, Sequence};
+
+use super::replay::{Replayed, STAYING_MAX, as_publish};
+use super::{Client, Failure, STOPPING};
+use crate::peek::{Cursor, Peeked};
+
+/// Which dead letters to replay, and where to.
+pub struct DeadLetterReplay {
+    pub queue: Name,
+    pub queue_id: QueueId,
+    pub target: ReplayTarget,
+    /// Only these entries, which ascend.
+    pub ids: Option<Vec<Sequence>>,
+    /// Only those whose last death it accepts.
+    pub is_wanted: Box<dyn Fn(&LastDeath<'_>) -> bool + Send + Sync>,
+    /// The most that are tried.
+    pub count: u64,
+    /// Where an earlier replay stopped.
+    pub resume: Option<Resume>,
+}
+
+/// Where a replay continues.
+#[derive(Clone, Copy)]
+pub struct Resume {
+    /// The last entry that it looked at.
+    pub after: Sequence,
+    /// The first arrival after it began. Later ones are left alone, or a message that fails again
+    /// would be replayed without end.
+    pub end: u64,
+}
+
+/// The result of [`Client::replay_dead_letters`].
+#[derive(Default)]
+pub struct DeadLettersReplayed {
+    pub counts: Replayed,
+    /// Messages that were not wanted or are not dead letters, and IDs that are not ready.
+    pub skipped: u64,
+    /// `None` at the end of the queue.
+    pub next: Option<Resume>,
+}
+
+impl DeadLettersReplayed {
+    fn tried(&self) -> u64 {
+        self.counts.replayed + self.failed()
+    }
+
+    fn failed(&self) -> u64 {
+        self.counts.unroutable + self.counts.refused + self.counts.denied
+    }
+}
+
+impl Client {
+    /// Each message moves in one journal record. The caller must sync the log before it reports
+    /// the result.
+    pub async fn replay_dead_letters(
+        &mut self,
+        replay: DeadLetterReplay,
+    ) -> Result<DeadLettersReplayed, Failure> {
+        let next_arrival = self.shard.look(|shard| shard.next_arrival(replay.queue_id));
+        let start = replay.resume.unwrap_or(Resume {
+            after: Sequence(0),
+            end: next_arrival.unwrap_or_default(),
+        });
+        let mut done = DeadLettersReplayed::default();
+        match &replay.ids {
+            Some(ids) => self.replay_ids(&replay, ids, &mut done).await?,
+            None => done.next = self.replay_from(&replay, start, &mut done).await?,
+        }
+        self.finish_replay(&replay.queue, &mut done.counts);
+        Ok(done)
+    }
+
+    async fn replay_ids(
+        &mut self,
+        replay: &DeadLetterReplay,
+        ids: &[Sequence],
+        done: &mut DeadLettersReplayed,
+    ) -> Result<(), Failure> {
+        for &id in ids {
+            if done.tried() >= replay.count {
+                break;
+            }
+            let found = self.read(replay, move |cursor| cursor.find(id)).await?;
+            match found {
+                Some(peeked) => self.replay_one(replay, peeked, done).await,
+                None => done.skipped += 1,
+            }
+        }
+        Ok(())
+    }
+
+    async fn replay_from(
+        &mut self,
+        replay: &DeadLetterReplay,
+        mut at: Resume,
+        done: &mut DeadLettersReplayed,
+    ) -> Result<Option<Resume>, Failure> {
+        loop {
+            let next_run = move |cursor: &mut Cursor| {
+                cursor.after = at.after;
+                cursor.next_run(usize::MAX)
+            };
+            let run = self.read(replay, next_run).await?;
+            if run.is_empty() {
+                return Ok(None);
+            }
+            for peeked in run {
+                let is_new = peeked.entry.arrival() >= at.end;
+                if is_new && !peeked.entry.has_priority() {
+                    return Ok(None);
+                }
+                if done.tried() >= replay.count
+                    || done.skipped + done.failed() >= STAYING_MAX as u64
+                {
+                    return Ok(Some(at));
+                }
+                at.after = peeked.entry.sequence();
+                if is_new {
+                    done.skipped += 1;
+                } else {
+                    self.replay_one(replay, peeked, done).await;
+                }
+            }
+        }
+    }
+
+    /// Reads from the queue on a blocking thread, if the user may.
+    async fn read<T: Send + 'static>(
+        &mut self,
+        replay: &DeadLetterReplay,
+        read: impl FnOnce(&mut Cursor) -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        if *self.node.stopping.borrow() {
+            return Err(STOPPING);
+        }
+        let (queue, no_ack) = (replay.queue.clone(), false);
+        self.if_permitted(Request::Get { queue, no_ack }, |_, _, _| ())
+            .await?;
+        let mut cursor = Cursor {
+            node: Arc::clone(&self.node),
+            shard: Arc::clone(&self.shard),
+            queue: replay.queue_id,
+            state: EntryState::Ready,
+            after: Sequence(0),
+            body_bytes: u64::MAX,
+        };
+        let task = tokio::task::spawn_blocking(move || read(&mut cursor));
+        task.await.map_err(|_| STOPPING)
+    }
+
+    async fn replay_one(
+        &mut self,
+        replay: &DeadLetterReplay,
+        peeked: Peeked,
+        done: &mut DeadLettersReplayed,
+    ) {
+        let restored = peeked.message.as_deref().and_then(|letter| {
+            let death = LastDeath::of(letter).filter(|death| (replay.is_wanted)(death))?;
+            Some((Name::cut(death.queue), Arc::new(death.restore(letter))))
+        });
+        let Some((origin, message)) = restored else {
+            done.skipped += 1;
+            return;
+        };
+        // Over AMQP, a message for one queue is published to the default exchange.
+        let publish = match replay.target {
+            ReplayTarget::Queue => as_publish(&Message::copied(b"", origin.as_bytes(), b"", b"")),
+            ReplayTarget::Exchange => as_publish(&message),
+        };
+        let entry = (replay.queue_id, peeked.entry.sequence());
+        let moved = self.if_permitted(publish, |_, batch, touched| {
+            batch.replay_dead_letter(entry, (replay.target, &origin), &message, touched)
+        });
+        match moved.await.transpose() {
+            Some(outcome) => done.counts.count(&outcome),
+            None => done.skipped += 1,
+        }
+        if self.node.is_journal_behind() {
+            self.node.log.sync(self.shard.id).await;
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Reads the messages of a queue without consuming them.
+//!
+//! The shard is locked only to copy entries. Index pages and bodies are read afterwards, so these
+//! functions block and async tasks must not call them.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use menzil_core::{EntryState, Holder, PeekedEntry, QueueHead, Wanted};
+use menzil_model::fact::{read_chunk, read_without_chunks};
+use menzil_model::{Message, Name, Position, QueueId, Sequence};
+
+use crate::driver::shard_driver::ShardDriver;
+use crate::driver::{Node, fetcher};
+use crate::views;
+
+/// Entries that are copied while the shard is locked.
+const RUN_MESSAGES_MAX: usize = 256;
+
+/// Bytes of the messages of one run, unless it has only one.
+const RUN_BYTES_MAX: u64 = 4 << 20;
+
+/// Dead-letter routes that are resolved while the shard is locked.
+const ROUTES_AT_ONCE: usize = 64;
+
+/// A position in a queue, from which messages are read in order.
+#[derive(Clone)]
+pub struct Cursor {
+    pub node: Arc<Node>,
+    pub shard: Arc<ShardDriver>,
+    pub queue: QueueId,
+    pub state: EntryState,
+    /// The last entry that was read; 0 before the first.
+    pub after: Sequence,
+    /// How much of each body is needed. The rest of a large one may be missing from its message.
+    pub body_bytes: u64,
+}
+
+/// An entry, and its message unless that has expired, was consumed meanwhile or cannot be read.
+pub struct Peeked {
+    pub entry: PeekedEntry,
+    pub message: Option<Arc<Message>>,
+}
+
+impl Cursor {
+    /// Reads the next entries: at most `count`, and none only at the end of the queue.
+    pub fn next_run(&mut self, count: usize) -> Vec<Peeked> {
+        let mut entries = self.entries(count.min(RUN_MESSAGES_MAX));
+        let mut bytes = 0;
+        let fitting = entries.iter().take_while(|entry| {
+            bytes += entry.total_bytes();
+            bytes <= RUN_BYTES_MAX
+        });
+        let fitting = fitting.count();
+        entries.truncate(fitting.max(1));
+        self.after = entries.last().map_or(self.after, PeekedEntry::sequence);
+        self.read(entries)
+    }
+
+    /// Reads the entry at a position, if it is in the cursor's state.
+    pub fn find(&mut self, sequence: Sequence) -> Option<Peeked> {
+        self.after = Sequence(sequence.0.checked_sub(1)?);
+        let mut entries = self.entries(1);
+        entries.retain(|entry| entry.sequence() == sequence);
+        self.read(entries).pop()
+    }
+
+    /// The channels that hold unacknowledged entries, which ascend.
+    pub fn holders(&self, sequences: &[Sequence]) -> Vec<Holder> {
+        let (mut holders, mut from) = (Vec::new(), 0);
+        while holders.len() < sequences.len()
+            && let Some((some, next)) =
+                (self.shard).look(|shard| shard.holders(self.queue, sequences, from))
+        {
+            holders.extend(some);
+            from = next;
+        }
+        holders
+    }
+
+    fn entries(&self, count: usize) -> Vec<PeekedEntry> {
+        let Some(first) = self.after.0.checked_add(1).map(Sequence) else {
+            return Vec::new();
+        };
+        let slice = (self.shard).look(|shard| shard.peek(self.queue, self.state, first, count));
+        slice.map(menzil_core::QueueSlice::open).unwrap_or_default()
+    }
+
+    fn read(&self, entries: Vec<PeekedEntry>) -> Vec<Peeked> {
+        let mut run = read(&self.node, &self.shard, entries, self.body_bytes);
+        if self.state != EntryState::Unacknowledged {
+            let now = self.node.clock.now_ms();
+            for one in run.iter_mut().filter(|one| one.entry.has_expired(now)) {
+                one.message = None;
+            }
+        }
+        run
+    }
+}
+
+/// Reads the messages of entries of one queue, with at least `body_bytes` of each body.
+pub fn read(
+    node: &Node,
+    shard: &ShardDriver,
+    entries: Vec<PeekedEntry>,
+    body_bytes: u64,
+) -> Vec<Peeked> {
+    let (mut whole, mut found) = (Vec::new(), HashMap::new());
+    for entry in entries.iter().filter(|entry| entry.content().is_none()) {
+        let Some(wanted) = entry.stored() else {
+            continue;
+        };
+        if wanted.chunks.count > 0 && body_bytes < entry.body_bytes() {
+            let start = read_start(node, shard, &wanted, body_bytes);
+            found.insert(wanted.sequence, start);
+        } else {
+            whole.push(wanted);
+        }
+    }
+    if !whole.is_empty() {
+        found.extend(fetcher::read_now(node, shard, whole));
+    }
+    let peeked = entries.into_iter().map(|entry| Peeked {
+        message: (entry.content().cloned()).or_else(|| found.remove(&entry.sequence())?),
+        entry,
+    });
+    peeked.collect()
+}
+
+/// A large message with only the chunks that hold the first `body_bytes` of its body.
+fn read_start(
+    node: &Node,
+    shard: &ShardDriver,
+    wanted: &Wanted,
+    body_bytes: u64,
+) -> Option<Arc<Message>> {
+    let shard = shard.id;
+    let record = |index| node.journal.read(Position { shard, index }).ok();
+    let head = read_without_chunks(&record(wanted.origin.index)?, wanted.origin.part).ok()?;
+    let (mut chunks, mut bytes) = (Vec::new(), 0);
+    for index in wanted.chunks.indexes() {
+        if bytes >= body_bytes {
+            break;
+        }
+        let chunk = read_chunk(&record(index)?).ok()?;
+        bytes += chunk.len() as u64;
+        chunks.push(chunk);
+    }
+    let (exchange, key) = (Name::cut(head.exchange()), Name::cut(head.routing_key()));
+    let start = Message::new(&exchange, &key, head.properties(), chunks, 0);
+    Some(Arc::new(start.with_notes(head.notes())))
+}
+
+/// The queues of a virtual host, each with the number of queues that dead-letter to it.
+pub fn heads_with_sources(shard: &ShardDriver) -> Vec<(QueueHead, u64)> {
+    let heads: Vec<_> = views::heads(shard).collect();
+    let mut routes = HashMap::<_, u64>::new();
+    for route in heads
+        .iter()
+        .filter_map(|one| one.dead_letter_route.as_ref())
+    {
+        *routes.entry(route).or_default() += 1;
+    }
+    let routes: Vec<_> = routes.into_iter().collect();
+    let mut sources = HashMap::<QueueId, u64>::new();
+    for some in routes.chunks(ROUTES_AT_ONCE) {
+        shard.look(|shard| {
+            for ((exchange, key), count) in some {
+                let mut targets = shard.dead_letter_targets(exchange, key.as_ref());
+                targets.sort_unstable();
+                targets.dedup();
+                for target in targets {
+                    *sources.entry(target).or_default() += count;
+                }
+            }
+        });
+    }
+    let counted = heads.into_iter().map(|head| {
+        let count = sources.get(&head.id).copied().unwrap_or_default();
+        (head, count)
+    });
+    counted.collect()
+}
