@@ -5,22 +5,29 @@
 //! operator ones too, mean what they mean in a server. What an import would refuse is told and
 //! left out.
 
+mod align;
 mod question;
 mod text;
+mod tree;
 
 use std::fmt::Write as _;
+use std::sync::Arc;
 
+use menzil_core::explain::Explanation;
 use menzil_core::{QueueDeclare, Shard, ShardSettings, Topology};
 use menzil_model::{Name, Table};
-use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::null_log::NullLog;
 use menzil_node::null_log::new_shard;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::definitions::{self, Plan};
 
 use question::Message;
 pub use question::Question;
+pub(crate) use tree::ExplainedBinding;
+use tree::RouteExplanation;
 
 /// What is to be printed.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -49,17 +56,56 @@ pub fn of_definitions(file: &[u8], question: &Question) -> Result<Answer, String
     Ok(answer)
 }
 
-/// Answers from what a server has now.
-pub(crate) fn of_server(node: &Node, question: &Question) -> Result<Answer, String> {
-    let Some(shard) = node.shards.get(question.vhost.as_bytes()) else {
-        let names: Vec<String> = node.shards.all().map(|one| one.name.to_string()).collect();
+/// A server's answer: the fields of [`Answer`], and the same as structured data.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Explained {
+    /// The explanation, in lines.
+    text: String,
+    /// Always empty.
+    notes: Vec<String>,
+    /// Null if every key reaches a queue.
+    failure: Option<String>,
+    /// Null for a list of `keys`.
+    explanation: Option<RouteExplanation>,
+}
+
+/// Answers from a running server. `shards` are the virtual hosts that the caller may see.
+pub(crate) fn of_server(
+    shards: &[Arc<ShardDriver>],
+    question: &Question,
+) -> Result<Explained, String> {
+    let Some(shard) = shards
+        .iter()
+        .find(|one| one.name.as_bytes() == question.vhost.as_bytes())
+    else {
+        let names: Vec<String> = shards.iter().map(|one| one.name.to_string()).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         return Err(no_virtual_host(&question.vhost, &names));
     };
-    answer(&shard.topology(), question)
+    let message = question.message()?;
+    let (answer, explanation) = if let Some(lines) = &question.keys {
+        (many(&shard.topology(), question, &message, lines)?, None)
+    } else {
+        // For one key, this holds the shard for less time than a copy of the topology does.
+        let explanation = shard
+            .look(|shard| message.explain(shard.topology(), &question.exchange, &question.key))?;
+        (
+            one(&explanation, question),
+            Some(RouteExplanation::new(&explanation, &question.key)),
+        )
+    };
+    Ok(Explained {
+        text: answer.text,
+        notes: answer.notes,
+        failure: answer.failure,
+        explanation,
+    })
 }
 
 fn no_virtual_host(vhost: &str, names: &[&str]) -> String {
+    if names.is_empty() {
+        return format!("no virtual host '{vhost}'");
+    }
     format!(
         "no virtual host '{vhost}'; the virtual hosts are '{}'",
         names.join("', '")
@@ -69,13 +115,15 @@ fn no_virtual_host(vhost: &str, names: &[&str]) -> String {
 fn answer(topology: &Topology, question: &Question) -> Result<Answer, String> {
     let message = question.message()?;
     match &question.keys {
-        None => one(topology, question, &message),
+        None => Ok(one(
+            &message.explain(topology, &question.exchange, &question.key)?,
+            question,
+        )),
         Some(lines) => many(topology, question, &message, lines),
     }
 }
 
-fn one(topology: &Topology, question: &Question, message: &Message) -> Result<Answer, String> {
-    let explanation = message.explain(topology, &question.exchange, &question.key)?;
+fn one(explanation: &Explanation, question: &Question) -> Answer {
     let failure = match &explanation.refusal {
         Some(refusal) => Some(text::refusal(
             refusal,
@@ -85,11 +133,11 @@ fn one(topology: &Topology, question: &Question, message: &Message) -> Result<An
         None if explanation.is_unroutable() => Some("the message would reach no queue".to_owned()),
         None => None,
     };
-    Ok(Answer {
-        text: text::whole(&explanation),
+    Answer {
+        text: text::whole(explanation),
         notes: Vec::new(),
         failure,
-    })
+    }
 }
 
 fn many(

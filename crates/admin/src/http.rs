@@ -15,6 +15,7 @@ mod body;
 mod body_memory;
 mod browser;
 mod caller;
+mod capture;
 mod catalog;
 mod cause;
 mod change;
@@ -69,6 +70,8 @@ mod sessions;
 mod slots;
 mod socket;
 mod stats;
+mod topology;
+mod unroutable;
 mod unsupported;
 mod users;
 mod verify;
@@ -126,6 +129,9 @@ pub fn router(admin: &Admin) -> Router {
         delays::routes(),
         effective::routes(),
         explain::routes(),
+        capture::routes(),
+        topology::routes(),
+        unroutable::routes(),
         stats::routes(),
         exchanges::routes(),
         messages::routes(),

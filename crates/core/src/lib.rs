@@ -38,7 +38,7 @@ pub use policy::{
 };
 pub use queue::{EntryState, QueueCounters};
 pub use shard::{
-    CAPTURE_PREFIX, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
+    CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
     UnroutableExchange, UnroutableFate, UnroutableKey, UnroutableSample,
 };
 pub use shard::{

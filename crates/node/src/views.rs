@@ -5,8 +5,8 @@
 //! use them.
 
 use menzil_core::{
-    BindingView, Bindings, ChannelView, ConsumerView, ExchangeView, QueueView, RetainedView,
-    RoutingCost, SessionSummary, Shard, VIEWED_AT_ONCE,
+    BindingView, Bindings, ChannelView, ConsumerView, ExchangeView, QueueFlow, QueueView,
+    RetainedView, RoutingCost, SessionSummary, Shard, VIEWED_AT_ONCE,
 };
 
 pub use crate::driver::connection_view::{connection, connections};
@@ -19,6 +19,10 @@ pub fn queues(shard: &ShardDriver) -> impl Iterator<Item = QueueView> {
 
 pub(crate) fn heads(shard: &ShardDriver) -> impl Iterator<Item = menzil_core::QueueHead> {
     in_slices(shard, Shard::view_heads)
+}
+
+pub fn queue_flows(shard: &ShardDriver) -> impl Iterator<Item = QueueFlow> {
+    in_slices(shard, Shard::view_queue_flows)
 }
 
 pub fn exchanges(shard: &ShardDriver) -> impl Iterator<Item = ExchangeView> {

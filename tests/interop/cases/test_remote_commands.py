@@ -159,6 +159,7 @@ def test_a_user_without_the_tag_is_refused(server, commands):
     server.api().put("policies/%2F/p", POLICY)
     flags = ["--url", url(server, "ada:s3cret")]
     listed = menzil(*commands.pop("policy list"), "--json", *flags)
+    assert "a/b c" in menzil(*commands.pop("explain route"), *flags)
     assert "max-length" in menzil(*commands.pop("policy effective"), *flags)
     assert "first" in menzil(*commands.pop("delays list"), *flags)
     server.api().put("permissions/%2F/ada", {"configure": "^$", "write": "^$", "read": ".*"})

@@ -2,7 +2,9 @@
 
 use std::fmt::Write as _;
 
-use menzil_core::explain::{Arrival, ChosenBy, Explanation, Miss, Near, Taken, Visit, Wait};
+use menzil_core::explain::{
+    Arrival, Choice, ChosenBy, Explanation, Miss, Near, Taken, Visit, Wait,
+};
 use menzil_core::{Object, Refusal};
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{Escaped, Name, Value};
@@ -128,13 +130,8 @@ fn put_visit(out: &mut String, visit: &Visit) {
     if let Some(wait) = visit.wait {
         let _ = writeln!(out, "  {}", wait_text(wait));
     }
-    if let Some(choice) = &visit.choice {
-        let _ = writeln!(
-            out,
-            "  chooses one of {} {}",
-            choice.of,
-            chosen_by(&choice.by)
-        );
+    if let Some(chosen) = &visit.choice {
+        let _ = writeln!(out, "  {}", choice(chosen));
     }
     if visit.matched.is_empty() && visit.exchange.is_empty() {
         out.push_str("  there is no queue of that name\n");
@@ -192,6 +189,10 @@ fn wait_text(wait: Wait) -> String {
     }
 }
 
+pub(super) fn choice(choice: &Choice) -> String {
+    format!("chooses one of {} {}", choice.of, chosen_by(&choice.by))
+}
+
 fn chosen_by(by: &ChosenBy) -> String {
     let absent = |is_absent: &bool| {
         if *is_absent {
@@ -215,7 +216,7 @@ fn chosen_by(by: &ChosenBy) -> String {
 }
 
 /// What a binding asks for, in the terms of its exchange.
-fn condition(kind: ExchangeKind, taken: &Taken) -> String {
+pub(super) fn condition(kind: ExchangeKind, taken: &Taken) -> String {
     if kind != ExchangeKind::Headers {
         return if taken.key.is_empty() {
             "(no key)".to_owned()
@@ -254,7 +255,7 @@ fn near_text(near: &Near) -> String {
     format!("{key}{}: {}", object(&near.binding.to), misses.join("; "))
 }
 
-fn miss_text(miss: &Miss) -> String {
+pub(super) fn miss_text(miss: &Miss) -> String {
     match miss {
         Miss::Word {
             place,

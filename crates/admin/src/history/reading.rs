@@ -64,6 +64,13 @@ impl Lengths {
 }
 
 impl Reading {
+    /// The index of a queue's `publish` and of an exchange's `publish_in`.
+    pub(crate) const MESSAGES_IN: usize = 0;
+    /// The index of an exchange's `publish_out`.
+    pub(crate) const EXCHANGE_OUT: usize = 1;
+    /// The index of a queue's `deliver_get`.
+    pub(crate) const QUEUE_OUT: usize = 4;
+
     fn new(key: Key, parts: &[&[Figure]]) -> Self {
         Self {
             key,

@@ -140,6 +140,6 @@ pub(super) async fn read_bounded(
     }
 }
 
-const JSON_BYTES_MAX: usize = 1 << 20;
+pub(super) const JSON_BYTES_MAX: usize = 1 << 20;
 const PATIENCE: Duration = Duration::from_secs(10);
 const BYTES_A_SECOND_MIN: u64 = 8 << 10;

@@ -1,28 +1,61 @@
 //! `/api/explain`: how a message would be routed.
 
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::users::Tag;
+
+use super::body::{JSON_BYTES_MAX, parse};
 use super::prelude::*;
+use super::read_request::ReadRequest;
 use crate::definitions::CONTENT_BYTES_MAX;
-use crate::explain::{Question, of_server};
+use crate::explain::{Explained, Question, of_server};
+
+/// Lines in `keys`, for a caller that is not an administrator.
+const KEYS_MAX: usize = 1000;
 
 pub(super) fn routes() -> Routes {
     Routes::default().routes(routes!(route))
 }
 
 /// Explains which queues a message would reach, without publishing it.
+///
+/// Any user who can see the virtual host may ask. More than 1,000 `keys`, or a body over 1 MiB,
+/// needs the `administrator` tag.
 #[utoipa::path(post, path = "/api/explain", tag = "exchanges", request_body = Question, responses(
-    (status = 200, description = "`text` is the explanation; `failure` is null if every key reaches a queue"),
+    (status = 200, description = "The explanation", body = Explained),
 ))]
-async fn route(
-    State(node): State<Arc<Node>>,
-    _: Administrator,
-    request: axum::extract::Request,
-) -> Reply {
-    // A list of keys may be longer than other bodies.
-    let body = read_body(&node, request, CONTENT_BYTES_MAX).await?;
-    blocking(move || ok(&of(&node, &super::body::parse(&body)?)?)).await
+async fn route(read: ReadRequest, request: axum::extract::Request) -> Reply {
+    let is_administrator = read.caller.has(Tag::Administrator);
+    let bytes_max = if is_administrator {
+        CONTENT_BYTES_MAX
+    } else {
+        JSON_BYTES_MAX
+    };
+    let body = read_body(&read.node, request, bytes_max).await?;
+    if is_administrator {
+        return blocking(move || ok(&among(&read.shards, &parse(&body)?)?)).await;
+    }
+    read.answer(move |read, _| {
+        let question: Question = parse(&body)?;
+        if question
+            .keys
+            .as_ref()
+            .is_some_and(|keys| keys.lines().count() > KEYS_MAX)
+        {
+            return Err(ApiError::bad_request(format_args!(
+                "keys: more than {KEYS_MAX} lines need the administrator tag; split the list"
+            )));
+        }
+        ok(&among(&read.shards, &question)?)
+    })
+    .await
 }
 
+/// For an administrator.
 pub(super) fn of(node: &Node, question: &Question) -> Result<Value, ApiError> {
-    let answer = of_server(node, question).map_err(ApiError::bad_request)?;
-    Ok(json!(answer))
+    let shards: Vec<_> = node.shards.all().collect();
+    Ok(json!(among(&shards, question)?))
+}
+
+fn among(shards: &[Arc<ShardDriver>], question: &Question) -> Result<Explained, ApiError> {
+    of_server(shards, question).map_err(ApiError::bad_request)
 }

@@ -80,7 +80,7 @@ pub use summary::{QUEUES_COUNTED, QueueSummary, Summary};
 pub use terms::VirtualHostTerms;
 pub use view::{ChannelView, ConsumerView, QueueView};
 pub use watch::{
-    CAPTURE_PREFIX, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
+    CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
     UnroutableExchange, UnroutableFate, UnroutableKey, UnroutableSample,
 };
 pub use watch::{Discard, DiscardReason, DiscardSource, Notice, NoticeKind, RoutingCost};

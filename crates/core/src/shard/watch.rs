@@ -7,6 +7,7 @@
 mod cost;
 mod discard;
 mod event;
+mod flow;
 mod frequent;
 mod growth;
 mod notice;
@@ -25,6 +26,7 @@ use crate::statistics::Traffic;
 
 pub use cost::RoutingCost;
 pub use discard::{Discard, DiscardReason, DiscardSource};
+pub use flow::QueueFlow;
 pub use frequent::{UNROUTABLE_KEYS_MAX, UnroutableKey};
 pub(super) use notice::EVENT_EXCHANGE;
 pub use notice::{Notice, NoticeKind};

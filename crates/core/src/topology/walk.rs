@@ -92,6 +92,11 @@ impl Targets {
         &self.reached.delays
     }
 
+    /// Numbers of the exchanges that the last message came to, in the order first reached.
+    pub(super) fn exchanges(&self) -> &[usize] {
+        &self.reached.exchanges
+    }
+
     /// Whether the last message came to that exchange, and does not wait there.
     pub(crate) fn has_passed(&self, topology: &Topology, exchange: ExchangeId) -> bool {
         let point = topology.numbers.get(&Destination::Exchange(exchange));

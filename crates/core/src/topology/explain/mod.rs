@@ -5,6 +5,7 @@
 //! Everything listed has a bound; counts are whole.
 
 mod headers;
+mod probe;
 mod words;
 
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ use super::point::{Exchange, Point, Role};
 use crate::api::{Object, Refusal};
 use crate::headers::delay_of;
 
+pub use probe::{NearestSearch, Probe};
 use words::{Budget, letters_apart};
 
 /// What would become of a message.

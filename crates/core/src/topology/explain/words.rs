@@ -45,6 +45,9 @@ pub(super) fn near(
     has_wildcards: bool,
     budget: &mut Budget,
 ) -> Option<(u32, Miss)> {
+    if both_ends_differ(pattern, key) {
+        return None;
+    }
     let (pattern, key) = (words(pattern), words(key));
     let is_many = |word: &[u8]| has_wildcards && word == b"#";
     let is_one = |word: &[u8]| has_wildcards && word == b"*";
@@ -127,6 +130,19 @@ pub(super) fn near(
         Kind::Less => Miss::WordLess { place, wanted },
     };
     Some((change.cost, miss))
+}
+
+/// A test without allocation that rules out most keys: one change cannot repair both the first and
+/// the last word, where both sides have several.
+fn both_ends_differ(pattern: &[u8], key: &[u8]) -> bool {
+    fn ends(text: &[u8]) -> Option<[&[u8]; 2]> {
+        let mut words = text.split(|byte| *byte == b'.');
+        Some([words.next()?, words.next_back()?])
+    }
+    ends(pattern).zip(ends(key)).is_some_and(|(wanted, given)| {
+        let mut pairs = wanted.into_iter().zip(given);
+        pairs.all(|(wanted, given)| wanted != given && !matches!(wanted, b"*" | b"#"))
+    })
 }
 
 /// One word more than the pattern asks for.

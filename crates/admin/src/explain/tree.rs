@@ -1,0 +1,234 @@
+//! An explanation as structured data: the verdict, and the path as a tree.
+
+use menzil_core::explain::{Arrival, Explanation, Miss, Taken, Visit, Wait};
+use menzil_core::{CAPTURE_PREFIX, Object};
+use menzil_model::fact::ExchangeKind;
+use menzil_model::{Map, Name, text_of};
+use serde::Serialize;
+use serde_json::Value;
+use utoipa::ToSchema;
+
+use super::align::{AlignedWord, align};
+use super::text;
+use crate::definitions::json_of;
+
+/// How one message would be routed. MQTT subscribers are not counted.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct RouteExplanation {
+    verdict: RouteVerdict,
+    /// The queues that it reaches, by name; at most 10,000.
+    queues: Vec<ReachedQueue>,
+    /// Exchanges with similar names, if the exchange does not exist.
+    similar_exchanges: Vec<String>,
+    /// The exchange that it is published to; null if the publish would be refused.
+    path: Option<RouteStep>,
+    /// Whether exchanges, bindings or queues are missing from the lists.
+    truncated: bool,
+}
+
+/// `captured` means that the message reaches only a capture queue, and `refused` that the exchange
+/// is internal or does not exist.
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum RouteVerdict {
+    Routed,
+    Captured,
+    Unroutable,
+    Refused,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+struct ReachedQueue {
+    name: String,
+    /// Whether a random exchange may choose another queue instead.
+    by_chance: bool,
+}
+
+/// An exchange on the path. Each exchange appears once, where the message first reaches it.
+#[derive(Debug, Serialize, ToSchema)]
+struct RouteStep {
+    exchange: String,
+    #[serde(rename = "type")]
+    kind: &'static str,
+    /// The number of its bindings; of queues, for the default exchange.
+    binding_count: usize,
+    /// The number of matching bindings, including those that are not listed.
+    matched_count: usize,
+    /// At most 100 matching bindings.
+    matched: Vec<RouteBranch>,
+    /// At most 5 bindings that nearly match, the nearest first.
+    near_misses: Vec<ExplainedBinding>,
+    /// How long the message waits in this exchange.
+    delay_ms: Option<u64>,
+    /// How a hash or random exchange chooses its destination.
+    choice: Option<String>,
+    alternate: Option<RouteAlternate>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+struct RouteBranch {
+    binding: ExplainedBinding,
+    /// The destination, if it is an exchange that the message has not reached before.
+    #[schema(no_recursion)]
+    next: Option<Box<RouteStep>>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+struct RouteAlternate {
+    exchange: String,
+    exists: bool,
+    /// Whether the message goes there.
+    used: bool,
+    #[schema(no_recursion)]
+    next: Option<Box<RouteStep>>,
+}
+
+/// A binding, compared with a message.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct ExplainedBinding {
+    source: String,
+    destination: String,
+    /// `queue` or `exchange`.
+    destination_type: &'static str,
+    /// The binding key.
+    routing_key: String,
+    #[schema(value_type = HashMap<String, Value>)]
+    arguments: Value,
+    /// What the binding requires, as text: its key, or its headers.
+    condition: String,
+    /// The binding key aligned with the routing key, for direct and topic exchanges.
+    words: Vec<AlignedWord>,
+    /// Why it does not match; empty if it does.
+    differences: Vec<String>,
+}
+
+impl ExplainedBinding {
+    pub(crate) fn new(
+        (source, kind): (&Name, ExchangeKind),
+        binding: &Taken,
+        key: &str,
+        misses: &[Miss],
+    ) -> Self {
+        let (destination, destination_type) = match &binding.to {
+            Object::Queue(name) => (name, "queue"),
+            Object::Exchange(name) => (name, "exchange"),
+        };
+        let routing_key = name_text(&binding.key);
+        let mut words = Vec::new();
+        if matches!(kind, ExchangeKind::Direct | ExchangeKind::Topic) {
+            words = align(&routing_key, key, kind == ExchangeKind::Topic);
+        }
+        // A `CC` key matched.
+        if misses.is_empty() && words.iter().any(|word| !word.matches) {
+            words.clear();
+        }
+        Self {
+            source: name_text(source),
+            destination: name_text(destination),
+            destination_type,
+            routing_key,
+            arguments: json_of(&binding.arguments),
+            condition: text::condition(kind, binding),
+            words,
+            differences: misses.iter().map(text::miss_text).collect(),
+        }
+    }
+}
+
+impl RouteExplanation {
+    pub(super) fn new(explanation: &Explanation, key: &str) -> Self {
+        let queues = explanation.queues.iter().map(|reach| ReachedQueue {
+            name: name_text(&reach.queue),
+            by_chance: reach.by_chance,
+        });
+        let queues: Vec<_> = queues.collect();
+        let verdict = if explanation.refusal.is_some() {
+            RouteVerdict::Refused
+        } else if queues.is_empty() {
+            RouteVerdict::Unroutable
+        } else if queues
+            .iter()
+            .all(|queue| queue.name.starts_with(CAPTURE_PREFIX))
+        {
+            RouteVerdict::Captured
+        } else {
+            RouteVerdict::Routed
+        };
+        let visits = explanation.visits.iter();
+        let mut tree = Tree {
+            key,
+            left: visits
+                .skip(1)
+                .map(|visit| (&visit.exchange, visit))
+                .collect(),
+        };
+        Self {
+            verdict,
+            queues,
+            similar_exchanges: explanation.similar.iter().map(name_text).collect(),
+            path: explanation.visits.first().map(|first| tree.step(first, 1)),
+            truncated: explanation.is_cut || !tree.left.is_empty(),
+        }
+    }
+}
+
+/// Exchanges on one branch. Deeper JSON exceeds the nesting limit of common parsers.
+const DEPTH_MAX: usize = 32;
+
+struct Tree<'a> {
+    key: &'a str,
+    /// The visits that are not in the tree yet.
+    left: Map<&'a Name, &'a Visit>,
+}
+
+impl Tree<'_> {
+    fn step(&mut self, visit: &Visit, depth: usize) -> RouteStep {
+        let (source, key) = ((&visit.exchange, visit.routes_as), self.key);
+        let matched = visit.matched.iter().map(|taken| RouteBranch {
+            binding: ExplainedBinding::new(source, taken, key, &[]),
+            next: match &taken.to {
+                Object::Exchange(to) => {
+                    self.next(to, &Arrival::Exchange(visit.exchange.clone()), depth)
+                }
+                Object::Queue(_) => None,
+            },
+        });
+        let matched = matched.collect();
+        let near = visit.near.iter();
+        let from = Arrival::AlternateOf(visit.exchange.clone());
+        RouteStep {
+            exchange: name_text(&visit.exchange),
+            kind: visit.kind.name(),
+            binding_count: visit.bindings,
+            matched_count: visit.matched_count,
+            matched,
+            near_misses: near
+                .map(|near| ExplainedBinding::new(source, &near.binding, key, &near.misses))
+                .collect(),
+            delay_ms: match visit.wait {
+                Some(Wait::For(delay_ms)) => Some(delay_ms),
+                Some(Wait::NotAsked | Wait::Before) | None => None,
+            },
+            choice: visit.choice.as_ref().map(text::choice),
+            alternate: visit.alternate.as_ref().map(|alternate| RouteAlternate {
+                exchange: name_text(&alternate.exchange),
+                exists: !alternate.is_missing,
+                used: alternate.is_taken,
+                next: self.next(&alternate.exchange, &from, depth),
+            }),
+        }
+    }
+
+    /// The step of an exchange, if the message first reaches it in that way.
+    fn next(&mut self, exchange: &Name, from: &Arrival, depth: usize) -> Option<Box<RouteStep>> {
+        let visit = *self.left.get(exchange)?;
+        (visit.from == *from && depth < DEPTH_MAX).then(|| {
+            self.left.remove(exchange);
+            Box::new(self.step(visit, depth + 1))
+        })
+    }
+}
+
+fn name_text(name: &Name) -> String {
+    text_of(name.as_bytes())
+}

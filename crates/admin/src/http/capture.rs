@@ -1,0 +1,258 @@
+//! `/api/exchanges/{vhost}/{name}/capture`: keeps an exchange's unroutable messages in a queue.
+//!
+//! A capture is three ordinary objects with one name: a fanout exchange, a queue bound to it, and a
+//! layered policy that makes the exchange the alternate. The policy is set last and cleared first,
+//! so no message is sent to a capture that is incomplete.
+
+use base64ct::{Base64UrlUnpadded, Encoding as _};
+use menzil_core::{
+    CAPTURE_PREFIX, ExchangeDeclare, QueueBind, QueueDeclare, Request, Right, Shard, Subject,
+};
+use menzil_model::{Name, Table, TableBuilder, Value as Field};
+use menzil_node::access::Ask;
+use menzil_node::client::Client;
+use menzil_node::driver::shard_driver::ShardDriver;
+use serde::Serialize;
+use sha2::{Digest as _, Sha256};
+
+use super::caller::allowed;
+use super::change::Change;
+use super::exchanges;
+use super::fields::Short;
+use super::prelude::*;
+use super::read_request::text;
+use crate::definitions::PolicyParts;
+use crate::policies;
+
+const TTL_MS: i64 = 24 * 3600 * 1000;
+const MESSAGES_MAX: i64 = 100_000;
+const BYTES_MAX: i64 = 1 << 30;
+/// High enough that a policy which is added later does not usually displace the capture.
+const PRIORITY_MIN: i64 = 1_000_000;
+
+pub(super) fn routes() -> Routes {
+    Routes::default().routes(routes!(start, stop))
+}
+
+/// The capture of an exchange's unroutable messages.
+#[derive(Serialize, ToSchema)]
+pub(super) struct Capture {
+    /// Whether unroutable messages go to the queue now.
+    pub(super) active: bool,
+    /// The name that the capture's queue, exchange and policy have or would have.
+    queue: String,
+    /// Messages in the queue; null if it does not exist.
+    pub(super) messages: Option<u64>,
+    /// Why a capture cannot be started, and what to do instead.
+    obstacle: Option<String>,
+}
+
+impl Capture {
+    pub(super) fn of(shard: &Shard, exchange: &Name) -> Self {
+        let (name, topology) = (capture_name(exchange), shard.topology());
+        let definition = topology.exchange(exchange.as_bytes());
+        let alternate = definition.and_then(|one| topology.alternate_of(one.id));
+        let is_argument =
+            definition.is_some_and(|one| one.arguments.find(b"alternate-exchange").is_some());
+        let exists = alternate.is_some_and(|one| topology.exchange(one.as_bytes()).is_some());
+        let queue = shard.view_queue(name.as_bytes());
+        let is_reserved = ["amq.rabbitmq.", CAPTURE_PREFIX]
+            .iter()
+            .any(|prefix| exchange.as_bytes().starts_with(prefix.as_bytes()));
+        let obstacle = match alternate.filter(|other| **other != name) {
+            _ if exchange.is_empty() => Some("the default exchange cannot have an alternate exchange; declare the missing queue, or publish to a named exchange".to_owned()),
+            _ if is_reserved => Some(format!("clients do not publish to exchange '{exchange}'")),
+            Some(other) if exists => Some(format!("exchange '{exchange}' already has the alternate exchange '{other}'; bind a queue to that exchange, or capture its unroutable messages")),
+            Some(other) if is_argument => Some(format!("exchange '{exchange}' has an alternate-exchange argument, which a policy cannot override; declare the missing exchange '{other}' and bind a queue to it")),
+            _ => None,
+        };
+        let is_bound = topology
+            .probe(&name, &Name::empty(), None)
+            .is_some_and(|probe| probe.is_routed);
+        Self {
+            active: alternate == Some(&name) && is_bound,
+            queue: text(&name),
+            messages: queue.map(|queue| queue.ready + queue.unsettled),
+            obstacle,
+        }
+    }
+}
+
+/// The prefix and the exchange's name; a digest of it, if that would be too long.
+pub(super) fn capture_name(exchange: &Name) -> Name {
+    Name::new(&[CAPTURE_PREFIX.as_bytes(), exchange.as_bytes()].concat()).unwrap_or_else(|| {
+        let digest = Base64UrlUnpadded::encode_string(&Sha256::digest(exchange.as_bytes()));
+        Name::cut(format!("{CAPTURE_PREFIX}{digest}").as_bytes())
+    })
+}
+
+/// Starts to capture the exchange's unroutable messages.
+///
+/// They go to the durable queue `menzil.unroutable.NAME`, which keeps them for 24 hours and drops
+/// the oldest beyond 100,000 messages or 1 GiB. The exchange keeps the settings of its policy.
+/// Mandatory messages are captured instead of returned. This needs the `policymaker` tag, read
+/// permission on the exchange, and all permissions on the capture's name.
+#[utoipa::path(put, path = "/api/exchanges/{vhost}/{name}/capture", tag = "exchanges", responses(
+    (status = 200, description = "The capture is active", body = Capture),
+))]
+async fn start(_: Policymaker, change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
+    let exchange = exchanges::find(&change.shard, &name)?.definition.name;
+    let (node, shard) = (Arc::clone(&change.node), Arc::clone(&change.shard));
+    check_permissions(&change, &exchange).await?;
+    if let Some(obstacle) = shard.look(|shard| Capture::of(shard, &exchange)).obstacle {
+        return Err(ApiError::bad_request(obstacle));
+    }
+    ask_all(change, declarations(&capture_name(&exchange)).into()).await?;
+    blocking(move || {
+        let state = || shard.look(|shard| Capture::of(shard, &exchange));
+        if !state().active {
+            set_policy(&node, &shard, &exchange)?;
+        }
+        let capture = state();
+        if !capture.active {
+            policies::clear(&node, &shard, (&capture.queue, false));
+            return Err(ApiError::bad_request(format_args!(
+                "another policy of exchange '{exchange}' has the highest possible priority; lower it"
+            )));
+        }
+        ok(&capture)
+    })
+    .await
+}
+
+/// Stops capturing. The queue is deleted only if it is empty.
+#[utoipa::path(delete, path = "/api/exchanges/{vhost}/{name}/capture", tag = "exchanges", responses(
+    (status = 200, description = "The capture is stopped", body = Capture),
+))]
+async fn stop(_: Policymaker, change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
+    // The exchange may have been deleted since the capture began.
+    let exchange = name.exchange();
+    let (node, shard) = (Arc::clone(&change.node), Arc::clone(&change.shard));
+    check_permissions(&change, &exchange).await?;
+    let name = capture_name(&exchange);
+    let (driver, policy) = (Arc::clone(&shard), text(&name));
+    blocking(move || Ok(policies::clear(&node, &driver, (&policy, false)))).await?;
+    let state = || shard.look(|shard| Capture::of(shard, &exchange));
+    if state().messages.unwrap_or(0) == 0 {
+        let (if_unused, nowait) = (false, false);
+        let deletions = vec![
+            Request::QueueDelete {
+                queue: name.clone(),
+                if_unused,
+                if_empty: true,
+                nowait,
+            },
+            Request::ExchangeDelete {
+                exchange: name,
+                if_unused,
+                nowait,
+            },
+        ];
+        ask_all(change, deletions).await?;
+    }
+    ok(&state())
+}
+
+/// Checks everything first, so that a refusal leaves nothing behind.
+async fn check_permissions(change: &Change, exchange: &Name) -> Result<(), ApiError> {
+    let name = capture_name(exchange);
+    let own = [Right::Configure, Right::Write, Right::Read]
+        .into_iter()
+        .flat_map(|right| {
+            [
+                (Subject::Queue(name.as_bytes(), right), right, &name),
+                (Subject::exchange(name.as_bytes(), right), right, &name),
+            ]
+        });
+    let source = (
+        Subject::exchange(exchange.as_bytes(), Right::Read),
+        Right::Read,
+        exchange,
+    );
+    let needed: Vec<_> = own.chain([source]).collect();
+    for (subject, right, name) in needed {
+        let ask = Ask {
+            subject,
+            ..Ask::virtual_host(change.shard.name.as_bytes())
+        };
+        let reason = format!("a capture needs {} permission on '{name}'", right.name());
+        allowed(change.caller.identity.may(ask).await == Some(true), &reason)?;
+    }
+    Ok(())
+}
+
+async fn ask_all(change: Change, requests: Vec<Request>) -> Result<(), ApiError> {
+    let work = |mut client: Client| async move {
+        for request in requests {
+            client.ask(request).await?;
+        }
+        Ok(())
+    };
+    change.carry_out(work).await
+}
+
+fn declarations(name: &Name) -> [Request; 3] {
+    // A quorum queue's delivery limit would drop messages that several replays leave behind.
+    let limits = TableBuilder::new()
+        .field("x-queue-type", Field::LongString(b"classic"))
+        .field("x-overflow", Field::LongString(b"drop-head"))
+        .field("x-message-ttl", Field::I64(TTL_MS))
+        .field("x-max-length", Field::I64(MESSAGES_MAX))
+        .field("x-max-length-bytes", Field::I64(BYTES_MAX));
+    [
+        Request::QueueDeclare(QueueDeclare {
+            queue: name.clone(),
+            passive: false,
+            durable: true,
+            exclusive: false,
+            auto_delete: false,
+            nowait: false,
+            arguments: limits.build(),
+            entropy: 0,
+        }),
+        Request::ExchangeDeclare(ExchangeDeclare {
+            exchange: name.clone(),
+            kind: Name::from("fanout"),
+            passive: false,
+            durable: true,
+            auto_delete: false,
+            internal: true,
+            nowait: false,
+            arguments: Table::empty(),
+        }),
+        Request::QueueBind(QueueBind {
+            queue: name.clone(),
+            exchange: name.clone(),
+            routing_key: Name::empty(),
+            nowait: false,
+            arguments: Table::empty(),
+        }),
+    ]
+}
+
+/// Sets a layered policy above the one that applies now, from which it inherits the other keys.
+fn set_policy(node: &Node, shard: &ShardDriver, exchange: &Name) -> Result<(), ApiError> {
+    let applied = shard
+        .look(Shard::view_policies)
+        .of_exchange(exchange)
+        .policy;
+    let mut all = shard.policies().into_iter();
+    let current = all.find(|one| !one.is_operator && Some(&one.name) == applied.as_ref());
+    let above = current.map_or(0, |policy| policy.priority.saturating_add(1));
+    let mut pattern = String::from("^");
+    for character in text(exchange).chars() {
+        if r"\.+*?()|[]{}^$".contains(character) {
+            pattern.push('\\');
+        }
+        pattern.push(character);
+    }
+    let name = text(&capture_name(exchange));
+    let parts = PolicyParts {
+        pattern: Some(json!(pattern + "$")),
+        apply_to: Some(json!("exchanges")),
+        priority: Some(json!(above.max(PRIORITY_MIN))),
+        definition: Some(json!({"alternate-exchange": name, "layered": true})),
+    };
+    let set = policies::set(node, shard, (&name, false), &parts);
+    super::policies::described(shard, set).map(drop)
+}

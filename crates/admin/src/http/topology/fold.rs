@@ -1,0 +1,260 @@
+//! Folds similar queues into groups, and chooses the nodes to show.
+
+use std::hash::BuildHasher as _;
+
+use menzil_model::{FixedHasher, Map, Name, Set, text_of};
+
+use super::graph::{Graph, LinkKind};
+
+const NODES_MAX: usize = 60;
+/// Places that are kept for exchanges where there are many queues.
+const EXCHANGES_MIN: usize = 20;
+const GROUP_MIN: usize = 4;
+/// Edges that are followed from the focus, in each direction.
+const FOCUS_DEPTH: usize = 3;
+
+/// An exchange, a queue or a group.
+#[derive(Default)]
+pub(super) struct Unit {
+    first: usize,
+    others: Vec<usize>,
+    pub(super) is_exchange: bool,
+    /// A built-in exchange without links or traffic.
+    pub(super) is_unused: bool,
+    /// The number of its incoming edges.
+    pub(super) inputs: usize,
+    /// The number of its edges.
+    degree: usize,
+}
+
+impl Unit {
+    /// Indexes of points.
+    pub(super) fn members(&self) -> impl Iterator<Item = usize> + '_ {
+        std::iter::once(self.first).chain(self.others.iter().copied())
+    }
+}
+
+pub(super) struct Folded {
+    pub(super) units: Vec<Unit>,
+    /// Indexes of units.
+    pub(super) shown: Vec<usize>,
+    unit_of: Vec<usize>,
+}
+
+type Edge = (usize, usize, LinkKind);
+
+impl Folded {
+    /// `focus` is a point, and whether its whole group is meant.
+    pub(super) fn of(graph: &Graph<'_>, focus: Option<(usize, bool)>) -> Self {
+        let classes = classes(graph);
+        let in_focus = |point: usize| {
+            focus.is_some_and(|(focus, is_group)| {
+                point == focus || (is_group && classes.get(point) == classes.get(focus))
+            })
+        };
+        let mut sizes: Map<u64, usize> = Map::default();
+        for class in &classes {
+            *sizes.entry(*class).or_default() += 1;
+        }
+        let mut folded = Self {
+            units: Vec::new(),
+            shown: Vec::new(),
+            unit_of: Vec::with_capacity(graph.points.len()),
+        };
+        let (mut groups, mut centre) = (Map::default(), Vec::new());
+        for (index, point) in graph.points.iter().enumerate() {
+            let new = folded.units.len();
+            let class = classes
+                .get(index)
+                .filter(|class| sizes.get(class) >= Some(&GROUP_MIN) && !in_focus(index));
+            let unit = class.map_or(new, |class| *groups.entry(*class).or_insert(new));
+            folded.unit_of.push(unit);
+            if let Some(group) = folded.units.get_mut(unit) {
+                group.others.push(index);
+                continue;
+            }
+            centre.extend(in_focus(index).then_some(unit));
+            let is_exchange = point.exchange_type.is_some();
+            let is_built_in = point.name.is_empty() || point.name.as_bytes().starts_with(b"amq.");
+            folded.units.push(Unit {
+                first: index,
+                is_exchange,
+                is_unused: is_exchange && is_built_in && point.history.is_none(),
+                ..Unit::default()
+            });
+        }
+        let edges = folded.connect(graph);
+        let distances = if centre.is_empty() {
+            let used = folded
+                .units
+                .iter()
+                .enumerate()
+                .filter(|(_, unit)| !unit.is_unused);
+            used.map(|(index, _)| (index, 0)).collect()
+        } else {
+            distances(&edges, &centre)
+        };
+        folded.shown = folded.choose(graph, distances);
+        folded
+    }
+
+    pub(super) fn unit_of(&self, point: usize) -> usize {
+        self.unit_of.get(point).copied().unwrap_or(usize::MAX)
+    }
+
+    /// The distinct edges between units, which are counted on their ends.
+    fn connect(&mut self, graph: &Graph<'_>) -> Set<Edge> {
+        let links = graph.links.iter();
+        let mut edges = Set::default();
+        for edge in links.map(|link| (self.unit_of(link.from), self.unit_of(link.to), link.kind)) {
+            edges.insert(edge);
+        }
+        for (from, to, _) in &edges {
+            for (end, inputs) in [(*from, 0), (*to, 1)] {
+                if let Some(unit) = self.units.get_mut(end) {
+                    unit.is_unused = false;
+                    unit.degree += 1;
+                    unit.inputs += inputs;
+                }
+            }
+        }
+        edges
+    }
+
+    /// The nearest candidates, and among those the ones that lose messages, then the busiest.
+    fn choose(&self, graph: &Graph<'_>, candidates: Vec<(usize, usize)>) -> Vec<usize> {
+        let ranked = candidates.into_iter().filter_map(|(index, distance)| {
+            let unit = self.units.get(index)?;
+            let members = || unit.members().filter_map(|point| graph.points.get(point));
+            let first = graph.points.get(unit.first)?;
+            let has_traffic = members().any(|point| point.history.is_some());
+            let rate = if has_traffic {
+                graph.rate_in(members()).max(0.0)
+            } else {
+                0.0
+            };
+            let messages: u64 = members().map(|point| point.messages).sum();
+            // The bits of non-negative floats are ordered as their values.
+            let load = (
+                first.rate_unroutable > 0.0,
+                rate.to_bits(),
+                messages,
+                unit.others.len(),
+                unit.degree,
+            );
+            Some((
+                unit.is_exchange,
+                (distance, std::cmp::Reverse(load), &first.name, index),
+            ))
+        });
+        let (mut exchanges, mut queues): (Vec<_>, Vec<_>) =
+            ranked.partition(|(is_exchange, _)| *is_exchange);
+        let exchanges_max = EXCHANGES_MIN.max(NODES_MAX.saturating_sub(queues.len()));
+        let queues_max = NODES_MAX - exchanges.len().min(exchanges_max);
+        for (ranked, most) in [(&mut exchanges, exchanges_max), (&mut queues, queues_max)] {
+            if ranked.len() > most {
+                ranked.select_nth_unstable(most);
+                ranked.truncate(most);
+            }
+        }
+        exchanges
+            .into_iter()
+            .chain(queues)
+            .map(|(_, (.., index))| index)
+            .collect()
+    }
+}
+
+/// For each queue, a hash of its name pattern and its neighbours. Neighbours that are queues count
+/// by their pattern, so that `work.1 → retry.1` and `work.2 → retry.2` fold alike.
+fn classes(graph: &Graph<'_>) -> Vec<u64> {
+    let hasher = FixedHasher::default();
+    let mut pattern = Vec::new();
+    let queues = graph
+        .points
+        .iter()
+        .take_while(|point| point.exchange_type.is_none());
+    let patterns = queues.map(|point| {
+        write_pattern(point.name.as_bytes(), &mut pattern);
+        hasher.hash_one(&pattern)
+    });
+    let patterns: Vec<u64> = patterns.collect();
+    let mut neighbours = Vec::with_capacity(graph.links.len());
+    for link in &graph.links {
+        for (queue, other, is_input) in [(link.to, link.from, true), (link.from, link.to, false)] {
+            if queue < patterns.len() {
+                let other = patterns.get(other).copied().unwrap_or(other as u64);
+                neighbours.push((queue, hasher.hash_one((other, link.kind, is_input))));
+            }
+        }
+    }
+    neighbours.sort_unstable();
+    neighbours.dedup();
+    let mut classes = patterns;
+    for (queue, neighbour) in neighbours {
+        if let Some(class) = classes.get_mut(queue) {
+            *class = hasher.hash_one((*class, neighbour));
+        }
+    }
+    classes
+}
+
+/// The units within [`FOCUS_DEPTH`] edges upstream or downstream, with their distances.
+fn distances(edges: &Set<Edge>, centre: &[usize]) -> Vec<(usize, usize)> {
+    let start: Map<usize, usize> = centre.iter().map(|unit| (*unit, 0)).collect();
+    let mut all = start.clone();
+    for is_downstream in [true, false] {
+        let mut reached = start.clone();
+        for distance in 1..=FOCUS_DEPTH {
+            for (from, to, _) in edges {
+                let (near, far) = if is_downstream {
+                    (from, to)
+                } else {
+                    (to, from)
+                };
+                if reached.get(near) == Some(&(distance - 1)) {
+                    reached.entry(*far).or_insert(distance);
+                }
+            }
+        }
+        for (unit, distance) in reached {
+            let known = all.entry(unit).or_insert(distance);
+            *known = distance.min(*known);
+        }
+    }
+    all.into_iter().collect()
+}
+
+pub(super) fn group_name(member: &Name) -> String {
+    let mut pattern = Vec::new();
+    write_pattern(member.as_bytes(), &mut pattern);
+    text_of(&pattern)
+}
+
+/// The name with `#` for numbers, hexadecimal identifiers and generated parts.
+fn write_pattern(name: &[u8], out: &mut Vec<u8>) {
+    out.clear();
+    if name.starts_with(b"amq.gen-") {
+        out.extend_from_slice(b"amq.gen-#");
+        return;
+    }
+    let mut is_in_identifier = false;
+    for part in name.chunk_by(|a, b| a.is_ascii_alphanumeric() == b.is_ascii_alphanumeric()) {
+        let is_hex = part.iter().all(u8::is_ascii_hexdigit);
+        if is_hex && (is_in_identifier || part.len() >= 8 || part.iter().any(u8::is_ascii_digit)) {
+            // The groups of a UUID become one mark.
+            if is_in_identifier {
+                out.pop();
+            } else {
+                out.push(b'#');
+            }
+            is_in_identifier |= part.len() >= 8;
+            continue;
+        }
+        is_in_identifier &= part == b"-";
+        for run in part.chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
+            let is_number = run.first().is_some_and(u8::is_ascii_digit);
+            out.extend_from_slice(if is_number { b"#" } else { run });
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! A compact view of queues for drawing the topology, cheap enough to take of every queue.
+
+use menzil_model::{Name, QueueId};
+
+use super::Shard;
+use crate::topology::VIEWED_AT_ONCE;
+
+/// A queue's load, and where its dead letters go.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct QueueFlow {
+    /// Its identifier.
+    pub id: QueueId,
+    /// Its name.
+    pub name: Name,
+    /// Ready and unacknowledged messages.
+    pub messages: u64,
+    /// Its consumers.
+    pub consumers: u64,
+    /// Whether a message entered or was delivered since the process started.
+    pub has_traffic: bool,
+    /// The dead-letter exchange and routing key, from its arguments or a policy.
+    pub dead_letters: Option<(Name, Option<Name>)>,
+}
+
+impl Shard {
+    /// As [`Shard::view_queues`].
+    pub fn view_queue_flows(&self, from: usize) -> Option<Vec<QueueFlow>> {
+        let some = self.queues.some(from, VIEWED_AT_ONCE)?;
+        let flows = some
+            .filter(|queue| queue.is_named())
+            .map(|queue| QueueFlow {
+                id: queue.definition.id,
+                name: queue.definition.name.clone(),
+                messages: queue.index.len(),
+                consumers: queue.line.count() as u64,
+                has_traffic: queue.counters.entered > 0 || queue.counters.delivered > 0,
+                dead_letters: (queue.settings.dead_letters.as_ref())
+                    .map(|to| (to.exchange.clone(), to.routing_key.clone())),
+            });
+        Some(flows.collect())
+    }
+}

@@ -1,0 +1,92 @@
+//! Inexpensive questions about a routing key, for views that are refreshed often.
+
+use menzil_model::{Name, Properties};
+
+use super::super::point::Point;
+use super::super::{RoutingKeys, Targets, Topology};
+use super::Miss;
+use super::words::{self, Budget};
+
+/// Where a message without headers goes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Probe {
+    /// Whether it reaches a queue.
+    pub is_routed: bool,
+    /// The last exchange that it comes to.
+    pub last: Name,
+    /// The last exchange that it comes to other than as an alternate exchange.
+    pub last_bound: Name,
+}
+
+impl Topology {
+    /// Routes a key, ignoring the queues and exchanges whose names start with `ignored`.
+    pub fn probe(&self, exchange: &Name, key: &Name, ignored: Option<&str>) -> Option<Probe> {
+        let mut targets = Targets::new();
+        let (from, keys) = (
+            self.exchange(exchange.as_bytes())?.id,
+            RoutingKeys::one(key.as_bytes()),
+        );
+        let _routed = self.route(from, &keys, &Properties::default(), &mut targets);
+        let counts = |name: &Name| {
+            ignored.is_none_or(|prefix| !name.as_bytes().starts_with(prefix.as_bytes()))
+        };
+        let is_routed = targets.queues().iter().any(|id| {
+            let point = self.point(menzil_model::fact::Destination::Queue(*id));
+            point.and_then(Point::name).is_some_and(counts)
+        });
+        let mut probe = Probe {
+            is_routed,
+            last: exchange.clone(),
+            last_bound: exchange.clone(),
+        };
+        let mut alternates = menzil_model::Set::default();
+        let passed = targets
+            .exchanges()
+            .iter()
+            .filter_map(|number| self.points.get(*number)?.exchange());
+        for passed in passed.filter(|passed| counts(&passed.definition.name)) {
+            probe.last = passed.definition.name.clone();
+            if !alternates.contains(&probe.last) {
+                probe.last_bound = probe.last.clone();
+            }
+            alternates.extend(passed.alternate.clone());
+        }
+        Some(probe)
+    }
+}
+
+/// Finds the binding keys that are nearest to routing keys. All searches share one limit on their
+/// work, after which they find nothing.
+#[derive(Debug)]
+pub struct NearestSearch(Budget);
+
+impl Default for NearestSearch {
+    fn default() -> Self {
+        Self(Budget(500_000))
+    }
+}
+
+impl NearestSearch {
+    /// The index of the nearest of binding keys that do not match, and how the key differs from it.
+    pub fn find<'a>(
+        &mut self,
+        key: &Name,
+        binding_keys: impl Iterator<Item = &'a Name>,
+        is_topic: bool,
+    ) -> Option<(usize, Miss)> {
+        let mut nearest: Option<(u32, usize, Miss)> = None;
+        for (index, pattern) in binding_keys.enumerate() {
+            if !self.0.spend(1) {
+                break;
+            }
+            if let Some((cost, miss)) =
+                words::near(pattern.as_bytes(), key.as_bytes(), is_topic, &mut self.0)
+                && nearest.as_ref().is_none_or(|(least, ..)| cost < *least)
+            {
+                nearest = Some((cost, index, miss));
+            }
+        }
+        nearest.map(|(_, index, miss)| (index, miss))
+    }
+}
