@@ -17,10 +17,11 @@ use parking_lot::RwLock;
 
 pub(crate) use reading::{Group, Key, Lengths, Reading};
 
+use crate::doctor::{Doctor, Examination};
 use series::Series;
 
 /// Seconds between samples, which are taken at its multiples since 1970.
-pub(crate) const STEP_SECONDS: u64 = 5;
+pub(crate) const STEP_SECONDS: u64 = crate::doctor::SAMPLE_SECONDS;
 
 /// See the module.
 #[derive(Default)]
@@ -122,18 +123,26 @@ pub(crate) fn slope(earlier: (u64, u64), later: (u64, u64)) -> f64 {
     (later.1 as f64 - earlier.1 as f64) / later.0.saturating_sub(earlier.0).max(1) as f64
 }
 
-/// Takes samples until the server stops.
-pub(crate) async fn sample_loop(node: Arc<Node>, history: Arc<History>) {
+/// Takes samples until the server stops. The doctor shares the pass over the queues, and runs even
+/// if no history is kept.
+pub(crate) async fn sample_loop(node: Arc<Node>, history: Arc<History>, doctor: Arc<Doctor>) {
     let (mut stopping, bytes_max) = (node.stopping.subscribe(), node.settings.history_bytes_max.0);
-    if bytes_max == 0 {
-        return;
-    }
     loop {
         let second =
             node.clock.by_calendar(node.clock.now_ms()) / 1000 / STEP_SECONDS * STEP_SECONDS;
-        let (own, history) = (Arc::clone(&node), Arc::clone(&history));
-        let _ = tokio::task::spawn_blocking(move || history.record(second, round(&own), bytes_max))
-            .await;
+        let (own, history, doctor) = (Arc::clone(&node), Arc::clone(&history), Arc::clone(&doctor));
+        let sample = move || {
+            let mut examination = doctor.examine(&own);
+            if bytes_max > 0 {
+                history.record(second, round(&own, &mut examination), bytes_max);
+            } else {
+                for shard in own.shards.all() {
+                    examination.queues(&shard).for_each(drop);
+                }
+            }
+            examination.finish();
+        };
+        let _ = tokio::task::spawn_blocking(sample).await;
         let next = node
             .clock
             .instant((second + STEP_SECONDS) * 1000 + node.clock.lead_ms());
@@ -144,7 +153,7 @@ pub(crate) async fn sample_loop(node: Arc<Node>, history: Arc<History>) {
     }
 }
 
-fn round(node: &Node) -> Round {
+fn round(node: &Node, examination: &mut Examination<'_>) -> Round {
     let mut round = Round::new();
     let mut note = |reading: Reading| {
         let values = reading.figures.iter().map(|(.., value)| *value);
@@ -155,7 +164,9 @@ fn round(node: &Node) -> Round {
     note(Reading::of_node(node));
     views::connections(node).for_each(|one| note(Reading::of_connection(&one)));
     for shard in node.shards.all() {
-        let queues = views::queues(&shard).inspect(|one| note(Reading::of_queue(shard.id, one)));
+        let queues = examination
+            .queues(&shard)
+            .inspect(|one| note(Reading::of_queue(shard.id, one)));
         let lengths = Lengths::of(queues);
         note(Reading::of_virtual_host(&shard, lengths));
         views::exchanges(&shard).for_each(|one| note(Reading::of_exchange(shard.id, &one)));

@@ -29,6 +29,7 @@ mod dead_letters;
 mod definitions;
 mod delays;
 mod docs;
+mod doctor;
 mod effective;
 mod error;
 mod exchanges;
@@ -127,6 +128,7 @@ pub fn router(admin: &Admin) -> Router {
         consumers::routes(),
         control::routes(),
         delays::routes(),
+        doctor::routes(),
         effective::routes(),
         explain::routes(),
         capture::routes(),

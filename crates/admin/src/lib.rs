@@ -5,6 +5,7 @@
 
 pub mod backup;
 pub mod definitions;
+mod doctor;
 pub mod explain;
 mod history;
 pub mod http;

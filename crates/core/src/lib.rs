@@ -48,9 +48,9 @@ pub use shard::{
     SettingOrigin, SettingValue, Shard, ShardSettings, SharedStrategy, Stays, Stray, Summary,
     VirtualHostTerms,
 };
+pub use shard::{ConsumerProgress, Notice, NoticeKind, RoutingCost};
 pub use shard::{Discard, DiscardReason, DiscardSource, Permitted, SessionClient};
 pub use shard::{Holder, PeekedEntry, QueueHead, QueueSlice, ReplayTarget};
-pub use shard::{Notice, NoticeKind, RoutingCost};
 pub use statistics::{Consumed, Counters, Manners, Publishes, Traffic};
 pub use topology::{
     BindingView, Bindings, ExchangeView, Grounds, Routed, RoutingKeys, Targets, Topology,

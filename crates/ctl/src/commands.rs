@@ -1,10 +1,11 @@
-//! `menzil stats`, `policy`, `delays` and `definitions`.
+//! `menzil stats`, `doctor`, `policy`, `delays` and `definitions`.
 //!
 //! They take the connection flags of `menzil ctl`, and share its code where a verb does the same
 //! job. Their output and their exit code on failure (1) are their own.
 
 pub(crate) mod definitions;
 mod delays;
+mod doctor;
 mod effective;
 pub(crate) mod policy;
 mod stats;
@@ -19,6 +20,10 @@ use crate::error::Error;
 pub enum Command {
     /// Show the counters of a running server
     Stats(stats::Arguments),
+    /// Show the problems of a running server, and their fixes
+    ///
+    /// The exit code is 1 if a finding is serious, or if the server is unreachable.
+    Doctor(doctor::Arguments),
     /// Set, clear and list policies
     Policy(Remote<policy::Action>),
     /// List and cancel delayed messages
@@ -42,6 +47,7 @@ impl Command {
     pub fn run(self) -> Result<(), Error> {
         match self {
             Self::Stats(arguments) => arguments.run(),
+            Self::Doctor(arguments) => arguments.run(),
             Self::Policy(command) => command.run(policy::Action::run),
             Self::Delays(command) => command.run(delays::Action::run),
             Self::Definitions(command) => command.run(definitions::Action::run),

@@ -205,4 +205,22 @@ pub(crate) fn shown(text: &str) -> String {
     escaped(&text.replace('\\', r"\\"))
 }
 
+/// Escapes control characters, and those that would reorder or break a line.
+pub(crate) fn safe(text: &str) -> String {
+    let mut safe = String::with_capacity(text.len());
+    for character in shown(text).chars() {
+        match character {
+            '\u{61c}'
+            | '\u{200e}'
+            | '\u{200f}'
+            | '\u{2028}'..='\u{202e}'
+            | '\u{2066}'..='\u{2069}' => {
+                safe.extend(character.escape_unicode());
+            }
+            _ => safe.push(character),
+        }
+    }
+    safe
+}
+
 const PADDED_MAX: usize = 255;

@@ -25,13 +25,15 @@ const NAME_BYTES_MAX: usize = 256;
 pub struct Discards {
     tallies: Mutex<HashMap<Key, Tally>>,
     added: Notify,
+    /// See [`Discards::take_counts`].
+    counts: Mutex<HashMap<Key, u64>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-struct Key {
-    virtual_host: Name,
-    source: DiscardSource,
-    reason: DiscardReason,
+pub struct Key {
+    pub virtual_host: Name,
+    pub source: DiscardSource,
+    pub reason: DiscardReason,
 }
 
 #[derive(Default)]
@@ -43,19 +45,22 @@ struct Tally {
 impl Discards {
     /// Does not write, so the caller may hold a shard.
     pub(crate) fn add(&self, virtual_host: &Name, discards: impl IntoIterator<Item = Discard>) {
-        let mut tallies = self.tallies.lock();
+        let (mut tallies, mut counts) = (self.tallies.lock(), self.counts.lock());
         for discard in discards {
-            let mut key = Key {
+            let key = Key {
                 virtual_host: virtual_host.clone(),
                 source: discard.source,
                 reason: discard.reason,
             };
-            if tallies.len() >= SOURCES_MAX && !tallies.contains_key(&key) {
-                key.source = DiscardSource::Others;
-            }
-            tallies.entry(key).or_default().count += discard.count;
+            *entry(&mut counts, key.clone()) += discard.count;
+            entry(&mut tallies, key).count += discard.count;
         }
         self.added.notify_one();
+    }
+
+    /// The messages discarded since the last call, whether or not they have been logged.
+    pub fn take_counts(&self) -> HashMap<Key, u64> {
+        std::mem::take(&mut self.counts.lock())
     }
 
     /// Writes the lines that are due, the most overdue first. Returns whether any source is still
@@ -93,6 +98,14 @@ impl Discards {
     pub fn flush(&self) {
         self.write_due(u64::MAX, usize::MAX);
     }
+}
+
+/// The entry for a key, or for the other sources of its virtual host if the table is full.
+pub fn entry<T: Default>(table: &mut HashMap<Key, T>, mut key: Key) -> &mut T {
+    if table.len() >= SOURCES_MAX && !table.contains_key(&key) {
+        key.source = DiscardSource::Others;
+    }
+    table.entry(key).or_default()
 }
 
 fn write(key: &Key, count: u64) {

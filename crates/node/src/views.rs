@@ -5,8 +5,8 @@
 //! use them.
 
 use menzil_core::{
-    BindingView, Bindings, ChannelView, ConsumerView, ExchangeView, QueueFlow, QueueView,
-    RetainedView, RoutingCost, SessionSummary, Shard, VIEWED_AT_ONCE,
+    BindingView, Bindings, ChannelView, ConsumerProgress, ConsumerView, ExchangeView, QueueFlow,
+    QueueView, RetainedView, RoutingCost, SessionSummary, Shard, VIEWED_AT_ONCE,
 };
 
 pub use crate::driver::connection_view::{connection, connections};
@@ -57,8 +57,30 @@ pub fn consumers(shard: &ShardDriver) -> impl Iterator<Item = ConsumerView> {
     in_slices(shard, Shard::view_consumers)
 }
 
-pub fn consumers_of(shard: &ShardDriver, queue: &[u8]) -> impl Iterator<Item = ConsumerView> {
-    in_slices(shard, |shard, from| shard.view_consumers_of(queue, from))
+pub fn consumers_with_progress(
+    shard: &ShardDriver,
+) -> impl Iterator<Item = (ConsumerView, ConsumerProgress)> {
+    in_slices(shard, |shard, from| {
+        Some(with_progress(shard, shard.view_consumers(from)?))
+    })
+}
+
+pub fn consumers_of(
+    shard: &ShardDriver,
+    queue: &[u8],
+) -> impl Iterator<Item = (ConsumerView, ConsumerProgress)> {
+    in_slices(shard, |shard, from| {
+        Some(with_progress(shard, shard.view_consumers_of(queue, from)?))
+    })
+}
+
+fn with_progress(shard: &Shard, all: Vec<ConsumerView>) -> Vec<(ConsumerView, ConsumerProgress)> {
+    let pair = |view| {
+        shard
+            .consumer_progress(&view)
+            .map(|progress| (view, progress))
+    };
+    all.into_iter().filter_map(pair).collect()
 }
 
 pub fn sessions(shard: &ShardDriver) -> impl Iterator<Item = SessionSummary> {

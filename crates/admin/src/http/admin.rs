@@ -7,6 +7,7 @@ use menzil_node::driver::Node;
 
 use super::sessions::Sessions;
 use crate::backup::Backups;
+use crate::doctor::Doctor;
 use crate::history::{self, History};
 
 /// A node, with the state that only the management API needs. Cheap to clone.
@@ -15,6 +16,7 @@ pub struct Admin {
     pub node: Arc<Node>,
     pub backups: Arc<Backups>,
     pub(super) history: Arc<History>,
+    pub(super) doctor: Arc<Doctor>,
     pub(super) sessions: Arc<Sessions>,
     pub(super) pace: Arc<super::live::Pace>,
     pub(super) scrapes: Arc<tokio::sync::Mutex<()>>,
@@ -26,15 +28,16 @@ impl Admin {
             node: Arc::clone(node),
             backups: Arc::new(Backups::new()),
             history: Arc::default(),
+            doctor: Arc::default(),
             sessions: Arc::default(),
             pace: Arc::default(),
             scrapes: Arc::default(),
         }
     }
 
-    /// Takes samples for rates and charts until the server stops.
+    /// Takes samples for rates, charts and findings until the server stops.
     pub async fn sample_history(self) {
-        history::sample_loop(self.node, self.history).await;
+        history::sample_loop(self.node, self.history, self.doctor).await;
     }
 }
 

@@ -62,9 +62,9 @@ fn one(request: &ReadRequest, rates: &Rates<'_>, name: &str) -> Reply {
     let shard = &connection.shard;
     let mut own = views::channels(shard).filter(|one| one.key.connection == connection.link.id);
     let channel = found(own.find(|one| connection.channel_name(one.key.channel) == name))?;
-    let own = views::consumers(shard).filter(|one| one.channel == channel.key);
+    let own = views::consumers_with_progress(shard).filter(|(one, _)| one.channel == channel.key);
     let details: Value = own
-        .map(|one| consumers::json(&request.node, shard, &one))
+        .map(|one| consumers::json(request, shard, one))
         .collect();
     let mut object = json(&connection, &channel, rates);
     extend(&mut object, json!({ "consumer_details": details }));
@@ -105,7 +105,7 @@ struct Item<'a> {
 }
 
 impl Listed for Item<'_> {
-    const SEARCHED: &'static [&'static str] = &["user", "connection_name"];
+    const SEARCHED: &'static [&'static str] = &["user", "client_name"];
 
     fn name(&self) -> Cow<'_, str> {
         Cow::from(&self.name)
@@ -121,8 +121,7 @@ impl Listed for Item<'_> {
             "name" => self.name().into(),
             "vhost" => text(&connection.shard.name).into(),
             "user" => text(&connection.opened.user).into(),
-            // Not in the JSON: the name that the client gave its connection.
-            "connection_name" => connections::client_property(connection, path)?,
+            "client_name" => connection.client_name().into(),
             "number" => channel.key.channel.number().into(),
             "confirm" => channel.confirms.is_some().into(),
             "transactional" => channel.uncommitted.is_some().into(),
@@ -146,6 +145,7 @@ fn json(connection: &ConnectionView, channel: &ChannelView, rates: &Rates<'_>) -
         "state": "running",
         "vhost": text(&connection.shard.name),
         "user": text(&connection.opened.user),
+        "client_name": connection.client_name(),
         "connection_details": connections::details(connection),
         "confirm": channel.confirms.is_some(),
         "transactional": channel.uncommitted.is_some(),

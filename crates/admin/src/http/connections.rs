@@ -157,11 +157,7 @@ struct Item<'a> {
 }
 
 impl Listed for Item<'_> {
-    const SEARCHED: &'static [&'static str] = &[
-        "user",
-        "client_properties.connection_name",
-        "client_properties.client_id",
-    ];
+    const SEARCHED: &'static [&'static str] = &["user", "client_name"];
 
     fn name(&self) -> Cow<'_, str> {
         Cow::from(&self.name)
@@ -179,6 +175,7 @@ impl Listed for Item<'_> {
         } = &self.connection;
         Some(match path {
             "name" => self.name().into(),
+            "client_name" => self.connection.client_name().into(),
             "vhost" => text(&shard.name).into(),
             "user" => text(&opened.user).into(),
             "protocol" => self.connection.protocol().into(),
@@ -200,7 +197,7 @@ impl Listed for Item<'_> {
 }
 
 /// A client property if it is a string, null if it is absent, and otherwise `None`.
-pub(super) fn client_property(connection: &ConnectionView, key: &str) -> Option<Value> {
+fn client_property(connection: &ConnectionView, key: &str) -> Option<Value> {
     match &connection.opened.handshake.client {
         ClientInfo::Id(id) => Some((key == "client_id").then(|| text_of(id)).into()),
         ClientInfo::Properties(all) => match all.find(key.as_bytes()) {
@@ -226,6 +223,7 @@ fn json(request: &ReadRequest, connection: &ConnectionView, rates: &Rates<'_>) -
     let mut object = json!({
         "node": host::node_name(),
         "type": "network",
+        "client_name": connection.client_name(),
         "protocol": connection.protocol(),
         "state": request.node.alarms.state_of(&link.flow),
         "vhost": text(&shard.name),

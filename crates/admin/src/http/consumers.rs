@@ -1,14 +1,18 @@
 //! `/api/consumers`: lists consumers.
 
+use std::borrow::Cow;
+
 use menzil_base::host;
-use menzil_core::ConsumerView;
+use menzil_core::{ConsumerProgress, ConsumerView};
+use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
 
-use super::list::Lazy;
+use super::list::Listed;
 use super::prelude::*;
 use super::read_request::{ReadRequest, text};
 use crate::definitions::json_of;
+use crate::doctor::Activity;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -33,46 +37,105 @@ async fn list_in(request: ReadRequest) -> Reply {
 fn all(request: &ReadRequest) -> Reply {
     let mut items = Vec::new();
     for shard in &request.shards {
-        let mut all: Vec<_> = views::consumers(shard).collect();
-        all.sort_by(|a, b| (&a.queue, &a.tag).cmp(&(&b.queue, &b.tag)));
-        for one in all {
-            items.push(Lazy(text(&one.tag), move || {
-                json(&request.node, shard, &one)
-            }));
-        }
+        let mut all: Vec<_> = views::consumers_with_progress(shard).collect();
+        all.sort_by(|(a, _), (b, _)| (&a.queue, &a.tag).cmp(&(&b.queue, &b.tag)));
+        items.extend(all.into_iter().map(|one| Item::new(request, shard, one)));
     }
     request.query.list(items)
 }
 
-pub(super) fn json(node: &Node, shard: &ShardDriver, consumer: &ConsumerView) -> Value {
-    let id = consumer.channel.channel;
-    let channel = views::connection(node, consumer.channel.connection).map(|connection| {
-        json!({
-            "name": connection.channel_name(id),
-            "number": id.number(),
-            "node": host::node_name(),
-            "user": text(&connection.opened.user),
-            "connection_name": connection.name(),
-            "peer_host": connection.link.peer.ip(),
-            "peer_port": connection.link.peer.port(),
+pub(super) fn json(
+    request: &ReadRequest,
+    shard: &ShardDriver,
+    consumer: (ConsumerView, ConsumerProgress),
+) -> Value {
+    Item::new(request, shard, consumer).json()
+}
+
+struct Item<'a> {
+    node: &'a Node,
+    shard: &'a ShardDriver,
+    consumer: ConsumerView,
+    unacknowledged: u64,
+    activity: Activity,
+}
+
+impl<'a> Item<'a> {
+    fn new(
+        request: &'a ReadRequest,
+        shard: &'a ShardDriver,
+        (consumer, progress): (ConsumerView, ConsumerProgress),
+    ) -> Self {
+        Self {
+            node: &request.node,
+            shard,
+            consumer,
+            unacknowledged: progress.unsettled,
+            activity: request.doctor.activity(&request.node, shard.id, &progress),
+        }
+    }
+
+    fn connection(&self) -> Option<ConnectionView> {
+        views::connection(self.node, self.consumer.channel.connection)
+    }
+}
+
+impl Listed for Item<'_> {
+    const SEARCHED: &'static [&'static str] = &["queue.name", "client_name", "state"];
+
+    fn name(&self) -> Cow<'_, str> {
+        text(&self.consumer.tag).into()
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        Some(match path {
+            "name" | "consumer_tag" => self.name().into(),
+            "queue.name" => text(&self.consumer.queue).into(),
+            "queue.vhost" => text(&self.shard.name).into(),
+            "client_name" => self.connection().and_then(|one| one.client_name()).into(),
+            "state" => json!(self.activity.state),
+            "messages_unacknowledged" => self.unacknowledged.into(),
+            "prefetch_count" => self.consumer.prefetch.into(),
+            "seconds_since_ack" => self.activity.seconds_since_ack.into(),
+            _ => return None,
         })
-    });
-    let activity = match consumer.single_active {
-        None if consumer.is_blocked => "blocked",
-        None => "up",
-        Some(true) => "single_active",
-        Some(false) => "waiting",
-    };
-    json!({
-        "consumer_tag": text(&consumer.tag),
-        "queue": { "name": text(&consumer.queue), "vhost": text(&shard.name) },
-        "channel_details": channel.unwrap_or_else(|| json!({})),
-        "ack_required": !consumer.no_ack,
-        "exclusive": consumer.exclusive,
-        "active": consumer.single_active != Some(false),
-        "activity_status": activity,
-        "prefetch_count": consumer.prefetch,
-        "consumer_timeout": consumer.timeout_ms.unwrap_or(0),
-        "arguments": json_of(&consumer.arguments),
-    })
+    }
+
+    fn json(&self) -> Value {
+        let (consumer, shard, connection) = (&self.consumer, self.shard, self.connection());
+        let id = consumer.channel.channel;
+        let channel = connection.as_ref().map(|connection| {
+            json!({
+                "name": connection.channel_name(id),
+                "number": id.number(),
+                "node": host::node_name(),
+                "user": text(&connection.opened.user),
+                "connection_name": connection.name(),
+                "peer_host": connection.link.peer.ip(),
+                "peer_port": connection.link.peer.port(),
+            })
+        });
+        let activity = match consumer.single_active {
+            None if consumer.is_blocked => "blocked",
+            None => "up",
+            Some(true) => "single_active",
+            Some(false) => "waiting",
+        };
+        json!({
+            "consumer_tag": text(&consumer.tag),
+            "queue": { "name": text(&consumer.queue), "vhost": text(&shard.name) },
+            "channel_details": channel.unwrap_or_else(|| json!({})),
+            "ack_required": !consumer.no_ack,
+            "exclusive": consumer.exclusive,
+            "active": consumer.single_active != Some(false),
+            "activity_status": activity,
+            "prefetch_count": consumer.prefetch,
+            "consumer_timeout": consumer.timeout_ms.unwrap_or(0),
+            "arguments": json_of(&consumer.arguments),
+            "state": self.activity.state,
+            "messages_unacknowledged": self.unacknowledged,
+            "seconds_since_ack": self.activity.seconds_since_ack,
+            "client_name": connection.and_then(|one| one.client_name()),
+        })
+    }
 }

@@ -131,10 +131,15 @@ fn one(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply {
     let has_consumers = request.query.text("consumer_details") != Some("false");
     let all = has_consumers.then(|| views::consumers_of(shard, name.as_bytes()));
     let all: Vec<_> = all.into_iter().flatten().collect();
-    let tag = |is_it: fn(&&ConsumerView) -> bool| all.iter().find(is_it).map(|one| text(&one.tag));
+    let tag = |is_it: fn(&&ConsumerView) -> bool| {
+        all.iter()
+            .map(|(one, _)| one)
+            .find(is_it)
+            .map(|one| text(&one.tag))
+    };
     let details: Value = all
         .iter()
-        .map(|one| consumers::json(node, shard, one))
+        .map(|one| consumers::json(request, shard, one.clone()))
         .collect();
     let more = json!({
         "consumer_details": details,

@@ -17,6 +17,7 @@ use super::rates::Rates;
 pub(super) struct ReadRequest {
     pub(super) node: Arc<Node>,
     pub(super) history: Arc<crate::history::History>,
+    pub(super) doctor: Arc<crate::doctor::Doctor>,
     pub(super) caller: Caller,
     pub(super) query: Query,
     pub(super) shards: Vec<Arc<ShardDriver>>,
@@ -35,6 +36,7 @@ impl FromRequestParts<Admin> for ReadRequest {
         Ok(Self {
             node: Arc::clone(&admin.node),
             history: Arc::clone(&admin.history),
+            doctor: Arc::clone(&admin.doctor),
             caller,
             query,
             shards,

@@ -83,7 +83,9 @@ pub use watch::{
     CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
     UnroutableExchange, UnroutableFate, UnroutableKey, UnroutableSample,
 };
-pub use watch::{Discard, DiscardReason, DiscardSource, Notice, NoticeKind, RoutingCost};
+pub use watch::{
+    ConsumerProgress, Discard, DiscardReason, DiscardSource, Notice, NoticeKind, RoutingCost,
+};
 
 /// What may be tuned of a shard.
 #[derive(Clone, Debug)]

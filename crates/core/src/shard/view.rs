@@ -1,13 +1,15 @@
 //! Queues, channels and consumers as an operator sees them: copies, made some at a time.
 
+use std::sync::Arc;
+
 use menzil_model::fact::QueueDefinition;
-use menzil_model::{ConnectionId, Name, Table};
+use menzil_model::{ConnectionId, Name, QueueId, Table};
 
 use super::Shard;
 use crate::api::ChannelKey;
 use crate::delivery::{Channel, Consumer, ConsumerId, Mode};
 use crate::policy::PoliciesView;
-use crate::queue::{Lag, Queue, QueueCounters};
+use crate::queue::{Lag, Queue, QueueCounters, Settings};
 use crate::statistics::{Consumed, Publishes};
 use crate::topology::VIEWED_AT_ONCE;
 
@@ -37,9 +39,26 @@ pub struct QueueView {
     /// How they were taken.
     pub consumed: Consumed,
     lag: Option<Lag>,
+    settings: Arc<Settings>,
 }
 
 impl QueueView {
+    /// Its limits on ready messages and on their bytes, from arguments and policies.
+    pub fn length_limits(&self) -> (Option<u64>, Option<u64>) {
+        (self.settings.length_max, self.settings.bytes_max)
+    }
+
+    /// Whether an argument or a policy gives its messages a time to live.
+    pub fn has_message_ttl(&self) -> bool {
+        self.settings.message_ttl.is_some()
+    }
+
+    /// Its dead-letter exchange, and its dead-letter routing key if it has one.
+    pub fn dead_letter_route(&self) -> Option<(&Name, Option<&Name>)> {
+        let route = self.settings.dead_letters.as_deref()?;
+        Some((&route.exchange, route.routing_key.as_ref()))
+    }
+
     /// The share of recent time in which no entry waited for its consumers; 0 without any.
     pub fn consumer_capacity(&self, now: u64) -> f64 {
         if self.consumers == 0 {
@@ -102,6 +121,14 @@ impl Shard {
     /// The queue of that name.
     pub fn view_queue(&self, name: &[u8]) -> Option<QueueView> {
         self.queues.get(&self.queue_id(name)?).map(queue_view)
+    }
+
+    /// The queue with that identifier.
+    pub fn view_queue_by_id(&self, id: QueueId) -> Option<QueueView> {
+        self.queues
+            .get(&id)
+            .filter(|queue| queue.is_named())
+            .map(queue_view)
     }
 
     /// Those in [`VIEWED_AT_ONCE`] places from one on, in no order; `None` past the last place.
@@ -188,6 +215,7 @@ fn queue_view(queue: &Queue) -> QueueView {
         unsettled_bytes: queue.index.unsettled_bytes(),
         memory_bytes: queue.memory_bytes(),
         lag: queue.lag.as_deref().copied(),
+        settings: Arc::clone(&queue.settings),
         consumers: queue.line.count() as u64,
         counters: queue.counters,
         consumed: queue.consumed(),

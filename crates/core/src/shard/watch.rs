@@ -11,6 +11,7 @@ mod flow;
 mod frequent;
 mod growth;
 mod notice;
+mod progress;
 mod sample;
 mod trace;
 mod traffic;
@@ -30,6 +31,7 @@ pub use flow::QueueFlow;
 pub use frequent::{UNROUTABLE_KEYS_MAX, UnroutableKey};
 pub(super) use notice::EVENT_EXCHANGE;
 pub use notice::{Notice, NoticeKind};
+pub use progress::ConsumerProgress;
 pub use sample::UnroutableSample;
 pub use unroutable::{
     CAPTURE_PREFIX, UNROUTABLE_WINDOW_MS, UnroutableCounts, UnroutableExchange, UnroutableFate,

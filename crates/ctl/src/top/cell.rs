@@ -3,7 +3,7 @@
 use ratatui::text::Span;
 use serde_json::Value;
 
-use crate::output::{shown, text};
+use crate::output::{safe, text};
 
 const MISSING: &str = "-";
 
@@ -38,24 +38,6 @@ impl Format {
             _ => MISSING.to_owned(),
         }
     }
-}
-
-/// Escapes control characters, and those that would reorder or break a line.
-pub(super) fn safe(text: &str) -> String {
-    let mut safe = String::with_capacity(text.len());
-    for character in shown(text).chars() {
-        match character {
-            '\u{61c}'
-            | '\u{200e}'
-            | '\u{200f}'
-            | '\u{2028}'..='\u{202e}'
-            | '\u{2066}'..='\u{2069}' => {
-                safe.extend(character.escape_unicode());
-            }
-            _ => safe.push(character),
-        }
-    }
-    safe
 }
 
 /// The number of terminal cells that the text takes.

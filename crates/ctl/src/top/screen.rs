@@ -7,10 +7,10 @@ use ratatui::style::Stylize as _;
 use ratatui::text::{Line, Span};
 use serde_json::Value;
 
-use super::cell::{Format, clipped, safe, width};
+use super::cell::{Format, clipped, width};
 use super::columns::{Column, Tab};
 use super::view::View;
-use crate::output::{field, joined, text};
+use crate::output::{field, joined, safe, text};
 
 /// Lines of the summary, which a terminal lower than `SUMMARY_FROM_HEIGHT` does not show.
 const SUMMARY_LINES: usize = 4;

@@ -105,7 +105,7 @@ impl VirtualHost {
 pub struct Limits(pub BTreeMap<String, i64>);
 
 impl Limits {
-    pub(crate) const CONNECTIONS: &str = "max-connections";
+    pub const CONNECTIONS: &str = "max-connections";
     pub(crate) const CHANNELS: &str = "max-channels";
     pub const QUEUES: &str = "max-queues";
 

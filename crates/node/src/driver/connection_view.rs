@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use menzil_base::host;
 use menzil_core::{Notice, NoticeKind};
-use menzil_model::{ChannelId, ConnectionId, Name, Table, Value};
+use menzil_model::{ChannelId, ConnectionId, Name, Table, Value, text_of};
 
 use crate::driver::Node;
 use crate::driver::link::Link;
@@ -75,6 +75,20 @@ impl ConnectionView {
     /// As RabbitMQ names it: `127.0.0.1:40000 -> 127.0.0.1:5672`.
     pub fn name(&self) -> String {
         format!("{} -> {}", self.link.peer, self.opened.local)
+    }
+
+    /// The name that the client chose: its `connection_name` property or its client identifier.
+    pub fn client_name(&self) -> Option<String> {
+        let name = match &self.opened.handshake.client {
+            ClientInfo::Id(client_id) => client_id,
+            ClientInfo::Properties(properties) => {
+                let Value::LongString(name) = properties.find(b"connection_name")? else {
+                    return None;
+                };
+                name
+            }
+        };
+        (!name.is_empty()).then(|| text_of(name.get(..Name::BYTES_MAX).unwrap_or(name)))
     }
 
     /// The name of one of its channels.

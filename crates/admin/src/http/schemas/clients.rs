@@ -4,6 +4,7 @@ use utoipa::ToSchema;
 
 use super::FieldTable;
 use super::rates::{DataRates, MessageStats};
+use crate::doctor::ConsumerState;
 
 #[derive(ToSchema)]
 pub(crate) struct Connection {
@@ -11,6 +12,8 @@ pub(crate) struct Connection {
     details: ConnectionDetails,
     node: String,
     r#type: String,
+    /// The `connection_name` or MQTT client identifier that the client chose.
+    client_name: Option<String>,
     /// The protocol and its version, such as `AMQP 0-9-1`.
     protocol: String,
     /// `running`, `flow`, `blocking` or `blocked`.
@@ -63,6 +66,8 @@ pub(crate) struct Channel {
     state: String,
     vhost: String,
     user: String,
+    /// The `connection_name` or MQTT client identifier that the client chose.
+    client_name: Option<String>,
     connection_details: ConnectionDetails,
     confirm: bool,
     transactional: bool,
@@ -104,6 +109,13 @@ pub(crate) struct Consumer {
     prefetch_count: u64,
     /// The acknowledgement timeout in milliseconds; 0 means none.
     consumer_timeout: u64,
+    state: ConsumerState,
+    messages_unacknowledged: u64,
+    /// Seconds since it last acknowledged or rejected a message, or received one with automatic
+    /// acknowledgement. Sampled every 5 seconds; null if it never has.
+    seconds_since_ack: Option<u64>,
+    /// The `connection_name` or MQTT client identifier that the client chose.
+    client_name: Option<String>,
     arguments: FieldTable,
 }
 

@@ -1,0 +1,153 @@
+//! Finds problems in a running node, for `GET /api/doctor`.
+//!
+//! An [`Examination`] runs with every history sample, whether or not anybody asks, and stores a
+//! [`Report`]. Requests only filter that report. Each module below has the rules for one kind of
+//! object. Its thresholds are in small state machines that take the time as an argument.
+
+mod alarms;
+mod churn;
+mod consumers;
+mod discards;
+mod episode;
+mod exchanges;
+mod finding;
+mod limits;
+mod paths;
+mod progress;
+mod queues;
+mod report;
+mod trend;
+mod unroutable;
+mod words;
+
+use std::sync::Arc;
+
+use menzil_core::{ConsumerProgress, QueueView};
+use menzil_model::{Map, ShardId};
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+use parking_lot::{Mutex, MutexGuard, RwLock};
+
+pub(crate) use progress::{Activity, ConsumerState};
+pub(crate) use report::{Diagnosis, Report};
+
+/// The time between examinations, which the thresholds assume.
+pub(crate) const SAMPLE_SECONDS: u64 = 5;
+
+/// The latest report, and what the rules remember between examinations.
+#[derive(Default)]
+pub(crate) struct Doctor {
+    state: Mutex<State>,
+    report: RwLock<Arc<Report>>,
+    /// Separate from `state`, so that listing consumers does not wait for an examination.
+    consumers: RwLock<Map<ShardId, consumers::Tracks>>,
+}
+
+#[derive(Default)]
+struct State {
+    hosts: Map<ShardId, HostState>,
+    alarms: alarms::Alarms,
+    churn: churn::Churn,
+    discards: discards::Discards,
+    limits: limits::Limits,
+}
+
+#[derive(Default)]
+struct HostState {
+    queues: queues::Queues,
+    exchanges: exchanges::Exchanges,
+    unroutable: unroutable::Unroutable,
+    churn: churn::Churn,
+}
+
+/// One pass over a node.
+pub(crate) struct Examination<'a> {
+    doctor: &'a Doctor,
+    node: &'a Node,
+    state: MutexGuard<'a, State>,
+    /// Seconds since the node started.
+    now: u64,
+    holders: alarms::Holders,
+}
+
+/// The virtual host that is being examined.
+struct Host<'a> {
+    node: &'a Node,
+    shard: &'a ShardDriver,
+    now: u64,
+}
+
+impl Doctor {
+    pub(crate) fn examine<'a>(&'a self, node: &'a Node) -> Examination<'a> {
+        Examination {
+            doctor: self,
+            node,
+            state: self.state.lock(),
+            now: seconds(node),
+            holders: alarms::Holders::new(node),
+        }
+    }
+
+    pub(crate) fn report(&self) -> Arc<Report> {
+        Arc::clone(&self.report.read())
+    }
+
+    /// What a consumer is doing, from its samples and its current counters.
+    pub(crate) fn activity(
+        &self,
+        node: &Node,
+        shard: ShardId,
+        progress: &ConsumerProgress,
+    ) -> Activity {
+        let hosts = self.consumers.read();
+        let known = hosts.get(&shard).and_then(|all| all.get(&progress.id));
+        let now = seconds(node);
+        progress::Track::after(known, progress, now).activity(now)
+    }
+}
+
+impl Examination<'_> {
+    /// The queues of a virtual host, which are examined as the caller iterates over them.
+    pub(crate) fn queues(&mut self, shard: &ShardDriver) -> impl Iterator<Item = QueueView> {
+        let queues = &mut self.state.hosts.entry(shard.id).or_default().queues;
+        let (holders, now) = (&mut self.holders, self.now);
+        queues.begin();
+        views::queues(shard).inspect(move |queue| {
+            queues.observe(queue, now);
+            holders.observe(&shard.name, queue);
+        })
+    }
+
+    /// Examines everything else and stores the report. Call [`Examination::queues`] first.
+    pub(crate) fn finish(mut self) {
+        let (node, now, state) = (self.node, self.now, &mut *self.state);
+        let mut report = Report::default();
+        let (mut hosts, mut consumers) = (Map::default(), Map::default());
+        for shard in node.shards.all() {
+            let shard = &*shard;
+            let host = Host { node, shard, now };
+            let mut own = state.hosts.remove(&shard.id).unwrap_or_default();
+            let captures = own.exchanges.examine(&host, &own.queues, &mut report);
+            own.queues
+                .examine(&host, &own.exchanges, &captures, &mut report);
+            own.unroutable.examine(&host, &mut report);
+            own.churn.examine_queues(&host, &mut report);
+            let before = self.doctor.consumers.read();
+            let tracks = consumers::examine(&host, before.get(&shard.id), &mut report);
+            consumers.insert(shard.id, tracks);
+            hosts.insert(shard.id, own);
+        }
+        state.hosts = hosts;
+        state.alarms.examine(node, now, &self.holders, &mut report);
+        state.churn.examine_connections(node, now, &mut report);
+        state.discards.examine(node, now, &mut report);
+        state.limits.examine(node, &mut report);
+        *self.doctor.consumers.write() = consumers;
+        *self.doctor.report.write() = Arc::new(report);
+    }
+}
+
+fn seconds(node: &Node) -> u64 {
+    node.clock.uptime_ms() / 1000
+}

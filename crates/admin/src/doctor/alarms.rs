@@ -1,0 +1,193 @@
+//! Explains why publishers are blocked or throttled, and what holds the memory or disk space.
+
+use std::cmp::Reverse;
+use std::sync::atomic::Ordering;
+
+use menzil_core::QueueView;
+use menzil_model::{Map, Name};
+use menzil_node::alarms::{Alarm, Reading};
+use menzil_node::driver::Node;
+use menzil_node::views;
+
+use super::finding::{Finding, Kind};
+use super::report::{Audience, Report};
+use super::words::{count, duration, quoted, size};
+
+/// Queues, and connections, that a finding names.
+const HOLDERS_MAX: usize = 3;
+const CONNECTION_BYTES_MIN: u64 = 1 << 20;
+
+/// When each active alarm was first seen, by its name.
+#[derive(Default)]
+pub(super) struct Alarms(Map<&'static str, u64>);
+
+/// The largest queues. They are collected only near a watermark.
+pub(super) struct Holders {
+    is_wanted: bool,
+    by_memory: Vec<(u64, String)>,
+    by_disk: Vec<(u64, String)>,
+}
+
+impl Holders {
+    pub(super) fn new(node: &Node) -> Self {
+        Self {
+            is_wanted: node.alarms.is_tight() || node.alarms.needs_consumers(),
+            by_memory: Vec::new(),
+            by_disk: Vec::new(),
+        }
+    }
+
+    pub(super) fn observe(&mut self, vhost: &Name, queue: &QueueView) {
+        if !self.is_wanted || queue.ready + queue.unsettled == 0 {
+            return;
+        }
+        let name = || {
+            format!(
+                "queue {} in {}",
+                quoted(&queue.definition.name),
+                quoted(vhost)
+            )
+        };
+        rank(&mut self.by_memory, queue.memory_bytes, name);
+        rank(
+            &mut self.by_disk,
+            queue.ready_bytes + queue.unsettled_bytes,
+            name,
+        );
+    }
+
+    /// A sentence after a space, or nothing.
+    fn describe(&self, node: &Node, is_memory: bool) -> String {
+        let mut all = if is_memory {
+            &self.by_memory
+        } else {
+            &self.by_disk
+        }
+        .clone();
+        for connection in views::connections(node).filter(|_| is_memory) {
+            let link = &connection.link;
+            let bytes = link.assembling_bytes.load(Ordering::Relaxed)
+                + link.pending_bytes.load(Ordering::Relaxed);
+            if bytes >= CONNECTION_BYTES_MIN {
+                let name = || {
+                    connection
+                        .client_name()
+                        .unwrap_or_else(|| connection.name())
+                };
+                rank(&mut all, bytes, || format!("connection {}", quoted(name())));
+            }
+        }
+        let all = all
+            .iter()
+            .map(|(bytes, name)| format!("{name} ({})", size(*bytes)));
+        match all.collect::<Vec<_>>().join(", ") {
+            list if list.is_empty() => list,
+            list => format!(" The largest: {list}."),
+        }
+    }
+}
+
+fn rank(largest: &mut Vec<(u64, String)>, bytes: u64, name: impl FnOnce() -> String) {
+    if largest
+        .get(HOLDERS_MAX - 1)
+        .is_none_or(|(least, _)| bytes > *least)
+    {
+        largest.push((bytes, name()));
+        largest.sort_by_key(|(bytes, _)| Reverse(*bytes));
+        largest.truncate(HOLDERS_MAX);
+    }
+}
+
+impl Alarms {
+    pub(super) fn examine(
+        &mut self,
+        node: &Node,
+        now: u64,
+        holders: &Holders,
+        report: &mut Report,
+    ) {
+        let before = std::mem::take(&mut self.0);
+        let reading = node.alarms.reading();
+        for alarm in node.alarms.raised() {
+            let since = before.get(alarm.name()).copied().unwrap_or(now);
+            self.0.insert(alarm.name(), since);
+            // A single slow write is not worth a finding.
+            if alarm == Alarm::DiskStalled && since == now {
+                continue;
+            }
+            let (object, cause, fix) = describe(alarm, &reading);
+            let links = views::connections(node);
+            let blocked = links.filter(|one| one.link.flow.is_blocked.load(Ordering::Relaxed));
+            let (time, blocked) = (duration(now - since), blocked.count() as u64);
+            let text = format!(
+                "Publishers have been blocked for {time} ({} waiting), because {cause}.{}",
+                count(blocked, "connection"),
+                holders.describe(node, alarm == Alarm::Memory),
+            );
+            let finding = Finding::new(Kind::Alarm, object, text, fix.to_owned());
+            report.add(Audience::Monitors, finding.serious_if(true));
+
+            let text = format!(
+                "Publishers have been blocked for {time} by a {} alarm. Consumers continue.",
+                alarm.resource()
+            );
+            let fix = "Consume or purge queues with a backlog, and tell an administrator.";
+            let finding = Finding::new(Kind::Alarm, object, text, fix.to_owned());
+            report.add(Audience::Others, finding.serious_if(true));
+        }
+        if node.alarms.is_tight() && !node.alarms.needs_consumers() {
+            report.add(Audience::Monitors, near_watermark(node, &reading, holders));
+        }
+    }
+}
+
+const MEMORY_FIX: &str = "Consume or purge the largest queues, or raise the watermark: `menzil ctl \
+                          set_vm_memory_high_watermark 0.8` (`memory_high_watermark` in the \
+                          configuration).";
+const DISK_FIX: &str = "Free space on the data directory's disk, or consume or purge the largest \
+                        queues. If the limit is too high, lower it: `menzil ctl set_disk_free_limit \
+                        50MB` (`disk_free_limit` in the configuration).";
+
+/// The setting, the cause and the fix.
+fn describe(alarm: Alarm, reading: &Reading) -> (&'static str, String, &'static str) {
+    match alarm {
+        Alarm::Memory => (
+            "memory_high_watermark",
+            memory(reading, "above"),
+            MEMORY_FIX,
+        ),
+        Alarm::DiskLow => ("disk_free_limit", disk(reading, "below"), DISK_FIX),
+        Alarm::DiskFull => (
+            "data_dir",
+            "the disk is full".to_owned(),
+            "Free space on the data directory's disk, or consume or purge the largest queues.",
+        ),
+        Alarm::DiskStalled => (
+            "data_dir",
+            "writes to the disk take longer than a second".to_owned(),
+            "Check the disk's health, and its load from other processes.",
+        ),
+    }
+}
+
+fn near_watermark(node: &Node, reading: &Reading, holders: &Holders) -> Finding {
+    let is_memory = reading.memory_used >= reading.memory_limit / 4 * 3;
+    let (object, cause, fix) = if is_memory {
+        ("memory_high_watermark", memory(reading, "near"), MEMORY_FIX)
+    } else {
+        ("disk_free_limit", disk(reading, "near"), DISK_FIX)
+    };
+    let largest = holders.describe(node, is_memory);
+    let text = format!("Publishers to growing queues are throttled, because {cause}.{largest}");
+    Finding::new(Kind::LowLimit, object, text, fix.to_owned())
+}
+
+fn memory(reading: &Reading, relation: &str) -> String {
+    let (used, limit) = (size(reading.memory_used), size(reading.memory_limit));
+    format!("memory use ({used}) is {relation} the high watermark ({limit})")
+}
+
+fn disk(reading: &Reading, relation: &str) -> String {
+    let (free, limit) = (size(reading.disk_free), size(reading.disk_free_limit));
+    format!("free disk space ({free}) is {relation} the limit ({limit})")
+}

@@ -1,0 +1,97 @@
+//! Finds queues and connections that are created and removed at a high rate.
+
+use std::sync::atomic::Ordering;
+
+use menzil_core::Shard;
+use menzil_node::driver::Node;
+
+use super::Host;
+use super::episode::{Episode, increase};
+use super::finding::{Finding, Kind};
+use super::report::{Audience, Report};
+use super::words::{number, quoted};
+
+/// Objects that must be both created and removed in one sample for it to count.
+const QUEUES_PER_SAMPLE: u64 = 50;
+const CONNECTIONS_PER_SAMPLE: u64 = 250;
+const PAUSE_SECONDS: u64 = 60;
+
+#[derive(Default)]
+pub(super) struct Churn {
+    created: u64,
+    removed: u64,
+    episode: Episode,
+}
+
+impl Churn {
+    /// Returns whether there is churn: three samples at the threshold, or a burst of ten times that.
+    fn observe(&mut self, (created, removed): (u64, u64), threshold: u64, now: u64) -> bool {
+        let created = increase(&mut self.created, created);
+        let replaced = created.min(increase(&mut self.removed, removed));
+        let counted = if replaced >= threshold { replaced } else { 0 };
+        self.episode.observe(counted, now, PAUSE_SECONDS);
+        self.episode.samples >= 3 || self.episode.count >= 10 * threshold
+    }
+
+    pub(super) fn examine_queues(&mut self, host: &Host<'_>, report: &mut Report) {
+        let counters = host.shard.look(Shard::counters);
+        let totals = (counters.queues_created, counters.queues_deleted);
+        if !self.observe(totals, QUEUES_PER_SAMPLE, host.now) {
+            return;
+        }
+        let text = format!(
+            "Clients created and deleted {} queues in virtual host {} {}. They probably declare a \
+             queue for each request, or reconnect in a loop.",
+            number(self.episode.count),
+            quoted(&host.shard.name),
+            self.episode.period(host.now),
+        );
+        let fix = "Use long-lived queues, use `amq.rabbitmq.reply-to` for RPC replies, and \
+                   reconnect with exponential backoff and jitter.";
+        let finding = Finding::new(Kind::TopologyChurn, "queues", text, fix.to_owned());
+        report.add(host.audience(), finding);
+    }
+
+    pub(super) fn examine_connections(&mut self, node: &Node, now: u64, report: &mut Report) {
+        let opened = node.metrics.opened.load(Ordering::Relaxed);
+        let closed = node.metrics.closed.load(Ordering::Relaxed);
+        if !self.observe((opened, closed), CONNECTIONS_PER_SAMPLE, now) {
+            return;
+        }
+        let text = format!(
+            "Clients opened and closed {} connections {}. They probably connect for each message, \
+             or reconnect in a loop.",
+            number(self.episode.count),
+            self.episode.period(now),
+        );
+        let fix = "Keep connections open, and reconnect with exponential backoff and jitter. The \
+                   server's log shows the clients' addresses.";
+        let finding = Finding::new(Kind::ConnectionChurn, "connections", text, fix.to_owned());
+        report.add(Audience::Monitors, finding);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reported(totals_at: impl Fn(u64) -> (u64, u64)) -> Vec<u64> {
+        let mut churn = Churn::default();
+        let seconds = (5..300).step_by(5);
+        let seconds = seconds.filter(|now| churn.observe(totals_at(*now), QUEUES_PER_SAMPLE, *now));
+        seconds.collect()
+    }
+
+    #[test]
+    fn churn_is_reported_until_a_minute_after_its_end() {
+        let seconds = reported(|now| (20 * now.min(100), 20 * now.min(100)));
+        assert_eq!(seconds, (15..160).step_by(5).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn a_large_topology_and_a_few_temporary_queues_are_not_churn() {
+        let declared_then_deleted = |now| (50_000, if now > 20 { 50_000 } else { 0 });
+        assert_eq!(reported(declared_then_deleted), [0; 0]);
+        assert_eq!(reported(|now| (5 * now, 5 * now)), [0; 0]);
+    }
+}

@@ -1,0 +1,94 @@
+//! Finds stuck consumers.
+
+use std::cmp::Reverse;
+
+use menzil_core::{ConsumerProgress, ConsumerView};
+use menzil_model::{Map, Name};
+use menzil_node::views;
+
+use super::Host;
+use super::finding::{Finding, Kind};
+use super::progress::Track;
+use super::report::Report;
+use super::words::{argument, count, duration, quoted};
+
+/// A consumer that holds one message and delays no other may be working on a long job.
+const SINGLE_MESSAGE_SECONDS: u64 = 300;
+
+/// By [`ConsumerProgress::id`].
+pub(super) type Tracks = Map<u64, Track>;
+
+struct Stuck {
+    consumer: ConsumerView,
+    progress: ConsumerProgress,
+    seconds: u64,
+}
+
+/// Adds one finding for each queue with stuck consumers, and returns the new tracks.
+pub(super) fn examine(host: &Host<'_>, before: Option<&Tracks>, report: &mut Report) -> Tracks {
+    let mut tracks = Tracks::default();
+    tracks.reserve(before.map_or(0, Tracks::len));
+    let mut by_queue: Map<Name, Vec<Stuck>> = Map::default();
+    for (consumer, progress) in views::consumers_with_progress(host.shard) {
+        let known = before.and_then(|tracks| tracks.get(&progress.id));
+        let track = Track::after(known, &progress, host.now);
+        tracks.insert(progress.id, track);
+        let holds_up_others = progress.queue_ready > 0 || progress.unsettled > 1;
+        if let Some(seconds) = track.stuck_seconds(host.now)
+            && (holds_up_others || seconds >= SINGLE_MESSAGE_SECONDS)
+        {
+            let all = by_queue.entry(consumer.queue.clone()).or_default();
+            all.push(Stuck {
+                consumer,
+                progress,
+                seconds,
+            });
+        }
+    }
+    let rank = |one: &Stuck| (Reverse(one.seconds), one.progress.id);
+    let queues = by_queue.into_values().filter_map(|all| {
+        let others = all.len() as u64 - 1;
+        Some((all.into_iter().min_by_key(rank)?, others))
+    });
+    let mut queues: Vec<_> = queues.collect();
+    queues.sort_unstable_by_key(|(worst, _)| rank(worst));
+    for (worst, others) in &queues {
+        let describe = || describe(host, worst, *others);
+        report.add_with(Kind::StuckConsumer, host.audience(), describe);
+    }
+    tracks
+}
+
+fn describe(host: &Host<'_>, stuck: &Stuck, others: u64) -> Option<Finding> {
+    let (consumer, progress) = (&stuck.consumer, &stuck.progress);
+    let connection = views::connection(host.node, consumer.channel.connection)?;
+    let client = connection.client_name();
+    let client = quoted(client.unwrap_or_else(|| connection.link.peer.to_string()));
+    let (queue, time) = (quoted(&consumer.queue), duration(stuck.seconds));
+    let problem = if consumer.no_ack {
+        format!("has not read from its socket for {time}")
+    } else {
+        let held = count(progress.unsettled, "message");
+        format!("holds {held} and has acknowledged none for {time}")
+    };
+    let waiting = match progress.queue_ready {
+        0 => String::new(),
+        ready => format!(", with {} waiting", count(ready, "message")),
+    };
+    let others = match others {
+        0 => String::new(),
+        _ => format!(" The same is true of {}.", count(others, "other consumer")),
+    };
+    let text =
+        format!("A consumer of queue {queue} on connection {client} {problem}{waiting}.{others}");
+    let fix = format!(
+        "Check whether the application hangs or omits acknowledgements. Closing the connection \
+         requeues its messages: `menzil ctl close_connection {} stuck`. To cancel such consumers \
+         automatically, set `consumer-timeout` in a policy.",
+        argument(connection.name())
+    );
+    Some(Finding {
+        connection: Some(connection.name()),
+        ..Finding::of_queue(Kind::StuckConsumer, &consumer.queue, text, fix)
+    })
+}

@@ -1,0 +1,134 @@
+//! Reports messages that the broker discarded, such as at the limit of an MQTT session.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+
+use menzil_core::{DiscardReason as Reason, DiscardSource as Source};
+use menzil_model::text_of;
+use menzil_node::discards::{self, Key};
+use menzil_node::driver::Node;
+
+use super::episode::Episode;
+use super::finding::{Finding, Kind, ObjectType};
+use super::report::{Audience, Report};
+use super::words::{count, quoted};
+
+/// Discards are reported for this long after the last one.
+const REPORTED_SECONDS: u64 = 300;
+const NAME_BYTES_MAX: usize = 256;
+
+#[derive(Default)]
+pub(super) struct Discards(HashMap<Key, Episode>);
+
+impl Discards {
+    pub(super) fn examine(&mut self, node: &Node, now: u64, report: &mut Report) {
+        for (key, count) in node.discards.take_counts() {
+            // Delayed messages are reported as silent loss, with their routing keys.
+            if key.reason != Reason::DelayedUnroutable {
+                discards::entry(&mut self.0, key).observe(count, now, REPORTED_SECONDS);
+            }
+        }
+        self.0.retain(|key, episode| {
+            episode.observe(0, now, REPORTED_SECONDS);
+            !episode.is_over() && node.shards.get(key.virtual_host.as_bytes()).is_some()
+        });
+        let mut all: Vec<_> = self.0.iter().collect();
+        all.sort_by_key(|(key, episode)| (!is_serious(key.reason), Reverse(episode.count)));
+        for (key, episode) in all {
+            let audience = Audience::VirtualHost(key.virtual_host.clone());
+            let describe = || Some(describe(key, episode, now));
+            report.add_with(kind_of(key.reason), audience, describe);
+        }
+    }
+}
+
+fn kind_of(reason: Reason) -> Kind {
+    if matches!(
+        reason,
+        Reason::SessionMessages | Reason::SessionBytes | Reason::Qos0Memory
+    ) {
+        Kind::MqttSessionDrops
+    } else {
+        Kind::MessagesDiscarded
+    }
+}
+
+/// Whether the messages were meant to be kept.
+fn is_serious(reason: Reason) -> bool {
+    matches!(
+        reason,
+        Reason::SessionMessages
+            | Reason::SessionBytes
+            | Reason::DeadLetterUnroutable
+            | Reason::DeadLetterCycle
+            | Reason::DeadLetterRefused
+            | Reason::DeadLetterBacklog
+    )
+}
+
+fn describe(key: &Key, episode: &Episode, now: u64) -> Finding {
+    let (why, setting) = key.reason.describe();
+    let (noun, object_type, name): (_, _, &[u8]) = match &key.source {
+        Source::Session(client_id) => ("MQTT session", ObjectType::MqttSession, client_id),
+        Source::Queue(queue) => ("Queue", ObjectType::Queue, queue.as_bytes()),
+        Source::Exchange(exchange) => ("Exchange", ObjectType::Exchange, exchange.as_bytes()),
+        Source::Topic(topic) => ("Topic", ObjectType::Node, topic),
+        Source::Others => (
+            "Virtual host",
+            ObjectType::Node,
+            key.virtual_host.as_bytes(),
+        ),
+    };
+    let text = format!(
+        "{noun} {} dropped {} {}: {why}.",
+        quoted(name.get(..NAME_BYTES_MAX).unwrap_or(name)),
+        count(episode.count, "message"),
+        episode.period(now),
+    );
+    let fix = fix(key.reason, setting.unwrap_or_default());
+    let finding = Finding {
+        object_type,
+        ..Finding::new(kind_of(key.reason), &text_of(name), text, fix)
+    };
+    finding.serious_if(is_serious(key.reason))
+}
+
+#[expect(clippy::wildcard_enum_match_arm, reason = "the enum is not exhaustive")]
+fn fix(reason: Reason, setting: &str) -> String {
+    let fix = match reason {
+        Reason::SessionMessages | Reason::SessionBytes => {
+            return format!(
+                "Reconnect the client or make it read faster, or raise `{setting}`. Delete the \
+                 session if its client will not return."
+            );
+        }
+        Reason::SessionExpiry | Reason::RetainedTopics | Reason::RetainedBytes => {
+            return format!("Raise `{setting}` if these messages are needed.");
+        }
+        Reason::Qos0Memory => "Make the subscriber read faster, or narrow its subscriptions.",
+        Reason::SessionReplaced => "Give each client its own client identifier.",
+        Reason::GroupEnded => "Give at least one member of the group a persistent session.",
+        Reason::Revoked => "Restore the client's topic permissions if it needs these messages.",
+        Reason::PacketSize => {
+            "Raise the client's Maximum Packet Size, or publish smaller messages."
+        }
+        Reason::TopicLength => "Use topic names of at most 255 bytes.",
+        Reason::DeliveryLimit => "Set `dead-letter-exchange` in a policy to keep such messages.",
+        Reason::DeadLetterUnroutable => {
+            "Declare the queue's dead-letter exchange, and bind a queue that matches the routing \
+             keys of its dead letters."
+        }
+        Reason::DeadLetterCycle => {
+            "Change `dead-letter-exchange` or `dead-letter-routing-key` so that the last queue \
+             does not lead back to an earlier one."
+        }
+        Reason::DeadLetterRefused | Reason::DeadLetterBacklog => {
+            "Drain the dead-letter queue, or raise its `max-length`."
+        }
+        Reason::ReplyBacklog => {
+            "Make the RPC client read its replies before it sends more requests."
+        }
+        _ => "See the warning in the server's log.",
+    };
+    fix.to_owned()
+}

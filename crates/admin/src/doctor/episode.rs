@@ -1,0 +1,66 @@
+//! Summaries of a counter's recent samples, in constant space. Times are in seconds.
+
+use super::SAMPLE_SECONDS;
+use super::words::duration;
+
+/// Events that follow each other without a long pause.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Episode {
+    pub(super) count: u64,
+    /// Samples that had events.
+    pub(super) samples: u64,
+    first: u64,
+    last: u64,
+}
+
+impl Episode {
+    /// Adds the events of one sample. The episode ends after `pause` seconds without any.
+    pub(super) fn observe(&mut self, events: u64, now: u64, pause: u64) {
+        if events > 0 {
+            if self.count == 0 {
+                self.first = now;
+            }
+            self.count += events;
+            self.samples += 1;
+            self.last = now;
+        } else if now.saturating_sub(self.last) >= pause {
+            *self = Self::default();
+        }
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.count == 0
+    }
+
+    /// `in the last 40 s`, followed by the time of the last event unless it is recent.
+    pub(super) fn period(&self, now: u64) -> String {
+        let age = |at: u64| now.saturating_sub(at);
+        let period = format!("in the last {}", duration(age(self.first) + SAMPLE_SECONDS));
+        if age(self.last) < 3 * SAMPLE_SECONDS {
+            return period;
+        }
+        format!("{period}, most recently {} ago", duration(age(self.last)))
+    }
+}
+
+/// A counter, and the sum of its increases in which older ones count less. At a steady rate, that
+/// is the increase of 40 seconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Recent {
+    total: u64,
+    pub(super) sum: u64,
+}
+
+impl Recent {
+    /// Takes the counter's value once per sample, and returns its increase.
+    pub(super) fn observe(&mut self, total: u64) -> u64 {
+        let increase = increase(&mut self.total, total);
+        self.sum = self.sum * 7 / 8 + increase;
+        increase
+    }
+}
+
+/// Stores a counter's value, and returns its increase.
+pub(super) fn increase(stored: &mut u64, value: u64) -> u64 {
+    value.saturating_sub(std::mem::replace(stored, value))
+}

@@ -1,0 +1,271 @@
+//! Finds expensive routing, hot queues behind hash exchanges, and captured messages.
+
+use menzil_core::{CAPTURE_PREFIX, ExchangeView, RoutingCost, Shard};
+use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
+use menzil_model::{ExchangeId, Map, Name, QueueId, Value};
+use menzil_node::views;
+
+use super::episode::{Episode, Recent, increase};
+use super::finding::{Finding, Kind};
+use super::queues::Queues;
+use super::report::Report;
+use super::words::{argument, count, number, quoted, vhost_option};
+use super::{Host, paths};
+
+/// Routing is expensive from this many steps per message. Indexed routing takes about 5.
+const STEPS_PER_MESSAGE: u64 = 100;
+/// An exchange counts as fanning out for this long, which is longer than refusals are reported.
+const FAN_OUT_SECONDS: u64 = 130;
+
+/// The exchanges of one virtual host that have had messages.
+#[derive(Default)]
+pub(super) struct Exchanges(Map<ExchangeId, Track>);
+
+#[derive(Default)]
+struct Track {
+    published: Recent,
+    copies: Recent,
+    steps: Recent,
+    /// Copies after the first of each message.
+    extra_copies: u64,
+    fan_out: Episode,
+    is_expensive: bool,
+    is_skewed: bool,
+}
+
+/// A queue without consumers that receives the unroutable messages of an exchange.
+pub(super) struct Capture {
+    pub(super) id: QueueId,
+    name: Name,
+    ready: u64,
+}
+
+/// A queue of a hash exchange.
+struct Share {
+    queue: Name,
+    messages: u64,
+    weight: u64,
+}
+
+impl Exchanges {
+    pub(super) fn examine(
+        &mut self,
+        host: &Host<'_>,
+        queues: &Queues,
+        report: &mut Report,
+    ) -> Vec<Capture> {
+        let mut before = std::mem::take(&mut self.0);
+        let mut ids = Vec::new();
+        for (exchange, cost) in views::costed_exchanges(host.shard) {
+            let definition = &exchange.definition;
+            ids.push(definition.id);
+            let is_hash = exchange.bindings > 1
+                && matches!(
+                    definition.routes_as(),
+                    ExchangeKind::ConsistentHash | ExchangeKind::ModulusHash
+                );
+            if exchange.publishes.published == 0 && !is_hash {
+                continue;
+            }
+            let mut track = before.remove(&definition.id).unwrap_or_default();
+            track.observe(&exchange, cost, host.now);
+            if track.is_expensive {
+                report.add(host.audience(), expensive(&exchange, &track));
+            }
+            if is_hash {
+                let shares = host.shard.look(|shard| shares(shard, definition, queues));
+                let hot = hot_share(&shares, track.is_skewed);
+                track.is_skewed = hot.is_some();
+                if let Some(hot) = hot {
+                    report.add(host.audience(), skewed(definition, hot, &shares));
+                }
+            }
+            self.0.insert(definition.id, track);
+        }
+        captures(host, &ids, report)
+    }
+
+    /// Whether the exchange recently routed messages to several queues that decide separately.
+    pub(super) fn routes_partially(&self, exchange: &ExchangeDefinition) -> bool {
+        let atomic = exchange.arguments.find(b"atomic-routing");
+        let track = self.0.get(&exchange.id);
+        !matches!(atomic, Some(Value::Bool(true)))
+            && track.is_some_and(|one| !one.fan_out.is_over())
+    }
+}
+
+impl Track {
+    fn observe(&mut self, exchange: &ExchangeView, cost: RoutingCost, now: u64) {
+        let counts = exchange.publishes;
+        let routed = (counts.published).saturating_sub(counts.dropped + counts.returned);
+        let extra = increase(&mut self.extra_copies, counts.copies.saturating_sub(routed));
+        self.fan_out.observe(extra, now, FAN_OUT_SECONDS);
+        self.published.observe(counts.published);
+        self.copies.observe(counts.copies);
+        self.steps.observe(cost.visits);
+        // Steps that find a queue are not wasted. A finding ends at half of its thresholds.
+        let wasted = self.steps.sum.saturating_sub(2 * self.copies.sum);
+        let scale = if self.is_expensive { 2 } else { 1 };
+        self.is_expensive = self.published.sum * scale >= 100
+            && wasted * scale >= STEPS_PER_MESSAGE * self.published.sum;
+    }
+}
+
+fn expensive(exchange: &ExchangeView, track: &Track) -> Finding {
+    let definition = &exchange.definition;
+    let (cause, fix) = if definition.routes_as() == ExchangeKind::Headers {
+        (
+            "many of them share headers with each message",
+            "Route by key on a topic or direct exchange, or split the bindings over several \
+             exchanges.",
+        )
+    } else {
+        (
+            "patterns with several wildcards are the likely cause",
+            "Merge or remove binding keys that contain `#` more than once, and use shorter \
+             routing keys.",
+        )
+    };
+    let text = format!(
+        "Exchange {} takes {} matching steps per message, where about 5 are usual, which slows \
+         down its virtual host. It has {}; {cause}.",
+        quoted(&definition.name),
+        number(track.steps.sum / track.published.sum.max(1)),
+        count(exchange.bindings, "binding"),
+    );
+    Finding::of_exchange(Kind::RoutingCost, &definition.name, text, fix.to_owned())
+}
+
+/// The queues whose messages can be attributed to the exchange, because they have no other binding.
+fn shares(shard: &Shard, exchange: &ExchangeDefinition, queues: &Queues) -> Vec<Share> {
+    let topology = shard.topology();
+    let bound = paths::bound_queues(topology, &exchange.name).into_iter();
+    let shares = bound.filter_map(|(queue, key)| {
+        let id = topology.queue(queue.as_bytes())?;
+        let mut bindings = topology.bindings_to(menzil_model::fact::Destination::Queue(id));
+        let weight = if exchange.routes_as() == ExchangeKind::ConsistentHash {
+            key.to_string().parse().unwrap_or(1)
+        } else {
+            1
+        };
+        (weight > 0 && bindings.nth(1).is_none()).then(|| Share {
+            queue,
+            messages: queues.recent(id),
+            weight,
+        })
+    });
+    shares.collect()
+}
+
+/// The queue that gets at least three times as many messages for its weight as the median of the
+/// others. A finding ends at lower thresholds.
+fn hot_share(shares: &[Share], is_reported: bool) -> Option<&Share> {
+    let (messages_min, factor) = if is_reported { (50, 2) } else { (200, 3) };
+    let load = |share: &Share| share.messages * 1000 / share.weight;
+    let mut ranked: Vec<_> = shares.iter().collect();
+    ranked.sort_by_key(|share| load(share));
+    let (hottest, others) = ranked.split_last()?;
+    let median = others.get(others.len() / 2)?;
+    (hottest.messages >= messages_min && load(hottest) >= factor * load(median)).then_some(*hottest)
+}
+
+fn skewed(exchange: &ExchangeDefinition, hot: &Share, shares: &[Share]) -> Finding {
+    let percent = |of: fn(&Share) -> u64| 100 * of(hot) / shares.iter().map(of).sum::<u64>().max(1);
+    let text = format!(
+        "Queue {} gets {} % of the recent messages of hash exchange {}, where its share among {} \
+         would be {} %. A few keys carry most of the traffic, and more queues will not help.",
+        quoted(&hot.queue),
+        percent(|share| share.messages),
+        quoted(&exchange.name),
+        count(shares.len() as u64, "queue"),
+        percent(|share| share.weight).max(1),
+    );
+    let fix = "Hash on a key with more distinct values, such as the order instead of the tenant, \
+               or add a suffix to the busiest key if its messages need no common order.";
+    Finding::of_queue(Kind::HotQueue, &hot.queue, text, fix.to_owned())
+}
+
+/// Reports the capture queues that hold messages, and returns them.
+fn captures(host: &Host<'_>, exchanges: &[ExchangeId], report: &mut Report) -> Vec<Capture> {
+    let mut alternates = Vec::new();
+    for some in exchanges.chunks(menzil_core::VIEWED_AT_ONCE) {
+        host.shard.look(|shard| {
+            let found = some.iter().map(|id| shard.topology().alternate_of(*id));
+            alternates.extend(found.flatten().cloned());
+        });
+    }
+    alternates.sort_unstable();
+    alternates.dedup();
+    let mut captures = Vec::new();
+    for alternate in &alternates {
+        captures.extend(host.shard.look(|shard| captures_of(shard, alternate)));
+    }
+    captures.sort_by(|a, b| a.name.cmp(&b.name));
+    captures.dedup_by_key(|capture| capture.id);
+    for capture in &captures {
+        report.add(host.audience(), captured(host, capture));
+    }
+    captures
+}
+
+fn captures_of(shard: &Shard, alternate: &Name) -> Vec<Capture> {
+    let bound = paths::bound_queues(shard.topology(), alternate);
+    let queues = bound
+        .iter()
+        .filter_map(|(name, _)| shard.view_queue(name.as_bytes()));
+    let waiting = queues.filter(|queue| queue.ready > 0 && queue.consumers == 0);
+    let captures = waiting.map(|queue| Capture {
+        id: queue.definition.id,
+        name: queue.definition.name,
+        ready: queue.ready,
+    });
+    captures.collect()
+}
+
+fn captured(host: &Host<'_>, capture: &Capture) -> Finding {
+    let name = &capture.name;
+    let origin = match name.as_bytes().strip_prefix(CAPTURE_PREFIX.as_bytes()) {
+        Some(exchange) => format!("of exchange {}", quoted(exchange)),
+        None => "from an alternate exchange".to_owned(),
+    };
+    let text = format!(
+        "Queue {} holds {} {origin}, waiting for replay.",
+        quoted(name),
+        count(capture.ready, "unroutable message"),
+    );
+    let fix = format!(
+        "Add the missing binding, then replay the messages: `menzil ctl replay_queue{} {}`.",
+        vhost_option(&host.shard.name),
+        argument(name),
+    );
+    Finding::of_queue(Kind::CapturedMessages, name, text, fix)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_hot(queues: &[(u64, u64)], is_reported: bool) -> bool {
+        let shares = queues.iter().map(|&(messages, weight)| Share {
+            queue: Name::empty(),
+            messages,
+            weight,
+        });
+        hot_share(&shares.collect::<Vec<_>>(), is_reported).is_some()
+    }
+
+    #[test]
+    fn a_hot_queue_is_measured_against_weights_and_the_median() {
+        assert!(is_hot(&[(900, 1), (200, 1), (250, 1), (210, 1)], false));
+        assert!(!is_hot(&[(900, 4), (200, 1), (250, 1), (210, 1)], false));
+        assert!(!is_hot(&[(900, 1), (800, 1), (0, 1)], false));
+        assert!(!is_hot(&[(20, 1), (0, 1)], false));
+        assert!(!is_hot(&[(900, 1)], false));
+    }
+
+    #[test]
+    fn a_hot_queue_near_the_threshold_does_not_flicker() {
+        assert!(!is_hot(&[(290, 1), (100, 1)], false));
+        assert!(is_hot(&[(290, 1), (100, 1)], true));
+    }
+}

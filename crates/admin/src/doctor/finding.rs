@@ -1,0 +1,113 @@
+//! A problem and its fix, as the API sends it.
+
+use menzil_model::{Name, text_of};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// A problem and how to fix it.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub(crate) struct Finding {
+    pub(super) kind: Kind,
+    pub(super) severity: Severity,
+    /// Null if the finding concerns the whole node.
+    #[schema(required)]
+    pub(super) vhost: Option<String>,
+    /// The name of the exchange, queue, MQTT client or setting.
+    pub(super) object: String,
+    pub(super) object_type: ObjectType,
+    /// What happens, how much, since when, and the likely cause.
+    pub(super) text: String,
+    /// What to do. Commands and settings are in backticks.
+    pub(super) fix: String,
+    /// The routing key of the lost messages.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) routing_key: Option<String>,
+    /// The name of the connection that is involved.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) connection: Option<String>,
+}
+
+/// Findings of equal severity are listed in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = FindingKind)]
+pub(super) enum Kind {
+    Alarm,
+    SilentLoss,
+    MqttSessionDrops,
+    MessagesDiscarded,
+    PartialRouting,
+    QueueFull,
+    GrowingBacklog,
+    WideBindingBacklog,
+    StuckConsumer,
+    RetryLoop,
+    HotQueue,
+    CapturedMessages,
+    TopologyChurn,
+    ConnectionChurn,
+    RoutingCost,
+    CertificateExpiry,
+    LowLimit,
+}
+
+/// `serious` means that messages are lost or clients are refused, now or soon.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = FindingSeverity)]
+pub(super) enum Severity {
+    Serious,
+    Warning,
+}
+
+/// What `object` names. For `node`, it is a setting, a limit or a certificate's subject.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = FindingObjectType)]
+pub(super) enum ObjectType {
+    Exchange,
+    Queue,
+    MqttSession,
+    Node,
+}
+
+impl Finding {
+    /// A warning about the node.
+    pub(super) fn new(kind: Kind, object: &str, text: String, fix: String) -> Self {
+        Self {
+            kind,
+            severity: Severity::Warning,
+            vhost: None,
+            object: object.to_owned(),
+            object_type: ObjectType::Node,
+            text,
+            fix,
+            routing_key: None,
+            connection: None,
+        }
+    }
+
+    /// A warning about a queue.
+    pub(super) fn of_queue(kind: Kind, queue: &Name, text: String, fix: String) -> Self {
+        Self {
+            object_type: ObjectType::Queue,
+            ..Self::new(kind, &text_of(queue.as_bytes()), text, fix)
+        }
+    }
+
+    /// A warning about an exchange.
+    pub(super) fn of_exchange(kind: Kind, exchange: &Name, text: String, fix: String) -> Self {
+        let name = super::words::exchange_name(exchange);
+        Self {
+            object_type: ObjectType::Exchange,
+            ..Self::new(kind, &name, text, fix)
+        }
+    }
+
+    pub(super) fn serious_if(mut self, is_serious: bool) -> Self {
+        if is_serious {
+            self.severity = Severity::Serious;
+        }
+        self
+    }
+}

@@ -1,0 +1,232 @@
+//! Finds limits that are nearly used up, and certificates that expire soon.
+
+use menzil_core::Shard;
+use menzil_model::{Map, Name, Set};
+use menzil_node::catalog::Limits as Named;
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+use rustix::io::Errno;
+use rustix::process::{Resource, getrlimit};
+
+use super::finding::{Finding, Kind};
+use super::report::{Audience, Report};
+use super::words::{argument, duration, number, quoted, vhost_option};
+
+const CERTIFICATE_WARNING_SECONDS: u64 = 30 * 86_400;
+const CERTIFICATE_SERIOUS_SECONDS: u64 = 7 * 86_400;
+/// More than the files that a node opens besides its client connections.
+const OTHER_FILES_MAX: u64 = 8192;
+
+/// The limits that were reported last time, by owner and name.
+#[derive(Default)]
+pub(super) struct Limits(Set<(String, &'static str)>);
+
+/// A limit and how much of it is used.
+struct Usage {
+    audience: Audience,
+    /// The subject of the sentence, such as `The node`.
+    owner: String,
+    name: &'static str,
+    /// What is counted.
+    things: &'static str,
+    used: u64,
+    limit: u64,
+    fix: String,
+}
+
+impl Limits {
+    pub(super) fn examine(&mut self, node: &Node, report: &mut Report) {
+        let before = std::mem::take(&mut self.0);
+        let mut all = of_node(node);
+        let mut by_vhost: Map<Name, u64> = Map::default();
+        let mut by_user: Map<Name, u64> = Map::default();
+        for connection in views::connections(node) {
+            *by_vhost.entry(connection.shard.name.clone()).or_default() += 1;
+            *by_user.entry(connection.opened.user.clone()).or_default() += 1;
+        }
+        for shard in node.shards.all() {
+            let connections = by_vhost.get(&shard.name).copied().unwrap_or(0);
+            all.extend(of_virtual_host(node, &shard, connections));
+        }
+        all.extend(
+            by_user
+                .iter()
+                .filter_map(|(user, used)| of_user(node, user, *used)),
+        );
+        for usage in all {
+            let key = (usage.owner.clone(), usage.name);
+            if is_low(usage.used, usage.limit, before.contains(&key)) {
+                self.0.insert(key);
+                report.add(usage.audience.clone(), usage.finding());
+            }
+        }
+        certificates(node, report);
+    }
+}
+
+/// From 80 %, and then down to 70 %. A limit of 0 forbids something on purpose.
+fn is_low(used: u64, limit: u64, is_reported: bool) -> bool {
+    let tenths = if is_reported { 7 } else { 8 };
+    limit > 0 && used * 10 >= limit.saturating_mul(tenths)
+}
+
+impl Usage {
+    fn finding(self) -> Finding {
+        let is_reached = self.used >= self.limit;
+        let outcome = if is_reached {
+            "New ones are refused"
+        } else {
+            "At the limit, new ones will be refused"
+        };
+        let (used, limit) = (number(self.used), number(self.limit));
+        let text = format!(
+            "{} uses {used} of {limit} {}. {outcome}.",
+            self.owner, self.things
+        );
+        let is_of_node = self.owner == NODE;
+        Finding::new(Kind::LowLimit, self.name, text, self.fix).serious_if(is_reached && is_of_node)
+    }
+}
+
+const NODE: &str = "The node";
+
+fn of_node(node: &Node) -> Vec<Usage> {
+    let connections = node.links.lock().len() as u64;
+    let usage = |name, things, (used, limit), fix: &str| Usage {
+        audience: Audience::Monitors,
+        owner: NODE.to_owned(),
+        name,
+        things,
+        used,
+        limit,
+        fix: format!("Look for clients that leak connections, or raise {fix} and restart."),
+    };
+    let counts = (connections, node.settings.connections_max as u64);
+    let mut all = vec![usage(
+        "connections_max",
+        "connections",
+        counts,
+        "`connections_max`",
+    )];
+    let files = open_files(connections);
+    let fix = "`ulimit -n` (`LimitNOFILE` in systemd)";
+    all.extend(files.map(|counts| usage("file_descriptors", "file descriptors", counts, fix)));
+    all
+}
+
+/// The open files and their limit. Counting takes time, so it is skipped far from the limit.
+fn open_files(connections: u64) -> Option<(u64, u64)> {
+    let limit = getrlimit(Resource::Nofile).current?;
+    if !is_low(connections + OTHER_FILES_MAX, limit, true) {
+        return None;
+    }
+    match std::fs::read_dir("/proc/self/fd") {
+        Ok(files) => Some((files.count() as u64, limit)),
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::MFILE) => Some((limit, limit)),
+        Err(_) => Some((connections, limit)),
+    }
+}
+
+fn of_virtual_host(node: &Node, shard: &ShardDriver, connections: u64) -> Vec<Usage> {
+    let catalog = node.catalog.read();
+    let limits = &catalog.vhost(shard.name.as_bytes()).limits;
+    let usage = |name, things, (used, limit), fix| Usage {
+        audience: Audience::VirtualHost(shard.name.clone()),
+        owner: format!("Virtual host {}", quoted(&shard.name)),
+        name,
+        things,
+        used,
+        limit,
+        fix,
+    };
+    let fix = |name| {
+        let vhost = vhost_option(&shard.name);
+        format!(
+            "Look for clients that leak them, or raise `{name}` with `menzil ctl set_vhost_limits{vhost}`."
+        )
+    };
+    let mut all = Vec::new();
+    if let Some(limit) = limits.of(Named::CONNECTIONS) {
+        let name = Named::CONNECTIONS;
+        all.push(usage(name, "connections", (connections, limit), fix(name)));
+    }
+    if let Some(limit) = limits.of(Named::QUEUES) {
+        let used = shard.look(|shard| shard.topology().queue_count()) as u64;
+        all.push(usage(
+            Named::QUEUES,
+            "queues",
+            (used, limit),
+            fix(Named::QUEUES),
+        ));
+    }
+    if let limit @ 1.. = node.settings.mqtt_sessions_max {
+        let fix = "Delete abandoned sessions, or raise `mqtt_sessions_max`.".to_owned();
+        let used = shard.look(Shard::session_count);
+        all.push(usage(
+            "mqtt_sessions_max",
+            "MQTT sessions",
+            (used, limit),
+            fix,
+        ));
+    }
+    all
+}
+
+fn of_user(node: &Node, user: &Name, used: u64) -> Option<Usage> {
+    let limit = node
+        .catalog
+        .read()
+        .user_limits
+        .get([user])?
+        .of(Named::CONNECTIONS)?;
+    Some(Usage {
+        audience: Audience::Monitors,
+        owner: format!("User {}", quoted(user)),
+        name: Named::CONNECTIONS,
+        things: "connections",
+        used,
+        limit,
+        fix: format!(
+            "Look for clients that leak them, or raise `max-connections` with `menzil ctl \
+             set_user_limits {}`.",
+            argument(user)
+        ),
+    })
+}
+
+fn certificates(node: &Node, report: &mut Report) {
+    let now = menzil_base::clock::system_ms() / 1000;
+    let mut all = node.tls.certificates();
+    all.sort_by(|a, b| (a.not_after, &a.subject).cmp(&(b.not_after, &b.subject)));
+    all.dedup_by(|a, b| (a.not_after, &a.subject) == (b.not_after, &b.subject));
+    for certificate in all {
+        let left = certificate.not_after.saturating_sub(now);
+        if left > CERTIFICATE_WARNING_SECONDS {
+            break;
+        }
+        let when = match left {
+            0 => format!(
+                "expired {} ago. TLS handshakes fail",
+                duration(now - certificate.not_after)
+            ),
+            _ => format!(
+                "expires in {}. TLS handshakes will then fail",
+                duration(left)
+            ),
+        };
+        let text = format!("Certificate {} {when}.", quoted(&certificate.subject));
+        let fix = "Replace the certificate's file. The server loads it within 10 seconds, and \
+                   open connections stay open.";
+        let finding = Finding::new(
+            Kind::CertificateExpiry,
+            &certificate.subject,
+            text,
+            fix.to_owned(),
+        );
+        report.add(
+            Audience::Monitors,
+            finding.serious_if(left <= CERTIFICATE_SERIOUS_SECONDS),
+        );
+    }
+}

@@ -1,0 +1,76 @@
+//! Questions about the topology around one queue or exchange. Each holds the shard briefly.
+
+use menzil_core::{BindingView, Bindings, Object, RoutingKeys, Shard, Targets, Topology};
+use menzil_model::fact::ExchangeKind;
+use menzil_model::{Name, Properties};
+
+/// Queues that the search for a dead-letter cycle visits.
+const CYCLE_QUEUES_MAX: usize = 32;
+
+/// Where a message without headers would go.
+pub(super) fn targets(topology: &Topology, exchange: &Name, key: &Name) -> Targets {
+    let mut targets = Targets::new();
+    if let Some(exchange) = topology.exchange(exchange.as_bytes()) {
+        let keys = RoutingKeys::one(key.as_bytes());
+        let _ = topology.route(exchange.id, &keys, &Properties::default(), &mut targets);
+    }
+    targets
+}
+
+/// The first 1000 bindings to a queue.
+pub(super) fn bindings_to(topology: &Topology, queue: &Name) -> Vec<BindingView> {
+    let which = Bindings::To(Object::Queue(queue.clone()));
+    topology.view_bindings(&which, 0).unwrap_or_default()
+}
+
+/// The queues among the first 1000 bindings of an exchange, each with its binding key.
+pub(super) fn bound_queues(topology: &Topology, exchange: &Name) -> Vec<(Name, Name)> {
+    let bindings = topology.view_bindings(&Bindings::From(exchange.clone()), 0);
+    let queues = bindings.into_iter().flatten();
+    let queues = queues.filter_map(|binding| match binding.destination {
+        Object::Queue(queue) => Some((queue, binding.key)),
+        Object::Exchange(_) => None,
+    });
+    queues.collect()
+}
+
+/// A binding of the queue to a fanout exchange, or to a topic exchange with `#`.
+pub(super) fn wide_binding(topology: &Topology, queue: &Name) -> Option<BindingView> {
+    bindings_to(topology, queue).into_iter().find(|binding| {
+        let source = topology.exchange(binding.source.as_bytes());
+        let kind = source.map(menzil_model::fact::ExchangeDefinition::routes_as);
+        let mut words = binding.key.as_bytes().split(|byte| *byte == b'.');
+        matches!(
+            kind,
+            Some(ExchangeKind::Fanout | ExchangeKind::RecentHistory)
+        ) || kind == Some(ExchangeKind::Topic) && words.any(|word| word == b"#")
+    })
+}
+
+/// If the queue's dead letters can return to it without a consumer: the queue that returns them.
+pub(super) fn dead_letter_cycle(shard: &Shard, queue: &Name) -> Option<Name> {
+    let topology = shard.topology();
+    let own = topology.queue(queue.as_bytes())?;
+    // Without a dead-letter routing key a message keeps its own, which probably matched a binding.
+    let keys = bindings_to(topology, queue).into_iter().map(|one| one.key);
+    let keys = [queue.clone()].into_iter().chain(keys.take(4));
+    let mut ahead: Vec<_> = keys.map(|key| (own, key)).collect();
+    for next in 0..CYCLE_QUEUES_MAX {
+        let (id, key) = ahead.get(next)?.clone();
+        let from = shard.view_queue_by_id(id)?;
+        let Some((exchange, new_key)) = from.dead_letter_route() else {
+            continue;
+        };
+        if id != own && from.consumers > 0 {
+            continue;
+        }
+        let key = new_key.unwrap_or(&key);
+        let targets = targets(topology, exchange, key);
+        if targets.queues().contains(&own) {
+            return Some(from.definition.name);
+        }
+        let reached = targets.queues().iter().take(CYCLE_QUEUES_MAX);
+        ahead.extend(reached.map(|id| (*id, key.clone())));
+    }
+    None
+}

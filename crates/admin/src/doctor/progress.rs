@@ -1,0 +1,182 @@
+//! Derives a consumer's state from samples of its counters.
+//!
+//! Consumers have no acknowledgement counter, because that would cost time for every message.
+//! Progress is inferred from the channel's counters and the consumer's unacknowledged messages.
+
+use menzil_core::ConsumerProgress;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// A consumer is stuck after this long without progress, or after twice its longest pause so far.
+const STUCK_SECONDS: u64 = 30;
+const STUCK_SECONDS_MAX: u64 = 1800;
+/// A consumer stays active for this long after its last message.
+const ACTIVE_SECONDS: u64 = 10;
+/// A consumer is rejecting after this many rejections without an acknowledgement.
+const REJECTIONS_MIN: u64 = 5;
+
+/// What a consumer is doing.
+///
+/// `active`: it processes messages. `idle`: the queue has nothing for it. `stuck`: it has settled
+/// none of its messages for at least 30 seconds, or does not read from its socket. `standby`:
+/// another consumer is the single active one. `rejecting`: its channel rejects every message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ConsumerState {
+    Active,
+    Idle,
+    Stuck,
+    Standby,
+    Rejecting,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Activity {
+    pub(crate) state: ConsumerState,
+    /// Since it last settled a message, or received one in automatic mode; `None` if it never has.
+    pub(crate) seconds_since_ack: Option<u64>,
+}
+
+/// What is remembered of a consumer between samples.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Track {
+    last: ConsumerProgress,
+    progress_at: Option<u64>,
+    /// Since when it has had work without making progress.
+    waiting_since: Option<u64>,
+    /// The longest such wait that ended with progress.
+    pause_max: u64,
+    rejections: u64,
+}
+
+impl Track {
+    pub(super) fn after(track: Option<&Self>, sample: &ConsumerProgress, now: u64) -> Self {
+        let mut track = track.copied().unwrap_or_else(|| Self::new(sample));
+        let last = std::mem::replace(&mut track.last, *sample);
+        let settled = sample.channel_settled.saturating_sub(last.channel_settled);
+        let has_received = sample.last_turn != last.last_turn;
+        let has_progressed = if sample.no_ack {
+            has_received
+        } else {
+            // The channel's other consumers settle messages too.
+            let is_involved = sample.is_alone || has_received || sample.unsettled < last.unsettled;
+            settled > 0 && is_involved
+        };
+        if has_progressed {
+            let pause = track.waiting_since.take().map(|at| now.saturating_sub(at));
+            track.pause_max = track.pause_max.max(pause.unwrap_or(0));
+            track.progress_at = Some(now);
+            let is_rejecting = !sample.no_ack && sample.channel_acks == last.channel_acks;
+            track.rejections = if is_rejecting {
+                track.rejections + settled
+            } else {
+                0
+            };
+        }
+        let has_work = if sample.no_ack {
+            sample.is_blocked && sample.queue_ready > 0 && !sample.is_standby
+        } else {
+            sample.unsettled > 0
+        };
+        track.waiting_since = has_work.then(|| track.waiting_since.unwrap_or(now));
+        track
+    }
+
+    fn new(sample: &ConsumerProgress) -> Self {
+        let mut last = *sample;
+        (last.last_turn, last.unsettled) = (0, 0);
+        // What the channel settled earlier was this consumer's only if it has received something.
+        if sample.last_turn > 0 {
+            (last.channel_settled, last.channel_acks) = (0, 0);
+        }
+        Self {
+            last,
+            progress_at: None,
+            waiting_since: None,
+            pause_max: 0,
+            rejections: 0,
+        }
+    }
+
+    /// For how long the consumer has been without progress, if it is stuck.
+    pub(super) fn stuck_seconds(&self, now: u64) -> Option<u64> {
+        let limit = (2 * self.pause_max).clamp(STUCK_SECONDS, STUCK_SECONDS_MAX);
+        Some(now.saturating_sub(self.waiting_since?)).filter(|waited| *waited >= limit)
+    }
+
+    pub(super) fn activity(&self, now: u64) -> Activity {
+        let seconds_since_ack = self.progress_at.map(|at| now.saturating_sub(at));
+        let is_busy = self.waiting_since.is_some()
+            || seconds_since_ack.is_some_and(|age| age <= ACTIVE_SECONDS);
+        let state = if self.stuck_seconds(now).is_some() {
+            ConsumerState::Stuck
+        } else if self.last.is_standby && self.last.unsettled == 0 {
+            ConsumerState::Standby
+        } else if !is_busy {
+            ConsumerState::Idle
+        } else if self.rejections >= REJECTIONS_MIN {
+            ConsumerState::Rejecting
+        } else {
+            ConsumerState::Active
+        };
+        Activity {
+            state,
+            seconds_since_ack,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ConsumerState::{Active, Idle, Rejecting, Stuck};
+    use super::*;
+
+    /// The seconds of five minutes at which the state changes.
+    fn changes(update: impl Fn(u64, &mut ConsumerProgress)) -> Vec<(u64, ConsumerState)> {
+        let (mut sample, mut track, mut states) = (ConsumerProgress::default(), None, Vec::new());
+        for now in (0..300).step_by(5) {
+            update(now, &mut sample);
+            let next = Track::after(track.as_ref(), &sample, now);
+            states.push((now, next.activity(now).state));
+            track = Some(next);
+        }
+        states.dedup_by_key(|(_, state)| *state);
+        states
+    }
+
+    fn set(sample: &mut ConsumerProgress, received: u64, settled: u64, acks: u64) {
+        (sample.last_turn, sample.unsettled) = (received, received - settled);
+        (sample.channel_settled, sample.channel_acks) = (settled, acks);
+    }
+
+    #[test]
+    fn a_consumer_that_receives_but_never_settles_is_stuck() {
+        let states = changes(|now, sample| set(sample, now.saturating_sub(95), 0, 0));
+        assert_eq!(states, [(0, Idle), (100, Active), (130, Stuck)]);
+    }
+
+    #[test]
+    fn progress_of_another_consumer_on_the_channel_does_not_count() {
+        let states = changes(|now, sample| {
+            set(sample, 10, 0, 0);
+            (sample.channel_settled, sample.channel_acks) = (now, now);
+        });
+        assert_eq!(states, [(0, Active), (30, Stuck)]);
+    }
+
+    #[test]
+    fn a_consumer_with_long_jobs_is_stuck_only_during_the_first() {
+        let states = changes(|now, sample| set(sample, now / 50 + 1, now / 50, now / 50));
+        assert_eq!(states, [(0, Active), (30, Stuck), (50, Active)]);
+    }
+
+    #[test]
+    fn a_consumer_is_rejecting_until_it_acknowledges() {
+        let states = changes(|now, sample| {
+            let received = now.min(200);
+            set(sample, received, received, received.saturating_sub(95));
+        });
+        let expected = [(0, Idle), (5, Rejecting), (100, Active), (215, Idle)];
+        assert_eq!(states, expected);
+    }
+}

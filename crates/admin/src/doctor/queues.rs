@@ -1,0 +1,170 @@
+//! Follows every queue that has had messages, and finds growth, refusals and retry loops.
+
+mod findings;
+
+use std::cmp::Reverse;
+
+use menzil_core::{QueueCounters, QueueView};
+use menzil_model::{Map, QueueId};
+
+use super::episode::{Episode, Recent, increase};
+use super::exchanges::{Capture, Exchanges};
+use super::finding::Kind;
+use super::report::Report;
+use super::trend::{Level, Trend};
+use super::{Host, SAMPLE_SECONDS};
+
+/// Refusals and drops are reported for this long after the last one.
+const FULL_SECONDS: u64 = 120;
+/// A retry loop ends after this long without a retry.
+const RETRY_PAUSE_SECONDS: u64 = 40;
+/// Suspect queues of one virtual host whose topology is inspected in one examination.
+const INSPECTED_MAX: usize = 200;
+
+/// The queues of one virtual host.
+#[derive(Default)]
+pub(super) struct Queues {
+    tracks: Map<QueueId, Track>,
+    /// The queues that matched a rule in this examination.
+    suspects: Vec<(QueueView, Symptoms)>,
+}
+
+#[derive(Default)]
+struct Track {
+    level: Level,
+    entered: Recent,
+    acknowledged: u64,
+    requeued: u64,
+    rejected: u64,
+    refused: u64,
+    overflowed: u64,
+    /// `None` for most queues.
+    symptoms: Option<Box<Symptoms>>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Symptoms {
+    trend: Option<Trend>,
+    refused: Episode,
+    overflowed: Episode,
+    /// These two count only in samples in which most deliveries failed.
+    requeued: Episode,
+    rejected: Episode,
+}
+
+impl Queues {
+    pub(super) fn begin(&mut self) {
+        self.suspects = Vec::new();
+    }
+
+    pub(super) fn observe(&mut self, queue: &QueueView, now: u64) {
+        let (length, counters) = (queue.ready + queue.unsettled, &queue.counters);
+        if length + counters.entered + counters.delivered + counters.refused == 0 {
+            return;
+        }
+        let track = self.tracks.entry(queue.definition.id).or_insert_with(|| {
+            let mut track = Track::default();
+            track.level.second = now.saturating_sub(SAMPLE_SECONDS);
+            // Recovered messages are not growth.
+            track.level.length = length.saturating_sub(counters.entered);
+            track
+        });
+        let symptoms = track.observe(length, counters, now);
+        if symptoms.is_suspect() {
+            self.suspects.push((queue.clone(), symptoms));
+        }
+    }
+
+    /// The messages that entered a queue recently; see [`Recent`].
+    pub(super) fn recent(&self, id: QueueId) -> u64 {
+        self.tracks.get(&id).map_or(0, |track| track.entered.sum)
+    }
+
+    pub(super) fn examine(
+        &mut self,
+        host: &Host<'_>,
+        exchanges: &Exchanges,
+        captures: &[Capture],
+        report: &mut Report,
+    ) {
+        self.tracks
+            .retain(|_, track| track.level.second == host.now);
+        self.tracks.shrink_to(2 * self.tracks.len());
+        let mut suspects = std::mem::take(&mut self.suspects);
+        suspects.retain(|(queue, _)| captures.iter().all(|one| one.id != queue.definition.id));
+        suspects.sort_by_key(|(queue, _)| Reverse(queue.ready + queue.unsettled));
+        for (index, (queue, symptoms)) in suspects.iter().enumerate() {
+            let suspect = findings::Suspect {
+                host,
+                queue,
+                symptoms,
+                is_inspected: index < INSPECTED_MAX,
+            };
+            if symptoms.trend.is_some_and(|trend| trend.is_growing()) {
+                report.add_with(Kind::GrowingBacklog, host.audience(), || suspect.backlog());
+            }
+            let limit = suspect.partial_routing(exchanges);
+            let limit = limit.or_else(|| suspect.full());
+            for finding in [limit, suspect.retry_loop()].into_iter().flatten() {
+                report.add(host.audience(), finding);
+            }
+        }
+    }
+}
+
+impl Track {
+    fn observe(&mut self, length: u64, counters: &QueueCounters, now: u64) -> Symptoms {
+        let level = Level {
+            second: now,
+            length,
+            entered: counters.entered,
+        };
+        self.entered.observe(counters.entered);
+        let mut symptoms = self.symptoms.as_deref().copied().unwrap_or_default();
+        let previous = std::mem::replace(&mut self.level, level);
+        symptoms.trend = Trend::after(symptoms.trend, previous, level);
+
+        let refused = counters.refused.saturating_sub(counters.refused_for_disk);
+        let refused = increase(&mut self.refused, refused);
+        let overflowed = increase(&mut self.overflowed, counters.overflowed);
+        symptoms.refused.observe(refused, now, FULL_SECONDS);
+        symptoms.overflowed.observe(overflowed, now, FULL_SECONDS);
+
+        let acknowledged = increase(&mut self.acknowledged, counters.acknowledged);
+        let requeued = increase(&mut self.requeued, counters.requeued);
+        let rejected = increase(&mut self.rejected, counters.rejected);
+        for (episode, failed) in [
+            (&mut symptoms.requeued, requeued),
+            (&mut symptoms.rejected, rejected),
+        ] {
+            let failed = if failed > 2 * acknowledged { failed } else { 0 };
+            episode.observe(failed, now, RETRY_PAUSE_SECONDS);
+        }
+
+        match &mut self.symptoms {
+            stored if symptoms.is_empty() => *stored = None,
+            stored => **stored.get_or_insert_default() = symptoms,
+        }
+        symptoms
+    }
+}
+
+impl Symptoms {
+    fn is_empty(&self) -> bool {
+        let episodes = [self.refused, self.overflowed, self.requeued, self.rejected];
+        self.trend.is_none() && episodes.iter().all(Episode::is_over)
+    }
+
+    fn is_suspect(&self) -> bool {
+        self.trend.is_some_and(|trend| trend.is_growing())
+            || !self.refused.is_over()
+            || [self.overflowed, self.requeued, self.rejected]
+                .iter()
+                .any(is_sustained)
+    }
+}
+
+/// A consumer that restarts, or a single burst, affects at most two samples.
+fn is_sustained(episode: &Episode) -> bool {
+    episode.samples >= 3 && episode.count >= 10
+}

@@ -1,0 +1,116 @@
+//! The findings of one examination, and the part of them that a user may see.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use menzil_model::{Name, text_of};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::finding::{Finding, Kind};
+use super::words::count;
+
+/// Findings of one kind that are stored for a virtual host, and that a response lists.
+pub(super) const PER_KIND_MAX: usize = 10;
+
+/// The problems that the node has found.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Diagnosis {
+    /// The most severe first; at most 10 of each kind.
+    findings: Vec<Finding>,
+    /// The number of findings that are not listed. Absent if all are listed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    omitted: Option<u64>,
+}
+
+#[derive(Default)]
+pub(crate) struct Report {
+    groups: BTreeMap<(Kind, Audience), Group>,
+}
+
+/// Who may see a finding.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Audience {
+    /// Users with the `monitoring` tag.
+    Monitors,
+    /// All other users.
+    Others,
+    VirtualHost(Name),
+}
+
+#[derive(Default)]
+struct Group {
+    findings: Vec<Finding>,
+    omitted: u64,
+}
+
+impl Report {
+    /// Adds a finding, or only counts it if its kind is full. Rules add the worst findings first.
+    /// `describe` returns `None` if the object is gone or is healthy on closer inspection.
+    pub(super) fn add_with(
+        &mut self,
+        kind: Kind,
+        audience: Audience,
+        describe: impl FnOnce() -> Option<Finding>,
+    ) {
+        match self.groups.get_mut(&(kind, audience.clone())) {
+            Some(group) if group.findings.len() >= PER_KIND_MAX => group.omitted += 1,
+            _ => {
+                if let Some(finding) = describe() {
+                    self.add(audience, finding);
+                }
+            }
+        }
+    }
+
+    pub(super) fn add(&mut self, audience: Audience, mut finding: Finding) {
+        if let Audience::VirtualHost(name) = &audience {
+            finding.vhost = Some(text_of(name.as_bytes()));
+        }
+        let group = self.groups.entry((finding.kind, audience)).or_default();
+        if group.findings.len() < PER_KIND_MAX {
+            group.findings.push(finding);
+        } else {
+            group.omitted += 1;
+        }
+    }
+
+    /// The findings for a user who sees the virtual hosts that `sees` accepts.
+    pub(crate) fn diagnosis(&self, is_monitor: bool, sees: impl Fn(&Name) -> bool) -> Diagnosis {
+        let mut kinds: BTreeMap<Kind, (Vec<&Finding>, u64)> = BTreeMap::new();
+        for ((kind, audience), group) in &self.groups {
+            let is_visible = match audience {
+                Audience::Monitors => is_monitor,
+                Audience::Others => !is_monitor,
+                Audience::VirtualHost(name) => sees(name),
+            };
+            if is_visible {
+                let (all, omitted) = kinds.entry(*kind).or_default();
+                all.extend(&group.findings);
+                *omitted += group.omitted;
+            }
+        }
+        let (mut findings, mut total) = (Vec::<Finding>::new(), 0);
+        for (mut all, omitted) in kinds.into_values() {
+            all.sort_by_key(|finding| finding.severity);
+            let omitted = omitted + all.len().saturating_sub(PER_KIND_MAX) as u64;
+            findings.extend(all.into_iter().take(PER_KIND_MAX).cloned());
+            if let Some(last) = findings.last_mut().filter(|_| omitted > 0) {
+                let more = count(omitted, "more finding");
+                let _ = write!(last.text, " Not listed: {more} of this kind.");
+            }
+            total += omitted;
+        }
+        findings.sort_by_key(|finding| finding.severity);
+        Diagnosis {
+            findings,
+            omitted: (total > 0).then_some(total),
+        }
+    }
+}
+
+impl super::Host<'_> {
+    pub(super) fn audience(&self) -> Audience {
+        Audience::VirtualHost(self.shard.name.clone())
+    }
+}

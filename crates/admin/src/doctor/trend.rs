@@ -1,0 +1,138 @@
+//! Decides whether a queue's backlog is growing.
+//!
+//! A backlog grows if it keeps reaching new highs. A single burst, and the jitter of a steady
+//! backlog, do not.
+
+/// The shortest backlog that is reported.
+const LENGTH_MIN: u64 = 100;
+/// The least time between two rises, and their least height.
+const RISE_SECONDS: u64 = 9;
+const RISE_MIN: u64 = 10;
+/// A trend ends after this long without a rise.
+const PAUSE_SECONDS: u64 = 30;
+
+/// A queue at one moment.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Level {
+    pub(super) second: u64,
+    /// Ready and unacknowledged messages.
+    pub(super) length: u64,
+    /// Messages that have entered since the node started.
+    pub(super) entered: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Trend {
+    pub(super) start: Level,
+    /// The levels before and after the last rise.
+    before: Level,
+    high: Level,
+    /// Rises by at least 1 % of the incoming messages.
+    rises: u64,
+    /// Of these, rises by at least 10 %.
+    steep_rises: u64,
+    is_growing: bool,
+}
+
+impl Trend {
+    /// The trend after a sample, if the backlog may be growing.
+    pub(super) fn after(trend: Option<Self>, previous: Level, level: Level) -> Option<Self> {
+        let mut trend = match trend {
+            Some(trend) => trend,
+            None if level.length > previous.length => Self::new(previous),
+            None => return None,
+        };
+        trend.observe(level);
+        let has_ended = level.length <= trend.start.length
+            || level.length < trend.high.length / 2
+            || level.second.saturating_sub(trend.high.second) > PAUSE_SECONDS;
+        (!has_ended).then_some(trend)
+    }
+
+    fn new(start: Level) -> Self {
+        Self {
+            start,
+            before: start,
+            high: start,
+            rises: 0,
+            steep_rises: 0,
+            is_growing: false,
+        }
+    }
+
+    fn observe(&mut self, level: Level) {
+        let rise = level.length.saturating_sub(self.high.length);
+        let entered = level.entered.saturating_sub(self.high.entered);
+        if level.second < self.high.second + RISE_SECONDS || rise < RISE_MIN.max(entered / 100) {
+            return;
+        }
+        self.before = std::mem::replace(&mut self.high, level);
+        self.rises += 1;
+        self.steep_rises += u64::from(rise >= entered / 10);
+        // Only a queue that also loses messages has jitter, which takes one more rise to rule out.
+        let needed = if rise >= entered { 3 } else { 4 };
+        self.is_growing |=
+            level.length >= LENGTH_MIN && (self.steep_rises >= needed || self.rises >= 12);
+    }
+
+    pub(super) fn is_growing(&self) -> bool {
+        self.is_growing
+    }
+
+    /// The growth per minute during the last rise.
+    pub(super) fn per_minute(&self) -> u64 {
+        let seconds = self.high.second.saturating_sub(self.before.second);
+        self.high.length.saturating_sub(self.before.length) * 60 / seconds.max(1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The seconds of ten minutes at which the backlog is reported, if `rate` messages enter per
+    /// second.
+    fn reported(rate: u64, length_at: impl Fn(u64) -> u64) -> Vec<u64> {
+        let (mut trend, mut previous, mut seconds) = (None, Level::default(), Vec::new());
+        for second in (5..=600).step_by(5) {
+            let level = Level {
+                second,
+                length: length_at(second),
+                entered: rate * second,
+            };
+            trend = Trend::after(trend, previous, level);
+            previous = level;
+            seconds.extend(trend.filter(Trend::is_growing).map(|_| second));
+        }
+        seconds
+    }
+
+    fn every_sample(first: u64, last: u64) -> Vec<u64> {
+        (first..=last).step_by(5).collect()
+    }
+
+    #[test]
+    fn growth_is_reported_without_gaps() {
+        assert_eq!(reported(20, |second| 20 * second), every_sample(30, 600));
+        assert_eq!(reported(40, |second| 20 * second), every_sample(40, 600));
+        assert_eq!(reported(1000, |second| 20 * second), every_sample(120, 600));
+        assert_eq!(reported(1, |second| second), every_sample(100, 600));
+    }
+
+    #[test]
+    fn the_report_ends_when_the_backlog_levels_off_or_is_purged() {
+        let levels_off = |second: u64| 20 * second.min(100);
+        assert_eq!(reported(20, levels_off), every_sample(30, 130));
+        let purged = |second| if second > 100 { 0 } else { 20 * second };
+        assert_eq!(reported(20, purged), every_sample(30, 100));
+    }
+
+    #[test]
+    fn a_burst_and_a_steady_backlog_are_not_growth() {
+        assert_eq!(reported(0, |_| 50_000), [0; 0]);
+        for seed in 1..200 {
+            let jitter = |second: u64| (second * seed).pow(2) % 101;
+            assert_eq!(reported(33, |second| 5000 + jitter(second)), [0; 0]);
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Finds silent loss: messages that matched no binding and were not returned to their publisher.
+
+use std::cmp::Reverse;
+
+use menzil_core::{DIRECT_REPLY_TO, RoutingKeys, Topology, UnroutableExchange};
+use menzil_model::fact::ExchangeKind;
+use menzil_model::{Map, Name, Properties};
+
+use super::episode::{Episode, increase};
+use super::finding::{Finding, Kind};
+use super::report::Report;
+use super::words::{argument, count, exchange_name, quoted, vhost_option};
+use super::{Host, paths};
+
+/// A loss is reported for this long after the last message, unless its key is routed before.
+const REPORTED_SECONDS: u64 = 600;
+/// Keys of one exchange that get a finding of their own.
+const KEYS_MAX: usize = 3;
+
+/// The routing keys that the shard tracks, by exchange.
+#[derive(Default)]
+pub(super) struct Unroutable(Map<Name, Map<Name, Key>>);
+
+#[derive(Default)]
+struct Key {
+    /// The shard's count restarts when a key enters its table again.
+    first_at: u64,
+    dropped: u64,
+    lost: Episode,
+    /// Searching for it is expensive, so it is kept with the number of bindings at that time.
+    nearest: Option<(usize, Option<Name>)>,
+}
+
+impl Unroutable {
+    pub(super) fn examine(&mut self, host: &Host<'_>, report: &mut Report) {
+        let now_ms = host.node.clock.now_ms();
+        let mut exchanges = host.shard.look(|shard| shard.unroutable(now_ms));
+        exchanges.sort_by_key(|one| (Reverse(one.counts.dropped), one.first_at));
+        let mut before = std::mem::take(&mut self.0);
+        for exchange in exchanges {
+            let known = before.remove(&exchange.exchange).unwrap_or_default();
+            let mut keys = observe(host, &exchange, known);
+            let mut lost: Vec<_> = keys
+                .iter_mut()
+                .filter(|(_, key)| !key.lost.is_over())
+                .collect();
+            lost.sort_by_key(|(name, key)| (Reverse(key.lost.count), key.first_at, *name));
+            let others = lost.len().saturating_sub(KEYS_MAX) as u64;
+            for (index, (name, key)) in lost.into_iter().take(KEYS_MAX).enumerate() {
+                let others = if index + 1 == KEYS_MAX { others } else { 0 };
+                let describe = || describe(host, &exchange.exchange, (name, key), others);
+                report.add_with(Kind::SilentLoss, host.audience(), describe);
+            }
+            self.0.insert(exchange.exchange, keys);
+        }
+    }
+}
+
+fn observe(
+    host: &Host<'_>,
+    exchange: &UnroutableExchange,
+    mut known: Map<Name, Key>,
+) -> Map<Name, Key> {
+    let mut keys = Map::default();
+    for seen in &exchange.keys {
+        if seen.counts.dropped == 0 || is_reply_address(&exchange.exchange, &seen.key) {
+            continue;
+        }
+        let mut key = known.remove(&seen.key).unwrap_or_default();
+        if key.first_at != seen.first_at {
+            (key.first_at, key.dropped) = (seen.first_at, 0);
+        }
+        let dropped = increase(&mut key.dropped, seen.counts.dropped);
+        key.lost.observe(dropped, host.now, REPORTED_SECONDS);
+        keys.insert(seen.key.clone(), key);
+    }
+    if keys.values().any(|key| !key.lost.is_over()) {
+        host.shard.look(|shard| {
+            for (name, key) in keys.iter_mut().filter(|(_, key)| !key.lost.is_over()) {
+                let targets = paths::targets(shard.topology(), &exchange.exchange, name);
+                // An exchange that retains messages can still replay them.
+                if !(targets.queues().is_empty() && targets.stores().is_empty()) {
+                    key.lost = Episode::default();
+                }
+            }
+        });
+    }
+    keys
+}
+
+/// A reply to an RPC client that has left is dropped by design.
+fn is_reply_address(exchange: &Name, key: &Name) -> bool {
+    let key = key.as_bytes();
+    exchange.is_empty() && (key.starts_with(b"amq.gen-") || key.starts_with(DIRECT_REPLY_TO))
+}
+
+fn describe(
+    host: &Host<'_>,
+    exchange: &Name,
+    (name, key): (&Name, &mut Key),
+    others: u64,
+) -> Option<Finding> {
+    let (kind, bindings, nearest) = host.shard.look(|shard| {
+        let topology = shard.topology();
+        let definition = topology.exchange(exchange.as_bytes())?;
+        let bindings = topology.count_from(definition.id);
+        key.nearest.take_if(|(searched, _)| *searched != bindings);
+        let search = || (bindings, nearest_key(topology, exchange, name));
+        let nearest = key.nearest.get_or_insert_with(search).1.clone();
+        Some((definition.routes_as(), bindings, nearest))
+    })?;
+    let cause = match nearest {
+        Some(near) if exchange.is_empty() => {
+            format!("No queue has that name; the nearest is {}", quoted(near))
+        }
+        None if exchange.is_empty() => "No queue has that name".to_owned(),
+        _ if bindings == 0 => "The exchange has no bindings".to_owned(),
+        _ if kind == ExchangeKind::Headers => "No binding matches their headers".to_owned(),
+        Some(near) => format!("No binding matches; the nearest is {}", quoted(near)),
+        None => "No binding matches".to_owned(),
+    };
+    let others = match others {
+        0 => String::new(),
+        _ => format!(" It also drops at least {}.", count(others, "other key")),
+    };
+    let text = format!(
+        "Exchange {} dropped {} with routing key {} {}. {cause}.{others}",
+        quoted(exchange_name(exchange)),
+        count(key.lost.count, "message"),
+        quoted(name),
+        key.lost.period(host.now),
+    );
+    let finding = Finding {
+        routing_key: Some(menzil_model::text_of(name.as_bytes())),
+        ..Finding::of_exchange(
+            Kind::SilentLoss,
+            exchange,
+            text,
+            fix(host, exchange, name, kind),
+        )
+    };
+    // A broadcast may have no subscribers for a while.
+    Some(finding.serious_if(kind != ExchangeKind::Fanout || bindings > 0))
+}
+
+fn nearest_key(topology: &Topology, exchange: &Name, key: &Name) -> Option<Name> {
+    let keys = RoutingKeys::one(key.as_bytes());
+    let explanation = topology.explain(exchange, &keys, &Properties::default());
+    let mut near = explanation.visits.into_iter().flat_map(|visit| visit.near);
+    near.next().map(|near| near.binding.key)
+}
+
+fn fix(host: &Host<'_>, exchange: &Name, key: &Name, kind: ExchangeKind) -> String {
+    let (vhost, key) = (vhost_option(&host.shard.name), argument(key));
+    if exchange.is_empty() {
+        return format!(
+            "Correct the publisher's routing key, or declare the queue: `menzil ctl declare \
+             queue{vhost} name={key} durable=true`. Publish with `mandatory` to get such messages \
+             back."
+        );
+    }
+    let bind = if matches!(kind, ExchangeKind::Direct | ExchangeKind::Topic) {
+        format!(
+            "Correct the publisher's routing key, or bind it: `menzil ctl declare binding{vhost} \
+             source={} destination=QUEUE routing_key={key}`",
+            argument(exchange)
+        )
+    } else {
+        "Bind a queue that matches these messages".to_owned()
+    };
+    format!(
+        "{bind}. Until then, capture the messages for replay, in the console or with an \
+         `alternate-exchange` policy."
+    )
+}

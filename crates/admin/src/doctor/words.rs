@@ -1,0 +1,79 @@
+//! Numbers, durations, names and commands as they appear in findings.
+
+use menzil_model::{Name, text_of};
+
+/// `12,345`
+pub(super) fn number(value: u64) -> String {
+    match value {
+        0..1000 => value.to_string(),
+        _ => format!("{},{:03}", number(value / 1000), value % 1000),
+    }
+}
+
+/// `1 message`, `2,000 messages`
+pub(super) fn count(value: u64, noun: &str) -> String {
+    let plural = if value == 1 { "" } else { "s" };
+    format!("{} {noun}{plural}", number(value))
+}
+
+/// `45 s`, `14 min`, `3 h`, `5 days`
+pub(super) fn duration(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{} s", seconds.max(1)),
+        120..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => count(seconds / 86_400, "day"),
+    }
+}
+
+/// `512 KiB`, `1,200 MiB`
+pub(super) fn size(bytes: u64) -> String {
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+    let fitting = units.into_iter().find(|(shift, _)| bytes >> shift >= 10);
+    let (shift, unit) = fitting.unwrap_or((0, "bytes"));
+    format!("{} {unit}", number(bytes >> shift))
+}
+
+/// A name in quotes, with control and text direction characters escaped.
+pub(super) fn quoted(name: impl AsRef<[u8]>) -> String {
+    format!("'{}'", text_of(name.as_ref()).escape_debug()).replace("\\\"", "\"")
+}
+
+/// The API calls the default exchange `amq.default`.
+pub(super) fn exchange_name(name: &Name) -> String {
+    if name.is_empty() {
+        "amq.default".to_owned()
+    } else {
+        text_of(name.as_bytes())
+    }
+}
+
+/// One argument of a shell command. Clients choose names, so pasting it must not run anything.
+pub(super) fn argument(name: impl AsRef<[u8]>) -> String {
+    let bytes = name.as_ref();
+    let is_plain = |one: char| one.is_alphanumeric() || "_-./:@".contains(one);
+    // A backtick would end the command where it stands in a sentence.
+    let is_quotable = |one: char| matches!(one, ' '..='~') && !"'`\\".contains(one);
+    match str::from_utf8(bytes) {
+        Ok(text) if !text.is_empty() && text.chars().all(is_plain) => text.to_owned(),
+        Ok(text) if text.chars().all(|one| is_plain(one) || is_quotable(one)) => {
+            format!("'{text}'")
+        }
+        _ => {
+            let escape = |byte: &u8| match char::from(*byte) {
+                one if is_quotable(one) => one.to_string(),
+                _ => format!("\\x{byte:02x}"),
+            };
+            format!("$'{}'", bytes.iter().map(escape).collect::<String>())
+        }
+    }
+}
+
+/// The option that selects a virtual host, after a space; empty for the default one.
+pub(super) fn vhost_option(vhost: &Name) -> String {
+    if vhost.as_bytes() == b"/" {
+        String::new()
+    } else {
+        format!(" --vhost {}", argument(vhost))
+    }
+}

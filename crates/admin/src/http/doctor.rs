@@ -1,0 +1,29 @@
+//! `/api/doctor`: the problems that the node has found (a Menzil extension).
+
+use menzil_node::users::Tag;
+
+use super::prelude::*;
+use crate::doctor::Diagnosis;
+
+pub(super) fn routes() -> Routes {
+    Routes::default().routes(routes!(diagnose))
+}
+
+/// Lists current problems, each with its fix.
+///
+/// The node examines itself every 5 seconds. Findings about the node need the `monitoring` tag,
+/// except that every user learns of an alarm.
+#[utoipa::path(get, path = "/api/doctor", tag = "health",
+    params(("vhost" = Option<String>, Query, description = "Omit the findings of other virtual hosts")),
+    responses((status = 200, body = Diagnosis)),
+)]
+async fn diagnose(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
+    let only = query.text("vhost");
+    let only = only
+        .map(|name| caller.seen_shard(&admin.node, name))
+        .transpose()?;
+    let report = admin.doctor.report();
+    ok(&report.diagnosis(caller.has(Tag::Monitoring), |vhost| {
+        only.as_ref().is_none_or(|shard| shard.name == *vhost) && caller.sees(vhost)
+    }))
+}

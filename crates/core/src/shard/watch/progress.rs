@@ -1,0 +1,52 @@
+//! Counters from which a sampler can tell whether a consumer makes progress.
+
+use super::Shard;
+use crate::shard::ConsumerView;
+
+/// A consumer's counters. The shard keeps all of them for other purposes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConsumerProgress {
+    /// Unique in the shard, and never reused.
+    pub id: u64,
+    /// Its unacknowledged deliveries.
+    pub unsettled: u64,
+    /// Changes when it receives messages; 0 before the first.
+    pub last_turn: u64,
+    /// Deliveries on its channel that were acknowledged, rejected or requeued.
+    pub channel_settled: u64,
+    /// Of these, the acknowledged ones.
+    pub channel_acks: u64,
+    /// Ready messages in its queue.
+    pub queue_ready: u64,
+    /// It is the only consumer on its channel.
+    pub is_alone: bool,
+    /// It uses automatic acknowledgement.
+    pub no_ack: bool,
+    /// Its prefetch limit or its socket is full.
+    pub is_blocked: bool,
+    /// Another consumer is the single active one.
+    pub is_standby: bool,
+}
+
+impl Shard {
+    /// The counters of a consumer, unless it has been cancelled.
+    pub fn consumer_progress(&self, view: &ConsumerView) -> Option<ConsumerProgress> {
+        let channel = self.channels.get(&view.channel)?;
+        let id = channel.consumers.get(&view.tag)?;
+        let (consumer, consumed) = (self.consumers.get(id)?, channel.consumed());
+        let to_settle = consumed.deliver + consumed.get;
+        Some(ConsumerProgress {
+            id: id.0,
+            unsettled: consumer.unsettled,
+            last_turn: consumer.last_turn,
+            channel_settled: to_settle.saturating_sub(channel.deliveries.len() as u64),
+            channel_acks: consumed.ack,
+            queue_ready: self.queues.get(&consumer.queue)?.index.ready_count(),
+            is_alone: channel.consumers.len() == 1,
+            no_ack: view.no_ack,
+            is_blocked: view.is_blocked,
+            is_standby: view.single_active == Some(false),
+        })
+    }
+}

@@ -1,0 +1,95 @@
+//! `menzil doctor`: the problems that a server has found, each with its fix.
+
+use std::fmt::Write as _;
+use std::io::IsTerminal as _;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::Value;
+
+use crate::client::{Target, path};
+use crate::error::{Error, Exit};
+use crate::output::{field, items, line, print, safe, text};
+
+/// The width at which text wraps on a terminal.
+const WIDTH: usize = 80;
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Args)]
+pub struct Arguments {
+    /// Omit the findings of other virtual hosts
+    #[arg(long, value_name = "NAME")]
+    vhost: Option<String>,
+    /// Print the response of GET /api/doctor
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    server: Target,
+}
+
+impl Arguments {
+    pub(super) fn run(self) -> Result<(), Error> {
+        let client = self.server.client(TIMEOUT)?;
+        let route = format!("doctor?vhost={}", path(self.vhost.as_deref().as_slice()));
+        let answer = client.send(client.request("GET", &route), &[]);
+        let answer = answer.map_err(|error| match (error.status, &self.vhost) {
+            (Some(404), Some(name)) => {
+                Exit::Data.because(format!("there is no virtual host '{name}'"))
+            }
+            (Some(404), None) => Exit::Data.because("this server has no doctor; upgrade it"),
+            _ => error,
+        })?;
+        let findings = items(field(&answer, "findings"));
+        if self.json {
+            line(&answer.to_string());
+        } else if findings.is_empty() {
+            line("No problems found.");
+        } else {
+            let is_terminal = std::io::stdout().is_terminal();
+            let width = if is_terminal { WIDTH } else { usize::MAX };
+            let all: Vec<_> = findings.iter().map(|one| paragraph(one, width)).collect();
+            print(&all.join("\n"));
+        }
+        let is_serious = |one: &&Value| field(one, "severity") == "serious";
+        match findings.iter().filter(is_serious).count() {
+            0 => Ok(()),
+            1 => Err(Exit::Unavailable.because("1 serious finding")),
+            count => Err(Exit::Unavailable.because(format!("{count} serious findings"))),
+        }
+    }
+}
+
+fn paragraph(finding: &Value, width: usize) -> String {
+    let [severity, kind, vhost, object, problem, fix] =
+        ["severity", "kind", "vhost", "object", "text", "fix"]
+            .map(|key| safe(&text(field(finding, key))));
+    let mut lines = format!("{} {kind}: {object}", severity.to_uppercase());
+    if !vhost.is_empty() {
+        let _ = write!(lines, " (virtual host {vhost})");
+    }
+    format!(
+        "{lines}\n{}{}",
+        wrapped(&problem, width),
+        wrapped(&format!("Fix: {fix}"), width)
+    )
+}
+
+/// Indents and wraps text. A command in backticks stays on one line, so that it can be copied.
+fn wrapped(text: &str, width: usize) -> String {
+    let mut is_code = false;
+    let words = text.split(|character| {
+        is_code ^= character == '`';
+        character == ' ' && !is_code
+    });
+    let (mut lines, mut column) = (" ".to_owned(), 1);
+    for word in words {
+        let length = 1 + word.chars().count();
+        if column > 1 && column + length > width {
+            lines.push_str("\n ");
+            column = 1;
+        }
+        let _ = write!(lines, " {word}");
+        column += length;
+    }
+    lines + "\n"
+}
