@@ -63,6 +63,7 @@ mod rates;
 mod read_request;
 mod replay;
 mod reply;
+mod retained_payloads;
 mod rights;
 mod scan;
 mod schemas;

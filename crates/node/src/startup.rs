@@ -106,6 +106,7 @@ impl Startup {
             alarms: Alarms::new(&settings),
             events: Events::new(&settings),
             discards: crate::discards::Discards::default(),
+            topic_rules: parking_lot::Mutex::default(),
             subscriber_memory: SubscriberMemory::default(),
             metrics: Metrics::default(),
             listening: parking_lot::Mutex::default(),

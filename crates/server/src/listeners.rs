@@ -70,6 +70,7 @@ impl Listeners {
         tasks: &mut Vec<JoinHandle<()>>,
     ) -> Services {
         let node = &admin.node;
+        node.topic_rules.lock().clone_from(&self.rules);
         let mut services = Services::new();
         for (one, socket) in self.all {
             let Some(socket) = socket else { continue };

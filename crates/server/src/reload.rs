@@ -35,6 +35,7 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
         let own = own.map_or(&settings, |one| &one.settings);
         service.reload(own, rules.clone());
     }
+    node.topic_rules.lock().clone_from(&rules);
     for link in node.links.lock().values() {
         link.ask_for_review();
     }

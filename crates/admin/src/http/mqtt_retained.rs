@@ -6,23 +6,31 @@ use menzil_core::RetainedView;
 use menzil_model::{Name, text_of};
 use menzil_mqtt::codec::{TextPolicy, TopicFilter};
 use menzil_node::views;
+use tokio::runtime::Handle;
 
 use super::change::Change;
 use super::mqtt_sessions::DeletedCount;
 use super::prelude::*;
 use super::read_request::ReadRequest;
+use super::retained_payloads::{self, RetainedContent};
 
 pub(super) fn routes() -> Routes {
     Routes::default()
         .routes(routes!(list, delete))
         .routes(routes!(list_after))
+        .routes(routes!(count))
 }
 
-/// Lists retained messages without their payloads. Needs the `monitoring` tag.
+/// Lists retained messages. Needs the `monitoring` tag.
+///
+/// With `truncate`, a message has its payload if the caller has read permission on `mqtt_exchange`
+/// and on the topic, and the topic rules allow it.
 #[utoipa::path(get, path = "/api/mqtt/retained/{vhost}", tag = "mqtt", params(
     ("filter" = Option<String>, Query, description = "A topic filter. Default: `#`"),
     ("after" = Option<String>, Query, description = "The `next` value of the previous page"),
     ("page_size" = Option<u64>, Query, description = "From 1 to 10000. Default: 1000"),
+    ("truncate" = Option<u64>, Query, description = "Adds up to this many bytes of each payload, at most 1 MiB. \
+        A page then has at most 100 messages, and fewer if their payloads exceed 4 MiB"),
 ),
     responses((status = 200, body = RetainedPage)))]
 async fn list(_: Monitor, request: ReadRequest) -> Reply {
@@ -45,8 +53,26 @@ async fn list_after(
     request: ReadRequest,
     Body(Cursor { after }): Body<Cursor>,
 ) -> Reply {
+    let runtime = Handle::current();
     request
-        .answer(move |request, _| page(request, after.as_bytes()))
+        .answer(move |request, _| page(request, &runtime, after.as_bytes()))
+        .await
+}
+
+/// Counts the retained messages that match a topic filter, up to 100,000. Needs the `monitoring` tag.
+#[utoipa::path(get, path = "/api/mqtt/retained/{vhost}/count", tag = "mqtt", params(
+    ("filter" = Option<String>, Query, description = "A topic filter. Default: `#`"),
+),
+    responses((status = 200, body = RetainedCount)))]
+async fn count(_: Monitor, request: ReadRequest) -> Reply {
+    request
+        .answer(|request, _| {
+            let filter = checked(request.query.text("filter").unwrap_or("#"))?;
+            let mut found = views::retained(request.shard()?, filter, b"");
+            let count = found.by_ref().take(COUNTED_MAX).count();
+            let more = found.next().is_some();
+            ok(&RetainedCount { count, more })
+        })
         .await
 }
 
@@ -74,7 +100,7 @@ async fn delete(_: Administrator, change: Change, query: Query) -> Reply {
     .await
 }
 
-fn page(request: &ReadRequest, after: &[u8]) -> Reply {
+fn page(request: &ReadRequest, runtime: &Handle, after: &[u8]) -> Reply {
     let query = &request.query;
     let filter = checked(query.text("filter").unwrap_or("#"))?;
     let size @ 1..=PAGE_SIZE_MAX = query.number("page_size")?.unwrap_or(PAGE_SIZE) else {
@@ -82,16 +108,29 @@ fn page(request: &ReadRequest, after: &[u8]) -> Reply {
             "page_size: must be from 1 to {PAGE_SIZE_MAX}"
         )));
     };
+    let truncate = query.number("truncate")?;
+    if truncate.is_some_and(|bytes| bytes > TRUNCATE_MAX) {
+        return Err(ApiError::bad_request(format_args!(
+            "truncate: must be at most {TRUNCATE_MAX}"
+        )));
+    }
+    let size = truncate.map_or(size, |_| size.min(PAYLOADS_MAX));
     let (mut items, mut bytes, mut next) = (Vec::<RetainedView>::new(), 0, None);
     for one in views::retained(request.shard()?, filter, after) {
-        if items.len() as u64 == size || bytes > PAGE_TOPIC_BYTES {
+        if items.len() as u64 == size || bytes > PAGE_BYTES {
             next = items.last().map(|last| text_of(&last.topic));
             break;
         }
-        bytes += one.topic.len();
+        bytes += one.topic.len() as u64 + one.payload_bytes.min(truncate.unwrap_or(0));
         items.push(one);
     }
-    let items = items.iter().map(|one| shown(&request.node, one)).collect();
+    let mut payloads = match truncate {
+        Some(bytes) => retained_payloads::read(request, runtime, &items, bytes)?,
+        None => Vec::new(),
+    }
+    .into_iter();
+    let show = |one| shown(&request.node, one, payloads.next().flatten());
+    let items = items.iter().map(show).collect();
     ok(&RetainedPage { items, next })
 }
 
@@ -120,21 +159,39 @@ struct RetainedMessage {
     bytes: u64,
     /// Milliseconds since 1970.
     expires_at: Option<u64>,
+    /// Only with `truncate`, and if the caller may read the topic.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content: Option<RetainedContent>,
 }
 
-fn shown(node: &Node, retained: &RetainedView) -> RetainedMessage {
+#[derive(Serialize, ToSchema)]
+struct RetainedCount {
+    count: usize,
+    /// Whether counting stopped at its limit.
+    more: bool,
+}
+
+fn shown(
+    node: &Node,
+    retained: &RetainedView,
+    content: Option<RetainedContent>,
+) -> RetainedMessage {
     RetainedMessage {
         topic: text_of(&retained.topic),
         qos: retained.qos,
         payload_bytes: retained.payload_bytes,
         bytes: retained.total_bytes,
         expires_at: retained.expires_at.map(|at| node.clock.by_calendar(at)),
+        content,
     }
 }
 
 const PAGE_SIZE: u64 = 1000;
 const PAGE_SIZE_MAX: u64 = 10_000;
-/// A page of long topics ends early.
-const PAGE_TOPIC_BYTES: usize = 4 << 20;
+/// A page of long topics or payloads ends early.
+const PAGE_BYTES: u64 = 4 << 20;
+const PAYLOADS_MAX: u64 = 100;
+const TRUNCATE_MAX: u64 = 1 << 20;
+const COUNTED_MAX: usize = 100_000;
 /// The most that `mqtt_topic_levels_max` may be.
 const LEVELS_MAX: u16 = 1000;

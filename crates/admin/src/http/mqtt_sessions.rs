@@ -8,6 +8,7 @@ use menzil_base::log;
 use menzil_core::{Options, SessionOwner, SessionSummary};
 use menzil_model::fact::Subscription;
 use menzil_model::{Name, text_of};
+use menzil_node::driver::connection_view::connection;
 use menzil_node::users::Tag;
 use menzil_node::views;
 
@@ -25,6 +26,7 @@ pub(super) fn routes() -> Routes {
 
 /// Lists MQTT sessions. Users without the `monitoring` tag see only their own.
 #[utoipa::path(get, path = "/api/mqtt/sessions", tag = "mqtt",
+    params(("connected" = Option<bool>, Query, description = "Only online (`true`) or offline (`false`) sessions")),
     responses((status = 200, body = Listing<MqttSession>)))]
 async fn list(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request)).await
@@ -32,6 +34,7 @@ async fn list(request: ReadRequest) -> Reply {
 
 /// Lists the MQTT sessions of a virtual host.
 #[utoipa::path(get, path = "/api/mqtt/sessions/{vhost}", tag = "mqtt",
+    params(("connected" = Option<bool>, Query, description = "Only online (`true`) or offline (`false`) sessions")),
     responses((status = 200, body = Listing<MqttSession>)))]
 async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
@@ -125,9 +128,16 @@ fn reach(node: &Node, caller: &Caller, tag: Tag) -> impl Fn(&SessionSummary) -> 
 
 fn all(request: &ReadRequest) -> Reply {
     let sees = reach(&request.node, &request.caller, Tag::Monitoring);
+    let connected = match request.query.text("connected") {
+        Some(_) => Some(request.query.condition("connected")?),
+        None => None,
+    };
+    let is_listed = |one: &SessionSummary| {
+        sees(one) && connected.is_none_or(|wanted| wanted == one.connection.is_some())
+    };
     let mut items = Vec::new();
     for shard in &request.shards {
-        let seen = views::sessions(shard).filter(&sees);
+        let seen = views::sessions(shard).filter(is_listed);
         items.extend(seen.map(|session| Item {
             client_id: text_of(&session.client_id),
             node: &request.node,
@@ -201,6 +211,8 @@ struct MqttSession {
     user: String,
     anonymous: bool,
     connected: bool,
+    /// The name of the client's connection.
+    connection: Option<String>,
     /// Whether the session survives a restart.
     durable: bool,
     /// How long the session outlives its connection; 4294967295 means that it does not expire.
@@ -217,6 +229,8 @@ struct MqttSession {
     in_flight: u64,
     /// Messages dropped because of a session limit.
     dropped: u64,
+    /// QoS 0 messages that were not queued because the client was offline.
+    dropped_offline: u64,
     /// The first 1000 subscriptions. Not in lists.
     #[serde(skip_serializing_if = "Option::is_none")]
     subscription_details: Option<Vec<MqttSubscription>>,
@@ -240,12 +254,14 @@ pub(super) struct DeletedCount {
 
 fn json(node: &Node, vhost: &Name, session: &SessionSummary) -> Value {
     let owner = SessionOwner::decode(&session.user);
+    let connection = session.connection.and_then(|id| connection(node, id));
     json!(MqttSession {
         vhost: text(vhost),
         client_id: text_of(&session.client_id),
         user: text(owner.name()),
         anonymous: owner.is_anonymous(),
         connected: session.connection.is_some(),
+        connection: connection.map(|one| one.name()),
         durable: session.durable,
         expiry_seconds: session.expiry,
         disconnected_at: session.left_at.map(|at| node.clock.by_calendar(at)),
@@ -256,6 +272,7 @@ fn json(node: &Node, vhost: &Name, session: &SessionSummary) -> Value {
         queued_bytes: session.ready_bytes,
         in_flight: session.in_flight,
         dropped: session.dropped,
+        dropped_offline: session.dropped_offline,
         subscription_details: None,
     })
 }

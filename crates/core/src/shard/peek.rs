@@ -11,7 +11,7 @@ use menzil_model::{Message, Name, Properties, QueueId, Sequence};
 use super::Shard;
 use super::returns::counted_properties;
 use crate::api::{ChannelKey, Wanted};
-use crate::queue::{EntryState, Held, Order, Slice};
+use crate::queue::{EntryState, Held, Item, Order, Slice};
 use crate::topology::{RoutingKeys, Targets, VIEWED_AT_ONCE};
 
 /// Deliveries that are searched for holders while the shard is locked.
@@ -82,6 +82,16 @@ impl QueueSlice {
 }
 
 impl PeekedEntry {
+    /// An entry for a message that is on disk and in no queue.
+    pub(super) fn of_stored(item: Item) -> Self {
+        Self {
+            held: Held::new(item, None),
+            order: Order::Arrival,
+            retry_at: None,
+            behind: 0,
+        }
+    }
+
     /// Its position in the queue, which never changes.
     pub fn sequence(&self) -> Sequence {
         self.held.sequence()

@@ -5,6 +5,8 @@ use menzil_model::fact::Subscription;
 use menzil_model::{ConnectionId, Fact, Name};
 
 use super::super::Shard;
+use super::super::peek::PeekedEntry;
+use super::apply::item_of;
 use super::open::ends_at;
 use crate::api::Context;
 use crate::mqtt::{Allowance, EndReason, Options, Search, SessionOutput};
@@ -144,6 +146,12 @@ impl Shard {
         });
         let found = found.collect();
         RetainedSlice { found, behind }
+    }
+
+    /// The retained message of a topic, to be read from the journal.
+    pub fn peek_retained(&self, topic: &[u8]) -> Option<PeekedEntry> {
+        let kept = self.sessions.retained.get(topic)?;
+        Some(PeekedEntry::of_stored(item_of(&kept)))
     }
 
     /// Takes away what [`Shard::view_retained`] shows, with one record. No subscriber hears of it.
