@@ -1,0 +1,22 @@
+// Deletes retained messages after asking.
+
+import { api } from '../../api';
+import { confirm, nameToType, toast } from '../../lib/feedback.svelte';
+import { plural } from '../../lib/format';
+
+/** A topic name is also the filter that matches only itself. */
+export async function deleteRetained(vhost: string, filter: string): Promise<void> {
+  const { count, more } = await api.get('/api/mqtt/retained/{vhost}/count', { vhost, filter });
+  const messages = `${more ? 'more than ' : ''}${plural(count, 'retained message')}`;
+  const later = /[+#]/.test(filter) ? ', and any that match by the time you confirm' : '';
+  confirm({
+    title: `Delete ${filter}?`,
+    text: `This destroys ${messages} in virtual host ${vhost}${later}. Subscribers are not told. It cannot be undone.`,
+    action: `Delete ${more ? 'all' : plural(count, 'message')}`,
+    mustType: nameToType(filter, count),
+    run: async () => {
+      const { deleted } = await api.delete('/api/mqtt/retained/{vhost}', { vhost, filter });
+      toast(`Deleted ${plural(deleted, 'retained message')}.`);
+    },
+  });
+}
