@@ -42,6 +42,7 @@ def test_search_looks_at_more_than_the_name(api):
         ("connections", "ada", "client_properties.connection_name", ["mailer"]),
         ("channels", "mailer", "user", ["ada"]),
         ("channels", "max", "user", ["max"]),
+        ("consumers", "queue-8", "consumer_tag", ["tag-1"]),
         ("consumers", "tag-2", "queue.name", ["queue-7"]),
         ("bindings", "key-zoe", "destination", ["queue-9"]),
         ("bindings", "queue-7", "source", ["", "amq.topic"]),
