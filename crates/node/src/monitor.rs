@@ -12,6 +12,8 @@ use std::sync::atomic::Ordering;
 
 use menzil_base::log;
 
+pub use subscribers::make_room_for_connection;
+
 use crate::alarms::Alarm;
 use crate::driver::Node;
 

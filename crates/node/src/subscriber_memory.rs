@@ -5,6 +5,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
+use parking_lot::Mutex;
+
 /// The least delivery credit of an MQTT connection.
 pub(crate) const CREDIT_BYTES_MIN: u64 = 16 << 10;
 
@@ -16,6 +18,8 @@ pub(crate) struct SubscriberMemory {
     /// The sum of all [`ShardShare::queued_bytes`].
     pub(crate) queued_bytes: AtomicU64,
     pub(crate) has_reduced_credit: AtomicBool,
+    /// The reduction that all virtual hosts apply. Held while it changes.
+    pub(crate) credit_cut_bytes: Mutex<u64>,
 }
 
 /// One virtual host's part.

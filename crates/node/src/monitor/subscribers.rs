@@ -18,24 +18,42 @@ pub(crate) fn adjust(node: &Node) {
     let pool_bytes = free_bytes.min(watermark / 5 * 2).max(watermark / 25).max(1);
     memory.pool_bytes.store(pool_bytes, Relaxed);
 
+    divide_credit(node, |_, _| true);
+    for shard in node.shards.all() {
+        if shard.subscriber_share.queued_bytes.load(Relaxed) > pool_bytes / 2 {
+            // The end of a batch applies the new limit.
+            drop(shard.batch(node));
+        }
+    }
+}
+
+/// Lowers the credit of MQTT connections if a new connection requires it. Waiting for the next
+/// reading would let a burst of connections fill their outboxes with the full credit.
+pub fn make_room_for_connection(node: &Node) {
+    divide_credit(node, |cut_bytes, before| cut_bytes > before);
+}
+
+/// `applies` is given the new and the previous reduction of the credit.
+fn divide_credit(node: &Node, applies: impl FnOnce(u64, u64) -> bool) {
+    let (memory, watermark) = (&node.subscriber_memory, node.alarms.reading().memory_limit);
+    let mut applied = memory.credit_cut_bytes.lock();
     let full_credit = node.settings.delivery_credit_bytes.0;
     let connections = node.links.lock().len().max(1) as u64;
     // A power of two changes rarely, and every change visits all connections.
     let fair_credit = 1_u64 << (watermark / 8 / connections).max(CREDIT_BYTES_MIN).ilog2();
     let cut_bytes = full_credit.saturating_sub(fair_credit);
+    if watermark == 0 || !applies(cut_bytes, *applied) {
+        return;
+    }
+    *applied = cut_bytes;
     if cut_bytes > 0 && !memory.has_reduced_credit.swap(true, Relaxed) {
         // They return the credit that was too little for the previous step.
         node.wake_connections();
     }
     for shard in node.shards.all() {
         let share = &shard.subscriber_share;
-        let queued_bytes = share.queued_bytes.load(Relaxed);
-        let is_over = queued_bytes > pool_bytes / 2;
         if share.credit_cut_bytes.swap(cut_bytes, Relaxed) != cut_bytes {
             shard.set_session_credit(node, full_credit - cut_bytes);
-        } else if is_over {
-            // The end of a batch applies the new limit.
-            drop(shard.batch(node));
         }
     }
 }

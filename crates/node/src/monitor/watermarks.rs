@@ -100,7 +100,8 @@ pub fn change(node: &Node, memory: Option<Watermark>, disk: Option<Watermark>) {
             ("disk_free_limit", &marks.disk.to_string()),
         ],
     );
-    check(&mut marks, node);
+    drop(marks);
+    adjust(node);
 }
 
 /// As it was set. Not for tasks.

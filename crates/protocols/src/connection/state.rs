@@ -55,6 +55,7 @@ impl<R> ConnectionState<R> {
     pub(crate) fn new(node: &Arc<Node>, link: Link, reader: OwnedReadHalf) -> Self {
         let link = Arc::new(link);
         node.links.lock().insert(link.id, Arc::clone(&link));
+        menzil_node::monitor::make_room_for_connection(node);
         Self {
             node: Arc::clone(node),
             link,
