@@ -57,6 +57,7 @@ mod previews;
 mod process;
 pub(crate) mod properties;
 mod query;
+mod queue_snapshot;
 mod queues;
 mod quota;
 mod rates;

@@ -1,5 +1,6 @@
 //! The values that are sampled for each kind of object, under their names in RabbitMQ's API.
 
+use std::borrow::Borrow;
 use std::sync::atomic::Ordering;
 
 use menzil_core::{ChannelKey, ChannelView, Consumed, ExchangeView, QueueView, Shard};
@@ -54,11 +55,11 @@ pub(crate) struct Lengths {
 }
 
 impl Lengths {
-    pub(crate) fn of(queues: impl Iterator<Item = QueueView>) -> Self {
+    pub(crate) fn of(queues: impl Iterator<Item = impl Borrow<QueueView>>) -> Self {
         queues.fold(Self::default(), |sum, queue| Self {
             queues: sum.queues + 1,
-            ready: sum.ready + queue.ready,
-            unsettled: sum.unsettled + queue.unsettled,
+            ready: sum.ready + queue.borrow().ready,
+            unsettled: sum.unsettled + queue.borrow().unsettled,
         })
     }
 }

@@ -19,6 +19,7 @@ pub struct Admin {
     pub(super) doctor: Arc<Doctor>,
     pub(super) sessions: Arc<Sessions>,
     pub(super) pace: Arc<super::live::Pace>,
+    pub(super) snapshots: Arc<super::queue_snapshot::SharedSnapshots>,
     pub(super) scrapes: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -31,6 +32,7 @@ impl Admin {
             doctor: Arc::default(),
             sessions: Arc::default(),
             pace: Arc::default(),
+            snapshots: Arc::default(),
             scrapes: Arc::default(),
         }
     }

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::marker::PhantomData;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
@@ -30,6 +31,17 @@ pub(crate) trait Listed {
 
     /// The field that is sorted by, where it can be had for less than all of it.
     fn field(&self, _path: &str) -> Option<Value> {
+        None
+    }
+
+    /// The value at a path such as `message_stats.publish`; null if there is none.
+    fn sort_key(&self, path: &str) -> Value {
+        let value = self.field(path).or_else(|| take(&mut self.json(), path));
+        value.unwrap_or_default()
+    }
+
+    /// [`Listed::sort_key`] for the request's `sort` option, if it was computed earlier.
+    fn known_sort_key(&self) -> Option<&Value> {
         None
     }
 
@@ -86,13 +98,11 @@ impl Query {
         let total_count = items.len();
         self.filter(&mut items, "search", T::SEARCHED)?;
         let Some((page, page_size)) = self.page()? else {
-            return ok(&Items(columns, &self.sorted(items)));
+            return ok(&Items(columns, &self.sorted(&items, 0..items.len())));
         };
         self.filter(&mut items, "name", &[])?;
-        let items = self.sorted(items);
-        let filtered_count = items.len();
-        let shown = items.chunks(page_size).nth(page - 1).unwrap_or_default();
-        if (page - 1).saturating_mul(page_size) > filtered_count {
+        let (filtered_count, start) = (items.len(), (page - 1).saturating_mul(page_size));
+        if start > filtered_count {
             let reason = format!(
                 "Page out of range, page: {page} page size: {page_size}, len: {filtered_count}"
             );
@@ -102,6 +112,7 @@ impl Query {
                 reason,
             ));
         }
+        let shown = &self.sorted(&items, start..start + page_size);
         ok(&Page {
             filtered_count,
             item_count: shown.len(),
@@ -164,20 +175,36 @@ impl Query {
         Ok(())
     }
 
-    fn sorted<T: Listed>(&self, mut items: Vec<T>) -> Vec<T> {
-        if let Some(path) = self.text("sort") {
-            let key = |item: &T| item.field(path).or_else(|| take(&mut item.json(), path));
-            let keyed = items
-                .into_iter()
-                .map(|item| (key(&item).unwrap_or_default(), item));
-            let mut keyed: Vec<_> = keyed.collect();
-            keyed.sort_by(|a, b| compare(&a.0, &b.0));
-            items = keyed.into_iter().map(|(_, item)| item).collect();
+    /// The items at these positions of the requested order. Equal items keep their order.
+    fn sorted<'i, T: Listed>(&self, items: &'i [T], wanted: Range<usize>) -> Vec<&'i T> {
+        let is_reversed = self.flag("sort_reverse");
+        let keys: Vec<_> = self.text("sort").map_or_else(Vec::new, |path| {
+            let key = |item: &'i T| {
+                (item.known_sort_key())
+                    .map_or_else(|| Cow::Owned(item.sort_key(path)), Cow::Borrowed)
+            };
+            items.iter().map(key).collect()
+        });
+        let by_key = |a: &usize, b: &usize| {
+            let both = keys.get(*a).zip(keys.get(*b));
+            let order = both.map_or(Ordering::Equal, |(a, b)| compare(a, b));
+            order.then(a.cmp(b))
+        };
+        let in_order = |a: &usize, b: &usize| {
+            if is_reversed {
+                by_key(b, a)
+            } else {
+                by_key(a, b)
+            }
+        };
+        let mut order: Vec<_> = (0..items.len()).collect();
+        if wanted.end < order.len() {
+            order.select_nth_unstable_by(wanted.end, in_order);
+            order.truncate(wanted.end);
         }
-        if self.flag("sort_reverse") {
-            items.reverse();
-        }
-        items
+        order.sort_unstable_by(in_order);
+        let shown = order.iter().skip(wanted.start);
+        shown.filter_map(|index| items.get(*index)).collect()
     }
 
     fn columns(&self) -> Result<Columns<'_>, ApiError> {
@@ -239,11 +266,11 @@ struct Page<I> {
     total_count: usize,
 }
 
-struct Items<'a, T>(Columns<'a>, &'a [T]);
+struct Items<'a, T>(Columns<'a>, &'a [&'a T]);
 
 impl<T: Listed> Serialize for Items<'_, T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let whole = self.1.iter().map(Listed::json);
+        let whole = self.1.iter().map(|item| item.json());
         serializer.collect_seq(whole.map(|item| self.0.of(item)))
     }
 }

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 use tower_service::Service as _;
 
 use super::prelude::*;
+use super::queue_snapshot::Watched;
 use super::reply::{metered, streamed};
 pub(super) use pace::Pace;
 use pace::{INTERVAL_MIN, Share};
@@ -53,7 +54,9 @@ struct LiveEvent {
     (status = 200, description = "An event stream", body = LiveEvent, content_type = "text/event-stream"),
 ))]
 async fn live(State(admin): State<Admin>, caller: Caller, query: Query, request: Request) -> Reply {
-    let (parts, _) = request.into_parts();
+    let (mut parts, _) = request.into_parts();
+    // Streams have their own limit, and must not keep the user's other requests waiting.
+    parts.extensions.remove::<super::quota::Place>();
     let uris = query.all("watch").map(watchable);
     let uris = uris.collect::<Result<Vec<_>, _>>()?;
     if !(1..=WATCHES_MAX).contains(&uris.len()) {
@@ -126,16 +129,22 @@ struct Watch {
 impl Stream {
     /// Runs until the client goes away or its login ends.
     async fn run(mut self) -> Option<()> {
+        let watched = Watched {
+            snapshots: Arc::clone(&self.admin.snapshots),
+            stream_opened: std::time::Instant::now(),
+        };
         loop {
             let now = Instant::now();
             for (number, watch) in self.watches.iter_mut().enumerate() {
                 if (watch.checked).is_some_and(|checked| now < checked + watch.share.interval()) {
                     continue;
                 }
-                let answer = answer(&mut self.router, &self.caller, &watch.uri);
+                let answer = answer(&mut self.router, &self.caller, &watched, &watch.uri);
                 let ((status, body), cost) = metered(answer).await;
-                watch.checked = Some(now);
-                watch.share.record(cost + UNMEASURED_COST);
+                // The first response cannot use shared copies, so its cost says little.
+                if watch.checked.replace(now).is_some() {
+                    watch.share.record(cost + UNMEASURED_COST);
+                }
                 if body != watch.sent {
                     self.events.send(event(number, status, &body)).await.ok()?;
                     watch.sent = body;
@@ -149,10 +158,16 @@ impl Stream {
     }
 }
 
-async fn answer(router: &mut Router, caller: &Caller, uri: &Uri) -> (StatusCode, Bytes) {
+async fn answer(
+    router: &mut Router,
+    caller: &Caller,
+    watched: &Watched,
+    uri: &Uri,
+) -> (StatusCode, Bytes) {
     let mut request = Request::new(axum::body::Body::empty());
     uri.clone_into(request.uri_mut());
     request.extensions_mut().insert(caller.clone());
+    request.extensions_mut().insert(watched.clone());
     let Ok(response) = router.call(request).await;
     let (head, body) = response.into_parts();
     let is_json =

@@ -6,7 +6,6 @@ use menzil_base::host::{self, RABBITMQ_VERSION};
 use menzil_core::Shard;
 use menzil_model::fact::ExchangeKind;
 use menzil_node::users::Tag;
-use menzil_node::views;
 use rustix::process::{Resource, getrlimit};
 
 use super::change::Change;
@@ -14,7 +13,7 @@ use super::connections;
 use super::prelude::*;
 use super::rates::Rates;
 use super::read_request::{ReadRequest, extend, found};
-use crate::history::{Group, Lengths, Reading};
+use crate::history::{Group, Reading};
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -47,7 +46,7 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>) -> Value {
     let (mut queues, mut exchanges, mut channels, mut consumers) = (0, 0, 0, 0);
     for shard in &request.shards {
         let (lengths, objects) = (
-            Lengths::of(views::queues(shard)),
+            request.lengths(shard),
             shard.look(Shard::summary_of_objects),
         );
         readings.push(Reading::of_virtual_host(shard, lengths));

@@ -1,7 +1,6 @@
 //! `/api/queues`: lists, shows, declares, purges and deletes queues.
 
 use std::borrow::Cow;
-use std::ops::Range;
 
 use menzil_base::host;
 use menzil_core::{ConsumerView, PoliciesView, QueueDeclare, QueueView, Request, Shard};
@@ -50,61 +49,31 @@ async fn list_in(request: ReadRequest) -> Reply {
 }
 
 fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
-    let copies: Vec<_> = request
-        .shards
-        .iter()
-        .map(|shard| Copied::of(shard))
-        .collect();
+    let snapshots = request.shards.iter().map(|shard| request.queues(shard));
+    let snapshots: Vec<_> = snapshots.collect();
     let mut items = Vec::new();
-    for (
-        shard,
-        Copied {
-            policies,
-            queues,
-            names,
-        },
-    ) in request.shards.iter().zip(&copies)
-    {
-        let named = queues
-            .iter()
-            .filter_map(|(name, queue)| Some((names.get(name.clone())?, queue)));
-        let mut named: Vec<_> = named.collect();
-        named.sort_unstable_by_key(|(name, _)| *name);
-        // Deleted and declared again meanwhile.
-        named.dedup_by_key(|(name, _)| *name);
-        items.extend(named.into_iter().map(|(name, queue)| Item {
-            name,
-            shard,
-            policies,
-            queue,
-            rates,
-        }));
+    let mut keys = Vec::new();
+    for (shard, snapshot) in request.shards.iter().zip(&snapshots) {
+        let own = || {
+            snapshot.queues().map(|(name, queue)| Item {
+                name,
+                shard,
+                policies: &snapshot.policies,
+                queue,
+                rates,
+                sort_key: None,
+            })
+        };
+        items.extend(own());
+        if let Some(field) = request.query.text("sort") {
+            let compute = || own().map(|item| item.sort_key(field)).collect();
+            keys.push(snapshot.sort_keys(field, compute));
+        }
+    }
+    for (item, key) in items.iter_mut().zip(keys.iter().flat_map(|keys| &**keys)) {
+        item.sort_key = Some(key);
     }
     request.query.list(items)
-}
-
-/// The queues of a virtual host.
-struct Copied {
-    policies: PoliciesView,
-    queues: Vec<(Range<usize>, QueueView)>,
-    /// Side by side, where sorting and filtering find them in a cache.
-    names: String,
-}
-
-impl Copied {
-    fn of(shard: &ShardDriver) -> Self {
-        let (mut queues, mut names) = (Vec::new(), String::new());
-        for queue in views::queues(shard) {
-            let start = names.len();
-            names.push_str(&text(&queue.definition.name));
-            queues.push((start..names.len(), queue));
-        }
-        Self {
-            policies: shard.look(Shard::view_policies),
-            queues,
-            names,
-        }
-    }
 }
 
 /// Returns a queue and its consumers.
@@ -126,6 +95,7 @@ fn one(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply {
         policies,
         queue,
         rates,
+        sort_key: None,
     }
     .json();
     let has_consumers = request.query.text("consumer_details") != Some("false");
@@ -250,6 +220,8 @@ struct Item<'a> {
     policies: &'a PoliciesView,
     queue: &'a QueueView,
     rates: &'a Rates<'a>,
+    /// The value of the field that the request sorts by.
+    sort_key: Option<&'a Value>,
 }
 
 impl Listed for Item<'_> {
@@ -268,6 +240,10 @@ impl Listed for Item<'_> {
         self.rates
             .add(&mut object, Reading::of_queue(self.shard.id, self.queue));
         object
+    }
+
+    fn known_sort_key(&self) -> Option<&Value> {
+        self.sort_key
     }
 
     fn field(&self, path: &str) -> Option<Value> {

@@ -11,7 +11,9 @@ use tokio::sync::Semaphore;
 
 use super::Admin;
 use super::prelude::*;
+use super::queue_snapshot::{QueueSnapshot, Watched};
 use super::rates::Rates;
+use crate::history::Lengths;
 
 /// Who asks, for what, and where: in the path's `{vhost}`, else in all that the caller sees.
 pub(super) struct ReadRequest {
@@ -21,6 +23,7 @@ pub(super) struct ReadRequest {
     pub(super) caller: Caller,
     pub(super) query: Query,
     pub(super) shards: Vec<Arc<ShardDriver>>,
+    watched: Option<Watched>,
 }
 
 impl FromRequestParts<Admin> for ReadRequest {
@@ -40,6 +43,7 @@ impl FromRequestParts<Admin> for ReadRequest {
             caller,
             query,
             shards,
+            watched: parts.extensions.get().cloned(),
         })
     }
 }
@@ -68,6 +72,22 @@ impl ReadRequest {
             work(&self, &Rates::new(&self.node, &self.history, &self.query)?)
         })
         .await
+    }
+
+    /// The queues of a virtual host. Blocks the thread.
+    pub(super) fn queues(&self, shard: &ShardDriver) -> Arc<QueueSnapshot> {
+        match &self.watched {
+            Some(watched) => watched.snapshot(shard),
+            None => Arc::new(QueueSnapshot::of(shard)),
+        }
+    }
+
+    /// The sum of their lengths. Blocks the thread.
+    pub(super) fn lengths(&self, shard: &ShardDriver) -> Lengths {
+        match &self.watched {
+            Some(watched) => watched.snapshot(shard).lengths,
+            None => Lengths::of(menzil_node::views::queues(shard)),
+        }
     }
 
     /// The one that the path names.

@@ -88,6 +88,6 @@ tokio::task_local! {
     static USED: Cell<Duration>;
 }
 
-fn thread_time() -> Duration {
+pub(super) fn thread_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

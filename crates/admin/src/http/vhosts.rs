@@ -28,10 +28,16 @@ pub(super) fn routes() -> Routes {
 async fn list(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| {
-            let all = request
-                .shards
-                .iter()
-                .map(|shard| shown(&request.node, shard, rates));
+            // The other fields visit every queue.
+            let wants_names = request.query.text("columns") == Some("name")
+                && request.query.text("sort").is_none();
+            let all = request.shards.iter().map(|shard| {
+                if wants_names {
+                    json!({ "name": text_of(shard.name.as_bytes()) })
+                } else {
+                    shown(&request.node, shard, rates)
+                }
+            });
             request.query.list(all.collect())
         })
         .await
