@@ -15,6 +15,10 @@ export class Broker {
   #process;
   #cleanups = [];
 
+  get pid() {
+    return this.#process.pid;
+  }
+
   get url() {
     return `http://127.0.0.1:${this.ports.http}/`;
   }

@@ -15,7 +15,7 @@ export function csv(rows: unknown[][]): string {
   const field = (value: unknown): string => {
     if (typeof value === 'number') return String(value);
     // Spreadsheets that expect another separator also start a cell after a semicolon, tab or line break.
-    const text = String(value ?? '').replace(/(^|[;\t\r\n])(?=[\s"]*[=+\-@＝＋－＠])/g, "$1'");
+    const text = String(value ?? '').replace(/(?<=^|[;\t\r\n])(?=[\s"]*[=+\-@＝＋－＠])/g, "'");
     return `"${text.replaceAll('"', '""')}"`;
   };
   return rows.map((row) => `${row.map(field).join(',')}\r\n`).join('');
