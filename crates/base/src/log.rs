@@ -16,7 +16,7 @@ use menzil_model::{ConnectionId, Escaped, Name, Position, text_of};
 use serde_json::Value;
 use tracing::Level;
 
-pub use subscriber::set_level;
+pub use subscriber::{level, set_level};
 
 use crate::config::{LogLevel, Settings};
 

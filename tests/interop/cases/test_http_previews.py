@@ -1,7 +1,7 @@
 """The API routes that report what is allowed or what would happen, and change nothing."""
 
 import pytest
-from management import path
+from management import message, path
 from mqtt_node import node  # noqa: F401
 from test_oauth2 import bearer, issuer  # noqa: F401
 
@@ -68,6 +68,20 @@ def test_a_policy_preview_predicts_the_result(node, kind):
     api.put(path(kind, "/", "new"), draft)
     applied = {one["name"]: one.get(field) for one in api.get("queues")}
     assert [one["new_policy"] for one in items] == [applied[one["name"]] for one in items]
+
+
+def test_a_policy_preview_counts_the_messages_at_risk(node):
+    api, names = node().api(), ("a.layered", "a.own", "a.shadowed", "other")
+    import_queues(api, *names)
+    for name in names * 3:
+        api.post("exchanges/%2F/amq.default/publish", message(name, "body"))
+    api.put("policies/%2F/l", {"pattern": "layered", "priority": 1, "definition": {"layered": True}})
+    api.put("policies/%2F/s", {"pattern": "shadowed", "priority": 1, "definition": {"max-length": 9}})
+    draft = {"name": "p", "pattern": r"^a\.", "definition": {"max-length": 1, "max-length-bytes": 7}}
+    assert api.post("previews/policy/%2F", draft)["messages"] == {
+        "ready": 6, "over_max_length": 4, "over_max_length_bytes": 10, "without_consumers": 6}
+    api.put("policies/%2F/p", draft)
+    assert [api.get(path("queues", "/", name))["messages"] for name in names] == [1, 1, 3, 3]
 
 
 def test_a_policy_preview_checks_input_and_rights(node):

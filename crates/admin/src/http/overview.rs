@@ -139,6 +139,10 @@ async fn show(_: Monitor, request: ReadRequest, Path(name): Path<String>) -> Rep
 
 fn node_of(node: &Node, rates: &Rates<'_>) -> Value {
     let limits = node.alarms.reading();
+    let certificates = node.tls.certificates().into_iter().map(|one| {
+        let expires_at = one.not_after.saturating_mul(1000);
+        json!({ "subject": one.subject, "issuer": one.issuer, "expires_at": expires_at })
+    });
     let mut object = json!({
         "name": host::node_name(),
         "type": "disc",
@@ -160,6 +164,8 @@ fn node_of(node: &Node, rates: &Rates<'_>) -> Value {
         "partitions": [],
         "cluster_links": [],
         "enabled_plugins": [],
+        "log_level": menzil_base::log::level(),
+        "certificates": certificates.collect::<Vec<_>>(),
     });
     extend(&mut object, product(node));
     rates.add(&mut object, Reading::of_node(node));

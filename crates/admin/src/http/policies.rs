@@ -78,7 +78,8 @@ async fn show(_: Policymaker, request: ReadRequest, Path((_, name)): Named) -> R
 ///
 /// With `?describe=true` the response is the policy, with `exchanges` and `queues` saying whether it
 /// can affect those, and errors omit RabbitMQ's wording.
-#[utoipa::path(put, path = "/api/policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy)]
+#[utoipa::path(put, path = "/api/policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy,
+    params(("describe" = Option<bool>, Query, description = "Return the policy, and report errors without RabbitMQ's wording")))]
 async fn put(
     _: Policymaker,
     change: Change,
@@ -117,7 +118,8 @@ async fn show_operators(_: Administrator, request: ReadRequest, Path((_, name)):
 }
 
 /// Creates or replaces an operator policy. Takes `?describe=true` as a policy does.
-#[utoipa::path(put, path = "/api/operator-policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy)]
+#[utoipa::path(put, path = "/api/operator-policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy,
+    params(("describe" = Option<bool>, Query, description = "Return the policy, and report errors without RabbitMQ's wording")))]
 async fn put_operators(
     _: Administrator,
     change: Change,

@@ -1,10 +1,11 @@
 //! `/api/previews`: shows what a policy or a set of permissions would match. Nothing is changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use menzil_core::{PolicyOutcome, Right, Shard};
+use menzil_core::{PolicyOutcome, QueueView, Right, Shard};
 use menzil_model::Name;
+use menzil_model::fact::PolicyDefinition;
 use menzil_node::catalog::Permission;
 use menzil_node::views;
 
@@ -32,10 +33,24 @@ struct PolicyDraft {
     policy: NewPolicy,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Default, Serialize, ToSchema)]
 struct PolicyPreview {
     queues: PolicyMatches,
     exchanges: PolicyMatches,
+    messages: PolicyMessages,
+}
+
+/// The messages in the queues that would use the policy, directly or below a layered policy. These
+/// are upper bounds, because a queue's arguments and other policies can override a key.
+#[derive(Default, Serialize, ToSchema)]
+struct PolicyMessages {
+    ready: u64,
+    /// Ready messages beyond the policy's `max-length`.
+    over_max_length: u64,
+    /// Bytes of ready messages beyond the policy's `max-length-bytes`.
+    over_max_length_bytes: u64,
+    /// Ready messages in queues without consumers, which `expires` can delete.
+    without_consumers: u64,
 }
 
 /// The effect of a policy on one kind of object. It is compared with the other policies, or for an
@@ -80,25 +95,56 @@ async fn policy(
     let work = move || {
         let policy = policy_of(&draft.name, draft.operator, &draft.policy.into());
         let policy = policy.map_err(invalid_in_plain_words)?;
-        let name = policy.name.clone();
-        let trial = shard.look(Shard::view_policies).trial(policy);
-        let queues = views::queues(&shard).map(|one| (one.definition.name.clone(), one.definition));
+        let name = &policy.name;
+        let mut layered = shard.policies();
+        layered.retain(|one| one.is_operator == policy.is_operator && is_layered(one));
+        let layered: BTreeSet<_> = layered.into_iter().map(|one| one.name).collect();
+        let trial = shard.look(Shard::view_policies).trial(policy.clone());
+        let queues = views::queues(&shard).map(|one| (one.definition.name.clone(), one));
         let exchanges = views::exchanges(&shard).map(|one| (one.definition.name, ()));
-        let mut preview = PolicyPreview {
-            queues: PolicyMatches::default(),
-            exchanges: PolicyMatches::default(),
-        };
+        let mut preview = PolicyPreview::default();
         in_order(queues, |object, queue| {
-            preview.queues.add(&name, object, trial.of_queue(queue));
+            let outcome = trial.of_queue(&queue.definition);
+            preview.queues.add(name, object, outcome);
+            let uses_it = |first: &Name| first == name || layered.contains(first);
+            if outcome.matches && outcome.after.is_some_and(uses_it) {
+                preview.messages.add(&policy, queue);
+            }
         })?;
         in_order(exchanges, |object, ()| {
             preview
                 .exchanges
-                .add(&name, object, trial.of_exchange(object));
+                .add(name, object, trial.of_exchange(object));
         })?;
         ok(&preview)
     };
     request.answer(|_, _| work()).await
+}
+
+fn is_layered(policy: &PolicyDefinition) -> bool {
+    matches!(
+        policy.definition.find(b"layered"),
+        Some(menzil_model::Value::Bool(true))
+    )
+}
+
+impl PolicyMessages {
+    fn add(&mut self, policy: &PolicyDefinition, queue: &QueueView) {
+        let over = |key: &[u8], amount: u64| {
+            let limit = policy
+                .definition
+                .find(key)
+                .and_then(|value| value.as_integer());
+            let limit = limit.and_then(|limit| u64::try_from(limit).ok());
+            limit.map_or(0, |limit| amount.saturating_sub(limit))
+        };
+        self.ready += queue.ready;
+        self.over_max_length += over(b"max-length", queue.ready);
+        self.over_max_length_bytes += over(b"max-length-bytes", queue.ready_bytes);
+        if queue.consumers == 0 {
+            self.without_consumers += queue.ready;
+        }
+    }
 }
 
 impl PolicyMatches {

@@ -34,6 +34,20 @@ pub fn set_level(level: LogLevel) {
     tracing::callsite::rebuild_interest_cache();
 }
 
+/// The least severe level that is logged.
+pub fn level() -> LogLevel {
+    level_of(*LEAST.read())
+}
+
+fn level_of(level: Level) -> LogLevel {
+    match level {
+        Level::ERROR => LogLevel::Error,
+        Level::WARN => LogLevel::Warn,
+        Level::INFO => LogLevel::Info,
+        _ => LogLevel::Debug,
+    }
+}
+
 impl Lines {
     pub(super) fn new(settings: &Settings, sink: Option<super::Sink>) -> Self {
         set_level(settings.log_level);
@@ -60,12 +74,7 @@ impl Subscriber for Lines {
     fn event(&self, event: &Event<'_>) {
         let mut said = Said::default();
         event.record(&mut said);
-        let level = match *event.metadata().level() {
-            Level::ERROR => LogLevel::Error,
-            Level::WARN => LogLevel::Warn,
-            Level::INFO => LogLevel::Info,
-            _ => LogLevel::Debug,
-        };
+        let level = level_of(*event.metadata().level());
         let since = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();

@@ -100,6 +100,18 @@ pub(crate) struct Node {
     partitions: Vec<String>,
     cluster_links: Vec<Value>,
     enabled_plugins: Vec<String>,
+    /// `error`, `warn`, `info` or `debug`.
+    log_level: String,
+    /// The server's certificate chain, and the authorities of client certificates.
+    certificates: Vec<NodeCertificate>,
+}
+
+#[derive(ToSchema)]
+struct NodeCertificate {
+    subject: String,
+    issuer: String,
+    /// Milliseconds since 1970.
+    expires_at: u64,
 }
 
 #[derive(ToSchema)]
