@@ -26,7 +26,8 @@
           {
             title: 'Set by',
             value: ({ origin, by }) => `${origin} ${by ?? ''}`,
-            href: ({ by }) => (by && session.has('policymaker') ? to.policy(vhost, by) : undefined),
+            href: ({ origin, by }) =>
+              by && session.has('policymaker') ? to.policy(vhost, by, origin.startsWith('operator')) : undefined,
           },
         ]}
         empty="No argument or policy changes the defaults."

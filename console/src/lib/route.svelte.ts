@@ -66,7 +66,8 @@ export const to = {
   mqttSession: (vhost: string, clientId: string) => href(['mqtt-sessions', vhost, clientId]),
   user: (name: string) => href(['users', name]),
   vhost: (name: string) => href(['vhosts', name]),
-  policy: (vhost: string, name: string) => href(['policies'], { vhost, q: name }),
+  policy: (vhost: string, name: string, isOperator = false) =>
+    href(['policies'], { vhost, q: name, tab: isOperator ? 'operator' : undefined }),
   explain: (vhost: string, exchange: string, key: string) => href(['explain'], { vhost, exchange, key }),
   unroutable: (vhost: string, exchange: string) => href(['unroutable', vhost, exchange || 'amq.default']),
   deadLetters: (vhost: string, queue: string) => href(['dead-letters', vhost, queue]),

@@ -1,1 +1,100 @@
-<h1>Not built yet</h1>
+<script lang="ts">
+  import { api, liveList, rights, session, type Schema } from '../../api';
+  import List from '../../components/List.svelte';
+  import Page from '../../components/Page.svelte';
+  import Tabs from '../../components/Tabs.svelte';
+  import { attempt, confirm, toast } from '../../lib/feedback.svelte';
+  import { value, visible } from '../../lib/format';
+  import { route } from '../../lib/route.svelte';
+  import { currentVhost, showsVhosts } from '../../lib/vhosts.svelte';
+  import { APPLY_TO, objects, pathOf } from './policy';
+  import PolicyForm from './PolicyForm.svelte';
+  import RowActions from './RowActions.svelte';
+
+  type Policy = Schema['Policy'];
+
+  const operator = $derived(route.get('tab') === 'operator');
+  const kind = $derived(operator ? 'operator policy' : 'policy');
+  const options = { filter: 'search', sort: '-priority' } as const;
+  const policies = liveList('/api/policies/{vhost}', () => (operator ? undefined : { vhost: route.vhost }), options);
+  const operators = liveList(
+    '/api/operator-policies/{vhost}',
+    () => (operator ? { vhost: route.vhost } : undefined),
+    options,
+  );
+  const vhost = $derived(currentVhost());
+  const may = rights(() => (vhost === undefined ? vhost : { vhost }));
+  let form = $state.raw<{ vhost: string; operator: boolean; existing?: Policy }>();
+
+  function mayChange(where: string): boolean {
+    if (session.has('administrator')) return true;
+    // A monitoring user also sees virtual hosts in which it has no permissions.
+    return !operator && (!session.has('monitoring') || (where === vhost && may.policies));
+  }
+
+  const settings = ({ definition }: Policy): string[] =>
+    Object.entries(definition).map(([key, given]) => `${key}: ${value(given)}`);
+
+  async function remove({ vhost, ...policy }: Policy): Promise<void> {
+    const [path, name] = [pathOf(operator), policy.name] as const;
+    const users = await api.post('/api/previews/policy/{vhost}', { vhost }, { ...policy, operator }).then(
+      ({ queues, exchanges }) => objects(queues.winning, exchanges.winning),
+      () => 'an unknown number of objects',
+    );
+    confirm({
+      title: `Delete ${kind} ${name}?`,
+      text: users
+        ? `It applies to ${users}. The next matching ${kind}, if there is one, takes its place at once, with its own limits.`
+        : `No queue or exchange has it as its ${kind}.`,
+      action: `Delete ${kind}`,
+      run: () => api.delete(path, { vhost, name }).then(() => toast(`Deleted ${name}.`)),
+    });
+  }
+</script>
+
+{#snippet definition(policy: Policy)}
+  {#each settings(policy) as setting (setting)}<div><bdi class="mono">{visible(setting)}</bdi></div>{/each}
+{/snippet}
+
+{#snippet buttons(existing: Policy)}
+  {#if mayChange(existing.vhost)}
+    <RowActions
+      name={existing.name}
+      onedit={() => (form = { vhost: existing.vhost, operator, existing })}
+      ondelete={() => attempt(() => remove(existing))}
+    />
+  {/if}
+{/snippet}
+
+<Page title="Policies">
+  {#snippet actions()}
+    {#if vhost !== undefined && mayChange(vhost)}
+      <button class="primary" onclick={() => (form = { vhost, operator })}>Add {operator ? 'an' : 'a'} {kind}</button>
+    {/if}
+  {/snippet}
+  <Tabs
+    tabs={[
+      { id: 'user', title: 'User policies' },
+      { id: 'operator', title: 'Operator policies' },
+    ]}
+  >
+    <List
+      label={operator ? 'operator policies' : 'policies'}
+      list={operator ? operators : policies}
+      key={({ vhost, name }) => `${vhost} ${name}`}
+      columns={[
+        { title: 'Name', as: 'name', sort: 'name', value: (p) => p.name },
+        { title: 'Virtual host', as: 'name', sort: 'vhost', value: (p) => p.vhost, hidden: !showsVhosts() },
+        { title: 'Pattern', as: 'name', sort: 'pattern', value: (p) => p.pattern },
+        { title: 'Apply to', sort: 'apply-to', value: (p) => APPLY_TO[p['apply-to']] ?? p['apply-to'] },
+        { title: 'Definition', cell: definition, value: (p) => settings(p).join(', ') },
+        { title: 'Priority', as: String, sort: 'priority', value: (p) => p.priority },
+        { title: '', cell: buttons },
+      ]}
+      empty={operator
+        ? 'There are no operator policies. An administrator uses them to set limits that policies and arguments cannot exceed.'
+        : 'There are no policies. A policy applies settings, such as a TTL or a length limit, to all queues or exchanges whose names match a pattern.'}
+    />
+  </Tabs>
+</Page>
+{#if form}<PolicyForm {...form} onclose={() => (form = undefined)} />{/if}

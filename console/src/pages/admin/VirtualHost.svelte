@@ -1,1 +1,103 @@
-<h1>Not built yet</h1>
+<script lang="ts">
+  import { api, live } from '../../api';
+  import Chart from '../../components/Chart.svelte';
+  import Details from '../../components/Details.svelte';
+  import Figures from '../../components/Figures.svelte';
+  import Loaded from '../../components/Loaded.svelte';
+  import Page from '../../components/Page.svelte';
+  import RangePicker from '../../components/RangePicker.svelte';
+  import { attempt, confirm, nameToType, toast } from '../../lib/feedback.svelte';
+  import { count, plural, rate } from '../../lib/format';
+  import { samples } from '../../lib/history';
+  import { href, route } from '../../lib/route.svelte';
+  import LimitsCard from './LimitsCard.svelte';
+  import Permissions from './Permissions.svelte';
+  import VirtualHostForm from './VirtualHostForm.svelte';
+
+  let { name }: { name: string } = $props();
+
+  const vhost = live('/api/vhosts/{vhost}', () => ({ vhost: name, ...samples('lengths', 'msg_rates') }));
+  let isEditing = $state(false);
+
+  async function remove(): Promise<void> {
+    const { object_totals: objects, queue_totals: totals } = await api.get('/api/overview', { vhost: name });
+    confirm({
+      title: `Delete virtual host ${name}?`,
+      text: `This destroys ${plural(objects.queues, 'queue')} with ${plural(totals.messages, 'message')}, and all of its exchanges, policies, permissions, MQTT sessions, and retained and delayed messages. It closes ${plural(objects.connections, 'connection')}. It cannot be undone.`,
+      action: 'Delete virtual host',
+      mustType: nameToType(name, Infinity),
+      run: async () => {
+        await api.delete('/api/vhosts/{vhost}', { vhost: name });
+        toast(`Deleted virtual host ${name}.`);
+        route.go(href(['vhosts'], route.vhost === name ? { vhost: undefined } : {}));
+      },
+    });
+  }
+</script>
+
+<Page title={name} parent={{ title: 'Virtual hosts', href: href(['vhosts']) }}>
+  {#snippet badges()}
+    {#if vhost.data?.protected_from_deletion}<span class="badge ok">Protected from deletion</span>{/if}
+    {#if vhost.data?.tracing}<span class="badge warn">Tracing</span>{/if}
+  {/snippet}
+  {#snippet actions()}
+    {#if vhost.data && !vhost.error}
+      <button onclick={() => (isEditing = true)}>Edit settings</button>
+      {#if !vhost.data.protected_from_deletion}
+        <button class="danger" onclick={() => attempt(remove)}>Delete</button>
+      {/if}
+    {/if}
+  {/snippet}
+  <Loaded of={vhost} what="virtual host">
+    {#snippet children(vhost)}
+      {const stats = $derived(vhost.message_stats)}
+      {const within = (page: string) => href([page], { vhost: name })}
+      <Figures
+        figures={[
+          { label: 'Ready', value: count(vhost.messages_ready), href: within('queues') },
+          { label: 'Unacked', value: count(vhost.messages_unacknowledged), href: within('channels') },
+          { label: 'Publish', value: rate(stats?.publish_details?.rate), href: within('exchanges') },
+          { label: 'Deliver', value: rate(stats?.deliver_get_details?.rate), href: within('consumers') },
+        ]}
+      />
+      <div><RangePicker /></div>
+      <div class="columns">
+        <Chart
+          title="Queued messages"
+          series={[
+            { label: 'Ready', color: 'in', of: vhost.messages_ready_details },
+            { label: 'Unacked', color: 'out', of: vhost.messages_unacknowledged_details },
+          ]}
+        />
+        <Chart
+          title="Message rates"
+          perSecond
+          series={[
+            { label: 'Publish', color: 'in', of: stats?.publish_details },
+            { label: 'Deliver', color: 'out', of: stats?.deliver_get_details },
+            { label: 'Ack', color: 'ok', of: stats?.ack_details },
+            { label: 'Unroutable', color: 'lost', of: stats?.drop_unroutable_details },
+          ]}
+        />
+      </div>
+      <div class="columns">
+        <section class="card">
+          <h2>Details</h2>
+          <Details
+            items={[
+              ['Description', vhost.description],
+              ['Tags', vhost.tags.join(', ')],
+              ['Default queue type', vhost.default_queue_type],
+              ['Deletion protection', vhost.protected_from_deletion ? 'On' : 'Off'],
+              ['Tracing', vhost.tracing ? 'On' : 'Off'],
+            ]}
+          />
+        </section>
+        <LimitsCard kind="vhost" owner={name} />
+      </div>
+      <Permissions of={{ vhost: name }} />
+      <Permissions of={{ vhost: name }} isTopic />
+    {/snippet}
+  </Loaded>
+</Page>
+{#if isEditing && vhost.data}<VirtualHostForm existing={vhost.data} onclose={() => (isEditing = false)} />{/if}

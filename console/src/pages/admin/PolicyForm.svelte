@@ -1,0 +1,131 @@
+<!-- @component Adds a policy, or edits `existing`, with a preview of its effect. -->
+<script lang="ts">
+  import { untrack } from 'svelte';
+  import { api, type Schema } from '../../api';
+  import { entriesOf, tableOf, type Entry } from '../../components/arguments';
+  import ArgumentsField from '../../components/ArgumentsField.svelte';
+  import Dialog from '../../components/Dialog.svelte';
+  import Field from '../../components/Field.svelte';
+  import Form from '../../components/Form.svelte';
+  import VhostField from '../../components/VhostField.svelte';
+  import { toast } from '../../lib/feedback.svelte';
+  import { visible } from '../../lib/format';
+  import { APPLY_TO, KEYS, losses, objects, pathOf, targetOf } from './policy';
+  import PolicyPreview from './PolicyPreview.svelte';
+  import { exists, requested } from './request.svelte';
+
+  interface Props {
+    vhost: string;
+    operator: boolean;
+    existing?: Schema['Policy'] | undefined;
+    onclose: () => void;
+  }
+
+  let { vhost, operator, existing, onclose }: Props = $props();
+
+  const before = untrack(() => existing);
+  const kind = $derived(operator ? 'operator policy' : 'policy');
+  let name = $state(before?.name ?? '');
+  let pattern = $state(before?.pattern ?? '');
+  let priority = $state<number | null>(before?.priority ?? 0);
+  let entries = $state(entriesOf(before?.definition));
+  let chosenTarget = $state(before?.['apply-to']);
+  const applyTo = $derived(chosenTarget ?? targetOf(entries.map((entry) => entry.name)));
+
+  /** An entry that is still being typed is left out of the preview. */
+  function complete(entry: Entry): Record<string, unknown> {
+    try {
+      return entry.text ? tableOf([entry]) : {};
+    } catch {
+      return {};
+    }
+  }
+
+  function draftOf(definition: Record<string, unknown>) {
+    return { vhost, name, policy: { pattern, 'apply-to': applyTo, priority: priority ?? 0, definition } };
+  }
+
+  async function examine({ vhost, name, policy }: ReturnType<typeof draftOf>) {
+    // The server needs a name and a key, which the form may not have yet.
+    const body = { ...policy, name: name || 'new', operator, definition: { layered: false, ...policy.definition } };
+    const [preview, replaces] = await Promise.all([
+      api.post('/api/previews/policy/{vhost}', { vhost }, body),
+      !before && name !== '' && exists(api.get(pathOf(operator), { vhost, name })),
+    ]);
+    const isSameScope = (['pattern', 'apply-to', 'priority'] as const).every((key) => policy[key] === before?.[key]);
+    const added = Object.entries(policy.definition).filter(
+      ([key, value]) => !isSameScope || value !== before?.definition[key],
+    );
+    // Another overflow behaviour can make an unchanged limit discard messages.
+    const changed = added.some(([key]) => key === 'overflow') ? policy.definition : Object.fromEntries(added);
+    return { preview, replaces, warnings: losses(changed, preview.messages) };
+  }
+
+  const effect = requested(
+    () => (pattern || before ? draftOf(Object.assign({}, ...entries.map(complete))) : undefined),
+    examine,
+  );
+  const warnings = $derived(effect.data?.warnings ?? []);
+  const verb = $derived(before ? 'Save' : effect.data?.replaces ? 'Replace' : 'Add');
+
+  async function save(): Promise<void> {
+    const draft = draftOf(tableOf(entries));
+    const shown = effect.data;
+    // If only the preview fails, for example by its time limit, the policy can still be set.
+    const now = await examine(draft).catch(() => undefined);
+    if (now && (now.warnings.length > (shown?.warnings.length ?? 0) || (now.replaces && !shown?.replaces))) {
+      effect.data = now;
+      throw new Error('Nothing was changed yet. Read the warning above, then submit again.');
+    }
+    await api.put(pathOf(operator), { vhost, name, describe: true }, draft.policy);
+    const applied = now && (objects(now.preview.queues.winning, now.preview.exchanges.winning) || 'no existing object');
+    toast(`Saved ${kind} ${name}.${applied ? ` It applies to ${applied}.` : ''}`);
+    onclose();
+  }
+</script>
+
+<Dialog title={before ? `Edit ${kind} ${before.name}` : `Add ${operator ? 'an' : 'a'} ${kind}`} {onclose}>
+  <Form
+    action="{verb} {warnings.length ? 'and allow discarding' : kind}"
+    danger={warnings.length > 0}
+    onsubmit={save}
+    oncancel={onclose}
+  >
+    <div class="fields">
+      {#if !before}
+        <Field label="Name"><input class="mono" required spellcheck="false" bind:value={name} /></Field>
+      {/if}
+      <Field label="Pattern" hint="A regular expression, such as ^orders\.">
+        <input class="mono" required={!before} spellcheck="false" bind:value={pattern} />
+      </Field>
+    </div>
+    <div class="fields">
+      {#if !before}<VhostField bind:value={vhost} />{/if}
+      <Field label="Apply to">
+        <select bind:value={() => applyTo, (value) => (chosenTarget = value)}>
+          {#each Object.entries(APPLY_TO) as [value, title] (value)}<option {value}>{title}</option>{/each}
+        </select>
+      </Field>
+      <Field label="Priority" hint="The highest matching one applies">
+        <input type="number" min={Number.MIN_SAFE_INTEGER} max={Number.MAX_SAFE_INTEGER} bind:value={priority} />
+      </Field>
+    </div>
+    <ArgumentsField label="Definition" suggestions={KEYS.filter((key) => key.operator || !operator)} bind:entries />
+    {#if effect.data}
+      <PolicyPreview
+        preview={effect.data.preview}
+        isLayered={entries.some((entry) => entry.name === 'layered' && entry.text === 'true')}
+      />
+      {#if effect.data.replaces}
+        <p class="notice warn" role="alert">The {kind} {visible(name)} already exists and will be replaced.</p>
+      {/if}
+      {#if warnings.length}
+        <p class="notice warn" role="alert"><b>This can discard messages.</b> {warnings.join(' ')}</p>
+      {/if}
+    {:else if effect.error}
+      <p class="notice warn" role="status">No preview: {visible(effect.error)}</p>
+    {:else}
+      <p class="muted">Enter a pattern to see the queues and exchanges that it matches.</p>
+    {/if}
+  </Form>
+</Dialog>

@@ -1,0 +1,75 @@
+// The keys of policies, and the wording of their previews.
+
+import type { Schema } from '../../api';
+import type { Suggestion } from '../../components/arguments';
+import { bytes, duration, plural } from '../../lib/format';
+
+export const APPLY_TO: Record<string, string> = {
+  queues: 'Queues',
+  classic_queues: 'Classic queues',
+  quorum_queues: 'Quorum queues',
+  exchanges: 'Exchanges',
+  all: 'Exchanges and queues',
+};
+
+/** The keys that have an effect. `operator` marks those that an operator policy can have. */
+// prettier-ignore
+export const KEYS: (Suggestion & { operator?: true })[] = [
+  { title: 'Message TTL', name: 'message-ttl', type: 'Number', operator: true, hint: 'Milliseconds that a message may wait' },
+  { title: 'Auto expire', name: 'expires', type: 'Number', operator: true, hint: 'Milliseconds without use until the queue is deleted' },
+  { title: 'Max length', name: 'max-length', type: 'Number', operator: true, hint: 'Ready messages' },
+  { title: 'Max length bytes', name: 'max-length-bytes', type: 'Number', operator: true, hint: 'Total body size of ready messages, in bytes' },
+  { title: 'Overflow behaviour', name: 'overflow', type: 'String', operator: true, hint: 'drop-head, reject-publish or reject-publish-dlx' },
+  { title: 'Dead letter exchange', name: 'dead-letter-exchange', type: 'String', hint: 'An exchange name' },
+  { title: 'Dead letter routing key', name: 'dead-letter-routing-key', type: 'String', hint: 'Replaces the routing key of dead letters' },
+  { title: 'Dead letter strategy', name: 'dead-letter-strategy', type: 'String', hint: 'at-most-once or at-least-once' },
+  { title: 'Delivery limit', name: 'delivery-limit', type: 'Number', operator: true, hint: 'Redeliveries before a message is dead-lettered; -1 for no limit' },
+  { title: 'Retry type', name: 'delayed-retry-type', type: 'String', operator: true, hint: 'Which requeued messages are delayed: all, failed, returned or disabled' },
+  { title: 'Min retry delay', name: 'delayed-retry-min', type: 'Number', operator: true, hint: 'Milliseconds, multiplied by the number of failures' },
+  { title: 'Max retry delay', name: 'delayed-retry-max', type: 'Number', operator: true, hint: 'Milliseconds' },
+  { title: 'Consumer timeout', name: 'consumer-timeout', type: 'Number', hint: 'Milliseconds that a delivery may stay unacknowledged; 0 for no limit' },
+  { title: 'Queue mode', name: 'queue-mode', type: 'String', hint: 'default or lazy. With this key, the policy does not match quorum queues' },
+  { title: 'Alternate exchange', name: 'alternate-exchange', type: 'String', hint: 'The exchange that receives unroutable messages' },
+  { title: 'Retain messages', name: 'retain-messages', type: 'Number', operator: true, hint: 'Messages that an exchange keeps for replay' },
+  { title: 'Retain bytes', name: 'retain-bytes', type: 'Number', operator: true, hint: 'Bytes of bodies that an exchange keeps for replay' },
+  { title: 'Retain age', name: 'retain-age', type: 'String', operator: true, hint: 'How long an exchange keeps messages, such as 12h or 7D' },
+  { title: 'Layered', name: 'layered', type: 'Boolean', operator: true, hint: 'true inherits the other keys from the next matching policy' },
+];
+
+/** The `apply-to` value that fits these keys. */
+export function targetOf(keys: string[]): string {
+  const specific = keys.filter((key) => key && key !== 'layered');
+  const forExchanges = specific.filter((key) => /^(alternate-exchange|retain-)/.test(key));
+  if (!forExchanges.length) return 'queues';
+  return forExchanges.length === specific.length ? 'exchanges' : 'all';
+}
+
+export function pathOf(operator: boolean) {
+  return operator ? '/api/operator-policies/{vhost}/{name}' : '/api/policies/{vhost}/{name}';
+}
+
+/** Such as "2 queues and 1 exchange", or empty if both are 0. */
+export function objects(queues: number, exchanges: number): string {
+  return [queues && plural(queues, 'queue'), exchanges && plural(exchanges, 'exchange')].filter(Boolean).join(' and ');
+}
+
+/** A sentence for each key that can discard existing messages. */
+export function losses(definition: Record<string, unknown>, messages: Schema['PolicyMessages']): string[] {
+  const { 'message-ttl': ttl, expires } = definition;
+  const { ready, over_max_length: tooMany, over_max_length_bytes: tooLarge, without_consumers: unused } = messages;
+  const unlessRejecting = 'Queues that overflow by drop-head discard their oldest messages at once.';
+  return [
+    typeof ttl === 'number' &&
+      ready > 0 &&
+      `These queues hold ${plural(ready, 'ready message')}. Messages older than ${duration(ttl)} are discarded, including existing ones.`,
+    'max-length' in definition &&
+      tooMany > 0 &&
+      `These queues exceed the max length by ${plural(tooMany, 'message')}. ${unlessRejecting}`,
+    'max-length-bytes' in definition &&
+      tooLarge > 0 &&
+      `These queues exceed the max length by ${bytes(tooLarge)}. ${unlessRejecting}`,
+    typeof expires === 'number' &&
+      unused > 0 &&
+      `Queues without consumers hold ${plural(unused, 'message')}. After ${duration(expires)} without use, they are deleted with their messages.`,
+  ].filter((sentence) => sentence !== false);
+}

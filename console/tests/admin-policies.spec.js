@@ -1,0 +1,124 @@
+// Policies and operator policies.
+
+import { expect, expectAccessible, HOSTILE, navigate, test } from './fixtures.js';
+
+const declare = (broker, ...names) =>
+  broker.api('POST', 'definitions/%2F', { queues: names.map((name) => ({ name })) });
+const button = (scope, name) => scope.getByRole('button', { name, exact: true });
+
+async function fill(broker, queue, count) {
+  const channel = await broker.channel();
+  for (let sent = 0; sent < count; sent++) channel.sendToQueue(queue, Buffer.from('body'));
+  await channel.waitForConfirms();
+}
+
+test('task 8: set a TTL by policy, with a preview', async ({ page, broker, open, clicks }) => {
+  await declare(broker, 'logs.app', 'logs.audit', 'logs.web', 'orders');
+  await broker.api('PUT', 'policies/%2F/old', { pattern: 'app$', priority: -1, definition: { 'max-length': 9 } });
+  await broker.api('PUT', 'policies/%2F/audit', { pattern: 'audit$', priority: 5, definition: { 'max-length': 9 } });
+  await fill(broker, 'logs.web', 3);
+  await open();
+  await navigate(page, 'Policies');
+  await button(page, 'Add a policy').click();
+  const dialog = page.getByRole('dialog');
+  await dialog.getByLabel('Name', { exact: true }).fill('ttl');
+  await dialog.getByLabel('Pattern').fill('^logs\\.');
+  await button(dialog, '+ Message TTL').click();
+  await page.keyboard.type('600000');
+  await expect(dialog).toContainText('Milliseconds that a message may wait');
+  await expect(dialog.getByRole('status')).toHaveText(
+    'Applies to 2 queues. Displaces policy old on 1 queue. Another policy takes precedence on 1 queue.',
+  );
+  await expect(dialog.getByRole('alert')).toContainText(
+    'hold 3 ready messages. Messages older than 10 min are discarded',
+  );
+  await expectAccessible(page);
+  await page.keyboard.press('Enter');
+  await expect(page.getByRole('row', { name: 'message-ttl: 600000' })).toBeVisible();
+  expect(await clicks()).toBeLessThanOrEqual(3);
+  const queues = await broker.api('GET', 'queues?sort=name');
+  expect(queues.map((queue) => queue.effective_policy_definition['message-ttl'])).toEqual([
+    600000,
+    undefined,
+    600000,
+    undefined,
+  ]);
+  await expectAccessible(page);
+});
+
+test('a warning that was not yet shown stops the first submission', async ({ page, broker, open }) => {
+  await declare(broker, 'jobs');
+  await open('#/policies');
+  await button(page, 'Add a policy').click();
+  await page.getByLabel('Name', { exact: true }).fill('short');
+  await button(page, '+ Max length').click();
+  await page.keyboard.type('2');
+  await page.getByLabel('Pattern').fill('jobs');
+  await expect(page.getByText('Applies to 1 queue.')).toBeVisible();
+  await fill(broker, 'jobs', 5);
+  await button(page, 'Add policy').click();
+  await expect(page.getByText('exceed the max length by 3 messages')).toBeVisible();
+  expect(await broker.api('GET', 'policies')).toEqual([]);
+  await button(page, 'Add and allow discarding').click();
+  await expect(page.getByRole('dialog')).toBeHidden();
+  expect((await broker.api('GET', 'queues/%2F/jobs')).messages).toBe(2);
+});
+
+test('the form takes its virtual host from the page, and reports errors and replacements', async ({
+  page,
+  broker,
+  open,
+}) => {
+  await broker.api('PUT', 'vhosts/shop');
+  await broker.api('PUT', 'policies/shop/taken', { pattern: 'x', definition: { expires: 1000 } });
+  await open('#/policies?vhost=shop');
+  await button(page, 'Add a policy').click();
+  await page.getByLabel('Name', { exact: true }).fill('taken');
+  await page.getByLabel('Pattern').fill('(');
+  await expect(page.getByText('No preview:')).toBeVisible();
+  await page.getByLabel('Pattern').fill('^amq\\.topic$');
+  await button(page, '+ Alternate exchange').click();
+  await page.keyboard.type('amq.fanout');
+  await expect(page.getByText('Applies to 1 exchange.')).toBeVisible();
+  await expect(page.getByText('already exists and will be replaced')).toBeVisible();
+  await button(page, 'Replace policy').click();
+  await expect(page.getByRole('dialog')).toBeHidden();
+  expect(await broker.api('GET', 'policies')).toMatchObject([
+    { vhost: 'shop', 'apply-to': 'exchanges', definition: { 'alternate-exchange': 'amq.fanout' } },
+  ]);
+});
+
+test('an operator policy is reached from a queue, edited and deleted', async ({ page, broker, open }) => {
+  const path = `operator-policies/%2F/${encodeURIComponent(HOSTILE)}`;
+  await declare(broker, 'a', 'b');
+  await broker.api('PUT', path, { pattern: '.', 'apply-to': 'queues', definition: { 'max-length': 9 } });
+  await open('#/queues/%2F/a');
+  await page.getByRole('table', { name: 'Effective settings' }).getByRole('link').click();
+  await page.getByRole('button', { name: /^Edit <img/ }).click();
+  await expect(button(page, '+ Dead letter exchange')).toBeHidden();
+  await page.getByLabel('Value of max-length').fill('7');
+  await button(page, 'Save operator policy').click();
+  await expect(page.getByRole('row', { name: 'max-length: 7' })).toBeVisible();
+  expect((await broker.api('GET', path)).definition).toEqual({ 'max-length': 7 });
+  await page.getByRole('button', { name: /^Delete <img/ }).click();
+  await expect(page.getByRole('dialog')).toContainText('It applies to 2 queues.');
+  await expectAccessible(page);
+  await button(page, 'Delete operator policy').click();
+  await expect(page.getByRole('dialog')).toBeHidden();
+  expect(await broker.api('GET', 'operator-policies')).toEqual([]);
+});
+
+test('a policymaker changes only the policies of its own virtual hosts', async ({ page, broker, open }) => {
+  const policy = { pattern: '.', 'apply-to': 'queues', definition: { 'max-length': 9 } };
+  await broker.addUser('maker', 'policymaker,monitoring');
+  await broker.api('PUT', 'vhosts/other');
+  for (const path of ['policies/%2F/own', 'policies/other/foreign', 'operator-policies/%2F/cap'])
+    await broker.api('PUT', path, policy);
+  await open('#/policies', 'maker');
+  await expect(button(page, 'Edit own')).toBeVisible();
+  await expect(page.getByRole('row', { name: 'foreign' })).toBeVisible();
+  await expect(button(page, 'Edit foreign')).toBeHidden();
+  await page.getByRole('link', { name: 'Operator policies' }).click();
+  await expect(page.getByRole('row', { name: 'cap' })).toBeVisible();
+  await expect(page.getByRole('button', { name: /^(Add|Edit|Delete)/ })).toHaveCount(0);
+});
