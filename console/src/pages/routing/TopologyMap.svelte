@@ -1,1 +1,81 @@
-<h1>Not built yet</h1>
+<script lang="ts">
+  import { MediaQuery } from 'svelte/reactivity';
+  import { live } from '../../api';
+  import Loaded from '../../components/Loaded.svelte';
+  import Name from '../../components/Name.svelte';
+  import Page from '../../components/Page.svelte';
+  import Table from '../../components/Table.svelte';
+  import { count, exchangeName, plural, rate, visible } from '../../lib/format';
+  import { href, route } from '../../lib/route.svelte';
+  import { currentVhost } from '../../lib/vhosts.svelte';
+  import MapGraph from './MapGraph.svelte';
+  import { edgeLabel, nodeHref, nodeName, type Node } from './topology';
+
+  const vhost = $derived(currentVhost() ?? '/');
+  const focus = $derived(route.get('focus'));
+  const map = live('/api/topology/{vhost}', () => ({ vhost, focus }));
+  const isNarrow = new MediaQuery('max-width: 760px');
+  const isList = $derived(route.get('view') ? route.get('view') === 'list' : isNarrow.current);
+</script>
+
+{#snippet named(node: Node)}
+  <Name text={nodeName(node)} href={nodeHref(vhost, node)} />
+  {#each map.data?.edges.filter(({ source }) => source === node.id) ?? [] as edge, at (at)}
+    {const next = $derived(map.data?.nodes.find(({ id }) => id === edge.destination))}
+    {#if next}
+      <div class="small">→ <Name text={nodeName(next)} /> <bdi class="muted">{visible(edgeLabel(edge))}</bdi></div>
+    {/if}
+  {/each}
+{/snippet}
+
+{#snippet focusOn(node: Node)}
+  <a class="button" href={route.with({ focus: node.id })} aria-label="Focus on {visible(nodeName(node))}">Focus</a>
+{/snippet}
+
+<Page title="Map" about={`How messages flow between exchanges and queues in virtual host "${visible(vhost)}".`}>
+  {#snippet actions()}
+    <button onclick={() => route.set({ view: isList ? 'graph' : 'list' })}>Show as {isList ? 'graph' : 'list'}</button>
+  {/snippet}
+  {#if focus}
+    {const name = $derived(focus.slice(focus.indexOf(':') + 1))}
+    <div class="row">
+      <span>Focused on {focus.startsWith('group:') ? 'the queues like' : ''} <Name text={exchangeName(name)} /></span>
+      <a class="button small" href={route.with({ focus: undefined })}>Show everything</a>
+    </div>
+  {/if}
+  <Loaded of={map} what={focus ? 'queue or exchange' : 'virtual host'}>
+    {#snippet children({ nodes, edges, omitted_exchanges, omitted_queues })}
+      {#if omitted_exchanges + omitted_queues}
+        <p class="muted">
+          Not shown: {plural(omitted_exchanges, 'exchange')} and {plural(omitted_queues, 'queue')}. To see one, choose
+          "Show on map" on the page of the <a href={href(['exchanges'])}>exchange</a> or in the bindings of the
+          <a href={href(['queues'])}>queue</a>.
+        </p>
+      {/if}
+      {#if isList || !nodes.length}
+        <Table
+          label="Exchanges and queues"
+          rows={nodes}
+          key={({ id }) => id}
+          columns={[
+            { title: 'Name and destinations', cell: named },
+            {
+              title: 'Type',
+              value: (n) => (n.type ? `${n.type} exchange` : n.kind === 'group' ? plural(n.queues, 'queue') : 'queue'),
+            },
+            { title: 'Messages', as: count, value: (n) => n.messages },
+            { title: 'Consumers', as: count, value: (n) => n.consumers },
+            { title: 'In', as: rate, value: (n) => n.rate_in },
+            { title: 'Out', as: rate, value: (n) => n.rate_out },
+            { title: 'Unroutable', as: rate, value: (n) => n.rate_unroutable, tone: () => 'lost' },
+
+            { title: '', cell: focusOn },
+          ]}
+          empty="There is nothing to draw yet. Exchanges and queues appear here when clients declare them."
+        />
+      {:else}
+        <MapGraph {vhost} {nodes} {edges} />
+      {/if}
+    {/snippet}
+  </Loaded>
+</Page>
