@@ -14,7 +14,7 @@ WIRE := tests/interop/run --broker menzil --jobs $(JOBS)
 TEST := cargo test --workspace --all-features --locked
 
 .PHONY: run quick build deb test lint lint-python unit debug wire interop instructions conformance backends docs
-.PHONY: bench differential soak soak-random soak-tests
+.PHONY: console-check console-test bench differential soak soak-random soak-tests
 
 run: quick
 	$(QUICK) server
@@ -30,7 +30,8 @@ deb: build
 
 # Stages joined by + run at the same time.
 test:
-	scripts/stages lint+lint-python unit quick instructions conformance+backends+docs interop
+	scripts/stages lint+lint-python unit quick instructions conformance+backends+docs+console-check \
+	  console-test interop
 
 lint:
 	scripts/lint
@@ -62,6 +63,12 @@ conformance: quick
 docs: quick
 	scripts/check-docs links
 	scripts/check-docs examples --binary $(QUICK)
+
+console-check: quick
+	scripts/console check $(QUICK)
+
+console-test: quick
+	JOBS=3 scripts/console test $(QUICK)
 
 # The optional features, which only the debug binary has.
 backends: debug

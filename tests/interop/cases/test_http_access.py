@@ -15,7 +15,7 @@ from test_access import rabbit_hash
 from test_mqtt_websocket import Socket, frame
 
 ALL = {"configure": ".*", "write": ".*", "read": ".*"}
-OPEN = ("/api/login", "is-in-service", "ready-to-serve-clients", "below-node-connection-limit",
+OPEN = ("/api/login", "/api/login/oauth2", "is-in-service", "ready-to-serve-clients", "below-node-connection-limit",
         "reached-target-cluster-size")
 
 
