@@ -28,8 +28,14 @@ const SNAPSHOT_ROWS: usize = 20;
 /// The arguments of `menzil top`.
 #[derive(Debug, Args)]
 pub struct Top {
-    /// List to show first
-    #[arg(long, value_name = "LIST", default_value = "queues")]
+    /// queues, connections or exchanges [default: queues]
+    #[arg(
+        long,
+        value_name = "LIST",
+        default_value = "queues",
+        hide_default_value = true,
+        hide_possible_values = true
+    )]
     tab: Tab,
     /// Column to sort by, such as ready or growth
     #[arg(long, value_name = "COLUMN")]
@@ -41,7 +47,7 @@ pub struct Top {
     #[arg(long, value_name = "SECONDS", default_value_t = 2,
           value_parser = clap::value_parser!(u64).range(1..=3600))]
     interval: u64,
-    /// Print the first 20 rows and exit, as without a terminal
+    /// Print the first 20 rows and exit
     #[arg(long)]
     once: bool,
     #[command(flatten)]

@@ -100,7 +100,7 @@ def test_without_a_terminal_it_prints_one_sorted_page(server):
     text = menzil("top", "--data-dir", server.data, "--sort", "name")
     assert f"\n{ESCAPED} " in text and "\x1b" not in text
     with server.mqtt("thermostat").sock:
-        assert " thermostat " in menzil("top", "--data-dir", server.data, "--tab", "connections")
+        assert " thermostat " in menzil("top", "--data-dir", server.data, "--tab", "connections", "--filter", "thermo")
 
 
 def test_errors_at_the_start_name_the_cause(server):

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::columns::CLIENT_ID;
+use super::columns::{CLIENT_ID, Tab};
 use super::view::Selection;
 use crate::client::{Client, path};
 use crate::error::Error;
@@ -44,6 +44,11 @@ impl Source {
     /// If the selected page no longer exists, the result has the first page.
     pub(super) fn fetch(&mut self, mut selection: Selection) -> Result<Snapshot, Error> {
         let overview = self.client.get(&["overview"])?;
+        if self.findings_due <= Instant::now() {
+            let report = self.client.get(&["doctor"]).unwrap_or_default();
+            self.findings = field(&report, "findings").as_array().cloned();
+            self.findings_due = Instant::now() + FINDINGS_INTERVAL;
+        }
         let page = match self.page(&selection) {
             Err(error) if error.status == Some(400) && selection.page > 0 => {
                 selection.page = 0;
@@ -51,11 +56,6 @@ impl Source {
             }
             other => other?,
         };
-        if self.findings_due <= Instant::now() {
-            let report = self.client.get(&["doctor"]).unwrap_or_default();
-            self.findings = field(&report, "findings").as_array().cloned();
-            self.findings_due = Instant::now() + FINDINGS_INTERVAL;
-        }
         let rows = items(page.get("items").unwrap_or(&page));
         let count = field(&page, "filtered_count").as_u64();
         Ok(Snapshot {
@@ -77,8 +77,12 @@ impl Source {
             .iter()
             .map(|one| one.field)
             .collect();
+        // A server that has findings also has `search`, which matches a connection's application
+        // and user as well as its name.
+        let searches = self.findings.is_some() && selection.tab == Tab::Connections;
+        let option = if searches { "search" } else { "name" };
         let target = format!(
-            "{}?page={}&page_size={}&sort={}&sort_reverse={}&name={}&use_regex=false&columns={},{CLIENT_ID}",
+            "{}?page={}&page_size={}&sort={}&sort_reverse={}&{option}={}&use_regex=false&columns={},{CLIENT_ID}",
             selection.tab.title().to_lowercase(),
             selection.page + 1,
             selection.page_size,

@@ -586,6 +586,8 @@ fn a_new_secret_is_checked_while_the_connection_goes_on() {
 fn help_fits_a_terminal_of_80_columns() {
     for words in [
         &[][..],
+        &["demo"],
+        &["top"],
         &["server"],
         &["stats"],
         &["definitions", "import"],
