@@ -168,9 +168,14 @@ def test_consumer_states(faulty, healthy, until):
     until(lambda: states(healthy.api, "steady_load") == expected, expected)
     until(lambda: states(faulty.api(), "requeue_loop") == {"failing": "rejecting"})
     until(lambda: states(faulty.api(), "stuck") == {"stuck": "stuck"}, limit=120)
-    [first] = faulty.api().get("consumers", page=1, page_size=1, sort="state", sort_reverse="true")["items"]
+    [first] = faulty.api().get("consumers", page=1, page_size=1, sort="state")["items"]
     expected = {"client_name": "stuck-app", "messages_unacknowledged": 20, "seconds_since_ack": None}
     assert expected.items() <= first.items()
+    [standby] = healthy.api.get("consumers", state="standby")
+    where = {"connection": standby["channel_details"]["connection_name"], "queue": "single"}
+    assert [one["consumer_tag"] for one in healthy.api.get("consumers", **where)] == ["first", "second"]
+    assert healthy.api.get("consumers", channel=standby["channel_details"]["number"], **where) == [standby]
+    assert "expected one of" in healthy.api.request("GET", "consumers", state="asleep").json["reason"]
 
 
 def test_the_suggested_commands_clear_their_findings(faulty, until, tmp_path):

@@ -1,1 +1,12 @@
-<h1>Not built yet</h1>
+<script lang="ts">
+  import Page from '../../components/Page.svelte';
+  import { route } from '../../lib/route.svelte';
+  import ConsumerList from './ConsumerList.svelte';
+</script>
+
+<Page title="Consumers">
+  <ConsumerList
+    vhost={route.vhost}
+    empty="There are no consumers. One appears here when an AMQP client subscribes to a queue."
+  />
+</Page>

@@ -24,8 +24,7 @@
     else if (object_type === 'queue') all.push(['Open queue', to.queue(vhost, object)]);
     else if (object_type === 'mqtt_session') all.push(['Open session', to.mqttSession(vhost, object)]);
     else if (object_type === 'node' && session.has('monitoring')) all.push(['Open node', href(['node'])]);
-    const client = connection ?? (object_type === 'connection' ? object : undefined);
-    if (client && session.has('monitoring')) all.push(['Open connection', to.connection(client)]);
+    if (connection && session.has('monitoring')) all.push(['Open connection', to.connection(connection)]);
     return all;
   }
 </script>

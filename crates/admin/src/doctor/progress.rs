@@ -4,7 +4,7 @@
 //! Progress is inferred from the channel's counters and the consumer's unacknowledged messages.
 
 use menzil_core::ConsumerProgress;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// A consumer is stuck after this long without progress, or after twice its longest pause so far.
@@ -20,14 +20,15 @@ const REJECTIONS_MIN: u64 = 5;
 /// `active`: it processes messages. `idle`: the queue has nothing for it. `stuck`: it has settled
 /// none of its messages for at least 30 seconds, or does not read from its socket. `standby`:
 /// another consumer is the single active one. `rejecting`: its channel rejects every message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ConsumerState {
-    Active,
-    Idle,
+    // Lists are sorted in this order.
     Stuck,
-    Standby,
     Rejecting,
+    Idle,
+    Standby,
+    Active,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -100,14 +100,15 @@ fn describe(
     (name, key): (&Name, &mut Key),
     others: u64,
 ) -> Option<Finding> {
-    let (kind, bindings, nearest) = host.shard.look(|shard| {
+    let (kind, bindings, nearest, alternate) = host.shard.look(|shard| {
         let topology = shard.topology();
         let definition = topology.exchange(exchange.as_bytes())?;
         let bindings = topology.count_from(definition.id);
         key.nearest.take_if(|(searched, _)| *searched != bindings);
         let search = || (bindings, nearest_key(topology, exchange, name));
         let nearest = key.nearest.get_or_insert_with(search).1.clone();
-        Some((definition.routes_as(), bindings, nearest))
+        let alternate = topology.alternate_of(definition.id).cloned();
+        Some((definition.routes_as(), bindings, nearest, alternate))
     })?;
     let cause = match nearest {
         Some(near) if exchange.is_empty() => {
@@ -119,12 +120,18 @@ fn describe(
         Some(near) => format!("No binding matches; the nearest is {}", quoted(near)),
         None => "No binding matches".to_owned(),
     };
+    let alternate = alternate.map_or_else(String::new, |name| {
+        format!(
+            " Its alternate exchange {} is missing or does not route them.",
+            quoted(name)
+        )
+    });
     let others = match others {
         0 => String::new(),
         _ => format!(" It also drops at least {}.", count(others, "other key")),
     };
     let text = format!(
-        "Exchange {} dropped {} with routing key {} {}. {cause}.{others}",
+        "Exchange {} dropped {} with routing key {} {}. {cause}.{alternate}{others}",
         quoted(exchange_name(exchange)),
         count(key.lost.count, "message"),
         quoted(name),

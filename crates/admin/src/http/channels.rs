@@ -50,6 +50,7 @@ async fn list_of(request: ReadRequest, Path(name): Path<String>) -> Reply {
 
 /// Returns a channel and its consumers.
 #[utoipa::path(get, path = "/api/channels/{name}", tag = "channels",
+    params(("consumer_details" = Option<bool>, Query, description = "`false` leaves the consumers out")),
     responses((status = 200, body = schemas::Channel)))]
 async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
@@ -62,7 +63,12 @@ fn one(request: &ReadRequest, rates: &Rates<'_>, name: &str) -> Reply {
     let shard = &connection.shard;
     let mut own = views::channels(shard).filter(|one| one.key.connection == connection.link.id);
     let channel = found(own.find(|one| connection.channel_name(one.key.channel) == name))?;
-    let own = views::consumers_with_progress(shard).filter(|(one, _)| one.channel == channel.key);
+    let has_consumers = request.query.text("consumer_details") != Some("false");
+    let all = has_consumers.then(|| views::consumers_with_progress(shard));
+    let own = all
+        .into_iter()
+        .flatten()
+        .filter(|(one, _)| one.channel == channel.key);
     let details: Value = own
         .map(|one| consumers::json(request, shard, one))
         .collect();

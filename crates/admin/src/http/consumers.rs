@@ -1,4 +1,5 @@
 //! `/api/consumers`: lists consumers.
+#![expect(unused_qualifications, reason = "in the expansion of `params`")]
 
 use std::borrow::Cow;
 
@@ -7,12 +8,14 @@ use menzil_core::{ConsumerProgress, ConsumerView};
 use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
+use utoipa::IntoParams;
 
+use super::connections;
 use super::list::Listed;
 use super::prelude::*;
 use super::read_request::{ReadRequest, text};
 use crate::definitions::json_of;
-use crate::doctor::Activity;
+use crate::doctor::{Activity, ConsumerState};
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -21,25 +24,63 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists the consumers of all virtual hosts.
-#[utoipa::path(get, path = "/api/consumers", tag = "channels",
+#[utoipa::path(get, path = "/api/consumers", tag = "channels", params(Selection),
     responses((status = 200, body = Listing<schemas::Consumer>)))]
 async fn list(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request)).await
 }
 
 /// Lists the consumers of a virtual host.
-#[utoipa::path(get, path = "/api/consumers/{vhost}", tag = "channels",
+#[utoipa::path(get, path = "/api/consumers/{vhost}", tag = "channels", params(Selection),
     responses((status = 200, body = Listing<schemas::Consumer>)))]
 async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
+/// The query parameters that select consumers.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Selection {
+    /// Only the consumers of this queue.
+    queue: Option<String>,
+    /// Only those of the connection with this name.
+    connection: Option<String>,
+    /// Only those on channels with this number.
+    channel: Option<u64>,
+    /// Only those in this state. `sort=state` lists stuck and rejecting consumers first.
+    state: Option<String>,
+}
+
 fn all(request: &ReadRequest) -> Reply {
+    let given = |key| request.query.text(key).map(str::to_owned);
+    let selection = Selection {
+        queue: given("queue"),
+        connection: given("connection"),
+        channel: request.query.number("channel")?,
+        state: given("state"),
+    };
+    let connection = selection
+        .connection
+        .map(|name| connections::find(request, &name));
+    let connection = connection.transpose()?.map(|one| one.link.id);
     let mut items = Vec::new();
     for shard in &request.shards {
-        let mut all: Vec<_> = views::consumers_with_progress(shard).collect();
+        let mut all: Vec<_> = match &selection.queue {
+            Some(queue) => views::consumers_of(shard, queue.as_bytes()).collect(),
+            None => views::consumers_with_progress(shard).collect(),
+        };
+        all.retain(|(ConsumerView { channel: key, .. }, _)| {
+            connection.is_none_or(|id| id == key.connection)
+                && (selection.channel)
+                    .is_none_or(|number| number == u64::from(key.channel.number()))
+        });
         all.sort_by(|(a, _), (b, _)| (&a.queue, &a.tag).cmp(&(&b.queue, &b.tag)));
         items.extend(all.into_iter().map(|one| Item::new(request, shard, one)));
+    }
+    if let Some(state) = selection.state {
+        let state = serde_json::from_value::<ConsumerState>(state.into())
+            .map_err(|error| ApiError::bad_request(format_args!("state: {error}")))?;
+        items.retain(|item| item.activity.state == state);
     }
     request.query.list(items)
 }
@@ -81,7 +122,7 @@ impl<'a> Item<'a> {
 }
 
 impl Listed for Item<'_> {
-    const SEARCHED: &'static [&'static str] = &["queue.name", "client_name", "state"];
+    const SEARCHED: &'static [&'static str] = &["queue.name", "client_name"];
 
     fn name(&self) -> Cow<'_, str> {
         text(&self.consumer.tag).into()
@@ -93,10 +134,11 @@ impl Listed for Item<'_> {
             "queue.name" => text(&self.consumer.queue).into(),
             "queue.vhost" => text(&self.shard.name).into(),
             "client_name" => self.connection().and_then(|one| one.client_name()).into(),
-            "state" => json!(self.activity.state),
+            "state" => (self.activity.state as u8).into(),
             "messages_unacknowledged" => self.unacknowledged.into(),
             "prefetch_count" => self.consumer.prefetch.into(),
-            "seconds_since_ack" => self.activity.seconds_since_ack.into(),
+            // A consumer that has never acknowledged sorts as the longest wait.
+            "seconds_since_ack" => self.activity.seconds_since_ack.unwrap_or(u64::MAX).into(),
             _ => return None,
         })
     }
