@@ -128,13 +128,17 @@ impl Examination<'_> {
             let shard = &*shard;
             let host = Host { node, shard, now };
             let mut own = state.hosts.remove(&shard.id).unwrap_or_default();
+            let before = self.doctor.consumers.read();
+            let (tracks, stuck) = consumers::examine(&host, before.get(&shard.id), &mut report);
             let captures = own.exchanges.examine(&host, &own.queues, &mut report);
-            own.queues
-                .examine(&host, &own.exchanges, &captures, &mut report);
+            let causes = queues::Causes {
+                exchanges: &own.exchanges,
+                captures: &captures,
+                stuck: &stuck,
+            };
+            own.queues.examine(&host, &causes, &mut report);
             own.unroutable.examine(&host, &mut report);
             own.churn.examine_queues(&host, &mut report);
-            let before = self.doctor.consumers.read();
-            let tracks = consumers::examine(&host, before.get(&shard.id), &mut report);
             consumers.insert(shard.id, tracks);
             hosts.insert(shard.id, own);
         }

@@ -44,7 +44,7 @@
     },
     { title: 'User', as: 'name', sort: 'user', value: (c) => c.user, hidden: ofOneConnection },
     { title: 'Mode', sort: 'confirm', value: modeOf },
-    { title: 'Consumers', as: count, sort: 'consumer_count', value: (c) => c.consumer_count },
+    { title: 'Consumers', as: count, sort: 'consumer_count', value: (c) => c.consumer_count, hidden: !ofOneConnection },
     { title: 'Prefetch', as: count, sort: 'prefetch_count', value: (c) => c.prefetch_count },
     { title: 'Unacked', as: count, sort: 'messages_unacknowledged', value: (c) => c.messages_unacknowledged },
     { title: 'Unconfirmed', as: count, sort: 'messages_unconfirmed', value: (c) => c.messages_unconfirmed },

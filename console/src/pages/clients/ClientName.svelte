@@ -16,5 +16,13 @@
   const suffix = $derived(channel === undefined ? '' : ` (${channel})`);
 </script>
 
-<Name text={(name ?? peerOf(connection)) + suffix} {href} />
+<span><Name text={(name ?? peerOf(connection)) + suffix} {href} /></span>
 {#if name}<div class="muted small">{peerOf(connection)}</div>{/if}
+
+<style>
+  span {
+    display: inline-block;
+    min-width: 17ch;
+    word-break: break-all;
+  }
+</style>

@@ -21,6 +21,7 @@
 {#snippet client({ client_name, name }: Schema['Connection'])}
   <ClientName name={client_name} connection={name} href={to.connection(name)} />
 {/snippet}
+{#snippet protocol(connection: Schema['Connection'])}<span>{connection.protocol}</span>{/snippet}
 {#snippet state(connection: Schema['Connection'])}<ConnectionState state={connection.state} />{/snippet}
 
 <Page title="Connections" about={session.has('monitoring') ? undefined : 'You see only your own connections.'}>
@@ -33,7 +34,7 @@
       { title: 'Virtual host', as: 'name', sort: 'vhost', value: (c) => c.vhost, hidden: !showsVhosts() },
       { title: 'User', as: 'name', sort: 'user', value: (c) => c.user },
       { title: 'State', sort: 'state', value: (c) => c.state, cell: state },
-      { title: 'Protocol', sort: 'protocol', value: (c) => c.protocol },
+      { title: 'Protocol', sort: 'protocol', value: (c) => c.protocol, cell: protocol },
       { title: 'TLS', sort: 'ssl', value: (c) => c.ssl_protocol ?? 'No' },
       { title: 'Channels', as: count, sort: 'channels', value: (c) => c.channels },
       { title: 'From client', as: perSecond, sort: 'recv_oct_details.rate', value: (c) => c.recv_oct_details?.rate },
@@ -43,3 +44,9 @@
     empty="No client is connected. AMQP and MQTT clients appear here, under their connection_name or client ID."
   />
 </Page>
+
+<style>
+  span {
+    white-space: nowrap;
+  }
+</style>

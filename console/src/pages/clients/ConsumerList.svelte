@@ -27,7 +27,8 @@
     sort: 'state',
   });
 
-  function lastAck({ seconds_since_ack: seconds }: Consumer): string {
+  function lastAck({ state, seconds_since_ack: seconds }: Consumer): string {
+    if (state === 'rejecting') return '';
     if (typeof seconds !== 'number') return 'Never';
     return seconds <= 5 ? 'Just now' : `${duration(seconds * 1000)} ago`;
   }
@@ -50,12 +51,15 @@
   {/if}
 {/snippet}
 {#snippet tag(consumer: Consumer)}
-  <Name text={consumer.consumer_tag} />
+  {const { name, user } = $derived(consumer.channel_details)}
+  <span class="tag" title={visible(consumer.consumer_tag)}>
+    <Name text={consumer.consumer_tag} href={name && seesClientsOf(user) ? to.channel(name) : undefined} />
+  </span>
   {#if featuresOf(consumer)}<div class="muted small"><bdi>{visible(featuresOf(consumer))}</bdi></div>{/if}
 {/snippet}
 {#snippet status(consumer: Consumer)}
   <span class="badge {CONSUMER_TONES[consumer.state]}">{consumer.state}</span>
-  {#if reasonOf(consumer)}<div class="muted small">{reasonOf(consumer)}</div>{/if}
+  {#if reasonOf(consumer)}<div class="muted small reason">{reasonOf(consumer)}</div>{/if}
 {/snippet}
 
 <List
@@ -89,13 +93,6 @@
     { title: 'Last ack', sort: 'seconds_since_ack', value: lastAck },
     { title: 'Unacked', as: count, sort: 'messages_unacknowledged', value: (c) => c.messages_unacknowledged },
     { title: 'Prefetch', as: count, sort: 'prefetch_count', value: (c) => c.prefetch_count },
-    {
-      title: 'Channel',
-      as: count,
-      value: (c) => c.channel_details.number,
-      href: ({ channel_details: { name, user } }) => (name && seesClientsOf(user) ? to.channel(name) : undefined),
-      hidden: channel !== undefined,
-    },
     { title: 'Consumer tag', sort: 'consumer_tag', value: (c) => c.consumer_tag, cell: tag },
   ]}
   empty={chosen ? `No consumer is ${visible(chosen)}.` : empty}
@@ -113,3 +110,18 @@
     {/if}
   {/snippet}
 </List>
+
+<style>
+  @media (min-width: 761px) {
+    .tag :global(.mono) {
+      max-width: 18ch;
+      overflow: hidden;
+      text-overflow: ellipsis;
+      white-space: nowrap;
+    }
+  }
+
+  .reason {
+    white-space: nowrap;
+  }
+</style>

@@ -37,7 +37,11 @@
         <span class="badge">{finding.severity === 'serious' ? 'Serious' : 'Warning'}</span>
         <div class="text">
           <p>{visible(finding.text)}</p>
-          <p class="muted">{visible(finding.fix)}</p>
+          <p class="muted">
+            {#each visible(finding.fix).split('`') as part, at (at)}{#if at % 2}<code>
+                  {part}
+                </code>{:else}{part}{/if}{/each}
+          </p>
         </div>
         <div class="row">
           {#each links(finding) as [label, address] (label)}<a class="button small" href={address}>{label}</a>{/each}

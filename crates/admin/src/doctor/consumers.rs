@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use menzil_core::{ConsumerProgress, ConsumerView};
-use menzil_model::{Map, Name};
+use menzil_model::{Map, Name, Set};
 use menzil_node::views;
 
 use super::Host;
@@ -24,8 +24,12 @@ struct Stuck {
     seconds: u64,
 }
 
-/// Adds one finding for each queue with stuck consumers, and returns the new tracks.
-pub(super) fn examine(host: &Host<'_>, before: Option<&Tracks>, report: &mut Report) -> Tracks {
+/// Adds one finding for each queue with stuck consumers, and returns the new tracks and those queues.
+pub(super) fn examine(
+    host: &Host<'_>,
+    before: Option<&Tracks>,
+    report: &mut Report,
+) -> (Tracks, Set<Name>) {
     let mut tracks = Tracks::default();
     tracks.reserve(before.map_or(0, Tracks::len));
     let mut by_queue: Map<Name, Vec<Stuck>> = Map::default();
@@ -56,7 +60,8 @@ pub(super) fn examine(host: &Host<'_>, before: Option<&Tracks>, report: &mut Rep
         let describe = || describe(host, worst, *others);
         report.add_with(Kind::StuckConsumer, host.audience(), describe);
     }
-    tracks
+    let names = queues.into_iter().map(|(worst, _)| worst.consumer.queue);
+    (tracks, names.collect())
 }
 
 fn describe(host: &Host<'_>, stuck: &Stuck, others: u64) -> Option<Finding> {

@@ -2,7 +2,7 @@
 
 use menzil_core::{CAPTURE_PREFIX, ExchangeView, RoutingCost, Shard};
 use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
-use menzil_model::{ExchangeId, Map, Name, QueueId, Value};
+use menzil_model::{ExchangeId, Map, Name, QueueId, Set, Value};
 use menzil_node::views;
 
 use super::episode::{Episode, Recent, increase};
@@ -34,8 +34,8 @@ struct Track {
 }
 
 /// A queue without consumers that receives the unroutable messages of an exchange.
-pub(super) struct Capture {
-    pub(super) id: QueueId,
+struct Capture {
+    id: QueueId,
     name: Name,
     ready: u64,
 }
@@ -48,12 +48,13 @@ struct Share {
 }
 
 impl Exchanges {
+    /// Returns the queues that hold captured messages.
     pub(super) fn examine(
         &mut self,
         host: &Host<'_>,
         queues: &Queues,
         report: &mut Report,
-    ) -> Vec<Capture> {
+    ) -> Set<QueueId> {
         let mut before = std::mem::take(&mut self.0);
         let mut ids = Vec::new();
         for (exchange, cost) in views::costed_exchanges(host.shard) {
@@ -186,7 +187,7 @@ fn skewed(exchange: &ExchangeDefinition, hot: &Share, shares: &[Share]) -> Findi
 }
 
 /// Reports the capture queues that hold messages, and returns them.
-fn captures(host: &Host<'_>, exchanges: &[ExchangeId], report: &mut Report) -> Vec<Capture> {
+fn captures(host: &Host<'_>, exchanges: &[ExchangeId], report: &mut Report) -> Set<QueueId> {
     let mut alternates = Vec::new();
     for some in exchanges.chunks(menzil_core::VIEWED_AT_ONCE) {
         host.shard.look(|shard| {
@@ -205,7 +206,7 @@ fn captures(host: &Host<'_>, exchanges: &[ExchangeId], report: &mut Report) -> V
     for capture in &captures {
         report.add(host.audience(), captured(host, capture));
     }
-    captures
+    captures.iter().map(|capture| capture.id).collect()
 }
 
 fn captures_of(shard: &Shard, alternate: &Name) -> Vec<Capture> {

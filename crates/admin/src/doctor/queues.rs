@@ -5,10 +5,10 @@ mod findings;
 use std::cmp::Reverse;
 
 use menzil_core::{QueueCounters, QueueView};
-use menzil_model::{Map, QueueId};
+use menzil_model::{Map, Name, QueueId, Set};
 
 use super::episode::{Episode, Recent, increase};
-use super::exchanges::{Capture, Exchanges};
+use super::exchanges::Exchanges;
 use super::finding::Kind;
 use super::report::Report;
 use super::trend::{Level, Trend};
@@ -27,6 +27,15 @@ pub(super) struct Queues {
     tracks: Map<QueueId, Track>,
     /// The queues that matched a rule in this examination.
     suspects: Vec<(QueueView, Symptoms)>,
+}
+
+/// What the other rules have found that explains a queue's symptoms.
+pub(super) struct Causes<'a> {
+    pub(super) exchanges: &'a Exchanges,
+    /// Queues that hold captured messages, which are reported as such.
+    pub(super) captures: &'a Set<QueueId>,
+    /// Queues that have a stuck consumer.
+    pub(super) stuck: &'a Set<Name>,
 }
 
 #[derive(Default)]
@@ -80,22 +89,17 @@ impl Queues {
         self.tracks.get(&id).map_or(0, |track| track.entered.sum)
     }
 
-    pub(super) fn examine(
-        &mut self,
-        host: &Host<'_>,
-        exchanges: &Exchanges,
-        captures: &[Capture],
-        report: &mut Report,
-    ) {
+    pub(super) fn examine(&mut self, host: &Host<'_>, causes: &Causes<'_>, report: &mut Report) {
         self.tracks
             .retain(|_, track| track.level.second == host.now);
         self.tracks.shrink_to(2 * self.tracks.len());
         let mut suspects = std::mem::take(&mut self.suspects);
-        suspects.retain(|(queue, _)| captures.iter().all(|one| one.id != queue.definition.id));
+        suspects.retain(|(queue, _)| !causes.captures.contains(&queue.definition.id));
         suspects.sort_by_key(|(queue, _)| Reverse(queue.ready + queue.unsettled));
         for (index, (queue, symptoms)) in suspects.iter().enumerate() {
             let suspect = findings::Suspect {
                 host,
+                causes,
                 queue,
                 symptoms,
                 is_inspected: index < INSPECTED_MAX,
@@ -103,7 +107,7 @@ impl Queues {
             if symptoms.trend.is_some_and(|trend| trend.is_growing()) {
                 report.add_with(Kind::GrowingBacklog, host.audience(), || suspect.backlog());
             }
-            let limit = suspect.partial_routing(exchanges);
+            let limit = suspect.partial_routing();
             let limit = limit.or_else(|| suspect.full());
             for finding in [limit, suspect.retry_loop()].into_iter().flatten() {
                 report.add(host.audience(), finding);

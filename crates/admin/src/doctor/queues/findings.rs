@@ -3,8 +3,7 @@
 use menzil_core::{BindingView, QueueView, Shard};
 use menzil_model::fact::ExchangeKind;
 
-use super::{Symptoms, is_sustained};
-use crate::doctor::exchanges::Exchanges;
+use super::{Causes, Symptoms, is_sustained};
 use crate::doctor::finding::{Finding, Kind};
 use crate::doctor::words::{count, duration, number, quoted};
 use crate::doctor::{Host, paths};
@@ -16,6 +15,7 @@ const FULL_LENGTH_MIN: u64 = 100;
 
 pub(super) struct Suspect<'a> {
     pub(super) host: &'a Host<'a>,
+    pub(super) causes: &'a Causes<'a>,
     pub(super) queue: &'a QueueView,
     pub(super) symptoms: &'a Symptoms,
     /// Whether the examination has time to look at the topology around this queue.
@@ -32,7 +32,7 @@ impl Suspect<'_> {
         let per_minute = trend.per_minute();
         let rate = match per_minute {
             0..120 => format!("{} a minute", count(per_minute, "message")),
-            _ => format!("{} a second", count(per_minute / 60, "message")),
+            _ => format!("{} a second", count((per_minute + 30) / 60, "message")),
         };
         let until_full = self.room().map(|room| room * 60 / per_minute.max(1));
         let limit = match until_full {
@@ -42,9 +42,12 @@ impl Suspect<'_> {
         };
         let (cause, remedy) = match queue.consumers {
             0 => ("It has no consumers", "Start a consumer"),
+            _ if self.causes.stuck.contains(&queue.definition.name) => {
+                ("A consumer is stuck", "Restart the stuck consumer")
+            }
             _ => (
                 "Its consumers do not keep up",
-                "Check for stuck consumers, add consumers or raise their prefetch count",
+                "Add consumers or raise their prefetch count",
             ),
         };
         let text = format!(
@@ -96,7 +99,7 @@ impl Suspect<'_> {
         room.map(|room| room.min(u64::MAX / 60))
     }
 
-    pub(super) fn partial_routing(&self, exchanges: &Exchanges) -> Option<Finding> {
+    pub(super) fn partial_routing(&self) -> Option<Finding> {
         let refused = Some(self.symptoms.refused).filter(|refused| !refused.is_over())?;
         let source = self.inspect(|shard| {
             let topology = shard.topology();
@@ -104,7 +107,7 @@ impl Suspect<'_> {
             let is_shared = |binding: &BindingView| {
                 let exchange = topology.exchange(binding.source.as_bytes());
                 exchange.is_some_and(|exchange| {
-                    exchanges.routes_partially(exchange)
+                    self.causes.exchanges.routes_partially(exchange)
                         && (exchange.routes_as() != ExchangeKind::Direct
                             || paths::targets(topology, &binding.source, &binding.key)
                                 .queues()
