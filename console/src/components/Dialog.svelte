@@ -3,7 +3,15 @@
   import type { Snippet } from 'svelte';
   import { visible } from '../lib/format';
 
-  let { title, onclose, children }: { title: string; onclose?: () => void; children: Snippet } = $props();
+  interface Props {
+    title: string;
+    /** Makes room for two columns. */
+    wide?: boolean;
+    onclose?: () => void;
+    children: Snippet;
+  }
+
+  let { title, wide = false, onclose, children }: Props = $props();
 
   const id = $props.id();
 
@@ -16,6 +24,7 @@
 </script>
 
 <dialog
+  class={{ wide }}
   aria-labelledby={id}
   {@attach modal}
   onclose={(event) => (onclose ? onclose() : event.currentTarget.showModal())}

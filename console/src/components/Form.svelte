@@ -35,7 +35,9 @@
 
 <form class="stack" onsubmit={submit} aria-busy={isBusy}>
   {@render children?.()}
-  {#if error}<p class="notice lost" role="alert">{visible(error, true)}</p>{/if}
+  {#if error}<p class="notice lost" role="alert" {@attach (notice) => void notice.scrollIntoView({ block: 'nearest' })}>
+      {visible(error, true)}
+    </p>{/if}
   <div class="row">
     <button class={['primary', { danger }]} {disabled} aria-disabled={isBusy}>{action}{isBusy ? '…' : ''}</button>
     {#if oncancel}<button type="button" onclick={oncancel}>Cancel</button>{/if}
