@@ -64,6 +64,24 @@ test('a warning that was not yet shown stops the first submission', async ({ pag
   expect((await broker.api('GET', 'queues/%2F/jobs')).messages).toBe(2);
 });
 
+test('on a phone, a warning that is out of view stops the first submission', async ({ page, broker, open }) => {
+  await declare(broker, 'jobs');
+  await fill(broker, 'jobs', 5);
+  await page.setViewportSize({ width: 375, height: 600 });
+  await open('#/policies');
+  await button(page, 'Add a policy').click();
+  await button(page, '+ Message TTL').click();
+  await page.keyboard.type('0');
+  await page.getByLabel('Pattern').fill('jobs');
+  await page.getByLabel('Name', { exact: true }).fill('ttl');
+  await expect(page.getByText('This can discard messages.')).toBeAttached();
+  await page.keyboard.press('Enter');
+  await expect(page.getByText('This can discard messages.')).toBeInViewport();
+  expect(await broker.api('GET', 'policies')).toEqual([]);
+  await button(page, 'Add and allow discarding').click();
+  await expect.poll(async () => (await broker.api('GET', 'queues/%2F/jobs')).messages).toBe(0);
+});
+
 test('the form takes its virtual host from the page, and reports errors and replacements', async ({
   page,
   broker,

@@ -34,7 +34,7 @@
         <section class="card">
           <h2>Export</h2>
           <Form action="Download definitions" onsubmit={save}>
-            <div class="fields">
+            <div class="row">
               <ScopeField label="Export from" all="All virtual hosts" bind:value={vhost} />
             </div>
             {#if vhost}

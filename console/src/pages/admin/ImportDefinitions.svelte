@@ -70,7 +70,7 @@
           onchange={(event) => attempt(() => read(event.currentTarget.files?.[0]))}
         />
       </Field>
-      <ScopeField label="Import into" all="The virtual hosts that the file names" bind:value={vhost} />
+      <ScopeField label="Import into" all="As named in the file" bind:value={vhost} />
     </div>
     {#if preview}
       <p role="status">

@@ -3,6 +3,7 @@
   import { untrack } from 'svelte';
   import { api, liveList, type Schema } from '../../api';
   import type { LiveList } from '../../api/live.svelte';
+  import type { Column } from '../../components/column';
   import List from '../../components/List.svelte';
   import { confirm, toast } from '../../lib/feedback.svelte';
   import { to } from '../../lib/route.svelte';
@@ -23,6 +24,10 @@
       : liveList(`/api/vhosts/{vhost}/${part}`, () => owner, options);
   });
   let given = $state.raw<Partial<Row>>();
+
+  function pattern(title: string, right: 'configure' | 'write' | 'read'): Column<Row> {
+    return { title, as: 'name', value: (p) => p[right] || '(empty)', tone: (p) => !p[right] && 'muted' };
+  }
 
   function clear({ user, vhost, exchange }: Row): void {
     confirm({
@@ -64,9 +69,9 @@
       : { title: 'User', as: 'name', sort: 'user', value: (p) => p.user, href: (p) => to.user(p.user) },
     isTopic
       ? { title: 'Exchange', as: 'name', sort: 'exchange', value: (p) => p.exchange }
-      : { title: 'Configure regexp', as: 'name', value: (p) => p.configure },
-    { title: 'Write regexp', as: 'name', value: (p) => p.write },
-    { title: 'Read regexp', as: 'name', value: (p) => p.read },
+      : pattern('Configure regexp', 'configure'),
+    pattern('Write regexp', 'write'),
+    pattern('Read regexp', 'read'),
     { title: '', cell: buttons },
   ]}
   empty={isTopic

@@ -4,7 +4,7 @@
   import Page from '../../components/Page.svelte';
   import Tabs from '../../components/Tabs.svelte';
   import { attempt, confirm, toast } from '../../lib/feedback.svelte';
-  import { value, visible } from '../../lib/format';
+  import { count, value, visible } from '../../lib/format';
   import { route } from '../../lib/route.svelte';
   import { currentVhost, showsVhosts } from '../../lib/vhosts.svelte';
   import { APPLY_TO, objects, pathOf } from './policy';
@@ -56,6 +56,8 @@
   {#each settings(policy) as setting (setting)}<div><bdi class="mono">{visible(setting)}</bdi></div>{/each}
 {/snippet}
 
+{#snippet priority(policy: Policy)}{policy.priority}{/snippet}
+
 {#snippet buttons(existing: Policy)}
   {#if mayChange(existing.vhost)}
     <RowActions
@@ -88,7 +90,7 @@
         { title: 'Pattern', as: 'name', sort: 'pattern', value: (p) => p.pattern },
         { title: 'Apply to', sort: 'apply-to', value: (p) => APPLY_TO[p['apply-to']] ?? p['apply-to'] },
         { title: 'Definition', cell: definition, value: (p) => settings(p).join(', ') },
-        { title: 'Priority', as: String, sort: 'priority', value: (p) => p.priority },
+        { title: 'Priority', as: count, sort: 'priority', value: (p) => p.priority, cell: priority },
         { title: '', cell: buttons },
       ]}
       empty={operator

@@ -30,6 +30,7 @@
   let priority = $state<number | null>(before?.priority ?? 0);
   let entries = $state(entriesOf(before?.definition));
   let chosenTarget = $state(before?.['apply-to']);
+  let notice = $state<HTMLElement>();
   const applyTo = $derived(chosenTarget ?? targetOf(entries.map((entry) => entry.name)));
 
   /** An entry that is still being typed is left out of the preview. */
@@ -57,7 +58,8 @@
       ([key, value]) => !isSameScope || value !== before?.definition[key],
     );
     // Another overflow behaviour can make an unchanged limit discard messages.
-    const changed = added.some(([key]) => key === 'overflow') ? policy.definition : Object.fromEntries(added);
+    const changed =
+      policy.definition.overflow === before?.definition.overflow ? Object.fromEntries(added) : policy.definition;
     return { preview, replaces, warnings: losses(changed, preview.messages) };
   }
 
@@ -70,7 +72,9 @@
 
   async function save(): Promise<void> {
     const draft = draftOf(tableOf(entries));
-    const shown = effect.data;
+    // On a small screen, Enter can submit the form while the warning is out of view.
+    const isOutOfView = (notice?.getBoundingClientRect().bottom ?? 0) > innerHeight;
+    const shown = isOutOfView ? undefined : effect.data;
     // If only the preview fails, for example by its time limit, the policy can still be set.
     const now = await examine(draft).catch(() => undefined);
     if (now && (now.warnings.length > (shown?.warnings.length ?? 0) || (now.replaces && !shown?.replaces))) {
@@ -84,48 +88,55 @@
   }
 </script>
 
-<Dialog title={before ? `Edit ${kind} ${before.name}` : `Add ${operator ? 'an' : 'a'} ${kind}`} {onclose}>
+<Dialog title={before ? `Edit ${kind} ${before.name}` : `Add ${operator ? 'an' : 'a'} ${kind}`} wide {onclose}>
   <Form
     action="{verb} {warnings.length ? 'and allow discarding' : kind}"
     danger={warnings.length > 0}
     onsubmit={save}
     oncancel={onclose}
   >
-    <div class="fields">
-      {#if !before}
-        <Field label="Name"><input class="mono" required spellcheck="false" bind:value={name} /></Field>
-      {/if}
-      <Field label="Pattern" hint="A regular expression, such as ^orders\.">
-        <input class="mono" required={!before} spellcheck="false" bind:value={pattern} />
-      </Field>
+    <div class="columns">
+      <div class="stack">
+        <div class="fields">
+          {#if !before}
+            <Field label="Name"><input class="mono" required spellcheck="false" bind:value={name} /></Field>
+          {/if}
+          <Field label="Pattern" hint="A regular expression, such as ^orders\.">
+            <input class="mono" required={!before} spellcheck="false" bind:value={pattern} />
+          </Field>
+        </div>
+        <div class="fields">
+          {#if !before}<VhostField bind:value={vhost} />{/if}
+          <Field label="Apply to">
+            <select bind:value={() => applyTo, (value) => (chosenTarget = value)}>
+              {#each Object.entries(APPLY_TO) as [value, title] (value)}<option {value}>{title}</option>{/each}
+            </select>
+          </Field>
+          <Field label="Priority" hint="The highest one applies">
+            <input type="number" min={Number.MIN_SAFE_INTEGER} max={Number.MAX_SAFE_INTEGER} bind:value={priority} />
+          </Field>
+        </div>
+        <ArgumentsField label="Definition" suggestions={KEYS.filter((key) => key.operator || !operator)} bind:entries />
+      </div>
+      <section class="stack" aria-label="Preview">
+        <h3>Preview</h3>
+        {#if effect.data}
+          <PolicyPreview
+            preview={effect.data.preview}
+            isLayered={entries.some((entry) => entry.name === 'layered' && entry.text === 'true')}
+          />
+        {:else if effect.error}
+          <p class="notice warn" role="status">No preview: {visible(effect.error)}</p>
+        {:else}
+          <p class="muted">Enter a pattern to see the queues and exchanges that it matches.</p>
+        {/if}
+      </section>
     </div>
-    <div class="fields">
-      {#if !before}<VhostField bind:value={vhost} />{/if}
-      <Field label="Apply to">
-        <select bind:value={() => applyTo, (value) => (chosenTarget = value)}>
-          {#each Object.entries(APPLY_TO) as [value, title] (value)}<option {value}>{title}</option>{/each}
-        </select>
-      </Field>
-      <Field label="Priority" hint="The highest matching one applies">
-        <input type="number" min={Number.MIN_SAFE_INTEGER} max={Number.MAX_SAFE_INTEGER} bind:value={priority} />
-      </Field>
-    </div>
-    <ArgumentsField label="Definition" suggestions={KEYS.filter((key) => key.operator || !operator)} bind:entries />
-    {#if effect.data}
-      <PolicyPreview
-        preview={effect.data.preview}
-        isLayered={entries.some((entry) => entry.name === 'layered' && entry.text === 'true')}
-      />
-      {#if effect.data.replaces}
-        <p class="notice warn" role="alert">The {kind} {visible(name)} already exists and will be replaced.</p>
-      {/if}
-      {#if warnings.length}
-        <p class="notice warn" role="alert"><b>This can discard messages.</b> {warnings.join(' ')}</p>
-      {/if}
-    {:else if effect.error}
-      <p class="notice warn" role="status">No preview: {visible(effect.error)}</p>
-    {:else}
-      <p class="muted">Enter a pattern to see the queues and exchanges that it matches.</p>
+    {#if warnings.length || effect.data?.replaces}
+      <p class="notice warn" role="alert" bind:this={notice}>
+        {#if effect.data?.replaces}The {kind} {visible(name)} already exists and will be replaced.{/if}
+        {#if warnings.length}<b>This can discard messages.</b> {warnings.join(' ')}{/if}
+      </p>
     {/if}
   </Form>
 </Dialog>

@@ -7,7 +7,7 @@
 
   let { preview, isLayered }: { preview: Schema['PolicyPreview']; isLayered: boolean } = $props();
 
-  const SHOWN_MAX = 5;
+  const SHOWN_MAX = 7;
 
   const { queues, exchanges } = $derived(preview);
   const winning = $derived(objects(queues.winning, exchanges.winning));
@@ -19,10 +19,12 @@
       return `${isLayered ? 'Is layered over' : 'Displaces'} policy ${name} on ${lost}.`;
     }),
   );
-  const rows = $derived([
-    ...queues.items.map((item) => ({ ...item, kind: 'queue' })),
-    ...exchanges.items.map((item) => ({ ...item, kind: 'exchange' })),
-  ]);
+  const rows = $derived(
+    [
+      ...queues.items.map((item) => ({ ...item, kind: 'queue' })),
+      ...exchanges.items.map((item) => ({ ...item, kind: 'exchange' })),
+    ].sort((a, b) => Number(b.wins) - Number(a.wins)),
+  );
   let showsAll = $state(false);
   const shown = $derived(showsAll ? rows : rows.slice(0, SHOWN_MAX));
   const omitted = $derived(queues.matching + exchanges.matching - shown.length);
@@ -41,7 +43,7 @@
     key={({ kind, name }) => `${kind} ${name}`}
     columns={[
       { title: 'Name', as: 'name', value: (row) => row.name },
-      { title: 'Kind', value: (row) => row.kind },
+      { title: 'Kind', value: (row) => row.kind, hidden: !queues.matching || !exchanges.matching },
       { title: 'Policy now', as: 'name', value: (row) => row.current_policy },
       {
         title: 'Policy afterwards',

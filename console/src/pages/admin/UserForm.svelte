@@ -7,7 +7,6 @@
   import Form from '../../components/Form.svelte';
   import VhostField from '../../components/VhostField.svelte';
   import { toast } from '../../lib/feedback.svelte';
-  import { visible } from '../../lib/format';
   import { route, to } from '../../lib/route.svelte';
   import { currentVhost } from '../../lib/vhosts.svelte';
   import { tagsOf } from './access';
@@ -59,52 +58,57 @@
   }
 </script>
 
-<Dialog title={before ? `Edit user ${before.name}` : 'Add a user'} {onclose}>
+<Dialog title={before ? `Edit user ${before.name}` : 'Add a user'} wide={!before} {onclose}>
   <Form action={before ? 'Save user' : 'Add user'} onsubmit={save} oncancel={onclose}>
-    <div class="fields">
-      {#if !before}
-        <Field label="Username">
-          <input class="mono" required autocomplete="off" spellcheck="false" bind:value={user} />
+    <div class="columns">
+      <div class="stack">
+        {#if !before}
+          <Field label="Username">
+            <input class="mono" required autocomplete="off" spellcheck="false" bind:value={user} />
+          </Field>
+        {/if}
+        <div class="fields">
+          <Field label="Password" hint={before?.password_hash ? 'Empty keeps the current password' : undefined}>
+            <input
+              type="password"
+              autocomplete="new-password"
+              required={!before?.password_hash}
+              disabled={hasNoPassword}
+              bind:value={password}
+            />
+          </Field>
+          <Field label="Repeat password">
+            <input type="password" autocomplete="new-password" disabled={hasNoPassword} bind:value={repeated} />
+          </Field>
+        </div>
+        <label class="check">
+          <input type="checkbox" bind:checked={hasNoPassword} /> No password: the user logs in another way, such as by certificate
+        </label>
+        <Field
+          label="Tags"
+          hint="Separated by commas. AMQP and MQTT clients need none; this console needs one of the first four."
+        >
+          <input class="mono" spellcheck="false" bind:value={tagText} />
+          <div class="row">
+            {#each TAGS as tag (tag)}
+              <button type="button" class="small" aria-pressed={tags.includes(tag)} onclick={() => toggle(tag)}>
+                <span aria-hidden="true">{tags.includes(tag) ? '✓' : '+'}</span>{tag}
+              </button>
+            {/each}
+          </div>
         </Field>
-      {/if}
-      <Field label="Password" hint={before?.password_hash ? 'Empty keeps the current password' : undefined}>
-        <input
-          type="password"
-          autocomplete="new-password"
-          required={!before?.password_hash}
-          disabled={hasNoPassword}
-          bind:value={password}
-        />
-      </Field>
-      <Field label="Repeat password">
-        <input type="password" autocomplete="new-password" disabled={hasNoPassword} bind:value={repeated} />
-      </Field>
-    </div>
-    <label class="check">
-      <input type="checkbox" bind:checked={hasNoPassword} /> No password: the user logs in another way, such as by certificate
-    </label>
-    <Field
-      label="Tags"
-      hint="Separated by commas. AMQP and MQTT clients need none; this console needs one of the first four."
-    >
-      <input class="mono" spellcheck="false" bind:value={tagText} />
-      <div class="row">
-        {#each TAGS as tag (tag)}
-          <button type="button" class="small" aria-pressed={tags.includes(tag)} onclick={() => toggle(tag)}>
-            <span aria-hidden="true">{tags.includes(tag) ? '✓' : '+'}</span>{tag}
-          </button>
-        {/each}
+        {#if isSelf && (hasNoPassword || !tags.includes('administrator'))}
+          <p class="notice warn" role="alert">This is your own user. You will not be able to undo this change here.</p>
+        {:else if isSelf && password}
+          <p class="notice" role="status">This is your own user. You will have to log in again.</p>
+        {/if}
       </div>
-    </Field>
-    {#if isSelf && (hasNoPassword || !tags.includes('administrator'))}
-      <p class="notice warn" role="alert">This is your own user. You will not be able to undo this change here.</p>
-    {:else if isSelf && password}
-      <p class="notice" role="status">This is your own user. You will have to log in again.</p>
-    {/if}
-    {#if !before && vhost}
-      <h3>Permissions in <bdi class="mono">{visible(vhost)}</bdi></h3>
-      <VhostField bind:value={vhost} />
-      <PatternFields {vhost} bind:patterns />
-    {/if}
+      {#if !before && vhost}<div class="stack">
+          <h3>Permissions</h3>
+          <VhostField bind:value={vhost} />
+          <PatternFields {vhost} bind:patterns />
+        </div>
+      {/if}
+    </div>
   </Form>
 </Dialog>
