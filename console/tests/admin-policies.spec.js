@@ -29,8 +29,8 @@ test('task 8: set a TTL by policy, with a preview', async ({ page, broker, open,
   await expect(dialog.getByRole('status')).toHaveText(
     'Applies to 2 queues. Displaces policy old on 1 queue. Another policy takes precedence on 1 queue.',
   );
-  await expect(dialog.getByRole('alert')).toContainText(
-    'hold 3 ready messages. Messages older than 10 min are discarded',
+  await expect(dialog).toContainText(
+    'after 10 min in the queue. The TTL does not apply to the 3 messages already there.',
   );
   await expectAccessible(page);
   await page.keyboard.press('Enter');
@@ -44,6 +44,22 @@ test('task 8: set a TTL by policy, with a preview', async ({ page, broker, open,
     undefined,
   ]);
   await expectAccessible(page);
+});
+
+test('a TTL leaves existing messages, as the preview says', async ({ page, broker, open }) => {
+  await declare(broker, 'jobs');
+  await fill(broker, 'jobs', 2);
+  await open('#/policies');
+  await button(page, 'Add a policy').click();
+  await page.getByLabel('Name', { exact: true }).fill('ttl');
+  await page.getByLabel('Pattern').fill('jobs');
+  await button(page, '+ Message TTL').click();
+  await page.keyboard.type('0');
+  await expect(page.getByText('does not apply to the 2 messages')).toBeVisible();
+  await button(page, 'Add policy').click();
+  await expect(page.getByRole('dialog')).toBeHidden();
+  await fill(broker, 'jobs', 3);
+  await expect.poll(async () => (await broker.api('GET', 'queues/%2F/jobs')).messages).toBe(2);
 });
 
 test('a warning that was not yet shown stops the first submission', async ({ page, broker, open }) => {
@@ -70,16 +86,16 @@ test('on a phone, a warning that is out of view stops the first submission', asy
   await page.setViewportSize({ width: 375, height: 600 });
   await open('#/policies');
   await button(page, 'Add a policy').click();
-  await button(page, '+ Message TTL').click();
-  await page.keyboard.type('0');
+  await button(page, '+ Auto expire').click();
+  await page.keyboard.type('1');
   await page.getByLabel('Pattern').fill('jobs');
-  await page.getByLabel('Name', { exact: true }).fill('ttl');
-  await expect(page.getByText('This can discard messages.')).toBeAttached();
+  await page.getByLabel('Name', { exact: true }).fill('unused');
+  await expect(page.getByText('Queues without consumers hold 5 messages.')).toBeAttached();
   await page.keyboard.press('Enter');
   await expect(page.getByText('This can discard messages.')).toBeInViewport();
   expect(await broker.api('GET', 'policies')).toEqual([]);
   await button(page, 'Add and allow discarding').click();
-  await expect.poll(async () => (await broker.api('GET', 'queues/%2F/jobs')).messages).toBe(0);
+  await expect.poll(() => broker.api('GET', 'queues')).toEqual([]);
 });
 
 test('the form takes its virtual host from the page, and reports errors and replacements', async ({

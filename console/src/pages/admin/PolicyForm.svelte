@@ -9,7 +9,7 @@
   import Form from '../../components/Form.svelte';
   import VhostField from '../../components/VhostField.svelte';
   import { toast } from '../../lib/feedback.svelte';
-  import { visible } from '../../lib/format';
+  import { duration, plural, visible } from '../../lib/format';
   import { APPLY_TO, KEYS, losses, objects, pathOf, targetOf } from './policy';
   import PolicyPreview from './PolicyPreview.svelte';
   import { exists, requested } from './request.svelte';
@@ -60,7 +60,7 @@
     // Another overflow behaviour can make an unchanged limit discard messages.
     const changed =
       policy.definition.overflow === before?.definition.overflow ? Object.fromEntries(added) : policy.definition;
-    return { preview, replaces, warnings: losses(changed, preview.messages) };
+    return { preview, replaces, ttl: changed['message-ttl'], warnings: losses(changed, preview.messages) };
   }
 
   const effect = requested(
@@ -125,6 +125,13 @@
             preview={effect.data.preview}
             isLayered={entries.some((entry) => entry.name === 'layered' && entry.text === 'true')}
           />
+          {#if typeof effect.data.ttl === 'number'}
+            {const ready = $derived(effect.data.preview.messages.ready)}
+            <p class="notice">
+              New messages are discarded or dead-lettered after {duration(effect.data.ttl)} in the queue.
+              {#if ready}The TTL does not apply to the {plural(ready, 'message')} already there.{/if}
+            </p>
+          {/if}
         {:else if effect.error}
           <p class="notice warn" role="status">No preview: {visible(effect.error)}</p>
         {:else}

@@ -53,15 +53,12 @@ export function objects(queues: number, exchanges: number): string {
   return [queues && plural(queues, 'queue'), exchanges && plural(exchanges, 'exchange')].filter(Boolean).join(' and ');
 }
 
-/** A sentence for each key that can discard existing messages. */
+/** A sentence for each key that can discard existing messages. A TTL affects only new ones. */
 export function losses(definition: Record<string, unknown>, messages: Schema['PolicyMessages']): string[] {
-  const { 'message-ttl': ttl, expires } = definition;
-  const { ready, over_max_length: tooMany, over_max_length_bytes: tooLarge, without_consumers: unused } = messages;
+  const { expires } = definition;
+  const { over_max_length: tooMany, over_max_length_bytes: tooLarge, without_consumers: unused } = messages;
   const unlessRejecting = 'Queues that overflow by drop-head discard their oldest messages at once.';
   return [
-    typeof ttl === 'number' &&
-      ready > 0 &&
-      `These queues hold ${plural(ready, 'ready message')}. Messages older than ${duration(ttl)} are discarded, including existing ones.`,
     'max-length' in definition &&
       tooMany > 0 &&
       `These queues exceed the max length by ${plural(tooMany, 'message')}. ${unlessRejecting}`,
