@@ -199,3 +199,14 @@ def test_capture_needs_the_tag_and_permissions(shop):
         assert [ada.request(method, CAPTURE).status for method in ("PUT", "DELETE")] == [401, 401]
     assert (len(api.get("queues")), api.get("policies")) == (1, [])
     assert user(api, "policymaker", **everything).put(CAPTURE)["active"]
+
+
+def test_the_nearest_of_many_similar_bindings_is_found(shop):
+    with shop.amqp() as conn:
+        channel = conn.channel()
+        for number in range(20_000):
+            conn.send(channel, "queue.bind", queue="billing", exchange="orders", routing_key=f"order.{number}.paid",
+                      nowait=True)
+        conn.publish(channel, "orders", "orders.19999.paid")
+        conn.call(channel, "basic.qos", prefetch_count=1)
+    assert shop.api().get(DETAILS)["keys"][0]["nearest"]["routing_key"] == "order.19999.paid"

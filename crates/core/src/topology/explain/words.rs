@@ -45,7 +45,7 @@ pub(super) fn near(
     has_wildcards: bool,
     budget: &mut Budget,
 ) -> Option<(u32, Miss)> {
-    if both_ends_differ(pattern, key) {
+    if is_plainly_far(pattern, key) {
         return None;
     }
     let (pattern, key) = (words(pattern), words(key));
@@ -132,17 +132,19 @@ pub(super) fn near(
     Some((change.cost, miss))
 }
 
-/// A test without allocation that rules out most keys: one change cannot repair both the first and
-/// the last word, where both sides have several.
-fn both_ends_differ(pattern: &[u8], key: &[u8]) -> bool {
-    fn ends(text: &[u8]) -> Option<[&[u8]; 2]> {
-        let mut words = text.split(|byte| *byte == b'.');
-        Some([words.next()?, words.next_back()?])
+/// A test without allocation that rules out most keys. One change cannot repair both the first and
+/// the last word, nor two words of keys that correspond word by word.
+fn is_plainly_far(pattern: &[u8], key: &[u8]) -> bool {
+    let differs =
+        |(wanted, given): (&[u8], &[u8])| wanted != given && !matches!(wanted, b"*" | b"#");
+    let is_dot = |byte: &u8| *byte == b'.';
+    let (mut wanted, mut given) = (pattern.split(is_dot), key.split(is_dot));
+    if !pattern.contains(&b'#') && wanted.clone().count() == given.clone().count() {
+        return wanted.zip(given).filter(|pair| differs(*pair)).count() > 1;
     }
-    ends(pattern).zip(ends(key)).is_some_and(|(wanted, given)| {
-        let mut pairs = wanted.into_iter().zip(given);
-        pairs.all(|(wanted, given)| wanted != given && !matches!(wanted, b"*" | b"#"))
-    })
+    let first = wanted.next().zip(given.next());
+    let last = wanted.next_back().zip(given.next_back());
+    first.is_some_and(differs) && last.is_some_and(differs)
 }
 
 /// One word more than the pattern asks for.
