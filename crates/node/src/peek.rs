@@ -3,12 +3,11 @@
 //! The shard is locked only to copy entries. Index pages and bodies are read afterwards, so these
 //! functions block and async tasks must not call them.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
-use menzil_core::{EntryState, Holder, PeekedEntry, QueueHead, Wanted};
+use menzil_core::{EntryState, Holder, PeekedEntry, QueueHead, Targets, Wanted};
 use menzil_model::fact::{read_chunk, read_without_chunks};
-use menzil_model::{Message, Name, Position, QueueId, Sequence};
+use menzil_model::{Map, Message, Name, Position, QueueId, Sequence};
 
 use crate::driver::shard_driver::ShardDriver;
 use crate::driver::{Node, fetcher};
@@ -105,7 +104,7 @@ pub fn read(
     entries: Vec<PeekedEntry>,
     body_bytes: u64,
 ) -> Vec<Peeked> {
-    let (mut whole, mut found) = (Vec::new(), HashMap::new());
+    let (mut whole, mut found) = (Vec::new(), Map::default());
     for entry in entries.iter().filter(|entry| entry.content().is_none()) {
         let Some(wanted) = entry.stored() else {
             continue;
@@ -154,7 +153,7 @@ fn read_start(
 /// The queues of a virtual host, each with the number of queues that dead-letter to it.
 pub fn heads_with_sources(shard: &ShardDriver) -> Vec<(QueueHead, u64)> {
     let heads: Vec<_> = views::heads(shard).collect();
-    let mut routes = HashMap::<_, u64>::new();
+    let mut routes = Map::<_, u64>::default();
     for route in heads
         .iter()
         .filter_map(|one| one.dead_letter_route.as_ref())
@@ -162,11 +161,11 @@ pub fn heads_with_sources(shard: &ShardDriver) -> Vec<(QueueHead, u64)> {
         *routes.entry(route).or_default() += 1;
     }
     let routes: Vec<_> = routes.into_iter().collect();
-    let mut sources = HashMap::<QueueId, u64>::new();
+    let (mut sources, mut scratch) = (Map::<QueueId, u64>::default(), Targets::new());
     for some in routes.chunks(ROUTES_AT_ONCE) {
         shard.look(|shard| {
             for ((exchange, key), count) in some {
-                let mut targets = shard.dead_letter_targets(exchange, key.as_ref());
+                let mut targets = shard.dead_letter_targets(exchange, key.as_ref(), &mut scratch);
                 targets.sort_unstable();
                 targets.dedup();
                 for target in targets {

@@ -146,6 +146,30 @@ def test_other_responses_match_their_schemas(broker):
     assert [error for method, route, body in answers for error in reference.errors(method, route, 200, body)] == []
 
 
+def test_message_responses_match_their_schemas(broker):
+    api, queue = broker.api(), "/api/queues/{vhost}/{name}"
+    reference = Reference(api)
+    api.put("exchanges/%2F/later", {"type": "fanout", "arguments": {"x-delayed": True}})
+    api.post("bindings/%2F/e/later/q/q")
+    api.put("queues/%2F/dead")
+    api.put("queues/%2F/work", {"arguments": {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}})
+    for _ in range(3):
+        api.post("exchanges/%2F/amq.default/publish", message("work"))
+    delayed = message("k", headers={"x-delay": 10**6})
+    answers = [
+        ("post", "/api/exchanges/{vhost}/{name}/publish", api.post("exchanges/%2F/later/publish", delayed)),
+        ("post", f"{queue}/get", api.post("queues/%2F/work/get", {"count": 3, "ackmode": "reject_requeue_false"})),
+        ("get", f"{queue}/dead-letters", api.get("queues/%2F/dead/dead-letters")),
+        ("get", f"{queue}/scan", api.get("queues/%2F/q/scan", state="unacknowledged")),
+        ("post", f"{queue}/replay", api.post("queues/%2F/dead/replay", {"to": "queue", "count": 1})),
+        ("get", "/api/delayed-exchanges", api.get("delayed-exchanges")),
+        ("get", "/api/delays/{vhost}", api.get("delays/%2F")),
+        ("post", "/api/delays/{vhost}/{exchange}/cancel", api.post("delays/%2F/later/cancel", {"ids": [1]})),
+    ]
+    assert [error for method, route, body in answers for error in reference.errors(method, route, 200, body)] == []
+    assert {"QueueMessage", "DeadLetterGroup", "MessageHolder", "DelayedMessage"} <= reference.seen
+
+
 def test_unlisted_missing_and_mistyped_fields_are_detected(broker):
     api = broker.api()
     reference, queue = Reference(api), api.get(path("queues", "/", "q"))

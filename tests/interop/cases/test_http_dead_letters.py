@@ -1,5 +1,6 @@
 """Dead letters are found, grouped by cause, and replayed without loss or duplicates."""
 
+import concurrent.futures
 import json
 import os
 import subprocess
@@ -116,6 +117,22 @@ def test_a_message_that_fails_again_is_replayed_once(server, until):
         result = api.post(REPLAY, {"count": 7, "after": result["next"]})
     until(lambda: ready(api, "dead") == 30)
     assert len(payloads(api, "dead", header="x-replay-count=1")) == 30
+    assert api.get(GROUPS)["groups"][0]["failed_again"] == 30
+
+
+@pytest.mark.parametrize("arguments", [{}, {"x-group-header": "g"}], ids=str)
+def test_two_replays_and_a_reader_never_take_the_same_message(server, until, arguments):
+    api, sent = declare(server, arguments), [str(number) for number in range(1500)]
+    fail(server, until, [("order.new", body.encode(), {"delivery_mode": 1 + len(body) % 2, "headers": {"g": body[-1]}})
+                         for body in sent])
+    taken = []
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        replays = [pool.submit(api.post, REPLAY, {"to": to}) for to in ("queue", "exchange")]
+        while got := api.post(f"{DEAD}/get", {"count": 3, "ackmode": "ack_requeue_false"}):
+            taken += [one["payload"] for one in got]
+    moved = payloads(api, "work")
+    assert sum(replay.result()["replayed"] for replay in replays) == len(moved)
+    assert sorted(taken + moved, key=int) == sent
 
 
 def test_queues_that_hold_or_receive_dead_letters_are_listed(server, until):

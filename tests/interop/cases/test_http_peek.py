@@ -115,7 +115,8 @@ def test_filters(node):
         ({"property": "message_id=m=1"}, "a"), ({"contains": "timeout"}, "b"), ({"size_min": 2}, "b"),
     ]:
         assert "".join(payloads(api, "q", truncate=1, **options)) == found, options
-    for option, value in ("count", 0), ("state", "x"), ("encoding", "x"), ("after", "x"), ("cause", "{}"):
+    assert api.get(MESSAGES, count=0) == []
+    for option, value in ("count", -1), ("state", "x"), ("encoding", "x"), ("after", "x"), ("cause", "{}"):
         answer = api.request("GET", MESSAGES, **{option: value})
         assert (answer.status, answer.json["reason"].split(":")[0]) == (400, option)
 

@@ -6,8 +6,8 @@ use serde::Serialize;
 
 use super::prelude::*;
 
-/// A word of a routing key with a digit and at least this many characters counts as an identifier.
-const IDENTIFIER_CHARS_MIN: usize = 8;
+/// A word of a routing key with at least this many digits counts as an identifier.
+const IDENTIFIER_DIGITS_MIN: usize = 4;
 
 /// Where and why messages were dead-lettered, from the newest entry of their `x-death` header.
 #[derive(Clone, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize, ToSchema)]
@@ -37,7 +37,7 @@ impl DeadLetterCause {
 fn key_pattern(key: &str) -> String {
     let varies = |word: &str| {
         let digits = word.bytes().filter(u8::is_ascii_digit).count();
-        digits > 0 && (digits == word.len() || word.len() >= IDENTIFIER_CHARS_MIN)
+        digits > 0 && (digits == word.len() || digits >= IDENTIFIER_DIGITS_MIN)
     };
     let words = key.split('.');
     let words: Vec<_> = words

@@ -1,5 +1,6 @@
 //! Finds the queues that hold dead letters, and groups a queue's dead letters by cause.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use serde::Serialize;
 use super::cause::DeadLetterCause;
 use super::change::Change;
 use super::fields::Short;
-use super::list::{Lazy, Listing};
+use super::list::{Listed, Listing};
 use super::prelude::*;
 use super::read_request::{ReadRequest, text};
 use super::scan;
@@ -44,6 +45,27 @@ struct DeadLetterQueue {
     has_dead_letters: Option<bool>,
 }
 
+impl Listed for DeadLetterQueue {
+    fn name(&self) -> Cow<'_, str> {
+        Cow::from(&self.name)
+    }
+
+    fn json(&self) -> Value {
+        json!(self)
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        Some(match path {
+            "name" => json!(self.name),
+            "vhost" => json!(self.vhost),
+            "messages_ready" => json!(self.messages_ready),
+            "consumers" => json!(self.consumers),
+            "sources" => json!(self.sources),
+            _ => return None,
+        })
+    }
+}
+
 /// Dead letters with the same cause.
 #[derive(Serialize, ToSchema)]
 struct DeadLetterGroup {
@@ -51,6 +73,8 @@ struct DeadLetterGroup {
     count: u64,
     /// The earliest `time` in their `x-death` headers.
     oldest_at: Option<String>,
+    /// How many were replayed before and have been dead-lettered again.
+    failed_again: u64,
     /// How many have an `x-death` header that a client published, which may name any queue.
     from_clients: u64,
 }
@@ -81,10 +105,7 @@ async fn list(request: ReadRequest) -> Reply {
             let is_holding = one.has_dead_letters != Some(false);
             Reverse((is_holding, one.messages_ready))
         });
-        let listed = queues
-            .iter()
-            .map(|one| Lazy(one.name.clone(), move || json!(one)));
-        request.query.list(listed.collect())
+        request.query.list(queues)
     };
     request.answer(move |request, _| work(request)).await
 }
@@ -155,6 +176,7 @@ fn grouped(cursor: &mut Cursor) -> DeadLetterGroups {
     struct Tally {
         count: u64,
         oldest: Option<u64>,
+        failed_again: u64,
         from_clients: u64,
     }
     let mut tallies = BTreeMap::<DeadLetterCause, Tally>::new();
@@ -163,6 +185,7 @@ fn grouped(cursor: &mut Cursor) -> DeadLetterGroups {
             let tally = tallies.entry(DeadLetterCause::of(&death)).or_default();
             tally.count += 1;
             tally.oldest = tally.oldest.into_iter().chain(death.time).min();
+            tally.failed_again += u64::from(death.replays > 0);
             tally.from_clients += u64::from(death.is_from_client);
         }
         tallies.len() < GROUPS_MAX
@@ -171,6 +194,7 @@ fn grouped(cursor: &mut Cursor) -> DeadLetterGroups {
         cause,
         count: tally.count,
         oldest_at: (tally.oldest).map(|seconds| timestamp(seconds.saturating_mul(1000))),
+        failed_again: tally.failed_again,
         from_clients: tally.from_clients,
     });
     let mut groups: Vec<_> = groups.collect();

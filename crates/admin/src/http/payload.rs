@@ -24,8 +24,7 @@ pub(super) struct QueueMessage {
     /// The size of the whole body.
     pub(super) payload_bytes: u64,
     pub(super) payload_encoding: PayloadEncoding,
-    /// The AMQP properties that are set, or `[]` if none is.
-    #[schema(value_type = HashMap<String, Value>)]
+    #[schema(schema_with = properties::schema, required = true)]
     pub(super) properties: Value,
     pub(super) redelivered: bool,
     pub(super) routing_key: String,

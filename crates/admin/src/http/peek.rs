@@ -177,11 +177,15 @@ async fn download(change: Change, Path((_, name, id)): Path<(String, Short, u64)
 fn matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiError> {
     let (format, filter) = (format_of(query)?, Filter::of(query)?);
     let count = query.number("count")?.unwrap_or(COUNT_DEFAULT);
-    if count == 0 {
-        return Err(ApiError::bad_request("count: must be at least 1"));
-    }
     cursor.state = state_of(query)?;
     cursor.after = Sequence(query.number("after")?.unwrap_or(0));
+    if count == 0 {
+        return Ok(MessageScan {
+            messages: Vec::new(),
+            scanned: 0,
+            next: Some(cursor.after.0.to_string()),
+        });
+    }
     let shown_bytes = format.truncate.filter(|_| !filter.reads_bodies());
     cursor.body_bytes = shown_bytes.unwrap_or(u64::MAX);
     let at_once = if filter.is_empty() { count } else { u64::MAX };

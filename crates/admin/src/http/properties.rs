@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use menzil_model::{Properties, Table, text_of};
 use serde_json::Map;
+use utoipa::openapi::schema::{AdditionalProperties, ArrayBuilder, ObjectBuilder, OneOfBuilder};
 
 use super::fields::{Arguments, Count, Short};
 use super::prelude::*;
@@ -51,6 +52,18 @@ impl Given {
         properties.write(&mut bytes);
         bytes.into()
     }
+}
+
+/// The schema of [`json()`].
+pub(super) fn schema() -> OneOfBuilder {
+    let set =
+        ObjectBuilder::new().additional_properties(Some(AdditionalProperties::FreeForm(true)));
+    OneOfBuilder::new()
+        .item(set)
+        .item(ArrayBuilder::new().max_items(Some(0)))
+        .description(Some(
+            "The AMQP properties that are set, or `[]` if none is.",
+        ))
 }
 
 /// Those that are set. None is `[]`, as from RabbitMQ.

@@ -25,6 +25,8 @@ pub struct LastDeath<'a> {
     pub time: Option<u64>,
     /// The header was published by a client, not written by the broker.
     pub is_from_client: bool,
+    /// How often it was replayed before.
+    pub replays: u32,
     /// The keys of its `CC` header at that time.
     copies: Vec<&'a [u8]>,
 }
@@ -53,6 +55,7 @@ impl<'a> LastDeath<'a> {
             routing_key,
             time,
             is_from_client: !Notes::of(message).is_letter(),
+            replays: replays_of(&properties).unwrap_or(0),
             copies: copies.to_vec(),
         })
     }
@@ -60,7 +63,7 @@ impl<'a> LastDeath<'a> {
     /// The dead letter with its earlier exchange and keys, and `x-replay-count` one higher.
     /// Headers are added only if they fit in a frame.
     pub fn restore(&self, letter: &Message) -> Message {
-        let written = death::with_headers(letter.properties(), &self.added_headers(letter));
+        let written = death::with_headers(letter.properties(), &self.added_headers());
         let properties = if written.len() <= death::PROPERTIES_BYTES_MAX {
             &written
         } else {
@@ -76,15 +79,10 @@ impl<'a> LastDeath<'a> {
         message.with_notes(&Notes::of(letter).without_queues())
     }
 
-    fn added_headers(&self, letter: &Message) -> Vec<u8> {
-        let properties = Properties::parse(letter.properties()).unwrap_or_default();
-        let mut fields = properties.header_fields();
-        let count = fields.find(|(name, _)| *name == REPLAY_COUNT);
-        let count = count.and_then(|(_, value)| i64::try_from(value.as_integer()?).ok());
+    fn added_headers(&self) -> Vec<u8> {
         let mut headers = Vec::new();
         headers.put_short_string(REPLAY_COUNT);
-        let count = count.unwrap_or(0).saturating_add(1);
-        write_value(&mut headers, Value::I64(count));
+        write_value(&mut headers, Value::I64(i64::from(self.replays) + 1));
         // A dead-letter routing key removes the `CC` header.
         if !self.copies.is_empty() {
             let mut keys = Vec::new();
@@ -97,6 +95,12 @@ impl<'a> LastDeath<'a> {
         }
         headers
     }
+}
+
+fn replays_of(properties: &Properties<'_>) -> Option<u32> {
+    let mut fields = properties.header_fields();
+    let (_, count) = fields.find(|(name, _)| *name == REPLAY_COUNT)?;
+    u32::try_from(count.as_integer()?).ok()
 }
 
 fn is_name(bytes: &&[u8]) -> bool {

@@ -224,16 +224,21 @@ impl Shard {
 
     /// The queues that a dead-letter exchange and routing key lead to. Where that depends on the
     /// message, these are the queues that are bound to the exchange.
-    pub fn dead_letter_targets(&self, exchange: &Name, routing_key: Option<&Name>) -> Vec<QueueId> {
+    pub fn dead_letter_targets(
+        &self,
+        exchange: &Name,
+        routing_key: Option<&Name>,
+        scratch: &mut Targets,
+    ) -> Vec<QueueId> {
         let Some(exchange) = self.topology.exchange(exchange.as_bytes()) else {
             return Vec::new();
         };
         let is_by_key = matches!(exchange.kind, ExchangeKind::Direct | ExchangeKind::Topic);
         if let Some(key) = routing_key.filter(|_| is_by_key) {
-            let (keys, mut targets) = (RoutingKeys::one(key.as_bytes()), Targets::new());
+            let keys = RoutingKeys::one(key.as_bytes());
             let _routed =
-                (self.topology).route(exchange.id, &keys, &Properties::default(), &mut targets);
-            return targets.queues().to_vec();
+                (self.topology).route(exchange.id, &keys, &Properties::default(), scratch);
+            return scratch.queues().to_vec();
         }
         let bindings = self.topology.ranked_bindings_from(exchange.id);
         let queues = bindings.take(BINDINGS_MAX).filter_map(|(_, binding)| {
