@@ -65,7 +65,8 @@ def test_logging_out_ends_the_stream(node):
     assert list(received) == []
 
 
-@pytest.mark.parametrize("paths", [[], ["/api/whoami"] * 17, ["/metrics"], ["/api/backup"], ["/api/live"], ["/api/a b"]])
+@pytest.mark.parametrize("paths", [[], ["/api/whoami"] * 17,
+                                   ["/metrics"], ["/api/backup"], ["/api/live"], ["/api/a b"]])
 def test_a_bad_watch_is_refused(node, paths):
     menzil = node()
     with pytest.raises(urllib.error.HTTPError) as refused:
