@@ -101,7 +101,10 @@ impl Discards {
 }
 
 /// The entry for a key, or for the other sources of its virtual host if the table is full.
-pub fn entry<T: Default>(table: &mut HashMap<Key, T>, mut key: Key) -> &mut T {
+pub fn entry<T: Default>(
+    table: &mut HashMap<Key, T, impl std::hash::BuildHasher>,
+    mut key: Key,
+) -> &mut T {
     if table.len() >= SOURCES_MAX && !table.contains_key(&key) {
         key.source = DiscardSource::Others;
     }

@@ -99,7 +99,7 @@ pub struct Node {
     pub events: Events,
     pub discards: crate::discards::Discards,
     /// The current MQTT topic rules, for readers that are not MQTT connections.
-    pub topic_rules: Mutex<Option<Arc<crate::sessions::TopicRules>>>,
+    pub topic_rules: Mutex<Option<Arc<crate::topic_rules::TopicRules>>>,
     pub(crate) subscriber_memory: crate::subscriber_memory::SubscriberMemory,
     pub metrics: Metrics,
     /// The listeners that accept connections.

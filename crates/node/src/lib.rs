@@ -32,5 +32,6 @@ pub mod startup;
 mod stored_clock;
 pub mod subscriber_memory;
 pub mod tasks;
+mod topic_rules;
 pub mod users;
 pub mod views;

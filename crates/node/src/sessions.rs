@@ -4,13 +4,12 @@
 pub mod anonymous;
 pub mod permissions;
 pub mod review;
-mod rules;
 
 use menzil_base::config::{Listener, Settings};
 use menzil_core::SessionSettings;
 use menzil_model::Name;
 
-pub use rules::TopicRules;
+pub use crate::topic_rules::TopicRules;
 
 /// What a shard is to know of sessions.
 pub(crate) fn session_settings(settings: &Settings) -> SessionSettings {

@@ -33,7 +33,8 @@ pub(super) struct QueueSnapshot {
 
 impl QueueSnapshot {
     pub(super) fn of(shard: &ShardDriver) -> Self {
-        let (taken, queues) = (Instant::now(), Vec::from_iter(views::queues(shard)));
+        let taken = Instant::now();
+        let queues: Vec<_> = views::queues(shard).collect();
         let (mut names, mut order) = (String::new(), Vec::with_capacity(queues.len()));
         for (index, queue) in queues.iter().enumerate() {
             let start = names.len();

@@ -138,7 +138,7 @@ fn receive(frame: Frame<'_>, deliveries: &mut VecDeque<Delivery>) -> Result<(), 
         }
         (Kind::Method, _) => refuse_closing(frame)?,
         (Kind::Header, Some(delivery)) => {
-            delivery.missing = fields.u32().and_then(|_| fields.u64())
+            delivery.missing = fields.u32().and_then(|_| fields.u64());
         }
         (Kind::Body, Some(delivery)) => {
             let room = BODY_BYTES_MAX - delivery.body.len();

@@ -54,7 +54,7 @@ impl PolicyTrial {
         let is_for = |one: &&Policy| one.is_for(subject, name);
         let candidate = Some(&self.candidate).filter(is_for);
         let replaced = || self.existing.iter().find(|one| is_replaced(one));
-        if candidate.is_none() && replaced().filter(is_for).is_none() {
+        if candidate.is_none() && replaced().as_ref().is_none_or(|one| !is_for(one)) {
             return PolicyOutcome::default();
         }
         let mut matching = self.existing.iter().filter(is_for);

@@ -55,7 +55,8 @@ pub(super) fn run(view: View, mut source: Source, interval: Duration) -> io::Res
         }
         result
     });
-    result.and(ratatui::try_restore())
+    let restored = ratatui::try_restore();
+    result.and(restored)
 }
 
 /// Sends events from a new thread. The program stops when their source ends.

@@ -64,7 +64,7 @@ impl Client {
         replay: DeadLetterReplay,
     ) -> Result<DeadLettersReplayed, Failure> {
         let next_arrival = self.shard.look(|shard| shard.next_arrival(replay.queue_id));
-        let start = replay.resume.unwrap_or(Resume {
+        let start = replay.resume.unwrap_or_else(|| Resume {
             after: Sequence(0),
             end: next_arrival.unwrap_or_default(),
         });

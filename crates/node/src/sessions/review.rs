@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use menzil_core::{SessionClient, SessionOwner};
+use menzil_core::{SessionClient, SessionOwner, TopicRights};
 use menzil_model::Name;
 
 use super::permissions::Permissions;
@@ -66,7 +66,7 @@ pub fn after_reload(node: &Node, rules: Option<&TopicRules>) {
                 if client.connection.is_some() {
                     return;
                 }
-                let rights = rules.map(|rules| Arc::new(rules.rights_of_session(node, client)));
+                let rights = rules.map(|rules| Arc::new(rights_of_session(rules, node, client)));
                 batch.review_rules(client.session, rights, touched);
                 if has_internal_rights(node, client) {
                     apply_permissions(node, (&shard.name, client), batch, touched);
@@ -107,4 +107,19 @@ fn apply_permissions(
         &mut |right, text| (permissions.as_mut()).map_or(Some(true), |all| all.may(right, text)),
         touched,
     );
+}
+
+/// What the client of an offline session may do. If it is unknown whether that was a user or an
+/// anonymous client, the session keeps what either may have until its client returns.
+fn rights_of_session(rules: &TopicRules, node: &Node, client: &SessionClient) -> TopicRights {
+    let (client_id, owner) = (&client.client_id, &client.owner);
+    let user = owner.name().as_bytes();
+    let mut rights = rules.rights_of(client_id, user, owner.is_anonymous());
+    if matches!(owner, SessionOwner::Unmarked(name) if anonymous::is_anonymous_name(node, name)) {
+        let other = rules.rights_of(client_id, user, true);
+        rights.read.extend(other.read);
+        rights.write.extend(other.write);
+        rights.denied.retain(|rule| other.denied.contains(rule));
+    }
+    rights
 }

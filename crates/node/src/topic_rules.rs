@@ -8,10 +8,8 @@ use std::collections::BTreeMap;
 
 use menzil_base::config::{Access, Settings, read_lines};
 use menzil_base::topic_pattern::{Filled, Pattern};
-use menzil_core::{SessionClient, SessionOwner, TopicRights};
+use menzil_core::TopicRights;
 use menzil_mqtt::codec::ReasonCode;
-
-use crate::driver::Node;
 
 /// All of them, by whom they are for.
 #[derive(Debug, Default)]
@@ -59,22 +57,6 @@ impl TopicRules {
 
     fn of_user(&mut self, user: &str) -> &mut Vec<Rule> {
         self.by_user.entry(user.into()).or_default()
-    }
-
-    /// What the client of an offline session may do. If it is unknown whether that was a user or an
-    /// anonymous client, the session keeps what either may have until its client returns.
-    pub(super) fn rights_of_session(&self, node: &Node, client: &SessionClient) -> TopicRights {
-        let (client_id, owner) = (&client.client_id, &client.owner);
-        let user = owner.name().as_bytes();
-        let mut rights = self.rights_of(client_id, user, owner.is_anonymous());
-        if matches!(owner, SessionOwner::Unmarked(name) if super::anonymous::is_anonymous_name(node, name))
-        {
-            let other = self.rights_of(client_id, user, true);
-            rights.read.extend(other.read);
-            rights.write.extend(other.write);
-            rights.denied.retain(|rule| other.denied.contains(rule));
-        }
-        rights
     }
 
     /// What that client may do. One that is anonymous has the rules of the user that it counts as,
