@@ -65,9 +65,12 @@ async function populate(broker) {
 async function timeToUsable(context, url) {
   const page = await context.newPage();
   await page.goto(url, { waitUntil: 'commit' });
-  const isUsable = () => document.querySelector('main h1') && !document.querySelector('main [aria-busy=true]');
-  const done = await page.waitForFunction(`(${isUsable})() && performance.now()`);
-  const milliseconds = await done.jsonValue();
+  const milliseconds = await page.evaluate(async () => {
+    while (!document.querySelector('main h1') || document.querySelector('main [aria-busy=true]')) {
+      await new Promise(requestAnimationFrame);
+    }
+    return performance.now();
+  });
   const alerts = await page.getByRole('alert').allTextContents();
   if (alerts.length) throw new Error(`${url}: ${alerts}`);
   await page.close();
@@ -89,11 +92,12 @@ async function measure(broker) {
 }
 
 async function compare(broker, context) {
-  for (let round = 0; round < 3; round++) {
+  for (let round = 0; round < 2; round++) {
     console.log(`no console:   ${await measure(broker)}`);
     const pages = [];
     for (const hash of OPEN) {
-      pages.push(await context.newPage());
+      // A context of its own is another browser, with its own limit of connections.
+      pages.push(await browser.newPage({ storageState: await context.storageState() }));
       await pages.at(-1).goto(`${broker.url}#/${hash}`);
     }
     await sleep(5000);
@@ -104,7 +108,7 @@ async function compare(broker, context) {
 }
 
 const broker = new Broker();
-await broker.start();
+await broker.start(`connections_max = ${2 * CONNECTIONS}`);
 const browser = await chromium.launch(config.use.launchOptions);
 let load;
 try {
@@ -117,7 +121,7 @@ try {
   await login.getByRole('heading', { name: 'Overview' }).waitFor();
   await login.close();
 
-  const options = ['--connect', `127.0.0.1:${broker.ports.amqp}`, '--rate', RATE, '--seconds', 3600];
+  const options = ['--uri', `amqp://guest:guest@127.0.0.1:${broker.ports.amqp}/%2f`, '--rate', RATE, '--seconds', 3600];
   load = spawn(process.env.MENZIL_BINARY, ['bench', 'amqp', ...options], { stdio: 'ignore' });
   await sleep(10_000);
   for (const hash of PAGES) {
@@ -130,6 +134,11 @@ try {
         .padEnd(16)} ms  #/${hash}`,
     );
   }
+  if (load.exitCode !== null) throw new Error('the load generator failed');
+  await compare(broker, context);
+  // The cost of the load varies by more than that of the consoles, so they are also measured alone.
+  load.kill();
+  await sleep(10_000);
   await compare(broker, context);
 } finally {
   load?.kill();

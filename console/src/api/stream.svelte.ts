@@ -8,7 +8,6 @@ type Listener = (body: unknown, error?: ApiError) => void;
 
 /** The server sends something every second. */
 const SILENCE_MS_MAX = 15_000;
-const HIDDEN_MS_MAX = 30_000;
 
 class Stream {
   #listeners = new Map<Listener, string>();
@@ -25,7 +24,8 @@ class Stream {
   changes = $state(0);
 
   constructor() {
-    document.addEventListener('visibilitychange', () => this.reopen(document.hidden ? HIDDEN_MS_MAX : 0));
+    // A browser has six connections to a server for all its tabs, so a hidden tab gives its own up.
+    document.addEventListener('visibilitychange', () => this.reopen());
   }
 
   /** Calls the listener with each new response of a path, until the returned function is called. */
