@@ -6,7 +6,8 @@ import { expect, expectAccessible, HOSTILE, test } from './fixtures.js';
 const LONG = `${HOSTILE}${'w'.repeat(180)}`;
 
 async function populate(broker) {
-  const named = encodeURIComponent(HOSTILE);
+  // The broker refuses control characters in these names.
+  const named = encodeURIComponent(HOSTILE.replace('\u0007', ''));
   await broker.api('PUT', `vhosts/${named}`, { description: HOSTILE });
   await broker.api('PUT', `users/${named}`, { password: 'secret', tags: 'management' });
   await broker.api('PUT', `permissions/${named}/${named}`, { configure: '<b>', write: '', read: '.*' });
@@ -49,7 +50,7 @@ async function visitAll(page, check) {
     await page.reload();
     await expect(page.getByRole('heading', { level: 1 })).toBeVisible();
     await expect(page.locator('[aria-busy=true]')).toHaveCount(0);
-    expect(await page.getByRole('alert').allTextContents(), page.url()).toEqual([]);
+    expect.soft(await page.getByRole('alert').allTextContents(), page.url()).toEqual([]);
     await check();
     for (const address of await page
       .locator('a[href^="#/"]')
@@ -83,7 +84,7 @@ for (const isFull of [false, true]) {
           controls: document.body.innerText.match(/[\u0007\u202e]/g), // eslint-disable-line no-control-regex
           images: document.images.length,
         }));
-        expect(shown, page.url()).toEqual({ width, controls: null, images: 0 });
+        expect.soft(shown, page.url()).toEqual({ width, controls: null, images: 0 });
       });
       const objects = [
         'queues 4 messages',
@@ -98,7 +99,7 @@ for (const isFull of [false, true]) {
   }
 }
 
-const HARMLESS = /^(Export CSV|Show|Copy|Explain|Search|Filter|Apply|Test|Refresh|Zoom|\d+ (min|h|day))/;
+const HARMLESS = /^(Export CSV|Show|Copy|\+ Add$|\d+ (min|h|day))/;
 
 for (const tag of ['management', 'monitoring']) {
   test(`a ${tag} user without permissions meets no refusal and is offered no change`, async ({
@@ -112,10 +113,12 @@ for (const tag of ['management', 'monitoring']) {
     await open('#/', 'ada');
     const kinds = await visitAll(page, async () => {
       const buttons = await page.getByRole('main').getByRole('button').allInnerTexts();
-      expect(
-        buttons.filter((label) => !HARMLESS.test(label)),
-        page.url(),
-      ).toEqual([]);
+      expect
+        .soft(
+          buttons.filter((label) => !HARMLESS.test(label)),
+          page.url(),
+        )
+        .toEqual([]);
     });
     expect(kinds).toContain('queues 4 ');
     expect(kinds).not.toContain('users 2 ');

@@ -6,6 +6,7 @@
   import { route } from '../../lib/route.svelte';
   import { showsVhosts } from '../../lib/vhosts.svelte';
   import DelayedMessages from './DelayedMessages.svelte';
+  import Readable from './Readable.svelte';
 
   const list = liveList('/api/delayed-exchanges/{vhost}', () => ({ vhost: route.vhost }), { pageSize: 10 });
 
@@ -44,7 +45,8 @@
   />
   {#if route.get('exchange')}
     {#key `${route.get('in')} ${route.get('exchange')}`}
-      <DelayedMessages vhost={route.get('in')} exchange={route.get('exchange')} />
+      {const of = { vhost: route.get('in'), exchange: route.get('exchange') }}
+      <Readable {of}><DelayedMessages {...of} /></Readable>
     {/key}
   {/if}
 </Page>

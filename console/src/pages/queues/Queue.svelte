@@ -13,6 +13,7 @@
   import QueueBindings from '../exchanges/QueueBindings.svelte';
   import Messages from '../messages/Messages.svelte';
   import PublishForm from '../messages/PublishForm.svelte';
+  import Readable from '../messages/Readable.svelte';
   import Features from './Features.svelte';
   import QueueOverview from './QueueOverview.svelte';
 
@@ -95,7 +96,7 @@
         ]}
       >
         {#snippet children(tab)}
-          {#if tab === 'messages'}<Messages {vhost} {name} />
+          {#if tab === 'messages'}<Readable of={{ vhost, queue: name }}><Messages {vhost} {name} /></Readable>
           {:else if tab === 'consumers'}<QueueConsumers {vhost} {name} />
           {:else if tab === 'bindings'}<QueueBindings {vhost} {name} />
           {:else}<QueueOverview {queue} />{/if}
