@@ -58,7 +58,7 @@ struct HostState {
     queues: queues::Queues,
     exchanges: exchanges::Exchanges,
     unroutable: unroutable::Unroutable,
-    churn: churn::Churn,
+    churn: churn::TopologyChurn,
 }
 
 /// One pass over a node.
@@ -138,7 +138,7 @@ impl Examination<'_> {
             };
             own.queues.examine(&host, &causes, &mut report);
             own.unroutable.examine(&host, &mut report);
-            own.churn.examine_queues(&host, &mut report);
+            own.churn.examine(&host, &mut report);
             consumers.insert(shard.id, tracks);
             hosts.insert(shard.id, own);
         }

@@ -34,6 +34,14 @@ id! {
     /// A network connection of this process. Never reused while the process lives.
     ConnectionId(u64)
 }
+
+impl ConnectionId {
+    /// Sockets count up from 1, and the HTTP API's in-process clients down from the maximum.
+    pub fn is_in_process(self) -> bool {
+        self.0 > u64::MAX / 2
+    }
+}
+
 id! {
     /// AMQP 0-9-1 delivery tag: counts deliveries of one channel from 1 (§1.8.3.13).
     DeliveryTag(u64)

@@ -14,7 +14,7 @@ import paho.mqtt.client as paho
 import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
-from management import path
+from management import message, path
 
 Steps = Iterator[None]
 Scenario = Callable[["Client"], Steps]
@@ -193,6 +193,23 @@ def churn(client: Client) -> Steps:
         for _ in range(15):
             client.channel.queue_delete(client.channel.queue_declare("", exclusive=True).method.queue)
         yield
+
+
+@faulty
+def rebinding(client: Client) -> Steps:
+    client.queue("updates")
+    while True:
+        for _ in range(10):
+            client.channel.queue_bind("updates", "amq.topic", "user.7")
+            client.channel.queue_unbind("updates", "amq.topic", "user.7")
+        yield
+
+
+@faulty
+def renamed_over_http(client: Client) -> Steps:
+    client.queue("billing", "amq.direct", "order.created")
+    client.broker.api().post(path("exchanges", client.vhost, "amq.direct", "publish"), message("orders.created"))
+    yield
 
 
 @faulty

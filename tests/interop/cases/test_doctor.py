@@ -24,6 +24,8 @@ EXPECTED = {
                     r"3 messages with routing key 'orders.created'.*nearest is 'order.created'"),
     "captured": ("captured_messages", "warning", "unrouted", "waiting for replay"),
     "churn": ("topology_churn", "warning", "queues", "created and deleted"),
+    "rebinding": ("topology_churn", "warning", "bindings", "bindings or exchanges"),
+    "renamed_over_http": ("silent_loss", "serious", "amq.direct", "1 message with routing key 'orders.created'"),
     "wide_binding": ("wide_binding_backlog", "warning", "audit", "no consumers.*'amq.topic' that matches '#'"),
     "growth": ("growing_backlog", None, "jobs", "will reach its length limit in"),
     "full_queue": ("queue_full", "warning", "jobs", "dropped"),

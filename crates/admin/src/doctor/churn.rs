@@ -1,8 +1,7 @@
-//! Finds queues and connections that are created and removed at a high rate.
+//! Finds queues, bindings and connections that are created and removed at a high rate.
 
 use std::sync::atomic::Ordering;
 
-use menzil_core::Shard;
 use menzil_node::driver::Node;
 
 use super::Host;
@@ -12,14 +11,58 @@ use super::report::{Audience, Report};
 use super::words::{number, quoted};
 
 /// Objects that must be both created and removed in one sample for it to count.
-const QUEUES_PER_SAMPLE: u64 = 50;
+const OBJECTS_PER_SAMPLE: u64 = 25;
 const CONNECTIONS_PER_SAMPLE: u64 = 250;
 const PAUSE_SECONDS: u64 = 60;
+
+/// The churn of one virtual host.
+#[derive(Default)]
+pub(super) struct TopologyChurn {
+    queues: Churn,
+    routing: Churn,
+}
+
+impl TopologyChurn {
+    pub(super) fn examine(&mut self, host: &Host<'_>, report: &mut Report) {
+        let (counters, routing) =
+            (host.shard).look(|shard| (shard.counters(), shard.routing_changes()));
+        let queues = (counters.queues_created, counters.queues_deleted);
+        let of_queues = self.queues.observe(queues, OBJECTS_PER_SAMPLE, host.now);
+        let of_routing = self.routing.observe(routing, OBJECTS_PER_SAMPLE, host.now);
+        let (episode, object, what, fix) = if of_queues {
+            let fix = "Use long-lived queues, use `amq.rabbitmq.reply-to` for RPC replies, and \
+                       reconnect with exponential backoff and jitter.";
+            (self.queues.episode, "queues", "queues", fix)
+        } else if of_routing {
+            let fix = "Declare exchanges and bindings once, at startup or in a definitions file.";
+            (
+                self.routing.episode,
+                "bindings",
+                "bindings or exchanges",
+                fix,
+            )
+        } else {
+            return;
+        };
+        let text = format!(
+            "Clients created and deleted {} {what} in virtual host {} {}. They probably declare \
+             them for each request, or reconnect in a loop.",
+            number(episode.count),
+            quoted(&host.shard.name),
+            episode.period(host.now),
+        );
+        let finding = Finding::new(Kind::TopologyChurn, object, text, fix.to_owned());
+        report.add(host.audience(), finding);
+    }
+}
 
 #[derive(Default)]
 pub(super) struct Churn {
     created: u64,
     removed: u64,
+    /// Objects that the previous sample only created, or only removed. Clients that reconnect
+    /// together may lose their queues in one sample and declare them in the next.
+    unmatched: (u64, u64),
     episode: Episode,
 }
 
@@ -27,29 +70,16 @@ impl Churn {
     /// Returns whether there is churn: three samples at the threshold, or a burst of ten times that.
     fn observe(&mut self, (created, removed): (u64, u64), threshold: u64, now: u64) -> bool {
         let created = increase(&mut self.created, created);
-        let replaced = created.min(increase(&mut self.removed, removed));
+        let removed = increase(&mut self.removed, removed);
+        let available = (created + self.unmatched.0, removed + self.unmatched.1);
+        let replaced = available.0.min(available.1);
+        self.unmatched = (
+            created.min(available.0 - replaced),
+            removed.min(available.1 - replaced),
+        );
         let counted = if replaced >= threshold { replaced } else { 0 };
         self.episode.observe(counted, now, PAUSE_SECONDS);
         self.episode.samples >= 3 || self.episode.count >= 10 * threshold
-    }
-
-    pub(super) fn examine_queues(&mut self, host: &Host<'_>, report: &mut Report) {
-        let counters = host.shard.look(Shard::counters);
-        let totals = (counters.queues_created, counters.queues_deleted);
-        if !self.observe(totals, QUEUES_PER_SAMPLE, host.now) {
-            return;
-        }
-        let text = format!(
-            "Clients created and deleted {} queues in virtual host {} {}. They probably declare a \
-             queue for each request, or reconnect in a loop.",
-            number(self.episode.count),
-            quoted(&host.shard.name),
-            self.episode.period(host.now),
-        );
-        let fix = "Use long-lived queues, use `amq.rabbitmq.reply-to` for RPC replies, and \
-                   reconnect with exponential backoff and jitter.";
-        let finding = Finding::new(Kind::TopologyChurn, "queues", text, fix.to_owned());
-        report.add(host.audience(), finding);
     }
 
     pub(super) fn examine_connections(&mut self, node: &Node, now: u64, report: &mut Report) {
@@ -78,7 +108,8 @@ mod tests {
     fn reported(totals_at: impl Fn(u64) -> (u64, u64)) -> Vec<u64> {
         let mut churn = Churn::default();
         let seconds = (5..300).step_by(5);
-        let seconds = seconds.filter(|now| churn.observe(totals_at(*now), QUEUES_PER_SAMPLE, *now));
+        let seconds =
+            seconds.filter(|now| churn.observe(totals_at(*now), OBJECTS_PER_SAMPLE, *now));
         seconds.collect()
     }
 
@@ -89,9 +120,20 @@ mod tests {
     }
 
     #[test]
+    fn a_mass_reconnection_that_spans_two_samples_is_churn() {
+        let totals = |now| {
+            (
+                if now < 105 { 300 } else { 600 },
+                if now < 100 { 0 } else { 300 },
+            )
+        };
+        assert_eq!(reported(totals).first(), Some(&105));
+    }
+
+    #[test]
     fn a_large_topology_and_a_few_temporary_queues_are_not_churn() {
         let declared_then_deleted = |now| (50_000, if now > 20 { 50_000 } else { 0 });
         assert_eq!(reported(declared_then_deleted), [0; 0]);
-        assert_eq!(reported(|now| (5 * now, 5 * now)), [0; 0]);
+        assert_eq!(reported(|now| (4 * now, 4 * now)), [0; 0]);
     }
 }

@@ -89,7 +89,7 @@ fn describe(host: &Host<'_>, stuck: &Stuck, others: u64) -> Option<Finding> {
     let fix = format!(
         "Check whether the application hangs or omits acknowledgements. Closing the connection \
          requeues its messages: `menzil ctl close_connection {} stuck`. To cancel such consumers \
-         automatically, set `consumer-timeout` in a policy.",
+         automatically from then on, set `consumer-timeout` in a policy.",
         argument(connection.name())
     );
     Some(Finding {

@@ -143,7 +143,8 @@ fn of_virtual_host(node: &Node, shard: &ShardDriver, connections: u64) -> Vec<Us
     let fix = |name| {
         let vhost = vhost_option(&shard.name);
         format!(
-            "Look for clients that leak them, or raise `{name}` with `menzil ctl set_vhost_limits{vhost}`."
+            "Look for clients that leak them, or raise the limit: `menzil ctl declare \
+             vhost_limit{vhost} name={name} value=N`."
         )
     };
     let mut all = Vec::new();
@@ -188,8 +189,8 @@ fn of_user(node: &Node, user: &Name, used: u64) -> Option<Usage> {
         used,
         limit,
         fix: format!(
-            "Look for clients that leak them, or raise `max-connections` with `menzil ctl \
-             set_user_limits {}`.",
+            "Look for clients that leak them, or raise `max-connections` of {} on the console's \
+             Limits page or with `menzil ctl set_user_limits`, which replaces all its limits.",
             argument(user)
         ),
     })

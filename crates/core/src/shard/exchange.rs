@@ -132,6 +132,7 @@ impl Shard {
         let definition = definition_of(ExchangeId(self.next_exchange), kind, declare);
         ensure_room(cx, declare.durable, &declare.arguments)?;
         self.record(cx, Fact::ExchangeDeclared(definition), declare.durable);
+        self.watch.routing_changes.0 += 1;
         Ok(())
     }
 
@@ -156,6 +157,7 @@ impl Shard {
             }
             let gone = self.exchanges_gone_with(Gone::Exchange(id));
             self.record_deleted(cx, None, &gone);
+            self.watch.routing_changes.1 += 1;
         }
         cx.reply(key, nowait, self.topology_index, Reply::ExchangeDeleteOk);
         Ok(())
@@ -235,6 +237,7 @@ impl Shard {
         let from = self.replay_from(&binding, cx.now)?;
         if !self.topology.has_binding(&binding) {
             ensure_room(cx, durable, &binding.arguments)?;
+            self.watch.routing_changes.0 += 1;
             if let Some(from) = from {
                 self.start_replay(cx, (binding, durable), from, asker);
                 return Ok(());
@@ -252,6 +255,7 @@ impl Shard {
         }
         let gone = self.exchanges_gone_with(Gone::Binding(binding.source));
         self.record_deleted(cx, Some((Fact::Unbound(binding), durable)), &gone);
+        self.watch.routing_changes.1 += 1;
     }
 
     /// The exchanges that are to be deleted when something goes: itself, and auto-delete ones

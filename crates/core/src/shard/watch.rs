@@ -54,6 +54,8 @@ pub(super) struct Watch {
     pub(super) deleted: Map<usize, Traffic>,
     /// Whose command is being carried out.
     pub(super) actor: Option<ConnectionId>,
+    /// See [`Shard::routing_changes`].
+    pub(super) routing_changes: (u64, u64),
     notices: Vec<Notice>,
     /// See [`Shard::take_discards`].
     discards: Map<(DiscardSource, DiscardReason), u64>,
@@ -78,6 +80,11 @@ impl Watch {
 }
 
 impl Shard {
+    /// How many exchanges and bindings were added, and how many were removed explicitly.
+    pub fn routing_changes(&self) -> (u64, u64) {
+        self.watch.routing_changes
+    }
+
     /// Index pages that went to scratch space, and that were read from there.
     pub fn index_pages_moved(&self) -> (u64, u64) {
         self.shelf.pages_moved()

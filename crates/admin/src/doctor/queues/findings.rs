@@ -127,8 +127,8 @@ impl Suspect<'_> {
         );
         let fix = format!(
             "Drain {name}, or set its `overflow` to `drop-head` with a dead-letter exchange. To \
-             store a message in all queues or none, declare {source} with `atomic-routing`; to \
-             ignore retries, use `x-deduplication` on the other queues."
+             store a message in all queues or none, delete {source} and declare it again with \
+             `atomic-routing`; to ignore retries, use `x-deduplication` on the other queues."
         );
         Some(self.finding(Kind::PartialRouting, text, fix))
     }
@@ -171,8 +171,9 @@ impl Suspect<'_> {
                 requeued.period(now),
             );
             let fix = "Find the error in the consumer's log, and reject such messages with \
-                       `requeue=false` to a dead-letter exchange. `delayed-retry-type` and \
-                       `delivery-limit` in a policy slow down and limit retries.";
+                       `requeue=false` to a dead-letter exchange. In a policy, \
+                       `delayed-retry-type: all` with `delayed-retry-min` slows retries down, and \
+                       `delivery-limit` ends those of `basic.reject`, but not of `basic.nack`.";
             return Some(self.finding(Kind::RetryLoop, text, fix.to_owned()));
         }
         if !is_sustained(rejected) {

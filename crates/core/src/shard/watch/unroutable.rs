@@ -221,7 +221,8 @@ impl Shard {
                 Body::Parts(parts) => parts.first().map(|part| &**part).unwrap_or_default(),
             },
             body_bytes: publish.body_bytes(),
-            fate: if publish.mandatory {
+            // The HTTP API only reports `routed: false`, and discards the returned message.
+            fate: if publish.mandatory && !from.is_in_process() {
                 UnroutableFate::Returned
             } else {
                 UnroutableFate::Dropped
