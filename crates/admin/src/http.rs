@@ -10,6 +10,7 @@
 mod admin;
 mod auth;
 mod backup;
+mod binding_copy;
 mod bindings;
 mod body;
 mod body_memory;
@@ -125,6 +126,7 @@ pub fn router(admin: &Admin) -> Router {
         verify::routes(),
         unsupported::routes(),
         bindings::routes(),
+        binding_copy::routes(),
         channels::routes(),
         connections::routes(),
         consumers::routes(),

@@ -137,6 +137,25 @@ impl Client {
         self.next().await
     }
 
+    /// As [`Client::ask`], for requests that no other client's command may come between. None is
+    /// sent unless all are permitted.
+    pub async fn ask_together(&mut self, requests: Vec<Request>) -> Result<(), Failure> {
+        if *self.node.stopping.borrow() {
+            return Err(STOPPING);
+        }
+        let (channel, count) = (self.key, requests.len());
+        self.if_all_permitted(requests, |requests, batch, touched| {
+            for request in requests {
+                batch.execute(Command::Request { channel, request }, touched);
+            }
+        })
+        .await?;
+        for _ in 0..count {
+            self.next().await?;
+        }
+        Ok(())
+    }
+
     /// The next reply, delivery, return or confirm. Cancelling the future loses nothing.
     pub async fn next(&mut self) -> Result<Output, Failure> {
         let after = self.peek().await?;
@@ -222,6 +241,17 @@ impl Client {
         request: Request,
         work: impl FnOnce(Request, &mut Batch<'_>, &mut Touched) -> T,
     ) -> Result<T, Failure> {
+        self.if_all_permitted([request], |[request], batch, touched| {
+            work(request, batch, touched)
+        })
+        .await
+    }
+
+    async fn if_all_permitted<R: AsRef<[Request]>, T>(
+        &mut self,
+        requests: R,
+        work: impl FnOnce(R, &mut Batch<'_>, &mut Touched) -> T,
+    ) -> Result<T, Failure> {
         let mut touched = Touched::new();
         if let Some(guard) = &mut self.guard {
             guard.trim(self.node.clock.now_ms());
@@ -231,10 +261,11 @@ impl Client {
                 let mut batch = self.shard.batch(&self.node);
                 let verdict = self.guard.as_mut().map_or(Ok(()), |guard| {
                     let mut may = |subject: Subject<'_>| guard.may(subject).unwrap_or(false);
-                    batch.shard().permit(self.key, &request, &mut may)
+                    (requests.as_ref().iter())
+                        .try_for_each(|request| batch.shard().permit(self.key, request, &mut may))
                 });
                 match verdict {
-                    Ok(()) => break work(request, &mut batch, &mut touched),
+                    Ok(()) => break work(requests, &mut batch, &mut touched),
                     Err(refusal) => refusal,
                 }
             };

@@ -1,6 +1,7 @@
 """Unroutable keys and samples per exchange, and their capture."""
 
 import base64
+import concurrent.futures
 
 import pytest
 from management import message, path
@@ -210,3 +211,23 @@ def test_the_nearest_of_many_similar_bindings_is_found(shop):
         conn.publish(channel, "orders", "orders.19999.paid")
         conn.call(channel, "basic.qos", prefetch_count=1)
     assert shop.api().get(DETAILS)["keys"][0]["nearest"]["routing_key"] == "order.19999.paid"
+
+
+def test_copied_bindings_take_effect_together(shop):
+    api, copy = shop.api(), "bindings/%2F/e/orders/copy"
+    keys, names = {"from": "order.created", "to": "orders.created"}, ["billing", *(f"q{n:02}" for n in range(30))]
+    for name in names[1:]:
+        api.put(f"queues/%2F/{name}", {"durable": True})
+        api.post(f"bindings/%2F/e/orders/q/{name}", {"routing_key": "order.created"})
+    assert api.post(f"{copy}?dry_run=true", keys) == {"destinations": names}
+    assert user(api, read=".*", write="^q").request("POST", copy, keys).status == 401
+    assert api.request("POST", copy, keys | {"from": "nothing"}).status == 400
+    assert len(api.get("exchanges/%2F/orders/bindings/source")) == len(names)
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        copied = pool.submit(shop.api().post, copy, keys)
+        while not copied.done():
+            send(shop, ["orders.created"] * 200)
+    send(shop, ["orders.created"])
+    [length] = {queue["messages"] for queue in api.get("queues")}
+    assert length > 0 and copied.result() == {"destinations": names}

@@ -250,7 +250,7 @@ async fn unbind(change: Change, Path(ends): Path<Ends>) -> Reply {
         .await
 }
 
-fn request(
+pub(super) fn request(
     binding: BindingView,
     of_queue: fn(QueueBind) -> Request,
     of_exchange: fn(ExchangeBind) -> Request,
@@ -274,7 +274,7 @@ fn request(
     }
 }
 
-fn end_of(binding: &BindingView) -> (&Name, &'static str) {
+pub(super) fn end_of(binding: &BindingView) -> (&Name, &'static str) {
     match &binding.destination {
         Object::Queue(name) => (name, "queue"),
         Object::Exchange(name) => (name, "exchange"),
