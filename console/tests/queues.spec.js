@@ -105,8 +105,10 @@ test('a refused queue keeps its form, and a hostile name stays text', async ({ p
   await page.getByLabel('Name', { exact: true }).fill(HOSTILE);
   await page.getByRole('button', { name: 'Message TTL' }).click();
   await page.keyboard.type('-5');
+  await page.keyboard.press('Escape');
+  await expect(page.getByRole('alert')).toContainText('Escape again');
   await page.keyboard.press('Enter');
-  await expect(page.getByRole('alert')).toContainText('x-message-ttl');
+  await expect(page.locator('form').getByRole('alert')).toContainText('x-message-ttl');
   await expectAccessible(page);
   await page.getByLabel('Value of x-message-ttl').fill('60000');
   await page.keyboard.press('Enter');

@@ -64,11 +64,9 @@ test('a renamed key is found, captured, bound and replayed', async ({ broker, pa
   await expect(page.getByRole('region', { name: 'Capture' })).toContainText(/holds\s+[1-9]\d+ messages/);
   expect(await clicks()).toBe(2);
 
-  // A message that is published between the two bindings reaches only one of the queues.
-  const sentBeforeBinding = (await broker.api('GET', 'exchanges/%2F/orders')).message_stats.publish_in;
   await button(keys, 'Bind').click();
-  await expect(page.getByLabel('To queue')).toHaveValue('billing');
-  await expect(page.getByRole('checkbox', { name: 'analytics' })).toBeChecked();
+  await expect(page.getByRole('dialog').getByRole('listitem')).toHaveText(['analytics', 'billing']);
+  await expectAccessible(page);
   await button(page.getByRole('dialog'), 'Bind').click();
   await expect(keys).toContainText('Routes now');
   await button(page, 'Replay').click();
@@ -79,7 +77,7 @@ test('a renamed key is found, captured, bound and replayed', async ({ broker, pa
   expect([summary.captured > 0, summary.capture.messages]).toEqual([true, 0]);
   await expect.poll(() => billed.length).toBe(sent - summary.dropped);
   expect(new Set(billed).size).toBe(billed.length);
-  await expect.poll(() => billed.filter((id) => id < sentBeforeBinding && !analysed.has(id))).toEqual([]);
+  await expect.poll(() => billed.filter((id) => !analysed.has(id))).toEqual([]);
 
   await button(page, 'Stop capture').click();
   await button(page.getByRole('dialog'), 'Stop capture').click();

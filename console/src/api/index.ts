@@ -11,7 +11,7 @@ export type { Body, Item, Page, Result, Schema } from './types';
 export { session };
 
 /** These routes take a POST but change nothing. */
-const READ_ONLY = /^\/api\/(explain|previews\/)|\/page$/;
+const READ_ONLY = /^\/api\/(explain|previews\/)|^\/api\/mqtt\/retained\/[^/]+\/page|[?&]dry_run=true/;
 
 function method<M extends Method>(name: M) {
   return async <P extends Path<M>>(
@@ -20,13 +20,14 @@ function method<M extends Method>(name: M) {
     body?: Body<M, P>,
     headers?: Record<string, string>,
   ): Promise<Result<M, P>> => {
+    const target = address(path, parameters);
     const options = {
       method: name.toUpperCase(),
       headers,
       body: body === undefined ? undefined : JSON.stringify(body),
     };
-    const result = await jsonOf<Result<M, P>>(await session.send(address(path, parameters), options));
-    if (name !== 'get' && !READ_ONLY.test(path)) {
+    const result = await jsonOf<Result<M, P>>(await session.send(target, options));
+    if (name !== 'get' && !READ_ONLY.test(target)) {
       stream.changes++;
       stream.reopen();
     }

@@ -80,7 +80,8 @@
       axes: [
         {
           ...axis,
-          size: 22,
+          size: 26,
+          gap: 9,
           space: 84,
           grid: { show: false },
           values: (_, ticks) => ticks.map((at) => time(at).slice(11, range().age > 60 ? 16 : 19)),

@@ -15,6 +15,21 @@
 
   const id = $props.id();
 
+  let hasTyped = false;
+  let isWarned = $state(false);
+
+  /** The first Escape does not discard typed text. */
+  function oncancel(event: Event): void {
+    if (!onclose || !hasTyped || isWarned) return;
+    event.preventDefault();
+    isWarned = true;
+  }
+
+  function oninput({ target }: Event): void {
+    hasTyped ||= target instanceof Element && target.closest('form') !== null;
+    isWarned = false;
+  }
+
   function modal(dialog: HTMLDialogElement): () => void {
     const opener = document.activeElement;
     dialog.showModal();
@@ -27,6 +42,9 @@
   class={{ wide }}
   aria-labelledby={id}
   {@attach modal}
+  {oncancel}
+  {oninput}
+  onsubmit={() => (hasTyped = false)}
   onclose={(event) => (onclose ? onclose() : event.currentTarget.showModal())}
 >
   <div class="stack">
@@ -34,6 +52,7 @@
       <h2 {id}>{visible(title)}</h2>
       {#if onclose}<button class="quiet small" type="button" aria-label="Close dialog" onclick={onclose}>✕</button>{/if}
     </header>
+    {#if isWarned}<p class="notice warn" role="alert">Press Escape again to discard what you typed.</p>{/if}
     {@render children()}
   </div>
 </dialog>

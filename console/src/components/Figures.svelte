@@ -20,7 +20,7 @@
       </dt>
       <dd>
         <strong class={tone || undefined}>{value}</strong>
-        {#if note}<span class="muted small">{note}</span>{/if}
+        {#if note}<span class="muted small">({note})</span>{/if}
       </dd>
     </div>
   {/each}
@@ -58,6 +58,7 @@
   }
 
   span {
+    margin-left: 2px;
     white-space: nowrap;
   }
 </style>

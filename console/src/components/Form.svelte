@@ -33,13 +33,24 @@
   }
 </script>
 
-<form class="stack" onsubmit={submit} aria-busy={isBusy}>
+<form class="stack" onsubmit={submit} oninput={() => (error = '')} aria-busy={isBusy}>
   {@render children?.()}
   {#if error}<p class="notice lost" role="alert" {@attach (notice) => void notice.scrollIntoView({ block: 'nearest' })}>
       {visible(error, true)}
     </p>{/if}
-  <div class="row">
+  <div class="row buttons">
     <button class={['primary', { danger }]} {disabled} aria-disabled={isBusy}>{action}{isBusy ? '…' : ''}</button>
     {#if oncancel}<button type="button" onclick={oncancel}>Cancel</button>{/if}
   </div>
 </form>
+
+<style>
+  /* The buttons stay in view while a long dialog scrolls. */
+  :global(dialog) .buttons {
+    position: sticky;
+    bottom: -20px;
+    margin-block: -10px -20px;
+    padding-block: 10px 20px;
+    background: var(--surface);
+  }
+</style>

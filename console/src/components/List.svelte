@@ -80,7 +80,7 @@
       </div>
     {/if}
   </div>
-  <Loaded of={list} what="list">
+  <Loaded of={list} what="virtual host or object">
     {#snippet children({ items })}
       <Table {label} rows={items} {key} {columns} {order} empty={route.get(named('q')) ? noMatch : empty} />
     {/snippet}

@@ -1,6 +1,6 @@
 <!-- @component The settings of a queue or exchange, each with the argument or policy that it comes from. -->
 <script lang="ts">
-  import { live, session } from '../api';
+  import { live } from '../api';
   import { value } from '../lib/format';
   import { to } from '../lib/route.svelte';
   import Loaded from './Loaded.svelte';
@@ -26,8 +26,7 @@
           {
             title: 'Set by',
             value: ({ origin, by }) => `${origin} ${by ?? ''}`,
-            href: ({ origin, by }) =>
-              by && session.has('policymaker') ? to.policy(vhost, by, origin.startsWith('operator')) : undefined,
+            href: ({ origin, by }) => (by ? to.policy(vhost, by, origin.startsWith('operator')) : undefined),
           },
         ]}
         empty="No argument or policy changes the defaults."

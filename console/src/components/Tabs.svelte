@@ -27,7 +27,7 @@
   nav {
     display: flex;
     flex-wrap: wrap;
-    gap: 0 20px;
+    gap: 0 clamp(10px, 3vw, 20px);
     border-bottom: 1px solid var(--line);
   }
 

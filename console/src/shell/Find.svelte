@@ -113,7 +113,9 @@
       </a>
     {/each}
   </div>
-  {#if found.error ?? !matches.length}<p class="muted">{found.error ?? 'Nothing has this name.'}</p>{/if}
+  {#if found.error ?? !matches.length}<p class="muted">
+      {found.error ?? `Nothing has this name${route.vhost ? ` in virtual host ${visible(route.vhost)}` : ''}.`}
+    </p>{/if}
 </Dialog>
 
 <style>

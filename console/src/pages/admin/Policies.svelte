@@ -29,7 +29,7 @@
   function mayChange(where: string): boolean {
     if (session.has('administrator')) return true;
     // A monitoring user also sees virtual hosts in which it has no permissions.
-    return !operator && (!session.has('monitoring') || (where === vhost && may.policies));
+    return !operator && session.has('policymaker') && (!session.has('monitoring') || (where === vhost && may.policies));
   }
 
   const settings = ({ definition }: Policy): string[] =>

@@ -1,12 +1,10 @@
 <script lang="ts">
-  import { onMount } from 'svelte';
   import { api, type Schema } from '../../api';
   import { tableOf, type Entry, type Suggestion } from '../../components/arguments';
   import ArgumentsField from '../../components/ArgumentsField.svelte';
   import Dialog from '../../components/Dialog.svelte';
   import Field from '../../components/Field.svelte';
   import Form from '../../components/Form.svelte';
-  import Name from '../../components/Name.svelte';
   import { toast } from '../../lib/feedback.svelte';
   import NameField from './NameField.svelte';
 
@@ -29,29 +27,14 @@
   const form = $state({ source: '', destination: '', destination_type: 'queue', routing_key: '', ...start });
   let entries = $state<Entry[]>([]);
 
-  /** A renamed key usually needs a binding to each destination of the old key. */
-  let others = $state<{ near: Schema['ExplainedBinding']; isChosen: boolean }[]>([]);
-
-  onMount(async () => {
-    if (!start.condition) return;
-    const question = { vhost, exchange: form.source, key: form.routing_key };
-    const answer = await api.post('/api/explain', {}, question).catch(() => undefined);
-    others = (answer?.explanation?.path?.near_misses ?? [])
-      .filter((near) => near.destination !== start.destination)
-      .map((near) => ({ near, isChosen: near.differences[0] === start.differences?.[0] }));
-  });
-
   async function bind(): Promise<void> {
-    const body = { routing_key: form.routing_key, arguments: tableOf(entries) };
-    const all = [form, ...others.filter(({ isChosen }) => isChosen).map(({ near }) => near)];
-    // Together, because a message that is published between two of them reaches only the first.
-    await Promise.all(
-      all.map(({ destination, destination_type }) => {
-        const ends = { vhost, source: form.source, kind: destination_type.charAt(0), destination };
-        return api.post('/api/bindings/{vhost}/e/{source}/{kind}/{destination}', ends, body);
-      }),
-    );
-    toast(`Bound ${all.map(({ destination }) => destination).join(', ')} to ${form.source}.`);
+    const { source, destination, destination_type, routing_key } = form;
+    const ends = { vhost, source, kind: destination_type.charAt(0), destination };
+    await api.post('/api/bindings/{vhost}/e/{source}/{kind}/{destination}', ends, {
+      routing_key,
+      arguments: tableOf(entries),
+    });
+    toast(`Bound ${destination} to ${source}.`);
     onclose();
   }
 </script>
@@ -76,22 +59,6 @@
         bind:value={form.destination}
       />
     </div>
-    {#if others.length}
-      <fieldset>
-        <legend>Also bind these, which have a similar binding</legend>
-        {#each others as other, at (at)}
-          <div>
-            <label class="check">
-              <input type="checkbox" bind:checked={other.isChosen} /><Name text={other.near.destination} /><span
-                class="muted"
-              >
-                <Name text={other.near.condition} />
-              </span>
-            </label>
-          </div>
-        {/each}
-      </fieldset>
-    {/if}
     <ArgumentsField label="Arguments" suggestions={SUGGESTIONS} bind:entries />
   </Form>
 </Dialog>

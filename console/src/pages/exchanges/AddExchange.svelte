@@ -39,6 +39,11 @@
   let internal = $state(false);
   let entries = $state<Entry[]>([]);
 
+  function suggestRequired(): void {
+    entries = entries.filter((entry) => entry.name !== 'x-delayed-type');
+    if (type === 'x-delayed-message') entries.push({ name: 'x-delayed-type', text: 'direct', type: 'String' });
+  }
+
   async function add(): Promise<void> {
     const body = { type, durable, auto_delete: autoDelete, internal, arguments: tableOf(entries) };
     await api.put('/api/exchanges/{vhost}/{name}', { vhost, name }, body);
@@ -52,7 +57,7 @@
       <Field label="Name"><input class="mono" required spellcheck="false" bind:value={name} /></Field>
       <VhostField bind:value={vhost} />
       <Field label="Type">
-        <select bind:value={type}>
+        <select bind:value={type} onchange={suggestRequired}>
           {#each Object.keys(TYPES) as one (one)}<option>{one}</option>{/each}
         </select>
       </Field>

@@ -16,6 +16,7 @@
   let { vhost, name }: { vhost: string; name: string } = $props();
 
   const TRIAL = 10;
+  const FOLLOWED_MAX = 1000;
   /** The time for a consumer to reject a replayed message again. */
   const RECHECK_MS = 3000;
 
@@ -48,6 +49,12 @@
     }
   });
 
+  // A short queue is cheap to scan, so its groups follow its length.
+  $effect(() => {
+    if (ready > FOLLOWED_MAX || ready === untrack(() => scan.scanned)) return;
+    untrack(() => scan.parts && !scan.isBusy && !replay.isRunning && void scan.restart());
+  });
+
   function keyOf({ cause }: Group): string {
     return JSON.stringify(cause);
   }
@@ -66,7 +73,11 @@
   async function start(group: Group | undefined, limit?: number): Promise<void> {
     clearTimeout(recheck);
     const expected = limit ?? group?.count ?? (scan.next ? ready : total);
-    await replay.run({ vhost, name }, { to: target, cause: group?.cause, count: limit }, expected);
+    await replay.run(
+      { vhost, name },
+      { to: target, cause: group?.cause, count: scan.next ? limit : expected },
+      expected,
+    );
     recheck = setTimeout(() => scan.restart(), RECHECK_MS);
     await scan.restart();
   }

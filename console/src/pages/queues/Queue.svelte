@@ -70,8 +70,10 @@
   {#snippet actions()}
     {#if queue.data && !queue.error}
       {#if mayPublish.write}<button onclick={() => (isPublishing = true)}>Publish message</button>{/if}
-      {#if may.read}<button class="danger" onclick={() => attempt(purge)}>Purge</button>{/if}
-      {#if may.configure}<button class="danger" onclick={() => attempt(remove)}>Delete</button>{/if}
+      {#if may.read && !queue.data.exclusive}<button class="danger" onclick={() => attempt(purge)}>Purge</button>{/if}
+      {#if may.configure && !queue.data.exclusive}<button class="danger" onclick={() => attempt(remove)}>
+          Delete
+        </button>{/if}
     {/if}
   {/snippet}
   <Loaded of={queue} what="queue">

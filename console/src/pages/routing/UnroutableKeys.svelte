@@ -10,6 +10,7 @@
   import { href, to } from '../../lib/route.svelte';
   import AddBinding from '../exchanges/AddBinding.svelte';
   import Capture from './Capture.svelte';
+  import CopyBindings from './CopyBindings.svelte';
   import Samples from './Samples.svelte';
 
   type Key = Schema['UnroutableRoutingKey'];
@@ -21,9 +22,12 @@
   const may = rights(() => ({ vhost, exchange: name }));
   const mayAny = rights(() => ({ vhost }));
   let binding = $state.raw<ComponentProps<typeof AddBinding>['start']>();
+  /** The key of the nearest binding, whose destinations the unroutable key probably needs. */
+  let oldKey = $state<string>();
 
   function bind({ nearest, ends_at, routing_key }: Key): void {
     binding = { source: ends_at ?? name, ...nearest, routing_key };
+    oldKey = nearest?.routing_key;
   }
 </script>
 
@@ -91,4 +95,12 @@
     {/snippet}
   </Loaded>
 </Page>
-{#if binding}<AddBinding {vhost} start={binding} onclose={() => (binding = undefined)} />{/if}
+{#if binding && oldKey !== undefined}
+  <CopyBindings
+    {vhost}
+    source={binding.source ?? name}
+    keys={{ from: oldKey, to: binding.routing_key ?? '' }}
+    onchoose={() => (oldKey = undefined)}
+    onclose={() => (binding = undefined)}
+  />
+{:else if binding}<AddBinding {vhost} start={binding} onclose={() => (binding = undefined)} />{/if}
