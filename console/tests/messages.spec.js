@@ -198,5 +198,5 @@ test('a user who may only read is offered no replay and no publish', async ({ pa
   await expect(payload(page)).toHaveText('0');
   await expect(page.getByRole('checkbox').or(button(page, 'Edit and publish'))).toHaveCount(0);
   await page.goto(`${broker.url}#/dead-letters/%2F/billing`);
-  await expect(page.getByRole('alert')).toContainText("read permission on queue 'billing'");
+  await expect(page.getByText('needs read permission on this queue')).toBeVisible();
 });

@@ -43,6 +43,7 @@
         <Field label="Max {title.toLowerCase()}">
           <input
             type="number"
+            min="-1"
             max={Number.MAX_SAFE_INTEGER}
             placeholder={owner === undefined ? 'Unchanged' : 'No limit'}
             bind:value={limits[limit]}

@@ -1,11 +1,11 @@
 <script lang="ts">
   import { api, live } from '../../api';
-  import Chart from '../../components/Chart.svelte';
   import Details from '../../components/Details.svelte';
   import Figures from '../../components/Figures.svelte';
   import Loaded from '../../components/Loaded.svelte';
   import Page from '../../components/Page.svelte';
   import RangePicker from '../../components/RangePicker.svelte';
+  import TrafficCharts from '../../components/TrafficCharts.svelte';
   import { attempt, confirm, nameToType, toast } from '../../lib/feedback.svelte';
   import { count, plural, rate } from '../../lib/format';
   import { samples } from '../../lib/history';
@@ -61,25 +61,7 @@
         ]}
       />
       <div><RangePicker /></div>
-      <div class="columns">
-        <Chart
-          title="Queued messages"
-          series={[
-            { label: 'Ready', color: 'in', of: vhost.messages_ready_details },
-            { label: 'Unacked', color: 'out', of: vhost.messages_unacknowledged_details },
-          ]}
-        />
-        <Chart
-          title="Message rates"
-          perSecond
-          series={[
-            { label: 'Publish', color: 'in', of: stats?.publish_details },
-            { label: 'Deliver', color: 'out', of: stats?.deliver_get_details },
-            { label: 'Ack', color: 'ok', of: stats?.ack_details },
-            { label: 'Unroutable', color: 'lost', of: stats?.drop_unroutable_details },
-          ]}
-        />
-      </div>
+      <TrafficCharts {stats} lengths={vhost} />
       <div class="columns">
         <section class="card">
           <h2>Details</h2>

@@ -1,4 +1,4 @@
-// Helpers for the pages of users and virtual hosts.
+// Functions for the pages of users and virtual hosts.
 
 import { live } from '../../api';
 import { count } from '../../lib/format';

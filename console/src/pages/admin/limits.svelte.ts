@@ -50,7 +50,7 @@ export function polledUse(kind: () => Kind, owners: () => string[]): (owner: str
 /** Such as "3 of 10". A negative limit means none. */
 export function usage(used: number | undefined, limit = -1): string {
   if (used === undefined) return limit < 0 ? 'No limit' : `At most ${count(limit)}`;
-  return limit < 0 ? `${count(used)} (no limit)` : `${count(used)} of ${count(limit)}`;
+  return limit < 0 ? `${count(used)} in use, no limit` : `${count(used)} of ${count(limit)}`;
 }
 
 export function usageTone(used: number | undefined, limit = -1): 'lost' | 'warn' | undefined {

@@ -1,10 +1,10 @@
 <script lang="ts">
   import { live, session, type Live, type Schema } from '../../api';
-  import Chart from '../../components/Chart.svelte';
   import Figures from '../../components/Figures.svelte';
   import Loaded from '../../components/Loaded.svelte';
   import Page from '../../components/Page.svelte';
   import RangePicker from '../../components/RangePicker.svelte';
+  import TrafficCharts from '../../components/TrafficCharts.svelte';
   import { bytes, count, duration, growth, rate, visible } from '../../lib/format';
   import { samples } from '../../lib/history';
   import { href, route } from '../../lib/route.svelte';
@@ -77,25 +77,7 @@
       {#if rates_mode === 'none'}
         <p class="notice">Rates and charts are off, because history_bytes_max is 0.</p>
       {:else if !isUnused}
-        <div class="columns">
-          <Chart
-            title="Message rates"
-            perSecond
-            series={[
-              { label: 'Publish', color: 'in', of: stats.publish_details },
-              { label: 'Deliver', color: 'out', of: stats.deliver_get_details },
-              { label: 'Ack', color: 'ok', of: stats.ack_details },
-              { label: 'Unroutable', color: 'lost', of: stats.drop_unroutable_details },
-            ]}
-          />
-          <Chart
-            title="Queued messages"
-            series={[
-              { label: 'Ready', color: 'in', of: totals.messages_ready_details },
-              { label: 'Unacked', color: 'out', of: totals.messages_unacknowledged_details },
-            ]}
-          />
-        </div>
+        <TrafficCharts {stats} lengths={totals} />
       {/if}
       {#if objects.queues}
         <div class="columns">

@@ -19,7 +19,6 @@ use super::prelude::*;
 
 #[derive(rust_embed::Embed)]
 #[folder = "console"]
-#[allow_missing = true]
 struct Bundle;
 
 pub(super) fn routes() -> Router<Admin> {

@@ -1,4 +1,4 @@
-//! What a shard does for those who look at it: growth, costs of routing, traces, events, and
+//! Data for monitoring a shard: growth, costs of routing, traces, events, and
 //! discarded and unroutable messages.
 //!
 //! Nothing here is durable or changes the fate of a message. While nobody asks, a publish and a
