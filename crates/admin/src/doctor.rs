@@ -61,7 +61,7 @@ struct HostState {
     churn: churn::TopologyChurn,
 }
 
-/// One pass over a node.
+/// One run of all checks on a node.
 pub(crate) struct Examination<'a> {
     doctor: &'a Doctor,
     node: &'a Node,

@@ -123,7 +123,7 @@ pub(crate) fn slope(earlier: (u64, u64), later: (u64, u64)) -> f64 {
     (later.1 as f64 - earlier.1 as f64) / later.0.saturating_sub(earlier.0).max(1) as f64
 }
 
-/// Takes samples until the server stops. The doctor shares the pass over the queues, and runs even
+/// Takes samples until the server stops. The doctor uses the same scan of the queues, and runs even
 /// if no history is kept.
 pub(crate) async fn sample_loop(node: Arc<Node>, history: Arc<History>, doctor: Arc<Doctor>) {
     let (mut stopping, bytes_max) = (node.stopping.subscribe(), node.settings.history_bytes_max.0);

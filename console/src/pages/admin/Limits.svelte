@@ -21,7 +21,7 @@
   {#if isAdministrator}
     <LimitList kind="user" list={ofUsers} empty="No user has a limit on its connections or channels." />
   {:else if own.data}
-    <!-- The API does not find the users of external back-ends, which have no limits. -->
+    <!-- The API does not find the users of external backends, which have no limits. -->
     <LimitList kind="user" list={own} empty="You have no limit on your connections or channels." />
   {/if}
 </Page>

@@ -28,7 +28,7 @@
       },
       { title: 'Has password', value: (u) => (u.password_hash ? 'Yes' : 'No') },
     ]}
-    empty="There are no users. Users of LDAP, OAuth 2 and other back-ends are not listed here."
+    empty="There are no users. Users of LDAP, OAuth 2 and other backends are not listed here."
   />
 </Page>
 {#if isAdding}<UserForm onclose={() => (isAdding = false)} />{/if}

@@ -116,7 +116,7 @@ struct SessionToken {
 struct CurrentUser {
     name: String,
     tags: Vec<String>,
-    /// False for a user of an external authentication back-end.
+    /// False for a user of an external authentication backend.
     is_internal_user: bool,
 }
 

@@ -23,7 +23,7 @@ struct Rights {
 /// Returns the user's own permissions on a queue or exchange, which need not exist.
 ///
 /// Without a name, each field says whether the user has that permission on any name. An HTTP
-/// authorization back-end cannot answer that, so its users get true. Topic permissions are not
+/// authorization backend cannot answer that, so its users get true. Topic permissions are not
 /// considered.
 #[utoipa::path(get, path = "/api/rights/{vhost}", tag = "permissions", params(
     ("queue" = Option<String>, Query, description = "A queue name"),
