@@ -2,6 +2,7 @@
 //!
 //! No IO, no clock, no threads, no randomness.
 
+mod collection;
 pub mod fact;
 mod id;
 mod message;
@@ -10,6 +11,7 @@ mod properties;
 pub mod table;
 pub mod wire;
 
+pub use collection::CollectionName;
 pub use fact::Fact;
 pub use id::{
     ChannelId, Class, ConnectionId, DeliveryTag, ExchangeId, Position, QueueId, Sequence, ShardId,

@@ -1,0 +1,10 @@
+//! Collections of JSON documents in SQLite or PostgreSQL, and MongoDB's queries on them.
+//!
+//! The crate knows nothing of the broker. Its functions block, so async tasks must not call them.
+
+pub mod document;
+mod error;
+pub mod query;
+pub mod sink;
+
+pub use error::Error;

@@ -1,0 +1,152 @@
+//! The databases that store collections.
+//!
+//! Each collection is a table of its name with the columns `id`, `topic`, `received_at` and `doc`.
+//! Invariant: rows and their collection's cursor change in one durable transaction.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use menzil_model::CollectionName;
+use sea_query::{SelectStatement, SimpleExpr};
+
+use crate::Error;
+use crate::document::Row;
+
+/// The collections of all virtual hosts.
+pub struct Store {}
+
+/// Which database a sink is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dialect {
+    /// `doc` is a JSONB blob.
+    Sqlite,
+    /// `doc` is `jsonb`.
+    Postgres,
+}
+
+/// How far a collection has been written.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Cursor {
+    /// The position in the collection's backlog of the last message that was stored.
+    pub sequence: u64,
+    /// The highest `_id` that was ever stored.
+    pub last_id: u64,
+}
+
+/// How much a collection keeps. The oldest documents are deleted first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Retention {
+    /// The lowest `_received_at`.
+    pub received_at_min: Option<u64>,
+    /// The number of documents.
+    pub documents_max: Option<u64>,
+    /// Their size as JSON.
+    pub bytes_max: Option<u64>,
+}
+
+/// A collection in numbers, which are kept with its cursor.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CollectionInfo {
+    /// Its name.
+    pub name: CollectionName,
+    /// The number of documents.
+    pub count: u64,
+    /// Their size as JSON.
+    pub bytes: u64,
+    /// The paths that have an index.
+    pub indexes: Vec<String>,
+}
+
+/// The result of a user's SQL query.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct SqlResult {
+    /// The column names.
+    pub columns: Vec<String>,
+    /// The rows.
+    pub rows: Vec<Vec<serde_json::Value>>,
+}
+
+/// Receives the rows of a query: an integer, usually `id`, and a text, usually the document.
+pub type EachRow<'a> = dyn FnMut(u64, &str) -> ControlFlow<()> + 'a;
+
+/// The collections of one virtual host. Reads run concurrently with each other and with writes.
+pub trait Sink: Send + Sync {
+    /// Which database it is.
+    fn dialect(&self) -> Dialect;
+
+    /// Creates a collection if it is missing, and returns its cursor. No earlier write, of this
+    /// process or another, can commit after it returns.
+    fn open_collection(&self, name: &CollectionName) -> Result<Cursor, Error>;
+
+    /// Durably stores rows, which may be none, and moves the cursor. It fails and changes nothing
+    /// unless the cursor is at `from`. After any error the outcome is unknown until
+    /// [`Sink::open_collection`].
+    fn append(
+        &self,
+        name: &CollectionName,
+        rows: &[Row],
+        from: Cursor,
+        to: Cursor,
+    ) -> Result<(), Error>;
+
+    /// Deletes a bounded number of the documents that exceed `retention`, and returns that number.
+    fn trim(&self, name: &CollectionName, retention: Retention) -> Result<u64, Error>;
+
+    /// All collections by name. It creates nothing.
+    fn collections(&self) -> Result<Vec<CollectionInfo>, Error>;
+
+    /// Deletes a collection with its cursor and indexes, if it exists.
+    fn drop_collection(&self, name: &CollectionName) -> Result<(), Error>;
+
+    /// Creates the index of a path on an expression of `doc`. Returns false if it exists.
+    fn create_index(
+        &self,
+        name: &CollectionName,
+        path: &str,
+        key: &SimpleExpr,
+    ) -> Result<bool, Error>;
+
+    /// Deletes the index of a path.
+    fn drop_index(&self, name: &CollectionName, path: &str) -> Result<(), Error>;
+
+    /// Streams the rows of a query with two columns, an integer and a text. Tables are named
+    /// without a schema.
+    fn select(
+        &self,
+        query: &SelectStatement,
+        deadline: Instant,
+        each: &mut EachRow<'_>,
+    ) -> Result<(), Error>;
+
+    /// Runs one read-only statement of a user, who may read the collections that `may_read` accepts.
+    fn sql(
+        &self,
+        query: &str,
+        may_read: &dyn Fn(&CollectionName) -> bool,
+    ) -> Result<SqlResult, Error>;
+}
+
+impl Store {
+    /// One SQLite file per virtual host in `directory`. Nothing is created before the first
+    /// collection.
+    pub fn sqlite(_directory: &Path) -> Self {
+        Self {}
+    }
+
+    /// One PostgreSQL schema per virtual host. It checks the URL and does not connect.
+    pub fn postgres(_url: &str) -> Result<Self, Error> {
+        Ok(Self {})
+    }
+
+    /// The sink of a virtual host. It does no I/O.
+    pub fn sink(&self, _vhost: &str) -> Arc<dyn Sink> {
+        unimplemented!()
+    }
+
+    /// Deletes all collections of a virtual host, with their file or schema.
+    pub fn drop_vhost(&self, _vhost: &str) -> Result<(), Error> {
+        Ok(())
+    }
+}
