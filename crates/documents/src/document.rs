@@ -1,5 +1,30 @@
 //! Turns a message into a document. Invariant: every payload gives a document that both sinks
-//! accept.
+//! accept and return unchanged.
+
+mod json;
+
+use std::borrow::Cow;
+use std::fmt::Write;
+
+use base64ct::{Base64, Encoding};
+
+use self::json::Json;
+
+/// The size of a document as JSON, without the fields that the broker adds.
+pub const DOCUMENT_BYTES_MAX: usize = 16 << 20;
+
+/// How much is kept of a payload that does not fit in a document.
+const TRUNCATED_BYTES: usize = 64 << 10;
+
+/// The fields that a payload cannot set. Its own move to `_original`.
+const RESERVED: [&str; 6] = [
+    "_id",
+    "_topic",
+    "_exchange",
+    "_routing_key",
+    "_received_at",
+    "_original",
+];
 
 /// Where a message was published, as the rule that matched it names it.
 #[derive(Clone, Copy, Debug)]
@@ -30,13 +55,105 @@ pub struct Row {
 
 impl Row {
     /// The row of a message.
-    pub fn new(id: u64, received_at: u64, _source: Source<'_>, _payload: &[u8]) -> Self {
-        let (topic, doc) = (String::new(), String::new());
+    pub fn new(id: u64, received_at: u64, source: Source<'_>, payload: &[u8]) -> Self {
+        let mut doc = from_json(payload)
+            .or_else(|| from_bytes(payload))
+            .unwrap_or_else(|| truncated(payload));
+        if doc.len() > 1 {
+            doc.push(',');
+        }
+        let _ = write!(doc, r#""_id":{id},"_received_at":{received_at}"#);
+        let topic = match source {
+            Source::Topic(topic) => push_name(&mut doc, r#","_topic":"#, topic),
+            Source::Exchange {
+                exchange,
+                routing_key,
+            } => {
+                push_name(&mut doc, r#","_exchange":"#, exchange);
+                push_name(&mut doc, r#","_routing_key":"#, routing_key)
+            }
+        };
+        doc.push('}');
         Self {
             id,
-            topic,
+            topic: topic.into_owned(),
             received_at,
             doc,
         }
     }
+}
+
+/// The document of a JSON payload. Like the two functions below, it omits the closing brace.
+fn from_json(payload: &[u8]) -> Option<String> {
+    let text = as_text(payload)?;
+    let json = Json::parse(text.strip_prefix('\u{feff}').unwrap_or(text))?;
+    if !json.text.starts_with('{') {
+        let mut doc = json.text;
+        doc.insert_str(0, r#"{"payload":"#);
+        return Some(doc);
+    }
+    if !json.members().any(|(key, _)| RESERVED.contains(&key)) {
+        let mut doc = json.text;
+        doc.pop();
+        return Some(doc);
+    }
+    let (mut doc, mut original) = (String::from("{"), Vec::new());
+    for (key, member) in json.members() {
+        if RESERVED.contains(&key) {
+            original.push(member);
+        } else {
+            doc.extend([member, ","]);
+        }
+    }
+    doc.extend([r#""_original":{"#, &original.join(","), "}"]);
+    Some(doc)
+}
+
+/// The document of a text or binary payload, if it fits.
+fn from_bytes(payload: &[u8]) -> Option<String> {
+    let mut doc = String::from(r#"{"payload":"#);
+    match as_text(payload) {
+        Some(text) if json::quoted_bytes(text) <= DOCUMENT_BYTES_MAX => {
+            json::push_quoted(&mut doc, text);
+        }
+        None if payload.len() <= DOCUMENT_BYTES_MAX / 4 * 3 => {
+            let encoded = Base64::encode_string(payload);
+            doc.extend(["\"", &encoded, r#"","encoding":"base64""#]);
+        }
+        _ => return None,
+    }
+    Some(doc)
+}
+
+/// The document of a payload that is too large: its first bytes and its size.
+fn truncated(payload: &[u8]) -> String {
+    let mut start = payload.get(..TRUNCATED_BYTES).unwrap_or(payload);
+    // Text must not become binary because its last character was cut in two.
+    if let Err(error) = str::from_utf8(start)
+        && error.error_len().is_none()
+    {
+        start = start.get(..error.valid_up_to()).unwrap_or(start);
+    }
+    let mut doc = from_bytes(start).unwrap_or_else(|| r#"{"payload":null"#.to_owned());
+    let bytes = payload.len();
+    let _ = write!(doc, r#","truncated":true,"payload_bytes":{bytes}"#);
+    doc
+}
+
+fn as_text(payload: &[u8]) -> Option<&str> {
+    if payload.len() > DOCUMENT_BYTES_MAX || payload.contains(&0) {
+        return None;
+    }
+    str::from_utf8(payload).ok()
+}
+
+/// Appends a field with a topic, exchange or routing key, and returns that name as text.
+fn push_name<'a>(doc: &mut String, prefix: &str, name: &'a [u8]) -> Cow<'a, str> {
+    let mut name = String::from_utf8_lossy(name);
+    if name.contains('\0') {
+        name = name.replace('\0', "\u{fffd}").into();
+    }
+    doc.push_str(prefix);
+    json::push_quoted(doc, &name);
+    name
 }

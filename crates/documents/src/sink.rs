@@ -3,19 +3,38 @@
 //! Each collection is a table of its name with the columns `id`, `topic`, `received_at` and `doc`.
 //! Invariant: rows and their collection's cursor change in one durable transaction.
 
+mod errors;
+mod names;
+mod pool;
+mod sqlite;
+mod trim;
+
+use std::collections::HashMap;
 use std::ops::ControlFlow;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
 use menzil_model::CollectionName;
+use parking_lot::Mutex;
 use sea_query::{SelectStatement, SimpleExpr};
 
 use crate::Error;
 use crate::document::Row;
 
 /// The collections of all virtual hosts.
-pub struct Store {}
+pub struct Store {
+    database: Database,
+    /// A virtual host has one sink, and so one writer, however often it is asked for.
+    sinks: Mutex<HashMap<String, Arc<dyn Removable>>>,
+}
+
+enum Database {
+    Sqlite(PathBuf),
+}
+
+/// The version of the tables' layout. A database with a higher one is refused.
+const SCHEMA_VERSION: i32 = 1;
 
 /// Which database a sink is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,25 +147,57 @@ pub trait Sink: Send + Sync {
     ) -> Result<SqlResult, Error>;
 }
 
+trait Removable: Sink {
+    /// Deletes all collections. The sink is then empty and can be used again.
+    fn remove(&self) -> Result<(), Error>;
+}
+
 impl Store {
     /// One SQLite file per virtual host in `directory`. Nothing is created before the first
     /// collection.
-    pub fn sqlite(_directory: &Path) -> Self {
-        Self {}
+    pub fn sqlite(directory: &Path) -> Self {
+        Self::new(Database::Sqlite(directory.to_owned()))
     }
 
     /// One PostgreSQL schema per virtual host. It checks the URL and does not connect.
     pub fn postgres(_url: &str) -> Result<Self, Error> {
-        Ok(Self {})
+        Err(Error::Invalid("PostgreSQL is not supported yet".to_owned()))
     }
 
     /// The sink of a virtual host. It does no I/O.
-    pub fn sink(&self, _vhost: &str) -> Arc<dyn Sink> {
-        unimplemented!()
+    pub fn sink(&self, vhost: &str) -> Arc<dyn Sink> {
+        self.removable(vhost)
     }
 
     /// Deletes all collections of a virtual host, with their file or schema.
-    pub fn drop_vhost(&self, _vhost: &str) -> Result<(), Error> {
+    pub fn drop_vhost(&self, vhost: &str) -> Result<(), Error> {
+        self.removable(vhost).remove()?;
+        let mut sinks = self.sinks.lock();
+        if sinks.get(vhost).map(Arc::strong_count) == Some(1) {
+            sinks.remove(vhost);
+        }
         Ok(())
+    }
+
+    /// The name of a virtual host's SQLite file in the directory.
+    pub fn sqlite_file_name(vhost: &str) -> String {
+        format!("{}.sqlite", names::of_vhost(vhost))
+    }
+
+    fn new(database: Database) -> Self {
+        let sinks = Mutex::default();
+        Self { database, sinks }
+    }
+
+    fn removable(&self, vhost: &str) -> Arc<dyn Removable> {
+        let mut sinks = self.sinks.lock();
+        let sink = sinks
+            .entry(vhost.to_owned())
+            .or_insert_with(|| match &self.database {
+                Database::Sqlite(directory) => Arc::new(sqlite::Sqlite::new(
+                    directory.join(Self::sqlite_file_name(vhost)),
+                )),
+            });
+        Arc::clone(sink)
     }
 }

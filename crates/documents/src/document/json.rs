@@ -1,0 +1,327 @@
+//! Validates JSON and copies it in the form that SQLite and PostgreSQL both keep unchanged: no
+//! white space, duplicate keys, exponents, NUL characters or optional escapes.
+//!
+//! `serde_json` cannot do this: it rejects lone surrogates and huge numbers, and its tree of a
+//! payload is many times the payload's size.
+
+use std::fmt::Write;
+
+use super::DOCUMENT_BYTES_MAX;
+
+/// Nested arrays and objects. With the levels that wrap them, it is below `serde_json`'s 128.
+const DEPTH_MAX: usize = 100;
+
+/// PostgreSQL needs several hundred bytes for each value while it parses a document.
+const VALUES_MAX: usize = 500_000;
+
+/// The longest number that keeps its digits.
+const NUMBER_BYTES_MAX: usize = 40;
+
+/// Room for the fields that the broker adds, so that they seldom cause a second allocation.
+const SPARE_BYTES: usize = 128;
+
+/// A JSON value in normal form.
+pub(super) struct Json {
+    pub(super) text: String,
+    /// The members of the objects that are open, and at the end those of the outermost one.
+    members: Vec<Member>,
+}
+
+/// The position of `"key":value` in the text.
+#[derive(Clone, Copy)]
+struct Member {
+    start: usize,
+    colon: usize,
+    end: usize,
+}
+
+struct Parser<'a> {
+    rest: &'a str,
+    json: Json,
+    values: usize,
+}
+
+impl Json {
+    /// `None` if the input is not JSON or exceeds a limit.
+    pub(super) fn parse(input: &str) -> Option<Self> {
+        let json = Self {
+            text: String::with_capacity(input.len() + SPARE_BYTES),
+            members: Vec::with_capacity(16),
+        };
+        let mut parser = Parser {
+            rest: input,
+            json,
+            values: 0,
+        };
+        parser.value(0)?;
+        parser.peek().is_none().then_some(parser.json)
+    }
+
+    /// The key and the whole text of each member, if the value is an object.
+    pub(super) fn members(&self) -> impl Iterator<Item = (&str, &str)> {
+        let members = self.members.iter();
+        members.map(|member| (member.key(&self.text), member.text(&self.text)))
+    }
+
+    /// Keeps the last of the members with the same key, in the object that begins at `first`.
+    fn remove_duplicates(&mut self, first: usize) -> Option<()> {
+        let text = &self.text;
+        let key = |member: &Member| (member.colon - member.start, member.key(text));
+        let members = self.members.get_mut(first..)?;
+        let start = members.first()?.start;
+        members.sort_unstable_by(|a, b| key(a).cmp(&key(b)).then(b.start.cmp(&a.start)));
+        if members.is_sorted_by(|a, b| key(a) != key(b)) {
+            return Some(());
+        }
+        let mut kept = self.members.split_off(first);
+        kept.dedup_by_key(|member| key(member));
+        kept.sort_unstable_by_key(|member| member.start);
+        let mut object = String::new();
+        for member in kept {
+            let moved = member.start - start - object.len();
+            object.extend([member.text(text), ","]);
+            self.members.push(Member {
+                start: member.start - moved,
+                colon: member.colon - moved,
+                end: member.end - moved,
+            });
+        }
+        object.pop();
+        self.text.replace_range(start.., &object);
+        Some(())
+    }
+}
+
+impl Member {
+    fn key(self, text: &str) -> &str {
+        text.get(self.start + 1..self.colon - 1).unwrap_or_default()
+    }
+
+    fn text(self, text: &str) -> &str {
+        text.get(self.start..self.end).unwrap_or_default()
+    }
+}
+
+impl<'a> Parser<'a> {
+    fn value(&mut self, depth: usize) -> Option<()> {
+        match self.peek()? {
+            b'{' if depth < DEPTH_MAX => self.object(depth),
+            b'[' if depth < DEPTH_MAX => self.array(depth),
+            b'"' => self.string(),
+            b't' => self.copy("true"),
+            b'f' => self.copy("false"),
+            b'n' => self.copy("null"),
+            _ => self.number(),
+        }?;
+        self.values += 1;
+        (self.values <= VALUES_MAX && self.json.text.len() <= DOCUMENT_BYTES_MAX).then_some(())
+    }
+
+    fn object(&mut self, depth: usize) -> Option<()> {
+        self.copy("{")?;
+        if self.peek()? == b'}' {
+            return self.copy("}");
+        }
+        let first = self.json.members.len();
+        loop {
+            let start = self.json.text.len();
+            self.string()?;
+            let colon = self.json.text.len();
+            self.copy(":")?;
+            self.value(depth + 1)?;
+            let end = self.json.text.len();
+            self.json.members.push(Member { start, colon, end });
+            if self.copy(",").is_none() {
+                break;
+            }
+        }
+        self.json.remove_duplicates(first)?;
+        if depth > 0 {
+            self.json.members.truncate(first);
+        }
+        self.copy("}")
+    }
+
+    fn array(&mut self, depth: usize) -> Option<()> {
+        self.copy("[")?;
+        if self.peek()? != b']' {
+            self.value(depth + 1)?;
+            while self.copy(",").is_some() {
+                self.value(depth + 1)?;
+            }
+        }
+        self.copy("]")
+    }
+
+    fn string(&mut self) -> Option<()> {
+        self.copy("\"")?;
+        loop {
+            let plain = self.take(self.rest.bytes().position(needs_escape)?)?;
+            self.json.text.push_str(plain);
+            match self.take(1)? {
+                "\"" => break,
+                "\\" => {
+                    let character = self.escape()?;
+                    push_escaped(&mut self.json.text, character);
+                }
+                _ => return None,
+            }
+        }
+        self.json.text.push('"');
+        Some(())
+    }
+
+    /// The character that the text after a backslash stands for.
+    fn escape(&mut self) -> Option<char> {
+        Some(match self.take(1)? {
+            "\"" => '"',
+            "\\" => '\\',
+            "/" => '/',
+            "b" => '\u{8}',
+            "f" => '\u{c}',
+            "n" => '\n',
+            "r" => '\r',
+            "t" => '\t',
+            "u" => self.unicode_escape()?,
+            _ => return None,
+        })
+    }
+
+    fn unicode_escape(&mut self) -> Option<char> {
+        let mut code = code_unit(self.take(4)?)?;
+        if let (0xd800..0xdc00, Some(low @ 0xdc00..0xe000)) =
+            (code, self.rest.strip_prefix("\\u").and_then(code_unit))
+        {
+            self.take(6)?;
+            code = 0x1_0000 + ((code - 0xd800) << 10) + (low - 0xdc00);
+        }
+        let character = char::from_u32(code).filter(|_| code != 0);
+        Some(character.unwrap_or(char::REPLACEMENT_CHARACTER))
+    }
+
+    fn number(&mut self) -> Option<()> {
+        let start = self.rest;
+        self.skip(&['-']);
+        if !self.skip(&['0']) {
+            self.digits()?;
+        }
+        if self.skip(&['.']) {
+            self.digits()?;
+        }
+        let mantissa = start.get(..start.len() - self.rest.len())?;
+        if self.skip(&['e', 'E']) {
+            self.skip(&['+', '-']);
+            self.digits()?;
+        }
+        let number = start.get(..start.len() - self.rest.len())?;
+        push_number(&mut self.json.text, number, mantissa)
+    }
+
+    fn digits(&mut self) -> Option<()> {
+        let count = self.rest.bytes().take_while(u8::is_ascii_digit).count();
+        self.take(count).filter(|_| count > 0).map(drop)
+    }
+
+    /// Skips white space, and returns the next byte.
+    fn peek(&mut self) -> Option<u8> {
+        loop {
+            match self.rest.bytes().next()? {
+                b' ' | b'\t' | b'\n' | b'\r' => self.take(1)?,
+                byte => return Some(byte),
+            };
+        }
+    }
+
+    #[inline]
+    fn copy(&mut self, token: &str) -> Option<()> {
+        self.peek()?;
+        self.rest = self.rest.strip_prefix(token)?;
+        self.json.text.push_str(token);
+        Some(())
+    }
+
+    fn skip(&mut self, one_of: &[char]) -> bool {
+        let rest = self.rest.strip_prefix(one_of);
+        self.rest = rest.unwrap_or(self.rest);
+        rest.is_some()
+    }
+
+    fn take(&mut self, bytes: usize) -> Option<&'a str> {
+        let (taken, rest) = self.rest.split_at_checked(bytes)?;
+        self.rest = rest;
+        Some(taken)
+    }
+}
+
+/// Appends text without NUL as a JSON string.
+pub(super) fn push_quoted(json: &mut String, text: &str) {
+    json.push('"');
+    if text.bytes().any(needs_escape) {
+        text.chars().for_each(|one| push_escaped(json, one));
+    } else {
+        json.push_str(text);
+    }
+    json.push('"');
+}
+
+/// How many bytes [`push_quoted`] appends.
+pub(super) fn quoted_bytes(text: &str) -> usize {
+    let escaped = |byte: u8| match short_escape(char::from(byte)) {
+        Some(_) => 2,
+        None if byte < b' ' => 6,
+        None => 1,
+    };
+    2 + text.bytes().map(escaped).sum::<usize>()
+}
+
+/// Writes a number as PostgreSQL prints it: without an exponent or a negative zero.
+fn push_number(json: &mut String, number: &str, mantissa: &str) -> Option<()> {
+    let is_zero = !mantissa.bytes().any(|byte| matches!(byte, b'1'..=b'9'));
+    if number.len() == mantissa.len() && number.len() <= NUMBER_BYTES_MAX {
+        let unsigned = number.trim_start_matches('-');
+        json.push_str(if is_zero { unsigned } else { number });
+    } else if is_zero {
+        json.push_str("0.0");
+    } else {
+        let double: f64 = number.parse().ok()?;
+        if double == 0.0 || double.is_infinite() {
+            push_quoted(json, number);
+        } else {
+            let fraction = if double.fract() == 0.0 { ".0" } else { "" };
+            write!(json, "{double}{fraction}").ok()?;
+        }
+    }
+    Some(())
+}
+
+fn push_escaped(json: &mut String, character: char) {
+    match short_escape(character) {
+        Some(letter) => json.extend(['\\', letter]),
+        None if character < ' ' => {
+            let _ = write!(json, "\\u{:04x}", u32::from(character));
+        }
+        None => json.push(character),
+    }
+}
+
+fn short_escape(character: char) -> Option<char> {
+    match character {
+        '"' | '\\' => Some(character),
+        '\u{8}' => Some('b'),
+        '\u{c}' => Some('f'),
+        '\n' => Some('n'),
+        '\r' => Some('r'),
+        '\t' => Some('t'),
+        _ => None,
+    }
+}
+
+fn needs_escape(byte: u8) -> bool {
+    byte == b'"' || byte == b'\\' || byte < b' '
+}
+
+/// The four hexadecimal digits at the start of the text.
+fn code_unit(text: &str) -> Option<u32> {
+    let mut digits = text.get(..4)?.chars();
+    digits.try_fold(0, |code, digit| Some(code * 16 + digit.to_digit(16)?))
+}

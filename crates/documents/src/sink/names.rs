@@ -1,0 +1,85 @@
+//! The names of files, schemas, tables and indexes. They are part of the stored format.
+//!
+//! Invariant: every table and index that is not a collection has a name that begins with `_`,
+//! which no collection name does.
+
+use menzil_model::CollectionName;
+use sea_query::{Query, QueryBuilder, SimpleExpr};
+use sha2::{Digest, Sha256};
+
+/// What PostgreSQL's 63 bytes leave after `menzil_`.
+const PLAIN_BYTES_MAX: usize = 56;
+
+/// What remains of those beside `__` and a hash.
+const PREFIX_BYTES_MAX: usize = PLAIN_BYTES_MAX - 2 - 32;
+
+/// The schema or file name of a virtual host. Only names with a hash contain `__`.
+pub(super) fn of_vhost(vhost: &str) -> String {
+    let is_plain = |one: char| matches!(one, 'a'..='z' | '0'..='9' | '_' | '-');
+    if vhost == "/" {
+        return "menzil".to_owned();
+    }
+    let name = format!("menzil_{vhost}");
+    if vhost.len() <= PLAIN_BYTES_MAX && vhost.chars().all(is_plain) && !name.contains("__") {
+        return name;
+    }
+    let prefix: String = (vhost.chars().take(PREFIX_BYTES_MAX))
+        .map(|one| one.to_ascii_lowercase())
+        .map(|one| if is_plain(one) { one } else { '_' })
+        .collect();
+    format!("menzil_{prefix}__{:032x}", hash(vhost))
+}
+
+/// A collection's table in SQL. A valid name contains no quotes.
+pub(super) fn table(name: &CollectionName) -> String {
+    format!("\"{name}\"")
+}
+
+/// The index of one of a table's columns.
+pub(super) fn column_index(name: &CollectionName, column: &str) -> String {
+    format!("_{column}_{:032x}", hash(name.as_str()))
+}
+
+/// The index of a path in a collection's documents.
+pub(super) fn path_index(name: &CollectionName, path: &str) -> String {
+    format!("_path_{:032x}", hash(&format!("{name}/{path}")))
+}
+
+/// An index's key in SQL, where it cannot have parameters.
+pub(super) fn key(key: &SimpleExpr, builder: impl QueryBuilder) -> String {
+    let select = Query::select().expr(key.clone()).to_string(builder);
+    select.trim_start_matches("SELECT ").to_owned()
+}
+
+/// The first 128 bits of SHA-256.
+pub(super) fn hash(text: &str) -> u128 {
+    let digest = Sha256::digest(text);
+    let bytes = digest.iter().take(16);
+    bytes.fold(0, |hash, &byte| (hash << 8) | u128::from(byte))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    #[test]
+    fn virtual_hosts_get_distinct_safe_names() {
+        assert_eq!(of_vhost("/"), "menzil");
+        assert_eq!(of_vhost("cold-chain"), "menzil_cold-chain");
+        assert_eq!(of_vhost("ABC"), format!("menzil_abc__{:032x}", hash("ABC")));
+        assert_eq!(hash("abc"), 0xba78_16bf_8f01_cfea_4141_40de_5dae_2223);
+        let imitation = of_vhost("ABC").replace("menzil_", "");
+        let long = ["x".repeat(56), "x".repeat(57), "é".repeat(127)];
+        let short = [
+            "", "/", "//", "..", "a/b", "a_b", "abc", "ABC", "\"\0", &imitation,
+        ];
+        let mut names = HashSet::new();
+        for vhost in short.into_iter().chain(long.iter().map(String::as_str)) {
+            let name = of_vhost(vhost);
+            assert!(name.len() <= 63 && !name.contains(['/', '.', '"', '\0']));
+            assert!(names.insert(name), "{vhost}");
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! The statements that change a SQLite database. Each function runs inside one transaction.
+
+use menzil_model::CollectionName;
+use rusqlite::{Connection, OptionalExtension, params};
+use sea_query::{SimpleExpr, SqliteQueryBuilder};
+
+use crate::Error;
+use crate::document::Row;
+use crate::sink::trim::Trim;
+use crate::sink::{Cursor, Retention, errors, names};
+
+/// A row of `_collections`.
+struct State {
+    cursor: Cursor,
+    count: u64,
+    bytes: u64,
+}
+
+pub(super) fn open_collection(db: &Connection, name: &CollectionName) -> Result<Cursor, Error> {
+    if let Some(state) = state(db, name)? {
+        return Ok(state.cursor);
+    }
+    check_unused(db, name)?;
+    let (table, index) = (names::table(name), names::column_index(name, "received_at"));
+    db.execute_batch(&format!(
+        "CREATE TABLE {table} (id INTEGER PRIMARY KEY, topic TEXT NOT NULL, \
+         received_at INTEGER NOT NULL, doc BLOB NOT NULL);
+         CREATE INDEX {index} ON {table} (received_at)"
+    ))?;
+    db.execute(
+        "INSERT INTO _collections (name) VALUES (?1)",
+        [name.as_str()],
+    )?;
+    Ok(Cursor::default())
+}
+
+pub(super) fn append(
+    db: &Connection,
+    name: &CollectionName,
+    rows: &[Row],
+    from: Cursor,
+    to: Cursor,
+) -> Result<(), Error> {
+    if existing(db, name)?.cursor != from {
+        return Err(errors::cursor_moved(name));
+    }
+    let table = names::table(name);
+    // With `OR FAIL`, SQLite keeps no journal to undo a single row. An error undoes the batch.
+    let mut insert = db.prepare_cached(&format!(
+        "INSERT OR FAIL INTO {table} VALUES (?1, ?2, ?3, jsonb(?4))"
+    ))?;
+    for row in rows {
+        insert.execute(params![row.id, row.topic, row.received_at, row.doc])?;
+    }
+    let sizes = rows.iter().map(|row| row.doc.len());
+    let (bytes, largest) = (sizes.clone().sum::<usize>(), sizes.max().unwrap_or(0));
+    let mut update = db.prepare_cached(
+        "UPDATE _collections SET sequence = ?2, last_id = ?3, count = count + ?4, \
+         bytes = bytes + ?5, largest_bytes = max(largest_bytes, ?6) WHERE name = ?1",
+    )?;
+    update.execute(params![
+        name.as_str(),
+        to.sequence,
+        to.last_id,
+        rows.len(),
+        bytes,
+        largest
+    ])?;
+    Ok(())
+}
+
+pub(super) fn trim(
+    db: &Connection,
+    name: &CollectionName,
+    retention: Retention,
+) -> Result<u64, Error> {
+    let state = existing(db, name)?;
+    let Some(mut trim) = Trim::new(retention, state.count, state.bytes) else {
+        return Ok(0);
+    };
+    let table = names::table(name);
+    let select = format!(
+        "SELECT id, octet_length(json(doc)) FROM {table} {}",
+        trim.candidates
+    );
+    for row in db
+        .prepare(&select)?
+        .query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?
+    {
+        let (id, bytes) = row?;
+        if trim.add(id, bytes).is_break() {
+            break;
+        }
+    }
+    if trim.ids.is_empty() {
+        return Ok(0);
+    }
+    let mut delete = db.prepare(&format!("DELETE FROM {table} WHERE id = ?1"))?;
+    for id in &trim.ids {
+        delete.execute([id])?;
+    }
+    db.execute(
+        "UPDATE _collections SET count = max(count - ?2, 0), bytes = max(bytes - ?3, 0) \
+         WHERE name = ?1",
+        params![name.as_str(), trim.count(), trim.bytes],
+    )?;
+    Ok(trim.count())
+}
+
+pub(super) fn drop_collection(db: &Connection, name: &CollectionName) -> Result<(), Error> {
+    if db.execute("DELETE FROM _collections WHERE name = ?1", [name.as_str()])? > 0 {
+        db.execute(
+            "DELETE FROM _indexes WHERE collection = ?1",
+            [name.as_str()],
+        )?;
+        db.execute_batch(&format!("DROP TABLE IF EXISTS {}", names::table(name)))?;
+    }
+    Ok(())
+}
+
+pub(super) fn create_index(
+    db: &Connection,
+    name: &CollectionName,
+    path: &str,
+    key: &SimpleExpr,
+) -> Result<bool, Error> {
+    existing(db, name)?;
+    if db.execute(
+        "INSERT OR IGNORE INTO _indexes VALUES (?1, ?2)",
+        [name.as_str(), path],
+    )? == 0
+    {
+        return Ok(false);
+    }
+    let (table, index) = (names::table(name), names::path_index(name, path));
+    let key = names::key(key, SqliteQueryBuilder);
+    db.execute(&format!("CREATE INDEX {index} ON {table} ({key})"), [])?;
+    Ok(true)
+}
+
+pub(super) fn drop_index(db: &Connection, name: &CollectionName, path: &str) -> Result<(), Error> {
+    existing(db, name)?;
+    let delete = "DELETE FROM _indexes WHERE collection = ?1 AND path = ?2";
+    if db.execute(delete, [name.as_str(), path])? == 0 {
+        return Err(errors::no_index(name, path));
+    }
+    Ok(db.execute_batch(&format!(
+        "DROP INDEX IF EXISTS {}",
+        names::path_index(name, path)
+    ))?)
+}
+
+fn state(db: &Connection, name: &CollectionName) -> Result<Option<State>, Error> {
+    let select = "SELECT sequence, last_id, count, bytes FROM _collections WHERE name = ?1";
+    let state = db
+        .prepare_cached(select)?
+        .query_one([name.as_str()], |row| {
+            let (sequence, last_id, count, bytes) = row.try_into()?;
+            let cursor = Cursor { sequence, last_id };
+            Ok(State {
+                cursor,
+                count,
+                bytes,
+            })
+        });
+    Ok(state.optional()?)
+}
+
+fn existing(db: &Connection, name: &CollectionName) -> Result<State, Error> {
+    state(db, name)?.ok_or_else(|| errors::no_collection(name))
+}
+
+fn check_unused(db: &Connection, name: &CollectionName) -> Result<(), Error> {
+    let select = "SELECT name FROM sqlite_schema WHERE name = ?1 COLLATE NOCASE";
+    let other = db.query_row(select, [name.as_str()], |row| row.get::<_, String>(0));
+    match other.optional()? {
+        None => Ok(()),
+        Some(other) if other == name.as_str() => {
+            Err(errors::foreign_table(name, db.path().unwrap_or_default()))
+        }
+        Some(other) => Err(Error::Invalid(format!(
+            "SQLite cannot store both {other} and {name}, because it ignores case in table \
+             names: use another collection name"
+        ))),
+    }
+}

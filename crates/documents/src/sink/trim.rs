@@ -1,0 +1,63 @@
+//! Chooses the documents that one call of `Sink::trim` deletes.
+
+use std::ops::ControlFlow;
+
+use super::Retention;
+
+/// What one call deletes at most, so that it delays the next append only briefly.
+const DOCUMENTS_MAX: u64 = 5000;
+const BYTES_MAX: u64 = 16 << 20;
+
+pub(super) struct Trim {
+    /// The clauses after `FROM` that select the candidates, oldest first.
+    pub(super) candidates: String,
+    /// The documents to delete, and their size.
+    pub(super) ids: Vec<i64>,
+    pub(super) bytes: u64,
+    /// It is complete when it has both this many documents and this many bytes.
+    documents_wanted: u64,
+    bytes_wanted: u64,
+}
+
+impl Trim {
+    /// `None` if a collection with this count and size cannot exceed `retention`.
+    pub(super) fn new(retention: Retention, count: u64, bytes: u64) -> Option<Self> {
+        let excess = |value: u64, max: Option<u64>| max.map_or(0, |max| value.saturating_sub(max));
+        let mut documents_wanted = excess(count, retention.documents_max);
+        let bytes_wanted = excess(bytes, retention.bytes_max);
+        let average_bytes = bytes.checked_div(count)?.max(1);
+        let batch = (BYTES_MAX / average_bytes).clamp(1, DOCUMENTS_MAX);
+        let estimate = documents_wanted.max(bytes_wanted.div_ceil(average_bytes));
+        let candidates = if estimate > 0 {
+            format!("ORDER BY id LIMIT {}", estimate.min(batch))
+        } else {
+            // Not in the order of `id`: after a clock error, a document from the future would
+            // keep all later ones.
+            let min = i64::try_from(retention.received_at_min?).unwrap_or(i64::MAX);
+            documents_wanted = batch;
+            format!("WHERE received_at < {min} ORDER BY received_at LIMIT {batch}")
+        };
+        Some(Self {
+            candidates,
+            ids: Vec::new(),
+            bytes: 0,
+            documents_wanted,
+            bytes_wanted,
+        })
+    }
+
+    /// Adds the next candidate, and breaks if no more are needed.
+    pub(super) fn add(&mut self, id: i64, bytes: u64) -> ControlFlow<()> {
+        self.ids.push(id);
+        self.bytes += bytes;
+        let is_complete = self.count() >= self.documents_wanted && self.bytes >= self.bytes_wanted;
+        if is_complete || self.bytes >= BYTES_MAX {
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.ids.len() as u64
+    }
+}
