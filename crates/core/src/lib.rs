@@ -37,6 +37,7 @@ pub use policy::{
     Reach as PolicyReach,
 };
 pub use queue::{EntryState, QueueCounters};
+pub use shard::{BacklogView, CollectionRules, Receipt};
 pub use shard::{
     CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
     UnroutableExchange, UnroutableFate, UnroutableKey, UnroutableSample,

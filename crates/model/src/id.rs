@@ -83,6 +83,22 @@ impl QueueId {
         self.0 & STORE != 0
     }
 
+    /// The hidden queue of a collection, from a number that no other queue has.
+    pub fn backlog(number: u64) -> Self {
+        Self(BACKLOG | number)
+    }
+
+    /// Whether it is the hidden queue of a collection.
+    #[inline]
+    pub fn is_backlog(self) -> bool {
+        self.0 & (STORE | BACKLOG) == BACKLOG
+    }
+
+    /// The number that it was made from, unless it is the hidden queue of an exchange.
+    pub fn number(self) -> u64 {
+        self.0 & !BACKLOG
+    }
+
     /// The exchange whose hidden queue it is, and what for.
     pub fn store(self) -> Option<(ExchangeId, StorePurpose)> {
         let purpose = if self.0 & STORE_OF_DELAYS == 0 {
@@ -97,6 +113,8 @@ impl QueueId {
 
 const STORE: u64 = 1 << 63;
 const STORE_OF_DELAYS: u64 = 1 << 62;
+/// Without [`STORE`].
+const BACKLOG: u64 = 1 << 62;
 const EXCHANGE: u64 = STORE_OF_DELAYS - 1;
 
 /// An AMQP channel number. Zero is the connection itself and is not a channel

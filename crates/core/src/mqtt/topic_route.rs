@@ -34,8 +34,10 @@ pub(crate) struct TopicRoute {
     properties_at: usize,
     /// By number, each once.
     pub(crate) sessions: Vec<SessionTarget>,
-    /// Queues of AMQP, each once.
+    /// Queues of AMQP and backlogs of collections, each once.
     pub(crate) queues: Vec<QueueId>,
+    /// One of them is reached through the exchange.
+    pub(crate) is_bridged: bool,
     /// Queues of groups, each once.
     pub(crate) groups: Vec<(QueueId, Place)>,
     /// One of the sessions, or a member of one of the groups, survives a restart.

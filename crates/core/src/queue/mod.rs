@@ -383,9 +383,10 @@ impl Queue {
         self.dying.take_if(|dying| dying.len() == 0);
     }
 
-    /// Whether it is a queue of AMQP: no store of an exchange, and no session.
+    /// Whether it is a queue of AMQP: not hidden, and no session.
     pub(crate) fn is_named(&self) -> bool {
-        !self.definition.id.is_store() && self.session.is_none()
+        let id = self.definition.id;
+        !id.is_store() && !id.is_backlog() && self.session.is_none()
     }
 
     /// Whether it has a consumer, or is a session whose client is there.
@@ -621,7 +622,8 @@ impl Queue {
         if store.is_some_and(|store| store.retention.is_history || store.readers > 0) {
             return None;
         }
-        self.index.next_expiry()
+        // A backlog's entries keep their receipt in that field.
+        (self.index.next_expiry()).filter(|_| !self.definition.id.is_backlog())
     }
 
     /// Whether a replay reads from it.

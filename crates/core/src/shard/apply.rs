@@ -106,7 +106,14 @@ impl Shard {
         if self.queues.contains_key(&id) {
             return;
         }
-        self.next_queue = self.next_queue.max(id.0 + 1);
+        self.next_queue = self.next_queue.max(id.number() + 1);
+        if id.is_backlog() {
+            self.ingest.declared(&definition);
+            let (entries, shelf) = (self.settings.index_page_entries, Arc::clone(&self.shelf));
+            let queue = Queue::new(definition, Arc::default(), entries, shelf);
+            self.queues.insert(id, queue);
+            return;
+        }
         let group = group_filter(&definition);
         if let Some(filter) = &group {
             definition.arguments = self.arguments_of_group(filter);
@@ -132,6 +139,7 @@ impl Shard {
             return;
         };
         self.topology.delete_queue(id);
+        self.ingest.deleted(id);
         if let Some(filter) = queue.group.as_deref() {
             self.apply_group_deleted(&queue.definition, filter);
         }
@@ -243,8 +251,8 @@ impl Shard {
         };
         queue.index.remove_ranges(ranges, &mut gone);
         let count = gone.count;
-        let is_store = queue.definition.id.is_store();
         let id = queue.definition.id;
+        let is_store = id.is_store() || id.is_backlog() && why == Why::Acknowledged;
         let session = queue.session.as_deref_mut();
         let lent = session.map(|session| session.forget(ranges));
         if let Some(groups) = &mut queue.groups {
@@ -262,7 +270,7 @@ impl Shard {
             Why::Purged => (&mut queue.purged, &mut 0),
         };
         *of_queue += count;
-        // No message is lost by what an exchange no longer keeps.
+        // What an exchange no longer keeps is not lost, and what a sink stores was not delivered.
         *of_shard += if is_store { 0 } else { count };
         if is_session_limit {
             self.note_session_limit(id, 0, count);

@@ -669,7 +669,9 @@ impl Shard {
             }
             let is_onward = |id: &QueueId| {
                 let name = self.queues.get(id).map(|queue| &queue.definition.name);
-                id.is_store() || name.is_some_and(|name| !death::is_cycle(&properties, name))
+                id.is_store()
+                    || id.is_backlog()
+                    || name.is_some_and(|name| !death::is_cycle(&properties, name))
             };
             held.targets.retain(is_onward);
             held.groups.retain(|(id, _)| is_onward(id));

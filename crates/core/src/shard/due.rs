@@ -25,7 +25,7 @@ use crate::arguments::parse_expiration;
 use crate::delivery::HeldPublish;
 use crate::headers::{Notes, arrived};
 use crate::queue::{Body, Item, Overdue, Queue, Remains, RunMax, place_at, time_of};
-use crate::topology::{RoutingKeys, TrieScratch};
+use crate::topology::{RoutingKeys, TrieScratch, add_missing};
 
 /// Messages that one turn sends on, and bytes of them.
 const SENT_AT_ONCE: usize = 512;
@@ -428,7 +428,8 @@ impl Shard {
                 .topology
                 .route(exchange, &keys, &properties, &mut targets);
             found = self.subscribers(&targets, (&keys, &properties), &mut TrieScratch::default());
-            let queues = [targets.queues(), targets.stores()].concat();
+            let mut queues = [targets.queues(), targets.stores()].concat();
+            add_missing(&mut queues, &found.backlogs);
             self.targets = targets;
             queues
         };

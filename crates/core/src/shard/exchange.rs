@@ -73,6 +73,7 @@ impl Shard {
             };
             self.record(&mut cx, Fact::ExchangeDeclared(definition), true);
         }
+        self.start_ingest(&mut cx);
         self.recover_policies(now);
         let mut ids: Vec<_> = self.queues.keys().copied().collect();
         ids.sort_unstable();

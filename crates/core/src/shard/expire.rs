@@ -45,7 +45,7 @@ impl Shard {
     pub fn depends_on_time(&self) -> bool {
         self.retained_deadline().is_some()
             || self.queues.values().any(|queue| {
-                queue.index.next_expiry().is_some()
+                queue.index.next_expiry().is_some() && !queue.definition.id.is_backlog()
                     || queue.index.delayed_count() > 0
                     || queue.keys_remembered() > 0
                     || queue.definition.id.is_store() && queue.index.len() > 0

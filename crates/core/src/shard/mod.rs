@@ -23,6 +23,7 @@ mod fairness;
 mod fetch;
 mod get;
 mod groups;
+mod ingest;
 mod limit;
 mod outline;
 mod pass;
@@ -68,6 +69,7 @@ pub use checkpoint::{Draft, Frozen, QUEUES_LOOKED_AT};
 pub use define::{Definition, Definitions};
 pub use delays::{Delay, DelaySummary, Stray};
 pub use effective::{Effective, Setting, SettingOrigin, SettingValue};
+pub use ingest::{BacklogView, CollectionRules, Receipt};
 pub use outline::Outline;
 pub use peek::{Holder, PeekedEntry, QueueHead, QueueSlice};
 pub use reroute::{ReplayTarget, Stays};
@@ -227,6 +229,7 @@ pub struct Shard {
     counters: Counters,
     targets: Targets,
     sessions: session::Sessions,
+    ingest: ingest::Ingest,
 }
 
 impl Shard {
@@ -276,6 +279,7 @@ impl Shard {
             counters: Counters::default(),
             targets: Targets::default(),
             sessions: session::Sessions::default(),
+            ingest: ingest::Ingest::default(),
         }
     }
 

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use menzil_model::fact::{Destination, ExchangeKind};
 use menzil_model::{Message, Name, Properties, QueueId, Sequence};
 
-use super::Shard;
 use super::returns::counted_properties;
+use super::{Receipt, Shard};
 use crate::api::{ChannelKey, Wanted};
 use crate::queue::{EntryState, Held, Item, Order, Slice};
 use crate::topology::{RoutingKeys, Targets, VIEWED_AT_ONCE};
@@ -115,6 +115,11 @@ impl PeekedEntry {
     /// Whether its time to live has ended.
     pub fn has_expired(&self, now: u64) -> bool {
         self.held.item.has_expired(now)
+    }
+
+    /// When and how it entered its queue, if that is the backlog of a collection.
+    pub fn receipt(&self) -> Receipt {
+        Receipt::decode(self.held.item.expires_at.unwrap_or_default())
     }
 
     /// The size of its body.

@@ -256,7 +256,10 @@ impl Shard {
             return self.hold_publish(key, held);
         }
         let mut pending = Pending::default();
-        let intake = self.intake(cx, &held, route.atomic, &mut pending);
+        let mut intake = self.intake(cx, &held, route.atomic, &mut pending);
+        if confirm.is_some() && intake.is_refused() {
+            intake.withdraw_from_backlogs();
+        }
         self.counters.routed += u64::from(intake.reaches_a_queue());
         let nothing = (Vec::new(), false);
         if !intake.is_refused() {
@@ -321,6 +324,10 @@ impl Shard {
         let bytes = pending.durable_bytes + held.message.total_bytes();
         let persistent = self.is_persistent(held);
         for id in &held.targets {
+            if id.is_backlog() {
+                self.ask_backlog(cx, (*id, held), (pending, bytes), &mut intake);
+                continue;
+            }
             let Some(queue) = self.queues.get(id) else {
                 // Routed there before the commit, and deleted since: not lost in silence.
                 if !id.is_store() {

@@ -374,7 +374,8 @@ impl Shard {
                 let targets = &mut self.targets;
                 let _routed = self.topology.route(exchange, &keys, &properties, targets);
                 let queues = targets.queues().iter().chain(targets.stores());
-                queues.copied().collect()
+                // A rule stores messages as they are published, and not again in a replay.
+                queues.copied().filter(|id| !id.is_backlog()).collect()
             }
         }
     }

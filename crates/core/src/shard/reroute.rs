@@ -17,7 +17,7 @@ use crate::arguments::parse_expiration;
 use crate::delivery::{Delivery, HeldPublish, ranges_of};
 use crate::headers::Notes;
 use crate::queue::Item;
-use crate::topology::{RoutingKeys, Targets, TrieScratch};
+use crate::topology::{RoutingKeys, Targets, TrieScratch, add_missing};
 
 /// Why a message stays where it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -187,7 +187,8 @@ impl Shard {
         } else {
             Arc::new(with_topic(message.as_ref().clone(), &found.notes))
         };
-        let queues = [targets.queues(), targets.delays()].concat();
+        let mut queues = [targets.queues(), targets.delays()].concat();
+        add_missing(&mut queues, &found.backlogs);
         HeldPublish {
             sessions: found.sessions,
             groups: found.groups,

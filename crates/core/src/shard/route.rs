@@ -174,7 +174,7 @@ impl Shard {
                 continue;
             };
             known.is_unlimited &= !queue.is_limited() && queue.settings.deduplication.is_none();
-            known.is_unlimited &= queue.groups.is_none();
+            known.is_unlimited &= queue.groups.is_none() && !id.is_backlog();
             known.is_durable |= queue.is_durable();
             known.is_quorum |= queue.settings.is_quorum;
             known.has_terms |= queue.settings.message_ttl.is_some();

@@ -123,6 +123,7 @@ impl Shard {
                     summary.sessions_connected += u64::from(session.link.is_some());
                     summary.session_messages += messages;
                 }
+                None if queue.definition.id.is_backlog() => {}
                 None => {
                     summary.queues += 1;
                     summary.messages += messages;

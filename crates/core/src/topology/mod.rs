@@ -29,6 +29,7 @@ mod shared;
 mod single;
 mod slab;
 mod subset;
+mod taps;
 mod trie;
 mod view;
 mod walk;
@@ -41,6 +42,7 @@ pub(crate) use canonical::{Side, put_canonical};
 pub use carbon_copy::{RoutingKeys, strip_bcc};
 pub use criteria::{check_binding, check_exchange};
 pub(crate) use point::is_broker_only;
+pub(crate) use taps::{Taps, add_missing};
 pub(crate) use trie::{Scratch as TrieScratch, Syntax, Trie};
 pub(crate) use view::ExchangePlace;
 pub use view::{BindingView, Bindings, ExchangeView, VIEWED_AT_ONCE};
@@ -75,6 +77,7 @@ pub struct Topology {
     /// Bindings there ever were.
     ages: u64,
     removal: Removal,
+    taps: Taps,
 }
 
 /// All bindings at one moment.
@@ -328,7 +331,9 @@ impl Topology {
         self.point(Destination::Exchange(id)).is_some_and(|point| {
             let exchange = point.exchange();
             point.outgoing_count() > 0
-                || exchange.is_some_and(|one| one.alternate.is_some() || one.store.is_some())
+                || exchange.is_some_and(|one| {
+                    one.alternate.is_some() || one.store.is_some() || self.taps.has(one)
+                })
         })
     }
 

@@ -77,7 +77,8 @@ impl Targets {
         Self::default()
     }
 
-    /// The queues of the last message, each once, in the order first reached.
+    /// The queues of the last message, each once, in the order first reached. They include the
+    /// backlogs of collections, which the topology has no name for.
     pub fn queues(&self) -> &[QueueId] {
         &self.reached.queues
     }
@@ -237,6 +238,9 @@ impl Topology {
             && !(exchange.has_history() && is_not_for_history(properties))
         {
             reached.stores.push(store);
+        }
+        if !self.taps.is_empty() {
+            (self.taps).find(exchange, keys, &mut scratch.trie, &mut reached.queues);
         }
         let mut any = false;
         if matches!(exchange.index, Index::Default) {

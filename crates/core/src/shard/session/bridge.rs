@@ -37,6 +37,8 @@ impl Bridge {
 pub(in super::super) struct Subscribers {
     pub(in super::super) sessions: Vec<SessionTarget>,
     pub(in super::super) groups: Vec<(QueueId, Place)>,
+    /// Of the collections whose topic rules match.
+    pub(in super::super) backlogs: Vec<QueueId>,
     /// What they see of it; empty where no topic is written so, or nobody wants it.
     pub(in super::super) notes: Vec<u8>,
     pub(in super::super) retains: bool,
@@ -44,7 +46,7 @@ pub(in super::super) struct Subscribers {
 
 impl Subscribers {
     pub(in super::super) fn is_empty(&self) -> bool {
-        self.sessions.is_empty() && self.groups.is_empty()
+        self.sessions.is_empty() && self.groups.is_empty() && self.backlogs.is_empty()
     }
 }
 
@@ -133,6 +135,11 @@ impl Shard {
         to_amqp(terms, publish.properties, translation, sender)
     }
 
+    #[inline]
+    fn has_topic_readers(&self) -> bool {
+        !self.sessions.tree.is_empty() || self.ingest.has_topic_rules()
+    }
+
     /// Who of MQTT gets a message of AMQP that took that way.
     pub(in super::super) fn subscribers(
         &self,
@@ -144,7 +151,7 @@ impl Shard {
             retains: asks_to_be_retained(properties),
             ..Subscribers::default()
         };
-        if self.sessions.tree.is_empty() && !found.retains {
+        if !self.has_topic_readers() && !found.retains {
             return found;
         }
         let has_passed = |name: &[u8]| {
@@ -152,8 +159,9 @@ impl Shard {
             exchange.is_some_and(|exchange| targets.has_passed(&self.topology, exchange))
         };
         let others = &self.settings.sessions.other_exchanges;
-        let is_bridged = has_passed(self.settings.sessions.exchange.as_bytes())
-            || others.iter().any(|other| has_passed(other.as_bytes()));
+        let has_passed_default = has_passed(self.settings.sessions.exchange.as_bytes());
+        let is_bridged =
+            has_passed_default || others.iter().any(|other| has_passed(other.as_bytes()));
         if !is_bridged {
             found.retains = false;
             return found;
@@ -184,7 +192,9 @@ impl Shard {
                     .groups
                     .retain(|(queue, _)| self.any_member(*queue, is_there));
             }
-            let has_more = route.sessions.len() + found.groups.len() > before;
+            let is_stored =
+                has_passed_default && self.ingest.find(&topic, scratch, &mut found.backlogs);
+            let has_more = is_stored || route.sessions.len() + found.groups.len() > before;
             if first.is_none() && (has_more || found.retains) {
                 first = Some(topic);
             }
@@ -216,12 +226,18 @@ impl Shard {
         way: (&RoutingKeys<'_>, &Properties<'_>),
         route: &mut Route,
     ) {
-        if self.sessions.tree.is_empty() && route.is_plain {
+        if !self.has_topic_readers() && route.is_plain {
             return;
         }
         let mut scratch = std::mem::take(&mut self.sessions.scratch);
         let found = self.subscribers(targets, way, &mut scratch);
         self.sessions.scratch = scratch;
+        for backlog in found.backlogs {
+            if !route.queues().any(|queue| queue == backlog) {
+                // Stores come last.
+                route.targets.insert(0, (backlog, Place::default()));
+            }
+        }
         route.groups = found.groups;
         route.sessions = found.sessions;
         route.notes = found.notes;

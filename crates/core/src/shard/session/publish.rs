@@ -163,7 +163,9 @@ impl Shard {
         route.restart(self.topology.generation(), &publish.notes());
         route.queues = self.bridged_queues(publisher, publish);
         let sessions = &mut self.sessions;
-        route.holds_once = !route.queues.is_empty() && sessions.bridge.went_by_chance();
+        route.is_bridged = !route.queues.is_empty();
+        route.holds_once = route.is_bridged && sessions.bridge.went_by_chance();
+        (self.ingest).find(publish.topic, &mut sessions.scratch, &mut route.queues);
         sessions
             .tree
             .find(publish.topic, &mut sessions.scratch, |found| match found {
@@ -212,6 +214,9 @@ impl Shard {
         if is_refused && is_atomic {
             return (Verdict::Full, 0);
         }
+        if is_refused && publish.qos > 0 && !is_will {
+            intake.withdraw_from_backlogs();
+        }
         let has_any = has_overtaken || intake.reaches_a_queue();
         self.counters.routed += u64::from(has_any);
         self.counters.wills_routed += u64::from(has_any && is_will);
@@ -248,7 +253,7 @@ impl Shard {
         route: &TopicRoute,
     ) -> Message {
         let chunk_bytes = self.settings.chunk_bytes;
-        if route.queues.is_empty() && route.groups.is_empty() {
+        if !route.is_bridged && route.groups.is_empty() {
             return publish.message(chunk_bytes);
         }
         self.bridged_message(publisher, publish)

@@ -51,6 +51,7 @@ impl Shard {
             route.add(found);
         });
         route.merge();
+        (self.ingest).find(topic.as_bytes(), &mut sessions.scratch, &mut route.queues);
         let mut cx = Context { now, log, effects };
         self.tell_those(&mut cx, (topic, value), route);
         self.settle_down(&mut cx);
@@ -109,6 +110,10 @@ impl Shard {
             let queue = self.queues.get(&entry.queue);
             queue.is_some_and(|queue| !queue.is_over(1, publish.total_bytes()))
         });
+        for backlog in &held.targets {
+            let room = (&pending, held.message.total_bytes());
+            self.ask_backlog(cx, (*backlog, &held), room, &mut intake);
+        }
         self.enter_queues(cx, held.message, intake, &pending, (Vec::new(), false));
     }
 

@@ -30,6 +30,8 @@ pub enum DiscardSource {
     Exchange(Name),
     /// The retained message of a topic, by topic name.
     Topic(Bytes),
+    /// A collection, by name.
+    Collection(Name),
     /// More sources than are reported individually.
     Others,
 }
@@ -74,6 +76,8 @@ pub enum DiscardReason {
     DelayedUnroutable,
     /// A consumer of direct replies does not read them.
     ReplyBacklog,
+    /// Too many messages wait to be stored in a collection.
+    IngestBacklog,
 }
 
 impl DiscardReason {
@@ -134,6 +138,10 @@ impl DiscardReason {
             ),
             Self::DelayedUnroutable => ("no queue was bound for them when their delay ended", None),
             Self::ReplyBacklog => ("the consumer of direct replies does not read them", None),
+            Self::IngestBacklog => (
+                "too many messages wait to be stored in the collection",
+                Some("backlog_max"),
+            ),
         }
     }
 }

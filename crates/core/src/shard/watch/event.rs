@@ -66,11 +66,13 @@ impl Shard {
                 .with("internal", Value::Bool(exchange.internal))
                 .with("arguments", Value::Table(exchange.arguments.fields())),
             Fact::ExchangeDeleted { id } => named("exchange.deleted", self.name_of_exchange(*id)?),
-            Fact::QueueDeclared(queue) => named("queue.created", queue.name.as_bytes())
-                .with("durable", Value::Bool(queue.durable))
-                .with("auto_delete", Value::Bool(queue.auto_delete))
-                .with("exclusive", Value::Bool(queue.exclusive))
-                .with("arguments", Value::Table(queue.arguments.fields())),
+            Fact::QueueDeclared(queue) if !queue.id.is_backlog() => {
+                named("queue.created", queue.name.as_bytes())
+                    .with("durable", Value::Bool(queue.durable))
+                    .with("auto_delete", Value::Bool(queue.auto_delete))
+                    .with("exclusive", Value::Bool(queue.exclusive))
+                    .with("arguments", Value::Table(queue.arguments.fields()))
+            }
             Fact::QueueDeleted { id } => named("queue.deleted", self.name_of_queue(*id)?),
             Fact::Bound(binding) => self.event_of_binding("binding.created", binding)?,
             Fact::Unbound(binding) => self.event_of_binding("binding.deleted", binding)?,

@@ -33,7 +33,7 @@ impl Topology {
         };
         let is_routed = targets.queues().iter().any(|id| {
             let point = self.point(menzil_model::fact::Destination::Queue(*id));
-            point.and_then(Point::name).is_some_and(counts)
+            id.is_backlog() || point.and_then(Point::name).is_some_and(counts)
         });
         let mut probe = Probe {
             is_routed,

@@ -1,0 +1,316 @@
+//! The backlogs of collections: hidden durable queues of the messages that are not in a sink yet
+//! (ADR 0027).
+//!
+//! Rules are not facts: the driver sets them before each start, and only their outcome is recorded.
+//! An entry has all that a document needs besides its message, so every replica derives the same one:
+//!
+//! ```text
+//! sequence     microseconds since 1970, or the next free number
+//! expires_at   arrival in milliseconds since 1970 << 1 | 1 if a topic rule matched
+//! ```
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use menzil_model::fact::{Entry, QueueDefinition, Range, Ranges, Why};
+use menzil_model::{CollectionName, Fact, Name, QueueId, Sequence, Table};
+
+use super::publish::{Intake, Pending};
+use super::{DiscardReason, DiscardSource, Shard};
+use crate::api::{Context, Log};
+use crate::delivery::HeldPublish;
+use crate::memory::Place;
+use crate::mqtt::{Found, TopicNotes, Tree, matches};
+use crate::topology::{Taps, TrieScratch, add_missing};
+
+/// All rules of one collection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CollectionRules {
+    /// The collection.
+    pub collection: CollectionName,
+    /// MQTT topic filters.
+    pub topics: Vec<Bytes>,
+    /// Exchanges, each with a binding key.
+    pub bindings: Vec<(Name, Name)>,
+    /// The most messages that its backlog holds.
+    pub backlog_max: u64,
+    /// Whether further messages are dropped, and not refused.
+    pub drops: bool,
+}
+
+/// A collection's backlog. Counters start at zero with the process.
+#[derive(Clone, Debug)]
+pub struct BacklogView {
+    /// Its queue, which [`Shard::peek`] reads.
+    pub id: QueueId,
+    /// The collection.
+    pub collection: CollectionName,
+    /// Whether a rule names the collection.
+    pub has_rules: bool,
+    /// Messages that wait.
+    pub messages: u64,
+    /// The first of them.
+    pub head: Option<Sequence>,
+    /// The last sequence that was given out, or 0.
+    pub last: Sequence,
+    /// The same at the start of the process.
+    pub recovered: Sequence,
+    /// Messages that were stored.
+    pub stored: u64,
+    /// Publishes that it refused.
+    pub refused: u64,
+    /// Messages that were dropped because it was full or their record was damaged.
+    pub dropped: u64,
+}
+
+/// When and how a message entered a backlog.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Receipt {
+    /// Milliseconds since 1970.
+    pub received_at: u64,
+    /// Whether a topic rule matched, and not only an exchange rule.
+    pub is_by_topic: bool,
+}
+
+impl Receipt {
+    fn encode(self) -> u64 {
+        self.received_at << 1 | u64::from(self.is_by_topic)
+    }
+
+    pub(super) fn decode(bits: u64) -> Self {
+        Self {
+            received_at: bits >> 1,
+            is_by_topic: bits & 1 == 1,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Ingest {
+    rules: Vec<CollectionRules>,
+    backlogs: BTreeMap<QueueId, Backlog>,
+    topics: Tree,
+    is_started: bool,
+}
+
+#[derive(Debug)]
+struct Backlog {
+    collection: CollectionName,
+    /// Its place in [`Ingest::rules`].
+    rules: Option<usize>,
+    recovered: Sequence,
+}
+
+impl Ingest {
+    #[inline]
+    pub(super) fn has_topic_rules(&self) -> bool {
+        !self.topics.is_empty()
+    }
+
+    /// Adds the backlogs whose topic rules match to `queues`, each once. True if there is one.
+    #[inline]
+    pub(super) fn find(
+        &self,
+        topic: &[u8],
+        scratch: &mut TrieScratch,
+        queues: &mut Vec<QueueId>,
+    ) -> bool {
+        let mut any = false;
+        if self.has_topic_rules() {
+            self.topics.find(topic, scratch, |found| {
+                if let Found::Group(backlog, _) = found {
+                    any = true;
+                    add_missing(queues, &[backlog]);
+                }
+            });
+        }
+        any
+    }
+
+    pub(super) fn declared(&mut self, queue: &QueueDefinition) {
+        if let Ok(collection) = queue.name.to_string().parse() {
+            let backlog = Backlog {
+                collection,
+                rules: None,
+                recovered: Sequence(0),
+            };
+            self.backlogs.insert(queue.id, backlog);
+        }
+    }
+
+    pub(super) fn deleted(&mut self, id: QueueId) {
+        self.backlogs.remove(&id);
+    }
+
+    fn id_of(&self, collection: &CollectionName) -> Option<QueueId> {
+        let mut all = self.backlogs.iter();
+        all.find_map(|(id, backlog)| (backlog.collection == *collection).then_some(*id))
+    }
+
+    fn rules_of(&self, id: QueueId) -> Option<&CollectionRules> {
+        self.rules.get(self.backlogs.get(&id)?.rules?)
+    }
+}
+
+impl Shard {
+    /// Replaces all ingest rules, and declares the backlogs that are missing. The backlog of a
+    /// collection without rules stays. Call it before [`Shard::start`] too, which publishes wills.
+    pub fn set_ingest_rules(&mut self, now: u64, rules: Vec<CollectionRules>, log: &mut dyn Log) {
+        self.ingest.rules = rules;
+        if self.ingest.is_started {
+            let effects = &mut Vec::new();
+            self.apply_ingest_rules(&mut Context { now, log, effects });
+        }
+    }
+
+    pub(super) fn start_ingest(&mut self, cx: &mut Context<'_>) {
+        self.ingest.is_started = true;
+        for (id, backlog) in &mut self.ingest.backlogs {
+            let next = self.queues.get(id).map_or(1, |queue| queue.next_sequence);
+            backlog.recovered = Sequence(next - 1);
+        }
+        self.apply_ingest_rules(cx);
+    }
+
+    fn apply_ingest_rules(&mut self, cx: &mut Context<'_>) {
+        let (mut taps, mut topics) = (Taps::default(), Tree::default());
+        for backlog in self.ingest.backlogs.values_mut() {
+            backlog.rules = None;
+        }
+        let all = std::mem::take(&mut self.ingest.rules);
+        for (place, rules) in all.iter().enumerate() {
+            let id = self.ingest.id_of(&rules.collection);
+            let id = id.unwrap_or_else(|| self.declare_backlog(cx, &rules.collection));
+            if let Some(backlog) = self.ingest.backlogs.get_mut(&id) {
+                backlog.rules = Some(place);
+            }
+            for filter in &rules.topics {
+                topics.share(filter, (id, Place::default()));
+            }
+            for (exchange, binding_key) in &rules.bindings {
+                taps.add(exchange, binding_key, id);
+            }
+        }
+        (self.ingest.rules, self.ingest.topics) = (all, topics);
+        self.topology.set_taps(taps);
+    }
+
+    fn declare_backlog(&mut self, cx: &mut Context<'_>, collection: &CollectionName) -> QueueId {
+        let id = QueueId::backlog(self.next_queue);
+        let definition = QueueDefinition {
+            id,
+            name: Name::from(collection.as_str()),
+            durable: true,
+            exclusive: false,
+            auto_delete: false,
+            arguments: Table::empty(),
+        };
+        self.record(cx, Fact::QueueDeclared(definition), true);
+        id
+    }
+
+    /// Asks a backlog whether it takes a message, which needs `bytes` of the journal.
+    #[inline(never)]
+    pub(super) fn ask_backlog(
+        &mut self,
+        cx: &Context<'_>,
+        (id, held): (QueueId, &HeldPublish),
+        (pending, bytes): (&Pending, u64),
+        intake: &mut Intake,
+    ) {
+        let received_at = self.by_calendar(cx.now);
+        // A transaction or a delayed message may have been routed before its rule was deleted.
+        let (Some(rules), Some(queue)) = (self.ingest.rules_of(id), self.queues.get_mut(&id))
+        else {
+            return;
+        };
+        let (behind, _) = pending.load_of(id);
+        let is_full = queue.index.len() + behind >= rules.backlog_max;
+        if !is_full && cx.log.has_room(bytes) {
+            let is_by_topic = TopicNotes::read(held.message.notes()).is_some_and(|notes| {
+                (rules.topics.iter()).any(|filter| matches(filter, notes.topic))
+            });
+            let receipt = Receipt {
+                received_at,
+                is_by_topic,
+            };
+            intake.entries.push(Entry {
+                queue: id,
+                sequence: Sequence(queue.next_sequence.max(received_at * 1000) + behind),
+                expires_at: Some(receipt.encode()),
+                durable: true,
+            });
+        } else if is_full && rules.drops {
+            queue.counters.entered += 1;
+            queue.counters.overflowed += 1;
+            let source = DiscardSource::Collection(queue.definition.name.clone());
+            self.note_discard_of(source, DiscardReason::IngestBacklog, 1);
+        } else {
+            queue.counters.refused += 1;
+            intake.is_disk_full |= !is_full;
+            intake.refused_by.push(id);
+        }
+    }
+
+    /// The backlogs of all collections.
+    pub fn backlogs(&self) -> Vec<BacklogView> {
+        let views = self.ingest.backlogs.iter().filter_map(|(id, backlog)| {
+            let queue = self.queues.get(id)?;
+            Some(BacklogView {
+                id: *id,
+                collection: backlog.collection.clone(),
+                has_rules: backlog.rules.is_some(),
+                messages: queue.index.len(),
+                head: queue.index.head().map(|item| item.sequence),
+                last: Sequence(queue.next_sequence - 1),
+                recovered: backlog.recovered,
+                stored: queue.counters.acknowledged,
+                refused: queue.counters.refused,
+                dropped: queue.counters.overflowed + queue.counters.damaged,
+            })
+        });
+        views.collect()
+    }
+
+    /// Removes the entries up to `last` from a backlog, once its sink has them. Those in `damaged`
+    /// could not be read, and count as dropped.
+    pub fn settle_backlog(
+        &mut self,
+        now: u64,
+        (queue, last): (QueueId, Sequence),
+        damaged: &[Sequence],
+        log: &mut dyn Log,
+        effects: &mut dyn crate::api::Effects,
+    ) {
+        let mut cx = Context { now, log, effects };
+        for sequence in damaged {
+            self.drop_damaged(&mut cx, queue, *sequence);
+        }
+        let first = Sequence(0);
+        let (ranges, why) = (
+            Ranges::from_slice(&[Range { first, last }]),
+            Why::Acknowledged,
+        );
+        self.record_lazy(cx.log, Fact::Settled { queue, ranges, why }, true);
+        // Dead letters and delayed messages may wait for room in it.
+        self.touch(queue);
+        self.settle_down(&mut cx);
+    }
+
+    /// Deletes a collection's backlog with its messages, unless a rule names the collection.
+    pub fn delete_backlog(&mut self, now: u64, collection: &CollectionName, log: &mut dyn Log) {
+        let id = self.ingest.id_of(collection);
+        if let Some(id) = id.filter(|id| self.ingest.rules_of(*id).is_none()) {
+            let effects = &mut Vec::new();
+            let mut cx = Context { now, log, effects };
+            self.record(&mut cx, Fact::QueueDeleted { id }, true);
+        }
+    }
+}
+
+impl Intake {
+    /// A publisher that gets a refusal publishes again, so no collection may store this attempt.
+    pub(super) fn withdraw_from_backlogs(&mut self) {
+        self.entries.retain(|entry| !entry.queue.is_backlog());
+    }
+}

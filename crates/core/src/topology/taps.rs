@@ -1,0 +1,74 @@
+//! Ingest rules on exchanges: each copies matching messages to a collection's backlog.
+//!
+//! A rule names its exchange, so it acts whenever an exchange of that name exists. It is no
+//! binding: it does not keep a message from an alternate exchange, or an exchange from being deleted.
+
+use menzil_model::{Map, Name, QueueId};
+
+use super::carbon_copy::RoutingKeys;
+use super::index::Index;
+use super::point::Exchange;
+use super::{Syntax, Topology, Trie, TrieScratch};
+
+/// The backlogs of each exchange, by binding key.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Taps(Map<Name, Trie<Vec<QueueId>>>);
+
+impl Taps {
+    pub(crate) fn add(&mut self, exchange: &Name, binding_key: &Name, backlog: QueueId) {
+        let keys = self.0.entry(exchange.clone());
+        let keys = keys.or_insert_with(|| Trie::new(Syntax::AMQP));
+        if let Some(backlogs) = keys.entry(binding_key.as_bytes()) {
+            backlogs.push(backlog);
+        }
+    }
+
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn has(&self, exchange: &Exchange) -> bool {
+        self.0.contains_key(&exchange.definition.name)
+    }
+
+    /// Adds the backlogs that get a message at an exchange to `queues`, each once.
+    pub(super) fn find(
+        &self,
+        exchange: &Exchange,
+        keys: &RoutingKeys<'_>,
+        scratch: &mut TrieScratch,
+        queues: &mut Vec<QueueId>,
+    ) {
+        let Some(rules) = self.0.get(&exchange.definition.name) else {
+            return;
+        };
+        let mut add = |backlogs: &Vec<QueueId>| add_missing(queues, backlogs);
+        match exchange.index {
+            Index::Default | Index::Direct(_) | Index::Topic(_) => {
+                for key in keys.iter() {
+                    rules.matches(key, scratch, &mut add);
+                }
+            }
+            // These exchanges do not compare binding keys with routing keys.
+            Index::Fanout(_) | Index::Headers(_) | Index::Single(_) => rules.values().for_each(add),
+        }
+    }
+}
+
+impl Topology {
+    /// Replaces all rules on exchanges.
+    pub(crate) fn set_taps(&mut self, taps: Taps) {
+        self.taps = taps;
+        self.forget_ways();
+    }
+}
+
+/// Adds those of `backlogs` that `queues` does not have yet.
+pub(crate) fn add_missing(queues: &mut Vec<QueueId>, backlogs: &[QueueId]) {
+    for backlog in backlogs {
+        if !queues.contains(backlog) {
+            queues.push(*backlog);
+        }
+    }
+}
