@@ -37,6 +37,7 @@ mod exchanges;
 mod explain;
 mod fields;
 mod health;
+mod ingest_rules;
 mod limits;
 mod list;
 mod live;
@@ -160,6 +161,7 @@ pub fn router(admin: &Admin) -> Router {
         metrics::routes(),
         auth::routes(),
         definitions::routes(),
+        ingest_rules::routes(),
         limits::routes(),
         parameters::routes(),
         permissions::routes(),

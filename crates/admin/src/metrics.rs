@@ -4,6 +4,7 @@
 //! is deleted, so a scrape only reads.
 
 mod clients;
+mod collections;
 mod exchanges;
 mod journal;
 mod page;
@@ -14,6 +15,7 @@ mod vhosts;
 
 use std::sync::Arc;
 
+use menzil_ingest::Ingest;
 use menzil_node::driver::Node;
 
 pub(crate) use page::{Detail, Scope};
@@ -23,6 +25,7 @@ use page::Page;
 /// Returns the metrics of that scope. Scrapes wait for `lock`, so together they use one thread.
 pub(crate) async fn scrape(
     node: Arc<Node>,
+    ingest: Arc<Ingest>,
     lock: Arc<tokio::sync::Mutex<()>>,
     scope: Scope,
 ) -> Result<String, tokio::task::JoinError> {
@@ -41,6 +44,7 @@ pub(crate) async fn scrape(
         queues::write(&mut page, &shards, &totals.traffic, node.clock.now_ms());
         exchanges::write(&mut page, &shards, &totals.traffic);
         clients::write(&mut page, &node, &shards, &totals.traffic);
+        collections::write(&mut page, &ingest, &shards);
         drop(guard);
         page.finish()
     };

@@ -6,6 +6,7 @@
 mod backends;
 mod entries;
 mod file;
+mod ingest;
 mod layers;
 mod lines;
 mod listeners;
@@ -23,6 +24,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 pub use backends::{AuthHttpSettings, LdapSettings, OAuth2Settings};
+pub use ingest::{IngestOverflow, IngestRule};
 pub use layers::{ConfigError, Flag, Sources, load};
 pub use size::Size;
 pub use text::{
@@ -281,6 +283,15 @@ pub struct Settings {
     /// Timeout for a backend's response, in seconds. Default 5.
     pub auth_timeout_seconds: u64,
 
+    /// Ingest rules for the virtual host of MQTT clients, as `FILTER:COLLECTION`, separated by
+    /// commas. Default none.
+    pub ingest: String,
+    /// URL of the PostgreSQL database that stores collections. Default none, which stores them in
+    /// SQLite files in the data directory.
+    pub ingest_url: String,
+    /// Seconds that a query waits for acknowledged messages to reach their collection. Default 5.
+    pub ingest_wait_seconds: u64,
+
     /// Size of a journal segment file. Default 64 MiB.
     pub segment_bytes: Size,
     /// Size of pending journal writes at which publishers are paused. Default 32 MiB.
@@ -339,6 +350,8 @@ pub struct Settings {
     /// Topic access rules. Without these and `mqtt_acl_file`, no rule restricts topics. Default
     /// none.
     pub mqtt_topics: Vec<TopicRule>,
+    /// Rules that store messages in collections. Default none.
+    pub ingest_rules: Vec<IngestRule>,
 
     /// Users by name; `menzil hash-password` prints an entry. Last, because TOML puts tables last.
     pub users: BTreeMap<String, User>,
@@ -497,6 +510,10 @@ impl Default for Settings {
             ldap: LdapSettings::default(),
             mqtt_listeners: BTreeMap::new(),
             mqtt_topics: Vec::new(),
+            ingest: String::new(),
+            ingest_url: String::new(),
+            ingest_wait_seconds: 5,
+            ingest_rules: Vec::new(),
             users: BTreeMap::new(),
         }
     }
@@ -578,6 +595,7 @@ impl Settings {
             ));
         }
         self.check_transport()?;
+        self.all_ingest_rules()?;
         self.listeners()
             .map(drop)
             .map_err(|what| ("mqtt_listeners", what))

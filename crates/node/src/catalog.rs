@@ -8,6 +8,7 @@ mod expression;
 pub(crate) mod section;
 mod store;
 
+use menzil_base::config::IngestRule;
 use menzil_model::{Fact, Name};
 use serde_json::Value;
 
@@ -34,6 +35,10 @@ pub struct Catalog {
     /// By virtual host, component and name: kept for exports, and nothing acts on them.
     pub parameters: Section<3, Value>,
     pub global_parameters: Section<1, Value>,
+    /// By virtual host and name.
+    pub ingest_rules: Section<2, IngestRule>,
+    /// Deleted virtual hosts whose collections the sink may still have.
+    pub deleted_collections: Section<1, ()>,
     /// Definitions that are being imported, for the next start to finish.
     pub import: Section<0, String>,
     /// The time of the node's clock, while it is not the system's.
@@ -95,7 +100,7 @@ impl Catalog {
     }
 
     /// By their names in the journal.
-    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 10] {
+    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 12] {
         [
             ("user", &mut self.users),
             ("retired", &mut self.retired),
@@ -105,6 +110,8 @@ impl Catalog {
             ("topic-permission", &mut self.topic_permissions),
             ("parameter", &mut self.parameters),
             ("global-parameter", &mut self.global_parameters),
+            ("ingest-rule", &mut self.ingest_rules),
+            ("deleted-collections", &mut self.deleted_collections),
             ("import", &mut self.import),
             ("clock", &mut self.clock),
         ]

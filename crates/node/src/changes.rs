@@ -6,6 +6,7 @@
 mod audit;
 mod commit;
 mod draft;
+mod ingest;
 mod parameters;
 mod users;
 mod vhosts;

@@ -117,6 +117,7 @@ fn write(key: &Key, count: u64) {
         DiscardSource::Queue(queue) => ("queue", queue.as_bytes()),
         DiscardSource::Exchange(exchange) => ("exchange", exchange.as_bytes()),
         DiscardSource::Topic(topic) => ("topic", topic),
+        DiscardSource::Collection(name) => ("collection", name.as_bytes()),
         DiscardSource::Others => ("source", b"others"),
     };
     let name = Escaped(name.get(..NAME_BYTES_MAX).unwrap_or(name));

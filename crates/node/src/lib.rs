@@ -19,6 +19,7 @@ mod connection_counts;
 pub mod discards;
 pub mod driver;
 pub mod events;
+pub mod ingest_rules;
 pub mod login;
 pub mod maintenance;
 pub mod meters;

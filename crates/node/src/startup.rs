@@ -107,6 +107,7 @@ impl Startup {
             events: Events::new(&settings),
             discards: crate::discards::Discards::default(),
             topic_rules: parking_lot::Mutex::default(),
+            ingest_changed: tokio::sync::Notify::new(),
             subscriber_memory: SubscriberMemory::default(),
             metrics: Metrics::default(),
             listening: parking_lot::Mutex::default(),

@@ -12,6 +12,7 @@ use menzil_base::config::{Anonymous, Protocol, Settings, Sources};
 use menzil_base::host::is_loopback;
 use menzil_base::log;
 use menzil_base::systemd::notify;
+use menzil_ingest::Ingest;
 use menzil_node::driver::Node;
 use menzil_node::startup::{self, Startup, Threads};
 use menzil_node::tasks::spawn_tasks;
@@ -45,6 +46,7 @@ pub struct Ready {
 /// A server with its threads.
 pub struct Server {
     node: Arc<Node>,
+    ingest: Arc<Ingest>,
     runtime: Runtime,
     listeners: Listeners,
     threads: Threads,
@@ -57,6 +59,7 @@ impl Server {
         let startup = Startup::new(settings).map_err(StartError)?;
         let settings = &startup.settings;
         let mut definitions = at_start::read(settings, &startup.users).map_err(StartError)?;
+        let store = menzil_ingest::store_of(settings).map_err(StartError)?;
         raise_file_limit(settings.connections_max);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
@@ -79,6 +82,7 @@ impl Server {
         startup::finish(&node, listeners.rules());
         warn_about_users(&node);
         Ok(Self {
+            ingest: Ingest::new(&node, store),
             node,
             runtime,
             listeners,
@@ -91,6 +95,7 @@ impl Server {
     pub fn run(self, sources: &Sources, ready: impl FnOnce(&Ready)) -> Result<(), StartError> {
         let Self {
             node,
+            ingest,
             runtime,
             listeners,
             threads,
@@ -99,7 +104,8 @@ impl Server {
             let mut stop = Signals::new()?;
             let statistics = http::Socket::bind(&node.settings.data_dir);
             let mut tasks = spawn_tasks(&node);
-            let admin = Admin::new(&node);
+            tasks.push(tokio::spawn(Arc::clone(&ingest).run()));
+            let admin = Admin::new(&node, &ingest);
             tasks.push(tokio::spawn(admin.clone().sample_history()));
             let api = http::router(&admin);
             let path = statistics.as_ref().map(http::Socket::path);
@@ -144,6 +150,7 @@ impl Server {
         // Connections that did not go by themselves go with the runtime; what they held
         // unsettled is in the journal.
         runtime.shutdown_timeout(Duration::from_secs(1));
+        ingest.stop();
         threads.stop(&node);
         node.discards.flush();
         log::info("stopped", &[("uptime_ms", &node.clock.uptime_ms())]);

@@ -1,6 +1,9 @@
 //! The sections of a file that are the catalog's: as they read, and into a draft.
 
+use std::collections::BTreeSet;
+
 use menzil_base::Secret;
+use menzil_base::config::IngestRule;
 use menzil_base::password::{Hashing, StoredPassword};
 use menzil_node::catalog::{self, Limits, TagList};
 use menzil_node::changes::{ChangeError, Description, Draft, VHOST_LIMITS};
@@ -20,6 +23,7 @@ pub(super) struct Access {
     /// Each with its number in the file; operator policies are not among them.
     pub(super) parameters: Vec<(usize, Parameter)>,
     pub(super) global_parameters: Vec<GlobalParameter>,
+    pub(super) ingest_rules: Vec<IngestRule>,
 }
 
 #[derive(Default, Deserialize)]
@@ -162,6 +166,12 @@ impl Access {
                 };
                 (Some(vhost), &one.name, exists)
             }
+            "ingest_rules" => {
+                let rule = self.ingest_rules.get(number)?;
+                let (vhost, name) = (rule.vhost.as_deref()?, rule.name());
+                let exists = !entry.differs || catalog.ingest_rules.get([vhost, name]).is_some();
+                (Some(vhost), name, exists)
+            }
             _ => {
                 let name = &self.global_parameters.get(number)?.name;
                 (None, name, catalog.global_parameters.get([name]).is_some())
@@ -230,6 +240,19 @@ impl Access {
                     .set_global_parameter(&one.name, one.value.clone())
                     .map(drop)
             })?;
+        }
+        for (number, rule) in self.ingest_rules.iter().enumerate() {
+            entered.one(draft, ("ingest_rules", number, rule.name()), |draft| {
+                draft.set_ingest_rule(rule.clone()).map(drop)
+            })?;
+        }
+        let vhosts = self
+            .ingest_rules
+            .iter()
+            .filter_map(|rule| rule.vhost.as_ref());
+        for vhost in vhosts.collect::<BTreeSet<_>>() {
+            let checked = draft.check_ingest_rules(vhost);
+            checked.map_err(|why| ImportError::new("ingest_rules".to_owned(), why.to_string()))?;
         }
         Ok(entered)
     }

@@ -2,6 +2,7 @@
 //!
 //! Everything is in the order of its names, so that two exports of the same state are equal.
 
+use menzil_base::config::IngestRule;
 use menzil_base::host::RABBITMQ_VERSION;
 use menzil_model::fact::{Destination, PolicyDefinition};
 use menzil_model::{Name, Table, text_of};
@@ -10,6 +11,7 @@ use menzil_node::changes::Turn;
 use menzil_node::changes::VHOST_LIMITS;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::ingest_rules;
 use menzil_node::users::{Account, Directory};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -60,7 +62,7 @@ impl Export {
             "global_parameters": global_parameters(catalog),
         }));
         for shard in node.shards.all() {
-            export.add(catalog, &shard, Some(&text(&shard.name)));
+            export.add(node, catalog, &shard, Some(&text(&shard.name)));
         }
         export
     }
@@ -77,7 +79,7 @@ impl Export {
             "metadata": metadata(vhost),
             "limits": vhost.limits,
         }));
-        export.add(&catalog, shard, None);
+        export.add(node, &catalog, shard, None);
         export
     }
 
@@ -92,7 +94,7 @@ impl Export {
         }
     }
 
-    fn add(&mut self, catalog: &Catalog, shard: &ShardDriver, vhost: Option<&str>) {
+    fn add(&mut self, node: &Node, catalog: &Catalog, shard: &ShardDriver, vhost: Option<&str>) {
         let (objects, vhost) = (&mut self.objects, || vhost.map(str::to_owned));
         objects
             .parameters
@@ -107,6 +109,11 @@ impl Export {
                 name: text(&one.name),
                 parts: parts(&one),
             }));
+        let rules = ingest_rules::all(&node.settings, catalog, &shard.name).into_iter();
+        objects.ingest_rules.extend(rules.map(|one| IngestRule {
+            vhost: vhost(),
+            ..one
+        }));
         let mut outline = shard.outline();
         outline
             .exchanges

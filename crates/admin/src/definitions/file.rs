@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use menzil_base::config::IngestRule;
 use menzil_node::changes::Description;
 use serde::de::{self, Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
@@ -26,6 +27,8 @@ pub(super) struct Objects {
     pub(super) exchanges: Vec<Exchange>,
     pub(super) queues: Vec<Queue>,
     pub(super) bindings: Vec<Binding>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) ingest_rules: Vec<IngestRule>,
 }
 
 impl File {
@@ -33,6 +36,7 @@ impl File {
     pub(super) fn place_in(&mut self, name: &str, moves_all: bool) {
         let objects = &mut self.objects;
         let vhosts = (objects.parameters.iter_mut().map(|one| &mut one.vhost))
+            .chain(objects.ingest_rules.iter_mut().map(|one| &mut one.vhost))
             .chain(objects.policies.iter_mut().map(|one| &mut one.vhost))
             .chain(objects.exchanges.iter_mut().map(|one| &mut one.vhost))
             .chain(objects.queues.iter_mut().map(|one| &mut one.vhost))
@@ -197,6 +201,7 @@ impl<'de> Visitor<'de> for FileVisitor {
                 "global_parameters" => file.access.global_parameters.append(&mut map.next_value()?),
                 "metadata" => file.metadata = map.next_value()?,
                 "parameters" => file.objects.parameters.append(&mut map.next_value()?),
+                "ingest_rules" => file.objects.ingest_rules.append(&mut map.next_value()?),
                 "policies" => file.objects.policies.append(&mut map.next_value()?),
                 "exchanges" => file.objects.exchanges.append(&mut map.next_value()?),
                 "queues" => file.objects.queues.append(&mut map.next_value()?),

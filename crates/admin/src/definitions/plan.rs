@@ -90,6 +90,10 @@ pub(super) fn plans(file: File) -> Result<Parsed, ImportError> {
     for (number, one) in file.objects.parameters.into_iter().enumerate() {
         plans.parameter(number, one)?;
     }
+    for (number, one) in file.objects.ingest_rules.into_iter().enumerate() {
+        plans.of(one.vhost.clone(), Place("ingest_rules", number), one.name())?;
+        plans.access.ingest_rules.push(one);
+    }
     for (number, one) in file.objects.exchanges.into_iter().enumerate() {
         plans.exchange(number, one)?;
     }

@@ -73,6 +73,7 @@ fn describe(key: &Key, episode: &Episode, now: u64) -> Finding {
         Source::Queue(queue) => ("Queue", ObjectType::Queue, queue.as_bytes()),
         Source::Exchange(exchange) => ("Exchange", ObjectType::Exchange, exchange.as_bytes()),
         Source::Topic(topic) => ("Topic", ObjectType::Node, topic),
+        Source::Collection(name) => ("Collection", ObjectType::Node, name.as_bytes()),
         Source::Others => (
             "Virtual host",
             ObjectType::Node,
@@ -124,6 +125,9 @@ fn fix(reason: Reason, setting: &str) -> String {
         }
         Reason::DeadLetterRefused | Reason::DeadLetterBacklog => {
             "Drain the dead-letter queue, or raise its `max-length`."
+        }
+        Reason::IngestBacklog => {
+            "Check the sink with `menzil documents list`, or raise the rule's `backlog_max`."
         }
         Reason::ReplyBacklog => {
             "Make the RPC client read its replies before it sends more requests."

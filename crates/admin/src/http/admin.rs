@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::extract::FromRef;
+use menzil_ingest::Ingest;
 use menzil_node::driver::Node;
 
 use super::sessions::Sessions;
@@ -14,6 +15,7 @@ use crate::history::{self, History};
 #[derive(Clone)]
 pub struct Admin {
     pub node: Arc<Node>,
+    pub ingest: Arc<Ingest>,
     pub backups: Arc<Backups>,
     pub(super) history: Arc<History>,
     pub(super) doctor: Arc<Doctor>,
@@ -24,9 +26,10 @@ pub struct Admin {
 }
 
 impl Admin {
-    pub fn new(node: &Arc<Node>) -> Self {
+    pub fn new(node: &Arc<Node>, ingest: &Arc<Ingest>) -> Self {
         Self {
             node: Arc::clone(node),
+            ingest: Arc::clone(ingest),
             backups: Arc::new(Backups::new()),
             history: Arc::default(),
             doctor: Arc::default(),

@@ -6,12 +6,14 @@
 
 mod access;
 mod clients;
+mod ingest;
 mod node;
 mod objects;
 mod rates;
 
 pub(super) use access::{Definitions, Parameter, Permission, TopicPermission, User, VirtualHost};
 pub(super) use clients::{Channel, Connection, Consumer};
+pub(super) use ingest::IngestRule;
 pub(super) use node::{HealthCheck, Node, NodeMemory, Overview};
 pub(super) use objects::{Exchange, Queue};
 

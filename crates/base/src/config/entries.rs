@@ -1,4 +1,4 @@
-//! Validates the tables of the settings file: users, additional listeners and topic rules.
+//! Validates the tables of the settings file: users, additional listeners and rules.
 //!
 //! Invariant: an error gives the line of the offending table or key.
 
@@ -7,7 +7,7 @@ use toml::{Table, Value};
 
 use super::file::{Complaint, Key, keys_of, line_of, placed};
 use super::rules::Rule;
-use super::{listeners, topics};
+use super::{ingest, listeners, topics};
 
 /// One of them, and where it and its keys stand.
 struct Entry<'a> {
@@ -60,6 +60,13 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), Complaint> {
             listeners::rule_of,
             &["address"],
             "a minimal entry is address = \"HOST:PORT\"",
+        )?;
+    }
+    for entry in entries("ingest_rules") {
+        entry.check(
+            ingest::rule_of,
+            &["collection"],
+            "a minimal entry is topic = \"sensors/#\" and collection = \"readings\"",
         )?;
     }
     for entry in entries("mqtt_topics") {

@@ -55,7 +55,8 @@ const NOT_SETTINGS: [&str; 3] = ["MENZIL_CONTROL", "MENZIL_CONFIG", "MENZIL_URL"
 const TEST_PREFIX: &str = "MENZIL_TEST_";
 const PREFIX: &str = "MENZIL_";
 /// Settings that only a file has.
-const TABLES: [&str; 6] = [
+const TABLES: [&str; 7] = [
+    "ingest_rules",
     "users",
     "mqtt_listeners",
     "mqtt_topics",

@@ -43,8 +43,8 @@ pub(super) enum Rule {
     SubAckCode,
     /// A table for each listener.
     Listeners,
-    /// A table for each rule.
-    TopicRules,
+    /// A table for each rule, under the setting of that name.
+    Rules(&'static str),
     /// A table for each user.
     Users,
     /// One table, whose type knows its keys.
@@ -203,7 +203,11 @@ const RULES: &[(&str, Rule)] = &[
     ("auth_http", Rule::Table),
     ("ldap", Rule::Table),
     ("mqtt_listeners", Rule::Listeners),
-    ("mqtt_topics", Rule::TopicRules),
+    ("mqtt_topics", Rule::Rules("mqtt_topics")),
+    ("ingest", Rule::Text),
+    ("ingest_url", Rule::Text),
+    ("ingest_wait_seconds", Rule::Number(1, 600)),
+    ("ingest_rules", Rule::Rules("ingest_rules")),
     ("users", Rule::Users),
 ];
 
@@ -271,7 +275,7 @@ impl Rule {
             (Self::Truth, Value::Boolean(_))
             | (Self::Text, Value::String(_))
             | (Self::SubAckCode, Value::Integer(0x80 | 0x83 | 0x87 | 0x8F))
-            | (Self::TopicRules, Value::Array(_))
+            | (Self::Rules(_), Value::Array(_))
             | (Self::Users | Self::Listeners | Self::Table, Value::Table(_)) => Ok(()),
             _ => kind(),
         }
@@ -318,7 +322,7 @@ impl fmt::Display for Rule {
             Self::Filter => f.write_str("a topic filter in quotes"),
             Self::SubAckCode => f.write_str("0x80, 0x83, 0x87 or 0x8F"),
             Self::Listeners => f.write_str("a table for each listener, [mqtt_listeners.NAME]"),
-            Self::TopicRules => f.write_str("a table for each rule, [[mqtt_topics]]"),
+            Self::Rules(setting) => write!(f, "a table for each rule, [[{setting}]]"),
             Self::Hash | Self::Scram => {
                 f.write_str("text in quotes, as printed by `menzil hash-password`")
             }

@@ -90,6 +90,10 @@ pub(super) fn tell(node: &Node, by: &Name, before: &Catalog, changed: &Catalog) 
             &[("vhost", vhost), ("component", component), ("name", name)],
         );
     }
+    for ([vhost, name], rule) in changed.ingest_rules.changes() {
+        let event = rule.map_or("ingest.rule.cleared", |_| "ingest.rule.set");
+        tell(event, &[("vhost", vhost), ("name", name)]);
+    }
     for ([name], value) in changed.global_parameters.changes() {
         let event = value.map_or("parameter.cleared", |_| "parameter.set");
         tell(event, &[("component", &"global"), ("name", name)]);

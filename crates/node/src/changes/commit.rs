@@ -12,6 +12,7 @@ use parking_lot::MutexGuard;
 use super::{ChangeError, Draft};
 use crate::catalog::Catalog;
 use crate::driver::Node;
+use crate::ingest_rules;
 
 /// The right to change the catalog, and to add and delete virtual hosts.
 pub struct Turn<'a> {
@@ -91,6 +92,7 @@ impl<'a> Turn<'a> {
         // Of clients that came meanwhile.
         self.end_sessions_of_deleted(&changed);
         self.publish(&changed);
+        self.publish_ingest_rules(&changed);
         crate::sessions::review::after_change(node, &changed);
         super::audit::tell(node, self.by, &before, &changed);
         Ok(())
@@ -107,6 +109,22 @@ impl<'a> Turn<'a> {
             for shard in self.node.shards.all() {
                 shard.revoke_sessions(self.node, &users);
             }
+        }
+    }
+
+    fn publish_ingest_rules(&self, changed: &Catalog) {
+        let node = self.node;
+        let keys = changed.ingest_rules.changes();
+        let vhosts: BTreeSet<&Name> = keys.map(|([vhost, _], _)| vhost).collect();
+        for shard in vhosts
+            .iter()
+            .filter_map(|name| node.shards.get(name.as_bytes()))
+        {
+            let rules = ingest_rules::all(&node.settings, changed, &shard.name);
+            shard.set_ingest_rules(node, ingest_rules::by_collection(&rules));
+        }
+        if !vhosts.is_empty() || changed.deleted_collections.changes().next().is_some() {
+            node.ingest_changed.notify_one();
         }
     }
 

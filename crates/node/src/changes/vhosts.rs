@@ -3,6 +3,7 @@
 //! Invariant: deletion removes the contents first, so a crash never leaves messages without the
 //! permissions that protected them.
 
+use menzil_core::Shard;
 use menzil_model::Name;
 use serde::Deserialize;
 use serde_json::Value;
@@ -118,6 +119,7 @@ impl Draft<'_> {
     fn forget_vhost(&mut self, name: &Name) {
         self.catalog.vhosts.remove([name]);
         self.catalog.parameters.remove_under(name.as_bytes());
+        self.catalog.ingest_rules.remove_under(name.as_bytes());
         self.catalog
             .permissions
             .remove_where(|[_, vhost]| vhost == name);
@@ -148,6 +150,12 @@ pub fn delete_vhost(node: &Node, by: &Name, name: &str) -> Result<(), ChangeErro
         .into());
     }
     turn.check_room(0)?;
+    if !shard.look(Shard::backlogs).is_empty() {
+        // The sink may be down, and a later virtual host of this name must not inherit documents.
+        (draft.catalog.deleted_collections).set([shard.name.clone()], ());
+        turn.commit(draft)?;
+        draft = turn.draft();
+    }
     node.shards.delete(node, &shard);
     draft.forget_vhost(&shard.name);
     turn.commit(draft)

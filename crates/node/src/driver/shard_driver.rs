@@ -2,6 +2,7 @@
 //! that has the batch.
 
 mod access;
+mod ingest;
 mod mqtt;
 mod observe;
 

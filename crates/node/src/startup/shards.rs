@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use menzil_base::clock::Clock;
-use menzil_base::config::Settings;
+use menzil_base::config::{IngestRule, Settings};
 use menzil_base::log;
 use menzil_core::ShardSettings;
 use menzil_journal::{Journal, OsDisk};
@@ -13,10 +13,10 @@ use crate::commit_log::CommitLog;
 use crate::driver::recovery::{Recovered, Recovery};
 use crate::driver::shard_driver::ShardDriver;
 use crate::driver::shards::Shards;
-use crate::events;
 use crate::pager::Pager;
 use crate::pager::scratch::ScratchFile;
 use crate::sessions::session_settings;
+use crate::{events, ingest_rules};
 
 /// Completes the recovered shards and says what was recovered.
 pub(super) fn start_shards(
@@ -39,6 +39,11 @@ pub(super) fn start_shards(
         if recovered.iter().any(|one| one.is_new && one.name == *name) {
             crate::changes::check_new_name("virtual_hosts", text)?;
         }
+    }
+    for one in &recovered {
+        let rules = ingest_rules::all(settings, &recovery.catalog, &one.name);
+        IngestRule::check_together(&rules)
+            .map_err(|why| format!("the settings conflict with a stored ingest rule: {why}"))?;
     }
     check(&recovered)?;
     let took_ms = clock.uptime_ms();
@@ -66,6 +71,9 @@ pub(super) fn start_shards(
     }
     journal.needs_known();
     for mut one in recovered {
+        let rules = ingest_rules::all(settings, &recovery.catalog, &one.name);
+        let rules = ingest_rules::by_collection(&rules);
+        (one.shard).set_ingest_rules(clock.now_ms(), rules, &mut commit_log.shard(one.id));
         one.shard
             .start(clock.now_ms(), &one.name, &mut commit_log.shard(one.id));
         let objects = one.shard.summary();

@@ -1,0 +1,155 @@
+//! `/api/ingest-rules`: which messages are stored in which collections.
+
+use menzil_base::config::IngestRule;
+use menzil_core::{Right, Subject, Translation};
+use menzil_model::text_of;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::ingest_rules;
+use menzil_node::users::Tag;
+
+use super::caller::allowed;
+use super::catalog::change;
+use super::change::Change;
+use super::prelude::*;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(list))
+        .routes(routes!(list_of_vhost))
+        .routes(routes!(show, put, delete))
+}
+
+/// Lists the ingest rules of all virtual hosts.
+#[utoipa::path(get, path = "/api/ingest-rules", tag = "collections",
+    responses((status = 200, body = Listing<schemas::IngestRule>)))]
+async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
+    let shards = node.shards.all().filter(|shard| caller.enters(&shard.name));
+    query.list(shards.flat_map(|shard| find(&node, &shard)).collect())
+}
+
+/// Lists the ingest rules of a virtual host.
+#[utoipa::path(get, path = "/api/ingest-rules/{vhost}", tag = "collections",
+    responses((status = 200, body = Listing<schemas::IngestRule>)))]
+async fn list_of_vhost(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+    query: Query,
+) -> Reply {
+    let shard = caller.shard(&node, &vhost)?;
+    query.list(find(&node, &shard))
+}
+
+/// Returns an ingest rule.
+#[utoipa::path(get, path = "/api/ingest-rules/{vhost}/{name}", tag = "collections",
+    responses((status = 200, body = schemas::IngestRule)))]
+async fn show(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, name)): Path<(String, String)>,
+    query: Query,
+) -> Reply {
+    let shard = caller.shard(&node, &vhost)?;
+    let mut rules = find(&node, &shard).into_iter();
+    let rule = rules.find(|rule| rule.get("name").is_some_and(|own| *own == name));
+    query.one(rule.ok_or_else(ApiError::not_found)?)
+}
+
+fn find(node: &Node, shard: &ShardDriver) -> Vec<Value> {
+    let configured = ingest_rules::configured(&node.settings, &shard.name);
+    let rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
+    let shown = rules.into_iter().map(|rule| {
+        let from_settings = configured.contains(&rule);
+        let vhost = Some(text_of(shard.name.as_bytes()));
+        let mut fields = json!(IngestRule { vhost, ..rule });
+        if let Some(fields) = fields.as_object_mut() {
+            fields.insert(FROM_SETTINGS.to_owned(), from_settings.into());
+        }
+        fields
+    });
+    shown.collect()
+}
+
+const FROM_SETTINGS: &str = "from_settings";
+
+/// Sets an ingest rule, which applies to messages published from now on.
+///
+/// It needs the `policymaker` tag, configure permission on the collection's name, and the
+/// permissions to bind a queue to the same messages.
+#[utoipa::path(put, path = "/api/ingest-rules/{vhost}/{name}", tag = "collections",
+    request_body = schemas::IngestRule)]
+async fn put(
+    _: Policymaker,
+    at: Change,
+    Path((vhost, name)): Path<(String, String)>,
+    Body(mut fields): Body<serde_json::Map<String, Value>>,
+) -> Reply {
+    let invalid = |why: String| ApiError::bad_request(format_args!("ingest rule {name:?}: {why}"));
+    // What GET returns can be sent back.
+    fields.remove(FROM_SETTINGS);
+    let rule: IngestRule = serde_path_to_error::deserialize(Value::Object(fields))
+        .map_err(|error| invalid(error.to_string()))?;
+    let rule = IngestRule {
+        vhost: Some(vhost.clone()),
+        name: Some(name.clone()),
+        ..rule
+    };
+    rule.check().map_err(invalid)?;
+    check_source(&at, &rule).await?;
+    check_collection(&at, &rule).await?;
+    let is_new = change(at.node, at.caller, move |draft| {
+        let is_new = draft.set_ingest_rule(rule)?;
+        draft.check_ingest_rules(&vhost)?;
+        Ok(is_new)
+    });
+    created(is_new.await?)
+}
+
+/// Deletes an ingest rule. Its collection and documents stay.
+#[utoipa::path(delete, path = "/api/ingest-rules/{vhost}/{name}", tag = "collections")]
+async fn delete(_: Policymaker, at: Change, Path((vhost, name)): Path<(String, String)>) -> Reply {
+    if let Some(rule) = at.node.catalog.read().ingest_rules.get([&vhost, &name]) {
+        check_collection(&at, rule).await?;
+    }
+    change(at.node, at.caller, move |draft| {
+        draft.delete_ingest_rule(&vhost, &name)
+    })
+    .await?;
+    no_content()
+}
+
+async fn check_collection(at: &Change, rule: &IngestRule) -> Result<(), ApiError> {
+    let name = &rule.collection;
+    let may = at.may(Subject::Queue(name.as_bytes(), Right::Configure));
+    let reason = format!("the user has no configure permission on collection '{name}'");
+    allowed(may.await?, &reason)
+}
+
+/// A rule must not store messages that its author could not consume.
+async fn check_source(at: &Change, rule: &IngestRule) -> Result<(), ApiError> {
+    let settings = &at.node.settings;
+    let has_acl = at.node.topic_rules.lock().is_some();
+    allowed(
+        rule.topic.is_none() || !has_acl || at.caller.has(Tag::Administrator),
+        "MQTT topic access rules are in effect, so only an administrator can set a topic rule",
+    )?;
+    let name = rule.exchange.as_ref().unwrap_or(&settings.mqtt_exchange);
+    let (exchange, right, mut key) = (name.as_bytes(), Right::Read, Vec::new());
+    match &rule.topic {
+        Some(topic) => {
+            Translation::from(settings.mqtt_translation).write_key(topic.as_bytes(), &mut key);
+        }
+        None => key.extend(rule.binding_key().as_bytes()),
+    }
+    let key = key.as_slice();
+    let may = at.may(Subject::exchange(exchange, right)).await?
+        && (at
+            .may(Subject::Topic {
+                exchange,
+                key,
+                right,
+            })
+            .await)?;
+    let reason = format!("the user may not read these messages of exchange '{name}'");
+    allowed(may, &reason)
+}

@@ -1,0 +1,237 @@
+//! Ingest rules, as the settings, the HTTP API and definitions write them.
+
+use std::collections::BTreeMap;
+
+use menzil_model::{CollectionName, Name};
+use serde::{Deserialize, Serialize};
+
+use super::Settings;
+use super::rules::Rule;
+use crate::topic_pattern::Pattern;
+
+/// Stores the messages of a topic filter, or of an exchange and binding key, in a collection.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct IngestRule {
+    /// Its virtual host. In the settings, the default is that of MQTT clients.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vhost: Option<String>,
+    /// Its name. In the settings, the default is the collection's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// The collection.
+    pub collection: String,
+    /// An MQTT topic filter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub topic: Option<String>,
+    /// An exchange, instead of `topic`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub exchange: Option<String>,
+    /// The binding key for `exchange`. Default `#`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub binding_key: Option<String>,
+    /// Documents are deleted at this age.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_age_seconds: Option<u64>,
+    /// The oldest documents beyond this number are deleted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_documents: Option<u64>,
+    /// The oldest documents beyond this size are deleted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_bytes: Option<u64>,
+    /// Messages that may wait for the sink. Default 1 000 000.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backlog_max: Option<u64>,
+    /// What happens to further messages. Default `refuse`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub overflow: Option<IngestOverflow>,
+}
+
+/// What happens to a message when its collection's backlog is full.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum IngestOverflow {
+    /// The publish is refused.
+    Refuse,
+    /// The collection does not get the message, and counts it.
+    Drop,
+}
+
+const RULES_MAX: usize = 1000;
+
+/// JSON represents whole numbers exactly up to here.
+const LIMIT_MAX: u64 = 1 << 53;
+
+impl IngestRule {
+    /// Its name, or an empty text.
+    pub fn name(&self) -> &str {
+        self.name.as_deref().unwrap_or_default()
+    }
+
+    /// Its binding key, if it is a rule on an exchange.
+    pub fn binding_key(&self) -> &str {
+        self.binding_key.as_deref().unwrap_or("#")
+    }
+
+    /// Checks the rule on its own.
+    pub fn check(&self) -> Result<(), String> {
+        let name = self.name();
+        if !(1..=Name::BYTES_MAX).contains(&name.len()) || name.contains(char::is_control) {
+            return Err("name must be 1 to 255 bytes long, without control characters".to_owned());
+        }
+        self.collection.parse::<CollectionName>()?;
+        match (&self.topic, &self.exchange, &self.binding_key) {
+            (Some(topic), None, None) => drop(Pattern::plain(topic)?),
+            (None, Some(exchange), _) => {
+                if exchange.len().max(self.binding_key().len()) > Name::BYTES_MAX {
+                    return Err("exchange and binding_key must not exceed 255 bytes".to_owned());
+                }
+            }
+            _ => return Err("specify either topic, or exchange and binding_key".to_owned()),
+        }
+        for (key, limit) in self.limits() {
+            if limit.is_some_and(|limit| !(1..=LIMIT_MAX).contains(&limit)) {
+                return Err(format!("{key} must be from 1 to {LIMIT_MAX}, or omitted"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the rules of one virtual host together. Limits apply to a whole collection, so its
+    /// rules must not contradict each other.
+    pub fn check_together<'a>(rules: impl IntoIterator<Item = &'a Self>) -> Result<(), String> {
+        let rules: Vec<_> = rules.into_iter().collect();
+        if rules.len() > RULES_MAX {
+            return Err(format!(
+                "a virtual host can have at most {RULES_MAX} ingest rules"
+            ));
+        }
+        for (number, rule) in rules.iter().enumerate() {
+            for earlier in rules.iter().take(number) {
+                if let Some(conflict) = earlier.conflict_with(rule) {
+                    let (first, second) = (earlier.name(), rule.name());
+                    return Err(format!("ingest rules {first:?} and {second:?} {conflict}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn conflict_with(&self, other: &Self) -> Option<String> {
+        let collection = &self.collection;
+        if self.name == other.name {
+            return Some("have the same name: rename one".to_owned());
+        }
+        if !collection.eq_ignore_ascii_case(&other.collection) {
+            return None;
+        }
+        if *collection != other.collection {
+            return Some("name collections that differ only in case: rename one".to_owned());
+        }
+        let mut pairs = self.limits().into_iter().zip(other.limits());
+        let limit = pairs.find(|((_, own), (_, other))| differ(*own, *other));
+        let overflow = differ(self.overflow, other.overflow).then_some("overflow");
+        let key = limit.map(|((key, _), _)| key).or(overflow)?;
+        Some(format!(
+            "give collection {collection} different values of {key}: set it in only one of them"
+        ))
+    }
+
+    fn limits(&self) -> [(&'static str, Option<u64>); 4] {
+        [
+            ("max_age_seconds", self.max_age_seconds),
+            ("max_documents", self.max_documents),
+            ("max_bytes", self.max_bytes),
+            ("backlog_max", self.backlog_max),
+        ]
+    }
+}
+
+fn differ<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
+    one.zip(other).is_some_and(|(one, other)| one != other)
+}
+
+impl Settings {
+    /// The rules of `ingest_rules` and `ingest` by virtual host, each with a name. An error names
+    /// the setting and the rule.
+    pub fn all_ingest_rules(
+        &self,
+    ) -> Result<BTreeMap<String, Vec<IngestRule>>, (&'static str, String)> {
+        let mut all = BTreeMap::new();
+        for (number, rule) in (1..).zip(&self.ingest_rules) {
+            let name = rule.name.as_ref().unwrap_or(&rule.collection);
+            self.add_ingest_rule(&mut all, rule.clone())
+                .map_err(|why| {
+                    (
+                        "ingest_rules",
+                        format!("ingest rule {number} ({name:?}): {why}"),
+                    )
+                })?;
+        }
+        let texts = self.ingest.split(',').map(str::trim);
+        for text in texts.filter(|text| !text.is_empty()) {
+            parse_short(text)
+                .and_then(|rule| self.add_ingest_rule(&mut all, rule))
+                .map_err(|why| ("ingest", format!("ingest rule {text:?}: {why}")))?;
+        }
+        for rules in all.values() {
+            IngestRule::check_together(rules).map_err(|why| ("ingest_rules", why))?;
+        }
+        Ok(all)
+    }
+
+    fn add_ingest_rule(
+        &self,
+        all: &mut BTreeMap<String, Vec<IngestRule>>,
+        mut rule: IngestRule,
+    ) -> Result<(), String> {
+        rule.collection.parse::<CollectionName>()?;
+        let named = Some(&self.mqtt_virtual_host).filter(|name| !name.is_empty());
+        let vhost = rule.vhost.take();
+        let vhost = vhost
+            .as_ref()
+            .or(named)
+            .or_else(|| self.virtual_hosts.first());
+        let vhost = vhost.cloned().unwrap_or_default();
+        if !self.virtual_hosts.contains(&vhost) {
+            return Err(format!("add its vhost {vhost:?} to virtual_hosts"));
+        }
+        let rules = all.entry(vhost).or_default();
+        if rule.name.is_none() {
+            let numbered = (2..=RULES_MAX + 1).map(|n| format!("{}-{n}", rule.collection));
+            let mut names = std::iter::once(rule.collection.clone()).chain(numbered);
+            rule.name = names.find(|name| rules.iter().all(|other| other.name() != name));
+        }
+        rule.check()?;
+        rules.push(rule);
+        Ok(())
+    }
+}
+
+/// A topic level may contain a colon, and a collection name may not.
+fn parse_short(text: &str) -> Result<IngestRule, String> {
+    let (topic, collection) = text
+        .rsplit_once(':')
+        .ok_or("write FILTER:COLLECTION, such as sensors/#:readings")?;
+    Ok(IngestRule {
+        topic: Some(topic.trim().to_owned()),
+        collection: collection.trim().to_owned(),
+        ..IngestRule::default()
+    })
+}
+
+/// The type of a key of `[[ingest_rules]]`, or why there is no such key.
+pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
+    match key {
+        "vhost" | "name" | "collection" | "topic" | "exchange" | "binding_key" => Ok(Rule::Text),
+        "max_age_seconds" | "max_documents" | "max_bytes" | "backlog_max" => {
+            Ok(Rule::Number(1, LIMIT_MAX))
+        }
+        "overflow" => Ok(Rule::OneOf(&["refuse", "drop"])),
+        _ => Err(
+            "valid rule settings are name, vhost, collection, topic, exchange, binding_key, \
+             max_age_seconds, max_documents, max_bytes, backlog_max and overflow"
+                .to_owned(),
+        ),
+    }
+}

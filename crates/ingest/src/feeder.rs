@@ -1,0 +1,176 @@
+//! The thread that serves the collections of one virtual host in turn.
+//!
+//! It polls, so a publish never has to wake it. A query that waits for it does.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use menzil_base::fatal::stop_node;
+use menzil_base::log;
+use menzil_core::{BacklogView, Shard};
+use menzil_documents::Error;
+use menzil_model::{Map, Name, QueueId, text_of};
+use menzil_node::changes;
+use menzil_node::driver::shard_driver::ShardDriver;
+use parking_lot::{Condvar, Mutex};
+
+use crate::Ingest;
+use crate::writer::{Target, Writer};
+
+/// The time between two rounds while no backlog has a full batch.
+const POLL: Duration = Duration::from_millis(100);
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub(crate) struct Feeder {
+    /// Locked while a collection is written.
+    pub(crate) writers: Mutex<Map<QueueId, Writer>>,
+    /// The outcome of each collection's last turn, and when it ended.
+    outcomes: Mutex<Map<QueueId, (Result<(), String>, Instant)>>,
+    is_woken: Mutex<bool>,
+    woken: Condvar,
+    is_finishing: AtomicBool,
+}
+
+impl Feeder {
+    pub(crate) fn start(ingest: &Arc<Ingest>, vhost: Name) -> Arc<Self> {
+        let feeder = Arc::new(Self::default());
+        let (own, ingest) = (Arc::clone(&feeder), Arc::clone(ingest));
+        let run = move || {
+            let run = std::panic::AssertUnwindSafe(|| own.run(&ingest, &vhost));
+            if std::panic::catch_unwind(run).is_err() {
+                stop_node("an ingest thread failed: this is a bug, please report it");
+            }
+        };
+        if let Err(error) = std::thread::Builder::new().name("ingest".into()).spawn(run) {
+            stop_node(&format!("cannot start an ingest thread: {error}"));
+        }
+        feeder
+    }
+
+    /// The outcome of a collection's last turn; `None` before the first.
+    pub(crate) fn status(&self, backlog: QueueId) -> Option<Result<(), String>> {
+        let outcomes = self.outcomes.lock();
+        outcomes.get(&backlog).map(|(outcome, _)| outcome.clone())
+    }
+
+    pub(crate) fn wake(&self) {
+        *self.is_woken.lock() = true;
+        self.woken.notify_one();
+    }
+
+    /// Makes the thread end once it has stored what it can.
+    pub(crate) fn finish(&self) {
+        self.is_finishing.store(true, Ordering::Release);
+        self.wake();
+    }
+
+    fn run(&self, ingest: &Ingest, vhost: &Name) {
+        let mut is_deletion_failing = false;
+        loop {
+            let is_finishing = self.is_finishing.load(Ordering::Acquire);
+            // In this order, a shard is never that of a later virtual host with tables to delete.
+            let shard = ingest.node.shards.get(vhost.as_bytes());
+            if ingest.is_being_deleted(vhost) {
+                is_deletion_failing = self.delete_all(ingest, vhost, is_deletion_failing);
+            } else if shard.is_some_and(|shard| self.round(ingest, &shard)) {
+                continue;
+            }
+            let mut feeders = ingest.feeders.lock();
+            if is_finishing || !ingest.needs_feeder(vhost) {
+                feeders.remove(vhost);
+                return;
+            }
+            drop(feeders);
+            let mut is_woken = self.is_woken.lock();
+            self.woken.wait_while_for(&mut is_woken, |is| !*is, POLL);
+            *is_woken = false;
+        }
+    }
+
+    /// Gives each collection a turn. Returns whether one has more to do at once.
+    fn round(&self, ingest: &Ingest, shard: &ShardDriver) -> bool {
+        let sink = ingest.store.sink(&text_of(shard.name.as_bytes()));
+        let mut has_more = false;
+        for backlog in shard.look(Shard::backlogs) {
+            let last = self.outcomes.lock().get(&backlog.id).cloned();
+            if matches!(&last, Some((Err(_), at)) if at.elapsed() < RETRY_AFTER) {
+                continue;
+            }
+            let mut writers = self.writers.lock();
+            if shard.look(|shard| shard.next_arrival(backlog.id)).is_none() {
+                continue;
+            }
+            let target = Target {
+                ingest,
+                shard,
+                sink: sink.as_ref(),
+                backlog: &backlog,
+            };
+            let done = writers.entry(backlog.id).or_default().turn(&target);
+            has_more |= done == Ok(true);
+            let outcome = done.map(drop).map_err(|error| error.to_string());
+            let is_change = last.is_none_or(|(last, _)| last != outcome);
+            if is_change {
+                log_outcome(shard, &backlog, &outcome, self.status(backlog.id).is_some());
+            }
+            let has_written = outcome.is_ok() && backlog.messages > 0;
+            (self.outcomes.lock()).insert(backlog.id, (outcome, Instant::now()));
+            if is_change || has_written {
+                ingest.progress.notify_waiters();
+            }
+        }
+        has_more
+    }
+
+    /// Removes the collections of a deleted virtual host. Returns whether that failed.
+    fn delete_all(&self, ingest: &Ingest, vhost: &Name, has_failed: bool) -> bool {
+        self.writers.lock().clear();
+        self.outcomes.lock().clear();
+        let forget = || {
+            changes::change(&ingest.node, &Name::from("menzil"), |draft| {
+                Ok(draft.catalog.deleted_collections.remove([vhost]))
+            })
+        };
+        let done = (ingest.store.drop_vhost(&text_of(vhost.as_bytes())))
+            .and_then(|()| ingest.with_journal(forget))
+            .and_then(|done| done.map_err(|error| Error::Unavailable(error.to_string())));
+        let Err(error) = done else {
+            ingest.progress.notify_waiters();
+            return false;
+        };
+        if !has_failed {
+            log::warn(
+                "cannot remove the collections of a deleted virtual host; retrying",
+                &[("virtual_host", vhost), ("why", &error.to_string())],
+            );
+        }
+        std::thread::sleep(RETRY_AFTER);
+        true
+    }
+}
+
+fn log_outcome(
+    shard: &ShardDriver,
+    backlog: &BacklogView,
+    outcome: &Result<(), String>,
+    had_turn: bool,
+) {
+    let (vhost, collection) = (&shard.name, &backlog.collection.as_str());
+    match outcome {
+        Err(why) => log::warn(
+            "cannot write to a collection; its messages wait in the journal",
+            &[
+                ("virtual_host", vhost),
+                ("collection", collection),
+                ("why", why),
+            ],
+        ),
+        Ok(()) if had_turn => log::info(
+            "writing to a collection again",
+            &[("virtual_host", vhost), ("collection", collection)],
+        ),
+        Ok(()) => {}
+    }
+}

@@ -1,0 +1,198 @@
+//! Moves the messages that match ingest rules from the journal to their collections (ADR 0027).
+//!
+//! ```text
+//! publish → backlog entry, in the publish's record → commit → rows and cursor, in one
+//! transaction of the sink → the entry is settled
+//! ```
+//!
+//! Invariant: an entry is settled only after the sink has stored it, and is never stored if the
+//! sink's cursor is past it.
+
+mod feeder;
+mod lag;
+mod writer;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use menzil_base::config::Settings;
+use menzil_core::Shard;
+use menzil_documents::Error;
+use menzil_documents::sink::{Sink, Store};
+use menzil_model::{CollectionName, Name, text_of};
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::ShardDriver;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
+
+pub use lag::Lag;
+
+use feeder::Feeder;
+
+/// The collections of a node, and the threads that write to them.
+pub struct Ingest {
+    node: Arc<Node>,
+    store: Store,
+    /// By virtual host. A feeder removes itself when it has nothing left to do.
+    feeders: Mutex<BTreeMap<Name, Arc<Feeder>>>,
+    /// A feeder has written, opened or deleted something.
+    progress: Notify,
+    /// Held for reading while a feeder uses the journal; false once it must not any more.
+    is_journal_open: RwLock<bool>,
+}
+
+/// A collection's backlog. Counters start at zero with the process.
+pub struct Backlog {
+    /// The collection.
+    pub collection: CollectionName,
+    /// Messages that are not in the sink yet.
+    pub messages: u64,
+    /// Messages that were stored.
+    pub stored: u64,
+    /// Publishes that were refused.
+    pub refused: u64,
+    /// Messages that were dropped.
+    pub dropped: u64,
+    /// Why the last write failed, if it did.
+    pub error: Option<String>,
+}
+
+/// Where a data directory has its SQLite files.
+pub fn sqlite_directory(data_dir: &Path) -> PathBuf {
+    data_dir.join("collections")
+}
+
+/// The store that the settings name. It neither connects nor creates anything.
+pub fn store_of(settings: &Settings) -> Result<Store, String> {
+    if settings.ingest_url.is_empty() {
+        return Ok(Store::sqlite(&sqlite_directory(&settings.data_dir)));
+    }
+    Store::postgres(&settings.ingest_url).map_err(|error| format!("ingest_url: {error}"))
+}
+
+impl Ingest {
+    /// No thread starts before [`Ingest::run`].
+    pub fn new(node: &Arc<Node>, store: Store) -> Arc<Self> {
+        Arc::new(Self {
+            node: Arc::clone(node),
+            store,
+            feeders: Mutex::default(),
+            progress: Notify::new(),
+            is_journal_open: RwLock::new(true),
+        })
+    }
+
+    /// Starts a feeder for each virtual host that needs one, until the server stops.
+    pub async fn run(self: Arc<Self>) {
+        loop {
+            let ingest = Arc::clone(&self);
+            // A task that panics has stopped the node.
+            let _ = tokio::task::spawn_blocking(move || ingest.start_feeders()).await;
+            let changed = self.node.ingest_changed.notified();
+            if self.node.until_stopped(changed).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    fn start_feeders(self: &Arc<Self>) {
+        let catalog = self.node.catalog.read();
+        let deleted = catalog
+            .deleted_collections
+            .iter()
+            .map(|([name], ())| name.clone());
+        let current = self.node.shards.all().map(|shard| shard.name.clone());
+        for vhost in deleted.chain(current) {
+            let mut feeders = self.feeders.lock();
+            if !feeders.contains_key(&vhost) && self.needs_feeder(&vhost) {
+                feeders.insert(vhost.clone(), Feeder::start(self, vhost));
+            }
+        }
+    }
+
+    fn needs_feeder(&self, vhost: &Name) -> bool {
+        let shard = self.node.shards.get(vhost.as_bytes());
+        shard.is_some_and(|shard| !shard.look(Shard::backlogs).is_empty())
+            || self.is_being_deleted(vhost)
+    }
+
+    /// Whether the store may still have the collections of a deleted virtual host of that name.
+    fn is_being_deleted(&self, vhost: &Name) -> bool {
+        let catalog = self.node.catalog.read();
+        catalog.deleted_collections.get([vhost]).is_some()
+    }
+
+    fn feeder(&self, vhost: &Name) -> Option<Arc<Feeder>> {
+        self.feeders.lock().get(vhost).cloned()
+    }
+
+    /// Runs `work`, which appends to the journal or waits for it, unless the journal is closing.
+    fn with_journal<T>(&self, work: impl FnOnce() -> T) -> Result<T, Error> {
+        let is_open = self.is_journal_open.read();
+        let stopping = || Error::Unavailable("the server is shutting down".to_owned());
+        is_open.then(work).ok_or_else(stopping)
+    }
+
+    /// Lets the feeders store what is left for a bounded time. Call it when no client is served any
+    /// more, before the journal closes.
+    pub fn stop(&self) {
+        let deadline = Instant::now() + STOP_WAIT;
+        self.feeders.lock().values().for_each(|one| one.finish());
+        while !self.feeders.lock().is_empty() && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        *self.is_journal_open.write() = false;
+    }
+
+    /// The sink of a virtual host.
+    pub fn sink(&self, shard: &ShardDriver) -> Result<Arc<dyn Sink>, Error> {
+        if self.is_being_deleted(&shard.name) {
+            return Err(Error::Unavailable(
+                "the collections of a deleted virtual host of this name are still being removed"
+                    .to_owned(),
+            ));
+        }
+        Ok(self.store.sink(&text_of(shard.name.as_bytes())))
+    }
+
+    /// The backlogs of a virtual host's collections.
+    pub fn backlogs(&self, shard: &ShardDriver) -> Vec<Backlog> {
+        let feeder = self.feeder(&shard.name);
+        let views = shard.look(Shard::backlogs).into_iter();
+        let backlogs = views.map(|view| Backlog {
+            error: feeder.as_ref().and_then(|one| one.status(view.id)?.err()),
+            collection: view.collection,
+            messages: view.messages,
+            stored: view.stored,
+            refused: view.refused,
+            dropped: view.dropped,
+        });
+        backlogs.collect()
+    }
+
+    /// Deletes a collection with its documents and its backlog. Blocks the thread.
+    pub fn drop_collection(&self, shard: &ShardDriver, name: &CollectionName) -> Result<(), Error> {
+        let feeder = self.feeder(&shard.name);
+        let mut writers = feeder.as_ref().map(|feeder| feeder.writers.lock());
+        let mut backlogs = shard.look(Shard::backlogs).into_iter();
+        let backlog = backlogs.find(|one| one.collection == *name);
+        if backlog.as_ref().is_some_and(|one| one.has_rules) {
+            return Err(Error::Invalid(format!(
+                "an ingest rule writes to collection {name}: delete the rule first"
+            )));
+        }
+        // The table goes first, so that no crash leaves one that the journal does not know.
+        self.sink(shard)?.drop_collection(name)?;
+        if let (Some(writers), Some(backlog)) = (&mut writers, backlog) {
+            writers.remove(&backlog.id);
+        }
+        self.with_journal(|| {
+            shard.delete_backlog(&self.node, name);
+            self.node.log.sync_blocking(shard.id);
+        })
+    }
+}
+
+const STOP_WAIT: Duration = Duration::from_secs(2);

@@ -1,0 +1,45 @@
+//! Changes to ingest rules.
+
+use menzil_base::config::IngestRule;
+use menzil_model::Name;
+
+use super::{ChangeError, Draft};
+use crate::ingest_rules;
+
+impl Draft<'_> {
+    /// Sets a rule, and returns whether it is new. Call [`Draft::check_ingest_rules`] after the last.
+    pub fn set_ingest_rule(&mut self, mut rule: IngestRule) -> Result<bool, ChangeError> {
+        let vhost = self.vhost(&rule.vhost.take().unwrap_or_default())?;
+        rule.check()?;
+        // An export has the rules of the settings too.
+        if ingest_rules::configured(self.settings, &vhost).contains(&rule) {
+            return Ok(false);
+        }
+        self.check_not_configured(&vhost, rule.name())?;
+        let key = [vhost, Name::from(rule.name())];
+        Ok(self.catalog.ingest_rules.set(key, rule))
+    }
+
+    /// Checks the rules of a virtual host together.
+    pub fn check_ingest_rules(&self, vhost: &str) -> Result<(), ChangeError> {
+        let all = ingest_rules::all(self.settings, &self.catalog, &self.vhost(vhost)?);
+        Ok(IngestRule::check_together(&all)?)
+    }
+
+    /// The collection and its documents stay.
+    pub fn delete_ingest_rule(&mut self, vhost: &str, name: &str) -> Result<(), ChangeError> {
+        self.check_not_configured(&self.vhost(vhost)?, name)?;
+        let was_there = self.catalog.ingest_rules.remove([vhost, name]);
+        was_there.then_some(()).ok_or(ChangeError::Absent)
+    }
+
+    fn check_not_configured(&self, vhost: &Name, name: &str) -> Result<(), String> {
+        let configured = ingest_rules::configured(self.settings, vhost);
+        if configured.iter().any(|rule| rule.name() == name) {
+            return Err(format!(
+                "ingest rule {name:?} comes from the settings: change it there and restart"
+            ));
+        }
+        Ok(())
+    }
+}

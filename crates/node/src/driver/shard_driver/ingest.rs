@@ -1,0 +1,33 @@
+//! Shard operations on the backlogs of collections.
+
+use menzil_core::CollectionRules;
+use menzil_model::{CollectionName, QueueId, Sequence};
+
+use super::ShardDriver;
+use crate::driver::Node;
+
+impl ShardDriver {
+    /// See [`menzil_core::Shard::set_ingest_rules`].
+    pub(crate) fn set_ingest_rules(&self, node: &Node, rules: Vec<CollectionRules>) {
+        self.in_one_turn(node, |batch, touched| {
+            let (shard, outlet, log) = batch.parts(touched);
+            shard.set_ingest_rules(outlet.now_ms, rules, log);
+        });
+    }
+
+    /// See [`menzil_core::Shard::settle_backlog`].
+    pub fn settle_backlog(&self, node: &Node, stored: (QueueId, Sequence), damaged: &[Sequence]) {
+        self.in_one_turn(node, |batch, touched| {
+            let (shard, mut outlet, log) = batch.parts(touched);
+            shard.settle_backlog(outlet.now_ms, stored, damaged, log, &mut outlet);
+        });
+    }
+
+    /// See [`menzil_core::Shard::delete_backlog`].
+    pub fn delete_backlog(&self, node: &Node, collection: &CollectionName) {
+        self.in_one_turn(node, |batch, touched| {
+            let (shard, outlet, log) = batch.parts(touched);
+            shard.delete_backlog(outlet.now_ms, collection, log);
+        });
+    }
+}
