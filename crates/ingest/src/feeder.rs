@@ -11,8 +11,8 @@ use menzil_base::log;
 use menzil_core::{BacklogView, Shard};
 use menzil_documents::Error;
 use menzil_model::{Map, Name, QueueId, text_of};
-use menzil_node::changes;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::{changes, ingest_rules};
 use parking_lot::{Condvar, Mutex};
 
 use crate::Ingest;
@@ -92,6 +92,8 @@ impl Feeder {
     /// Gives each collection a turn. Returns whether one has more to do at once.
     fn round(&self, ingest: &Ingest, shard: &ShardDriver) -> bool {
         let sink = ingest.store.sink(&text_of(shard.name.as_bytes()));
+        let node = &ingest.node;
+        let rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
         let mut has_more = false;
         for backlog in shard.look(Shard::backlogs) {
             let last = self.outcomes.lock().get(&backlog.id).cloned();
@@ -107,6 +109,7 @@ impl Feeder {
                 shard,
                 sink: sink.as_ref(),
                 backlog: &backlog,
+                rules: &rules,
             };
             let done = writers.entry(backlog.id).or_default().turn(&target);
             has_more |= done == Ok(true);

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
+use menzil_base::config::IngestRule;
 use menzil_base::log;
 use menzil_core::{BacklogView, EntryState, QueueSlice, Receipt, TopicNotes};
 use menzil_documents::Error;
@@ -10,7 +11,6 @@ use menzil_documents::document::{Row, Source};
 use menzil_documents::sink::{Cursor, Retention, Sink};
 use menzil_model::{Message, Sequence};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::ingest_rules;
 use menzil_node::peek::{self, Peeked};
 
 use crate::Ingest;
@@ -32,6 +32,8 @@ pub(crate) struct Target<'a> {
     pub(crate) shard: &'a ShardDriver,
     pub(crate) sink: &'a dyn Sink,
     pub(crate) backlog: &'a BacklogView,
+    /// Of the whole virtual host.
+    pub(crate) rules: &'a [IngestRule],
 }
 
 #[derive(Default)]
@@ -165,14 +167,14 @@ impl Target<'_> {
 
     fn retention(&self) -> Retention {
         let node = &self.ingest.node;
-        let mut rules = ingest_rules::all(&node.settings, &node.catalog.read(), &self.shard.name);
-        rules.retain(|rule| rule.collection == self.backlog.collection.as_str());
+        let name = self.backlog.collection.as_str();
+        let rules = || self.rules.iter().filter(|rule| rule.collection == name);
         let now = node.clock.by_calendar(node.clock.now_ms());
-        let age = rules.iter().find_map(|rule| rule.max_age_seconds);
+        let age = rules().find_map(|rule| rule.max_age_seconds);
         Retention {
             received_at_min: age.map(|seconds| now.saturating_sub(seconds.saturating_mul(1000))),
-            documents_max: rules.iter().find_map(|rule| rule.max_documents),
-            bytes_max: rules.iter().find_map(|rule| rule.max_bytes),
+            documents_max: rules().find_map(|rule| rule.max_documents),
+            bytes_max: rules().find_map(|rule| rule.max_bytes),
         }
     }
 

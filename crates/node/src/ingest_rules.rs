@@ -49,7 +49,10 @@ pub(crate) fn by_collection(rules: &[IngestRule]) -> Vec<CollectionRules> {
             } else {
                 exchange
             };
-            let binding = (Name::from(exchange), Name::from(rule.binding_key()));
+            let binding = (
+                Name::cut(exchange.as_bytes()),
+                Name::cut(rule.binding_key().as_bytes()),
+            );
             all.bindings.push(binding);
         }
         all.backlog_max = rule.backlog_max.unwrap_or(all.backlog_max);

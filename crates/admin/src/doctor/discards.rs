@@ -63,6 +63,7 @@ fn is_serious(reason: Reason) -> bool {
             | Reason::DeadLetterCycle
             | Reason::DeadLetterRefused
             | Reason::DeadLetterBacklog
+            | Reason::IngestBacklog
     )
 }
 

@@ -97,6 +97,7 @@ async fn put(
     rule.check().map_err(invalid)?;
     check_source(&at, &rule).await?;
     check_collection(&at, &rule).await?;
+    check_current(&at, &name).await?;
     let is_new = change(at.node, at.caller, move |draft| {
         let is_new = draft.set_ingest_rule(rule)?;
         draft.check_ingest_rules(&vhost)?;
@@ -108,14 +109,24 @@ async fn put(
 /// Deletes an ingest rule. Its collection and documents stay.
 #[utoipa::path(delete, path = "/api/ingest-rules/{vhost}/{name}", tag = "collections")]
 async fn delete(_: Policymaker, at: Change, Path((vhost, name)): Path<(String, String)>) -> Reply {
-    if let Some(rule) = at.node.catalog.read().ingest_rules.get([&vhost, &name]) {
-        check_collection(&at, rule).await?;
-    }
+    check_current(&at, &name).await?;
     change(at.node, at.caller, move |draft| {
         draft.delete_ingest_rule(&vhost, &name)
     })
     .await?;
     no_content()
+}
+
+/// Checks that the caller may replace or delete the rule of that name, if there is one.
+async fn check_current(at: &Change, name: &str) -> Result<(), ApiError> {
+    let catalog = at.node.catalog.read();
+    match catalog
+        .ingest_rules
+        .get([at.shard.name.as_bytes(), name.as_bytes()])
+    {
+        Some(rule) => check_collection(at, rule).await,
+        None => Ok(()),
+    }
 }
 
 async fn check_collection(at: &Change, rule: &IngestRule) -> Result<(), ApiError> {

@@ -199,7 +199,7 @@ impl Shard {
         let id = QueueId::backlog(self.next_queue);
         let definition = QueueDefinition {
             id,
-            name: Name::from(collection.as_str()),
+            name: Name::cut(collection.as_str().as_bytes()),
             durable: true,
             exclusive: false,
             auto_delete: false,

@@ -16,7 +16,7 @@ impl Draft<'_> {
             return Ok(false);
         }
         self.check_not_configured(&vhost, rule.name())?;
-        let key = [vhost, Name::from(rule.name())];
+        let key = [vhost, Name::cut(rule.name().as_bytes())];
         Ok(self.catalog.ingest_rules.set(key, rule))
     }
 
