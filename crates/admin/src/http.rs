@@ -22,6 +22,7 @@ mod cause;
 mod change;
 mod channels;
 mod client_io;
+mod collections;
 mod connections;
 mod console;
 mod consumers;
@@ -129,6 +130,7 @@ pub fn router(admin: &Admin) -> Router {
         bindings::routes(),
         binding_copy::routes(),
         channels::routes(),
+        collections::routes(),
         connections::routes(),
         consumers::routes(),
         control::routes(),

@@ -45,13 +45,7 @@ impl Cursor {
     /// Reads the next entries: at most `count`, and none only at the end of the queue.
     pub fn next_run(&mut self, count: usize) -> Vec<Peeked> {
         let mut entries = self.entries(count.min(RUN_MESSAGES_MAX));
-        let mut bytes = 0;
-        let fitting = entries.iter().take_while(|entry| {
-            bytes += entry.total_bytes();
-            bytes <= RUN_BYTES_MAX
-        });
-        let fitting = fitting.count();
-        entries.truncate(fitting.max(1));
+        truncate_to_run(&mut entries);
         self.after = entries.last().map_or(self.after, PeekedEntry::sequence);
         self.read(entries)
     }
@@ -95,6 +89,64 @@ impl Cursor {
         }
         run
     }
+}
+
+fn truncate_to_run(entries: &mut Vec<PeekedEntry>) {
+    let mut bytes = 0;
+    let fitting = entries.iter().take(RUN_MESSAGES_MAX).take_while(|entry| {
+        bytes += entry.total_bytes();
+        bytes <= RUN_BYTES_MAX
+    });
+    let fitting = fitting.count();
+    entries.truncate(fitting.max(1));
+}
+
+/// The durable messages of a queue in its order, including unacknowledged ones, with at least
+/// `body_bytes` of each body. Expired messages, and those that arrive after the call, are skipped.
+pub fn durable_messages<'a>(
+    node: &'a Node,
+    shard: &'a ShardDriver,
+    queue: QueueId,
+    body_bytes: u64,
+) -> impl Iterator<Item = (PeekedEntry, Arc<Message>)> + 'a {
+    let end = shard.look(|shard| shard.next_arrival(queue)).unwrap_or(0);
+    let mut first = Sequence(0);
+    let runs = std::iter::from_fn(move || {
+        let mut run = run_of_all_states(shard, queue, first)?;
+        let head = run.first()?;
+        if head.arrival() >= end && !head.has_priority() {
+            return None;
+        }
+        first = Sequence(run.last()?.sequence().0.checked_add(1)?);
+        let now = node.clock.now_ms();
+        run.retain(|entry| entry.is_durable() && entry.arrival() < end && !entry.has_expired(now));
+        if run.iter().any(|entry| entry.content().is_none()) {
+            // Only committed records can be read.
+            node.log.sync_blocking(shard.id);
+        }
+        Some(read(node, shard, run, body_bytes))
+    });
+    (runs.flatten()).filter_map(|one| Some((one.entry, one.message?)))
+}
+
+/// The states are copied under one lock, so an entry that changes its state is seen exactly once.
+fn run_of_all_states(
+    shard: &ShardDriver,
+    queue: QueueId,
+    first: Sequence,
+) -> Option<Vec<PeekedEntry>> {
+    use EntryState::{Ready, Retrying, Unacknowledged};
+    let slices = shard.look(|shard| {
+        [Ready, Unacknowledged, Retrying]
+            .map(|state| shard.peek(queue, state, first, RUN_MESSAGES_MAX))
+    });
+    let mut entries = Vec::new();
+    for slice in slices {
+        entries.extend(slice?.open());
+    }
+    entries.sort_by_key(PeekedEntry::sequence);
+    truncate_to_run(&mut entries);
+    Some(entries)
 }
 
 /// Reads the messages of entries of one queue, with at least `body_bytes` of each body.

@@ -17,6 +17,8 @@ pub(crate) struct ApiError {
     reason: String,
     /// Browsers and some libraries send a password only when they are asked for it.
     challenges: bool,
+    /// See [`ErrorBody::lag`].
+    lag: Option<u64>,
 }
 
 impl ApiError {
@@ -26,6 +28,7 @@ impl ApiError {
             error,
             reason: reason.to_string(),
             challenges: false,
+            lag: None,
         }
     }
 
@@ -67,6 +70,18 @@ impl ApiError {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", reason)
     }
 
+    /// 503: so many acknowledged messages are not in their collection yet.
+    pub(super) fn lagging(messages: u64, reason: impl Display) -> Self {
+        Self {
+            lag: Some(messages),
+            ..Self::unavailable(reason)
+        }
+    }
+
+    pub(super) fn reason(&self) -> &str {
+        &self.reason
+    }
+
     /// 500: a bug.
     pub(crate) fn internal(reason: impl Display) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "internal_error", reason)
@@ -90,6 +105,9 @@ pub(super) struct ErrorBody {
     /// The kind of error, such as `bad_request` or `not_authorised`.
     error: &'static str,
     reason: String,
+    /// Only in the 503 of a query: the acknowledged messages that are not in the collection yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lag: Option<u64>,
 }
 
 impl IntoResponse for ApiError {
@@ -97,11 +115,15 @@ impl IntoResponse for ApiError {
         let body = Json(ErrorBody {
             error: self.error,
             reason: self.reason,
+            lag: self.lag,
         });
         let mut response = (self.status, body).into_response();
         if self.challenges {
             let challenge = HeaderValue::from_static("Basic realm=\"RabbitMQ Management\"");
             (response.headers_mut()).insert(header::WWW_AUTHENTICATE, challenge);
+        }
+        if self.lag.is_some() {
+            (response.headers_mut()).insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
         response
     }

@@ -40,6 +40,8 @@ pub(super) struct Quota {
     pub(super) read_requests: Arc<Semaphore>,
     pub(super) body_bytes: Arc<Semaphore>,
     pub(super) streams: Arc<Semaphore>,
+    pub(super) queries: Arc<Semaphore>,
+    pub(super) exports: Arc<Semaphore>,
 }
 
 impl Quota {
@@ -59,6 +61,8 @@ impl Quota {
                 changes: Line::new(stall_max),
                 read_requests: permits(1),
                 streams: permits(STREAMS_MAX),
+                queries: permits(QUERIES_MAX),
+                exports: permits(EXPORTS_MAX),
                 body_bytes: permits(OF_A_USER_BYTES_MAX),
             })
         }))
@@ -213,6 +217,8 @@ impl HttpBody for Unread {
 
 const REQUESTS_MAX: usize = 16;
 const STREAMS_MAX: usize = 64;
+const QUERIES_MAX: usize = 4;
+const EXPORTS_MAX: usize = 2;
 const SCRAPER_STALL_MAX: Duration = Duration::from_millis(500);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 const PIECE_BYTES: usize = 64 << 10;

@@ -9,6 +9,7 @@ mod clients;
 mod ingest;
 mod node;
 mod objects;
+mod queries;
 mod rates;
 
 pub(super) use access::{Definitions, Parameter, Permission, TopicPermission, User, VirtualHost};
@@ -16,6 +17,7 @@ pub(super) use clients::{Channel, Connection, Consumer};
 pub(super) use ingest::IngestRule;
 pub(super) use node::{HealthCheck, Node, NodeMemory, Overview};
 pub(super) use objects::{Exchange, Queue};
+pub(super) use queries::{AggregateQuery, CountQuery, DocumentCount, FindQuery};
 
 /// A table with arbitrary keys and values.
 #[derive(utoipa::ToSchema)]

@@ -11,6 +11,7 @@ use menzil_model::{Message, Name, Properties, QueueId, Sequence};
 use super::returns::counted_properties;
 use super::{Receipt, Shard};
 use crate::api::{ChannelKey, Wanted};
+use crate::mqtt::Grant;
 use crate::queue::{EntryState, Held, Item, Order, Slice};
 use crate::topology::{RoutingKeys, Targets, VIEWED_AT_ONCE};
 
@@ -105,6 +106,16 @@ impl PeekedEntry {
     /// Whether entries that arrived earlier can stand behind it.
     pub fn has_priority(&self) -> bool {
         matches!(self.order, Order::Priority(_))
+    }
+
+    /// Whether it survives a restart.
+    pub fn is_durable(&self) -> bool {
+        self.held.item.durable
+    }
+
+    /// The QoS of its delivery, if it is in the queue of an MQTT session.
+    pub fn qos(&self) -> Option<u8> {
+        matches!(self.order, Order::Session).then(|| Grant::of(self.sequence()).qos)
     }
 
     /// The `redelivered` flag of its next delivery, or of the unacknowledged one.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use menzil_model::fact::Subscription;
-use menzil_model::{ConnectionId, Fact, Name};
+use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::super::Shard;
 use super::super::peek::PeekedEntry;
@@ -93,6 +93,11 @@ impl Shard {
     /// The session of that client.
     pub fn view_session(&self, client_id: &[u8]) -> Option<SessionSummary> {
         summary_of(self.queue_of_client(client_id)?)
+    }
+
+    /// The queue of its messages, for [`Shard::peek`].
+    pub fn session_queue(&self, client_id: &[u8]) -> Option<QueueId> {
+        self.sessions.clients.get(client_id).copied()
     }
 
     /// Its first `count` subscriptions, by filter.

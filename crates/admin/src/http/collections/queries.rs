@@ -1,0 +1,165 @@
+//! `find`, `count`, `aggregate` and `export` on one collection.
+
+use std::ops::ControlFlow;
+use std::time::Instant;
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use menzil_core::Right;
+use menzil_documents::Error;
+use menzil_documents::query::{Documents, Query as DocumentQuery};
+use menzil_model::CollectionName;
+use serde_json::value::RawValue;
+use tokio::runtime::Handle;
+
+use super::access::Collections;
+use super::broker_state::BrokerState;
+use super::results::{self, Format, Writer};
+use super::turn::Turn;
+use crate::http::prelude::*;
+
+/// The `limit` of a `find` that has none.
+const LIMIT_DEFAULT: u64 = 1000;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(find))
+        .routes(routes!(count))
+        .routes(routes!(aggregate))
+        .routes(routes!(export))
+}
+
+/// Returns the documents that match a MongoDB filter, in arrival order unless they are sorted.
+///
+/// Needs read permission on the collection's name; `_mqtt` and `_amqp` need the `administrator`
+/// tag. Like every query, it sees all messages that were acknowledged before it was sent, or
+/// answers 503 with their number in `lag`.
+#[utoipa::path(post, path = "/api/collections/{vhost}/{name}/find", tag = "documents",
+    request_body = schemas::FindQuery, responses((status = 200, body = Vec<schemas::FieldTable>)))]
+async fn find(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
+    let parse = |body: &str| DocumentQuery::find(body, Some(LIMIT_DEFAULT));
+    reader.answer(body, parse, Format::Array).await
+}
+
+/// Counts the documents that match a MongoDB filter.
+#[utoipa::path(post, path = "/api/collections/{vhost}/{name}/count", tag = "documents",
+    request_body = schemas::CountQuery, responses((status = 200, body = schemas::DocumentCount)))]
+async fn count(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
+    (reader.answer(body, DocumentQuery::count, Format::Object)).await
+}
+
+/// Runs a MongoDB aggregation pipeline.
+#[utoipa::path(post, path = "/api/collections/{vhost}/{name}/aggregate", tag = "documents",
+    request_body = schemas::AggregateQuery, responses((status = 200, body = Vec<schemas::FieldTable>)))]
+async fn aggregate(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
+    (reader.answer(body, DocumentQuery::aggregate, Format::Array)).await
+}
+
+/// Like `find`, but streams one document per line, with no default limit and no time limit.
+///
+/// If it fails after the first bytes, the connection is closed before the response is complete.
+#[utoipa::path(post, path = "/api/collections/{vhost}/{name}/export", tag = "documents",
+    request_body = schemas::FindQuery,
+    responses((status = 200, content_type = "application/x-ndjson", body = String)))]
+async fn export(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
+    let parse = |body: &str| DocumentQuery::find(body, None);
+    reader.answer(body, parse, Format::Lines).await
+}
+
+/// A caller that may read the path's collection.
+struct Reader {
+    collections: Collections,
+    source: Source,
+}
+
+enum Source {
+    Stored(CollectionName),
+    Broker(BrokerState),
+}
+
+impl FromRequestParts<Admin> for Reader {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
+        let collections = Collections::from_request_parts(parts, admin).await?;
+        let Path((_, name)) = Path::<(String, String)>::from_request_parts(parts, admin).await?;
+        let source = if let Some(state) = BrokerState::named(&name) {
+            collections.change.caller.administrator()?;
+            Source::Broker(state)
+        } else {
+            Source::Stored(collections.permitted(&name, Right::Read).await?)
+        };
+        Ok(Self {
+            collections,
+            source,
+        })
+    }
+}
+
+impl Reader {
+    async fn answer(
+        self,
+        body: Box<RawValue>,
+        parse: fn(&str) -> Result<DocumentQuery, Error>,
+        format: Format,
+    ) -> Reply {
+        // A large query takes long to parse, and a wrong one must not wait for the sink.
+        let (query, body) = blocking(move || Ok((parse(body.get())?, body))).await?;
+        if let Source::Stored(name) = &self.source {
+            (self.collections.catch_up(std::slice::from_ref(name))).await?;
+        }
+        let change = &self.collections.change;
+        let turn = match format {
+            Format::Lines => Turn::of_export(&change.caller).await?,
+            Format::Array | Format::Object => Turn::of_query(&change.caller).await?,
+        };
+        let stopping = change.node.stopping.subscribe();
+        results::respond(format, move |chunks| {
+            let (turn, check) = (turn, || self.may_reveal());
+            let mut writer = Writer::new(format, chunks, &check, stopping, turn.deadline);
+            self.run(&query, &body, turn.deadline, &mut writer)?;
+            writer.finish()
+        })
+        .await
+    }
+
+    fn run(
+        &self,
+        query: &DocumentQuery,
+        body: &RawValue,
+        deadline: Option<Instant>,
+        writer: &mut Writer<'_>,
+    ) -> Result<(), ApiError> {
+        let each = &mut |document: &str| writer.push(document);
+        match &self.source {
+            Source::Stored(name) => {
+                let sink = self.collections.sink_of(name)?;
+                query.run(Documents::Stored(&*sink, name), deadline, each)?;
+            }
+            Source::Broker(state) => {
+                let body: Value = serde_json::from_str(body.get()).unwrap_or_default();
+                let filter = body.get("filter").unwrap_or(&Value::Null);
+                let mut generate = |emit: &mut dyn FnMut(Value) -> ControlFlow<()>| {
+                    state.generate(&self.collections.change, filter, emit);
+                };
+                query.run(Documents::Generated(&mut generate), deadline, each)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs before each part of a result is sent: the caller must still be allowed to read it, and
+    /// the broker's state in it must be committed. It blocks.
+    fn may_reveal(&self) -> Result<(), ApiError> {
+        let change = &self.collections.change;
+        change.caller.confirm(&change.node)?;
+        match &self.source {
+            Source::Stored(name) => {
+                let check = self.collections.permitted(name.as_str(), Right::Read);
+                Handle::current().block_on(check)?;
+            }
+            Source::Broker(_) => change.node.log.sync_blocking(change.shard.id),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,211 @@
+//! Sends the result of a query in bounded memory.
+//!
+//! A result that fits in one chunk is an ordinary response, so its errors have their status. A
+//! longer one is streamed. If it then fails, it ends with the line `error: REASON`, which is not
+//! JSON, and the connection is closed without the last HTTP chunk.
+
+use std::io;
+use std::ops::ControlFlow;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use axum::http::header;
+use axum::response::IntoResponse as _;
+use bytes::Bytes;
+use hyper::body::Frame;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinError, JoinHandle};
+
+use super::turn::QUERY_TIME_MAX;
+use crate::http::prelude::*;
+
+/// A chunk is sent once it has this size.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// An export also sends a smaller chunk after this time. Only a failed write shows that a client
+/// has gone.
+const CHUNK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How the documents of a result are joined.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Format {
+    /// The result is one document.
+    Object,
+    Array,
+    /// NDJSON.
+    Lines,
+}
+
+/// Runs a query on a blocking thread. It sends all chunks but the last, which it returns.
+pub(super) async fn respond(
+    format: Format,
+    query: impl FnOnce(mpsc::Sender<Vec<u8>>) -> Result<Vec<u8>, ApiError> + Send + 'static,
+) -> Reply {
+    let (sender, mut chunks) = mpsc::channel(1);
+    let query = tokio::task::spawn_blocking(move || query(sender));
+    let body = match chunks.recv().await {
+        None => last_chunk(query.await)?.into(),
+        first @ Some(_) => axum::body::Body::new(Streamed {
+            first,
+            chunks,
+            stage: Stage::Running(query),
+        }),
+    };
+    let content_type = match format {
+        Format::Object | Format::Array => "application/json",
+        Format::Lines => "application/x-ndjson",
+    };
+    Ok(([(header::CONTENT_TYPE, content_type)], body).into_response())
+}
+
+/// Collects documents into chunks, and blocks while the client has not read the previous ones.
+pub(super) struct Writer<'a> {
+    format: Format,
+    chunks: mpsc::Sender<Vec<u8>>,
+    /// Must succeed before a chunk is sent.
+    check: &'a dyn Fn() -> Result<(), ApiError>,
+    stopping: watch::Receiver<bool>,
+    deadline: Option<Instant>,
+    chunk: Vec<u8>,
+    sent_at: Instant,
+    has_documents: bool,
+    failure: Option<ApiError>,
+}
+
+impl<'a> Writer<'a> {
+    pub(super) fn new(
+        format: Format,
+        chunks: mpsc::Sender<Vec<u8>>,
+        check: &'a dyn Fn() -> Result<(), ApiError>,
+        stopping: watch::Receiver<bool>,
+        deadline: Option<Instant>,
+    ) -> Self {
+        Self {
+            format,
+            chunks,
+            check,
+            stopping,
+            deadline,
+            chunk: Vec::from_iter((format == Format::Array).then_some(b'[')),
+            sent_at: Instant::now(),
+            has_documents: false,
+            failure: None,
+        }
+    }
+
+    /// Adds a document. It breaks if the query must stop; [`Writer::finish`] then says why.
+    pub(super) fn push(&mut self, document: &str) -> ControlFlow<()> {
+        let is_export = self.format == Format::Lines;
+        if std::mem::replace(&mut self.has_documents, true) && !is_export {
+            self.chunk.push(b',');
+        }
+        self.chunk.extend_from_slice(document.as_bytes());
+        if is_export {
+            self.chunk.push(b'\n');
+        }
+        let is_due = self.chunk.len() >= CHUNK_BYTES
+            || (is_export && self.sent_at.elapsed() >= CHUNK_INTERVAL);
+        if is_due && let Err(error) = self.send() {
+            self.failure = Some(error);
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// The last chunk.
+    pub(super) fn finish(mut self) -> Result<Vec<u8>, ApiError> {
+        self.failure.map_or_else(self.check, Err)?;
+        if self.format == Format::Array {
+            self.chunk.push(b']');
+        }
+        Ok(self.chunk)
+    }
+
+    fn send(&mut self) -> Result<(), ApiError> {
+        (self.check)()?;
+        let (chunk, deadline) = (std::mem::take(&mut self.chunk), self.deadline);
+        let expired = async {
+            match deadline {
+                Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
+                None => std::future::pending().await,
+            }
+        };
+        let sent = Handle::current().block_on(async {
+            tokio::select! {
+                biased;
+                _ = self.stopping.wait_for(|stopping| *stopping) => {
+                    Err(ApiError::unavailable("the server is shutting down"))
+                }
+                sent = self.chunks.send(chunk) => {
+                    sent.map_err(|_| ApiError::unavailable("the client closed the connection"))
+                }
+                () = expired => Err(ApiError::bad_request(format_args!(
+                    "the result was not read within {} s; use export for large results",
+                    QUERY_TIME_MAX.as_secs()
+                ))),
+            }
+        });
+        self.sent_at = Instant::now();
+        sent
+    }
+}
+
+/// The body of a long result. Dropping it stops the query at its next chunk.
+struct Streamed {
+    first: Option<Vec<u8>>,
+    chunks: mpsc::Receiver<Vec<u8>>,
+    stage: Stage,
+}
+
+enum Stage {
+    Running(JoinHandle<Result<Vec<u8>, ApiError>>),
+    Complete,
+    /// hyper has the error's line, and would discard it if the body failed at once.
+    Flushing,
+    Failed,
+}
+
+impl hyper::body::Body for Streamed {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let data = |chunk: Vec<u8>| Poll::Ready(Some(Ok(Frame::data(chunk.into()))));
+        if let Some(chunk) = self.first.take() {
+            return data(chunk);
+        }
+        if let Some(chunk) = ready!(self.chunks.poll_recv(cx)) {
+            return data(chunk);
+        }
+        match &mut self.stage {
+            Stage::Running(query) => {
+                let (stage, chunk) = match last_chunk(ready!(Pin::new(query).poll(cx))) {
+                    Ok(chunk) => (Stage::Complete, chunk),
+                    Err(error) => (Stage::Flushing, error_line(&error)),
+                };
+                self.stage = stage;
+                data(chunk)
+            }
+            Stage::Complete => Poll::Ready(None),
+            Stage::Flushing => {
+                self.stage = Stage::Failed;
+                cx.waker().wake_by_ref();
+                Poll::Pending
+            }
+            Stage::Failed => Poll::Ready(Some(Err(io::ErrorKind::Interrupted.into()))),
+        }
+    }
+}
+
+fn last_chunk(joined: Result<Result<Vec<u8>, ApiError>, JoinError>) -> Result<Vec<u8>, ApiError> {
+    joined.map_err(ApiError::internal)?
+}
+
+fn error_line(error: &ApiError) -> Vec<u8> {
+    format!("\nerror: {}\n", error.reason().replace('\n', " ")).into_bytes()
+}

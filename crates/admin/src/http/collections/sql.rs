@@ -1,0 +1,59 @@
+//! `/api/sql`: read-only SQL on the SQLite sink.
+
+use std::cell::Cell;
+
+use menzil_documents::sink::Dialect;
+use menzil_model::CollectionName;
+
+use super::access::Collections;
+use super::turn::Turn;
+use crate::http::prelude::*;
+
+pub(super) fn routes() -> Routes {
+    Routes::default().routes(routes!(run))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct SqlQuery {
+    /// One read-only statement. Each collection is a table with `id`, `topic`, `received_at` and `doc`.
+    query: String,
+}
+
+#[derive(Serialize, ToSchema)]
+struct SqlRows {
+    columns: Vec<String>,
+    rows: Vec<Vec<Value>>,
+}
+
+/// Runs one read-only SQL query on the collections of a virtual host.
+///
+/// Needs read permission on each collection that it reads. The limits are 10 s and 10,000 rows.
+/// With the PostgreSQL sink it answers 400: use psql.
+#[utoipa::path(post, path = "/api/sql/{vhost}", tag = "documents", request_body = SqlQuery,
+    responses((status = 200, body = SqlRows)))]
+async fn run(collections: Collections, Body(SqlQuery { query }): Body<SqlQuery>) -> Reply {
+    let sink = collections.sink()?;
+    // PostgreSQL refuses the query whether or not it lags.
+    if sink.dialect() == Dialect::Sqlite {
+        collections.catch_up_readable().await?;
+    }
+    let turn = Turn::of_query(&collections.change.caller).await?;
+    blocking(move || {
+        let (_turn, backend_error) = (turn, Cell::new(None));
+        let may_read = |name: &CollectionName| {
+            collections.may_read_blocking(name).unwrap_or_else(|error| {
+                backend_error.set(Some(error));
+                false
+            })
+        };
+        let result = sink.sql(&query, &may_read);
+        let result =
+            result.map_err(|error| backend_error.take().unwrap_or_else(|| error.into()))?;
+        ok(&SqlRows {
+            columns: result.columns,
+            rows: result.rows,
+        })
+    })
+    .await
+}
