@@ -144,7 +144,8 @@ impl Client {
         })
     }
 
-    fn answer(&self, request: Builder, body: &[u8]) -> Result<impl Read + use<>, Error> {
+    /// The body of a successful response, as it arrives.
+    pub(crate) fn answer(&self, request: Builder, body: &[u8]) -> Result<impl Read + use<>, Error> {
         let request = request
             .body(body)
             .map_err(|error| Exit::Usage.because(error))?;

@@ -1,4 +1,4 @@
-//! `menzil stats`, `doctor`, `policy`, `delays` and `definitions`.
+//! `menzil stats`, `doctor`, `policy`, `delays`, `definitions` and `documents`.
 //!
 //! They take the connection flags of `menzil ctl`, and share its code where a verb does the same
 //! job. Their output and their exit code on failure (1) are their own.
@@ -6,6 +6,7 @@
 pub(crate) mod definitions;
 mod delays;
 mod doctor;
+mod documents;
 mod effective;
 pub(crate) mod policy;
 mod stats;
@@ -30,6 +31,8 @@ pub enum Command {
     Delays(Remote<delays::Action>),
     /// Import users, permissions, queues and other definitions
     Definitions(Remote<definitions::Action>),
+    /// Query and export collections of documents
+    Documents(documents::Arguments),
 }
 
 /// A subcommand and the server to run it on.
@@ -51,6 +54,7 @@ impl Command {
             Self::Policy(command) => command.run(policy::Action::run),
             Self::Delays(command) => command.run(delays::Action::run),
             Self::Definitions(command) => command.run(definitions::Action::run),
+            Self::Documents(arguments) => arguments.run(),
         }
     }
 }

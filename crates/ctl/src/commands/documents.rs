@@ -1,0 +1,139 @@
+//! `menzil documents`: queries and exports collections.
+//!
+//! Queries and documents pass through as text, because parsing them would reorder the keys of
+//! `sort` and round large numbers.
+
+mod cells;
+mod export;
+mod request;
+mod show;
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use crate::client::Target;
+use crate::error::Error;
+use request::{Json, Selection, Server, json_array, json_object};
+
+/// How long the server may send nothing. An export may search long for its next document.
+const TIMEOUT: Duration = Duration::from_hours(1);
+
+#[derive(Debug, Args)]
+#[command(subcommand_required = true, arg_required_else_help = true, after_help = EXAMPLES)]
+pub struct Arguments {
+    #[command(subcommand)]
+    action: Action,
+    /// Virtual host
+    #[arg(
+        long,
+        global = true,
+        value_name = "NAME",
+        default_value = "/",
+        help_heading = "Server"
+    )]
+    vhost: String,
+    #[command(flatten)]
+    server: Target,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// List collections with their sizes, backlogs and indexes
+    List {
+        /// Print one line of JSON per collection
+        #[arg(long)]
+        json: bool,
+    },
+    /// Show the documents that match a filter
+    ///
+    /// They are in arrival order unless sorted, and limited to 1000 by default.
+    Find {
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        output: show::Output,
+    },
+    /// Count the documents that match a filter
+    Count {
+        /// Collection name
+        collection: String,
+        /// MongoDB filter, such as '{"temp": {"$gt": 8}}'
+        #[arg(value_parser = json_object)]
+        filter: Option<Json>,
+        /// Print {"count": N}
+        #[arg(long)]
+        json: bool,
+    },
+    /// Run an aggregation pipeline
+    Aggregate {
+        /// Collection name
+        collection: String,
+        /// MongoDB pipeline, such as '[{"$group": {"_id": "$_topic"}}]'
+        #[arg(value_parser = json_array)]
+        pipeline: Json,
+        #[command(flatten)]
+        output: show::Output,
+    },
+    /// Run a read-only SQL query (SQLite only)
+    ///
+    /// Each collection is a table with the columns id, topic, received_at and doc.
+    Sql {
+        /// One SELECT statement
+        query: String,
+        /// Print {"columns": [...], "rows": [...]}
+        #[arg(long)]
+        json: bool,
+    },
+    /// Write the documents that match a filter as NDJSON or CSV
+    ///
+    /// CSV has one column per dotted path. Without --fields, the documents are first
+    /// saved in a temporary file to find all paths. Text that a spreadsheet would run
+    /// as a formula gets a leading apostrophe. The exit code is 1 if the export is
+    /// incomplete.
+    #[command(verbatim_doc_comment)]
+    Export(export::Arguments),
+}
+
+impl Arguments {
+    pub(super) fn run(self) -> Result<(), Error> {
+        let server = Server {
+            client: self.server.client(TIMEOUT)?,
+            vhost: self.vhost,
+        };
+        match self.action {
+            Action::List { json } => show::collections(&server.collections()?, json),
+            Action::Find { selection, output } => {
+                let found = server.query(&selection.collection, "find", &selection.body())?;
+                output.documents(&found)?;
+                selection.warn_if_limited(found.len());
+            }
+            Action::Count {
+                collection,
+                filter,
+                json,
+            } => show::count(server.count(&collection, filter.as_ref())?, json),
+            Action::Aggregate {
+                collection,
+                pipeline,
+                output,
+            } => {
+                let body = format!(r#"{{"pipeline":{pipeline}}}"#);
+                output.documents(&server.query(&collection, "aggregate", &body)?)?;
+            }
+            Action::Sql { query, json } => {
+                let route = ["sql", &server.vhost];
+                let result = server.client.post(&route, &json!({ "query": query }));
+                show::rows(&result.map_err(|error| server.explain(error))?, json);
+            }
+            Action::Export(arguments) => arguments.run(&server)?,
+        }
+        Ok(())
+    }
+}
+
+const EXAMPLES: &str = r#"Examples:
+  menzil documents find readings '{"temp": {"$gt": 8}}' --sort '{"temp": -1}'
+  menzil documents sql 'SELECT topic, count(*) FROM readings GROUP BY topic'
+  menzil documents export readings --format csv --output readings.csv"#;

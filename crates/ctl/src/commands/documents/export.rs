@@ -1,0 +1,263 @@
+//! `menzil documents export`: streams a collection to NDJSON or CSV, one document at a time.
+
+use std::borrow::Cow;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal as _, Seek as _, Write};
+use std::path::{Path, PathBuf};
+
+use clap::{Args, ValueEnum};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use serde_json::value::RawValue;
+
+use super::cells::{self, Cells, Columns};
+use super::request::{Selection, Server, failure_reason};
+use super::show::safe_json;
+use crate::error::{Error, Exit};
+use crate::output::safe;
+
+const BUFFER_BYTES: usize = 64 << 10;
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    #[command(flatten)]
+    selection: Selection,
+    /// ndjson (default) or csv (default for FILE.csv)
+    #[arg(long, hide_possible_values = true)]
+    format: Option<Format>,
+    /// CSV columns, such as _topic,gps.lat [default: all]
+    #[arg(long, value_name = "PATHS", value_delimiter = ',')]
+    fields: Vec<String>,
+    /// File to write [default: standard output]
+    #[arg(long, short, value_name = "FILE")]
+    output: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Format {
+    Ndjson,
+    Csv,
+}
+
+/// Why an export ended early.
+enum Failure {
+    Input(Error),
+    Output(io::Error),
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self::Input(error)
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::Output(error)
+    }
+}
+
+impl From<csv::Error> for Failure {
+    fn from(error: csv::Error) -> Self {
+        let text = error.to_string();
+        if let csv::ErrorKind::Io(error) = error.into_kind() {
+            return Self::Output(error);
+        }
+        Self::Output(io::Error::other(text))
+    }
+}
+
+impl Arguments {
+    pub(super) fn run(self, server: &Server) -> Result<(), Error> {
+        if self.format() == Format::Ndjson && !self.fields.is_empty() {
+            return Err(
+                Exit::Usage.because("--fields needs --format csv; for NDJSON use --projection")
+            );
+        }
+        let progress = self.progress(server);
+        let response =
+            server.stream(&self.selection.collection, "export", &self.selection.body())?;
+        let documents = Documents {
+            lines: BufReader::with_capacity(BUFFER_BYTES, response),
+            progress: &progress,
+        };
+        // The file is created only now, so that a refused query leaves an earlier export intact.
+        let output: Box<dyn Write> = match &self.output {
+            Some(file) => Box::new(File::create(file).map_err(|error| {
+                Exit::Data.because(format!("cannot create {}: {error}", file.display()))
+            })?),
+            None => Box::new(io::stdout().lock()),
+        };
+        let reason = match self.write(documents, BufWriter::with_capacity(BUFFER_BYTES, output)) {
+            Ok(()) => {
+                progress.set_length(progress.position());
+                progress.finish();
+                return Ok(());
+            }
+            // The reader has enough, as in `export | head`.
+            Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
+                return Ok(());
+            }
+            Err(Failure::Output(error)) => format!("cannot write: {error}"),
+            Err(Failure::Input(error)) => error.to_string(),
+        };
+        Err(Exit::Unavailable.because(format!("the export is incomplete: {reason}")))
+    }
+
+    fn format(&self) -> Format {
+        let extension = self.output.as_deref().and_then(Path::extension);
+        let is_csv = extension.is_some_and(|one| one.eq_ignore_ascii_case("csv"));
+        (self.format).unwrap_or(if is_csv { Format::Csv } else { Format::Ndjson })
+    }
+
+    fn writes_to_terminal(&self) -> bool {
+        self.output.is_none() && io::stdout().is_terminal()
+    }
+
+    /// Hidden unless standard error is a terminal that the documents do not go to.
+    fn progress(&self, server: &Server) -> ProgressBar {
+        if !io::stderr().is_terminal() || self.writes_to_terminal() {
+            return ProgressBar::hidden();
+        }
+        // The count may exceed its time limit, which the export does not have.
+        let (bar, template) = match self.selection.count(server) {
+            Ok(total) => (
+                ProgressBar::new(total),
+                "{wide_bar} {human_pos}/{human_len} documents, {eta} left",
+            ),
+            Err(_) => (
+                ProgressBar::new_spinner(),
+                "{spinner} {human_pos} documents",
+            ),
+        };
+        let style = ProgressStyle::with_template(template);
+        let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
+        bar.with_style(style).with_finish(ProgressFinish::AndClear)
+    }
+
+    fn write(
+        &self,
+        documents: Documents<'_, impl BufRead>,
+        mut output: impl Write,
+    ) -> Result<(), Failure> {
+        let is_terminal = self.writes_to_terminal();
+        match self.format() {
+            Format::Ndjson if is_terminal => {
+                documents.each(|one| Ok(writeln!(output, "{}", safe_json(one))?))?;
+            }
+            Format::Ndjson => documents.each(|one| Ok(writeln!(output, "{one}")?))?,
+            Format::Csv if self.fields.is_empty() => {
+                let progress = documents.progress;
+                let (paths, lines) = self.save(documents)?;
+                progress.reset();
+                self.csv(Documents { lines, progress }, &paths, &mut output)?;
+            }
+            Format::Csv => self.csv(documents, &self.fields, &mut output)?,
+        }
+        Ok(output.flush()?)
+    }
+
+    /// Saves the documents in an unnamed file, and returns it with the paths of all their cells.
+    /// A second request could return documents with other fields.
+    fn save(
+        &self,
+        documents: Documents<'_, impl BufRead>,
+    ) -> Result<(Vec<String>, BufReader<File>), Failure> {
+        // The temporary directory may be in memory.
+        let beside = self.output.as_deref().filter(|file| file.is_file());
+        let beside =
+            beside.and_then(|file| tempfile::tempfile_in(file.canonicalize().ok()?.parent()?).ok());
+        let file = beside.map_or_else(tempfile::tempfile, Ok)?;
+        let (mut saved, mut columns) = (
+            BufWriter::with_capacity(BUFFER_BYTES, file),
+            Columns::default(),
+        );
+        documents.each(|one| {
+            columns.add(&Cells::of(one, &[])?)?;
+            Ok(writeln!(saved, "{one}")?)
+        })?;
+        let mut file = saved.into_inner().map_err(io::Error::from)?;
+        file.rewind()?;
+        Ok((
+            columns.into_paths(),
+            BufReader::with_capacity(BUFFER_BYTES, file),
+        ))
+    }
+
+    fn csv(
+        &self,
+        documents: Documents<'_, impl BufRead>,
+        paths: &[String],
+        output: impl Write,
+    ) -> Result<(), Failure> {
+        if paths.is_empty() {
+            return Ok(());
+        }
+        let is_terminal = self.writes_to_terminal();
+        let shown = |cell: Cow<'_, str>| {
+            if is_terminal {
+                safe(&cell)
+            } else {
+                cell.into_owned()
+            }
+        };
+        let mut writer = csv::Writer::from_writer(output);
+        writer.write_record(paths.iter().map(|path| shown(without_formula(path.into()))))?;
+        documents.each(|one| {
+            let cells = Cells::of(one, &self.fields)?;
+            let row = paths.iter().map(|path| shown(cell(cells.get(path))));
+            Ok(writer.write_record(row)?)
+        })?;
+        Ok(writer.flush()?)
+    }
+}
+
+/// NDJSON that is being read.
+struct Documents<'a, R> {
+    lines: R,
+    progress: &'a ProgressBar,
+}
+
+impl<R: BufRead> Documents<'_, R> {
+    fn each(mut self, mut visit: impl FnMut(&str) -> Result<(), Failure>) -> Result<(), Failure> {
+        let failed = |reason: String| Failure::Input(Exit::Unavailable.because(reason));
+        let mut line = String::new();
+        loop {
+            line.clear();
+            match self.lines.read_line(&mut line) {
+                Ok(0) => return Ok(()),
+                Ok(_) => {}
+                Err(error) => return Err(failed(format!("the transfer was interrupted: {error}"))),
+            }
+            if let Some(reason) = failure_reason(&line) {
+                return Err(failed(reason));
+            }
+            match line.strip_suffix('\n') {
+                None => return Err(failed("the transfer was interrupted".to_owned())),
+                Some("") => {}
+                Some(document) => {
+                    visit(document)?;
+                    self.progress.inc(1);
+                }
+            }
+        }
+    }
+}
+
+/// Null and missing values are empty. Only a string can start a formula, so -5 stays a number.
+fn cell(value: Option<&RawValue>) -> Cow<'_, str> {
+    match value.filter(|value| value.get() != "null") {
+        None => Cow::Borrowed(""),
+        Some(value) if value.get().starts_with('"') => without_formula(cells::text(value)),
+        Some(value) => Cow::Borrowed(value.get()),
+    }
+}
+
+/// Puts an apostrophe before text that a spreadsheet could run as a formula.
+fn without_formula(text: Cow<'_, str>) -> Cow<'_, str> {
+    const STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+    if text.starts_with(char::is_control) || text.trim_start().starts_with(STARTS) {
+        format!("'{text}").into()
+    } else {
+        text
+    }
+}

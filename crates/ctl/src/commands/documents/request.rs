@@ -1,0 +1,164 @@
+//! The arguments of a query, and the requests to the collections of a virtual host.
+
+use std::io::Read;
+
+use clap::Args;
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use crate::client::{Client, path};
+use crate::error::{Error, Exit};
+use crate::output::{field, joined, safe, warning};
+
+/// The server's `limit` for a `find` that has none.
+const LIMIT_DEFAULT: usize = 1000;
+
+/// Valid JSON, as it was written.
+pub(super) type Json = Box<RawValue>;
+
+/// The documents that `find` and `export` read.
+#[derive(Debug, Args)]
+pub(super) struct Selection {
+    /// Collection name
+    pub(super) collection: String,
+    /// MongoDB filter, such as '{"temp": {"$gt": 8}}'
+    #[arg(value_parser = json_object)]
+    filter: Option<Json>,
+    /// Sort order, such as '{"temp": -1}'
+    #[arg(long, value_name = "JSON", value_parser = json_object)]
+    sort: Option<Json>,
+    /// Number of documents to skip
+    #[arg(long, value_name = "N")]
+    skip: Option<u64>,
+    /// Maximum number of documents
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    limit: Option<u64>,
+    /// Fields to keep or omit, such as '{"_id": 0}'
+    #[arg(long, value_name = "JSON", value_parser = json_object)]
+    projection: Option<Json>,
+}
+
+impl Selection {
+    pub(super) fn body(&self) -> String {
+        let members = [
+            ("filter", self.filter.as_ref().map(Json::to_string)),
+            ("sort", self.sort.as_ref().map(Json::to_string)),
+            ("skip", self.skip.map(|skip| skip.to_string())),
+            ("limit", self.limit.map(|limit| limit.to_string())),
+            ("projection", self.projection.as_ref().map(Json::to_string)),
+        ];
+        let member = |(name, value): (&str, Option<String>)| Some(format!("\"{name}\":{}", value?));
+        format!(
+            "{{{}}}",
+            joined(members.into_iter().filter_map(member), ",")
+        )
+    }
+
+    /// How many documents it selects now.
+    pub(super) fn count(&self, server: &Server) -> Result<u64, Error> {
+        let all = server.count(&self.collection, self.filter.as_ref())?;
+        let rest = all.saturating_sub(self.skip.unwrap_or(0));
+        Ok(rest.min(self.limit.unwrap_or(u64::MAX)))
+    }
+
+    pub(super) fn warn_if_limited(&self, found: usize) {
+        if self.limit.is_none() && found == LIMIT_DEFAULT {
+            warning(&format!(
+                "menzil: note: the result is limited to {found} documents; use --limit or export"
+            ));
+        }
+    }
+}
+
+/// A virtual host of a server.
+pub(super) struct Server {
+    pub(super) client: Client,
+    pub(super) vhost: String,
+}
+
+impl Server {
+    pub(super) fn collections(&self) -> Result<Value, Error> {
+        (self.client.get(&["collections", &self.vhost])).map_err(|error| self.explain(error))
+    }
+
+    pub(super) fn count(&self, collection: &str, filter: Option<&Json>) -> Result<u64, Error> {
+        let body = filter.map_or_else(|| "{}".to_owned(), |one| format!(r#"{{"filter":{one}}}"#));
+        let response = self.read(collection, "count", &body)?;
+        let response = serde_json::from_str(&response).unwrap_or_default();
+        field(&response, "count").as_u64().ok_or_else(unexpected)
+    }
+
+    /// The documents of a `find` or an `aggregate`.
+    pub(super) fn query(
+        &self,
+        collection: &str,
+        operation: &str,
+        body: &str,
+    ) -> Result<Vec<Json>, Error> {
+        serde_json::from_str(&self.read(collection, operation, body)?).map_err(|_| unexpected())
+    }
+
+    /// The response to a query, as it arrives.
+    pub(super) fn stream(
+        &self,
+        collection: &str,
+        operation: &str,
+        body: &str,
+    ) -> Result<impl Read + use<>, Error> {
+        let route = path(&["collections", &self.vhost, collection, operation]);
+        let request = self.client.request("POST", &route);
+        (self.client.answer(request, body.as_bytes())).map_err(|error| self.explain(error))
+    }
+
+    /// Explains the 404s that do not say what is missing.
+    pub(super) fn explain(&self, error: Error) -> Error {
+        if error.status != Some(404) || !error.to_string().starts_with('/') {
+            return error;
+        }
+        let builtin = self.client.get(&["exchanges", &self.vhost, "amq.direct"]);
+        Exit::Data.because(if builtin.is_ok() {
+            "this server has no collections; upgrade it".to_owned()
+        } else {
+            format!("there is no virtual host '{}'", safe(&self.vhost))
+        })
+    }
+
+    fn read(&self, collection: &str, operation: &str, body: &str) -> Result<String, Error> {
+        let mut bytes = Vec::new();
+        let read = (self.stream(collection, operation, body)?).read_to_end(&mut bytes);
+        let text = String::from_utf8_lossy(&bytes);
+        match read {
+            Ok(_) => Ok(text.into_owned()),
+            Err(error) => {
+                let reason = text.lines().next_back().and_then(failure_reason);
+                let reason = reason.unwrap_or_else(|| error.to_string());
+                Err(Exit::Unavailable.because(format!("the result is incomplete: {reason}")))
+            }
+        }
+    }
+}
+
+/// The reason, if this is the line that ends a failed response.
+pub(super) fn failure_reason(line: &str) -> Option<String> {
+    Some(safe(line.strip_prefix("error: ")?.trim_end()))
+}
+
+pub(super) fn unexpected() -> Error {
+    Exit::Unavailable.because("the response is not the result of a query")
+}
+
+pub(super) fn json_object(text: &str) -> Result<Json, String> {
+    json(text, '{', "object")
+}
+
+pub(super) fn json_array(text: &str) -> Result<Json, String> {
+    json(text, '[', "array")
+}
+
+fn json(text: &str, start: char, kind: &str) -> Result<Json, String> {
+    match serde_json::from_str::<Json>(text) {
+        Ok(json) if json.get().starts_with(start) => Ok(json),
+        Ok(_) => Err(format!("expected a JSON {kind}")),
+        Err(error) => Err(format!("expected a JSON {kind}: {error}")),
+    }
+}

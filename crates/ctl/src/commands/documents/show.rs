@@ -1,0 +1,137 @@
+//! Prints results as tables or JSON. Invariant: no text of a document can control a terminal.
+
+use std::fmt::Write as _;
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::cells::{self, Cells, Columns};
+use super::request::Json;
+use crate::error::Error;
+use crate::output::{field, indented_table, items, joined, line, print, safe, text};
+
+/// A longer cell is truncated, since it would widen every row.
+const CELL_CHARACTERS_MAX: usize = 60;
+
+/// How `find` and `aggregate` print documents.
+#[derive(Debug, Args)]
+pub(super) struct Output {
+    /// Columns of the table, such as _topic,gps.lat
+    #[arg(long, value_name = "PATHS", value_delimiter = ',')]
+    fields: Vec<String>,
+    /// Print one line of JSON per document
+    #[arg(long, conflicts_with = "fields")]
+    json: bool,
+}
+
+impl Output {
+    pub(super) fn documents(&self, documents: &[Json]) -> Result<(), Error> {
+        if self.json {
+            for document in documents {
+                line(&safe_json(document.get()));
+            }
+            return Ok(());
+        }
+        let all = documents
+            .iter()
+            .map(|one| Cells::of(one.get(), &self.fields));
+        let all = all.collect::<Result<Vec<_>, _>>()?;
+        let mut paths = self.fields.clone();
+        if paths.is_empty() {
+            let mut columns = Columns::default();
+            all.iter().try_for_each(|cells| columns.add(cells))?;
+            paths = columns.into_paths();
+        }
+        let row = |cells: &Cells<'_>| {
+            let cell = |path: &String| cells.get(path).map(cells::text).unwrap_or_default();
+            paths.iter().map(|path| shortened(&cell(path))).collect()
+        };
+        table(&paths, &all.iter().map(row).collect::<Vec<_>>(), "document");
+        Ok(())
+    }
+}
+
+pub(super) fn collections(all: &Value, is_json: bool) {
+    const TITLES: [&str; 7] = [
+        "name", "count", "bytes", "backlog", "refused", "dropped", "indexes",
+    ];
+    if is_json {
+        for one in items(all) {
+            line(&safe_json(&one.to_string()));
+        }
+        return;
+    }
+    let row = |one: &Value| {
+        let cell = |title| match field(one, title) {
+            Value::Null => "?".to_owned(),
+            paths if paths.is_array() => joined(items(paths).iter().map(text), ", "),
+            other => text(other),
+        };
+        TITLES.map(cell).to_vec()
+    };
+    let rows: Vec<_> = items(all).iter().map(row).collect();
+    table(&TITLES.map(str::to_owned), &rows, "collection");
+    for one in items(all) {
+        if let Some(error) = field(one, "error").as_str() {
+            line(&safe(&format!("{}: {error}", text(field(one, "name")))));
+        }
+    }
+}
+
+pub(super) fn count(count: u64, is_json: bool) {
+    let value = if is_json {
+        json!({ "count": count })
+    } else {
+        count.into()
+    };
+    line(&value.to_string());
+}
+
+/// The result of an SQL query.
+pub(super) fn rows(result: &Value, is_json: bool) {
+    if is_json {
+        return line(&safe_json(&result.to_string()));
+    }
+    let texts = |values: &Value| items(values).iter().map(text).collect::<Vec<_>>();
+    let rows: Vec<_> = items(field(result, "rows")).iter().map(texts).collect();
+    table(&texts(field(result, "columns")), &rows, "row");
+}
+
+/// The same JSON, with escapes for the unsafe characters that JSON allows in strings.
+pub(super) fn safe_json(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for character in json.chars() {
+        let mut buffer = [0; 4];
+        let original = &*character.encode_utf8(&mut buffer);
+        if character < '\u{7f}' || safe(original) == original {
+            escaped.push(character);
+        } else {
+            let _ = write!(escaped, "\\u{:04x}", u32::from(character));
+        }
+    }
+    escaped
+}
+
+/// Prints the rows, with columns of numbers aligned right, and how many there are.
+fn table(titles: &[String], rows: &[Vec<String>], noun: &str) {
+    if !rows.is_empty() {
+        let has_text = |column: &usize| {
+            let mut cells = rows.iter().filter_map(|row| row.get(*column));
+            cells.any(|cell| !cell.is_empty() && cell.parse::<f64>().is_err())
+        };
+        let left: Vec<_> = (0..titles.len()).filter(has_text).collect();
+        let all = std::iter::once(titles).chain(rows.iter().map(Vec::as_slice));
+        let all = all.map(|row| row.iter().map(|cell| safe(cell)).collect());
+        print(&indented_table(&all.collect::<Vec<_>>(), &left));
+    }
+    let plural = if rows.len() == 1 { "" } else { "s" };
+    line(&format!("{} {noun}{plural}", rows.len()));
+}
+
+fn shortened(cell: &str) -> String {
+    if cell.chars().nth(CELL_CHARACTERS_MAX).is_none() {
+        return cell.to_owned();
+    }
+    let start = cell.chars().take(CELL_CHARACTERS_MAX - 1);
+    start.chain(['…']).collect()
+}
