@@ -41,6 +41,7 @@ lint-python:
 
 unit:
 	python3 tests/interop/install.py mqtt-sequences
+	python3 tests/interop/install.py postgresql
 	$(TEST) --no-fail-fast
 	MENZIL_TEST_SETTINGS="$(TINY_SETTINGS)" $(TEST) --test process
 

@@ -232,9 +232,27 @@ def debian(*needs):
                env=environment)
 
 
+def postgresql():
+    """The directory with the programs of Debian's PostgreSQL server. Installing it creates no cluster."""
+    versions = pathlib.Path("/usr/lib/postgresql")
+    if not any(versions.glob("*/bin/initdb")):
+        debian(("pg_createcluster", "postgresql-common"))
+        if os.geteuid():
+            raise Missing("not installed: Debian package postgresql")
+        setting = pathlib.Path("/etc/postgresql-common/createcluster.d/menzil-tests.conf")
+        setting.parent.mkdir(exist_ok=True)
+        setting.write_text("create_main_cluster = false\n")
+        try:
+            debian(("initdb", "postgresql"))
+        finally:
+            setting.unlink(missing_ok=True)
+    return max(versions.glob("*/bin/initdb")).parent
+
+
 if __name__ == "__main__":
     # For shell scripts: `install.py conda cargo-deny 0.19.0` calls that function and prints its path.
+    steps = {"python": python, "conda": conda, "mqtt-sequences": mqtt_sequences, "postgresql": postgresql}
     try:
-        print({"python": python, "conda": conda, "mqtt-sequences": mqtt_sequences}[sys.argv[1]](*sys.argv[2:]))
+        print(steps[sys.argv[1]](*sys.argv[2:]))
     except Missing as missing:
         sys.exit(str(missing))

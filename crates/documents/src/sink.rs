@@ -6,6 +6,7 @@
 mod errors;
 mod names;
 mod pool;
+mod postgres;
 mod sqlite;
 mod trim;
 
@@ -31,6 +32,7 @@ pub struct Store {
 
 enum Database {
     Sqlite(PathBuf),
+    Postgres(Arc<postgres::Server>),
 }
 
 /// The version of the tables' layout. A database with a higher one is refused.
@@ -52,6 +54,13 @@ pub struct Cursor {
     pub sequence: u64,
     /// The highest `_id` that was ever stored.
     pub last_id: u64,
+}
+
+/// A row of `_collections`.
+struct State {
+    cursor: Cursor,
+    count: u64,
+    bytes: u64,
 }
 
 /// How much a collection keeps. The oldest documents are deleted first.
@@ -160,8 +169,9 @@ impl Store {
     }
 
     /// One PostgreSQL schema per virtual host. It checks the URL and does not connect.
-    pub fn postgres(_url: &str) -> Result<Self, Error> {
-        Err(Error::Invalid("PostgreSQL is not supported yet".to_owned()))
+    pub fn postgres(url: &str) -> Result<Self, Error> {
+        let server = Arc::new(postgres::Server::from_url(url)?);
+        Ok(Self::new(Database::Postgres(server)))
     }
 
     /// The sink of a virtual host. It does no I/O.
@@ -194,6 +204,10 @@ impl Store {
         let sink = sinks
             .entry(vhost.to_owned())
             .or_insert_with(|| match &self.database {
+                Database::Postgres(server) => Arc::new(postgres::Postgres::new(
+                    Arc::clone(server),
+                    names::of_vhost(vhost),
+                )),
                 Database::Sqlite(directory) => Arc::new(sqlite::Sqlite::new(
                     directory.join(Self::sqlite_file_name(vhost)),
                 )),

@@ -48,6 +48,10 @@ pub(super) fn select(
 }
 
 fn parameter(value: Value) -> Result<Parameter, Error> {
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "sea-query's features add variants"
+    )]
     Ok(match value {
         Value::Bool(value) => value.into(),
         Value::Int(value) => value.into(),

@@ -7,14 +7,7 @@ use sea_query::{SimpleExpr, SqliteQueryBuilder};
 use crate::Error;
 use crate::document::Row;
 use crate::sink::trim::Trim;
-use crate::sink::{Cursor, Retention, errors, names};
-
-/// A row of `_collections`.
-struct State {
-    cursor: Cursor,
-    count: u64,
-    bytes: u64,
-}
+use crate::sink::{Cursor, Retention, State, errors, names};
 
 pub(super) fn open_collection(db: &Connection, name: &CollectionName) -> Result<Cursor, Error> {
     if let Some(state) = state(db, name)? {

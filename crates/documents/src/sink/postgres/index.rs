@@ -1,0 +1,72 @@
+//! Creates and deletes indexes in PostgreSQL without blocking appends.
+//!
+//! That cannot be done in a transaction. Invariant: an index that `_indexes` lists is complete.
+//! An interruption can leave an unlisted index, which the next change of its path removes.
+
+use menzil_model::CollectionName;
+use sea_query::{PostgresQueryBuilder, SimpleExpr};
+use tokio_postgres::Client;
+use tokio_postgres::types::Type;
+
+use super::read;
+use crate::Error;
+use crate::sink::{errors, names};
+
+pub(super) async fn create(
+    client: &Client,
+    name: &CollectionName,
+    path: &str,
+    key: &SimpleExpr,
+) -> Result<bool, Error> {
+    read::state(client, name).await?;
+    let select = "SELECT FROM _indexes WHERE collection = $1 AND path = $2";
+    if touches_row(client, select, name, path).await? {
+        return Ok(false);
+    }
+    let (table, index) = (names::table(name), names::path_index(name, path));
+    let key = names::key(key, PostgresQueryBuilder);
+    drop_index(client, &index).await?;
+    let create = format!("CREATE INDEX CONCURRENTLY {index} ON {table} (({key}))");
+    if let Err(error) = client.execute_typed(&create, &[]).await {
+        // The first error is the one to report.
+        let _ = drop_index(client, &index).await;
+        return Err(error.into());
+    }
+    touches_row(client, "INSERT INTO _indexes VALUES ($1, $2)", name, path).await?;
+    // The planner has no statistics of the key until then.
+    client.batch_execute(&format!("ANALYZE {table}")).await?;
+    Ok(true)
+}
+
+pub(super) async fn remove(
+    client: &Client,
+    name: &CollectionName,
+    path: &str,
+) -> Result<(), Error> {
+    read::state(client, name).await?;
+    let delete = "DELETE FROM _indexes WHERE collection = $1 AND path = $2";
+    let was_listed = !path.contains('\0') && touches_row(client, delete, name, path).await?;
+    drop_index(client, &names::path_index(name, path)).await?;
+    was_listed
+        .then_some(())
+        .ok_or_else(|| errors::no_index(name, path))
+}
+
+async fn drop_index(client: &Client, index: &str) -> Result<(), Error> {
+    Ok(client
+        .batch_execute(&format!("DROP INDEX CONCURRENTLY IF EXISTS {index}"))
+        .await?)
+}
+
+/// Runs a statement on the row of `_indexes`, and returns whether there is one.
+async fn touches_row(
+    client: &Client,
+    sql: &str,
+    name: &CollectionName,
+    path: &str,
+) -> Result<bool, Error> {
+    let rows = client
+        .execute_typed(sql, &[(&name.as_str(), Type::TEXT), (&path, Type::TEXT)])
+        .await;
+    Ok(rows? > 0)
+}

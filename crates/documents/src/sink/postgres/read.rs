@@ -1,0 +1,132 @@
+//! The broker's queries on PostgreSQL.
+
+use std::ops::ControlFlow;
+use std::pin::pin;
+use std::time::Instant;
+
+use futures_util::TryStreamExt;
+use menzil_model::CollectionName;
+use sea_query::{PostgresQueryBuilder, SelectStatement, Value};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Client, Row};
+
+use super::message;
+use crate::Error;
+use crate::sink::pool::READ_TIMEOUT;
+use crate::sink::{CollectionInfo, Cursor, EachRow, State, errors};
+
+pub(super) async fn state(client: &Client, name: &CollectionName) -> Result<State, Error> {
+    let select = "SELECT sequence, last_id, count, bytes FROM _collections WHERE name = $1";
+    let row = client
+        .query_typed_opt(select, &[(&name.as_str(), Type::TEXT)])
+        .await;
+    let row = row.map_err(|error| collection_error(name, error))?;
+    let row = row.ok_or_else(|| errors::no_collection(name))?;
+    let (sequence, last_id) = (unsigned(&row, 0)?, unsigned(&row, 1)?);
+    Ok(State {
+        cursor: Cursor { sequence, last_id },
+        count: unsigned(&row, 2)?,
+        bytes: unsigned(&row, 3)?,
+    })
+}
+
+pub(super) async fn collections(client: &Client) -> Result<Vec<CollectionInfo>, Error> {
+    set_deadline(client, Instant::now() + READ_TIMEOUT).await?;
+    let select = r#"SELECT name, count, bytes,
+        ARRAY(SELECT path FROM _indexes WHERE collection = name ORDER BY path COLLATE "C")
+        FROM _collections ORDER BY name COLLATE "C""#;
+    let rows = match client.query_typed(select, &[]).await {
+        Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Vec::new(),
+        rows => rows?,
+    };
+    let info = |row: &Row| {
+        Ok(CollectionInfo {
+            name: row
+                .try_get::<_, &str>(0)?
+                .parse()
+                .map_err(Error::Unavailable)?,
+            count: unsigned(row, 1)?,
+            bytes: unsigned(row, 2)?,
+            indexes: row.try_get(3)?,
+        })
+    };
+    rows.iter().map(info).collect()
+}
+
+/// Breaks if `each` did. The socket is read only as fast as `each` takes the rows.
+pub(super) async fn select(
+    client: &Client,
+    query: &SelectStatement,
+    deadline: Instant,
+    each: &mut EachRow<'_>,
+) -> Result<ControlFlow<()>, Error> {
+    let (sql, values) = query.build(PostgresQueryBuilder);
+    let parameters = values.into_iter().map(parameter);
+    let parameters = parameters.collect::<Result<Vec<_>, _>>()?;
+    set_deadline(client, deadline).await?;
+    let rows = client.query_typed_raw(&sql, parameters).await;
+    let mut rows = pin!(rows.map_err(query_error)?);
+    while let Some(row) = rows.try_next().await.map_err(query_error)? {
+        if each(unsigned(&row, 0)?, row.try_get(1)?).is_break() {
+            return Ok(ControlFlow::Break(()));
+        }
+    }
+    Ok(ControlFlow::Continue(()))
+}
+
+/// The error of a statement on `_collections`, which is missing before the first collection.
+pub(super) fn collection_error(name: &CollectionName, error: tokio_postgres::Error) -> Error {
+    if error.code() == Some(&SqlState::UNDEFINED_TABLE) {
+        return errors::no_collection(name);
+    }
+    error.into()
+}
+
+async fn set_deadline(client: &Client, deadline: Instant) -> Result<(), Error> {
+    let milliseconds = deadline
+        .saturating_duration_since(Instant::now())
+        .as_millis();
+    // 0 would mean no limit.
+    let milliseconds = i32::try_from(milliseconds).unwrap_or(i32::MAX).max(1);
+    let set = format!("SET statement_timeout = {milliseconds}");
+    client.batch_execute(&set).await.map_err(query_error)
+}
+
+fn unsigned(row: &Row, column: usize) -> Result<u64, Error> {
+    let value = row.try_get::<_, i64>(column);
+    let value = value.or_else(|_| row.try_get::<_, i32>(column).map(i64::from))?;
+    Ok(value.cast_unsigned())
+}
+
+fn parameter(value: Value) -> Result<(Box<dyn ToSql + Sync>, Type), Error> {
+    let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "sea-query's features add variants"
+    )]
+    Ok(match value {
+        Value::Bool(value) => (Box::new(value), Type::BOOL),
+        Value::Int(value) => (Box::new(value), Type::INT4),
+        Value::BigInt(value) => (Box::new(value), Type::INT8),
+        Value::Unsigned(value) => (Box::new(value.map(i64::from)), Type::INT8),
+        Value::BigUnsigned(value) => (Box::new(value.map(signed)), Type::INT8),
+        Value::Double(value) => (Box::new(value), Type::FLOAT8),
+        Value::String(value) => (Box::new(value), Type::TEXT),
+        other => return Err(errors::unsupported_value(&other)),
+    })
+}
+
+fn query_error(error: tokio_postgres::Error) -> Error {
+    // The classes "data exception" and "program limit exceeded".
+    let is_query_fault = |code: &SqlState| matches!(code.code().get(..2), Some("22" | "54"));
+    match error.code() {
+        Some(code) if *code == SqlState::UNDEFINED_TABLE => errors::no_table(),
+        Some(code) if *code == SqlState::QUERY_CANCELED => errors::timeout(),
+        Some(code) if is_query_fault(code) => Error::Invalid(format!(
+            "PostgreSQL cannot run the query: {}",
+            message(&error)
+        )),
+        _ => error.into(),
+    }
+}

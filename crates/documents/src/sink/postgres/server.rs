@@ -1,0 +1,121 @@
+//! Parses the URL of a PostgreSQL server. Invariant: no error quotes the URL, because a mistake in
+//! it can put the password in any of its parts.
+
+use std::time::Duration;
+
+use percent_encoding::percent_decode_str;
+use tokio_postgres::Config;
+use tokio_postgres::config::{Host, SslMode};
+
+use super::tls::{Tls, Verification};
+use crate::Error;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// With these, the kernel notices a lost host within about half a minute.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const KEEPALIVE_RETRIES: u32 = 2;
+
+/// Where and how to connect.
+pub(in crate::sink) struct Server {
+    pub(super) config: Config,
+    pub(super) tls: Tls,
+}
+
+impl Server {
+    pub(in crate::sink) fn from_url(url: &str) -> Result<Self, Error> {
+        if !url.starts_with("postgres://") && !url.starts_with("postgresql://") {
+            return Err(invalid("it must begin with postgres://"));
+        }
+        let (base, query) = url.split_once('?').unwrap_or((url, ""));
+        if base.matches('@').count() > 1 || query.contains('@') {
+            return Err(invalid(
+                "in a name or password, write @ as %40 and ? as %3F",
+            ));
+        }
+        // tokio-postgres knows neither `sslrootcert` nor the modes that verify.
+        let (mut mode, mut roots, mut others) = (None, None, Vec::new());
+        for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
+            match parameter.split_once('=') {
+                Some(("sslmode", value)) => mode = Some(value),
+                Some(("sslrootcert", path)) => {
+                    roots = Some(percent_decode_str(path).decode_utf8_lossy());
+                }
+                _ => others.push(parameter),
+            }
+        }
+        let (mode, verification) = tls_mode(mode, roots.as_deref())?;
+        let mut config = parse(&format!("{base}?{}", others.join("&")))?;
+        config.ssl_mode(mode);
+        let tls = Tls::new(verification, roots.as_deref())?;
+        Ok(Self { config, tls })
+    }
+
+    /// The time for a login, in which every host can be tried.
+    pub(super) fn connect_timeout(&self) -> Duration {
+        let hosts = u32::try_from(self.config.get_hosts().len()).unwrap_or(1);
+        let each = self
+            .config
+            .get_connect_timeout()
+            .unwrap_or(&CONNECT_TIMEOUT);
+        each.saturating_mul(hosts.max(1))
+    }
+
+    /// The first host and port, for errors.
+    pub(super) fn address(&self) -> String {
+        let port = self.config.get_ports().first().unwrap_or(&5432);
+        match self.config.get_hosts().first() {
+            Some(Host::Tcp(host)) => format!("{host}:{port}"),
+            Some(Host::Unix(directory)) => format!("{}:{port}", directory.display()),
+            None => format!("port {port}"),
+        }
+    }
+}
+
+fn parse(url: &str) -> Result<Config, Error> {
+    let mut config: Config = url.parse().map_err(|_| {
+        invalid(
+            "write postgres://USER:PASSWORD@HOST:PORT/DATABASE, optionally with the parameters \
+             sslmode, sslrootcert, connect_timeout, application_name and options",
+        )
+    })?;
+    if config.get_hosts().is_empty() {
+        return Err(invalid("it names no host"));
+    }
+    if config.get_application_name().is_none() {
+        config.application_name("menzil");
+    }
+    if config.get_connect_timeout().is_none() {
+        config.connect_timeout(CONNECT_TIMEOUT);
+    }
+    if config.get_keepalives_interval().is_none() {
+        config
+            .keepalives_idle(KEEPALIVE_INTERVAL)
+            .keepalives_interval(KEEPALIVE_INTERVAL);
+        config.keepalives_retries(KEEPALIVE_RETRIES);
+    }
+    Ok(config)
+}
+
+/// libpq's meaning of `sslmode` and `sslrootcert`.
+fn tls_mode(mode: Option<&str>, roots: Option<&str>) -> Result<(SslMode, Verification), Error> {
+    let if_given = roots.map_or(Verification::None, |_| Verification::Issuer);
+    match (mode, roots) {
+        (Some("disable"), _) => Ok((SslMode::Disable, Verification::None)),
+        (Some("verify-full"), _) | (None, Some("system")) => {
+            Ok((SslMode::Require, Verification::IssuerAndName))
+        }
+        // Anybody can get a certificate from one of the system's authorities.
+        (Some(_), Some("system")) => Err(invalid("sslrootcert=system needs sslmode=verify-full")),
+        (Some("verify-ca"), None) => Err(invalid("sslmode=verify-ca needs sslrootcert=FILE")),
+        (Some("require" | "verify-ca"), _) => Ok((SslMode::Require, if_given)),
+        (Some("prefer") | None, _) => Ok((SslMode::Prefer, if_given)),
+        (Some(_), _) => Err(invalid(
+            "sslmode must be disable, prefer, require, verify-ca or verify-full",
+        )),
+    }
+}
+
+fn invalid(reason: &str) -> Error {
+    Error::Invalid(format!("the PostgreSQL URL is not valid: {reason}"))
+}

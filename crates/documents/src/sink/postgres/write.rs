@@ -1,0 +1,184 @@
+//! The writer's transactions in PostgreSQL.
+
+use std::pin::pin;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::{SinkExt, TryStreamExt};
+use menzil_model::CollectionName;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, Transaction};
+
+use super::{read, schema};
+use crate::Error;
+use crate::document::Row;
+use crate::sink::trim::Trim;
+use crate::sink::{Cursor, Retention, errors, names};
+
+/// The signature, flags and extension length of binary `COPY`.
+const COPY_HEADER: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
+
+/// Rows are sent in messages of about this size, so that the server parses while the rest is sent.
+const COPY_MESSAGE_BYTES: usize = 64 << 10;
+
+pub(super) async fn open_collection(
+    client: &Client,
+    schema: &str,
+    name: &CollectionName,
+) -> Result<Cursor, Error> {
+    match read::state(client, name).await {
+        Err(Error::NotFound(_)) => {}
+        state => return Ok(state?.cursor),
+    }
+    let table = names::table(name);
+    let (key, index) = (
+        names::column_index(name, "id"),
+        names::column_index(name, "received_at"),
+    );
+    // Statements that are sent together are one transaction. A valid name contains no quotes.
+    let create = format!(
+        "CREATE TABLE {table} (id bigint CONSTRAINT {key} PRIMARY KEY, topic text NOT NULL, \
+         received_at bigint NOT NULL, doc jsonb NOT NULL);
+         CREATE INDEX {index} ON {table} (received_at);
+         INSERT INTO _collections (name) VALUES ('{name}')"
+    );
+    match client.batch_execute(&create).await {
+        Ok(()) => Ok(Cursor::default()),
+        Err(error) if error.code() == Some(&SqlState::DUPLICATE_TABLE) => Err(
+            errors::foreign_table(name, &format!("PostgreSQL schema \"{schema}\"")),
+        ),
+        Err(error) => Err(error.into()),
+    }
+}
+
+pub(super) async fn append(
+    client: &mut Client,
+    name: &CollectionName,
+    rows: &[Row],
+    from: Cursor,
+    to: Cursor,
+) -> Result<(), Error> {
+    let bytes: usize = rows.iter().map(|row| row.doc.len()).sum();
+    let update = format!(
+        "UPDATE _collections SET sequence = {}, last_id = {}, count = count + {}, \
+         bytes = bytes + {bytes} WHERE name = $1 AND sequence = {} AND last_id = {}",
+        to.sequence,
+        to.last_id,
+        rows.len(),
+        from.sequence,
+        from.last_id,
+    );
+    let transaction = client.transaction().await?;
+    let updated = transaction
+        .execute_typed(&update, &[(&name.as_str(), Type::TEXT)])
+        .await;
+    if updated.map_err(|error| read::collection_error(name, error))? == 0 {
+        transaction.rollback().await?;
+        read::state(client, name).await?;
+        return Err(errors::cursor_moved(name));
+    }
+    if !rows.is_empty() {
+        copy(&transaction, name, rows).await?;
+    }
+    Ok(transaction.commit().await?)
+}
+
+pub(super) async fn trim(
+    client: &Client,
+    name: &CollectionName,
+    retention: Retention,
+) -> Result<u64, Error> {
+    let state = read::state(client, name).await?;
+    let Some(mut trim) = Trim::new(retention, state.count, state.bytes) else {
+        return Ok(0);
+    };
+    let table = names::table(name);
+    let select = format!("SELECT id, doc::text FROM {table} {}", trim.candidates);
+    {
+        let mut rows = pin!(
+            client
+                .query_typed_raw(&select, [] as [(i64, Type); 0])
+                .await?
+        );
+        while let Some(row) = rows.try_next().await?
+            && trim
+                .add(row.try_get(0)?, compact_bytes(row.try_get(1)?))
+                .is_continue()
+        {}
+    }
+    if trim.ids.is_empty() {
+        return Ok(0);
+    }
+    let delete = format!(
+        "WITH deleted AS (DELETE FROM {table} WHERE id = ANY ($2)) UPDATE _collections \
+         SET count = greatest(count - {}, 0), bytes = greatest(bytes - {}, 0) WHERE name = $1",
+        trim.count(),
+        trim.bytes
+    );
+    client
+        .execute_typed(
+            &delete,
+            &[(&name.as_str(), Type::TEXT), (&trim.ids, Type::INT8_ARRAY)],
+        )
+        .await?;
+    Ok(trim.count())
+}
+
+pub(super) async fn drop_collection(
+    client: &mut Client,
+    name: &CollectionName,
+) -> Result<(), Error> {
+    if !schema::exists(client).await? {
+        return Ok(());
+    }
+    let transaction = client.transaction().await?;
+    let delete = "DELETE FROM _collections WHERE name = $1";
+    if transaction
+        .execute_typed(delete, &[(&name.as_str(), Type::TEXT)])
+        .await?
+        > 0
+    {
+        let drop = format!("DROP TABLE IF EXISTS {} CASCADE", names::table(name));
+        transaction.batch_execute(&drop).await?;
+    }
+    Ok(transaction.commit().await?)
+}
+
+async fn copy(db: &Transaction<'_>, name: &CollectionName, rows: &[Row]) -> Result<(), Error> {
+    let table = names::table(name);
+    let copy = format!("COPY {table} (id, topic, received_at, doc) FROM STDIN (FORMAT binary)");
+    let mut sink = pin!(db.copy_in::<_, Bytes>(&copy).await?);
+    let mut buffer = BytesMut::from(COPY_HEADER);
+    for row in rows {
+        buffer.put_i16(4);
+        put_field(&mut buffer, &[], &row.id.to_be_bytes());
+        put_field(&mut buffer, &[], row.topic.as_bytes());
+        put_field(&mut buffer, &[], &row.received_at.to_be_bytes());
+        // Binary `jsonb` is a version number and the text.
+        put_field(&mut buffer, &[1], row.doc.as_bytes());
+        if buffer.len() >= COPY_MESSAGE_BYTES {
+            sink.send(buffer.split().freeze()).await?;
+        }
+    }
+    buffer.put_i16(-1);
+    sink.send(buffer.freeze()).await?;
+    sink.finish().await?;
+    Ok(())
+}
+
+fn put_field(buffer: &mut BytesMut, prefix: &[u8], value: &[u8]) {
+    buffer.put_i32(i32::try_from(prefix.len() + value.len()).unwrap_or(i32::MAX));
+    buffer.put_slice(prefix);
+    buffer.put_slice(value);
+}
+
+/// The size that a document had when it was appended. PostgreSQL prints it with added spaces.
+fn compact_bytes(json: &str) -> u64 {
+    let (mut bytes, mut is_string, mut is_escaped) = (0, false, false);
+    for byte in json.bytes() {
+        is_string ^= byte == b'"' && !is_escaped;
+        is_escaped = byte == b'\\' && !is_escaped;
+        bytes += u64::from(is_string || byte != b' ');
+    }
+    bytes
+}
