@@ -189,6 +189,7 @@ PROGRAMS = [
     ("faketime", "faketime", "faketime"),
     ("mosquitto_pub", "mosquitto-clients", "mosquitto_[ps]ub"),
     ("openssl", "openssl", "openssl"),
+    ("redis-cli", "redis-tools", "redis-cli"),
     ("strace", "strace", r"strace|\.fault\b|killed_behind_a_slow_disk"),
 ]
 

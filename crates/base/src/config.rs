@@ -58,6 +58,8 @@ pub struct Settings {
     pub mqtt: Address,
     /// Listener for MQTT over WebSocket, at the path `/mqtt`. Default `off`.
     pub mqtt_ws: Address,
+    /// Listener for Redis publish/subscribe clients; the usual port is 6379. Default `off`.
+    pub resp: Address,
     /// Management API listener, which also serves MQTT over WebSocket at `/mqtt`. Default
     /// `127.0.0.1:15672`.
     pub http: Address,
@@ -231,6 +233,8 @@ pub struct Settings {
     pub mqtt_tls: Address,
     /// As `mqtt_ws`, with TLS. Default `off`.
     pub mqtt_wss: Address,
+    /// As `resp`, with TLS. Default `off`.
+    pub resp_tls: Address,
     /// As `http`, with TLS; the usual port is 15671. Default `off`.
     pub http_tls: Address,
     /// As `metrics`, with TLS; the usual port is 15691. Default `off`.
@@ -389,6 +393,7 @@ impl Default for Settings {
             amqp: Address::on("127.0.0.1:5672"),
             mqtt: Address::on("127.0.0.1:1883"),
             mqtt_ws: Address::off(),
+            resp: Address::off(),
             http: Address::on("127.0.0.1:15672"),
             metrics: Address::on("127.0.0.1:15692"),
             http_session_seconds: 28_800,
@@ -465,6 +470,7 @@ impl Default for Settings {
             amqp_tls: Address::off(),
             mqtt_tls: Address::off(),
             mqtt_wss: Address::off(),
+            resp_tls: Address::off(),
             http_tls: Address::off(),
             metrics_tls: Address::off(),
             tls_certificate: PathBuf::new(),

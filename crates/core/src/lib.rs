@@ -28,7 +28,7 @@ pub use api::{
 pub use headers::LastDeath;
 pub use memory::{PAGED, Pager, Scratch};
 pub use mqtt::{
-    Copy, CopyContent, EndReason, Filter, Options, OwnedCopy, SessionOpen, SessionOutput,
+    Copy, CopyContent, EndReason, Filter, Glob, Options, OwnedCopy, SessionOpen, SessionOutput,
     SessionOwner, SessionRequest, TopicNotes, TopicPublish, TopicRights, Translation, Verdict,
     is_plain_character, matches, plain_filter,
 };

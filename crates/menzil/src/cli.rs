@@ -79,6 +79,9 @@ pub(crate) struct ServerArguments {
     /// MQTT over WebSocket listener; off by default
     #[arg(long, value_name = "ADDR")]
     pub(crate) mqtt_ws: Option<String>,
+    /// Redis publish/subscribe listener; off by default
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) resp: Option<String>,
     /// Management API, and MQTT over WebSocket at /mqtt
     #[arg(long, value_name = "ADDR")]
     pub(crate) http: Option<String>,

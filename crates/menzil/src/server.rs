@@ -47,6 +47,7 @@ fn sources(arguments: &ServerArguments) -> Result<Sources, Failure> {
         ("amqp", &arguments.amqp),
         ("mqtt", &arguments.mqtt),
         ("mqtt_ws", &arguments.mqtt_ws),
+        ("resp", &arguments.resp),
         ("http", &arguments.http),
         ("metrics", &arguments.metrics),
         ("definitions", &arguments.definitions),

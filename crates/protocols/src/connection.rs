@@ -24,7 +24,7 @@ use menzil_node::driver::link::Refused;
 use tokio::time::{Instant, Sleep};
 
 pub(crate) use batch::LazyBatch;
-pub(crate) use blocked::CloseCause;
+pub(crate) use blocked::{CloseCause, probe};
 pub(crate) use state::ConnectionState;
 
 /// The protocol's part of a connection. Any method may end it by setting [`ConnectionState::end`].

@@ -1,4 +1,5 @@
-//! The connection tasks of AMQP 0-9-1 and MQTT: they join sockets, protocol sessions and a node.
+//! The connection tasks of AMQP 0-9-1, MQTT and Redis clients: they join sockets, protocol
+//! sessions and a node.
 //!
 //! This crate is internal; the stable paths are those that `menzil-server` re-exports.
 #![expect(missing_docs, reason = "internal crate")]
@@ -7,6 +8,7 @@ mod amqp;
 mod connection;
 mod mqtt;
 pub mod preamble;
+mod resp;
 mod service;
 #[cfg(test)]
 mod tests;
@@ -29,6 +31,10 @@ pub fn service_for(
         Protocol::Amqp => Arc::new(amqp::Service::new(&node.settings)),
         Protocol::Mqtt | Protocol::MqttWs | Protocol::Http => {
             Arc::new(mqtt::Service::new(node, listener, rules)?)
+        }
+        Protocol::Resp => {
+            let shared = mqtt::Service::new(node, listener, rules)?;
+            Arc::new(resp::Service(Arc::new(shared)))
         }
         Protocol::Metrics => return None,
     })

@@ -1,9 +1,10 @@
-//! MQTT connections, their logins and their permissions.
+//! MQTT connections, their logins and their permissions. Redis clients share the last two.
 
 mod authorization;
 mod connection;
 mod executor;
-mod login;
+pub(crate) mod login;
 mod service;
 
+pub(crate) use authorization::Authorization;
 pub(crate) use service::Service;

@@ -37,7 +37,8 @@ impl std::error::Error for StartError {}
 /// The addresses and data directory of a server that is ready.
 #[derive(Clone, Debug)]
 pub struct Ready {
-    /// Each listener's setting name and bound address; `None` if it is off.
+    /// Each listener's setting name and bound address; `None` if it is off. TLS and Redis listeners
+    /// are listed only when they are on.
     pub listeners: Vec<(String, Option<SocketAddr>)>,
     /// The data directory.
     pub data_dir: PathBuf,
@@ -117,7 +118,9 @@ impl Server {
             let listening = Ready {
                 listeners: listeners
                     .each()
-                    .filter(|(listener, address)| address.is_some() || !listener.is_tls)
+                    .filter(|(listener, address)| {
+                        address.is_some() || !listener.is_tls && listener.protocol != Protocol::Resp
+                    })
                     .map(|(listener, address)| (listener.name.clone(), address))
                     .collect(),
                 data_dir: node.settings.data_dir.clone(),

@@ -15,6 +15,7 @@ from tls_fixtures import complaint, dial, logs_in, may, pki, until  # noqa: F401
 from web_service import web_service
 
 import rawamqp
+import rawresp
 
 PATTERN = 'user_dn_pattern = "uid=${username},o=acme"\n'
 RIGHTS = """scopes = ["configure:*/{username}.*"]
@@ -56,7 +57,7 @@ def test_a_web_service_decides(node, pki, tmp_path, method):
     with web_service(pki, answer) as url:
         paths = "".join(f'{kind}_path = "{url}/{kind}"\n' for kind in ["user", "vhost", "resource", "topic"])
         broker = node(f'[auth_http]\nhttp_method = "{method}"\n{paths}', auth_backends="http,internal", auth_ca=pki.ca,
-                      auth_timeout_seconds=2, virtual_hosts="/,secret")
+                      auth_timeout_seconds=2, virtual_hosts="/,secret", resp="127.0.0.1:0")
         with broker.amqp(**alice) as conn:
             assert [may(conn, "queue.declare", queue=name, durable=True) for name in ("q", "secret")] == [True, False]
             assert [may(conn, "queue.bind", queue="q", exchange="amq.topic", routing_key=key)
@@ -76,6 +77,11 @@ def test_a_web_service_decides(node, pki, tmp_path, method):
         assert list(client.subscribe(("open", 0), ("secret", 0))) == [0, 0x87]
         client.publish("open", b"heard")
         assert client.message().payload == b"heard"
+        bus = rawresp.Client(broker.place("resp"))
+        bus.sock.sendall(rawresp.request("AUTH", *alice.values())
+                         + b"PUBLISH secret x\nPUBLISH open x\nSUBSCRIBE open secret\nSUBSCRIBE open\n")
+        replies = [one.text[:6] if isinstance(one, rawresp.Error) else one for one in bus.until_pong()]
+        assert replies == ["OK", "NOPERM", 1, "NOPERM", [b"subscribe", b"open", 1]]
         assert broker.api().as_user(*alice.values()).get("whoami")["tags"] == ["management"]
         rights = [broker.api().as_user(*alice.values()).get("rights/%2F", queue=name) for name in ("q", "secret")]
         assert [one["read"] for one in rights] == [True, False]

@@ -3,7 +3,7 @@
 //! Validation of settings, binding, the ready line, health checks, statistics, login counters and
 //! metric labels all follow this table.
 
-use self::Protocol::{Amqp, Http, Metrics, Mqtt, MqttWs};
+use self::Protocol::{Amqp, Http, Metrics, Mqtt, MqttWs, Resp};
 use super::{Address, Settings};
 
 /// What a listener serves, or what a client connects or logs in with.
@@ -19,6 +19,8 @@ pub enum Protocol {
     Http,
     /// The Prometheus endpoint.
     Metrics,
+    /// The publish/subscribe commands of Redis.
+    Resp,
 }
 
 /// What a protocol is called in each interface. Pairs are without and with TLS.
@@ -57,6 +59,8 @@ pub(super) const LISTENERS: &[BuiltIn] = &[
     BuiltIn { setting: "mqtt_tls", protocol: Mqtt, is_tls: true, has_flag: false, address: |s| &s.mqtt_tls },
     BuiltIn { setting: "mqtt_wss", protocol: MqttWs, is_tls: true, has_flag: false, address: |s| &s.mqtt_wss },
     BuiltIn { setting: "http_tls", protocol: Http, is_tls: true, has_flag: false, address: |s| &s.http_tls },
+    BuiltIn { setting: "resp", protocol: Resp, is_tls: false, has_flag: true, address: |s| &s.resp },
+    BuiltIn { setting: "resp_tls", protocol: Resp, is_tls: true, has_flag: false, address: |s| &s.resp_tls },
 ];
 
 impl Protocol {
@@ -88,6 +92,11 @@ impl Protocol {
                 api: ["http/prometheus", "https/prometheus"],
                 aliases: [&["prometheus"], &[]],
             },
+            Self::Resp => &ProtocolNames {
+                log: "resp", label: "resp", stats: Some("resp"),
+                api: ["resp", "resp/ssl"],
+                aliases: [&["redis"], &["rediss"]],
+            },
         }
     }
 
@@ -102,10 +111,10 @@ impl Protocol {
     /// Whether its connections use MQTT sessions rather than channels.
     #[inline]
     pub fn is_mqtt(self) -> bool {
-        matches!(self, Self::Mqtt | Self::MqttWs)
+        matches!(self, Self::Mqtt | Self::MqttWs | Self::Resp)
     }
 
-    /// Whether MQTT clients can connect to its listeners.
+    /// Whether clients with MQTT sessions can connect to its listeners.
     pub fn accepts_mqtt(self) -> bool {
         self.is_mqtt() || self == Self::Http
     }

@@ -7,6 +7,7 @@
 mod bridge;
 mod flight;
 mod frozen;
+mod glob;
 mod group;
 mod notes;
 mod output;
@@ -21,6 +22,7 @@ mod topic_route;
 mod tree;
 
 pub use bridge::Translation;
+pub use glob::Glob;
 pub use notes::TopicNotes;
 pub use output::{Copy, CopyContent, EndReason, OwnedCopy, SessionOutput, Verdict};
 pub use owner::SessionOwner;

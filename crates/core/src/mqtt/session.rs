@@ -9,6 +9,7 @@ use menzil_model::fact::SessionState;
 use menzil_model::{ConnectionId, Name, QueueId, Sequence};
 
 use super::flight::Flight;
+use super::glob::Glob;
 use super::group::Link;
 use super::rights::TopicRights;
 use super::subscriptions::{Ids, Subscriptions};
@@ -80,6 +81,8 @@ pub(crate) struct Session {
     pub(crate) user: Name,
     /// The topic rules of its client; `None` if there are none.
     pub(crate) rights: Option<Arc<TopicRights>>,
+    /// The patterns of a Redis client, which narrow its wildcard subscriptions.
+    pub(crate) patterns: Option<Arc<[Arc<Glob>]>>,
     /// Entries before this place may have been queued for a subscription that is suspended now.
     pub(crate) revoked_below: Sequence,
     pub(crate) state: SessionState,
@@ -120,6 +123,7 @@ impl Session {
             client_id,
             user,
             rights: None,
+            patterns: None,
             revoked_below: Sequence(0),
             state: SessionState::default(),
             had_will: false,
@@ -207,6 +211,15 @@ impl Session {
         let subscribed = self.subscriptions.get(filter);
         subscribed.is_some_and(|one| one.options.is_suspended())
             || (self.rights.as_deref()).is_some_and(|rights| rights.refusal(filter).is_some())
+    }
+
+    /// Whether its topic rules and patterns admit a topic that one of its filters matches.
+    pub(crate) fn admits(&self, topic: &[u8]) -> bool {
+        (self.rights.as_deref()).is_none_or(|rights| rights.may_read(topic))
+            && self.patterns.as_deref().is_none_or(|patterns| {
+                self.subscriptions.get(topic).is_some()
+                    || patterns.iter().any(|glob| glob.matches(topic))
+            })
     }
 
     /// The filters of its subscriptions that are shared.

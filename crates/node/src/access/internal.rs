@@ -141,7 +141,7 @@ pub fn known(
 ) -> Result<Identity, LoginRefused> {
     let stamp = users.stamp(user).ok_or(LoginRefused::Credentials)?;
     users.may_come(user, from)?;
-    if protocol != Protocol::Mqtt && users.is_mqtt_only(user) {
+    if !protocol.is_mqtt() && users.is_mqtt_only(user) {
         return Err(LoginRefused::MqttOnly);
     }
     let name = Name::cut(user);

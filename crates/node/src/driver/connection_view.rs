@@ -13,7 +13,7 @@ use crate::driver::Node;
 use crate::driver::link::Link;
 use crate::driver::shard_driver::ShardDriver;
 
-/// The facts about a connection that are fixed once it is open.
+/// What is known about a connection once it is open.
 pub struct Opened {
     pub at_ms: u64,
     /// The server's end of the socket.
@@ -65,9 +65,10 @@ pub fn connection(node: &Node, id: ConnectionId) -> Option<ConnectionView> {
 
 impl ConnectionView {
     pub(crate) fn of(link: Arc<Link>) -> Option<Self> {
+        let opened = link.opened.lock().clone()?;
         Some(Self {
             shard: Arc::clone(link.shard()?),
-            opened: Arc::clone(link.opened.get()?),
+            opened,
             link,
         })
     }

@@ -66,8 +66,8 @@ pub struct Link {
     /// Its user or its virtual host has changed.
     wants_review: AtomicBool,
     shard: OnceLock<Arc<ShardDriver>>,
-    /// Set when the handshake is complete.
-    pub opened: OnceLock<Arc<Opened>>,
+    /// Set when the handshake is complete, and again when a Redis client changes its user or name.
+    pub opened: Mutex<Option<Arc<Opened>>>,
     /// Why an operator wants it closed.
     closing: Mutex<Option<Box<str>>>,
     /// Bytes of messages that it has partly received. Written by the connection's task.
@@ -141,7 +141,7 @@ impl Link {
             identity: Mutex::default(),
             wants_review: AtomicBool::new(false),
             shard: OnceLock::new(),
-            opened: OnceLock::new(),
+            opened: Mutex::default(),
             closing: Mutex::default(),
             assembling_bytes: AtomicU64::new(0),
             bytes_in: AtomicU64::new(0),

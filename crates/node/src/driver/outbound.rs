@@ -11,6 +11,8 @@ pub enum Outbound {
     Amqp(menzil_amqp::Outbound),
     /// MQTT.
     Mqtt(menzil_mqtt::Outbound),
+    /// Redis publish/subscribe.
+    Resp(menzil_resp::Outbound),
 }
 
 /// Evaluates `$body` for whichever variant it is. The variants share method names, not a trait.
@@ -19,6 +21,7 @@ macro_rules! each {
         match $self {
             Self::Amqp($outbound) => $body,
             Self::Mqtt($outbound) => $body,
+            Self::Resp($outbound) => $body,
         }
     };
 }
@@ -27,14 +30,21 @@ impl Outbound {
     pub fn amqp(&mut self) -> Option<&mut menzil_amqp::Outbound> {
         match self {
             Self::Amqp(outbound) => Some(outbound),
-            Self::Mqtt(_) => None,
+            Self::Mqtt(_) | Self::Resp(_) => None,
         }
     }
 
     pub fn mqtt(&mut self) -> Option<&mut menzil_mqtt::Outbound> {
         match self {
-            Self::Amqp(_) => None,
+            Self::Amqp(_) | Self::Resp(_) => None,
             Self::Mqtt(outbound) => Some(outbound),
+        }
+    }
+
+    pub fn resp(&mut self) -> Option<&mut menzil_resp::Outbound> {
+        match self {
+            Self::Amqp(_) | Self::Mqtt(_) => None,
+            Self::Resp(outbound) => Some(outbound),
         }
     }
 
@@ -52,6 +62,8 @@ impl Outbound {
     #[inline]
     pub(crate) fn deliver_copy(&mut self, copy: &Copy<'_>) {
         if let Self::Mqtt(outbound) = self {
+            outbound.deliver_copy(copy);
+        } else if let Self::Resp(outbound) = self {
             outbound.deliver_copy(copy);
         }
     }
@@ -91,7 +103,7 @@ impl Outbound {
     /// Whether it has requests for the shard, such as to settle a message that cannot be sent.
     pub(crate) fn has_requests(&self) -> bool {
         match self {
-            Self::Amqp(_) => false,
+            Self::Amqp(_) | Self::Resp(_) => false,
             Self::Mqtt(outbound) => outbound.has_requests(),
         }
     }
@@ -99,7 +111,7 @@ impl Outbound {
     /// See [`Outbound::has_requests`].
     pub(crate) fn take_requests(&mut self) -> Vec<SessionRequest> {
         match self {
-            Self::Amqp(_) => Vec::new(),
+            Self::Amqp(_) | Self::Resp(_) => Vec::new(),
             Self::Mqtt(outbound) => outbound.take_requests(),
         }
     }
@@ -111,7 +123,11 @@ impl Outbound {
 
     /// Records a write to the socket.
     pub(crate) fn has_sent(&mut self, now_ms: u64) {
-        each!(self, outbound => outbound.has_sent(now_ms));
+        match self {
+            Self::Amqp(outbound) => outbound.has_sent(now_ms),
+            Self::Mqtt(outbound) => outbound.has_sent(now_ms),
+            Self::Resp(_) => {}
+        }
     }
 
     /// Bytes that are encoded and not handed over.
@@ -124,11 +140,16 @@ impl Outbound {
         match self {
             Self::Amqp(outbound) => outbound.heartbeat(now_ms),
             Self::Mqtt(outbound) => outbound.rest(),
+            Self::Resp(outbound) => outbound.rest(),
         }
     }
 
     /// Whether something cannot be sent, so that the connection's task must close it.
     pub(crate) fn has_failed(&self) -> bool {
-        each!(self, outbound => outbound.failure().is_some())
+        match self {
+            Self::Amqp(outbound) => outbound.failure().is_some(),
+            Self::Mqtt(outbound) => outbound.failure().is_some(),
+            Self::Resp(_) => false,
+        }
     }
 }

@@ -130,7 +130,7 @@ pub(super) fn has_peer_closed(socket: &TcpStream) -> bool {
 }
 
 /// Turns on TCP keep-alive: a dead host sends no close, and a close cannot pass a full window.
-fn probe(socket: &TcpStream) -> rustix::io::Result<()> {
+pub(crate) fn probe(socket: &TcpStream) -> rustix::io::Result<()> {
     sockopt::set_tcp_keepidle(socket, PROBE_EVERY)?;
     sockopt::set_tcp_keepintvl(socket, PROBE_EVERY)?;
     sockopt::set_tcp_keepcnt(socket, PROBES)?;

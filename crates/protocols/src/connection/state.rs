@@ -76,19 +76,22 @@ impl<R> ConnectionState<R> {
         self.end = Some(End::Aborted(why.to_owned()));
     }
 
-    /// The handshake is complete: the connection appears in listings and events.
+    /// The handshake is complete: the connection appears in listings and events. A later call
+    /// changes what they show.
     pub(crate) fn set_open(&self, user: Name, handshake: Handshake) {
         let Ok(local) = self.link.socket().local_addr() else {
             return;
         };
-        let at_ms = menzil_base::clock::system_ms();
+        let since_ms = self.link.opened.lock().as_ref().map(|opened| opened.at_ms);
+        let at_ms = since_ms.unwrap_or_else(menzil_base::clock::system_ms);
         let opened = Arc::new(Opened {
             at_ms,
             local,
             user,
             handshake,
         });
-        if self.link.opened.set(opened).is_ok() {
+        *self.link.opened.lock() = Some(opened);
+        if since_ms.is_none() {
             self.node.metrics.opened.fetch_add(1, Ordering::Relaxed);
             self.node
                 .raise_of_connection("connection.created", &self.link);
@@ -283,7 +286,7 @@ impl<R> Drop for ConnectionState<R> {
         let (node, link) = (&self.node, &self.link);
         blocked::report(node, link);
         node.remove_link(link);
-        if link.opened.get().is_some() {
+        if link.opened.lock().is_some() {
             node.metrics.closed.fetch_add(1, Ordering::Relaxed);
             node.raise_of_connection("connection.closed", link);
         }

@@ -3,29 +3,34 @@
 //! Both the topic rules and the user's permissions must allow an operation. Only the server
 //! publishes to `$SYS`.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use menzil_core::TopicRights;
 use menzil_model::Name;
 use menzil_mqtt::Permission;
 use menzil_mqtt::codec::ReasonCode;
-use menzil_node::access::{Guard, Identity, Right};
+use menzil_node::access::{Ask, Guard, Identity, Right};
+use menzil_node::driver::Node;
+use menzil_node::driver::link::Link;
 use menzil_node::sessions::permissions::Permissions;
+use menzil_node::slot::close_reason;
 
-use super::service::Reloadable;
+use super::Service;
 
 /// An authenticated client's identity, topic rules and permissions.
-pub(super) struct Authorization {
-    pub(super) identity: Identity,
+pub(crate) struct Authorization {
+    pub(crate) identity: Identity,
     /// `None` if there are no topic rules.
-    pub(super) topics: Option<Arc<TopicRights>>,
+    pub(crate) topics: Option<Arc<TopicRights>>,
     /// `None` where its user may do everything.
-    pub(super) permissions: Option<Box<Permissions>>,
+    pub(crate) permissions: Option<Box<Permissions>>,
 }
 
 impl Authorization {
     /// A placeholder: no permission is checked before the login.
-    pub(super) fn before_login() -> Self {
+    pub(crate) fn before_login() -> Self {
         Self {
             identity: Identity {
                 name: Name::empty(),
@@ -36,35 +41,62 @@ impl Authorization {
         }
     }
 
-    /// Applies the topic rules to a client.
-    pub(super) fn of(identity: Identity, client_id: &[u8], reloadable: &Reloadable) -> Self {
+    /// Applies the current topic rules and permissions to a client.
+    pub(crate) fn of(
+        identity: Identity,
+        client_id: &Bytes,
+        service: &Service,
+        (node, link): (&Node, &Link),
+    ) -> Self {
         let (user, is_anonymous) = (identity.name.as_bytes(), identity.is_anonymous);
-        let rules = reloadable.rules.as_ref();
+        let rules = service.reloadable().rules.clone();
         let topics = rules.map(|rules| Arc::new(rules.rights_of(client_id, user, is_anonymous)));
+        let now_ms = node.clock.now_ms();
+        let guard = link
+            .shard()
+            .and_then(|shard| Guard::of(&identity, &shard.name, Some(client_id.clone()), now_ms));
+        let translation = node.settings.mqtt_translation.into();
+        let new = |guard| Permissions::new(guard, service.exchange.clone(), translation, client_id);
         Self {
             identity,
             topics,
-            permissions: None,
+            permissions: guard.map(new).map(Box::new),
         }
     }
 
-    pub(super) fn user(&self) -> &Name {
+    /// Why the login from that address is no longer valid, if it is not.
+    pub(crate) fn revocation(&self, node: &Node, link: &Link, from: IpAddr) -> Option<String> {
+        let identity = &self.identity;
+        let user = identity.name.as_bytes();
+        if let Some(stamp) = identity.stamp
+            && let Err(refused) = node.users.still_holds(user, stamp, from)
+        {
+            return Some(refused.advice().to_owned());
+        }
+        close_reason(node, link, identity).or_else(|| {
+            let ask = Ask::virtual_host(link.shard()?.name.as_bytes());
+            let is_denied = identity.authority.answer(ask) == Some(false);
+            is_denied.then(|| "the user's permissions were cleared".to_owned())
+        })
+    }
+
+    pub(crate) fn user(&self) -> &Name {
         &self.identity.name
     }
 
-    pub(super) fn guard(&mut self) -> Option<&mut Guard> {
+    pub(crate) fn guard(&mut self) -> Option<&mut Guard> {
         Some(&mut self.permissions.as_mut()?.guard)
     }
 
     /// See [`Permissions::may`].
-    pub(super) fn is_permitted(&mut self, right: Right, text: &[u8]) -> Option<bool> {
+    pub(crate) fn is_permitted(&mut self, right: Right, text: &[u8]) -> Option<bool> {
         self.permissions
             .as_mut()
             .map_or(Some(true), |all| all.may(right, text))
     }
 
     /// Whether the client may publish to the topic.
-    pub(super) fn may_publish(&mut self, topic: &[u8]) -> bool {
+    pub(crate) fn may_publish(&mut self, topic: &[u8]) -> bool {
         !is_sys_topic(topic)
             && self.is_permitted(Right::Write, topic) == Some(true)
             && self
@@ -74,7 +106,7 @@ impl Authorization {
     }
 
     /// The permission that the client lacks for a denied filter or topic.
-    pub(super) fn lacking(&mut self, right: Right, text: &[u8]) -> String {
+    pub(crate) fn lacking(&mut self, right: Right, text: &[u8]) -> String {
         let is_permitted = self.is_permitted(right, text) == Some(true);
         match self.permissions.as_mut().filter(|_| !is_permitted) {
             Some(permissions) => permissions.lacking(right),
@@ -83,7 +115,7 @@ impl Authorization {
     }
 
     /// Why [`Self::may_publish`] returned false. May contain client-supplied text.
-    pub(super) fn why_not_publish(&mut self, topic: &[u8]) -> String {
+    pub(crate) fn why_not_publish(&mut self, topic: &[u8]) -> String {
         if is_sys_topic(topic) {
             return "only the server publishes to $SYS".to_owned();
         }
@@ -97,7 +129,7 @@ impl Authorization {
     }
 
     /// Whether the client may have that subscription.
-    pub(super) fn may_subscribe(&mut self, filter: &[u8]) -> Permission {
+    pub(crate) fn may_subscribe(&mut self, filter: &[u8]) -> Permission {
         if self.is_permitted(Right::Read, filter) != Some(true) {
             return Permission::Denied(ReasonCode::NotAuthorized);
         }

@@ -19,26 +19,26 @@ use menzil_node::users::{Stamp, Users};
 use super::Service;
 
 /// The state of a login, with the authentication data for the client.
-pub(super) enum Progress {
+pub(crate) enum Progress {
     Proved(Identity, Option<Vec<u8>>),
     Challenged(Box<Challenge>, Vec<u8>),
 }
 
 /// What the client's next AUTH is checked with.
-pub(super) struct Challenge {
+pub(crate) struct Challenge {
     exchange: ScramExchange,
     stamp: Option<Stamp>,
 }
 
 /// A refused login: the reason code for the client and the explanation for the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Refused {
-    pub(super) reason: ReasonCode,
-    pub(super) advice: &'static str,
+pub(crate) struct Refused {
+    pub(crate) reason: ReasonCode,
+    pub(crate) advice: &'static str,
 }
 
 /// Authenticates the client. Password checks queue when many clients connect at once.
-pub(super) async fn admit(
+pub(crate) async fn admit(
     node: &Node,
     service: &Service,
     (login, challenge): (&Login, Option<Box<Challenge>>),
@@ -53,7 +53,7 @@ pub(super) async fn admit(
             });
         }
         let user = certificate.user(&node.settings)?;
-        let identity = login_proved(node, user.as_bytes(), from, Protocol::Mqtt).await?;
+        let identity = login_proved(node, user.as_bytes(), from, service.login_protocol()).await?;
         return Ok(Progress::Proved(identity, None));
     }
     if let Some(step) = &login.step {
@@ -80,7 +80,7 @@ pub(super) async fn admit(
         user,
         password: Secret::new(password),
         from,
-        protocol: Protocol::Mqtt,
+        protocol: service.login_protocol(),
     };
     Ok(Progress::Proved(password_login(node, attempt).await?, None))
 }
@@ -144,7 +144,7 @@ fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Progress, R
             advice: "mqtt_anonymous is \"never\": configure a user name and password in the client",
         }),
         Anonymous::Loopback | Anonymous::Always => {
-            node.logins.count(Protocol::Mqtt, true);
+            node.logins.count(service.login_protocol(), true);
             let user = service.anonymous_user.clone();
             Ok(Progress::Proved(anonymous::identity(node, user), None))
         }

@@ -19,7 +19,7 @@ use crate::connection;
 use crate::service::{self, Incoming};
 
 pub(crate) struct Service {
-    /// Over TCP or over WebSocket.
+    /// MQTT over TCP or over WebSocket, or Redis.
     pub(crate) protocol: Protocol,
     pub(crate) config: Arc<MqttConfig>,
     /// The listener's virtual host.
@@ -84,10 +84,10 @@ impl Service {
         let virtual_host = named.or_else(|| settings.virtual_hosts.first())?;
         let shard = node.shards.get(virtual_host.as_bytes())?;
         Some(Self {
-            protocol: if listener.protocol == Protocol::Mqtt {
-                Protocol::Mqtt
-            } else {
+            protocol: if listener.protocol == Protocol::Http {
                 Protocol::MqttWs
+            } else {
+                listener.protocol
             },
             config: Arc::new(config(settings, other_exchange(&node.settings, listener))),
             shard,
@@ -109,6 +109,15 @@ impl Service {
         })
     }
 
+    /// The protocol that logins count under.
+    pub(super) fn login_protocol(&self) -> Protocol {
+        if self.protocol == Protocol::MqttWs {
+            Protocol::Mqtt
+        } else {
+            self.protocol
+        }
+    }
+
     pub(super) fn reloadable(&self) -> Arc<Reloadable> {
         Arc::clone(&self.reloadable.lock())
     }
@@ -119,7 +128,7 @@ impl Service {
     }
 
     /// Counts a CONNECT. Returns false if it exceeds the rate limit.
-    pub(super) fn takes_connect(&self, now_ms: u64) -> bool {
+    pub(crate) fn takes_connect(&self, now_ms: u64) -> bool {
         let mut connects = self.connects.lock();
         let is_taken = connects.ready_at_ms() <= now_ms;
         connects.take(now_ms, is_taken.into());
@@ -127,7 +136,7 @@ impl Service {
     }
 
     /// Rate-limited: a client that is closed for a denied publish reconnects and repeats it.
-    pub(super) fn may_log_denial(&self, uptime_ms: u64) -> bool {
+    pub(crate) fn may_log_denial(&self, uptime_ms: u64) -> bool {
         self.denials_logged.take(uptime_ms)
     }
 }

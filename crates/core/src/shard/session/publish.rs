@@ -133,7 +133,11 @@ impl Shard {
     }
 
     /// The way of a PUBLISH, that of the client's last one if it holds.
-    fn topic_route(&mut self, at: (QueueId, Place), publish: &TopicPublish<'_>) -> Box<TopicRoute> {
+    pub(super) fn topic_route(
+        &mut self,
+        at: (QueueId, Place),
+        publish: &TopicPublish<'_>,
+    ) -> Box<TopicRoute> {
         let generation = self.topology.generation();
         let last = self
             .session_mut(at)

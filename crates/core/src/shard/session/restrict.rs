@@ -260,8 +260,8 @@ impl Shard {
         }
     }
 
-    /// Removes from a route the sessions whose rules deny the topic, and the groups without a
-    /// permitted member.
+    /// Removes from a route the sessions whose rules or patterns exclude the topic, and the groups
+    /// without a permitted member.
     #[inline]
     pub(super) fn retain_permitted(
         &self,
@@ -272,8 +272,7 @@ impl Shard {
         if self.sessions.has_rules {
             sessions.retain(|target| {
                 let session = self.session((target.session, target.place));
-                let rights = session.and_then(|session| session.rights.as_deref());
-                rights.is_none_or(|rights| rights.may_read(topic))
+                session.is_none_or(|session| session.admits(topic))
             });
         }
         if !groups.is_empty() {

@@ -6,13 +6,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_core::{
-    Discard, DiscardReason, DiscardSource, Permitted, SessionClient, SessionOwner, SessionSummary,
-    TopicRights,
+    Discard, DiscardReason, DiscardSource, Glob, Permitted, SessionClient, SessionOwner,
+    SessionSummary, TopicPublish, TopicRights,
 };
 use menzil_model::{ConnectionId, Name, QueueId};
 
 use super::{Batch, ShardDriver, Touched};
 use crate::driver::Node;
+use crate::driver::link::Link;
 
 /// Sessions that are changed in one hold of the shard.
 const SESSIONS_AT_ONCE: usize = 16;
@@ -155,6 +156,28 @@ impl Batch<'_> {
     pub fn set_session_owner(&mut self, id: QueueId, owner: &SessionOwner, touched: &mut Touched) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.set_session_owner(outlet.now_ms, (id, owner), log, &mut outlet);
+    }
+
+    /// See [`menzil_core::Shard::set_session_patterns`].
+    pub fn set_session_patterns(&mut self, connection: ConnectionId, patterns: Arc<[Arc<Glob>]>) {
+        self.state.shard.set_session_patterns(connection, patterns);
+    }
+
+    /// [`Batch::publish_topic`] for a Redis client, whose reply is the number of subscribers.
+    pub fn publish_counted(
+        &mut self,
+        link: &Arc<Link>,
+        publish: &TopicPublish<'_>,
+        touched: &mut Touched,
+    ) {
+        // The outlet stops the node if the shard panics.
+        let (shard, outlet, _) = self.parts(touched);
+        let subscribers = shard.count_subscribers(link.id, publish);
+        drop(outlet);
+        if let Some(outbound) = self.outbound(link, touched).and_then(|one| one.resp()) {
+            outbound.subscribers = subscribers as u64;
+        }
+        self.publish_topic(link.id, publish, touched);
     }
 
     /// Tells the node how many QoS 0 bytes the shard has queued, and the shard how many it may.

@@ -5,9 +5,8 @@ use menzil_core::{SessionClient, Shard};
 use menzil_model::Name;
 use menzil_mqtt::Login;
 use menzil_mqtt::codec::ReasonCode;
-use menzil_node::access::{Ask, Guard, Identity, Right};
+use menzil_node::access::{Ask, Identity, Right};
 use menzil_node::sessions::anonymous;
-use menzil_node::sessions::permissions::Permissions;
 use menzil_node::slot::ConnectionSlot;
 use menzil_node::users::Account;
 
@@ -119,18 +118,13 @@ impl Connection {
 
     /// Computes the client's authorization from the current topic rules and permissions.
     pub(super) fn authorize(&mut self, identity: Identity) {
-        let (client_id, now_ms) = (self.inbound.client_id().clone(), self.state.now_ms());
-        let shard = self.state.link.shard();
-        let guard = shard
-            .and_then(|shard| Guard::of(&identity, &shard.name, Some(client_id.clone()), now_ms));
-        if guard.is_some() && !identity.authority.is_at_hand() {
+        let (node, link) = (&self.state.node, &self.state.link);
+        let is_at_hand = identity.authority.is_at_hand();
+        let client_id = self.inbound.client_id();
+        self.access = Authorization::of(identity, client_id, &self.service, (node, link));
+        if self.access.permissions.is_some() && !is_at_hand {
             self.inbound.ask_ahead();
         }
-        self.access = Authorization::of(identity, &client_id, &self.service.reloadable());
-        let translation = self.state.node.settings.mqtt_translation.into();
-        let exchange = &self.service.exchange;
-        let new = |guard| Permissions::new(guard, exchange.clone(), translation, &client_id);
-        self.access.permissions = guard.map(new).map(Box::new);
     }
 
     /// Applies the permissions to the session. Whatever awaits the backend's answer is unchanged.
@@ -142,7 +136,7 @@ impl Connection {
     /// the review of offline sessions may have skipped its session.
     pub(super) fn review_after_leaving(&mut self) {
         let is_due = self.state.link.take_review() || self.service.reloads() != self.reloads;
-        if is_due && self.state.link.opened.get().is_some() {
+        if is_due && self.state.link.opened.lock().is_some() {
             self.authorize(self.access.identity.clone());
             self.review_session(false);
         }

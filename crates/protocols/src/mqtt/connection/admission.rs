@@ -11,10 +11,9 @@ use menzil_base::websocket::WebSocket;
 use menzil_model::Escaped;
 use menzil_mqtt::codec::{ReasonCode, Version};
 use menzil_mqtt::{Admission, Login};
-use menzil_node::access::{Ask, Right};
+use menzil_node::access::Right;
 use menzil_node::driver::connection_view::{ClientInfo, Handshake};
 use menzil_node::sessions::anonymous;
-use menzil_node::slot::close_reason;
 
 use super::super::login::{self, Progress, Refused};
 use super::super::service::Reloadable;
@@ -118,28 +117,14 @@ impl Connection {
     pub(super) fn review(&mut self) {
         let (node, link, reloads) = (&self.state.node, &self.state.link, self.service.reloads());
         let is_reloaded = reloads != self.reloads;
-        let Some(shard) = link.shard().filter(|_| link.take_review() || is_reloaded) else {
+        if link.shard().is_none() || !link.take_review() && !is_reloaded {
             return;
-        };
+        }
         self.reloads = reloads;
         let reloadable = self.service.reloadable();
         let identity = self.access.identity.clone();
         let user = identity.name.as_bytes();
-        let users = &self.state.node.users;
-        let holds = identity
-            .stamp
-            .map(|stamp| users.still_holds(user, stamp, self.address()));
-        let refused = holds
-            .and_then(Result::err)
-            .map(|refused| refused.advice().to_owned());
-        let may_stay = identity
-            .authority
-            .answer(Ask::virtual_host(shard.name.as_bytes()))
-            != Some(false);
-        let why = refused
-            .or_else(|| close_reason(node, link, &identity))
-            .or_else(|| (!may_stay).then(|| "the user's permissions were cleared".to_owned()));
-        let end = if let Some(why) = why {
+        let end = if let Some(why) = self.access.revocation(node, link, self.address()) {
             self.warn("login is no longer valid", user, &[("why", &why)]);
             // This tells the client to reconnect with a new token.
             Some(if identity.has_expired(&node.clock) {

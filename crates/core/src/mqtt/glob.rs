@@ -1,0 +1,170 @@
+//! Redis glob patterns over topic names.
+//!
+//! A pattern is a literal prefix and an automaton whose states are the bits of one integer, so a
+//! match takes one step per byte of the topic and never backtracks.
+
+use bytes::Bytes;
+
+/// A compiled pattern with `*`, `?`, `[a-z]`, `[^a]` and `\`. It matches bytes, not characters.
+#[derive(Debug)]
+pub struct Glob {
+    text: Bytes,
+    filter: Bytes,
+    /// The unescaped text before the first wildcard.
+    prefix: Vec<u8>,
+    /// For each byte value, the states that it advances. State `n` has matched `n` bytes or sets.
+    advances: Box<[u128; 256]>,
+    /// The states at a `*`, which every byte keeps.
+    loops: u128,
+    /// The accepting state.
+    last: u128,
+}
+
+impl Glob {
+    /// Bytes and sets that a pattern may have from its first wildcard on; `*` does not count.
+    pub const STEPS_MAX: u32 = u128::BITS - 1;
+
+    /// `None` if the pattern exceeds [`Glob::STEPS_MAX`].
+    pub fn new(text: &[u8]) -> Option<Self> {
+        let mut glob = Self {
+            text: Bytes::copy_from_slice(text),
+            filter: Bytes::new(),
+            prefix: Vec::new(),
+            advances: Box::new([0; 256]),
+            loops: 0,
+            last: 1,
+        };
+        let mut rest = text;
+        loop {
+            rest = match rest {
+                [] => break,
+                [b'*', tail @ ..] => {
+                    glob.loops |= glob.last;
+                    tail
+                }
+                [b'?', tail @ ..] => glob.push(|_| true).map(|()| tail)?,
+                [b'[', tail @ ..] => glob.push_set(tail)?,
+                [b'\\', byte, tail @ ..] | [byte, tail @ ..] => {
+                    if glob.has_wildcard() {
+                        glob.push(|other| other == *byte)?;
+                    } else {
+                        glob.prefix.push(*byte);
+                    }
+                    tail
+                }
+            };
+        }
+        glob.filter = glob.covering_filter().into();
+        Some(glob)
+    }
+
+    /// The pattern as the client wrote it.
+    pub fn text(&self) -> &Bytes {
+        &self.text
+    }
+
+    /// The text that every matching topic begins with.
+    pub fn prefix(&self) -> &[u8] {
+        &self.prefix
+    }
+
+    /// A topic filter that matches every topic that the pattern matches.
+    pub fn filter(&self) -> &Bytes {
+        &self.filter
+    }
+
+    /// Whether it can match more than its prefix.
+    pub fn has_wildcard(&self) -> bool {
+        self.last > 1 || self.loops != 0
+    }
+
+    /// As with the filter `#`, a wildcard in the first level excludes topics that begin with `$`.
+    pub fn matches(&self, topic: &[u8]) -> bool {
+        let is_hidden = topic.starts_with(b"$") && self.filter.starts_with(b"#");
+        let Some(rest) = topic.strip_prefix(self.prefix()).filter(|_| !is_hidden) else {
+            return false;
+        };
+        let states = rest.iter().fold(1, |states: u128, byte| {
+            let advances = self.advances.get(usize::from(*byte)).unwrap_or(&0);
+            ((states & advances) << 1) | (states & self.loops)
+        });
+        states & self.last != 0
+    }
+
+    fn covering_filter(&self) -> Vec<u8> {
+        if !self.has_wildcard() {
+            return self.prefix.clone();
+        }
+        let slash = self.prefix.iter().rposition(|byte| *byte == b'/');
+        let levels = slash.and_then(|at| self.prefix.get(..=at));
+        [levels.unwrap_or_default(), b"#"].concat()
+    }
+
+    /// Appends a step that matches one byte.
+    fn push(&mut self, accepts: impl Fn(u8) -> bool) -> Option<()> {
+        for (byte, states) in (0..=u8::MAX).zip(self.advances.iter_mut()) {
+            if accepts(byte) {
+                *states |= self.last;
+            }
+        }
+        self.last = self.last.checked_mul(2)?;
+        Some(())
+    }
+
+    /// Appends the set that follows a `[`, and returns the rest. As in Redis, the end of the
+    /// pattern also closes a set, and a range may be written backwards.
+    fn push_set<'a>(&mut self, text: &'a [u8]) -> Option<&'a [u8]> {
+        let negated = text.strip_prefix(b"^");
+        let (mut rest, mut ranges) = (negated.unwrap_or(text), Vec::new());
+        let rest = loop {
+            let (from, to, tail) = match rest {
+                [] => break rest,
+                [b']', tail @ ..] => break tail,
+                [b'\\', byte, tail @ ..] => (byte, byte, tail),
+                [from, b'-', to, tail @ ..] => (from.min(to), from.max(to), tail),
+                [byte, tail @ ..] => (byte, byte, tail),
+            };
+            ranges.push(*from..=*to);
+            rest = tail;
+        };
+        self.push(|byte| ranges.iter().any(|range| range.contains(&byte)) != negated.is_some())?;
+        Some(rest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn backtracks(pattern: &[u8], topic: &[u8]) -> bool {
+        match (pattern, topic) {
+            ([b'*', rest @ ..], _) => (0..=topic.len()).any(|at| backtracks(rest, &topic[at..])),
+            ([one, rest @ ..], [byte, tail @ ..]) => {
+                (*one == b'?' || one == byte) && backtracks(rest, tail)
+            }
+            _ => pattern.is_empty() && topic.is_empty(),
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn it_agrees_with_backtracking_and_its_filter_covers_it(
+            pattern in "[ab/*?]{1,7}",
+            topic in "[ab/]{1,7}",
+        ) {
+            let (pattern, topic) = (pattern.as_bytes(), topic.as_bytes());
+            let glob = Glob::new(pattern).unwrap();
+            prop_assert_eq!(glob.matches(topic), backtracks(pattern, topic));
+            prop_assert!(!glob.matches(topic) || crate::matches(glob.filter(), topic));
+        }
+    }
+
+    #[test]
+    fn the_longest_pattern_still_matches() {
+        let longest = "*a".repeat(127);
+        let glob = Glob::new(longest.as_bytes()).unwrap();
+        assert!(glob.matches(&[b'a'; 127]) && !glob.matches(&[b'a'; 126]));
+        assert!(Glob::new(format!("{longest}a").as_bytes()).is_none());
+    }
+}

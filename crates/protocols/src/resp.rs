@@ -1,0 +1,32 @@
+//! Redis clients. A connection is a clean MQTT session, and a channel is the topic of that name.
+
+mod access;
+mod connection;
+mod executor;
+mod names;
+
+use std::sync::Arc;
+
+use menzil_base::config::{Protocol, Settings};
+use menzil_node::driver::outbound::Outbound;
+use menzil_node::sessions::TopicRules;
+
+use self::connection::Connection;
+use crate::mqtt;
+use crate::service::{self, Incoming};
+
+/// A Redis listener has the virtual host, login rules and topic rules of MQTT.
+pub(crate) struct Service(pub(crate) Arc<mqtt::Service>);
+
+impl service::Service for Service {
+    fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
+        let outbound = Outbound::Resp(menzil_resp::Outbound::default());
+        if let Some(state) = incoming.admit(Protocol::Resp, outbound, None) {
+            crate::connection::spawn(Connection::new(state, Arc::clone(&self.0)), first);
+        }
+    }
+
+    fn reload(&self, settings: &Settings, rules: Option<Arc<TopicRules>>) {
+        self.0.reload(settings, rules);
+    }
+}

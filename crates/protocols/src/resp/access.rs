@@ -1,0 +1,208 @@
+//! Logins of Redis clients, and their review after a reload or a change to their user.
+//!
+//! A client may log in more than once. Its session then passes to the new user.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_base::log;
+use menzil_core::{Command, SessionOpen, SessionRequest};
+use menzil_model::{TableBuilder, Value};
+use menzil_mqtt::codec::{ReasonCode, Version};
+use menzil_mqtt::{Login, Secret};
+use menzil_node::access::{Ask, Identity};
+use menzil_node::driver::connection_view::{ClientInfo, Handshake};
+use menzil_node::sessions::anonymous;
+use menzil_node::slot::ConnectionSlot;
+use menzil_resp::shown;
+
+use super::connection::{Connection, NOAUTH};
+use crate::connection;
+use crate::mqtt::Authorization;
+use crate::mqtt::login::{self, Progress, Refused};
+
+impl Connection {
+    /// An error is the reply for the client; `None` if the connection ended meanwhile.
+    pub(super) async fn log_in(
+        &mut self,
+        credentials: Option<(Bytes, Secret)>,
+    ) -> Option<Result<(), String>> {
+        let (user, password) = credentials.unzip();
+        let login = Login {
+            version: Version::V5,
+            client_id: self.client.id.clone(),
+            user,
+            password,
+            step: None,
+            is_renewal: false,
+        };
+        let outcome = match self.identify(&login).await? {
+            Ok(identity) => self.open(identity).await,
+            Err(refused) => Err(refused),
+        };
+        Some(outcome.map_err(|refused| self.refuse(&login, refused)))
+    }
+
+    async fn identify(&mut self, login: &Login) -> Option<Result<Identity, Refused>> {
+        let node = Arc::clone(&self.state.node);
+        let (link, service) = (
+            Arc::clone(&self.state.link),
+            Arc::clone(&self.client.service),
+        );
+        if node.maintenance.is_draining() && !self.client.has_session {
+            return Some(Err(unavailable("the node is in maintenance mode")));
+        }
+        if !service.takes_connect(self.state.now_ms()) {
+            return Some(Err(unavailable("mqtt_connects_per_second is exceeded")));
+        }
+        let from = (link.peer.ip(), link.certificate());
+        let admitted = pin!(login::admit(&node, &service, (login, None), from));
+        let restart = |this: &mut Self, now_ms: u64| {
+            this.timer_at_ms = now_ms.saturating_add(this.client.service.config.connect_ms);
+        };
+        match connection::await_login(self, restart, false, admitted).await? {
+            Ok(Progress::Proved(identity, _)) => Some(Ok(identity)),
+            Ok(Progress::Challenged(..)) => Some(Err(unavailable("SCRAM is not supported"))),
+            Err(refused) => Some(Err(refused)),
+        }
+    }
+
+    /// Opens the virtual host and the session for that user.
+    async fn open(&mut self, identity: Identity) -> Result<(), Refused> {
+        let vhost = self.client.service.shard.name.clone();
+        let ask = Ask {
+            client_id: Some(self.client.id.as_ref()),
+            ..Ask::virtual_host(vhost.as_bytes())
+        };
+        // The connection must not count twice, and cannot stay once it has lost its slot.
+        self.state.slot = None;
+        let slot = ConnectionSlot::take(&self.state.node, &self.state.link, &identity, ask).await?;
+        if !self.client.has_session {
+            self.open_session(&identity)?;
+        }
+        self.state.slot = Some(slot);
+        self.state.link.set_identity(identity.clone());
+        self.client.access.identity = identity;
+        self.client.is_logged_in = true;
+        self.review();
+        self.list();
+        Ok(())
+    }
+
+    fn open_session(&mut self, identity: &Identity) -> Result<(), Refused> {
+        let (node, link) = (&self.state.node, &self.state.link);
+        let shard = link.shard().unwrap_or(&self.client.service.shard);
+        let mut batch = shard.batch(node);
+        let sessions_max = node.settings.mqtt_sessions_max;
+        if sessions_max > 0 && batch.shard().session_count() >= sessions_max {
+            return Err(unavailable("mqtt_sessions_max is reached"));
+        }
+        let open = SessionOpen {
+            repeats_refused: false,
+            client_id: self.client.id.clone(),
+            user: anonymous::owner_of(node, identity).encode(),
+            clean_start: true,
+            expiry: 0,
+            receive_max: 1,
+            will: None,
+            exchange: None,
+            rights: None,
+        };
+        let command = Command::Session {
+            connection: link.id,
+            request: SessionRequest::Open(Box::new(open)),
+        };
+        batch.enter(link);
+        batch.execute(command, &mut self.state.touched);
+        drop(batch);
+        node.flush(&mut self.state.touched);
+        self.client.has_session = true;
+        Ok(())
+    }
+
+    /// Logs a refused login, and returns the reply.
+    fn refuse(&mut self, login: &Login, Refused { reason, advice }: Refused) -> String {
+        let (node, link) = (&self.state.node, &self.state.link);
+        let user = shown(login.user.as_deref().unwrap_or_default());
+        let fields = link.fields(&[("protocol", &"resp"), ("user", &user), ("why", &advice)]);
+        node.logins.log_refusal(node.clock.uptime_ms(), &fields);
+        let reply = if ![ReasonCode::BadCredentials, ReasonCode::NotAuthorized].contains(&reason) {
+            format!("ERR login refused, try again later: {advice}")
+        } else if login.user.is_some() {
+            "WRONGPASS invalid username-password pair or user is disabled.".to_owned()
+        } else {
+            self.client.must_authenticate = true;
+            NOAUTH.to_owned()
+        };
+        if self.client.has_session && self.state.slot.is_none() {
+            if let Some(outbound) = link.outbound().resp() {
+                outbound.reply(menzil_resp::Reply::Error(&reply));
+            }
+            self.end(log::info, "the new user may not open the virtual host");
+        }
+        reply
+    }
+
+    /// Shows the connection in listings, with its current user and name.
+    pub(super) fn list(&self) {
+        let client_id = Value::LongString(&self.client.id);
+        let mut properties = TableBuilder::new().field("client_id", client_id);
+        if !self.client.name.is_empty() {
+            properties = properties.field("connection_name", Value::LongString(&self.client.name));
+        }
+        let handshake = Handshake {
+            protocol: "RESP",
+            timeout_seconds: 0,
+            client: ClientInfo::Properties(properties.build()),
+            channels: None,
+        };
+        let user = self.client.access.user().clone();
+        self.state.set_open(user, handshake);
+    }
+
+    /// After a login, a reload or a change to its user, applies the current rules and permissions.
+    pub(super) fn review(&mut self) {
+        let (node, link, client) = (&self.state.node, &self.state.link, &mut self.client);
+        if !client.has_session || !link.take_review() {
+            return;
+        }
+        let identity = client.access.identity.clone();
+        let revocation = client.access.revocation(node, link, link.peer.ip());
+        client.access = Authorization::of(identity, &client.id, &client.service, (node, link));
+        if let Some(outbound) = link.outbound().resp() {
+            outbound.rights.clone_from(&client.access.topics);
+        }
+        self.review_session();
+        if let Some(why) = revocation {
+            self.end(log::warn, &format!("login is no longer valid: {why}"));
+        }
+    }
+
+    /// Suspends and resumes subscriptions. Whatever awaits the backend's answer is unchanged.
+    pub(super) fn review_session(&mut self) {
+        let (node, link) = (&self.state.node, &self.state.link);
+        let (access, touched) = (&mut self.client.access, &mut self.state.touched);
+        let Some(shard) = link.shard() else {
+            return;
+        };
+        let owner = anonymous::owner_of(node, &access.identity);
+        let mut batch = shard.batch(node);
+        if let Some(id) = batch.shard().session_of_connection(link.id) {
+            batch.set_session_owner(id, &owner, touched);
+            batch.review_rules(id, access.topics.clone(), touched);
+            batch.review_permissions(
+                id,
+                &mut |right, text| access.is_permitted(right, text),
+                touched,
+            );
+        }
+        drop(batch);
+        node.flush(touched);
+    }
+}
+
+fn unavailable(advice: &'static str) -> Refused {
+    let reason = ReasonCode::ServerUnavailable;
+    Refused { reason, advice }
+}

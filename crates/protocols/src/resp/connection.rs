@@ -1,0 +1,263 @@
+//! The Redis side of the connection loop.
+//!
+//! Invariant: a request stays in the input until it is answered. One that needs a login, a
+//! backend's answer or the end of an alarm stops the reading, and is then executed again.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_base::entropy::entropy;
+use menzil_base::log;
+use menzil_core::{Command, SessionRequest};
+use menzil_mqtt::Secret;
+use menzil_node::access::Guard;
+use menzil_node::driver::link::Refused;
+use menzil_resp::Framer;
+
+use super::executor::Executor;
+use crate::connection::{
+    self, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, ServerClose, isolation,
+};
+use crate::mqtt::{Authorization, Service};
+
+/// The level and the text for the log.
+pub(super) type CloseReason = (Logger, String);
+
+/// One Redis connection.
+pub(super) struct Connection {
+    pub(super) state: ConnectionState<CloseReason>,
+    pub(super) client: Client,
+    pub(super) wait: Option<Wait>,
+    /// When a client must have logged in, and after that when its buffers are next freed.
+    pub(super) timer_at_ms: u64,
+    /// Requests that are not answered yet; the last may be incomplete.
+    input: Vec<u8>,
+    framer: Framer,
+}
+
+/// What commands read and change.
+pub(super) struct Client {
+    pub(super) service: Arc<Service>,
+    /// The client identifier of its session. It is random, so no MQTT client can take that over.
+    pub(super) id: Bytes,
+    /// From `CLIENT SETNAME`.
+    pub(super) name: Bytes,
+    pub(super) access: Authorization,
+    pub(super) has_session: bool,
+    /// False before the first login and after `RESET`.
+    pub(super) is_logged_in: bool,
+    /// An anonymous login was refused, and is not tried again.
+    pub(super) must_authenticate: bool,
+    /// The outcome of the login that the first request waited for; an error is its reply.
+    pub(super) verdict: Option<Result<(), String>>,
+    pub(super) has_logged_denial: bool,
+}
+
+/// Why no input is processed.
+pub(super) enum Wait {
+    /// With a user name and password, or anonymously.
+    Login(Option<(Bytes, Secret)>),
+    /// The client has not logged in in time. It may stay only as an anonymous client.
+    LateLogin,
+    Permissions,
+    Alarm,
+}
+
+impl Handler for Connection {
+    type CloseReason = CloseReason;
+
+    const READS_AFTER_WRITE_ERROR: bool = false;
+
+    fn state(&mut self) -> &mut ConnectionState<CloseReason> {
+        &mut self.state
+    }
+
+    fn guard(&mut self) -> Option<&mut Guard> {
+        self.client.access.guard()
+    }
+
+    fn wants_input(&self) -> bool {
+        self.wait.is_none() && self.state.has_room()
+    }
+
+    fn set_paused(&mut self, _now_ms: u64, _is_paused: bool) {}
+
+    fn receive(&mut self, bytes: &mut [u8]) {
+        self.input.extend_from_slice(bytes);
+        self.execute();
+    }
+
+    /// The loop has looked up all open permissions before it calls this.
+    fn resume(&mut self) -> bool {
+        let may_continue = match self.wait {
+            Some(Wait::Permissions) => true,
+            Some(Wait::Alarm) => self.state.has_room(),
+            Some(Wait::Login(_) | Wait::LateLogin) | None => false,
+        };
+        if may_continue {
+            self.execute_buffered();
+        }
+        may_continue
+    }
+
+    fn wants_authentication(&self) -> bool {
+        matches!(self.wait, Some(Wait::Login(_) | Wait::LateLogin))
+    }
+
+    async fn authenticate(&mut self) {
+        if let Some(Wait::Login(credentials)) = self.wait.take() {
+            let has_credentials = credentials.is_some();
+            let verdict = self.log_in(credentials).await;
+            // An anonymous login must not answer an AUTH that was too large to be read without it.
+            self.client.verdict = verdict.filter(|verdict| has_credentials || verdict.is_err());
+            self.execute_buffered();
+            // One read may hold thousands of logins.
+            tokio::task::yield_now().await;
+        } else if let Some(Err(_)) = self.log_in(None).await {
+            self.end(log::info, "timed out waiting for AUTH");
+        }
+    }
+
+    fn review_permissions(&mut self) {
+        self.review();
+    }
+
+    fn on_permissions_known(&mut self) {
+        self.review_session();
+    }
+
+    fn handle_alarms(&mut self) -> bool {
+        match self.state.check_alarms(|| false) {
+            Some(CloseCause::NearLimit) => {
+                self.end(log::info, "blocked by an alarm near a connection limit");
+            }
+            Some(CloseCause::PeerGone) => self.state.abort("closed by the peer during an alarm"),
+            None => return false,
+        }
+        true
+    }
+
+    fn on_refusal(&mut self, refused: Refused) {
+        if let Refused::Session(reason) = refused {
+            self.end(log::info, &format!("session ended: {reason:?}"));
+        }
+    }
+
+    fn check_outbound(&mut self) {}
+
+    fn deadline_ms(&self) -> Option<u64> {
+        let expires_at_ms = self.client.access.identity.expires_at_ms;
+        Some(expires_at_ms.map_or(self.timer_at_ms, |at_ms| at_ms.min(self.timer_at_ms)))
+    }
+
+    fn on_timer(&mut self, now_ms: u64) {
+        let identity = &self.client.access.identity;
+        if identity.has_expired(&self.state.node.clock) {
+            self.state.link.ask_for_review();
+            self.review();
+        }
+        if now_ms < self.timer_at_ms {
+            return;
+        }
+        self.timer_at_ms = now_ms + REST_INTERVAL_MS;
+        if !self.client.is_logged_in && self.wait.is_none() {
+            self.wait = Some(Wait::LateLogin);
+        }
+        self.state.link.rest(now_ms);
+        // The protocol has no heartbeat. This is repeated because the end of an alarm undoes it.
+        let _ = connection::probe(self.state.link.socket().as_ref());
+    }
+
+    /// The protocol has no closing handshake, and clients would take an error for a reply.
+    fn close(&mut self, cause: ServerClose<'_>) {
+        let why = match cause {
+            ServerClose::Shutdown => "shutdown",
+            ServerClose::Maintenance => "maintenance",
+            ServerClose::Operator(reason) => reason,
+        };
+        self.end(log::info, &format!("closed by the server: {why}"));
+    }
+
+    fn leave(&mut self) {
+        self.state.release_limits();
+        if std::mem::take(&mut self.client.has_session) {
+            let connection = self.state.link.id;
+            let request = SessionRequest::Leave {
+                with_will: false,
+                expiry: None,
+            };
+            self.state.leave_shard(Some(Command::Session {
+                connection,
+                request,
+            }));
+        }
+    }
+
+    fn log_end(&self, end: &End<CloseReason>) {
+        let user = self.client.access.user();
+        self.state.log_end(end, Clone::clone, &[("user", user)]);
+    }
+}
+
+impl Connection {
+    pub(super) fn new(state: ConnectionState<CloseReason>, service: Arc<Service>) -> Self {
+        Self {
+            timer_at_ms: state.now_ms().saturating_add(service.config.connect_ms),
+            client: Client {
+                service,
+                id: format!("redis-{:016x}", entropy() >> 64).into(),
+                name: Bytes::new(),
+                access: Authorization::before_login(),
+                has_session: false,
+                is_logged_in: false,
+                must_authenticate: false,
+                verdict: None,
+                has_logged_denial: false,
+            },
+            state,
+            wait: None,
+            input: Vec::new(),
+            framer: Framer::default(),
+        }
+    }
+
+    pub(super) fn end(&mut self, level: Logger, why: &str) {
+        self.state.end = Some(End::Closed((level, why.to_owned())));
+    }
+
+    /// Continues after a wait, under the current permissions.
+    fn execute_buffered(&mut self) {
+        connection::catch_up(self);
+        if self.state.end.is_none() {
+            self.execute();
+        }
+    }
+
+    /// Answers the complete requests of the input in one batch.
+    fn execute(&mut self) {
+        let (node, link) = (&self.state.node, &self.state.link);
+        let name = self.client.name.clone();
+        let batch = LazyBatch::new(node, link, &mut self.state.touched);
+        let mut executor = Executor::new(batch, &mut self.client);
+        let mut used = 0;
+        let work = || used = executor.run(&mut self.framer, &self.input);
+        let has_survived = isolation::survives(link, work);
+        let (wait, end) = executor.finish();
+        node.flush(&mut self.state.touched);
+        self.wait = wait;
+        self.state.end = end.map(End::Closed);
+        if !has_survived {
+            self.state.abort("internal error");
+        }
+        if used > 0 {
+            self.input = self.input.split_off(used);
+        }
+        self.state.count_assembling(self.input.len() as u64);
+        if self.client.name != name {
+            self.list();
+        }
+    }
+}
+
+pub(super) const NOAUTH: &str = "NOAUTH Authentication required.";
+const REST_INTERVAL_MS: u64 = 60_000;

@@ -1,0 +1,354 @@
+//! Executes the Redis commands of one read.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use menzil_base::log;
+use menzil_core::{Body, Filter, Options, Right, SessionRequest, TopicPublish};
+use menzil_mqtt::{Permission, Secret};
+use menzil_resp::{
+    Argument, Command, Credentials, FrameError, Framer, Kind, Outbound, Reply, Subscription,
+    Subscriptions, Version, shown,
+};
+
+use super::connection::{Client, CloseReason, NOAUTH, Wait};
+use super::names;
+use crate::connection::LazyBatch;
+
+pub(super) struct Executor<'a> {
+    batch: LazyBatch<'a>,
+    client: &'a mut Client,
+    wait: Option<Wait>,
+    end: Option<CloseReason>,
+}
+
+/// Why a command did not complete.
+enum Stop {
+    /// The reply; the next command follows.
+    Error(String),
+    Wait(Wait),
+    Close(CloseReason),
+}
+
+impl From<String> for Stop {
+    fn from(reply: String) -> Self {
+        Self::Error(reply)
+    }
+}
+
+impl<'a> Executor<'a> {
+    pub(super) fn new(batch: LazyBatch<'a>, client: &'a mut Client) -> Self {
+        Self {
+            batch,
+            client,
+            wait: None,
+            end: None,
+        }
+    }
+
+    /// Returns the length of the requests that it has answered.
+    pub(super) fn run(&mut self, framer: &mut Framer, input: &[u8]) -> usize {
+        let mut used = 0;
+        while self.wait.is_none() && self.end.is_none() {
+            let rest = input.get(used..).unwrap_or_default();
+            let (outcome, bytes) = match framer.read(rest, self.request_bytes_max()) {
+                Ok(None) => break,
+                Ok(Some(request)) => (self.execute(&request.arguments), request.bytes),
+                Err(error) => (self.reject(error), 0),
+            };
+            match outcome {
+                Ok(()) => {}
+                Err(Stop::Error(reply)) => self.reply(Reply::Error(&reply)),
+                Err(Stop::Wait(wait)) => self.wait = Some(wait),
+                Err(Stop::Close(reason)) => self.end = Some(reason),
+            }
+            if self.wait.is_none() {
+                used += bytes;
+            }
+        }
+        self.client.verdict = None;
+        used
+    }
+
+    /// Unlocks the shard. Returns why the connection must wait, and why it must end.
+    pub(super) fn finish(self) -> (Option<Wait>, Option<CloseReason>) {
+        self.batch.finish();
+        (self.wait, self.end)
+    }
+
+    fn request_bytes_max(&self) -> usize {
+        let config = &self.client.service.config;
+        if self.client.is_logged_in {
+            config.packet_bytes_max as usize
+        } else {
+            config.connect_bytes_max as usize
+        }
+    }
+
+    /// Ends the connection, unless an anonymous login raises the size limit.
+    fn reject(&mut self, error: FrameError) -> Result<(), Stop> {
+        let why = match error {
+            FrameError::Malformed(why) => why,
+            FrameError::TooLarge if self.client.is_logged_in => {
+                "the request exceeds mqtt_packet_bytes_max"
+            }
+            FrameError::TooLarge if self.client.verdict.is_none() => {
+                return Err(Stop::Wait(Wait::Login(None)));
+            }
+            FrameError::TooLarge => "a request before AUTH exceeds mqtt_connect_bytes_max",
+        };
+        self.reply(Reply::Error(&format!("ERR Protocol error: {why}")));
+        Err(Stop::Close((log::info, format!("protocol error: {why}"))))
+    }
+
+    fn execute(&mut self, arguments: &[Argument<'_>]) -> Result<(), Stop> {
+        let verdict = self.client.verdict.take();
+        let Some((name, arguments)) = arguments.split_first() else {
+            return Ok(());
+        };
+        let command = Command::parse(name, arguments)?;
+        let is_restricted = self.outbound(|outbound| outbound.is_restricted());
+        if is_restricted && let Some(refusal) = command.refusal_while_subscribed(name) {
+            return Err(refusal.into());
+        }
+        let credentials = command.credentials();
+        if credentials.is_some() || command.needs_login() && !self.client.is_logged_in {
+            if credentials.is_none() && self.client.must_authenticate {
+                return Err(NOAUTH.to_owned().into());
+            }
+            let owned = |Credentials { user, password }| {
+                (Bytes::copy_from_slice(user), Secret::new(password))
+            };
+            verdict.ok_or_else(|| Stop::Wait(Wait::Login(credentials.map(owned))))??;
+        }
+        match command {
+            Command::Publish(channel, payload) => self.publish(channel, payload)?,
+            Command::Subscribe(kind, names) => self.subscribe(kind, names)?,
+            Command::Unsubscribe(kind, names) => {
+                self.unsubscribe(|outbound| outbound.unsubscribe(kind, names));
+            }
+            Command::Ping(message) if is_restricted => {
+                let message = Reply::Bulk(message.unwrap_or_default());
+                self.reply(Reply::Array(&[Reply::Bulk(b"pong"), message]));
+            }
+            Command::Ping(message) => {
+                self.reply(message.map_or(Reply::Status("PONG"), Reply::Bulk))
+            }
+            Command::Hello { version, name, .. } => self.hello(version, name),
+            Command::Auth(_) => self.reply(Reply::OK),
+            Command::SetName(name) => {
+                self.client.name = Bytes::copy_from_slice(name);
+                self.reply(Reply::OK);
+            }
+            Command::GetName if self.client.name.is_empty() => self.reply(Reply::Null),
+            Command::GetName => self.reply(Reply::Bulk(&self.client.name.clone())),
+            Command::Id => self.reply(Reply::Integer(self.batch.link.id.0)),
+            Command::Constant(reply) => self.reply(reply),
+            Command::Reset => {
+                self.unsubscribe(Outbound::reset);
+                (self.client.is_logged_in, self.client.name) = (false, Bytes::new());
+                self.reply(Reply::Status("RESET"));
+            }
+            Command::Quit => {
+                self.reply(Reply::OK);
+                return Err(Stop::Close((log::debug, "closed by the client".to_owned())));
+            }
+            Command::Http => {
+                let why = "an HTTP request arrived on the Redis port, possibly from a web page";
+                return Err(Stop::Close((log::info, why.to_owned())));
+            }
+        }
+        Ok(())
+    }
+
+    fn hello(&mut self, version: Option<Version>, name: Option<&[u8]>) {
+        use Reply::{Array, Bulk, Integer};
+        if let Some(name) = name {
+            self.client.name = Bytes::copy_from_slice(name);
+        }
+        let number = self.outbound(|outbound| {
+            outbound.version = version.unwrap_or(outbound.version);
+            2 + u64::from(outbound.version == Version::Resp3)
+        });
+        let fields = [
+            [Bulk(b"server"), Bulk(b"menzil")],
+            // Clients choose commands by this, so it is the version of Redis that is followed.
+            [Bulk(b"version"), Bulk(b"7.0.0")],
+            [Bulk(b"proto"), Integer(number)],
+            [Bulk(b"id"), Integer(self.batch.link.id.0)],
+            [Bulk(b"mode"), Bulk(b"standalone")],
+            [Bulk(b"role"), Bulk(b"master")],
+            [Bulk(b"modules"), Array(&[])],
+        ];
+        self.reply(Reply::Map(fields.as_flattened()));
+    }
+
+    /// Publishes with QoS 1. The outbound replies when the core's acknowledgement is committed.
+    fn publish(&mut self, topic: &[u8], payload: &[u8]) -> Result<(), Stop> {
+        let (node, link) = (self.batch.node, self.batch.link);
+        let (config, access) = (&self.client.service.config, &mut self.client.access);
+        names::check_channel(config, topic)?;
+        if payload.len() as u64 > config.message_bytes_max {
+            return Err("ERR the message exceeds message_bytes_max"
+                .to_owned()
+                .into());
+        }
+        if access.is_permitted(Right::Write, topic).is_none() {
+            return Err(Stop::Wait(Wait::Permissions));
+        }
+        let is_reserved = !config.dollar_topics && topic.starts_with(b"$");
+        if is_reserved || !access.may_publish(topic) {
+            node.mqtt_denied.fetch_add(1, Ordering::Relaxed);
+            let why = if is_reserved {
+                "topics that begin with $ are reserved".to_owned()
+            } else {
+                access.why_not_publish(topic)
+            };
+            return Err(self.deny("publish", topic, &why));
+        }
+        node.alarms.catch(&link.flow);
+        if link.flow.is_blocked.load(Ordering::Relaxed) && node.alarms.blocks(&link.flow).is_some()
+        {
+            return Err(Stop::Wait(Wait::Alarm));
+        }
+        let publish = TopicPublish {
+            packet_id: 1,
+            qos: 1,
+            retain: false,
+            topic,
+            properties: &[],
+            expiry: None,
+            payload: Body::Whole(payload),
+        };
+        if let Some((batch, touched)) = self.batch.lock() {
+            batch.publish_counted(link, &publish, touched);
+        }
+        Ok(())
+    }
+
+    /// Subscribes to all of the names or to none.
+    fn subscribe(&mut self, kind: Kind, names: &[Argument<'_>]) -> Result<(), Stop> {
+        self.check_room(kind, names)?;
+        let (config, access) = (&self.client.service.config, &mut self.client.access);
+        let parse = |name: &Argument<'_>| names::subscription(config, kind, name);
+        let wanted = names.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+        // Counting asks every question, so that one wait answers them all.
+        let is_unknown =
+            |one: &&Subscription| access.is_permitted(Right::Read, one.filter()).is_none();
+        if wanted.iter().filter(is_unknown).count() > 0 {
+            return Err(Stop::Wait(Wait::Permissions));
+        }
+        let mut filters = wanted.iter().map(Subscription::filter);
+        if let Some(filter) = filters.find(|one| access.may_subscribe(one) != Permission::Granted) {
+            let why = format!("the client needs {}", access.lacking(Right::Read, filter));
+            return Err(self.deny("subscribe", filter, &why));
+        }
+        let filter = |one: &Subscription| Filter {
+            filter: one.filter().clone(),
+            options: QOS_0_WITHOUT_RETAINED,
+            refused: None,
+        };
+        self.change_subscriptions(|outbound| {
+            for subscription in &wanted {
+                outbound.subscribe(subscription);
+            }
+            SessionRequest::Subscribe {
+                packet_id: 1,
+                id: 0,
+                filters: wanted.iter().map(filter).collect(),
+            }
+        });
+        Ok(())
+    }
+
+    /// The session has at most one filter per subscription, so the core never refuses one.
+    fn check_room(&mut self, kind: Kind, names: &[Argument<'_>]) -> Result<(), String> {
+        let (all, patterns) = self.outbound(|outbound| {
+            let current = outbound.subscriptions();
+            let is_new = |name: &&Argument<'_>| !current.contains(kind, name);
+            let new = names.iter().filter(is_new).count();
+            (current.count() + new, current.patterns().len() + new)
+        });
+        let (all_max, patterns_max) = (
+            self.batch.node.settings.mqtt_subscriptions_max,
+            Subscriptions::PATTERNS_MAX,
+        );
+        if kind == Kind::Pattern && patterns.max(names.len()) > patterns_max {
+            Err(format!(
+                "ERR too many patterns: the limit is {patterns_max}"
+            ))
+        } else if all > all_max {
+            Err(format!(
+                "ERR too many subscriptions: mqtt_subscriptions_max is {all_max}"
+            ))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn unsubscribe(&mut self, remove: impl FnOnce(&mut Outbound) -> Vec<Bytes>) {
+        self.change_subscriptions(|outbound| SessionRequest::Unsubscribe {
+            packet_id: 1,
+            filters: remove(outbound),
+        });
+    }
+
+    /// Changes the outbound and the session under one lock, so that no message comes in between.
+    fn change_subscriptions(&mut self, change: impl FnOnce(&mut Outbound) -> SessionRequest) {
+        let connection = self.batch.link.id;
+        self.batch.lock();
+        let changed = self.outbound(|outbound| {
+            let before = Arc::clone(outbound.subscriptions().patterns());
+            let request = change(outbound);
+            let after = outbound.subscriptions().patterns();
+            Some((
+                request,
+                (before.len() != after.len()).then(|| Arc::clone(after)),
+            ))
+        });
+        if let Some(((request, patterns), (batch, touched))) = changed.zip(self.batch.lock()) {
+            if let Some(patterns) = patterns {
+                batch.set_session_patterns(connection, patterns);
+            }
+            let command = menzil_core::Command::Session {
+                connection,
+                request,
+            };
+            batch.execute(command, touched);
+        }
+    }
+
+    /// Logs a connection's first denial, subject to a rate limit.
+    fn deny(&mut self, action: &str, name: &[u8], why: &str) -> Stop {
+        let (client, name) = (&mut *self.client, shown(name));
+        let uptime_ms = self.batch.node.clock.uptime_ms();
+        if !client.has_logged_denial && client.service.may_log_denial(uptime_ms) {
+            client.has_logged_denial = true;
+            let more: [log::Field<'_>; 3] = [
+                ("user", client.access.user()),
+                ("topic", &name),
+                ("why", &why),
+            ];
+            let what =
+                format!("{action} denied; further denials on this connection are not logged");
+            log::warn(&what, &self.batch.link.fields(&more));
+        }
+        Stop::Error(format!(
+            "NOPERM this user has no permissions to {action} to '{name}'"
+        ))
+    }
+
+    fn reply(&mut self, reply: Reply<'_>) {
+        self.batch
+            .send(|outbound| outbound.resp().map(|resp| resp.reply(reply)));
+    }
+
+    fn outbound<T: Default>(&mut self, work: impl FnOnce(&mut Outbound) -> T) -> T {
+        let done = self.batch.outbound(|outbound| outbound.resp().map(work));
+        done.unwrap_or_default()
+    }
+}
+
+/// Retain Handling 2 (MQTT 5.0 §3.8.3.1).
+const QOS_0_WITHOUT_RETAINED: Options = Options(2 << 4);

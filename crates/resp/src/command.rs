@@ -1,0 +1,209 @@
+//! The supported commands and their syntax. Error texts are Redis's where it has one.
+
+use menzil_model::Escaped;
+
+use crate::reply::{Reply, Version};
+use crate::request::Argument;
+use crate::subscriptions::Kind;
+
+/// A well-formed command.
+#[derive(Clone, Copy)]
+pub enum Command<'a> {
+    /// `SUBSCRIBE` or `PSUBSCRIBE`.
+    Subscribe(Kind, &'a [Argument<'a>]),
+    /// `UNSUBSCRIBE` or `PUNSUBSCRIBE`. No names means all of that kind.
+    Unsubscribe(Kind, &'a [Argument<'a>]),
+    /// `PUBLISH`, with the channel and the payload.
+    Publish(&'a [u8], &'a [u8]),
+    /// `PING`, with its message.
+    Ping(Option<&'a [u8]>),
+    /// `HELLO`
+    Hello {
+        /// `None` keeps the current version.
+        version: Option<Version>,
+        /// From the option `AUTH`.
+        credentials: Option<Credentials<'a>>,
+        /// From the option `SETNAME`.
+        name: Option<&'a [u8]>,
+    },
+    /// `AUTH`
+    Auth(Credentials<'a>),
+    /// `CLIENT SETNAME`
+    SetName(&'a [u8]),
+    /// `CLIENT GETNAME`
+    GetName,
+    /// `CLIENT ID`
+    Id,
+    /// `QUIT`
+    Quit,
+    /// `RESET`
+    Reset,
+    /// A command whose reply does not depend on the connection.
+    Constant(Reply<'a>),
+    /// A line of an HTTP request, which a web page can make a browser send to any port.
+    Http,
+}
+
+/// A user name and password.
+#[derive(Clone, Copy)]
+pub struct Credentials<'a> {
+    /// `default` if the client gave only a password.
+    pub user: &'a [u8],
+    /// A password or a token.
+    pub password: &'a [u8],
+}
+
+impl<'a> Command<'a> {
+    /// The error is the reply for the client.
+    pub fn parse(name: &[u8], arguments: &'a [Argument<'a>]) -> Result<Self, String> {
+        let lowercase = lowercase(name);
+        Ok(match (lowercase.as_slice(), arguments) {
+            (b"publish", [channel, payload]) => Self::Publish(channel, payload),
+            (b"subscribe", [_, ..]) => Self::Subscribe(Kind::Channel, arguments),
+            (b"psubscribe", [_, ..]) => Self::Subscribe(Kind::Pattern, arguments),
+            (b"unsubscribe", _) => Self::Unsubscribe(Kind::Channel, arguments),
+            (b"punsubscribe", _) => Self::Unsubscribe(Kind::Pattern, arguments),
+            (b"ping", [] | [_]) => Self::Ping(arguments.first().map(AsRef::as_ref)),
+            (b"hello", _) => Self::hello(arguments)?,
+            (b"auth", [password]) => Self::Auth(Credentials {
+                user: b"default",
+                password,
+            }),
+            (b"auth", [user, password]) => Self::Auth(Credentials { user, password }),
+            (b"client", [subcommand, rest @ ..]) => Self::client(subcommand, rest)?,
+            (b"quit", _) => Self::Quit,
+            (b"reset", []) => Self::Reset,
+            (b"echo", [message]) => Self::Constant(Reply::Bulk(message)),
+            (b"select", [index]) if **index == *b"0" => Self::Constant(Reply::OK),
+            (b"select", [_]) => Self::Constant(Reply::Error("ERR DB index is out of range")),
+            (b"command", [docs, ..]) if docs.eq_ignore_ascii_case(b"docs") => {
+                Self::Constant(Reply::Map(&[]))
+            }
+            (b"command", []) => Self::Constant(Reply::Array(&[])),
+            (b"info", _) => Self::Constant(Reply::Bulk(INFO)),
+            (b"post" | b"host:", _) => Self::Http,
+            (
+                b"publish" | b"subscribe" | b"psubscribe" | b"ping" | b"auth" | b"client"
+                | b"reset" | b"echo" | b"select",
+                _,
+            ) => {
+                let name = shown(&lowercase);
+                return Err(format!(
+                    "ERR wrong number of arguments for '{name}' command"
+                ));
+            }
+            _ => return Err(format!("ERR unknown command '{}': {BUS}", shown(name))),
+        })
+    }
+
+    /// Whether the client must be logged in, if only anonymously.
+    pub fn needs_login(&self) -> bool {
+        let logs_in = self.credentials().is_some();
+        !logs_in && !matches!(self, Self::Quit | Self::Reset | Self::Http)
+    }
+
+    /// The credentials that it logs in with.
+    pub fn credentials(&self) -> Option<Credentials<'a>> {
+        if let Self::Hello { credentials, .. } = self {
+            *credentials
+        } else if let Self::Auth(credentials) = self {
+            Some(*credentials)
+        } else {
+            None
+        }
+    }
+
+    /// The error for a RESP2 subscriber, which could not tell this command's reply from a message.
+    pub fn refusal_while_subscribed(&self, name: &[u8]) -> Option<String> {
+        let is_allowed = matches!(
+            self,
+            Self::Subscribe(..)
+                | Self::Unsubscribe(..)
+                | Self::Ping(_)
+                | Self::Quit
+                | Self::Reset
+                | Self::Http
+        );
+        (!is_allowed).then(|| {
+            format!(
+                "ERR Can't execute '{}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET \
+                 are allowed in this context",
+                shown(&lowercase(name))
+            )
+        })
+    }
+
+    fn hello(arguments: &'a [Argument<'a>]) -> Result<Self, String> {
+        let version = match arguments.first().map(AsRef::as_ref) {
+            None => None,
+            Some(b"2") => Some(Version::Resp2),
+            Some(b"3") => Some(Version::Resp3),
+            Some(_) => return Err("NOPROTO unsupported protocol version".to_owned()),
+        };
+        let (mut credentials, mut name) = (None, None);
+        let mut options = arguments.get(1..).unwrap_or_default();
+        while let [option, values @ ..] = options {
+            options = match (lowercase(option).as_slice(), values) {
+                (b"auth", [user, password, rest @ ..]) => {
+                    credentials = Some(Credentials { user, password });
+                    rest
+                }
+                (b"setname", [value, rest @ ..]) => {
+                    name = Some(client_name(value)?);
+                    rest
+                }
+                _ => {
+                    let option = shown(option);
+                    return Err(format!("ERR Syntax error in HELLO option '{option}'"));
+                }
+            };
+        }
+        Ok(Self::Hello {
+            version,
+            credentials,
+            name,
+        })
+    }
+
+    fn client(subcommand: &[u8], arguments: &'a [Argument<'a>]) -> Result<Self, String> {
+        match (lowercase(subcommand).as_slice(), arguments) {
+            (b"setname", [name]) => client_name(name).map(Self::SetName),
+            (b"getname", []) => Ok(Self::GetName),
+            (b"id", []) => Ok(Self::Id),
+            (b"setinfo", [_, _]) => Ok(Self::Constant(Reply::OK)),
+            _ => Err(format!(
+                "ERR unknown subcommand or wrong number of arguments for '{}': {BUS}",
+                shown(subcommand)
+            )),
+        }
+    }
+}
+
+/// A client's text for an error or a log line: shortened, and without line breaks.
+pub fn shown(text: &[u8]) -> Escaped<'_> {
+    Escaped(text.get(..SHOWN_BYTES_MAX).unwrap_or(text))
+}
+
+fn lowercase(name: &[u8]) -> Vec<u8> {
+    shown(name).0.to_ascii_lowercase()
+}
+
+fn client_name(name: &[u8]) -> Result<&[u8], String> {
+    if name.len() > NAME_BYTES_MAX {
+        Err(format!(
+            "ERR Client names have at most {NAME_BYTES_MAX} bytes."
+        ))
+    } else if name.iter().all(u8::is_ascii_graphic) {
+        Ok(name)
+    } else {
+        Err("ERR Client names cannot contain spaces, newlines or special characters.".to_owned())
+    }
+}
+
+const BUS: &str =
+    "this server is a pub/sub bus and stores no keys; use SUBSCRIBE, PSUBSCRIBE or PUBLISH";
+/// The fields that clients read to decide whether the server is ready.
+const INFO: &[u8] =
+    b"# Server\r\nserver_name:menzil\r\nredis_version:7.0.0\r\nredis_mode:standalone\r\nloading:0\r\n";
+const SHOWN_BYTES_MAX: usize = 128;
+const NAME_BYTES_MAX: usize = 255;

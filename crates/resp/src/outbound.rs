@@ -1,0 +1,271 @@
+//! The sending half of a connection: replies and the session's messages in, bytes out.
+//!
+//! Invariant: everything leaves in the order in which it was decided, and not before the journal
+//! has committed the index that it depends on. The subscriptions are kept here, so a message is
+//! never sent before the confirmation of its subscription or after that of its end.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_core::{
+    Body, Copy, CopyContent, Effect, Glob, Outbox, OwnedCopy, Sending, SessionOutput, TopicRights,
+    Verdict,
+};
+use menzil_model::ConnectionId;
+
+use crate::reply::{Reply, Version, begin_message};
+use crate::request::Argument;
+use crate::subscriptions::{Kind, Subscription, Subscriptions};
+
+/// The sending half of one connection.
+#[derive(Debug, Default)]
+pub struct Outbound {
+    /// Applies to what is decided from now on.
+    pub version: Version,
+    /// Messages that these topic rules do not allow are dropped; `None` allows all.
+    pub rights: Option<Arc<TopicRights>>,
+    /// The reply to the next publish, if the core accepts it.
+    pub subscribers: u64,
+    subscriptions: Subscriptions,
+    outbox: Outbox,
+    committed: u64,
+    /// Each with the journal index that it depends on.
+    waiting: VecDeque<(u64, Waiting)>,
+    waiting_reply_bytes: usize,
+    /// Of messages that were dropped instead of sent.
+    credit: u64,
+    is_closed: bool,
+}
+
+#[derive(Debug)]
+enum Waiting {
+    Reply(Vec<u8>),
+    Message(OwnedCopy, Recipient),
+}
+
+/// The connection's state when a message arrived.
+#[derive(Debug)]
+struct Recipient {
+    version: Version,
+    has_channel: bool,
+    patterns: Arc<[Arc<Glob>]>,
+}
+
+impl Outbound {
+    /// The current subscriptions.
+    pub fn subscriptions(&self) -> &Subscriptions {
+        &self.subscriptions
+    }
+
+    /// Whether the connection is in the subscribed mode of RESP2.
+    pub fn is_restricted(&self) -> bool {
+        self.version == Version::Resp2 && self.subscriptions.count() > 0
+    }
+
+    /// Sends a reply, after all earlier ones.
+    pub fn reply(&mut self, reply: Reply<'_>) {
+        self.reply_after(0, reply);
+    }
+
+    /// Adds a subscription and confirms it.
+    pub fn subscribe(&mut self, subscription: &Subscription) {
+        self.subscriptions.insert(subscription);
+        match subscription {
+            Subscription::Channel(topic) => self.confirm(b"subscribe", Reply::Bulk(topic)),
+            Subscription::Pattern(glob) => self.confirm(b"psubscribe", Reply::Bulk(glob.text())),
+        }
+    }
+
+    /// Ends and confirms the named subscriptions, or all of that kind. Returns the topic filters
+    /// that are no longer needed.
+    pub fn unsubscribe(&mut self, kind: Kind, names: &[Argument<'_>]) -> Vec<Bytes> {
+        let word: &[u8] = match kind {
+            Kind::Channel => b"unsubscribe",
+            Kind::Pattern => b"punsubscribe",
+        };
+        let names = match names {
+            [] => self.subscriptions.names(kind),
+            _ => names.iter().map(|name| name.to_vec().into()).collect(),
+        };
+        if names.is_empty() {
+            self.confirm(word, Reply::Null);
+        }
+        let mut filters = Vec::new();
+        for name in names {
+            filters.extend(self.subscriptions.remove(kind, &name));
+            self.confirm(word, Reply::Bulk(&name));
+        }
+        filters
+    }
+
+    /// Returns to RESP2 without subscriptions. Returns their topic filters.
+    pub fn reset(&mut self) -> Vec<Bytes> {
+        self.version = Version::Resp2;
+        let old = std::mem::take(&mut self.subscriptions);
+        let mut filters = old.names(Kind::Channel);
+        filters.extend(old.patterns().iter().map(|glob| glob.filter().clone()));
+        filters
+    }
+
+    /// Takes an effect for this connection.
+    pub fn handle(&mut self, effect: Effect) {
+        let Effect::Session { to, after, output } = effect else {
+            return;
+        };
+        match output {
+            SessionOutput::Copy(copy) => self.deliver_copy(&copy.borrowed(to, after)),
+            SessionOutput::Published { verdict, .. } => {
+                let reply = match verdict {
+                    Verdict::Accepted | Verdict::NoMatch => Reply::Integer(self.subscribers),
+                    Verdict::Full => Reply::Error(REFUSED),
+                };
+                self.reply_after(after, reply);
+            }
+            // The core ignores further publishes, so later replies would be out of step.
+            SessionOutput::Ended(_) => self.is_closed = true,
+            SessionOutput::Opened { .. }
+            | SessionOutput::Release { .. }
+            | SessionOutput::Completed { .. }
+            | SessionOutput::Subscribed { .. }
+            | SessionOutput::Unsubscribed { .. } => {}
+        }
+    }
+
+    /// Takes a message of the session, which has QoS 0.
+    pub fn deliver_copy(&mut self, copy: &Copy<'_>) {
+        let topic = copy.notes().topic;
+        if self.is_closed || self.rights.as_ref().is_some_and(|all| !all.may_read(topic)) {
+            self.credit += copy.credit_bytes();
+            return;
+        }
+        let recipient = Recipient {
+            version: self.version,
+            has_channel: self.subscriptions.contains(Kind::Channel, topic),
+            patterns: Arc::clone(self.subscriptions.patterns()),
+        };
+        if self.waiting.is_empty() && self.may_encode(copy.after) {
+            self.write_message(copy, &recipient);
+        } else {
+            let message = Waiting::Message(copy.to_owned(), recipient);
+            self.waiting.push_back((copy.after, message));
+        }
+    }
+
+    /// The journal has committed up to that index.
+    pub fn committed(&mut self, index: u64) {
+        self.committed = self.committed.max(index);
+    }
+
+    /// Encodes what is due; call it before [`Outbound::hand_over`].
+    pub fn flush(&mut self) {
+        while self
+            .waiting
+            .front()
+            .is_some_and(|(after, _)| self.may_encode(*after))
+        {
+            match self.waiting.pop_front() {
+                Some((_, Waiting::Reply(bytes))) => {
+                    self.waiting_reply_bytes -= bytes.len();
+                    self.outbox.share(bytes.into());
+                }
+                Some((after, Waiting::Message(copy, recipient))) => {
+                    self.write_message(&copy.borrowed(ConnectionId(0), after), &recipient);
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// The journal index that the oldest waiting output needs.
+    pub fn waits_for(&self) -> Option<u64> {
+        let (after, _) = self.waiting.front()?;
+        (*after > self.committed).then_some(*after)
+    }
+
+    /// Moves encoded bytes to `sending`, if that is empty.
+    pub fn hand_over(&mut self, sending: &mut Sending) {
+        sending.take_over(&mut self.outbox);
+    }
+
+    /// Credit of messages that were dropped instead of sent.
+    pub fn take_credit(&mut self) -> u64 {
+        std::mem::take(&mut self.credit)
+    }
+
+    /// Bytes that are encoded and not handed over, including replies that wait for a commit.
+    pub fn pending_bytes(&self) -> usize {
+        self.outbox.pending_bytes() + self.waiting_reply_bytes
+    }
+
+    /// Frees the buffers of an idle connection.
+    pub fn rest(&mut self) {
+        self.outbox.shrink();
+        self.waiting.shrink_to_fit();
+    }
+
+    fn may_encode(&self, after: u64) -> bool {
+        after <= self.committed && self.outbox.pending_bytes() < ENCODED_BYTES_MAX
+    }
+
+    fn confirm(&mut self, word: &[u8], name: Reply<'_>) {
+        let count = Reply::Integer(self.subscriptions.count() as u64);
+        self.reply(Reply::Push(&[Reply::Bulk(word), name, count]));
+    }
+
+    fn reply_after(&mut self, after: u64, reply: Reply<'_>) {
+        if self.is_closed {
+            return;
+        }
+        let version = self.version;
+        if self.waiting.is_empty() && after <= self.committed {
+            self.outbox.write(|out| reply.encode(version, out));
+        } else {
+            let mut bytes = Vec::new();
+            reply.encode(version, &mut bytes);
+            self.waiting_reply_bytes += bytes.len();
+            self.waiting.push_back((after, Waiting::Reply(bytes)));
+        }
+    }
+
+    /// One `message` for the channel, and one `pmessage` for each matching pattern.
+    fn write_message(&mut self, copy: &Copy<'_>, recipient: &Recipient) {
+        let (topic, start) = (copy.notes().topic, self.outbox.end());
+        let mut shared = None;
+        let mut write = |words: &[&[u8]]| {
+            let parts: &Vec<Bytes> = shared.get_or_insert_with(|| payload_of(copy));
+            let bytes = parts.iter().map(|part| part.len() as u64).sum();
+            let outbox = &mut self.outbox;
+            outbox.write(|out| begin_message(recipient.version, words, bytes, out));
+            for part in parts {
+                outbox.share(part.clone());
+            }
+            outbox.write(|out| out.extend_from_slice(b"\r\n"));
+        };
+        if recipient.has_channel {
+            write(&[b"message", topic]);
+        }
+        for glob in recipient.patterns.iter().filter(|one| one.matches(topic)) {
+            write(&[b"pmessage", glob.text(), topic]);
+        }
+        if self.outbox.end() == start {
+            self.credit += copy.credit_bytes();
+        } else {
+            self.outbox.mark(start, copy.credit_bytes());
+        }
+    }
+}
+
+fn payload_of(copy: &Copy<'_>) -> Vec<Bytes> {
+    match copy.content {
+        CopyContent::Stored(message) => message.body_parts().collect(),
+        CopyContent::Passing { publish, .. } => match publish.payload {
+            Body::Whole(body) => vec![Bytes::copy_from_slice(body)],
+            Body::Parts(parts) => parts.to_vec(),
+        },
+    }
+}
+
+/// A message takes its credit once but is encoded once per pattern, so encoding stops here.
+const ENCODED_BYTES_MAX: usize = 256 << 10;
+const REFUSED: &str = "ERR message refused: a queue, a collection's backlog or the disk is full";
