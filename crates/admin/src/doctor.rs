@@ -6,6 +6,7 @@
 
 mod alarms;
 mod churn;
+mod collections;
 mod consumers;
 mod discards;
 mod episode;
@@ -23,6 +24,7 @@ mod words;
 use std::sync::Arc;
 
 use menzil_core::{ConsumerProgress, QueueView};
+use menzil_ingest::Ingest;
 use menzil_model::{Map, ShardId};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
@@ -120,7 +122,7 @@ impl Examination<'_> {
     }
 
     /// Examines everything else and stores the report. Call [`Examination::queues`] first.
-    pub(crate) fn finish(mut self) {
+    pub(crate) fn finish(mut self, ingest: &Ingest) {
         let (node, now, state) = (self.node, self.now, &mut *self.state);
         let mut report = Report::default();
         let (mut hosts, mut consumers) = (Map::default(), Map::default());
@@ -139,6 +141,7 @@ impl Examination<'_> {
             own.queues.examine(&host, &causes, &mut report);
             own.unroutable.examine(&host, &mut report);
             own.churn.examine(&host, &mut report);
+            collections::examine(&host, ingest, &mut report);
             consumers.insert(shard.id, tracks);
             hosts.insert(shard.id, own);
         }

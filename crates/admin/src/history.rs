@@ -10,6 +10,7 @@ mod series;
 
 use std::sync::Arc;
 
+use menzil_ingest::Ingest;
 use menzil_model::Map;
 use menzil_node::driver::Node;
 use menzil_node::views;
@@ -125,12 +126,18 @@ pub(crate) fn slope(earlier: (u64, u64), later: (u64, u64)) -> f64 {
 
 /// Takes samples until the server stops. The doctor uses the same scan of the queues, and runs even
 /// if no history is kept.
-pub(crate) async fn sample_loop(node: Arc<Node>, history: Arc<History>, doctor: Arc<Doctor>) {
+pub(crate) async fn sample_loop(
+    node: Arc<Node>,
+    ingest: Arc<Ingest>,
+    history: Arc<History>,
+    doctor: Arc<Doctor>,
+) {
     let (mut stopping, bytes_max) = (node.stopping.subscribe(), node.settings.history_bytes_max.0);
     loop {
         let second =
             node.clock.by_calendar(node.clock.now_ms()) / 1000 / STEP_SECONDS * STEP_SECONDS;
         let (own, history, doctor) = (Arc::clone(&node), Arc::clone(&history), Arc::clone(&doctor));
+        let ingest = Arc::clone(&ingest);
         let sample = move || {
             let mut examination = doctor.examine(&own);
             if bytes_max > 0 {
@@ -140,7 +147,7 @@ pub(crate) async fn sample_loop(node: Arc<Node>, history: Arc<History>, doctor: 
                     examination.queues(&shard).for_each(drop);
                 }
             }
-            examination.finish();
+            examination.finish(&ingest);
         };
         let _ = tokio::task::spawn_blocking(sample).await;
         let next = node

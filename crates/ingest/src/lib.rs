@@ -49,6 +49,8 @@ pub struct Backlog {
     pub collection: CollectionName,
     /// Messages that are not in the sink yet.
     pub messages: u64,
+    /// Their limit; `None` if no rule names the collection.
+    pub messages_max: Option<u64>,
     /// Messages that were stored.
     pub stored: u64,
     /// Publishes that were refused.
@@ -165,6 +167,7 @@ impl Ingest {
             error: feeder.as_ref().and_then(|one| one.status(view.id)?.err()),
             collection: view.collection,
             messages: view.messages,
+            messages_max: view.messages_max,
             stored: view.stored,
             refused: view.refused,
             dropped: view.dropped,
@@ -178,7 +181,10 @@ impl Ingest {
         let mut writers = feeder.as_ref().map(|feeder| feeder.writers.lock());
         let mut backlogs = shard.look(Shard::backlogs).into_iter();
         let backlog = backlogs.find(|one| one.collection == *name);
-        if backlog.as_ref().is_some_and(|one| one.has_rules) {
+        if backlog
+            .as_ref()
+            .is_some_and(|one| one.messages_max.is_some())
+        {
             return Err(Error::Invalid(format!(
                 "an ingest rule writes to collection {name}: delete the rule first"
             )));

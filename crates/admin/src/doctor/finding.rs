@@ -38,6 +38,7 @@ pub(super) enum Kind {
     MessagesDiscarded,
     PartialRouting,
     QueueFull,
+    CollectionBacklog,
     GrowingBacklog,
     WideBindingBacklog,
     StuckConsumer,
@@ -60,7 +61,7 @@ pub(super) enum Severity {
     Warning,
 }
 
-/// What `object` names. For `node`, it is a setting, a limit or a certificate's subject.
+/// What `object` names. For `node`, it is a setting, a limit, a collection or a certificate's subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = FindingObjectType)]

@@ -42,7 +42,7 @@ impl Admin {
 
     /// Takes samples for rates, charts and findings until the server stops.
     pub async fn sample_history(self) {
-        history::sample_loop(self.node, self.history, self.doctor).await;
+        history::sample_loop(self.node, self.ingest, self.history, self.doctor).await;
     }
 }
 

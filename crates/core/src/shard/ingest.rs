@@ -45,8 +45,8 @@ pub struct BacklogView {
     pub id: QueueId,
     /// The collection.
     pub collection: CollectionName,
-    /// Whether a rule names the collection.
-    pub has_rules: bool,
+    /// Its limit; `None` if no rule names the collection.
+    pub messages_max: Option<u64>,
     /// Messages that wait.
     pub messages: u64,
     /// The first of them.
@@ -259,7 +259,7 @@ impl Shard {
             Some(BacklogView {
                 id: *id,
                 collection: backlog.collection.clone(),
-                has_rules: backlog.rules.is_some(),
+                messages_max: self.ingest.rules_of(*id).map(|rules| rules.backlog_max),
                 messages: queue.index.len(),
                 head: queue.index.head().map(|item| item.sequence),
                 last: Sequence(queue.next_sequence - 1),
