@@ -1,6 +1,14 @@
 //! Documents, sinks and queries, on SQLite and on a real PostgreSQL server.
 
 #[cfg(test)]
+mod payloads;
+#[cfg(test)]
+mod postgres;
+#[cfg(test)]
 mod sinks;
+#[cfg(test)]
+mod sql;
+#[cfg(test)]
+mod sqlite;
 #[cfg(test)]
 mod stores;
