@@ -26,7 +26,8 @@ pub(super) async fn create(
     let (table, index) = (names::table(name), names::path_index(name, path));
     let key = names::key(key, PostgresQueryBuilder);
     drop_index(client, &index).await?;
-    let create = format!("CREATE INDEX CONCURRENTLY {index} ON {table} (({key}))");
+    // With `id`, the documents of one key are in arrival order, as they are in SQLite.
+    let create = format!("CREATE INDEX CONCURRENTLY {index} ON {table} (({key}), id)");
     if let Err(error) = client.execute_typed(&create, &[]).await {
         // The first error is the one to report.
         let _ = drop_index(client, &index).await;

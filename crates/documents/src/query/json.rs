@@ -1,0 +1,186 @@
+//! Reads and writes values as JSON. A stored document stays text until a stage needs its fields.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use serde::de::{DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::value::Value;
+use crate::Error;
+
+/// A document on its way through a pipeline.
+pub(super) enum Document<'a> {
+    Text(Cow<'a, str>),
+    Value(Value),
+}
+
+/// The top-level fields that a stage reads.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Needs {
+    all: bool,
+    names: Vec<String>,
+}
+
+impl Needs {
+    pub(super) const ALL: Self = Self {
+        all: true,
+        names: Vec::new(),
+    };
+
+    pub(super) fn add(&mut self, name: &str) {
+        // A longer list would take more time to search than it saves.
+        self.all |= self.names.len() == 32;
+        if !self.has(name) {
+            self.names.push(name.to_owned());
+        }
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.all || self.names.iter().any(|needed| needed == name)
+    }
+}
+
+impl Document<'_> {
+    /// The document with at least the fields in `needs`.
+    pub(super) fn read(&self, needs: &Needs) -> Result<Cow<'_, Value>, Error> {
+        match self {
+            Self::Text(text) => parse_stored(text, needs).map(Cow::Owned),
+            Self::Value(value) => Ok(Cow::Borrowed(value)),
+        }
+    }
+
+    pub(super) fn into_value(self, needs: &Needs) -> Result<Value, Error> {
+        match self {
+            Self::Text(text) => parse_stored(&text, needs),
+            Self::Value(value) => Ok(value),
+        }
+    }
+
+    pub(super) fn into_owned(self) -> Document<'static> {
+        match self {
+            Self::Text(text) => Document::Text(Cow::Owned(text.into_owned())),
+            Self::Value(value) => Document::Value(value),
+        }
+    }
+
+    pub(super) fn text(&self) -> Cow<'_, str> {
+        match self {
+            Self::Text(text) => Cow::Borrowed(text),
+            Self::Value(value) => Cow::Owned(serde_json::to_string(value).unwrap_or_default()),
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Text(text) => text.len(),
+            Self::Value(value) => value.bytes(),
+        }
+    }
+}
+
+fn parse_stored(text: &str, needs: &Needs) -> Result<Value, Error> {
+    let mut value = serde_json::Deserializer::from_str(text)
+        .deserialize_any(Reader(needs))
+        .map_err(|error| Error::Unavailable(format!("a stored document is unreadable: {error}")))?;
+    value.sort_fields();
+    Ok(value)
+}
+
+/// Reads a value. Of an object, it keeps the needed fields.
+struct Reader<'a>(&'a Needs);
+
+impl<'de> Visitor<'de> for Reader<'_> {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a JSON value")
+    }
+
+    fn visit_unit<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
+        Ok(Value::Bool(value))
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Value, E> {
+        Ok(Value::Number(value.into()))
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Value, E> {
+        Ok(Value::Number(value.into()))
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
+        Ok(Value::float(value))
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<Value, E> {
+        Ok(Value::Text(value.to_owned()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Value, A::Error> {
+        let mut items = Vec::new();
+        while let Some(item) = seq.next_element()? {
+            items.push(item);
+        }
+        Ok(Value::Array(items))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
+        let mut fields = Vec::new();
+        while let Some(name) = map.next_key_seed(Name(self.0))? {
+            match name {
+                Some(name) => fields.push((name, map.next_value()?)),
+                None => _ = map.next_value::<IgnoredAny>()?,
+            }
+        }
+        Ok(Value::Object(fields))
+    }
+}
+
+/// Reads a field name, and copies it only if the field is needed.
+struct Name<'a>(&'a Needs);
+
+impl<'de> DeserializeSeed<'de> for Name<'_> {
+    type Value = Option<String>;
+
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<Self::Value, D::Error> {
+        from.deserialize_str(self)
+    }
+}
+
+impl Visitor<'_> for Name<'_> {
+    type Value = Option<String>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a field name")
+    }
+
+    fn visit_str<E>(self, name: &str) -> Result<Self::Value, E> {
+        Ok(self.0.has(name).then(|| name.to_owned()))
+    }
+}
+
+impl<'de> Deserialize<'de> for Value {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        from.deserialize_any(Reader(&Needs::ALL))
+    }
+}
+
+impl Serialize for Value {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Null => to.serialize_unit(),
+            Self::Number(number) => number.serialize(to),
+            Self::Text(text) => to.serialize_str(text),
+            Self::Object(fields) => {
+                to.collect_map(fields.iter().map(|(name, value)| (name, value)))
+            }
+            Self::Array(items) => to.collect_seq(items),
+            Self::Bool(value) => to.serialize_bool(*value),
+        }
+    }
+}

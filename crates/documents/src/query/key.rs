@@ -1,0 +1,174 @@
+//! The *key* of a path: one SQL value per document, on which indexes and filters are built.
+//!
+//! Keys sort as `Key` does. They round numbers to floats and cut strings short, which keeps their
+//! order. Every document with an array anywhere on the path has the key `Array`. The expression is
+//! part of the stored format: an index is used only if a query repeats it exactly.
+
+use sea_query::{Expr, ExprTrait};
+
+use super::path::Path;
+use crate::sink::Dialect;
+
+/// At most 1 KiB, which fits in a row of a PostgreSQL index.
+pub(super) const TEXT_CHARS_MAX: usize = 256;
+
+#[derive(Clone, Debug, PartialEq, PartialOrd)]
+pub(super) enum Key {
+    Number(f64),
+    Text(String),
+    Missing,
+    Null,
+    Bool(bool),
+    Object,
+    Array,
+}
+
+/// Fills each `{}` of a template with an expression.
+pub(super) fn sql<const N: usize>(dialect: Dialect, template: &str, parts: [Expr; N]) -> Expr {
+    let template = (1..=N).fold(format!("({template})"), |text, number| match dialect {
+        Dialect::Sqlite => text.replacen("{}", "?", 1),
+        Dialect::Postgres => text.replacen("{}", &format!("${number}"), 1),
+    });
+    Expr::cust_with_exprs(template, parts)
+}
+
+impl Key {
+    /// The key as a bound value.
+    pub(super) fn to_sql(&self, dialect: Dialect) -> Expr {
+        let bound = |text: String| sql(dialect, "CAST({} AS text)", [Expr::val(text)]);
+        let tag = match (self, dialect) {
+            (Self::Number(number), Dialect::Sqlite) => {
+                // SQLite reads the operand as it reads documents, so that both round alike.
+                let text = format!("{number:e}").replace("inf", "9e999");
+                return sql(dialect, "json_extract({}, '$') + 0.0", [bound(text)]);
+            }
+            (Self::Number(number), Dialect::Postgres) => {
+                let bits = number.abs().to_bits();
+                return bound(if *number < 0.0 {
+                    format!("m{:016x}", !bits)
+                } else {
+                    format!("n{bits:016x}")
+                });
+            }
+            (Self::Text(text), _) => return text_key(dialect, bound(text.clone())),
+            (Self::Missing, _) => b't',
+            (Self::Null, _) => b'u',
+            (Self::Bool(false), _) => b'v',
+            (Self::Bool(true), _) => b'w',
+            (Self::Object, _) => b'x',
+            (Self::Array, _) => b'y',
+        };
+        Expr::cust(match dialect {
+            Dialect::Sqlite => format!("x'{tag:02x}'"),
+            Dialect::Postgres => format!("'{}'", char::from(tag)),
+        })
+    }
+}
+
+/// The key of a path in `doc`. It has no parameters, and uses only built-in functions.
+pub(super) fn of_path(dialect: Dialect, path: &Path) -> Expr {
+    let parts = path.parts();
+    let parents = (1..parts.len()).filter_map(|length| parts.get(..length));
+    let mut key = of_value(dialect, parts);
+    for parent in parents.rev() {
+        let (kind, array) = (type_at(dialect, parent), Key::Array.to_sql(dialect));
+        let template = "CASE WHEN {} = 'array' THEN {} ELSE {} END";
+        key = sql(dialect, template, [kind, array, key]);
+    }
+    match dialect {
+        Dialect::Sqlite => key,
+        Dialect::Postgres => sql(dialect, "{} COLLATE \"C\"", [key]),
+    }
+}
+
+/// In SQLite, numbers sort before text and text before blobs. In PostgreSQL, every key is text
+/// whose first letter is its type.
+fn of_value(dialect: Dialect, parts: &[String]) -> Expr {
+    let [missing, null, no, yes, object, array] = [
+        Key::Missing,
+        Key::Null,
+        Key::Bool(false),
+        Key::Bool(true),
+        Key::Object,
+        Key::Array,
+    ]
+    .map(|key| key.to_sql(dialect));
+    let kind = type_at(dialect, parts);
+    let others = "WHEN 'null' THEN {} WHEN 'object' THEN {} WHEN 'array' THEN {} ELSE {} END";
+    match dialect {
+        Dialect::Sqlite => {
+            let value = sql(dialect, "json_extract(doc, {})", [sqlite_path(parts)]);
+            let (number, text) = (
+                value.clone().add(Expr::cust("0.0")),
+                text_key(dialect, value),
+            );
+            let template = format!(
+                "CASE {{}} WHEN 'integer' THEN {{}} WHEN 'real' THEN {{}} WHEN 'text' THEN {{}} \
+                 WHEN 'false' THEN {{}} WHEN 'true' THEN {{}} {others}"
+            );
+            let real = number.clone();
+            let all = [
+                kind, number, real, text, no, yes, null, object, array, missing,
+            ];
+            sql(dialect, &template, all)
+        }
+        Dialect::Postgres => {
+            let value = postgres_value(parts);
+            let number = postgres_number(sql(dialect, "CAST({} AS numeric)", [value.clone()]));
+            let text = text_key(dialect, sql(dialect, "{} #>> '{ }'", [value.clone()]));
+            let template = format!(
+                "CASE {{}} WHEN 'number' THEN {{}} WHEN 'string' THEN {{}} \
+                 WHEN 'boolean' THEN CASE WHEN CAST({{}} AS boolean) THEN {{}} ELSE {{}} END {others}"
+            );
+            let all = [
+                kind, number, text, value, yes, no, null, object, array, missing,
+            ];
+            sql(dialect, &template, all)
+        }
+    }
+}
+
+fn text_key(dialect: Dialect, text: Expr) -> Expr {
+    let prefix = match dialect {
+        Dialect::Sqlite => "",
+        Dialect::Postgres => "'s' || ",
+    };
+    let template = format!("{prefix}substr({{}}, 1, {TEXT_CHARS_MAX})");
+    sql(dialect, &template, [text])
+}
+
+/// The bits of a float in hexadecimal, inverted if it is negative. The cast to a float fails on
+/// numbers that are too large or too small, so they never reach it.
+fn postgres_number(number: Expr) -> Expr {
+    let bits = "encode(float8send(CAST(least(abs($1), 1.7976931348623157e308) AS float8)), 'hex')";
+    let template = format!(
+        "(CASE WHEN $1 >= 2.5e-324 THEN 'n' || {bits} \
+         WHEN $1 <= -2.5e-324 THEN 'm' || translate({bits}, '0123456789abcdef', 'fedcba9876543210') \
+         ELSE 'n0000000000000000' END)"
+    );
+    Expr::cust_with_exprs(template, [number])
+}
+
+fn type_at(dialect: Dialect, parts: &[String]) -> Expr {
+    match dialect {
+        Dialect::Sqlite => sql(dialect, "json_type(doc, {})", [sqlite_path(parts)]),
+        Dialect::Postgres => sql(dialect, "jsonb_typeof({})", [postgres_value(parts)]),
+    }
+}
+
+/// A JSON path such as `$."a"."b"`, whose names are JSON strings.
+fn sqlite_path(parts: &[String]) -> Expr {
+    let mut path = "$".to_owned();
+    for part in parts {
+        path.push('.');
+        path.push_str(&serde_json::Value::from(part.as_str()).to_string());
+    }
+    Expr::Constant(path.into())
+}
+
+fn postgres_value(parts: &[String]) -> Expr {
+    parts.iter().fold(Expr::cust("doc"), |parent, part| {
+        let name = Expr::Constant(part.as_str().into());
+        sql(Dialect::Postgres, "{} -> {}", [parent, name])
+    })
+}

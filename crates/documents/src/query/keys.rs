@@ -1,0 +1,183 @@
+//! The keys that a condition accepts.
+//!
+//! Invariant: a document that meets the condition has one of these keys, or the key `Array`.
+
+use std::cmp::Ordering;
+
+use super::filter::Test;
+use super::key::{Key, TEXT_CHARS_MAX};
+use super::value::{Value, truncate};
+
+/// Below this, no two integers round to the same float.
+const EXACT_NUMBER_MAX: f64 = 9_007_199_254_740_992.0;
+
+#[derive(Clone, Debug)]
+pub(super) enum Keys {
+    Points(Vec<Key>),
+    Range(End, End),
+}
+
+/// One end of a range.
+#[derive(Clone, Debug)]
+pub(super) struct End {
+    pub(super) key: Key,
+    pub(super) included: bool,
+}
+
+impl End {
+    fn new(key: Key, included: bool) -> Self {
+        Self { key, included }
+    }
+}
+
+impl Keys {
+    /// The keys of a test, and whether every document with one of them passes it.
+    pub(super) fn of(test: &Test) -> Option<(Self, bool)> {
+        match test {
+            Test::In(values) => Self::equal_to(values),
+            Test::Compare {
+                operand,
+                side,
+                or_equal,
+            } => Self::beside(operand, *side, *or_equal),
+            Test::Regex(_) => {
+                let (low, high) = type_range(&Key::Text(String::new()));
+                Some((Self::Range(low, high), false))
+            }
+            Test::Size(_) | Test::Element(_) | Test::ElementFields(_) => {
+                Some((Self::Points(Vec::new()), true))
+            }
+            Test::Exists | Test::Within(_) => None,
+        }
+    }
+
+    pub(super) fn numbers(low: f64, high: f64) -> Self {
+        let end = |number| End::new(Key::Number(number), true);
+        Self::Range(end(low), end(high))
+    }
+
+    fn equal_to(values: &[Value]) -> Option<(Self, bool)> {
+        let (mut keys, mut all_exact) = (Vec::new(), true);
+        for value in values {
+            let (key, exact) = key_of(value)?;
+            all_exact &= exact;
+            if key == Key::Null {
+                keys.push(Key::Missing);
+            }
+            if key != Key::Array {
+                keys.push(key);
+            }
+        }
+        Some((Self::Points(keys), all_exact))
+    }
+
+    fn beside(operand: &Value, side: Ordering, or_equal: bool) -> Option<(Self, bool)> {
+        let (key, exact) = key_of(operand)?;
+        let all_of_type = match key {
+            Key::Number(_) | Key::Text(_) => {
+                let (low, high) = type_range(&key);
+                let end = End::new(key, or_equal || !exact);
+                let (low, high) = if side.is_gt() {
+                    (end, high)
+                } else {
+                    (low, end)
+                };
+                return Some((Self::Range(low, high), exact));
+            }
+            Key::Object => return Some((Self::Points(vec![key]), false)),
+            Key::Array => Vec::new(),
+            Key::Missing | Key::Null => vec![Value::Null],
+            Key::Bool(_) => vec![Value::Bool(false), Value::Bool(true)],
+        };
+        let passes = |value: &Value| value.cmp(operand) == side || or_equal && value == operand;
+        Self::equal_to(&all_of_type.into_iter().filter(passes).collect::<Vec<_>>())
+    }
+
+    /// The number of values that SQL needs for it.
+    pub(super) fn values(&self) -> usize {
+        match self {
+            Self::Points(keys) => keys.len(),
+            Self::Range(..) => 2,
+        }
+    }
+
+    /// Removes keys that another condition on the same path refuses.
+    pub(super) fn narrow(&mut self, other: Self) {
+        match (&mut *self, other) {
+            (Self::Range(low, high), Self::Range(other_low, other_high)) => {
+                if other_low.key > low.key {
+                    *low = other_low;
+                }
+                if other_high.key < high.key {
+                    *high = other_high;
+                }
+            }
+            (Self::Range(..), points @ Self::Points(_)) => *self = points,
+            (Self::Points(_), _) => {}
+        }
+    }
+}
+
+/// The key of an operand, and whether all values with that key are equal. An array counts as
+/// exact, because a document with that key is never decided by it.
+fn key_of(value: &Value) -> Option<(Key, bool)> {
+    Some(match value {
+        Value::Null => (Key::Null, true),
+        Value::Number(number) => {
+            let number = number.as_f64()?;
+            (Key::Number(number), number.abs() < EXACT_NUMBER_MAX)
+        }
+        // PostgreSQL's text cannot hold NUL.
+        Value::Text(text) if text.contains('\0') => return None,
+        Value::Text(text) => (Key::Text(text.clone()), text.len() < TEXT_CHARS_MAX),
+        Value::Object(_) => (Key::Object, false),
+        Value::Array(_) => (Key::Array, true),
+        Value::Bool(value) => (Key::Bool(*value), true),
+    })
+}
+
+/// All strings if `key` is one, and otherwise all numbers.
+fn type_range(key: &Key) -> (End, End) {
+    let (first, next) = if matches!(key, Key::Text(_)) {
+        (Key::Text(String::new()), Key::Missing)
+    } else {
+        (Key::Number(f64::NEG_INFINITY), Key::Text(String::new()))
+    };
+    (End::new(first, true), End::new(next, false))
+}
+
+/// The key as a value of the column `id` or `received_at`.
+pub(super) fn integer(key: &Key) -> Option<i64> {
+    let Key::Number(number) = key else {
+        return None;
+    };
+    (number.fract() == 0.0).then(|| saturate(*number))
+}
+
+/// The first and last integer in a range.
+pub(super) fn integers(low: &End, high: &End) -> (i64, i64) {
+    // Every other key sorts after the numbers.
+    let [from, to] = [low, high].map(|end| {
+        if let Key::Number(number) = end.key {
+            number
+        } else {
+            f64::INFINITY
+        }
+    });
+    let first = if low.included {
+        saturate(from.ceil())
+    } else {
+        saturate(from.floor()).saturating_add(1)
+    };
+    let last = if high.included {
+        saturate(to.floor())
+    } else {
+        saturate(to.ceil()).saturating_sub(1)
+    };
+    (first, last)
+}
+
+fn saturate(number: f64) -> i64 {
+    let whole = truncate(number).max(i64::MIN.into());
+    i64::try_from(whole).unwrap_or(i64::MAX)
+}

@@ -1,0 +1,102 @@
+//! Dotted paths, and the values that a filter finds at them.
+
+use super::syntax::invalid;
+use super::value::Value;
+use crate::Error;
+
+const PARTS_MAX: usize = 32;
+const BYTES_MAX: usize = 1024;
+
+/// A dotted path. Invariant: it has at least one part, and no part is empty or contains NUL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Path(Vec<String>);
+
+/// A place where a path ends.
+#[derive(Clone, Copy)]
+pub(super) enum Found<'a> {
+    Missing,
+    /// The value of a field. Most operators also test its elements if it is an array.
+    Field(&'a Value),
+    /// An element of an array.
+    Element(&'a Value),
+}
+
+impl Path {
+    pub(super) fn parse(text: &str) -> Result<Self, Error> {
+        if text.len() > BYTES_MAX || text.split('.').count() > PARTS_MAX {
+            return Err(invalid(format!(
+                "a path may have at most {PARTS_MAX} parts and {BYTES_MAX} bytes; shorten it"
+            )));
+        }
+        if text.contains('\0') || text.split('.').any(str::is_empty) {
+            return Err(invalid(format!(
+                "the path {text:?} has an empty part or a NUL character; write it like \"a.b\""
+            )));
+        }
+        Ok(Self(text.split('.').map(str::to_owned).collect()))
+    }
+
+    /// The path of a top-level field.
+    pub(super) fn field(name: &'static str) -> Self {
+        Self(vec![name.to_owned()])
+    }
+
+    /// Parses a path outside a filter, where a part that starts with `$` would be an operator.
+    pub(super) fn parse_plain(operator: &str, text: &str) -> Result<Self, Error> {
+        if text.split('.').any(|part| part.starts_with('$')) {
+            return Err(invalid(format!(
+                "{operator} does not support {text:?}; no part of a path may start with $"
+            )));
+        }
+        Self::parse(text)
+    }
+
+    pub(super) fn parts(&self) -> &[String] {
+        &self.0
+    }
+
+    pub(super) fn first(&self) -> &str {
+        self.0.first().map_or("", String::as_str)
+    }
+
+    /// Whether it is the top-level field `name`.
+    pub(super) fn is(&self, name: &str) -> bool {
+        self.0 == [name]
+    }
+
+    /// Whether `test` accepts any of the places where the path ends.
+    pub(super) fn any(&self, document: &Value, test: &mut dyn FnMut(Found<'_>) -> bool) -> bool {
+        // `$elemMatch` treats a nested array as an object whose field names are the positions.
+        if let (Value::Array(items), Some((part, rest))) = (document, self.0.split_first()) {
+            return any(position(part).and_then(|at| items.get(at)), rest, test);
+        }
+        any(Some(document), &self.0, test)
+    }
+}
+
+/// The array position that a part of a path names.
+pub(super) fn position(part: &str) -> Option<usize> {
+    let canonical = part == "0" || !part.starts_with(['0', '+']);
+    part.parse().ok().filter(|_| canonical)
+}
+
+fn any(value: Option<&Value>, parts: &[String], test: &mut dyn FnMut(Found<'_>) -> bool) -> bool {
+    let Some(value) = value else {
+        return test(Found::Missing);
+    };
+    let Some((part, rest)) = parts.split_first() else {
+        return test(Found::Field(value));
+    };
+    let Value::Array(items) = value else {
+        return any(value.get(part), rest, test);
+    };
+    let mut objects = items.iter().filter(|item| item.as_object().is_some());
+    if objects.any(|item| any(Some(item), parts, test)) {
+        return true;
+    }
+    match position(part).and_then(|at| items.get(at)) {
+        Some(item) if rest.is_empty() => test(Found::Element(item)),
+        Some(item @ (Value::Object(_) | Value::Array(_))) => any(Some(item), rest, test),
+        _ => false,
+    }
+}

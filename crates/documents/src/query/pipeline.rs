@@ -1,0 +1,149 @@
+//! Runs stages. Each document is pushed as far as it goes; only sorts and groups hold any.
+
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::time::Instant;
+
+use super::EachDocument;
+use super::budget::Budget;
+use super::filter::Filter;
+use super::group::Grouper;
+use super::json::{Document, Needs};
+use super::projection::Projection;
+use super::sort::Sorter;
+use super::stage::{self, Stage};
+use super::unwind::Unwind;
+use super::value::Value;
+use crate::Error;
+
+/// Whether more documents are wanted.
+pub(super) type Flow = Result<ControlFlow<()>, Error>;
+
+pub(super) struct Pipeline<'a, 'b> {
+    steps: Vec<Step<'a>>,
+    output: Output<'a, 'b>,
+}
+
+struct Output<'a, 'b> {
+    budget: Budget,
+    each: &'a mut EachDocument<'b>,
+}
+
+/// A stage with its state.
+enum Step<'a> {
+    Match(&'a Filter, &'a Needs),
+    Sort(Sorter<'a>),
+    Skip(u64),
+    Limit(u64),
+    Project(&'a Projection),
+    Unwind(&'a Unwind),
+    Group(Grouper<'a>),
+    /// The field name, and the count if there is one to report.
+    Count(&'a str, Option<u64>),
+}
+
+impl<'a, 'b> Pipeline<'a, 'b> {
+    pub(super) fn new(
+        mut stages: &'a [Stage],
+        deadline: Option<Instant>,
+        each: &'a mut EachDocument<'b>,
+    ) -> Self {
+        let mut steps = Vec::new();
+        while let Some((stage, later)) = stages.split_first() {
+            steps.push(Step::new(stage, later));
+            stages = later;
+        }
+        let budget = Budget::new(deadline);
+        let output = Output { budget, each };
+        Self { steps, output }
+    }
+
+    pub(super) fn push(&mut self, document: Document<'_>) -> Flow {
+        push(&mut self.steps, document, &mut self.output)
+    }
+
+    /// Adds documents that the database has counted to a first stage that counts.
+    pub(super) fn add_count(&mut self, documents: u64) {
+        if let (Some(Step::Count(_, count)), 1..) = (self.steps.first_mut(), documents) {
+            *count.get_or_insert(0) += documents;
+        }
+    }
+
+    /// Ends the input, and passes on what the stages hold.
+    pub(super) fn finish(mut self) -> Result<(), Error> {
+        let mut steps = self.steps.as_mut_slice();
+        while let Some((step, later)) = steps.split_first_mut() {
+            let mut wanted = true;
+            // Unwanted documents are taken too, which releases their memory for later stages.
+            while let Some(document) = step.pop(&mut self.output.budget) {
+                wanted = wanted && push(later, document, &mut self.output)?.is_continue();
+            }
+            steps = later;
+        }
+        Ok(())
+    }
+}
+
+fn push(steps: &mut [Step<'_>], document: Document<'_>, output: &mut Output<'_, '_>) -> Flow {
+    let Some((step, later)) = steps.split_first_mut() else {
+        return Ok((output.each)(&document.text()));
+    };
+    output.budget.check_time()?;
+    match step {
+        Step::Match(filter, needs) => {
+            if filter.matches(&*document.read(needs)?) {
+                return push(later, document, output);
+            }
+        }
+        Step::Skip(0) => return push(later, document, output),
+        Step::Skip(left) => *left -= 1,
+        Step::Limit(0) => return Ok(Break(())),
+        Step::Limit(left) => {
+            *left -= 1;
+            if push(later, document, output)?.is_break() || *left == 0 {
+                return Ok(Break(()));
+            }
+        }
+        Step::Project(projection) => {
+            return push(later, Document::Value(projection.apply(document)?), output);
+        }
+        Step::Unwind(unwind) => {
+            let mut each = |document| push(later, Document::Value(document), output);
+            return unwind.apply(document.into_value(&Needs::ALL)?, &mut each);
+        }
+        Step::Sort(sorter) => sorter.push(document, &mut output.budget)?,
+        Step::Group(grouper) => grouper.push(&document, &mut output.budget)?,
+        Step::Count(_, count) => *count.get_or_insert(0) += 1,
+    }
+    Ok(Continue(()))
+}
+
+impl<'a> Step<'a> {
+    fn new(stage: &'a Stage, later: &[Stage]) -> Self {
+        match stage {
+            Stage::Match(filter, needs) => Self::Match(filter, needs),
+            Stage::Sort(sort) => Self::Sort(Sorter::new(sort, stage::documents_wanted(later))),
+            Stage::Skip(skip) => Self::Skip(*skip),
+            Stage::Limit(limit) => Self::Limit(*limit),
+            Stage::Project(projection) => Self::Project(projection),
+            Stage::Unwind(unwind) => Self::Unwind(unwind),
+            Stage::Group(group) => Self::Group(Grouper::new(group)),
+            Stage::Count { name, report_zero } => Self::Count(name, report_zero.then_some(0)),
+        }
+    }
+
+    fn pop(&mut self, budget: &mut Budget) -> Option<Document<'static>> {
+        match self {
+            Self::Sort(sorter) => sorter.pop(budget),
+            Self::Group(grouper) => grouper.pop(budget),
+            Self::Count(name, count) => {
+                let field = ((*name).to_owned(), Value::Number(count.take()?.into()));
+                Some(Document::Value(Value::Object(vec![field])))
+            }
+            Self::Match(..)
+            | Self::Skip(_)
+            | Self::Limit(_)
+            | Self::Project(_)
+            | Self::Unwind(_) => None,
+        }
+    }
+}

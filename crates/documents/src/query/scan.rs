@@ -1,0 +1,222 @@
+//! Reads the documents that may match, one page per statement.
+//!
+//! Invariant: no statement is running while a document is passed on, and memory holds one page.
+
+use std::borrow::Cow;
+use std::ops::ControlFlow::{Break, Continue};
+
+use sea_query::{Expr, ExprTrait, SelectStatement};
+
+use super::json::{Document, Needs};
+use super::key::Key;
+use super::keys::Keys;
+use super::path::Path;
+use super::pipeline::Flow;
+use super::plan::{Lookup, Order};
+use super::table::{Table, direction, id_within};
+use super::translate;
+use super::value::Value;
+use crate::Error;
+use crate::sink::Dialect;
+
+const FIRST_PAGE_ROWS_MAX: u64 = 256;
+const PAGE_ROWS_MAX: u64 = 8192;
+/// A page ends with the document that exceeds this.
+const PAGE_BYTES_MAX: usize = 2 << 20;
+/// The ids in one statement.
+const BATCH_IDS_MAX: usize = 1000;
+/// An equality with up to this many keys is read in order from its index.
+const MERGED_KEYS_MAX: usize = 8;
+/// Other lookups sort their ids in memory. With more ids, they scan the table.
+const PROBED_IDS_MAX: u64 = 250_000;
+
+type Each<'a> = dyn FnMut(Document<'_>) -> Flow + 'a;
+
+pub(super) struct Scan<'a> {
+    table: Table<'a>,
+    order: Order,
+    condition: Option<Expr>,
+    /// The first and last id that remain to be read.
+    ids: (i64, i64),
+    /// In the order of time, `received_at` and `id` of the last document that was read.
+    position: Option<(i64, i64)>,
+    page_rows: u64,
+}
+
+impl<'a> Scan<'a> {
+    pub(super) fn new(
+        table: Table<'a>,
+        order: Order,
+        condition: Option<Expr>,
+        ids: (i64, i64),
+        documents_wanted: u64,
+    ) -> Self {
+        Self {
+            table,
+            order,
+            condition,
+            ids,
+            position: None,
+            page_rows: documents_wanted.clamp(1, FIRST_PAGE_ROWS_MAX),
+        }
+    }
+
+    pub(super) fn run(mut self, lookups: &[Lookup], each: &mut Each<'_>) -> Flow {
+        if self.order.time_descending.is_some() {
+            return self.by_time(lookups, each);
+        }
+        for lookup in lookups {
+            if let Keys::Points(keys) = &lookup.keys
+                && keys.len() <= MERGED_KEYS_MAX
+                && translate::column(&lookup.path).is_none()
+            {
+                return self.merged(&lookup.path, keys, each);
+            }
+            if let Some(mut ids) = self.table.probe(lookup, self.ids, PROBED_IDS_MAX)? {
+                ids.sort_unstable();
+                if self.order.id_descending {
+                    ids.reverse();
+                }
+                return self.listed(&ids, each);
+            }
+        }
+        self.pages(None, each)
+    }
+
+    /// Sorts a few documents from another index, or follows the index of `received_at`.
+    fn by_time(&mut self, lookups: &[Lookup], each: &mut Each<'_>) -> Flow {
+        let mut times = None;
+        for lookup in lookups {
+            if lookup.path.is("_received_at") {
+                times = Some(translate::lookup(
+                    self.table.dialect(),
+                    &lookup.path,
+                    &lookup.keys,
+                ));
+            } else if let Some(ids) = self.table.probe(lookup, self.ids, BATCH_IDS_MAX as u64)? {
+                if ids.is_empty() {
+                    return Ok(Continue(()));
+                }
+                return self.pages(Some(&Expr::col("id").is_in(ids)), each);
+            }
+        }
+        self.pages(times.as_ref(), each)
+    }
+
+    fn merged(&mut self, path: &Path, keys: &[Key], each: &mut Each<'_>) -> Flow {
+        let (descending, mut limit) = (self.order.id_descending, self.page_rows);
+        loop {
+            let ids = self.table.merge(path, keys, self.ids, descending, limit)?;
+            let flow = self.listed(&ids, each)?;
+            match ids.last() {
+                Some(last) if flow.is_continue() && ids.len() as u64 == limit => self.pass(*last),
+                _ => return Ok(flow),
+            }
+            limit = BATCH_IDS_MAX as u64;
+        }
+    }
+
+    fn listed(&mut self, ids: &[i64], each: &mut Each<'_>) -> Flow {
+        for batch in ids.chunks(BATCH_IDS_MAX) {
+            let listed = Expr::col("id").is_in(batch.iter().copied());
+            if self.pages(Some(&listed), each)?.is_break() {
+                return Ok(Break(()));
+            }
+        }
+        Ok(Continue(()))
+    }
+
+    fn pages(&mut self, among: Option<&Expr>, each: &mut Each<'_>) -> Flow {
+        loop {
+            let (page, more) = self.page(among)?;
+            for text in page {
+                if each(Document::Text(Cow::Owned(text)))?.is_break() {
+                    return Ok(Break(()));
+                }
+            }
+            if !more {
+                return Ok(Continue(()));
+            }
+        }
+    }
+
+    /// The next documents, and whether more may follow.
+    fn page(&mut self, among: Option<&Expr>) -> Result<(Vec<String>, bool), Error> {
+        let (mut page, mut bytes, mut last_id) = (Vec::new(), 0, 0);
+        self.table.select(&self.statement(among), &mut |id, text| {
+            page.push(text.to_owned());
+            (bytes, last_id) = (bytes + text.len(), id.cast_signed());
+            if bytes > PAGE_BYTES_MAX {
+                Break(())
+            } else {
+                Continue(())
+            }
+        })?;
+        let more = bytes > PAGE_BYTES_MAX || page.len() as u64 == self.page_rows;
+        if let Some(last) = page.last() {
+            if self.order.time_descending.is_some() {
+                self.position = Some((received_at(last)?, last_id));
+            } else {
+                self.pass(last_id);
+            }
+            // Rows that are requested but not read still cost PostgreSQL their transfer.
+            let fitting = PAGE_BYTES_MAX * page.len() / (1 + bytes + bytes / 4);
+            self.page_rows = (fitting as u64).clamp(1, Ord::min(PAGE_ROWS_MAX, self.page_rows * 8));
+        }
+        Ok((page, more))
+    }
+
+    /// Continues after an id.
+    fn pass(&mut self, id: i64) {
+        if self.order.id_descending {
+            self.ids.1 = id - 1;
+        } else {
+            self.ids.0 = id + 1;
+        }
+    }
+
+    fn statement(&self, among: Option<&Expr>) -> SelectStatement {
+        let text = match self.table.dialect() {
+            Dialect::Sqlite => "json(doc)",
+            Dialect::Postgres => "CAST(doc AS text)",
+        };
+        let by_id = among.is_none() && self.order.time_descending.is_none();
+        let mut query = self.table.statement();
+        query.column("id").expr(Expr::cust(text));
+        query.and_where(id_within(self.ids, by_id));
+        query.and_where_option(among.cloned());
+        if let Some(descending) = self.order.time_descending {
+            query.and_where_option(self.position.map(|at| self.after(at, descending)));
+            query.order_by("received_at", direction(descending));
+        }
+        query.and_where_option(self.condition.clone());
+        query.order_by("id", direction(self.order.id_descending));
+        query.limit(self.page_rows).take()
+    }
+
+    fn after(&self, (time, id): (i64, i64), time_descending: bool) -> Expr {
+        let beyond = |column: &'static str, value: i64, descending: bool| {
+            let column = Expr::col(column);
+            if descending {
+                column.lt(value)
+            } else {
+                column.gt(value)
+            }
+        };
+        let previous = if time_descending { time + 1 } else { time - 1 };
+        let later = Expr::col("received_at").ne(time);
+        beyond("received_at", previous, time_descending).and(later.or(beyond(
+            "id",
+            id,
+            self.order.id_descending,
+        )))
+    }
+}
+
+fn received_at(text: &str) -> Result<i64, Error> {
+    let mut needs = Needs::default();
+    needs.add("_received_at");
+    let document = Document::Text(text.into()).into_value(&needs)?;
+    let time = document.get("_received_at").and_then(Value::as_i64);
+    time.ok_or_else(|| Error::Unavailable("a stored document has no _received_at".to_owned()))
+}

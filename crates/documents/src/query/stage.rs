@@ -1,0 +1,96 @@
+//! The stages of a pipeline, and their syntax.
+
+use super::filter::Filter;
+use super::group::Group;
+use super::json::Needs;
+use super::projection::Projection;
+use super::sort::Sort;
+use super::syntax::{self, needs, unknown};
+use super::unwind::Unwind;
+use super::value::Value;
+use crate::Error;
+
+pub(super) enum Stage {
+    Match(Filter, Needs),
+    Sort(Sort),
+    Skip(u64),
+    Limit(u64),
+    Project(Projection),
+    Unwind(Unwind),
+    Group(Group),
+    /// `$count` has no result if there are no documents, but `count` has.
+    Count {
+        name: String,
+        report_zero: bool,
+    },
+}
+
+impl Stage {
+    pub(super) fn parse(stage: &Value) -> Result<Self, Error> {
+        let (name, operand) = syntax::single(stage).ok_or_else(|| {
+            let form = "to be an object with one key, such as {\"$limit\": 10}";
+            needs("each stage of the pipeline", form)
+        })?;
+        match name {
+            "$match" => Filter::parse(name, operand).map(Self::matching),
+            "$sort" => Sort::parse(name, operand).map(Self::Sort),
+            "$skip" => syntax::natural(name, operand).map(Self::Skip),
+            "$limit" => match operand.as_u64() {
+                Some(limit @ 1..) => Ok(Self::Limit(limit)),
+                _ => Err(needs(name, "a positive whole number")),
+            },
+            "$project" => Projection::parse(name, operand).map(Self::Project),
+            "$unwind" => Unwind::parse(operand).map(Self::Unwind),
+            "$group" => Group::parse(operand).map(Self::Group),
+            "$count" => {
+                let field = operand.as_str().ok_or_else(|| needs(name, "a field name"));
+                Ok(Self::Count {
+                    name: syntax::field_name(name, field?)?,
+                    report_zero: false,
+                })
+            }
+            _ => {
+                let known = "$match, $group, $sort, $skip, $limit, $project, $unwind, $count";
+                Err(unknown("stage", name, known))
+            }
+        }
+    }
+
+    pub(super) fn matching(filter: Filter) -> Self {
+        let mut needs = Needs::default();
+        filter.add_needs(&mut needs);
+        Self::Match(filter, needs)
+    }
+}
+
+/// Joins adjacent filters and removes empty ones, so that the database gets all that come first.
+pub(super) fn simplify(stages: Vec<Stage>) -> Vec<Stage> {
+    let (mut simple, mut conditions) = (Vec::new(), Vec::new());
+    for stage in stages.into_iter().map(Some).chain([None]) {
+        if let Some(Stage::Match(Filter::All(more), _)) = stage {
+            conditions.extend(more);
+            continue;
+        }
+        if !conditions.is_empty() {
+            simple.push(Stage::matching(Filter::All(std::mem::take(
+                &mut conditions,
+            ))));
+        }
+        simple.extend(stage);
+    }
+    simple
+}
+
+/// How many documents `stages` read at most.
+pub(super) fn documents_wanted(stages: &[Stage]) -> u64 {
+    stages.iter().rfold(u64::MAX, |wanted, stage| match stage {
+        Stage::Skip(skip) => wanted.saturating_add(*skip),
+        Stage::Limit(limit) => wanted.min(*limit),
+        Stage::Project(_) => wanted,
+        Stage::Match(..)
+        | Stage::Sort(_)
+        | Stage::Unwind(_)
+        | Stage::Group(_)
+        | Stage::Count { .. } => u64::MAX,
+    })
+}

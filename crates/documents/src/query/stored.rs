@@ -1,0 +1,77 @@
+//! Runs a pipeline on a stored collection.
+
+use std::ops::ControlFlow::Continue;
+
+use super::EachDocument;
+use super::budget::Budget;
+use super::json::{Document, Needs};
+use super::key::sql;
+use super::pipeline::Pipeline;
+use super::plan::Plan;
+use super::scan::Scan;
+use super::stage::{self, Stage};
+use super::table::Table;
+use super::translate::Verdict;
+use crate::Error;
+use crate::sink::CollectionInfo;
+
+pub(super) fn run(
+    table: Table<'_>,
+    stages: &[Stage],
+    each: &mut EachDocument<'_>,
+) -> Result<(), Error> {
+    let collection = collection(table)?;
+    let plan = Plan::new(stages, &collection.indexes);
+    let mut pipeline = Pipeline::new(plan.rest, table.deadline, each);
+    if plan.filter.is_none() && counts(&plan) {
+        pipeline.add_count(collection.count);
+    } else if let Some(last_id) = table.last_id()? {
+        let ids = (plan.ids.0, plan.ids.1.min(last_id));
+        feed(table, &plan, ids, &mut pipeline)?;
+    }
+    pipeline.finish()
+}
+
+pub(super) fn collection(table: Table<'_>) -> Result<CollectionInfo, Error> {
+    let mut collections = table.sink.collections()?.into_iter();
+    let found = collections.find(|collection| collection.name == *table.name);
+    found.ok_or_else(|| Error::NotFound(format!("collection {} does not exist", table.name)))
+}
+
+fn counts(plan: &Plan<'_>) -> bool {
+    matches!(plan.rest.first(), Some(Stage::Count { .. }))
+}
+
+fn feed(
+    table: Table<'_>,
+    plan: &Plan<'_>,
+    ids: (i64, i64),
+    pipeline: &mut Pipeline<'_, '_>,
+) -> Result<(), Error> {
+    let (dialect, mut needs, mut condition) = (table.dialect(), Needs::default(), None);
+    if let Some(filter) = plan.filter {
+        filter.add_needs(&mut needs);
+        let verdict = Verdict::of(dialect, filter);
+        condition = Some(if verdict.exact && counts(plan) {
+            let tally = table.count(&verdict, plan.lookups.first(), ids)?;
+            pipeline.add_count(tally.matching);
+            if tally.undecided == 0 {
+                return Ok(());
+            }
+            let undecided = "CASE WHEN {} IS NULL THEN TRUE ELSE FALSE END";
+            sql(dialect, undecided, [verdict.expression])
+        } else {
+            verdict.possible(dialect)
+        });
+    }
+    let clock = Budget::new(table.deadline);
+    let mut each = |document: Document<'_>| match plan.filter {
+        Some(filter) if !filter.matches(&*document.read(&needs)?) => {
+            clock.check_time().map(Continue)
+        }
+        _ => pipeline.push(document),
+    };
+    let wanted = stage::documents_wanted(plan.rest);
+    let scan = Scan::new(table, plan.order, condition, ids, wanted);
+    scan.run(&plan.lookups, &mut each).map(drop)
+}

@@ -1,0 +1,118 @@
+//! The request body, its limits, and the checks that all operators share.
+
+use super::value::Value;
+use crate::Error;
+
+const BODY_BYTES_MAX: usize = 1 << 20;
+const DEPTH_MAX: usize = 32;
+const REGEXES_MAX: usize = 32;
+
+/// Parses a body that is an object with some of `keys`, or is empty.
+pub(super) fn body(text: &str, keys: &[&str]) -> Result<Value, Error> {
+    if text.len() > BODY_BYTES_MAX {
+        return Err(invalid("the query exceeds 1 MiB; split it into several"));
+    }
+    let text = if text.trim().is_empty() { "{}" } else { text };
+    let mut body: Value = serde_json::from_str(text)
+        .map_err(|error| invalid(format!("the query is not valid JSON: {error}")))?;
+    if body.depth() > DEPTH_MAX {
+        return Err(invalid(format!(
+            "the query is nested more than {DEPTH_MAX} levels deep; simplify it"
+        )));
+    }
+    if regexes(&body) > REGEXES_MAX {
+        return Err(invalid(format!(
+            "the query has more than {REGEXES_MAX} $regex operators; combine them with |"
+        )));
+    }
+    no_duplicates(&body)?;
+    options("the query", &body, keys)?;
+    if let Value::Object(fields) = &mut body {
+        fields.retain(|(_, value)| *value != Value::Null);
+    }
+    Ok(body)
+}
+
+fn regexes(value: &Value) -> usize {
+    usize::from(value.get("$regex").is_some()) + value.children().map(regexes).sum::<usize>()
+}
+
+fn no_duplicates(value: &Value) -> Result<(), Error> {
+    let mut seen = std::collections::BTreeSet::new();
+    for (name, _) in value.as_object().unwrap_or_default() {
+        if !seen.insert(name) {
+            return Err(invalid(format!(
+                "the key {name:?} appears twice in one object; merge the two, or use $and"
+            )));
+        }
+    }
+    value.children().try_for_each(no_duplicates)
+}
+
+pub(super) fn invalid(text: impl Into<String>) -> Error {
+    Error::Invalid(text.into())
+}
+
+/// The error for an operand of the wrong form.
+pub(super) fn needs(operator: &str, form: &str) -> Error {
+    invalid(format!("{operator} needs {form}"))
+}
+
+/// The error for a name that is not among `known`.
+pub(super) fn unknown(kind: &str, name: &str, known: &str) -> Error {
+    invalid(format!("unsupported {kind} {name:?}; use one of: {known}"))
+}
+
+pub(super) fn object<'a>(operator: &str, value: &'a Value) -> Result<&'a [(String, Value)], Error> {
+    let fields = value.as_object();
+    fields.ok_or_else(|| needs(operator, "a JSON object"))
+}
+
+/// The name and operand of an object with one field.
+pub(super) fn single(value: &Value) -> Option<(&str, &Value)> {
+    match value.as_object()? {
+        [(name, operand)] => Some((name, operand)),
+        _ => None,
+    }
+}
+
+/// Whether it is an object whose first key is an operator.
+pub(super) fn is_operator(value: &Value) -> bool {
+    let first = value.as_object().and_then(<[_]>::first);
+    first.is_some_and(|(name, _)| name.starts_with('$'))
+}
+
+/// Checks that `value` is an object with no keys other than `keys`.
+pub(super) fn options(operator: &str, value: &Value, keys: &[&str]) -> Result<(), Error> {
+    let mut names = object(operator, value)?.iter().map(|(name, _)| name);
+    match names.find(|name| !keys.contains(&name.as_str())) {
+        Some(name) => Err(invalid(format!(
+            "unknown key {name:?} in {operator}; use one of: {}",
+            keys.join(", ")
+        ))),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn natural(operator: &str, value: &Value) -> Result<u64, Error> {
+    let number = value.as_u64();
+    number.ok_or_else(|| needs(operator, "a whole number that is not negative"))
+}
+
+/// A boolean, or a number that stands for one.
+pub(super) fn flag(value: &Value) -> Option<bool> {
+    if let Value::Bool(flag) = value {
+        return Some(*flag);
+    }
+    value.as_f64().map(|number| number != 0.0)
+}
+
+/// Checks the name of a field that a stage creates.
+pub(super) fn field_name(operator: &str, name: &str) -> Result<String, Error> {
+    if name.is_empty() || name.starts_with('$') || name.contains(['.', '\0']) {
+        return Err(invalid(format!(
+            "{operator} cannot create the field {name:?}; use a name without dots or a leading $"
+        )));
+    }
+    Ok(name.to_owned())
+}

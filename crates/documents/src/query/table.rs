@@ -1,0 +1,158 @@
+//! The statements that read a collection's table.
+
+use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
+
+use menzil_model::CollectionName;
+use sea_query::{Expr, ExprTrait, Order, Query, SelectStatement, UnionType};
+
+use super::key::{self, Key, sql};
+use super::path::Path;
+use super::plan::Lookup;
+use super::translate::{self, Verdict};
+use crate::Error;
+use crate::sink::{Dialect, EachRow, Sink};
+
+/// The time for one statement of a query that has no deadline.
+const STATEMENT_TIME_MAX: Duration = Duration::from_hours(1);
+
+#[derive(Clone, Copy)]
+pub(super) struct Table<'a> {
+    pub(super) sink: &'a dyn Sink,
+    pub(super) name: &'a CollectionName,
+    pub(super) deadline: Option<Instant>,
+}
+
+/// Documents that SQL has counted.
+pub(super) struct Tally {
+    pub(super) matching: u64,
+    pub(super) undecided: u64,
+}
+
+impl Table<'_> {
+    pub(super) fn dialect(self) -> Dialect {
+        self.sink.dialect()
+    }
+
+    /// A statement without columns.
+    pub(super) fn statement(self) -> SelectStatement {
+        Query::select().from(self.name.to_string()).take()
+    }
+
+    pub(super) fn select(
+        self,
+        query: &SelectStatement,
+        each: &mut EachRow<'_>,
+    ) -> Result<(), Error> {
+        let default = || Instant::now() + STATEMENT_TIME_MAX;
+        self.sink
+            .select(query, self.deadline.unwrap_or_else(default), each)
+    }
+
+    fn ids(self, query: &mut SelectStatement) -> Result<Vec<i64>, Error> {
+        let mut ids = Vec::new();
+        self.select(query.column("id").expr(Expr::cust("''")), &mut |id, _| {
+            ids.push(id.cast_signed());
+            ControlFlow::Continue(())
+        })?;
+        Ok(ids)
+    }
+
+    pub(super) fn last_id(self) -> Result<Option<i64>, Error> {
+        let ids = self.ids(self.statement().order_by("id", Order::Desc).limit(1))?;
+        Ok(ids.first().copied())
+    }
+
+    /// The ids that an index has for a lookup, in any order, unless there are more than `max`.
+    pub(super) fn probe(
+        self,
+        lookup: &Lookup,
+        ids: (i64, i64),
+        max: u64,
+    ) -> Result<Option<Vec<i64>>, Error> {
+        let mut query = self.statement();
+        query.and_where(translate::lookup(
+            self.dialect(),
+            &lookup.path,
+            &lookup.keys,
+        ));
+        let ids = self.ids(query.and_where(id_within(ids, false)).limit(max + 1))?;
+        Ok((ids.len() as u64 <= max).then_some(ids))
+    }
+
+    /// The first ids with one of `keys` or an array. An index has the ids of each key in order.
+    pub(super) fn merge(
+        self,
+        path: &Path,
+        keys: &[Key],
+        ids: (i64, i64),
+        descending: bool,
+        limit: u64,
+    ) -> Result<Vec<i64>, Error> {
+        let (dialect, order) = (self.dialect(), direction(descending));
+        let indexed = key::of_path(dialect, path);
+        let branch = |key: &Key| {
+            let (mut query, key) = (self.statement(), key.to_sql(dialect));
+            match dialect {
+                Dialect::Sqlite => query.and_where(indexed.clone().eq(key)),
+                // With an equality, the planner would drop the key from the order, and then
+                // consider the primary key.
+                Dialect::Postgres => query
+                    .and_where(indexed.clone().between(key.clone(), key))
+                    .order_by_expr(indexed.clone(), order.clone()),
+            };
+            query.column("id").and_where(id_within(ids, true));
+            query.order_by("id", order.clone()).limit(limit);
+            Query::select()
+                .column("id")
+                .from_subquery(query, "_key")
+                .take()
+        };
+        let mut all = branch(&Key::Array);
+        all.unions(keys.iter().map(|key| (UnionType::Distinct, branch(key))));
+        let mut query = Query::select();
+        self.ids(
+            query
+                .from_subquery(all, "_keys")
+                .order_by("id", order)
+                .limit(limit),
+        )
+    }
+
+    pub(super) fn count(
+        self,
+        verdict: &Verdict,
+        lookup: Option<&Lookup>,
+        ids: (i64, i64),
+    ) -> Result<Tally, Error> {
+        let (dialect, mut query) = (self.dialect(), self.statement());
+        let decided = sql(
+            dialect,
+            "CAST(count({}) AS text)",
+            [verdict.expression.clone()],
+        );
+        query
+            .exprs([Expr::cust("count(*)"), decided])
+            .and_where_option(lookup.map(|it| translate::lookup(dialect, &it.path, &it.keys)))
+            .and_where(id_within(ids, lookup.is_none()))
+            .and_where(verdict.possible(dialect));
+        let (mut possible, mut matching) = (0, 0);
+        self.select(&query, &mut |all, decided| {
+            (possible, matching) = (all, decided.parse().unwrap_or(0));
+            ControlFlow::Continue(())
+        })?;
+        Ok(Tally {
+            matching,
+            undecided: possible.saturating_sub(matching),
+        })
+    }
+}
+
+/// A condition on `id`. The addition hides it from the planners.
+pub(super) fn id_within((first, last): (i64, i64), use_index: bool) -> Expr {
+    Expr::cust(if use_index { "id" } else { "id + 0" }).between(first, last)
+}
+
+pub(super) fn direction(descending: bool) -> Order {
+    if descending { Order::Desc } else { Order::Asc }
+}

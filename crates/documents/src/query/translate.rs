@@ -1,0 +1,194 @@
+//! Translates a filter into SQL, once for both databases.
+//!
+//! Invariant: the translation is TRUE only for a document that matches, and FALSE only for one that
+//! does not. It is NULL where SQL cannot decide, which SQL's AND, OR and NOT handle correctly.
+
+use sea_query::{Expr, ExprTrait};
+
+use super::filter::{Condition, Filter, Logic, Test};
+use super::geo::Shape;
+use super::key::{self, Key, sql};
+use super::keys::{self, Keys};
+use super::path::Path;
+use crate::sink::Dialect;
+
+/// These keep a statement within the databases' limits. The rest of a filter stays undecided.
+const TERMS_MAX: usize = 200;
+const PATH_PARTS_MAX: usize = 128;
+const VALUES_MAX: usize = 2000;
+
+/// A filter in SQL.
+pub(super) struct Verdict {
+    pub(super) expression: Expr,
+    /// Whether it decides every document that has no arrays on the filter's paths.
+    pub(super) exact: bool,
+}
+
+struct Translator {
+    dialect: Dialect,
+    exact: bool,
+    terms: usize,
+    path_parts: usize,
+    values: usize,
+}
+
+impl Verdict {
+    pub(super) fn of(dialect: Dialect, filter: &Filter) -> Self {
+        let mut translator = Translator {
+            dialect,
+            exact: true,
+            terms: 0,
+            path_parts: 0,
+            values: 0,
+        };
+        Self {
+            expression: translator.filter(filter),
+            exact: translator.exact,
+        }
+    }
+
+    /// TRUE unless the document cannot match. The planners cannot see into it, so it does not
+    /// change their choice of index.
+    pub(super) fn possible(&self, dialect: Dialect) -> Expr {
+        let template = "CASE WHEN NOT {} THEN FALSE ELSE TRUE END";
+        sql(dialect, template, [self.expression.clone()])
+    }
+}
+
+impl Translator {
+    fn filter(&mut self, filter: &Filter) -> Expr {
+        match filter {
+            Logic::All(parts) => self.join(parts, "{} AND {}", "TRUE"),
+            Logic::Any(parts) => self.join(parts, "{} OR {}", "FALSE"),
+            Logic::Not(part) => sql(self.dialect, "NOT {}", [self.filter(part)]),
+            Logic::Is(Condition::Field(path, test)) => self.test(path, test),
+            Logic::Is(Condition::Within(path, shape)) => self.within(path.as_ref(), *shape),
+        }
+    }
+
+    fn join(&mut self, parts: &[Filter], template: &str, empty: &'static str) -> Expr {
+        let mut terms = Vec::new();
+        for part in parts {
+            self.terms += 1;
+            if self.terms > TERMS_MAX {
+                terms.push(self.undecided());
+                break;
+            }
+            terms.push(self.filter(part));
+        }
+        let joined = terms
+            .into_iter()
+            .reduce(|all, term| sql(self.dialect, template, [all, term]));
+        joined.unwrap_or_else(|| Expr::cust(empty))
+    }
+
+    fn test(&mut self, path: &Path, test: &Test) -> Expr {
+        if matches!(test, Test::Exists) {
+            let missing = self.has(path, &Keys::Points(vec![Key::Missing]));
+            return sql(self.dialect, "NOT {}", [missing]);
+        }
+        match Keys::of(test) {
+            Some((keys, true)) => self.has(path, &keys),
+            Some((keys, false)) => {
+                let necessary = self.has(path, &keys);
+                self.at_most(necessary)
+            }
+            None => self.undecided(),
+        }
+    }
+
+    fn within(&mut self, path: Option<&Path>, shape: Shape) -> Expr {
+        let (south, north) = shape.latitudes();
+        let mut necessary = self.has(&Path::field("lat"), &Keys::numbers(south, north));
+        if let Some(path) = path {
+            let exists = self.test(path, &Test::Exists);
+            necessary = sql(self.dialect, "{} OR {}", [necessary, exists]);
+        }
+        self.at_most(necessary)
+    }
+
+    /// Whether the key of a path is among `keys`; NULL if there is an array on the path.
+    fn has(&mut self, path: &Path, keys: &Keys) -> Expr {
+        self.path_parts += path.parts().len();
+        self.values += keys.values();
+        if self.path_parts > PATH_PARTS_MAX || self.values > VALUES_MAX {
+            return self.undecided();
+        }
+        if let Some(column) = column(path) {
+            return column_in(self.dialect, column, keys);
+        }
+        let parts = [
+            key::of_path(self.dialect, path),
+            Key::Array.to_sql(self.dialect),
+        ];
+        key_in(
+            self.dialect,
+            sql(self.dialect, "NULLIF({}, {})", parts),
+            keys,
+        )
+    }
+
+    fn at_most(&mut self, necessary: Expr) -> Expr {
+        sql(self.dialect, "{} AND {}", [necessary, self.undecided()])
+    }
+
+    fn undecided(&mut self) -> Expr {
+        self.exact = false;
+        Expr::cust("CAST(NULL AS boolean)")
+    }
+}
+
+/// The column that repeats a field.
+pub(super) fn column(path: &Path) -> Option<&'static str> {
+    let columns = [("_id", "id"), ("_received_at", "received_at")];
+    let found = columns.into_iter().find(|(field, _)| path.is(field));
+    found.map(|(_, column)| column)
+}
+
+/// A condition that the index of a column or path can answer. It is TRUE for all documents that
+/// have one of `keys` or an array.
+pub(super) fn lookup(dialect: Dialect, path: &Path, keys: &Keys) -> Expr {
+    if let Some(column) = column(path) {
+        return column_in(dialect, column, keys);
+    }
+    let key = key::of_path(dialect, path);
+    let array = key.clone().eq(Key::Array.to_sql(dialect));
+    sql(dialect, "{} OR {}", [array, key_in(dialect, key, keys)])
+}
+
+fn column_in(dialect: Dialect, column: &'static str, keys: &Keys) -> Expr {
+    let condition = match keys {
+        Keys::Points(keys) => {
+            let values: Vec<_> = keys.iter().filter_map(keys::integer).collect();
+            if values.is_empty() {
+                return Expr::cust("FALSE");
+            }
+            Expr::col(column).is_in(values)
+        }
+        Keys::Range(low, high) => {
+            let (first, last) = keys::integers(low, high);
+            Expr::col(column).between(first, last)
+        }
+    };
+    sql(dialect, "{}", [condition])
+}
+
+fn key_in(dialect: Dialect, key: Expr, keys: &Keys) -> Expr {
+    match keys {
+        // Unlike an empty list, this keeps the NULL of an array.
+        Keys::Points(keys) if keys.is_empty() => {
+            sql(dialect, "{} = {}", [key, Key::Array.to_sql(dialect)])
+        }
+        Keys::Points(keys) => {
+            let list = Expr::tuple(keys.iter().map(|key| key.to_sql(dialect)));
+            sql(dialect, "{} IN {}", [key, list])
+        }
+        Keys::Range(low, high) => {
+            let above = if low.included { ">=" } else { ">" };
+            let below = if high.included { "<=" } else { "<" };
+            let (low, high) = (low.key.to_sql(dialect), high.key.to_sql(dialect));
+            let template = format!("{{}} {above} {{}} AND {{}} {below} {{}}");
+            sql(dialect, &template, [key.clone(), low, key, high])
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! `$unwind`: one document for each element of an array.
+
+use std::ops::ControlFlow;
+
+use super::path::Path;
+use super::pipeline::Flow;
+use super::syntax::{self, needs};
+use super::value::{Value, set_field};
+use crate::Error;
+
+pub(super) struct Unwind {
+    path: Path,
+    /// `includeArrayIndex`.
+    position: Option<Path>,
+    /// `preserveNullAndEmptyArrays`.
+    preserve: bool,
+}
+
+impl Unwind {
+    pub(super) fn parse(operand: &Value) -> Result<Self, Error> {
+        if operand.as_object().is_some() {
+            let keys = ["path", "includeArrayIndex", "preserveNullAndEmptyArrays"];
+            syntax::options("$unwind", operand, &keys)?;
+        }
+        let path = operand.get("path").unwrap_or(operand).as_str();
+        let path = path
+            .and_then(|path| path.strip_prefix('$'))
+            .ok_or_else(|| needs("$unwind", "a path that starts with $, such as \"$items\""))?;
+        let position = match operand.get("includeArrayIndex") {
+            None => None,
+            Some(Value::Text(name)) => Some(Path::parse_plain("$unwind", name)?),
+            Some(_) => return Err(needs("$unwind", "a field name for includeArrayIndex")),
+        };
+        let preserve = match operand.get("preserveNullAndEmptyArrays") {
+            None => false,
+            Some(Value::Bool(preserve)) => *preserve,
+            Some(_) => return Err(needs("$unwind", "a boolean for preserveNullAndEmptyArrays")),
+        };
+        Ok(Self {
+            path: Path::parse_plain("$unwind", path)?,
+            position,
+            preserve,
+        })
+    }
+
+    pub(super) fn apply(&self, mut document: Value, each: &mut dyn FnMut(Value) -> Flow) -> Flow {
+        let mut emit = |mut document: Value, position: Value| {
+            if let Some(path) = &self.position {
+                set(&mut document, path.parts(), Some(position));
+            }
+            each(document)
+        };
+        let parts = self.path.parts();
+        let items = match find(&mut document, parts) {
+            Some(Value::Array(items)) => std::mem::take(items),
+            None | Some(Value::Null) if !self.preserve => return Ok(ControlFlow::Continue(())),
+            _ => return emit(document, Value::Null),
+        };
+        if items.is_empty() && self.preserve {
+            set(&mut document, parts, None);
+            return emit(document, Value::Null);
+        }
+        for (position, item) in items.into_iter().enumerate() {
+            let mut copy = document.clone();
+            set(&mut copy, parts, Some(item));
+            if emit(copy, Value::Number(position.into()))?.is_break() {
+                return Ok(ControlFlow::Break(()));
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+}
+
+/// The value at a path that leads through objects only.
+fn find<'a>(document: &'a mut Value, parts: &[String]) -> Option<&'a mut Value> {
+    parts.iter().try_fold(document, |value, part| {
+        let Value::Object(fields) = value else {
+            return None;
+        };
+        let field = fields.iter_mut().find(|(name, _)| name == part);
+        field.map(|(_, value)| value)
+    })
+}
+
+/// Sets or removes the value at a path. Anything but an object on the way is replaced by one.
+fn set(target: &mut Value, parts: &[String], value: Option<Value>) {
+    let Some((part, rest)) = parts.split_first() else {
+        return;
+    };
+    let value = if rest.is_empty() {
+        value
+    } else {
+        let nested = find(target, std::slice::from_ref(part));
+        let mut nested = nested.map(std::mem::take).unwrap_or_default();
+        set(&mut nested, rest, value);
+        Some(nested)
+    };
+    if let Value::Object(fields) = target {
+        set_field(fields, part, value);
+    } else {
+        *target = Value::Object(value.map(|it| (part.clone(), it)).into_iter().collect());
+    }
+}

@@ -1,0 +1,187 @@
+//! JSON values in MongoDB's order.
+//!
+//! An object keeps its fields in order, because `sort` and the key of a `$group` depend on it.
+//! Invariant: the objects of a stored document are sorted by field name, so that both sinks agree.
+
+use std::borrow::Cow;
+use std::cmp::Ordering;
+
+use serde_json::Number;
+
+/// The fields of an object.
+pub(super) type Fields = Vec<(String, Value)>;
+
+/// A JSON value.
+#[derive(Clone, Debug, Default)]
+pub(super) enum Value {
+    #[default]
+    Null,
+    Number(Number),
+    Text(String),
+    Object(Fields),
+    Array(Vec<Self>),
+    Bool(bool),
+}
+
+impl Value {
+    /// A number, or null if it is not finite.
+    pub(super) fn float(number: f64) -> Self {
+        Number::from_f64(number).map_or(Self::Null, Self::Number)
+    }
+
+    /// The position of its type in the sort order.
+    pub(super) fn rank(&self) -> u8 {
+        match self {
+            Self::Null => 0,
+            Self::Number(_) => 1,
+            Self::Text(_) => 2,
+            Self::Object(_) => 3,
+            Self::Array(_) => 4,
+            Self::Bool(_) => 5,
+        }
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&Self> {
+        let field = self.as_object()?.iter().find(|(key, _)| key == name);
+        field.map(|(_, value)| value)
+    }
+
+    pub(super) fn as_object(&self) -> Option<&[(String, Self)]> {
+        let Self::Object(fields) = self else {
+            return None;
+        };
+        Some(fields)
+    }
+
+    pub(super) fn as_array(&self) -> Option<&[Self]> {
+        let Self::Array(items) = self else {
+            return None;
+        };
+        Some(items)
+    }
+
+    pub(super) fn as_str(&self) -> Option<&str> {
+        let Self::Text(text) = self else { return None };
+        Some(text)
+    }
+
+    pub(super) fn as_f64(&self) -> Option<f64> {
+        let Self::Number(number) = self else {
+            return None;
+        };
+        number.as_f64()
+    }
+
+    /// A number without a fraction, however it is written.
+    pub(super) fn as_i64(&self) -> Option<i64> {
+        let Self::Number(number) = self else {
+            return None;
+        };
+        let whole = || number.as_f64().filter(|float| float.fract() == 0.0);
+        i64::try_from(number.as_i128().or_else(|| whole().map(truncate))?).ok()
+    }
+
+    pub(super) fn as_u64(&self) -> Option<u64> {
+        u64::try_from(self.as_i64()?).ok()
+    }
+
+    /// The elements of an array or the values of an object.
+    pub(super) fn children(&self) -> impl Iterator<Item = &Self> {
+        let fields = self.as_object().unwrap_or_default().iter();
+        let items = self.as_array().unwrap_or_default().iter();
+        items.chain(fields.map(|(_, value)| value))
+    }
+
+    pub(super) fn depth(&self) -> usize {
+        let depths = self.children().map(|child| child.depth() + 1);
+        depths.max().unwrap_or(0)
+    }
+
+    /// An estimate of the memory that it uses, including the allocator's overhead.
+    pub(super) fn bytes(&self) -> usize {
+        let fields = self.as_object().unwrap_or_default();
+        let names: usize = fields.iter().map(|(name, _)| name.len() + 48).sum();
+        let text = self.as_str().map_or(0, |text| text.len() + 16);
+        size_of::<Self>() + names + text + self.children().map(Self::bytes).sum::<usize>()
+    }
+
+    /// The same value with all objects sorted by field name.
+    pub(super) fn sorted(&self) -> Cow<'_, Self> {
+        if self.is_sorted() {
+            return Cow::Borrowed(self);
+        }
+        let mut copy = self.clone();
+        copy.sort_fields();
+        Cow::Owned(copy)
+    }
+
+    fn is_sorted(&self) -> bool {
+        let fields = self.as_object().unwrap_or_default();
+        fields.is_sorted_by_key(|(name, _)| name) && self.children().all(Self::is_sorted)
+    }
+
+    pub(super) fn sort_fields(&mut self) {
+        if let Self::Object(fields) = self {
+            fields.sort_by(|(a, _), (b, _)| a.cmp(b));
+            for (_, value) in fields {
+                value.sort_fields();
+            }
+        } else if let Self::Array(items) = self {
+            items.iter_mut().for_each(Self::sort_fields);
+        }
+    }
+}
+
+/// Replaces, adds or removes a field.
+pub(super) fn set_field(fields: &mut Fields, name: &str, value: Option<Value>) {
+    match (fields.iter_mut().find(|(key, _)| key == name), value) {
+        (Some((_, old)), Some(value)) => *old = value,
+        (None, Some(value)) => fields.push((name.to_owned(), value)),
+        (_, None) => fields.retain(|(key, _)| key != name),
+    }
+}
+
+/// The whole part of a number, or the nearest integer that exists.
+#[expect(clippy::cast_possible_truncation, reason = "that is its purpose")]
+pub(super) fn truncate(float: f64) -> i128 {
+    float as i128
+}
+
+/// Compares integers and floats exactly. Rounding keeps their order, so only a tie is in doubt.
+fn compare_numbers(a: &Number, b: &Number) -> Ordering {
+    let whole = |number: &Number| number.as_i128().or_else(|| number.as_f64().map(truncate));
+    let rounded = a.as_f64().partial_cmp(&b.as_f64());
+    rounded
+        .unwrap_or(Ordering::Equal)
+        .then_with(|| whole(a).cmp(&whole(b)))
+}
+
+impl Ord for Value {
+    fn cmp(&self, other: &Self) -> Ordering {
+        fn by_type((name, value): &(String, Value)) -> (u8, &String, &Value) {
+            (value.rank(), name, value)
+        }
+        match (self, other) {
+            (Self::Number(a), Self::Number(b)) => compare_numbers(a, b),
+            (Self::Text(a), Self::Text(b)) => a.cmp(b),
+            (Self::Object(a), Self::Object(b)) => a.iter().map(by_type).cmp(b.iter().map(by_type)),
+            (Self::Array(a), Self::Array(b)) => a.cmp(b),
+            (Self::Bool(a), Self::Bool(b)) => a.cmp(b),
+            _ => self.rank().cmp(&other.rank()),
+        }
+    }
+}
+
+impl PartialOrd for Value {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Value {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Value {}
