@@ -1,6 +1,7 @@
 //! The document of each kind of payload, and that both sinks return it unchanged.
 
 use menzil_documents::document::{DOCUMENT_BYTES_MAX, Row, Source};
+use menzil_documents::query::create_index;
 use menzil_documents::sink::{Retention, Sink};
 use serde_json::{Value, json};
 
@@ -88,6 +89,10 @@ fn nested(depth: usize) -> String {
 }
 
 fn assert_stored_unchanged<P: AsRef<[u8]>>(sink: &dyn Sink, payloads: &[P]) {
+    sink.open_collection(&name("c")).unwrap();
+    for path in ["payload", "a", "b.a"] {
+        create_index(sink, &name("c"), path).unwrap();
+    }
     let rows = append(sink, "c", payloads);
     let returned = stored(sink, "c").unwrap();
     assert_eq!(returned.len(), rows.len());
@@ -153,7 +158,12 @@ fn a_payload_that_is_too_large_is_truncated_and_marked() {
 
 #[test]
 fn both_sinks_store_documents_at_the_limits() {
+    let mut random = fastrand::Rng::with_seed(18);
     let payloads = [
+        // PostgreSQL cannot compress this to fit in a row of an index.
+        (0..5000).map(|_| random.char('\u{10000}'..)).collect(),
+        "5e-324".to_owned(),
+        "-1.7976931348623157e308".to_owned(),
         format!("[{{}}{}]", ",{}".repeat(499_998)),
         "x".repeat(DOCUMENT_BYTES_MAX - 2),
         format!(r#"{{"_id":{}}}"#, nested(99)),

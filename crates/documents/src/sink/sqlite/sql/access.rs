@@ -115,17 +115,18 @@ impl Access {
                 self.check_table(&table)
             };
         }
-        match action {
-            AuthAction::Function { function_name }
-                if FORBIDDEN_FUNCTIONS.contains(function_name) =>
-            {
-                Err(Error::Invalid(format!(
-                    "the function {function_name} is not allowed"
-                )))
-            }
-            AuthAction::Select | AuthAction::Recursive | AuthAction::Function { .. } => Ok(()),
-            _ => Err(not_a_select()),
+        if let AuthAction::Function { function_name } = action
+            && FORBIDDEN_FUNCTIONS.contains(function_name)
+        {
+            return Err(Error::Invalid(format!(
+                "the function {function_name} is not allowed"
+            )));
         }
+        let is_read = matches!(
+            action,
+            AuthAction::Select | AuthAction::Recursive | AuthAction::Function { .. }
+        );
+        is_read.then_some(()).ok_or_else(not_a_select)
     }
 
     fn check_table(&self, table: &str) -> Result<(), Error> {
