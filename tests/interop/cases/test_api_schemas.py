@@ -170,6 +170,19 @@ def test_message_responses_match_their_schemas(broker):
     assert {"QueueMessage", "DeadLetterGroup", "MessageHolder", "DelayedMessage"} <= reference.seen
 
 
+def test_collection_responses_match_their_schemas(node):
+    api, at = node().api(), "/api/collections/{vhost}"
+    api.put("ingest-rules/%2F/r", {"collection": "c", "topic": "#"})
+    api.post("exchanges/%2F/amq.topic/publish", message("k", '{"a": 1}'))
+    answers = [("post", f"{at}/{{name}}/{verb}", api.post(f"collections/%2F/c/{verb}", body))
+               for verb, body in [("find", {}), ("count", {}), ("aggregate", {"pipeline": []})]]
+    answers += [("get", at, api.get("collections/%2F")),
+                ("post", "/api/sql/{vhost}", api.post("sql/%2F", {"query": "SELECT *, NULL, 0.5 FROM c"}))]
+    reference = Reference(api)
+    assert [error for method, route, body in answers for error in reference.errors(method, route, 200, body)] == []
+    assert {"Collection", "FieldTable"} <= reference.seen
+
+
 def test_unlisted_missing_and_mistyped_fields_are_detected(broker):
     api = broker.api()
     reference, queue = Reference(api), api.get(path("queues", "/", "q"))

@@ -11,7 +11,6 @@ from collection_fixtures import READINGS, add_rule, add_user, broker, fill, publ
 from conftest import declare, put
 from mqtt_fixtures import durable
 from mqtt_node import node  # noqa: F401
-from test_api_schemas import Reference
 
 import rawmqtt
 
@@ -167,16 +166,6 @@ def test_an_export_ends_with_the_permission(broker):
     assert failure.value.partial.count(b"\n") < count
 
 
-def test_responses_match_their_schemas(broker):
-    api, at = broker.api(), "/api/collections/{vhost}"
-    publish(broker, READINGS)
-    answers = [("post", f"{at}/{{name}}/{verb}", api.post(f"{AT}/{verb}", body)) for verb, body in QUERIES[:3]]
-    answers += [("get", at, api.get("collections/%2F")),
-                ("post", "/api/sql/{vhost}", sql(api, "SELECT *, NULL, 0.5 FROM readings").json)]
-    reference = Reference(api)
-    assert [error for method, route, body in answers for error in reference.errors(method, route, 200, body)] == []
-
-
 def state(broker, collection, kind, *fields, **conditions):
     query = {"filter": {"_kind": kind, **conditions}, "limit": 10**6}
     return [tuple(one.get(field) for field in fields)
@@ -194,8 +183,6 @@ def test_mqtt_shows_durable_sessions_and_retained_messages(node):
     sensor.publish("plant/image", b"\xff\x00", 1, retain=True)
     worker.send_ack(rawmqtt.PUBACK, [worker.message() for _ in range(3)][1].packet_id)
     assert worker.ping()
-    # A durable record, so that the acknowledgement is on disk too.
-    sensor.publish("plant/status", b"online", 1, retain=True)
     for _ in "unacknowledged", "ready after a crash":
         assert state(broker, "_mqtt", "retain", "topic", "payload", "encoding") == [
             ("plant/image", "/wA=", "base64"), ("plant/status", "online", None)]
