@@ -4,6 +4,7 @@ import base64
 import contextlib
 import http.client
 import json
+import socket
 import sqlite3
 
 import pytest
@@ -140,6 +141,19 @@ def test_a_lagging_sink_answers_503_with_the_lag(broker, until):
         assert answer.headers["Retry-After"] == "1"
         assert api.get("collections/%2F", columns="count,backlog") == [{"count": 3, "backlog": 2}]
     until(lambda: api.request("POST", f"{AT}/count").json == {"count": 5})
+
+
+def test_the_list_reports_an_unreachable_sink(node):
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        broker = node(ingest_url=f"postgres://menzil@127.0.0.1:{refusing.getsockname()[1]}/menzil")
+        api = broker.api()
+        add_rule(api, "readings", "sensors/#")
+        publish(broker, READINGS)
+        [listed] = api.get("collections/%2F")
+        assert (listed["count"], listed["backlog"]) == (None, 3) and "refused" in listed["error"]
+        answer = sql(api, "SELECT 1")
+        assert answer.status == 400 and "psql" in answer.json["reason"]
 
 
 def test_long_results_are_streamed(broker):
