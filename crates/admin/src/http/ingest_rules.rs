@@ -20,7 +20,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists the ingest rules of all virtual hosts.
-#[utoipa::path(get, path = "/api/ingest-rules", tag = "collections",
+#[utoipa::path(get, path = "/api/ingest-rules", tag = "documents",
     responses((status = 200, body = Listing<schemas::IngestRule>)))]
 async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
     let shards = node.shards.all().filter(|shard| caller.enters(&shard.name));
@@ -28,7 +28,7 @@ async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Re
 }
 
 /// Lists the ingest rules of a virtual host.
-#[utoipa::path(get, path = "/api/ingest-rules/{vhost}", tag = "collections",
+#[utoipa::path(get, path = "/api/ingest-rules/{vhost}", tag = "documents",
     responses((status = 200, body = Listing<schemas::IngestRule>)))]
 async fn list_of_vhost(
     State(node): State<Arc<Node>>,
@@ -41,7 +41,7 @@ async fn list_of_vhost(
 }
 
 /// Returns an ingest rule.
-#[utoipa::path(get, path = "/api/ingest-rules/{vhost}/{name}", tag = "collections",
+#[utoipa::path(get, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents",
     responses((status = 200, body = schemas::IngestRule)))]
 async fn show(
     State(node): State<Arc<Node>>,
@@ -76,7 +76,7 @@ const FROM_SETTINGS: &str = "from_settings";
 ///
 /// It needs the `policymaker` tag, configure permission on the collection's name, and the
 /// permissions to bind a queue to the same messages.
-#[utoipa::path(put, path = "/api/ingest-rules/{vhost}/{name}", tag = "collections",
+#[utoipa::path(put, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents",
     request_body = schemas::IngestRule)]
 async fn put(
     _: Policymaker,
@@ -107,7 +107,7 @@ async fn put(
 }
 
 /// Deletes an ingest rule. Its collection and documents stay.
-#[utoipa::path(delete, path = "/api/ingest-rules/{vhost}/{name}", tag = "collections")]
+#[utoipa::path(delete, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents")]
 async fn delete(_: Policymaker, at: Change, Path((vhost, name)): Path<(String, String)>) -> Reply {
     check_current(&at, &name).await?;
     change(at.node, at.caller, move |draft| {
