@@ -14,7 +14,7 @@ WIRE := tests/interop/run --broker menzil --jobs $(JOBS)
 TEST := cargo test --workspace --all-features --locked
 
 .PHONY: run quick build deb test lint lint-python unit debug wire interop instructions conformance backends docs
-.PHONY: console-check console-test bench differential soak soak-random soak-tests
+.PHONY: console-check console-test bench bench-documents differential soak soak-random soak-tests
 
 run: quick
 	$(QUICK) server
@@ -77,6 +77,10 @@ backends: debug
 
 bench: build
 	scripts/bench
+
+bench-documents: build
+	cargo build --release --locked -p menzil-documents --example bare_insert
+	scripts/bench-documents
 
 soak:
 	scripts/stages soak-random soak-tests
