@@ -47,6 +47,10 @@ use crate::sink::Sink;
 
 const STAGES_MAX: usize = 32;
 
+/// PostgreSQL stores the expression of an index in one row of at most 8 KiB.
+const INDEX_PARTS_MAX: usize = 8;
+const INDEX_BYTES_MAX: usize = 128;
+
 /// Receives each document of a result as JSON.
 pub type EachDocument<'a> = dyn FnMut(&str) -> ControlFlow<()> + 'a;
 
@@ -155,6 +159,10 @@ fn filter_of(body: &value::Value) -> Result<Option<Stage>, Error> {
 /// Creates the index of a dotted path. Returns false if it exists.
 pub fn create_index(sink: &dyn Sink, name: &CollectionName, path: &str) -> Result<bool, Error> {
     let parsed = Path::parse(path)?;
+    if parsed.parts().len() > INDEX_PARTS_MAX || path.len() > INDEX_BYTES_MAX {
+        let form = format!("a path of at most {INDEX_PARTS_MAX} parts and {INDEX_BYTES_MAX} bytes");
+        return Err(syntax::needs("an index", &form));
+    }
     if translate::column(&parsed).is_some() {
         let deadline = None;
         return stored::collection(Table {

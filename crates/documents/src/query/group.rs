@@ -72,6 +72,19 @@ impl Group {
             needs,
         })
     }
+
+    /// As in MongoDB, a missing value becomes null unless the key has several fields.
+    fn key_in(&self, scope: &mut Scope<'_>) -> Result<Value, Error> {
+        if let Expression::Object(fields) = &self.key
+            && let [(name, only)] = fields.as_slice()
+        {
+            return Ok(Value::Object(vec![(
+                name.clone(),
+                scope.evaluate_or_null(only)?,
+            )]));
+        }
+        scope.evaluate_or_null(&self.key)
+    }
 }
 
 impl Output {
@@ -187,7 +200,7 @@ impl<'a> Grouper<'a> {
     ) -> Result<(), Error> {
         let (group, fields) = (self.group, document.read(&self.group.needs)?);
         let mut scope = Scope::new(&fields);
-        let accumulators = match self.held.entry(scope.evaluate_or_null(&group.key)?) {
+        let accumulators = match self.held.entry(group.key_in(&mut scope)?) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
                 budget.hold(entry_bytes(entry.key(), group), "$group", FIX)?;

@@ -101,6 +101,17 @@ impl Keys {
         }
     }
 
+    /// The first and last of the keys as values of the column `id` or `received_at`.
+    pub(super) fn span(&self) -> (i64, i64) {
+        match self {
+            Self::Points(keys) => {
+                let widen = |(first, last): (i64, i64), it| (first.min(it), last.max(it));
+                keys.iter().filter_map(integer).fold((i64::MAX, 0), widen)
+            }
+            Self::Range(low, high) => integers(low, high),
+        }
+    }
+
     /// Removes keys that another condition on the same path refuses.
     pub(super) fn narrow(&mut self, other: Self) {
         match (&mut *self, other) {

@@ -150,7 +150,11 @@ impl Tree {
 
     fn include(&self, value: &Value) -> Option<Value> {
         if let Value::Array(items) = value {
-            let items = items.iter().filter_map(|item| self.include(item));
+            // `compute` turns an element without fields into an object.
+            let placeholder = || self.computes().then_some(Value::Null);
+            let items = items
+                .iter()
+                .filter_map(|item| self.include(item).or_else(placeholder));
             return Some(Value::Array(items.collect()));
         }
         let kept = self.0.iter().filter_map(|(name, node)| {

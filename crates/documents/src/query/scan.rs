@@ -13,7 +13,7 @@ use super::keys::Keys;
 use super::path::Path;
 use super::pipeline::Flow;
 use super::plan::{Lookup, Order};
-use super::table::{Table, direction, id_within};
+use super::table::{Table, column, direction, id_within, within};
 use super::translate;
 use super::value::Value;
 use crate::Error;
@@ -38,6 +38,8 @@ pub(super) struct Scan<'a> {
     condition: Option<Expr>,
     /// The first and last id that remain to be read.
     ids: (i64, i64),
+    /// In the order of time, the first and last `received_at` that remain to be read.
+    times: (i64, i64),
     /// In the order of time, `received_at` and `id` of the last document that was read.
     position: Option<(i64, i64)>,
     page_rows: u64,
@@ -56,6 +58,7 @@ impl<'a> Scan<'a> {
             order,
             condition,
             ids,
+            times: (0, i64::MAX),
             position: None,
             page_rows: documents_wanted.clamp(1, FIRST_PAGE_ROWS_MAX),
         }
@@ -85,14 +88,9 @@ impl<'a> Scan<'a> {
 
     /// Sorts a few documents from another index, or follows the index of `received_at`.
     fn by_time(&mut self, lookups: &[Lookup], each: &mut Each<'_>) -> Flow {
-        let mut times = None;
         for lookup in lookups {
             if lookup.path.is("_received_at") {
-                times = Some(translate::lookup(
-                    self.table.dialect(),
-                    &lookup.path,
-                    &lookup.keys,
-                ));
+                self.times = lookup.keys.span();
             } else if let Some(ids) = self.table.probe(lookup, self.ids, BATCH_IDS_MAX as u64)? {
                 if ids.is_empty() {
                     return Ok(Continue(()));
@@ -100,7 +98,7 @@ impl<'a> Scan<'a> {
                 return self.pages(Some(&Expr::col("id").is_in(ids)), each);
             }
         }
-        self.pages(times.as_ref(), each)
+        self.pages(None, each)
     }
 
     fn merged(&mut self, path: &Path, keys: &[Key], each: &mut Each<'_>) -> Flow {
@@ -154,8 +152,14 @@ impl<'a> Scan<'a> {
         })?;
         let more = bytes > PAGE_BYTES_MAX || page.len() as u64 == self.page_rows;
         if let Some(last) = page.last() {
-            if self.order.time_descending.is_some() {
-                self.position = Some((received_at(last)?, last_id));
+            if let Some(descending) = self.order.time_descending {
+                let time = received_at(last)?;
+                self.times = if descending {
+                    (self.times.0, time)
+                } else {
+                    (time, self.times.1)
+                };
+                self.position = Some((time, last_id));
             } else {
                 self.pass(last_id);
             }
@@ -186,30 +190,25 @@ impl<'a> Scan<'a> {
         query.and_where(id_within(self.ids, by_id));
         query.and_where_option(among.cloned());
         if let Some(descending) = self.order.time_descending {
-            query.and_where_option(self.position.map(|at| self.after(at, descending)));
-            query.order_by("received_at", direction(descending));
+            let time = column("received_at", among.is_none());
+            query.and_where(within(time.clone(), self.times));
+            query.and_where_option(self.position.map(|at| self.after(at)));
+            query.order_by_expr(time, direction(descending));
         }
         query.and_where_option(self.condition.clone());
         query.order_by("id", direction(self.order.id_descending));
         query.limit(self.page_rows).take()
     }
 
-    fn after(&self, (time, id): (i64, i64), time_descending: bool) -> Expr {
-        let beyond = |column: &'static str, value: i64, descending: bool| {
-            let column = Expr::col(column);
-            if descending {
-                column.lt(value)
-            } else {
-                column.gt(value)
-            }
+    /// Excludes the documents of the same millisecond that were read.
+    fn after(&self, (time, id): (i64, i64)) -> Expr {
+        let column = column("id", false);
+        let beyond = if self.order.id_descending {
+            column.lt(id)
+        } else {
+            column.gt(id)
         };
-        let previous = if time_descending { time + 1 } else { time - 1 };
-        let later = Expr::col("received_at").ne(time);
-        beyond("received_at", previous, time_descending).and(later.or(beyond(
-            "id",
-            id,
-            self.order.id_descending,
-        )))
+        Expr::col("received_at").ne(time).or(beyond)
     }
 }
 

@@ -84,7 +84,9 @@ fn collect<'a>(value: &'a Value, parts: &[String], found: &mut Vec<Option<&'a Va
         (Some(items), None) => found.extend(items.iter().map(Some)),
         (Some(items), Some((part, rest))) => {
             match path::position(part).and_then(|at| items.get(at)) {
-                Some(item) if rest.is_empty() => found.push(Some(item)),
+                Some(item @ Value::Array(nested)) if rest.is_empty() && !nested.is_empty() => {
+                    found.push(Some(item));
+                }
                 Some(item) => collect(item, rest, found),
                 None => {
                     for item in items {

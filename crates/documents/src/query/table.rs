@@ -148,9 +148,27 @@ impl Table<'_> {
     }
 }
 
-/// A condition on `id`. The addition hides it from the planners.
-pub(super) fn id_within((first, last): (i64, i64), use_index: bool) -> Expr {
-    Expr::cust(if use_index { "id" } else { "id + 0" }).between(first, last)
+/// A column, or an equal expression for which the planners cannot use its index.
+pub(super) fn column(name: &'static str, use_index: bool) -> Expr {
+    if use_index {
+        Expr::col(name)
+    } else {
+        plus_zero(Expr::col(name))
+    }
+}
+
+/// A range of a column. SQLite cannot evaluate the sums in advance, so it takes the range for a
+/// narrow one in every index, whether or not it has statistics.
+pub(super) fn within(column: Expr, (first, last): (i64, i64)) -> Expr {
+    column.between(plus_zero(Expr::val(first)), plus_zero(Expr::val(last)))
+}
+
+pub(super) fn id_within(ids: (i64, i64), use_index: bool) -> Expr {
+    within(column("id", use_index), ids)
+}
+
+fn plus_zero(number: Expr) -> Expr {
+    number.add(Expr::cust("0"))
 }
 
 pub(super) fn direction(descending: bool) -> Order {
