@@ -5,6 +5,8 @@ mod payloads;
 #[cfg(test)]
 mod postgres;
 #[cfg(test)]
+mod query;
+#[cfg(test)]
 mod sinks;
 #[cfg(test)]
 mod sql;

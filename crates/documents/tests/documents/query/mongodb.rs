@@ -1,0 +1,94 @@
+//! Compares seeded queries with a real MongoDB server. `make soak` runs this.
+
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, ChildStdout, Command, Stdio};
+
+use serde_json::{Value, json};
+
+use super::cases::Generator;
+use super::properties::{difference, load_twice, seeded_rows, seeds};
+use super::{documents, reference, stored};
+use crate::stores::{name, on_both};
+
+const CASES_PER_SEED: u64 = 250;
+const ORACLE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../tests/differential/mongodb/oracle"
+);
+
+/// A process that answers each line of JSON with MongoDB's result.
+struct Oracle {
+    process: Child,
+    answers: BufReader<ChildStdout>,
+}
+
+impl Oracle {
+    fn start() -> Self {
+        let mut command = Command::new(ORACLE);
+        let mut process = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let answers = BufReader::new(process.stdout.take().unwrap());
+        Self { process, answers }
+    }
+
+    fn ask(&mut self, kind: &str, body: &str) -> Vec<Value> {
+        writeln!(self.process.stdin.as_ref().unwrap(), "[\"{kind}\", {body}]").unwrap();
+        let mut line = String::new();
+        self.answers.read_line(&mut line).unwrap();
+        serde_json::from_str(&line).unwrap()
+    }
+}
+
+impl Drop for Oracle {
+    fn drop(&mut self) {
+        // This closes its input, which ends it and the server.
+        _ = self.process.wait();
+    }
+}
+
+#[test]
+#[ignore = "installs MongoDB; `make soak` runs it"]
+fn both_sinks_agree_with_mongodb() {
+    on_both(|store| {
+        let (sink, mut oracle, mut differences) = (store.sink("/"), Oracle::start(), 0);
+        for seed in seeds(40) {
+            let mut generator = Generator::new(seed, true);
+            let rows = seeded_rows(&mut generator);
+            let collections = load_twice(&*sink, seed, &rows);
+            oracle.ask("load", &json!(documents(&rows)).to_string());
+            for collection in collections
+                .iter()
+                .cycle()
+                .take(CASES_PER_SEED.try_into().unwrap())
+            {
+                let case = generator.case();
+                let (kind, body) = (case.kind, case.body());
+                let mut expected = oracle.ask(kind, &body);
+                // MongoDB returns groups in any order.
+                if case
+                    .stages
+                    .last()
+                    .is_some_and(|(name, _)| *name == "$group")
+                {
+                    expected.sort_by(|a, b| reference::compare(&a["_id"], &b["_id"]));
+                }
+                let actual = stored(&*sink, collection, kind, &body).unwrap();
+                if let Some(difference) = difference(&actual, &expected) {
+                    println!("MENZIL_QUERY_SEED={seed}: {kind} {body}\n{difference}\n");
+                    differences += 1;
+                }
+            }
+            for collection in &collections {
+                sink.drop_collection(&name(collection)).unwrap();
+            }
+        }
+        println!(
+            "{differences} of {} queries differ",
+            seeds(40).map(|_| CASES_PER_SEED).sum::<u64>()
+        );
+        assert_eq!(differences, 0);
+    });
+}

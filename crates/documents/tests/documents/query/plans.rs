@@ -1,0 +1,338 @@
+//! How much work the databases do for a query, by their own account, and how results are paged.
+
+use std::ops::ControlFlow;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use menzil_documents::Error;
+use menzil_documents::document::Row;
+use menzil_documents::query::{Documents, create_index};
+use menzil_documents::sink::{
+    CollectionInfo, Cursor, Dialect, EachRow, Retention, Sink, SqlResult, Store,
+};
+use menzil_model::CollectionName as Name;
+use sea_query::{PostgresQueryBuilder, SelectStatement, SimpleExpr, SqliteQueryBuilder};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::{ids, load, parse, rows, stored};
+use crate::stores::{Postgres, append, name, on_both};
+
+const DOCUMENTS: u64 = 12_000;
+
+/// A sink that records the statements that it runs, and the bytes that each returns.
+struct Recorder {
+    sink: Arc<dyn Sink>,
+    statements: Mutex<Vec<(String, usize)>>,
+}
+
+impl Recorder {
+    fn new(store: &Store) -> Self {
+        let (sink, statements) = (store.sink("/"), Mutex::default());
+        Self { sink, statements }
+    }
+
+    fn take(&self) -> Vec<(String, usize)> {
+        std::mem::take(&mut self.statements.lock().unwrap())
+    }
+}
+
+impl Sink for Recorder {
+    fn select(
+        &self,
+        query: &SelectStatement,
+        end: Instant,
+        each: &mut EachRow<'_>,
+    ) -> Result<(), Error> {
+        let (mut statements, mut bytes) = (self.statements.lock().unwrap(), 0);
+        self.sink.select(query, end, &mut |id, text| {
+            bytes += text.len();
+            each(id, text)
+        })?;
+        let text = match self.dialect() {
+            Dialect::Sqlite => query.to_string(SqliteQueryBuilder),
+            Dialect::Postgres => query.to_string(PostgresQueryBuilder),
+        };
+        statements.push((text, bytes));
+        Ok(())
+    }
+
+    fn dialect(&self) -> Dialect {
+        self.sink.dialect()
+    }
+
+    fn open_collection(&self, name: &Name) -> Result<Cursor, Error> {
+        self.sink.open_collection(name)
+    }
+
+    fn append(&self, name: &Name, rows: &[Row], from: Cursor, to: Cursor) -> Result<(), Error> {
+        self.sink.append(name, rows, from, to)
+    }
+
+    fn trim(&self, name: &Name, retention: Retention) -> Result<u64, Error> {
+        self.sink.trim(name, retention)
+    }
+
+    fn collections(&self) -> Result<Vec<CollectionInfo>, Error> {
+        self.sink.collections()
+    }
+
+    fn drop_collection(&self, name: &Name) -> Result<(), Error> {
+        self.sink.drop_collection(name)
+    }
+
+    fn create_index(&self, name: &Name, path: &str, key: &SimpleExpr) -> Result<bool, Error> {
+        self.sink.create_index(name, path, key)
+    }
+
+    fn drop_index(&self, name: &Name, path: &str) -> Result<(), Error> {
+        self.sink.drop_index(name, path)
+    }
+
+    fn sql(&self, query: &str, may_read: &dyn Fn(&Name) -> bool) -> Result<SqlResult, Error> {
+        self.sink.sql(query, may_read)
+    }
+}
+
+/// A plan, and about how many rows the statement visited.
+type Explained = (String, u64);
+
+fn explain_sqlite(db: &rusqlite::Connection, sql: &str) -> Explained {
+    let mut plan = db.prepare(&format!("EXPLAIN QUERY PLAN {sql}")).unwrap();
+    let lines = plan.query_map([], |row| row.get::<_, String>(3)).unwrap();
+    let plan = lines.map(|line| line.unwrap() + "\n").collect();
+    let mut statement = db.prepare(sql).unwrap();
+    statement.query_map([], |_| Ok(())).unwrap().for_each(drop);
+    // A scan takes at least three instructions for each row.
+    let steps = statement.get_status(rusqlite::StatementStatus::VmStep);
+    (plan, u64::try_from(steps).unwrap() / 3)
+}
+
+fn explain_postgres(server: &Postgres, database: &str, sql: &str) -> Explained {
+    let explain = format!("SET search_path = menzil; EXPLAIN (ANALYZE, COSTS OFF) {sql}");
+    let plan = server.psql(database, &explain);
+    let counts = ["rows=", "Filter: "]
+        .iter()
+        .flat_map(|label| plan.split(label).skip(1));
+    let counts = counts.filter_map(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
+    let rows = counts.sum();
+    (plan, rows)
+}
+
+/// The second half of the documents has one site, so a scan in the order of ids finds it late.
+fn fill(sink: &dyn Sink) {
+    let payload = |id: u64| {
+        let site = if id > DOCUMENTS / 2 { "late" } else { "early" };
+        (
+            id / 2,
+            json!({"n": id, "device": {"name": format!("d{id:05}")}, "site": site}),
+        )
+    };
+    load(sink, "c", &rows((1..=DOCUMENTS).map(payload)));
+    for path in ["n", "device.name", "site"] {
+        create_index(sink, &name("c"), path).unwrap();
+    }
+}
+
+fn check_plans(sink: &Recorder, explain: &dyn Fn(&str) -> Explained) {
+    let many: Vec<u64> = (11_000..11_010).collect();
+    let with_many = json!({"filter": {"n": {"$in": many}}}).to_string();
+    let cases: [(&str, &str, &[u64]); 16] = [
+        (
+            "_path_",
+            r#"{"filter": {"n": 11000}, "limit": 1000}"#,
+            &[11_000],
+        ),
+        (
+            "_path_",
+            r#"{"filter": {"device.name": "d11000"}, "limit": 1}"#,
+            &[11_000],
+        ),
+        ("_path_", r#"{"filter": {"n": null}, "limit": 1}"#, &[]),
+        (
+            "_path_",
+            r#"{"filter": {"n": {"$in": [11001, 7]}}}"#,
+            &[7, 11_001],
+        ),
+        ("_path_", &with_many, &many),
+        (
+            "_path_",
+            r#"{"filter": {"n": {"$gt": 11998}}, "limit": 1}"#,
+            &[11_999],
+        ),
+        (
+            "_path_",
+            r#"{"filter": {"n": {"$gt": 8000, "$lt": 8002}}}"#,
+            &[8001],
+        ),
+        (
+            "_path_",
+            r#"{"filter": {"device.name": {"$gte": "d12"}}}"#,
+            &[12_000],
+        ),
+        (
+            "_path_",
+            r#"{"filter": {"site": "late"}, "limit": 2}"#,
+            &[6001, 6002],
+        ),
+        (
+            "_path_",
+            r#"{"filter": {"site": "early"}, "sort": {"_id": -1}, "limit": 1}"#,
+            &[6000],
+        ),
+        (
+            "_path_",
+            r#"{"filter": {"n": 3}, "sort": {"_received_at": -1}, "limit": 1}"#,
+            &[3],
+        ),
+        ("", r#"{"filter": {"_id": 11000}}"#, &[11_000]),
+        (
+            "",
+            r#"{"filter": {"_id": {"$gt": 11000}}, "limit": 1}"#,
+            &[11_001],
+        ),
+        (
+            "",
+            r#"{"sort": {"_id": -1}, "limit": 2}"#,
+            &[12_000, 11_999],
+        ),
+        (
+            "_received_at_",
+            r#"{"filter": {"_received_at": {"$gte": 6000}}, "limit": 1}"#,
+            &[12_000],
+        ),
+        (
+            "_received_at_",
+            r#"{"sort": {"_received_at": -1}, "limit": 2}"#,
+            &[12_000, 11_998],
+        ),
+    ];
+    let check = |index: &str, body: &str| {
+        let explained = sink.take().into_iter().map(|(sql, _)| explain(&sql));
+        let (plans, rows): (String, Vec<u64>) = explained.unzip();
+        let rows: u64 = rows.iter().sum();
+        assert!(
+            plans.contains(index) && rows < 1000,
+            "{body} visits {rows} rows:\n{plans}"
+        );
+    };
+    for (index, body, expected) in cases {
+        assert_eq!(
+            ids(&stored(sink, "c", "find", body).unwrap()),
+            expected,
+            "{body}"
+        );
+        check(index, body);
+    }
+    for (index, body, count) in [
+        ("", "", DOCUMENTS),
+        ("_path_", r#"{"filter": {"n": {"$gt": 11990}}}"#, 10),
+        ("_received_at_", r#"{"filter": {"_received_at": 9}}"#, 2),
+    ] {
+        assert_eq!(
+            stored(sink, "c", "count", body).unwrap(),
+            [json!({"count": count})]
+        );
+        check(index, body);
+    }
+}
+
+#[test]
+fn sqlite_uses_indexes() {
+    let directory = TempDir::new().unwrap();
+    let sink = Recorder::new(&Store::sqlite(directory.path()));
+    fill(&sink);
+    let files = std::fs::read_dir(directory.path())
+        .unwrap()
+        .map(|it| it.unwrap().path());
+    let db = rusqlite::Connection::open(files.min().unwrap()).unwrap();
+    check_plans(&sink, &|sql| explain_sqlite(&db, sql));
+    db.execute_batch("ANALYZE").unwrap();
+    check_plans(&sink, &|sql| explain_sqlite(&db, sql));
+}
+
+#[test]
+fn postgres_uses_indexes_with_and_without_statistics() {
+    let server = Postgres::shared();
+    let database = server.database("");
+    let store = Store::postgres(&server.url(&database)).unwrap();
+    let sink = Recorder::new(&store);
+    fill(&sink);
+    check_plans(&sink, &|sql| explain_postgres(&server, &database, sql));
+    server.psql(&database, "ANALYZE");
+    check_plans(&sink, &|sql| explain_postgres(&server, &database, sql));
+}
+
+#[test]
+fn count_reads_only_the_documents_that_sql_cannot_decide() {
+    on_both(|store| {
+        let sink = Recorder::new(store);
+        let payloads = (0..500)
+            .map(|n| json!({"a": n}))
+            .chain([json!({"a": [0, 100]})]);
+        load(&sink, "c", &rows(payloads.map(|payload| (1, payload))));
+        let count = stored(&sink, "c", "count", r#"{"filter": {"a": {"$gte": 100}}}"#);
+        assert_eq!(count.unwrap(), [json!({"count": 401})]);
+        assert!(sink.take().iter().map(|(_, bytes)| bytes).sum::<usize>() < 100);
+    });
+}
+
+#[test]
+fn pages_join_in_every_order() {
+    let time = |id: u64| id * 7 % 5;
+    let rows = rows((1..=2500).map(|id| (time(id), json!({"a": id % 2, "n": -id.cast_signed()}))));
+    let all: Vec<u64> = (1..=2500).collect();
+    let sorted = |key: &dyn Fn(u64) -> (u64, u64)| {
+        let mut ids = all.clone();
+        ids.sort_by_key(|id| key(*id));
+        ids
+    };
+    let cases = [
+        ("{}", all.clone()),
+        (r#"{"_id": -1}"#, sorted(&|id| (0, !id))),
+        (r#"{"_received_at": 1}"#, sorted(&|id| (time(id), id))),
+        (r#"{"_received_at": -1}"#, sorted(&|id| (!time(id), id))),
+        (
+            r#"{"_received_at": -1, "_id": -1}"#,
+            sorted(&|id| (!time(id), !id)),
+        ),
+    ];
+    on_both(|store| {
+        let sink = store.sink("/");
+        load(&*sink, "c", &rows);
+        for path in ["a", "n"] {
+            create_index(&*sink, &name("c"), path).unwrap();
+        }
+        for filter in ["{}", r#"{"a": {"$in": [0, 1]}}"#, r#"{"n": {"$lt": 0}}"#] {
+            for (sort, expected) in &cases {
+                let body = format!(r#"{{"filter": {filter}, "sort": {sort}}}"#);
+                assert!(
+                    ids(&stored(&*sink, "c", "find", &body).unwrap()) == *expected,
+                    "{body}"
+                );
+            }
+        }
+    });
+}
+
+#[test]
+fn a_scan_is_paged_by_size_and_ends_where_the_collection_ended() {
+    let payload = json!({"text": "x".repeat(300_000)});
+    on_both(|store| {
+        let sink = Recorder::new(store);
+        load(&sink, "c", &rows((0..30).map(|_| (1, payload.clone()))));
+        let mut seen = Vec::new();
+        let mut each = |text: &str| {
+            assert!(sink.statements.try_lock().is_ok(), "a statement is running");
+            append(&sink, "c", &["{}"]);
+            seen.push(serde_json::from_str::<Value>(text).unwrap());
+            ControlFlow::Continue(())
+        };
+        let query = parse("find", "").unwrap();
+        query
+            .run(Documents::Stored(&sink, &name("c")), None, &mut each)
+            .unwrap();
+        assert_eq!(ids(&seen), (1..=30).collect::<Vec<_>>());
+        assert!(sink.take().iter().all(|(_, bytes)| *bytes < 3 << 20));
+    });
+}
