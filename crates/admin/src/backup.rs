@@ -1,4 +1,4 @@
-//! Streams a backup from the journal on a dedicated thread, at the client's pace (ADR 0023).
+//! Streams a backup on a dedicated thread, at the client's pace (ADR 0023).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,6 +6,7 @@ use std::time::Duration;
 use std::{io, thread};
 
 use menzil_base::log;
+use menzil_ingest::Ingest;
 use menzil_journal::backup::{BackupError, Next};
 use menzil_model::text_of;
 use menzil_node::access::Identity;
@@ -45,6 +46,17 @@ pub fn start(
     follows: bool,
     reader: Identity,
 ) -> io::Result<mpsc::Receiver<Vec<u8>>> {
+    start_with(node, None, backups, follows, reader)
+}
+
+/// As [`start`], and with the collections of `ingest`.
+pub(crate) fn start_with(
+    node: Arc<Node>,
+    ingest: Option<Arc<Ingest>>,
+    backups: Arc<Backups>,
+    follows: bool,
+    reader: Identity,
+) -> io::Result<mpsc::Receiver<Vec<u8>>> {
     let seat = Arc::clone(&backups.seats)
         .try_acquire_owned()
         .map_err(|_| {
@@ -56,7 +68,14 @@ pub fn start(
         .name("backup".to_owned())
         .spawn(move || {
             log::info("backup started", &[("user", &user), ("follows", &follows)]);
-            match send(&node, &backups, &reader, follows, &mailbox) {
+            match send(
+                &node,
+                ingest.as_deref(),
+                &backups,
+                &reader,
+                follows,
+                &mailbox,
+            ) {
                 Ok(()) => log::info("backup sent", &[("user", &user)]),
                 Err(why) => log::warn(
                     "backup aborted",
@@ -70,12 +89,16 @@ pub fn start(
 
 fn send(
     node: &Node,
+    ingest: Option<&Ingest>,
     backups: &Backups,
     reader: &Identity,
     follows: bool,
     mailbox: &mpsc::Sender<Vec<u8>>,
 ) -> Result<(), BackupError> {
     let post = |bytes| {
+        if !follows && *node.stopping.borrow() {
+            return Err(io::Error::other("the server is shutting down"));
+        }
         let now = reader.renewed(&node.users, &node.clock);
         if !now.is_some_and(|now| now.tags.has(Tag::Administrator)) {
             return Err(io::Error::other(
@@ -87,14 +110,18 @@ fn send(
             .map_err(|_| io::Error::other("the client disconnected or stopped reading"))
     };
     let mut sender = node.journal.backup()?;
+    let collections = ingest.map(|ingest| menzil_ingest::backup::Sender::start(ingest, &post));
+    let mut collections = collections.transpose()?;
     let mut round = || -> Result<(), BackupError> {
-        while follows || !*node.stopping.borrow() {
+        if let Some(collections) = &mut collections {
+            collections.round(&post)?;
+        }
+        loop {
             match sender.read()? {
                 Next::Part(bytes) => post(bytes)?,
                 Next::Last(bytes) => return Ok(post(bytes)?),
             }
         }
-        Err(io::Error::other("the server is shutting down").into())
     };
     if !follows {
         return round();

@@ -159,6 +159,10 @@ pub trait Sink: Send + Sync {
 trait Removable: Sink {
     /// Deletes all collections. The sink is then empty and can be used again.
     fn remove(&self) -> Result<(), Error>;
+
+    fn as_sqlite(&self) -> Option<&sqlite::Sqlite> {
+        None
+    }
 }
 
 impl Store {

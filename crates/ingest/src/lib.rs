@@ -8,6 +8,7 @@
 //! Invariant: an entry is settled only after the sink has stored it, and is never stored if the
 //! sink's cursor is past it.
 
+pub mod backup;
 mod feeder;
 mod lag;
 mod writer;

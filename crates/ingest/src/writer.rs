@@ -187,7 +187,7 @@ impl Target<'_> {
     }
 }
 
-fn row_of(id: u64, receipt: Receipt, message: &Message) -> Row {
+pub(crate) fn row_of(id: u64, receipt: Receipt, message: &Message) -> Row {
     let notes = TopicNotes::read(message.notes()).filter(|_| receipt.is_by_topic);
     let source = match notes {
         Some(notes) => Source::Topic(notes.topic),

@@ -21,7 +21,7 @@ use std::{fmt, io};
 pub use manifest::MANIFEST;
 pub(crate) use pins::Pins;
 pub use receiver::Receiver;
-pub use restore::restore;
+pub use restore::{restore, restore_with};
 pub use sender::{Next, Sender};
 pub use span::{Span, Until, span};
 

@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
 use menzil_ctl::Target;
+use menzil_ingest::backup::{self as collections, Saved};
 use menzil_journal::OsDisk;
 use menzil_journal::backup::{self, BackupError, Receiver, Span, Until};
 use menzil_model::{Position, ShardId};
@@ -68,16 +69,18 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
         ));
     }
     let mut stream = client
-        .stream(&format!("backup?follow={follow}"))
+        .stream(&format!("backup?follow={follow}&collections=true"))
         .map_err(Failure::new)?;
     let disk = OsDisk::new(folder).map_err(|error| failed(folder, error))?;
     let mut receiver = Receiver::new(&disk).map_err(|error| failed(folder, error))?;
+    let mut documents = collections::Receiver::new(folder);
     let is_gone = || {
         client
             .stream("whoami")
             .is_err_and(|error| error.is_unanswered)
     };
-    let bytes = receiver.round(&mut stream).map_err(|error| {
+    let first = round(&mut stream, &mut documents, &mut receiver);
+    let bytes = first.map_err(|error| {
         ended(
             folder,
             &error,
@@ -85,13 +88,17 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
             "the backup is incomplete, so remove it",
         )
     })?;
+    let bytes = bytes + documents.bytes();
     print(&format!("{}: {bytes} bytes copied\n", folder.display()));
+    if documents.is_postgres() {
+        print("warning: the collections are in PostgreSQL and are not part of this backup\n");
+    }
     if !follow {
         return journal::check(folder);
     }
     print("following new writes; it is safe to stop this command at any time\n");
     while !receiver.is_finished() {
-        receiver.round(&mut stream).map_err(|error| {
+        round(&mut stream, &mut documents, &mut receiver).map_err(|error| {
             ended(
                 folder,
                 &error,
@@ -102,6 +109,15 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
     }
     print("the server is shutting down; everything it confirmed has been copied\n");
     Ok(())
+}
+
+/// Stores one round, and returns the size of its journal data.
+fn round(
+    stream: &mut impl io::Read,
+    documents: &mut collections::Receiver,
+    journal: &mut Receiver<'_, OsDisk>,
+) -> Result<u64, BackupError> {
+    journal.round(&mut documents.round(stream)?)
 }
 
 /// Of a folder that need not be there yet.
@@ -130,8 +146,14 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
         (None, Some(position)) => Until::Position(position),
         (None, None) => arguments.before.map_or(Until::End, Until::Before),
     };
+    let saved = Saved::open(folder).map_err(|error| failed(folder, error))?;
     let target = OsDisk::new(data_dir).map_err(|error| failed(data_dir, error))?;
-    let last = match backup::restore(&source, &target, until) {
+    let mut warnings = Vec::new();
+    let restored = backup::restore_with(&source, &target, until, &mut || {
+        warnings = collections::restore(&source, saved.as_ref(), &target)?;
+        Ok(())
+    });
+    let last = match restored {
         Ok(last) => last.map(|seconds| format!("; the last write was at {}", time(seconds))),
         Err(BackupError::Outside(span)) => {
             return Err(failed(
@@ -152,6 +174,9 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
         data_dir.display(),
         last.unwrap_or_default()
     ));
+    for warning in warnings {
+        print(&format!("warning: {warning}\n"));
+    }
     journal::check(data_dir)
 }
 

@@ -8,6 +8,7 @@ mod stats;
 
 use std::path::Path;
 
+use menzil_ingest::backup::Saved;
 use menzil_journal::{Dumped, OpenError, OsDisk, Report};
 use menzil_model::Position;
 use menzil_model::wire::Reader;
@@ -43,6 +44,7 @@ pub(crate) fn check(dir: &Path) -> Result<(), Failure> {
     let missing = needed.missing(&report);
     let lost = needed.names().lost(&disk, &report);
     print(&describe(&report, &missing, &needed.virtual_hosts(), &lost));
+    Saved::open(dir).map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
     if report.is_sound() && missing.is_empty() {
         print("no damage was found\n");
     }

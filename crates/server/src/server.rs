@@ -76,7 +76,8 @@ impl Server {
             None => Ok(()),
         });
         let (node, threads) = opened.map_err(StartError)?;
-        if let Err(error) = at_start::carry_out(&node, definitions) {
+        let restored = menzil_ingest::backup::finish_restore(&node);
+        if let Err(error) = restored.and_then(|()| at_start::carry_out(&node, definitions)) {
             threads.stop(&node);
             return Err(StartError(error));
         }

@@ -9,14 +9,16 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Streams a backup for `menzil backup`. With `follow=true`, continues to stream new data.
+/// With `collections=true`, includes the SQLite collections.
 #[utoipa::path(get, path = "/api/backup", tag = "service")]
 async fn stream(
     State(admin): State<Admin>,
     Administrator(caller): Administrator,
     query: Query,
 ) -> Reply {
-    let pieces = backup::start(
+    let pieces = backup::start_with(
         admin.node,
+        query.flag("collections").then_some(admin.ingest),
         admin.backups,
         query.flag("follow"),
         caller.identity,

@@ -77,7 +77,8 @@ impl Receipt {
         self.received_at << 1 | u64::from(self.is_by_topic)
     }
 
-    pub(super) fn decode(bits: u64) -> Self {
+    /// Reads the `expires_at` of a backlog's entry.
+    pub fn decode(bits: u64) -> Self {
         Self {
             received_at: bits >> 1,
             is_by_topic: bits & 1 == 1,

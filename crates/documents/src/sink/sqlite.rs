@@ -1,5 +1,6 @@
 //! The SQLite sink: one file, one writer and a pool of readers.
 
+mod export;
 mod file;
 mod read;
 mod sql;
@@ -171,6 +172,10 @@ impl Removable for Sqlite {
         self.readers.close_idle();
         *writer = None;
         file::remove(&self.path)
+    }
+
+    fn as_sqlite(&self) -> Option<&Self> {
+        Some(self)
     }
 }
 

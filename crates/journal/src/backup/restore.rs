@@ -19,6 +19,17 @@ use crate::survey::Surveyed;
 /// Fills the empty folder `target`. When the last batch of it was written, in seconds since 1970,
 /// if that is known.
 pub fn restore<D: Disk>(backup: &D, target: &D, until: Until) -> Result<Option<u32>, BackupError> {
+    restore_with(backup, target, until, &mut || Ok(()))
+}
+
+/// As [`restore`]. `complete` adds other files once the journal is in `target`; no server can start
+/// there unless it succeeds.
+pub fn restore_with<D: Disk>(
+    backup: &D,
+    target: &D,
+    until: Until,
+    complete: &mut dyn FnMut() -> io::Result<()>,
+) -> Result<Option<u32>, BackupError> {
     let (survey, search) = search(backup, until)?;
     let cut = search.cut()?;
     Manifest::begin(target)?;
@@ -41,6 +52,7 @@ pub fn restore<D: Disk>(backup: &D, target: &D, until: Until) -> Result<Option<u
             copy(&Name::Segment(surveyed.segment.id).to_string())?;
         }
     }
+    complete()?;
     target.sync_folder()?;
     write_inventory(target)?;
     target.remove(MANIFEST)?;

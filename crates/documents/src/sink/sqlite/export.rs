@@ -1,0 +1,86 @@
+//! Reads the rows of a SQLite collection for a backup. Each page is one short read transaction, so
+//! a slow backup never holds back the write-ahead log.
+
+use std::time::{Duration, Instant};
+
+use menzil_model::CollectionName;
+use rusqlite::{Connection, OptionalExtension};
+
+use super::read;
+use crate::Error;
+use crate::document::Row;
+use crate::sink::pool::READ_TIMEOUT;
+use crate::sink::{CollectionInfo, Cursor, Database, Store, names};
+
+/// A page ends with the row that reaches this size.
+const PAGE_BYTES: usize = 1 << 20;
+
+impl Store {
+    /// Whether the collections are in SQLite files.
+    pub fn is_sqlite(&self) -> bool {
+        matches!(self.database, Database::Sqlite(_))
+    }
+
+    /// The collections in a virtual host's SQLite file. It fails if queries keep all connections
+    /// busy for `timeout`.
+    pub fn export_list(
+        &self,
+        vhost: &str,
+        timeout: Duration,
+    ) -> Result<Vec<CollectionInfo>, Error> {
+        let sink = self.removable(vhost);
+        let Some(sqlite) = sink.as_sqlite() else {
+            return Ok(Vec::new());
+        };
+        let list = sqlite.read(Instant::now() + timeout, |db| read::collections(db))?;
+        Ok(list.unwrap_or_default())
+    }
+
+    /// The cursor of a collection, and about 1 MiB of its rows that follow the id `after`. Returns
+    /// `None` if the collection is not in a SQLite file.
+    pub fn export(
+        &self,
+        vhost: &str,
+        name: &CollectionName,
+        after: u64,
+    ) -> Result<Option<(Cursor, Vec<Row>)>, Error> {
+        let sink = self.removable(vhost);
+        let Some(sqlite) = sink.as_sqlite() else {
+            return Ok(None);
+        };
+        let deadline = Instant::now() + READ_TIMEOUT;
+        let page = sqlite.read(deadline, |connection| page(connection, name, after))?;
+        Ok(page.flatten())
+    }
+}
+
+fn page(
+    connection: &mut Connection,
+    name: &CollectionName,
+    after: u64,
+) -> Result<Option<(Cursor, Vec<Row>)>, Error> {
+    let db = connection.transaction()?;
+    let select = "SELECT sequence, last_id FROM _collections WHERE name = ?1";
+    let cursor = db.query_one(select, [name.as_str()], |row| row.try_into());
+    let Some((sequence, last_id)) = cursor.optional()? else {
+        return Ok(None);
+    };
+    let mut select = db.prepare(&format!(
+        "SELECT id, topic, received_at, json(doc) FROM {} WHERE id > ?1 ORDER BY id",
+        names::table(name)
+    ))?;
+    let (mut found, mut rows, mut bytes) = (select.query([after])?, Vec::new(), 0);
+    while bytes < PAGE_BYTES
+        && let Some(row) = found.next()?
+    {
+        let (id, topic, received_at, doc): (u64, String, u64, String) = row.try_into()?;
+        bytes += topic.len() + doc.len();
+        rows.push(Row {
+            id,
+            topic,
+            received_at,
+            doc,
+        });
+    }
+    Ok(Some((Cursor { sequence, last_id }, rows)))
+}

@@ -1,0 +1,27 @@
+//! The collections' part of a backup (ADR 0023).
+//!
+//! A backup copies each SQLite collection once, after it has pinned the journal and before it sends
+//! any of it. Every later document is in the backup's journal, and a restore takes it from there.
+//!
+//! ```text
+//! BACKUP/collections/documents   (Rows* Snapshot)* End     written once
+//! BACKUP/collections/indexes     Indexes                   replaced when an index changes
+//! ```
+//!
+//! Invariant: both files are durable before the manifest first declares the backup complete.
+
+mod backlogs;
+mod frame;
+mod receiver;
+mod restore;
+mod saved;
+mod sender;
+mod staging;
+
+pub use receiver::Receiver;
+pub use restore::{finish_restore, restore};
+pub use saved::Saved;
+pub use sender::Sender;
+
+const DOCUMENTS: &str = "documents";
+const INDEXES: &str = "indexes";

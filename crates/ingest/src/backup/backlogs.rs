@@ -1,0 +1,223 @@
+//! Finds the backlogs of a restored journal, and what happened to them after the restore point.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::RangeInclusive;
+
+use menzil_core::{Shard, ShardSettings};
+use menzil_journal::{Dumped, OsDisk, dump_unlocked};
+use menzil_model::fact::{Content, Entry};
+use menzil_model::wire::Reader;
+use menzil_model::{Class, Fact, Name, Position, QueueId, ShardId};
+
+use super::frame::{Key, Snapshot};
+use super::saved::Saved;
+
+/// The backlogs at the restore point.
+#[derive(Default)]
+pub(super) struct Backlogs {
+    pub(super) all: BTreeMap<(ShardId, QueueId), Backlog>,
+    vhosts: BTreeMap<ShardId, Name>,
+    /// The last record of each shard.
+    ends: BTreeMap<ShardId, u64>,
+}
+
+pub(super) struct Backlog {
+    pub(super) key: Key,
+    /// The index of its declaration, or of the checkpoint that has it.
+    since: u64,
+    /// The sequences that it held at that checkpoint.
+    held: Option<RangeInclusive<u64>>,
+    /// Whether it had entries before that checkpoint, which the journal may no longer have.
+    pub(super) predates_journal: bool,
+    /// Its last sequence.
+    pub(super) last: u64,
+    pub(super) later: Later,
+}
+
+/// What the backup's journal has after the restore point.
+#[derive(Default)]
+pub(super) struct Later {
+    /// The index of the record that deletes the backlog.
+    pub(super) deleted: Option<u64>,
+    /// Entries that the sink had stored when the snapshot began.
+    pub(super) in_snapshot: u64,
+    /// The other entries, and the last id that they get in an empty collection.
+    pub(super) others: u64,
+    pub(super) last_id: u64,
+    /// Whether one arrived before the snapshot ended.
+    pub(super) overlaps_snapshot: bool,
+}
+
+impl Backlog {
+    /// Whether an entry of that record is its own. Dead records can name an earlier backlog with
+    /// the same id.
+    pub(super) fn owns(&self, index: u64, entry: &Entry) -> bool {
+        let was_held = |held: &RangeInclusive<u64>| held.contains(&entry.sequence.0);
+        index > self.since || self.held.as_ref().is_some_and(was_held)
+    }
+
+    /// Its snapshot, if it existed during all of it.
+    pub(super) fn snapshot<'a>(&self, saved: &'a Saved) -> Option<&'a Snapshot> {
+        let deleted = self.later.deleted.unwrap_or(u64::MAX);
+        let snapshot = saved.snapshot(&self.key)?;
+        (self.since <= snapshot.began && snapshot.ended < deleted).then_some(snapshot)
+    }
+}
+
+impl Backlogs {
+    pub(super) fn read(journal: &OsDisk) -> io::Result<Self> {
+        let mut backlogs = Self::default();
+        let read = dump_unlocked(journal, &mut |dumped| {
+            if let Dumped::Checkpoint {
+                shard,
+                index,
+                payload,
+            } = *dumped
+            {
+                backlogs.checkpoint(Position { shard, index }, payload);
+            } else if let Some((position, fact)) = backlogs.next_fact(dumped) {
+                for part in fact.parts() {
+                    backlogs.apply(position, part);
+                }
+            }
+        });
+        read.map_err(io::Error::other)?;
+        Ok(backlogs)
+    }
+
+    /// Fills in [`Backlog::later`] from the rest of the backup's journal.
+    pub(super) fn read_later(&mut self, backup: &OsDisk, saved: &Saved) -> io::Result<()> {
+        let mut is_damaged = false;
+        let read = dump_unlocked(backup, &mut |dumped| {
+            is_damaged |= matches!(dumped, Dumped::Damaged { .. });
+            if let Some((position, fact)) = self.next_fact(dumped) {
+                for part in fact.parts() {
+                    self.note_later(position, part, saved);
+                }
+            }
+        });
+        if is_damaged {
+            // The count is unknown, so the ids alone must decide which rows are later.
+            (self.all.values_mut()).for_each(|backlog| backlog.later.in_snapshot = u64::MAX);
+        }
+        read.map_err(io::Error::other)
+    }
+
+    /// The fact of a record, unless a checkpoint or an earlier file had it.
+    fn next_fact(&mut self, dumped: &Dumped<'_>) -> Option<(Position, Fact)> {
+        let (position, class, payload) = record(dumped)?;
+        let end = self.ends.entry(position.shard).or_default();
+        if position.index <= *end {
+            return None;
+        }
+        *end = position.index;
+        if self.all.is_empty() && class != Class::Topology {
+            return None;
+        }
+        Some((position, Fact::decode(payload, Content::Skip).ok()?))
+    }
+
+    fn checkpoint(&mut self, Position { shard, index }: Position, payload: &[u8]) {
+        let (mut state, mut reader) = (Shard::new(ShardSettings::default()), Reader::new(payload));
+        while let Ok(bytes) = reader.long_string() {
+            if let Ok(fact) = Fact::decode(bytes, Content::Skip) {
+                state.apply(index, fact);
+            }
+        }
+        for view in state.backlogs() {
+            let backlog = Backlog {
+                key: Key::new(shard, state.name(), &view.collection),
+                since: index,
+                held: view.head.map(|head| head.0..=view.last.0),
+                predates_journal: view.last.0 > 0,
+                last: view.last.0,
+                later: Later::default(),
+            };
+            self.all.insert((shard, view.id), backlog);
+        }
+        self.vhosts.insert(shard, state.name().clone());
+        self.ends.insert(shard, index);
+    }
+
+    fn apply(&mut self, Position { shard, index }: Position, fact: &Fact) {
+        if let Fact::VirtualHostCreated { name } = fact {
+            self.vhosts.insert(shard, name.clone());
+        } else if let Fact::QueueDeclared(queue) = fact
+            && queue.id.is_backlog()
+            && let Some(vhost) = self.vhosts.get(&shard)
+            && let Ok(collection) = queue.name.to_string().parse()
+        {
+            self.all
+                .entry((shard, queue.id))
+                .or_insert_with(|| Backlog {
+                    key: Key::new(shard, vhost, &collection),
+                    since: index,
+                    held: None,
+                    predates_journal: false,
+                    last: 0,
+                    later: Later::default(),
+                });
+        } else if let Fact::Published(published) = fact {
+            for entry in &published.entries {
+                if let Some(backlog) = self.all.get_mut(&(shard, entry.queue)) {
+                    backlog.last = backlog.last.max(entry.sequence.0);
+                }
+            }
+        } else if is_deletion(fact) {
+            self.all.retain(|id, _| !deletes(shard, fact, *id));
+        }
+    }
+
+    fn note_later(&mut self, Position { shard, index }: Position, fact: &Fact, saved: &Saved) {
+        if let Fact::Published(published) = fact {
+            for entry in &published.entries {
+                let backlog = self.all.get_mut(&(shard, entry.queue));
+                if let Some(backlog) = backlog.filter(|one| one.later.deleted.is_none()) {
+                    let snapshot = backlog.snapshot(saved);
+                    backlog.later.add(index, entry.sequence.0, snapshot);
+                }
+            }
+        } else if is_deletion(fact) {
+            for (_, backlog) in (self.all.iter_mut()).filter(|(id, _)| deletes(shard, fact, **id)) {
+                backlog.later.deleted.get_or_insert(index);
+            }
+        }
+    }
+}
+
+impl Later {
+    fn add(&mut self, index: u64, sequence: u64, snapshot: Option<&Snapshot>) {
+        self.overlaps_snapshot |= snapshot.is_some_and(|snapshot| index <= snapshot.ended);
+        if snapshot.is_some_and(|snapshot| sequence <= snapshot.sequence) {
+            self.in_snapshot += 1;
+        } else {
+            self.others += 1;
+        }
+        self.last_id = sequence.max(self.last_id + 1);
+    }
+}
+
+/// An undamaged record.
+pub(super) fn record<'a>(dumped: &Dumped<'a>) -> Option<(Position, Class, &'a [u8])> {
+    if let Dumped::Record {
+        position,
+        class,
+        payload,
+        dropped: 0,
+        ..
+    } = *dumped
+    {
+        return Some((position, class, payload));
+    }
+    None
+}
+
+fn is_deletion(fact: &Fact) -> bool {
+    matches!(fact, Fact::VirtualHostDeleted | Fact::QueueDeleted { .. })
+}
+
+/// Whether a deletion in `shard` deletes that backlog.
+fn deletes(shard: ShardId, deletion: &Fact, backlog: (ShardId, QueueId)) -> bool {
+    shard == backlog.0 && !matches!(deletion, Fact::QueueDeleted { id } if *id != backlog.1)
+}

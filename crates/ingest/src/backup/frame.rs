@@ -1,0 +1,143 @@
+//! The format of collections in a backup, both in the stream and on disk.
+//!
+//! ```text
+//! "mDc1" │ body bytes 4 │ CRC-32C of the body 4 │ body
+//! body:  0 │ (id 8 │ received_at 8 │ topic │ doc)*     or JSON for all other frames
+//! ```
+
+use std::io::{self, ErrorKind, Read};
+
+use menzil_documents::document::Row;
+use menzil_model::wire::{Reader, Writer};
+use menzil_model::{CollectionName, Name, ShardId, text_of};
+use serde::{Deserialize, Serialize};
+
+pub(super) const MAGIC: [u8; 4] = *b"mDc1";
+
+/// More than a page that ends with the largest row of SQLite.
+const BODY_BYTES_MAX: u32 = 1 << 30;
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Frame {
+    /// Rows of the next snapshot, in the order of their ids.
+    #[serde(skip)]
+    Rows(Vec<Row>),
+    Snapshot(Snapshot),
+    End {
+        is_sqlite: bool,
+        snapshots: usize,
+    },
+    /// All changes of indexes since the backup began, oldest first.
+    Indexes(Vec<Indexes>),
+}
+
+/// A collection. Collections that exist one after the other can have the same key, and are told
+/// apart by the indexes of their shard's records.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Key {
+    pub(super) shard: u32,
+    pub(super) vhost: String,
+    pub(super) collection: String,
+}
+
+/// Describes the rows that precede it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Snapshot {
+    pub(super) key: Key,
+    /// The shard's last record before the first row was read.
+    pub(super) began: u64,
+    /// The same after the last row; `u64::MAX` if the table was deleted meanwhile.
+    pub(super) ended: u64,
+    /// The collection's cursor when the first row was read.
+    pub(super) sequence: u64,
+    pub(super) last_id: u64,
+    pub(super) rows: u64,
+    /// Whether new documents make retention delete old ones.
+    pub(super) is_capped: bool,
+}
+
+/// The indexed paths of a collection.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Indexes {
+    pub(super) key: Key,
+    /// The shard's last record after they were read.
+    pub(super) seen: u64,
+    pub(super) paths: Vec<String>,
+}
+
+impl Key {
+    pub(super) fn new(shard: ShardId, vhost: &Name, collection: &CollectionName) -> Self {
+        Self {
+            shard: shard.0,
+            vhost: text_of(vhost.as_bytes()),
+            collection: collection.to_string(),
+        }
+    }
+}
+
+impl Frame {
+    pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
+        let mut body = Vec::new();
+        if let Self::Rows(rows) = self {
+            body.put_u8(0);
+            for row in rows {
+                body.put_u64(row.id);
+                body.put_u64(row.received_at);
+                body.put_long_string(row.topic.as_bytes());
+                body.put_long_string(row.doc.as_bytes());
+            }
+        } else {
+            serde_json::to_writer(&mut body, self)?;
+        }
+        let length = u32::try_from(body.len()).map_err(io::Error::other)?;
+        let checksum = crc_fast::crc32_iscsi(&body);
+        Ok([
+            &MAGIC[..],
+            &length.to_be_bytes(),
+            &checksum.to_be_bytes(),
+            &body,
+        ]
+        .concat())
+    }
+
+    pub(super) fn read(source: &mut dyn Read) -> io::Result<Self> {
+        let mut word = || {
+            let mut bytes = [0; 4];
+            source.read_exact(&mut bytes).map(|()| bytes)
+        };
+        let (magic, length, checksum) = (word()?, u32::from_be_bytes(word()?), word()?);
+        if magic != MAGIC || length > BODY_BYTES_MAX {
+            return Err(damaged("a header is invalid"));
+        }
+        let mut body = Vec::new();
+        if source.take(length.into()).read_to_end(&mut body)? < length as usize {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+        if crc_fast::crc32_iscsi(&body) != u32::from_be_bytes(checksum) {
+            return Err(damaged("a checksum does not match"));
+        }
+        let frame = match body.split_first() {
+            Some((0, rows)) => decode_rows(Reader::new(rows)).map(Self::Rows),
+            _ => serde_json::from_slice(&body).ok(),
+        };
+        frame.ok_or_else(|| damaged("this release cannot read the collections' format"))
+    }
+}
+
+pub(super) fn damaged(why: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, why)
+}
+
+fn decode_rows(mut reader: Reader<'_>) -> Option<Vec<Row>> {
+    let text = |reader: &mut Reader<'_>| String::from_utf8(reader.long_string().ok()?.into()).ok();
+    let mut rows = Vec::new();
+    while !reader.is_empty() {
+        rows.push(Row {
+            id: reader.u64().ok()?,
+            received_at: reader.u64().ok()?,
+            topic: text(&mut reader)?,
+            doc: text(&mut reader)?,
+        });
+    }
+    Some(rows)
+}

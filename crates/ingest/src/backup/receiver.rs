@@ -1,0 +1,92 @@
+//! Writes the collections' frames of a backup stream. No file name comes from the stream.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use super::frame::{Frame, MAGIC};
+use super::{DOCUMENTS, INDEXES};
+use crate::sqlite_directory;
+
+/// The client's side of one backup.
+pub struct Receiver {
+    directory: PathBuf,
+    documents: Option<File>,
+    bytes: u64,
+    is_postgres: bool,
+}
+
+impl Receiver {
+    /// It creates nothing unless the server sends collections, which release 0.1.0 does not.
+    pub fn new(backup: &Path) -> Self {
+        Self {
+            directory: sqlite_directory(backup),
+            documents: None,
+            bytes: 0,
+            is_postgres: false,
+        }
+    }
+
+    /// Stores the frames that precede a round of the journal, and returns the rest of the stream.
+    pub fn round<'a, R: Read>(&mut self, stream: &'a mut R) -> io::Result<impl Read + use<'a, R>> {
+        loop {
+            let mut magic = [0; 4];
+            stream.read_exact(&mut magic)?;
+            if magic != MAGIC {
+                return Ok(io::Cursor::new(magic).chain(stream));
+            }
+            self.write(&Frame::read(&mut magic.as_slice().chain(&mut *stream))?)?;
+        }
+    }
+
+    /// The size of the documents that were copied.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Whether the server keeps its collections in PostgreSQL.
+    pub fn is_postgres(&self) -> bool {
+        self.is_postgres
+    }
+
+    fn write(&mut self, frame: &Frame) -> io::Result<()> {
+        let documents = if let Some(file) = &mut self.documents {
+            file
+        } else {
+            create_directory(&self.directory)?;
+            (self.documents).insert(create(&self.directory.join(DOCUMENTS))?)
+        };
+        let bytes = frame.encode()?;
+        if let Frame::Indexes(_) = frame {
+            let temporary = self.directory.join(INDEXES).with_extension("tmp");
+            let mut file = create(&temporary)?;
+            file.write_all(&bytes)?;
+            file.sync_data()?;
+            fs::rename(temporary, self.directory.join(INDEXES))?;
+            return sync_directory(&self.directory);
+        }
+        documents.write_all(&bytes)?;
+        self.bytes += bytes.len() as u64;
+        if let Frame::End { is_sqlite, .. } = frame {
+            self.is_postgres = !is_sqlite;
+            documents.sync_data()?;
+            sync_directory(&self.directory)?;
+        }
+        Ok(())
+    }
+}
+
+/// The journal syncs the parent directory before it changes the manifest.
+pub(super) fn create_directory(path: &Path) -> io::Result<()> {
+    DirBuilder::new().mode(0o700).create(path)
+}
+
+pub(super) fn create(path: &Path) -> io::Result<File> {
+    let mut options = File::options();
+    options.write(true).create_new(true).mode(0o600).open(path)
+}
+
+pub(super) fn sync_directory(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}

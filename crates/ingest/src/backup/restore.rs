@@ -1,0 +1,198 @@
+//! Builds the SQLite files of a restored journal: each collection gets the rows of its snapshot
+//! that precede the restore point, and then the journal's later messages.
+
+use std::path::Path;
+use std::{fs, io};
+
+use menzil_documents::document::Row;
+use menzil_documents::sink::{Cursor, Sink, Store};
+use menzil_documents::{Error, query};
+use menzil_journal::OsDisk;
+use menzil_model::{CollectionName, Name, QueueId, ShardId};
+use menzil_node::changes;
+use menzil_node::driver::Node;
+
+use super::backlogs::{Backlog, Backlogs};
+use super::frame::Snapshot;
+use super::receiver::{create, create_directory, sync_directory};
+use super::saved::Saved;
+use super::staging::Staging;
+use crate::sqlite_directory;
+use crate::writer::row_of;
+
+/// Exists from a restore until the first start.
+const RESTORED: &str = "restored";
+const STAGING: &str = "staging.tmp";
+
+/// A transaction ends with the row that reaches this size.
+const BATCH_BYTES: usize = 8 << 20;
+
+/// Restores the collections of the journal in `target`, which was restored from `backup`. Returns
+/// warnings about documents that are not restored.
+pub fn restore(backup: &OsDisk, saved: Option<&Saved>, target: &OsDisk) -> io::Result<Vec<String>> {
+    let mut backlogs = Backlogs::read(target)?;
+    if backlogs.all.is_empty() {
+        return Ok(Vec::new());
+    }
+    let Some(saved) = saved.filter(|saved| saved.is_sqlite) else {
+        let warning = if saved.is_some() {
+            "the collections are in PostgreSQL and are not part of this backup; restore the \
+             database, if necessary, before you start the server"
+        } else {
+            "the documents of collections are not restored: the backup has no directory \
+             collections, because it was taken with release 0.1.0 or copied incompletely"
+        };
+        return Ok(vec![warning.to_owned()]);
+    };
+    backlogs.read_later(backup, saved)?;
+    let directory = sqlite_directory(target.path());
+    create_directory(&directory)?;
+    let warnings = restore_all(&directory, target, &backlogs, saved)?;
+    fs::remove_file(directory.join(STAGING))?;
+    create(&directory.join(RESTORED))?;
+    sync_directory(&directory)?;
+    Ok(warnings)
+}
+
+/// Call it at every start, before [`crate::Ingest::run`].
+///
+/// The deletion of a virtual host first marks its collections for removal, so a restore point just
+/// before the deletion has that mark. Restored files hold only collections that must stay.
+pub fn finish_restore(node: &Node) -> Result<(), String> {
+    let directory = sqlite_directory(&node.settings.data_dir);
+    let marker = directory.join(RESTORED);
+    if !marker.exists() {
+        return Ok(());
+    }
+    let unmarked = changes::change(node, &Name::from("menzil"), |draft| {
+        Ok(draft.catalog.deleted_collections.remove_where(|_| true))
+    });
+    unmarked.map_err(|error| format!("cannot finish the restore of collections: {error}"))?;
+    let removed = fs::remove_file(&marker).and_then(|()| sync_directory(&directory));
+    removed.map_err(|error| format!("cannot delete {}: {error}", marker.display()))
+}
+
+fn restore_all(
+    directory: &Path,
+    journal: &OsDisk,
+    backlogs: &Backlogs,
+    saved: &Saved,
+) -> io::Result<Vec<String>> {
+    let path = directory.join(STAGING);
+    create(&path)?;
+    let staging = Staging::fill(&path, journal, backlogs).map_err(io::Error::other)?;
+    let mut warnings = Vec::new();
+    for (id, backlog) in &backlogs.all {
+        let (vhost, name) = (&backlog.key.vhost, &backlog.key.collection);
+        let about = |text: &dyn std::fmt::Display| {
+            format!("collection {name} of virtual host {vhost:?}: {text}")
+        };
+        let sink = Store::sqlite(directory).sink(vhost);
+        match restore_one(sink.as_ref(), (*id, backlog), saved, &staging) {
+            Ok(lacks) => warnings.extend(lacks.map(|text| about(&text))),
+            // The server cannot store such a collection either, and keeps its backlog.
+            Err(Error::Invalid(why)) => warnings.push(about(&why)),
+            Err(error) => return Err(io::Error::other(about(&error))),
+        }
+    }
+    Ok(warnings)
+}
+
+/// Returns which documents the collection may lack.
+fn restore_one(
+    sink: &dyn Sink,
+    (id, backlog): ((ShardId, QueueId), &Backlog),
+    saved: &Saved,
+    staging: &Staging,
+) -> Result<Option<&'static str>, Error> {
+    let name = backlog.key.collection.parse().map_err(Error::Invalid)?;
+    let mut table = Table::open(sink, name)?;
+    let (snapshot, later) = (backlog.snapshot(saved), &backlog.later);
+    if let Some(snapshot) = snapshot {
+        let copied = table.copy(saved, snapshot, backlog);
+        copied.map_err(|error| Error::Unavailable(error.to_string()))?;
+    }
+    let (stored, mut last_id) = snapshot.map_or((0, 0), |one| (one.sequence, one.last_id));
+    let mut is_damaged = false;
+    staging.read(id, stored, &mut |staged| {
+        let Some(message) = staged.message else {
+            is_damaged = true;
+            return Ok(());
+        };
+        last_id = staged.sequence.max(last_id + 1);
+        table.push(row_of(last_id, staged.receipt, &message))
+    })?;
+    table.commit(Cursor {
+        sequence: backlog.last,
+        // The ids of the documents after the restore point stay used.
+        last_id: later.last_id.max(last_id + later.others),
+    })?;
+    for path in saved.paths(&backlog.key, later.deleted.unwrap_or(u64::MAX)) {
+        query::create_index(sink, &table.name, path)?;
+    }
+    Ok(if snapshot.is_none() && backlog.predates_journal {
+        Some(
+            "older documents are not restored, because it was deleted before the backup had \
+             copied it; use an earlier backup",
+        )
+    } else if snapshot.is_some_and(|one| one.is_capped) && later.overlaps_snapshot {
+        Some(
+            "documents that retention deleted before the backup had copied it are not restored; \
+             use an earlier backup or a later restore point",
+        )
+    } else {
+        is_damaged.then_some("documents whose journal records are damaged are not restored")
+    })
+}
+
+/// A collection that is being filled.
+struct Table<'a> {
+    sink: &'a dyn Sink,
+    name: CollectionName,
+    cursor: Cursor,
+    rows: Vec<Row>,
+    bytes: usize,
+}
+
+impl<'a> Table<'a> {
+    fn open(sink: &'a dyn Sink, name: CollectionName) -> Result<Self, Error> {
+        Ok(Self {
+            cursor: sink.open_collection(&name)?,
+            sink,
+            name,
+            rows: Vec::new(),
+            bytes: 0,
+        })
+    }
+
+    /// Adds the rows of a snapshot that precede the restore point. An id is its entry's sequence,
+    /// or higher if the clock was behind after a restore, so the later rows are counted as well.
+    fn copy(&mut self, saved: &Saved, snapshot: &Snapshot, backlog: &Backlog) -> io::Result<()> {
+        let mut earlier = snapshot.rows.saturating_sub(backlog.later.in_snapshot);
+        saved.rows(&backlog.key, &mut |rows| {
+            for row in rows {
+                if earlier > 0 || row.id <= backlog.last {
+                    self.push(row).map_err(io::Error::other)?;
+                }
+                earlier = earlier.saturating_sub(1);
+            }
+            Ok(())
+        })
+    }
+
+    fn push(&mut self, row: Row) -> Result<(), Error> {
+        self.bytes += row.doc.len();
+        self.rows.push(row);
+        if self.bytes < BATCH_BYTES {
+            return Ok(());
+        }
+        self.commit(self.cursor)
+    }
+
+    fn commit(&mut self, cursor: Cursor) -> Result<(), Error> {
+        (self.sink).append(&self.name, &self.rows, self.cursor, cursor)?;
+        self.rows.clear();
+        (self.cursor, self.bytes) = (cursor, 0);
+        Ok(())
+    }
+}

@@ -1,0 +1,143 @@
+//! Reads the collections of a running server for a backup. It takes no lock that ingestion needs.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_core::Shard;
+use menzil_documents::Error;
+use menzil_model::{CollectionName, text_of};
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::ingest_rules;
+
+use super::frame::{Frame, Indexes, Key, Snapshot};
+use crate::Ingest;
+
+/// How long the list of indexes waits for a connection: at first, and when it delays a round.
+const FIRST_LIST_TIMEOUT: Duration = Duration::from_secs(30);
+const LIST_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Sends one frame to the client.
+type Post<'a> = dyn Fn(Vec<u8>) -> io::Result<()> + 'a;
+
+/// The server's side of one backup.
+pub struct Sender<'a> {
+    ingest: &'a Ingest,
+    changes: Vec<Indexes>,
+    /// The paths of each collection's last change.
+    paths: BTreeMap<Key, Vec<String>>,
+}
+
+impl<'a> Sender<'a> {
+    /// Sends all documents and indexes. Call it after `Journal::backup`, and before the first round.
+    pub fn start(ingest: &'a Ingest, post: &Post<'_>) -> io::Result<Self> {
+        let mut sender = Self {
+            ingest,
+            changes: Vec::new(),
+            paths: BTreeMap::new(),
+        };
+        let mut snapshots = 0;
+        for shard in sender.shards() {
+            let noted = sender.note_indexes(&shard, FIRST_LIST_TIMEOUT);
+            noted.map_err(io::Error::other)?;
+            for backlog in shard.look(Shard::backlogs) {
+                snapshots += usize::from(sender.snapshot(&shard, &backlog.collection, post)?);
+            }
+        }
+        post(Frame::Indexes(sender.changes.clone()).encode()?)?;
+        let end = Frame::End {
+            is_sqlite: ingest.store.is_sqlite(),
+            snapshots,
+        };
+        post(end.encode()?)?;
+        Ok(sender)
+    }
+
+    /// Sends the indexes if they have changed. Call it before each round.
+    pub fn round(&mut self, post: &Post<'_>) -> io::Result<()> {
+        let before = self.changes.len();
+        for shard in self.shards() {
+            // A failing sink must not end the backup of the journal. The next round tries again.
+            let _ = self.note_indexes(&shard, LIST_TIMEOUT);
+        }
+        if self.changes.len() == before {
+            return Ok(());
+        }
+        post(Frame::Indexes(self.changes.clone()).encode()?)
+    }
+
+    /// The virtual hosts with collections in SQLite.
+    fn shards(&self) -> Vec<Arc<ShardDriver>> {
+        if !self.ingest.store.is_sqlite() {
+            return Vec::new();
+        }
+        let all = self.ingest.node.shards.all();
+        all.filter(|shard| !shard.look(Shard::backlogs).is_empty())
+            .collect()
+    }
+
+    fn note_indexes(&mut self, shard: &ShardDriver, timeout: Duration) -> Result<(), Error> {
+        if self.ingest.is_being_deleted(&shard.name) {
+            return Ok(());
+        }
+        let vhost = text_of(shard.name.as_bytes());
+        let collections = self.ingest.store.export_list(&vhost, timeout)?;
+        let seen = self.ingest.node.journal.appended(shard.id);
+        for collection in collections {
+            let key = Key::new(shard.id, &shard.name, &collection.name);
+            let paths = collection.indexes;
+            if self.paths.get(&key).map_or(&[][..], Vec::as_slice) != paths {
+                self.paths.insert(key.clone(), paths.clone());
+                self.changes.push(Indexes { key, seen, paths });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns false, and sends nothing, if the collection has no table.
+    fn snapshot(
+        &self,
+        shard: &ShardDriver,
+        name: &CollectionName,
+        post: &Post<'_>,
+    ) -> io::Result<bool> {
+        let Ingest { node, store, .. } = self.ingest;
+        let key = Key::new(shard.id, &shard.name, name);
+        let page = |after| (store.export(&key.vhost, name, after)).map_err(io::Error::other);
+        let began = node.journal.appended(shard.id);
+        if self.ingest.is_being_deleted(&shard.name) {
+            return Ok(false);
+        }
+        let mut next = page(0)?;
+        let Some((cursor, _)) = next else {
+            return Ok(false);
+        };
+        let mut count = 0;
+        let ended = loop {
+            let Some((_, mut rows)) = next else {
+                break u64::MAX;
+            };
+            rows.retain(|row| row.id <= cursor.last_id);
+            let Some(last) = rows.last().map(|row| row.id) else {
+                break node.journal.appended(shard.id);
+            };
+            count += rows.len() as u64;
+            post(Frame::Rows(rows).encode()?)?;
+            next = page(last)?;
+        };
+        let rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
+        let mut own = rules.iter().filter(|rule| rule.collection == name.as_str());
+        let snapshot = Snapshot {
+            is_capped: own.any(|rule| rule.max_documents.or(rule.max_bytes).is_some()),
+            key,
+            began,
+            ended,
+            sequence: cursor.sequence,
+            last_id: cursor.last_id,
+            rows: count,
+        };
+        post(Frame::Snapshot(snapshot).encode()?)?;
+        Ok(true)
+    }
+}

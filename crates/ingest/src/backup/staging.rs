@@ -1,0 +1,141 @@
+//! Sorts the messages of backlogs in a temporary database. A journal's files do not have them in
+//! order, can have them twice, and keep large bodies in records of their own.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+
+use menzil_core::Receipt;
+use menzil_documents::Error;
+use menzil_journal::{OsDisk, dump_unlocked};
+use menzil_model::fact::{Content, read_chunk, read_message};
+use menzil_model::{Fact, Message, Position, QueueId, ShardId};
+use rusqlite::{Connection, OptionalExtension, params};
+
+use super::backlogs::{Backlogs, record};
+
+/// The one transaction is never committed: the file is deleted after use.
+const SCHEMA: &str = "
+    PRAGMA journal_mode = OFF;
+    PRAGMA synchronous = OFF;
+    BEGIN;
+    CREATE TABLE messages (
+        shard, queue, sequence, receipt, first_chunk, chunks, fact,
+        PRIMARY KEY (shard, queue, sequence)
+    );
+    CREATE TABLE chunks (shard, position, record, PRIMARY KEY (shard, position));";
+
+pub(super) struct Staging(Connection);
+
+/// An entry of a backlog.
+pub(super) struct Staged {
+    pub(super) sequence: u64,
+    pub(super) receipt: Receipt,
+    /// `None` if a part of its body is damaged.
+    pub(super) message: Option<Arc<Message>>,
+}
+
+impl Staging {
+    /// Copies the messages of the backlogs from the journal, whether they are settled or not.
+    pub(super) fn fill(path: &Path, journal: &OsDisk, backlogs: &Backlogs) -> Result<Self, Error> {
+        let staging = Self(Connection::open(path)?);
+        staging.0.execute_batch(SCHEMA)?;
+        let mut chunks = BTreeSet::new();
+        each_record(journal, |position, payload| {
+            staging.add(position, payload, backlogs, &mut chunks)
+        })?;
+        if !chunks.is_empty() {
+            let mut insert = staging.0.prepare("INSERT INTO chunks VALUES (?, ?, ?)")?;
+            each_record(journal, |position, payload| {
+                if chunks.remove(&position) {
+                    insert.execute(params![position.shard.0, position.index, payload])?;
+                }
+                Ok(())
+            })?;
+        }
+        Ok(staging)
+    }
+
+    fn add(
+        &self,
+        Position { shard, index }: Position,
+        payload: &[u8],
+        backlogs: &Backlogs,
+        chunks: &mut BTreeSet<Position>,
+    ) -> Result<(), Error> {
+        let Ok(fact) = Fact::decode(payload, Content::Keep) else {
+            return Ok(());
+        };
+        for part in fact.parts() {
+            let Fact::Published(published) = part else {
+                continue;
+            };
+            for entry in &published.entries {
+                let backlog = backlogs.all.get(&(shard, entry.queue));
+                if !backlog.is_some_and(|backlog| backlog.owns(index, entry)) {
+                    continue;
+                }
+                let (body, mut bytes) = (published.extent.chunks, Vec::new());
+                part.encode(&mut bytes);
+                chunks.extend(body.indexes().map(|index| Position { shard, index }));
+                let insert = "INSERT OR IGNORE INTO messages VALUES (?, ?, ?, ?, ?, ?, ?)";
+                self.0.prepare_cached(insert)?.execute(params![
+                    shard.0,
+                    entry.queue.number(),
+                    entry.sequence.0,
+                    entry.expires_at.unwrap_or_default(),
+                    body.first,
+                    body.count,
+                    bytes
+                ])?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the entries of a backlog that follow the sequence `after`, in order.
+    pub(super) fn read(
+        &self,
+        (shard, queue): (ShardId, QueueId),
+        after: u64,
+        each: &mut dyn FnMut(Staged) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let mut select = self.0.prepare(
+            "SELECT sequence, receipt, first_chunk, chunks, fact FROM messages \
+             WHERE shard = ? AND queue = ? AND sequence > ? ORDER BY sequence",
+        )?;
+        let mut select_chunk =
+            (self.0).prepare("SELECT record FROM chunks WHERE shard = ? AND position = ?")?;
+        let mut rows = select.query(params![shard.0, queue.number(), after])?;
+        while let Some(row) = rows.next()? {
+            let (sequence, receipt, first, count, fact): (u64, u64, u64, u64, Vec<u8>) =
+                row.try_into()?;
+            let mut chunks = Vec::new();
+            for index in first..first + count {
+                let found = select_chunk.query_one(params![shard.0, index], |row| row.get(0));
+                let record: Option<Vec<u8>> = found.optional()?;
+                chunks.extend(record.and_then(|record| read_chunk(&record).ok()));
+            }
+            each(Staged {
+                sequence,
+                receipt: Receipt::decode(receipt),
+                message: read_message(&fact, 0, chunks).ok(),
+            })?;
+        }
+        Ok(())
+    }
+}
+
+fn each_record(
+    journal: &OsDisk,
+    mut each: impl FnMut(Position, &[u8]) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let mut result = Ok(());
+    let read = dump_unlocked(journal, &mut |dumped| {
+        if let Some((position, _, payload)) = record(dumped).filter(|_| result.is_ok()) {
+            result = each(position, payload);
+        }
+    });
+    read.map_err(|error| Error::Unavailable(error.to_string()))?;
+    result
+}
