@@ -4,6 +4,7 @@
 
 use std::fmt::Write as _;
 
+use menzil_core::Receipt;
 use menzil_model::fact::{
     Binding, Content, Destination, Entries, Extent, Keys, Packed, Ranges, Returned, SeenKey,
     SessionChange, Why,
@@ -49,6 +50,12 @@ pub(crate) fn describe(fact: &Fact) -> String {
             arguments(&exchange.arguments)
         ),
         Fact::ExchangeDeleted { id } => format!("ExchangeDeleted exchange={id}"),
+        Fact::QueueDeclared(queue) if queue.id.is_backlog() => format!(
+            "BacklogDeclared {} collection={}",
+            named(queue.id),
+            quoted(queue.name.as_bytes())
+        ),
+        Fact::QueueDeleted { id } if id.is_backlog() => format!("BacklogDeleted {}", named(*id)),
         Fact::QueueDeclared(queue) => format!(
             "QueueDeclared queue={} name={}{}{}{}{}",
             queue.id,
@@ -108,7 +115,12 @@ pub(crate) fn describe(fact: &Fact) -> String {
             )
         }
         Fact::Settled { queue, ranges, why } => {
-            format!("Settled queue={queue} {}={}", reason(*why), spans(ranges))
+            format!(
+                "Settled {} {}={}",
+                named(*queue),
+                reason(*why),
+                spans(ranges)
+            )
         }
         Fact::Delivering { queue, below } => format!("Delivering queue={queue} below={below}"),
         Fact::Returned { queue, entries } => {
@@ -133,7 +145,7 @@ pub(crate) fn describe(fact: &Fact) -> String {
             format!("Numbering next-exchange={exchange} next-queue={queue}")
         }
         Fact::QueueState { queue, next, below } => {
-            format!("QueueState queue={queue} next={next} below={below}")
+            format!("QueueState {} next={next} below={below}", named(*queue))
         }
         Fact::Page { queue, entries } => format!("Page {}", packed(*queue, entries)),
         Fact::Copied { queue, entries } => format!("Copied {}", packed(*queue, entries)),
@@ -227,9 +239,21 @@ fn returns(entries: &[Returned]) -> String {
 fn packed(queue: QueueId, entries: &Packed) -> String {
     let summary = entries.summary();
     format!(
-        "queue={queue} entries={} sequences={}..{} body-bytes={}",
-        summary.count, summary.first, summary.last, summary.body_bytes
+        "{} entries={} sequences={}..{} body-bytes={}",
+        named(queue),
+        summary.count,
+        summary.first,
+        summary.last,
+        summary.body_bytes
     )
+}
+
+/// A queue or a collection's backlog, as a field.
+fn named(queue: QueueId) -> String {
+    if queue.is_backlog() {
+        return format!("backlog={}", queue.number());
+    }
+    format!("queue={queue}")
 }
 
 fn flag(set: bool, word: &'static str) -> &'static str {
@@ -258,9 +282,14 @@ fn size(extent: &Extent) -> String {
     text
 }
 
-/// `queue:sequence`, and when it expires.
+/// `queue:sequence`, and when it expires or, in a backlog, arrived.
 fn places(entries: &Entries) -> String {
     listed(entries.iter().map(|entry| {
+        if entry.queue.is_backlog() {
+            let at = Receipt::decode(entry.expires_at.unwrap_or_default()).received_at;
+            let (backlog, sequence) = (entry.queue.number(), entry.sequence);
+            return format!("backlog-{backlog}:{sequence}(received-at={at})");
+        }
         let expiry = entry.expires_at.map(|at| format!("(expires-at={at})"));
         format!(
             "{}:{}{}",

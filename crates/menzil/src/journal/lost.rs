@@ -92,14 +92,25 @@ impl Names {
     }
 
     fn deleted(&self, shard: ShardId, fact: &Fact) -> Option<String> {
-        let (what, name) = if let Fact::QueueDeleted { id } = fact {
-            (format!("queue {id}"), self.queues.get(&(shard, *id))?)
+        let text = if let Fact::QueueDeleted { id } = fact {
+            self.queue(shard, *id, "was")?
         } else if let Fact::ExchangeDeleted { id } = fact {
-            (format!("exchange {id}"), self.exchanges.get(&(shard, *id))?)
+            let name = self.exchanges.get(&(shard, *id))?;
+            format!("exchange {id} was {}", quoted(name.as_bytes()))
         } else {
             return None;
         };
-        Some(format!(" ({what} was {})", quoted(name.as_bytes())))
+        Some(format!(" ({text})"))
+    }
+
+    /// Says what a queue or a collection's backlog `is` or `was`.
+    fn queue(&self, shard: ShardId, id: QueueId, verb: &str) -> Option<String> {
+        let name = quoted(self.queues.get(&(shard, id))?.as_bytes());
+        Some(if id.is_backlog() {
+            format!("backlog {} {verb} for collection {name}", id.number())
+        } else {
+            format!("queue {id} {verb} {name}")
+        })
     }
 
     /// Whose records those of a shard are.
@@ -136,10 +147,7 @@ impl Names {
         }
         let mut ids = Ids::default();
         ids.of(&fact);
-        let queues = ids.queues.into_iter().filter_map(|id| {
-            let name = self.queues.get(&(shard, id))?;
-            Some(format!("queue {id} is {}", quoted(name.as_bytes())))
-        });
+        let queues = (ids.queues.into_iter()).filter_map(|id| self.queue(shard, id, "is"));
         let exchanges = ids.exchanges.into_iter().filter_map(|id| {
             let name = self.exchanges.get(&(shard, id))?;
             Some(format!("exchange {id} is {}", quoted(name.as_bytes())))
