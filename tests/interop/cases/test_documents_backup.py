@@ -2,10 +2,12 @@
 
 import concurrent.futures
 import contextlib
+import http.server
 import json
 import re
 import shutil
 import sqlite3
+import threading
 import time
 
 from collection_fixtures import add_rule, publish
@@ -276,11 +278,23 @@ def test_a_damaged_or_incomplete_copy_is_refused(node, tmp_path):
     restore(broker, backup, "without", warning="documents of collections are not restored")
 
 
-def test_a_client_of_0_1_0_gets_only_the_journal(node):
+def test_either_side_can_be_of_release_0_1_0(node, tmp_path):
     broker = start(node)
     publish(broker, numbered(3))
     stream = broker.api().request("GET", "backup?follow=false").body
     assert stream.startswith(b"mBk1") and b"mDc1" not in stream
+
+    class OldServer(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(200)
+            self.send_header("Content-Length", len(stream))
+            self.end_headers()
+            self.wfile.write(stream)
+
+    with http.server.HTTPServer(("127.0.0.1", 0), OldServer) as old:
+        threading.Thread(target=old.handle_request, daemon=True).start()
+        assert "no damage" in menzil("backup", tmp_path / "backup", "--url", f"http://127.0.0.1:{old.server_port}")
+    assert not (tmp_path / "backup" / "collections").exists()
 
 
 def test_postgresql_is_reported_as_not_backed_up(node, tmp_path):
