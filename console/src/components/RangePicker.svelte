@@ -2,11 +2,20 @@
 <script lang="ts">
   import { range, RANGES } from '../lib/history';
   import { route } from '../lib/route.svelte';
+
+  interface Props {
+    /** By default, the ranges for which the server keeps samples. */
+    ranges?: readonly { id: string; title: string }[];
+    selected?: string;
+    onselect?: (id: string) => void;
+  }
+
+  let { ranges = RANGES, selected, onselect = (id) => route.set({ range: id }) }: Props = $props();
 </script>
 
 <div role="group" aria-label="Time range">
-  {#each RANGES as { id, title } (id)}
-    <button class="small quiet" aria-pressed={range().id === id} onclick={() => route.set({ range: id })}>
+  {#each ranges as { id, title } (id)}
+    <button class="small quiet" aria-pressed={(selected ?? range().id) === id} onclick={() => onselect(id)}>
       {title}
     </button>
   {/each}

@@ -1,0 +1,191 @@
+<!-- @component Lines over time. The legend shows the latest values, or those under the cursor. -->
+<script lang="ts">
+  import { untrack, type Snippet } from 'svelte';
+  import uPlot from 'uplot';
+  import 'uplot/dist/uPlot.min.css';
+  import { bytes, time } from '../lib/format';
+  import { theme } from '../lib/theme.svelte';
+  import Table from './Table.svelte';
+
+  interface Props {
+    title: string;
+    /** `color` is a colour's name, such as `in`. */
+    series: { label: string; color: string }[];
+    times: number[];
+    /** For each series, its value at each time. */
+    values: (number | null)[][];
+    /** The first and last time of the axis. */
+    span: [number, number];
+    format: (value: number) => string;
+    /** The axis of a measurement need not start at zero, and its lines can have gaps. */
+    scale: 'amount' | 'bytes' | 'measurement';
+    /** A text in the middle of the plot. */
+    note?: string | undefined;
+    /** Controls beside the title. */
+    tools?: Snippet;
+  }
+
+  let { title, series, times, values, span, format, scale, note, tools }: Props = $props();
+
+  const DAY_MS = 86_400_000;
+  const HEIGHT = 150;
+  const DASHES = [[], [7, 4], [2, 3], [10, 3, 2, 3]];
+  const compact = new Intl.NumberFormat('en-US', { notation: 'compact', maximumSignificantDigits: 3 });
+  const precise = new Intl.NumberFormat('en-US', { notation: 'compact', maximumSignificantDigits: 6 });
+
+  let width = $state(0);
+  let cursor = $state<number | null>();
+  let showsTable = $state(false);
+  let plot = $state.raw<uPlot>();
+
+  const colors = $derived(series.map(({ color }) => color).join());
+
+  function draw(target: HTMLElement): () => void {
+    void theme.name;
+    const [isBytes, isMeasurement] = [scale === 'bytes', scale === 'measurement'];
+    const numbers = isMeasurement ? precise : compact;
+    const color = (name: string) => (): string => getComputedStyle(target).getPropertyValue(`--${name}`);
+    const axis = { stroke: color('muted'), font: '12px system-ui', ticks: { show: false }, gap: 4 };
+    const options: uPlot.Options = {
+      width: untrack(() => width),
+      height: HEIGHT,
+      ms: 1,
+      padding: [8, 28, 0, 0],
+      legend: { show: false },
+      cursor: { y: false, drag: { x: false, y: false }, sync: { key: 'charts' } },
+      hooks: { setCursor: [(chart) => void (cursor = chart.cursor.idx)] },
+      scales: {
+        x: { range: () => untrack(() => span) },
+        y: isMeasurement ? {} : { range: (_, __, max) => [0, Math.max(max * 1.1, isBytes ? 1024 : 2)] },
+      },
+      axes: [
+        {
+          ...axis,
+          size: 26,
+          gap: 9,
+          space: () => (span[1] - span[0] > 2 * DAY_MS ? 100 : 84),
+          grid: { show: false },
+          values: (_, ticks, _axis, _space, distance) => ticks.map((at) => timeLabel(at, distance)),
+        },
+        {
+          ...axis,
+          size: isBytes || isMeasurement ? 64 : 42,
+          space: isMeasurement ? 18 : 30,
+          grid: { stroke: color('line'), width: 1 },
+          incrs: isBytes ? Array.from({ length: 50 }, (_, power) => 2 ** power) : undefined,
+          values: (_, ticks) => ticks.map((tick) => (isBytes ? bytes(tick) : numbers.format(tick))),
+        },
+      ],
+      series: [
+        {},
+        ...colors.split(',').map((name, at) => ({
+          stroke: color(name),
+          width: 2,
+          dash: DASHES[at],
+          points: { show: false, size: 5, fill: color(name), filter: isolated },
+        })),
+      ],
+    };
+    const made = (plot = new uPlot(options, [[], ...colors.split(',').map(() => [])], target));
+    return () => made.destroy();
+  }
+
+  /** The positions of the values that no line reaches. */
+  function isolated({ data }: uPlot, line: number): number[] {
+    const has = (at: number): boolean => typeof data[line]?.[at] === 'number';
+    return scale === 'measurement' ? [...data[0].keys()].filter((at) => has(at) && !has(at - 1) && !has(at + 1)) : [];
+  }
+
+  /** As precise as the distance between the ticks requires. */
+  function timeLabel(at: number, distanceMs: number): string {
+    const text = time(at);
+    if (distanceMs >= DAY_MS) return text.slice(0, 10);
+    return text.slice(span[1] - span[0] > 2 * DAY_MS ? 5 : 11, distanceMs < 60_000 ? 19 : 16);
+  }
+
+  $effect(() => plot?.setSize({ width, height: HEIGHT }));
+  $effect(() => plot?.setData([times, ...values]));
+</script>
+
+<section class="card" aria-label={title}>
+  <div class="row">
+    <h2>{title}</h2>
+    {@render tools?.()}
+    <button class="small quiet end" onclick={() => (showsTable = !showsTable)}>
+      {showsTable ? 'Show chart' : 'Show table'}
+    </button>
+  </div>
+  {#if showsTable}
+    <Table
+      label={title}
+      rows={times.map((_, at) => at).reverse()}
+      key={(at) => String(times[at])}
+      columns={[
+        { title: 'Time', value: (at) => time(times[at] ?? 0) },
+        ...series.map(({ label }, line) => ({
+          title: label,
+          as: format,
+          // As text, a measured zero is shown like any other value.
+          value: (at: number) => (scale === 'measurement' ? values[line]?.[at]?.toString() : values[line]?.[at]),
+        })),
+      ]}
+      empty="No samples yet."
+    />
+  {:else}
+    <div class="plot" bind:clientWidth={width}>
+      <div aria-hidden="true" {@attach draw}></div>
+      {#if note}<p class="muted">{note}</p>{/if}
+    </div>
+    <ul class="row small">
+      {#each series as { label, color }, line (label)}
+        {const value = $derived(
+          typeof cursor === 'number' ? values[line]?.[cursor] : values[line]?.findLast((one) => one !== null),
+        )}
+        <li>
+          <svg class={color} width="18" height="8" aria-hidden="true">
+            <path d="M0 4h18" stroke-dasharray={DASHES[line]?.join()} />
+          </svg>
+          <span class="muted">{label}</span>
+          <b>{typeof value === 'number' || scale !== 'measurement' ? format(value ?? 0) : '–'}</b>
+        </li>
+      {/each}
+    </ul>
+  {/if}
+</section>
+
+<style>
+  section {
+    gap: 8px;
+    padding-top: 12px;
+  }
+
+  button {
+    color: var(--muted);
+    font-weight: 400;
+  }
+
+  .plot {
+    position: relative;
+    height: 150px;
+  }
+
+  .plot > * {
+    position: absolute;
+  }
+
+  p {
+    inset: 44px 0 auto 42px;
+    text-align: center;
+  }
+
+  ul {
+    gap: 4px 16px;
+    padding: 0;
+    list-style: none;
+  }
+
+  path {
+    stroke: currentColor;
+    stroke-width: 2;
+  }
+</style>
