@@ -13,6 +13,8 @@ async function populate(broker) {
   await broker.api('PUT', `permissions/${named}/${named}`, { configure: '<b>', write: '', read: '.*' });
   await broker.api('PUT', `policies/%2F/${named}`, { pattern: '^<', definition: { 'max-length': 1000 } });
   await broker.api('PUT', 'vhost-limits/%2F/max-queues', { value: 1000 });
+  await broker.api('PUT', `ingest-rules/%2F/${named}`, { collection: 'w'.repeat(63), topic: '+/+/#' });
+  await broker.api('PUT', `collections/%2F/${'w'.repeat(63)}/indexes/${named}`);
   const channel = await broker.channel(LONG);
   const options = { headers: { [HOSTILE]: LONG }, messageId: HOSTILE, contentType: 'text/html' };
   await channel.assertExchange(LONG, 'topic');
@@ -32,6 +34,7 @@ async function populate(broker) {
   const mqtt = ['-p', broker.ports.mqtt, '-u', 'guest', '-P', 'guest', '-t', topic, '-q', 1];
   execFileSync('mosquitto_sub', [...mqtt, '-i', topic, '-c', '-E']);
   execFileSync('mosquitto_pub', [...mqtt, '-m', HOSTILE, '-r']);
+  execFileSync('mosquitto_pub', [...mqtt, '-m', JSON.stringify({ [LONG]: 1, [HOSTILE]: LONG })]);
   await expect.poll(async () => (await broker.api('GET', 'doctor')).findings.length).toBeGreaterThan(0);
 }
 
@@ -93,6 +96,7 @@ for (const isFull of [false, true]) {
         'unroutable 4 ',
         'dead-letters 4 ',
         'mqtt-sessions 4 ',
+        'collections 4 sql',
       ];
       expect(kinds).toEqual(expect.arrayContaining(['node 2 ', 'users 3 ', ...(isFull ? objects : [])]));
     });

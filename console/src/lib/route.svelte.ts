@@ -61,6 +61,7 @@ export function href(parts: string[], query: Query = {}): string {
 export const to = {
   queue: (vhost: string, name: string, query?: Query) => href(['queues', vhost, name], query),
   exchange: (vhost: string, name: string, query?: Query) => href(['exchanges', vhost, name || 'amq.default'], query),
+  collection: (vhost: string, name: string) => href(['collections', vhost, name]),
   connection: (name: string) => href(['connections', name]),
   channel: (name: string) => href(['channels', name]),
   mqttSession: (vhost: string, clientId: string) => href(['mqtt-sessions', vhost, clientId]),

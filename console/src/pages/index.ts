@@ -13,6 +13,8 @@ export { default as Channels } from './clients/Channels.svelte';
 export { default as Connection } from './clients/Connection.svelte';
 export { default as Connections } from './clients/Connections.svelte';
 export { default as Consumers } from './clients/Consumers.svelte';
+export { default as Collection } from './collections/Collection.svelte';
+export { default as Collections } from './collections/Collections.svelte';
 export { default as Exchange } from './exchanges/Exchange.svelte';
 export { default as Exchanges } from './exchanges/Exchanges.svelte';
 export { default as DeadLetterQueue } from './messages/DeadLetterQueue.svelte';

@@ -39,8 +39,8 @@
             </div>
             {#if vhost}
               <p class="muted">
-                The file has the exchanges, queues, bindings, policies and parameters of this virtual host, and no
-                users.
+                The file has the exchanges, queues, bindings, policies, parameters and ingest rules of this virtual
+                host, and no users.
               </p>
             {:else}
               <p class="notice warn">The file contains all users with their password hashes. Store it securely.</p>

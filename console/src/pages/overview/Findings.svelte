@@ -15,7 +15,8 @@
   function links({ object_type, object, routing_key, connection, ...finding }: Finding): [string, string][] {
     const vhost = finding.vhost ?? '';
     const all: [string, string][] = [];
-    if (object_type === 'exchange' && typeof routing_key === 'string') {
+    if (finding.kind === 'collection_backlog') all.push(['Open collection', to.collection(vhost, object)]);
+    else if (object_type === 'exchange' && typeof routing_key === 'string') {
       all.push(
         ['Inspect and capture', to.unroutable(vhost, object)],
         ['Explain', to.explain(vhost, object, routing_key)],

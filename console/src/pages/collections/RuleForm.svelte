@@ -1,0 +1,137 @@
+<!-- @component Adds an ingest rule, or edits `existing`. -->
+<script lang="ts">
+  import { untrack } from 'svelte';
+  import { api } from '../../api';
+  import Dialog from '../../components/Dialog.svelte';
+  import Field from '../../components/Field.svelte';
+  import Form from '../../components/Form.svelte';
+  import { confirm, nameToType, toast } from '../../lib/feedback.svelte';
+  import { bytes, duration, plural } from '../../lib/format';
+  import NameField from '../admin/NameField.svelte';
+  import { exists } from '../admin/request.svelte';
+  import { current, RETENTION, retentionOf, type Rule } from './collection';
+
+  interface Props {
+    vhost: string;
+    /** The collection that a new rule starts with. */
+    collection?: string;
+    existing?: Rule;
+    onclose: () => void;
+  }
+
+  let { vhost, collection = '', existing, onclose }: Props = $props();
+
+  const ROUTE = '/api/ingest-rules/{vhost}/{name}';
+
+  const before = untrack(() => existing);
+  const rule = $state(
+    untrack(() => ({
+      name: '',
+      collection,
+      ...before,
+      exchange: before?.exchange ?? '',
+      overflow: before?.overflow ?? null,
+    })),
+  );
+  let isTopic = $state(!before || !!before.topic);
+
+  async function save(): Promise<void> {
+    const { topic, exchange, binding_key, ...rest } = rule;
+    const name = rule.name || rule.collection;
+    // An empty binding key that the rule had is not the default, `#`.
+    const key = binding_key || (before?.binding_key === '' ? '' : undefined);
+    const body = {
+      ...rest,
+      vhost,
+      name,
+      from_settings: false,
+      ...(isTopic ? { topic } : { exchange, binding_key: key }),
+    };
+    if (!before && (await exists(api.get(ROUTE, { vhost, name })))) {
+      throw new Error(`A rule named ${name} exists. Choose another name.`);
+    }
+    const run = async (): Promise<void> => {
+      await api.put(ROUTE, { vhost, name }, body);
+      toast(`Saved rule ${name}.`);
+      onclose();
+    };
+    const old = before?.collection === rule.collection ? before : undefined;
+    const isStricter = RETENTION.some((limit) => (rule[limit] ?? Infinity) < (old?.[limit] ?? Infinity));
+    const size = isStricter ? (await current(vhost, rule.collection))?.count : 0;
+    if (size === 0 || size === undefined) return run();
+    confirm({
+      title: `Limit ${rule.collection}?`,
+      text: `It has ${size === null ? 'an unknown number of documents' : plural(size, 'document')}, and will keep at most ${retentionOf(rule)}. Older documents are deleted. It cannot be undone.`,
+      action: 'Apply the limits',
+      mustType: nameToType(rule.collection, size ?? Infinity),
+      run,
+    });
+  }
+</script>
+
+<Dialog title={before ? `Edit rule ${before.name}` : 'Add an ingest rule'} {onclose}>
+  <Form action={before ? 'Save rule' : 'Add rule'} onsubmit={save} oncancel={onclose}>
+    <div class="fields">
+      <Field label="Collection" hint="It is created if it does not exist.">
+        <input class="mono" required spellcheck="false" autocapitalize="off" bind:value={rule.collection} />
+      </Field>
+      {#if !before}
+        <Field label="Rule name" hint="Optional.">
+          <input class="mono" spellcheck="false" placeholder={rule.collection} bind:value={rule.name} />
+        </Field>
+      {/if}
+    </div>
+    <fieldset>
+      <legend>Store the messages of</legend>
+      <div class="row">
+        <label class="check"><input type="radio" value={true} bind:group={isTopic} /> MQTT topics</label>
+        <label class="check"><input type="radio" value={false} bind:group={isTopic} /> An exchange</label>
+      </div>
+    </fieldset>
+    {#if isTopic}
+      <Field label="Topic filter" hint="Such as sensors/# or fleet/+/position.">
+        <input class="mono" required spellcheck="false" autocapitalize="off" bind:value={rule.topic} />
+      </Field>
+    {:else}
+      <div class="fields">
+        <NameField
+          label="Exchange"
+          bind:value={rule.exchange}
+          search={(query) => api.get('/api/exchanges/{vhost}', { vhost, ...query })}
+        />
+        <Field label="Binding key">
+          <input class="mono" spellcheck="false" autocapitalize="off" placeholder="#" bind:value={rule.binding_key} />
+        </Field>
+      </div>
+    {/if}
+    <p class="muted">
+      The limits are optional and apply to the whole collection. The oldest documents are deleted first.
+    </p>
+    <div class="fields">
+      <Field
+        label="Max age in seconds"
+        hint={rule.max_age_seconds ? duration(rule.max_age_seconds * 1000) : 'No limit'}
+      >
+        <input type="number" min="1" bind:value={rule.max_age_seconds} />
+      </Field>
+      <Field label="Max documents" hint={rule.max_documents ? plural(rule.max_documents, 'document') : 'No limit'}>
+        <input type="number" min="1" bind:value={rule.max_documents} />
+      </Field>
+      <Field label="Max bytes" hint={rule.max_bytes ? bytes(rule.max_bytes) : 'No limit'}>
+        <input type="number" min="1" bind:value={rule.max_bytes} />
+      </Field>
+    </div>
+    <div class="fields">
+      <Field label="Backlog limit" hint="Messages that may wait for the sink.">
+        <input type="number" min="1" placeholder="1000000" bind:value={rule.backlog_max} />
+      </Field>
+      <Field label="Overflow" hint="What happens when the backlog is full.">
+        <select bind:value={rule.overflow}>
+          <option value={null}>Default (refuse)</option>
+          <option value="refuse">Refuse the publish</option>
+          <option value="drop">Drop and count</option>
+        </select>
+      </Field>
+    </div>
+  </Form>
+</Dialog>

@@ -1,0 +1,112 @@
+// Queries on collections. They can be expensive, so each runs once and is not kept current.
+
+import { address, messageOf, session } from '../../api';
+import type { Path } from '../../api/types';
+import { bytes } from '../../lib/format';
+import { partsOf } from './rows';
+
+export interface Target {
+  vhost: string;
+  name: string;
+}
+
+export const PAGE_ROWS = 50;
+
+/** The console stops reading a response here. The largest document has 16 MiB. */
+const RESPONSE_BYTES_MAX = 20 << 20;
+
+interface Answer {
+  json: string;
+  isCut: boolean;
+}
+
+export interface Outcome<T> {
+  /** Keeps its value while the next query runs. */
+  readonly data: T | undefined;
+  readonly error: string | undefined;
+  readonly isRunning: boolean;
+}
+
+/** Runs a query, and again when state changes that it reads before its first `await`. That cancels the previous one. */
+export function queried<T>(run: (signal: AbortSignal) => Promise<T>): Outcome<T> {
+  let ended = $state.raw<{ data?: T; error?: string }>({});
+  let isRunning = $state(true);
+  $effect(() => {
+    const abort = new AbortController();
+    const end = (outcome: typeof ended) => abort.signal.aborted || ([ended, isRunning] = [outcome, false]);
+    isRunning = true;
+    run(abort.signal).then(
+      (data) => end({ data }),
+      (error: unknown) => end({ error: messageOf(error) }),
+    );
+    return () => abort.abort();
+  });
+  return {
+    get data() {
+      return ended.data;
+    },
+    get error() {
+      return isRunning ? undefined : ended.error;
+    },
+    get isRunning() {
+      return isRunning;
+    },
+  };
+}
+
+/** The body is text, so that the server gets a query as it was typed. */
+export async function post(path: Path<'post'>, parameters: object, body: string, signal: AbortSignal): Promise<Answer> {
+  const response = await session.send(address(path, parameters), { method: 'POST', body, signal });
+  const [reader, decoder] = [response.body?.getReader(), new TextDecoder()];
+  let [json, size] = ['', 0];
+  try {
+    for (let read = await reader?.read(); read && !read.done; read = await reader?.read()) {
+      json += decoder.decode(read.value, { stream: true });
+      if ((size += read.value.length) <= RESPONSE_BYTES_MAX) continue;
+      void reader?.cancel();
+      return { json, isCut: true };
+    }
+  } catch {
+    // A query that fails after its first documents ends with a line that says why.
+    throw new Error(/\nerror: (.*)\n$/.exec(json)?.[1] ?? 'The result is incomplete. Run the query again.');
+  }
+  return { json, isCut: false };
+}
+
+/** The JSON of each document that a query returns, up to the limit for a response. */
+export async function documentsOf(
+  kind: 'find' | 'aggregate',
+  target: Target,
+  body: string,
+  signal: AbortSignal,
+): Promise<{ documents: string[]; isCut: boolean }> {
+  const { json, isCut } = await post(`/api/collections/{vhost}/{name}/${kind}`, target, body, signal);
+  const documents = partsOf(json);
+  if (isCut && !documents.length) throw tooLarge();
+  return { documents, isCut };
+}
+
+export function tooLarge(): Error {
+  return new Error(`The result exceeds ${bytes(RESPONSE_BYTES_MAX)}. Select less, or use menzil documents.`);
+}
+
+/** Undefined if the text is one JSON object or array, like the example. Only then may it become part of a body. */
+export function mistakeIn(what: string, text: string, example: string): string | undefined {
+  try {
+    JSON.parse(text);
+  } catch (error) {
+    return `The ${what} is not valid JSON: ${messageOf(error)}. Write it like ${example}`;
+  }
+  if (text.trimStart()[0] === example[0]) return undefined;
+  return `The ${what} must be a JSON ${example[0] === '[' ? 'array' : 'object'}, such as ${example}`;
+}
+
+/** The JSON of a filter with further conditions. */
+export function narrowed(filter: string, condition: object | undefined): string {
+  return condition ? `{"$and":[${filter},${JSON.stringify(condition)}]}` : filter;
+}
+
+/** A number in the address, or 0. */
+export function naturalOf(text: string): number {
+  return /^\d{1,16}$/.test(text) ? Number(text) : 0;
+}
