@@ -78,6 +78,10 @@ def test_a_wrong_rule_gets_400_and_changes_nothing(node):
     assert own.api().request("PUT", "ingest-rules/%2F/r", own.api().get("ingest-rules/%2F/r")).status == 204
     assert own.api().get("ingest-rules") == before
     assert [one["name"] for one in own.api().get("collections/%2F")] == ["colons", "r"]
+    for name in ("r", "other"):
+        own.api().delete(f"ingest-rules/%2F/{name}")
+    answer = own.api().request("PUT", "ingest-rules/%2F/r", {"collection": "R", "topic": "t"})
+    assert answer.status == 400 and "only in case" in answer.json["reason"]
 
 
 def test_definitions_carry_rules_from_every_source(node):
@@ -115,7 +119,8 @@ def test_a_rule_needs_the_permissions_to_read_its_messages(node):
     put_rule(own, "theirs", topic="t")
 
     def status(user, name="r", method="PUT", **rule):
-        return api.as_user(user, "pw").request(method, f"ingest-rules/%2F/{name}", {"collection": "mine", **rule}).status
+        body = {"collection": "mine", **rule}
+        return api.as_user(user, "pw").request(method, f"ingest-rules/%2F/{name}", body).status
 
     assert status("viewer", topic="public/#") == 401
     assert status("maker", topic="#") == status("maker", exchange="amq.topic") == 401

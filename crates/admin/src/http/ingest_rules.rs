@@ -1,7 +1,7 @@
 //! `/api/ingest-rules`: which messages are stored in which collections.
 
 use menzil_base::config::IngestRule;
-use menzil_core::{Right, Subject, Translation};
+use menzil_core::{Right, Shard, Subject, Translation};
 use menzil_model::text_of;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::ingest_rules;
@@ -98,6 +98,7 @@ async fn put(
     check_source(&at, &rule).await?;
     check_collection(&at, &rule).await?;
     check_current(&at, &name).await?;
+    check_case(&at.shard, &rule.collection).map_err(invalid)?;
     let is_new = change(at.node, at.caller, move |draft| {
         let is_new = draft.set_ingest_rule(rule)?;
         draft.check_ingest_rules(&vhost)?;
@@ -115,6 +116,20 @@ async fn delete(_: Policymaker, at: Change, Path((vhost, name)): Path<(String, S
     })
     .await?;
     no_content()
+}
+
+/// SQLite's table names ignore case, and a collection outlives its rules.
+fn check_case(shard: &ShardDriver, name: &str) -> Result<(), String> {
+    let mut all = shard
+        .look(Shard::backlogs)
+        .into_iter()
+        .map(|one| one.collection);
+    match all.find(|other| other.as_str() != name && other.as_str().eq_ignore_ascii_case(name)) {
+        Some(other) => Err(format!(
+            "collections {name} and {other} differ only in case: use another name"
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Checks that the caller may replace or delete the rule of that name, if there is one.
