@@ -54,12 +54,15 @@ const INDEX_BYTES_MAX: usize = 128;
 /// Receives each document of a result as JSON.
 pub type EachDocument<'a> = dyn FnMut(&str) -> ControlFlow<()> + 'a;
 
+/// Passes documents to its argument until that breaks.
+pub type Generator<'a> = dyn FnMut(&mut dyn FnMut(Value) -> ControlFlow<()>) + 'a;
+
 /// Documents that a query can read.
 pub enum Documents<'a> {
     /// A collection in a sink.
     Stored(&'a dyn Sink, &'a CollectionName),
-    /// Documents that are produced on demand, until the callback breaks.
-    Generated(&'a mut dyn FnMut(&mut dyn FnMut(Value) -> ControlFlow<()>)),
+    /// Documents that are produced on demand.
+    Generated(&'a mut Generator<'a>),
 }
 
 /// A parsed query.

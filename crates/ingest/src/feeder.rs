@@ -21,13 +21,19 @@ use crate::writer::{Target, Writer};
 /// The time between two rounds while no backlog has a full batch.
 const POLL: Duration = Duration::from_millis(100);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
+const REPORT_EVERY: Duration = Duration::from_secs(10);
+
+/// Whether a collection could be written, or why not.
+type Outcome = Result<(), String>;
 
 #[derive(Default)]
 pub(crate) struct Feeder {
     /// Locked while a collection is written.
     pub(crate) writers: Mutex<Map<QueueId, Writer>>,
     /// The outcome of each collection's last turn, and when it ended.
-    outcomes: Mutex<Map<QueueId, (Result<(), String>, Instant)>>,
+    outcomes: Mutex<Map<QueueId, (Outcome, Instant)>>,
+    /// The refusals of each collection that the log has, and since when.
+    reported: Mutex<Map<QueueId, (u64, Instant)>>,
     is_woken: Mutex<bool>,
     woken: Condvar,
     is_finishing: AtomicBool,
@@ -50,7 +56,7 @@ impl Feeder {
     }
 
     /// The outcome of a collection's last turn; `None` before the first.
-    pub(crate) fn status(&self, backlog: QueueId) -> Option<Result<(), String>> {
+    pub(crate) fn status(&self, backlog: QueueId) -> Option<Outcome> {
         let outcomes = self.outcomes.lock();
         outcomes.get(&backlog).map(|(outcome, _)| outcome.clone())
     }
@@ -96,6 +102,7 @@ impl Feeder {
         let rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
         let mut has_more = false;
         for backlog in shard.look(Shard::backlogs) {
+            self.report_refusals(shard, &backlog);
             let last = self.outcomes.lock().get(&backlog.id).cloned();
             if matches!(&last, Some((Err(_), at)) if at.elapsed() < RETRY_AFTER) {
                 continue;
@@ -127,10 +134,29 @@ impl Feeder {
         has_more
     }
 
+    fn report_refusals(&self, shard: &ShardDriver, backlog: &BacklogView) {
+        let mut reported = self.reported.lock();
+        let last = reported.get(&backlog.id);
+        let count = backlog.refused - last.map_or(0, |(count, _)| *count).min(backlog.refused);
+        if count > 0 && last.is_none_or(|(_, at)| at.elapsed() >= REPORT_EVERY) {
+            reported.insert(backlog.id, (backlog.refused, Instant::now()));
+            let (vhost, collection) = (&shard.name, &backlog.collection.as_str());
+            log::warn(
+                "publishes are refused: a collection's backlog has reached backlog_max, or the disk is full",
+                &[
+                    ("virtual_host", vhost),
+                    ("collection", collection),
+                    ("count", &count),
+                ],
+            );
+        }
+    }
+
     /// Removes the collections of a deleted virtual host. Returns whether that failed.
     fn delete_all(&self, ingest: &Ingest, vhost: &Name, has_failed: bool) -> bool {
         self.writers.lock().clear();
         self.outcomes.lock().clear();
+        self.reported.lock().clear();
         let forget = || {
             changes::change(&ingest.node, &Name::from("menzil"), |draft| {
                 Ok(draft.catalog.deleted_collections.remove([vhost]))
@@ -154,12 +180,7 @@ impl Feeder {
     }
 }
 
-fn log_outcome(
-    shard: &ShardDriver,
-    backlog: &BacklogView,
-    outcome: &Result<(), String>,
-    had_turn: bool,
-) {
+fn log_outcome(shard: &ShardDriver, backlog: &BacklogView, outcome: &Outcome, had_turn: bool) {
     let (vhost, collection) = (&shard.name, &backlog.collection.as_str());
     match outcome {
         Err(why) => log::warn(

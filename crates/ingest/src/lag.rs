@@ -20,6 +20,9 @@ pub struct Lag {
 
 impl fmt::Display for Lag {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let (0, Some(error)) = (self.messages, &self.error) {
+            return f.write_str(error);
+        }
         let plural = if self.messages == 1 { "" } else { "s" };
         write!(f, "the sink is {} message{plural} behind", self.messages)?;
         match &self.error {

@@ -253,6 +253,7 @@ def test_a_dead_sink_costs_publishers_nothing_until_the_backlog_is_full(node, po
         assert 'menzil_ingest_dropped_total{vhost="/",collection="lossy"} 3\n' in metrics
         until(lambda: "collection=lossy count=" in own.logged())
         if how == signal.SIGKILL:
+            until(lambda: "publishes are refused" in own.logged())
             until(lambda: {("collection_backlog", "strict"), ("messages_discarded", "lossy")} <= {
                 (one["kind"], one["object"]) for one in own.api().get("doctor")["findings"]})
     finally:
@@ -323,12 +324,16 @@ def test_after_a_restore_the_sink_skips_nothing_and_reuses_no_id(node, postgres,
     assert "lacks documents" not in own.logged()
 
 
-def test_a_sink_that_lost_documents_is_reported(node):
-    own = node(ingest="t:c")
+def test_a_sink_that_lost_documents_is_reported(node, sink, request):
+    own = node(ingest="t:c", **sink)
     own.mqtt().publish("t", b"1", 1)
-    own.stop()
-    shutil.rmtree(own.data / "collections")
-    own.start()
+    assert values(own, "c") == [1]
+    if sink:
+        request.getfixturevalue("postgres").psql("drop table menzil.c")
+    else:
+        own.stop()
+        shutil.rmtree(own.data / "collections")
+        own.start()
     own.mqtt().publish("t", b"2", 1)
-    assert values(own, "c") == [2]
+    assert (values(own, "c"), listed(own, "c")["count"]) == ([2], 1)
     assert "the collection lacks documents that were stored earlier" in own.logged()

@@ -1,5 +1,8 @@
 //! Collections whose sink fails or does not keep up.
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
 use menzil_ingest::{Backlog, Ingest};
 
 use super::Host;
@@ -8,10 +11,15 @@ use super::report::Report;
 use super::words::{count, number, quoted};
 
 pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
-    for backlog in ingest.backlogs(host.shard) {
+    let (mut backlogs, mut errors) = (ingest.backlogs(host.shard), BTreeSet::new());
+    backlogs.sort_by_key(|backlog| Reverse(backlog.messages));
+    for backlog in backlogs {
+        let is_new_error = (backlog.error.clone()).is_some_and(|error| errors.insert(error));
         let is_half_full = (backlog.messages_max).is_some_and(|max| 2 * backlog.messages > max);
         // A small backlog fills between two writes of a healthy sink.
-        if backlog.error.is_some() || is_half_full && backlog.messages >= MESSAGES_MIN {
+        let is_behind =
+            is_half_full && (backlog.error.is_some() || backlog.messages >= MESSAGES_MIN);
+        if is_new_error || is_behind {
             report.add(host.audience(), describe(&backlog).serious_if(is_half_full));
         }
     }

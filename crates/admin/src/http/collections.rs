@@ -63,7 +63,7 @@ async fn list(
 ) -> Reply {
     // A wait would delay the other watches of a live stream.
     if watched.is_none() {
-        let _lag = collections.catch_up_readable().await;
+        let _lag = collections.catch_up_readable(|_| true).await;
     }
     blocking(move || query.list(readable(&collections)?)).await
 }

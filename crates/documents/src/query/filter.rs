@@ -160,6 +160,11 @@ impl Test {
     }
 
     fn parse(name: &str, operand: &Value, options: Option<&Value>) -> Result<Logic<Self>, Error> {
+        if name == "$date" || syntax::single(operand).is_some_and(|(key, _)| key == "$date") {
+            return Err(invalid(
+                "$date is not supported; write a time as milliseconds since 1970",
+            ));
+        }
         let compare = |side, or_equal| Self::Compare {
             operand: operand.sorted().into_owned(),
             side,

@@ -31,7 +31,10 @@ impl Projection {
         flatten(operator, "", operand, &mut leaves)?;
         let is_id = |(path, it): &(Path, &Value)| path.is("_id") && syntax::flag(it).is_some();
         let keeps = |(_, value): &(Path, &Value)| syntax::flag(value) != Some(false);
-        let deciding = leaves.iter().find(|leaf| !is_id(leaf)).or(leaves.first());
+        let deciding = leaves
+            .iter()
+            .find(|leaf| !is_id(leaf))
+            .or_else(|| leaves.first());
         let inclusive = deciding.is_some_and(keeps);
         let (mut tree, mut read) = (Tree::default(), Needs::default());
         if inclusive && !leaves.iter().any(|(path, _)| path.first() == "_id") {

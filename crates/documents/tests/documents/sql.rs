@@ -43,6 +43,9 @@ fn a_select_returns_json_values() {
         r#"SELECT doc ->> '$.x', json_extract(doc, '$.a[1]'), doc ->> '$."q\""' FROM pings"#;
     assert_eq!(rows(paths), json!([[1.5, 2, 7], [null, null, null]]));
     assert_eq!(rows("SELECT x'ffff', 1e999"), json!([["//8=", null]]));
+    let math = "SELECT floor(4.5), pow(2, 3), sqrt(-1), ln('a'), mod(7, NULL)";
+    assert_eq!(rows(math), json!([[4.0, 8.0, null, null, null]]));
+    assert!(invalid(r#"SELECT "x" FROM pings"#).contains("no such column"));
     for two in [
         "SELECT count(*) FROM PINGS",
         "WITH p AS MATERIALIZED (SELECT * FROM pings) SELECT count(*) FROM p",

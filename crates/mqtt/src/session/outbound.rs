@@ -580,7 +580,7 @@ impl Outbound {
         match self.refused_before_5 {
             Denied::Silent => {}
             Denied::Close => {
-                let text = "PUBLISH: a queue or the disk is full";
+                let text = "PUBLISH: a queue, a collection or the disk is full";
                 self.fail(Fault::new(ReasonCode::QuotaExceeded, text));
             }
         }

@@ -65,11 +65,16 @@ impl Collections {
         (wait.await).map_err(|lag| ApiError::lagging(lag.messages, &lag))
     }
 
-    /// The same for all collections that the caller may read.
-    pub(super) async fn catch_up_readable(&self) -> Result<(), ApiError> {
+    /// The same for those of the wanted collections that the caller may read.
+    pub(super) async fn catch_up_readable(
+        &self,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<(), ApiError> {
         let mut names = Vec::new();
         for backlog in self.ingest.backlogs(&self.change.shard) {
-            if self.may(&backlog.collection, Right::Read).await? {
+            if is_wanted(backlog.collection.as_str())
+                && self.may(&backlog.collection, Right::Read).await?
+            {
                 names.push(backlog.collection);
             }
         }

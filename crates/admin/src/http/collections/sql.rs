@@ -36,7 +36,10 @@ async fn run(collections: Collections, Body(SqlQuery { query }): Body<SqlQuery>)
     let sink = collections.sink()?;
     // PostgreSQL refuses the query whether or not it lags.
     if sink.dialect() == Dialect::Sqlite {
-        collections.catch_up_readable().await?;
+        // A statement cannot read a table without spelling its name.
+        let text = query.to_ascii_lowercase();
+        let is_named = |name: &str| text.contains(&name.to_ascii_lowercase());
+        collections.catch_up_readable(is_named).await?;
     }
     let turn = Turn::of_query(&collections.change.caller).await?;
     blocking(move || {

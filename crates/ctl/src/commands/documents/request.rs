@@ -148,11 +148,11 @@ pub(super) fn unexpected() -> Error {
 }
 
 pub(super) fn json_object(text: &str) -> Result<Json, String> {
-    json(text, '{', "object")
+    json(text, '{', r#"object, such as '{"temp": 1}'"#)
 }
 
 pub(super) fn json_array(text: &str) -> Result<Json, String> {
-    json(text, '[', "array")
+    json(text, '[', r#"array, such as '[{"$limit": 1}]'"#)
 }
 
 fn json(text: &str, start: char, kind: &str) -> Result<Json, String> {

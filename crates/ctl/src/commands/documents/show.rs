@@ -63,7 +63,7 @@ pub(super) fn collections(all: &Value, is_json: bool) {
     }
     let row = |one: &Value| {
         let cell = |title| match field(one, title) {
-            Value::Null => "?".to_owned(),
+            unknown if unknown.is_null() => "?".to_owned(),
             paths if paths.is_array() => joined(items(paths).iter().map(text), ", "),
             other => text(other),
         };

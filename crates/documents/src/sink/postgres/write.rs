@@ -26,11 +26,12 @@ pub(super) async fn open_collection(
     schema: &str,
     name: &CollectionName,
 ) -> Result<Cursor, Error> {
-    match read::state(client, name).await {
-        Err(Error::NotFound(_)) => {}
-        state => return Ok(state?.cursor),
-    }
     let table = names::table(name);
+    let last_id = match read::state(client, name).await {
+        Err(Error::NotFound(_)) => 0,
+        Ok(state) if !has_table(client, &table).await? => state.cursor.last_id,
+        state => return Ok(state?.cursor),
+    };
     let (key, index) = (
         names::column_index(name, "id"),
         names::column_index(name, "received_at"),
@@ -40,15 +41,26 @@ pub(super) async fn open_collection(
         "CREATE TABLE {table} (id bigint CONSTRAINT {key} PRIMARY KEY, topic text NOT NULL, \
          received_at bigint NOT NULL, doc jsonb NOT NULL);
          CREATE INDEX {index} ON {table} (received_at);
-         INSERT INTO _collections (name) VALUES ('{name}')"
+         DELETE FROM _collections WHERE name = '{name}';
+         INSERT INTO _collections (name, last_id) VALUES ('{name}', {last_id})"
     );
     match client.batch_execute(&create).await {
-        Ok(()) => Ok(Cursor::default()),
+        Ok(()) => Ok(Cursor {
+            sequence: 0,
+            last_id,
+        }),
         Err(error) if error.code() == Some(&SqlState::DUPLICATE_TABLE) => Err(
             errors::foreign_table(name, &format!("PostgreSQL schema \"{schema}\"")),
         ),
         Err(error) => Err(error.into()),
     }
+}
+
+/// False if somebody dropped it. The collection then starts again, empty.
+async fn has_table(client: &Client, table: &str) -> Result<bool, Error> {
+    let select = "SELECT 1 WHERE to_regclass($1) IS NOT NULL";
+    let found = client.query_typed(select, &[(&table, Type::TEXT)]).await?;
+    Ok(!found.is_empty())
 }
 
 pub(super) async fn append(

@@ -1,11 +1,13 @@
 //! Runs a user's SQL statement on a read-only connection, within limits of time and memory.
 
 mod access;
+mod math;
 
 use std::time::{Duration, Instant};
 
 use base64ct::{Base64, Encoding};
 use menzil_model::CollectionName;
+use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode};
@@ -52,6 +54,9 @@ pub(super) fn run(
     for (limit, value) in LIMITS {
         db.set_limit(limit, value)?;
     }
+    // Otherwise a misspelled column in double quotes is a string.
+    db.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, false)?;
+    math::register(&db)?;
     db.progress_handler(100, Some(move || Instant::now() >= deadline))?;
     access.enforce(&mut db)?;
     execute(&db, query, &access).map_err(|error| access.refusal().unwrap_or(error))

@@ -47,6 +47,7 @@ fn a_wrong_filter_names_its_operator() {
         (json!({"$or": []}), "$or"),
         (json!({"$and": [1]}), "$and"),
         (json!({"a": {"$type": 1}}), "$type"),
+        (json!({"a": {"$gt": {"$date": "2026-01-01"}}}), "$date"),
         (json!({"a": {"$gt": 1, "b": 1}}), r#""b""#),
         (json!({"a": {"$in": 1}}), "$in"),
         (json!({"a": {"$nin": vec![1; 10_001]}}), "$nin"),

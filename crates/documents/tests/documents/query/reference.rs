@@ -1,4 +1,5 @@
 //! A naive evaluator of valid queries, which shares no code with the crate.
+#![expect(clippy::wildcard_enum_match_arm, reason = "JSON has no further types")]
 
 use std::cmp::Ordering;
 
@@ -93,7 +94,7 @@ pub(super) fn compare(a: &Value, b: &Value) -> Ordering {
             let mut pairs = x.iter().zip(y).map(|(x, y)| compare(x, y));
             pairs
                 .find(|order| order.is_ne())
-                .unwrap_or(x.len().cmp(&y.len()))
+                .unwrap_or_else(|| x.len().cmp(&y.len()))
         }
         _ => rank(a).cmp(&rank(b)),
     }
@@ -189,7 +190,10 @@ fn element_matches(operand: &Value, element: &Value) -> bool {
 fn inside(value: &Value, shape: &Value) -> bool {
     let point = |it: &Value| {
         let pair = it.get("coordinates").unwrap_or(it);
-        let (lon, lat) = (pair.get(0).or(it.get("lon")), pair.get(1).or(it.get("lat")));
+        let (lon, lat) = (
+            pair.get(0).or_else(|| it.get("lon")),
+            pair.get(1).or_else(|| it.get("lat")),
+        );
         Some([lon?.as_f64()?, lat?.as_f64()?])
     };
     let Some(it) = point(value) else { return false };
@@ -336,7 +340,7 @@ fn include(from: &Value, to: Option<Value>, path: &[&str]) -> Option<Value> {
             nested.map(|it| include(it, kept.next(), path)).collect()
         }
         (Value::Object(all), [name, rest @ ..]) => {
-            let mut to = to.unwrap_or(json!({}));
+            let mut to = to.unwrap_or_else(|| json!({}));
             let old = to.get(name).cloned();
             if let Some(new) = all.get(*name).and_then(|it| include(it, old, rest)) {
                 to[name] = new;
@@ -357,7 +361,7 @@ fn assign(to: &mut Value, path: &[&str], value: Option<&Value>, create: bool) {
             .iter_mut()
             .for_each(|it| assign(it, path, value, create)),
         (Value::Object(all), [name], Some(value)) => {
-            _ = all.insert((*name).to_owned(), value.clone())
+            all.insert((*name).to_owned(), value.clone());
         }
         (Value::Object(all), [name], None) => _ = all.remove(*name),
         (Value::Object(all), [name, rest @ ..], _) if create || all.contains_key(*name) => {

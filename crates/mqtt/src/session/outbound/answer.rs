@@ -234,7 +234,10 @@ fn explanation(reason: ReasonCode) -> Option<&'static str> {
             ReasonCode::NotAuthorized,
             "the client may not publish to this topic",
         ),
-        (ReasonCode::QuotaExceeded, "a queue or the disk is full"),
+        (
+            ReasonCode::QuotaExceeded,
+            "a queue, a collection or the disk is full",
+        ),
         (ReasonCode::PayloadFormatInvalid, "the payload is not UTF-8"),
     ];
     let found = TEXTS.iter().find(|(of, _)| *of == reason);
