@@ -17,6 +17,14 @@ pub enum Command<'a> {
     Publish(&'a [u8], &'a [u8]),
     /// `PING`, with its message.
     Ping(Option<&'a [u8]>),
+    /// `ECHO`
+    Echo(&'a [u8]),
+    /// `MULTI`
+    Multi,
+    /// `EXEC`
+    Exec,
+    /// `DISCARD`
+    Discard,
     /// `HELLO`
     Hello {
         /// `None` keeps the current version.
@@ -73,7 +81,10 @@ impl<'a> Command<'a> {
             (b"client", [subcommand, rest @ ..]) => Self::client(subcommand, rest)?,
             (b"quit", _) => Self::Quit,
             (b"reset", []) => Self::Reset,
-            (b"echo", [message]) => Self::Constant(Reply::Bulk(message)),
+            (b"echo", [message]) => Self::Echo(message),
+            (b"multi", []) => Self::Multi,
+            (b"exec", []) => Self::Exec,
+            (b"discard", []) => Self::Discard,
             (b"select", [index]) if **index == *b"0" => Self::Constant(Reply::OK),
             (b"select", [_]) => Self::Constant(Reply::Error("ERR DB index is out of range")),
             (b"command", [docs, ..]) if docs.eq_ignore_ascii_case(b"docs") => {
@@ -84,12 +95,19 @@ impl<'a> Command<'a> {
             (b"post" | b"host:", _) => Self::Http,
             (
                 b"publish" | b"subscribe" | b"psubscribe" | b"ping" | b"auth" | b"client"
-                | b"reset" | b"echo" | b"select",
+                | b"reset" | b"echo" | b"select" | b"multi" | b"exec" | b"discard",
                 _,
             ) => {
                 let name = shown(&lowercase);
                 return Err(format!(
                     "ERR wrong number of arguments for '{name}' command"
+                ));
+            }
+            (b"pubsub" | b"spublish" | b"ssubscribe" | b"sunsubscribe", _) => {
+                return Err(format!(
+                    "ERR unsupported command '{}': the supported pub/sub commands are PUBLISH, \
+                     (P)SUBSCRIBE and (P)UNSUBSCRIBE",
+                    shown(name)
                 ));
             }
             _ => return Err(format!("ERR unknown command '{}': {BUS}", shown(name))),
@@ -100,6 +118,14 @@ impl<'a> Command<'a> {
     pub fn needs_login(&self) -> bool {
         let logs_in = self.credentials().is_some();
         !logs_in && !matches!(self, Self::Quit | Self::Reset | Self::Http)
+    }
+
+    /// Whether it is executed at once inside a transaction, instead of being queued or refused.
+    pub fn is_immediate(&self) -> bool {
+        matches!(
+            self,
+            Self::Multi | Self::Exec | Self::Discard | Self::Quit | Self::Reset | Self::Http
+        )
     }
 
     /// The credentials that it logs in with.

@@ -9,9 +9,11 @@ mod outbound;
 mod reply;
 mod request;
 mod subscriptions;
+mod transaction;
 
 pub use command::{Command, Credentials, shown};
 pub use outbound::Outbound;
 pub use reply::{Reply, Version};
 pub use request::{Argument, FrameError, Framer, Request};
 pub use subscriptions::{Kind, Subscription, Subscriptions};
+pub use transaction::{Queued, Transaction};

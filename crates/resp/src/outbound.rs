@@ -2,7 +2,8 @@
 //!
 //! Invariant: everything leaves in the order in which it was decided, and not before the journal
 //! has committed the index that it depends on. The subscriptions are kept here, so a message is
-//! never sent before the confirmation of its subscription or after that of its end.
+//! never sent before the confirmation of its subscription or after that of its end. The
+//! exception to the order is a message that arrives inside the reply to `EXEC`: it follows that.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -33,6 +34,10 @@ pub struct Outbound {
     /// Each with the journal index that it depends on.
     waiting: VecDeque<(u64, Waiting)>,
     waiting_reply_bytes: usize,
+    /// Replies that the array of `EXEC` still lacks.
+    elements_missing: usize,
+    /// Messages that join `waiting` when that array is complete.
+    after_array: Vec<(u64, Waiting)>,
     /// Of messages that were dropped instead of sent.
     credit: u64,
     is_closed: bool,
@@ -66,6 +71,12 @@ impl Outbound {
     /// Sends a reply, after all earlier ones.
     pub fn reply(&mut self, reply: Reply<'_>) {
         self.reply_after(0, reply);
+    }
+
+    /// Makes the next `count` replies one array, with no message between them.
+    pub fn begin_array(&mut self, count: usize) {
+        self.reply(Reply::ArrayHeader(count));
+        self.elements_missing = count;
     }
 
     /// Adds a subscription and confirms it.
@@ -144,7 +155,10 @@ impl Outbound {
             has_channel: self.subscriptions.contains(Kind::Channel, topic),
             patterns: Arc::clone(self.subscriptions.patterns()),
         };
-        if self.waiting.is_empty() && self.may_encode(copy.after) {
+        if self.elements_missing > 0 {
+            let message = Waiting::Message(copy.to_owned(), recipient);
+            self.after_array.push((copy.after, message));
+        } else if self.waiting.is_empty() && self.may_encode(copy.after) {
             self.write_message(copy, &recipient);
         } else {
             let message = Waiting::Message(copy.to_owned(), recipient);
@@ -226,6 +240,10 @@ impl Outbound {
             self.waiting_reply_bytes += bytes.len();
             self.waiting.push_back((after, Waiting::Reply(bytes)));
         }
+        if self.elements_missing == 1 {
+            self.waiting.extend(std::mem::take(&mut self.after_array));
+        }
+        self.elements_missing = self.elements_missing.saturating_sub(1);
     }
 
     /// One `message` for the channel, and one `pmessage` for each matching pattern.

@@ -28,6 +28,8 @@ pub enum Reply<'a> {
     Null,
     /// A list.
     Array(&'a [Self]),
+    /// The start of a list of that length. Its elements follow as separate replies.
+    ArrayHeader(usize),
     /// Keys and values in turn; an array in RESP2.
     Map(&'a [Self]),
     /// Out-of-band data; an array in RESP2.
@@ -57,6 +59,7 @@ impl Reply<'_> {
             (Self::Array(items) | Self::Map(items), _) => {
                 return aggregate(b'*', items.len(), items);
             }
+            (Self::ArrayHeader(count), _) => return aggregate(b'*', count, &[]),
             (Self::Push(items), _) => return aggregate(b'>', items.len(), items),
         };
         let start = out.len();

@@ -34,6 +34,14 @@ DIALOGUES = [
      b"*3\r\n$9\r\nsubscribe\r\n$1\r\na\r\n:1\r\n" * 2 + b"*3\r\n$10\r\npsubscribe\r\n$2\r\na*\r\n:2\r\n"
      b"*2\r\n$4\r\npong\r\n$0\r\n\r\n*3\r\n$11\r\nunsubscribe\r\n$1\r\na\r\n:1\r\n"
      b"*3\r\n$11\r\nunsubscribe\r\n$-1\r\n:1\r\n+RESET\r\n+PONG\r\n:0\r\n"),
+    (b"EXEC\r\nDISCARD\r\nMULTI\r\nEXEC\r\n",
+     b"-ERR EXEC without MULTI\r\n-ERR DISCARD without MULTI\r\n+OK\r\n*0\r\n"),
+    (b"MULTI\r\nPING\r\nMULTI\r\nPUBLISH a x\r\nECHO e\r\nPING p\r\nEXEC\r\n",
+     b"+OK\r\n+QUEUED\r\n-ERR MULTI calls can not be nested\r\n" + b"+QUEUED\r\n" * 3 +
+     b"*4\r\n+PONG\r\n:0\r\n$1\r\ne\r\n$1\r\np\r\n"),
+    (b"MULTI\r\nPUBLISH a\r\nPING\r\nEXEC\r\nEXEC\r\n",
+     b"+OK\r\n-ERR wrong number of arguments for 'publish' command\r\n+QUEUED\r\n"
+     b"-EXECABORT Transaction discarded because of previous errors.\r\n-ERR EXEC without MULTI\r\n"),
 ]
 # A pattern, the channels that it matches in Redis, and some that it does not.
 GLOBS = [
@@ -134,6 +142,9 @@ def test_redis_py_exchanges_messages_with_mqtt_and_amqp(bus, protocol):
     assert device.message().payload == b"open" and get_all(amqp, 1, "q") == [b"open"]
     with pytest.raises(redis.ResponseError, match="pub/sub bus"):
         client.get("key")
+    for command in ("PUBSUB", "SPUBLISH", "SSUBSCRIBE"):
+        with pytest.raises(redis.ResponseError, match=f"^unsupported command '{command}': the supported pub/sub"):
+            client.execute_command(command, "a", "b")
     device.close()
 
 
@@ -199,6 +210,86 @@ def test_the_reply_to_publish_waits_for_the_journal_and_keeps_its_place(bus):
     assert menzil.mqtt("offline", **durable(5)).payloads(2) == [b"1", b"3"]
 
 
+def transact(client, *commands):
+    """The replies to the commands, and the reply to EXEC."""
+    client.sock.sendall(b"".join(request(*words) for words in (["MULTI"], *commands, ["EXEC"])))
+    assert client.read() == "OK"
+    return [client.read() for _ in commands], client.read()
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_the_default_pipeline_of_redis_py_publishes_once_or_not_at_all(bus, protocol):
+    menzil = bus()
+    watcher = connect(menzil)
+    watcher.call("SUBSCRIBE", "t")
+    pipeline = redis.Redis(*menzil.place("resp"), protocol=protocol, socket_timeout=60).pipeline()
+    assert pipeline.publish("t", "1").publish("u", "x").ping().publish("t", "2").execute() == [1, 0, True, 1]
+    with pytest.raises(redis.ResponseError, match="stores no keys"):
+        pipeline.publish("t", "3").get("key").execute()
+    assert [message[2] for message in watcher.until_pong()] == [b"1", b"2"]
+
+
+def test_a_discarded_or_aborted_transaction_publishes_nothing(bus):
+    menzil = bus(mqtt_packet_bytes_max=4096)
+    watcher, client, publish = connect(menzil), connect(menzil), ["PUBLISH", "t", "x"]
+    watcher.call("SUBSCRIBE", "t")
+    for end, reply in (("DISCARD", "OK"), ("RESET", "RESET")):
+        assert [client.call("MULTI"), client.call(*publish), client.call(end)] == ["OK", "QUEUED", reply]
+        assert fails(client.call("EXEC"), "ERR EXEC without MULTI")
+    for commands, error in (([["SUBSCRIBE", "a"]], "ERR Command 'SUBSCRIBE' not allowed"),
+                            ([["AUTH", "guest", "guest"]], "ERR Command 'AUTH' not allowed"),
+                            ([["PUBLISH", "#", "x"]], "ERR invalid channel"),
+                            ([["PUBLISH", "$SYS/x", "x"]], "NOPERM"),
+                            ([["ECHO", "x" * 2048]] * 2, "ERR transaction too large"),
+                            ([["PING"]] * 10_000, "ERR transaction too large")):
+        (*queued, refused), result = transact(client, publish, *commands)
+        assert set(queued) == {"QUEUED"} and fails(refused, error) and fails(result, "EXECABORT")
+    client.sock.sendall(b"MULTI\r\nPUBLISH t x\r\nQUIT\r\n")
+    assert client.rest() == b"+OK\r\n+QUEUED\r\n+OK\r\n"
+    assert watcher.until_pong() == []
+
+
+def test_exec_checks_permissions_again(bus):
+    menzil = bus()
+    add_ada(menzil.api())
+    watcher, client = connect(menzil), connect(menzil, "ada")
+    watcher.call("PSUBSCRIBE", "*")
+    assert client.call("MULTI") == "OK"
+    assert [client.call("PUBLISH", channel, "x") for channel in ("open", "secret")] == ["QUEUED"] * 2
+    menzil.api().put("topic-permissions/%2F/ada", {"exchange": "amq.topic", "write": "^open", "read": ".*"})
+    assert fails(client.call("EXEC"), "EXECABORT Transaction discarded because of: NOPERM")
+    assert watcher.until_pong() == []
+
+
+def test_exec_waits_for_the_journal_and_pushes_follow_its_array(bus):
+    menzil = bus()
+    session = menzil.mqtt("offline", **durable(5))
+    session.subscribe(("kept", 1))
+    session.disconnect()
+    client = connect(menzil)
+    client.call("HELLO", "3")
+    client.call("SUBSCRIBE", "kept", "own")
+    client.read()
+    with menzil.killed_behind_a_slow_disk():
+        commands = ["PUBLISH", "own", "0"], ["PUBLISH", "kept", "1"], ["PING"], ["PUBLISH", "kept", "2"]
+        assert transact(client, *commands)[1] == [1, 2, "PONG", 2]
+        assert [client.read()[2] for _ in range(3)] == [b"0", b"1", b"2"]
+    assert menzil.mqtt("offline", **durable(5)).payloads(2) == [b"1", b"2"]
+
+
+def test_an_alarm_delays_the_whole_transaction(bus, until):
+    menzil = bus()
+    alarm(menzil)
+    subscriber, publisher = connect(menzil), connect(menzil)
+    subscriber.call("SUBSCRIBE", "t")
+    publisher.sock.sendall(b"MULTI\r\nPING\r\nPUBLISH t x\r\nEXEC\r\n")
+    until(lambda: metric(menzil, "menzil_connections_blocked") == 1)
+    assert subscriber.until_pong() == []
+    alarm(menzil, False)
+    assert [publisher.read() for _ in range(4)] == ["OK", "QUEUED", "QUEUED", ["PONG", 1]]
+    assert subscriber.until_pong() == [[b"message", b"t", b"x"]]
+
+
 def test_a_refused_publish_is_an_error(bus):
     menzil = bus(message_bytes_max=1024)
     amqp, client = menzil.amqp(), connect(menzil)
@@ -208,6 +299,8 @@ def test_a_refused_publish_is_an_error(bus):
     assert client.call("PUBLISH", "t", "1") == 0
     assert fails(client.call("PUBLISH", "t", "2"), "ERR message refused")
     assert fails(client.call("PUBLISH", "u", "x" * 1025), "ERR the message exceeds message_bytes_max")
+    refused, count = transact(client, ["PUBLISH", "t", "3"], ["PUBLISH", "u", "4"])[1]
+    assert fails(refused, "ERR message refused") and count == 0
     assert get_all(amqp, 1, "q") == [b"1"]
 
 

@@ -12,7 +12,7 @@ use menzil_core::{Command, SessionRequest};
 use menzil_mqtt::Secret;
 use menzil_node::access::Guard;
 use menzil_node::driver::link::Refused;
-use menzil_resp::Framer;
+use menzil_resp::{Framer, Transaction};
 
 use super::executor::Executor;
 use crate::connection::{
@@ -51,6 +51,8 @@ pub(super) struct Client {
     /// The outcome of the login that the first request waited for; an error is its reply.
     pub(super) verdict: Option<Result<(), String>>,
     pub(super) has_logged_denial: bool,
+    /// `Some` after `MULTI`.
+    pub(super) transaction: Option<Transaction>,
 }
 
 /// Why no input is processed.
@@ -213,6 +215,7 @@ impl Connection {
                 must_authenticate: false,
                 verdict: None,
                 has_logged_denial: false,
+                transaction: None,
             },
             state,
             wait: None,
@@ -252,7 +255,9 @@ impl Connection {
         if used > 0 {
             self.input = self.input.split_off(used);
         }
-        self.state.count_assembling(self.input.len() as u64);
+        let transaction = self.client.transaction.as_ref();
+        let held_bytes = self.input.len() + transaction.map_or(0, Transaction::bytes);
+        self.state.count_assembling(held_bytes as u64);
         if self.client.name != name {
             self.list();
         }

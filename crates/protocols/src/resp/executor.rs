@@ -1,5 +1,7 @@
 //! Executes the Redis commands of one read.
 
+mod transaction;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -25,7 +27,7 @@ pub(super) struct Executor<'a> {
 
 /// Why a command did not complete.
 enum Stop {
-    /// The reply; the next command follows.
+    /// The reply. It aborts an open transaction; the next command follows.
     Error(String),
     Wait(Wait),
     Close(CloseReason),
@@ -59,7 +61,12 @@ impl<'a> Executor<'a> {
             };
             match outcome {
                 Ok(()) => {}
-                Err(Stop::Error(reply)) => self.reply(Reply::Error(&reply)),
+                Err(Stop::Error(reply)) => {
+                    if let Some(transaction) = &mut self.client.transaction {
+                        transaction.abort();
+                    }
+                    self.reply(Reply::Error(&reply));
+                }
                 Err(Stop::Wait(wait)) => self.wait = Some(wait),
                 Err(Stop::Close(reason)) => self.end = Some(reason),
             }
@@ -112,6 +119,9 @@ impl<'a> Executor<'a> {
         if is_restricted && let Some(refusal) = command.refusal_while_subscribed(name) {
             return Err(refusal.into());
         }
+        if self.client.transaction.is_some() && !command.is_immediate() {
+            return self.queue(name, command);
+        }
         let credentials = command.credentials();
         if credentials.is_some() || command.needs_login() && !self.client.is_logged_in {
             if credentials.is_none() && self.client.must_authenticate {
@@ -123,7 +133,14 @@ impl<'a> Executor<'a> {
             verdict.ok_or_else(|| Stop::Wait(Wait::Login(credentials.map(owned))))??;
         }
         match command {
-            Command::Publish(channel, payload) => self.publish(channel, payload)?,
+            Command::Publish(channel, payload) => {
+                self.check_publish(channel, payload)?;
+                self.check_alarms()?;
+                self.publish(channel, payload);
+            }
+            Command::Multi => self.multi(),
+            Command::Exec => self.exec()?,
+            Command::Discard => self.discard(),
             Command::Subscribe(kind, names) => self.subscribe(kind, names)?,
             Command::Unsubscribe(kind, names) => {
                 self.unsubscribe(|outbound| outbound.unsubscribe(kind, names));
@@ -132,8 +149,9 @@ impl<'a> Executor<'a> {
                 let message = Reply::Bulk(message.unwrap_or_default());
                 self.reply(Reply::Array(&[Reply::Bulk(b"pong"), message]));
             }
-            Command::Ping(message) => {
-                self.reply(message.map_or(Reply::Status("PONG"), Reply::Bulk))
+            Command::Ping(None) => self.reply(Reply::Status("PONG")),
+            Command::Ping(Some(message)) | Command::Echo(message) => {
+                self.reply(Reply::Bulk(message))
             }
             Command::Hello { version, name, .. } => self.hello(version, name),
             Command::Auth(_) => self.reply(Reply::OK),
@@ -147,6 +165,7 @@ impl<'a> Executor<'a> {
             Command::Constant(reply) => self.reply(reply),
             Command::Reset => {
                 self.unsubscribe(Outbound::reset);
+                self.client.transaction = None;
                 (self.client.is_logged_in, self.client.name) = (false, Bytes::new());
                 self.reply(Reply::Status("RESET"));
             }
@@ -184,9 +203,8 @@ impl<'a> Executor<'a> {
         self.reply(Reply::Map(fields.as_flattened()));
     }
 
-    /// Publishes with QoS 1. The outbound replies when the core's acknowledgement is committed.
-    fn publish(&mut self, topic: &[u8], payload: &[u8]) -> Result<(), Stop> {
-        let (node, link) = (self.batch.node, self.batch.link);
+    fn check_publish(&mut self, topic: &[u8], payload: &[u8]) -> Result<(), Stop> {
+        let node = self.batch.node;
         let (config, access) = (&self.client.service.config, &mut self.client.access);
         names::check_channel(config, topic)?;
         if payload.len() as u64 > config.message_bytes_max {
@@ -207,11 +225,22 @@ impl<'a> Executor<'a> {
             };
             return Err(self.deny("publish", topic, &why));
         }
+        Ok(())
+    }
+
+    fn check_alarms(&self) -> Result<(), Stop> {
+        let (node, link) = (self.batch.node, self.batch.link);
         node.alarms.catch(&link.flow);
         if link.flow.is_blocked.load(Ordering::Relaxed) && node.alarms.blocks(&link.flow).is_some()
         {
             return Err(Stop::Wait(Wait::Alarm));
         }
+        Ok(())
+    }
+
+    /// Publishes with QoS 1. The outbound replies when the core's acknowledgement is committed.
+    fn publish(&mut self, topic: &[u8], payload: &[u8]) {
+        let link = self.batch.link;
         let publish = TopicPublish {
             packet_id: 1,
             qos: 1,
@@ -224,7 +253,6 @@ impl<'a> Executor<'a> {
         if let Some((batch, touched)) = self.batch.lock() {
             batch.publish_counted(link, &publish, touched);
         }
-        Ok(())
     }
 
     /// Subscribes to all of the names or to none.
