@@ -125,9 +125,8 @@ impl Feeder {
             if is_change {
                 log_outcome(shard, &backlog, &outcome, self.status(backlog.id).is_some());
             }
-            let has_written = outcome.is_ok() && backlog.messages > 0;
             (self.outcomes.lock()).insert(backlog.id, (outcome, Instant::now()));
-            if is_change || has_written {
+            if is_change {
                 ingest.progress.notify_waiters();
             }
         }

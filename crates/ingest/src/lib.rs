@@ -9,6 +9,7 @@
 //! sink's cursor is past it.
 
 pub mod backup;
+mod batch;
 mod feeder;
 mod lag;
 mod writer;

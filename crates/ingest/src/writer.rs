@@ -1,24 +1,21 @@
 //! Writes one collection: moves batches from its backlog to the sink, and enforces its retention.
 
-use std::borrow::Cow;
 use std::time::{Duration, Instant};
+use std::{panic, thread};
 
 use menzil_base::config::IngestRule;
 use menzil_base::log;
-use menzil_core::{BacklogView, EntryState, QueueSlice, Receipt, TopicNotes};
+use menzil_core::BacklogView;
 use menzil_documents::Error;
-use menzil_documents::document::{Row, Source};
 use menzil_documents::sink::{Cursor, Retention, Sink};
-use menzil_model::{Message, Sequence};
+use menzil_model::Sequence;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::peek::{self, Peeked};
 
 use crate::Ingest;
+use crate::batch::Batch;
 
-const BATCH_MESSAGES_MAX: usize = 8192;
-
-/// Unless the batch has only one message.
-const BATCH_BYTES_MAX: u64 = 3 << 20;
+/// Batches per turn, after which the other collections have theirs.
+const BATCHES_MAX: usize = 8;
 
 /// The time between two checks of the retention while nothing is written.
 const TRIM_EVERY: Duration = Duration::from_secs(1);
@@ -44,31 +41,38 @@ pub(crate) struct Writer {
     sent: u64,
     /// The last sequence that is known to be settled.
     settled: u64,
+    /// `None` while documents may exceed the retention.
     trimmed_at: Option<Instant>,
 }
 
 impl Writer {
-    /// Stores one batch, if there is one. Returns whether more is to be done at once.
+    /// Stores some batches, if there are any. Returns whether more is to be done at once.
     pub(crate) fn turn(&mut self, target: &Target<'_>) -> Result<bool, Error> {
         let mut cursor = match self.cursor.take() {
             Some(cursor) => cursor,
             None => self.open(target)?,
         };
-        let (batch, mut has_more) = target.read()?;
-        let last = batch.last().map(|one| one.entry.sequence());
-        let damaged = self.store(target, batch, &mut cursor)?;
-        if last.is_some() || self.trimmed_at.is_none_or(|at| at.elapsed() >= TRIM_EVERY) {
-            let is_over = target.trim()?;
-            self.trimmed_at = (!is_over).then(Instant::now);
-            has_more |= is_over;
+        let (mut next, mut has_more) = (target.read(Sequence(0), cursor)?, false);
+        if next.is_none() && self.trimmed_at.is_none_or(|at| at.elapsed() >= TRIM_EVERY) {
+            self.trim(target)?;
         }
-        if let Some(last) = last {
-            let (node, stored) = (&target.ingest.node, (target.backlog.id, last));
-            (target.ingest).with_journal(|| target.shard.settle_backlog(node, stored, &damaged))?;
-            self.settled = last.0;
+        for left in (0..BATCHES_MAX).rev() {
+            let Some(batch) = next.take() else { break };
+            // The next batch is read and converted while the sink writes this one.
+            next = thread::scope(|scope| {
+                let read = || target.read(batch.last, batch.cursor);
+                let reader = (batch.has_more && left > 0).then(|| scope.spawn(read));
+                self.store(target, &batch, cursor)?;
+                reader.map_or(Ok(None), |reader| {
+                    reader
+                        .join()
+                        .unwrap_or_else(|why| panic::resume_unwind(why))
+                })
+            })?;
+            (cursor, has_more) = (batch.cursor, batch.has_more);
         }
         self.cursor = Some(cursor);
-        Ok(has_more)
+        Ok(has_more || self.trimmed_at.is_none())
     }
 
     /// Reads the sink's cursor, and reconciles it with a journal or sink that was restored.
@@ -96,59 +100,41 @@ impl Writer {
         Ok(rewound)
     }
 
-    /// Stores the messages that are past the cursor. Returns those that could not be read.
-    fn store(
-        &mut self,
-        target: &Target<'_>,
-        batch: Vec<Peeked>,
-        cursor: &mut Cursor,
-    ) -> Result<Vec<Sequence>, Error> {
-        let (mut rows, mut damaged, mut next) = (Vec::new(), Vec::new(), *cursor);
-        for Peeked { entry, message } in batch {
-            if entry.sequence().0 <= cursor.sequence {
-                continue;
-            }
-            next.sequence = entry.sequence().0;
-            let Some(message) = message else {
-                damaged.push(entry.sequence());
-                continue;
-            };
-            next.last_id = next.sequence.max(next.last_id + 1);
-            rows.push(row_of(next.last_id, entry.receipt(), &message));
+    /// Stores a batch in a sink that is at `cursor`, and settles its entries.
+    fn store(&mut self, target: &Target<'_>, batch: &Batch, cursor: Cursor) -> Result<(), Error> {
+        let Target {
+            ingest, backlog, ..
+        } = target;
+        if batch.cursor != cursor {
+            self.sent = self.sent.max(batch.cursor.sequence);
+            (target.sink).append(&backlog.collection, &batch.rows, cursor, batch.cursor)?;
         }
-        if next != *cursor {
-            self.sent = self.sent.max(next.sequence);
-            (target.sink).append(&target.backlog.collection, &rows, *cursor, next)?;
-            *cursor = next;
-        }
-        if !damaged.is_empty() {
+        if !batch.damaged.is_empty() {
             target.warn("messages for the collection cannot be read and are dropped");
         }
-        Ok(damaged)
+        // First, so that a query that waits for these entries sees the retention applied.
+        self.trim(target)?;
+        let stored = (backlog.id, batch.last);
+        ingest
+            .with_journal(|| (target.shard).settle_backlog(&ingest.node, stored, &batch.damaged))?;
+        self.settled = batch.last.0;
+        ingest.progress.notify_waiters();
+        Ok(())
+    }
+
+    fn trim(&mut self, target: &Target<'_>) -> Result<(), Error> {
+        let is_over = target.trim()?;
+        self.trimmed_at = (!is_over).then(Instant::now);
+        Ok(())
     }
 }
 
 impl Target<'_> {
-    /// The committed messages at the head of the backlog, and whether more follow.
-    fn read(&self) -> Result<(Vec<Peeked>, bool), Error> {
-        let (node, id) = (&self.ingest.node, self.backlog.id);
+    fn read(&self, after: Sequence, cursor: Cursor) -> Result<Option<Batch>, Error> {
         if self.backlog.messages == 0 {
-            return Ok((Vec::new(), false));
+            return Ok(None);
         }
-        let slice = (self.shard)
-            .look(|shard| shard.peek(id, EntryState::Ready, Sequence(0), BATCH_MESSAGES_MAX));
-        let mut entries = slice.map(QueueSlice::open).unwrap_or_default();
-        let mut bytes = 0;
-        let fitting = entries.iter().take_while(|entry| {
-            bytes += entry.total_bytes();
-            bytes <= BATCH_BYTES_MAX
-        });
-        entries.truncate(fitting.count().max(1));
-        let has_more = entries.last().is_some_and(|last| last.behind > 0);
-        self.ingest.with_journal(|| {
-            node.log.sync_blocking(self.shard.id);
-            (peek::read(node, self.shard, entries, u64::MAX), has_more)
-        })
+        Batch::read(self.ingest, (self.shard, self.backlog.id), after, cursor)
     }
 
     /// Deletes documents that exceed the retention. Returns whether some may be left.
@@ -185,20 +171,4 @@ impl Target<'_> {
             &[("virtual_host", vhost), ("collection", collection)],
         );
     }
-}
-
-pub(crate) fn row_of(id: u64, receipt: Receipt, message: &Message) -> Row {
-    let notes = TopicNotes::read(message.notes()).filter(|_| receipt.is_by_topic);
-    let source = match notes {
-        Some(notes) => Source::Topic(notes.topic),
-        None => Source::Exchange {
-            exchange: message.exchange(),
-            routing_key: message.routing_key(),
-        },
-    };
-    let payload = match message.chunks() {
-        [] => Cow::Borrowed(message.inline_body()),
-        chunks => Cow::Owned(chunks.concat()),
-    };
-    Row::new(id, receipt.received_at, source, &payload)
 }

@@ -17,8 +17,8 @@ use super::frame::Snapshot;
 use super::receiver::{create, create_directory, sync_directory};
 use super::saved::Saved;
 use super::staging::Staging;
+use crate::batch::row_of;
 use crate::sqlite_directory;
-use crate::writer::row_of;
 
 /// Exists from a restore until the first start.
 const RESTORED: &str = "restored";
