@@ -27,6 +27,8 @@ const PAGE_BYTES_MAX: usize = 2 << 20;
 const BATCH_IDS_MAX: usize = 1000;
 /// An equality with up to this many keys is read in order from its index.
 const MERGED_KEYS_MAX: usize = 8;
+/// Unless it has at most this many ids: PostgreSQL takes 2 ms to plan the ordered read.
+const UNMERGED_IDS_MAX: u64 = 32;
 /// Other lookups sort their ids in memory. With more ids, they scan the table.
 const PROBED_IDS_MAX: u64 = 250_000;
 
@@ -69,18 +71,24 @@ impl<'a> Scan<'a> {
             return self.by_time(lookups, each);
         }
         for lookup in lookups {
-            if let Keys::Points(keys) = &lookup.keys
+            let merged = if let Keys::Points(keys) = &lookup.keys
                 && keys.len() <= MERGED_KEYS_MAX
                 && translate::column(&lookup.path).is_none()
             {
-                return self.merged(&lookup.path, keys, each);
-            }
-            if let Some(mut ids) = self.table.probe(lookup, self.ids, PROBED_IDS_MAX)? {
+                Some(keys)
+            } else {
+                None
+            };
+            let ids_max = merged.map_or(PROBED_IDS_MAX, |_| UNMERGED_IDS_MAX);
+            if let Some(mut ids) = self.table.probe(lookup, self.ids, ids_max)? {
                 ids.sort_unstable();
                 if self.order.id_descending {
                     ids.reverse();
                 }
                 return self.listed(&ids, each);
+            }
+            if let Some(keys) = merged {
+                return self.merged(&lookup.path, keys, each);
             }
         }
         self.pages(None, each)

@@ -56,7 +56,10 @@ const TABLES: &str = "
 /// Configures a new session and checks the database. It creates nothing.
 pub(super) async fn prepare(client: &Client, schema: &str, role: Role) -> Result<(), Error> {
     let settings = match role {
-        Role::Reader => "SET default_transaction_read_only = on".to_owned(),
+        // Under a small `LIMIT`, a wrong estimate would make a lookup read the whole table.
+        Role::Reader => {
+            "SET default_transaction_read_only = on; SET enable_seqscan = off".to_owned()
+        }
         Role::Writer => "SET statement_timeout = '5min'; SET lock_timeout = '12s'".to_owned(),
         Role::Indexer => format!(
             "SET statement_timeout = {}; SET lock_timeout = 0",

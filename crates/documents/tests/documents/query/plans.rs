@@ -109,7 +109,9 @@ fn explain_sqlite(db: &rusqlite::Connection, sql: &str) -> Explained {
 }
 
 fn explain_postgres(server: &Postgres, database: &str, sql: &str) -> Explained {
-    let explain = format!("SET search_path = menzil; EXPLAIN (ANALYZE, COSTS OFF) {sql}");
+    // As in the sink's own connections.
+    let settings = "SET search_path = menzil; SET enable_seqscan = off";
+    let explain = format!("{settings}; EXPLAIN (ANALYZE, COSTS OFF) {sql}");
     let plan = server.psql(database, &explain);
     let counts = ["rows=", "Filter: "]
         .iter()
