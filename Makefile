@@ -78,8 +78,8 @@ backends: debug
 bench: build
 	scripts/bench
 
-bench-documents: build
-	cargo build --release --locked -p menzil-documents --example bare_insert
+bench-documents:
+	cargo build --profile quick --locked -p menzil -p menzil-documents --bins --example bare_insert
 	scripts/bench-documents
 
 soak:
