@@ -14,7 +14,7 @@
     {
       pipeline: {
         label: 'Pipeline',
-        hint: 'MongoDB stages: $match, $group, $sort, $skip, $limit, $project and $unwind. Ctrl-Enter runs them.',
+        hint: 'MongoDB stages: $match, $group, $sort, $skip, $limit, $project, $unwind and $count. Ctrl-Enter runs them.',
         initial: '[\n  {"$group": {"_id": "$_topic", "documents": {"$sum": 1}}},\n  {"$sort": {"documents": -1}}\n]',
       },
       sql: {

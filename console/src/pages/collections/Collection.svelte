@@ -7,6 +7,7 @@
   import { attempt, confirm, nameToType, toast } from '../../lib/feedback.svelte';
   import { bytes, count, plural, visible } from '../../lib/format';
   import { href, route } from '../../lib/route.svelte';
+  import { vhosts } from '../../lib/vhosts.svelte';
   import { pageOf } from '../admin/request.svelte';
   import Analysis from './Analysis.svelte';
   import { current, only } from './collection';
@@ -24,12 +25,14 @@
   const found = live('/api/ingest-rules/{vhost}', () => ({ vhost }));
   const rules = $derived(Array.isArray(found.data) ? found.data.filter((rule) => rule.collection === name) : []);
   const may = rights(() => ({ vhost, queue: name }));
+  const list = $derived(href(['collections'], vhosts.names.length > 1 ? { vhost } : {}));
   let isAdding = $state(false);
 
   async function remove(): Promise<void> {
     if (rules.length) {
       route.go(route.with({ tab: 'rules', q: undefined }));
-      throw new Error(`${name} has ${plural(rules.length, 'ingest rule')}. Delete its rules first.`);
+      const how = rules.some((rule) => rule.from_settings) ? ' A rule from the settings needs a restart.' : '';
+      throw new Error(`${name} has ${plural(rules.length, 'ingest rule')}. Delete its rules first.${how}`);
     }
     const now = await current(vhost, name);
     const total = typeof now?.count === 'number' ? now.count + now.backlog : undefined;
@@ -42,13 +45,17 @@
       run: async () => {
         await api.delete('/api/collections/{vhost}/{name}', target);
         toast(`Deleted ${name}.`);
-        route.go(href(['collections']));
+        route.go(list);
       },
     });
   }
 </script>
 
-<Page title={name} parent={{ title: 'Collections', href: href(['collections']) }}>
+<Page
+  title={name}
+  parent={{ title: 'Collections', href: list }}
+  about={vhosts.names.length > 1 ? `In virtual host ${visible(vhost)}.` : undefined}
+>
   {#snippet actions()}
     {#if collection && may.configure}
       {#if may.policies}<button onclick={() => (isAdding = true)}>Add a rule</button>{/if}
@@ -87,6 +94,8 @@
           {:else}<Documents {target} size={size ?? undefined} />{/if}
         {/snippet}
       </Tabs>
+    {:else if name === '_mqtt' || name === '_amqp'}
+      <p class="notice">Query this collection with <code>menzil documents find {name}</code> or the HTTP API.</p>
     {:else}
       <p class="notice warn" role="alert">
         This collection does not exist, or you have no read permission on its name.

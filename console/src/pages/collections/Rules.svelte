@@ -38,6 +38,9 @@
     });
   }
 
+  /** A limit that one rule sets applies to all rules of its collection. */
+  const shared = <K extends keyof Rule>({ collection }: Rule, limit: K): Rule[K] | undefined =>
+    rules.find((rule) => rule.collection === collection && rule[limit])?.[limit];
   const key = ({ name }: Rule): string => name;
   const columns: Column<Rule>[] = $derived([
     { title: 'Name', as: 'name', sort: 'name', value: (r) => r.name },
@@ -48,8 +51,8 @@
       { title: 'Binding key', value: (r: Rule) => (r.topic ? '' : (r.binding_key ?? '#')) },
     ].map((column) => ({ ...column, as: 'name' as const, hidden: rules.every((r) => r.topic) })),
     { title: 'Keeps at most', value: retentionOf },
-    { title: 'Backlog limit', as: count, value: (r) => r.backlog_max },
-    { title: 'Overflow', value: (r) => r.overflow },
+    { title: 'Backlog limit', as: count, value: (r) => r.backlog_max ?? shared(r, 'backlog_max') ?? 1_000_000 },
+    { title: 'Overflow', value: (r) => r.overflow ?? shared(r, 'overflow') ?? 'refuse' },
     { title: '', cell: buttons },
   ]);
 </script>

@@ -19,6 +19,7 @@
   ];
   const EMPTY: Timeline = { field: '', stepMs: 0, times: [], values: [[]] };
   const precise = new Intl.NumberFormat('en-US', { maximumSignificantDigits: 6 });
+  const measured = (value: number): string => (Math.abs(value) < 1e15 ? precise.format(value) : value.toExponential(5));
 
   const field = $derived(route.get('chart'));
   const numeric = $derived(
@@ -39,7 +40,7 @@
     {times}
     {values}
     span={[times[0] ?? search.atMs - (search.ageMs ?? 60_000), times.at(-1) ?? search.atMs]}
-    format={drawn ? precise.format : count}
+    format={drawn ? measured : count}
     scale={drawn ? 'measurement' : 'amount'}
     {note}
   >

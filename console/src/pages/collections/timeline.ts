@@ -13,6 +13,7 @@ export const RANGES = [
   { id: 'all', title: 'All', ageMs: undefined },
 ];
 
+const BINS_MIN = 60;
 const BINS_MAX = 120;
 const STEPS_MS = [
   ...[1000, MINUTE].flatMap((unit) => [1, 2, 5, 10, 15, 30].map((size) => size * unit)),
@@ -85,9 +86,9 @@ export async function timelineOf(
   const bins = new Map<number, Record<string, unknown>>(
     documents.map((json) => JSON.parse(json)).map((bin) => [bin._id, bin]),
   );
-  // The server's clock can be ahead of the browser's. Two bins are the least that make a line.
+  // The server's clock can be ahead of the browser's. With few bins, a burst would look like a steady rise.
   const last = [...bins.keys()].reduce((one, other) => Math.max(one, other), binOf(to, stepMs));
-  const length = Math.min(Math.max((last - binOf(from, stepMs)) / stepMs + 1, 2), 2 * BINS_MAX);
+  const length = Math.min(Math.max((last - binOf(from, stepMs)) / stepMs + 1, BINS_MIN), 2 * BINS_MAX);
   const times = Array.from({ length }, (_, at) => last - (length - 1 - at) * stepMs);
   const values = Object.keys(outputs).map((output) =>
     times.map((at) => {
