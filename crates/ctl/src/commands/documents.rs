@@ -78,7 +78,7 @@ enum Action {
     },
     /// Run a read-only SQL query (SQLite only)
     ///
-    /// Each collection is a table with the columns `id`, `topic`, `received_at` and `doc`.
+    /// Each collection is a table with `id`, `topic`, `received_at` and `doc`.
     Sql {
         /// One SELECT statement
         query: String,

@@ -152,6 +152,15 @@ pub(super) fn lookup(dialect: Dialect, path: &Path, keys: &Keys) -> Expr {
         return column_in(dialect, column, keys);
     }
     let key = key::of_path(dialect, path);
+    if let Keys::Points(points) = keys {
+        // With `OR`, PostgreSQL would read all of the index's matches before it applies a limit.
+        let all = points.iter().chain([&Key::Array]);
+        return sql(
+            dialect,
+            "{}",
+            [key.is_in(all.map(|one| one.to_sql(dialect)))],
+        );
+    }
     let array = key.clone().eq(Key::Array.to_sql(dialect));
     sql(dialect, "{} OR {}", [array, key_in(dialect, key, keys)])
 }
