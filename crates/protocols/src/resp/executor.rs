@@ -151,7 +151,7 @@ impl<'a> Executor<'a> {
             }
             Command::Ping(None) => self.reply(Reply::Status("PONG")),
             Command::Ping(Some(message)) | Command::Echo(message) => {
-                self.reply(Reply::Bulk(message))
+                self.reply(Reply::Bulk(message));
             }
             Command::Hello { version, name, .. } => self.hello(version, name),
             Command::Auth(_) => self.reply(Reply::OK),
