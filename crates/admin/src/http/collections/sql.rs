@@ -2,7 +2,6 @@
 
 use std::cell::Cell;
 
-use menzil_documents::sink::Dialect;
 use menzil_model::CollectionName;
 
 use super::access::Collections;
@@ -33,14 +32,14 @@ struct SqlRows {
 #[utoipa::path(post, path = "/api/sql/{vhost}", tag = "documents", request_body = SqlQuery,
     responses((status = 200, body = SqlRows)))]
 async fn run(collections: Collections, Body(SqlQuery { query }): Body<SqlQuery>) -> Reply {
-    let sink = collections.sink()?;
     // PostgreSQL refuses the query whether or not it lags.
-    if sink.dialect() == Dialect::Sqlite {
+    if collections.change.node.settings.ingest_url.is_empty() {
         // A statement cannot read a table without spelling its name.
         let text = query.to_ascii_lowercase();
         let is_named = |name: &str| text.contains(&name.to_ascii_lowercase());
         collections.catch_up_readable(is_named).await?;
     }
+    let sink = collections.sink()?;
     let turn = Turn::of_query(&collections.change.caller).await?;
     blocking(move || {
         let (_turn, backend_error) = (turn, Cell::new(None));
