@@ -109,6 +109,9 @@ fn send(
             .blocking_send(bytes)
             .map_err(|_| io::Error::other("the client disconnected or stopped reading"))
     };
+    // A publisher without confirms, or a request over HTTP, may be ahead of its commit.
+    let commit_all = || (node.shards.all()).for_each(|shard| node.log.sync_blocking(shard.id));
+    commit_all();
     let mut sender = node.journal.backup()?;
     let collections = ingest.map(|ingest| menzil_ingest::backup::Sender::start(ingest, &post));
     let mut collections = collections.transpose()?;
@@ -130,10 +133,7 @@ fn send(
         round()?;
         thread::sleep(BETWEEN_ROUNDS);
     }
-    // A request over HTTP may still wait for its commit.
-    for shard in node.shards.all() {
-        node.log.sync_blocking(shard.id);
-    }
+    commit_all();
     round()?;
     // That the reader hung up proves that nothing is left in our buffers, and only a write sees it.
     let end = sender.finish();
