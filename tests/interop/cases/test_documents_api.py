@@ -105,12 +105,14 @@ def test_permissions_are_those_of_a_queue_of_the_same_name(broker):
     api = broker.api()
     add_rule(api, "secrets", "secrets/#")
     publish(broker, READINGS, "secrets/t")
+    assert sql(api, "SELECT count(*) FROM secrets").json["rows"] == [[3]]
     ada = add_user(api, "ada", read="^(readings|SECRETS)$")
     assert [one["name"] for one in ada.get("collections/%2F")] == ["readings"]
     names = ["readings", "secrets", "absent", "SECRETS", "_mqtt", "_amqp"]
     assert [statuses(ada, name) for name in names] == [{200}, {401}, {401}, {404}, {401}, {401}]
-    tables = ["readings", "secrets", "SECRETS", "readings JOIN secrets"]
-    assert [sql(ada, f"SELECT count(*) FROM {table}").status for table in tables] == [200, 401, 401, 401]
+    tables = ["readings", "secrets", "SECRETS", "readings JOIN secrets", "absent", "main.absent"]
+    assert [sql(ada, f"SELECT count(*) FROM {table}").status for table in tables] == [200, 401, 401, 401, 401, 401]
+    assert sql(api, "SELECT count(*) FROM absent").status == 400
     changes = [("PUT", f"{AT}/indexes/a"), ("DELETE", f"{AT}/indexes/a"), ("DELETE", AT)]
     assert [ada.request(*change).status for change in changes] == [401, 401, 401]
     bob = add_user(api, "bob", read="", configure="^readings$")

@@ -95,9 +95,7 @@ async fn create_index(
     collections: Collections,
     Path((_, name, path)): Path<(String, String, String)>,
 ) -> Reply {
-    let name = collections.permitted(&name, Right::Configure).await?;
-    // The wait is only for the table of a new rule.
-    let _lag = collections.catch_up(std::slice::from_ref(&name)).await;
+    let name = collections.with_configurable_table(&name).await?;
     blocking(move || {
         let is_new = query::create_index(&*collections.sink_of(&name)?, &name, &path)?;
         if is_new {
@@ -118,7 +116,7 @@ async fn delete_index(
     collections: Collections,
     Path((_, name, path)): Path<(String, String, String)>,
 ) -> Reply {
-    let name = collections.permitted(&name, Right::Configure).await?;
+    let name = collections.with_configurable_table(&name).await?;
     blocking(move || {
         collections.sink_of(&name)?.drop_index(&name, &path)?;
         log_change("index deleted", &collections, &name, &[("path", &path)]);

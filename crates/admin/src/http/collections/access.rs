@@ -54,6 +54,16 @@ impl Collections {
         )))
     }
 
+    /// Requires configure permission, and waits for the table of a new rule. Lag is no error.
+    pub(super) async fn with_configurable_table(
+        &self,
+        name: &str,
+    ) -> Result<CollectionName, ApiError> {
+        let name = self.permitted(name, Right::Configure).await?;
+        let _lag = self.catch_up(std::slice::from_ref(&name)).await;
+        Ok(name)
+    }
+
     /// Async tasks must not call it.
     pub(super) fn may_read_blocking(&self, name: &CollectionName) -> Result<bool, ApiError> {
         Handle::current().block_on(self.may(name, Right::Read))

@@ -59,7 +59,18 @@ pub(super) fn run(
     math::register(&db)?;
     db.progress_handler(100, Some(move || Instant::now() >= deadline))?;
     access.enforce(&mut db)?;
-    execute(&db, query, &access).map_err(|error| access.refusal().unwrap_or(error))
+    execute(&db, query, &access).map_err(|error| {
+        let refusal = access.refusal();
+        (refusal.or_else(|| hide_absence(&error, may_read))).unwrap_or(error)
+    })
+}
+
+/// A caller without permission gets the same answer whether or not the collection exists.
+fn hide_absence(error: &Error, may_read: &dyn Fn(&CollectionName) -> bool) -> Option<Error> {
+    let text = error.to_string();
+    let table = text.strip_prefix("SQL error: no such table: ")?;
+    let table = table.rsplit('.').next()?;
+    (!may_read(&table.parse().ok()?)).then(|| access::denied(&table.to_ascii_lowercase()))
 }
 
 fn execute(db: &Connection, query: &str, access: &Access) -> Result<SqlResult, Error> {

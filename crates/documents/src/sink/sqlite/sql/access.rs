@@ -133,15 +133,17 @@ impl Access {
         if self.readable.contains(table) {
             Ok(())
         } else if table != "dbstat" && table.parse::<CollectionName>().is_ok() {
-            Err(Error::Denied(format!(
-                "no read permission on collection {table}"
-            )))
+            Err(denied(table))
         } else {
             Err(Error::Invalid(format!(
                 "{table} is not a collection: SQL can read only collections"
             )))
         }
     }
+}
+
+pub(super) fn denied(table: &str) -> Error {
+    Error::Denied(format!("no read permission on collection {table}"))
 }
 
 pub(super) fn not_a_select() -> Error {
