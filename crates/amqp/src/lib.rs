@@ -19,12 +19,8 @@
 mod action;
 mod by_channel;
 mod config;
-pub mod frame;
 mod handshake;
 mod inbound;
-pub mod method;
-#[rustfmt::skip]
-pub mod methods;
 mod outbound;
 pub mod refusal;
 mod sasl;
@@ -36,6 +32,7 @@ pub use action::{Action, AuthError, CloseReason, OpenError, Outgoing, Sink};
 pub use config::SessionConfig;
 pub use handshake::{PROTOCOL_HEADER, PROTOCOL_HEADER_0_9};
 pub use inbound::{Inbound, Negotiated};
+pub use menzil_amqp_codec::{frame, method, methods};
 pub use outbound::Outbound;
 pub use sasl::{Mechanism, Secret};
 pub use session::AmqpSession;

@@ -64,7 +64,7 @@ const HEADER_SLACK: u32 = 8;
 /// bytes more than the standard does, because clients get it wrong; so do we, but for a content
 /// header: it goes on to consumers as it came, and must fit into their frames.
 #[inline]
-pub(crate) fn payload_bytes_max(kind: u8, frame_bytes_max: u32) -> u32 {
+pub fn payload_bytes_max(kind: u8, frame_bytes_max: u32) -> u32 {
     if kind == HEADER {
         frame_bytes_max.saturating_sub(HEADER_SLACK)
     } else {

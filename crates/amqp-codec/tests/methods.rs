@@ -1,8 +1,8 @@
 //! The method table: the generated source is current, and every method comes back.
 #![cfg(test)]
 
-use menzil_amqp::method::{MethodError, MethodId, Sender};
-use menzil_amqp::methods::{METHODS, Method};
+use menzil_amqp_codec::method::{MethodError, MethodId, Sender};
+use menzil_amqp_codec::methods::{METHODS, Method};
 use proptest::prelude::*;
 
 #[path = "../generator/methods.rs"]

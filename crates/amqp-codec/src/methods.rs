@@ -1,5 +1,5 @@
 //! All methods of AMQP 0-9-1. Generated from `methods.txt`; do not edit:
-//! `cargo run -q -p menzil-amqp --example methods > methods.new && mv methods.new src/methods.rs`
+//! `cargo run -q -p menzil-amqp-codec --example methods > methods.new && mv methods.new src/methods.rs`
 
 use menzil_model::wire::{Reader, Writer};
 
