@@ -1,0 +1,182 @@
+//! AMQP URLs, with the query parameters of RabbitMQ's.
+//!
+//! Invariant: no error quotes the URL. In a malformed one, any part may be the password.
+
+use std::fmt;
+use std::time::Duration;
+
+use percent_encoding::percent_decode_str;
+
+use crate::Error;
+use crate::tls::TlsFiles;
+
+#[derive(Clone, Default)]
+pub(crate) struct Address {
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    pub(crate) user: String,
+    pub(crate) password: String,
+    pub(crate) virtual_host: String,
+    /// Present for `amqps`.
+    pub(crate) tls: Option<TlsFiles>,
+    /// Whether the client certificate is the login.
+    pub(crate) is_external: bool,
+    pub(crate) heartbeat: Option<Duration>,
+    pub(crate) connect_timeout: Option<Duration>,
+}
+
+const FORM: &str = "expected amqp://USER:PASSWORD@HOST:PORT/VHOST or amqps://...";
+const ESCAPE: &str = "write / ? # @ % in a password or virtual host as %2F %3F %23 %40 %25";
+
+impl Address {
+    pub(crate) fn parse(url: &str) -> Result<Self, Error> {
+        Self::read(url).map_err(|reason| Error::invalid(format!("invalid URL: {reason}")))
+    }
+
+    fn read(url: &str) -> Result<Self, String> {
+        let (scheme, rest) = url.split_once("://").ok_or(FORM)?;
+        let (tls, default_port) = match scheme.to_ascii_lowercase().as_str() {
+            "amqp" => (None, 5672),
+            "amqps" => (Some(TlsFiles::default()), 5671),
+            _ => return Err(FORM.into()),
+        };
+        let (login, rest) = rest.rsplit_once('@').unwrap_or(("guest:guest", rest));
+        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+        if login.contains(['/', '?']) || path.contains('/') || url.contains('#') {
+            return Err(ESCAPE.into());
+        }
+        let (user, password) = login.split_once(':').unwrap_or((login, ""));
+        let (host, port) = host_and_port(authority, default_port)?;
+        let mut address = Self {
+            host: host.to_owned(),
+            port,
+            user: decode(user)?,
+            password: decode(password)?,
+            virtual_host: decode(if path.is_empty() { "/" } else { path })?,
+            tls,
+            ..Self::default()
+        };
+        if address.virtual_host.len() > 255 {
+            return Err("the virtual host has more than 255 bytes".into());
+        }
+        for parameter in query.split('&').filter(|one| !one.is_empty()) {
+            let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
+            address.set(name, decode(value)?)?;
+        }
+        Ok(address)
+    }
+
+    fn set(&mut self, name: &str, value: String) -> Result<(), String> {
+        let number = value.parse::<u32>().map(u64::from);
+        let number = number.map_err(|_| format!("{name} must be a whole number"));
+        let tls = (self.tls.as_mut()).ok_or_else(|| format!("{name} needs amqps://"));
+        match name {
+            "heartbeat" => self.heartbeat = Some(Duration::from_secs(number?)),
+            "connection_timeout" => self.connect_timeout = Some(Duration::from_millis(number?)),
+            "cacertfile" => tls?.roots = Some(value),
+            "certfile" => tls?.certificate = Some(value),
+            "keyfile" => tls?.key = Some(value),
+            "server_name_indication" => tls?.server_name = Some(value),
+            "verify" if value == "verify_peer" => {}
+            "verify" => return Err("the broker is always verified: set cacertfile instead".into()),
+            "auth_mechanism" => match value.to_ascii_lowercase().as_str() {
+                "plain" => self.is_external = false,
+                "external" => self.is_external = true,
+                _ => return Err("auth_mechanism must be plain or external".into()),
+            },
+            _ => {
+                return Err(
+                    "unknown parameter; use heartbeat, connection_timeout, cacertfile, \
+                            certfile, keyfile, server_name_indication or auth_mechanism"
+                        .into(),
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+fn host_and_port(authority: &str, default_port: u16) -> Result<(&str, u16), String> {
+    let bracketed = (authority.strip_prefix('[')).and_then(|rest| rest.split_once(']'));
+    let (host, rest) = bracketed
+        .unwrap_or_else(|| authority.split_at(authority.find(':').unwrap_or(authority.len())));
+    let is_allowed = |one: char| one.is_ascii_alphanumeric() || ".-_:%".contains(one);
+    if host.is_empty() || !host.chars().all(is_allowed) {
+        return Err(format!("the host is missing or malformed; {FORM}"));
+    }
+    let port = match rest.strip_prefix(':') {
+        Some(port) => port.parse().ok().filter(|port| *port > 0),
+        None => rest.is_empty().then_some(default_port),
+    };
+    let port = port.ok_or_else(|| format!("the port must be from 1 to 65535; {FORM}"))?;
+    Ok((host, port))
+}
+
+fn decode(part: &str) -> Result<String, &'static str> {
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    let text = percent_decode_str(part).decode_utf8().ok();
+    text.filter(|_| part.split('%').skip(1).all(is_escape))
+        .map(String::from)
+        .ok_or(ESCAPE)
+}
+
+/// `HOST:PORT`.
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.host.contains(':') {
+            write!(f, "[{}]:{}", self.host, self.port)
+        } else {
+            write!(f, "{}:{}", self.host, self.port)
+        }
+    }
+}
+
+impl fmt::Debug for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_are_decoded_and_have_defaults() {
+        for (url, expected) in [
+            ("amqp://h", "guest guest h:5672 /"),
+            ("AMQPS://h/", "guest guest h:5671 /"),
+            ("amqp://a%3Ab:p%2F:@x@[::1]:1/%2f", "a:b p/:@x [::1]:1 /"),
+            ("amqp://u@h:2/v%20w?heartbeat=5", "u  h:2 v w"),
+        ] {
+            let one = Address::parse(url).unwrap();
+            let found = format!("{} {} {one} {}", one.user, one.password, one.virtual_host);
+            assert_eq!(found, expected);
+        }
+    }
+
+    #[test]
+    fn an_error_names_the_fix_and_never_the_password() {
+        for (url, named) in [
+            ("u:secret@h", "amqp://"),
+            ("http://u:secret@h", "amqp://"),
+            ("amqp://u:secret", "port"),
+            ("amqp://u:secret@", "host"),
+            ("amqp://u:secret@h:0", "port"),
+            ("amqp://u:secret@[::1", "host"),
+            ("amqp://u:1/secret@h", "%2F"),
+            ("amqp://u:1?secret@h", "%3F"),
+            ("amqp://u:secret#@h", "%23"),
+            ("amqp://u:secret%@h", "%25"),
+            ("amqp://u:secret@h//", "%2F"),
+            ("amqp://h?secret=1", "heartbeat"),
+            ("amqp://h?heartbeat=secret", "number"),
+            ("amqp://h?cacertfile=secret", "amqps://"),
+            ("amqps://h?verify=verify_none", "cacertfile"),
+        ] {
+            let text = Address::parse(url).unwrap_err().text;
+            assert!(text.contains(named) && !text.contains("secret"), "{text}");
+        }
+    }
+}

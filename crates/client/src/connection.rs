@@ -1,0 +1,136 @@
+//! One connection with one channel at a time.
+//!
+//! Its owner queues frames with `send`, awaits `transfer`, and then takes everything that
+//! `receive` has. Invariant: every channel has a new number, and frames of other channels are
+//! discarded, so nothing from an old channel reaches the owner.
+
+mod handshake;
+mod input;
+mod socket;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use menzil_amqp_codec::frame::{self, FRAME_OVERHEAD_BYTES};
+use menzil_amqp_codec::methods::{ChannelOpen, ConnectionClose, Method};
+use menzil_model::wire::Writer;
+
+use self::input::Content;
+pub(crate) use self::input::Incoming;
+use self::socket::Socket;
+use crate::{Declaration, Error, ErrorKind};
+
+const BASIC_CLASS: u16 = 60;
+/// The class, the weight and the body size.
+const CONTENT_HEADER_BYTES: usize = 12;
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) struct Connection {
+    socket: Socket,
+    /// The limit for one request.
+    timeout: Duration,
+    frame_bytes_max: u32,
+    channel_max: u16,
+    channel: u16,
+    /// A message that has not arrived in full.
+    content: Option<Content>,
+    /// The broker's reason, while it blocks publishers.
+    pub(crate) blocked: Option<String>,
+}
+
+impl Connection {
+    /// Opens a channel in place of one that the broker closed, declares the topology, and then
+    /// calls each of `requests`.
+    pub(crate) async fn open_channel(
+        &mut self,
+        topology: &[Declaration],
+        requests: &[Method<'_>],
+    ) -> Result<(), Error> {
+        self.channel = self.channel % self.channel_max + 1;
+        self.content = None;
+        let open = Method::ChannelOpen(ChannelOpen { out_of_band: b"" });
+        self.call(&open).await?;
+        for declaration in topology {
+            self.call(&declaration.method()?).await?;
+        }
+        for request in requests {
+            self.call(request).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends a request while no delivery or confirm can arrive, and waits for the reply.
+    async fn call(&mut self, request: &Method<'_>) -> Result<Bytes, Error> {
+        self.send(request);
+        within(self.timeout, self.reply()).await
+    }
+
+    async fn reply(&mut self) -> Result<Bytes, Error> {
+        loop {
+            match self.receive()? {
+                Some(Incoming::Other(payload)) => return Ok(payload),
+                Some(_) => return Err(Error::protocol("a request got no reply")),
+                None => self.transfer().await?,
+            }
+        }
+    }
+
+    /// Queues a method on the channel.
+    pub(crate) fn send(&mut self, method: &Method<'_>) {
+        self.socket.send(self.channel, method);
+    }
+
+    /// Queues a message: the payload of its method, its encoded properties and its body.
+    pub(crate) fn send_content(&mut self, method: &[u8], properties: &[u8], body: &[u8]) {
+        let (out, channel) = (&mut self.socket.output, self.channel);
+        frame::write_frame(out, frame::METHOD, channel, |out| out.put(method));
+        frame::write_frame(out, frame::HEADER, channel, |out| {
+            out.put_u16(BASIC_CLASS);
+            out.put_u16(0);
+            out.put_u64(body.len() as u64);
+            out.put(properties);
+        });
+        for chunk in body.chunks(self.frame_bytes_max as usize - FRAME_OVERHEAD_BYTES) {
+            frame::write_frame(out, frame::BODY, channel, |out| out.put(chunk));
+        }
+    }
+
+    /// The properties of a message must fit into one frame.
+    pub(crate) fn properties_bytes_max(&self) -> usize {
+        self.frame_bytes_max as usize - FRAME_OVERHEAD_BYTES - CONTENT_HEADER_BYTES
+    }
+
+    /// Whether enough is queued for one write.
+    pub(crate) fn is_full(&self) -> bool {
+        self.socket.is_full()
+    }
+
+    /// Writes, reads and sends heartbeats until something was read or all output is written. It is
+    /// cancel safe.
+    pub(crate) async fn transfer(&mut self) -> Result<(), Error> {
+        self.socket.transfer().await
+    }
+
+    /// Writes what is queued, and closes the connection. `Ok` means that the broker has read it all.
+    pub(crate) async fn close(mut self) -> Result<(), Error> {
+        let close = Method::ConnectionClose(ConnectionClose {
+            reply_code: 200,
+            reply_text: b"OK",
+            class_id: 0,
+            method_id: 0,
+        });
+        self.socket.send(0, &close);
+        self.channel = 0;
+        within(CLOSE_TIMEOUT, self.reply()).await.map(drop)
+    }
+}
+
+async fn within<T>(
+    limit: Duration,
+    work: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    tokio::time::timeout(limit, work).await.unwrap_or_else(|_| {
+        let text = format!("no answer within {limit:?}");
+        Err(Error::new(ErrorKind::Network, text))
+    })
+}

@@ -1,0 +1,149 @@
+//! Connects, starts TLS, logs in and opens the virtual host.
+
+use menzil_amqp_codec::frame::FRAME_BYTES_MIN;
+use menzil_amqp_codec::methods::{ConnectionOpen, ConnectionStartOk, ConnectionTuneOk, Method};
+use rustls::pki_types::ServerName;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+use super::socket::{Socket, Stream};
+use super::{Connection, Incoming, within};
+use crate::address::Address;
+use crate::error::from_socket;
+use crate::{ConnectOptions, Error, ErrorKind, Table};
+
+/// RabbitMQ's default, which is used if the broker sets no limit.
+const FRAME_BYTES_DEFAULT: u32 = 128 << 10;
+const FRAME_BYTES_MAX: u32 = 16 << 20;
+
+impl Connection {
+    /// Returns a connection without a channel.
+    pub(crate) async fn open(address: &Address, options: &ConnectOptions) -> Result<Self, Error> {
+        let timeout = address.connect_timeout.unwrap_or(options.connect_timeout);
+        let open = async {
+            let mut connection = Self {
+                socket: Socket::new(connect(address, options).await?),
+                timeout,
+                frame_bytes_max: FRAME_BYTES_DEFAULT,
+                channel_max: u16::MAX,
+                channel: 0,
+                content: None,
+                blocked: None,
+            };
+            connection.socket.output.extend(b"AMQP\x00\x00\x09\x01");
+            let start = connection.reply().await.map_err(with_port_advice)?;
+            let tune = connection.log_in(&start, address, options).await?;
+            connection.tune(&tune, address, options)?;
+            let open = Method::ConnectionOpen(ConnectionOpen {
+                virtual_host: address.virtual_host.as_bytes(),
+                capabilities: b"",
+                insist: false,
+            });
+            connection.call(&open).await?;
+            Ok(connection)
+        };
+        within(timeout, Box::pin(open)).await
+    }
+
+    async fn log_in(
+        &mut self,
+        start: &[u8],
+        address: &Address,
+        options: &ConnectOptions,
+    ) -> Result<bytes::Bytes, Error> {
+        let Method::ConnectionStart(start) = Incoming::method(start)? else {
+            return Err(Error::protocol("expected connection.start"));
+        };
+        let (mechanism, response) = if address.is_external {
+            ("EXTERNAL", String::new())
+        } else {
+            ("PLAIN", format!("\0{}\0{}", address.user, address.password))
+        };
+        let offered = String::from_utf8_lossy(start.mechanisms);
+        if !offered.split(' ').any(|one| one == mechanism) {
+            return Err(Error::invalid(format!(
+                "the broker does not offer the mechanism {mechanism}, only {offered:?}"
+            )));
+        }
+        let properties = client_properties(options);
+        let start_ok = Method::ConnectionStartOk(ConnectionStartOk {
+            client_properties: properties.checked("client properties")?,
+            mechanism: mechanism.as_bytes(),
+            response: response.as_bytes(),
+            locale: b"en_US",
+        });
+        self.call(&start_ok).await
+    }
+
+    fn tune(
+        &mut self,
+        tune: &[u8],
+        address: &Address,
+        options: &ConnectOptions,
+    ) -> Result<(), Error> {
+        let Method::ConnectionTune(tune) = Incoming::method(tune)? else {
+            return Err(Error::protocol("expected connection.tune"));
+        };
+        if tune.frame_max > 0 {
+            self.frame_bytes_max = tune.frame_max.clamp(FRAME_BYTES_MIN, FRAME_BYTES_MAX);
+        }
+        if tune.channel_max > 0 {
+            self.channel_max = tune.channel_max;
+        }
+        let heartbeat = address.heartbeat.unwrap_or(options.heartbeat);
+        let heartbeat = u16::try_from(heartbeat.as_millis().div_ceil(1000)).unwrap_or(u16::MAX);
+        self.socket.start_heartbeats(heartbeat);
+        self.send(&Method::ConnectionTuneOk(ConnectionTuneOk {
+            channel_max: self.channel_max,
+            frame_max: self.frame_bytes_max,
+            heartbeat,
+        }));
+        Ok(())
+    }
+}
+
+async fn connect(address: &Address, options: &ConnectOptions) -> Result<Box<dyn Stream>, Error> {
+    let tls = match &address.tls {
+        Some(files) => {
+            let config = options.tls.clone().map_or_else(|| files.load(), Ok)?;
+            let name = files.server_name.as_ref().unwrap_or(&address.host);
+            let name = ServerName::try_from(name.clone()).map_err(Error::invalid)?;
+            Some((TlsConnector::from(config), name))
+        }
+        None => None,
+    };
+    let connect = async {
+        let stream = TcpStream::connect((address.host.as_str(), address.port)).await?;
+        stream.set_nodelay(true)?;
+        Ok::<Box<dyn Stream>, _>(match tls {
+            Some((connector, name)) => Box::new(connector.connect(name, stream).await?),
+            None => Box::new(stream),
+        })
+    };
+    connect.await.map_err(|error| from_socket(&error))
+}
+
+fn with_port_advice(mut error: Error) -> Error {
+    if matches!(error.kind, ErrorKind::Protocol | ErrorKind::Network) {
+        (error.text).push_str("; check that this is an AMQP port, and use amqps:// for TLS");
+    }
+    error
+}
+
+fn client_properties(options: &ConnectOptions) -> Table {
+    let capabilities = Table::new()
+        .with("authentication_failure_close", true)
+        .with("basic.nack", true)
+        .with("connection.blocked", true)
+        .with("consumer_cancel_notify", true)
+        .with("publisher_confirms", true);
+    let properties = Table::new()
+        .with("product", env!("CARGO_PKG_NAME"))
+        .with("version", env!("CARGO_PKG_VERSION"))
+        .with("platform", "Rust")
+        .with("capabilities", capabilities);
+    match &options.name {
+        Some(name) => properties.with("connection_name", name.as_str()),
+        None => properties,
+    }
+}

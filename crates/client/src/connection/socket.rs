@@ -1,0 +1,134 @@
+//! A buffered socket that reads and writes at the same time, with heartbeats.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use menzil_amqp_codec::frame;
+use menzil_amqp_codec::methods::Method;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio::time::{Instant, Interval, MissedTickBehavior};
+
+use crate::error::from_socket;
+use crate::{Error, ErrorKind};
+
+const READ_BYTES: usize = 64 << 10;
+const WRITE_BYTES: usize = 256 << 10;
+/// The heartbeat timer ticks twice per timeout, and a peer may be silent for two timeouts.
+const SILENT_TICKS_MAX: u32 = 4;
+
+pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+pub(super) struct Socket {
+    stream: Box<dyn Stream>,
+    pub(super) input: BytesMut,
+    pub(super) output: Vec<u8>,
+    written: usize,
+    heartbeat: Option<Interval>,
+    silent_ticks: u32,
+}
+
+impl Socket {
+    pub(super) fn new(stream: Box<dyn Stream>) -> Self {
+        Self {
+            stream,
+            input: BytesMut::new(),
+            output: Vec::new(),
+            written: 0,
+            heartbeat: None,
+            silent_ticks: 0,
+        }
+    }
+
+    pub(super) fn start_heartbeats(&mut self, seconds: u16) {
+        self.heartbeat = (seconds > 0).then(|| {
+            let period = Duration::from_secs(seconds.into()) / 2;
+            let mut timer = tokio::time::interval_at(Instant::now() + period, period);
+            timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            timer
+        });
+    }
+
+    pub(super) fn send(&mut self, channel: u16, method: &Method<'_>) {
+        frame::write_frame(&mut self.output, frame::METHOD, channel, |out| {
+            method.write(out);
+        });
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.output.len() >= WRITE_BYTES
+    }
+
+    /// Writes what the socket takes at once, for a last reply.
+    pub(super) fn try_write(&mut self) {
+        let _ = self.poll_write(&mut Context::from_waker(std::task::Waker::noop()));
+    }
+
+    pub(super) async fn transfer(&mut self) -> Result<(), Error> {
+        poll_fn(|context| {
+            let heartbeat = self.poll_heartbeat(context);
+            let write = self.poll_write(context);
+            // Input comes before any error: it may hold confirms, or the reason for the error.
+            match (self.poll_read(context), write) {
+                (Poll::Ready(result), _) | (_, Poll::Ready(result)) => {
+                    Poll::Ready(result.map_err(|error| from_socket(&error)))
+                }
+                (Poll::Pending, Poll::Pending) => heartbeat.map(Err),
+            }
+        })
+        .await
+    }
+
+    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.input.capacity() - self.input.len() < READ_BYTES / 4 {
+            self.input.reserve(READ_BYTES);
+        }
+        match ready!(pin!(self.stream.read_buf(&mut self.input)).poll(context)) {
+            Ok(1..) => self.silent_ticks = 0,
+            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error).into(),
+            _ => return Err(io::Error::other("the broker closed the socket")).into(),
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Ready when it has written the last byte.
+    fn poll_write(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.output.is_empty() {
+            return Poll::Pending;
+        }
+        while let Some(rest @ [_, ..]) = self.output.get(self.written..) {
+            match ready!(Pin::new(&mut self.stream).poll_write(context, rest))? {
+                0 => return Err(io::ErrorKind::WriteZero.into()).into(),
+                count => self.written += count,
+            }
+        }
+        ready!(Pin::new(&mut self.stream).poll_flush(context))?;
+        self.written = 0;
+        self.output.clear();
+        self.output.shrink_to(2 * WRITE_BYTES);
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_heartbeat(&mut self, context: &mut Context<'_>) -> Poll<Error> {
+        let Some(timer) = &mut self.heartbeat else {
+            return Poll::Pending;
+        };
+        while timer.poll_tick(context).is_ready() {
+            self.silent_ticks += 1;
+            if self.output.is_empty() {
+                self.output.extend(frame::HEARTBEAT_FRAME);
+            }
+        }
+        if self.silent_ticks <= SILENT_TICKS_MAX {
+            return Poll::Pending;
+        }
+        let silence = timer.period() * SILENT_TICKS_MAX;
+        let text = format!("missed heartbeats: the broker sent nothing for {silence:?}");
+        Poll::Ready(Error::new(ErrorKind::Network, text))
+    }
+}

@@ -1,0 +1,87 @@
+//! Connects to the first broker that works, with exponential backoff and jitter.
+
+use std::time::Duration;
+
+use menzil_amqp_codec::methods::Method;
+use tokio::time::Instant;
+
+use crate::address::Address;
+use crate::connection::Connection;
+use crate::{ConnectOptions, Error, Event};
+
+pub(crate) struct Connector {
+    pub(crate) options: ConnectOptions,
+    /// Whether the first connection is retried while no broker is reachable.
+    waits_for_broker: bool,
+    next_address: usize,
+    delay: Duration,
+    connected_at: Option<Instant>,
+}
+
+impl Connector {
+    pub(crate) fn new(options: ConnectOptions, waits_for_broker: bool) -> Self {
+        Self {
+            delay: options.reconnect_delay_min,
+            options,
+            waits_for_broker,
+            next_address: 0,
+            connected_at: None,
+        }
+    }
+
+    /// Returns a connection whose channel has the topology and has answered `requests`.
+    ///
+    /// Only the first call can fail. Later, even a refused login is retried: the settings have
+    /// worked, and a broker that restarts may not have loaded its users yet.
+    pub(crate) async fn connect(
+        &mut self,
+        requests: &[Method<'_>],
+        report: impl Fn(Event),
+    ) -> Result<Connection, Error> {
+        if let Some(connected_at) = self.connected_at {
+            if connected_at.elapsed() > self.options.reconnect_delay_max {
+                self.delay = self.options.reconnect_delay_min;
+            }
+            self.pause().await;
+        }
+        let is_first = self.connected_at.is_none();
+        loop {
+            let addresses = &self.options.addresses;
+            let round = addresses.iter().cycle().skip(self.next_address);
+            for (index, address) in round.take(addresses.len()).enumerate() {
+                self.next_address = (self.next_address + 1) % addresses.len();
+                let error = match attempt(address, &self.options, requests).await {
+                    Ok(connection) => {
+                        self.connected_at = Some(Instant::now());
+                        let address = address.to_string();
+                        report(Event::Connected { address });
+                        return Ok(connection);
+                    }
+                    Err(error) => error.context(format!("cannot connect to {address}")),
+                };
+                let is_last = index + 1 == addresses.len() && !self.waits_for_broker;
+                if is_first && (is_last || error.is_permanent()) {
+                    return Err(error);
+                }
+                report(Event::ConnectFailed { error });
+            }
+            self.pause().await;
+        }
+    }
+
+    async fn pause(&mut self) {
+        let delay = self.delay.min(self.options.reconnect_delay_max);
+        self.delay = delay.saturating_mul(2).max(Duration::from_millis(1));
+        tokio::time::sleep(delay / 2 + (delay / 2).mul_f64(fastrand::f64())).await;
+    }
+}
+
+async fn attempt(
+    address: &Address,
+    options: &ConnectOptions,
+    requests: &[Method<'_>],
+) -> Result<Connection, Error> {
+    let mut connection = Connection::open(address, options).await?;
+    connection.open_channel(&options.topology, requests).await?;
+    Ok(connection)
+}

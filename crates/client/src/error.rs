@@ -1,0 +1,100 @@
+//! Errors of connections and settings. Their text never contains a password.
+
+use std::{fmt, io};
+
+/// Why a connection, a channel or a call failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Error {
+    /// The class of the error.
+    pub kind: ErrorKind,
+    /// The broker's reply code, such as 320 or 403, if it sent one.
+    pub reply_code: Option<u16>,
+    /// The cause.
+    pub text: String,
+}
+
+/// The class of an [`Error`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// A URL, an option or a value is wrong.
+    Invalid,
+    /// The broker is unreachable or silent, or the socket was closed.
+    Network,
+    /// The TLS handshake was refused by either side.
+    Tls,
+    /// The broker closed the connection.
+    ConnectionClosed,
+    /// The broker closed the channel.
+    ChannelClosed,
+    /// The peer violated the protocol.
+    Protocol,
+    /// The application closed the client.
+    Closed,
+}
+
+impl Error {
+    pub(crate) fn new(kind: ErrorKind, text: impl fmt::Display) -> Self {
+        Self {
+            kind,
+            reply_code: None,
+            text: text.to_string(),
+        }
+    }
+
+    pub(crate) fn invalid(text: impl fmt::Display) -> Self {
+        Self::new(ErrorKind::Invalid, text)
+    }
+
+    pub(crate) fn protocol(text: impl fmt::Display) -> Self {
+        Self::new(ErrorKind::Protocol, format!("protocol error: {text}"))
+    }
+
+    pub(crate) fn reply(kind: ErrorKind, code: u16, text: &[u8]) -> Self {
+        Self {
+            reply_code: Some(code),
+            ..Self::new(kind, reply_text(code, text))
+        }
+    }
+
+    pub(crate) fn context(mut self, context: impl fmt::Display) -> Self {
+        self.text = format!("{context}: {}", self.text);
+        self
+    }
+
+    /// Whether another attempt with the same settings would fail too.
+    pub(crate) fn is_permanent(&self) -> bool {
+        const FORCED: u16 = 320;
+        const RESOURCE_ERROR: u16 = 506;
+        const INTERNAL_ERROR: u16 = 541;
+        self.kind != ErrorKind::Network
+            && !matches!(
+                self.reply_code,
+                Some(FORCED | RESOURCE_ERROR | INTERNAL_ERROR)
+            )
+    }
+}
+
+/// A broker's reply on one line.
+pub(crate) fn reply_text(code: u16, text: &[u8]) -> String {
+    let text = String::from_utf8_lossy(text).replace(char::is_control, " ");
+    format!("{code} {text}")
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl std::error::Error for Error {}
+
+pub(crate) fn from_socket(error: &io::Error) -> Error {
+    match error.get_ref() {
+        Some(inner) if inner.is::<rustls::Error>() => {
+            Error::new(ErrorKind::Tls, format!("TLS failed: {inner}"))
+        }
+        _ => Error::new(ErrorKind::Network, error),
+    }
+}

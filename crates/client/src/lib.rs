@@ -1,0 +1,31 @@
+//! An AMQP 0-9-1 client for Menzil and RabbitMQ that tracks the outcome of every message.
+
+mod address;
+mod connection;
+mod connector;
+mod error;
+mod event;
+mod message;
+mod options;
+mod properties;
+mod publisher;
+mod short_string;
+mod table;
+mod tls;
+mod topology;
+
+pub use bytes::Bytes;
+pub use rustls;
+
+pub use error::{Error, ErrorKind};
+pub use event::{Event, Events};
+pub use message::Message;
+pub use options::ConnectOptions;
+pub use properties::Properties;
+pub use publisher::{
+    CloseError, Confirmation, Confirmed, Counts, Failure, MessageState, OpenMessage, PublishError,
+    Publisher, PublisherOptions, Snapshot,
+};
+pub use short_string::ShortString;
+pub use table::{FieldValue, Table};
+pub use topology::{Binding, Declaration, Exchange, Queue};

@@ -1,0 +1,119 @@
+//! Message properties. Decoding and encoding them gives the same bytes.
+
+use bytes::Bytes;
+
+use crate::{Error, ShortString, Table};
+
+/// The properties of a message.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Properties {
+    /// The MIME type of the body.
+    pub content_type: Option<ShortString>,
+    /// The encoding of the body, such as `gzip`.
+    pub content_encoding: Option<ShortString>,
+    /// Application headers.
+    pub headers: Option<Table>,
+    /// 2 is persistent. Anything else is transient.
+    pub delivery_mode: Option<u8>,
+    /// The priority in a priority queue.
+    pub priority: Option<u8>,
+    /// The request that this message answers.
+    pub correlation_id: Option<ShortString>,
+    /// The queue for the answer.
+    pub reply_to: Option<ShortString>,
+    /// The time to live in milliseconds, as text.
+    pub expiration: Option<ShortString>,
+    /// The identity of the message, by which duplicates are recognised.
+    pub message_id: Option<ShortString>,
+    /// Seconds since 1970.
+    pub timestamp: Option<u64>,
+    /// The property `type`.
+    pub kind: Option<ShortString>,
+    /// The publishing user, which the broker checks.
+    pub user_id: Option<ShortString>,
+    /// The publishing application.
+    pub app_id: Option<ShortString>,
+    /// Deprecated by the standard.
+    pub cluster_id: Option<ShortString>,
+}
+
+impl Properties {
+    /// Reads the flags and the list of a content header. The values share `bytes`.
+    pub(crate) fn decode(bytes: &Bytes) -> Result<Self, Error> {
+        let read = menzil_model::Properties::parse(bytes)
+            .map_err(|error| Error::protocol(format!("malformed properties ({error:?})")))?;
+        let text = |value: Option<&[u8]>| value.map(|value| bytes.slice_ref(value).into());
+        Ok(Self {
+            content_type: text(read.content_type),
+            content_encoding: text(read.content_encoding),
+            headers: (read.headers).map(|content| Table::from_encoded(bytes.slice_ref(content))),
+            delivery_mode: read.delivery_mode,
+            priority: read.priority,
+            correlation_id: text(read.correlation_id),
+            reply_to: text(read.reply_to),
+            expiration: text(read.expiration),
+            message_id: text(read.message_id),
+            timestamp: read.timestamp,
+            kind: text(read.kind),
+            user_id: text(read.user_id),
+            app_id: text(read.app_id),
+            cluster_id: text(read.cluster_id),
+        })
+    }
+
+    /// Appends the flags and the list.
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) -> Result<(), Error> {
+        let headers = self.headers.as_ref().map(|one| one.checked("headers"));
+        let properties = menzil_model::Properties {
+            content_type: checked(self.content_type.as_ref(), "content_type")?,
+            content_encoding: checked(self.content_encoding.as_ref(), "content_encoding")?,
+            headers: headers.transpose()?,
+            delivery_mode: self.delivery_mode,
+            priority: self.priority,
+            correlation_id: checked(self.correlation_id.as_ref(), "correlation_id")?,
+            reply_to: checked(self.reply_to.as_ref(), "reply_to")?,
+            expiration: checked(self.expiration.as_ref(), "expiration")?,
+            message_id: checked(self.message_id.as_ref(), "message_id")?,
+            timestamp: self.timestamp,
+            kind: checked(self.kind.as_ref(), "type")?,
+            user_id: checked(self.user_id.as_ref(), "user_id")?,
+            app_id: checked(self.app_id.as_ref(), "app_id")?,
+            cluster_id: checked(self.cluster_id.as_ref(), "cluster_id")?,
+        };
+        properties.write(out);
+        Ok(())
+    }
+}
+
+#[inline]
+fn checked<'a>(value: Option<&'a ShortString>, name: &str) -> Result<Option<&'a [u8]>, Error> {
+    value.map(|value| value.checked(name)).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn any_properties_keep_their_bytes(
+            flags in any::<u16>(),
+            texts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..=255), 14),
+        ) {
+            let mut bytes = (flags & !0b11).to_be_bytes().to_vec();
+            for (bit, text) in (2..16).rev().zip(texts).filter(|(bit, _)| flags >> bit & 1 == 1) {
+                match bit {
+                    13 => bytes.extend(b"\0\0\0\x08\x01kt\x07\x01kt\0"),
+                    11 | 12 => bytes.push(bit),
+                    6 => bytes.extend(u64::MAX.to_be_bytes()),
+                    _ => bytes.extend([&[u8::try_from(text.len()).unwrap()], &text[..]].concat()),
+                }
+            }
+            let mut encoded = Vec::new();
+            Properties::decode(&bytes.clone().into()).unwrap().encode(&mut encoded).unwrap();
+            prop_assert_eq!(encoded, bytes);
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! The publisher's interface. `window` holds the messages, and a task in `driver` sends them.
+
+mod driver;
+mod entry;
+mod outcome;
+mod snapshot;
+mod window;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+
+use self::driver::{Phase, Shared};
+use self::entry::Entry;
+pub use self::outcome::{Confirmation, Confirmed, Failure, PublishError};
+pub use self::snapshot::{CloseError, Counts, MessageState, OpenMessage, Snapshot};
+use crate::connector::Connector;
+use crate::{ConnectOptions, Error, Events, Message};
+
+/// Publishes on one connection with confirms, and sends again what a failure left unknown.
+///
+/// Delivery is at least once. A message that is sent again keeps its `message_id`, so that a
+/// deduplicating queue or a consumer's inbox can drop the copy.
+///
+/// Clones share the connection. When the last is dropped, open messages are still sent while the
+/// runtime lives; call [`close`](Self::close) to wait for them.
+#[derive(Clone)]
+pub struct Publisher(Arc<Handle>);
+
+struct Handle {
+    shared: Arc<Shared>,
+}
+
+/// The limits of a [`Publisher`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct PublisherOptions {
+    /// How many messages may be open; 8,192.
+    pub window_messages: usize,
+    /// How many bytes they may have; 64 MiB, and at most 4 GiB. A larger message is sent alone.
+    pub window_bytes: usize,
+    /// The time from the call until a message expires; 60 s.
+    pub timeout: Duration,
+    /// How often a message is sent again after a nack; 3. Later messages overtake it meanwhile.
+    pub retries: u32,
+    /// The delay between a nack and the next attempt; 1 s.
+    pub retry_delay: Duration,
+    /// Whether a message without a `message_id` gets a version 7 UUID; true.
+    pub assign_ids: bool,
+}
+
+impl Default for PublisherOptions {
+    fn default() -> Self {
+        Self {
+            window_messages: 8192,
+            window_bytes: 64 << 20,
+            timeout: Duration::from_secs(60),
+            retries: 3,
+            retry_delay: Duration::from_secs(1),
+            assign_ids: true,
+        }
+    }
+}
+
+impl Publisher {
+    /// Connects and declares the topology. It fails if that works at none of the addresses.
+    pub async fn connect(broker: ConnectOptions, options: PublisherOptions) -> Result<Self, Error> {
+        let publisher = Self::spawn(Connector::new(broker, false), options);
+        publisher.connected().await?;
+        Ok(publisher)
+    }
+
+    /// Returns at once, and connects when a broker is reachable. Messages wait in the window.
+    ///
+    /// If the first connection is refused, for example because of the password, the publisher
+    /// stops: see [`connected`](Self::connected).
+    ///
+    /// # Panics
+    /// Outside a Tokio runtime.
+    pub fn start(broker: ConnectOptions, options: PublisherOptions) -> Self {
+        Self::spawn(Connector::new(broker, true), options)
+    }
+
+    fn spawn(connector: Connector, options: PublisherOptions) -> Self {
+        let shared = driver::spawn(connector, options);
+        Self(Arc::new(Handle { shared }))
+    }
+
+    /// Waits until there is a connection, or fails with the reason why the publisher has stopped.
+    pub async fn connected(&self) -> Result<(), Error> {
+        let shared = &self.0.shared;
+        match shared.phase(|phase| phase != Phase::Connecting).await {
+            Phase::Connected => Ok(()),
+            Phase::Connecting | Phase::Stopped => Err(self.stopped().await),
+        }
+    }
+
+    /// Waits until the publisher has stopped, and returns the reason.
+    pub async fn stopped(&self) -> Error {
+        let shared = &self.0.shared;
+        shared.phase(|phase| phase == Phase::Stopped).await;
+        shared.state.lock().stop_reason()
+    }
+
+    /// Publishes a message and waits for its outcome, for at most
+    /// [`timeout`](PublisherOptions::timeout). `Ok` means confirmed and, if mandatory, routed.
+    ///
+    /// Dropping the future does not withdraw a message that has entered the window.
+    pub async fn publish(&self, message: Message) -> Result<Confirmed, PublishError> {
+        self.send(message).await.await
+    }
+
+    /// Waits only for room in the window, and returns the future of the outcome.
+    ///
+    /// Use it to publish many messages without waiting for each. They are sent in the order in
+    /// which the calls return.
+    pub async fn send(&self, mut message: Message) -> Confirmation {
+        let shared = &*self.0.shared;
+        let deadline = after(Instant::now(), shared.options.timeout);
+        if shared.options.assign_ids {
+            message.ensure_id();
+        }
+        let (sender, receiver) = oneshot::channel();
+        match Entry::new(&mut message, deadline, sender) {
+            Ok(entry) => shared.admit(entry).await,
+            Err((sender, error)) => {
+                shared.state.lock().window.counts.refused += 1;
+                let error = PublishError::new(Failure::Refused, error.text, message.clone());
+                let _ = sender.send(Err(error));
+            }
+        }
+        Confirmation::new(message.properties.message_id, receiver)
+    }
+
+    /// The number of messages in each state.
+    pub fn counts(&self) -> Counts {
+        self.0.shared.state.lock().window.counts()
+    }
+
+    /// The state of the connection and of every open message.
+    pub fn snapshot(&self) -> Snapshot {
+        self.0.shared.snapshot()
+    }
+
+    /// The events from now on.
+    pub fn events(&self) -> Events {
+        self.0.shared.state.lock().window.events.subscribe()
+    }
+
+    /// Accepts no more messages, waits up to `timeout` for the open ones, and disconnects.
+    ///
+    /// The error lists those that were still open; their futures end with [`Failure::Closed`].
+    /// `Ok` does not mean that all were confirmed: see [`Counts::failed`].
+    pub async fn close(&self, timeout: Duration) -> Result<Counts, CloseError> {
+        self.0.shared.close_at(after(Instant::now(), timeout));
+        self.stopped().await;
+        let state = self.0.shared.state.lock();
+        match state.abandoned.clone() {
+            open if open.is_empty() => Ok(state.window.counts()),
+            open => Err(CloseError { open }),
+        }
+    }
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.shared.close_at(after(Instant::now(), Duration::MAX));
+    }
+}
+
+impl std::fmt::Debug for Publisher {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Publisher").field(&self.counts()).finish()
+    }
+}
+
+/// Adds without overflow, so that `Duration::MAX` can stand for no limit.
+fn after(now: Instant, duration: Duration) -> Instant {
+    const CENTURY: Duration = Duration::from_hours(100 * 365 * 24);
+    now + duration.min(CENTURY)
+}

@@ -1,0 +1,340 @@
+//! The publisher's task: it connects, sends the window's messages and applies the answers.
+//!
+//! Invariant: when the task ends, also with its runtime, every open message gets an outcome.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use menzil_amqp_codec::methods::{ConfirmSelect, Method};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore, watch};
+
+use super::entry::Entry;
+use super::window::Window;
+use crate::connection::{Connection, Incoming};
+use crate::connector::Connector;
+use crate::{Error, ErrorKind, Event, Failure, OpenMessage, PublisherOptions, Snapshot};
+
+/// The precision of timeouts and retry delays.
+const TICK: Duration = Duration::from_millis(50);
+const CONFIRM_MODE: [Method<'_>; 1] = [Method::ConfirmSelect(ConfirmSelect { nowait: false })];
+
+pub(super) struct Shared {
+    pub(super) options: PublisherOptions,
+    pub(super) state: Mutex<State>,
+    /// The window's free bytes. A message takes at least `permits_min`, which limits their number.
+    room: Semaphore,
+    permits_min: u32,
+    permits_max: u32,
+    wake_sender: Notify,
+    wake_timer: Notify,
+    phase: watch::Sender<Phase>,
+}
+
+pub(super) struct State {
+    pub(super) window: Window,
+    blocked: Option<String>,
+    /// Why there is no connection.
+    error: Option<Error>,
+    close_at: Option<Instant>,
+    stop_reason: Option<Error>,
+    /// The messages that were open when the publisher stopped.
+    pub(super) abandoned: Vec<OpenMessage>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    Connecting,
+    Connected,
+    Stopped,
+}
+
+/// The task's reference, which stops the publisher when it is dropped.
+struct Driver(Arc<Shared>);
+
+pub(super) fn spawn(connector: Connector, options: PublisherOptions) -> Arc<Shared> {
+    let limit = |value: usize| u32::try_from(value.clamp(1, Semaphore::MAX_PERMITS));
+    let bytes = limit(options.window_bytes).unwrap_or(u32::MAX);
+    let messages = limit(options.window_messages).map_or(bytes, |count| count.min(bytes));
+    let (permits_min, permits_max) = (bytes / messages, bytes / messages * messages);
+    let shared = Arc::new(Shared {
+        state: Mutex::new(State {
+            window: Window::new(&options),
+            blocked: None,
+            error: None,
+            close_at: None,
+            stop_reason: None,
+            abandoned: Vec::new(),
+        }),
+        options,
+        room: Semaphore::new(permits_max as usize),
+        permits_min,
+        permits_max,
+        wake_sender: Notify::new(),
+        wake_timer: Notify::new(),
+        phase: watch::Sender::new(Phase::Connecting),
+    });
+    tokio::spawn(Driver(Arc::clone(&shared)).run(connector));
+    shared
+}
+
+impl Shared {
+    /// Waits for room, and puts an entry into the window or ends it.
+    pub(super) async fn admit(&self, mut entry: Entry) {
+        let bytes = u32::try_from(entry.bytes()).unwrap_or(u32::MAX);
+        let permits = bytes.clamp(self.permits_min, self.permits_max);
+        let permit = match self.room.try_acquire_many(permits) {
+            Ok(permit) => Some(permit),
+            Err(_) => {
+                let room = self.room.acquire_many(permits);
+                let room = tokio::time::timeout_at(entry.deadline.into(), room).await;
+                room.ok().and_then(Result::ok)
+            }
+        };
+        let mut state = self.state.lock();
+        if state.close_at.is_some() || self.room.is_closed() {
+            let reason = state.stop_reason().text;
+            return state.window.fail(entry, Failure::Closed, None, reason);
+        }
+        let Some(permit) = permit else {
+            let reason = expiry_reason(state.blocked.as_deref(), state.error.as_ref());
+            return state.window.fail(entry, Failure::Expired, None, reason);
+        };
+        permit.forget();
+        entry.permits = permits;
+        let (was_empty, had_queued) = (state.window.is_empty(), state.window.has_queued());
+        state.window.push(entry);
+        drop(state);
+        if !had_queued {
+            self.wake_sender.notify_one();
+        }
+        if was_empty {
+            self.wake_timer.notify_one();
+        }
+    }
+
+    pub(super) fn close_at(&self, deadline: Instant) {
+        let mut state = self.state.lock();
+        state.close_at = Some(state.close_at.map_or(deadline, |at| at.min(deadline)));
+        self.room.close();
+        self.wake_timer.notify_one();
+    }
+
+    pub(super) async fn phase(&self, is_wanted: impl Fn(Phase) -> bool) -> Phase {
+        let mut phases = self.phase.subscribe();
+        let phase = phases.wait_for(|phase| is_wanted(*phase)).await;
+        phase.map_or(Phase::Stopped, |phase| *phase)
+    }
+
+    pub(super) fn snapshot(&self) -> Snapshot {
+        let state = self.state.lock();
+        Snapshot {
+            is_connected: *self.phase.borrow() == Phase::Connected,
+            blocked: state.blocked.clone(),
+            error: state.stop_reason.clone().or_else(|| state.error.clone()),
+            counts: state.window.counts(),
+            open: state.window.open_messages(),
+        }
+    }
+
+    /// Changes the state, and then passes on the room that this has made.
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let result = change(&mut state);
+        let freed = std::mem::take(&mut state.window.freed);
+        if freed > 0 && state.close_at.is_some() && state.window.is_empty() {
+            self.wake_timer.notify_one();
+        }
+        drop(state);
+        self.room.add_permits(freed);
+        result
+    }
+}
+
+impl State {
+    pub(super) fn stop_reason(&self) -> Error {
+        let closed = || Error::new(ErrorKind::Closed, "the publisher is closed");
+        self.stop_reason.clone().unwrap_or_else(closed)
+    }
+
+    fn set_blocked(&mut self, blocked: Option<&String>) {
+        if self.blocked.as_ref() != blocked {
+            self.blocked = blocked.cloned();
+            let event = |reason| Event::Blocked { reason };
+            (self.window.events).emit(|| blocked.cloned().map_or(Event::Unblocked, event));
+        }
+    }
+
+    /// Applies the broker's input, and queues what can be sent.
+    fn exchange(&mut self, connection: &mut Connection) -> Result<(), Error> {
+        let now = Instant::now();
+        while let Some(incoming) = connection.receive()? {
+            match incoming {
+                Incoming::Confirm {
+                    sequence,
+                    multiple,
+                    is_ack,
+                } => self.window.confirm(sequence, multiple, is_ack, now)?,
+                Incoming::Message(method, message) => {
+                    let Method::BasicReturn(reply) = Incoming::method(&method)? else {
+                        return Err(Error::protocol("a publisher got a delivery"));
+                    };
+                    (self.window).returned(reply.reply_code, reply.reply_text, &message);
+                }
+                Incoming::Other(method) => {
+                    let id = Incoming::method(&method)?.id();
+                    return Err(Error::protocol(format!("unexpected {id}")));
+                }
+            }
+        }
+        self.set_blocked(connection.blocked.as_ref());
+        while self.blocked.is_none()
+            && !connection.is_full()
+            && let Some(entry) = self.window.next_to_send(connection.properties_bytes_max())
+        {
+            let (method, properties) = entry.parts();
+            connection.send_content(method, properties, &entry.body);
+        }
+        Ok(())
+    }
+}
+
+impl Driver {
+    async fn run(self, mut connector: Connector) {
+        let mut connection = None;
+        let failure = tokio::select! {
+            error = self.stay_connected(&mut connector, &mut connection) => Some(error),
+            () = self.run_timers() => None,
+        };
+        // A broker that is blocked, or owes confirms, would not answer a close soon.
+        let is_responsive = self.stop(failure);
+        if let Some(connection) = connection.filter(|_| is_responsive) {
+            let _ = connection.close().await;
+        }
+    }
+
+    /// Returns only if the first connection fails.
+    async fn stay_connected(
+        &self,
+        connector: &mut Connector,
+        slot: &mut Option<Connection>,
+    ) -> Error {
+        loop {
+            let report = |event| self.report(&event);
+            let connection = match connector.connect(&CONFIRM_MODE, report).await {
+                Ok(connection) => slot.insert(connection),
+                Err(error) => return error,
+            };
+            let error = loop {
+                let error = self.serve(connection).await;
+                if error.kind != ErrorKind::ChannelClosed {
+                    break error;
+                }
+                self.0.update(|state| {
+                    let unknown = state.window.lose_channel(Some(&error));
+                    state.window.events.emit(|| Event::ChannelLost {
+                        error: error.clone(),
+                        unknown,
+                    });
+                });
+                let topology = &connector.options.topology;
+                if let Err(error) = connection.open_channel(topology, &CONFIRM_MODE).await {
+                    break error;
+                }
+            };
+            *slot = None;
+            self.lose_connection(&error);
+        }
+    }
+
+    async fn serve(&self, connection: &mut Connection) -> Error {
+        loop {
+            if let Err(error) = self.0.update(|state| state.exchange(connection)) {
+                return error;
+            }
+            tokio::select! {
+                biased;
+                result = connection.transfer() => if let Err(error) = result {
+                    return error;
+                },
+                () = self.0.wake_sender.notified() => {}
+            }
+        }
+    }
+
+    fn report(&self, event: &Event) {
+        let mut state = self.0.state.lock();
+        if let Event::ConnectFailed { error } = event {
+            state.error = Some(error.clone());
+        } else {
+            state.error = None;
+            self.0.phase.send_replace(Phase::Connected);
+        }
+        state.window.events.emit(|| event.clone());
+    }
+
+    fn lose_connection(&self, error: &Error) {
+        // Frame, syntax, unexpected frame, not implemented and internal error.
+        let is_refusal = matches!(error.reply_code, Some(501 | 502 | 505 | 540 | 541));
+        self.0.update(|state| {
+            let unknown = state.window.lose_channel(is_refusal.then_some(error));
+            self.0.phase.send_replace(Phase::Connecting);
+            state.blocked = None;
+            state.error = Some(error.clone().context("the connection was lost"));
+            state.window.events.emit(|| Event::ConnectionLost {
+                error: error.clone(),
+                unknown,
+            });
+        });
+    }
+
+    /// Returns when the publisher is closed and has nothing more to wait for.
+    async fn run_timers(&self) {
+        loop {
+            let now = Instant::now();
+            let (is_empty, close_at) = self.0.update(|state| {
+                let reason = || expiry_reason(state.blocked.as_deref(), state.error.as_ref());
+                state.window.tick(now, reason);
+                if state.window.has_queued() {
+                    self.0.wake_sender.notify_one();
+                }
+                (state.window.is_empty(), state.close_at)
+            });
+            if close_at.is_some_and(|at| is_empty || at <= now) {
+                return;
+            }
+            tokio::select! {
+                () = self.0.wake_timer.notified() => {}
+                () = tokio::time::sleep(TICK), if !is_empty => {}
+            }
+        }
+    }
+
+    /// Ends the open messages. Returns whether there were none, and the connection is not blocked.
+    fn stop(&self, failure: Option<Error>) -> bool {
+        let mut state = self.0.state.lock();
+        self.0.room.close();
+        if state.stop_reason.is_none() {
+            let reason = failure.unwrap_or_else(|| state.stop_reason());
+            state.abandoned = state.window.open_messages();
+            state.window.stop(&reason);
+            state.stop_reason = Some(reason);
+        }
+        state.abandoned.is_empty() && state.blocked.is_none()
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        self.stop(None);
+        self.0.phase.send_replace(Phase::Stopped);
+    }
+}
+
+fn expiry_reason(blocked: Option<&str>, error: Option<&Error>) -> String {
+    match (blocked, error) {
+        (Some(reason), _) => format!("the broker blocks publishers: {reason}"),
+        (None, Some(error)) => error.to_string(),
+        (None, None) => "the broker did not confirm the message in time".to_owned(),
+    }
+}

@@ -1,0 +1,144 @@
+//! An open message, encoded once for all of its attempts.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use menzil_amqp_codec::methods::{BasicPublish, Method};
+use tokio::sync::oneshot;
+
+use super::outcome::Outcome;
+use crate::connection::Incoming;
+use crate::{
+    Error, Failure, Message, MessageState, OpenMessage, Properties, PublishError, ShortString,
+};
+
+pub(super) struct Entry {
+    /// Its place in the order of publishing.
+    pub(super) number: u64,
+    /// Its sequence number in the last attempt.
+    pub(super) sequence: u64,
+    pub(super) state: MessageState,
+    pub(super) attempts: u32,
+    pub(super) nacks: u32,
+    /// How often the broker closed a channel on which it was pending, for a cause still unknown.
+    pub(super) refusals: u8,
+    /// Whether it is sent alone, to find out if it is that cause.
+    pub(super) is_suspect: bool,
+    pub(super) may_be_stored: bool,
+    pub(super) deadline: Instant,
+    /// Its share of the window.
+    pub(super) permits: u32,
+    /// The payload of `basic.publish`, followed by the properties.
+    head: Vec<u8>,
+    method_bytes: usize,
+    pub(super) body: Bytes,
+    outcome: oneshot::Sender<Outcome>,
+}
+
+impl Entry {
+    /// Takes the body of a valid message.
+    pub(super) fn new(
+        message: &mut Message,
+        deadline: Instant,
+        outcome: oneshot::Sender<Outcome>,
+    ) -> Result<Self, (oneshot::Sender<Outcome>, Error)> {
+        let mut head = Vec::with_capacity(120);
+        match encode(message, &mut head) {
+            Err(error) => Err((outcome, error)),
+            Ok(method_bytes) => Ok(Self {
+                number: 0,
+                sequence: 0,
+                state: MessageState::Waiting,
+                attempts: 0,
+                nacks: 0,
+                refusals: 0,
+                is_suspect: false,
+                may_be_stored: false,
+                deadline,
+                permits: 0,
+                head,
+                method_bytes,
+                body: std::mem::take(&mut message.body),
+                outcome,
+            }),
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.head.len() + self.body.len()
+    }
+
+    /// The payload of the method, and the properties.
+    pub(super) fn parts(&self) -> (&[u8], &[u8]) {
+        self.head.split_at(self.method_bytes)
+    }
+
+    pub(super) fn method(&self) -> Option<BasicPublish<'_>> {
+        match Incoming::method(self.parts().0) {
+            Ok(Method::BasicPublish(method)) => Some(method),
+            _ => None,
+        }
+    }
+
+    pub(super) fn message_id(&self) -> Option<ShortString> {
+        let properties = menzil_model::Properties::parse(self.parts().1).ok()?;
+        properties.message_id.map(ShortString::from)
+    }
+
+    pub(super) fn properties(&self) -> Properties {
+        Properties::decode(&Bytes::copy_from_slice(self.parts().1)).unwrap_or_default()
+    }
+
+    /// Whether a returned message can be this one, whatever its properties.
+    pub(super) fn resembles(&self, returned: &Message) -> bool {
+        self.body == returned.body
+            && self.method().is_some_and(|method| {
+                method.mandatory
+                    && method.exchange == returned.exchange.as_bytes()
+                    && method.routing_key == returned.routing_key.as_bytes()
+            })
+    }
+
+    pub(super) fn describe(&self) -> OpenMessage {
+        OpenMessage {
+            message_id: self.message_id(),
+            state: self.state,
+            sequence: (self.attempts > 0).then_some(self.sequence),
+            attempts: self.attempts,
+        }
+    }
+
+    pub(super) fn confirm(self) {
+        let _ = self.outcome.send(Ok(self.attempts));
+    }
+
+    pub(super) fn fail(self, failure: Failure, reply_code: Option<u16>, reason: String) {
+        let mut message = Message::new("", "", self.body.clone());
+        message.properties = self.properties();
+        if let Some(method) = self.method() {
+            message.exchange = method.exchange.into();
+            message.routing_key = method.routing_key.into();
+            message.mandatory = method.mandatory;
+        }
+        let _ = self.outcome.send(Err(PublishError {
+            reply_code,
+            may_be_stored: self.may_be_stored || self.state == MessageState::Pending,
+            ..PublishError::new(failure, reason, message)
+        }));
+    }
+}
+
+/// Returns the length of the method.
+fn encode(message: &Message, out: &mut Vec<u8>) -> Result<usize, Error> {
+    let method = BasicPublish {
+        ticket: 0,
+        exchange: message.exchange.checked("the exchange name")?,
+        routing_key: message.routing_key.checked("the routing key")?,
+        mandatory: message.mandatory,
+        immediate: false,
+    };
+    method.write(out);
+    let method_bytes = out.len();
+    message.properties.encode(out)?;
+    Ok(method_bytes)
+}

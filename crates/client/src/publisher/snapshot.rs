@@ -1,0 +1,109 @@
+//! What a publisher shows of its state.
+
+use std::fmt;
+
+use crate::{Error, ShortString};
+
+/// The state of a publisher at one instant.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Snapshot {
+    /// Whether it has a connection.
+    pub is_connected: bool,
+    /// The broker's reason, while it blocks the connection.
+    pub blocked: Option<String>,
+    /// Why there is no connection.
+    pub error: Option<Error>,
+    /// The number of messages in each state.
+    pub counts: Counts,
+    /// The messages without an outcome, in the order in which they were published.
+    pub open: Vec<OpenMessage>,
+}
+
+/// The number of open messages in each [`MessageState`], and the totals of outcomes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Counts {
+    /// Messages that wait to be sent.
+    pub waiting: u64,
+    /// Messages that wait for a confirm.
+    pub pending: u64,
+    /// Messages whose channel was lost before a confirm.
+    pub unknown: u64,
+    /// Messages that were confirmed.
+    pub confirmed: u64,
+    /// Messages that reached no queue.
+    pub returned: u64,
+    /// Messages that got a nack for every attempt.
+    pub rejected: u64,
+    /// Messages that cannot be published.
+    pub refused: u64,
+    /// Messages that timed out.
+    pub expired: u64,
+    /// Messages that ended because the publisher stopped.
+    pub closed: u64,
+    /// Attempts after a message's first.
+    pub republished: u64,
+}
+
+/// A message without an outcome.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct OpenMessage {
+    /// Its ID.
+    pub message_id: Option<ShortString>,
+    /// Its state.
+    pub state: MessageState,
+    /// The sequence number of its last attempt, if it has been sent.
+    pub sequence: Option<u64>,
+    /// How often it has been sent.
+    pub attempts: u32,
+}
+
+/// The state of an open message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MessageState {
+    /// It has not been sent, or waits for a retry after a nack.
+    Waiting,
+    /// It has been sent on the current channel.
+    Pending,
+    /// Its channel was lost before a confirm. The broker may have it; it will be sent again.
+    Unknown,
+}
+
+/// Messages were still open when a publisher stopped.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CloseError {
+    /// The messages, in the order in which they were published.
+    pub open: Vec<OpenMessage>,
+}
+
+impl Counts {
+    /// The messages that ended without a confirm, or unrouted.
+    pub fn failed(&self) -> u64 {
+        self.returned + self.rejected + self.refused + self.expired + self.closed
+    }
+}
+
+impl Snapshot {
+    /// The IDs of the open messages in a state.
+    pub fn ids(&self, state: MessageState) -> impl Iterator<Item = &ShortString> {
+        let open = self.open.iter().filter(move |one| one.state == state);
+        open.filter_map(|one| one.message_id.as_ref())
+    }
+}
+
+impl fmt::Display for CloseError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let count = self.open.len();
+        let plural = if count == 1 { "" } else { "s" };
+        write!(
+            f,
+            "the publisher stopped with {count} unconfirmed message{plural}"
+        )
+    }
+}
+
+impl std::error::Error for CloseError {}

@@ -1,0 +1,314 @@
+//! The open messages and their states, without I/O or a clock.
+//!
+//! ```text
+//!             sent            ack, return, refusal or last nack
+//! waiting ──────────► pending ─────────────────────────────────► outcome
+//!    ▲      nack       │   ▲
+//!    └─────────────────┤   │ sent again, under a new sequence number
+//!         channel lost └► unknown
+//! ```
+//!
+//! Invariant: an entry is in exactly one list until it gets its one outcome, and `pending` has only
+//! entries of the current channel.
+//!
+//! A broker refuses a message by closing the channel, and does not say which message it was. The
+//! pending ones then become suspects, which are sent one at a time until one is refused again.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use super::after;
+use super::entry::Entry;
+use crate::error::reply_text;
+use crate::event::Subscribers;
+use crate::{Counts, Error, Event, Failure, Message, MessageState, OpenMessage, PublisherOptions};
+
+pub(super) struct Window {
+    /// The entries to send, by number.
+    queued: VecDeque<Entry>,
+    /// By sequence number.
+    pending: VecDeque<Entry>,
+    /// Entries that got a nack, by the time of their retry.
+    delayed: VecDeque<(Instant, Entry)>,
+    last_number: u64,
+    last_sequence: u64,
+    last_returned: u64,
+    /// It restarts at 1 after a refusal and grows with every ack, so that a series of bad messages
+    /// does not resend the whole window for each.
+    pending_max: usize,
+    /// Whether an expired message may still cause a refusal on this channel.
+    has_expired_pending: bool,
+    /// No entry expires before it.
+    next_deadline: Option<Instant>,
+    retries: u32,
+    retry_delay: Duration,
+    /// The permits of ended entries, until the caller releases them.
+    pub(super) freed: usize,
+    pub(super) counts: Counts,
+    pub(super) events: Subscribers,
+}
+
+impl Window {
+    pub(super) fn new(options: &PublisherOptions) -> Self {
+        Self {
+            queued: VecDeque::new(),
+            pending: VecDeque::new(),
+            delayed: VecDeque::new(),
+            last_number: 0,
+            last_sequence: 0,
+            last_returned: 0,
+            pending_max: usize::MAX,
+            has_expired_pending: false,
+            next_deadline: None,
+            retries: options.retries,
+            retry_delay: options.retry_delay,
+            freed: 0,
+            counts: Counts::default(),
+            events: Subscribers::default(),
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.queued.is_empty() && self.pending.is_empty() && self.delayed.is_empty()
+    }
+
+    pub(super) fn has_queued(&self) -> bool {
+        !self.queued.is_empty()
+    }
+
+    pub(super) fn push(&mut self, mut entry: Entry) {
+        self.last_number += 1;
+        entry.number = self.last_number;
+        let deadline = self.next_deadline.get_or_insert(entry.deadline);
+        *deadline = entry.deadline.min(*deadline);
+        self.queued.push_back(entry);
+    }
+
+    /// Makes the next entry pending, if it may be sent now. The caller must send it.
+    pub(super) fn next_to_send(&mut self, properties_bytes_max: usize) -> Option<&Entry> {
+        loop {
+            let is_testing = self.pending.back().is_some_and(|one| one.is_suspect);
+            let mut entry = self.queued.pop_front_if(|next| {
+                let is_alone = is_testing || next.is_suspect;
+                self.pending.len() < if is_alone { 1 } else { self.pending_max }
+            })?;
+            if entry.parts().1.len() > properties_bytes_max {
+                let reason = format!(
+                    "the properties have more than the {properties_bytes_max} bytes that fit into \
+                     a frame: shorten the headers, or raise the broker's frame_max"
+                );
+                self.fail(entry, Failure::Refused, None, reason);
+                continue;
+            }
+            self.last_sequence += 1;
+            if entry.attempts > 0 {
+                self.counts.republished += 1;
+                self.events.emit(|| Event::Republished {
+                    message_id: entry.message_id(),
+                    old_sequence: entry.sequence,
+                    new_sequence: self.last_sequence,
+                });
+            }
+            entry.attempts += 1;
+            (entry.state, entry.sequence) = (MessageState::Pending, self.last_sequence);
+            self.pending.push_back(entry);
+            return self.pending.back();
+        }
+    }
+
+    /// Applies an ack or a nack. One for an entry that has ended is ignored.
+    pub(super) fn confirm(
+        &mut self,
+        sequence: u64,
+        multiple: bool,
+        is_ack: bool,
+        now: Instant,
+    ) -> Result<(), Error> {
+        if sequence > self.last_sequence {
+            return Err(Error::protocol("a confirm names an unsent message"));
+        }
+        if multiple {
+            let is_covered = |one: &mut Entry| one.sequence <= sequence || sequence == 0;
+            while let Some(entry) = self.pending.pop_front_if(is_covered) {
+                self.answer(entry, is_ack, now);
+            }
+        } else if let Ok(index) = (self.pending).binary_search_by_key(&sequence, |one| one.sequence)
+            && let Some(entry) = self.pending.remove(index)
+        {
+            self.answer(entry, is_ack, now);
+        }
+        Ok(())
+    }
+
+    fn answer(&mut self, mut entry: Entry, is_ack: bool, now: Instant) {
+        self.pending_max = self.pending_max.saturating_add(1);
+        self.accept(&mut entry);
+        if is_ack {
+            self.counts.confirmed += 1;
+            self.freed += entry.permits as usize;
+            return entry.confirm();
+        }
+        entry.nacks += 1;
+        if entry.nacks > self.retries {
+            let reason = "the broker sent a nack for every attempt; a queue may be full";
+            self.fail(entry, Failure::Rejected, None, reason.to_owned());
+        } else {
+            (self.delayed).push_back((after(now, self.retry_delay), entry));
+        }
+    }
+
+    /// The broker has answered for an entry, so it is not the cause of a refusal. Nor, probably,
+    /// are messages to the same exchange that are no larger: they get one more try in a batch.
+    fn accept(&mut self, entry: &mut Entry) {
+        if entry.is_suspect && entry.refusals == 1 {
+            let exchange = entry.method().map(|method| method.exchange);
+            for other in &mut self.queued {
+                other.is_suspect = other.is_suspect
+                    && (other.refusals > 1
+                        || other.body.len() > entry.body.len()
+                        || other.method().map(|method| method.exchange) != exchange);
+            }
+        }
+        (entry.state, entry.is_suspect, entry.refusals) = (MessageState::Waiting, false, 0);
+    }
+
+    /// Applies `basic.return`, which has no sequence number. Returns come in the order of
+    /// publishing and before their confirms, so it is the first match after the last return.
+    pub(super) fn returned(&mut self, reply_code: u16, text: &[u8], message: &Message) {
+        let start = (self.pending).partition_point(|one| one.sequence <= self.last_returned);
+        let candidates = || {
+            let all = (start..).zip(self.pending.range(start..));
+            let all = all.chain((0..).zip(self.pending.range(..start)));
+            all.filter(|(_, one)| one.resembles(message))
+        };
+        // A broker may change properties: it removes the BCC header, and may add a timestamp.
+        let found = match &message.properties.message_id {
+            id @ Some(_) => candidates().find(|(_, one)| one.message_id() == *id),
+            None => (candidates().find(|(_, one)| one.properties() == message.properties))
+                .or_else(|| candidates().find(|(_, one)| one.message_id().is_none())),
+        };
+        let index = found.map(|(index, _)| index);
+        let Some(mut entry) = index.and_then(|index| self.pending.remove(index)) else {
+            return;
+        };
+        self.last_returned = entry.sequence;
+        self.pending_max = self.pending_max.saturating_add(1);
+        self.accept(&mut entry);
+        self.events.emit(|| Event::Returned {
+            message_id: entry.message_id(),
+            reply_code,
+        });
+        let reason = format!(
+            "no queue takes the message ({})",
+            reply_text(reply_code, text)
+        );
+        self.fail(entry, Failure::Returned, Some(reply_code), reason);
+    }
+
+    /// The channel is gone. `refusal` is the broker's error if a message can have caused it.
+    /// Returns the number of entries that became unknown.
+    pub(super) fn lose_channel(&mut self, refusal: Option<&Error>) -> usize {
+        let is_cause_known = refusal.is_some() && self.pending.len() == 1;
+        let is_cause_known = is_cause_known && !std::mem::take(&mut self.has_expired_pending);
+        let mut unknown = 0;
+        while let Some(mut entry) = self.pending.pop_front() {
+            if is_cause_known {
+                entry.state = MessageState::Waiting;
+            } else {
+                (entry.state, entry.may_be_stored) = (MessageState::Unknown, true);
+                unknown += 1;
+            }
+            match refusal {
+                // Only the second refusal is final: declaring the topology again may help.
+                Some(error) if is_cause_known && entry.is_suspect => {
+                    self.fail(entry, Failure::Refused, error.reply_code, error.to_string());
+                    self.pending_max = 1;
+                    for other in &mut self.queued {
+                        (other.is_suspect, other.refusals) = (false, 0);
+                    }
+                    continue;
+                }
+                Some(_) => {
+                    entry.is_suspect = true;
+                    entry.refusals = entry.refusals.saturating_add(1);
+                }
+                None => {}
+            }
+            self.queued.push_back(entry);
+        }
+        (self.queued.make_contiguous()).sort_by_key(|one| one.number);
+        (self.last_sequence, self.last_returned) = (0, 0);
+        self.has_expired_pending = false;
+        unknown
+    }
+
+    /// Queues the retries that are due, and ends the entries that have expired.
+    pub(super) fn tick(&mut self, now: Instant, reason: impl Fn() -> String) {
+        while let Some((_, entry)) = self.delayed.pop_front_if(|(due, _)| *due <= now) {
+            let index = (self.queued).partition_point(|one| one.number < entry.number);
+            self.queued.insert(index, entry);
+        }
+        if self.next_deadline.is_some_and(|next| next <= now) {
+            for entry in self.extract(|one| one.deadline <= now) {
+                self.has_expired_pending |= entry.state == MessageState::Pending;
+                self.fail(entry, Failure::Expired, None, reason());
+            }
+            self.next_deadline = self.entries().map(|one| one.deadline).min();
+        }
+    }
+
+    /// Ends all entries and the event streams.
+    pub(super) fn stop(&mut self, reason: &Error) {
+        for entry in self.extract(|_| true) {
+            self.fail(entry, Failure::Closed, None, reason.to_string());
+        }
+        self.events.close();
+    }
+
+    pub(super) fn fail(&mut self, entry: Entry, failure: Failure, code: Option<u16>, why: String) {
+        *match failure {
+            Failure::Returned => &mut self.counts.returned,
+            Failure::Rejected => &mut self.counts.rejected,
+            Failure::Refused => &mut self.counts.refused,
+            Failure::Expired => &mut self.counts.expired,
+            Failure::Closed => &mut self.counts.closed,
+        } += 1;
+        self.freed += entry.permits as usize;
+        entry.fail(failure, code, why);
+    }
+
+    pub(super) fn counts(&self) -> Counts {
+        let is_unknown = |one: &&Entry| one.state == MessageState::Unknown;
+        let unknown = self.queued.iter().filter(is_unknown).count();
+        Counts {
+            waiting: (self.queued.len() - unknown + self.delayed.len()) as u64,
+            pending: self.pending.len() as u64,
+            unknown: unknown as u64,
+            ..self.counts
+        }
+    }
+
+    pub(super) fn open_messages(&self) -> Vec<OpenMessage> {
+        let mut entries: Vec<_> = self.entries().collect();
+        entries.sort_by_key(|one| one.number);
+        entries.into_iter().map(Entry::describe).collect()
+    }
+
+    fn entries(&self) -> impl Iterator<Item = &Entry> {
+        let delayed = self.delayed.iter().map(|(_, entry)| entry);
+        self.pending.iter().chain(delayed).chain(&self.queued)
+    }
+
+    fn extract(&mut self, is_wanted: impl Fn(&Entry) -> bool) -> Vec<Entry> {
+        let (delayed, kept): (VecDeque<_>, _) =
+            (self.delayed.drain(..)).partition(|(_, one)| is_wanted(one));
+        self.delayed = kept;
+        let mut found: Vec<_> = delayed.into_iter().map(|(_, one)| one).collect();
+        for list in [&mut self.pending, &mut self.queued] {
+            let (wanted, kept): (VecDeque<_>, _) = list.drain(..).partition(&is_wanted);
+            *list = kept;
+            found.extend(wanted);
+        }
+        found
+    }
+}
