@@ -1,0 +1,5 @@
+//! The client against real servers: Menzil, or RabbitMQ with `CLIENT_BROKER=rabbitmq`.
+#![cfg(test)]
+
+mod harness;
+mod publisher;
