@@ -28,6 +28,10 @@ pub enum ErrorKind {
     ConnectionClosed,
     /// The broker closed the channel.
     ChannelClosed,
+    /// The broker cancelled the consumer, for example because its queue was deleted.
+    Cancelled,
+    /// A delivery cannot be settled because its channel has ended.
+    Stale,
     /// The peer violated the protocol.
     Protocol,
     /// The application closed the client.

@@ -33,15 +33,15 @@ pub enum Event {
     ConnectionLost {
         /// The reply code and the cause.
         error: Error,
-        /// The number of messages whose outcome became unknown.
+        /// The number of messages whose outcome became unknown, or of deliveries that became stale.
         unknown: usize,
     },
-    /// The broker closed the channel.
+    /// The broker closed the channel, or cancelled its consumer.
     #[non_exhaustive]
     ChannelLost {
         /// The reply code and the cause.
         error: Error,
-        /// The number of messages whose outcome became unknown.
+        /// The number of messages whose outcome became unknown, or of deliveries that became stale.
         unknown: usize,
     },
     /// A message was sent again, after a loss or a nack.

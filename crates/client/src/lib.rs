@@ -10,6 +10,7 @@ mod options;
 mod properties;
 mod publisher;
 mod short_string;
+mod subscription;
 mod table;
 mod tls;
 mod topology;
@@ -27,5 +28,6 @@ pub use publisher::{
     Publisher, PublisherOptions, Snapshot,
 };
 pub use short_string::ShortString;
+pub use subscription::{Acknowledger, Delivery, Subscription, SubscriptionOptions};
 pub use table::{FieldValue, Table};
 pub use topology::{Binding, Declaration, Exchange, Queue};

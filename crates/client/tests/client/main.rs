@@ -1,5 +1,6 @@
 //! The client against real servers: Menzil, or RabbitMQ with `CLIENT_BROKER=rabbitmq`.
 #![cfg(test)]
 
+mod consumer_subscription;
 mod harness;
 mod publisher;

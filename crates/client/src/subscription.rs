@@ -1,0 +1,158 @@
+//! The subscription's interface. A task in `driver` owns the connection, and `flow` decides how many
+//! messages the broker may send.
+
+mod delivery;
+mod driver;
+mod flow;
+
+use std::sync::Arc;
+
+pub use self::delivery::{Acknowledger, Delivery};
+use self::driver::{Phase, Shared};
+use crate::connector::Connector;
+use crate::{ConnectOptions, Error, Events, ShortString, Table};
+
+/// Receives the messages of one queue, and leaves acknowledgement to the application.
+///
+/// A background task sends heartbeats, however slow the application is. After a lost connection, a
+/// closed channel or a cancellation by the broker, it declares the topology and subscribes again.
+/// The broker then redelivers what was not acknowledged, so delivery is at least once.
+///
+/// Dropping the subscription closes it in the background.
+///
+/// ```no_run
+/// use menzil_client::{ConnectOptions, Subscription, SubscriptionOptions};
+///
+/// # async fn example() -> Result<(), menzil_client::Error> {
+/// let broker = ConnectOptions::new("amqp://localhost")?;
+/// let mut options = SubscriptionOptions::new("orders");
+/// options.limit = Some(10);
+/// let subscription = Subscription::connect(broker, options).await?;
+/// while let Some(delivery) = subscription.recv().await? {
+///     println!("{:?}", delivery.message.body);
+///     if let Err(error) = delivery.ack() {
+///         eprintln!("{error}");
+///     }
+/// }
+/// subscription.close().await
+/// # }
+/// ```
+pub struct Subscription {
+    shared: Arc<Shared>,
+}
+
+/// The queue and the limits of a [`Subscription`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct SubscriptionOptions {
+    /// The queue.
+    pub queue: ShortString,
+    /// How many unacknowledged messages the broker may send, which bounds memory; 256. Zero counts
+    /// as 1.
+    pub prefetch: u16,
+    /// The number of deliveries after which the subscription ends, including redeliveries; none.
+    ///
+    /// The broker sends no more than these, so later messages are not marked as redelivered. A
+    /// second AMQP consumer receives the last messages, so do not use a limit with a stream.
+    pub limit: Option<u64>,
+    /// Arguments of `basic.consume`, such as `x-priority`.
+    pub arguments: Table,
+}
+
+impl SubscriptionOptions {
+    /// The defaults for a queue.
+    pub fn new(queue: impl Into<ShortString>) -> Self {
+        Self {
+            queue: queue.into(),
+            prefetch: 256,
+            limit: None,
+            arguments: Table::new(),
+        }
+    }
+}
+
+impl Subscription {
+    /// Connects, declares the topology and subscribes. It fails if no broker is reachable, the
+    /// login is refused or the queue is missing.
+    pub async fn connect(
+        broker: ConnectOptions,
+        options: SubscriptionOptions,
+    ) -> Result<Self, Error> {
+        let shared = driver::spawn(Connector::new(broker, false), options);
+        let subscription = Self { shared };
+        subscription.connected().await?;
+        Ok(subscription)
+    }
+
+    /// Returns at once, and subscribes when a broker is reachable.
+    ///
+    /// If the first connection is refused, for example because the queue is missing, the
+    /// subscription stops, and [`recv`](Self::recv) returns the reason.
+    ///
+    /// # Panics
+    /// Outside a Tokio runtime.
+    pub fn start(broker: ConnectOptions, options: SubscriptionOptions) -> Self {
+        let shared = driver::spawn(Connector::new(broker, true), options);
+        Self { shared }
+    }
+
+    /// Waits until it is subscribed, or fails with the reason why it has stopped.
+    pub async fn connected(&self) -> Result<(), Error> {
+        let check = |state: &mut driver::State| match state.phase {
+            Phase::Connecting => None,
+            Phase::Connected => Some(Ok(())),
+            Phase::Stopped => Some(Err(state.stop_reason())),
+        };
+        self.shared.wait(check).await
+    }
+
+    /// Waits for the next message, also across reconnects. It is cancel safe.
+    ///
+    /// `None` means that the [`limit`](SubscriptionOptions::limit) is reached or the subscription
+    /// is closed. An error means that the first connection was refused.
+    pub async fn recv(&self) -> Result<Option<Delivery>, Error> {
+        let check = |state: &mut driver::State| {
+            if let Some(delivery) = state.take(&self.shared) {
+                return Some(Ok(Some(delivery)));
+            }
+            let has_ended = state.remaining == Some(0) || state.phase == Phase::Stopped;
+            has_ended.then(|| state.failure.clone().map_or(Ok(None), Err))
+        };
+        self.shared.wait(check).await
+    }
+
+    /// The next message, if it has already arrived.
+    pub fn try_recv(&self) -> Option<Delivery> {
+        self.shared.state.lock().take(&self.shared)
+    }
+
+    /// The events from now on.
+    pub fn events(&self) -> Events {
+        self.shared.state.lock().events.subscribe()
+    }
+
+    /// Sends the remaining acknowledgements and disconnects. Unacknowledged messages return to the
+    /// queue.
+    ///
+    /// `Ok` means that the broker has read the acknowledgements of the last channel that had any.
+    /// After an error, those messages may be delivered again. It waits at most 5 s for the broker.
+    pub async fn close(&self) -> Result<(), Error> {
+        self.shared.close.notify_one();
+        let check = |state: &mut driver::State| {
+            (state.phase == Phase::Stopped).then(|| state.close_result())
+        };
+        self.shared.wait(check).await
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.shared.close.notify_one();
+    }
+}
+
+impl std::fmt::Debug for Subscription {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Subscription").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,309 @@
+//! The subscription's task: it connects, buffers deliveries and sends settlements.
+//!
+//! Invariant: the buffered deliveries and settlements belong to the current channel. When it ends,
+//! both are discarded and the generation changes, under one lock.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_amqp_codec::methods::Method;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use super::flow::{Flow, Settlement};
+use crate::connection::{Connection, Incoming};
+use crate::connector::Connector;
+use crate::event::Subscribers;
+use crate::{Acknowledger, Delivery, Error, ErrorKind, Event, Message, SubscriptionOptions};
+
+/// A channel that is closed sooner is replaced together with its connection, which has a backoff.
+const CHANNEL_LIFE_MIN: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct Shared {
+    pub(super) state: Mutex<State>,
+    pub(super) generations: watch::Sender<u64>,
+    pub(super) close: Notify,
+    wake_driver: Notify,
+    wake_application: Notify,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) phase: Phase,
+    /// The number of channels that have ended.
+    pub(super) generation: u64,
+    /// How many more deliveries the application may take.
+    pub(super) remaining: Option<u64>,
+    pub(super) events: Subscribers,
+    /// Why the first connection failed.
+    pub(super) failure: Option<Error>,
+    buffered: VecDeque<Buffered>,
+    settlements: VecDeque<(u64, Settlement)>,
+    /// How many deliveries of this channel the application holds.
+    unsettled: usize,
+    /// The newest generation with an ack or a rejection that the broker may not have read.
+    unverified: Option<u64>,
+    last_loss: Option<Error>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Phase {
+    #[default]
+    Connecting,
+    Connected,
+    Stopped,
+}
+
+struct Buffered {
+    tag: u64,
+    redelivered: bool,
+    message: Box<Message>,
+}
+
+/// The task's reference, which stops the subscription when it is dropped.
+struct Driver(Arc<Shared>);
+
+pub(super) fn spawn(connector: Connector, options: SubscriptionOptions) -> Arc<Shared> {
+    let shared = Arc::new(Shared::default());
+    shared.state.lock().remaining = options.limit;
+    tokio::spawn(Driver(Arc::clone(&shared)).run(connector, options));
+    shared
+}
+
+impl Shared {
+    /// Waits until `check` has a result.
+    pub(super) async fn wait<T>(&self, check: impl Fn(&mut State) -> Option<T>) -> T {
+        loop {
+            let changed = self.wake_application.notified();
+            if let Some(result) = check(&mut self.state.lock()) {
+                return result;
+            }
+            changed.await;
+        }
+    }
+
+    pub(super) fn settle(&self, generation: u64, tag: u64, how: Settlement) -> Result<(), Error> {
+        let mut state = self.state.lock();
+        if how != Settlement::Requeue {
+            state.unverified = state.unverified.max(Some(generation));
+        }
+        if generation != state.generation {
+            let text = "the delivery's channel has ended; the broker will deliver it again";
+            return Err(Error::new(ErrorKind::Stale, text));
+        }
+        state.unsettled -= 1;
+        state.settlements.push_back((tag, how));
+        let is_first = state.settlements.len() == 1;
+        drop(state);
+        if is_first {
+            self.wake_driver.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Makes the channel's deliveries stale. Returns how many of them the application holds.
+    fn end_channel(&self, state: &mut State) -> usize {
+        state.generation += 1;
+        self.generations.send_replace(state.generation);
+        state.buffered.clear();
+        state.settlements.clear();
+        std::mem::take(&mut state.unsettled)
+    }
+}
+
+impl State {
+    pub(super) fn take(&mut self, shared: &Arc<Shared>) -> Option<Delivery> {
+        if self.remaining == Some(0) {
+            return None;
+        }
+        let next = self.buffered.pop_front()?;
+        self.remaining = self.remaining.map(|count| count - 1);
+        if self.remaining == Some(0) {
+            shared.wake_application.notify_waiters();
+        }
+        self.unsettled += 1;
+        Some(Delivery {
+            message: *next.message,
+            redelivered: next.redelivered,
+            acknowledger: Acknowledger {
+                shared: Arc::clone(shared),
+                generation: self.generation,
+                tag: next.tag,
+                is_settled: false,
+            },
+        })
+    }
+
+    pub(super) fn stop_reason(&self) -> Error {
+        let closed = || Error::new(ErrorKind::Closed, "the subscription is closed");
+        self.failure.clone().unwrap_or_else(closed)
+    }
+
+    pub(super) fn close_result(&self) -> Result<(), Error> {
+        if self.unverified.is_none() {
+            return Ok(());
+        }
+        let cause = self.last_loss.clone().unwrap_or_else(|| self.stop_reason());
+        Err(cause.context("the broker may not have received the last acknowledgements"))
+    }
+}
+
+impl Driver {
+    async fn run(self, mut connector: Connector, options: SubscriptionOptions) {
+        let mut slot = None;
+        tokio::select! {
+            Err(error) = self.stay_connected(&mut connector, &options, &mut slot) => {
+                self.0.state.lock().failure = Some(error);
+            }
+            () = self.0.close.notified() => {}
+        }
+        if let Some((connection, flow)) = slot {
+            self.disconnect(connection, flow).await;
+        }
+    }
+
+    /// Returns only if the first connection fails. `slot` holds the connection while it is served.
+    async fn stay_connected<'a>(
+        &self,
+        connector: &mut Connector,
+        options: &'a SubscriptionOptions,
+        slot: &mut Option<(Connection, Flow<'a>)>,
+    ) -> Result<(), Error> {
+        let mut reusable: Option<Connection> = None;
+        loop {
+            let flow = Flow::new(options, self.0.state.lock().remaining)?;
+            let requests = flow.requests();
+            let connection = if let Some(mut connection) = reusable.take() {
+                let topology = &connector.options.topology;
+                if let Err(error) = connection.open_channel(topology, &requests).await {
+                    self.report(&Event::ConnectFailed { error });
+                    continue;
+                }
+                connection
+            } else {
+                let report = |event| self.report(&event);
+                connector.connect(&requests, report).await?
+            };
+            self.0.state.lock().phase = Phase::Connected;
+            self.0.wake_application.notify_waiters();
+            let opened_at = Instant::now();
+            let (connection, flow) = slot.insert((connection, flow));
+            let error = self.serve(connection, flow).await;
+            self.lose_channel(&error);
+            // An exclusive queue lives only as long as its connection.
+            let is_reusable =
+                error.kind == ErrorKind::ChannelClosed && opened_at.elapsed() > CHANNEL_LIFE_MIN;
+            reusable = slot.take().filter(|_| is_reusable).map(|both| both.0);
+        }
+    }
+
+    async fn serve(&self, connection: &mut Connection, flow: &mut Flow<'_>) -> Error {
+        let mut arrived = VecDeque::new();
+        loop {
+            if let Err(error) = receive(connection, flow, &mut arrived) {
+                return error;
+            }
+            let has_arrived = !arrived.is_empty();
+            {
+                let mut state = self.0.state.lock();
+                state.buffered.append(&mut arrived);
+                flow.send(&mut state.settlements, connection);
+            }
+            if has_arrived {
+                self.0.wake_application.notify_waiters();
+            }
+            let deadline = flow.deadline();
+            let timer = async { tokio::time::sleep_until(deadline?).await.into() };
+            tokio::select! {
+                biased;
+                result = connection.transfer() => if let Err(error) = result {
+                    return error;
+                },
+                () = self.0.wake_driver.notified() => {}
+                Some(()) = timer => {}
+            }
+        }
+    }
+
+    fn report(&self, event: &Event) {
+        self.0.state.lock().events.emit(|| event.clone());
+    }
+
+    fn lose_channel(&self, error: &Error) {
+        let mut state = self.0.state.lock();
+        let unknown = self.0.end_channel(&mut state);
+        state.phase = Phase::Connecting;
+        state.last_loss = Some(error.clone());
+        state.events.emit(|| {
+            let error = error.clone();
+            if matches!(error.kind, ErrorKind::ChannelClosed | ErrorKind::Cancelled) {
+                Event::ChannelLost { error, unknown }
+            } else {
+                Event::ConnectionLost { error, unknown }
+            }
+        });
+    }
+
+    async fn disconnect(&self, mut connection: Connection, mut flow: Flow<'_>) {
+        let generation = {
+            let mut state = self.0.state.lock();
+            flow.cancel(&mut connection);
+            flow.send(&mut state.settlements, &mut connection);
+            self.0.end_channel(&mut state);
+            state.generation - 1
+        };
+        let result = connection.close().await;
+        let mut state = self.0.state.lock();
+        match result {
+            Ok(()) if state.unverified == Some(generation) => state.unverified = None,
+            Ok(()) => {}
+            Err(error) => state.last_loss = Some(error),
+        }
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        let mut state = self.0.state.lock();
+        self.0.end_channel(&mut state);
+        state.phase = Phase::Stopped;
+        state.events.close();
+        self.0.wake_application.notify_waiters();
+    }
+}
+
+/// Applies the broker's input.
+fn receive(
+    connection: &mut Connection,
+    flow: &mut Flow<'_>,
+    arrived: &mut VecDeque<Buffered>,
+) -> Result<(), Error> {
+    while let Some(incoming) = connection.receive()? {
+        let (method, message) = match incoming {
+            Incoming::Message(method, message) => (method, Some(message)),
+            Incoming::Other(method) => (method, None),
+            Incoming::Confirm { .. } => return Err(Error::protocol("a consumer got a confirm")),
+        };
+        match (Incoming::method(&method)?, message) {
+            (Method::BasicDeliver(deliver), Some(message)) => {
+                flow.received += 1;
+                arrived.push_back(Buffered {
+                    tag: deliver.delivery_tag,
+                    redelivered: deliver.redelivered,
+                    message,
+                });
+            }
+            (Method::BasicQosOk(_) | Method::BasicConsumeOk(_), _) => {}
+            (Method::BasicCancelOk(_), _) => flow.on_cancel_ok(),
+            (Method::BasicCancel(_), _) => {
+                let text = "the broker cancelled the consumer; the queue may have been deleted";
+                return Err(Error::new(ErrorKind::Cancelled, text));
+            }
+            (other, _) => return Err(Error::protocol(format!("unexpected {}", other.id()))),
+        }
+    }
+    Ok(())
+}

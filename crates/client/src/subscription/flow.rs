@@ -1,0 +1,175 @@
+//! The consumers of one channel, and when settlements may be sent.
+//!
+//! Every settlement lets the broker send another message, and a consumer's prefetch cannot change.
+//! To stop at an exact number, the `bulk` consumer gets credit for all messages but the last. It is
+//! then replaced by the `tail` consumer, which has a prefetch of 1 and is cancelled before the last
+//! message is settled. They overlap, so an auto-delete queue survives the change.
+//!
+//! Invariant: the broker never has credit for more than `quota` messages on this channel.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use menzil_amqp_codec::methods::{
+    BasicAck, BasicCancel, BasicConsume, BasicQos, BasicReject, Method,
+};
+use tokio::time::Instant;
+
+use crate::connection::Connection;
+use crate::{Error, SubscriptionOptions};
+
+const BULK: &[u8] = b"menzil-client";
+const TAIL: &[u8] = b"menzil-client-tail";
+/// How long settlements wait for `bulk` to use its credit before it is cancelled. RabbitMQ's quorum
+/// queues requeue messages that are on their way to a cancelled consumer.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Settlement {
+    Ack,
+    Requeue,
+    Reject,
+}
+
+pub(super) struct Flow<'a> {
+    queue: &'a [u8],
+    arguments: &'a [u8],
+    stage: Stage,
+    prefetch: u16,
+    quota: u64,
+    /// How many messages `bulk` may have been sent.
+    credit: u64,
+    pub(super) received: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Bulk,
+    /// `bulk` has all of its credit, and may use it until this time.
+    Draining(Instant),
+    /// `bulk` may receive messages until `basic.cancel-ok`.
+    Switching,
+    Tail,
+    Cancelled,
+}
+
+impl<'a> Flow<'a> {
+    pub(super) fn new(options: &'a SubscriptionOptions, quota: Option<u64>) -> Result<Self, Error> {
+        let quota = quota.unwrap_or(u64::MAX);
+        let all_but_last = u16::try_from(quota.saturating_sub(1)).unwrap_or(u16::MAX);
+        let prefetch = options.prefetch.min(all_but_last).max(1);
+        Ok(Self {
+            queue: options.queue.checked("the queue name")?,
+            arguments: options.arguments.checked("arguments")?,
+            stage: match (quota, prefetch) {
+                (0, _) => Stage::Cancelled,
+                (_, 1) => Stage::Tail,
+                _ => Stage::Bulk,
+            },
+            prefetch,
+            quota,
+            credit: prefetch.into(),
+            received: 0,
+        })
+    }
+
+    /// The requests that start the current consumer.
+    pub(super) fn requests(&self) -> Vec<Method<'a>> {
+        let (consumer_tag, prefetch_count) = match self.stage {
+            Stage::Bulk | Stage::Draining(_) => (BULK, self.prefetch),
+            Stage::Switching | Stage::Tail => (TAIL, 1),
+            Stage::Cancelled => return Vec::new(),
+        };
+        let qos = Method::BasicQos(BasicQos {
+            prefetch_size: 0,
+            prefetch_count,
+            global: false,
+        });
+        let consume = Method::BasicConsume(BasicConsume {
+            ticket: 0,
+            queue: self.queue,
+            consumer_tag,
+            no_local: false,
+            no_ack: false,
+            exclusive: false,
+            nowait: false,
+            arguments: self.arguments,
+        });
+        vec![qos, consume]
+    }
+
+    /// When `send` must be called even if nothing else happens.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        match self.stage {
+            Stage::Draining(deadline) => Some(deadline),
+            Stage::Bulk | Stage::Switching | Stage::Tail | Stage::Cancelled => None,
+        }
+    }
+
+    pub(super) fn on_cancel_ok(&mut self) {
+        if self.stage == Stage::Switching {
+            self.stage = Stage::Tail;
+        }
+    }
+
+    /// Sends as many of the settlements as the quota allows.
+    pub(super) fn send(
+        &mut self,
+        settlements: &mut VecDeque<(u64, Settlement)>,
+        connection: &mut Connection,
+    ) {
+        while let Some(&(delivery_tag, settlement)) = settlements.front()
+            && self.prepare_settlement(connection)
+        {
+            settlements.pop_front();
+            connection.send(&match settlement {
+                Settlement::Ack => Method::BasicAck(BasicAck {
+                    delivery_tag,
+                    multiple: false,
+                }),
+                Settlement::Requeue | Settlement::Reject => Method::BasicReject(BasicReject {
+                    delivery_tag,
+                    requeue: settlement == Settlement::Requeue,
+                }),
+            });
+        }
+    }
+
+    /// Returns whether one more settlement may be sent now.
+    fn prepare_settlement(&mut self, connection: &mut Connection) -> bool {
+        if self.stage == Stage::Bulk && self.credit + 1 >= self.quota {
+            self.stage = Stage::Draining(Instant::now() + DRAIN_TIMEOUT);
+        }
+        match self.stage {
+            Stage::Bulk => self.credit += 1,
+            Stage::Draining(at) if self.received >= self.credit || at <= Instant::now() => {
+                self.stage = Stage::Switching;
+                for request in self.requests() {
+                    connection.send(&request);
+                }
+                connection.send(&cancel(BULK));
+                return false;
+            }
+            Stage::Draining(_) | Stage::Switching => return false,
+            Stage::Tail if self.received >= self.quota => self.cancel(connection),
+            Stage::Tail | Stage::Cancelled => {}
+        }
+        true
+    }
+
+    /// Stops deliveries, after which every settlement may be sent.
+    pub(super) fn cancel(&mut self, connection: &mut Connection) {
+        match std::mem::replace(&mut self.stage, Stage::Cancelled) {
+            Stage::Bulk | Stage::Draining(_) => connection.send(&cancel(BULK)),
+            Stage::Switching | Stage::Tail => connection.send(&cancel(TAIL)),
+            Stage::Cancelled => {}
+        }
+    }
+}
+
+fn cancel(consumer_tag: &[u8]) -> Method<'_> {
+    Method::BasicCancel(BasicCancel {
+        consumer_tag,
+        nowait: false,
+    })
+}
