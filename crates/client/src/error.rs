@@ -36,6 +36,8 @@ pub enum ErrorKind {
     Protocol,
     /// The application closed the client.
     Closed,
+    /// The database of an outbox or an inbox failed.
+    Database,
 }
 
 impl Error {

@@ -7,6 +7,8 @@ mod error;
 mod event;
 mod message;
 mod options;
+#[cfg(any(feature = "sqlite", feature = "postgres"))]
+pub mod outbox;
 mod properties;
 mod publisher;
 mod short_string;
@@ -16,7 +18,11 @@ mod tls;
 mod topology;
 
 pub use bytes::Bytes;
+#[cfg(feature = "sqlite")]
+pub use rusqlite;
 pub use rustls;
+#[cfg(feature = "postgres")]
+pub use tokio_postgres;
 
 pub use error::{Error, ErrorKind};
 pub use event::{Event, Events};

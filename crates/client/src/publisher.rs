@@ -115,15 +115,33 @@ impl Publisher {
     ///
     /// Use it to publish many messages without waiting for each. They are sent in the order in
     /// which the calls return.
-    pub async fn send(&self, mut message: Message) -> Confirmation {
+    pub async fn send(&self, message: Message) -> Confirmation {
+        self.send_until(message, self.deadline(), true).await
+    }
+
+    /// When a message that is published now expires.
+    pub(crate) fn deadline(&self) -> Instant {
+        after(Instant::now(), self.0.shared.options.timeout)
+    }
+
+    pub(crate) async fn send_until(
+        &self,
+        mut message: Message,
+        deadline: Instant,
+        retries_nacks: bool,
+    ) -> Confirmation {
         let shared = &*self.0.shared;
-        let deadline = after(Instant::now(), shared.options.timeout);
         if shared.options.assign_ids {
             message.ensure_id();
         }
         let (sender, receiver) = oneshot::channel();
         match Entry::new(&mut message, deadline, sender) {
-            Ok(entry) => shared.admit(entry).await,
+            Ok(mut entry) => {
+                if !retries_nacks {
+                    entry.nacks = shared.options.retries;
+                }
+                shared.admit(entry).await;
+            }
             Err((sender, error)) => {
                 shared.state.lock().window.counts.refused += 1;
                 let error = PublishError::new(Failure::Refused, error.text, message.clone());
@@ -176,7 +194,7 @@ impl std::fmt::Debug for Publisher {
 }
 
 /// Adds without overflow, so that `Duration::MAX` can stand for no limit.
-fn after(now: Instant, duration: Duration) -> Instant {
+pub(crate) fn after(now: Instant, duration: Duration) -> Instant {
     const CENTURY: Duration = Duration::from_hours(100 * 365 * 24);
     now + duration.min(CENTURY)
 }

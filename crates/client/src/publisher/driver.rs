@@ -88,7 +88,8 @@ impl Shared {
             Err(_) => {
                 let room = self.room.acquire_many(permits);
                 let room = tokio::time::timeout_at(entry.deadline.into(), room).await;
-                room.ok().and_then(Result::ok)
+                // The room may come from earlier messages that expired at the same time.
+                (room.ok().and_then(Result::ok)).filter(|_| Instant::now() < entry.deadline)
             }
         };
         let mut state = self.state.lock();

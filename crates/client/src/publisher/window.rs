@@ -148,11 +148,11 @@ impl Window {
             self.freed += entry.permits as usize;
             return entry.confirm();
         }
-        entry.nacks += 1;
-        if entry.nacks > self.retries {
+        if entry.nacks >= self.retries {
             let reason = "the broker sent a nack for every attempt; a queue may be full";
             self.fail(entry, Failure::Rejected, None, reason.to_owned());
         } else {
+            entry.nacks += 1;
             (self.delayed).push_back((after(now, self.retry_delay), entry));
         }
     }

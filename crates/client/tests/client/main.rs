@@ -3,4 +3,6 @@
 
 mod consumer_subscription;
 mod harness;
+#[cfg(feature = "sqlite")]
+mod outbox_sqlite;
 mod publisher;

@@ -1,0 +1,26 @@
+//! Outboxes, which store messages in a database until a broker has confirmed them.
+//!
+//! The application adds messages, and a [`Relay`] publishes them. A message gets its `message_id`
+//! when it is added, so a copy that is sent after a crash has the same ID.
+//!
+//! | Outcome of the publish | The row |
+//! |---|---|
+//! | Confirmed | is deleted |
+//! | Returned or refused | is marked as failed, and blocks nothing. It stays until the application retries or discards it |
+//! | Rejected, expired or closed | is sent again after [`RelayOptions::retry_delay`] |
+
+mod relay;
+mod row;
+#[cfg(feature = "sqlite")]
+mod sqlite;
+mod worker;
+
+pub use self::relay::{Relay, RelayCounts, RelayEvent, RelayOptions};
+pub use self::row::{FailedRow, OutboxCounts};
+#[cfg(feature = "sqlite")]
+pub use self::sqlite::{NewRow, SqliteOutbox};
+
+/// The version of the tables' layout.
+const FORMAT: i32 = 1;
+/// The most failed rows that one call lists.
+const PAGE_ROWS_MAX: u32 = 10_000;

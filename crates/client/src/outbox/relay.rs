@@ -1,0 +1,146 @@
+//! The application's handle of a relay. The task behind it is in `worker`.
+
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+
+use super::FailedRow;
+use super::worker::{Mode, Status, Store, Worker};
+use crate::publisher::after;
+use crate::{Error, ErrorKind, PublishError, Publisher};
+
+/// A task that publishes the rows of an outbox, one batch at a time.
+///
+/// It keeps trying while the database or the broker is down, and ends if its publisher stops.
+/// Dropping the handle stops it without waiting for confirms.
+#[derive(Debug)]
+#[must_use = "dropping a relay stops it"]
+pub struct Relay {
+    mode: watch::Sender<Mode>,
+    status: watch::Receiver<Status>,
+}
+
+/// The limits of a [`Relay`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RelayOptions {
+    /// How many rows a batch may have; 4,096.
+    pub batch_rows: u16,
+    /// A batch ends with the row that brings it to this size; 16 MiB.
+    pub batch_bytes: u32,
+    /// The delay after a database error, and before a row is sent again; 1 s.
+    pub retry_delay: Duration,
+    /// How often an idle relay looks for rows; 100 ms.
+    pub poll_interval: Duration,
+    /// How long a PostgreSQL relay reserves a batch; 30 s, and from 1 s to one day. If the relay
+    /// dies or freezes, others take over its rows after this time. Messages expire after half of
+    /// it, unless the publisher's timeout is shorter.
+    pub lease: Duration,
+}
+
+/// What a [`Relay`] has recorded in its outbox since it started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RelayCounts {
+    /// Rows that were confirmed and deleted.
+    pub confirmed: u64,
+    /// Rows that were marked as failed.
+    pub failed: u64,
+    /// Attempts that left their row for a later one.
+    pub postponed: u64,
+}
+
+/// A problem that a [`Relay`] reports to its callback.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum RelayEvent {
+    /// A row was marked as failed.
+    Failed(FailedRow),
+    /// A message was rejected, expired or closed. Its row stays, and will be sent again.
+    #[non_exhaustive]
+    Postponed {
+        /// The row's ID.
+        row_id: i64,
+        /// The caller's number, in a SQLite outbox.
+        number: Option<u64>,
+        /// The outcome of the attempt.
+        error: PublishError,
+    },
+    /// The database failed. The relay will try again.
+    Database(Error),
+}
+
+impl Default for RelayOptions {
+    fn default() -> Self {
+        Self {
+            batch_rows: 4096,
+            batch_bytes: 16 << 20,
+            retry_delay: Duration::from_secs(1),
+            poll_interval: Duration::from_millis(100),
+            lease: Duration::from_secs(30),
+        }
+    }
+}
+
+impl Relay {
+    pub(super) fn spawn(
+        store: impl Store,
+        publisher: Publisher,
+        options: RelayOptions,
+        report: impl FnMut(RelayEvent) + Send + 'static,
+    ) -> Self {
+        let (mode, modes) = watch::channel(Mode::Run);
+        let (statuses, status) = watch::channel(Status::default());
+        let worker = Worker {
+            store,
+            publisher,
+            options,
+            report: Box::new(report),
+            mode: modes,
+            status: statuses,
+        };
+        tokio::spawn(worker.run());
+        Self { mode, status }
+    }
+
+    /// The progress so far. It is updated after each batch.
+    pub fn counts(&self) -> RelayCounts {
+        self.status.borrow().counts
+    }
+
+    /// Lets the relay run until only failed rows are left in the outbox, and waits for its end.
+    ///
+    /// There is no time limit. To set one, drop this future and call [`stop`](Self::stop).
+    pub async fn run_until_empty(&self) -> Result<RelayCounts, Error> {
+        self.request(Mode::UntilEmpty);
+        self.stopped().await
+    }
+
+    /// Starts no further batch, waits up to `timeout` for the confirms of the current one, and
+    /// records them. Unconfirmed rows stay in the outbox. The publisher stays open.
+    pub async fn stop(&self, timeout: Duration) -> Result<RelayCounts, Error> {
+        self.request(Mode::Stop(after(Instant::now(), timeout)));
+        self.stopped().await
+    }
+
+    /// Waits until the relay has ended. It fails if the publisher stopped, if the table is not an
+    /// outbox, or if the last outcomes could not be recorded.
+    pub async fn stopped(&self) -> Result<RelayCounts, Error> {
+        let mut status = self.status.clone();
+        while status.changed().await.is_ok() {}
+        let status = status.borrow();
+        let aborted = || Err(Error::new(ErrorKind::Closed, "the relay's task panicked"));
+        let end = status.end.clone().unwrap_or_else(aborted);
+        end.map(|()| status.counts)
+    }
+
+    fn request(&self, wanted: Mode) {
+        self.mode.send_modify(|mode| {
+            *mode = match (*mode, wanted) {
+                (Mode::Stop(old), Mode::Stop(new)) => Mode::Stop(old.min(new)),
+                (Mode::Stop(old), _) => Mode::Stop(old),
+                _ => wanted,
+            };
+        });
+    }
+}

@@ -1,0 +1,205 @@
+//! An outbox in a SQLite file. `file` has the SQL, and `reader` the relay's position.
+
+mod file;
+mod reader;
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rusqlite::Connection;
+use tokio::sync::{Mutex, Notify, Semaphore};
+
+use self::reader::Reader;
+use super::row::Stored;
+use super::{FailedRow, OutboxCounts, PAGE_ROWS_MAX, Relay, RelayEvent, RelayOptions};
+use crate::{Error, ErrorKind, Message, Publisher, ShortString};
+
+/// An outbox in a file of its own, for an application without a database.
+///
+/// Rows are sent in the order in which they were added, also after an outage or a crash. Only a
+/// message that got a nack, or a failed one that is retried, is overtaken by later ones.
+///
+/// The file is locked until the last clone and the relay are gone. It must be on a local disk. It
+/// reuses the space of deleted rows, and shrinks when a backlog has drained.
+///
+/// ```no_run
+/// use menzil_client::outbox::{RelayOptions, SqliteOutbox};
+/// use menzil_client::{ConnectOptions, Message, Publisher, PublisherOptions};
+///
+/// # async fn example() -> Result<(), menzil_client::Error> {
+/// let broker = ConnectOptions::new("amqp://localhost")?;
+/// let publisher = Publisher::start(broker, PublisherOptions::default());
+/// let outbox = SqliteOutbox::open("outbox.db").await?;
+/// let relay = outbox.relay(publisher, RelayOptions::default(), |event| eprintln!("{event:?}"))?;
+///
+/// outbox.add(Message::new("", "orders", "order 17")).await?;
+/// relay.run_until_empty().await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct SqliteOutbox(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    path: Arc<Path>,
+    connection: Arc<Mutex<Connection>>,
+    /// One permit, which the relay holds.
+    relay: Arc<Semaphore>,
+    added: Notify,
+    /// Whether a row behind the relay's position is no longer marked as failed.
+    has_retried: AtomicBool,
+}
+
+/// A valid message with its ID, for [`SqliteOutbox::add_batch`].
+#[derive(Clone, Debug)]
+pub struct NewRow {
+    message_id: ShortString,
+    number: Option<u64>,
+    stored: Stored,
+}
+
+impl NewRow {
+    /// Validates a message, and gives it an ID unless it has one.
+    pub fn new(message: Message) -> Result<Self, Error> {
+        let (message_id, stored) = Stored::encode(message)?;
+        Ok(Self {
+            message_id,
+            number: None,
+            stored,
+        })
+    }
+
+    /// Sets a number that reports of failures give back, such as a line number.
+    #[must_use]
+    pub fn with_number(mut self, number: u64) -> Self {
+        self.number = Some(number);
+        self
+    }
+
+    /// The message's ID.
+    pub fn message_id(&self) -> &ShortString {
+        &self.message_id
+    }
+}
+
+impl SqliteOutbox {
+    /// Opens an outbox, or creates one that only its owner can read.
+    ///
+    /// It fails if the file is in use, is not an outbox, or has an unknown format version.
+    pub async fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
+        let path: Arc<Path> = path.as_ref().into();
+        let copy = Arc::clone(&path);
+        let connection = blocking(&path, move || file::open(&copy)).await?;
+        Ok(Self(Arc::new(Shared {
+            path,
+            connection: Arc::new(Mutex::new(connection)),
+            relay: Arc::new(Semaphore::new(1)),
+            added: Notify::new(),
+            has_retried: AtomicBool::new(false),
+        })))
+    }
+
+    /// Adds a message, and returns its ID when it is on the disk.
+    pub async fn add(&self, message: Message) -> Result<ShortString, Error> {
+        let row = NewRow::new(message)?;
+        let message_id = row.message_id.clone();
+        self.add_batch(vec![row]).await.map(|_| message_id)
+    }
+
+    /// Adds all rows or none, with one sync, and returns their row IDs when they are on the disk.
+    /// Row IDs ascend, and are never used twice in a file.
+    ///
+    /// ```
+    /// use menzil_client::Message;
+    /// use menzil_client::outbox::{NewRow, SqliteOutbox};
+    ///
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let directory = tempfile::tempdir()?;
+    /// # let path = directory.path().join("outbox.db");
+    /// let outbox = SqliteOutbox::open(path).await?;
+    /// let mut rows = Vec::new();
+    /// for (number, line) in (1..).zip(["first", "second"]) {
+    ///     rows.push(NewRow::new(Message::new("", "lines", line))?.with_number(number));
+    /// }
+    /// outbox.add_batch(rows).await?;
+    /// assert_eq!(outbox.counts().await?.waiting, 2);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn add_batch(&self, rows: Vec<NewRow>) -> Result<Range<i64>, Error> {
+        let row_ids = self.call(move |file| file::insert(file, &rows)).await?;
+        self.0.added.notify_one();
+        Ok(row_ids)
+    }
+
+    /// Counts the rows, which reads the whole file. For progress, use [`Relay::counts`].
+    pub async fn counts(&self) -> Result<OutboxCounts, Error> {
+        self.call(|file| file::counts(file)).await
+    }
+
+    /// Lists up to `limit` failed rows, and at most 10,000, whose row IDs are above `after`.
+    /// Pass 0 for the first page.
+    pub async fn failed(&self, after: i64, limit: u32) -> Result<Vec<FailedRow>, Error> {
+        let limit = limit.min(PAGE_ROWS_MAX);
+        self.call(move |file| file::failed(file, after, limit))
+            .await
+    }
+
+    /// Lets the relay send failed rows again. Returns how many of the IDs named a failed row.
+    pub async fn retry(&self, row_ids: &[i64]) -> Result<u64, Error> {
+        let (outbox, row_ids) = (self.clone(), row_ids.to_vec());
+        self.call(move |file| {
+            let count = file::change_each(file, file::RETRY, &row_ids)?;
+            outbox.0.has_retried.store(true, Ordering::SeqCst);
+            outbox.0.added.notify_one();
+            Ok(count)
+        })
+        .await
+    }
+
+    /// Deletes failed rows. Returns how many of the IDs named a failed row.
+    pub async fn discard(&self, row_ids: &[i64]) -> Result<u64, Error> {
+        let row_ids = row_ids.to_vec();
+        self.call(move |file| file::change_each(file, file::DISCARD, &row_ids))
+            .await
+    }
+
+    /// Starts the relay, unless one is running. It calls `report` for each problem, and waits for
+    /// the call to return.
+    ///
+    /// # Panics
+    /// Outside a Tokio runtime.
+    pub fn relay(
+        &self,
+        publisher: Publisher,
+        options: RelayOptions,
+        report: impl FnMut(RelayEvent) + Send + 'static,
+    ) -> Result<Relay, Error> {
+        let permit = Arc::clone(&self.0.relay).try_acquire_owned();
+        let permit = permit.map_err(|_| Error::invalid("the outbox already has a relay"))?;
+        let reader = Reader::new(self.clone(), options.clone(), permit);
+        Ok(Relay::spawn(reader, publisher, options, report))
+    }
+
+    async fn call<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Connection) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let mut connection = Arc::clone(&self.0.connection).lock_owned().await;
+        let work = move || work(&mut connection).map_err(|error| file::explain(&error));
+        blocking(&self.0.path, work).await
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    path: &Path,
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    let result = tokio::task::spawn_blocking(work).await;
+    let result = result.unwrap_or_else(|error| Err(Error::new(ErrorKind::Database, error)));
+    result.map_err(|error| error.context(format!("outbox {}", path.display())))
+}

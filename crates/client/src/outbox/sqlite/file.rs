@@ -1,0 +1,240 @@
+//! The format and the statements of a SQLite outbox. Every function blocks.
+//!
+//! `application_id` marks the file as an outbox, and `user_version` is its format version.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+use std::time::Duration;
+
+use rusqlite::{Connection, ErrorCode, Result, Row, params};
+
+use super::NewRow;
+use crate::outbox::row::{Label, Stored, readable};
+use crate::outbox::{FORMAT, FailedRow, OutboxCounts, RelayOptions};
+use crate::{Error, ErrorKind};
+
+const APPLICATION_ID: i32 = i32::from_be_bytes(*b"MzOb");
+const FOREIGN: &str = "the file is not a Menzil outbox; choose another path";
+/// A file with fewer free pages, of 4 KiB each, is not worth shrinking.
+const FREE_PAGES_MIN: i64 = 1024;
+
+const SCHEMA: &str = "
+    CREATE TABLE outbox (
+        id INTEGER PRIMARY KEY AUTOINCREMENT,
+        number INTEGER,
+        message_id TEXT NOT NULL,
+        failure TEXT,
+        exchange BLOB NOT NULL,
+        routing_key BLOB NOT NULL,
+        mandatory INTEGER NOT NULL,
+        properties BLOB NOT NULL,
+        body BLOB NOT NULL
+    ) STRICT;
+    CREATE INDEX outbox_failed ON outbox (id) WHERE failure IS NOT NULL;";
+pub(super) const RETRY: &str =
+    "UPDATE outbox SET failure = NULL WHERE id = ? AND failure IS NOT NULL";
+pub(super) const DISCARD: &str = "DELETE FROM outbox WHERE id = ? AND failure IS NOT NULL";
+
+pub(super) struct Page {
+    pub(super) rows: Vec<(Label, Stored)>,
+    /// The row ID after which the next page starts.
+    pub(super) position: i64,
+    pub(super) is_last: bool,
+}
+
+pub(super) fn open(path: &Path) -> Result<Connection, Error> {
+    // SQLite gives relative names such as `:memory:` and `file:x` a special meaning.
+    let path = std::path::absolute(path).and_then(|path| create(&path).map(|()| path));
+    let path = path.map_err(|error| Error::new(ErrorKind::Database, error))?;
+    let file = Connection::open(path).map_err(|error| explain(&error))?;
+    let is_new = match lock(&file).map_err(|error| explain(&error))? {
+        (APPLICATION_ID, FORMAT) => false,
+        (APPLICATION_ID, format) => {
+            return Err(Error::invalid(format!(
+                "the file has format version {format}, and this program reads version {FORMAT}; \
+                 use the program that wrote it"
+            )));
+        }
+        (0, 0) if is_blank(&file).map_err(|error| explain(&error))? => true,
+        _ => return Err(Error::invalid(FOREIGN)),
+    };
+    prepare(&file, is_new).map_err(|error| explain(&error))?;
+    Ok(file)
+}
+
+/// Never opens an existing file: closing it would release this process's locks on it.
+fn create(path: &Path) -> io::Result<()> {
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    match (
+        options.write(true).create_new(true).open(path),
+        path.parent(),
+    ) {
+        (Err(error), _) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+        (Ok(_), Some(directory)) if cfg!(unix) => File::open(directory)?.sync_all(),
+        _ => Ok(()),
+    }
+}
+
+/// Locks the file until it is closed, and returns its application ID and format version.
+fn lock(file: &Connection) -> Result<(i32, i32)> {
+    file.busy_timeout(Duration::ZERO)?;
+    file.execute_batch("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT")?;
+    let read = |name| file.pragma_query_value(None, name, |row| row.get(0));
+    Ok((read("application_id")?, read("user_version")?))
+}
+
+fn is_blank(file: &Connection) -> Result<bool> {
+    file.query_row("SELECT count(*) = 0 FROM sqlite_schema", [], |row| {
+        row.get(0)
+    })
+}
+
+fn prepare(file: &Connection, is_new: bool) -> Result<()> {
+    file.execute_batch(
+        "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA fullfsync = ON;
+         PRAGMA journal_size_limit = 8388608",
+    )?;
+    if is_new {
+        file.execute_batch(&format!(
+            "BEGIN; {SCHEMA}
+             PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {FORMAT}; COMMIT"
+        ))?;
+    }
+    Ok(())
+}
+
+pub(super) fn explain(error: &rusqlite::Error) -> Error {
+    match error.sqlite_error_code() {
+        Some(ErrorCode::DatabaseBusy) => Error::new(
+            ErrorKind::Database,
+            "the file is in use; stop the process that has it open, or choose another path",
+        ),
+        Some(ErrorCode::NotADatabase) => Error::invalid(FOREIGN),
+        _ => Error::new(ErrorKind::Database, error),
+    }
+}
+
+pub(super) fn insert(file: &mut Connection, rows: &[NewRow]) -> Result<Range<i64>> {
+    let transaction = file.transaction()?;
+    let mut insert = transaction.prepare_cached(
+        "INSERT INTO outbox (number, message_id, exchange, routing_key, mandatory, properties, body)
+         VALUES (?, ?, ?, ?, ?, ?, ?)",
+    )?;
+    let mut row_ids = None;
+    for row in rows {
+        let row_id = insert.insert(params![
+            row.number.map(u64::cast_signed),
+            readable(&row.message_id),
+            row.stored.exchange,
+            row.stored.routing_key,
+            row.stored.mandatory,
+            &*row.stored.properties,
+            &*row.stored.body,
+        ])?;
+        row_ids.get_or_insert(row_id..row_id).end = row_id + 1;
+    }
+    drop(insert);
+    transaction.commit()?;
+    Ok(row_ids.unwrap_or_default())
+}
+
+pub(super) fn read(file: &Connection, after: i64, options: &RelayOptions) -> Result<Page> {
+    let mut select = file.prepare_cached(
+        "SELECT id, number, message_id, exchange, routing_key, mandatory, properties, body
+         FROM outbox WHERE id > ? AND failure IS NULL ORDER BY id",
+    )?;
+    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let mut found = select.query([after])?;
+    while let Some(row) = found.next()? {
+        let stored = Stored {
+            exchange: row.get(3)?,
+            routing_key: row.get(4)?,
+            mandatory: row.get(5)?,
+            properties: row.get::<_, Vec<u8>>(6)?.into(),
+            body: row.get::<_, Vec<u8>>(7)?.into(),
+        };
+        bytes += (stored.properties.len() + stored.body.len()) as u64;
+        rows.push((label(row)?, stored));
+        if rows.len() >= options.batch_rows.into() || bytes >= options.batch_bytes.into() {
+            return Ok(Page {
+                rows,
+                position: row.get(0)?,
+                is_last: false,
+            });
+        }
+    }
+    drop(found);
+    if rows.is_empty() {
+        // It can fail on a full disk. The free pages are then reused.
+        let _ = shrink(file);
+    }
+    let mut last = file.prepare_cached("SELECT coalesce(max(id), 0) FROM outbox")?;
+    Ok(Page {
+        rows,
+        position: last.query_row([], |row| row.get(0))?,
+        is_last: true,
+    })
+}
+
+/// Rewrites a file that is at least nine tenths free. The cost depends on the rows that are left.
+fn shrink(file: &Connection) -> Result<()> {
+    let read = |name| file.pragma_query_value(None, name, |row| row.get::<_, i64>(0));
+    let free = read("freelist_count")?;
+    if free >= FREE_PAGES_MIN && free * 10 >= read("page_count")? * 9 {
+        file.execute_batch("VACUUM; PRAGMA wal_checkpoint(TRUNCATE)")?;
+    }
+    Ok(())
+}
+
+pub(super) fn settle(file: &mut Connection, confirmed: &[i64], failed: &[FailedRow]) -> Result<()> {
+    let transaction = file.transaction()?;
+    for run in confirmed.chunk_by(|one, next| one + 1 == *next) {
+        (transaction.prepare_cached("DELETE FROM outbox WHERE id BETWEEN ? AND ?")?)
+            .execute([run.first(), run.last()])?;
+    }
+    for row in failed {
+        (transaction.prepare_cached("UPDATE outbox SET failure = ? WHERE id = ?")?)
+            .execute(params![row.reason, row.row_id])?;
+    }
+    transaction.commit()
+}
+
+pub(super) fn change_each(file: &mut Connection, sql: &str, row_ids: &[i64]) -> Result<u64> {
+    let transaction = file.transaction()?;
+    let mut count = 0;
+    for row_id in row_ids {
+        count += transaction.prepare_cached(sql)?.execute([row_id])? as u64;
+    }
+    transaction.commit().map(|()| count)
+}
+
+pub(super) fn counts(file: &Connection) -> Result<OutboxCounts> {
+    let count = |sql| file.query_row(sql, [], |row| row.get::<_, u64>(0));
+    let failed = count("SELECT count(*) FROM outbox WHERE failure IS NOT NULL")?;
+    let waiting = count("SELECT count(*) FROM outbox")? - failed;
+    Ok(OutboxCounts { waiting, failed })
+}
+
+pub(super) fn failed(file: &Connection, after: i64, limit: u32) -> Result<Vec<FailedRow>> {
+    let mut select = file.prepare_cached(
+        "SELECT id, number, message_id, failure FROM outbox
+         WHERE id > ? AND failure IS NOT NULL ORDER BY id LIMIT ?",
+    )?;
+    let rows = select.query_map(params![after, limit], |row| {
+        Ok(label(row)?.failed(row.get(3)?))
+    })?;
+    rows.collect()
+}
+
+fn label(row: &Row<'_>) -> Result<Label> {
+    Ok(Label {
+        row_id: row.get(0)?,
+        number: row.get::<_, Option<i64>>(1)?.map(i64::cast_unsigned),
+        key: None,
+        message_id: row.get(2)?,
+    })
+}

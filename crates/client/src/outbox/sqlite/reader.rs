@@ -1,0 +1,83 @@
+//! A relay's position in a SQLite outbox.
+//!
+//! The file has one writer and never reuses a row ID, so no row appears behind the position. The
+//! relay returns to the start at once after an expiry, which keeps the order. After a nack it first
+//! reads to the end, so that a full queue does not block messages for other queues.
+
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::{SqliteOutbox, file};
+use crate::Error;
+use crate::outbox::RelayOptions;
+use crate::outbox::worker::{Batch, Outcomes, Store};
+use crate::publisher::after;
+
+pub(super) struct Reader {
+    outbox: SqliteOutbox,
+    options: RelayOptions,
+    /// The last row ID that was read.
+    position: i64,
+    is_at_end: bool,
+    /// When the postponed rows behind the position are due.
+    retry_at: Option<Instant>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Reader {
+    pub(super) fn new(
+        outbox: SqliteOutbox,
+        options: RelayOptions,
+        permit: OwnedSemaphorePermit,
+    ) -> Self {
+        Self {
+            outbox,
+            options,
+            position: 0,
+            is_at_end: false,
+            retry_at: None,
+            _permit: permit,
+        }
+    }
+}
+
+impl Store for Reader {
+    const RETRIES_NACKS: bool = true;
+
+    async fn claim(&mut self) -> Result<Batch, Error> {
+        let is_due = self.is_at_end && self.retry_at.is_some_and(|at| at <= Instant::now());
+        if self.outbox.0.has_retried.swap(false, Ordering::SeqCst) || is_due {
+            (self.position, self.retry_at) = (0, None);
+        }
+        let (position, options) = (self.position, self.options.clone());
+        let read = self
+            .outbox
+            .call(move |file| file::read(file, position, &options));
+        let page = read.await?;
+        (self.position, self.is_at_end) = (page.position, page.is_last);
+        Ok(Batch {
+            is_outbox_empty: page.rows.is_empty() && self.retry_at.is_none(),
+            rows: page.rows,
+            deadline: None,
+        })
+    }
+
+    async fn settle(&mut self, outcomes: &Outcomes) -> Result<(), Error> {
+        if outcomes.is_incomplete {
+            (self.position, self.retry_at) = (0, None);
+        } else if !outcomes.postponed.is_empty() {
+            let due = after(Instant::now(), self.options.retry_delay);
+            self.retry_at.get_or_insert(due);
+        }
+        let (confirmed, failed) = (outcomes.confirmed.clone(), outcomes.failed.clone());
+        self.outbox
+            .call(move |file| file::settle(file, &confirmed, &failed))
+            .await
+    }
+
+    async fn added(&mut self) {
+        self.outbox.0.added.notified().await;
+    }
+}

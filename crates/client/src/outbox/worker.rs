@@ -1,0 +1,249 @@
+//! A relay's task: it claims a batch, publishes it and records the outcomes.
+//!
+//! Invariant: the next batch is claimed only after the outcomes of the last one are recorded.
+
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt;
+use futures_util::future::maybe_done;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::row::{Label, Stored};
+use super::{FailedRow, RelayCounts, RelayEvent, RelayOptions};
+use crate::{Error, ErrorKind, Failure, PublishError, Publisher};
+
+/// A relay's access to its database. An error of any kind but `Database` ends the relay.
+pub(super) trait Store: Send + 'static {
+    /// Whether the publisher retries after a nack, which holds up the next batch.
+    const RETRIES_NACKS: bool;
+
+    /// Returns the next rows to send. It is cancelled only when the relay ends.
+    fn claim(&mut self) -> impl Future<Output = Result<Batch, Error>> + Send;
+
+    /// Records the outcomes of the last batch. It is repeated after an error.
+    fn settle(&mut self, outcomes: &Outcomes) -> impl Future<Output = Result<(), Error>> + Send;
+
+    /// Returns when rows were added, if the store can tell.
+    fn added(&mut self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Batch {
+    pub(super) rows: Vec<(Label, Stored)>,
+    /// Whether the outbox has only failed rows.
+    pub(super) is_outbox_empty: bool,
+    /// The time after which the rows must not be sent.
+    pub(super) deadline: Option<Instant>,
+}
+
+#[derive(Default)]
+pub(super) struct Outcomes {
+    pub(super) confirmed: Vec<i64>,
+    pub(super) failed: Vec<FailedRow>,
+    pub(super) postponed: Vec<(Label, PublishError)>,
+    /// Whether a row got no answer from the broker.
+    pub(super) is_incomplete: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mode {
+    Run,
+    UntilEmpty,
+    Stop(Instant),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Status {
+    pub(super) counts: RelayCounts,
+    pub(super) end: Option<Result<(), Error>>,
+}
+
+pub(super) struct Worker<S> {
+    pub(super) store: S,
+    pub(super) publisher: Publisher,
+    pub(super) options: RelayOptions,
+    pub(super) report: Box<dyn FnMut(RelayEvent) + Send>,
+    pub(super) mode: watch::Receiver<Mode>,
+    /// Dropping it tells the handle that the store is closed, so it is the last field.
+    pub(super) status: watch::Sender<Status>,
+}
+
+impl<S: Store> Worker<S> {
+    pub(super) async fn run(mut self) {
+        let end = self.relay().await;
+        self.status.send_modify(|status| status.end = Some(end));
+    }
+
+    async fn relay(&mut self) -> Result<(), Error> {
+        let mut delay = Duration::ZERO;
+        loop {
+            let next = async {
+                if !delay.is_zero() {
+                    sleep(delay).await;
+                }
+                // The mode is read first, so that the claim sees rows added before it was set.
+                let mode = *self.mode.borrow();
+                (mode, self.store.claim().await)
+            };
+            let (mode, batch) = tokio::select! {
+                biased;
+                _ = stop_requested(&self.mode) => return Ok(()),
+                error = self.publisher.stopped() => return Err(error),
+                next = next => next,
+            };
+            delay = match batch {
+                Ok(batch) if batch.is_outbox_empty && mode == Mode::UntilEmpty => return Ok(()),
+                Ok(batch) => self.process(batch).await?,
+                Err(error) => self.report_error(error)?,
+            };
+        }
+    }
+
+    /// Returns the delay before the next batch.
+    async fn process(&mut self, batch: Batch) -> Result<Duration, Error> {
+        if batch.rows.is_empty() {
+            tokio::select! {
+                () = sleep(self.options.poll_interval) => {}
+                () = self.store.added() => {}
+                _ = self.mode.changed() => {}
+                _ = self.publisher.stopped() => {}
+            }
+            return Ok(Duration::ZERO);
+        }
+        let outcomes = publish(&self.publisher, batch, S::RETRIES_NACKS, &self.mode).await;
+        self.settle(&outcomes).await?;
+        let delay = if outcomes.is_incomplete {
+            self.options.retry_delay
+        } else if outcomes.confirmed.is_empty() && outcomes.failed.is_empty() {
+            self.options.poll_interval
+        } else {
+            Duration::ZERO
+        };
+        self.report_outcomes(outcomes);
+        Ok(delay)
+    }
+
+    async fn settle(&mut self, outcomes: &Outcomes) -> Result<(), Error> {
+        while let Err(error) = self.store.settle(outcomes).await {
+            let delay = self.report_error(error.clone())?;
+            tokio::select! {
+                biased;
+                () = stop_due(&self.mode) => return Err(error),
+                error = self.publisher.stopped() => return Err(error),
+                () = sleep(delay) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the delay before the next attempt, or the error if it is final.
+    fn report_error(&mut self, error: Error) -> Result<Duration, Error> {
+        if error.kind != ErrorKind::Database {
+            return Err(error);
+        }
+        (self.report)(RelayEvent::Database(error));
+        Ok(self.options.retry_delay)
+    }
+
+    fn report_outcomes(&mut self, outcomes: Outcomes) {
+        let mut counts = self.status.borrow().counts;
+        counts.confirmed += outcomes.confirmed.len() as u64;
+        counts.failed += outcomes.failed.len() as u64;
+        counts.postponed += outcomes.postponed.len() as u64;
+        for row in outcomes.failed {
+            (self.report)(RelayEvent::Failed(row));
+        }
+        for (Label { row_id, number, .. }, error) in outcomes.postponed {
+            (self.report)(RelayEvent::Postponed {
+                row_id,
+                number,
+                error,
+            });
+        }
+        self.status.send_modify(|status| status.counts = counts);
+    }
+}
+
+async fn publish(
+    publisher: &Publisher,
+    batch: Batch,
+    retries_nacks: bool,
+    mode: &watch::Receiver<Mode>,
+) -> Outcomes {
+    // With one deadline for all, a message cannot outlive an earlier one and then overtake it.
+    let deadline = publisher.deadline();
+    let deadline = batch.deadline.map_or(deadline, |end| end.min(deadline));
+    let (mut outcomes, mut sent) = (Outcomes::default(), Vec::with_capacity(batch.rows.len()));
+    let send_and_wait = async {
+        for (label, stored) in batch.rows {
+            if Instant::now() >= deadline {
+                outcomes.is_incomplete = true;
+                break;
+            }
+            match stored.decode() {
+                Ok(message) => {
+                    let confirmation = publisher.send_until(message, deadline, retries_nacks);
+                    sent.push((label, maybe_done(confirmation.await)));
+                }
+                Err(error) => outcomes.failed.push(label.failed(error.text)),
+            }
+        }
+        for (_, confirmation) in &mut sent {
+            confirmation.await;
+        }
+    };
+    tokio::select! {
+        () = send_and_wait => {}
+        () = stop_due(mode) => {}
+    }
+    for (label, mut confirmation) in sent {
+        tokio::task::coop::unconstrained(&mut confirmation).now_or_never();
+        match std::pin::Pin::new(&mut confirmation).take_output() {
+            Some(Ok(_)) => outcomes.confirmed.push(label.row_id),
+            Some(Err(error)) => outcomes.add_failure(label, error),
+            None => outcomes.is_incomplete = true,
+        }
+    }
+    outcomes
+}
+
+impl Outcomes {
+    fn add_failure(&mut self, label: Label, error: PublishError) {
+        match error.failure {
+            Failure::Returned | Failure::Refused => {
+                self.failed.push(label.failed(error.to_string()));
+            }
+            Failure::Rejected | Failure::Expired | Failure::Closed => {
+                self.is_incomplete |= error.failure != Failure::Rejected;
+                self.postponed.push((label, error));
+            }
+        }
+    }
+}
+
+/// Waits for a request to stop, or for the handle to be dropped, and returns the deadline.
+async fn stop_requested(mode: &watch::Receiver<Mode>) -> Instant {
+    let mut mode = mode.clone();
+    let stop = mode.wait_for(|mode| matches!(mode, Mode::Stop(_))).await;
+    match stop.as_deref() {
+        Ok(Mode::Stop(deadline)) => *deadline,
+        _ => Instant::now(),
+    }
+}
+
+/// Waits for the deadline of a stop, which a later request can shorten.
+async fn stop_due(mode: &watch::Receiver<Mode>) {
+    let mut changes = mode.clone();
+    loop {
+        let deadline = stop_requested(mode).await;
+        tokio::select! {
+            () = tokio::time::sleep_until(deadline.into()) => return,
+            changed = changes.changed() => if changed.is_err() {
+                return;
+            },
+        }
+    }
+}
