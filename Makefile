@@ -14,7 +14,7 @@ WIRE := tests/interop/run --broker menzil --jobs $(JOBS)
 TEST := cargo test --workspace --all-features --locked
 
 .PHONY: run quick build deb test lint lint-python unit debug wire interop instructions conformance backends docs
-.PHONY: console-check console-test bench bench-documents differential soak soak-random soak-tests
+.PHONY: console-check console-test bench bench-client bench-documents differential soak soak-random soak-tests
 
 run: quick
 	$(QUICK) server
@@ -77,6 +77,9 @@ backends: debug
 
 bench: build
 	scripts/bench
+
+bench-client: quick
+	scripts/bench-client
 
 bench-documents:
 	cargo build --profile quick --locked -p menzil -p menzil-documents --bins --example bare_insert

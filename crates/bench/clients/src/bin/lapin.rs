@@ -1,0 +1,24 @@
+//! lapin, without message IDs.
+
+use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
+use lapin::{BasicProperties, Connection, ConnectionProperties, PublisherConfirm};
+use menzil_bench_clients::{BODY, Load, Outcome, QUEUE};
+
+#[tokio::main]
+async fn main() -> Outcome {
+    let load = Load::from_arguments()?;
+    let connection = Connection::connect(&load.url(), ConnectionProperties::default()).await?;
+    let channel = connection.create_channel().await?;
+    (channel.confirm_select(ConfirmSelectOptions::default())).await?;
+    let publish = async || {
+        let properties = BasicProperties::default().with_delivery_mode(load.delivery_mode);
+        let options = BasicPublishOptions::default();
+        let sent = channel.basic_publish("".into(), QUEUE.into(), options, BODY, properties);
+        Ok(sent.await?)
+    };
+    let confirmed = async |confirm: PublisherConfirm| {
+        let is_ack = confirm.await?.is_ack();
+        is_ack.then_some(()).ok_or_else(|| "got a nack".into())
+    };
+    load.run(publish, confirmed).await
+}

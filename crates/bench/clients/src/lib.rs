@@ -1,0 +1,72 @@
+//! What the programs share. Each publishes to the queue `bench` and prints its rate:
+//!
+//! ```text
+//! PROGRAM PORT MESSAGES WINDOW DELIVERY-MODE
+//! ```
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+/// The queue, which must exist.
+pub const QUEUE: &str = "bench";
+/// The body of every message.
+pub const BODY: &[u8] = &[b'm'; 100];
+
+/// The result of a program or of one of its steps.
+pub type Outcome<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+/// The arguments.
+pub struct Load {
+    /// The broker's port on 127.0.0.1.
+    pub port: u16,
+    /// The number of messages.
+    pub messages: u32,
+    /// How many may be unconfirmed.
+    pub window: usize,
+    /// 1 is transient and 2 persistent.
+    pub delivery_mode: u8,
+}
+
+impl Load {
+    /// Reads the command line.
+    pub fn from_arguments() -> Outcome<Self> {
+        let arguments: Vec<_> = std::env::args().skip(1).collect();
+        let [port, messages, window, delivery_mode] = &arguments[..] else {
+            return Err("usage: PORT MESSAGES WINDOW DELIVERY-MODE".into());
+        };
+        Ok(Self {
+            port: port.parse()?,
+            messages: messages.parse()?,
+            window: window.parse()?,
+            delivery_mode: delivery_mode.parse()?,
+        })
+    }
+
+    /// The broker's URL.
+    pub fn url(&self) -> String {
+        format!("amqp://guest:guest@127.0.0.1:{}/%2f", self.port)
+    }
+
+    /// Keeps the window full, waits for every confirm, and prints the messages per second.
+    pub async fn run<T>(
+        &self,
+        mut publish: impl AsyncFnMut() -> Outcome<T>,
+        mut confirmed: impl AsyncFnMut(T) -> Outcome,
+    ) -> Outcome {
+        let (start, mut open) = (Instant::now(), VecDeque::new());
+        for _ in 0..self.messages {
+            if open.len() == self.window
+                && let Some(oldest) = open.pop_front()
+            {
+                confirmed(oldest).await?;
+            }
+            open.push_back(publish().await?);
+        }
+        for one in open {
+            confirmed(one).await?;
+        }
+        let rate = f64::from(self.messages) / start.elapsed().as_secs_f64();
+        println!("{rate:.0}");
+        Ok(())
+    }
+}
