@@ -127,7 +127,10 @@ impl Subscribers {
     pub(crate) fn emit(&self, event: impl Fn() -> Event) {
         for (sender, missed) in &self.readers {
             // Nothing follows a gap until the reader has been told of it.
-            if missed.load(Ordering::Relaxed) > 0 || sender.try_send(event()).is_err() {
+            // One atomic step: a gap that began after the reader took the count would not wake it.
+            let widen = |count| (count > 0).then_some(count + 1);
+            let gap = missed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, widen);
+            if gap.is_err() && sender.try_send(event()).is_err() {
                 missed.fetch_add(1, Ordering::Relaxed);
             }
         }
