@@ -47,6 +47,7 @@ impl Connector {
         let is_first = self.connected_at.is_none();
         loop {
             let addresses = &self.options.addresses;
+            let mut permanent = None;
             let round = addresses.iter().cycle().skip(self.next_address);
             for (index, address) in round.take(addresses.len()).enumerate() {
                 self.next_address = (self.next_address + 1) % addresses.len();
@@ -59,9 +60,16 @@ impl Connector {
                     }
                     Err(error) => error.context(format!("cannot connect to {address}")),
                 };
-                let is_last = index + 1 == addresses.len() && !self.waits_for_broker;
-                if is_first && (is_last || error.is_permanent()) {
-                    return Err(error);
+                if is_first && error.is_permanent() {
+                    // A refusal holds for the cluster. A bad certificate or port is one node's.
+                    if error.reply_code.is_some() {
+                        return Err(error);
+                    }
+                    permanent.get_or_insert_with(|| error.clone());
+                }
+                let gives_up = permanent.is_some() || !self.waits_for_broker;
+                if is_first && gives_up && index + 1 == addresses.len() {
+                    return Err(permanent.unwrap_or(error));
                 }
                 report(Event::ConnectFailed { error });
             }

@@ -64,7 +64,8 @@ impl Default for PublisherOptions {
 }
 
 impl Publisher {
-    /// Connects and declares the topology. It fails if that works at none of the addresses.
+    /// Connects and declares the topology. It fails if that works at none of the addresses, or as
+    /// soon as a broker refuses the login, the virtual host or a declaration.
     pub async fn connect(broker: ConnectOptions, options: PublisherOptions) -> Result<Self, Error> {
         let publisher = Self::spawn(Connector::new(broker, false), options);
         publisher.connected().await?;

@@ -9,6 +9,7 @@ use menzil_model::wire::{Reader, Truncated};
 use super::Connection;
 use crate::{Error, ErrorKind, Message, Properties};
 
+const CONNECTION_CLASS: u16 = 10;
 /// No broker allows more.
 const BODY_BYTES_MAX: usize = 2 << 30;
 /// How much of an announced body is allocated before it arrives.
@@ -85,7 +86,12 @@ impl Connection {
             multiple,
             is_ack,
         };
-        match Incoming::method(payload)? {
+        let method = Incoming::method(payload)?;
+        if (channel == 0) != (method.id().class == CONNECTION_CLASS) {
+            let id = method.id();
+            return Err(Error::protocol(format!("{id} on channel {channel}")));
+        }
+        match method {
             Method::BasicAck(ack) => {
                 return Ok(Some(confirm(ack.delivery_tag, ack.multiple, true)));
             }
