@@ -25,6 +25,8 @@ pub(super) struct Entry {
     /// Whether it is sent alone, to find out if it is that cause.
     pub(super) is_suspect: bool,
     pub(super) may_be_stored: bool,
+    /// Whether it is mandatory and has a BCC header.
+    pub(super) has_bcc: bool,
     pub(super) deadline: Instant,
     /// Its share of the window.
     pub(super) permits: u32,
@@ -54,6 +56,9 @@ impl Entry {
                 refusals: 0,
                 is_suspect: false,
                 may_be_stored: false,
+                has_bcc: message.mandatory
+                    && (message.properties.headers.as_ref())
+                        .is_some_and(|all| all.get("BCC").is_some()),
                 deadline,
                 permits: 0,
                 head,
@@ -89,7 +94,7 @@ impl Entry {
         Properties::decode(&Bytes::copy_from_slice(self.parts().1)).unwrap_or_default()
     }
 
-    /// Whether a returned message can be this one, whatever its properties.
+    /// Whether a returned message can be this one, whatever its properties other than the ID.
     pub(super) fn resembles(&self, returned: &Message) -> bool {
         self.body == returned.body
             && self.method().is_some_and(|method| {
@@ -97,6 +102,15 @@ impl Entry {
                     && method.exchange == returned.exchange.as_bytes()
                     && method.routing_key == returned.routing_key.as_bytes()
             })
+            && self.message_id() == returned.properties.message_id
+    }
+
+    /// Whether a BCC header may be all that tells the two apart.
+    pub(super) fn is_bcc_twin(&self, other: &Self) -> bool {
+        (self.has_bcc || other.has_bcc)
+            && self.body == other.body
+            && self.parts().0 == other.parts().0
+            && self.message_id() == other.message_id()
     }
 
     pub(super) fn describe(&self) -> OpenMessage {

@@ -13,6 +13,9 @@
 //!
 //! A broker refuses a message by closing the channel, and does not say which message it was. The
 //! pending ones then become suspects, which are sent one at a time until one is refused again.
+//!
+//! A return has no sequence number, and is matched by its content. It lacks the BCC header, so two
+//! messages that may differ only in that header are never pending together.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -38,6 +41,8 @@ pub(super) struct Window {
     pending_max: usize,
     /// Whether an expired message may still cause a refusal on this channel.
     has_expired_pending: bool,
+    /// Whether a pending entry may have a BCC header.
+    has_bcc_pending: bool,
     /// No entry expires before it.
     next_deadline: Option<Instant>,
     retries: u32,
@@ -59,6 +64,7 @@ impl Window {
             last_returned: 0,
             pending_max: usize::MAX,
             has_expired_pending: false,
+            has_bcc_pending: false,
             next_deadline: None,
             retries: options.retries,
             retry_delay: options.retry_delay,
@@ -90,7 +96,9 @@ impl Window {
             let is_testing = self.pending.back().is_some_and(|one| one.is_suspect);
             let mut entry = self.queued.pop_front_if(|next| {
                 let is_alone = is_testing || next.is_suspect;
+                let may_have_twin = next.has_bcc || self.has_bcc_pending;
                 self.pending.len() < if is_alone { 1 } else { self.pending_max }
+                    && !(may_have_twin && self.pending.iter().any(|one| one.is_bcc_twin(next)))
             })?;
             if entry.parts().1.len() > properties_bytes_max {
                 let reason = format!(
@@ -110,6 +118,8 @@ impl Window {
                 });
             }
             entry.attempts += 1;
+            self.has_bcc_pending =
+                entry.has_bcc || self.has_bcc_pending && !self.pending.is_empty();
             (entry.state, entry.sequence) = (MessageState::Pending, self.last_sequence);
             self.pending.push_back(entry);
             return self.pending.back();
@@ -182,15 +192,16 @@ impl Window {
             all.filter(|(_, one)| one.resembles(message))
         };
         // A broker may change properties: it removes the BCC header, and may add a timestamp.
-        let found = match &message.properties.message_id {
-            id @ Some(_) => candidates().find(|(_, one)| one.message_id() == *id),
-            None => (candidates().find(|(_, one)| one.properties() == message.properties))
-                .or_else(|| candidates().find(|(_, one)| one.message_id().is_none())),
-        };
-        let index = found.map(|(index, _)| index);
+        let exact = candidates().find(|(_, one)| one.properties() == message.properties);
+        let is_doubtful = exact.is_none() && self.has_expired_pending;
+        let index = exact
+            .or_else(|| candidates().next())
+            .map(|(index, _)| index);
         let Some(mut entry) = index.and_then(|index| self.pending.remove(index)) else {
             return;
         };
+        // The return may be that of a similar message that has expired.
+        entry.may_be_stored |= is_doubtful;
         self.last_returned = entry.sequence;
         self.pending_max = self.pending_max.saturating_add(1);
         self.accept(&mut entry);
@@ -209,10 +220,12 @@ impl Window {
     /// Returns the number of entries that became unknown.
     pub(super) fn lose_channel(&mut self, refusal: Option<&Error>) -> usize {
         let is_cause_known = refusal.is_some() && self.pending.len() == 1;
-        let is_cause_known = is_cause_known && !std::mem::take(&mut self.has_expired_pending);
+        let is_cause_known = is_cause_known && !self.has_expired_pending;
+        // An internal error can come after the message was stored.
+        let is_dropped = is_cause_known && refusal.is_some_and(|one| one.reply_code != Some(541));
         let mut unknown = 0;
         while let Some(mut entry) = self.pending.pop_front() {
-            if is_cause_known {
+            if is_dropped {
                 entry.state = MessageState::Waiting;
             } else {
                 (entry.state, entry.may_be_stored) = (MessageState::Unknown, true);
@@ -312,3 +325,6 @@ impl Window {
         found
     }
 }
+
+#[cfg(test)]
+mod tests;
