@@ -9,6 +9,7 @@ prints each result as one line of JSON.
 import json
 import os
 import signal
+import subprocess
 import sys
 from typing import Any
 
@@ -35,6 +36,11 @@ class RabbitMq4(broker.RabbitMq):
     def api(self) -> management.Api:
         return management.Api(self.host, self.admin_port)
 
+    def control(self, *arguments: str) -> None:
+        loopback = {"RABBITMQ_CTL_ERL_ARGS": "-kernel inet_dist_use_interface {127,0,0,1}"}
+        subprocess.run([self.binary.with_name("rabbitmqctl"), *arguments], env=self.environment | loopback,
+                       stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, check=True)
+
 
 class Commands:
     def __init__(self, server: Any) -> None:
@@ -48,9 +54,21 @@ class Commands:
 
     def freeze(self) -> None:
         os.killpg(self.server.process.pid, signal.SIGSTOP)
+        os.waitid(os.P_PID, self.server.process.pid, os.WSTOPPED)
 
     def thaw(self) -> None:
         os.killpg(self.server.process.pid, signal.SIGCONT)
+
+    def watermark(self, fraction: float) -> None:
+        """Sets the memory threshold. Zero raises the alarm that blocks publishers."""
+        if isinstance(self.server, RabbitMq4):
+            self.server.control("set_vm_memory_high_watermark", str(fraction))
+        else:
+            self.server.api().put("watermarks", {"memory_high_watermark": fraction})
+
+    def address(self, listener: str) -> str:
+        """HOST:PORT of one of Menzil's listeners."""
+        return str(self.server.listening[listener])
 
     def api(self, method: str, target: str, body: object) -> object:
         return self.server.api().call(method, target, body)

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::ops::Deref;
 use std::process::{Child, ChildStdout, Command, Stdio};
-use std::sync::Mutex;
+use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
 use menzil_client::ConnectOptions;
@@ -74,10 +74,20 @@ impl Broker {
         Self::with(&[], &[])
     }
 
+    /// One broker for the tests that neither stop it nor share names. Bodies may have 1 MiB.
+    pub(crate) fn shared() -> &'static Self {
+        static SHARED: LazyLock<Broker> = LazyLock::new(|| {
+            Broker::with(
+                &["message_bytes_max=1048576"],
+                &["max_message_size=1048576"],
+            )
+        });
+        &SHARED
+    }
+
     /// With `KEY=VALUE` settings for either broker.
     pub(crate) fn with(menzil: &[&str], rabbitmq: &[&str]) -> Self {
-        let binary = std::env::var("INTEROP_BINARY");
-        let binary = binary.unwrap_or_else(|_| format!("{ROOT}/target/debug/menzil"));
+        let binary = menzil_binary();
         let server = Server::spawn(&if is_menzil() {
             [&["menzil", &binary], menzil].concat()
         } else {
@@ -121,6 +131,10 @@ impl Deref for Broker {
     fn deref(&self) -> &Server {
         &self.server
     }
+}
+
+pub(crate) fn menzil_binary() -> String {
+    std::env::var("INTEROP_BINARY").unwrap_or_else(|_| format!("{ROOT}/target/debug/menzil"))
 }
 
 pub(crate) fn is_menzil() -> bool {
