@@ -1,9 +1,11 @@
 //! An open message, encoded once for all of its attempts.
 
+use std::cell::RefCell;
 use std::time::Instant;
 
 use bytes::Bytes;
 use menzil_amqp_codec::methods::{BasicPublish, Method};
+use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
 use super::outcome::Outcome;
@@ -11,6 +13,13 @@ use crate::connection::Incoming;
 use crate::{
     Error, Failure, Message, MessageState, OpenMessage, Properties, PublishError, ShortString,
 };
+
+/// Usually inline: memory that one thread allocates and another frees is slow.
+type Head = SmallVec<[u8; 128]>;
+
+thread_local! {
+    static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+}
 
 pub(super) struct Entry {
     /// Its place in the order of publishing.
@@ -31,7 +40,7 @@ pub(super) struct Entry {
     /// Its share of the window.
     pub(super) permits: u32,
     /// The payload of `basic.publish`, followed by the properties.
-    head: Vec<u8>,
+    head: Head,
     method_bytes: usize,
     pub(super) body: Bytes,
     outcome: oneshot::Sender<Outcome>,
@@ -44,10 +53,9 @@ impl Entry {
         deadline: Instant,
         outcome: oneshot::Sender<Outcome>,
     ) -> Result<Self, (oneshot::Sender<Outcome>, Error)> {
-        let mut head = Vec::with_capacity(120);
-        match encode(message, &mut head) {
+        match SCRATCH.with_borrow_mut(|scratch| encode(message, scratch)) {
             Err(error) => Err((outcome, error)),
-            Ok(method_bytes) => Ok(Self {
+            Ok((head, method_bytes)) => Ok(Self {
                 number: 0,
                 sequence: 0,
                 state: MessageState::Waiting,
@@ -142,8 +150,10 @@ impl Entry {
     }
 }
 
-/// Returns the length of the method.
-fn encode(message: &Message, out: &mut Vec<u8>) -> Result<usize, Error> {
+/// Also returns the length of the method.
+fn encode(message: &Message, out: &mut Vec<u8>) -> Result<(Head, usize), Error> {
+    out.clear();
+    out.shrink_to(4096);
     let method = BasicPublish {
         ticket: 0,
         exchange: message.exchange.checked("the exchange name")?,
@@ -154,5 +164,5 @@ fn encode(message: &Message, out: &mut Vec<u8>) -> Result<usize, Error> {
     method.write(out);
     let method_bytes = out.len();
     message.properties.encode(out)?;
-    Ok(method_bytes)
+    Ok((Head::from_slice(out), method_bytes))
 }
