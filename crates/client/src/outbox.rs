@@ -9,12 +9,16 @@
 //! | Returned or refused | is marked as failed, and blocks nothing. It stays until the application retries or discards it |
 //! | Rejected, expired or closed | is sent again after [`RelayOptions::retry_delay`] |
 
+#[cfg(feature = "postgres")]
+mod postgres;
 mod relay;
 mod row;
 #[cfg(feature = "sqlite")]
 mod sqlite;
 mod worker;
 
+#[cfg(feature = "postgres")]
+pub use self::postgres::PostgresOutbox;
 pub use self::relay::{Relay, RelayCounts, RelayEvent, RelayOptions};
 pub use self::row::{FailedRow, OutboxCounts};
 #[cfg(feature = "sqlite")]

@@ -118,6 +118,8 @@ impl Relay {
 
     /// Starts no further batch, waits up to `timeout` for the confirms of the current one, and
     /// records them. Unconfirmed rows stay in the outbox. The publisher stays open.
+    ///
+    /// If PostgreSQL does not answer, this takes up to one [`lease`](RelayOptions::lease) longer.
     pub async fn stop(&self, timeout: Duration) -> Result<RelayCounts, Error> {
         self.request(Mode::Stop(after(Instant::now(), timeout)));
         self.stopped().await

@@ -3,6 +3,8 @@
 
 mod consumer_subscription;
 mod harness;
+#[cfg(feature = "postgres")]
+mod outbox_postgres;
 #[cfg(feature = "sqlite")]
 mod outbox_sqlite;
 mod publisher;

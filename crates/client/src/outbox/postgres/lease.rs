@@ -1,0 +1,238 @@
+//! How relays share a PostgreSQL outbox.
+//!
+//! The head of a key is its lowest row that has not failed. A relay leases heads, and rows without
+//! a key, by moving their `available_at` into the future. It stops sending them halfway through
+//! the lease.
+//!
+//! Invariant: a row is sent only while it is the head of its key and leased to the sender.
+//!
+//! A lease is used instead of a row lock because it outlives a restart of PostgreSQL, ends even if
+//! its relay is frozen, and keeps no transaction open. Its synchronous commit also flushes the
+//! commits of the rows that it covers, even if the application committed them asynchronously.
+//!
+//! A poll reads one index entry for each key of a page, however many rows the keys have. Pages go
+//! round all keys, so a key that appears behind the position is found in the next round.
+
+use std::borrow::Borrow;
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, Row};
+
+use super::{Parameters, PostgresOutbox, label};
+use crate::outbox::RelayOptions;
+use crate::outbox::row::{Label, Stored};
+use crate::outbox::worker::{Batch, Outcomes, Store};
+use crate::{Error, ErrorKind};
+
+const LEASE_MIN: Duration = Duration::from_secs(1);
+const DELAY_MAX: Duration = Duration::from_hours(24);
+
+pub(super) type Connection = Box<dyn Borrow<Client> + Send + Sync>;
+pub(super) type Connecting = BoxFuture<'static, Result<Connection, Error>>;
+
+pub(super) struct Leases {
+    outbox: PostgresOutbox,
+    connect: Box<dyn FnMut() -> Connecting + Send>,
+    connection: Option<Connection>,
+    options: RelayOptions,
+    /// Marks the rows of the current batch, so that a late relay cannot end another's lease.
+    lease: i64,
+    /// The lowest key of the next page.
+    next_key: String,
+    /// The highest key when the round began. Without it, ever higher keys would prolong the round.
+    round_end: Option<String>,
+}
+
+#[derive(Default)]
+struct Claim {
+    row_ids: Vec<i64>,
+    /// The last key of the page.
+    page_end: Option<String>,
+    highest_key: Option<String>,
+    has_keyless_rows: bool,
+}
+
+impl Leases {
+    pub(super) fn new(
+        outbox: PostgresOutbox,
+        connect: Box<dyn FnMut() -> Connecting + Send>,
+        mut options: RelayOptions,
+    ) -> Self {
+        options.lease = options.lease.clamp(LEASE_MIN, DELAY_MAX);
+        options.retry_delay = options.retry_delay.min(DELAY_MAX);
+        Self {
+            outbox,
+            connect,
+            connection: None,
+            options,
+            lease: 0,
+            next_key: String::new(),
+            round_end: None,
+        }
+    }
+
+    /// Connects if necessary. The connection is kept only after a success.
+    async fn query<T: Send>(
+        &mut self,
+        sql: &str,
+        parameters: &Parameters<'_>,
+        read: fn(&Row) -> Result<T, tokio_postgres::Error>,
+    ) -> Result<Vec<T>, Error> {
+        let limit = self.options.lease;
+        let attempt = async {
+            let connection = match self.connection.take() {
+                Some(connection) => connection,
+                None => (self.connect)().await?,
+            };
+            let client: &Client = (*connection).borrow();
+            let rows = self.outbox.query(client, sql, parameters, read).await?;
+            self.connection = Some(connection);
+            Ok(rows)
+        };
+        let result = tokio::time::timeout(limit, attempt).await;
+        result.unwrap_or_else(|_| {
+            let text = format!("PostgreSQL did not answer within {limit:?}");
+            Err(self.outbox.error(ErrorKind::Database, &text))
+        })
+    }
+
+    async fn lease_rows(&mut self) -> Result<Claim, Error> {
+        self.lease = fastrand::i64(..);
+        let (sql, lease) = (claim_sql(&self.outbox.table, &self.options), self.lease);
+        let key = self.next_key.clone();
+        let parameters: &Parameters<'_> = &[(&key, Type::TEXT), (&lease, Type::INT8)];
+        let claims = self.query(&sql, parameters, |row| {
+            Ok(Claim {
+                row_ids: row.try_get(0)?,
+                page_end: row.try_get(1)?,
+                highest_key: row.try_get(2)?,
+                has_keyless_rows: row.try_get(3)?,
+            })
+        });
+        Ok(claims.await?.pop().unwrap_or_default())
+    }
+
+    /// It is a statement of its own, so that a relay that freezes while it receives the bodies
+    /// holds no row locks.
+    async fn read_rows(&mut self, row_ids: &[i64]) -> Result<Vec<(Label, Stored)>, Error> {
+        if row_ids.is_empty() {
+            return Ok(Vec::new());
+        }
+        let sql = format!(
+            "SELECT id, key, message_id, exchange, routing_key, mandatory, properties, body
+             FROM {} WHERE id = ANY($1) ORDER BY id",
+            self.outbox.table
+        );
+        let parameters: &Parameters<'_> = &[(&row_ids, Type::INT8_ARRAY)];
+        let rows = self.query(&sql, parameters, |row| {
+            let stored = Stored {
+                exchange: row.try_get(3)?,
+                routing_key: row.try_get(4)?,
+                mandatory: row.try_get(5)?,
+                properties: row.try_get::<_, Vec<u8>>(6)?.into(),
+                body: row.try_get::<_, Vec<u8>>(7)?.into(),
+            };
+            Ok((label(row)?, stored))
+        });
+        rows.await
+    }
+
+    fn turn_page(&mut self, page_end: Option<String>, highest_key: Option<String>) {
+        let round_end = self.round_end.take().or(highest_key);
+        self.next_key = match page_end {
+            // Keys have no NUL, so this is the next possible one.
+            Some(key) if Some(&key) < round_end.as_ref() => {
+                self.round_end = round_end;
+                key + "\u{1}"
+            }
+            _ => String::new(),
+        };
+    }
+}
+
+impl Store for Leases {
+    const RETRIES_NACKS: bool = false;
+
+    async fn claim(&mut self) -> Result<Batch, Error> {
+        let deadline = Instant::now() + self.options.lease / 2;
+        let claim = self.lease_rows().await?;
+        let is_outbox_empty = claim.highest_key.is_none() && !claim.has_keyless_rows;
+        self.turn_page(claim.page_end, claim.highest_key);
+        Ok(Batch {
+            rows: self.read_rows(&claim.row_ids).await?,
+            is_outbox_empty,
+            deadline: Some(deadline),
+        })
+    }
+
+    /// A row without an outcome keeps its lease, because the publisher may still send it.
+    async fn settle(&mut self, outcomes: &Outcomes) -> Result<(), Error> {
+        let sql = format!(
+            "WITH deleted AS (DELETE FROM {table} WHERE id = ANY($1))
+             UPDATE {table} AS outbox SET lease = NULL, failure = outcome.failure,
+                 available_at = now() + make_interval(secs => {delay})
+             FROM unnest($2, $3) AS outcome (id, failure)
+             WHERE outbox.id = ANY($2) AND outbox.id = outcome.id AND lease = $4",
+            table = self.outbox.table,
+            delay = self.options.retry_delay.as_secs_f64(),
+        );
+        let failed = (outcomes.failed.iter()).map(|row| (row.row_id, Some(row.reason.as_str())));
+        let postponed = (outcomes.postponed.iter()).map(|(row, _)| (row.row_id, None));
+        let (row_ids, failures): (Vec<_>, Vec<_>) = failed.chain(postponed).unzip();
+        let lease = self.lease;
+        let parameters: &Parameters<'_> = &[
+            (&outcomes.confirmed, Type::INT8_ARRAY),
+            (&row_ids, Type::INT8_ARRAY),
+            (&failures, Type::TEXT_ARRAY),
+            (&lease, Type::INT8),
+        ];
+        self.query(&sql, parameters, |_| Ok(())).await.map(drop)
+    }
+}
+
+/// Leases a batch under the mark `$2`, from the keys that start at `$1`. Heads and rows without a
+/// key take turns in it, each with the oldest first.
+fn claim_sql(table: &str, options: &RelayOptions) -> String {
+    let (rows, bytes) = (options.batch_rows.max(1), options.batch_bytes.max(1));
+    let seconds = options.lease.as_secs_f64();
+    format!(
+        "WITH RECURSIVE heads AS (
+            (SELECT key, id, available_at, 1 AS place FROM {table}
+             WHERE key >= $1 AND failure IS NULL ORDER BY key, id LIMIT 1)
+            UNION ALL
+            SELECT next.*, place + 1 FROM heads, LATERAL (
+                SELECT key, id, available_at FROM {table}
+                WHERE key > heads.key AND failure IS NULL ORDER BY key, id LIMIT 1
+            ) AS next WHERE place < {rows}
+        ), keyed AS (
+            SELECT id, available_at, length(properties) + length(body) AS bytes FROM {table}
+            WHERE id = ANY(ARRAY(SELECT id FROM heads WHERE available_at <= now()))
+                AND available_at <= now() AND failure IS NULL
+            FOR UPDATE SKIP LOCKED
+        ), keyless AS (
+            SELECT id, available_at, length(properties) + length(body) AS bytes FROM {table}
+            WHERE key IS NULL AND failure IS NULL AND available_at <= now()
+            ORDER BY available_at LIMIT {rows} FOR UPDATE SKIP LOCKED
+        ), turns AS (
+            SELECT *, row_number() OVER (ORDER BY available_at, id) AS turn FROM keyed
+            UNION ALL
+            SELECT *, row_number() OVER (ORDER BY available_at, id) FROM keyless
+        ), batch AS (
+            SELECT id, sum(bytes) OVER (ORDER BY turn, id) - bytes AS bytes_before FROM turns
+            ORDER BY turn, id LIMIT {rows}
+        ), leased AS (
+            UPDATE {table} SET lease = $2, available_at = now() + make_interval(secs => {seconds})
+            WHERE id = ANY(ARRAY(SELECT id FROM batch WHERE bytes_before < {bytes})) RETURNING id
+        )
+        SELECT ARRAY(SELECT id FROM leased),
+            (SELECT max(key) FROM heads),
+            (SELECT key FROM {table} WHERE key IS NOT NULL AND failure IS NULL
+             ORDER BY key DESC LIMIT 1),
+            (SELECT id FROM {table} WHERE key IS NULL AND failure IS NULL
+             ORDER BY available_at LIMIT 1) IS NOT NULL,
+            CASE WHEN current_setting('synchronous_commit') = 'off'
+                THEN set_config('synchronous_commit', 'on', true) END"
+    )
+}

@@ -1,0 +1,94 @@
+//! The format of a PostgreSQL outbox. The table's comment holds the format version.
+
+use tokio_postgres::GenericClient;
+use tokio_postgres::types::Type;
+
+use super::{Parameters, PostgresOutbox};
+use crate::outbox::FORMAT;
+use crate::{Error, ErrorKind};
+
+const COMMENT: &str = "Menzil outbox, format ";
+/// PostgreSQL would truncate a longer name.
+const NAME_BYTES_MAX: usize = 63;
+/// The advisory lock under which tables are created.
+const CREATE_LOCK: i64 = i64::from_be_bytes(*b"MzOutbox");
+
+pub(super) fn quote(name: &str) -> Result<String, Error> {
+    if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains('\0') {
+        return Err(Error::invalid(format!(
+            "{name:?} cannot name a table or a schema: use 1 to {NAME_BYTES_MAX} bytes, and no NUL"
+        )));
+    }
+    Ok(format!("\"{}\"", name.replace('"', "\"\"")))
+}
+
+pub(super) async fn create(
+    outbox: &PostgresOutbox,
+    client: &mut impl GenericClient,
+) -> Result<(), Error> {
+    let explain = |error| outbox.explain(&error);
+    let transaction = client.transaction().await.map_err(explain)?;
+    let lock = format!("SELECT pg_advisory_xact_lock({CREATE_LOCK})");
+    transaction.batch_execute(&lock).await.map_err(explain)?;
+    if !exists(outbox, &transaction).await? {
+        let schema = schema(&outbox.table);
+        transaction.batch_execute(&schema).await.map_err(explain)?;
+    }
+    transaction.commit().await.map_err(explain)
+}
+
+/// A missing table is a database error, so a relay waits until it is created.
+pub(super) async fn check(
+    outbox: &PostgresOutbox,
+    client: &impl GenericClient,
+) -> Result<(), Error> {
+    if exists(outbox, client).await? {
+        return Ok(());
+    }
+    let text = "the table does not exist; call create_table";
+    Err(outbox.error(ErrorKind::Database, text))
+}
+
+/// Fails if the table exists, but is not an outbox of this format.
+async fn exists(outbox: &PostgresOutbox, client: &impl GenericClient) -> Result<bool, Error> {
+    let sql = "SELECT coalesce(obj_description(oid, 'pg_class'), '')
+               FROM to_regclass($1) AS oid WHERE oid IS NOT NULL";
+    let parameters: &Parameters<'_> = &[(&outbox.table, Type::TEXT)];
+    let comments = outbox.query(client, sql, parameters, |row| row.try_get::<_, String>(0));
+    let Some(comment) = comments.await?.pop() else {
+        return Ok(false);
+    };
+    let text = match comment.strip_prefix(COMMENT).map(str::parse::<i32>) {
+        Some(Ok(FORMAT)) => return Ok(true),
+        Some(Ok(format)) => format!(
+            "the table has format version {format}, and this program reads version {FORMAT}; \
+             use the program that created it"
+        ),
+        _ => "the table is not a Menzil outbox; choose another name".to_owned(),
+    };
+    Err(outbox.error(ErrorKind::Invalid, &text))
+}
+
+/// A session must not cache row IDs, or those of a key would not ascend. Polls step over deleted
+/// rows until a vacuum, so its threshold does not grow with the backlog.
+fn schema(table: &str) -> String {
+    format!(
+        r#"CREATE TABLE {table} (
+            id bigint GENERATED ALWAYS AS IDENTITY (CACHE 1) PRIMARY KEY,
+            available_at timestamptz NOT NULL DEFAULT now(),
+            lease bigint,
+            key text COLLATE "C",
+            message_id text NOT NULL,
+            failure text,
+            exchange bytea NOT NULL,
+            routing_key bytea NOT NULL,
+            mandatory boolean NOT NULL,
+            properties bytea NOT NULL,
+            body bytea NOT NULL
+        ) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 10000);
+        CREATE INDEX ON {table} (key, id) WHERE key IS NOT NULL AND failure IS NULL;
+        CREATE INDEX ON {table} (available_at) WHERE key IS NULL AND failure IS NULL;
+        CREATE INDEX ON {table} (id) WHERE failure IS NOT NULL;
+        COMMENT ON TABLE {table} IS '{COMMENT}{FORMAT}'"#
+    )
+}
