@@ -22,7 +22,7 @@ pub use self::postgres::PostgresOutbox;
 pub use self::relay::{Relay, RelayCounts, RelayEvent, RelayOptions};
 pub use self::row::{FailedRow, OutboxCounts};
 #[cfg(feature = "sqlite")]
-pub use self::sqlite::{NewRow, SqliteOutbox};
+pub use self::sqlite::{NewRow, SqliteOutbox, WaitingRow};
 
 /// The version of the tables' layout.
 const FORMAT: i32 = 1;

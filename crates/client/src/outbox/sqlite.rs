@@ -61,6 +61,16 @@ pub struct NewRow {
     stored: Stored,
 }
 
+/// A row that has yet to be confirmed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WaitingRow {
+    /// The row's ID.
+    pub row_id: i64,
+    /// The caller's number.
+    pub number: Option<u64>,
+}
+
 impl NewRow {
     /// Validates a message, and gives it an ID unless it has one.
     pub fn new(message: Message) -> Result<Self, Error> {
@@ -146,6 +156,13 @@ impl SqliteOutbox {
     pub async fn failed(&self, after: i64, limit: u32) -> Result<Vec<FailedRow>, Error> {
         let limit = limit.min(PAGE_ROWS_MAX);
         self.call(move |file| file::failed(file, after, limit))
+            .await
+    }
+
+    /// Lists the rows that have not failed, in pages like those of [`failed`](Self::failed).
+    pub async fn waiting(&self, after: i64, limit: u32) -> Result<Vec<WaitingRow>, Error> {
+        let limit = limit.min(PAGE_ROWS_MAX);
+        self.call(move |file| file::waiting(file, after, limit))
             .await
     }
 

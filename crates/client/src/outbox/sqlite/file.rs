@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use rusqlite::{Connection, ErrorCode, Result, Row, params};
 
-use super::NewRow;
+use super::{NewRow, WaitingRow};
 use crate::outbox::row::{Label, Stored, readable};
 use crate::outbox::{FORMAT, FailedRow, OutboxCounts, RelayOptions};
 use crate::{Error, ErrorKind};
@@ -226,6 +226,19 @@ pub(super) fn failed(file: &Connection, after: i64, limit: u32) -> Result<Vec<Fa
     )?;
     let rows = select.query_map(params![after, limit], |row| {
         Ok(label(row)?.failed(row.get(3)?))
+    })?;
+    rows.collect()
+}
+
+pub(super) fn waiting(file: &Connection, after: i64, limit: u32) -> Result<Vec<WaitingRow>> {
+    let mut select = file.prepare_cached(
+        "SELECT id, number FROM outbox WHERE id > ? AND failure IS NULL ORDER BY id LIMIT ?",
+    )?;
+    let rows = select.query_map(params![after, limit], |row| {
+        Ok(WaitingRow {
+            row_id: row.get(0)?,
+            number: row.get::<_, Option<i64>>(1)?.map(i64::cast_unsigned),
+        })
     })?;
     rows.collect()
 }
