@@ -32,6 +32,19 @@ pub(crate) enum Command {
     /// snapshot.
     #[command(verbatim_doc_comment)]
     Top(menzil_ctl::Top),
+    /// Publish each line of a file or of standard input
+    ///
+    /// Messages are persistent, and are sent again after a broker restart. The exit
+    /// code is 0 only if every line was confirmed and routed to a queue; other lines
+    /// are named. It also works with RabbitMQ.
+    #[command(verbatim_doc_comment)]
+    Publish(crate::lines::publish::Arguments),
+    /// Print the messages of a queue, one per line
+    ///
+    /// Each message is acknowledged, and so removed, after it has been written. It
+    /// also works with RabbitMQ.
+    #[command(verbatim_doc_comment)]
+    Consume(crate::lines::consume::Arguments),
     /// Back up a running server
     Backup(BackupArguments),
     /// Restore a backup, optionally to a point in time

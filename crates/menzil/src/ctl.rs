@@ -7,6 +7,7 @@ use clap::Parser as _;
 use menzil_ctl::{Arguments, Exit};
 
 use crate::cli::Cli;
+use crate::lines::without_password;
 use crate::{Failure, hash_password};
 
 /// The command line. Where it is wrong the process ends, for `ctl` with rabbitmqctl's code.
@@ -26,6 +27,16 @@ pub(crate) fn parse() -> Cli {
             // With stderr closed there is nobody left to tell.
             let _ = error.print();
             std::process::exit(Exit::Usage as i32);
+        }
+        if words
+            .iter()
+            .any(|word| word == "publish" || word == "consume")
+        {
+            // The error may quote a misplaced URL.
+            let safe = words
+                .iter()
+                .map(|word| without_password(&word.to_string_lossy()));
+            Cli::try_parse_from(safe).err().unwrap_or(error).exit()
         }
         error.exit()
     })

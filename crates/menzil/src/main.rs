@@ -7,6 +7,7 @@ mod demo;
 mod explain;
 mod hash_password;
 mod journal;
+mod lines;
 mod manual;
 mod server;
 mod tls;
@@ -16,7 +17,7 @@ use std::process::ExitCode;
 
 /// Wrong arguments or settings.
 const EXIT_USAGE: u8 = 2;
-/// Ended by a signal at a prompt, as shells have it for SIGINT.
+/// Ended by a signal, as shells have it for SIGINT.
 const EXIT_INTERRUPTED: u8 = 130;
 /// Anything else that failed.
 const EXIT_FAILURE: u8 = 1;
@@ -56,6 +57,8 @@ fn main() -> ExitCode {
         cli::Command::Demo(arguments) => demo::run(&arguments),
         cli::Command::Ctl(arguments) => ctl::run(*arguments),
         cli::Command::Top(arguments) => top(arguments),
+        cli::Command::Publish(arguments) => lines::publish::run(&arguments),
+        cli::Command::Consume(arguments) => lines::consume::run(&arguments),
         cli::Command::Backup(arguments) => backup::backup(&arguments),
         cli::Command::Restore(arguments) => backup::restore(&arguments),
         cli::Command::Completions { shell } => manual::completions(shell),

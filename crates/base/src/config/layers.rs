@@ -51,7 +51,12 @@ impl fmt::Display for ConfigError {
 impl std::error::Error for ConfigError {}
 
 /// Variables with the prefix that are not settings.
-const NOT_SETTINGS: [&str; 3] = ["MENZIL_CONTROL", "MENZIL_CONFIG", "MENZIL_URL"];
+const NOT_SETTINGS: [&str; 4] = [
+    "MENZIL_CONTROL",
+    "MENZIL_CONFIG",
+    "MENZIL_URL",
+    "MENZIL_AMQP_URL",
+];
 const TEST_PREFIX: &str = "MENZIL_TEST_";
 const PREFIX: &str = "MENZIL_";
 /// Settings that only a file has.

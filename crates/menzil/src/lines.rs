@@ -1,0 +1,115 @@
+//! `menzil publish` and `menzil consume`, which exchange lines for messages.
+
+pub(crate) mod consume;
+mod input;
+mod json;
+mod json_read;
+mod json_write;
+mod notices;
+mod outbox;
+mod output;
+pub(crate) mod publish;
+mod report;
+mod rows;
+mod window;
+
+use clap::{Args, ValueEnum};
+use menzil_client::ConnectOptions;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::Failure;
+
+const URL_VARIABLE: &str = "MENZIL_AMQP_URL";
+const AFTER_HELP: &str = "\
+Without --url, MENZIL_AMQP_URL is used, which keeps the password out of ps.
+
+Warning: piping `menzil consume` into `menzil publish` can lose messages if the
+publisher fails, because they are acknowledged once they are in the pipe.
+Consume into a file, then publish the file.";
+
+#[derive(Debug, Args)]
+struct Broker {
+    /// amqp://USER:PASSWORD@HOST:PORT/VHOST, or amqps://
+    /// for TLS; can be repeated for failover
+    #[arg(long = "url", value_name = "URL", verbatim_doc_comment)]
+    urls: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Format {
+    Text,
+    Json,
+}
+
+/// SIGINT and SIGTERM.
+struct Signals([Signal; 2]);
+
+impl Broker {
+    fn options(&self, connection_name: &str) -> Result<ConnectOptions, Failure> {
+        let variable = std::env::var(URL_VARIABLE).unwrap_or_default();
+        let urls: Vec<&str> = if self.urls.is_empty() {
+            variable.split_whitespace().collect()
+        } else {
+            self.urls.iter().map(String::as_str).collect()
+        };
+        let (first, others) = urls.split_first().ok_or_else(|| {
+            Failure::usage(format!(
+                "name a broker with --url amqp://USER:PASSWORD@HOST or {URL_VARIABLE}"
+            ))
+        })?;
+        let mut options = ConnectOptions::new(first).map_err(Failure::usage)?;
+        for url in others {
+            options = options.with_url(url).map_err(Failure::usage)?;
+        }
+        options.name = Some(connection_name.to_owned());
+        Ok(options)
+    }
+}
+
+impl Signals {
+    fn new() -> Result<Self, Failure> {
+        let listen = |kind| signal(kind).map_err(Failure::new);
+        Ok(Self([
+            listen(SignalKind::interrupt())?,
+            listen(SignalKind::terminate())?,
+        ]))
+    }
+
+    async fn next(&mut self) {
+        let [interrupt, terminate] = &mut self.0;
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    }
+}
+
+/// An argument as an error may quote it, in case it is a misplaced URL.
+pub(crate) fn without_password(word: &str) -> String {
+    let is_login = word.contains('@') && word.contains(':');
+    match word.split_once(':') {
+        Some((start, rest)) if is_login || rest.starts_with("//") => format!("{start}:..."),
+        _ => word.to_owned(),
+    }
+}
+
+/// Parses an exchange name, a routing key or a queue name.
+fn short_string(text: &str) -> Result<String, &'static str> {
+    (text.len() <= 255)
+        .then(|| text.to_owned())
+        .ok_or("the limit is 255 bytes")
+}
+
+/// `1 line` or `2 lines`.
+fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Runs a command without waiting for a blocked write afterwards.
+fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_all().build().map_err(Failure::new)?;
+    let result = runtime.block_on(command);
+    runtime.shutdown_background();
+    result
+}

@@ -1,0 +1,164 @@
+//! Reads the values that `json_write` writes.
+//!
+//! Values stay unparsed until their type is known, so numbers are exact and members keep their
+//! order.
+
+use std::fmt;
+
+use base64ct::{Base64, Encoding as _};
+use menzil_client::{Bytes, FieldValue, ShortString, Table};
+use menzil_model::table::NESTING_MAX;
+use serde::de::{Deserialize, DeserializeOwned, Deserializer, MapAccess, Visitor};
+use serde_json::value::RawValue;
+
+const TAGS: &str = "$i8, $u8, $i16, $u16, $i32, $u32, $f32, $f64, $decimal, $timestamp, $binary, $base64 or $table";
+
+/// The members of an object, in their order.
+pub(super) struct Object<'a>(Vec<(String, &'a RawValue)>);
+
+impl Object<'_> {
+    /// Calls `read` for each member, and puts the member's name before an error.
+    pub(super) fn each(
+        &self,
+        mut read: impl FnMut(&str, &RawValue) -> Result<(), String>,
+    ) -> Result<(), String> {
+        self.0.iter().try_for_each(|(name, value)| {
+            read(name, value).map_err(|reason| format!("{name:.60}: {reason}"))
+        })
+    }
+}
+
+pub(super) fn object(value: &RawValue) -> Result<Object<'_>, String> {
+    parse(value, "an object")
+}
+
+pub(super) fn string(value: &RawValue) -> Result<String, String> {
+    parse(value, "a string of valid Unicode in double quotes")
+}
+
+/// A string, or `{"$base64": ...}`.
+pub(super) fn text(value: &RawValue) -> Result<Bytes, String> {
+    if value.get().starts_with('{')
+        && let [(tag, encoded)] = &*object(value)?.0
+        && tag == "$base64"
+    {
+        return base64(&string(encoded)?);
+    }
+    string(value).map(Bytes::from)
+}
+
+pub(super) fn base64(text: &str) -> Result<Bytes, String> {
+    let bytes = Base64::decode_vec(text).map(Bytes::from);
+    bytes.map_err(|_| "expected standard base64, with padding and without spaces".into())
+}
+
+pub(super) fn number<T: DeserializeOwned>(value: &RawValue) -> Result<T, String> {
+    let name = std::any::type_name::<T>();
+    serde_json::from_str(value.get())
+        .map_err(|_| format!("expected a whole number without quotes, in the range of {name}"))
+}
+
+pub(super) fn table(value: &RawValue) -> Result<Table, String> {
+    if let FieldValue::Table(table) = field(value, 0)? {
+        Ok(table)
+    } else {
+        Err("expected an object".into())
+    }
+}
+
+fn field(value: &RawValue, depth: usize) -> Result<FieldValue, String> {
+    if depth > NESTING_MAX {
+        return Err(format!("nest fewer than {NESTING_MAX} levels"));
+    }
+    Ok(match value.get().as_bytes() {
+        b"null" => FieldValue::Void,
+        b"true" => FieldValue::Bool(true),
+        b"false" => FieldValue::Bool(false),
+        [b'"', ..] => string(value)?.into(),
+        [b'[', ..] => {
+            let items = parse::<Vec<&RawValue>>(value, "an array")?.into_iter();
+            let items = items.map(|item| field(item, depth + 1));
+            FieldValue::Array(items.collect::<Result<_, _>>()?)
+        }
+        [b'{', ..] => object_field(&object(value)?, depth)?,
+        _ if value.get().contains(['.', 'e', 'E']) => {
+            FieldValue::F64(parse(value, "a number in the range of f64")?)
+        }
+        _ => FieldValue::I64(number(value)?),
+    })
+}
+
+fn object_field(object: &Object<'_>, depth: usize) -> Result<FieldValue, String> {
+    if let [(tag, value)] = &*object.0
+        && tag.starts_with('$')
+    {
+        return tagged(tag, value, depth).map_err(|reason| format!("{tag:.60}: {reason}"));
+    }
+    let mut table = Table::new();
+    object.each(|name, value| {
+        table.extend([(name.into(), field(value, depth + 1)?)]);
+        Ok(())
+    })?;
+    Ok(table.into())
+}
+
+fn tagged(tag: &str, value: &RawValue, depth: usize) -> Result<FieldValue, String> {
+    const FLOAT: &str = r#"a number in range, or its bits as "0x...""#;
+    let bits = (value.get().strip_prefix("\"0x")).and_then(|rest| rest.strip_suffix('"'));
+    Ok(match tag {
+        "$i8" => FieldValue::I8(number(value)?),
+        "$u8" => FieldValue::U8(number(value)?),
+        "$i16" => FieldValue::I16(number(value)?),
+        "$u16" => FieldValue::U16(number(value)?),
+        "$i32" => FieldValue::I32(number(value)?),
+        "$u32" => FieldValue::U32(number(value)?),
+        "$f32" => FieldValue::F32(match bits.map(|bits| u32::from_str_radix(bits, 16)) {
+            Some(Ok(bits)) => f32::from_bits(bits),
+            _ => parse(value, FLOAT)?,
+        }),
+        "$f64" => FieldValue::F64(match bits.map(|bits| u64::from_str_radix(bits, 16)) {
+            Some(Ok(bits)) => f64::from_bits(bits),
+            _ => parse(value, FLOAT)?,
+        }),
+        "$decimal" => {
+            let (places, number) = parse(value, "[PLACES, VALUE], such as [2, 1999] for 19.99")?;
+            FieldValue::Decimal(places, number)
+        }
+        "$timestamp" => FieldValue::Timestamp(number(value)?),
+        "$binary" => FieldValue::Binary(base64(&string(value)?)?),
+        "$base64" => FieldValue::String(base64(&string(value)?)?),
+        "$table" => {
+            let mut table = Table::new();
+            for (name, value) in parse::<Vec<_>>(value, "[[NAME, VALUE], ...]")? {
+                table.extend([(ShortString::from(text(name)?), field(value, depth + 1)?)]);
+            }
+            table.into()
+        }
+        _ => return Err(format!("unknown type; use {TAGS}")),
+    })
+}
+
+fn parse<'a, T: Deserialize<'a>>(value: &'a RawValue, expected: &str) -> Result<T, String> {
+    serde_json::from_str(value.get()).map_err(|_| format!("expected {expected}"))
+}
+
+impl<'a> Deserialize<'a> for Object<'a> {
+    fn deserialize<D: Deserializer<'a>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self(Vec::new()))
+    }
+}
+
+impl<'a> Visitor<'a> for Object<'a> {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'a>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some(member) = map.next_entry()? {
+            self.0.push(member);
+        }
+        Ok(self)
+    }
+}

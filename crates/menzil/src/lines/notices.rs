@@ -1,0 +1,69 @@
+//! Reports changes of the connection on standard error.
+
+use std::io::Write as _;
+use std::time::{Duration, Instant};
+
+use indicatif::ProgressBar;
+use menzil_client::{ErrorKind, Event, Events};
+
+/// The limit for one `PERIOD`.
+const NOTICES_MAX: u32 = 10;
+const PERIOD: Duration = Duration::from_mins(1);
+
+/// Reports events above `bar` until they end.
+pub(super) async fn report(mut events: Events, bar: ProgressBar) {
+    let mut outage = Outage::default();
+    let (mut period_start, mut count) = (Instant::now(), 0);
+    while let Some(event) = events.recv().await {
+        let Some(text) = outage.describe(event) else {
+            continue;
+        };
+        if period_start.elapsed() >= PERIOD {
+            (period_start, count) = (Instant::now(), 0);
+        }
+        if count < NOTICES_MAX {
+            bar.suspend(|| note(&text));
+        } else if count == NOTICES_MAX {
+            bar.suspend(|| note("further connection changes are not shown for up to a minute"));
+        }
+        count = count.saturating_add(1);
+    }
+}
+
+/// Writes a line to standard error, which may be closed.
+pub(super) fn note(text: &str) {
+    let text = text.replace(char::is_control, " ");
+    let _ = std::io::stderr().write_all(format!("menzil: {text}\n").as_bytes());
+}
+
+/// The causes that were reported since the connection last worked.
+#[derive(Default)]
+struct Outage(Vec<String>);
+
+impl Outage {
+    fn describe(&mut self, event: Event) -> Option<String> {
+        let cause = match event {
+            Event::Connected { address, .. } if !self.0.is_empty() => {
+                self.0.clear();
+                return Some(format!("connected to {address}"));
+            }
+            Event::Blocked { reason, .. } => {
+                return Some(format!("the broker blocks publishers: {reason}; waiting"));
+            }
+            Event::Unblocked => return Some("the broker accepts messages again".to_owned()),
+            // A publisher's channel is closed for a refused message, which its line reports.
+            Event::ChannelLost { error, .. } if error.kind == ErrorKind::Cancelled => {
+                return Some(format!("{error}; subscribing again"));
+            }
+            Event::ConnectionLost { error, .. } => {
+                format!("connection lost: {error}; reconnecting")
+            }
+            Event::ConnectFailed { error, .. } => format!("{error}; retrying"),
+            _ => return None,
+        };
+        (self.0.len() < NOTICES_MAX as usize && !self.0.contains(&cause)).then(|| {
+            self.0.push(cause.clone());
+            cause
+        })
+    }
+}

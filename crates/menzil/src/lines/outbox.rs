@@ -1,0 +1,219 @@
+//! Publishes lines through a SQLite outbox.
+//!
+//! Invariant: every line before the report's `next_line` is in the outbox, was confirmed, or is
+//! named as invalid. This also holds after a signal.
+
+use std::cell::Cell;
+use std::path::Path;
+use std::time::Duration;
+
+use menzil_client::outbox::{NewRow, Relay, RelayOptions, SqliteOutbox};
+use menzil_client::{Error, Event, Events};
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+use super::input::{Input, Line};
+use super::publish::{Run, Stop, TICK};
+use super::rows::{PAGE_ROWS, Rows};
+use super::{Signals, counted, notices::note};
+use crate::Failure;
+
+/// How long the input waits for the first attempt to connect.
+const LOGIN_WAIT: Duration = Duration::from_secs(2);
+
+/// Moves the input into the outbox.
+struct Writer<'a> {
+    run: &'a Run,
+    outbox: &'a SqliteOutbox,
+    totals: &'a Totals,
+    /// A transaction, which completes even if the run is interrupted.
+    adding: Option<Adding>,
+}
+
+struct Adding {
+    task: JoinHandle<Result<std::ops::Range<i64>, Error>>,
+    next_line: u64,
+    bytes: u64,
+    invalid: Vec<(u64, String)>,
+}
+
+/// What has been in the outbox during this run.
+#[derive(Default)]
+pub(super) struct Totals {
+    rows: Cell<u64>,
+    input_bytes: Cell<u64>,
+    /// Lower row IDs are from earlier runs.
+    pub(super) first_row: Cell<Option<i64>>,
+}
+
+pub(super) async fn publish(
+    run: &Run,
+    input: Input,
+    (path, discards_failed): (&Path, bool),
+    mut signals: Signals,
+) -> Result<(), Failure> {
+    let events = run.publisher.events();
+    let outbox = SqliteOutbox::open(path).await.map_err(Failure::new)?;
+    let totals = Totals::default();
+    let earlier = resume(&outbox, discards_failed)
+        .await
+        .map_err(Failure::new)?;
+    totals.rows.set(earlier);
+    let (sender, receiver) = mpsc::unbounded_channel();
+    // The relay shares this thread, so the channel holds the events of about one batch.
+    let relay = outbox.relay(
+        run.publisher.clone(),
+        RelayOptions::default(),
+        move |event| {
+            let _ = sender.send(event);
+        },
+    );
+    let relay = relay.map_err(Failure::new)?;
+    let mut rows = Rows::new(run, &totals, receiver);
+    let mut writer = Writer {
+        run,
+        outbox: &outbox,
+        totals: &totals,
+        adding: None,
+    };
+    let result = tokio::select! {
+        biased;
+        stop = run.watch(&mut signals) => Err(stop),
+        result = writer.send_all(input, events, &relay) => result.map_err(Stop::Failed),
+        never = rows.follow() => match never {},
+        never = totals.show(run, &relay) => match never {},
+    };
+    let added = writer.finish_adding().await;
+    run.close(&result).await;
+    // After an early end, the relay's error is only that its publisher has stopped.
+    let _ = relay.stop(Duration::MAX).await;
+    run.report.borrow_mut().delivered = relay.counts().confirmed;
+    let listed = rows.report_kept(&outbox, path).await;
+    let result = result.and(added.and(listed).map_err(Stop::Failed));
+    run.finish(result)
+}
+
+/// Retries or discards the rows that failed in earlier runs. Returns the number of rows to send.
+async fn resume(outbox: &SqliteOutbox, discards_failed: bool) -> Result<u64, Error> {
+    let mut discarded = 0;
+    loop {
+        let failed = outbox.failed(0, PAGE_ROWS).await?;
+        let row_ids: Vec<_> = failed.iter().map(|row| row.row_id).collect();
+        if row_ids.is_empty() {
+            break;
+        } else if discards_failed {
+            discarded += outbox.discard(&row_ids).await?;
+        } else {
+            outbox.retry(&row_ids).await?;
+        }
+    }
+    if discards_failed {
+        note(&format!("discarded {}", counted(discarded, "failed line")));
+    }
+    let waiting = outbox.counts().await?.waiting;
+    if waiting > 0 {
+        note(&format!(
+            "sending {} of an earlier run first",
+            counted(waiting, "line")
+        ));
+    }
+    Ok(waiting)
+}
+
+impl Writer<'_> {
+    async fn send_all(
+        &mut self,
+        input: Input,
+        events: Events,
+        relay: &Relay,
+    ) -> Result<(), String> {
+        self.await_login(events).await?;
+        let end = self.add_all(input).await;
+        self.run.has_input_ended.set(true);
+        relay.run_until_empty().await.map_err(|error| error.text)?;
+        end?;
+        self.run.logged_in().await
+    }
+
+    /// Stores nothing if the login is refused, so that the corrected command sends no line twice.
+    async fn await_login(&self, mut events: Events) -> Result<(), String> {
+        tokio::select! {
+            biased;
+            result = self.run.publisher.connected() => result.map_err(|error| error.text),
+            Some(Event::ConnectFailed { .. }) = events.recv() => Ok(()),
+            () = tokio::time::sleep(LOGIN_WAIT) => Ok(()),
+        }
+    }
+
+    async fn add_all(&mut self, mut input: Input) -> Result<(), String> {
+        while let Some(lines) = input.next().await? {
+            self.start_adding(lines);
+            self.finish_adding().await?;
+        }
+        self.run.report.borrow_mut().next_line = None;
+        Ok(())
+    }
+
+    fn start_adding(&mut self, lines: Vec<Line>) {
+        let (mut rows, mut invalid) = (Vec::with_capacity(lines.len()), Vec::new());
+        let (mut next_line, mut bytes) = (1, 0);
+        for line in lines {
+            (next_line, bytes) = (line.number + 1, bytes + line.bytes);
+            match (line.message).and_then(|one| NewRow::new(one).map_err(|error| error.text)) {
+                Ok(row) => rows.push(row.with_number(line.number)),
+                Err(reason) => invalid.push((line.number, reason + "; not in the outbox")),
+            }
+        }
+        let outbox = self.outbox.clone();
+        self.adding = Some(Adding {
+            task: tokio::spawn(async move { outbox.add_batch(rows).await }),
+            next_line,
+            bytes,
+            invalid,
+        });
+    }
+
+    async fn finish_adding(&mut self) -> Result<(), String> {
+        let result = match &mut self.adding {
+            Some(adding) => Some((&mut adding.task).await),
+            None => None,
+        };
+        let Some((result, added)) = result.zip(self.adding.take()) else {
+            return Ok(());
+        };
+        let row_ids = (result.map_err(|error| error.to_string())?).map_err(|error| error.text)?;
+        let totals = self.totals;
+        if !row_ids.is_empty() {
+            totals
+                .first_row
+                .update(|first| first.or(Some(row_ids.start)));
+        }
+        totals
+            .rows
+            .update(|rows| rows + row_ids.end.abs_diff(row_ids.start));
+        totals.input_bytes.update(|bytes| bytes + added.bytes);
+        let mut report = self.run.report.borrow_mut();
+        for (line, reason) in added.invalid {
+            report.fail(line, &reason);
+        }
+        report.next_line = Some(added.next_line);
+        Ok(())
+    }
+}
+
+impl Totals {
+    /// Keeps the progress bar current.
+    async fn show(&self, run: &Run, relay: &Relay) -> std::convert::Infallible {
+        loop {
+            tokio::time::sleep(TICK).await;
+            let counts = relay.counts();
+            let done = u128::from(counts.confirmed + counts.failed);
+            let share =
+                done * u128::from(self.input_bytes.get()) / u128::from(self.rows.get().max(1));
+            let mut report = run.report.borrow_mut();
+            report.delivered = counts.confirmed;
+            report.bytes = u64::try_from(share).unwrap_or(u64::MAX);
+            report.in_outbox = self.rows.get().saturating_sub(counts.confirmed);
+        }
+    }
+}

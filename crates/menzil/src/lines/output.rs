@@ -1,0 +1,107 @@
+//! Writes batches of lines for `consume`, and tells how many of them are complete.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Write as _};
+use std::os::fd::AsFd as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use menzil_client::Message;
+
+use super::notices::note;
+use super::{Format, json};
+
+const BATCH_BYTES: usize = 1 << 20;
+
+/// Standard output, and the batch that is being collected or written.
+pub(super) struct Output {
+    file: Arc<File>,
+    format: Format,
+    buffer: Vec<u8>,
+    /// Where each line of the batch ends.
+    ends: Vec<usize>,
+    /// The bytes of the batch that are written and, in a regular file, synced.
+    written: Arc<AtomicUsize>,
+    is_regular: bool,
+    has_warned: bool,
+}
+
+impl Output {
+    pub(super) fn new(format: Format) -> io::Result<Self> {
+        // `Stdout` would buffer, and would hide a descriptor that is not writable.
+        let file = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+        Ok(Self {
+            is_regular: file.metadata()?.is_file(),
+            file: Arc::new(file),
+            format,
+            buffer: Vec::new(),
+            ends: Vec::new(),
+            written: Arc::default(),
+            has_warned: false,
+        })
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.buffer.len() >= BATCH_BYTES
+    }
+
+    pub(super) fn push(&mut self, message: &Message) -> io::Result<()> {
+        match self.format {
+            Format::Json => json::write(message, &mut self.buffer)?,
+            Format::Text => {
+                if !self.has_warned && message.body.contains(&b'\n') {
+                    self.has_warned = true;
+                    note(
+                        "warning: a body contains a newline, so it spans several lines; use --format json",
+                    );
+                }
+                self.buffer.extend_from_slice(&message.body);
+            }
+        }
+        self.buffer.push(b'\n');
+        self.ends.push(self.buffer.len());
+        Ok(())
+    }
+
+    /// Writes the batch on a thread, so that a slow reader does not stop heartbeats.
+    pub(super) async fn write(&mut self) -> io::Result<()> {
+        let (file, written) = (Arc::clone(&self.file), Arc::clone(&self.written));
+        let (buffer, is_regular) = (std::mem::take(&mut self.buffer), self.is_regular);
+        let write = move || {
+            if !is_regular {
+                return write_counted(&file, &buffer, &written);
+            }
+            let unsynced = AtomicUsize::new(0);
+            let result = write_counted(&file, &buffer, &unsynced);
+            file.sync_data()?;
+            written.store(unsynced.into_inner(), Ordering::Relaxed);
+            result
+        };
+        tokio::task::spawn_blocking(write).await?
+    }
+
+    /// Ends the batch, and returns how many of its lines were written completely.
+    pub(super) fn take_written(&mut self) -> usize {
+        let bytes = std::mem::take(&mut self.written).load(Ordering::Relaxed);
+        self.ends.drain(..).take_while(|end| *end <= bytes).count()
+    }
+}
+
+fn write_counted(mut file: &File, bytes: &[u8], written: &AtomicUsize) -> io::Result<()> {
+    // Small writes keep the count current while a pipe is full.
+    const WRITE_BYTES_MAX: usize = 4096;
+    for mut rest in bytes.chunks(WRITE_BYTES_MAX) {
+        while !rest.is_empty() {
+            match file.write(rest) {
+                Ok(0) => return Err(ErrorKind::WriteZero.into()),
+                Ok(count) => {
+                    written.fetch_add(count, Ordering::Relaxed);
+                    rest = rest.split_at(count).1;
+                }
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    Ok(())
+}

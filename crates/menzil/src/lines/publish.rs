@@ -1,0 +1,228 @@
+//! `menzil publish`.
+//!
+//! Invariant: it succeeds only if every line was confirmed and routed, and names all other lines.
+
+use std::cell::{Cell, RefCell};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use menzil_client::{Publisher, PublisherOptions};
+
+use super::input::{Decoder, Input};
+use super::notices::{self, note};
+use super::report::Report;
+use super::window::Window;
+use super::{AFTER_HELP, Broker, Format, Signals, block_on, counted, outbox, short_string};
+use crate::Failure;
+
+pub(super) const TICK: Duration = Duration::from_millis(100);
+/// Collected failures are printed after this long without an outcome.
+const QUIET: Duration = Duration::from_secs(1);
+/// How long an interrupted run waits for the confirms of what it has sent.
+const GRACE: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    broker: Broker,
+    /// Exchange [default: amq.default, which routes to
+    /// the queue that the key names]
+    #[arg(long, value_name = "NAME", value_parser = short_string, verbatim_doc_comment)]
+    exchange: Option<String>,
+    /// Routing key; required for text
+    #[arg(long, value_parser = short_string)]
+    key: Option<String>,
+    /// text (default): a line is a body. json: a line is
+    /// {exchange, routing_key, properties, payload,
+    /// payload_encoding}; --exchange and --key override
+    #[arg(long, default_value = "text", verbatim_doc_comment)]
+    #[arg(hide_default_value = true, hide_possible_values = true)]
+    format: Format,
+    /// Keep lines in this SQLite file until they are
+    /// confirmed; first send what an earlier run left
+    #[arg(long, value_name = "FILE", verbatim_doc_comment)]
+    outbox: Option<PathBuf>,
+    /// Delete the outbox's returned and refused lines
+    /// instead of sending them again
+    #[arg(long, requires = "outbox", verbatim_doc_comment)]
+    discard_failed: bool,
+    /// Give up when lines have waited this long without
+    /// any answer, as in 90, 30s or 5m [default: 60s]
+    #[arg(long, value_name = "TIME", value_parser = duration, verbatim_doc_comment)]
+    #[arg(default_value = "60s", hide_default_value = true)]
+    timeout: Duration,
+    /// Longer lines fail [default: 33554432 (32 MiB)]
+    #[arg(long, value_name = "N", default_value_t = 32 << 20, hide_default_value = true)]
+    line_bytes_max: u64,
+    /// Input; standard input if omitted or -
+    file: Option<PathBuf>,
+}
+
+/// What the ways of sending share.
+pub(super) struct Run {
+    pub(super) publisher: Publisher,
+    pub(super) report: RefCell<Report>,
+    pub(super) has_input_ended: Cell<bool>,
+    has_outbox: bool,
+    timeout: Duration,
+}
+
+/// Why a run ends before its work is done.
+pub(super) enum Stop {
+    Interrupted,
+    Failed(String),
+}
+
+pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
+    let broker = arguments.broker.options("menzil publish")?;
+    if arguments.format == Format::Text && arguments.key.is_none() {
+        return Err(Failure::usage(
+            "--key is required for text: pass a routing key, or a queue name without --exchange",
+        ));
+    }
+    let decoder = Decoder {
+        format: arguments.format,
+        exchange: arguments.exchange.as_ref().map(Into::into),
+        key: arguments.key.as_ref().map(Into::into),
+        line_bytes_max: arguments.line_bytes_max,
+    };
+    let input = Input::open(arguments.file.as_deref(), decoder)?;
+    block_on(async {
+        let signals = Signals::new()?;
+        let mut options = PublisherOptions::default();
+        // Messages do not expire one by one: `Run::watch` ends the run as a whole.
+        options.timeout = Duration::MAX;
+        let run = Run {
+            publisher: Publisher::start(broker, options),
+            report: RefCell::new(Report::new(input.bytes)),
+            has_input_ended: Cell::new(false),
+            has_outbox: arguments.outbox.is_some(),
+            timeout: arguments.timeout,
+        };
+        let bar = run.report.borrow().bar.clone();
+        tokio::spawn(notices::report(run.publisher.events(), bar));
+        match &arguments.outbox {
+            Some(path) => {
+                outbox::publish(&run, input, (path, arguments.discard_failed), signals).await
+            }
+            None => publish(&run, input, signals).await,
+        }
+    })
+}
+
+async fn publish(run: &Run, input: Input, mut signals: Signals) -> Result<(), Failure> {
+    let mut window = Window::new(run);
+    let result = tokio::select! {
+        biased;
+        stop = run.watch(&mut signals) => Err(stop),
+        result = window.send_all(input) => result.map_err(Stop::Failed),
+    };
+    run.close(&result).await;
+    window.drain().await;
+    run.finish(result)
+}
+
+impl Run {
+    /// Draws the progress, and returns when the run must stop.
+    pub(super) async fn watch(&self, signals: &mut Signals) -> Stop {
+        tokio::select! {
+            () = signals.next() => Stop::Interrupted,
+            error = self.publisher.stopped() => Stop::Failed(error.text),
+            text = self.time_out() => Stop::Failed(text),
+        }
+    }
+
+    async fn time_out(&self) -> String {
+        let (mut outcomes, mut was_waiting) = (0, false);
+        let (mut outcome_at, mut waiting_since) = (Instant::now(), Instant::now());
+        loop {
+            tokio::time::sleep(TICK).await;
+            let (now, counts) = (Instant::now(), self.publisher.counts());
+            let mut report = self.report.borrow_mut();
+            report.draw();
+            // An outbox sends a rejected message again, so that is no progress.
+            let repeated = if self.has_outbox { counts.rejected } else { 0 };
+            let latest = counts.confirmed + counts.failed() - repeated;
+            if std::mem::replace(&mut outcomes, latest) != latest {
+                (outcome_at, waiting_since) = (now, now);
+            } else if now - outcome_at >= QUIET {
+                report.flush();
+            }
+            // After the input has ended, the run may still wait for its first connection.
+            let open = counts.waiting + counts.pending + counts.unknown;
+            let is_waiting = open > 0 || self.has_input_ended.get();
+            if !(std::mem::replace(&mut was_waiting, is_waiting) && is_waiting) {
+                waiting_since = now;
+            }
+            // An outbox takes the whole input, however long the broker is down.
+            let is_storing = self.has_outbox && !self.has_input_ended.get();
+            if now - waiting_since >= self.timeout && !is_storing {
+                return self.timeout_reason();
+            }
+        }
+    }
+
+    fn timeout_reason(&self) -> String {
+        let snapshot = self.publisher.snapshot();
+        let cause = match (snapshot.blocked, snapshot.error) {
+            (Some(reason), _) => format!("the broker blocks publishers: {reason}"),
+            (None, Some(error)) => error.text,
+            (None, None) if snapshot.counts.rejected > 0 => {
+                "the broker rejects messages; a queue may be full".to_owned()
+            }
+            (None, None) => "the broker does not answer".to_owned(),
+        };
+        let timeout = humantime::format_duration(self.timeout);
+        format!("no progress for {timeout} (--timeout): {cause}")
+    }
+
+    /// Waits until the broker has accepted the login, so that empty input does not hide a refusal.
+    pub(super) async fn logged_in(&self) -> Result<(), String> {
+        let counts = self.publisher.counts();
+        if counts.confirmed + counts.returned + counts.rejected > 0 {
+            return Ok(());
+        }
+        self.publisher.connected().await.map_err(|error| error.text)
+    }
+
+    /// Disconnects, which gives every open message an outcome.
+    pub(super) async fn close(&self, result: &Result<(), Stop>) {
+        let waits =
+            matches!(result, Err(Stop::Interrupted)) && self.publisher.snapshot().is_connected;
+        let grace = if waits { GRACE } else { Duration::ZERO };
+        let _ = self.publisher.close(grace).await;
+    }
+
+    /// Prints the remaining failures and the summary.
+    pub(super) fn finish(&self, result: Result<(), Stop>) -> Result<(), Failure> {
+        let mut report = self.report.borrow_mut();
+        report.bar.finish_and_clear();
+        report.flush();
+        if let Some(line) = report.next_line {
+            note(&format!("line {line} and later: not read"));
+        }
+        report.advice.iter().for_each(|text| note(text));
+        let mut summary = format!("{} confirmed", counted(report.delivered, "line"));
+        if report.failed > 0 {
+            summary = format!("{summary}, {} failed", report.failed);
+        }
+        match result {
+            Ok(()) if report.failed == 0 => {
+                note(&summary);
+                Ok(())
+            }
+            Ok(()) => Err(Failure::new(summary)),
+            Err(Stop::Interrupted) => Err(Failure::interrupted(format!("{summary}; interrupted"))),
+            Err(Stop::Failed(reason)) => Err(Failure::new(format!("{summary}; {reason}"))),
+        }
+    }
+}
+
+fn duration(text: &str) -> Result<Duration, &'static str> {
+    let seconds = (text.parse().ok()).and_then(|number| Duration::try_from_secs_f64(number).ok());
+    (seconds.or_else(|| humantime::parse_duration(text).ok()))
+        .filter(|time| !time.is_zero())
+        .ok_or("expected a time above zero, such as 90, 30s or 5m")
+}

@@ -1,0 +1,133 @@
+//! The progress of `publish`, and the lines that it did not deliver.
+//!
+//! Failures are collected into ranges by reason, and printed early enough to keep memory bounded.
+
+use std::ops::RangeInclusive;
+
+use indicatif::{HumanCount, ProgressBar, ProgressFinish, ProgressStyle};
+use menzil_client::{Failure, PublishError};
+
+use super::notices::note;
+
+const REASONS_MAX: usize = 32;
+/// For one printed line.
+const RANGES_MAX: usize = 32;
+
+pub(super) struct Report {
+    /// Drawn only if standard error is a terminal.
+    pub(super) bar: ProgressBar,
+    pub(super) delivered: u64,
+    pub(super) failed: u64,
+    pub(super) in_outbox: u64,
+    /// The input that has an outcome.
+    pub(super) bytes: u64,
+    /// The first line that has not been taken from the input, until that has ended.
+    pub(super) next_line: Option<u64>,
+    /// What to do next, printed before the summary.
+    pub(super) advice: Vec<String>,
+    groups: Vec<Group>,
+}
+
+/// The noun before the numbers, and the words after them.
+type Label = (&'static str, &'static str);
+
+struct Group {
+    label: Label,
+    reason: String,
+    ranges: Vec<RangeInclusive<u64>>,
+}
+
+impl Report {
+    pub(super) fn new(input_bytes: Option<u64>) -> Self {
+        let (bar, template) = match input_bytes {
+            Some(bytes) => (
+                ProgressBar::new(bytes),
+                "{wide_bar} {percent}% {msg}, {eta} left",
+            ),
+            None => (ProgressBar::new_spinner(), "{spinner} {msg}"),
+        };
+        let style = ProgressStyle::with_template(template);
+        let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
+        Self {
+            bar: bar.with_style(style).with_finish(ProgressFinish::AndClear),
+            delivered: 0,
+            failed: 0,
+            in_outbox: 0,
+            bytes: 0,
+            next_line: Some(1),
+            advice: Vec::new(),
+            groups: Vec::new(),
+        }
+    }
+
+    pub(super) fn draw(&self) {
+        let mut parts = vec![format!("{} confirmed", HumanCount(self.delivered))];
+        for (count, state) in [(self.failed, "failed"), (self.in_outbox, "in the outbox")] {
+            parts.extend((count > 0).then(|| format!("{} {state}", HumanCount(count))));
+        }
+        self.bar.set_message(parts.join(", "));
+        self.bar.set_position(self.bytes);
+    }
+
+    /// Records a line of this run that was not delivered.
+    pub(super) fn fail(&mut self, line: u64, reason: &str) {
+        self.fail_as(("line", ""), line, reason);
+    }
+
+    pub(super) fn fail_as(&mut self, label: Label, number: u64, reason: &str) {
+        self.failed += 1;
+        let is_same = |one: &&mut Group| one.label == label && one.reason == reason;
+        if let Some(group) = self.groups.iter_mut().find(is_same) {
+            match group.ranges.last_mut() {
+                Some(last) if *last.end() + 1 == number => *last = *last.start()..=number,
+                _ => {
+                    if group.ranges.len() == RANGES_MAX {
+                        self.bar.suspend(|| group.print());
+                    }
+                    group.ranges.push(number..=number);
+                }
+            }
+            return;
+        }
+        if self.groups.len() == REASONS_MAX {
+            self.flush();
+        }
+        let ranges = vec![number..=number];
+        self.groups.push(Group {
+            label,
+            reason: reason.to_owned(),
+            ranges,
+        });
+    }
+
+    /// Prints the failures that have been collected.
+    pub(super) fn flush(&mut self) {
+        for mut group in self.groups.drain(..) {
+            self.bar.suspend(|| group.print());
+        }
+    }
+}
+
+impl Group {
+    fn print(&mut self) {
+        let is_one = matches!(&*self.ranges, [only] if only.start() == only.end());
+        let ranges = self.ranges.drain(..).map(|range| match range.into_inner() {
+            (first, last) if first == last => first.to_string(),
+            (first, last) => format!("{first}-{last}"),
+        });
+        let ranges = ranges.collect::<Vec<_>>().join(", ");
+        let plural = if is_one { "" } else { "s" };
+        let (noun, after) = self.label;
+        note(&format!("{noun}{plural} {ranges}{after}: {}", self.reason));
+    }
+}
+
+/// Why a message failed, and whether a queue may have it anyway.
+pub(super) fn reason(error: &PublishError) -> String {
+    match (error.failure, error.may_be_stored) {
+        (Failure::Closed, true) => "not confirmed; may have been stored".to_owned(),
+        (Failure::Closed, false) => "not delivered".to_owned(),
+        (_, false) => error.to_string(),
+        (_, true) => format!("{error}; may have been stored"),
+    }
+}

@@ -1,0 +1,132 @@
+//! Names the lines that stay in an outbox, and says how to resume.
+
+use std::collections::HashSet;
+use std::convert::Infallible;
+use std::path::Path;
+
+use menzil_client::Failure;
+use menzil_client::outbox::{RelayEvent, SqliteOutbox};
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use super::counted;
+use super::notices::note;
+use super::outbox::Totals;
+use super::publish::Run;
+
+pub(super) const PAGE_ROWS: u32 = 10_000;
+
+pub(super) struct Rows<'a> {
+    run: &'a Run,
+    totals: &'a Totals,
+    events: UnboundedReceiver<RelayEvent>,
+    failed: u64,
+    /// The rows of the last batch that were sent and not answered.
+    unanswered: HashSet<i64>,
+    /// The last problem that the relay retries, which is printed once.
+    warning: String,
+}
+
+impl<'a> Rows<'a> {
+    pub(super) fn new(
+        run: &'a Run,
+        totals: &'a Totals,
+        events: UnboundedReceiver<RelayEvent>,
+    ) -> Self {
+        Self {
+            run,
+            totals,
+            events,
+            failed: 0,
+            unanswered: HashSet::new(),
+            warning: String::new(),
+        }
+    }
+
+    /// Reports the relay's events as they come.
+    pub(super) async fn follow(&mut self) -> Infallible {
+        while let Some(event) = self.events.recv().await {
+            self.apply(event);
+        }
+        std::future::pending().await
+    }
+
+    /// Reports the rows that are left after the relay has ended.
+    pub(super) async fn report_kept(
+        &mut self,
+        outbox: &SqliteOutbox,
+        path: &Path,
+    ) -> Result<(), String> {
+        while let Ok(event) = self.events.try_recv() {
+            self.apply(event);
+        }
+        let (mut after, mut waiting) = (0, 0);
+        loop {
+            let page = outbox.waiting(after, PAGE_ROWS).await;
+            let page = page.map_err(|error| error.text)?;
+            let Some(last) = page.last() else { break };
+            (after, waiting) = (last.row_id, waiting + page.len() as u64);
+            for row in page {
+                let reason = if self.unanswered.contains(&row.row_id) {
+                    "not confirmed; may have been stored; kept in the outbox"
+                } else {
+                    "not confirmed; kept in the outbox"
+                };
+                self.fail(row.row_id, row.number, reason);
+            }
+        }
+        self.advise(path, waiting + self.failed);
+        Ok(())
+    }
+
+    fn apply(&mut self, event: RelayEvent) {
+        let warning = match event {
+            RelayEvent::Failed(row) => {
+                self.failed += 1;
+                let reason = row.reason + "; kept in the outbox";
+                return self.fail(row.row_id, row.number, &reason);
+            }
+            RelayEvent::Postponed { row_id, error, .. } if error.failure == Failure::Closed => {
+                return self
+                    .unanswered
+                    .extend(error.may_be_stored.then_some(row_id));
+            }
+            RelayEvent::Postponed { error, .. } => format!("{error}; retrying"),
+            RelayEvent::Database(error) => format!("{error}; retrying"),
+            _ => return,
+        };
+        if self.warning != warning {
+            self.run.report.borrow().bar.suspend(|| note(&warning));
+            self.warning = warning;
+        }
+    }
+
+    /// A row that an application added has no line number.
+    fn fail(&self, row_id: i64, line: Option<u64>, reason: &str) {
+        let is_new = (self.totals.first_row.get()).is_some_and(|first| row_id >= first);
+        let mut report = self.run.report.borrow_mut();
+        match line {
+            Some(line) if is_new => report.fail(line, reason),
+            Some(line) => report.fail_as(("line", " of an earlier run"), line, reason),
+            None => report.fail_as(("row", " of the outbox"), row_id.unsigned_abs(), reason),
+        }
+    }
+
+    fn advise(&self, path: &Path, kept: u64) {
+        let mut report = self.run.report.borrow_mut();
+        let input = match report.next_line {
+            Some(1) if kept == 0 => return,
+            None if kept == 0 => return,
+            Some(1) => "the same input".to_owned(),
+            Some(line) => format!("only the unread lines (tail -n +{line}) as its input"),
+            None => "/dev/null as its input; the same input would be sent twice".to_owned(),
+        };
+        let (path, kept) = (path.display(), counted(kept, "line"));
+        report.advice.push(format!(
+            "{path} keeps {kept}. To resume, run the command with {input}"
+        ));
+        if self.failed > 0 {
+            let advice = "add --discard-failed to delete the returned and refused lines instead";
+            report.advice.push(advice.to_owned());
+        }
+    }
+}

@@ -1,0 +1,168 @@
+"""`menzil publish` and `menzil consume` with lines of text."""
+
+import os
+import resource
+import signal
+import subprocess
+
+import pytest
+from command_line import binary, menzil
+from conftest import get_all
+from line_commands import ending, failures, node, numbered, on_terminal, running, wait_for  # noqa: F401
+
+
+def test_lines_become_persistent_messages(node, tmp_path):
+    (tmp_path / "in").write_bytes(b"\xef\xbb\xbfone\r\n\n \xff\x00\rtwo \nlast")
+    assert node.publish(b"", "--key", "q", tmp_path / "in") == "menzil: 4 lines confirmed\n"
+    node.kill9()
+    node.start()
+    assert get_all(node.amqp(), 1, "q") == [b"one", b"", b" \xff\x00\rtwo ", b"last"]
+    assert "iconv" in node.publish("a\nb\n".encode("utf-16"), "--key", "q", code=1)
+    assert node.publish(b"", "--key", "q") == "menzil: 0 lines confirmed\n"
+    assert node.depth() == 0
+
+
+def test_count_takes_exactly_that_many(node):
+    node.publish(numbered(1, 20000), "--key", "q")
+    assert node.consume(0) == b""
+    assert node.consume(3) == numbered(1, 3)
+    assert node.consume(19990) == numbered(4, 19993)
+    following = node.amqp().call(1, "basic.get", queue="q")
+    assert (following.body, following.redelivered, following.message_count) == (b"19994", False, 6)
+
+
+def test_bad_lines_fail_alone(node):
+    lines = [b"a", b"x" * 1_100_000, b"b", b"y" * 3_000_000, b"z" * 2_000_001, b"c"]
+    errors = node.publish(b"\n".join(lines), "--key", "q", "--line-bytes-max", 2_000_000, code=1)
+    failed = failures(errors)
+    assert sorted(failed) == [2, 4, 5] and "refused" in failed[2] and "--line-bytes-max" in failed[4]
+    assert "lines 4-5:" in errors and errors.endswith("3 lines confirmed, 3 failed\n")
+    # A line before a refused one is sent again if its confirm was outstanding.
+    assert list(dict.fromkeys(get_all(node.amqp(), 1, "q"))) == [b"a", b"b", b"c"]
+
+
+@pytest.mark.parametrize("words, named", [(["--key", "none"], "NO_ROUTE"), (["--exchange=no", "--key=q"], "404")])
+def test_a_missing_destination_fails_every_line(node, words, named):
+    failed = failures(node.publish(numbered(1, 50), *words, code=1))
+    assert sorted(failed) == list(range(1, 51)) and all(named in reason for reason in failed.values())
+
+
+def test_both_commands_ride_out_a_restart(node):
+    with node.spawn("publish", "--key", "q") as publisher, node.spawn("consume", "--queue", "q") as consumer:
+        publisher.stdin.write(b"before\nhalf")
+        assert consumer.stdout.readline() == b"before\n"
+        node.kill9()
+        wait_for(publisher, "connection lost")
+        publisher.stdin.write(b" a line\n")
+        publisher.stdin.close()
+        node.start()
+        code, errors = ending(publisher)
+        assert code == 0 and errors.endswith("2 lines confirmed\n")
+        assert set(iter(consumer.stdout.readline, b"half a line\n")) <= {b"before\n"}
+        wait_for(consumer, "connected to")
+        consumer.send_signal(signal.SIGINT)
+        assert ending(consumer)[0] == 0
+
+
+def test_a_dead_broker_costs_one_timeout_and_every_line_is_named(node):
+    node.kill9()
+    errors = node.publish(numbered(1, 100_000), "--key", "q", "--timeout", "500ms", code=1)
+    failed = failures(errors)
+    assert set(failed.values()) == {"not delivered"} and sorted(failed) == list(range(1, len(failed) + 1))
+    assert f"line {len(failed) + 1} and later: not read" in errors
+    assert "no progress for 500ms" in errors and errors.count("\n") <= 4
+
+
+def test_idle_input_does_not_time_out(node):
+    node.kill9()
+    with node.spawn("publish", "--key", "q", "--timeout", "100ms") as publisher:
+        wait_for(publisher, "retrying")
+        with pytest.raises(subprocess.TimeoutExpired):
+            publisher.wait(1)
+
+
+@pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM])
+def test_an_interrupted_publisher_names_unconfirmed_lines(node, until, how):
+    with node.spawn("publish", "--key", "q") as publisher:
+        publisher.stdin.write(b"1\n")
+        until(node.depth)
+        node.watermarks(memory_high_watermark=0)
+        publisher.stdin.write(b"2\n")
+        wait_for(publisher, "blocks publishers: low on memory")
+        publisher.send_signal(how)
+        code, errors = ending(publisher)
+    # The block may also have come before line 2 was read.
+    assert code == 130 and (2 in failures(errors) and "line 3 and later" in errors or "line 2 and later" in errors)
+
+
+def test_the_progress_bar_is_drawn_on_a_terminal(node, tmp_path):
+    (tmp_path / "in").write_bytes(numbered(1, 10))
+    node.kill9()
+    shown = on_terminal(node.command("publish", "--key", "q", tmp_path / "in"), b"0% 0 confirmed", node.start)
+    assert shown.endswith("menzil: 10 lines confirmed\r\n")
+
+
+def test_failover_and_the_variable(node):
+    node.kill9()
+    dead = node.uri
+    node.ports["amqp"] = 0
+    node.start()
+    environment = os.environ | {"MENZIL_AMQP_URL": f"{dead} {node.uri}"}
+    menzil("publish", "--key", "q", input="a\n", env=environment)
+    assert menzil("consume", "--url", dead, "--url", node.uri, "--queue", "q", "--count", 1) == "a\n"
+    menzil("server", "--print-config", env=environment)
+
+
+def test_bad_arguments_fail_at_once_and_hide_the_password(node):
+    wrong = f"amqp://guest:s3cret@127.0.0.1:{node.port}"
+    for name, *needed in [("publish", "--key", "q"), ("consume", "--queue", "q")]:
+        for words, code, named in [
+            (["--url", wrong], 1, "403"),
+            (["--url", "amqp://guest:s3cret@host:port"], 2, "port"),
+            (["--url", "guest:s3cret@host"], 2, "amqp://"),
+            ([], 2, "MENZIL_AMQP_URL"),
+            ([wrong, wrong], 2, "unexpected argument"),
+            (["--format", wrong], 2, "json"),
+        ]:
+            with running([binary(), name, *needed, *words]) as process:  # Standard input stays open.
+                found, errors = ending(process)
+            assert found == code and named in errors and "s3cret" not in errors, errors
+        assert "can lose messages" in menzil(name, "--help")
+    assert "s3cret" not in node.publish(b"", "--key", "q", wrong, code=1)
+    assert "403" in menzil("publish", "--url", wrong, "--key", "q", input="", code=1)
+    assert "--key" in node.publish(b"", code=2)
+    assert "404" in node.run("consume", "--queue", "none", code=1).stderr
+
+
+def test_nothing_unwritten_is_acknowledged(node, tmp_path, until):
+    node.publish(b"123456789\n" * 20, "--key", "q")
+    reader, writer = os.pipe()
+    os.close(reader)
+    for sink in [open(writer, "wb"), open("/dev/full", "wb")]:
+        with sink:
+            assert "stay in the queue" in node.run("consume", "--queue", "q", stdout=sink, code=1).stderr
+        until(lambda: node.depth() == 20)
+
+    def limit_file_size():
+        signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (75, 75))
+
+    with open(tmp_path / "out", "wb") as sink:
+        node.run("consume", "--queue", "q", stdout=sink, preexec_fn=limit_file_size, code=1)
+    until(lambda: node.depth() == 13)
+
+
+def test_ctrl_c_ends_a_consumer_whose_reader_is_stuck(node, until):
+    node.publish((b"x" * 999 + b"\n") * 1000, "--key", "q")
+    with node.spawn("consume", "--queue", "q") as consumer:
+        first = consumer.stdout.read(1)
+        consumer.send_signal(signal.SIGINT)
+        assert ending(consumer) == (0, "")
+        printed = (first + consumer.stdout.read()).count(b"\n")
+    until(lambda: node.depth() >= 1000 - printed)
+
+
+def test_a_newline_in_a_body_is_reported_once(node):
+    node.publish(b'{"payload": "a\\nb"}\n' * 2, "--format", "json", "--key", "q")
+    done = node.run("consume", "--queue", "q", "--count", 2)
+    assert done.stdout == b"a\nb\n" * 2 and done.stderr.count("--format json") == 1
