@@ -113,6 +113,21 @@ impl Entry {
             && self.message_id() == returned.properties.message_id
     }
 
+    /// Whether a returned message has its properties. A broker removes the BCC header, and may
+    /// sort the headers, add some, and add a timestamp.
+    pub(super) fn has_properties(&self, returned: &Properties) -> bool {
+        let mut sent = self.properties();
+        let headers = std::mem::replace(&mut sent.headers, returned.headers.clone());
+        let (headers, found) = (
+            headers.unwrap_or_default(),
+            returned.headers.clone().unwrap_or_default(),
+        );
+        sent.timestamp = sent.timestamp.or(returned.timestamp);
+        let is_kept =
+            |field: (ShortString, _)| field.0 == "BCC" || found.fields().any(|one| one == field);
+        sent == *returned && (headers == found || headers.fields().all(is_kept))
+    }
+
     /// Whether a BCC header may be all that tells the two apart.
     pub(super) fn is_bcc_twin(&self, other: &Self) -> bool {
         (self.has_bcc || other.has_bcc)

@@ -36,6 +36,8 @@ pub(super) struct Window {
     last_number: u64,
     last_sequence: u64,
     last_returned: u64,
+    /// No suspect has a higher number.
+    last_suspect: u64,
     /// It restarts at 1 after a refusal and grows with every ack, so that a series of bad messages
     /// does not resend the whole window for each.
     pending_max: usize,
@@ -62,6 +64,7 @@ impl Window {
             last_number: 0,
             last_sequence: 0,
             last_returned: 0,
+            last_suspect: 0,
             pending_max: usize::MAX,
             has_expired_pending: false,
             has_bcc_pending: false,
@@ -191,8 +194,7 @@ impl Window {
             let all = all.chain((0..).zip(self.pending.range(..start)));
             all.filter(|(_, one)| one.resembles(message))
         };
-        // A broker may change properties: it removes the BCC header, and may add a timestamp.
-        let exact = candidates().find(|(_, one)| one.properties() == message.properties);
+        let exact = candidates().find(|(_, one)| one.has_properties(&message.properties));
         let is_doubtful = exact.is_none() && self.has_expired_pending;
         let index = exact
             .or_else(|| candidates().next())
@@ -224,7 +226,7 @@ impl Window {
         // An internal error can come after the message was stored.
         let is_dropped = is_cause_known && refusal.is_some_and(|one| one.reply_code != Some(541));
         let mut unknown = 0;
-        while let Some(mut entry) = self.pending.pop_front() {
+        while let Some(mut entry) = self.pending.pop_back() {
             if is_dropped {
                 entry.state = MessageState::Waiting;
             } else {
@@ -236,30 +238,35 @@ impl Window {
                 Some(error) if is_cause_known && entry.is_suspect => {
                     self.fail(entry, Failure::Refused, error.reply_code, error.to_string());
                     self.pending_max = 1;
-                    for other in &mut self.queued {
+                    let last = std::mem::take(&mut self.last_suspect);
+                    for other in self.queued.iter_mut().take_while(|one| one.number <= last) {
                         (other.is_suspect, other.refusals) = (false, 0);
                     }
                     continue;
                 }
                 Some(_) => {
                     entry.is_suspect = true;
+                    self.last_suspect = self.last_suspect.max(entry.number);
                     entry.refusals = entry.refusals.saturating_add(1);
                 }
                 None => {}
             }
-            self.queued.push_back(entry);
+            self.requeue(entry);
         }
-        (self.queued.make_contiguous()).sort_by_key(|one| one.number);
         (self.last_sequence, self.last_returned) = (0, 0);
         self.has_expired_pending = false;
         unknown
     }
 
+    fn requeue(&mut self, entry: Entry) {
+        let index = (self.queued).partition_point(|one| one.number < entry.number);
+        self.queued.insert(index, entry);
+    }
+
     /// Queues the retries that are due, and ends the entries that have expired.
     pub(super) fn tick(&mut self, now: Instant, reason: impl Fn() -> String) {
         while let Some((_, entry)) = self.delayed.pop_front_if(|(due, _)| *due <= now) {
-            let index = (self.queued).partition_point(|one| one.number < entry.number);
-            self.queued.insert(index, entry);
+            self.requeue(entry);
         }
         if self.next_deadline.is_some_and(|next| next <= now) {
             for entry in self.extract(|one| one.deadline <= now) {

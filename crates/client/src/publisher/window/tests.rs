@@ -135,6 +135,7 @@ impl Model {
                 let mut message = self.items[index].message.clone();
                 if let Some(headers) = &mut message.properties.headers {
                     headers.remove("BCC");
+                    headers.insert("received", 1);
                 }
                 self.window.returned(312, b"NO_ROUTE", &message);
                 self.end(index, Some(Failure::Returned));
