@@ -15,6 +15,7 @@ TEST := cargo test --workspace --all-features --locked
 
 .PHONY: run quick build deb test lint lint-python unit debug wire interop instructions conformance backends docs
 .PHONY: console-check console-test bench bench-client bench-documents differential soak soak-random soak-tests
+.PHONY: soak-client
 
 run: quick
 	$(QUICK) server
@@ -86,7 +87,7 @@ bench-documents:
 	scripts/bench-documents
 
 soak:
-	scripts/stages soak-random soak-tests
+	scripts/stages soak-random soak-tests soak-client
 
 soak-random:
 	scripts/soak
@@ -94,6 +95,10 @@ soak-random:
 soak-tests: build
 	scripts/instructions --build release
 	scripts/soak-tests $(BIN)
+
+# The client library's tests, against RabbitMQ instead of Menzil.
+soak-client:
+	CLIENT_BROKER=rabbitmq $(TEST) --test client -- --test-threads=2
 
 differential: build
 	scripts/differential

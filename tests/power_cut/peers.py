@@ -1,6 +1,5 @@
 """RabbitMQ and mosquitto from conda-forge, with their default settings, on loopback."""
 
-import os
 import socket
 import subprocess
 import time
@@ -8,19 +7,16 @@ from pathlib import Path
 
 import broker
 import install
+import serve
 
-RABBITMQ_VERSION, MOSQUITTO_VERSION = "4.2.5", "2.0.20"
+RABBITMQ_VERSION, MOSQUITTO_VERSION = serve.RABBITMQ_VERSION, "2.0.20"
 
 
-class RabbitMq(broker.RabbitMq):
+class RabbitMq(serve.RabbitMq4):
     """With an empty rabbitmq.conf and no plugins."""
 
     def __init__(self, data: Path) -> None:
         super().__init__()
-        prefix = install.conda("rabbitmq-server", RABBITMQ_VERSION)
-        os.environ["PATH"] = f"{prefix}/bin:{os.environ['PATH']}"
-        self.binary = prefix / "lib" / "rabbitmq" / "sbin" / "rabbitmq-server"
-        self._prepare()
         (self.folder / "plugins").write_text("[].\n")
         (self.folder / "rabbitmq.conf").write_text("")
         self.environment["RABBITMQ_MNESIA_BASE"] = str(data)
