@@ -57,15 +57,26 @@ async fn nothing_is_sent_on_a_blocked_connection() {
 async fn heartbeats_detect_a_frozen_broker() {
     let broker = Broker::new();
     let options = options_for(&format!("{}?heartbeat=1", broker.url));
-    let publisher = connect(with_topology(options, "x"), patient()).await;
+    let publisher = Publisher::start(with_topology(options, "x"), patient());
+    soon(publisher.connected()).await.unwrap();
     broker.ask(&json!(["freeze"]));
     let sent = send(&publisher, "x", &["a"]).await;
     until(|| !publisher.snapshot().is_connected).await;
-    let error = publisher.snapshot().error.unwrap();
-    assert!(error.text.contains("missed heartbeats"), "{error}");
     broker.ask(&json!(["thaw"]));
     attempts(sent).await;
     assert_stored(&broker, "x", &["a"]);
+}
+
+#[tokio::test]
+async fn heartbeats_are_sent_and_expected() {
+    let listener = Listener::new().await;
+    let options = options_for(&listener.url().replace("heartbeat=0", "heartbeat=1"));
+    let publisher = Publisher::start(options, patient());
+    let mut broker = listener.mock().await;
+    assert_eq!(broker.read_any().await, frame(8, 0, b""));
+    until(|| publisher.snapshot().error.is_some()).await;
+    let error = publisher.snapshot().error.unwrap();
+    assert!(error.text.contains("missed heartbeats"), "{error}");
 }
 
 #[tokio::test]
@@ -92,6 +103,7 @@ async fn the_window_limits_messages_and_bytes() {
             drop(soon(next).await);
             broker.read_body().await;
         }
+        publisher.close(Duration::ZERO).await.unwrap_err();
     }
 }
 

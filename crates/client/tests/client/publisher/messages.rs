@@ -28,7 +28,7 @@ async fn a_message_gets_a_version_7_uuid_unless_it_has_an_id_or_that_is_off() {
     assert_eq!(ids[2..], ["own", "none", "none", "own"]);
 }
 
-/// A header of every type, and its encoding.
+/// A header of every type, and its encoding. The names ascend, because RabbitMQ sorts them.
 fn headers() -> (Table, Vec<u8>) {
     let fields: [(V, &[u8]); 17] = [
         (V::Bool(true), b"t\x01"),
@@ -53,7 +53,7 @@ fn headers() -> (Table, Vec<u8>) {
         (V::Binary(Bytes::from_static(b"\0")), b"x\0\0\0\x01\0"),
     ];
     let (mut table, mut bytes) = (Table::new(), Vec::new());
-    for (name, (value, encoded)) in (b'a'..=b'z').rev().zip(fields) {
+    for (name, (value, encoded)) in (b'a'..=b'z').zip(fields) {
         table.insert(&[name][..], value);
         bytes.extend([&[1, name], encoded].concat());
     }

@@ -134,6 +134,7 @@ async fn a_message_that_breaks_the_connection_twice_fails_alone() {
         assert_eq!(error.may_be_stored, may_be_stored);
         drop(send(&publisher, "x", &["good"]).await);
         assert_eq!(listener.mock().await.read_body().await, "good");
+        publisher.close(Duration::ZERO).await.unwrap_err();
     }
 }
 

@@ -92,7 +92,11 @@ async fn a_return_finds_its_message_among_identical_bodies() {
     let publisher = connect(options, limits).await;
     let bcc =
         |to: &str| Message::new(name, "", "same").with_header("BCC", vec![FieldValue::from(to)]);
-    let header = |to: &str| Message::new("amq.headers", "", "same").with_header("to", to);
+    let header = |to: &str| {
+        Message::new("amq.headers", "", "same")
+            .with_header("to", to)
+            .with_header("a", 1)
+    };
     let ways: [&(dyn Fn(&str) -> Message + Sync); 6] = [
         &|to| Message::new(name, to, "same"),
         &header,

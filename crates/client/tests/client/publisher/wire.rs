@@ -124,7 +124,17 @@ impl Peer {
         Self::new(TcpStream::connect(("127.0.0.1", port)).await.unwrap())
     }
 
+    /// The next frame that is not a heartbeat.
     pub(super) async fn read(&mut self) -> Vec<u8> {
+        loop {
+            let frame = self.read_any().await;
+            if frame[0] != 8 {
+                return frame;
+            }
+        }
+    }
+
+    pub(super) async fn read_any(&mut self) -> Vec<u8> {
         read_frame(&mut self.stream).await
     }
 
