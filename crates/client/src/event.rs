@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use tokio::sync::mpsc;
 
@@ -70,6 +71,37 @@ pub enum Event {
     },
     /// The alarm has ended.
     Unblocked,
+    /// A consumer's handler failed, and will be called again.
+    #[non_exhaustive]
+    RetryScheduled {
+        /// The message's ID.
+        message_id: Option<ShortString>,
+        /// How often the handler has been called.
+        attempts: u32,
+        /// The time until the next call.
+        delay: Duration,
+        /// The handler's error.
+        reason: String,
+    },
+    /// A consumer has dead-lettered a message.
+    #[non_exhaustive]
+    DeadLettered {
+        /// The message's ID.
+        message_id: Option<ShortString>,
+        /// How often the handler was called.
+        attempts: u32,
+        /// The handler's last error.
+        reason: String,
+    },
+    /// The dead-letter queue did not take a message. It stays unacknowledged, and the consumer
+    /// tries again.
+    #[non_exhaustive]
+    DeadLetterFailed {
+        /// The message's ID.
+        message_id: Option<ShortString>,
+        /// Why publishing failed.
+        reason: String,
+    },
     /// The reader fell 65,536 events behind, and missed some.
     #[non_exhaustive]
     Missed {

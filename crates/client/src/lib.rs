@@ -3,6 +3,7 @@
 mod address;
 mod connection;
 mod connector;
+mod consumer;
 mod error;
 mod event;
 mod message;
@@ -24,6 +25,7 @@ pub use rustls;
 #[cfg(feature = "postgres")]
 pub use tokio_postgres;
 
+pub use consumer::{Attempt, Consumer, ConsumerOptions, DeadLetter, HandlerError};
 pub use error::{Error, ErrorKind};
 pub use event::{Event, Events};
 pub use message::Message;

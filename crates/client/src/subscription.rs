@@ -10,7 +10,7 @@ use std::sync::Arc;
 pub use self::delivery::{Acknowledger, Delivery};
 use self::driver::{Phase, Shared};
 use crate::connector::Connector;
-use crate::{ConnectOptions, Error, Events, ShortString, Table};
+use crate::{ConnectOptions, Error, Event, Events, ShortString, Table};
 
 /// Receives the messages of one queue, and leaves acknowledgement to the application.
 ///
@@ -78,8 +78,7 @@ impl Subscription {
         broker: ConnectOptions,
         options: SubscriptionOptions,
     ) -> Result<Self, Error> {
-        let shared = driver::spawn(Connector::new(broker, false), options);
-        let subscription = Self { shared };
+        let subscription = Self::spawn(Connector::new(broker, false), options);
         subscription.connected().await?;
         Ok(subscription)
     }
@@ -92,7 +91,11 @@ impl Subscription {
     /// # Panics
     /// Outside a Tokio runtime.
     pub fn start(broker: ConnectOptions, options: SubscriptionOptions) -> Self {
-        let shared = driver::spawn(Connector::new(broker, true), options);
+        Self::spawn(Connector::new(broker, true), options)
+    }
+
+    pub(crate) fn spawn(connector: Connector, options: SubscriptionOptions) -> Self {
+        let shared = driver::spawn(connector, options);
         Self { shared }
     }
 
@@ -129,6 +132,10 @@ impl Subscription {
     /// The events from now on.
     pub fn events(&self) -> Events {
         self.shared.state.lock().events.subscribe()
+    }
+
+    pub(crate) fn emit(&self, event: impl Fn() -> Event) {
+        self.shared.state.lock().events.emit(event);
     }
 
     /// Sends the remaining acknowledgements and disconnects. Unacknowledged messages return to the

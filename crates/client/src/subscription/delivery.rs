@@ -88,6 +88,11 @@ impl Acknowledger {
         let _ = generations.wait_for(|now| *now != self.generation).await;
     }
 
+    /// Leaves the message to return to its queue when the channel ends.
+    pub(crate) fn abandon(mut self) {
+        self.is_settled = true;
+    }
+
     fn settle(&mut self, settlement: Settlement) -> Result<(), Error> {
         self.is_settled = true;
         self.shared.settle(self.generation, self.tag, settlement)

@@ -1,6 +1,7 @@
 //! The client against real servers: Menzil, or RabbitMQ with `CLIENT_BROKER=rabbitmq`.
 #![cfg(test)]
 
+mod consumer;
 mod consumer_subscription;
 mod harness;
 #[cfg(feature = "postgres")]

@@ -1,0 +1,139 @@
+//! The consumer's interface. `worker` runs the handler, and `dead_letter` stores what fails.
+
+mod dead_letter;
+mod handler;
+mod options;
+mod worker;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use self::handler::{Attempt, HandlerError};
+pub use self::options::{ConsumerOptions, DeadLetter};
+use self::worker::{Phase, Shared};
+use crate::{ConnectOptions, Error, ErrorKind, Events};
+
+/// Calls a handler for each message of a queue, and acknowledges the message after it succeeds.
+///
+/// A message whose handler fails or panics is retried after a delay, and dead-lettered after
+/// [`attempts_max`](ConsumerOptions::attempts_max) failures. It waits in this process,
+/// unacknowledged, so a crash cannot lose it. Later messages overtake it meanwhile.
+///
+/// Delivery is at least once: after a lost connection, a handler can get a message that was
+/// already handled, or is still being handled. Use an inbox to apply its effect only once.
+///
+/// Dropping the consumer stops it in the background.
+///
+/// ```no_run
+/// use std::time::Duration;
+///
+/// use menzil_client::{Attempt, ConnectOptions, Consumer, ConsumerOptions, HandlerError, Queue};
+///
+/// async fn handle(attempt: Attempt) -> Result<(), HandlerError> {
+///     let order = str::from_utf8(&attempt.message.body).map_err(HandlerError::permanent)?;
+///     println!("{order}");
+///     Ok(())
+/// }
+///
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// let broker = ConnectOptions::new("amqp://localhost")?.declare(Queue::new("orders"));
+/// let consumer = Consumer::connect(broker, ConsumerOptions::new("orders"), handle).await?;
+/// tokio::signal::ctrl_c().await?;
+/// consumer.stop(Duration::from_secs(30)).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "a dropped consumer stops"]
+pub struct Consumer {
+    shared: Arc<Shared>,
+}
+
+impl Consumer {
+    /// Connects, declares the topology and the dead-letter queue, and starts to consume. It fails
+    /// if no broker is reachable, the login or a declaration is refused, or the queue is missing.
+    pub async fn connect<F>(
+        broker: ConnectOptions,
+        options: ConsumerOptions,
+        handler: impl Fn(Attempt) -> F + Send + Sync + 'static,
+    ) -> Result<Self, Error>
+    where
+        F: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    {
+        let shared = worker::spawn(broker, false, options, handler::boxed(handler));
+        let consumer = Self { shared };
+        consumer.connected().await?;
+        Ok(consumer)
+    }
+
+    /// Returns at once, and starts to consume when a broker is reachable.
+    ///
+    /// If the first connection is refused, the consumer stops: see [`stopped`](Self::stopped).
+    ///
+    /// # Panics
+    /// Outside a Tokio runtime.
+    pub fn start<F>(
+        broker: ConnectOptions,
+        options: ConsumerOptions,
+        handler: impl Fn(Attempt) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    {
+        let shared = worker::spawn(broker, true, options, handler::boxed(handler));
+        Self { shared }
+    }
+
+    /// Waits until it consumes, or fails with the reason why it has stopped.
+    pub async fn connected(&self) -> Result<(), Error> {
+        match self.phase(|phase| *phase != Phase::Starting).await {
+            Phase::Starting | Phase::Running => self.shared.subscription.connected().await,
+            Phase::Stopped(_) => Err(self.stopped().await),
+        }
+    }
+
+    /// Waits until the consumer has stopped, and returns the reason.
+    pub async fn stopped(&self) -> Error {
+        let closed = || Error::new(ErrorKind::Closed, "the consumer has stopped");
+        self.result().await.err().unwrap_or_else(closed)
+    }
+
+    /// The events from now on: connections, retries and dead letters.
+    pub fn events(&self) -> Events {
+        self.shared.subscription.events()
+    }
+
+    /// Starts no more handlers, waits up to `timeout` for the running ones, and disconnects.
+    /// Messages that wait for a handler or a retry return to the queue.
+    ///
+    /// It fails if handlers had to be cancelled, or the broker may not have received the last
+    /// acknowledgements. The broker delivers those messages again.
+    pub async fn stop(&self, timeout: Duration) -> Result<(), Error> {
+        self.shared.stop(timeout);
+        self.result().await
+    }
+
+    async fn result(&self) -> Result<(), Error> {
+        match self.phase(|phase| matches!(phase, Phase::Stopped(_))).await {
+            Phase::Stopped(result) => result,
+            Phase::Starting | Phase::Running => Ok(()),
+        }
+    }
+
+    async fn phase(&self, is_wanted: impl Fn(&Phase) -> bool) -> Phase {
+        let mut phases = self.shared.phase.subscribe();
+        let phase = phases.wait_for(is_wanted).await;
+        phase.map_or(Phase::Stopped(Ok(())), |phase| phase.clone())
+    }
+}
+
+impl Drop for Consumer {
+    fn drop(&mut self) {
+        self.shared.stop(Duration::MAX);
+    }
+}
+
+impl std::fmt::Debug for Consumer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Consumer").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,251 @@
+//! The consumer's tasks: one takes deliveries, and one for each delivery handles and retries it.
+//!
+//! Invariants: a handler runs only while it holds a slot, whichever connection its message came
+//! from. A message is acknowledged only after its handler succeeded or its copy was confirmed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::task::JoinSet;
+
+use super::dead_letter::DeadLetters;
+use super::handler::{self, Class, Handler};
+use crate::connector::Connector;
+use crate::{
+    Acknowledger, Attempt, ConnectOptions, ConsumerOptions, DeadLetter, Delivery, Error, ErrorKind,
+    Event, Message, Subscription, SubscriptionOptions,
+};
+
+pub(super) struct Shared {
+    pub(super) subscription: Subscription,
+    pub(super) phase: watch::Sender<Phase>,
+    options: ConsumerOptions,
+    handler: Handler,
+    dead_letters: Option<DeadLetters>,
+    /// Closed when the consumer is told to stop.
+    slots: Arc<Semaphore>,
+    /// How long running handlers may take, from when the consumer is told to stop.
+    stop_timeout: watch::Sender<Option<Duration>>,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum Phase {
+    Starting,
+    Running,
+    Stopped(Result<(), Error>),
+}
+
+/// The main task's reference, which publishes the result when it is dropped, also with its runtime.
+struct Worker {
+    shared: Arc<Shared>,
+    result: Result<(), Error>,
+}
+
+/// How a delivery is settled.
+enum Outcome {
+    Ack,
+    Reject,
+}
+
+pub(super) fn spawn(
+    broker: ConnectOptions,
+    waits_for_broker: bool,
+    options: ConsumerOptions,
+    handler: Handler,
+) -> Arc<Shared> {
+    let dead_letters = match &options.dead_letter {
+        DeadLetter::Queue(queue) => Some(DeadLetters::new(
+            broker.clone(),
+            options.queue.clone(),
+            queue,
+        )),
+        DeadLetter::Reject => None,
+    };
+    let settings = SubscriptionOptions {
+        prefetch: options.prefetch.max(options.concurrency),
+        arguments: options.arguments.clone(),
+        ..SubscriptionOptions::new(options.queue.clone())
+    };
+    let shared = Arc::new(Shared {
+        subscription: Subscription::spawn(Connector::new(broker, waits_for_broker), settings),
+        phase: watch::Sender::new(Phase::Starting),
+        slots: Arc::new(Semaphore::new(options.concurrency.max(1).into())),
+        stop_timeout: watch::Sender::new(None),
+        options,
+        handler,
+        dead_letters,
+    });
+    let worker = Worker {
+        shared: Arc::clone(&shared),
+        result: Err(Error::new(ErrorKind::Closed, "the runtime has shut down")),
+    };
+    tokio::spawn(worker.run());
+    shared
+}
+
+impl Worker {
+    async fn run(mut self) {
+        let shared = &self.shared;
+        let mut tasks = JoinSet::new();
+        let result = tokio::select! {
+            result = shared.dispatch(&mut tasks) => result,
+            _ = shared.stopping() => Ok(()),
+        };
+        let result = match result {
+            Ok(()) => finish(tasks, shared.stopping().await).await,
+            Err(error) => Err(error),
+        };
+        if let Some(dead_letters) = &shared.dead_letters {
+            dead_letters.close();
+        }
+        self.result = result.and(shared.subscription.close().await);
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        (self.shared.phase).send_replace(Phase::Stopped(self.result.clone()));
+    }
+}
+
+/// Waits for the tasks, and cancels those that outlast the timeout.
+async fn finish(mut tasks: JoinSet<()>, timeout: Duration) -> Result<(), Error> {
+    let all = async { while tasks.join_next().await.is_some() {} };
+    if tokio::time::timeout(timeout, all).await.is_ok() || tasks.is_empty() {
+        return Ok(());
+    }
+    let count = tasks.len();
+    let text = format!("messages unfinished after {timeout:?} return to the queue: {count}");
+    Err(Error::new(ErrorKind::Closed, text))
+}
+
+impl Shared {
+    pub(super) fn stop(&self, timeout: Duration) {
+        self.stop_timeout.send_modify(|first| {
+            first.get_or_insert(timeout);
+        });
+        self.slots.close();
+    }
+
+    async fn stopping(&self) -> Duration {
+        let mut timeouts = self.stop_timeout.subscribe();
+        let timeout = timeouts.wait_for(Option::is_some).await;
+        timeout.ok().and_then(|one| *one).unwrap_or_default()
+    }
+
+    async fn dispatch(self: &Arc<Self>, tasks: &mut JoinSet<()>) -> Result<(), Error> {
+        self.subscription.connected().await?;
+        if let Some(dead_letters) = &self.dead_letters {
+            dead_letters.connect().await?;
+        }
+        self.phase.send_replace(Phase::Running);
+        // The slot is taken after the delivery, so that an idle queue leaves it to retries.
+        while let Some(delivery) = self.subscription.recv().await? {
+            let Some(slot) = self.slot().await else { break };
+            while tasks.try_join_next().is_some() {}
+            tasks.spawn(Arc::clone(self).process(delivery, slot));
+        }
+        Ok(())
+    }
+
+    async fn slot(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.slots).acquire_owned().await.ok()
+    }
+
+    async fn process(self: Arc<Self>, delivery: Delivery, slot: OwnedSemaphorePermit) {
+        let redelivered = delivery.redelivered;
+        let (message, acknowledger) = delivery.into_parts();
+        let attempt = Attempt {
+            redelivered,
+            ..Attempt::new(message)
+        };
+        // If the delivery is stale by now, the broker delivers it again.
+        match self.handle(attempt, &acknowledger, slot).await {
+            Some(Outcome::Ack) => drop(acknowledger.ack()),
+            Some(Outcome::Reject) => drop(acknowledger.reject()),
+            None => acknowledger.abandon(),
+        }
+    }
+
+    /// `None` means that the delivery is stale or the consumer is stopping.
+    async fn handle(
+        &self,
+        mut attempt: Attempt,
+        acknowledger: &Acknowledger,
+        mut slot: OwnedSemaphorePermit,
+    ) -> Option<Outcome> {
+        let mut failures = 0;
+        while !acknowledger.is_stale() {
+            let Err(error) = handler::call(&self.handler, attempt.clone()).await else {
+                return Some(Outcome::Ack);
+            };
+            drop(slot);
+            let is_last = match error.class {
+                Class::Permanent => true,
+                Class::Unavailable => false,
+                Class::Counted => {
+                    failures += 1;
+                    failures >= self.options.attempts_max
+                }
+            };
+            if is_last {
+                let (message, attempts) = (&attempt.message, attempt.number);
+                return (self.dead_letter(message, &error.reason, attempts, acknowledger)).await;
+            }
+            let delay = self.options.retry_delay(attempt.number);
+            self.subscription.emit(|| Event::RetryScheduled {
+                message_id: attempt.message.properties.message_id.clone(),
+                attempts: attempt.number,
+                delay,
+                reason: error.reason.clone(),
+            });
+            self.pause(delay, acknowledger).await?;
+            slot = self.slot().await?;
+            attempt.number = attempt.number.saturating_add(1);
+        }
+        None
+    }
+
+    async fn dead_letter(
+        &self,
+        message: &Message,
+        reason: &str,
+        attempts: u32,
+        acknowledger: &Acknowledger,
+    ) -> Option<Outcome> {
+        if acknowledger.is_stale() {
+            return None;
+        }
+        let message_id = &message.properties.message_id;
+        let mut outcome = Outcome::Reject;
+        if let Some(dead_letters) = &self.dead_letters {
+            let mut failures = 0_u32;
+            while let Err(error) = dead_letters.publish(message, reason, attempts).await {
+                self.subscription.emit(|| Event::DeadLetterFailed {
+                    message_id: message_id.clone(),
+                    reason: error.to_string(),
+                });
+                failures = failures.saturating_add(1);
+                (self.pause(self.options.retry_delay(failures), acknowledger)).await?;
+            }
+            outcome = Outcome::Ack;
+        }
+        self.subscription.emit(|| Event::DeadLettered {
+            message_id: message_id.clone(),
+            attempts,
+            reason: reason.to_owned(),
+        });
+        Some(outcome)
+    }
+
+    /// Ends early, with `None`, if the delivery becomes stale or the consumer is stopping.
+    async fn pause(&self, delay: Duration, acknowledger: &Acknowledger) -> Option<()> {
+        tokio::select! {
+            biased;
+            () = acknowledger.stale() => None,
+            _ = self.stopping() => None,
+            () = tokio::time::sleep(delay) => Some(()),
+        }
+    }
+}
