@@ -6,6 +6,8 @@ mod connector;
 mod consumer;
 mod error;
 mod event;
+#[cfg(any(feature = "sqlite", feature = "postgres"))]
+pub mod inbox;
 mod message;
 mod options;
 #[cfg(any(feature = "sqlite", feature = "postgres"))]
@@ -13,6 +15,8 @@ pub mod outbox;
 mod properties;
 mod publisher;
 mod short_string;
+#[cfg(any(feature = "sqlite", feature = "postgres"))]
+mod sql;
 mod subscription;
 mod table;
 mod tls;

@@ -4,6 +4,8 @@
 mod consumer;
 mod consumer_subscription;
 mod harness;
+#[cfg(all(feature = "sqlite", feature = "postgres"))]
+mod inbox;
 #[cfg(feature = "postgres")]
 mod outbox_postgres;
 #[cfg(feature = "sqlite")]
