@@ -82,6 +82,14 @@ impl Error {
     }
 }
 
+/// The text of an error and its first sources. The PostgreSQL driver puts the server's message there.
+pub(crate) fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
+    const CAUSES_MAX: usize = 16;
+    let causes = std::iter::successors(Some(error), |error| error.source());
+    let texts: Vec<_> = causes.take(CAUSES_MAX).map(ToString::to_string).collect();
+    texts.join(": ")
+}
+
 /// A broker's reply on one line.
 pub(crate) fn reply_text(code: u16, text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text).replace(char::is_control, " ");

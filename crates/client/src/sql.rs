@@ -1,4 +1,4 @@
-//! SQL identifiers and database errors, for outboxes and inboxes.
+//! SQL identifiers for outboxes and inboxes.
 
 use crate::Error;
 
@@ -13,15 +13,4 @@ pub(crate) fn quote(name: &str) -> Result<String, Error> {
         )));
     }
     Ok(format!("\"{}\"", name.replace('"', "\"\"")))
-}
-
-/// The driver's own text is only a class, such as `db error`, so this adds the cause.
-#[cfg(feature = "postgres")]
-pub(crate) fn from_postgres(error: &tokio_postgres::Error) -> Error {
-    let text = match (error.as_db_error(), std::error::Error::source(error)) {
-        (Some(reply), _) => reply.message().to_owned(),
-        (None, Some(cause)) => format!("{error}: {cause}"),
-        (None, None) => error.to_string(),
-    };
-    Error::new(crate::ErrorKind::Database, text)
 }

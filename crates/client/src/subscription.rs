@@ -16,7 +16,8 @@ use crate::{ConnectOptions, Error, Event, Events, ShortString, Table};
 ///
 /// A background task sends heartbeats, however slow the application is. After a lost connection, a
 /// closed channel or a cancellation by the broker, it declares the topology and subscribes again.
-/// The broker then redelivers what was not acknowledged, so delivery is at least once.
+/// The broker then redelivers what was not acknowledged, so delivery is at least once. A
+/// cancellation replaces the connection, which deletes its exclusive queues.
 ///
 /// Dropping the subscription closes it in the background.
 ///

@@ -9,6 +9,7 @@ use std::task::Poll;
 
 use futures_util::future::BoxFuture;
 
+use crate::error::with_causes;
 use crate::{Error, ErrorKind, Message};
 
 const REASON_BYTES_MAX: usize = 1024;
@@ -85,13 +86,8 @@ impl HandlerError {
         Self::new(Class::Unavailable, &*cause.into())
     }
 
-    fn new(class: Class, cause: &dyn std::error::Error) -> Self {
-        let mut reason = cause.to_string();
-        let mut source = cause.source();
-        while let Some(next) = source.filter(|_| reason.len() < REASON_BYTES_MAX) {
-            reason = format!("{reason}: {next}");
-            source = next.source();
-        }
+    fn new(class: Class, cause: &(dyn std::error::Error + 'static)) -> Self {
+        let mut reason = with_causes(cause);
         reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
         Self { class, reason }
     }

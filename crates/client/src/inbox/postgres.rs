@@ -5,7 +5,8 @@ use std::time::Duration;
 use tokio_postgres::types::Type;
 use tokio_postgres::{GenericClient, Transaction};
 
-use crate::{Error, Message, sql};
+use crate::error::with_causes;
+use crate::{Error, ErrorKind, Message, sql};
 
 /// An [inbox](super) in a PostgreSQL table.
 ///
@@ -46,6 +47,12 @@ impl PostgresInbox {
     /// Uses another table on the `search_path`. The name is case-sensitive.
     pub fn with_table(mut self, name: &str) -> Result<Self, Error> {
         self.table = sql::quote(name)?;
+        Ok(self)
+    }
+
+    /// Uses a table in a schema, which must exist.
+    pub fn in_schema(mut self, schema: &str, table: &str) -> Result<Self, Error> {
+        self.table = format!("{}.{}", sql::quote(schema)?, sql::quote(table)?);
         Ok(self)
     }
 
@@ -116,6 +123,6 @@ impl PostgresInbox {
     }
 
     fn explain(&self, error: &tokio_postgres::Error) -> Error {
-        sql::from_postgres(error).context(format!("inbox {}", self.table))
+        Error::new(ErrorKind::Database, with_causes(error)).context(format!("inbox {}", self.table))
     }
 }

@@ -11,7 +11,8 @@ use tokio_postgres::{Client, GenericClient, Row};
 use self::lease::Leases;
 use super::row::{Label, Stored, readable};
 use super::{FailedRow, OutboxCounts, PAGE_ROWS_MAX, Relay, RelayEvent, RelayOptions};
-use crate::{Error, ErrorKind, Message, Publisher, ShortString};
+use crate::error::with_causes;
+use crate::{Error, ErrorKind, Message, Publisher, ShortString, sql};
 
 /// It keeps a key well within the size of an index entry.
 const KEY_BYTES_MAX: usize = 1024;
@@ -72,12 +73,12 @@ impl PostgresOutbox {
     /// assert!(PostgresOutbox::new("").is_err());
     /// ```
     pub fn new(table: &str) -> Result<Self, Error> {
-        table::quote(table).map(|table| Self { table })
+        sql::quote(table).map(|table| Self { table })
     }
 
     /// Names a table in a schema, which must exist.
     pub fn in_schema(schema: &str, table: &str) -> Result<Self, Error> {
-        let table = format!("{}.{}", table::quote(schema)?, table::quote(table)?);
+        let table = format!("{}.{}", sql::quote(schema)?, sql::quote(table)?);
         Ok(Self { table })
     }
 
@@ -255,14 +256,8 @@ impl PostgresOutbox {
         rows.map_err(|error| self.explain(&error))
     }
 
-    /// The driver puts the server's message into the error's source.
     fn explain(&self, error: &(dyn std::error::Error + 'static)) -> Error {
-        let causes = std::iter::successors(Some(error), |error| error.source());
-        let text = causes
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(": ");
-        self.error(ErrorKind::Database, &text)
+        self.error(ErrorKind::Database, &with_causes(error))
     }
 
     fn error(&self, kind: ErrorKind, text: &str) -> Error {

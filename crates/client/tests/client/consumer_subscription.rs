@@ -1,6 +1,7 @@
 //! Subscriptions: settlement, reconnects and limits.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use menzil_client::{
     ConnectOptions, Delivery, ErrorKind, Event, Events, Message, Publisher, PublisherOptions,
@@ -9,6 +10,7 @@ use menzil_client::{
 use serde_json::{Value, json};
 
 use crate::harness::{Broker, PATIENCE, options_for, soon};
+use crate::publisher::wire::{CHANNEL_CLOSE, Listener, Peer, ack, close, frame};
 
 pub(crate) async fn publish(options: &ConnectOptions, messages: impl IntoIterator<Item = Message>) {
     let publisher = Publisher::connect(options.clone(), PublisherOptions::default());
@@ -180,4 +182,39 @@ async fn a_deleted_queue_is_declared_again() {
     event(&mut events, |one| matches!(one, Event::Connected { .. })).await;
     publish(&broker.options(), numbered("q", 0..1)).await;
     ack_new(&subscription, 0..1).await;
+}
+
+/// Answers `basic.consume`, and delivers empty messages with these tags.
+async fn deliver(broker: &mut Peer, tags: Range<u64>) {
+    broker.read().await;
+    let channel = broker.channel;
+    let mut frames = frame(1, channel, b"\0\x3c\0\x15\0");
+    for tag in tags {
+        let method = [b"\0\x3c\0\x3c\0", &tag.to_be_bytes()[..], b"\0\0\0"].concat();
+        frames.extend(frame(1, channel, &method));
+        frames.extend(frame(2, channel, b"\0\x3c\0\0\0\0\0\0\0\0\0\0\0\0"));
+    }
+    broker.write(&frames).await;
+}
+
+#[tokio::test]
+async fn a_closed_channel_is_replaced_and_gets_no_old_ack() {
+    let listener = Listener::new().await;
+    let subscription = Subscription::start(listener.options(), SubscriptionOptions::new("q"));
+    let mut broker = listener.mock().await;
+    deliver(&mut broker, 1..4).await;
+    let (acked, dropped) = (next(&subscription).await, next(&subscription).await);
+    // A channel that is closed within a second is replaced together with its connection.
+    tokio::time::sleep(Duration::from_millis(1100)).await;
+    broker
+        .write(&close(CHANNEL_CLOSE, broker.channel, 406))
+        .await;
+    broker.read().await;
+    broker.open_channel().await;
+    deliver(&mut broker, 1..3).await;
+    let (_held, new) = (next(&subscription).await, next(&subscription).await);
+    assert_eq!(acked.ack().unwrap_err().kind, ErrorKind::Stale);
+    drop(dropped);
+    new.ack().unwrap();
+    assert_eq!(broker.read().await, ack(broker.channel, 2, false));
 }

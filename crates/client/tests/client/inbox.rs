@@ -59,7 +59,7 @@ async fn postgres_lets_one_of_two_concurrent_transactions_apply_a_message() {
         second.commit().await.unwrap();
     }
 
-    let other = PostgresInbox::new("b").with_table(TABLE).unwrap();
+    let other = PostgresInbox::new("b").in_schema("public", TABLE).unwrap();
     let transaction = one.transaction().await.unwrap();
     assert!(other.record(&transaction, &message(1)).await.unwrap());
     let error = other.record(&transaction, &Message::new("", "", "")).await;

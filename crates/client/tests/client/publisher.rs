@@ -6,7 +6,7 @@ mod losses;
 mod messages;
 mod protocol;
 mod refusals;
-mod wire;
+pub(crate) mod wire;
 
 use std::collections::HashSet;
 

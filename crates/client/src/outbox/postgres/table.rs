@@ -8,19 +8,8 @@ use crate::outbox::FORMAT;
 use crate::{Error, ErrorKind};
 
 const COMMENT: &str = "Menzil outbox, format ";
-/// PostgreSQL would truncate a longer name.
-const NAME_BYTES_MAX: usize = 63;
 /// The advisory lock under which tables are created.
 const CREATE_LOCK: i64 = i64::from_be_bytes(*b"MzOutbox");
-
-pub(super) fn quote(name: &str) -> Result<String, Error> {
-    if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains('\0') {
-        return Err(Error::invalid(format!(
-            "{name:?} cannot name a table or a schema: use 1 to {NAME_BYTES_MAX} bytes, and no NUL"
-        )));
-    }
-    Ok(format!("\"{}\"", name.replace('"', "\"\"")))
-}
 
 pub(super) async fn create(
     outbox: &PostgresOutbox,

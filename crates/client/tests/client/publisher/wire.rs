@@ -7,46 +7,46 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::harness::{options_for, soon};
 
-pub(super) const CHANNEL_CLOSE: [u8; 4] = [0, 20, 0, 40];
-pub(super) const CONNECTION_CLOSE: [u8; 4] = [0, 10, 0, 50];
-pub(super) const RETURN: [u8; 4] = [0, 60, 0, 50];
-pub(super) const ACK: [u8; 4] = [0, 60, 0, 80];
+pub(crate) const CHANNEL_CLOSE: [u8; 4] = [0, 20, 0, 40];
+pub(crate) const CONNECTION_CLOSE: [u8; 4] = [0, 10, 0, 50];
+pub(crate) const RETURN: [u8; 4] = [0, 60, 0, 50];
+pub(crate) const ACK: [u8; 4] = [0, 60, 0, 80];
 const SELECT_OK: [u8; 4] = [0, 85, 0, 11];
 
 /// A client that connects waits in its handshake until the test accepts it.
-pub(super) struct Listener(TcpListener);
+pub(crate) struct Listener(TcpListener);
 
 /// A proxied connection. The client's bytes pass; the broker's wait for the test.
-pub(super) struct Link {
+pub(crate) struct Link {
     from_broker: OwnedReadHalf,
     to_client: OwnedWriteHalf,
 }
 
 /// One end of a connection.
-pub(super) struct Peer {
+pub(crate) struct Peer {
     stream: TcpStream,
-    pub(super) channel: u8,
+    pub(crate) channel: u8,
 }
 
 impl Listener {
-    pub(super) async fn new() -> Self {
+    pub(crate) async fn new() -> Self {
         Self(TcpListener::bind("127.0.0.1:0").await.unwrap())
     }
 
-    pub(super) fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         format!("amqp://{}?heartbeat=0", self.0.local_addr().unwrap())
     }
 
-    pub(super) fn options(&self) -> ConnectOptions {
+    pub(crate) fn options(&self) -> ConnectOptions {
         options_for(&self.url())
     }
 
-    pub(super) async fn accept(&self) -> Peer {
+    pub(crate) async fn accept(&self) -> Peer {
         Peer::new(soon(self.0.accept()).await.unwrap().0)
     }
 
     /// Connects the next client to a broker, and relays until its channel is in confirm mode.
-    pub(super) async fn proxy(&self, port: u16) -> Link {
+    pub(crate) async fn proxy(&self, port: u16) -> Link {
         let (mut from_client, to_client) = self.accept().await.stream.into_split();
         let (from_broker, mut to_broker) = Peer::connect(port).await.stream.into_split();
         tokio::spawn(async move { tokio::io::copy(&mut from_client, &mut to_broker).await });
@@ -64,7 +64,7 @@ impl Listener {
     }
 
     /// Plays a broker for the next client, until its channel is in confirm mode.
-    pub(super) async fn mock(&self) -> Peer {
+    pub(crate) async fn mock(&self) -> Peer {
         let mut peer = self.accept().await;
         peer.stream.read_exact(&mut [0; 8]).await.unwrap();
         for (reply, frames_read) in [
@@ -87,12 +87,12 @@ impl Listener {
 
 impl Link {
     /// The broker's next frame.
-    pub(super) async fn take(&mut self) -> Vec<u8> {
+    pub(crate) async fn take(&mut self) -> Vec<u8> {
         read_frame(&mut self.from_broker).await
     }
 
     /// Discards the broker's acks until they cover `count` messages of a new channel.
-    pub(super) async fn withhold_acks(&mut self, count: u8) {
+    pub(crate) async fn withhold_acks(&mut self, count: u8) {
         let mut open: Vec<_> = (1..=count).collect();
         while !open.is_empty() {
             let frame = self.take().await;
@@ -102,12 +102,12 @@ impl Link {
         }
     }
 
-    pub(super) async fn pass(&mut self, bytes: &[u8]) {
+    pub(crate) async fn pass(&mut self, bytes: &[u8]) {
         self.to_client.write_all(bytes).await.unwrap();
     }
 
     /// Passes everything from now on.
-    pub(super) fn relay(mut self) {
+    pub(crate) fn relay(mut self) {
         tokio::spawn(
             async move { tokio::io::copy(&mut self.from_broker, &mut self.to_client).await },
         );
@@ -125,7 +125,7 @@ impl Peer {
     }
 
     /// The next frame that is not a heartbeat.
-    pub(super) async fn read(&mut self) -> Vec<u8> {
+    pub(crate) async fn read(&mut self) -> Vec<u8> {
         loop {
             let frame = self.read_any().await;
             if frame[0] != 8 {
@@ -134,16 +134,16 @@ impl Peer {
         }
     }
 
-    pub(super) async fn read_any(&mut self) -> Vec<u8> {
+    pub(crate) async fn read_any(&mut self) -> Vec<u8> {
         read_frame(&mut self.stream).await
     }
 
-    pub(super) async fn write(&mut self, bytes: &[u8]) {
+    pub(crate) async fn write(&mut self, bytes: &[u8]) {
         self.stream.write_all(bytes).await.unwrap();
     }
 
     /// Answers `channel.open` and `confirm.select`.
-    pub(super) async fn open_channel(&mut self) {
+    pub(crate) async fn open_channel(&mut self) {
         for reply in [&b"\0\x14\0\x0b\0\0\0\0"[..], &SELECT_OK] {
             self.channel = self.read().await[2];
             self.write(&frame(1, self.channel, reply)).await;
@@ -151,14 +151,14 @@ impl Peer {
     }
 
     /// Reads a message of one body frame, and returns the body.
-    pub(super) async fn read_body(&mut self) -> String {
+    pub(crate) async fn read_body(&mut self) -> String {
         let [_, _, body] = [self.read().await, self.read().await, self.read().await];
         String::from_utf8(payload(&body).to_vec()).unwrap()
     }
 }
 
 /// Takes a message with `basic.get`, and returns its encoded properties and its body.
-pub(super) async fn get(port: u16, queue: &str) -> (Vec<u8>, Vec<u8>) {
+pub(crate) async fn get(port: u16, queue: &str) -> (Vec<u8>, Vec<u8>) {
     let mut peer = Peer::connect(port).await;
     let length = [u8::try_from(queue.len()).unwrap()];
     for request in [
@@ -191,12 +191,12 @@ pub(super) async fn get(port: u16, queue: &str) -> (Vec<u8>, Vec<u8>) {
     (properties.to_vec(), body)
 }
 
-pub(super) fn frame(kind: u8, channel: u8, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn frame(kind: u8, channel: u8, payload: &[u8]) -> Vec<u8> {
     let size = u32::try_from(payload.len()).unwrap().to_be_bytes();
     [&[kind, 0, channel][..], &size, payload, &[0xce]].concat()
 }
 
-pub(super) fn ack(channel: u8, sequence: u64, multiple: bool) -> Vec<u8> {
+pub(crate) fn ack(channel: u8, sequence: u64, multiple: bool) -> Vec<u8> {
     frame(
         1,
         channel,
@@ -204,7 +204,7 @@ pub(super) fn ack(channel: u8, sequence: u64, multiple: bool) -> Vec<u8> {
     )
 }
 
-pub(super) fn close(method: [u8; 4], channel: u8, code: u16) -> Vec<u8> {
+pub(crate) fn close(method: [u8; 4], channel: u8, code: u16) -> Vec<u8> {
     frame(
         1,
         channel,
