@@ -13,6 +13,9 @@
 //!
 //! A broker refuses a message by closing the channel, and does not say which message it was. The
 //! pending ones then become suspects, which are sent one at a time until one is refused again.
+//! To save round trips, suspects like one that was accepted are sent together: all of them after
+//! their first refusal, and in small groups after their second. So a refusal causes at most four
+//! copies of a good message.
 //!
 //! A return has no sequence number, and is matched by its content. It lacks the BCC header, so two
 //! messages that may differ only in that header are never pending together.
@@ -25,6 +28,11 @@ use super::entry::Entry;
 use crate::error::reply_text;
 use crate::event::Subscribers;
 use crate::{Counts, Error, Event, Failure, Message, MessageState, OpenMessage, PublisherOptions};
+
+/// How many messages are sent together after their second refusal.
+const GROUP_MESSAGES: usize = 16;
+/// After so many refusals a message is only sent alone.
+const REFUSALS_ALONE: u8 = 3;
 
 pub(super) struct Window {
     /// The entries to send, by number.
@@ -98,9 +106,13 @@ impl Window {
         loop {
             let is_testing = self.pending.back().is_some_and(|one| one.is_suspect);
             let mut entry = self.queued.pop_front_if(|next| {
-                let is_alone = is_testing || next.is_suspect;
+                let limit = match next.refusals {
+                    _ if is_testing || next.is_suspect => 1,
+                    0 | 1 => self.pending_max,
+                    _ => GROUP_MESSAGES,
+                };
                 let may_have_twin = next.has_bcc || self.has_bcc_pending;
-                self.pending.len() < if is_alone { 1 } else { self.pending_max }
+                self.pending.len() < limit
                     && !(may_have_twin && self.pending.iter().any(|one| one.is_bcc_twin(next)))
             })?;
             if entry.parts().1.len() > properties_bytes_max {
@@ -171,13 +183,13 @@ impl Window {
     }
 
     /// The broker has answered for an entry, so it is not the cause of a refusal. Nor, probably,
-    /// are messages to the same exchange that are no larger: they get one more try in a batch.
+    /// are messages to the same exchange that are no larger: they get another try in a batch.
     fn accept(&mut self, entry: &mut Entry) {
-        if entry.is_suspect && entry.refusals == 1 {
+        if entry.is_suspect && entry.refusals < REFUSALS_ALONE {
             let exchange = entry.method().map(|method| method.exchange);
             for other in &mut self.queued {
                 other.is_suspect = other.is_suspect
-                    && (other.refusals > 1
+                    && (other.refusals >= REFUSALS_ALONE
                         || other.body.len() > entry.body.len()
                         || other.method().map(|method| method.exchange) != exchange);
             }

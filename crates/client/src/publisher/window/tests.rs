@@ -300,3 +300,35 @@ fn the_window_agrees_with_the_model() {
         );
     }
 }
+
+/// The worst broker stores the messages before a bad one, and confirms none of them.
+#[test]
+fn a_refusal_costs_few_copies_and_round_trips() {
+    let mut window = Window::new(&PublisherOptions::default());
+    let (now, bad) = (Instant::now(), 1000);
+    for _ in 0..2 * bad {
+        let entry = Entry::new(&mut Message::new("", "", ""), now, oneshot::channel().0);
+        window.push(entry.unwrap());
+    }
+    let error = Error::reply(ErrorKind::ChannelClosed, 406, b"");
+    let (mut copies, mut round_trips) = (std::collections::HashMap::<u64, u32>::new(), 0);
+    while !window.is_empty() {
+        let next = || window.next_to_send(usize::MAX).map(|one| one.number);
+        let batch: Vec<_> = std::iter::from_fn(next).collect();
+        for number in batch.iter().take_while(|number| **number != bad) {
+            *copies.entry(*number).or_default() += 1;
+        }
+        if batch.contains(&bad) {
+            window.lose_channel(Some(&error));
+        } else {
+            window.confirm(0, true, true, now).unwrap();
+        }
+        round_trips += 1;
+    }
+    assert_eq!(
+        (window.counts.confirmed, window.counts.refused),
+        (2 * bad - 1, 1)
+    );
+    assert_eq!(copies.into_values().max(), Some(4));
+    assert!(round_trips < 100, "{round_trips}");
+}

@@ -254,7 +254,7 @@ async fn publish_with_faults(name: &str, fault_of: impl Fn(usize) -> Option<Faul
     let all = assert_stored(broker, name, &good);
     for body in good {
         assert!(
-            all.iter().filter(|one| **one == body).count() <= 3,
+            all.iter().filter(|one| **one == body).count() <= 4,
             "{name}: {all:?}"
         );
     }
