@@ -119,7 +119,8 @@ impl Relay {
     /// Starts no further batch, waits up to `timeout` for the confirms of the current one, and
     /// records them. Unconfirmed rows stay in the outbox. The publisher stays open.
     ///
-    /// If PostgreSQL does not answer, this takes up to one [`lease`](RelayOptions::lease) longer.
+    /// In PostgreSQL, unconfirmed rows stay reserved until their [`lease`](RelayOptions::lease)
+    /// ends. If PostgreSQL does not answer, this call takes up to one lease longer.
     pub async fn stop(&self, timeout: Duration) -> Result<RelayCounts, Error> {
         self.request(Mode::Stop(after(Instant::now(), timeout)));
         self.stopped().await

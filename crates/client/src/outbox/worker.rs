@@ -80,19 +80,19 @@ impl<S: Store> Worker<S> {
     async fn relay(&mut self) -> Result<(), Error> {
         let mut delay = Duration::ZERO;
         loop {
-            let next = async {
-                if !delay.is_zero() {
-                    sleep(delay).await;
-                }
-                // The mode is read first, so that the claim sees rows added before it was set.
-                let mode = *self.mode.borrow();
-                (mode, self.store.claim().await)
-            };
-            let (mode, batch) = tokio::select! {
+            tokio::select! {
                 biased;
                 _ = stop_requested(&self.mode) => return Ok(()),
                 error = self.publisher.stopped() => return Err(error),
-                next = next => next,
+                () = std::future::ready(()), if delay.is_zero() => {}
+                () = sleep(delay) => {}
+            }
+            // The mode is read first, so that the claim sees rows added before it was set.
+            let mode = *self.mode.borrow();
+            // A stop lets the claim finish if it can, so that no rows are left leased.
+            let batch = tokio::select! {
+                batch = self.store.claim() => batch,
+                () = stop_due(&self.mode) => return Ok(()),
             };
             delay = match batch {
                 Ok(batch) if batch.is_outbox_empty && mode == Mode::UntilEmpty => return Ok(()),

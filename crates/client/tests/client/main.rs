@@ -8,6 +8,8 @@ mod harness;
 mod inbox;
 #[cfg(feature = "postgres")]
 mod outbox_postgres;
+#[cfg(all(feature = "sqlite", feature = "postgres"))]
+mod outbox_properties;
 #[cfg(feature = "sqlite")]
 mod outbox_sqlite;
 mod publisher;

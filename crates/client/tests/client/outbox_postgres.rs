@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use menzil_client::outbox::{PostgresOutbox, Relay, RelayEvent, RelayOptions};
+use menzil_client::outbox::{OutboxCounts, PostgresOutbox, Relay, RelayEvent, RelayOptions};
 use menzil_client::tokio_postgres::{self, Client, NoTls};
 use menzil_client::{ErrorKind, Message, Publisher, PublisherOptions, Queue};
 use serde_json::json;
@@ -18,7 +18,7 @@ struct Setup {
     client: Client,
 }
 
-async fn connect(port: u16) -> Result<Client, tokio_postgres::Error> {
+pub(crate) async fn connect(port: u16) -> Result<Client, tokio_postgres::Error> {
     let url = format!("postgresql://menzil@127.0.0.1:{port}/postgres");
     let (client, connection) = tokio_postgres::connect(&url, NoTls).await?;
     tokio::spawn(connection);
@@ -164,7 +164,10 @@ async fn a_bad_message_fails_alone_and_can_be_retried_or_discarded() {
     let later = setup.broker.drain("later");
     assert_eq!(later[0]["payload"], "waiting");
     assert_eq!(later[1]["properties"]["message_id"], second.message_id);
-    assert_eq!(outbox.counts(client).await.unwrap(), Default::default());
+    assert_eq!(
+        outbox.counts(client).await.unwrap(),
+        OutboxCounts::default()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -247,6 +250,23 @@ async fn another_relay_takes_over_from_a_frozen_one() {
     let counts = soon(setup.relay(setup.publisher(), PATIENCE).0.run_until_empty()).await;
     frozen.shutdown_background();
     assert_eq!(counts.unwrap().confirmed, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_is_limited_in_bytes() {
+    let setup = Setup::new(&[]).await;
+    setup.broker.kill();
+    for key in [Some("a"), Some("b"), None, None] {
+        setup.add(key, "orders", &"x".repeat(10_000)).await;
+    }
+    let (publisher, port) = (setup.publisher(), setup.postgres.port);
+    let mut options = options(PATIENCE);
+    options.batch_bytes = 20_000;
+    let _relay = (setup.outbox).relay(move || connect(port), publisher.clone(), options, drop);
+    until(|| publisher.counts().waiting >= 2).await;
+    let sql = "SELECT count(lease), count(lease) FILTER (WHERE key IS NULL) FROM outbox";
+    let leased = setup.client.query_one(sql, &[]).await.unwrap();
+    assert_eq!((leased.get(0), leased.get(1)), (2_i64, 1_i64));
 }
 
 /// Adds the next number of a key, which a counter in the same transaction assigns.
