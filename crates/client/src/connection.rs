@@ -23,7 +23,7 @@ use crate::{Declaration, Error, ErrorKind};
 const BASIC_CLASS: u16 = 60;
 /// The class, the weight and the body size.
 const CONTENT_HEADER_BYTES: usize = 12;
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Connection {
     socket: Socket,
@@ -125,7 +125,7 @@ impl Connection {
     }
 }
 
-async fn within<T>(
+pub(crate) async fn within<T>(
     limit: Duration,
     work: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::flow::{Flow, Settlement};
-use crate::connection::{Connection, Incoming};
+use crate::connection::{CLOSE_TIMEOUT, Connection, Incoming, within};
 use crate::connector::Connector;
 use crate::event::Subscribers;
 use crate::{Acknowledger, Delivery, Error, ErrorKind, Event, Message, SubscriptionOptions};
@@ -248,14 +248,24 @@ impl Driver {
     }
 
     async fn disconnect(&self, mut connection: Connection, mut flow: Flow<'_>) {
-        let generation = {
+        let (generation, mut settlements) = {
             let mut state = self.0.state.lock();
-            flow.cancel(&mut connection);
-            flow.send(&mut state.settlements, &mut connection);
+            let taken = (state.generation, std::mem::take(&mut state.settlements));
             self.0.end_channel(&mut state);
-            state.generation - 1
+            taken
         };
-        let result = connection.close().await;
+        let close = async {
+            flow.send(&mut settlements, &mut connection);
+            // Some wait while the consumer is replaced. They too must precede the cancellation.
+            while !settlements.is_empty() {
+                flush(&mut connection, &mut flow).await?;
+                flow.send(&mut settlements, &mut connection);
+            }
+            flow.cancel(&mut connection);
+            flush(&mut connection, &mut flow).await?;
+            connection.close().await
+        };
+        let result = within(CLOSE_TIMEOUT, close).await;
         let mut state = self.0.state.lock();
         match result {
             Ok(()) if state.unverified == Some(generation) => state.unverified = None,
@@ -275,6 +285,22 @@ impl Drop for Driver {
     }
 }
 
+/// Waits until the broker has passed the settlements on to the queue.
+///
+/// A RabbitMQ channel holds settlements back while a quorum queue is busy, and discards them when
+/// it closes. `basic.cancel` makes it wait for the queue. The first reply shows that the wait is
+/// over, and the second that the channel has processed what the queue sent meanwhile.
+async fn flush(connection: &mut Connection, flow: &mut Flow<'_>) -> Result<(), Error> {
+    for _ in 0..2 {
+        flow.ping(connection);
+        while flow.qos_pending > 0 {
+            connection.transfer().await?;
+            receive(connection, flow, &mut VecDeque::new())?;
+        }
+    }
+    Ok(())
+}
+
 /// Applies the broker's input.
 fn receive(
     connection: &mut Connection,
@@ -289,14 +315,15 @@ fn receive(
         };
         match (Incoming::method(&method)?, message) {
             (Method::BasicDeliver(deliver), Some(message)) => {
-                flow.received += 1;
+                flow.on_delivery(deliver.consumer_tag, deliver.delivery_tag);
                 arrived.push_back(Buffered {
                     tag: deliver.delivery_tag,
                     redelivered: deliver.redelivered,
                     message,
                 });
             }
-            (Method::BasicQosOk(_) | Method::BasicConsumeOk(_), _) => {}
+            (Method::BasicQosOk(_), _) => flow.qos_pending = flow.qos_pending.saturating_sub(1),
+            (Method::BasicConsumeOk(_), _) => {}
             (Method::BasicCancelOk(_), _) => flow.on_cancel_ok(),
             (Method::BasicCancel(_), _) => {
                 let text = "the broker cancelled the consumer; the queue may have been deleted";

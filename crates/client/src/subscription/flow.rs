@@ -39,7 +39,11 @@ pub(super) struct Flow<'a> {
     quota: u64,
     /// How many messages `bulk` may have been sent.
     credit: u64,
-    pub(super) received: u64,
+    received: u64,
+    /// The tag of the newest delivery to `tail`.
+    tail_tag: u64,
+    /// How many `basic.qos` requests have no reply yet.
+    pub(super) qos_pending: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -70,6 +74,8 @@ impl<'a> Flow<'a> {
             quota,
             credit: prefetch.into(),
             received: 0,
+            tail_tag: 0,
+            qos_pending: 0,
         })
     }
 
@@ -80,11 +86,6 @@ impl<'a> Flow<'a> {
             Stage::Switching | Stage::Tail => (TAIL, 1),
             Stage::Cancelled => return Vec::new(),
         };
-        let qos = Method::BasicQos(BasicQos {
-            prefetch_size: 0,
-            prefetch_count,
-            global: false,
-        });
         let consume = Method::BasicConsume(BasicConsume {
             ticket: 0,
             queue: self.queue,
@@ -95,7 +96,7 @@ impl<'a> Flow<'a> {
             nowait: false,
             arguments: self.arguments,
         });
-        vec![qos, consume]
+        vec![qos(prefetch_count), consume]
     }
 
     /// When `send` must be called even if nothing else happens.
@@ -104,6 +105,19 @@ impl<'a> Flow<'a> {
             Stage::Draining(deadline) => Some(deadline),
             Stage::Bulk | Stage::Switching | Stage::Tail | Stage::Cancelled => None,
         }
+    }
+
+    pub(super) fn on_delivery(&mut self, consumer_tag: &[u8], delivery_tag: u64) {
+        self.received += 1;
+        if consumer_tag == TAIL {
+            self.tail_tag = delivery_tag;
+        }
+    }
+
+    /// Sends a request that has no effect, for the sake of its reply.
+    pub(super) fn ping(&mut self, connection: &mut Connection) {
+        connection.send(&qos(1));
+        self.qos_pending += 1;
     }
 
     pub(super) fn on_cancel_ok(&mut self) {
@@ -119,7 +133,7 @@ impl<'a> Flow<'a> {
         connection: &mut Connection,
     ) {
         while let Some(&(delivery_tag, settlement)) = settlements.front()
-            && self.prepare_settlement(connection)
+            && self.prepare_settlement(delivery_tag, connection)
         {
             settlements.pop_front();
             connection.send(&match settlement {
@@ -136,7 +150,7 @@ impl<'a> Flow<'a> {
     }
 
     /// Returns whether one more settlement may be sent now.
-    fn prepare_settlement(&mut self, connection: &mut Connection) -> bool {
+    fn prepare_settlement(&mut self, tag: u64, connection: &mut Connection) -> bool {
         if self.stage == Stage::Bulk && self.credit + 1 >= self.quota {
             self.stage = Stage::Draining(Instant::now() + DRAIN_TIMEOUT);
         }
@@ -147,17 +161,20 @@ impl<'a> Flow<'a> {
                 for request in self.requests() {
                     connection.send(&request);
                 }
+                self.qos_pending += 1;
                 connection.send(&cancel(BULK));
                 return false;
             }
             Stage::Draining(_) | Stage::Switching => return false,
-            Stage::Tail if self.received >= self.quota => self.cancel(connection),
+            Stage::Tail if self.received >= self.quota && tag == self.tail_tag => {
+                self.cancel(connection);
+            }
             Stage::Tail | Stage::Cancelled => {}
         }
         true
     }
 
-    /// Stops deliveries, after which every settlement may be sent.
+    /// Stops deliveries.
     pub(super) fn cancel(&mut self, connection: &mut Connection) {
         match std::mem::replace(&mut self.stage, Stage::Cancelled) {
             Stage::Bulk | Stage::Draining(_) => connection.send(&cancel(BULK)),
@@ -165,6 +182,14 @@ impl<'a> Flow<'a> {
             Stage::Cancelled => {}
         }
     }
+}
+
+fn qos(prefetch_count: u16) -> Method<'static> {
+    Method::BasicQos(BasicQos {
+        prefetch_size: 0,
+        prefetch_count,
+        global: false,
+    })
 }
 
 fn cancel(consumer_tag: &[u8]) -> Method<'_> {

@@ -112,14 +112,26 @@ async fn a_limit_leaves_later_messages_untouched() {
         let options = broker.options().declare(queue);
         publish(&options, numbered(kind, 0..1000)).await;
         let mut start = 0;
-        for (limit, prefetch) in [(0, 9), (1, 9), (2, 9), (3, 9), (9, 0), (500, 20), (99, 256)] {
+        for (limit, prefetch) in [
+            (0, 9),
+            (1, 9),
+            (2, 9),
+            (3, 9),
+            (9, 0),
+            (500, 20),
+            (99, 256),
+            (99, 256),
+        ] {
             let subscription = limited(&options, kind, limit, prefetch).await;
             ack_new(&subscription, start..start + limit).await;
             assert!(subscription.recv().await.unwrap().is_none());
             subscription.close().await.unwrap();
             start += limit;
         }
-        ack_new(&subscribe(&options, kind).await, start..1000).await;
+        let rest = subscribe(&options, kind).await;
+        ack_new(&rest, start..1000).await;
+        rest.close().await.unwrap();
+        assert_empty(&options, kind).await;
     }
 }
 
@@ -137,6 +149,14 @@ async fn a_limit_works_on_an_auto_delete_queue_that_fills_slowly() {
     ack_new(&subscription, 1..4).await;
     assert!(subscription.recv().await.unwrap().is_none());
     subscription.close().await.unwrap();
+
+    // Closing before the limit is reached sends the acks that were waiting.
+    let options = broker.options().declare(Queue::new("short"));
+    publish(&options, numbered("short", 0..100)).await;
+    let subscription = limited(&options, "short", 200, 256).await;
+    ack_new(&subscription, 0..100).await;
+    subscription.close().await.unwrap();
+    assert_empty(&options, "short").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
