@@ -29,9 +29,9 @@ Consume into a file, then publish the file.";
 
 #[derive(Debug, Args)]
 struct Broker {
-    /// amqp://USER:PASSWORD@HOST:PORT/VHOST, or amqps://
-    /// for TLS; can be repeated for failover
-    #[arg(long = "url", value_name = "URL", verbatim_doc_comment)]
+    #[arg(long = "url", value_name = "URL")]
+    #[arg(help = "amqp://USER:PASSWORD@HOST:PORT/VHOST, or amqps://\n\
+                  for TLS; can be repeated for failover")]
     urls: Vec<String>,
 }
 

@@ -45,6 +45,7 @@ def test_bad_lines_fail_alone(node):
 def test_a_missing_destination_fails_every_line(node, words, named):
     failed = failures(node.publish(numbered(1, 50), *words, code=1))
     assert sorted(failed) == list(range(1, 51)) and all(named in reason for reason in failed.values())
+    assert not any("may have been stored" in reason for reason in failed.values())
 
 
 def test_both_commands_ride_out_a_restart(node):
@@ -111,6 +112,17 @@ def test_failover_and_the_variable(node):
     menzil("publish", "--key", "q", input="a\n", env=environment)
     assert menzil("consume", "--url", dead, "--url", node.uri, "--queue", "q", "--count", 1) == "a\n"
     menzil("server", "--print-config", env=environment)
+
+
+def test_tls(node, tmp_path):
+    menzil("tls", "dev", "--dir", tmp_path / "tls")
+    node.kill9()
+    node.settings = ["--set=amqp_tls=127.0.0.1:0", f"--set=tls_certificate={tmp_path}/tls/server.pem",
+                     f"--set=tls_key={tmp_path}/tls/server.key"]
+    node.start()
+    url = f"amqps://{node.listening['amqp-tls']}?server_name_indication=localhost&cacertfile={tmp_path}/tls/ca.pem"
+    menzil("publish", "--url", url, "--key", "q", input="a\n")
+    assert menzil("consume", "--url", url, "--queue", "q", "--count", 1) == "a\n"
 
 
 def test_bad_arguments_fail_at_once_and_hide_the_password(node):

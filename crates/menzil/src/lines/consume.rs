@@ -14,6 +14,8 @@ use super::output::Output;
 use super::{AFTER_HELP, Broker, Format, Signals, block_on, counted, short_string};
 use crate::Failure;
 
+/// It also limits a batch, and so the messages that share one sync of a file.
+const PREFETCH: u16 = 1024;
 /// How long an interrupted run waits for a write that has begun.
 const GRACE: Duration = Duration::from_secs(2);
 
@@ -28,10 +30,10 @@ pub(crate) struct Arguments {
     /// Exit after N messages; otherwise run until Ctrl-C
     #[arg(long, value_name = "N")]
     count: Option<u64>,
-    /// text (default): a line is a body. json: a line is
-    /// {exchange, routing_key, properties, payload,
-    /// payload_encoding}
-    #[arg(long, default_value = "text", verbatim_doc_comment)]
+    #[arg(long, default_value = "text")]
+    #[arg(help = "text (default): a line is a body. json: a line is\n\
+                  {exchange, routing_key, properties, payload,\n\
+                  payload_encoding}")]
     #[arg(hide_default_value = true, hide_possible_values = true)]
     format: Format,
 }
@@ -52,6 +54,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     }
     let output = Output::new(arguments.format).map_err(|error| write_failure(&error))?;
     let mut options = SubscriptionOptions::new(&arguments.queue);
+    options.prefetch = PREFETCH;
     options.limit = arguments.count;
     block_on(async {
         let mut signals = Signals::new()?;

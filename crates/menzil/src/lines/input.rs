@@ -3,7 +3,7 @@
 //! Invariant: every complete line is handed over before the thread waits for more input.
 
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Read as _};
+use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read as _};
 use std::os::fd::AsFd as _;
 use std::path::Path;
 
@@ -23,6 +23,7 @@ pub(super) struct Input {
     name: String,
     /// The size of a regular file.
     pub(super) bytes: Option<u64>,
+    pub(super) is_terminal: bool,
 }
 
 pub(super) struct Line {
@@ -53,6 +54,7 @@ impl Input {
         let failure = |error| Failure::new(format!("cannot read {name}: {error}"));
         let file = file.map_err(failure)?;
         let metadata = file.metadata().map_err(failure)?;
+        let is_terminal = file.is_terminal();
         let (sender, batches) = mpsc::channel(1);
         let read = move || {
             let reader = BufReader::with_capacity(BUFFER_BYTES, file);
@@ -66,6 +68,7 @@ impl Input {
         Ok(Self {
             batches,
             name,
+            is_terminal,
             bytes: metadata.is_file().then_some(metadata.len()),
         })
     }

@@ -42,6 +42,10 @@ struct Outage(Vec<String>);
 
 impl Outage {
     fn describe(&mut self, event: Event) -> Option<String> {
+        #[expect(
+            clippy::wildcard_enum_match_arm,
+            reason = "the others are about messages"
+        )]
         let cause = match event {
             Event::Connected { address, .. } if !self.0.is_empty() => {
                 self.0.clear();

@@ -101,7 +101,8 @@ async fn resume(outbox: &SqliteOutbox, discards_failed: bool) -> Result<u64, Err
         let row_ids: Vec<_> = failed.iter().map(|row| row.row_id).collect();
         if row_ids.is_empty() {
             break;
-        } else if discards_failed {
+        }
+        if discards_failed {
             discarded += outbox.discard(&row_ids).await?;
         } else {
             outbox.retry(&row_ids).await?;

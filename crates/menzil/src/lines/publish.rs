@@ -34,10 +34,10 @@ pub(crate) struct Arguments {
     /// Routing key; required for text
     #[arg(long, value_parser = short_string)]
     key: Option<String>,
-    /// text (default): a line is a body. json: a line is
-    /// {exchange, routing_key, properties, payload,
-    /// payload_encoding}; --exchange and --key override
-    #[arg(long, default_value = "text", verbatim_doc_comment)]
+    #[arg(long, default_value = "text")]
+    #[arg(help = "text (default): a line is a body. json: a line is\n\
+                  {exchange, routing_key, properties, payload,\n\
+                  payload_encoding}; --exchange and --key override")]
     #[arg(hide_default_value = true, hide_possible_values = true)]
     format: Format,
     /// Keep lines in this SQLite file until they are
@@ -96,7 +96,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         options.timeout = Duration::MAX;
         let run = Run {
             publisher: Publisher::start(broker, options),
-            report: RefCell::new(Report::new(input.bytes)),
+            report: RefCell::new(Report::new(&input)),
             has_input_ended: Cell::new(false),
             has_outbox: arguments.outbox.is_some(),
             timeout: arguments.timeout,

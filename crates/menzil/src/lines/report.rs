@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 use indicatif::{HumanCount, ProgressBar, ProgressFinish, ProgressStyle};
 use menzil_client::{Failure, PublishError};
 
+use super::input::Input;
 use super::notices::note;
 
 const REASONS_MAX: usize = 32;
@@ -38,8 +39,10 @@ struct Group {
 }
 
 impl Report {
-    pub(super) fn new(input_bytes: Option<u64>) -> Self {
-        let (bar, template) = match input_bytes {
+    pub(super) fn new(input: &Input) -> Self {
+        let (bar, template) = match input.bytes {
+            // It would overwrite what is being typed.
+            _ if input.is_terminal => (ProgressBar::hidden(), ""),
             Some(bytes) => (
                 ProgressBar::new(bytes),
                 "{wide_bar} {percent}% {msg}, {eta} left",
@@ -123,8 +126,12 @@ impl Group {
 }
 
 /// Why a message failed, and whether a queue may have it anyway.
-pub(super) fn reason(error: &PublishError) -> String {
-    match (error.failure, error.may_be_stored) {
+pub(super) fn reason(error: &PublishError, delivered: u64) -> String {
+    // A refusal closes the channel, which leaves the earlier attempts of other bad messages
+    // unknown. They were refused too, unless an exchange or a permission went away meanwhile.
+    let has_changed = delivered > 0 && matches!(error.reply_code, Some(403 | 404));
+    let was_always_refused = error.failure == Failure::Refused && !has_changed;
+    match (error.failure, error.may_be_stored && !was_always_refused) {
         (Failure::Closed, true) => "not confirmed; may have been stored".to_owned(),
         (Failure::Closed, false) => "not delivered".to_owned(),
         (_, false) => error.to_string(),

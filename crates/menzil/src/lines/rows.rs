@@ -114,8 +114,7 @@ impl<'a> Rows<'a> {
     fn advise(&self, path: &Path, kept: u64) {
         let mut report = self.run.report.borrow_mut();
         let input = match report.next_line {
-            Some(1) if kept == 0 => return,
-            None if kept == 0 => return,
+            Some(1) | None if kept == 0 => return,
             Some(1) => "the same input".to_owned(),
             Some(line) => format!("only the unread lines (tail -n +{line}) as its input"),
             None => "/dev/null as its input; the same input would be sent twice".to_owned(),

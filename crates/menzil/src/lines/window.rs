@@ -90,8 +90,12 @@ impl<'a> Window<'a> {
         let Some(line) = self.open.front_mut() else {
             return;
         };
+        let delivered = self.run.report.borrow().delivered;
         let failure = match &mut line.confirmation {
-            Ok(confirmation) => confirmation.await.err().map(|error| reason(&error)),
+            Ok(confirmation) => confirmation
+                .await
+                .err()
+                .map(|error| reason(&error, delivered)),
             Err(reason) => Some(std::mem::take(reason)),
         };
         let mut report = self.run.report.borrow_mut();

@@ -588,6 +588,8 @@ fn help_fits_a_terminal_of_80_columns() {
         &[][..],
         &["demo"],
         &["top"],
+        &["publish"],
+        &["consume"],
         &["server"],
         &["stats"],
         &["definitions", "import"],
