@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::address::Address;
 use crate::connection::Connection;
-use crate::{ConnectOptions, Error, Event};
+use crate::{ConnectOptions, Error, ErrorKind, Event};
 
 pub(crate) struct Connector {
     pub(crate) options: ConnectOptions,
@@ -57,6 +57,9 @@ impl Connector {
                         let address = address.to_string();
                         report(Event::Connected { address });
                         return Ok(connection);
+                    }
+                    Err(error) if error.kind == ErrorKind::ChannelClosed => {
+                        error.context(format!("{address} refused a request"))
                     }
                     Err(error) => error.context(format!("cannot connect to {address}")),
                 };

@@ -55,7 +55,7 @@ impl Default for PublisherOptions {
         Self {
             window_messages: 8192,
             window_bytes: 64 << 20,
-            timeout: Duration::from_secs(60),
+            timeout: Duration::from_mins(1),
             retries: 3,
             retry_delay: Duration::from_secs(1),
             assign_ids: true,

@@ -86,7 +86,7 @@ impl ConsumerOptions {
             prefetch: 256,
             attempts_max: 5,
             retry_delay_min: Duration::from_secs(1),
-            retry_delay_max: Duration::from_secs(60),
+            retry_delay_max: Duration::from_mins(1),
             dead_letter: DeadLetter::Queue(Queue::new(dead)),
             arguments: Table::new(),
         }

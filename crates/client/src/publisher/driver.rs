@@ -83,15 +83,13 @@ impl Shared {
     pub(super) async fn admit(&self, mut entry: Entry) {
         let bytes = u32::try_from(entry.bytes()).unwrap_or(u32::MAX);
         let permits = bytes.clamp(self.permits_min, self.permits_max);
-        let permit = match self.room.try_acquire_many(permits) {
-            Ok(permit) => Some(permit),
-            Err(_) => {
-                let room = self.room.acquire_many(permits);
-                let room = tokio::time::timeout_at(entry.deadline.into(), room).await;
-                // The room may come from earlier messages that expired at the same time.
-                (room.ok().and_then(Result::ok)).filter(|_| Instant::now() < entry.deadline)
-            }
-        };
+        let mut permit = self.room.try_acquire_many(permits).ok();
+        if permit.is_none() {
+            let room = self.room.acquire_many(permits);
+            let room = tokio::time::timeout_at(entry.deadline.into(), room).await;
+            // The room may come from earlier messages that expired at the same time.
+            permit = (room.ok().and_then(Result::ok)).filter(|_| Instant::now() < entry.deadline);
+        }
         let mut state = self.state.lock();
         if state.close_at.is_some() || self.room.is_closed() {
             let reason = state.stop_reason().text;
@@ -180,7 +178,7 @@ impl State {
                     let Method::BasicReturn(reply) = Incoming::method(&method)? else {
                         return Err(Error::protocol("a publisher got a delivery"));
                     };
-                    (self.window).returned(reply.reply_code, reply.reply_text, &message);
+                    (self.window).returned(reply.reply_code, reply.reply_text, &message)?;
                 }
                 Incoming::Other(method) => {
                     let id = Incoming::method(&method)?.id();

@@ -93,6 +93,10 @@ impl Entry {
         }
     }
 
+    pub(super) fn exchange(&self) -> Option<&[u8]> {
+        self.method().map(|method| method.exchange)
+    }
+
     pub(super) fn message_id(&self) -> Option<ShortString> {
         let properties = menzil_model::Properties::parse(self.parts().1).ok()?;
         properties.message_id.map(ShortString::from)

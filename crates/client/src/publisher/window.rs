@@ -33,6 +33,8 @@ use crate::{Counts, Error, Event, Failure, Message, MessageState, OpenMessage, P
 const GROUP_MESSAGES: usize = 16;
 /// After so many refusals a message is only sent alone.
 const REFUSALS_ALONE: u8 = 3;
+const NOT_FOUND: u16 = 404;
+const INTERNAL_ERROR: u16 = 541;
 
 pub(super) struct Window {
     /// The entries to send, by number.
@@ -186,12 +188,12 @@ impl Window {
     /// are messages to the same exchange that are no larger: they get another try in a batch.
     fn accept(&mut self, entry: &mut Entry) {
         if entry.is_suspect && entry.refusals < REFUSALS_ALONE {
-            let exchange = entry.method().map(|method| method.exchange);
+            let exchange = entry.exchange();
             for other in &mut self.queued {
                 other.is_suspect = other.is_suspect
                     && (other.refusals >= REFUSALS_ALONE
                         || other.body.len() > entry.body.len()
-                        || other.method().map(|method| method.exchange) != exchange);
+                        || other.exchange() != exchange);
             }
         }
         (entry.state, entry.is_suspect, entry.refusals) = (MessageState::Waiting, false, 0);
@@ -199,7 +201,12 @@ impl Window {
 
     /// Applies `basic.return`, which has no sequence number. Returns come in the order of
     /// publishing and before their confirms, so it is the first match after the last return.
-    pub(super) fn returned(&mut self, reply_code: u16, text: &[u8], message: &Message) {
+    pub(super) fn returned(
+        &mut self,
+        reply_code: u16,
+        text: &[u8],
+        message: &Message,
+    ) -> Result<(), Error> {
         let start = (self.pending).partition_point(|one| one.sequence <= self.last_returned);
         let candidates = || {
             let all = (start..).zip(self.pending.range(start..));
@@ -212,7 +219,9 @@ impl Window {
             .or_else(|| candidates().next())
             .map(|(index, _)| index);
         let Some(mut entry) = index.and_then(|index| self.pending.remove(index)) else {
-            return;
+            // If it were ignored, the ack that follows would report the message as routed.
+            let unmatched = || Error::protocol("a return matches no pending message");
+            return self.has_expired_pending.then_some(()).ok_or_else(unmatched);
         };
         // The return may be that of a similar message that has expired.
         entry.may_be_stored |= is_doubtful;
@@ -228,6 +237,7 @@ impl Window {
             reply_text(reply_code, text)
         );
         self.fail(entry, Failure::Returned, Some(reply_code), reason);
+        Ok(())
     }
 
     /// The channel is gone. `refusal` is the broker's error if a message can have caused it.
@@ -236,7 +246,8 @@ impl Window {
         let is_cause_known = refusal.is_some() && self.pending.len() == 1;
         let is_cause_known = is_cause_known && !self.has_expired_pending;
         // An internal error can come after the message was stored.
-        let is_dropped = is_cause_known && refusal.is_some_and(|one| one.reply_code != Some(541));
+        let is_dropped =
+            is_cause_known && refusal.is_some_and(|one| one.reply_code != Some(INTERNAL_ERROR));
         let mut unknown = 0;
         while let Some(mut entry) = self.pending.pop_back() {
             if is_dropped {
@@ -248,12 +259,7 @@ impl Window {
             match refusal {
                 // Only the second refusal is final: declaring the topology again may help.
                 Some(error) if is_cause_known && entry.is_suspect => {
-                    self.fail(entry, Failure::Refused, error.reply_code, error.to_string());
-                    self.pending_max = 1;
-                    let last = std::mem::take(&mut self.last_suspect);
-                    for other in self.queued.iter_mut().take_while(|one| one.number <= last) {
-                        (other.is_suspect, other.refusals) = (false, 0);
-                    }
+                    self.refuse(entry, error);
                     continue;
                 }
                 Some(_) => {
@@ -268,6 +274,23 @@ impl Window {
         (self.last_sequence, self.last_returned) = (0, 0);
         self.has_expired_pending = false;
         unknown
+    }
+
+    /// Ends the entry that caused a refusal, which clears the other suspects. If its exchange is
+    /// missing, so is that of all entries that name the same one.
+    fn refuse(&mut self, entry: Entry, error: &Error) {
+        let mut others = Vec::new();
+        if error.reply_code == Some(NOT_FOUND) {
+            others = self.extract(|one| one.exchange() == entry.exchange());
+        }
+        for one in [entry].into_iter().chain(others) {
+            self.fail(one, Failure::Refused, error.reply_code, error.to_string());
+        }
+        self.pending_max = 1;
+        let last = std::mem::take(&mut self.last_suspect);
+        for other in self.queued.iter_mut().take_while(|one| one.number <= last) {
+            (other.is_suspect, other.refusals) = (false, 0);
+        }
     }
 
     fn requeue(&mut self, entry: Entry) {

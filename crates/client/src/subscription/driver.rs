@@ -216,7 +216,10 @@ impl Driver {
                 self.0.wake_application.notify_waiters();
             }
             let deadline = flow.deadline();
-            let timer = async { tokio::time::sleep_until(deadline?).await.into() };
+            let timer = async {
+                tokio::time::sleep_until(deadline?).await;
+                Some(())
+            };
             tokio::select! {
                 biased;
                 result = connection.transfer() => if let Err(error) = result {

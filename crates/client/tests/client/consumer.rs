@@ -218,7 +218,7 @@ async fn a_reconnect_keeps_the_concurrency_limit_and_ends_stale_retries() {
     }
     consumer.stop(PATIENCE).await.unwrap();
     bodies.sort_unstable();
-    assert_eq!(bodies, Vec::from_iter(0..20));
+    assert_eq!(bodies, (0..20).collect::<Vec<_>>());
     assert_empty(&options, "q").await;
     assert_empty(&options, "q.dead").await;
 }

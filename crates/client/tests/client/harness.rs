@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 /// How long a test waits for something that must happen.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const PATIENCE: Duration = Duration::from_mins(2);
 
 /// Its methods block the thread, so tests run on a multi-threaded runtime.
 pub(crate) struct Server {
@@ -111,10 +111,12 @@ impl Broker {
         let (target, mut all) = (format!("queues/%2F/{queue}/get"), Vec::new());
         let request = json!({"count": 1000, "ackmode": "ack_requeue_false", "encoding": "auto"});
         loop {
-            match self.api("POST", &target, &request) {
-                Value::Array(some) if !some.is_empty() => all.extend(some),
-                _ => return all,
+            let some = self.api("POST", &target, &request);
+            let mut some: Vec<Value> = serde_json::from_value(some).unwrap();
+            if some.is_empty() {
+                return all;
             }
+            all.append(&mut some);
         }
     }
 

@@ -149,14 +149,16 @@ fn sqlite_applies_each_message_once_across_connections() {
     drop(rolled_back);
     let work = || {
         let mut connection = open();
-        Vec::from_iter((0..10).filter(|id| record(&inbox, &mut connection, *id).unwrap()))
+        (0..10)
+            .filter(|id| record(&inbox, &mut connection, *id).unwrap())
+            .collect::<Vec<_>>()
     };
     let mut applied = std::thread::scope(|scope| {
         let threads = [scope.spawn(work), scope.spawn(work)];
         threads.map(|thread| thread.join().unwrap()).concat()
     });
     applied.sort_unstable();
-    assert_eq!(applied, Vec::from_iter(0..10));
+    assert_eq!(applied, (0..10).collect::<Vec<_>>());
 
     let other = SqliteInbox::new("b").with_table(TABLE).unwrap();
     assert!(record(&other, &mut connection, 0).unwrap());

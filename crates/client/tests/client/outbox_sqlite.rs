@@ -37,7 +37,7 @@ fn relay(outbox: &SqliteOutbox, publisher: &Publisher) -> (Relay, mpsc::Receiver
     (options.batch_rows, options.retry_delay) = (50, Duration::from_millis(10));
     let (sender, events) = mpsc::channel();
     let relay = outbox.relay(publisher.clone(), options, move |event| {
-        drop(sender.send(event))
+        drop(sender.send(event));
     });
     (relay.unwrap(), events)
 }

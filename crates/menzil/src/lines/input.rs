@@ -44,12 +44,11 @@ pub(super) struct Decoder {
 
 impl Input {
     pub(super) fn open(path: Option<&Path>, decoder: Decoder) -> Result<Self, Failure> {
-        let (name, file) = match path.filter(|path| *path != Path::new("-")) {
-            Some(path) => (without_password(&path.to_string_lossy()), File::open(path)),
-            None => {
-                let descriptor = io::stdin().as_fd().try_clone_to_owned();
-                ("standard input".to_owned(), descriptor.map(File::from))
-            }
+        let (name, file) = if let Some(path) = path.filter(|path| *path != Path::new("-")) {
+            (without_password(&path.to_string_lossy()), File::open(path))
+        } else {
+            let descriptor = io::stdin().as_fd().try_clone_to_owned();
+            ("standard input".to_owned(), descriptor.map(File::from))
         };
         let failure = |error| Failure::new(format!("cannot read {name}: {error}"));
         let file = file.map_err(failure)?;

@@ -89,8 +89,8 @@ pub(super) async fn publish(
     let _ = relay.stop(Duration::MAX).await;
     run.report.borrow_mut().delivered = relay.counts().confirmed;
     let listed = rows.report_kept(&outbox, path).await;
-    let result = result.and(added.and(listed).map_err(Stop::Failed));
-    run.finish(result)
+    let recorded = added.and(listed).map_err(Stop::Failed);
+    run.finish(result.and(recorded))
 }
 
 /// Retries or discards the rows that failed in earlier runs. Returns the number of rows to send.

@@ -137,7 +137,7 @@ impl Model {
                     headers.remove("BCC");
                     headers.insert("received", 1);
                 }
-                self.window.returned(312, b"NO_ROUTE", &message);
+                self.window.returned(312, b"NO_ROUTE", &message).unwrap();
                 self.end(index, Some(Failure::Returned));
             }
         }

@@ -115,7 +115,10 @@ async fn a_message_expires_while_the_broker_is_down_and_while_it_waits_for_room(
     drop(listener.accept().await);
     until(|| publisher.snapshot().error.is_some()).await;
     let publish = |id| publisher.publish(message("x", id));
-    let outcomes = soon(async { tokio::join!(publish("a"), publish("b"), publish("c")) }).await;
+    let outcomes = Box::pin(soon(async {
+        tokio::join!(publish("a"), publish("b"), publish("c"))
+    }))
+    .await;
     for error in <[_; 3]>::from(outcomes).map(Result::unwrap_err) {
         assert_eq!(
             (error.failure, error.may_be_stored),

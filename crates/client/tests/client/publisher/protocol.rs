@@ -87,6 +87,7 @@ async fn a_protocol_error_loses_the_connection_and_no_message() {
             [returned.clone(), frame(2, 1, b"\0")].concat(),
         ),
         ("truncated properties", header(1, b"\x80\0\x09")),
+        ("a return of an unsent message", header(0, b"\0\0")),
         ("an impossible body size", header(u64::MAX, b"\0\0")),
         (
             "a body beyond its size",

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use menzil_client::{Binding, Exchange, Failure, FieldValue, Message, Publisher, Queue, Table};
 use serde_json::{Value, json};
 
-use super::wire::Listener;
+use super::wire::{CHANNEL_CLOSE, Listener, close};
 use super::{
     assert_stored, attempts, connect, errors, expect_events, finish, message, open, patient, send,
     send_all, with_topology,
@@ -277,4 +277,27 @@ async fn many_bad_messages_fail_alone() {
         is_bad(index).then(|| FAULTS[index % FAULTS.len()])
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_missing_exchange_is_not_tried_again_for_each_open_message() {
+    let listener = Listener::new().await;
+    let publisher = Publisher::start(listener.options(), patient());
+    let mut missing = send(&publisher, "missing", &["a"]).await;
+    let mut broker = listener.mock().await;
+    for is_first in [true, false] {
+        assert_eq!(broker.read_body().await, "a");
+        if !is_first {
+            missing.extend(send(&publisher, "missing", &["b", "c"]).await);
+            drop(send(&publisher, "other", &["d"]).await);
+        }
+        let refusal = close(CHANNEL_CLOSE, broker.channel, 404);
+        broker.write(&refusal).await;
+        broker.read().await;
+        broker.open_channel().await;
+    }
+    assert_eq!(broker.read_body().await, "d");
+    let errors = errors(missing).await;
+    let found: Vec<_> = (errors.iter().map(|one| (one.reply_code, one.may_be_stored))).collect();
+    assert_eq!(found, [(Some(404), false); 3]);
 }
