@@ -106,7 +106,8 @@ impl Consumer {
     /// Messages that wait for a handler or a retry return to the queue.
     ///
     /// It fails if handlers had to be cancelled, or the broker may not have received the last
-    /// acknowledgements. The broker delivers those messages again.
+    /// acknowledgements. The broker delivers those messages again. Disconnecting from a silent
+    /// broker takes up to 5 s more.
     pub async fn stop(&self, timeout: Duration) -> Result<(), Error> {
         self.shared.stop(timeout);
         self.result().await

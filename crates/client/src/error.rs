@@ -105,10 +105,19 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 pub(crate) fn from_socket(error: &io::Error) -> Error {
-    match error.get_ref() {
-        Some(inner) if inner.is::<rustls::Error>() => {
-            Error::new(ErrorKind::Tls, format!("TLS failed: {inner}"))
+    let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref()) else {
+        return Error::new(ErrorKind::Network, error);
+    };
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the others name their cause"
+    )]
+    let advice = match tls {
+        rustls::Error::InvalidMessage(_) => "; check that this is a TLS port, or use amqp://",
+        rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer) => {
+            "; add ?cacertfile=FILE to the URL to trust its issuer"
         }
-        _ => Error::new(ErrorKind::Network, error),
-    }
+        _ => "",
+    };
+    Error::new(ErrorKind::Tls, format!("TLS failed: {tls}{advice}"))
 }

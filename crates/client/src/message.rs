@@ -1,5 +1,7 @@
 //! A message with its destination.
 
+use std::fmt;
+
 use bytes::Bytes;
 use uuid::Uuid;
 use uuid::fmt::Hyphenated;
@@ -17,7 +19,7 @@ use crate::{FieldValue, Properties, ShortString};
 /// message.properties.content_type = Some("application/json".into());
 /// assert_eq!(message.properties.delivery_mode, Some(2));
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Message {
     /// The exchange. The default exchange, `""`, routes to the queue named by the routing key.
@@ -69,11 +71,38 @@ impl Message {
         self
     }
 
-    /// Gives the message a version 7 UUID unless it has an ID, and returns the ID.
+    /// Gives the message a version 7 UUID unless it has an ID that is not empty, and returns the ID.
     pub fn ensure_id(&mut self) -> &ShortString {
+        self.properties.message_id.take_if(|id| *id == "");
         self.properties.message_id.get_or_insert_with(|| {
             let mut text = [0; Hyphenated::LENGTH];
             (&*Uuid::now_v7().hyphenated().encode_lower(&mut text)).into()
         })
+    }
+}
+
+/// It shows only the start of the body, so that an error fits into a log line.
+impl fmt::Debug for Message {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Message")
+            .field("exchange", &self.exchange)
+            .field("routing_key", &self.routing_key)
+            .field("mandatory", &self.mandatory)
+            .field("properties", &self.properties)
+            .field("body", &self.body.slice(..self.body.len().min(64)))
+            .field("body_bytes", &self.body.len())
+            .finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_id_is_replaced() {
+        let id = |given: &str| Message::new("", "", "").with_id(given).ensure_id().clone();
+        assert_eq!(id("a"), "a");
+        assert_eq!(id("").as_bytes().len(), 36);
     }
 }

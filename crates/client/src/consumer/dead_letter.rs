@@ -3,6 +3,8 @@
 //! It has a connection of its own, because a broker stops reading from a blocked publisher, and
 //! acknowledgements must still reach it.
 
+use std::time::SystemTime;
+
 use bytes::Bytes;
 use parking_lot::Mutex;
 
@@ -99,21 +101,50 @@ impl DeadLetters {
     }
 
     fn add_origin(&self, headers: &mut Table, original: &Message) {
-        let text = |one: &ShortString| FieldValue::String(Bytes::copy_from_slice(one.as_bytes()));
         let properties = &original.properties;
-        let cc = properties.headers.as_ref().and_then(|all| all.get("CC"));
-        let expiration = properties.expiration.as_ref().map(text);
-        for (name, value) in [
-            ("x-original-queue", Some(text(&self.source))),
-            ("x-original-exchange", Some(text(&original.exchange))),
-            ("x-original-routing-key", Some(text(&original.routing_key))),
-            ("x-original-expiration", expiration),
-            ("x-original-user-id", properties.user_id.as_ref().map(text)),
-            ("x-original-cc", cc),
-        ] {
-            if let Some(value) = value {
-                headers.insert(name, value);
-            }
+        let earlier = match headers.get("x-death") {
+            Some(FieldValue::Array(deaths)) => deaths,
+            _ => Vec::new(),
+        };
+        headers.insert("x-death", self.deaths(original, earlier));
+        if let Some(user_id) = &properties.user_id {
+            headers.insert("x-original-user-id", text(user_id));
+        }
+        if let Some(cc) = properties.headers.as_ref().and_then(|all| all.get("CC")) {
+            headers.insert("x-original-cc", cc);
         }
     }
+
+    /// The history as a broker keeps it: the newest first, and one entry per queue and reason.
+    fn deaths(&self, original: &Message, earlier: Vec<FieldValue>) -> Vec<FieldValue> {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let mut death = Table::new()
+            .with("queue", text(&self.source))
+            .with("reason", "rejected")
+            .with("time", FieldValue::Timestamp(now.as_secs()))
+            .with("exchange", text(&original.exchange))
+            .with("routing-keys", vec![text(&original.routing_key)]);
+        if let Some(expiration) = &original.properties.expiration {
+            death.insert("original-expiration", text(expiration));
+        }
+        let (mut count, mut deaths) = (1, Vec::new());
+        for entry in earlier {
+            if let FieldValue::Table(one) = &entry
+                && ["queue", "reason"]
+                    .iter()
+                    .all(|name| one.get(name) == death.get(name))
+                && let Some(FieldValue::I64(before)) = one.get("count")
+            {
+                count = before.saturating_add(1);
+            } else {
+                deaths.push(entry);
+            }
+        }
+        deaths.insert(0, death.with("count", count).into());
+        deaths
+    }
+}
+
+fn text(value: &ShortString) -> FieldValue {
+    FieldValue::String(Bytes::copy_from_slice(value.as_bytes()))
 }

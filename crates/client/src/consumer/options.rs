@@ -62,8 +62,7 @@ pub enum DeadLetter {
     /// |---|---|
     /// | `x-consumer-error` | The last error, up to 1,024 bytes |
     /// | `x-consumer-attempts` | How often the handler was called |
-    /// | `x-original-queue`, `x-original-exchange`, `x-original-routing-key` | The origin |
-    /// | `x-original-expiration` | Replaces `expiration`, so that the copy does not expire |
+    /// | `x-death` | The origin, as a broker records a rejection. `expiration` moves here, so that the copy does not expire |
     /// | `x-original-user-id` | Replaces `user_id`, which the broker accepts only from that user |
     /// | `x-original-cc` | Replaces `CC`, which would route further copies. `BCC` is removed |
     ///

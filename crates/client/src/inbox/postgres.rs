@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{GenericClient, Transaction};
 
@@ -123,6 +124,10 @@ impl PostgresInbox {
     }
 
     fn explain(&self, error: &tokio_postgres::Error) -> Error {
-        Error::new(ErrorKind::Database, with_causes(error)).context(format!("inbox {}", self.table))
+        let mut text = with_causes(error);
+        if error.code() == Some(&SqlState::UNDEFINED_TABLE) {
+            text += "; call create_table";
+        }
+        Error::new(ErrorKind::Database, text).context(format!("inbox {}", self.table))
     }
 }

@@ -1,5 +1,6 @@
 //! The application's handle of a relay. The task behind it is in `worker`.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
@@ -18,6 +19,8 @@ use crate::{Error, ErrorKind, PublishError, Publisher};
 pub struct Relay {
     mode: watch::Sender<Mode>,
     status: watch::Receiver<Status>,
+    /// Whether the application has been told of the end.
+    has_ended: AtomicBool,
 }
 
 /// The limits of a [`Relay`].
@@ -100,7 +103,11 @@ impl Relay {
             status: statuses,
         };
         tokio::spawn(worker.run());
-        Self { mode, status }
+        Self {
+            mode,
+            status,
+            has_ended: AtomicBool::new(false),
+        }
     }
 
     /// The progress so far. It is updated after each batch.
@@ -108,10 +115,16 @@ impl Relay {
         self.status.borrow().counts
     }
 
-    /// Lets the relay run until only failed rows are left in the outbox, and waits for its end.
+    /// Lets the relay run until only failed rows are left in the outbox, and then **stops** it.
+    /// Check [`RelayCounts::failed`]. Rows that are added later need a new relay.
     ///
     /// There is no time limit. To set one, drop this future and call [`stop`](Self::stop).
     pub async fn run_until_empty(&self) -> Result<RelayCounts, Error> {
+        if self.has_ended.load(Ordering::Relaxed) {
+            let text = "the relay has already stopped; start a new one";
+            self.stopped().await?;
+            return Err(Error::new(ErrorKind::Closed, text));
+        }
         self.request(Mode::UntilEmpty);
         self.stopped().await
     }
@@ -131,6 +144,7 @@ impl Relay {
     pub async fn stopped(&self) -> Result<RelayCounts, Error> {
         let mut status = self.status.clone();
         while status.changed().await.is_ok() {}
+        self.has_ended.store(true, Ordering::Relaxed);
         let status = status.borrow();
         let aborted = || Err(Error::new(ErrorKind::Closed, "the relay's task panicked"));
         let end = status.end.clone().unwrap_or_else(aborted);

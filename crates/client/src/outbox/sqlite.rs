@@ -146,6 +146,17 @@ impl SqliteOutbox {
         Ok(row_ids)
     }
 
+    /// The last [number](NewRow::with_number) that was added, even if its row is gone. After a
+    /// crash, it says how much of an input was stored.
+    pub async fn last_number(&self) -> Result<Option<u64>, Error> {
+        self.call(|file| file::last_number(file)).await
+    }
+
+    /// Clears [`last_number`](Self::last_number), for example at the end of an input.
+    pub async fn clear_last_number(&self) -> Result<(), Error> {
+        self.call(|file| file::set_last_number(file, None)).await
+    }
+
     /// Counts the rows, which reads the whole file. For progress, use [`Relay::counts`].
     pub async fn counts(&self) -> Result<OutboxCounts, Error> {
         self.call(|file| file::counts(file)).await
@@ -197,7 +208,8 @@ impl SqliteOutbox {
         report: impl FnMut(RelayEvent) + Send + 'static,
     ) -> Result<Relay, Error> {
         let permit = Arc::clone(&self.0.relay).try_acquire_owned();
-        let permit = permit.map_err(|_| Error::invalid("the outbox already has a relay"))?;
+        let permit = permit
+            .map_err(|_| Error::invalid("the outbox already has a relay; await its stop first"))?;
         let reader = Reader::new(self.clone(), options.clone(), permit);
         Ok(Relay::spawn(reader, publisher, options, report))
     }

@@ -44,6 +44,8 @@ pub struct Counts {
     pub closed: u64,
     /// Attempts after a message's first.
     pub republished: u64,
+    /// Attempts that got a nack.
+    pub nacks: u64,
 }
 
 /// A message without an outcome.

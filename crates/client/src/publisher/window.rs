@@ -175,6 +175,7 @@ impl Window {
             self.freed += entry.permits as usize;
             return entry.confirm();
         }
+        self.counts.nacks += 1;
         if entry.nacks >= self.retries {
             let reason = "the broker sent a nack for every attempt; a queue may be full";
             self.fail(entry, Failure::Rejected, None, reason.to_owned());
@@ -232,10 +233,13 @@ impl Window {
             message_id: entry.message_id(),
             reply_code,
         });
-        let reason = format!(
-            "no queue takes the message ({})",
-            reply_text(reply_code, text)
-        );
+        let (exchange, key) = (&message.exchange, &message.routing_key);
+        let reply = reply_text(reply_code, text);
+        let reason = if *exchange == "" {
+            format!("there is no queue {key:?} ({reply})")
+        } else {
+            format!("exchange {exchange:?} routes the key {key:?} to no queue ({reply})")
+        };
         self.fail(entry, Failure::Returned, Some(reply_code), reason);
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use menzil_client::{
     Attempt, ConnectOptions, Consumer, ConsumerOptions, DeadLetter, Event, FieldValue,
-    HandlerError, Message, Queue,
+    HandlerError, Message, Queue, Table,
 };
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
@@ -93,15 +93,56 @@ async fn failures_and_panics_are_retried_and_then_dead_lettered() {
         ("CC", None),
         ("x-consumer-attempts", Some(FieldValue::I64(7))),
         ("x-original-cc", Some(cc)),
-        ("x-original-exchange", Some("".into())),
-        ("x-original-routing-key", Some("q".into())),
-        ("x-original-expiration", Some("3600000".into())),
         ("x-original-user-id", Some("guest".into())),
     ] {
         assert_eq!(headers.get(name), value, "{name}");
     }
     let error = format!("{:?}", headers.get("x-consumer-error"));
     assert!(error.contains("the handler panicked: no answer"), "{error}");
+    let death = only_death(&headers);
+    for (name, value) in [
+        ("queue", "q".into()),
+        ("exchange", "".into()),
+        ("routing-keys", vec!["q".into()].into()),
+        ("original-expiration", "3600000".into()),
+    ] {
+        assert_eq!(death.get(name), Some(value), "{name}");
+    }
+}
+
+fn only_death(headers: &Table) -> Table {
+    let Some(FieldValue::Array(deaths)) = headers.get("x-death") else {
+        panic!("no x-death in {headers:?}");
+    };
+    let [FieldValue::Table(death)] = &deaths[..] else {
+        panic!("{deaths:?}");
+    };
+    death.clone()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn menzil_replays_a_dead_letter_and_the_next_death_is_counted() {
+    if !crate::harness::is_menzil() {
+        return;
+    }
+    let broker = Broker::new();
+    let options = broker.options().declare(Queue::new("q"));
+    let (consumer, mut calls) = consume(&options, one_at_a_time(SHORT)).await;
+    let mut events = consumer.events();
+    publish(&options, [Message::new("", "q", "bad")]).await;
+    for is_first in [true, false] {
+        let answer = calls.expect("bad", 1).await;
+        answer.send(Err(HandlerError::permanent("no"))).unwrap();
+        event(&mut events, is_dead_letter).await;
+        if is_first {
+            let request = serde_json::json!({"to": "queue"});
+            let counts = broker.api("POST", "queues/%2F/q.dead/replay", &request);
+            assert_eq!(counts["replayed"], 1);
+        }
+    }
+    let dead = subscribe(&options, "q.dead").await;
+    let headers = next(&dead).await.message.properties.headers.unwrap();
+    assert_eq!(only_death(&headers).get("count"), Some(FieldValue::I64(2)));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -119,7 +119,10 @@ async fn a_consumer_outlasts_postgres_and_acknowledges_duplicates() {
     event(&mut events, is_retry).await;
     server.start();
     soon(handled.acquire_many(12)).await.unwrap().forget();
-    publish(&options, [Message::new("", "q", "no ID").with_id("")]).await;
+    let no_id = serde_json::json!({
+        "routing_key": "q", "properties": {}, "payload": "no ID", "payload_encoding": "string",
+    });
+    broker.api("POST", "exchanges/%2F/amq.default/publish", &no_id);
     event(&mut events, |one| matches!(one, Event::DeadLettered { .. })).await;
     consumer.stop(PATIENCE).await.unwrap();
     assert_eq!(count(&connect(port).await.unwrap(), "effects").await, 4);

@@ -63,6 +63,7 @@ async fn rows_survive_a_crash_with_their_ids_and_order() {
         .unwrap();
     let (relay, _) = relay(&outbox, &publisher(&broker, PublisherOptions::default()));
     assert_eq!(soon(relay.run_until_empty()).await.unwrap().confirmed, 120);
+    assert!(relay.run_until_empty().await.is_err(), "it has stopped");
     let messages = broker.drain("orders");
     let found = messages
         .iter()

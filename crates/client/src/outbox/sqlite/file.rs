@@ -32,6 +32,8 @@ const SCHEMA: &str = "
         properties BLOB NOT NULL,
         body BLOB NOT NULL
     ) STRICT;
+    CREATE TABLE progress (last_number INTEGER) STRICT;
+    INSERT INTO progress VALUES (NULL);
     CREATE INDEX outbox_failed ON outbox (id) WHERE failure IS NOT NULL;";
 pub(super) const RETRY: &str =
     "UPDATE outbox SET failure = NULL WHERE id = ? AND failure IS NOT NULL";
@@ -113,6 +115,9 @@ pub(super) fn explain(error: &rusqlite::Error) -> Error {
             ErrorKind::Database,
             "the file is in use; stop the process that has it open, or choose another path",
         ),
+        Some(ErrorCode::DiskFull) => {
+            Error::new(ErrorKind::Database, "the disk is full; free some space")
+        }
         Some(ErrorCode::NotADatabase) => Error::invalid(FOREIGN),
         _ => Error::new(ErrorKind::Database, error),
     }
@@ -138,8 +143,22 @@ pub(super) fn insert(file: &mut Connection, rows: &[NewRow]) -> Result<Range<i64
         row_ids.get_or_insert(row_id..row_id).end = row_id + 1;
     }
     drop(insert);
+    if let Some(number) = rows.iter().rev().find_map(|row| row.number) {
+        set_last_number(&transaction, Some(number))?;
+    }
     transaction.commit()?;
     Ok(row_ids.unwrap_or_default())
+}
+
+pub(super) fn last_number(file: &Connection) -> Result<Option<u64>> {
+    let number: Option<i64> =
+        file.query_one("SELECT last_number FROM progress", [], |row| row.get(0))?;
+    Ok(number.map(i64::cast_unsigned))
+}
+
+pub(super) fn set_last_number(file: &Connection, number: Option<u64>) -> Result<()> {
+    let mut update = file.prepare_cached("UPDATE progress SET last_number = ?")?;
+    update.execute([number.map(u64::cast_signed)]).map(drop)
 }
 
 pub(super) fn read(file: &Connection, after: i64, options: &RelayOptions) -> Result<Page> {
