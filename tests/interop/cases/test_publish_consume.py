@@ -65,6 +65,19 @@ def test_both_commands_ride_out_a_restart(node):
         assert ending(consumer)[0] == 0
 
 
+def test_count_fails_if_a_printed_message_is_delivered_again(node):
+    node.publish(b"1\n", "--key", "q")
+    with node.spawn("consume", "--queue", "q", "--count", 3) as consumer:
+        assert consumer.stdout.readline() == b"1\n"
+        node.kill9()
+        node.start()
+        node.publish(b"2\n3\n", "--key", "q")
+        code, errors = ending(consumer)
+        # The acknowledgement is written a little later, so the kill nearly always undoes it.
+        is_repeated = b"1\n" in consumer.stdout.readlines()
+    assert code == 1 and "expect duplicates" in errors or not is_repeated
+
+
 def test_a_dead_broker_costs_one_timeout_and_every_line_is_named(node):
     node.kill9()
     errors = node.publish(numbered(1, 100_000), "--key", "q", "--timeout", "500ms", code=1)
@@ -72,6 +85,12 @@ def test_a_dead_broker_costs_one_timeout_and_every_line_is_named(node):
     assert set(failed.values()) == {"not delivered"} and sorted(failed) == list(range(1, len(failed) + 1))
     assert f"line {len(failed) + 1} and later: not read" in errors
     assert "no progress for 500ms" in errors and errors.count("\n") <= 4
+
+
+def test_a_timeout_blames_a_full_queue(node):
+    arguments = {"x-max-length": 0, "x-overflow": "reject-publish"}
+    node.amqp().call(1, "queue.declare", queue="full", durable=True, arguments=arguments)
+    assert "a queue may be full" in node.publish(b"a\n", "--key", "full", "--timeout", "2500ms", code=1)
 
 
 def test_idle_input_does_not_time_out(node):
@@ -140,7 +159,8 @@ def test_bad_arguments_fail_at_once_and_hide_the_password(node):
                 found, errors = ending(process)
             assert found == code and named in errors and "s3cret" not in errors, errors
         assert "can lose messages" in menzil(name, "--help")
-    assert "s3cret" not in node.publish(b"", "--key", "q", wrong, code=1)
+    errors = node.publish(b"", "--key", "q", wrong, code=2)
+    assert "--url" in errors and "s3cret" not in errors
     assert "403" in menzil("publish", "--url", wrong, "--key", "q", input="", code=1)
     assert "--key" in node.publish(b"", code=2)
     assert "404" in node.run("consume", "--queue", "none", code=1).stderr

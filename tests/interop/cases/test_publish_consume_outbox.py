@@ -9,6 +9,7 @@ import pytest
 from command_line import menzil
 from conftest import get_all
 from line_commands import ending, failures, node, numbered, wait_for  # noqa: F401
+from test_full_disk import small_disk  # noqa: F401
 
 
 @pytest.fixture
@@ -59,6 +60,22 @@ def test_resuming_as_advised_after_ctrl_c_sends_each_line_once(node, outbox):
     node.start()
     node.publish(numbered(unread, 5), "--key", "q", *outbox)
     assert get_all(node.amqp(), 1, "q") == numbered(1, 5).split()
+
+
+def test_after_kill_9_the_next_run_names_the_last_stored_line(node, outbox, until):
+    assert "did not exist" in node.publish(b"", "--key", "q", *outbox)
+    with node.spawn("publish", "--key", "q", *outbox) as publisher:
+        publisher.stdin.write(numbered(1, 3))
+        until(lambda: node.depth() == 3)
+    for lines in (b"", b"4\n"):
+        assert "only up to line 3; the rest is tail -n +4" in node.publish(lines, "--key", "q", *outbox)
+    assert node.publish(b"", "--key", "q", *outbox) == "menzil: 0 lines confirmed\n"
+
+
+def test_a_full_disk_is_named(node, small_disk):
+    words = ["--key", "q", "--outbox", small_disk / "outbox.db", "--timeout", "200ms"]
+    node.kill9()
+    assert "the disk is full" in node.publish((b"x" * 4000 + b"\n") * 10_000, *words, code=1)
 
 
 def test_a_full_queue_times_out(node, outbox):

@@ -6,12 +6,14 @@ use std::io;
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::FutureExt as _;
 use indicatif::ProgressBar;
-use menzil_client::{Delivery, Subscription, SubscriptionOptions};
+use menzil_client::{Delivery, Event, Events, Subscription, SubscriptionOptions};
+use tokio::task::coop::unconstrained;
 
 use super::notices::{self, note};
 use super::output::Output;
-use super::{AFTER_HELP, Broker, Format, Signals, block_on, counted, short_string};
+use super::{AFTER_HELP, Broker, Format, Signals, block_on, short_string};
 use crate::Failure;
 
 /// It also limits a batch, and so the messages that share one sync of a file.
@@ -43,8 +45,10 @@ struct Printer {
     output: Output,
     signals: Signals,
     is_interrupted: bool,
-    /// The printed messages whose channel ended before their acknowledgement.
-    unacknowledged: u64,
+    events: Events,
+    /// Whether a channel has ended, so that acknowledgements may be lost.
+    has_lost_channel: bool,
+    may_have_duplicates: bool,
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
@@ -67,11 +71,13 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             ProgressBar::hidden(),
         ));
         let mut printer = Printer {
+            events: subscription.events(),
             subscription,
             output,
             signals,
             is_interrupted: false,
-            unacknowledged: 0,
+            has_lost_channel: false,
+            may_have_duplicates: false,
         };
         let result = printer.print_all().await;
         let closed = printer.close().await;
@@ -97,7 +103,9 @@ impl Printer {
     /// Prints `first` and the messages that have already arrived.
     async fn print(&mut self, first: Delivery) -> io::Result<()> {
         let (mut acknowledgers, mut next) = (Vec::new(), Some(first));
-        while let Some((message, acknowledger)) = next.take().map(Delivery::into_parts) {
+        while let Some(delivery) = next.take() {
+            self.may_have_duplicates |= delivery.redelivered && self.has_lost_channel();
+            let (message, acknowledger) = delivery.into_parts();
             self.output.push(&message)?;
             acknowledgers.push(acknowledger);
             if !self.output.is_full() {
@@ -115,20 +123,28 @@ impl Printer {
         };
         // The others are dropped, which requeues them.
         let written = acknowledgers.into_iter().take(self.output.take_written());
-        let stale = written.filter_map(|one| one.ack().err()).count();
-        self.unacknowledged += stale as u64;
+        for acknowledger in written {
+            self.may_have_duplicates |= acknowledger.ack().is_err();
+        }
         result
+    }
+
+    fn has_lost_channel(&mut self) -> bool {
+        while let Some(Some(event)) = unconstrained(self.events.recv()).now_or_never() {
+            let is_loss = !matches!(event, Event::Connected { .. } | Event::ConnectFailed { .. });
+            self.has_lost_channel |= is_loss;
+        }
+        self.has_lost_channel
     }
 
     /// Fails if a run that ended by itself may have removed fewer messages than it printed.
     async fn close(&self) -> Result<(), Failure> {
-        let problem = match (self.subscription.close().await, self.unacknowledged) {
-            (Ok(()), 0) => return Ok(()),
-            (Err(error), 0) => error.text,
-            (_, count) => format!(
-                "the connection was lost before {} could be acknowledged; expect duplicates",
-                counted(count, "printed message")
-            ),
+        let problem = match (self.subscription.close().await, self.may_have_duplicates) {
+            (Ok(()), false) => return Ok(()),
+            (Err(error), false) => error.text,
+            (_, true) => {
+                "acknowledgements were lost with the connection; expect duplicates".to_owned()
+            }
         };
         if !self.is_interrupted {
             return Err(Failure::new(problem));

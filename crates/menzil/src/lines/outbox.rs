@@ -53,6 +53,7 @@ pub(super) async fn publish(
     mut signals: Signals,
 ) -> Result<(), Failure> {
     let events = run.publisher.events();
+    let is_new = !path.exists();
     let outbox = SqliteOutbox::open(path).await.map_err(Failure::new)?;
     let totals = Totals::default();
     let earlier = resume(&outbox, discards_failed)
@@ -89,6 +90,12 @@ pub(super) async fn publish(
     let _ = relay.stop(Duration::MAX).await;
     run.report.borrow_mut().delivered = relay.counts().confirmed;
     let listed = rows.report_kept(&outbox, path).await;
+    if is_new && result.is_ok() && totals.rows.get() == 0 {
+        let path = path.display();
+        note(&format!(
+            "warning: {path} did not exist, so there was nothing to resume"
+        ));
+    }
     let recorded = added.and(listed).map_err(Stop::Failed);
     run.finish(result.and(recorded))
 }
@@ -111,6 +118,12 @@ async fn resume(outbox: &SqliteOutbox, discards_failed: bool) -> Result<u64, Err
     if discards_failed {
         note(&format!("discarded {}", counted(discarded, "failed line")));
     }
+    if let Some(line) = outbox.last_number().await? {
+        note(&format!(
+            "an earlier run stored its input only up to line {line}; the rest is tail -n +{}",
+            line.saturating_add(1)
+        ));
+    }
     let waiting = outbox.counts().await?.waiting;
     if waiting > 0 {
         note(&format!(
@@ -130,6 +143,9 @@ impl Writer<'_> {
     ) -> Result<(), String> {
         self.await_login(events).await?;
         let end = self.add_all(input).await;
+        if let Err(reason) = &end {
+            self.run.report.borrow().bar.suspend(|| note(reason));
+        }
         self.run.has_input_ended.set(true);
         relay.run_until_empty().await.map_err(|error| error.text)?;
         end?;
@@ -151,7 +167,10 @@ impl Writer<'_> {
             self.start_adding(lines);
             self.finish_adding().await?;
         }
-        self.run.report.borrow_mut().next_line = None;
+        let first_unread = self.run.report.borrow_mut().next_line.take();
+        if first_unread > Some(1) {
+            (self.outbox.clear_last_number().await).map_err(|error| error.text)?;
+        }
         Ok(())
     }
 

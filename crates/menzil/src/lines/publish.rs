@@ -53,7 +53,7 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "TIME", value_parser = duration, verbatim_doc_comment)]
     #[arg(default_value = "60s", hide_default_value = true)]
     timeout: Duration,
-    /// Longer lines fail [default: 33554432 (32 MiB)]
+    /// Lines of more bytes fail [default: 33554432]
     #[arg(long, value_name = "N", default_value_t = 32 << 20, hide_default_value = true)]
     line_bytes_max: u64,
     /// Input; standard input if omitted or -
@@ -65,6 +65,8 @@ pub(super) struct Run {
     pub(super) publisher: Publisher,
     pub(super) report: RefCell<Report>,
     pub(super) has_input_ended: Cell<bool>,
+    /// The last error of the outbox, and the number of confirms before it.
+    pub(super) outbox_error: RefCell<Option<(u64, String)>>,
     has_outbox: bool,
     timeout: Duration,
 }
@@ -80,6 +82,11 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     if arguments.format == Format::Text && arguments.key.is_none() {
         return Err(Failure::usage(
             "--key is required for text: pass a routing key, or a queue name without --exchange",
+        ));
+    }
+    if (arguments.file.as_ref()).is_some_and(|path| path.to_string_lossy().contains("://")) {
+        return Err(Failure::usage(
+            "the input must be a file: pass a URL with --url",
         ));
     }
     let decoder = Decoder {
@@ -98,6 +105,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             publisher: Publisher::start(broker, options),
             report: RefCell::new(Report::new(&input)),
             has_input_ended: Cell::new(false),
+            outbox_error: RefCell::default(),
             has_outbox: arguments.outbox.is_some(),
             timeout: arguments.timeout,
         };
@@ -166,10 +174,16 @@ impl Run {
 
     fn timeout_reason(&self) -> String {
         let snapshot = self.publisher.snapshot();
-        let cause = match (snapshot.blocked, snapshot.error) {
+        let outbox_error = self.outbox_error.take();
+        let outbox_error = outbox_error.filter(|(before, _)| *before == snapshot.counts.confirmed);
+        let error = snapshot.error.map(|error| error.text);
+        let cause = match (
+            snapshot.blocked,
+            outbox_error.map(|(_, text)| text).or(error),
+        ) {
             (Some(reason), _) => format!("the broker blocks publishers: {reason}"),
-            (None, Some(error)) => error.text,
-            (None, None) if snapshot.counts.rejected > 0 => {
+            (None, Some(error)) => error,
+            (None, None) if snapshot.counts.nacks > 0 => {
                 "the broker rejects messages; a queue may be full".to_owned()
             }
             (None, None) => "the broker does not answer".to_owned(),

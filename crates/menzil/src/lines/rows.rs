@@ -59,6 +59,9 @@ impl<'a> Rows<'a> {
         while let Ok(event) = self.events.try_recv() {
             self.apply(event);
         }
+        // The relay records a batch only if it can write to the file.
+        let confirmed = self.run.publisher.counts().confirmed;
+        let mut unrecorded = confirmed.saturating_sub(self.run.report.borrow().delivered);
         let (mut after, mut waiting) = (0, 0);
         loop {
             let page = outbox.waiting(after, PAGE_ROWS).await;
@@ -66,7 +69,8 @@ impl<'a> Rows<'a> {
             let Some(last) = page.last() else { break };
             (after, waiting) = (last.row_id, waiting + page.len() as u64);
             for row in page {
-                let reason = if self.unanswered.contains(&row.row_id) {
+                let reason = if unrecorded > 0 || self.unanswered.contains(&row.row_id) {
+                    unrecorded = unrecorded.saturating_sub(1);
                     "not confirmed; may have been stored; kept in the outbox"
                 } else {
                     "not confirmed; kept in the outbox"
@@ -91,7 +95,12 @@ impl<'a> Rows<'a> {
                     .extend(error.may_be_stored.then_some(row_id));
             }
             RelayEvent::Postponed { error, .. } => format!("{error}; retrying"),
-            RelayEvent::Database(error) => format!("{error}; retrying"),
+            RelayEvent::Database(error) => {
+                let warning = format!("{error}; retrying");
+                let confirmed = self.run.publisher.counts().confirmed;
+                self.run.outbox_error.replace(Some((confirmed, error.text)));
+                warning
+            }
             _ => return,
         };
         if self.warning != warning {
