@@ -31,6 +31,11 @@ def test_count_takes_exactly_that_many(node):
     assert (following.body, following.redelivered, following.message_count) == (b"19994", False, 6)
 
 
+def test_amq_default_names_the_default_exchange(node):
+    node.publish(b"a\n", "--exchange", "amq.default", "--key", "q")
+    assert node.consume(1) == b"a\n"
+
+
 def test_bad_lines_fail_alone(node):
     lines = [b"a", b"x" * 1_100_000, b"b", b"y" * 3_000_000, b"z" * 2_000_001, b"c"]
     errors = node.publish(b"\n".join(lines), "--key", "q", "--line-bytes-max", 2_000_000, code=1)

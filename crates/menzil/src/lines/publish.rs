@@ -91,7 +91,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     }
     let decoder = Decoder {
         format: arguments.format,
-        exchange: arguments.exchange.as_ref().map(Into::into),
+        exchange: (arguments.exchange.as_deref())
+            .map(|name| if name == "amq.default" { "" } else { name }.into()),
         key: arguments.key.as_ref().map(Into::into),
         line_bytes_max: arguments.line_bytes_max,
     };
