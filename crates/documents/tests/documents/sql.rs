@@ -67,6 +67,7 @@ fn every_way_to_read_a_collection_needs_permission() {
         "SELECT 1 FROM pings WHERE EXISTS (SELECT 1 FROM Secret)",
         "SELECT 1 FROM (SELECT 't' AS topic) NATURAL JOIN Secret",
         "SELECT 1 FROM pings JOIN Secret USING (received_at)",
+        "SELECT * FROM missing",
     ] {
         assert!(matches!(sql(query), Err(Error::Denied(_))), "{query}");
     }
@@ -78,7 +79,6 @@ fn nothing_but_one_select_on_collections_runs() {
         "",
         "SELECT 1; SELECT 2",
         "SELECT 1\0; SELECT 2",
-        "SELECT * FROM missing",
         "SELECT ?",
         "DELETE FROM pings RETURNING id",
         "UPDATE pings SET topic = ''",
