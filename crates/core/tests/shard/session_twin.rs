@@ -129,6 +129,8 @@ struct Session {
     receive_max: usize,
     /// Options by filter.
     subscriptions: BTreeMap<usize, u8>,
+    /// Filters and options that were replaced. A message that was assigned then keeps them.
+    replaced: Vec<(usize, u8)>,
     /// In order.
     entries: Vec<Expected>,
 }
@@ -140,6 +142,8 @@ type Waiting = BTreeMap<u64, Expected>;
 struct Model {
     sessions: BTreeMap<u64, Session>,
     groups: BTreeMap<usize, Waiting>,
+    /// Groups that lost their last member in a crash, and keep their backlog for the next one.
+    kept: BTreeSet<usize>,
     retained: BTreeMap<usize, Expected>,
 }
 
@@ -177,6 +181,8 @@ struct Twin {
     unanswered: Option<Step>,
     /// What came from groups in the last step with QoS 0, and is gone.
     passed: Vec<(usize, Expected)>,
+    /// The numbers that were published again after a crash, behind the next number.
+    republished: BTreeSet<u64>,
 }
 
 impl Model {
@@ -194,7 +200,7 @@ impl Model {
     /// Groups without members are gone.
     fn end_groups(&mut self) {
         let alone: Vec<usize> = (SHARED..FILTERS.len())
-            .filter(|group| self.members(*group).next().is_none())
+            .filter(|group| self.members(*group).next().is_none() && !self.kept.contains(group))
             .collect();
         for group in alone {
             self.groups.remove(&group);
@@ -244,6 +250,7 @@ impl Model {
 
     /// What is left after a crash.
     fn crash(&mut self) {
+        self.kept = self.groups.keys().copied().collect();
         let clients: Vec<u64> = self.sessions.keys().copied().collect();
         for client in clients {
             let session = self.sessions.get_mut(&client).unwrap();
@@ -262,7 +269,10 @@ impl Model {
         for waiting in self.groups.values_mut() {
             waiting.retain(|_, entry| entry.durable);
         }
-        self.end_groups();
+        let groups = self.groups.keys().copied();
+        self.kept = groups
+            .filter(|group| self.members(*group).next().is_none())
+            .collect();
     }
 
     /// What differs from before may be so or not.
@@ -356,6 +366,7 @@ impl Twin {
             is_strict,
             unanswered: None,
             passed: Vec::new(),
+            republished: BTreeSet::new(),
         };
         twin.connect(PUBLISHER, true, false, 20);
         twin
@@ -477,9 +488,12 @@ impl Twin {
         let options = qos | u8::from(as_published) << 3 | handling << 4;
         let now = self.world.now;
         let session = self.model.sessions.get_mut(&client).unwrap();
-        let is_new = session.subscriptions.insert(filter, options).is_none();
+        let replaced = session.subscriptions.insert(filter, options);
+        let is_new = replaced.is_none();
+        session.replaced.extend(replaced.map(|old| (filter, old)));
         if filter >= SHARED {
             self.model.groups.entry(filter).or_default();
+            self.model.kept.remove(&filter);
         } else if handling == 0 || handling == 1 && is_new {
             let lasts = session.lasts;
             let matching = self.model.retained.values().filter(|kept| {
@@ -577,7 +591,8 @@ impl Twin {
         let mut groups = std::mem::take(&mut self.model.groups);
         for (group, waiting) in groups.iter_mut().filter(|(group, _)| fits(group)) {
             let has_client = |session: &Session| session.connection.is_some();
-            if qos > 0 || self.model.members(*group).any(has_client) {
+            let collects = !self.model.kept.contains(group);
+            if collects && (qos > 0 || self.model.members(*group).any(has_client)) {
                 waiting.insert(self.number, expected.clone());
             }
         }
@@ -676,7 +691,8 @@ impl Twin {
             let now = self.world.now;
             let passed = waiting
                 .filter(|(other, entry)| **other < number && !entry.may_be_gone(now))
-                .map(|(other, _)| *other);
+                .map(|(other, _)| *other)
+                .filter(|other| other + 1 != number || !self.republished.contains(other));
             let passed: Vec<u64> = passed.collect();
             assert!(
                 !self.is_strict || passed.is_empty(),
@@ -760,6 +776,8 @@ impl Twin {
         }
         entry.packet_id = copy.packet_id;
         (entry.is_out, entry.was_sent, entry.is_unsure) = (true, true, false);
+        // If its PUBREC had come, a crash lost the record.
+        entry.is_received = false;
         let shared = entry.shared;
         if copy.qos == 0 {
             session.entries.remove(at);
@@ -773,7 +791,17 @@ impl Twin {
     /// A copy that came from a group and was not in the session.
     fn see_shared(&mut self, client: u64, group: usize, copy: &OwnedCopy, number: u64) {
         let waiting = self.model.groups.get_mut(&group).unwrap();
-        let found = waiting.remove(&number);
+        // A crash can keep the record of a publish and lose that of its assignment to a member.
+        let mut entries = self.model.sessions.values().flat_map(|one| &one.entries);
+        let unassigned = entries.find_map(|entry| {
+            let (from, durable) = entry.shared?;
+            (entry.is_unsure && (entry.number, from) == (number, group)).then(|| Expected {
+                qos: u8::MAX,
+                durable,
+                ..entry.clone()
+            })
+        });
+        let found = waiting.remove(&number).or(unassigned);
         let Some(found) = found else {
             panic!("{client} got {number} of {group}, which nobody has: {waiting:#?}");
         };
@@ -781,10 +809,15 @@ impl Twin {
         assert!(found.is_unsure || !copy.dup, "it is new to this client");
         self.forget_elsewhere(client, group, number);
         let session = self.model.sessions.get_mut(&client).unwrap();
-        let options = session.subscriptions[&group];
         if found.qos != u8::MAX {
-            assert_eq!(copy.qos, found.qos.min(options & 3));
-            assert_eq!(copy.retain, found.retain && options & 8 != 0);
+            let granted =
+                |options: u8| (found.qos.min(options & 3), found.retain && options & 8 != 0);
+            let sent = (copy.qos, copy.retain);
+            // Without credit, a message can wait in the session while the client subscribes again.
+            let was_granted = |old: &(usize, u8)| old.0 == group && granted(old.1) == sent;
+            if self.is_strict || !session.replaced.iter().any(was_granted) {
+                assert_eq!(sent, granted(session.subscriptions[&group]));
+            }
         }
         let found_before = found.clone();
         let entry = Expected {
@@ -950,6 +983,7 @@ impl Twin {
             waiting.remove(&number);
         }
         self.may_lose = false;
+        self.republished.insert(number);
         self.publish(topic, qos, false, None);
         self.take_in(usize::MAX);
         let next = std::mem::replace(&mut self.number, number - 1);
@@ -986,11 +1020,107 @@ impl Twin {
                 "{client}"
             );
         }
-        for (group, waiting) in &self.model.groups {
+        let groups = self.model.groups.iter();
+        for (group, waiting) in groups.filter(|(group, _)| !self.model.kept.contains(group)) {
             let left = waiting.values().filter(|e| !e.may_be_gone(now));
             assert_eq!(left.collect::<Vec<_>>(), Vec::<&Expected>::new(), "{group}");
         }
     }
+}
+
+#[test]
+fn a_group_whose_members_end_in_a_crash_keeps_its_backlog() {
+    let connect = |client, lasts| Step::Connect {
+        client,
+        clean: false,
+        lasts,
+        receive_max: 1,
+    };
+    let subscribe = |client, filter| Step::Subscribe {
+        client,
+        filter,
+        qos: 1,
+        retain: 0,
+    };
+    let publish = Step::Publish {
+        topic: 0,
+        qos: 1,
+        retain: false,
+        expiry: None,
+    };
+    let mut twin = Twin::new(true, false);
+    for step in [
+        connect(2, true),
+        subscribe(2, 0),
+        connect(3, false),
+        subscribe(3, SHARED),
+        publish.clone(),
+        publish,
+        Step::Crash {
+            checkpoint: false,
+            lost: 0,
+        },
+    ] {
+        twin.step(&step);
+    }
+    assert!(!twin.model.groups[&SHARED].is_empty());
+    twin.step(&connect(4, false));
+    twin.step(&subscribe(4, SHARED));
+    twin.end();
+}
+
+#[test]
+fn a_message_in_the_place_of_a_lost_one_is_no_duplicate() {
+    let publish = |qos, retain| Step::Publish {
+        topic: 0,
+        qos,
+        retain,
+        expiry: None,
+    };
+    let connect = |client, lasts| Step::Connect {
+        client,
+        clean: false,
+        lasts,
+        receive_max: 1,
+    };
+    let subscribe = |client, filter, qos, retain| Step::Subscribe {
+        client,
+        filter,
+        qos,
+        retain,
+    };
+    let crash = |checkpoint| Step::Crash {
+        checkpoint,
+        lost: 0,
+    };
+    let mut twin = Twin::new(true, false);
+    for step in [
+        connect(4, true),
+        subscribe(4, 0, 1, 0),
+        publish(1, false),
+        publish(1, false),
+        subscribe(4, 2, 0, 3),
+        publish(1, false),
+        publish(1, false),
+        publish(0, false),
+        crash(true),
+        crash(false),
+        connect(2, false),
+        connect(4, true),
+        subscribe(2, 0, 0, 0),
+        publish(1, false),
+        publish(0, true),
+        Step::Acknowledge {
+            client: 4,
+            all: true,
+        },
+        crash(false),
+        publish(1, false),
+        crash(false),
+    ] {
+        twin.step(&step);
+    }
+    twin.end();
 }
 
 proptest! {
