@@ -306,7 +306,8 @@ fn mark_below(queue: &Queue, link: &SessionLink, mut credit: i64) -> Sequence {
         }
         let bytes = item.extent.total_bytes + DELIVERY_OVERHEAD_BYTES;
         credit = credit.saturating_sub(i64::try_from(bytes).unwrap_or(i64::MAX));
-        last = last.max(Some(item.sequence));
+        // After a crash, a new entry can take the place of one that was not recorded.
+        last = last.max(item.durable.then_some(item.sequence));
     }
     last.map_or(Sequence(0), |last| Sequence(last.0 + 1))
 }
