@@ -19,6 +19,7 @@ pub mod password;
 pub mod rate_limit;
 mod secret;
 pub mod systemd;
+pub mod text_file;
 pub mod tls;
 pub mod topic_pattern;
 pub mod transport;

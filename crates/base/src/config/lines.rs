@@ -4,6 +4,8 @@
 
 use std::path::Path;
 
+use crate::text_file::Text;
+
 /// Hands `take` each line that is neither empty nor a comment, without spaces around it. An empty
 /// path is no file. An error names the file and the line, but never shows it: it may be a secret.
 pub fn read_lines(
@@ -15,13 +17,12 @@ pub fn read_lines(
         return Ok(());
     }
     let file = path.display();
-    let text = std::fs::read_to_string(path).map_err(|error| {
+    let bytes = std::fs::read(path).map_err(|error| {
         format!("{file}: cannot read the file: {error}; set {setting} to a readable file")
     })?;
-    for (line, number) in text.lines().map(str::trim_ascii).zip(1_u64..) {
-        if !line.is_empty() && !line.starts_with('#') {
-            take(line).map_err(|what| format!("{file}:{number}: {what}"))?;
-        }
+    for entry in Text::decode(&bytes).entries() {
+        let (number, line) = entry.map_err(|error| format!("{file}:{}: {error}", error.line))?;
+        take(line).map_err(|what| format!("{file}:{number}: {what}"))?;
     }
     Ok(())
 }
