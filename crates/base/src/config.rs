@@ -135,6 +135,9 @@ pub struct Settings {
     /// Whether an MQTT client with an unknown user name is treated as anonymous, whatever its
     /// password. Default false.
     pub mqtt_unknown_as_anonymous: bool,
+    /// As `mqtt_unknown_as_anonymous`, but topic rules apply by the name that the client gives, as
+    /// in mosquitto without a password file. Default false.
+    pub mqtt_unverified_users: bool,
     /// A mosquitto password file; its users may log in over MQTT only. Default none.
     pub mqtt_password_file: PathBuf,
     /// A mosquitto ACL file; its rules apply in addition to `mqtt_topics`. Default none.
@@ -426,6 +429,7 @@ impl Default for Settings {
             mqtt_anonymous: Anonymous::default(),
             mqtt_anonymous_user: ANONYMOUS.to_owned(),
             mqtt_unknown_as_anonymous: false,
+            mqtt_unverified_users: false,
             mqtt_password_file: PathBuf::new(),
             mqtt_acl_file: PathBuf::new(),
             mqtt_denied_before_5: Unanswered::default(),

@@ -145,6 +145,7 @@ const OWN: &[&str] = &[
     "anonymous",
     "anonymous_user",
     "unknown_as_anonymous",
+    "unverified_users",
     "certificate_login",
     "versions",
     "packet_bytes_max",

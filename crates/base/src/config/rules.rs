@@ -96,6 +96,7 @@ const RULES: &[(&str, Rule)] = &[
     ),
     ("mqtt_anonymous_user", Rule::Text),
     ("mqtt_unknown_as_anonymous", Rule::Truth),
+    ("mqtt_unverified_users", Rule::Truth),
     ("mqtt_password_file", Rule::Text),
     ("mqtt_acl_file", Rule::Text),
     ("mqtt_denied_before_5", Rule::OneOf(&["close", "silent"])),
