@@ -14,6 +14,7 @@ mod protocols;
 mod rules;
 mod size;
 mod text;
+mod tls;
 mod topics;
 mod transport;
 mod watermark;
@@ -31,6 +32,8 @@ pub use text::{
     Address, Anonymous, LogFormat, LogLevel, Redirect, SessionLimit, SharedStrategy, Translation,
     Unanswered,
 };
+pub use tls::LoginField;
+pub(crate) use tls::TlsOptions;
 pub use topics::{Access, TopicRule};
 pub use transport::{LoginFrom, Network, SanType};
 pub use watermark::Watermark;
@@ -244,9 +247,12 @@ pub struct Settings {
     pub metrics_tls: Address,
     /// PEM file with the server's certificate, followed by its issuers. Default none.
     pub tls_certificate: PathBuf,
-    /// PEM file with the certificate's unencrypted private key. Default none.
+    /// PEM file with the certificate's private key. Default none.
     pub tls_key: PathBuf,
-    /// PEM file of CAs. If set, clients must present a certificate from one of them. Default none.
+    /// Passphrase of `tls_key`, if that is encrypted. Default none.
+    pub tls_key_password: String,
+    /// PEM file or directory of CAs. If set, clients must present a certificate from one of them.
+    /// Default none.
     pub tls_client_ca: PathBuf,
     /// PEM file with one revocation list for each issuing CA. Default none.
     pub tls_client_crl: PathBuf,
@@ -254,7 +260,7 @@ pub struct Settings {
     pub tls_client_optional: Vec<String>,
     /// Accepted TLS versions. Default `["1.2", "1.3"]`.
     pub tls_versions: Vec<String>,
-    /// Cipher suites by IANA name. Default empty, which enables all nine.
+    /// Cipher suites by IANA or OpenSSL name. Default empty, which enables all nine.
     pub tls_ciphers: Vec<String>,
     /// Seconds between checks for changed TLS files; with 0 they reload only on SIGHUP. Default 10.
     pub tls_watch_seconds: u64,
@@ -268,6 +274,9 @@ pub struct Settings {
     /// An MQTT client with a certificate logs in as that certificate's user, whatever its CONNECT
     /// contains. Default false.
     pub mqtt_certificate_login: bool,
+    /// With `mqtt_certificate_login`, the certificate's name does not have to be a user. Default
+    /// false.
+    pub mqtt_certificate_any_user: bool,
     /// SASL mechanisms of AMQP: `AMQPLAIN`, `PLAIN`, `ANONYMOUS`, and `EXTERNAL` for clients with a
     /// certificate. Default the first three.
     pub amqp_mechanisms: Vec<String>,
@@ -354,6 +363,8 @@ pub struct Settings {
 
     /// Additional MQTT listeners by name, each with its own settings. Default none.
     pub mqtt_listeners: BTreeMap<String, toml::Table>,
+    /// Overrides of the `tls_` settings, by listener. Default none.
+    pub tls_listeners: BTreeMap<String, toml::Table>,
     /// Topic access rules. Without these and `mqtt_acl_file`, no rule restricts topics. Default
     /// none.
     pub mqtt_topics: Vec<TopicRule>,
@@ -479,6 +490,7 @@ impl Default for Settings {
             metrics_tls: Address::off(),
             tls_certificate: PathBuf::new(),
             tls_key: PathBuf::new(),
+            tls_key_password: String::new(),
             tls_client_ca: PathBuf::new(),
             tls_client_crl: PathBuf::new(),
             tls_client_optional: Vec::new(),
@@ -489,6 +501,7 @@ impl Default for Settings {
             tls_login_san_type: SanType::default(),
             tls_login_san_index: 0,
             mqtt_certificate_login: false,
+            mqtt_certificate_any_user: false,
             amqp_mechanisms: ["AMQPLAIN", "PLAIN", "ANONYMOUS"]
                 .map(str::to_owned)
                 .to_vec(),
@@ -519,6 +532,7 @@ impl Default for Settings {
             auth_http: AuthHttpSettings::default(),
             ldap: LdapSettings::default(),
             mqtt_listeners: BTreeMap::new(),
+            tls_listeners: BTreeMap::new(),
             mqtt_topics: Vec::new(),
             ingest: String::new(),
             ingest_url: String::new(),
@@ -605,6 +619,7 @@ impl Settings {
             ));
         }
         self.check_transport()?;
+        self.check_tls()?;
         self.all_ingest_rules()?;
         self.listeners()
             .map(drop)

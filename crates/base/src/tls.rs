@@ -1,13 +1,21 @@
-//! TLS 1.2 and 1.3 for all listeners, with one certificate and one set of client CAs (ADR 0021).
+//! TLS 1.2 and 1.3 for all listeners (ADR 0021).
 //!
 //! Invariant: a handshake uses the configuration that is current when it begins, and the connection
 //! does not need it afterwards, so a reload does not affect open connections.
 
 mod certificate;
+mod ciphers;
+mod decrypt;
 mod details;
+mod failure;
+mod key;
 mod material;
+mod pem;
+mod public_key;
 mod records;
 mod revocation;
+mod subject;
+mod verifier;
 
 use std::sync::Arc;
 
@@ -17,10 +25,12 @@ use tokio_rustls::TlsAcceptor;
 
 pub use certificate::Certificate;
 pub use details::Details;
-pub(crate) use material::{Material, PemFile};
+pub use failure::describe_failure;
+pub(crate) use material::Material;
+pub(crate) use pem::PemFile;
 pub use records::Records;
 
-use crate::config::Settings;
+use crate::config::{LoginField, Settings};
 use crate::log;
 
 /// What handshakes are made with now; nothing where no listener has TLS.
@@ -37,21 +47,21 @@ impl Tls {
         self.0.lock().clone()
     }
 
-    /// For one handshake at the listener of that setting.
-    pub fn acceptor(&self, listener: &str) -> Option<TlsAcceptor> {
-        Some(self.material()?.config(listener).into())
+    /// The acceptor for one handshake at a listener, and the source of its client's user name.
+    pub fn acceptor(&self, listener: &str) -> Option<(TlsAcceptor, LoginField)> {
+        self.material()?.acceptor(listener)
     }
 
-    /// The server's chain and the clients' authorities.
+    /// The server's chains and the clients' CAs, each once.
     pub fn certificates(&self) -> Vec<Certificate> {
         self.material()
-            .map_or_else(Vec::new, |material| material.certificates.clone())
+            .map_or_else(Vec::new, |material| material.certificates())
     }
 
     /// The half of a reload that can fail; it changes nothing.
     pub fn prepare(&self, settings: &Settings) -> Result<Option<Material>, String> {
         self.material()
-            .map(|_| Material::load(settings))
+            .map(|material| material.reloaded(settings))
             .transpose()
     }
 
@@ -84,6 +94,12 @@ impl Tls {
 )]
 pub(crate) fn provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
+}
+
+/// Whether `name` is the IANA or OpenSSL name of a supported cipher suite.
+pub(crate) fn is_cipher(name: &str) -> bool {
+    let mut suites = provider().cipher_suites.into_iter();
+    suites.any(|suite| ciphers::is_named(suite, name))
 }
 
 /// The most that one read takes from a socket, with or without TLS.

@@ -13,6 +13,7 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio_rustls::server::TlsStream;
 
+use crate::config::LoginField;
 use crate::tls::Records;
 
 /// HTTP headers that show that a request came through a reverse proxy.
@@ -21,7 +22,7 @@ pub const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "x-real-ip
 /// A socket whose next byte is its protocol's first.
 pub enum Stream {
     Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<TlsStream<TcpStream>>, LoginField),
 }
 
 /// The half of a stream that anybody may write to.
@@ -36,9 +37,12 @@ impl Stream {
     pub fn into_split(self) -> (OwnedReadHalf, Writer) {
         let (socket, records) = match self {
             Self::Plain(socket) => (socket, None),
-            Self::Tls(stream) => {
+            Self::Tls(stream, login_field) => {
                 let (socket, connection) = stream.into_inner();
-                (socket, Some(Box::new(Records::new(connection))))
+                (
+                    socket,
+                    Some(Box::new(Records::new(connection, login_field))),
+                )
             }
         };
         let (reader, socket) = socket.into_split();
@@ -48,7 +52,7 @@ impl Stream {
     fn writing(&mut self) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
         Pin::new(match self {
             Self::Plain(socket) => socket,
-            Self::Tls(stream) => stream,
+            Self::Tls(stream, _) => stream,
         })
     }
 }
@@ -74,7 +78,7 @@ impl AsyncRead for Stream {
     ) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Plain(socket) => Pin::new(socket).poll_read(cx, buffer),
-            Self::Tls(stream) => Pin::new(stream).poll_read(cx, buffer),
+            Self::Tls(stream, _) => Pin::new(stream).poll_read(cx, buffer),
         }
     }
 }

@@ -15,6 +15,7 @@ pub(crate) use authority::Lookup;
 pub use authority::{Ask, Authority};
 pub use guard::Guard;
 pub use identity::Identity;
+pub(crate) use internal::certificate_only;
 pub use internal::known;
 pub use internal::{absent, anonymous};
 pub use menzil_core::{Right, Subject};

@@ -8,9 +8,10 @@ use std::net::IpAddr;
 
 use menzil_base::config::Protocol;
 use menzil_base::login::{Attempt, LoginRefused};
+use menzil_base::tls::Certificate;
 use menzil_model::Name;
 
-use crate::access::Identity;
+use crate::access::{Identity, certificate_only};
 pub use crate::backends::{AuthorizationServer, Grant, Tokens};
 use crate::backends::{Claim, Proof};
 use crate::driver::Node;
@@ -43,7 +44,7 @@ async fn authenticate(node: &Node, attempt: Attempt<'_>) -> Result<Identity, Log
     node.backends.identify(&node.clock, claim).await
 }
 
-/// As [`login`], of somebody who needs no password, such as for its certificate.
+/// As [`login`], of somebody who needs no password.
 pub async fn login_proved(
     node: &Node,
     user: &[u8],
@@ -60,6 +61,51 @@ pub async fn login_proved(
     record(
         node,
         &Name::cut(user),
+        (from, protocol),
+        verdict.as_ref().err().copied(),
+    );
+    verdict
+}
+
+/// As [`login`], with the first of a verified certificate's names that a backend knows. If there is
+/// none and `any_user` is set, an MQTT client is accepted under the first name.
+pub async fn login_certified(
+    node: &Node,
+    certificate: &Certificate,
+    (from, protocol): (IpAddr, Protocol),
+    any_user: bool,
+) -> Result<Identity, LoginRefused> {
+    let first = certificate
+        .user_names
+        .first()
+        .ok_or(LoginRefused::Unproved(
+            "the client certificate has no name of at most 255 bytes in the field that \
+         tls_login_from selects",
+        ))?;
+    let mut verdict = Err(LoginRefused::Credentials);
+    for name in &certificate.user_names {
+        let claim = Claim {
+            user: name.as_bytes(),
+            proof: Proof::AlreadyGiven,
+            from,
+            protocol,
+        };
+        verdict = node.backends.identify(&node.clock, claim).await;
+        if !matches!(verdict, Err(LoginRefused::Credentials)) {
+            break;
+        }
+    }
+    // The owner of a session is stored as a marker byte and the name.
+    let is_storable = first.as_bytes().len() < Name::BYTES_MAX;
+    let is_unknown = matches!(verdict, Err(LoginRefused::Credentials));
+    if is_unknown && any_user && protocol.is_mqtt() && is_storable {
+        let allowed = node.users.may_come(first.as_bytes(), from);
+        verdict = allowed.map(|()| certificate_only(&node.users, first));
+    }
+    let user = verdict.as_ref().map_or(first, |identity| &identity.name);
+    record(
+        node,
+        user,
         (from, protocol),
         verdict.as_ref().err().copied(),
     );

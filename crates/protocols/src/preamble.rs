@@ -9,6 +9,7 @@ use menzil_base::config::{Listener, Settings};
 use menzil_base::host::is_loopback;
 use menzil_base::log;
 use menzil_base::rate_limit::RateLimiter;
+use menzil_base::tls::describe_failure;
 use menzil_base::transport::{Stream, proxy};
 use menzil_node::driver::Node;
 use tokio::net::TcpStream;
@@ -89,15 +90,15 @@ impl Preamble {
         if has_left(&socket).await {
             return Ok(None);
         }
-        let acceptor = node
+        let (acceptor, login_field) = node
             .tls
             .acceptor(&self.listener)
             .ok_or("no server certificate is loaded")?;
         let stream = acceptor
             .accept(socket)
             .await
-            .map_err(|error| describe(&error))?;
-        Ok(Some(Stream::Tls(Box::new(stream))))
+            .map_err(|error| describe_failure(&error))?;
+        Ok(Some(Stream::Tls(Box::new(stream), login_field)))
     }
 }
 
@@ -113,15 +114,6 @@ fn client(proxy: SocketAddr, source: Option<SocketAddr>) -> SocketAddr {
         (Some(source), _) => source,
         (None, false) => proxy,
         (None, true) => (Ipv4Addr::UNSPECIFIED, proxy.port()).into(),
-    }
-}
-
-fn describe(error: &std::io::Error) -> String {
-    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
-            "this port requires TLS, but the client did not start a TLS handshake".to_owned()
-        }
-        _ => format!("TLS: {error}"),
     }
 }
 

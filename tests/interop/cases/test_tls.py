@@ -145,7 +145,7 @@ def test_changed_files_are_taken_once_they_go_together(node, pki, tmp_path):
 def test_wrong_settings_are_named(pki, tmp_path):
     for settings, said in [
         (f'amqp_tls = "{ANY_PORT}"', "tls_certificate is not set"),
-        (pki.printed.replace("server.key", "server.pem"), "no unencrypted PEM private key"),
+        (pki.printed.replace("server.key", "server.pem"), "no private key in PEM"),
         (pki.printed.replace("server.pem", "nowhere"), "nowhere: cannot read"),
         (pki.printed + f'tls_client_ca = "{pki.guest}.key"', "no certificate in PEM"),
         (pki.printed + 'tls_ciphers = ["RC4"]', 'tls_ciphers has "RC4"'),

@@ -120,7 +120,7 @@ fn reach(node: &Node, caller: &Caller, tag: Tag) -> impl Fn(&SessionSummary) -> 
         has_all
             || match SessionOwner::decode(&session.user) {
                 SessionOwner::Anonymous(_) => false,
-                SessionOwner::User(user) => user == *name,
+                SessionOwner::User(user) | SessionOwner::Certificate(user) => user == *name,
                 SessionOwner::Unmarked(user) => user == *name && !is_ambiguous,
             }
     }

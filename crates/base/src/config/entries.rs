@@ -7,7 +7,7 @@ use toml::{Table, Value};
 
 use super::file::{Complaint, Key, keys_of, line_of, placed};
 use super::rules::Rule;
-use super::{ingest, listeners, topics};
+use super::{ingest, listeners, tls, topics};
 
 /// One of them, and where it and its keys stand.
 struct Entry<'a> {
@@ -60,6 +60,19 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), Complaint> {
             listeners::rule_of,
             &["address"],
             "a minimal entry is address = \"HOST:PORT\"",
+        )?;
+    }
+    for mut entry in entries("tls_listeners") {
+        // An empty string clears a setting of any type.
+        let values = entry.values;
+        entry.keys.retain(|Key { name, .. }| {
+            let text = values.and_then(|all| all.get(name)?.as_str());
+            text != Some("") || tls::rule_of(name).is_err()
+        });
+        entry.check(
+            tls::rule_of,
+            &[],
+            "write [tls_listeners.NAME] above its keys",
         )?;
     }
     for entry in entries("ingest_rules") {

@@ -60,10 +60,11 @@ const NOT_SETTINGS: [&str; 4] = [
 const TEST_PREFIX: &str = "MENZIL_TEST_";
 const PREFIX: &str = "MENZIL_";
 /// Settings that only a file has.
-const TABLES: [&str; 7] = [
+const TABLES: [&str; 8] = [
     "ingest_rules",
     "users",
     "mqtt_listeners",
+    "tls_listeners",
     "mqtt_topics",
     "oauth2",
     "auth_http",

@@ -4,6 +4,7 @@
 //! settings of the same name with the prefix `mqtt_`; omitted keys inherit them.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use toml::{Table, Value};
 
@@ -47,6 +48,8 @@ impl Settings {
             mqtt_topics: Vec::new(),
             proxy_listeners: Vec::new(),
             tls_client_optional: Vec::new(),
+            tls_client_crl: PathBuf::new(),
+            tls_listeners: BTreeMap::new(),
             ..self.clone()
         };
         let usual = LISTENERS.iter().map(|one| {
@@ -72,6 +75,12 @@ impl Settings {
             .filter_map(|own| own.get("anonymous_user")?.as_str())
             .chain([self.mqtt_anonymous_user.as_str()]);
         !name.is_empty() && named.any(|user| user.as_bytes() == name)
+    }
+
+    /// Whether `mqtt_certificate_any_user` is set, on any listener.
+    pub fn has_certificate_any_user(&self) -> bool {
+        let is_set = |own: &Table| own.get("certificate_any_user") == Some(&Value::Boolean(true));
+        self.mqtt_certificate_any_user || self.mqtt_listeners.values().any(is_set)
     }
 }
 
@@ -147,6 +156,7 @@ const OWN: &[&str] = &[
     "unknown_as_anonymous",
     "unverified_users",
     "certificate_login",
+    "certificate_any_user",
     "versions",
     "packet_bytes_max",
     "connect_bytes_max",

@@ -33,6 +33,8 @@ pub(super) enum Rule {
     Listener,
     Hash,
     Scram,
+    /// Text that an error must not show.
+    Passphrase,
     /// A list of these, not empty.
     SomeOf(&'static [&'static str]),
     /// A text that goes into a packet of MQTT.
@@ -150,6 +152,8 @@ const RULES: &[(&str, Rule)] = &[
     ("mqtt_dollar_topics", Rule::Truth),
     ("tls_certificate", Rule::Text),
     ("tls_key", Rule::Text),
+    ("tls_key_password", Rule::Passphrase),
+    ("tls_listeners", Rule::Table),
     ("tls_client_ca", Rule::Text),
     ("tls_client_crl", Rule::Text),
     ("tls_client_optional", Rule::Names),
@@ -170,6 +174,7 @@ const RULES: &[(&str, Rule)] = &[
     ),
     ("tls_login_san_index", Rule::Number(0, 255)),
     ("mqtt_certificate_login", Rule::Truth),
+    ("mqtt_certificate_any_user", Rule::Truth),
     (
         "amqp_mechanisms",
         Rule::SomeOf(&["AMQPLAIN", "PLAIN", "ANONYMOUS", "EXTERNAL"]),
@@ -274,10 +279,11 @@ impl Rule {
             (Self::OneOf(words), Value::String(text)) if words.contains(&text.as_str()) => Ok(()),
             (Self::Names, Value::Array(names)) if names.iter().all(Value::is_str) => Ok(()),
             (Self::Truth, Value::Boolean(_))
-            | (Self::Text, Value::String(_))
+            | (Self::Text | Self::Passphrase, Value::String(_))
             | (Self::SubAckCode, Value::Integer(0x80 | 0x83 | 0x87 | 0x8F))
             | (Self::Rules(_), Value::Array(_))
             | (Self::Users | Self::Listeners | Self::Table, Value::Table(_)) => Ok(()),
+            (Self::Passphrase, _) => Err(format!("{key} must be {self}")),
             _ => kind(),
         }
     }
@@ -308,7 +314,7 @@ impl fmt::Display for Rule {
             ),
             Self::Watermark => f.write_str(FORMS),
             Self::Truth => f.write_str("true or false, without quotes"),
-            Self::Text => f.write_str("text in quotes"),
+            Self::Text | Self::Passphrase => f.write_str("text in quotes"),
             Self::Names => f.write_str("a list of names, such as [\"a\", \"b\"]"),
             Self::OneOf(words) => write!(f, "\"{}\"", words.join("\" or \"")),
             Self::Listener => f.write_str("HOST:PORT, such as \"127.0.0.1:5672\", or \"off\""),

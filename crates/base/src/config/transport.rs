@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Settings;
 use super::listeners::has_tls;
-use super::protocols::{LISTENERS, built_in};
+use super::protocols::built_in;
 
 /// As `tls_versions` has them, the oldest first.
 pub(crate) const TLS_VERSIONS: [&str; 2] = ["1.2", "1.3"];
@@ -85,9 +85,7 @@ impl Settings {
 
     /// Whether any listener uses TLS, so that a certificate is needed.
     pub fn has_tls(&self) -> bool {
-        let mut tls = LISTENERS.iter().filter(|one| one.is_tls);
-        tls.any(|one| (one.address)(self).host_and_port().is_some())
-            || self.mqtt_listeners.values().any(has_tls)
+        !self.tls_listener_names().is_empty()
     }
 
     fn further_listener(&self, listener: &str) -> Option<&toml::Table> {
@@ -118,13 +116,6 @@ impl Settings {
             return wrong(
                 "proxy_listeners",
                 "needs proxy_trusted: list the addresses of the proxies",
-            );
-        }
-        if self.tls_client_ca.as_os_str().is_empty() && !self.tls_client_crl.as_os_str().is_empty()
-        {
-            return wrong(
-                "tls_client_crl",
-                "needs tls_client_ca: without it, client certificates are not requested",
             );
         }
         Ok(())

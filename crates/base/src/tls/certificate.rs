@@ -1,19 +1,19 @@
-//! Reads the identity in an X.509 certificate (RFC 5280). Verification is left to rustls.
+//! Reads the identity in an X.509 certificate (RFC 5280).
 
 use std::net::IpAddr;
 
-use x509_cert::der::asn1::Any;
-use x509_cert::der::oid::db::{rfc3280::EMAIL_ADDRESS, rfc4519::COMMON_NAME};
+use menzil_model::Name;
+use x509_cert::TbsCertificate;
+use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::{self, Decode as _};
 use x509_cert::ext::pkix::SubjectAltName;
-use x509_cert::ext::pkix::name::{DirectoryString, GeneralName};
-use x509_cert::name::{Name, RelativeDistinguishedName};
+use x509_cert::ext::pkix::name::GeneralName;
 
-use crate::config::{LoginFrom, SanType, Settings};
-use crate::login::LoginRefused;
+use super::subject::{rabbitmq_form, rfc_4514_form, text};
+use crate::config::{LoginField, LoginFrom, SanType};
 
 /// See the module.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
     /// As RFC 4514 writes it, the last part first.
     pub subject: String,
@@ -23,72 +23,51 @@ pub struct Certificate {
     pub not_before: u64,
     /// Likewise.
     pub not_after: u64,
-    common_names: Vec<String>,
-    alternative_names: Vec<(SanType, Option<String>)>,
+    /// The names to log its owner in with, in the order in which they are tried. A name that is
+    /// too long is omitted, because its truncated form could be another user's.
+    pub user_names: Vec<Name>,
 }
 
 impl Certificate {
-    pub(super) fn read(der: &[u8]) -> der::Result<Self> {
+    pub(super) fn read(der: &[u8], login_field: LoginField) -> der::Result<Self> {
         let whole = x509_cert::Certificate::from_der(der)?;
         let signed = whole.tbs_certificate();
-        let common = signed.subject().iter().filter(|one| one.oid == COMMON_NAME);
-        let alternatives = signed.get_extension::<SubjectAltName>()?;
-        let alternatives = alternatives.iter().flat_map(|(_, names)| &names.0);
+        let mut names = names(signed, login_field)?;
+        names.dedup();
+        names.retain(|name| !name.is_empty());
         Ok(Self {
-            subject: distinguished(signed.subject()),
-            issuer: distinguished(signed.issuer()),
+            subject: rfc_4514_form(signed.subject()),
+            issuer: rfc_4514_form(signed.issuer()),
             not_before: signed.validity().not_before.to_unix_duration().as_secs(),
             not_after: signed.validity().not_after.to_unix_duration().as_secs(),
-            common_names: common
-                .map(|one| text(&one.value))
-                .collect::<Option<_>>()
-                .unwrap_or_default(),
-            alternative_names: alternatives.filter_map(alternative).collect(),
+            user_names: (names.iter())
+                .filter_map(|name| Name::new(name.as_bytes()))
+                .collect(),
         })
     }
-
-    /// The user that its owner is by `tls_login_from`. A name that is too long is none: cut off, it
-    /// could be another's.
-    pub fn user(&self, settings: &Settings) -> Result<menzil_model::Name, LoginRefused> {
-        let name = match settings.tls_login_from {
-            LoginFrom::DistinguishedName => self.subject.clone(),
-            LoginFrom::CommonName => self.common_names.join(","),
-            LoginFrom::SubjectAlternativeName => {
-                let mut names = self
-                    .alternative_names
-                    .iter()
-                    .filter(|(kind, _)| *kind == settings.tls_login_san_type);
-                names
-                    .nth(settings.tls_login_san_index)
-                    .and_then(|(_, name)| name.clone())
-                    .unwrap_or_default()
-            }
-        };
-        menzil_model::Name::new(name.as_bytes())
-            .filter(|_| !name.is_empty())
-            .ok_or(LoginRefused::Unproved(
-                "the client certificate has no name of at most 255 bytes in the field that \
-                 tls_login_from selects",
-            ))
-    }
 }
 
-fn distinguished(name: &Name) -> String {
-    let mut parts: Vec<String> = name.iter_rdn().map(relative).collect();
-    parts.reverse();
-    parts.join(",")
-}
-
-fn relative(name: &RelativeDistinguishedName) -> String {
-    let attributes = name.iter().map(|attribute| {
-        let text = attribute.to_string();
-        match text.split_once('=') {
-            // RFC 4514 has no word for it; this is RabbitMQ's, whose users are named so.
-            Some((_, value)) if attribute.oid == EMAIL_ADDRESS => format!("EMAILADDRESS={value}"),
-            _ => text,
+fn names(signed: &TbsCertificate, field: LoginField) -> der::Result<Vec<String>> {
+    let subject = signed.subject();
+    Ok(match field.from {
+        LoginFrom::DistinguishedName => (rabbitmq_form(subject).into_iter())
+            .chain([rfc_4514_form(subject)])
+            .collect(),
+        LoginFrom::CommonName => {
+            let common = subject.iter().filter(|one| one.oid == COMMON_NAME);
+            let common: Option<Vec<_>> = common.map(|one| text(&one.value)).collect();
+            common.iter().map(|all| all.join(",")).collect()
         }
-    });
-    attributes.collect::<Vec<_>>().join("+")
+        LoginFrom::SubjectAlternativeName => {
+            let extension = signed.get_extension::<SubjectAltName>()?;
+            let all = extension.iter().flat_map(|(_, names)| &names.0);
+            let name = all
+                .filter_map(alternative)
+                .filter(|(kind, _)| *kind == field.san_type)
+                .nth(field.san_index);
+            name.and_then(|(_, name)| name).into_iter().collect()
+        }
+    })
 }
 
 /// One that does not read keeps its place among those of its type.
@@ -110,8 +89,4 @@ fn alternative(name: &GeneralName) -> Option<(SanType, Option<String>)> {
         | GeneralName::EdiPartyName(_)
         | GeneralName::RegisteredId(_) => return None,
     })
-}
-
-fn text(value: &Any) -> Option<String> {
-    DirectoryString::try_from(value).ok().map(String::from)
 }

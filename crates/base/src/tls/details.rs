@@ -1,8 +1,10 @@
 //! The negotiated parameters of a TLS connection, named as in RabbitMQ's API.
 
-use rustls::{ServerConnection, SupportedCipherSuite};
+use rustls::ServerConnection;
 
 use super::Certificate;
+use super::ciphers::iana_name;
+use crate::config::LoginField;
 
 /// See the module.
 #[derive(Clone, Debug)]
@@ -20,10 +22,10 @@ pub struct Details {
 }
 
 impl Details {
-    pub(super) fn of(connection: &ServerConnection) -> Self {
+    pub(super) fn of(connection: &ServerConnection, login_field: LoginField) -> Self {
         let suite = connection
             .negotiated_cipher_suite()
-            .map(suite_name)
+            .map(iana_name)
             .unwrap_or_default()
             .to_ascii_lowercase();
         let (rest, hash) = suite
@@ -40,16 +42,7 @@ impl Details {
             key_exchange: key_exchange.to_owned(),
             cipher: cipher.to_owned(),
             hash: hash.to_owned(),
-            peer: peer.and_then(|der| Certificate::read(der).ok()),
+            peer: peer.and_then(|der| Certificate::read(der, login_field).ok()),
         }
     }
-}
-
-/// As IANA has it.
-pub(super) fn suite_name(suite: SupportedCipherSuite) -> String {
-    suite
-        .suite()
-        .as_str()
-        .unwrap_or_default()
-        .replace("TLS13_", "TLS_")
 }

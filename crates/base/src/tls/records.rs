@@ -16,6 +16,7 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedReadHalf;
 
 use super::Details;
+use crate::config::LoginField;
 use crate::tls::READ_BYTES;
 
 /// See the module.
@@ -36,9 +37,9 @@ thread_local! {
 }
 
 impl Records {
-    pub(crate) fn new(connection: ServerConnection) -> Self {
+    pub(crate) fn new(connection: ServerConnection, login_field: LoginField) -> Self {
         Self {
-            details: Details::of(&connection),
+            details: Details::of(&connection, login_field),
             state: Mutex::new(State {
                 connection,
                 sealed_bytes: 0,

@@ -6,44 +6,70 @@
 
 use rustls::RootCertStore;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, Der, TrustAnchor};
+use x509_cert::TbsCertificate;
 use x509_cert::crl::{CertificateList, TbsCertList};
 use x509_cert::der::Decode as _;
 use x509_cert::der::oid::db::rfc5280::ID_CE_CRL_NUMBER;
-use x509_cert::{Certificate, TbsCertificate};
+use x509_cert::ext::pkix::BasicConstraints;
 
-use super::PemFile;
+use super::{PemFile, public_key};
 use crate::log;
 
-/// What certificates of clients are checked against.
+/// What client certificates are checked against.
+#[derive(Debug)]
 pub(super) struct Trust {
-    /// Those that are not revoked.
+    /// The certificates of `tls_client_ca` that are not revoked.
+    pub(super) listed: Vec<(TbsCertificate, CertificateDer<'static>)>,
+    /// Those of them that may issue certificates.
     pub(super) roots: RootCertStore,
     /// The newest first.
-    pub(super) lists: Vec<CertificateRevocationListDer<'static>>,
+    pub(super) lists: Vec<(CertificateList, CertificateRevocationListDer<'static>)>,
 }
 
 impl Trust {
     pub(super) fn of(authorities: &PemFile, revocations: Option<&PemFile>) -> Result<Self, String> {
-        let Some(file) = revocations else {
-            return Ok(Self {
-                roots: authorities.roots()?,
-                lists: Vec::new(),
-            });
-        };
-        let mut lists = Vec::new();
-        for der in file.all::<CertificateRevocationListDer<'_>>("revocation list")? {
-            let list = CertificateList::from_der(&der).map_err(|error| {
-                file.wrong(format!("each revocation list must be version 2 ({error})"))
-            })?;
-            lists.push((list.tbs_cert_list, der));
-        }
-        lists.sort_by_cached_key(|(list, _)| (list.this_update.to_unix_duration(), number(list)));
-        let (read, lists): (Vec<_>, _) = lists.into_iter().rev().unzip();
+        let lists = revocations.map(lists).transpose()?.unwrap_or_default();
+        let read: Vec<_> = lists.iter().map(|(list, _)| &list.tbs_cert_list).collect();
+        let listed = unrevoked(authorities, &read)?;
+        let roots = roots(authorities, &listed, revocations.is_some())?;
         Ok(Self {
-            roots: roots(authorities, &read)?,
+            listed,
+            roots,
             lists,
         })
     }
+}
+
+/// False for a certificate that says `CA:FALSE`: listing it must not let its owner issue others.
+pub(super) fn may_issue(one: &TbsCertificate) -> bool {
+    let constraints = one.get_extension::<BasicConstraints>();
+    !matches!(
+        constraints,
+        Ok(Some((_, BasicConstraints { ca: false, .. })))
+    )
+}
+
+fn lists(
+    file: &PemFile,
+) -> Result<Vec<(CertificateList, CertificateRevocationListDer<'static>)>, String> {
+    let mut lists = Vec::new();
+    for section in file.all("X509 CRL", "revocation list")? {
+        let der = section.der.reveal();
+        let list: CertificateList = CertificateList::from_der(der).map_err(|_| {
+            file.wrong_at(
+                section.line,
+                "the revocation list is version 1 or damaged: generate it again as version 2, \
+                 with crlnumber set in the CA's openssl.cnf",
+            )
+        })?;
+        lists.push((list, CertificateRevocationListDer::from(der.to_vec())));
+    }
+    lists.sort_by_cached_key(|(list, _)| {
+        let list = &list.tbs_cert_list;
+        (list.this_update.to_unix_duration(), number(list))
+    });
+    lists.reverse();
+    Ok(lists)
 }
 
 /// In DER, which has the length first and so sorts as the numbers do.
@@ -53,11 +79,21 @@ fn number(list: &TbsCertList) -> Option<Vec<u8>> {
     Some(number.extn_value.as_bytes().to_vec())
 }
 
-fn roots(file: &PemFile, lists: &[TbsCertList]) -> Result<RootCertStore, String> {
-    let good = unrevoked(file, lists)?;
+fn roots(
+    file: &PemFile,
+    listed: &[(TbsCertificate, CertificateDer<'static>)],
+    has_lists: bool,
+) -> Result<RootCertStore, String> {
+    let issuers: Vec<_> = listed.iter().filter(|(one, _)| may_issue(one)).collect();
     let mut roots = RootCertStore::empty();
-    for (one, der) in &good {
-        if good.iter().any(|(other, _)| are_namesakes(one, other)) {
+    for (one, der) in &issuers {
+        if let Some(key) = public_key::unsupported(one.subject_public_key_info()) {
+            log::warn(
+                "a CA has an unsupported key, so its clients are refused: issue a new CA",
+                &[("subject", &one.subject().to_string()), ("key", &key)],
+            );
+        }
+        if has_lists && issuers.iter().any(|(other, _)| are_namesakes(one, other)) {
             return Err(file.wrong(format!(
                 "two CAs with different keys are named {}, and tls_client_crl matches lists by \
                  name: remove one CA and its list, or rename the new CA",
@@ -80,13 +116,9 @@ fn roots(file: &PemFile, lists: &[TbsCertList]) -> Result<RootCertStore, String>
 /// Without those on a list and all below them. No signature is checked: it only takes trust away.
 fn unrevoked(
     file: &PemFile,
-    lists: &[TbsCertList],
+    lists: &[&TbsCertList],
 ) -> Result<Vec<(TbsCertificate, CertificateDer<'static>)>, String> {
-    let mut good = Vec::new();
-    for der in file.certificates()? {
-        let whole = Certificate::from_der(&der).map_err(|error| file.wrong(error))?;
-        good.push((whole.tbs_certificate().clone(), der));
-    }
+    let mut good = file.parsed_certificates()?;
     let mut revoked: Vec<_> = good
         .extract_if(.., |(one, _)| is_listed(one, lists))
         .collect();
@@ -100,7 +132,7 @@ fn unrevoked(
     Ok(good)
 }
 
-fn is_listed(one: &TbsCertificate, lists: &[TbsCertList]) -> bool {
+fn is_listed(one: &TbsCertificate, lists: &[&TbsCertList]) -> bool {
     lists
         .iter()
         .filter(|list| list.issuer == *one.issuer())

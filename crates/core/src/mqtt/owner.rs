@@ -12,12 +12,15 @@ pub enum SessionOwner {
     Anonymous(Name),
     /// An authenticated user whose name is also used for anonymous clients.
     User(Name),
+    /// A client whose certificate has this name, which is not a user.
+    Certificate(Name),
     /// Any other user. Version 0.1.0 stored every owner in this form.
     Unmarked(Name),
 }
 
 const ANONYMOUS: u8 = 0xFF;
 const USER: u8 = 0xFE;
+const CERTIFICATE: u8 = 0xFD;
 
 impl SessionOwner {
     /// Reads the `user` of a session.
@@ -25,6 +28,7 @@ impl SessionOwner {
         match stored.as_bytes().split_first() {
             Some((&ANONYMOUS, name)) => Self::Anonymous(Name::cut(name)),
             Some((&USER, name)) => Self::User(Name::cut(name)),
+            Some((&CERTIFICATE, name)) => Self::Certificate(Name::cut(name)),
             Some(_) | None => Self::Unmarked(stored.clone()),
         }
     }
@@ -35,13 +39,17 @@ impl SessionOwner {
         match self {
             Self::Anonymous(name) => marked(ANONYMOUS, name),
             Self::User(name) => marked(USER, name),
+            Self::Certificate(name) => marked(CERTIFICATE, name),
             Self::Unmarked(name) => name.clone(),
         }
     }
 
     /// The name that operators see.
     pub fn name(&self) -> &Name {
-        let (Self::Anonymous(name) | Self::User(name) | Self::Unmarked(name)) = self;
+        let (Self::Anonymous(name)
+        | Self::User(name)
+        | Self::Certificate(name)
+        | Self::Unmarked(name)) = self;
         name
     }
 

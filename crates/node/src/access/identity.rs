@@ -24,6 +24,8 @@ pub struct Identity {
     pub stamp: Option<Stamp>,
     /// Nothing was proved: the name is the one that such clients count as.
     pub is_anonymous: bool,
+    /// An MQTT client whose certificate has a name that is not a user.
+    pub is_certificate_only: bool,
     /// Whether the limits of the user with this name apply.
     pub has_user_limits: bool,
     /// It came over the data folder's socket.
@@ -40,6 +42,7 @@ impl Identity {
             authority,
             stamp: None,
             is_anonymous: false,
+            is_certificate_only: false,
             has_user_limits: true,
             is_owner: false,
         }

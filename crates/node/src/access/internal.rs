@@ -169,6 +169,16 @@ pub fn anonymous(users: &Arc<Users>, user: Name, has_user: bool) -> Identity {
     }
 }
 
+/// An MQTT client that only its certificate identifies. Like an anonymous client, it is limited
+/// by permissions only if a user of that name is created.
+pub(crate) fn certificate_only(users: &Arc<Users>, name: &Name) -> Identity {
+    let authority = Internal::of(users, name, true);
+    Identity {
+        is_certificate_only: true,
+        ..Identity::new(name.clone(), Tags::default(), authority)
+    }
+}
+
 /// One of the node's own users who is not there, to ask what it may do.
 pub fn absent(users: &Arc<Users>, user: &Name) -> Identity {
     let authority = Internal::of(users, user, false);

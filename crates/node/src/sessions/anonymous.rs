@@ -27,6 +27,8 @@ pub fn owner_of(node: &Node, identity: &Identity) -> SessionOwner {
     let name = identity.name.clone();
     if identity.is_anonymous {
         SessionOwner::Anonymous(name)
+    } else if identity.is_certificate_only {
+        SessionOwner::Certificate(name)
     } else if is_anonymous_name(node, &name) {
         SessionOwner::User(name)
     } else {

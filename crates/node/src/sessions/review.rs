@@ -79,7 +79,10 @@ pub fn after_reload(node: &Node, rules: Option<&TopicRules>) {
 /// Whether the client's permissions can only come from the node's own users.
 fn has_internal_rights(node: &Node, client: &SessionClient) -> bool {
     let mut steps = node.settings.auth_backends.iter();
-    client.owner.is_anonymous() || steps.all(|step| step.rsplit('+').next() == Some("internal"))
+    matches!(
+        client.owner,
+        SessionOwner::Anonymous(_) | SessionOwner::Certificate(_)
+    ) || steps.all(|step| step.rsplit('+').next() == Some("internal"))
 }
 
 fn apply_permissions(
@@ -91,6 +94,10 @@ fn apply_permissions(
     let (name, client_id) = (client.owner.name(), &client.client_id);
     let identity = if client.owner.is_anonymous() {
         anonymous::identity(node, name.clone())
+    } else if matches!(client.owner, SessionOwner::Certificate(_))
+        && node.settings.has_certificate_any_user()
+    {
+        access::certificate_only(&node.users, name)
     } else {
         access::absent(&node.users, name)
     };

@@ -9,7 +9,7 @@ use menzil_base::login::{Attempt, LoginRefused};
 use menzil_node::access::{Ask, Identity};
 use menzil_node::driver::Node;
 use menzil_node::driver::link::Link;
-use menzil_node::login::{login, login_proved};
+use menzil_node::login::{login, login_certified, login_proved};
 
 /// The credentials from `connection.start-ok` or `connection.update-secret`.
 #[derive(Debug)]
@@ -27,7 +27,9 @@ impl Response {
             Mechanism::Plain | Mechanism::AmqPlain => self.user.clone(),
             Mechanism::Anonymous if anonymous.is_empty() => GUEST.into(),
             Mechanism::Anonymous => anonymous.as_bytes().to_vec(),
-            Mechanism::External => certified(node, link).unwrap_or_default(),
+            Mechanism::External => (link.certificate())
+                .and_then(|certificate| certificate.user_names.first())
+                .map_or_else(Vec::new, |name| name.as_bytes().to_vec()),
         }
     }
 
@@ -49,7 +51,8 @@ impl Response {
                 return login_proved(node, user, from, protocol).await;
             }
             Mechanism::External => {
-                return login_proved(node, &certified(node, link)?, from, protocol).await;
+                let certificate = link.certificate().ok_or(LoginRefused::Credentials)?;
+                return login_certified(node, certificate, (from, protocol), false).await;
             }
         };
         let attempt = Attempt {
@@ -101,11 +104,6 @@ pub(super) fn session_config(
         Arc::make_mut(&mut config).mechanisms = offered(&node.settings, true);
     }
     config
-}
-
-fn certified(node: &Node, link: &Link) -> Result<Vec<u8>, LoginRefused> {
-    let certificate = link.certificate().ok_or(LoginRefused::Credentials)?;
-    Ok(certificate.user(&node.settings)?.as_bytes().to_vec())
 }
 
 const GUEST: &str = "guest";

@@ -8,11 +8,12 @@ use menzil_base::entropy::entropy;
 use menzil_base::host::is_loopback;
 use menzil_base::login::{Attempt, LoginRefused};
 use menzil_base::tls::Certificate;
+use menzil_model::Name;
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{AuthStep, Login, SCRAM_SHA_256, ScramExchange, ScramFirst};
 use menzil_node::access::{self, Identity};
 use menzil_node::driver::Node;
-use menzil_node::login::{Trial, login as password_login, login_proved};
+use menzil_node::login::{Trial, login as password_login, login_certified};
 use menzil_node::sessions::anonymous;
 use menzil_node::users::{Stamp, Users};
 
@@ -52,8 +53,9 @@ pub(crate) async fn admit(
                          another authentication method",
             });
         }
-        let user = certificate.user(&node.settings)?;
-        let identity = login_proved(node, user.as_bytes(), from, service.login_protocol()).await?;
+        let origin = (from, service.login_protocol());
+        let any_user = service.certificate_any_user;
+        let identity = login_certified(node, certificate, origin, any_user).await?;
         return Ok(Progress::Proved(identity, None));
     }
     if let Some(step) = &login.step {
@@ -83,6 +85,18 @@ pub(crate) async fn admit(
         protocol: service.login_protocol(),
     };
     Ok(Progress::Proved(password_login(node, attempt).await?, None))
+}
+
+/// The user name that a login is checked under, for the log.
+pub(crate) fn claimed_user<'a>(
+    service: &Service,
+    login: &'a Login,
+    certificate: Option<&'a Certificate>,
+) -> &'a [u8] {
+    match certificate.filter(|_| service.certificate_login) {
+        Some(certificate) => (certificate.user_names.first()).map_or(&[][..], Name::as_bytes),
+        None => login.user.as_deref().unwrap_or_default(),
+    }
 }
 
 fn begin_scram(users: &Users, step: &AuthStep) -> Result<Progress, Refused> {

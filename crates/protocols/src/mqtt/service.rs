@@ -36,6 +36,8 @@ pub(crate) struct Service {
     pub(crate) unknown_as_anonymous: bool,
     /// A client certificate identifies the user.
     pub(crate) certificate_login: bool,
+    /// The certificate's name does not have to be a user.
+    pub(crate) certificate_any_user: bool,
     /// The number of open connections.
     pub(crate) open: AtomicUsize,
     pub(crate) connections_max: usize,
@@ -100,6 +102,7 @@ impl Service {
             },
             unknown_as_anonymous: settings.mqtt_unknown_as_anonymous,
             certificate_login: settings.mqtt_certificate_login,
+            certificate_any_user: settings.mqtt_certificate_any_user,
             open: AtomicUsize::new(0),
             connections_max: settings.connections_max,
             reloadable: Mutex::new(Arc::new(Reloadable::new(settings, rules))),

@@ -124,7 +124,8 @@ impl Connection {
     /// Logs a refused login, and returns the reply.
     fn refuse(&mut self, login: &Login, Refused { reason, advice }: Refused) -> String {
         let (node, link) = (&self.state.node, &self.state.link);
-        let user = shown(login.user.as_deref().unwrap_or_default());
+        let service = &self.client.service;
+        let user = shown(login::claimed_user(service, login, link.certificate()));
         let fields = link.fields(&[("protocol", &"resp"), ("user", &user), ("why", &advice)]);
         node.logins.log_refusal(node.clock.uptime_ms(), &fields);
         let reply = if ![ReasonCode::BadCredentials, ReasonCode::NotAuthorized].contains(&reason) {

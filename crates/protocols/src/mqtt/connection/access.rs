@@ -48,7 +48,7 @@ impl Connection {
         identity: Identity,
         vhost: &Name,
     ) -> Result<(), Refused> {
-        let vhost = if identity.is_anonymous {
+        let vhost = if identity.is_anonymous || identity.is_certificate_only {
             &self.service.shard.name
         } else {
             vhost

@@ -58,7 +58,8 @@ impl Connection {
                 Admission::Challenge { data }
             }
             Some(Err(Refused { reason, advice })) => {
-                let user = shown(login.user.as_deref().unwrap_or_default());
+                let certificate = self.state.link.certificate();
+                let user = shown(login::claimed_user(&self.service, login, certificate));
                 let client_id = shown(self.inbound.client_id());
                 let ConnectionState { node, link, .. } = &self.state;
                 let fields =
@@ -96,7 +97,7 @@ impl Connection {
     fn refuse_by_limit(&mut self, login: &Login, reason: ReasonCode, setting: &str) {
         let clock = self.state.node.clock;
         if self.service.may_log_denial(clock.uptime_ms()) {
-            let user = login.user.as_deref().unwrap_or_default();
+            let user = login::claimed_user(&self.service, login, self.state.link.certificate());
             self.warn("client refused by a limit", user, &[("setting", &setting)]);
         }
         let (now_ms, refused) = (clock.now_ms(), Admission::Refused { reason });

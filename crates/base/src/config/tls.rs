@@ -1,0 +1,145 @@
+//! The TLS options of a listener: the `tls_` settings, overridden by its `[tls_listeners.NAME]`.
+//!
+//! An omitted key inherits the setting, and an empty string restores the setting's default.
+
+use std::path::PathBuf;
+
+use serde::de::DeserializeOwned;
+use toml::Table;
+
+use super::protocols::LISTENERS;
+use super::rules::{Rule, rule};
+use super::{LoginFrom, SanType, Settings, listeners};
+
+/// The settings that a listener may override, without the prefix `tls_`.
+const KEYS: [&str; 8] = [
+    "certificate",
+    "key",
+    "key_password",
+    "client_ca",
+    "client_crl",
+    "versions",
+    "ciphers",
+    "login_from",
+];
+
+/// The TLS options of one listener. It has no `Debug`, because it holds a password.
+#[derive(Clone, PartialEq)]
+pub(crate) struct TlsOptions {
+    pub(crate) certificate: PathBuf,
+    pub(crate) key: PathBuf,
+    pub(crate) key_password: String,
+    pub(crate) client_ca: PathBuf,
+    pub(crate) client_crl: PathBuf,
+    pub(crate) is_client_optional: bool,
+    /// Empty means all.
+    pub(crate) versions: Vec<String>,
+    /// Empty means all.
+    pub(crate) ciphers: Vec<String>,
+    pub(crate) login_field: LoginField,
+    /// The listener's name and table, if it has a table.
+    overrides: Option<(String, Table)>,
+}
+
+/// The part of a client certificate that gives the user name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LoginField {
+    pub(crate) from: LoginFrom,
+    pub(crate) san_type: SanType,
+    pub(crate) san_index: usize,
+}
+
+impl TlsOptions {
+    /// The name of the setting that gives `key` its value, for error messages.
+    pub(crate) fn setting(&self, key: &str) -> String {
+        match &self.overrides {
+            Some((listener, own)) if own.contains_key(key) => {
+                format!("tls_listeners.{listener}.{key}")
+            }
+            Some(_) | None => format!("tls_{key}"),
+        }
+    }
+}
+
+impl Settings {
+    /// The names of the listeners that use TLS and are not off.
+    pub(crate) fn tls_listener_names(&self) -> Vec<String> {
+        let built_in = LISTENERS
+            .iter()
+            .filter(|one| one.is_tls && (one.address)(self).host_and_port().is_some())
+            .map(|one| one.setting.to_owned());
+        let additional = (self.mqtt_listeners.iter())
+            .filter(|(_, own)| listeners::has_tls(own))
+            .map(|(name, _)| format!("mqtt_listeners.{name}"));
+        built_in.chain(additional).collect()
+    }
+
+    pub(crate) fn tls_options(&self, listener: &str) -> Result<TlsOptions, String> {
+        let own = self.tls_listeners.get(listener);
+        Ok(TlsOptions {
+            certificate: value(own, "certificate", &self.tls_certificate)?,
+            key: value(own, "key", &self.tls_key)?,
+            key_password: value(own, "key_password", &self.tls_key_password)?,
+            client_ca: value(own, "client_ca", &self.tls_client_ca)?,
+            client_crl: value(own, "client_crl", &self.tls_client_crl)?,
+            is_client_optional: self.tls_client_optional.iter().any(|one| one == listener),
+            versions: value(own, "versions", &self.tls_versions)?,
+            ciphers: value(own, "ciphers", &self.tls_ciphers)?,
+            login_field: LoginField {
+                from: value(own, "login_from", &self.tls_login_from)?,
+                san_type: self.tls_login_san_type,
+                san_index: self.tls_login_san_index,
+            },
+            overrides: own.map(|own| (listener.to_owned(), own.clone())),
+        })
+    }
+
+    /// As [`Settings::check`]: rejects tables and revocation lists that would have no effect.
+    pub(super) fn check_tls(&self) -> Result<(), (&'static str, String)> {
+        const NO_CA: &str = "without it, client certificates are not requested";
+        let mut has_ca = !self.tls_client_ca.as_os_str().is_empty();
+        for (name, own) in &self.tls_listeners {
+            let wrong = |what: &str| ("tls_listeners", format!("tls_listeners.{name}: {what}"));
+            if !self.is_tls(name) {
+                return Err(wrong(
+                    "use the name of a TLS listener, such as http_tls or \"mqtt_listeners.NAME\"",
+                ));
+            }
+            let options = self.tls_options(name).map_err(|what| wrong(&what))?;
+            if !options.client_ca.as_os_str().is_empty() {
+                has_ca = true;
+            } else if own.contains_key("client_crl") && !options.client_crl.as_os_str().is_empty() {
+                return Err(wrong(&format!("client_crl needs client_ca: {NO_CA}")));
+            }
+        }
+        if !has_ca && !self.tls_client_crl.as_os_str().is_empty() {
+            let what = format!("tls_client_crl needs tls_client_ca: {NO_CA}");
+            return Err(("tls_client_crl", what));
+        }
+        Ok(())
+    }
+}
+
+fn value<T>(own: Option<&Table>, key: &str, inherited: &T) -> Result<T, String>
+where
+    T: Clone + Default + DeserializeOwned,
+{
+    match own.and_then(|own| own.get(key)) {
+        None => Ok(inherited.clone()),
+        Some(value) if value.as_str() == Some("") => Ok(T::default()),
+        Some(value) => (value.clone().try_into())
+            .map_err(|_: toml::de::Error| format!("{key} must have the type of tls_{key}")),
+    }
+}
+
+/// The rule for a key of a table, or why there is no such key.
+pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
+    let found = rule(&format!("tls_{key}")).filter(|_| KEYS.contains(&key));
+    found.ok_or_else(|| {
+        format!(
+            "valid keys are {}; a listener name with a dot needs quotes, as in \
+             [tls_listeners.\"mqtt_listeners.NAME\"]",
+            KEYS.join(", ")
+        )
+    })
+}

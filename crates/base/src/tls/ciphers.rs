@@ -1,0 +1,34 @@
+//! Selects cipher suites by their IANA or OpenSSL names.
+
+use rustls::SupportedCipherSuite;
+use rustls::crypto::CryptoProvider;
+
+/// A provider with the suites that `setting` lists in `wanted`, or all if that is empty.
+pub(super) fn provider(setting: &str, wanted: &[String]) -> Result<CryptoProvider, String> {
+    let mut provider = super::provider();
+    let suites = &mut provider.cipher_suites;
+    if let Some(name) = wanted.iter().find(|name| !super::is_cipher(name)) {
+        let known: Vec<_> = suites.iter().copied().map(iana_name).collect();
+        return Err(format!(
+            "{setting} has {name:?}: valid values are {}, or their OpenSSL names",
+            known.join(", ")
+        ));
+    }
+    suites.retain(|suite| wanted.is_empty() || wanted.iter().any(|name| is_named(*suite, name)));
+    Ok(provider)
+}
+
+pub(super) fn iana_name(suite: SupportedCipherSuite) -> String {
+    let name = suite.suite().as_str().unwrap_or_default();
+    name.replace("TLS13_", "TLS_")
+}
+
+/// OpenSSL has names of its own only for the suites of TLS 1.2.
+pub(super) fn is_named(suite: SupportedCipherSuite, name: &str) -> bool {
+    let iana = iana_name(suite);
+    let openssl = iana.split_once("_WITH_").map(|(key_exchange, cipher)| {
+        let cipher = cipher.replace("AES_", "AES").replace("1305_SHA256", "1305");
+        format!("{}_{cipher}", key_exchange.trim_start_matches("TLS_")).replace('_', "-")
+    });
+    name == iana || openssl.as_deref() == Some(name)
+}

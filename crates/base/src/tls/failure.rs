@@ -1,0 +1,86 @@
+//! Explains a failed handshake in words, for the log.
+
+use std::io;
+use std::sync::Arc;
+
+use rustls::{CertificateError, Error, InvalidMessage, OtherError, PeerMisbehaved};
+use x509_cert::der::asn1::ObjectIdentifier;
+use x509_cert::der::{Decode as _, SliceReader};
+
+use super::public_key::name_of;
+
+/// The cause of a failed handshake, and where possible the fix.
+pub fn describe_failure(error: &io::Error) -> String {
+    let what = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
+            "this port requires TLS, but the client did not start a TLS handshake"
+        }
+        Some(Error::NoCertificatesPresented) => {
+            "TLS: the client sent no certificate; it has none, or its key is of an unsupported \
+             type such as P-521 or Ed448"
+        }
+        Some(Error::PeerMisbehaved(PeerMisbehaved::ServerNameMustContainOneHostName)) => {
+            "TLS: the server name (SNI) is not a host name; the client must send it without a port"
+        }
+        Some(Error::InvalidCertificate(why)) => {
+            return format!("TLS: the client certificate is refused: {}", refusal(why));
+        }
+        _ => return format!("TLS: {error}"),
+    };
+    what.to_owned()
+}
+
+/// A refusal for which rustls has no variant.
+pub(super) fn explained(why: &'static str) -> CertificateError {
+    CertificateError::Other(OtherError(Arc::new(io::Error::other(why))))
+}
+
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "rustls describes the other variants well enough"
+)]
+fn refusal(error: &CertificateError) -> String {
+    let why = match error {
+        CertificateError::UnknownIssuer => {
+            "neither its issuer nor the certificate itself is in tls_client_ca; a version 1 \
+             certificate needs its direct issuer there"
+        }
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => "it has expired",
+        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
+            "it is not valid yet"
+        }
+        CertificateError::Revoked => "it is revoked",
+        CertificateError::UnknownRevocationStatus => {
+            "tls_client_crl has no revocation list from one of its issuers"
+        }
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+            "its extended key usage does not include clientAuth"
+        }
+        CertificateError::BadSignature
+        | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+            "a signature is wrong, or was made with an unsupported key such as P-521 or RSA below \
+             2048 bits"
+        }
+        CertificateError::UnsupportedSignatureAlgorithmContext {
+            signature_algorithm_id,
+            ..
+        } => return unsupported_signature(signature_algorithm_id),
+        // rustls passes these on from webpki, whose text is the name of the variant.
+        CertificateError::Other(other) => match other.to_string().as_str() {
+            "CaUsedAsEndEntity" => "it is self-signed or a CA, and is not in tls_client_ca",
+            "UnsupportedCertVersion" => "an issuer is not X.509 version 3: add it to tls_client_ca",
+            why => return why.to_owned(),
+        },
+        other => return other.to_string(),
+    };
+    why.to_owned()
+}
+
+fn unsupported_signature(algorithm: &[u8]) -> String {
+    let oid = SliceReader::new(algorithm).and_then(|mut all| <ObjectIdentifier>::decode(&mut all));
+    let oid = oid.map_or_else(|_| "unknown".to_owned(), |oid| oid.to_string());
+    format!(
+        "its signature algorithm, {}, is not supported: issue it again with SHA-256 or SHA-384",
+        name_of(&oid)
+    )
+}

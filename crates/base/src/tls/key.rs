@@ -1,0 +1,105 @@
+//! Loads the server's private key and checks it against the certificate.
+//!
+//! rustls has such a check too, but it rejects X.509 version 1 certificates.
+
+use std::sync::Arc;
+
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::PrivateKeyDer;
+use rustls::sign::{CertifiedKey, SigningKey};
+use x509_cert::der::asn1::AnyRef;
+use x509_cert::der::{Encode as _, Tag, TagNumber, Tagged as _};
+use x509_cert::spki::SubjectPublicKeyInfoOwned;
+
+use super::decrypt::{Failure, decrypt, fields};
+use super::{PemFile, public_key};
+use crate::Secret;
+use crate::config::TlsOptions;
+
+const SUPPORTED: &str = "RSA with 2048, 3072 or 4096 bits and an exponent of at least 65537, ECDSA \
+                         with P-256 or P-384, and Ed25519";
+
+/// The server's certificate chain with its private key.
+pub(super) fn certified_key(
+    (chain, key): (&PemFile, &PemFile),
+    options: &TlsOptions,
+    provider: &CryptoProvider,
+) -> Result<CertifiedKey, String> {
+    let (parsed, certificates): (Vec<_>, Vec<_>) = chain.parsed_certificates()?.into_iter().unzip();
+    let first = parsed
+        .first()
+        .ok_or_else(|| chain.wrong("no certificate"))?;
+    let public = first.subject_public_key_info();
+    let odd_size = public_key::rsa_bits(public).filter(|bits| ![2048, 3072, 4096].contains(bits));
+    let odd_size = odd_size.map(|bits| format!("RSA with {bits} bits"));
+    if let Some(kind) = odd_size.or_else(|| public_key::unsupported(public)) {
+        return Err(chain.wrong(format!(
+            "the certificate's key is {kind}, which is not supported: issue a certificate for a \
+             new key; supported are {SUPPORTED}"
+        )));
+    }
+    let der = private_key(key, options)?;
+    let signer = load(der.reveal(), provider)
+        .or_else(|| load(with_public_key(der.reveal(), public)?.reveal(), provider));
+    let mismatch = format!(
+        "the key does not match the first certificate in {}",
+        options.setting("certificate")
+    );
+    let signer = signer.ok_or_else(|| {
+        key.wrong(format!(
+            "{mismatch}, or is not supported; supported are {SUPPORTED}"
+        ))
+    })?;
+    let expected = public.to_der().map_err(|error| chain.wrong(error))?;
+    if signer.public_key().is_some_and(|own| *own != *expected) {
+        return Err(key.wrong(mismatch));
+    }
+    Ok(CertifiedKey::new(certificates, signer))
+}
+
+/// The DER of the first private key in the file, decrypted.
+fn private_key(file: &PemFile, options: &TlsOptions) -> Result<Secret, String> {
+    let sections = file.sections(|label| label.ends_with("PRIVATE KEY"))?;
+    let section = sections.into_iter().next().ok_or_else(|| {
+        file.wrong("found no private key in PEM format; convert a DER or PKCS#12 file with openssl")
+    })?;
+    if section.dek_info.is_none() && section.label != "ENCRYPTED PRIVATE KEY" {
+        return Ok(section.der);
+    }
+    let (password, setting) = (&options.key_password, options.setting("key_password"));
+    decrypt(&section, password.as_bytes()).map_err(|failure| {
+        let what = match failure {
+            Failure::Unsupported => "the key's encryption is not supported: convert it with \
+                                     `openssl pkey -aes256 -in OLD -out NEW`"
+                .to_owned(),
+            Failure::WrongPassword if password.is_empty() => {
+                format!("the key is encrypted: set {setting} to its passphrase")
+            }
+            Failure::WrongPassword => format!("{setting} is not the passphrase of this key"),
+        };
+        file.wrong_at(section.line, what)
+    })
+}
+
+fn load(der: &[u8], provider: &CryptoProvider) -> Option<Arc<dyn SigningKey>> {
+    let key = PrivateKeyDer::try_from(der).ok()?.clone_key();
+    provider.key_provider.load_private_key(key).ok()
+}
+
+/// An EC key (RFC 5915) with the certificate's public key added. Java omits that optional field,
+/// but ring requires it, and checks it against the private key.
+fn with_public_key(der: &[u8], public: &SubjectPublicKeyInfoOwned) -> Option<Secret> {
+    let mut key = fields(der)?;
+    let is_pkcs8 = key.get(1)?.tag() == Tag::Sequence;
+    if is_pkcs8 {
+        key = fields(key.get(2)?.value())?;
+    }
+    key.truncate(2);
+    let point = public.subject_public_key.to_der().ok()?;
+    let tag = Tag::ContextSpecific {
+        constructed: true,
+        number: TagNumber(1),
+    };
+    key.push(AnyRef::new(tag, &point).ok()?);
+    key.to_der().ok().map(Secret::new)
+}

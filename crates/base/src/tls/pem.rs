@@ -1,0 +1,216 @@
+//! Reads PEM files (RFC 7468) in any text encoding, and directories of them.
+//!
+//! Invariant: an error names the setting and its file, and never shows key material.
+
+use std::fmt::Display;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use base64ct::{Base64Unpadded, Encoding as _};
+use rustls::RootCertStore;
+use rustls::pki_types::CertificateDer;
+use x509_cert::der::Decode as _;
+use x509_cert::{Certificate, TbsCertificate};
+
+use crate::Secret;
+use crate::text_file::Text;
+
+const DIRECTORY_FILES_MAX: usize = 4096;
+
+/// The content of a file when it was read.
+#[derive(PartialEq)]
+pub(crate) struct PemFile {
+    /// Setting and path.
+    place: String,
+    bytes: Secret,
+}
+
+/// The part of a file from a `BEGIN` line to its `END` line.
+pub(super) struct Section {
+    /// The number of the `BEGIN` line.
+    pub(super) line: usize,
+    pub(super) label: String,
+    /// The cipher and IV of a key that is encrypted in OpenSSL's traditional format.
+    pub(super) dek_info: Option<String>,
+    pub(super) der: Secret,
+}
+
+impl PemFile {
+    /// An empty path is no file.
+    pub(crate) fn read(setting: &str, path: &Path) -> Result<Option<Self>, String> {
+        if path.as_os_str().is_empty() {
+            return Ok(None);
+        }
+        let place = format!("{setting} {}", path.display());
+        let bytes = std::fs::read(path)
+            .map_err(|error| format!("{place}: cannot read the file: {error}"))?;
+        let bytes = Secret::new(bytes);
+        Ok(Some(Self { place, bytes }))
+    }
+
+    /// As [`Self::read`], but a directory counts as one file with the text of its certificates.
+    pub(super) fn read_file_or_directory(
+        setting: &str,
+        path: &Path,
+    ) -> Result<Option<Self>, String> {
+        if !path.is_dir() {
+            return Self::read(setting, path);
+        }
+        let place = format!("{setting} {}", path.display());
+        let paths = certificate_files(path)
+            .map_err(|error| format!("{place}: cannot read the directory: {error}"))?;
+        let mut text = String::new();
+        for path in paths {
+            if let Some(file) = Self::read(setting, &path)? {
+                // Checked here, so that an error names this file.
+                for section in file.sections(|label| label == "CERTIFICATE")? {
+                    file.parse(&section)?;
+                }
+                text.push_str(Text::decode(file.bytes.reveal()).lossy());
+                text.push('\n');
+            }
+        }
+        let bytes = Secret::new(text);
+        Ok(Some(Self { place, bytes }))
+    }
+
+    /// Its certificates as authorities.
+    pub(crate) fn roots(&self) -> Result<RootCertStore, String> {
+        let mut roots = RootCertStore::empty();
+        for der in self.certificates()? {
+            roots.add(der).map_err(|error| self.wrong(error))?;
+        }
+        Ok(roots)
+    }
+
+    pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+        let all = self.all("CERTIFICATE", "certificate")?.into_iter();
+        Ok(all.map(|one| one.der.reveal().to_vec().into()).collect())
+    }
+
+    pub(super) fn parsed_certificates(
+        &self,
+    ) -> Result<Vec<(TbsCertificate, CertificateDer<'static>)>, String> {
+        let all = self.all("CERTIFICATE", "certificate")?.into_iter();
+        all.map(|one| Ok((self.parse(&one)?, one.der.reveal().to_vec().into())))
+            .collect()
+    }
+
+    fn parse(&self, section: &Section) -> Result<TbsCertificate, String> {
+        let whole = Certificate::from_der(section.der.reveal()).map_err(|error| {
+            let what = format!("the certificate is damaged ({error}): copy it again");
+            self.wrong_at(section.line, what)
+        })?;
+        Ok(whole.tbs_certificate().clone())
+    }
+
+    /// The sections with that label, of which there must be at least one.
+    pub(super) fn all(&self, label: &str, what: &str) -> Result<Vec<Section>, String> {
+        let all = self.sections(|found| found == label)?;
+        if all.is_empty() {
+            return Err(self.wrong(format!(
+                "found no {what} in PEM format; convert a DER or PKCS#12 file with openssl"
+            )));
+        }
+        Ok(all)
+    }
+
+    /// The sections with a wanted label. All other text is ignored.
+    pub(super) fn sections(
+        &self,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<Vec<Section>, String> {
+        let bytes = self.bytes.reveal();
+        let has = |marker: &[u8]| bytes.windows(marker.len()).any(|one| one == marker);
+        if has(b"-BEGIN") && has(b"-\0B\0E\0G\0I\0N") {
+            return Err(self.wrong("the file mixes UTF-8 and UTF-16: save all of it as UTF-8"));
+        }
+        let text = Text::decode(bytes);
+        // Joining files that lack a final newline puts END and BEGIN on one line.
+        let mut lines = (1_usize..)
+            .zip(text.lossy().lines())
+            .flat_map(|(number, line)| {
+                let at = line.find("----------BEGIN ").map_or(0, |at| at + 5);
+                let (end, rest) = line.split_at(at);
+                [(number, end.trim()), (number, rest.trim())]
+            });
+        let mut sections = Vec::new();
+        while let Some((number, line)) = lines.next() {
+            let label = line.strip_prefix("-----BEGIN ");
+            let label = label.map(|label| label.trim_end_matches('-'));
+            if let Some(label) = label.filter(|label| is_wanted(label)) {
+                let body = lines.by_ref().map(|(_, line)| line);
+                sections.push(section(number, label, body).ok_or_else(|| {
+                    self.wrong_at(
+                        number,
+                        "the PEM section is truncated or damaged: copy it again",
+                    )
+                })?);
+            }
+        }
+        Ok(sections)
+    }
+
+    pub(super) fn wrong(&self, what: impl Display) -> String {
+        format!("{}: {what}", self.place)
+    }
+
+    pub(super) fn wrong_at(&self, line: usize, what: impl Display) -> String {
+        format!("{}:{line}: {what}", self.place)
+    }
+}
+
+/// Reads `body` up to and including the `END` line.
+fn section<'a>(line: usize, label: &str, body: impl Iterator<Item = &'a str>) -> Option<Section> {
+    let (mut base64, mut dek_info) = (String::new(), None);
+    for text in body {
+        if text.starts_with("-----END ") {
+            let der = Base64Unpadded::decode_vec(base64.trim_end_matches('=')).ok()?;
+            return Some(Section {
+                line,
+                label: label.to_owned(),
+                dek_info,
+                der: Secret::new(der),
+            });
+        } else if let Some(value) = text.strip_prefix("DEK-Info:") {
+            dek_info = Some(value.trim().to_owned());
+        } else if !text.starts_with("Proc-Type:") {
+            base64.extend(text.split_whitespace());
+        }
+    }
+    None
+}
+
+/// The links that `openssl rehash` made, which are all that OpenSSL trusts in a directory. Without
+/// such links, the `.pem` and `.crt` files.
+fn certificate_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = std::fs::read_dir(directory)?.take(DIRECTORY_FILES_MAX + 1);
+    let paths = entries.map(|entry| entry.map(|entry| entry.path()));
+    let mut paths: Vec<PathBuf> = paths.collect::<io::Result<_>>()?;
+    if paths.len() > DIRECTORY_FILES_MAX {
+        let what = format!("it has more than {DIRECTORY_FILES_MAX} files");
+        return Err(io::Error::other(what));
+    }
+    let has_links = paths.iter().any(|path| is_hash_link(path));
+    paths.retain(|path| {
+        let is_pem = (path.extension()).is_some_and(|ending| ending == "pem" || ending == "crt");
+        path.is_file()
+            && if has_links {
+                is_hash_link(path)
+            } else {
+                is_pem
+            }
+    });
+    paths.sort();
+    Ok(paths)
+}
+
+/// Such as `5ed36f99.0`.
+fn is_hash_link(path: &Path) -> bool {
+    let name = path
+        .file_name()
+        .and_then(|name| name.to_str()?.split_once('.'));
+    name.is_some_and(|(hash, number)| {
+        hash.len() == 8 && u32::from_str_radix(hash, 16).is_ok() && number.parse::<u8>().is_ok()
+    })
+}

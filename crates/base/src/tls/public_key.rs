@@ -1,0 +1,81 @@
+//! Classifies the public key of a certificate, and verifies signatures with it.
+
+use rustls::CertificateError;
+use rustls::pki_types::SignatureVerificationAlgorithm;
+use x509_cert::der::asn1::{AnyRef, ObjectIdentifier};
+use x509_cert::der::{Decode as _, Encode as _};
+use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
+
+use super::decrypt::fields;
+
+const RSA: &str = "1.2.840.113549.1.1.1";
+const EC: &str = "1.2.840.10045.2.1";
+const ED25519: &str = "1.3.101.112";
+const P_256: &str = "1.2.840.10045.3.1.7";
+const P_384: &str = "1.3.132.0.34";
+
+/// The key's type, if signatures by such a key cannot be verified.
+pub(super) fn unsupported(key: &SubjectPublicKeyInfoOwned) -> Option<String> {
+    match key.algorithm.oid.to_string().as_str() {
+        RSA => rsa_bits(key)
+            .filter(|bits| !(2048..=8192).contains(bits))
+            .map(|bits| format!("RSA with {bits} bits")),
+        EC => {
+            let parameters = key.algorithm.parameters.as_ref();
+            let curve = parameters.and_then(|one| one.decode_as::<ObjectIdentifier>().ok());
+            match curve.map(|curve| curve.to_string()).as_deref() {
+                Some(P_256 | P_384) => None,
+                Some(curve) => Some(format!("ECDSA with the curve {}", name_of(curve))),
+                None => Some("ECDSA with explicit curve parameters".to_owned()),
+            }
+        }
+        ED25519 => None,
+        other => Some(name_of(other).to_owned()),
+    }
+}
+
+/// The size of an RSA key's modulus, rounded up to whole bytes.
+pub(super) fn rsa_bits(key: &SubjectPublicKeyInfoOwned) -> Option<usize> {
+    if key.algorithm.oid.to_string() != RSA {
+        return None;
+    }
+    let modulus = fields(key.subject_public_key.raw_bytes())?.first()?.value();
+    Some(modulus.iter().skip_while(|byte| **byte == 0).count() * 8)
+}
+
+/// The common name of an unsupported algorithm or curve, or else its dotted OID.
+pub(super) fn name_of(oid: &str) -> &str {
+    match oid {
+        "1.3.132.0.35" => "P-521",
+        "1.3.132.0.10" => "secp256k1",
+        "1.3.101.113" => "Ed448",
+        "1.2.840.10040.4.1" => "DSA",
+        "1.2.840.113549.1.1.10" => "RSA-PSS",
+        "1.2.840.113549.1.1.4" => "RSA with MD5",
+        "1.2.840.113549.1.1.5" => "RSA with SHA-1",
+        "1.2.840.10045.4.1" => "ECDSA with SHA-1",
+        "1.2.840.10045.4.3.4" => "ECDSA with SHA-512",
+        other => other,
+    }
+}
+
+/// Verifies a signature with the first of the `candidates` that is made for this type of key.
+pub(super) fn verify(
+    key: &SubjectPublicKeyInfoOwned,
+    candidates: &[&dyn SignatureVerificationAlgorithm],
+    message: &[u8],
+    signature: &[u8],
+) -> Result<(), CertificateError> {
+    let key_type = content(&key.algorithm)?;
+    let algorithm = (candidates.iter()).find(|one| *one.public_key_alg_id() == *key_type);
+    (algorithm.zip(key.subject_public_key.as_bytes()))
+        .and_then(|(algorithm, key)| algorithm.verify_signature(key, message, signature).ok())
+        .ok_or(CertificateError::BadSignature)
+}
+
+/// An `AlgorithmIdentifier` without its tag and length, which is how rustls compares them.
+pub(super) fn content(algorithm: &AlgorithmIdentifierOwned) -> Result<Vec<u8>, CertificateError> {
+    let der = algorithm.to_der();
+    der.and_then(|der| Ok(AnyRef::from_der(&der)?.value().to_vec()))
+        .map_err(|_| CertificateError::BadEncoding)
+}
