@@ -99,6 +99,9 @@ pub struct Settings {
     pub channel_max: u16,
     /// Maximum frame size, offered in `connection.tune`. Default 128 KiB.
     pub frame_max: Size,
+    /// Maximum frame size before `connection.tune`, which limits the size of a token. Default
+    /// 8 KiB.
+    pub initial_frame_max: Size,
     /// Heartbeat timeout offered in `connection.tune`; 0 disables heartbeats. Default 60.
     pub heartbeat_seconds: u16,
     /// Seconds a client has to log in and open its virtual host. Default 10.
@@ -294,7 +297,7 @@ pub struct Settings {
     /// `ldap+internal`, the first checks the password and the second provides permissions. Default
     /// `["internal"]`.
     pub auth_backends: Vec<String>,
-    /// PEM file of CAs for verifying the backends' servers. Default the system's CAs.
+    /// PEM file of CAs for the backends that have no `ca` of their own. Default the system's CAs.
     pub auth_ca: PathBuf,
     /// Timeout for a backend's response, in seconds. Default 5.
     pub auth_timeout_seconds: u64,
@@ -353,6 +356,10 @@ pub struct Settings {
     pub log_format: LogFormat,
     /// URL of an OpenTelemetry collector for the log; needs the `otlp` feature. Default none.
     pub log_otlp_url: String,
+    /// Headers for the collector, each `NAME=VALUE`. Default none.
+    pub log_otlp_headers: Vec<String>,
+    /// PEM file of CAs for verifying the collector. Default the system's CAs and `auth_ca`.
+    pub log_otlp_ca: PathBuf,
 
     /// Settings of the `oauth2` backend; see `docs/guides/authentication.md`.
     pub oauth2: OAuth2Settings,
@@ -424,6 +431,7 @@ impl Default for Settings {
             connections_max: 10_000,
             channel_max: 2047,
             frame_max: Size(128 << 10),
+            initial_frame_max: Size(8 << 10),
             heartbeat_seconds: 60,
             handshake_timeout_seconds: 10,
             message_bytes_max: Size::mib(128),
@@ -528,6 +536,8 @@ impl Default for Settings {
             log_level: LogLevel::Info,
             log_format: LogFormat::Text,
             log_otlp_url: String::new(),
+            log_otlp_headers: Vec::new(),
+            log_otlp_ca: PathBuf::new(),
             oauth2: OAuth2Settings::default(),
             auth_http: AuthHttpSettings::default(),
             ldap: LdapSettings::default(),

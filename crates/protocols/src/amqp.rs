@@ -32,6 +32,7 @@ impl Service {
             mechanisms: sasl::offered(settings, false),
             channel_max: settings.channel_max,
             frame_bytes_max: settings.frame_max.as_u32(),
+            frame_bytes_max_before_tune: settings.initial_frame_max.as_u32(),
             heartbeat_seconds: settings.heartbeat_seconds,
             message_bytes_max: settings.message_bytes_max.0,
             assembling_bytes_max: settings.assembling_bytes_per_connection.0,

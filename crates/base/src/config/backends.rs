@@ -15,6 +15,10 @@ pub struct OAuth2Settings {
     pub verify_aud: Option<bool>,
     /// The required `iss`. If no other keys are configured, they are discovered from this URL.
     pub issuer: Option<String>,
+    /// Whether `iss` is compared with `issuer`. Default true.
+    pub verify_iss: Option<bool>,
+    /// PEM file of CAs for verifying the issuer. Default `auth_ca`.
+    pub ca: Option<PathBuf>,
     /// URL of the issuer's key set.
     pub jwks_uri: Option<String>,
     /// Seconds between fetches of the key set. Default 300.
@@ -35,7 +39,9 @@ pub struct OAuth2Settings {
     pub preferred_username_claims: Vec<String>,
     /// The client that the web console logs in as. Without it, the console offers no OAuth 2 login.
     pub client_id: Option<String>,
-    /// File with the secret of `client_id`, if it is a confidential client.
+    /// The secret of `client_id`, if it is a confidential client.
+    pub client_secret: Option<String>,
+    /// File with that secret, instead of `client_secret`.
     pub client_secret_file: Option<PathBuf>,
     /// The scopes that the console requests, separated by spaces. Default `openid profile`.
     pub login_scopes: Option<String>,
@@ -59,6 +65,12 @@ pub struct AuthHttpSettings {
     pub resource_path: Option<String>,
     /// URL for topic permission checks; without it, all routing keys are allowed.
     pub topic_path: Option<String>,
+    /// PEM file of CAs for verifying the service. Default `auth_ca`.
+    pub ca: Option<PathBuf>,
+    /// PEM file with a client certificate, followed by its issuers.
+    pub certificate: Option<PathBuf>,
+    /// PEM file with the private key of `certificate`.
+    pub key: Option<PathBuf>,
 }
 
 /// Settings of the LDAP backend.
@@ -69,18 +81,33 @@ pub struct LdapSettings {
     pub servers: Vec<String>,
     /// Whether `ldap://` connections use `StartTLS` before any request. Default false.
     pub use_starttls: bool,
-    /// Pattern of a user's DN, containing `${username}`.
+    /// PEM file of CAs for verifying the servers. Default `auth_ca`.
+    pub ca: Option<PathBuf>,
+    /// PEM file with a client certificate, followed by its issuers.
+    pub certificate: Option<PathBuf>,
+    /// PEM file with the private key of `certificate`.
+    pub key: Option<PathBuf>,
+    /// Pattern of a user's DN or, with `dn_lookup_base`, of the value that is searched for.
     pub user_dn_pattern: Option<String>,
-    /// Base DN under which users are searched, instead of `user_dn_pattern`.
+    /// Pattern of the name that a user binds with. Default `user_dn_pattern`.
+    pub user_bind_pattern: Option<String>,
+    /// Base DN under which users are searched.
     pub dn_lookup_base: Option<String>,
     /// The attribute that holds the user name. Default `uid`.
     pub dn_lookup_attribute: Option<String>,
-    /// DN for searches. Without it, users are searched anonymously and groups as the user.
+    /// Who searches for the user if there is no `bind_dn`: `as_user` or `anon`. Default `as_user`
+    /// if a pattern is set, otherwise `anon`.
+    pub dn_lookup_bind: Option<String>,
+    /// DN for all searches. Without it, groups are searched as the user.
     pub bind_dn: Option<String>,
-    /// File with the password of `bind_dn`.
+    /// The password of `bind_dn`.
+    pub bind_password: Option<String>,
+    /// File with that password, instead of `bind_password`.
     pub bind_password_file: Option<PathBuf>,
     /// Search filter for a user's groups. Default `(member=${user_dn})`.
     pub group_filter: Option<String>,
+    /// Base DN under which nested groups are searched. Without it, only direct members count.
+    pub group_lookup_base: Option<String>,
     /// Scopes granted to every authenticated user.
     pub scopes: Vec<String>,
     /// Scopes granted to the members of each group, by its DN.

@@ -29,6 +29,8 @@ pub(super) enum Rule {
     Truth,
     Text,
     Names,
+    /// A list of HTTP headers. They may hold keys, so errors do not show them.
+    Headers,
     OneOf(&'static [&'static str]),
     Listener,
     Hash,
@@ -72,6 +74,7 @@ const RULES: &[(&str, Rule)] = &[
     ("connections_max", Rule::Number(1, 1 << 20)),
     ("channel_max", Rule::Number(1, 65_535)),
     ("frame_max", Rule::Bytes(4 * KIB, 16 * MIB)),
+    ("initial_frame_max", Rule::Bytes(4 * KIB, MIB)),
     ("heartbeat_seconds", Rule::Number(0, 65_535)),
     ("handshake_timeout_seconds", Rule::Number(1, 3600)),
     ("message_bytes_max", Rule::Bytes(1, 512 * MIB)),
@@ -205,6 +208,8 @@ const RULES: &[(&str, Rule)] = &[
     ),
     ("log_format", Rule::OneOf(&["text", "json"])),
     ("log_otlp_url", Rule::Text),
+    ("log_otlp_headers", Rule::Headers),
+    ("log_otlp_ca", Rule::Text),
     ("oauth2", Rule::Table),
     ("auth_http", Rule::Table),
     ("ldap", Rule::Table),
@@ -277,7 +282,12 @@ impl Rule {
                 Ok(())
             }
             (Self::OneOf(words), Value::String(text)) if words.contains(&text.as_str()) => Ok(()),
-            (Self::Names, Value::Array(names)) if names.iter().all(Value::is_str) => Ok(()),
+            (Self::Names | Self::Headers, Value::Array(names))
+                if names.iter().all(Value::is_str) =>
+            {
+                Ok(())
+            }
+            (Self::Headers, _) => Err(format!("{key} must be {self}")),
             (Self::Truth, Value::Boolean(_))
             | (Self::Text | Self::Passphrase, Value::String(_))
             | (Self::SubAckCode, Value::Integer(0x80 | 0x83 | 0x87 | 0x8F))
@@ -316,6 +326,7 @@ impl fmt::Display for Rule {
             Self::Truth => f.write_str("true or false, without quotes"),
             Self::Text | Self::Passphrase => f.write_str("text in quotes"),
             Self::Names => f.write_str("a list of names, such as [\"a\", \"b\"]"),
+            Self::Headers => f.write_str("a list such as [\"NAME=VALUE\"]"),
             Self::OneOf(words) => write!(f, "\"{}\"", words.join("\" or \"")),
             Self::Listener => f.write_str("HOST:PORT, such as \"127.0.0.1:5672\", or \"off\""),
             Self::SomeOf(words) => {
