@@ -9,6 +9,9 @@
 //!
 //! [`demo`] uses the same clients for the traffic of `menzil demo`.
 
+// `mqtt` and `loopback` need epoll. Elsewhere, the code that only they use is unused.
+#![cfg_attr(not(target_os = "linux"), allow(dead_code))]
+
 mod backlog;
 mod churn;
 mod cli;
@@ -23,6 +26,7 @@ mod flow;
 mod histogram;
 mod idle;
 mod link;
+#[cfg(target_os = "linux")]
 mod loopback;
 mod meter;
 mod mqtt;
@@ -61,12 +65,14 @@ Each command has its own --help. With a broker on this machine, try:
 
 /// The definition of `menzil bench`, for shell completions and the manual page.
 pub fn command() -> clap::Command {
-    clap::Command::new("bench")
+    let command = clap::Command::new("bench")
         .about("Generate load on an AMQP 0-9-1 or MQTT broker and measure it")
         .subcommand(cli::command::<Options>())
         .subcommand(cli::command::<mqtt::Options>())
-        .subcommand(cli::command::<disk::Options>())
-        .subcommand(cli::command::<loopback::Options>())
+        .subcommand(cli::command::<disk::Options>());
+    #[cfg(target_os = "linux")]
+    let command = command.subcommand(cli::command::<loopback::Options>());
+    command
 }
 
 /// Runs one load and writes its table (or, with `--json`, one JSON array) to standard output.
@@ -92,9 +98,13 @@ pub fn report(args: impl IntoIterator<Item = String>) -> Result<String, BenchErr
     }
     match name.as_str() {
         "amqp" => amqp(rest),
+        #[cfg(target_os = "linux")]
         "mqtt" => mqtt::report(rest),
         "disk" => disk::report(rest),
+        #[cfg(target_os = "linux")]
         "loopback" => loopback::report(rest),
+        #[cfg(not(target_os = "linux"))]
+        "mqtt" | "loopback" => cli::refuse(format!("menzil bench {name} runs only on Linux")),
         "" => Ok(USAGE.to_owned()),
         _ => cli::refuse(unknown_subcommand(name, &args.join(" "))),
     }

@@ -5,7 +5,6 @@ use crate::numbers::{float, nanos};
 use crate::options::Options;
 use crate::process::{Own, Usage};
 use crate::report::{Cost, Folder, Row};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
@@ -106,9 +105,15 @@ struct Device {
 }
 
 impl Device {
+    #[cfg(not(target_os = "linux"))]
+    fn of(_dir: &Path) -> Option<Self> {
+        None
+    }
+
     /// `None` where the folder lies on no disk of its own: in memory, or on another machine.
+    #[cfg(target_os = "linux")]
     fn of(dir: &Path) -> Option<Self> {
-        let id = std::fs::metadata(dir).ok()?.dev();
+        let id = std::os::unix::fs::MetadataExt::dev(&std::fs::metadata(dir).ok()?);
         let (major, minor) = (rustix::fs::major(id), rustix::fs::minor(id));
         let stat = PathBuf::from(format!("/sys/dev/block/{major}:{minor}/stat"));
         let before = written(&stat)?;

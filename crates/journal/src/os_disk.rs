@@ -1,8 +1,8 @@
 //! A folder of the operating system.
 //!
 //! Lacks rings. Batches, zeros and long reads go past the system's cache where that can be had
-//! (ADR 0007). Invariant: `sync_data` is the real sync of the platform (`fdatasync`;
-//! `F_FULLFSYNC` on macOS, which the standard library does).
+//! (ADR 0007). Invariant: `sync_data` is the real sync of the platform (`fdatasync` on Linux, the
+//! only one that is tested).
 
 use std::fs::{self, DirBuilder, File};
 use std::hash::{BuildHasher, RandomState};
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use rustix::fs::{Advice, FlockOperation, fadvise, flock};
+use rustix::fs::{FlockOperation, flock};
 
 use crate::direct::{self, Aligned, Blocks, Seen, Source, Version};
 use crate::disk::{Disk, DiskFile};
@@ -353,10 +353,14 @@ impl DiskFile for OsFile {
         Ok(self.file.metadata()?.len())
     }
 
+    #[cfg(target_os = "linux")]
     fn forget(&self, offset: u64) {
         // A hint; without it the figures are worse and the bytes the same.
-        let _ = fadvise(&self.file, offset, None, Advice::DontNeed);
+        let _ = rustix::fs::fadvise(&self.file, offset, None, rustix::fs::Advice::DontNeed);
     }
+
+    #[cfg(not(target_os = "linux"))]
+    fn forget(&self, _offset: u64) {}
 
     fn truncate(&self, length: u64) -> io::Result<()> {
         self.changing(|| self.file.set_len(length))

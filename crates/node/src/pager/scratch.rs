@@ -10,7 +10,6 @@
 
 use std::fs::{File, OpenOptions};
 use std::hash::{DefaultHasher, Hasher};
-use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -89,19 +88,19 @@ pub(crate) fn nameless_file(folder: &Path) -> std::io::Result<File> {
     static CREATED: AtomicU64 = AtomicU64::new(0);
     let mut options = OpenOptions::new();
     options.read(true).write(true).mode(0o600);
-    let flags = rustix::fs::OFlags::TMPFILE.bits().cast_signed();
-    options
-        .clone()
-        .custom_flags(flags)
-        .open(folder)
-        .or_else(|_| {
-            // Not every file system has `O_TMPFILE`.
-            let number = CREATED.fetch_add(1, Ordering::Relaxed);
-            let path = folder.join(format!("scratch-{}-{number}", std::process::id()));
-            let file = options.create_new(true).open(&path)?;
-            std::fs::remove_file(&path)?;
-            Ok(file)
-        })
+    #[cfg(target_os = "linux")]
+    {
+        let flags = rustix::fs::OFlags::TMPFILE.bits().cast_signed();
+        if let Ok(file) = options.clone().custom_flags(flags).open(folder) {
+            return Ok(file);
+        }
+    }
+    // Not every file system has `O_TMPFILE`.
+    let number = CREATED.fetch_add(1, Ordering::Relaxed);
+    let path = folder.join(format!("scratch-{}-{number}", std::process::id()));
+    let file = options.create_new(true).open(&path)?;
+    std::fs::remove_file(&path)?;
+    Ok(file)
 }
 
 impl ScratchFile {
@@ -171,8 +170,13 @@ impl Scratch for ScratchFile {
         }
     }
 
+    #[cfg(not(target_os = "linux"))]
+    fn announce(&self, _place: u64, _bytes: u64) {}
+
+    #[cfg(target_os = "linux")]
     fn announce(&self, place: u64, bytes: u64) {
-        if let (Some(file), Some(length)) = (self.file(), NonZeroU64::new(place_bytes(bytes))) {
+        let length = std::num::NonZeroU64::new(place_bytes(bytes));
+        if let (Some(file), Some(length)) = (self.file(), length) {
             // Only a hint: what comes of it shows when the page is read.
             let advice = rustix::fs::Advice::WillNeed;
             let _hint = rustix::fs::fadvise(file, place, Some(length), advice);

@@ -4,6 +4,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,7 +12,6 @@ use std::time::Duration;
 
 use menzil_base::log;
 use menzil_model::Message;
-use rustix::fs::{FallocateFlags, fallocate};
 
 use super::file::{Address, Handle};
 use super::{Pager, WRITE_AT_BYTES, record};
@@ -81,11 +81,9 @@ impl Pager {
         }
         drop(state);
         drop(closed);
-        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         for (handle, holes) in holes {
             for (file, hole) in std::iter::repeat(handle.get()).map_while(|f| f).zip(holes) {
-                // On a file system without holes, the space comes back with the whole file.
-                let _ = fallocate(file, flags, hole.start, hole.end - hole.start);
+                punch_hole(file, hole);
             }
         }
     }
@@ -159,3 +157,14 @@ impl Pager {
         }
     }
 }
+
+/// Where this is not supported, the space comes back with the whole file.
+#[cfg(target_os = "linux")]
+fn punch_hole(file: &File, hole: Range<u64>) {
+    use rustix::fs::{FallocateFlags, fallocate};
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    let _ = fallocate(file, flags, hole.start, hole.end - hole.start);
+}
+
+#[cfg(not(target_os = "linux"))]
+fn punch_hole(_file: &File, _hole: Range<u64>) {}
