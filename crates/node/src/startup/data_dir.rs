@@ -2,6 +2,7 @@
 //!
 //! Invariant: a backup, or a directory with foreign files and no journal, is refused.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::{fmt, io};
 
@@ -29,9 +30,11 @@ pub(super) fn open_journal(
         )));
     }
     let disk = OsDisk::new(path).map_err(|e| {
-        error(&format_args!(
-            "cannot open it: {e}; set data_dir to a writable directory"
-        ))
+        let advice = owner_advice(path, &e);
+        let advice = advice
+            .as_deref()
+            .unwrap_or("; set data_dir to a writable directory");
+        error(&format_args!("cannot open it: {e}{advice}"))
     })?;
     warn_about_folder(path);
     Journal::open(disk, journal_options(settings), recovery).map_err(|e| {
@@ -41,7 +44,12 @@ pub(super) fn open_journal(
                      directory",
             );
         }
-        let advice = format_advice(path, &e).unwrap_or_else(|| next_step(&e).to_owned());
+        let advice = if let OpenError::Io { error, .. } = &e {
+            owner_advice(path, error)
+        } else {
+            format_advice(path, &e)
+        };
+        let advice = advice.unwrap_or_else(|| next_step(&e).to_owned());
         let command_end = format!(" {}`", path.display());
         error(&format!("{e}{advice}").replace(" DIR`", &command_end))
     })
@@ -66,11 +74,7 @@ const RECORD_BYTES_MAX: u64 = 512 << 20;
 
 /// What to do about an error whose own text does not say so.
 fn next_step(error: &OpenError) -> &'static str {
-    if let OpenError::Io { error, .. } = error
-        && error.kind() == io::ErrorKind::PermissionDenied
-    {
-        "; make the server's user its owner: `chown -R USER DIR`"
-    } else if matches!(error, OpenError::NewerFormat { .. }) {
+    if matches!(error, OpenError::NewerFormat { .. }) {
         "; start the newer Menzil that wrote it, or run `menzil restore` on a backup from before \
          the upgrade"
     } else if matches!(error, OpenError::Full) {
@@ -80,6 +84,43 @@ fn next_step(error: &OpenError) -> &'static str {
     } else {
         "; correct that, then check it with `menzil journal verify DIR`"
     }
+}
+
+/// Advice for a permission error: names the server's user and the owner of what is in its way.
+fn owner_advice(data_dir: &Path, error: &io::Error) -> Option<String> {
+    if error.kind() != io::ErrorKind::PermissionDenied {
+        return None;
+    }
+    let (user, dir) = (rustix::process::geteuid().as_raw(), data_dir.display());
+    let owner_of = |path: &Path| Some((path.to_owned(), path.metadata().ok()?.uid()));
+    let nearest = std::path::absolute(data_dir)
+        .ok()?
+        .ancestors()
+        .find_map(owner_of)?;
+    let entries = std::fs::read_dir(data_dir).into_iter().flatten().flatten();
+    let files = entries
+        .filter(|entry| menzil_journal::is_own_name(&entry.file_name().to_string_lossy()))
+        .filter_map(|entry| owner_of(&entry.path()));
+    let Some((path, owner)) = files.chain([nearest]).find(|(_, owner)| *owner != user) else {
+        return Some(format!(
+            "; the server runs as user {user}, which needs write access: `chmod -R u+rwX {dir}`"
+        ));
+    };
+    let fix = if data_dir.exists() {
+        format!("`chown -R {user} {dir}`")
+    } else {
+        format!("`install -d -o {user} -m 700 {dir}`")
+    };
+    let or_switch = if owner == 0 {
+        String::new()
+    } else {
+        format!(", or run the server as user {owner}")
+    };
+    Some(format!(
+        "; the server runs as user {user}, but {} belongs to user {owner}: run {fix}{or_switch}; \
+         in Kubernetes, set securityContext.fsGroup",
+        path.display()
+    ))
 }
 
 /// Something in a folder without a journal that Menzil would not have put there: the folder is
@@ -114,15 +155,14 @@ pub fn format_advice(data_dir: &Path, error: &OpenError) -> Option<String> {
 
 /// Once, at the start; whose folder it is decides.
 fn warn_about_folder(path: &Path) {
-    use std::os::unix::fs::PermissionsExt as _;
     let Ok(metadata) = std::fs::metadata(path) else {
         return;
     };
-    let mode = metadata.permissions().mode() & 0o777;
+    let mode = metadata.mode() & 0o777;
     if mode & OTHERS != 0 {
         log::warn(
             "other local users can access the data directory, which contains messages: restrict \
-             it with `chmod -R go= DIR`",
+             it with `chmod o= DIR`",
             &[
                 ("data_dir", &path.display()),
                 ("mode", &format!("{mode:03o}")),
