@@ -54,6 +54,9 @@ pub const MQTT_VERSIONS: [&str; 3] = ["3.1", "3.1.1", "5.0"];
 pub struct Settings {
     /// Directory for all stored data. Created if missing. Default `./data`.
     pub data_dir: PathBuf,
+    /// Where to create a symbolic link to the control socket, so that commands find the server
+    /// without knowing `data_dir`. Default: none.
+    pub socket_link: PathBuf,
     /// AMQP 0-9-1 listener: `ADDRESS:PORT`, or `off`. Port 0 picks a free port. Default
     /// `127.0.0.1:5672`.
     pub amqp: Address,
@@ -411,6 +414,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             data_dir: PathBuf::from("./data"),
+            socket_link: PathBuf::new(),
             amqp: Address::on("127.0.0.1:5672"),
             mqtt: Address::on("127.0.0.1:1883"),
             mqtt_ws: Address::off(),

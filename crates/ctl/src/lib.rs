@@ -132,8 +132,8 @@ fn unused_password(why: &str) -> Error {
 
 const AFTER_HELP: &str = "\
 Without a flag that selects a server, MENZIL_URL or MENZIL_DATA_DIR is used. If
-neither is set, ./data, /var/lib/menzil and guest at 127.0.0.1:15672 are tried
-in that order.
+neither is set, MENZIL_SOCKET_LINK, ./data, the Debian package's server and
+guest at 127.0.0.1:15672 are tried in that order.
 
 Examples:
   menzil ctl list_queues -p shop name messages consumers

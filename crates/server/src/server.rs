@@ -71,6 +71,7 @@ impl Server {
             .block_on(Listeners::bind(settings))
             .map_err(StartError)?;
         warn_about(settings, &listeners);
+        warn_about_platform();
         let opened = startup.open(|settings, users, recovered| match &mut definitions {
             Some(parsed) => at_start::check(settings, users, parsed, recovered),
             None => Ok(()),
@@ -112,6 +113,7 @@ impl Server {
             let api = http::router(&admin);
             let path = statistics.as_ref().map(http::Socket::path);
             if let Some(statistics) = statistics {
+                statistics.link_at(&node.settings.socket_link);
                 tasks.push(tokio::spawn(
                     statistics.serve(Arc::clone(&node), api.clone()),
                 ));
@@ -160,6 +162,15 @@ impl Server {
         log::info("stopped", &[("uptime_ms", &node.clock.uptime_ms())]);
         crate::log::flush();
         Ok(())
+    }
+}
+
+fn warn_about_platform() {
+    if menzil_base::host::resources::resident_bytes().is_none() {
+        log::warn(
+            "memory use cannot be read from /proc, so memory_high_watermark has no effect",
+            &[],
+        );
     }
 }
 

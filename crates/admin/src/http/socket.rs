@@ -1,8 +1,11 @@
 //! Serves the API on the Unix socket in the data directory, which only its owner can open.
 
+use std::fs::File;
 use std::io;
 use std::net::Ipv4Addr;
-use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _, symlink};
+use std::os::unix::net::{self, SocketAddr, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,11 +31,23 @@ impl Socket {
             Ok(listener) => Some(Self { listener, path }),
             Err(error) => {
                 log::warn(
-                    "cannot create the control socket; commands that use --data-dir will not work",
+                    "cannot create the control socket; `menzil ctl` and the other commands need --url",
                     &[("path", &path.display()), ("why", &error)],
                 );
                 None
             }
+        }
+    }
+
+    /// Creates a symbolic link to the socket at `link`, unless that path is empty.
+    pub fn link_at(&self, link: &Path) {
+        if !link.as_os_str().is_empty()
+            && let Err(error) = create_link(&self.path, link)
+        {
+            log::warn(
+                "cannot create socket_link; `menzil ctl` may need --data-dir",
+                &[("path", &link.display()), ("why", &error)],
+            );
         }
     }
 
@@ -83,13 +98,43 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
     // Nobody finds it under its name before its mode is right.
     let unfinished = path.with_extension("tmp");
     Socket::remove(&unfinished)?;
-    let listener = std::os::unix::net::UnixListener::bind(&unfinished)?;
+    let listener = by_short_path(&unfinished, |path| net::UnixListener::bind(path))?;
     std::fs::set_permissions(&unfinished, std::fs::Permissions::from_mode(0o600))?;
     // Under a wide umask anybody could connect until now, and would count as the owner.
     listener.set_nonblocking(true)?;
     while listener.accept().is_ok() {}
     std::fs::rename(&unfinished, path)?;
     UnixListener::from_std(listener)
+}
+
+/// Replaces only a link to the socket of a server that has stopped.
+fn create_link(socket: &Path, link: &Path) -> io::Result<()> {
+    let socket = socket.canonicalize()?;
+    if let Ok(old) = link.read_link()
+        && old.file_name() == socket.file_name()
+    {
+        if old == socket {
+            return Ok(());
+        }
+        if by_short_path(&old, |path| UnixStream::connect(path)).is_ok() {
+            return Err(io::Error::other("another server uses it"));
+        }
+        std::fs::remove_file(link)?;
+    }
+    symlink(socket, link)
+}
+
+/// A socket address holds about 100 bytes. Linux reaches a longer path through its open directory.
+fn by_short_path<T>(path: &Path, open: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+    if cfg!(target_os = "linux")
+        && SocketAddr::from_pathname(path).is_err()
+        && let Some((directory, name)) = path.parent().zip(path.file_name())
+    {
+        let directory = File::open(directory)?;
+        let short = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
+        return open(&short.join(name));
+    }
+    open(path)
 }
 
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);

@@ -57,6 +57,7 @@ pub(super) enum Rule {
 
 const RULES: &[(&str, Rule)] = &[
     ("data_dir", Rule::Text),
+    ("socket_link", Rule::Text),
     ("http_session_seconds", Rule::Number(1, 2_592_000)),
     ("history_bytes_max", Rule::Bytes(0, 4096 * MIB)),
     ("definitions", Rule::Text),

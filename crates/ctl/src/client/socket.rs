@@ -1,8 +1,10 @@
 //! HTTP over the Unix socket of a data folder.
 
+use std::fs::File;
 use std::io::{self, Read as _, Write as _};
-use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::net::{SocketAddr, UnixStream};
+use std::path::{Path, PathBuf};
 
 use ureq::Error;
 use ureq::unversioned::transport::{
@@ -29,7 +31,7 @@ impl Connector for Socket {
     ) -> Result<Option<Connected>, Error> {
         let config = details.config;
         Ok(Some(Connected {
-            stream: UnixStream::connect(&self.0)?,
+            stream: connect(&self.0)?,
             buffers: LazyBuffers::new(config.input_buffer_size(), config.output_buffer_size()),
         }))
     }
@@ -66,6 +68,19 @@ impl Transport for Connected {
     fn is_open(&mut self) -> bool {
         false
     }
+}
+
+/// A socket address holds about 100 bytes. Linux reaches a longer path through its open directory.
+pub(super) fn connect(path: &Path) -> io::Result<UnixStream> {
+    if cfg!(target_os = "linux")
+        && SocketAddr::from_pathname(path).is_err()
+        && let Some((directory, name)) = path.parent().zip(path.file_name())
+    {
+        let directory = File::open(directory)?;
+        let short = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
+        return UnixStream::connect(short.join(name));
+    }
+    UnixStream::connect(path)
 }
 
 fn failed(error: io::Error, timeout: NextTimeout) -> Error {

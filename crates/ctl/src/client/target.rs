@@ -2,7 +2,6 @@
 
 use std::env;
 use std::io::Write as _;
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +16,7 @@ use ureq::typestate::AgentScope;
 use ureq::unversioned::resolver::DefaultResolver;
 
 use super::Client;
-use super::socket::Socket;
+use super::socket::{Socket, connect};
 use crate::error::{Error, Exit, Found as _};
 use crate::verbs::{poll, read_file};
 
@@ -58,24 +57,35 @@ pub struct Target {
     key_file: Option<PathBuf>,
 }
 
-/// Of `make run`, and of the package.
-const USUAL_FOLDERS: [&str; 2] = ["./data", "/var/lib/menzil"];
+/// The data directory of `make run`.
+const DEFAULT_FOLDER: &str = "./data";
+const PACKAGE_FOLDER: &str = "/var/lib/menzil";
+/// The `socket_link` of the Debian package's unit.
+const PACKAGE_LINK: &str = "/run/menzil/menzil.sock";
+
+/// The data directories in which to look for a server, in order.
+fn usual_folders() -> impl Iterator<Item = PathBuf> {
+    let linked = |link: PathBuf| Some(link.read_link().ok()?.parent()?.to_owned());
+    let folders = [
+        env::var_os("MENZIL_SOCKET_LINK").and_then(|link| linked(link.into())),
+        Some(DEFAULT_FOLDER.into()),
+        linked(PACKAGE_LINK.into()).filter(|dir| dir != Path::new(PACKAGE_FOLDER)),
+        Some(PACKAGE_FOLDER.into()),
+    ];
+    folders.into_iter().flatten()
+}
 
 /// The data folder where no flag names one: `MENZIL_DATA_DIR`, else the first usual one whose
 /// server answers or is somebody else's, else `./data`.
 pub fn usual_folder() -> PathBuf {
-    let is_served = |dir: &&str| {
-        let failure = UnixStream::connect(Path::new(dir).join(SOCKET)).err();
+    let is_served = |dir: &PathBuf| {
+        let failure = connect(&dir.join(SOCKET)).err();
         failure.is_none_or(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
     };
-    let found = || {
-        USUAL_FOLDERS
-            .into_iter()
-            .find(is_served)
-            .unwrap_or(USUAL_FOLDERS[0])
-            .into()
-    };
-    env::var_os("MENZIL_DATA_DIR").map_or_else(found, PathBuf::from)
+    env::var_os("MENZIL_DATA_DIR")
+        .map(PathBuf::from)
+        .or_else(|| usual_folders().find(is_served))
+        .unwrap_or_else(|| DEFAULT_FOLDER.into())
 }
 
 impl Target {
@@ -135,10 +145,11 @@ impl Target {
 
     fn find(&self, timeout: Duration) -> Result<Client, Error> {
         let mut tried = Vec::new();
-        for dir in USUAL_FOLDERS {
-            match UnixStream::connect(Path::new(dir).join(SOCKET)) {
-                Ok(_) => return Ok(of_folder(Path::new(dir), timeout)),
-                Err(error) => tried.push(format!("cannot reach {dir}/{SOCKET}: {error}")),
+        for dir in usual_folders() {
+            let socket = dir.join(SOCKET);
+            match connect(&socket) {
+                Ok(_) => return Ok(of_folder(&dir, timeout)),
+                Err(error) => tried.push(format!("cannot reach {}: {error}", socket.display())),
             }
         }
         let client = self.of_url(&self.address(), timeout)?;
