@@ -26,7 +26,8 @@ quick:
 build:
 	cargo build --release --locked -p menzil
 
-deb: build
+deb:
+	cargo build --release --locked -p menzil --features auth-ldap,auth-http,otlp
 	packaging/deb
 
 # Stages joined by + run at the same time.

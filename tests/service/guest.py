@@ -155,7 +155,7 @@ def another_folder_and_a_low_port_can_be_allowed():
     sh("install -d -o menzil -g menzil -m 0700 /srv/menzil")
     drop_in("Environment=MENZIL_DATA_DIR=/srv/menzil MENZIL_HTTP=127.0.0.1:80", "ReadWritePaths=/srv/menzil",
             "CapabilityBoundingSet=CAP_NET_BIND_SERVICE", "AmbientCapabilities=CAP_NET_BIND_SERVICE")
-    sh("MENZIL_DATA_DIR=/srv/menzil menzil ctl status")
+    sh("menzil ctl status; /usr/lib/menzil/bin/rabbitmqctl status")
     socket.create_connection(("127.0.0.1", 80)).close()
 
 
