@@ -63,15 +63,15 @@ def canonical(seen):
 
 
 class Allowed:
-    """The deliberate differences: regular expressions over the step, over any step up to it ("earlier"), and
-    over what side a (RabbitMQ) and side b (Menzil) said at one place, in conversations about some "features"
+    """The deliberate differences: regular expressions over the step, over any step up to it ("earlier"), over
+    all of those in order ("history"), and over what side a (RabbitMQ) and side b (Menzil) said at one place, in conversations about some "features"
     or in all; where "aside" is given, both say the same but for what it matches; where "elsewhere" is true, both
     delivered the same in this step, but to other consumers. Without "continue" the conversation ends there."""
 
     def __init__(self, path):
         self.rules = json.loads(path.read_text()) if path else []
         for rule in self.rules:
-            for key in ("step", "a", "b", "earlier"):
+            for key in ("step", "a", "b", "earlier", "history"):
                 rule[key] = re.compile(rule.get(key, ""), re.DOTALL)
 
     def rule(self, feature, steps, texts_a, texts_b, same_delivered=False):
@@ -79,6 +79,8 @@ class Allowed:
         for rule in self.rules:
             aside = rule.get("aside")
             if rule.get("elsewhere") and not same_delivered:
+                continue
+            if not rule["history"].search("\n".join(steps)):
                 continue
             if aside and re.sub(aside, "", texts_a) != re.sub(aside, "", texts_b):
                 continue

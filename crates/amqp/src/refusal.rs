@@ -138,7 +138,7 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
                 join(&[
                     b"argument ",
                     &what,
-                    b" is not supported by this broker: leave it out",
+                    b" is not supported by this broker: use a classic or quorum queue",
                 ]),
             )
         }
@@ -534,10 +534,10 @@ mod tests {
             (
                 Refusal::UnsupportedArgument {
                     object: queue(),
-                    argument: Name::from("x-max-age"),
+                    argument: Name::from("x-queue-type=stream"),
                 },
-                "406 PRECONDITION_FAILED - argument 'x-max-age' for queue 'q' in vhost '/' is not \
-                 supported by this broker: leave it out",
+                "406 PRECONDITION_FAILED - argument 'x-queue-type=stream' for queue 'q' in vhost \
+                 '/' is not supported by this broker: use a classic or quorum queue",
             ),
             (
                 Refusal::InvalidMatch {

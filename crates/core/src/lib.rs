@@ -23,7 +23,7 @@ pub use api::{
     Body, Carried, ChannelKey, Command, ConnectionOutput, Consume, DIRECT_REPLY_TO, Delivering,
     Effect, Effects, ExchangeBind, ExchangeDeclare, Given, Log, Object, Outbox, Output, Publish,
     PublishRef, QueueBind, QueueDeclare, Refusal, Rejection, Reply, Request, Right, Sending,
-    Subject, Wanted, credit_bytes,
+    Subject, Wanted, Warning, credit_bytes,
 };
 pub use headers::LastDeath;
 pub use memory::{PAGED, Pager, Scratch};
@@ -34,7 +34,7 @@ pub use mqtt::{
 };
 pub use policy::{
     Applied, Pattern, PoliciesView, PolicyMistake, PolicyOutcome, PolicyRequest, PolicyTrial,
-    Reach as PolicyReach,
+    Reach as PolicyReach, inactive_key as inactive_policy_key,
 };
 pub use queue::{EntryState, QueueCounters};
 pub use shard::{BacklogView, CollectionRules, Receipt};

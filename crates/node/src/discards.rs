@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use menzil_base::clock::Clock;
 use menzil_base::log;
-use menzil_core::{Discard, DiscardReason, DiscardSource};
+use menzil_core::{Discard, DiscardReason, DiscardSource, Warning};
 use menzil_model::{Escaped, Name};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+
+use crate::warnings::Warnings;
 
 /// The least time between two lines with the same source and reason.
 const REPEAT_AFTER_MS: u64 = 10_000;
@@ -24,6 +26,8 @@ const NAME_BYTES_MAX: usize = 256;
 #[derive(Default)]
 pub struct Discards {
     tallies: Mutex<HashMap<Key, Tally>>,
+    /// Other warnings of shards, which the same task writes.
+    warnings: Warnings,
     added: Notify,
     /// See [`Discards::take_counts`].
     counts: Mutex<HashMap<Key, u64>>,
@@ -58,13 +62,19 @@ impl Discards {
         self.added.notify_one();
     }
 
+    /// Does not write either.
+    pub(crate) fn warn(&self, virtual_host: &Name, warnings: Vec<Warning>) {
+        self.warnings.add(virtual_host, warnings);
+        self.added.notify_one();
+    }
+
     /// The messages discarded since the last call, whether or not they have been logged.
     pub fn take_counts(&self) -> HashMap<Key, u64> {
         std::mem::take(&mut self.counts.lock())
     }
 
-    /// Writes the lines that are due, the most overdue first. Returns whether any source is still
-    /// tracked.
+    /// Writes the lines that are due, the most overdue first. Returns whether to call it again
+    /// in a second.
     fn write_due(&self, now_ms: u64, lines_max: usize) -> bool {
         let mut tallies = self.tallies.lock();
         tallies.retain(|_, tally| tally.count > 0 || tally.due_at_ms > now_ms);
@@ -81,7 +91,7 @@ impl Discards {
         for (key, count) in lines {
             write(&key, count);
         }
-        is_tracking
+        self.warnings.write() || is_tracking
     }
 
     /// Writes the warnings as they become due. Never returns.

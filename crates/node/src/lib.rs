@@ -36,3 +36,4 @@ pub mod tasks;
 mod topic_rules;
 pub mod users;
 pub mod views;
+mod warnings;

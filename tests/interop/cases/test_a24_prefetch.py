@@ -65,7 +65,7 @@ def test_a24_a_raised_channel_limit_lets_more_through(conn, queue, broker):
     deliveries(conn, channel, 7)  # 0 is no limit
 
 
-def test_a24_without_global_it_holds_for_later_consumers_only(conn, queue):
+def test_a24_without_global_a_lower_limit_holds_for_later_consumers_only(conn, queue):
     channel = conn.channel()
     conn.call(channel, "basic.qos", prefetch_count=2)
     conn.call(channel, "basic.consume", queue=queue, consumer_tag="two")
@@ -87,3 +87,15 @@ def test_a24_each_consumer_has_its_own_count(conn, queue):
         conn.call(channel, "basic.consume", queue=queue, consumer_tag=tag)
     tags = [event.consumer_tag for event in deliveries(conn, channel, 4)]
     assert sorted(tags) == ["c1", "c1", "c2", "c2"]
+
+
+def test_a24_without_global_a_higher_limit_holds_for_running_consumers_too(conn, queue, broker):
+    """Differs: in RabbitMQ a running consumer keeps its limit."""
+    channel = conn.channel()
+    conn.call(channel, "basic.qos", prefetch_count=2)
+    conn.call(channel, "basic.consume", queue=queue)
+    deliveries(conn, channel, 2)
+    # 3 is higher than the channel's last value, but lower than the consumer's limit. 0 is no limit.
+    for prefetch, more in (4, 2), (1, 0), (3, 0), (5, 1), (0, 5):
+        conn.call(channel, "basic.qos", prefetch_count=prefetch)
+        deliveries(conn, channel, more if broker.menzil else 0)

@@ -38,8 +38,8 @@ def is_absent(conn, method, **fields):
 @pytest.mark.parametrize("argument, known", [
     ("x-deduplication-heder", DEDUPLICATION), ("x-deduplication-window", DEDUPLICATION),
     ("x-group-key", QUEUES + "x-group-header"), ("x-groups", QUEUES + "x-group-header"),
-    ("x-retain-messages", RETAIN), ("x-replay-from", "bindings accept x-replay-from"),
-    ("x-delayed-retry-mim", DELAYED), ("x-delayed", DELAYED),
+    ("x-retain-message", RETAIN), ("x-replay-form", "bindings accept x-replay-from"),
+    ("x-delayed-retry-mim", DELAYED), ("x-delayed-typ", DELAYED),
 ])
 def test_of_a_queue(conn, name, argument, known, bystander):
     queue = name()
@@ -51,7 +51,7 @@ def test_of_a_queue(conn, name, argument, known, bystander):
 
 @pytest.mark.parametrize("argument, known", [
     ("x-retain-message", RETAIN), ("x-retention-age", None), ("x-delayed-typ", DELAYED),
-    ("x-group-header", QUEUES + "x-group-header"),
+    ("x-group-heder", QUEUES + "x-group-header"),
 ])
 def test_of_an_exchange(conn, name, argument, known, bystander):
     exchange = name("x")
@@ -74,8 +74,8 @@ def test_of_a_binding_and_a_consumer(conn, name, bystander):
     known = "bindings accept x-replay-from"
     refused(conn, "queue.bind", f"unknown argument 'x-replay-form' for exchange 'amq.topic' in vhost '/': {known}",
             queue=queue, exchange="amq.topic", routing_key="#", arguments={"x-replay-form": "first"})
-    refused(conn, "basic.consume", f"unknown argument 'x-replay-from' for queue '{queue}' in vhost '/': {known}",
-            queue=queue, arguments={"x-replay-from": "first"})
+    refused(conn, "basic.consume", f"unknown argument 'x-replay-form' for queue '{queue}' in vhost '/': {known}",
+            queue=queue, arguments={"x-replay-form": "first"})
     channel = conn.channel()
     # Names of headers, which a message may have.
     conn.call(channel, "queue.bind", queue=queue, exchange="amq.headers",

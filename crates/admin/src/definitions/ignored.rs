@@ -2,6 +2,8 @@
 
 use serde::Serialize;
 
+const FEDERATION: &str = "federation is not supported; kept for exports";
+
 /// Some of a section, and why.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[schema(as = ImportIgnored)]
@@ -63,9 +65,7 @@ impl Ignored {
     /// A parameter of a component that is not there.
     pub(super) fn parameter(component: &str) -> Self {
         let why = match component {
-            "federation-upstream" | "federation-upstream-set" => {
-                "federation is not supported; kept for exports"
-            }
+            "federation-upstream" | "federation-upstream-set" => FEDERATION,
             "shovel" => "shovels are not supported; kept for exports",
             _ => "unknown component; kept for exports",
         };
@@ -73,6 +73,15 @@ impl Ignored {
             what: format!("parameters of {component}"),
             count: 1,
             why,
+        }
+    }
+
+    /// A federation key of a policy. The policy's other keys apply.
+    pub(super) fn policy_key(key: &str) -> Self {
+        Self {
+            what: format!("policy key {key}"),
+            count: 1,
+            why: FEDERATION,
         }
     }
 

@@ -145,6 +145,9 @@ impl Plans {
         let place = Place("policies", number);
         let policy = imported_policy(&one.name, false, &one.parts);
         let policy = policy.map_err(|what| error(place, &one.name, what))?;
+        if let Some(key) = menzil_core::inactive_policy_key(&policy) {
+            add(&mut self.passed_over, Ignored::policy_key(key));
+        }
         let plan = self.of(one.vhost, place, &one.name)?;
         plan.definitions.policies.push(policy);
         plan.policies.push(place);
@@ -303,8 +306,6 @@ fn imported_policy(
         let has = |prefix| keys.is_some_and(|all| all.keys().any(|key| key.starts_with(prefix)));
         let fix = if has("ha-") {
             "; queue mirroring is not supported: remove the ha-* keys, and any policy that is then empty"
-        } else if has("federation-") {
-            "; federation is not supported: remove the federation-* keys, and any policy that is then empty"
         } else {
             ""
         };

@@ -226,7 +226,9 @@ pub(super) fn condition(kind: ExchangeKind, taken: &Taken) -> String {
     }
     let fields = taken.arguments.fields().map(|(name, value)| {
         let name = Escaped(name);
-        if let Value::LongString(text) = value {
+        if taken.empty_matches_any && matches!(value, Value::LongString(b"")) {
+            format!("{name} present (x-empty-matches-any)")
+        } else if let Value::LongString(text) = value {
             format!("{name}={}", Escaped(text))
         } else if matches!(value, Value::Void) {
             format!("{name} present")

@@ -4,6 +4,7 @@
 //! items.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::cmp::Ordering;
 use std::marker::PhantomData;
 use std::ops::Range;
@@ -161,8 +162,14 @@ impl Query {
             let pattern = Pattern::caseless(wanted.as_bytes())
                 .map_err(|error| ApiError::bad_request(format_args!("{option}: {error}")))?;
             let began = Instant::now();
-            let is_late = || began.elapsed() > MATCHING_MAX;
-            items.retain(|item| !is_late() && has(item, &|text| pattern.is_match(text.as_bytes())));
+            let is_over_limit = Cell::new(false);
+            let is_late = || is_over_limit.get() || began.elapsed() > MATCHING_MAX;
+            let is_match = |text: &str| {
+                let found = pattern.try_match(text.as_bytes());
+                is_over_limit.set(is_over_limit.get() || found.is_none());
+                found == Some(true)
+            };
+            items.retain(|item| !is_late() && has(item, &is_match));
             if is_late() {
                 return Err(ApiError::bad_request(format_args!(
                     "{option}: the pattern takes too long to match; use a simpler one"

@@ -9,6 +9,7 @@ mod log;
 mod outbox;
 mod permission;
 mod refusal;
+mod warning;
 
 pub use command::{
     Body, ChannelKey, Command, Consume, DIRECT_REPLY_TO, ExchangeBind, ExchangeDeclare, Publish,
@@ -24,3 +25,5 @@ pub use log::Log;
 pub use outbox::{Outbox, Sending};
 pub use permission::{Right, Subject};
 pub use refusal::{Given, Object, Refusal};
+pub use warning::Warning;
+pub(crate) use warning::Warnings;

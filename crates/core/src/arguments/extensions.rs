@@ -1,7 +1,8 @@
 //! Validation of the arguments that Menzil adds to RabbitMQ's.
 //!
 //! Like RabbitMQ, Menzil ignores unknown arguments, unless they share a prefix with one of its
-//! extensions: a typo must not disable a feature silently.
+//! extensions: a typo must not disable a feature silently. The exact name of an argument of another
+//! kind of object is no typo, and is ignored too: many libraries pass one table to everything.
 
 use menzil_model::{Name, Table, Value};
 
@@ -26,7 +27,7 @@ struct Family {
     list: &'static str,
 }
 
-const FAMILIES: [Family; 7] = [
+const FAMILIES: [Family; 8] = [
     Family {
         prefix: b"x-deduplication",
         known: &[(
@@ -50,6 +51,11 @@ const FAMILIES: [Family; 7] = [
         prefix: b"atomic",
         known: &[(Holder::Exchange, &["atomic-routing"])],
         list: "exchanges accept atomic-routing",
+    },
+    Family {
+        prefix: b"x-empty-match",
+        known: &[(Holder::Exchange, &["x-empty-matches-any"])],
+        list: "exchanges accept x-empty-matches-any",
     },
     Family {
         prefix: b"x-max-w",
@@ -89,16 +95,56 @@ const FAMILIES: [Family; 7] = [
 
 const DEDUPLICATION: &str = "x-deduplication";
 
-/// Refuses what begins like an argument of this broker's own and is none of those that such a
-/// thing has; only when something new is made, since what is there was accepted once.
+/// RabbitMQ's arguments that are often passed to the wrong kind of object.
+const STANDARD: [(Holder, &[&str]); 2] = [
+    (
+        Holder::Exchange,
+        &[
+            "alternate-exchange",
+            "hash-header",
+            "hash-property",
+            "x-recent-history-length",
+        ],
+    ),
+    (
+        Holder::Queue,
+        &[
+            "x-dead-letter-exchange",
+            "x-dead-letter-routing-key",
+            "x-expires",
+            "x-max-length",
+            "x-max-length-bytes",
+            "x-max-priority",
+            "x-message-ttl",
+            "x-overflow",
+            "x-queue-type",
+        ],
+    ),
+];
+
+/// The arguments that belong to another kind of object, and so have no effect.
+pub(crate) fn misplaced(holder: Holder, table: &Table) -> impl Iterator<Item = &[u8]> {
+    let names = table.fields().map(|(name, _)| name);
+    names.filter(move |name| holder_of(name).is_some_and(|other| other != holder))
+}
+
+fn holder_of(name: &[u8]) -> Option<Holder> {
+    let mut all = FAMILIES
+        .iter()
+        .flat_map(|family| family.known)
+        .chain(&STANDARD);
+    let (holder, _) = all.find(|(_, names)| names.iter().any(|known| known.as_bytes() == name))?;
+    Some(*holder)
+}
+
+/// Refuses unknown arguments that start like one of Menzil's own. Call it only for a new object:
+/// an existing one was accepted once.
 pub(crate) fn check_own(holder: Holder, table: &Table, object: &Object) -> Result<(), Refusal> {
     for (name, _) in table.fields() {
         let Some(family) = FAMILIES.iter().find(|one| name.starts_with(one.prefix)) else {
             continue;
         };
-        let known = family.known.iter().filter(|(other, _)| *other == holder);
-        let mut known = known.flat_map(|(_, names)| *names);
-        if !known.any(|known| known.as_bytes() == name) {
+        if holder_of(name).is_none() {
             return Err(Refusal::UnknownArgument {
                 object: object.clone(),
                 argument: Name::cut(name),
@@ -106,7 +152,10 @@ pub(crate) fn check_own(holder: Holder, table: &Table, object: &Object) -> Resul
             });
         }
     }
-    check_switch(table, object)
+    if holder == Holder::Queue {
+        check_switch(table, object)?;
+    }
+    Ok(())
 }
 
 /// How to deduplicate is nothing without the word that it is to be done.
@@ -144,15 +193,19 @@ mod tests {
     use super::*;
     use menzil_model::TableBuilder;
 
-    fn check(holder: Holder, names: &[&str]) -> Result<(), Refusal> {
+    fn table(names: &[&str]) -> Table {
         let fields = names.iter().fold(TableBuilder::new(), |table, name| {
             table.field(name, Value::Bool(true))
         });
-        check_own(holder, &fields.build(), &Object::Queue(Name::from("q")))
+        fields.build()
+    }
+
+    fn check(holder: Holder, names: &[&str]) -> Result<(), Refusal> {
+        check_own(holder, &table(names), &Object::Queue(Name::from("q")))
     }
 
     #[test]
-    fn what_each_thing_has_is_known_to_it_alone() {
+    fn an_argument_of_another_kind_of_object_is_ignored_and_reported() {
         for family in &FAMILIES {
             for (holder, names) in family.known {
                 for name in *names {
@@ -163,7 +216,13 @@ mod tests {
                         &[*name]
                     };
                     assert_eq!(check(*holder, names), Ok(()), "{name}");
-                    assert!(check(Holder::Consumer, &[name]).is_err(), "{name}");
+                    assert_eq!(misplaced(*holder, &table(names)).count(), 0, "{name}");
+                    assert_eq!(check(Holder::Consumer, &[name]), Ok(()), "{name}");
+                    assert_eq!(
+                        misplaced(Holder::Consumer, &table(&[name])).count(),
+                        1,
+                        "{name}"
+                    );
                 }
             }
         }
@@ -175,15 +234,14 @@ mod tests {
             (Holder::Queue, "x-deduplication-heder"),
             (Holder::Queue, "x-group-heading"),
             (Holder::Queue, "x-delayed-retry-mim"),
-            (Holder::Queue, "x-retain-messages"),
+            (Holder::Queue, "x-retain-message"),
             (Holder::Exchange, "x-retain-message"),
             (Holder::Exchange, "x-delayed-typ"),
             (Holder::Exchange, "atomic-routng"),
             (Holder::Exchange, "x-max-weigth"),
-            (Holder::Queue, "atomic-routing"),
-            (Holder::Exchange, "x-group-header"),
+            (Holder::Exchange, "x-empty-match-any"),
             (Holder::Binding, "x-replay-form"),
-            (Holder::Consumer, "x-replay-from"),
+            (Holder::Consumer, "x-replay-form"),
         ] {
             let Err(Refusal::UnknownArgument {
                 argument, known, ..

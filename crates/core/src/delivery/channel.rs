@@ -21,7 +21,7 @@ pub(crate) struct Channel {
     pub(crate) deliveries: Deliveries,
     /// The last delivery tag given out.
     pub(crate) last_tag: u64,
-    /// Prefetch of consumers that start from now on; 0 is without limit.
+    /// Prefetch of new consumers, and the least that a running one has; 0 is without limit.
     pub(crate) prefetch_next: u64,
     /// Prefetch of the whole channel; 0 is without limit.
     pub(crate) prefetch_channel: u64,

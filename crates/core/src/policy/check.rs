@@ -3,7 +3,7 @@
 use menzil_model::fact::{ApplyTo, PolicyDefinition};
 use menzil_model::{Escaped, Name, Table, TableBuilder, Value};
 
-use super::keys::{Key, LAST};
+use super::keys::{Key, LAST, is_federation};
 use super::mistake::{PolicyMistake, given};
 use super::pattern::{PATTERN_BYTES_MAX, Pattern};
 use crate::arguments::Term;
@@ -25,10 +25,6 @@ pub struct PolicyRequest<'a> {
     /// Keys and values.
     pub definition: Option<Value<'a>>,
 }
-
-/// What is said behind a pattern that looks around.
-const LOOK_AROUND: &str = "; the only exception is a leading ^(?!…) or ^(?=…) in a pattern with no \
-                           alternation (|) outside groups";
 
 /// Bytes of all keys and values of a policy.
 const DEFINITION_BYTES_MAX: usize = 16 << 10;
@@ -105,13 +101,8 @@ impl PolicyRequest<'_> {
             Err(why) => Err(PolicyMistake::new(
                 format!("pattern should be regular expression but is invalid: {why}"),
                 format!(
-                    "the pattern {} is not a valid regular expression: {why}{}",
-                    given(value),
-                    if why.contains("look-around") {
-                        LOOK_AROUND
-                    } else {
-                        ""
-                    }
+                    "the pattern {} is not a valid regular expression: {why}",
+                    given(value)
                 ),
             )),
         }
@@ -200,6 +191,15 @@ impl PolicyRequest<'_> {
             if !(key.accepts)(value) {
                 return Err(PolicyMistake::value(key, value));
             }
+        }
+        if known()
+            .filter(|(key, _)| is_federation(key.name.as_bytes()))
+            .count()
+            > 1
+        {
+            let text = "cannot specify federation-upstream, federation-upstream-set or \
+                        federation-upstream-pattern together";
+            return Err(PolicyMistake::new(text, text));
         }
         check_delayed_retry(fields)?;
         let unknown: Vec<_> = fields

@@ -2,6 +2,7 @@
 //!
 //! The rules are RabbitMQ 4.3's, its texts too (`rabbit_policies`, `rabbit_quorum_queue`).
 
+use menzil_model::fact::PolicyDefinition;
 use menzil_model::{Name, Value};
 
 use super::Subject;
@@ -90,6 +91,7 @@ impl Key {
             ],
             Subject::QuorumQueue => &[
                 "queue-mode",
+                "queue-master-locator",
                 "max-age",
                 "stream-max-segment-size-bytes",
                 "initial-cluster-size",
@@ -134,6 +136,17 @@ impl Key {
             _ => {}
         }
     }
+}
+
+/// The key of a policy that is stored for exports and has no effect: its federation key.
+pub fn inactive_key(policy: &PolicyDefinition) -> Option<&'static str> {
+    let mut names = policy.definition.fields().map(|(name, _)| name);
+    let name = names.find(|name| is_federation(name))?;
+    Some(Key::find(name)?.name)
+}
+
+pub(super) fn is_federation(key: &[u8]) -> bool {
+    key.starts_with(b"federation-upstream")
 }
 
 fn text(value: Value<'_>) -> Option<&[u8]> {
@@ -217,7 +230,7 @@ pub(crate) const RETAIN_AGE: &str = "retain-age";
 pub(super) const LAYERED: &str = "layered";
 
 /// All of them.
-pub(super) static KEYS: [Key; 30] = {
+pub(super) static KEYS: [Key; 34] = {
     use Merge::{ByType, Higher, Imposed, Limit, Lower, Own};
     const BYTES: &str = "is not a valid maximum memory in bytes";
     const NAME: &str = "a string of at most 255 bytes";
@@ -406,6 +419,49 @@ pub(super) static KEYS: [Key; 30] = {
             "\"client-local\" or \"balanced\"",
             None,
             Own,
+        ),
+        key(
+            "queue-master-locator",
+            |value| {
+                is_one_of(
+                    value,
+                    &[
+                        "client-local",
+                        "balanced",
+                        "random",
+                        "least-leaders",
+                        "min-masters",
+                    ],
+                )
+            },
+            "is not a valid master locator",
+            "\"client-local\" or \"balanced\"",
+            None,
+            Own,
+        ),
+        key(
+            "federation-upstream",
+            |value| text(value).is_some(),
+            "is not a valid federation upstream name",
+            "a string",
+            None,
+            Imposed,
+        ),
+        key(
+            "federation-upstream-set",
+            |value| text(value).is_some(),
+            "is not a valid federation upstream set name",
+            "a string",
+            None,
+            Imposed,
+        ),
+        key(
+            "federation-upstream-pattern",
+            |value| text(value).is_some(),
+            "is not a valid federation upstream pattern name",
+            "a string",
+            None,
+            Imposed,
         ),
         key(
             "initial-cluster-size",

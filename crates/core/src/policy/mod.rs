@@ -23,12 +23,14 @@ use menzil_model::{Name, Value};
 
 use self::keys::LAYERED;
 pub use self::pattern::Pattern;
+use crate::api::{Warning, Warnings};
 
 pub use check::PolicyRequest;
+pub use keys::inactive_key;
 pub(crate) use keys::{Key, RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES};
 pub use mistake::PolicyMistake;
 pub use reach::Reach;
-pub(crate) use settings::{argument_of, settings_of};
+pub(crate) use settings::{argument_of, settings_of, settings_or_warn};
 pub use trial::{PolicyOutcome, PolicyTrial};
 pub use view::{Applied, PoliciesView};
 
@@ -80,8 +82,7 @@ impl Policy {
             Subject::QuorumQueue,
         ];
         Self {
-            // It was checked when it was set.
-            pattern: Pattern::new(&definition.pattern).unwrap_or(Pattern::Never),
+            pattern: Pattern::stored(&definition.pattern),
             is_layered: matches!(
                 definition.definition.find(LAYERED.as_bytes()),
                 Some(Value::Bool(true))
@@ -162,6 +163,12 @@ impl Policies {
         self.own.is_empty() && self.operators.is_empty()
     }
 
+    /// How many patterns need the backtracking engine.
+    pub(crate) fn backtracking_count(&self) -> usize {
+        let all = self.own.iter().chain(&self.operators);
+        all.filter(|policy| policy.pattern.backtracks()).count()
+    }
+
     /// All of them, each kind in the order in which it is asked.
     pub(crate) fn all(&self) -> impl Iterator<Item = &PolicyDefinition> {
         let all = self.own.iter().chain(&self.operators);
@@ -170,8 +177,18 @@ impl Policies {
 
     /// What policies say of an object, each key once.
     pub(crate) fn given(&self, subject: Subject, name: &[u8]) -> Vec<Given<'_>> {
-        let mut given = layered(&self.own, subject, name);
-        for imposed in layered(&self.operators, subject, name) {
+        self.given_or_warn(subject, name, &mut Warnings::default())
+    }
+
+    /// As [`Policies::given`], with a warning for each pattern that exceeds its limit.
+    pub(crate) fn given_or_warn(
+        &self,
+        subject: Subject,
+        name: &[u8],
+        warnings: &mut Warnings,
+    ) -> Vec<Given<'_>> {
+        let mut given = layered(&self.own, subject, name, warnings);
+        for imposed in layered(&self.operators, subject, name, warnings) {
             let own = given
                 .iter_mut()
                 .find(|own| std::ptr::eq(own.key, imposed.key));
@@ -190,12 +207,22 @@ impl Policies {
 }
 
 /// What the first policy that matches says, and what those below say where it is layered.
-fn layered<'a>(policies: &'a [Policy], subject: Subject, name: &[u8]) -> Vec<Given<'a>> {
+fn layered<'a>(
+    policies: &'a [Policy],
+    subject: Subject,
+    name: &[u8],
+    warnings: &mut Warnings,
+) -> Vec<Given<'a>> {
     let mut given: Vec<Given<'a>> = Vec::new();
-    for policy in policies
-        .iter()
-        .filter(|policy| policy.is_for(subject, name))
-    {
+    for policy in policies.iter().filter(|policy| policy.is_for_kind(subject)) {
+        let is_match = policy.pattern.try_match(name).unwrap_or_else(|| {
+            let (policy, name) = (policy.definition.name.clone(), Name::cut(name));
+            warnings.add(Warning::PatternLimit { policy, name });
+            false
+        });
+        if !is_match {
+            continue;
+        }
         for (name, value) in policy.definition.definition.fields() {
             let Some(key) = Key::find(name).filter(|key| key.name != LAYERED) else {
                 continue;

@@ -1,39 +1,53 @@
-//! The pattern of a policy or permission: a regular expression over the bytes of a name.
+//! The pattern of a policy, a permission or a list filter: a PCRE expression over the bytes of a
+//! name, with the meaning that it has in RabbitMQ.
 //!
-//! Matching takes time by pattern and name, whatever they are: nothing is tried twice. So there
-//! are no back references and no look-around, save the one that policies are known to begin with:
-//! `^(?!amq\.)…` and `^(?=…)…`, where two expressions say the same. So it is with the usual ways to
-//! say "not": `^((?!…).)*$` and `.*(?<!…)$`.
+//! `translate` rewrites PCRE syntax into a subset that both engines read alike, and refuses what
+//! it cannot express. `engine` uses the linear engine if it can, and otherwise backtracking with
+//! a limit.
+//!
+//! Invariant: the result, an exceeded limit included, depends only on the pattern and the name,
+//! so recovery arrives at the same policies as the running broker did.
 
-use std::borrow::Cow;
+mod class;
+mod engine;
+mod escape;
+mod group;
+mod legacy;
+mod set;
+#[cfg(test)]
+mod tests;
+mod translate;
 
-use regex_lite::{Regex, RegexBuilder};
+use std::sync::Arc;
 
-/// See the module.
+use regex_lite::Regex;
+
+use self::engine::{Engine, latin1};
+
+/// A compiled pattern.
 #[derive(Clone, Debug)]
 pub enum Pattern {
-    /// Every name.
+    /// Matches every name.
     Always,
-    /// No name.
+    /// Matches no name.
     Never,
-    /// Names that the expression is found in.
+    /// An expression in the syntax of Menzil 0.1.0.
     Found(Regex),
-    /// Of those the ones that another is found in, or is not.
+    /// An expression with look-around in the syntax of Menzil 0.1.0.
     Ahead {
-        /// The other.
+        /// The look-around part.
         ahead: Regex,
-        /// Whether names are to have it.
+        /// Whether that part must match or must not.
         is_wanted: bool,
-        /// The expression.
+        /// The rest of the expression.
         rest: Regex,
     },
+    /// A PCRE expression.
+    Pcre(Arc<Engine>),
 }
 
 /// Bytes of a pattern, as in RabbitMQ.
 pub(crate) const PATTERN_BYTES_MAX: usize = 1024;
-
-/// Bytes of a compiled expression.
-const COMPILED_BYTES_MAX: usize = 64 << 10;
 
 impl Pattern {
     /// Compiles a pattern; the error says what is wrong with it.
@@ -41,175 +55,55 @@ impl Pattern {
         Self::compiled(pattern, false)
     }
 
-    /// The same, where the case of ASCII letters does not matter.
+    /// As [`Pattern::new`], ignoring the case of letters.
     pub fn caseless(pattern: &[u8]) -> Result<Self, String> {
         Self::compiled(pattern, true)
     }
 
+    /// Compiles a pattern that this or an earlier version has accepted.
+    pub fn stored(pattern: &[u8]) -> Self {
+        let compiled = Self::new(pattern).ok();
+        let compiled = compiled.or_else(|| legacy::compile(pattern, false));
+        compiled.unwrap_or(Self::Never)
+    }
+
     fn compiled(pattern: &[u8], is_caseless: bool) -> Result<Self, String> {
-        let compile = |text: &str| compile(text, is_caseless);
         if matches!(pattern, b"" | b".*" | b"^" | b"^.*") {
             return Ok(Self::Always);
         }
-        let text = text_of(pattern);
-        if let Some((unwanted, rest)) = negation(&text) {
-            return Ok(Self::Ahead {
-                ahead: compile(&unwanted)?,
-                is_wanted: false,
-                rest: compile(rest)?,
-            });
+        match Engine::new(pattern, is_caseless) {
+            Ok(engine) => Ok(Self::Pcre(Arc::new(engine))),
+            // `(?R)` is recursion in PCRE, and a flag in the older syntax.
+            Err(why) if latin1(pattern).contains("(?R)") => Err(why),
+            Err(why) => legacy::compile(pattern, is_caseless).ok_or(why),
         }
-        let Some((ahead, is_wanted, rest)) = look_ahead(&text) else {
-            return Ok(Self::Found(compile(&text)?));
-        };
-        Ok(Self::Ahead {
-            ahead: compile(&format!("^(?:{ahead})"))?,
-            is_wanted,
-            rest: compile(&format!("^(?:{rest})"))?,
-        })
     }
 
-    /// Whether a name matches.
+    /// Whether a name matches. False if the backtracking limit is exceeded.
     pub fn is_match(&self, name: &[u8]) -> bool {
-        match self {
+        self.try_match(name) == Some(true)
+    }
+
+    /// Whether a name matches. `None` if the backtracking limit is exceeded.
+    pub fn try_match(&self, name: &[u8]) -> Option<bool> {
+        Some(match self {
             Self::Always => true,
             Self::Never => false,
-            Self::Found(found) => found.is_match(&text_of(name)),
+            Self::Found(found) => found.is_match(&latin1(name)),
             Self::Ahead {
                 ahead,
                 is_wanted,
                 rest,
             } => {
-                let name = text_of(name);
+                let name = latin1(name);
                 ahead.is_match(&name) == *is_wanted && rest.is_match(&name)
             }
-        }
-    }
-}
-
-fn compile(text: &str, is_caseless: bool) -> Result<Regex, String> {
-    let mut builder = RegexBuilder::new(text);
-    builder.case_insensitive(is_caseless);
-    let regex = builder.size_limit(COMPILED_BYTES_MAX).build();
-    regex.map_err(|error| error.to_string())
-}
-
-/// Each byte as the character of that number, so that `.` is one byte.
-fn text_of(bytes: &[u8]) -> Cow<'_, str> {
-    match std::str::from_utf8(bytes) {
-        Ok(text) if text.is_ascii() => Cow::Borrowed(text),
-        _ => bytes.iter().copied().map(char::from).collect(),
-    }
-}
-
-/// What a pattern looks ahead for at its beginning, whether it wants it, and what follows. `None`
-/// where it does not begin so, or has alternatives outside of any group: those that come later
-/// do not look.
-fn look_ahead(text: &str) -> Option<(&str, bool, &str)> {
-    let inner = text.strip_prefix("^(?")?;
-    let (inner, is_wanted) = match inner.strip_prefix('!') {
-        Some(inner) => (inner, false),
-        None => (inner.strip_prefix('=')?, true),
-    };
-    let end = closing(inner, ')')?;
-    let (ahead, rest) = inner.split_at_checked(end)?;
-    let rest = rest.get(1..)?;
-    closing(rest, '|')
-        .is_none()
-        .then_some((ahead, is_wanted, rest))
-}
-
-/// Of "does not contain" and "does not end with": what is not to be found, and what is.
-fn negation(text: &str) -> Option<(String, &'static str)> {
-    let forms = [
-        ("^((?!", ").)*$", "", "^.*$"),
-        ("^(?:(?!", ").)*$", "", "^.*$"),
-        ("^.*(?<!", ")$", "$", "^.*$"),
-        (".*(?<!", ")$", "$", ""),
-        ("(?<!", ")$", "$", ""),
-    ];
-    forms.into_iter().find_map(|(before, after, anchor, rest)| {
-        let inner = text.strip_prefix(before)?;
-        let (unwanted, end) = inner.split_at_checked(closing(inner, ')')?)?;
-        (end == after).then(|| (format!("(?:{unwanted}){anchor}"), rest))
-    })
-}
-
-/// The first place of a character that stands in no group and no class.
-fn closing(text: &str, wanted: char) -> Option<usize> {
-    let (mut depth, mut class) = (0_u32, None);
-    let mut characters = text.char_indices();
-    while let Some((place, character)) = characters.next() {
-        match (character, class) {
-            ('\\', _) => {
-                characters.next();
-            }
-            // A bracket that comes first in a class stands for itself.
-            (']', Some(start)) if place > start => class = None,
-            (_, Some(_)) => {}
-            ('[', None) => {
-                let negated = text.get(place + 1..)?.starts_with('^');
-                class = Some(place + 1 + usize::from(negated));
-            }
-            _ if character == wanted && depth == 0 => return Some(place),
-            ('(', None) => depth += 1,
-            (')', None) => depth = depth.saturating_sub(1),
-            (_, None) => {}
-        }
-    }
-    None
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn matches(pattern: &str, name: &str) -> bool {
-        Pattern::new(pattern.as_bytes())
-            .unwrap()
-            .is_match(name.as_bytes())
+            Self::Pcre(engine) => engine.try_match(name)?,
+        })
     }
 
-    #[test]
-    fn a_pattern_is_found_anywhere_unless_it_says_where() {
-        assert!(matches("rder", "orders"));
-        assert!(!matches("^rder", "orders"));
-        assert!(matches("^orders\\.(eu|us)$", "orders.eu"));
-        assert!(!matches("^orders\\.(eu|us)$", "orders.eu.old"));
-        for all in ["", ".*", "^", "^.*"] {
-            assert!(matches(all, "anything") && matches(all, ""));
-        }
-        assert!(!matches("^$", "a"));
-        assert!(matches("(?i)ORDERS", "orders"));
-        assert!(matches("^[[:alpha:]]+$", "orders"));
-    }
-
-    #[test]
-    fn what_does_not_begin_with_something_may_be_asked_for() {
-        let pattern = "^(?!amq\\.)";
-        assert!(matches(pattern, "orders") && !matches(pattern, "amq.gen-1"));
-        let pattern = "^(?!amq\\.|tmp[)|]).*\\.work$";
-        assert!(matches(pattern, "a.work") && !matches(pattern, "a.play"));
-        assert!(!matches(pattern, "amq.work") && !matches(pattern, "tmp|.work"));
-        assert!(matches(pattern, "tmp.work"));
-        let pattern = "^(?=eu)(eu\\.a|us\\.a)";
-        assert!(matches(pattern, "eu.a") && !matches(pattern, "us.a"));
-        // The second alternative does not look ahead.
-        assert!(Pattern::new(b"^(?!a)b|c").is_err());
-        assert!(Pattern::new(b"a(?!b)").is_err());
-    }
-
-    #[test]
-    fn names_are_bytes() {
-        assert!(matches("^..$", "é"));
-        assert!(matches("^é$", "é"));
-        assert!(Pattern::new(b"^.$").unwrap().is_match(b"\xff"));
-    }
-
-    #[test]
-    fn what_is_no_expression_or_too_large_is_refused() {
-        for wrong in ["[a", "(a", "a{9999}{9999}", "*", "(?<=a)b", "\\1"] {
-            assert!(Pattern::new(wrong.as_bytes()).is_err(), "{wrong}");
-        }
+    /// Whether the pattern needs the backtracking engine.
+    pub(crate) fn backtracks(&self) -> bool {
+        matches!(self, Self::Pcre(engine) if engine.backtracks())
     }
 }

@@ -4,6 +4,7 @@ use menzil_model::Value;
 use menzil_model::fact::QueueDefinition;
 
 use super::{Policies, Subject};
+use crate::api::Warnings;
 use crate::queue::{Asked, Settings};
 
 impl Subject {
@@ -17,6 +18,15 @@ impl Subject {
 
 /// A queue's settings: its arguments and what policies say, key by key.
 pub(crate) fn settings_of(queue: &QueueDefinition, policies: &Policies) -> Settings {
+    settings_or_warn(queue, policies, &mut Warnings::default())
+}
+
+/// As [`settings_of`], with a warning for each pattern that exceeds its limit.
+pub(crate) fn settings_or_warn(
+    queue: &QueueDefinition,
+    policies: &Policies,
+    warnings: &mut Warnings,
+) -> Settings {
     let subject = Subject::of_queue(queue);
     // The arguments were checked when it was declared.
     let asked = Asked::of(&queue.name, &queue.arguments);
@@ -24,7 +34,7 @@ pub(crate) fn settings_of(queue: &QueueDefinition, policies: &Policies) -> Setti
         is_quorum: subject == Subject::QuorumQueue,
         ..Asked::default()
     });
-    for given in policies.given(subject, queue.name.as_bytes()) {
+    for given in policies.given_or_warn(subject, queue.name.as_bytes(), warnings) {
         let argument = queue.arguments.find(&argument_of(given.key.name));
         let keeps = |own| given.key.keeps_argument(own, given.value, subject);
         if !argument.is_some_and(keeps) {

@@ -9,7 +9,7 @@ use menzil_model::{Fact, QueueId, Sequence};
 use super::Shard;
 use crate::memory::{Counted, Place};
 use crate::mqtt::group_filter;
-use crate::policy::settings_of;
+use crate::policy::settings_or_warn;
 use crate::queue::{Item, Queue, Seen};
 
 impl Shard {
@@ -118,7 +118,11 @@ impl Shard {
         if let Some(filter) = &group {
             definition.arguments = self.arguments_of_group(filter);
         }
-        let settings = Arc::new(settings_of(&definition, &self.policies));
+        let settings = Arc::new(settings_or_warn(
+            &definition,
+            &self.policies,
+            &mut self.watch.warnings,
+        ));
         let (entries, shelf) = (self.settings.index_page_entries, Arc::clone(&self.shelf));
         if let Some(filter) = group {
             let queue = Queue::of_group(definition, settings, filter.clone(), entries, shelf);

@@ -4,8 +4,9 @@ use menzil_model::{Name, QueueId};
 
 use super::Shard;
 use crate::api::{
-    ChannelKey, Consume, Context, DIRECT_REPLY_TO, Output, Refusal, Reply, generated_name,
+    ChannelKey, Consume, Context, DIRECT_REPLY_TO, Object, Output, Refusal, Reply, generated_name,
 };
+use crate::arguments::Holder;
 use crate::delivery::{AckTimeout, Consumer, ConsumerId, Taker};
 use crate::queue::ConsumeArguments;
 
@@ -87,6 +88,7 @@ impl Shard {
         ) else {
             return Ok(());
         };
+        self.warn_of_arguments(Holder::Consumer, &arguments, &Object::Queue(name));
         let consumer = Consumer {
             channel: key,
             channel_place,
@@ -226,9 +228,33 @@ impl Shard {
             channel.prefetch_channel = u64::from(prefetch_count);
             self.touch_queues_of(key);
         } else {
-            channel.prefetch_next = u64::from(prefetch_count);
+            let prefetch = u64::from(prefetch_count);
+            let previous = std::mem::replace(&mut channel.prefetch_next, prefetch);
+            // No running consumer has a lower limit than `previous`.
+            if is_higher(prefetch, previous) {
+                self.raise_prefetch(key, prefetch);
+            }
         }
         cx.reply(key, false, 0, Reply::QosOk);
         Ok(())
     }
+
+    /// Raises the limits of a channel's running consumers. Celery relies on this to receive more
+    /// tasks while it holds some for later.
+    fn raise_prefetch(&mut self, key: ChannelKey, prefetch: u64) {
+        let channel = self.channels.get(&key).into_iter();
+        for id in channel.flat_map(|channel| channel.consumers.values()) {
+            if let Some(consumer) = self.consumers.get_mut(id)
+                && is_higher(prefetch, consumer.prefetch)
+            {
+                consumer.prefetch = prefetch;
+            }
+        }
+        self.touch_queues_of(key);
+    }
+}
+
+/// Compares two prefetch limits, of which 0 means no limit.
+fn is_higher(limit: u64, other: u64) -> bool {
+    other != 0 && (limit == 0 || limit > other)
 }

@@ -12,7 +12,7 @@ use crate::arguments::{
 use crate::headers::check_delayed;
 use crate::retention::{Asker, Retention};
 use crate::statistics::Counters;
-use crate::topology::{check_binding, check_exchange, is_broker_only};
+use crate::topology::{EMPTY_MATCHES_ANY, check_binding, check_exchange, is_broker_only};
 
 /// Exchange types that RabbitMQ or its common plugins have and this broker has not, yet.
 const UNSUPPORTED_KINDS: [&str; 3] = [
@@ -468,5 +468,12 @@ pub(super) fn check_same_exchange(
     for argument in COMPARED {
         compare_argument(of, argument, None, &declare.arguments, &current.arguments)?;
     }
-    Ok(())
+    let off = Some(Value::Bool(false));
+    compare_argument(
+        of,
+        EMPTY_MATCHES_ANY,
+        off,
+        &declare.arguments,
+        &current.arguments,
+    )
 }

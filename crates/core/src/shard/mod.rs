@@ -521,6 +521,7 @@ impl Shard {
         if durable && fact.class() == menzil_model::Class::Topology {
             self.topology_index = index;
         }
+        self.warn_of(&fact);
         if self.notes_events() {
             self.note_fact(&fact);
         }

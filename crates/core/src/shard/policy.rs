@@ -12,12 +12,16 @@ use super::Shard;
 use super::exchange::ensure_room;
 use super::publish::Pending;
 use crate::api::{Context, Effects, Log, Refusal};
-use crate::policy::{POLICIES_MAX, Subject, settings_of};
+use crate::policy::{POLICIES_MAX, Subject, settings_or_warn};
 use crate::queue::Overflow;
 use crate::retention::Retention;
 
 /// Objects that one turn looks at.
 const OBJECTS_AT_ONCE: usize = 500;
+
+/// A backtracking pattern can take much longer than a linear one, so each makes a turn shorter.
+const BACKTRACKING_COST: usize = 8;
+const OBJECTS_AT_ONCE_MIN: usize = 10;
 
 /// Entries over a length limit that one turn drops, or one message on top of those it replaces.
 pub(super) const DROPPED_AT_ONCE: usize = 10_000;
@@ -121,7 +125,11 @@ impl Shard {
     /// Brings some objects up to date.
     pub(super) fn apply_policies(&mut self, cx: &mut Context<'_>) {
         let mut any = false;
-        for _ in 0..OBJECTS_AT_ONCE {
+        if self.sweep.is_done() {
+            return;
+        }
+        let cost = 1 + BACKTRACKING_COST * self.policies.backtracking_count();
+        for _ in 0..(OBJECTS_AT_ONCE / cost).max(OBJECTS_AT_ONCE_MIN) {
             match self.sweep.left.pop() {
                 None => break,
                 Some(Destination::Exchange(id)) => self.refresh_exchange(id),
@@ -172,7 +180,9 @@ impl Shard {
         }
         let exchange = exchange.clone();
         let name = exchange.name.as_bytes();
-        let given = self.policies.given(Subject::Exchange, name);
+        let given = self
+            .policies
+            .given_or_warn(Subject::Exchange, name, &mut self.watch.warnings);
         let alternate = given
             .iter()
             .find(|given| given.key.name == "alternate-exchange");
@@ -190,7 +200,8 @@ impl Shard {
         let Some(queue) = self.queues.get_mut(&id) else {
             return false;
         };
-        let settings = settings_of(&queue.definition, &self.policies);
+        let settings =
+            settings_or_warn(&queue.definition, &self.policies, &mut self.watch.warnings);
         if *queue.settings == settings {
             return false;
         }

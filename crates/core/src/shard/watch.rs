@@ -16,11 +16,12 @@ mod sample;
 mod trace;
 mod traffic;
 mod unroutable;
+mod warning;
 
 use menzil_model::{ConnectionId, ExchangeId, Map, QueueId};
 
 use super::Shard;
-use crate::api::{ChannelKey, PublishRef};
+use crate::api::{ChannelKey, PublishRef, Warnings};
 use crate::mqtt::{TopicPublish, TopicRoute};
 use crate::routing::Route;
 use crate::statistics::Traffic;
@@ -57,6 +58,7 @@ pub(super) struct Watch {
     /// See [`Shard::routing_changes`].
     pub(super) routing_changes: (u64, u64),
     notices: Vec<Notice>,
+    pub(super) warnings: Warnings,
     /// See [`Shard::take_discards`].
     discards: Map<(DiscardSource, DiscardReason), u64>,
     unroutable: unroutable::Unroutable,

@@ -2,12 +2,12 @@
 //! new exchange or binding of any kind must be.
 
 use menzil_model::fact::{Destination, ExchangeDefinition, ExchangeKind};
-use menzil_model::{Table, Value};
+use menzil_model::{Name, Table, Value};
 
 use super::weight::{check_hash_arguments, check_key};
 use crate::api::{Object, Refusal};
 use crate::arguments::Term;
-use crate::arguments::{Holder, check_own};
+use crate::arguments::{Holder, check_own, mistaken};
 use crate::retention;
 
 /// How many of a binding's conditions must hold.
@@ -25,12 +25,14 @@ pub(crate) struct Criteria<'a> {
     pub(crate) mode: Mode,
     /// Whether arguments that start with `x-` are conditions.
     with_x: bool,
+    /// Whether an empty string asks for presence only.
+    empty_matches_any: bool,
     arguments: &'a Table,
 }
 
 impl<'a> Criteria<'a> {
     /// Reads a binding's arguments; an `x-match` that is none of the four counts as `all`.
-    pub(crate) fn of(arguments: &'a Table) -> Self {
+    pub(crate) fn of(arguments: &'a Table, empty_matches_any: bool) -> Self {
         let (mode, with_x) = match arguments.find(MATCH) {
             Some(Value::LongString(b"any")) => (Mode::Any, false),
             Some(Value::LongString(b"any-with-x")) => (Mode::Any, true),
@@ -40,19 +42,33 @@ impl<'a> Criteria<'a> {
         Self {
             mode,
             with_x,
+            empty_matches_any,
             arguments,
         }
     }
 
     /// Header names and the values that they must have; `Void` asks for presence only.
     pub(crate) fn conditions(&self) -> impl Iterator<Item = (&'a [u8], Value<'a>)> + use<'a> {
-        let with_x = self.with_x;
+        let (with_x, empty_matches_any) = (self.with_x, self.empty_matches_any);
         let arguments: &'a Table = self.arguments;
-        arguments.fields().filter(move |(name, _)| match *name {
+        let conditions = arguments.fields().filter(move |(name, _)| match *name {
             MATCH | REPLAY => false,
             name => with_x || !name.starts_with(b"x-"),
+        });
+        conditions.map(move |(name, value)| {
+            let is_any = empty_matches_any && matches!(value, Value::LongString(b""));
+            (name, if is_any { Value::Void } else { value })
         })
     }
+}
+
+/// The exchange argument with which an empty string in a binding matches any value of the header,
+/// as in ApsaraMQ.
+pub(crate) const EMPTY_MATCHES_ANY: &str = "x-empty-matches-any";
+
+pub(crate) fn empty_matches_any(exchange: &ExchangeDefinition) -> bool {
+    let value = exchange.arguments.find(EMPTY_MATCHES_ANY.as_bytes());
+    matches!(value, Some(Value::Bool(true)))
 }
 
 /// Checks the arguments that a new exchange has for its kind.
@@ -64,7 +80,20 @@ pub fn check_exchange(
     if kind == ExchangeKind::ConsistentHash {
         check_hash_arguments(arguments, object)?;
     }
-    Ok(())
+    match arguments.find(EMPTY_MATCHES_ANY.as_bytes()) {
+        Some(Value::Bool(true)) if kind != ExchangeKind::Headers => Err(Refusal::InvalidArgument {
+            object: object.clone(),
+            argument: Name::from(EMPTY_MATCHES_ANY),
+            reason: "requires an exchange that routes by headers".to_owned(),
+        }),
+        None | Some(Value::Bool(_)) => Ok(()),
+        Some(value) => Err(mistaken(
+            object.clone(),
+            EMPTY_MATCHES_ANY,
+            value,
+            "true or false",
+        )),
+    }
 }
 
 /// Checks a new binding against the kind of its exchange; not whether that keeps what the binding
@@ -77,7 +106,7 @@ pub fn check_binding(
 ) -> Result<(), Refusal> {
     check_key(exchange, destination, key)?;
     // With x, such names are headers that messages may have.
-    if exchange.routes_as() != ExchangeKind::Headers || !Criteria::of(arguments).with_x {
+    if exchange.routes_as() != ExchangeKind::Headers || !Criteria::of(arguments, false).with_x {
         check_own_of_binding(exchange, arguments)?;
     }
     retention::From::read(arguments, exchange, true, 0)?;
@@ -116,7 +145,7 @@ const REPLAY: &[u8] = b"x-replay-from";
 #[cfg(test)]
 mod tests {
     use super::*;
-    use menzil_model::{ExchangeId, Name, QueueId, TableBuilder};
+    use menzil_model::{ExchangeId, QueueId, TableBuilder};
 
     fn matching(value: Value<'_>) -> Table {
         TableBuilder::new().field("x-match", value).build()

@@ -6,12 +6,13 @@
 //! message's match ([`Subsets`]). A binding that names a header value which the message lacks
 //! is not looked at.
 
+use menzil_model::fact::ExchangeDefinition;
 use menzil_model::table::Fields;
 use menzil_model::{Map, Table, Value};
 
 use super::canonical::{Side, put_canonical};
 use super::carbon_copy::BCC;
-use super::criteria::{Criteria, Mode};
+use super::criteria::{Criteria, Mode, empty_matches_any};
 use super::index::End;
 use super::slab::Slab;
 use super::subset::{self, Subsets};
@@ -23,6 +24,7 @@ pub(crate) struct Headers {
     names_made: u64,
     conditions: Slab<Condition>,
     all: Subsets<End>,
+    empty_matches_any: bool,
 }
 
 /// The conditions about one header.
@@ -63,9 +65,16 @@ struct Field {
 }
 
 impl Headers {
+    pub(crate) fn new(exchange: &ExchangeDefinition) -> Self {
+        Self {
+            empty_matches_any: empty_matches_any(exchange),
+            ..Self::default()
+        }
+    }
+
     /// Adds a binding by its arguments; says its place.
     pub(crate) fn insert(&mut self, arguments: &Table, end: End) -> usize {
-        let criteria = Criteria::of(arguments);
+        let criteria = Criteria::of(arguments, self.empty_matches_any);
         let mut set = Vec::new();
         for (name, value) in criteria.conditions() {
             set.push(self.number_of(name, value));
@@ -93,7 +102,7 @@ impl Headers {
         binding: usize,
         place: usize,
     ) -> Option<End> {
-        let criteria = Criteria::of(arguments);
+        let criteria = Criteria::of(arguments, self.empty_matches_any);
         let set = self.set_of(&criteria);
         let moved = match criteria.mode {
             Mode::All => self.all.remove(&set, place),
@@ -233,7 +242,7 @@ impl Headers {
 
     /// Whether the binding stands where it should.
     pub(crate) fn holds(&self, arguments: &Table, end: End, place: usize) -> bool {
-        let criteria = Criteria::of(arguments);
+        let criteria = Criteria::of(arguments, self.empty_matches_any);
         let set = self.set_of(&criteria);
         match criteria.mode {
             Mode::All => self.all.get(&set, place) == Some(end),
@@ -251,7 +260,7 @@ impl Headers {
         let mut all = 0;
         let mut any = 0;
         for arguments in bindings {
-            let criteria = Criteria::of(arguments);
+            let criteria = Criteria::of(arguments, self.empty_matches_any);
             let set = self.set_of(&criteria);
             match criteria.mode {
                 Mode::All => all += 1,

@@ -103,7 +103,7 @@ impl Index {
             ExchangeKind::Direct | ExchangeKind::Delayed => Self::Direct(Map::default()),
             ExchangeKind::Fanout | ExchangeKind::RecentHistory => Self::Fanout(Dense::default()),
             ExchangeKind::Topic => Self::Topic(Trie::new(Syntax::AMQP)),
-            ExchangeKind::Headers => Self::Headers(Headers::default()),
+            ExchangeKind::Headers => Self::Headers(Headers::new(definition)),
             ExchangeKind::ConsistentHash => {
                 Self::Single(Box::new(Single::consistent(&definition.arguments)))
             }

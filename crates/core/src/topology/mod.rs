@@ -40,6 +40,7 @@ mod tests;
 
 pub(crate) use canonical::{Side, put_canonical};
 pub use carbon_copy::{RoutingKeys, strip_bcc};
+pub(crate) use criteria::EMPTY_MATCHES_ANY;
 pub use criteria::{check_binding, check_exchange};
 pub(crate) use point::is_broker_only;
 pub(crate) use taps::{Taps, add_missing};

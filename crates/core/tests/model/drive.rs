@@ -350,15 +350,9 @@ impl Pair {
                 queue,
                 tag,
                 no_ack,
-                prefetch,
                 priority,
                 timeout,
             } => {
-                let qos = Request::Qos {
-                    prefetch_size: 0,
-                    prefetch_count: *prefetch,
-                    global: false,
-                };
                 let priority = (*priority != 0).then_some(("x-priority", Value::I8(*priority)));
                 let timeout = timeout.map(|time| ("x-consumer-timeout", Value::I64(time as i64)));
                 let consume = Request::Consume(Consume {
@@ -372,7 +366,7 @@ impl Pair {
                     entropy: 0,
                     reply_entropy: 0,
                 });
-                vec![on(*channel, qos), on(*channel, consume)]
+                vec![on(*channel, consume)]
             }
             Step::Cancel { nth } => {
                 let (channel, tag) = self.host().nth_consumer(*nth).unwrap();
@@ -384,13 +378,17 @@ impl Pair {
                     },
                 )]
             }
-            Step::Qos { channel, count } => {
+            Step::Qos {
+                channel,
+                count,
+                global,
+            } => {
                 vec![on(
                     *channel,
                     Request::Qos {
                         prefetch_size: 0,
                         prefetch_count: *count,
-                        global: true,
+                        global: *global,
                     },
                 )]
             }

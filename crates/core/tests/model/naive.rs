@@ -110,6 +110,7 @@ struct Channel {
     last_tag: u64,
     confirms: Option<u64>,
     prefetch: u16,
+    prefetch_each: u16,
     out: BTreeMap<u64, Out>,
 }
 
@@ -408,7 +409,6 @@ impl Host {
                 queue,
                 tag,
                 no_ack,
-                prefetch,
                 priority,
                 timeout,
             } => {
@@ -419,7 +419,7 @@ impl Host {
                     channel: *channel,
                     tag: tag.to_string(),
                     no_ack: *no_ack,
-                    prefetch: *prefetch,
+                    prefetch: self.channel(*channel).prefetch_each,
                     priority: *priority,
                     timeout,
                     unsettled: 0,
@@ -427,7 +427,6 @@ impl Host {
                 let queue = self.queue(*queue);
                 queue.consumers.push(consumer);
                 queue.choose_active();
-                self.said(*channel, "QosOk")?;
                 self.said(*channel, &format!("ConsumeOk {tag}"))
             }
             Step::Cancel { nth } => {
@@ -435,7 +434,30 @@ impl Host {
                 self.remove_consumers(|one| one.tag == tag);
                 self.said(channel, &format!("CancelOk {tag}"))
             }
-            Step::Qos { channel, count } => {
+            Step::Qos {
+                channel,
+                count,
+                global: false,
+            } => {
+                self.channel(*channel).prefetch_each = *count;
+                let all = self
+                    .queues
+                    .values_mut()
+                    .flat_map(|queue| &mut queue.consumers);
+                for one in all.filter(|one| one.channel == *channel && one.prefetch != 0) {
+                    one.prefetch = if *count == 0 {
+                        0
+                    } else {
+                        one.prefetch.max(*count)
+                    };
+                }
+                self.said(*channel, "QosOk")
+            }
+            Step::Qos {
+                channel,
+                count,
+                global: true,
+            } => {
                 self.channel(*channel).prefetch = *count;
                 self.said(*channel, "QosOk")
             }

@@ -379,7 +379,6 @@ pub(crate) enum Step {
         queue: u8,
         tag: u32,
         no_ack: bool,
-        prefetch: u16,
         priority: i8,
         timeout: Option<u64>,
     },
@@ -389,6 +388,7 @@ pub(crate) enum Step {
     Qos {
         channel: u16,
         count: u16,
+        global: bool,
     },
     Get {
         channel: u16,
@@ -442,7 +442,7 @@ fn step(random: &mut Random, features: Features) -> Step {
     let queue = random.below(QUEUES.into()) as u8;
     let channel = 1 + random.below(u64::from(CHANNELS) - 1) as u16;
     let key = random.below(3) as u8;
-    match random.below(100) {
+    match random.below(107) {
         0..8 => Step::Declare {
             queue,
             durable: !random.one_in(4),
@@ -476,7 +476,6 @@ fn step(random: &mut Random, features: Features) -> Step {
             queue,
             tag: random.below(1000) as u32,
             no_ack: random.one_in(4),
-            prefetch: random.pick(&[0, 1, 2, 5]),
             priority: if features.consumer_priorities {
                 random.pick(&[0, 0, 0, 1, 5, -1])
             } else {
@@ -493,6 +492,7 @@ fn step(random: &mut Random, features: Features) -> Step {
         59 => Step::Qos {
             channel,
             count: random.pick(&[0, 1, 3]),
+            global: true,
         },
         60..66 => Step::Get {
             channel,
@@ -520,6 +520,11 @@ fn step(random: &mut Random, features: Features) -> Step {
         96..99 => Step::Crash {
             lost: random.pick(&[0, 0, 1, 2, 5]),
         },
-        _ => Step::Stop,
+        99 => Step::Stop,
+        _ => Step::Qos {
+            channel,
+            count: random.pick(&[0, 1, 1, 1, 2, 2, 5]),
+            global: false,
+        },
     }
 }

@@ -254,7 +254,13 @@ impl Run {
             } => {
                 self.consumers += 1;
                 let channel = 2 + (self.consumers % 3) as u16;
-                self.world.qos(key(1, channel), *prefetch);
+                let qos = Request::Qos {
+                    prefetch_size: 0,
+                    prefetch_count: *prefetch,
+                    global: false,
+                };
+                let effects = self.request(channel, qos);
+                self.look(&effects, None)?;
                 // The tag tells the queue, and whether there is something to settle.
                 let tag = format!("{queue} {} {no_ack}", self.consumers);
                 let mut consume = self.world.consume_of(QUEUES[*queue], &tag);

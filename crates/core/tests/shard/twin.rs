@@ -305,6 +305,7 @@ impl Twin {
                 prefetch,
                 no_ack,
             } => {
+                self.qos(world, *channel, *prefetch);
                 self.ages += 1;
                 self.turns += 1;
                 let tag = format!("c{}", self.ages);
@@ -317,7 +318,6 @@ impl Twin {
                     no_ack: *no_ack,
                     turn: self.turns,
                 });
-                world.qos(key(1, *channel), *prefetch);
                 let mut consume = world.consume_of("q", &tag);
                 consume.no_ack = *no_ack;
                 consume.arguments = arguments(&[("x-priority", Value::I64(*priority))]);
@@ -388,6 +388,25 @@ impl Twin {
         };
         self.deliver();
         assert_eq!(given(&effects), std::mem::take(&mut self.given), "{step:?}");
+    }
+
+    /// Sets the prefetch of later consumers, which also raises that of running ones.
+    fn qos(&mut self, world: &mut World, channel: u16, prefetch_count: u16) {
+        for one in self
+            .consumers
+            .iter_mut()
+            .filter(|one| one.channel == channel)
+        {
+            one.prefetch = one.prefetch.max(prefetch_count.into());
+        }
+        let qos = Request::Qos {
+            prefetch_size: 0,
+            prefetch_count,
+            global: false,
+        };
+        let effects = request(world, channel, qos);
+        self.deliver();
+        assert_eq!(given(&effects), std::mem::take(&mut self.given));
     }
 
     /// Takes the first message whose group is free.

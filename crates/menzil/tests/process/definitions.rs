@@ -157,8 +157,8 @@ const WRONG: [(&str, &str); 20] = [
         r#"exchanges[1] "x": PRECONDITION_FAILED - inequivalent arg 'type' for exchange 'x' in vhost '/': received 'direct' but current is 'topic'"#,
     ),
     (
-        r#"{"queues": [{"vhost": "/", "name": "q", "arguments": {"x-retain-messages": 5}}]}"#,
-        r#"queues[0] "q": PRECONDITION_FAILED - unknown argument 'x-retain-messages' for queue 'q' in vhost '/'"#,
+        r#"{"queues": [{"vhost": "/", "name": "q", "arguments": {"x-retain-message": 5}}]}"#,
+        r#"queues[0] "q": PRECONDITION_FAILED - unknown argument 'x-retain-message' for queue 'q' in vhost '/'"#,
     ),
     (
         r#"{"vhosts": [{"name": "/"}, {"name": "other", "default_queue_type": "odd"}]}"#,
@@ -641,8 +641,8 @@ fn policies_are_set_cleared_and_listed_on_a_running_server() {
              streams, got \"dogs\"; the pattern \"(\" is not a valid regular expression",
         ),
         (
-            &["set", "p", "^q(?=x)", r#"{"max-length": 5}"#],
-            "the only exception is a leading ^(?!…) or ^(?=…)",
+            &["set", "p", "^q(?R)", r#"{"max-length": 5}"#],
+            "recursion is not supported",
         ),
         (
             &["set", "p", "x", r#"{"expires": 1}"#, "--vhost", "v"],

@@ -2,10 +2,12 @@
 //!
 //! Invariant: a value substituted for a variable matches only itself.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, Once, OnceLock};
 
+use menzil_base::log;
 use menzil_base::topic_pattern::has_wildcard;
 use menzil_core::Pattern;
+use menzil_model::Escaped;
 use serde::{Deserialize, Serialize};
 
 /// As it was written; compiled when it is first needed.
@@ -15,6 +17,9 @@ pub struct Expression {
     text: String,
     #[serde(skip)]
     compiled: OnceLock<Box<Pattern>>,
+    /// An exceeded backtracking limit is logged once. Copies share this.
+    #[serde(skip, default = "not_logged")]
+    logged: Arc<Once>,
 }
 
 impl Expression {
@@ -22,6 +27,7 @@ impl Expression {
         Self {
             text: text.into(),
             compiled: OnceLock::new(),
+            logged: not_logged(),
         }
     }
 
@@ -36,8 +42,8 @@ impl Expression {
                 "{field}: invalid_regexp: it is longer than {BYTES_MAX} bytes"
             ));
         }
-        let compiled = self.filled([Some(b"x"); 3]).compile();
-        compiled
+        let filled = self.filled([Some(b"x"); 3]);
+        Pattern::new(filled.text.as_bytes())
             .map(drop)
             .map_err(|why| format!("{field}: invalid_regexp: {why}"))
     }
@@ -47,8 +53,18 @@ impl Expression {
         if self.text.is_empty() {
             return name.is_empty();
         }
-        let compile = || Box::new(self.compile().unwrap_or(Pattern::Never));
-        self.compiled.get_or_init(compile).is_match(name)
+        let compile = || Box::new(Pattern::stored(self.text.as_bytes()));
+        let found = self.compiled.get_or_init(compile).try_match(name);
+        if found.is_none() {
+            self.logged.call_once(|| {
+                log::warn(
+                    "access denied: a permission's pattern exceeded the backtracking limit; \
+                     simplify the pattern",
+                    &[("pattern", &self.text), ("name", &Escaped(name))],
+                );
+            });
+        }
+        found == Some(true)
     }
 
     /// Whether it is one of the usual ways to say "everything".
@@ -75,7 +91,7 @@ impl Expression {
         for (variable, value) in VARIABLES.into_iter().zip(values) {
             let value = value.filter(|value| !has_wildcard(value));
             let literal = value.map_or_else(
-                || r"\b\B".to_owned(),
+                || r"\x00\A".to_owned(),
                 |value| {
                     value
                         .iter()
@@ -84,13 +100,46 @@ impl Expression {
                         .concat()
                 },
             );
-            text = text.replace(variable, &format!("(?:{literal})"));
+            text = replaced(&text, variable, &format!("(?:{literal})"));
         }
-        Self::new(text)
+        Self {
+            text,
+            compiled: OnceLock::new(),
+            logged: Arc::clone(&self.logged),
+        }
     }
+}
 
-    fn compile(&self) -> Result<Pattern, String> {
-        Pattern::new(self.text.as_bytes())
+fn not_logged() -> Arc<Once> {
+    Arc::new(Once::new())
+}
+
+/// Replaces a variable by a group. Between `\Q` and `\E`, the quotation is closed around it.
+fn replaced(text: &str, variable: &str, group: &str) -> String {
+    let mut parts = text.split(variable);
+    let mut result = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (before, after) = if ends_quoted(&result) {
+            (r"\E", r"\Q")
+        } else {
+            ("", "")
+        };
+        result.extend([before, group, after, part]);
+    }
+    result
+}
+
+/// Whether the text has a `\Q` without its `\E`.
+fn ends_quoted(text: &str) -> bool {
+    let mut rest = text.as_bytes();
+    let mut is_quoted = false;
+    loop {
+        (is_quoted, rest) = match (is_quoted, rest) {
+            (_, []) => return is_quoted,
+            (false, [b'\\', b'Q', rest @ ..]) => (true, rest),
+            (true, [b'\\', b'E', rest @ ..]) | (false, [b'\\', _, rest @ ..]) => (false, rest),
+            (_, [_, rest @ ..]) => (is_quoted, rest),
+        };
     }
 }
 

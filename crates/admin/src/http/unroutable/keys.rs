@@ -83,6 +83,7 @@ fn bindings_of(shard: &ShardDriver, exchange: &Name) -> Vec<Taken> {
         let implicit = names.map(|name| Taken {
             key: name.clone(),
             arguments: Table::empty(),
+            empty_matches_any: false,
             to: Object::Queue(name),
         });
         return implicit.collect();
@@ -91,6 +92,8 @@ fn bindings_of(shard: &ShardDriver, exchange: &Name) -> Vec<Taken> {
     let all = views::bindings(shard, &which).map(|binding| Taken {
         key: binding.key,
         arguments: binding.arguments,
+        // Only keys are compared here.
+        empty_matches_any: false,
         to: binding.destination,
     });
     all.collect()

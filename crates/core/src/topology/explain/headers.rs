@@ -1,7 +1,7 @@
 //! How near a message's headers come to a binding that does not match them.
 
 use menzil_model::table::Fields;
-use menzil_model::{Name, Table, Value};
+use menzil_model::{Name, Value};
 
 use super::super::canonical::{Side, put_canonical};
 use super::super::carbon_copy::BCC;
@@ -12,11 +12,10 @@ use crate::arguments::shown;
 
 /// What the headers lack for that binding, with what it costs; `None` where it is not near.
 pub(super) fn near(
-    arguments: &Table,
+    criteria: Criteria<'_>,
     headers: Fields<'_>,
     budget: &mut Budget,
 ) -> Option<(u32, Vec<Miss>)> {
-    let criteria = Criteria::of(arguments);
     let mut met = 0;
     let mut missed = Vec::new();
     for (name, wanted) in criteria.conditions() {

@@ -15,6 +15,7 @@ use menzil_model::{Name, Properties, Set, Table};
 
 use super::Topology;
 use super::carbon_copy::RoutingKeys;
+use super::criteria::{Criteria, empty_matches_any};
 use super::index::{End, Index, Scratch};
 use super::point::{Exchange, Point, Role};
 use crate::api::{Object, Refusal};
@@ -103,6 +104,8 @@ pub struct Taken {
     pub key: Name,
     /// The arguments.
     pub arguments: Table,
+    /// Whether its exchange has `x-empty-matches-any`.
+    pub empty_matches_any: bool,
     /// Where to.
     pub to: Object,
 }
@@ -422,11 +425,14 @@ impl Walk<'_, '_, '_> {
             return Some(Taken {
                 key: name.clone(),
                 arguments: Table::empty(),
+                empty_matches_any: false,
                 to,
             });
         }
         let binding = self.topology.binding(end.binding)?;
+        let source = self.topology.exchange_by_id(binding.source);
         Some(Taken {
+            empty_matches_any: source.is_some_and(empty_matches_any),
             key: binding.key.clone(),
             arguments: binding.arguments.clone(),
             to,
@@ -492,7 +498,11 @@ impl Walk<'_, '_, '_> {
                     };
                     let found = if is_headers {
                         let headers = self.properties.header_fields();
-                        headers::near(&record.binding.arguments, headers, &mut self.budget)
+                        let criteria = Criteria::of(
+                            &record.binding.arguments,
+                            empty_matches_any(&exchange.definition),
+                        );
+                        headers::near(criteria, headers, &mut self.budget)
                     } else {
                         let key = record.binding.key.as_bytes();
                         let found = self.near_key(key, is_topic);

@@ -132,6 +132,10 @@ impl Batch<'_> {
         if !discards.is_empty() {
             self.node.discards.add(&self.driver.name, discards);
         }
+        let warnings = self.state.shard.take_warnings();
+        if !warnings.is_empty() {
+            self.node.discards.warn(&self.driver.name, warnings);
+        }
         let (notices, after) = self.state.shard.take_notices();
         let left = self.left.take();
         for mut notice in notices {

@@ -1,0 +1,115 @@
+//! The two matching engines, and the form in which they see a name.
+//!
+//! Each byte becomes the character with that number. PCRE's `$` also matches before a final
+//! newline, which the linear engine cannot express. So every other newline becomes
+//! [`INNER_NEWLINE`], and `$` becomes the multi-line `$`. A backreference must see all newlines as
+//! equal, so a pattern that has one gets the name unchanged and uses look-ahead for `$`.
+
+use std::borrow::Cow;
+
+use fancy_regex::{CompileError, Error};
+
+use super::translate::{TOO_LARGE, translate};
+
+/// Stands for a newline that is not the last byte of a name.
+pub(super) const INNER_NEWLINE: char = '\u{100}';
+
+/// Backtracking steps for one name. Each look-around, atomic group and backreference that is
+/// tried counts as a step.
+const STEPS_MAX: usize = 10_000;
+
+/// Bytes of a compiled expression, and of each cache of the backtracking engine.
+const COMPILED_BYTES_MAX: usize = 128 << 10;
+
+/// Elements of a backtracking pattern, with counted repetitions written out.
+const ELEMENTS_MAX: usize = 8192;
+
+/// A compiled PCRE expression.
+#[derive(Debug)]
+pub struct Engine {
+    regex: Regex,
+    marks_newlines: bool,
+}
+
+#[derive(Debug)]
+enum Regex {
+    Linear(regex_lite::Regex),
+    Backtracking(Box<fancy_regex::Regex>),
+}
+
+impl Engine {
+    pub(super) fn new(pattern: &[u8], is_caseless: bool) -> Result<Self, String> {
+        let translated = translate(pattern, is_caseless)?;
+        let regex = if !translated.backtracks {
+            Regex::Linear(linear(&translated.text, false).ok_or(TOO_LARGE)?)
+        } else if translated.elements > ELEMENTS_MAX {
+            return Err(TOO_LARGE.to_owned());
+        } else {
+            Regex::Backtracking(Box::new(backtracking(&translated.text)?))
+        };
+        Ok(Self {
+            regex,
+            marks_newlines: !translated.has_backreference,
+        })
+    }
+
+    pub(super) fn backtracks(&self) -> bool {
+        matches!(self.regex, Regex::Backtracking(_))
+    }
+
+    pub(super) fn try_match(&self, name: &[u8]) -> Option<bool> {
+        let mut text = latin1(name);
+        if self.marks_newlines && name.contains(&b'\n') {
+            let inner = text.matches('\n').count() - usize::from(text.ends_with('\n'));
+            text = text
+                .replacen('\n', &INNER_NEWLINE.to_string(), inner)
+                .into();
+        }
+        match &self.regex {
+            Regex::Linear(regex) => Some(regex.is_match(&text)),
+            Regex::Backtracking(regex) => regex.is_match(&*text).ok(),
+        }
+    }
+}
+
+/// Compiles an expression for the linear engine.
+pub(super) fn linear(text: &str, is_caseless: bool) -> Option<regex_lite::Regex> {
+    let mut builder = regex_lite::RegexBuilder::new(text);
+    builder.case_insensitive(is_caseless);
+    builder.size_limit(COMPILED_BYTES_MAX).build().ok()
+}
+
+fn backtracking(text: &str) -> Result<fancy_regex::Regex, &'static str> {
+    fancy_regex::RegexBuilder::new(text)
+        .backtrack_limit(STEPS_MAX)
+        .delegate_size_limit(COMPILED_BYTES_MAX)
+        .delegate_dfa_size_limit(COMPILED_BYTES_MAX)
+        .backref_fold(Some(|letter| {
+            letter.to_lowercase().next().unwrap_or(letter)
+        }))
+        // The optimiser may remove the branches that count steps.
+        .optimize(false)
+        .build()
+        .map_err(|error| reason(&error))
+}
+
+/// The engine's own messages describe the translated text, which the user has not written.
+fn reason(error: &Error) -> &'static str {
+    if let Error::CompileError(error) = error
+        && matches!(
+            **error,
+            CompileError::LookBehindNotConst | CompileError::VariableLookBehindRequiresFeature
+        )
+    {
+        return "each alternative of a look-behind must have a fixed length";
+    }
+    "the pattern is too large or too complex"
+}
+
+/// Each byte as the character with that number, so that `.` matches one byte.
+pub(super) fn latin1(bytes: &[u8]) -> Cow<'_, str> {
+    match std::str::from_utf8(bytes) {
+        Ok(text) if text.is_ascii() => Cow::Borrowed(text),
+        _ => bytes.iter().copied().map(char::from).collect(),
+    }
+}

@@ -1,0 +1,153 @@
+//! Sets of bytes, and the named ones. As in Erlang's `re`, bytes above 127 count as Latin-1.
+
+use super::engine::INNER_NEWLINE;
+
+/// A set of bytes.
+#[derive(Clone, Copy)]
+pub(super) struct Set([bool; 256]);
+
+/// The tables give each set as the first and last byte of each of its ranges.
+const LETTERS: &[u8] = b"AZaz\xaa\xaa\xb5\xb5\xba\xba\xc0\xd6\xd8\xf6\xf8\xff";
+const UPPER: &[u8] = b"AZ\xc0\xd6\xd8\xde";
+const CONTROL: &[u8] = b"\x00\x1f\x7f\x9f";
+
+/// The Unicode general categories that have members in Latin-1.
+const CATEGORIES: [(&[u8], &[u8]); 19] = [
+    (b"Cc", CONTROL),
+    (b"Cf", b"\xad\xad"),
+    (b"Ll", b"az\xb5\xb5\xdf\xf6\xf8\xff"),
+    (b"Lo", b"\xaa\xaa\xba\xba"),
+    (b"Lu", UPPER),
+    (b"Nd", b"09"),
+    (b"No", b"\xb2\xb3\xb9\xb9\xbc\xbe"),
+    (b"Pc", b"__"),
+    (b"Pd", b"--"),
+    (b"Pe", b"))]]}}"),
+    (b"Pf", b"\xbb\xbb"),
+    (b"Pi", b"\xab\xab"),
+    (b"Po", b"!#%'**,,./:;?@\\\\\xa1\xa1\xa7\xa7\xb6\xb7\xbf\xbf"),
+    (b"Ps", b"(([[{{"),
+    (b"Sc", b"$$\xa2\xa5"),
+    (b"Sk", b"^^``\xa8\xa8\xaf\xaf\xb4\xb4\xb8\xb8"),
+    (b"Sm", b"++<>||~~\xac\xac\xb1\xb1\xd7\xd7\xf7\xf7"),
+    (b"So", b"\xa6\xa6\xa9\xa9\xae\xae\xb0\xb0"),
+    (b"Zs", b"  \xa0\xa0"),
+];
+
+/// The other general categories.
+const EMPTY_CATEGORIES: [&[u8]; 12] = [
+    b"Cn", b"Co", b"Cs", b"Lm", b"Lt", b"M", b"Mc", b"Me", b"Mn", b"Nl", b"Zl", b"Zp",
+];
+
+impl Set {
+    pub(super) const EMPTY: Self = Self([false; 256]);
+    pub(super) const ALL: Self = Self([true; 256]);
+
+    fn from_fn(has: impl Fn(u8) -> bool) -> Self {
+        Self(std::array::from_fn(|at| u8::try_from(at).is_ok_and(&has)))
+    }
+
+    /// From the first and last byte of each range.
+    pub(super) fn of(ranges: &[u8]) -> Self {
+        let (ranges, _) = ranges.as_chunks();
+        Self::from_fn(|byte| {
+            ranges
+                .iter()
+                .any(|&[low, high]| (low..=high).contains(&byte))
+        })
+    }
+
+    pub(super) fn word() -> Self {
+        Self::of(LETTERS).with(&Self::of(b"09__"))
+    }
+
+    /// The set of an escape such as `\d` or `\D`.
+    pub(super) fn escaped(letter: u8) -> Option<Self> {
+        let set = match letter.to_ascii_lowercase() {
+            b'd' => Self::of(b"09"),
+            b'h' => Self::of(b"\t\t  \xa0\xa0"),
+            b's' => Self::of(b"\t\r  "),
+            b'v' => Self::of(b"\n\r\x85\x85"),
+            b'w' => Self::word(),
+            _ => return None,
+        };
+        Some(set.negated_if(letter.is_ascii_uppercase()))
+    }
+
+    /// The set of `[:name:]`.
+    pub(super) fn posix(name: &[u8], is_caseless: bool) -> Option<Self> {
+        Some(match name {
+            b"alnum" => Self::of(LETTERS).with(&Self::of(b"09")),
+            b"alpha" => Self::of(LETTERS),
+            // Erlang's tables count all of Latin-1.
+            b"ascii" => Self::ALL,
+            b"blank" => Self::of(b"\t\t  "),
+            b"cntrl" => Self::of(CONTROL),
+            b"digit" => Self::of(b"09"),
+            b"graph" => Self::of(b"!~\xa0\xff"),
+            b"lower" | b"upper" if is_caseless => Self::of(LETTERS),
+            b"lower" => Self::of(b"az\xaa\xaa\xb5\xb5\xba\xba\xdf\xf6\xf8\xff"),
+            b"print" => Self::of(b" ~\xa0\xff"),
+            b"punct" => Self::of(b"!/:@[`{~\xa0\xa9\xab\xb4\xb6\xb9\xbb\xbf\xd7\xd7\xf7\xf7"),
+            b"space" => Self::of(b"\t\r  "),
+            b"upper" => Self::of(UPPER),
+            b"word" => Self::word(),
+            b"xdigit" => Self::of(b"09AFaf"),
+            _ => return None,
+        })
+    }
+
+    /// The set of `\p{name}`.
+    pub(super) fn property(name: &[u8]) -> Option<Self> {
+        match name {
+            b"" => None,
+            b"Any" => Some(Self::ALL),
+            b"L&" => Some(Self::property(b"Ll")?.with(&Self::of(UPPER))),
+            b"Latin" => Some(Self::of(b"AZaz\xaa\xaa\xba\xba\xc0\xd6\xd8\xf6\xf8\xff")),
+            _ if EMPTY_CATEGORIES.contains(&name) => Some(Self::EMPTY),
+            _ => CATEGORIES
+                .iter()
+                .filter(|(category, _)| category.starts_with(name))
+                .map(|(_, ranges)| Self::of(ranges))
+                .reduce(|all, one| all.with(&one)),
+        }
+    }
+
+    fn has(&self, byte: u8) -> bool {
+        self.0.get(usize::from(byte)) == Some(&true)
+    }
+
+    pub(super) fn with(&self, other: &Self) -> Self {
+        Self::from_fn(|byte| self.has(byte) || other.has(byte))
+    }
+
+    pub(super) fn negated_if(&self, is_negated: bool) -> Self {
+        Self(self.0.map(|has| has != is_negated))
+    }
+
+    /// A range of bytes, with the other case of each letter if `is_caseless`.
+    pub(super) fn range(low: u8, high: u8, is_caseless: bool) -> Self {
+        let has = |byte| (low..=high).contains(&byte);
+        let has_case = |byte: u8| matches!(byte & !0x20, b'A'..=b'Z' | 0xc0..=0xd6 | 0xd8..=0xde);
+        Self::from_fn(|byte| has(byte) || is_caseless && has_case(byte) && has(byte ^ 0x20))
+    }
+
+    /// The set in the engines' syntax.
+    pub(super) fn text(&self) -> String {
+        let bytes: Vec<u8> = (0..=u8::MAX).filter(|byte| self.has(*byte)).collect();
+        let runs = bytes.chunk_by(|a, b| a + 1 == *b);
+        let ranges = runs.filter_map(|run| Some((run.first()?, run.last()?)));
+        let mut ranges: Vec<_> = ranges
+            .map(|(low, high)| format!(r"\x{low:02x}-\x{high:02x}"))
+            .collect();
+        if self.has(b'\n') {
+            ranges.push(INNER_NEWLINE.to_string());
+        }
+        match bytes.as_slice() {
+            // No name contains this character.
+            [] => r"\x{101}".to_owned(),
+            [byte] if *byte != b'\n' => format!(r"\x{byte:02x}"),
+            _ => format!("[{}]", ranges.concat()),
+        }
+    }
+}

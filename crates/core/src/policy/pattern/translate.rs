@@ -1,0 +1,302 @@
+//! Translation of PCRE syntax into the engines' syntax.
+//!
+//! Every literal, class and flag is resolved into explicit sets of bytes, so the result does not
+//! depend on how an engine reads escapes or folds case. `class`, `escape` and `group` have the
+//! rest of the grammar.
+
+use super::group::Group;
+use super::set::Set;
+
+pub(super) type Parsed<T> = Result<T, String>;
+
+pub(super) const TOO_LARGE: &str = "the pattern is too large";
+pub(super) const RECURSION: &str = "recursion is not supported";
+
+/// The largest number in `{n,m}`, as in PCRE.
+const COUNT_MAX: usize = 65_535;
+
+/// A pattern in the engines' syntax.
+pub(super) struct Translated {
+    pub(super) text: String,
+    /// Its size, with counted repetitions written out.
+    pub(super) elements: usize,
+    /// Whether it needs the backtracking engine.
+    pub(super) backtracks: bool,
+    pub(super) has_backreference: bool,
+}
+
+pub(super) fn translate(pattern: &[u8], is_caseless: bool) -> Parsed<Translated> {
+    let translated = Translator::run(pattern, is_caseless, false)?;
+    if translated.has_backreference {
+        return Translator::run(pattern, is_caseless, true);
+    }
+    Ok(translated)
+}
+
+/// A translated part of a pattern.
+pub(super) struct Piece {
+    pub(super) text: String,
+    pub(super) elements: usize,
+    pub(super) is_repeatable: bool,
+}
+
+impl Piece {
+    pub(super) fn atom(text: String) -> Self {
+        Self {
+            text,
+            elements: 1,
+            is_repeatable: true,
+        }
+    }
+
+    pub(super) fn anchor(text: impl Into<String>) -> Self {
+        Self {
+            is_repeatable: false,
+            ..Self::atom(text.into())
+        }
+    }
+
+    pub(super) fn set(set: &Set) -> Self {
+        Self::atom(set.text())
+    }
+
+    /// Translates `.`.
+    pub(super) fn any(with_newline: bool) -> Self {
+        let excluded: &[u8] = if with_newline { b"" } else { b"\n\n" };
+        Self::set(&Set::of(excluded).negated_if(true))
+    }
+}
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct Flags {
+    pub(super) is_caseless: bool,
+    pub(super) is_multi_line: bool,
+    pub(super) dot_matches_newline: bool,
+    pub(super) is_extended: bool,
+    pub(super) is_lazy: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Translator<'a> {
+    pub(super) rest: &'a [u8],
+    pub(super) flags: Flags,
+    /// Between `\Q` and `\E`.
+    pub(super) is_quoting: bool,
+    pub(super) depth: usize,
+    pub(super) groups: Vec<Group<'a>>,
+    /// Whether groups capture. Only backreferences need that.
+    pub(super) captures: bool,
+    pub(super) has_backreference: bool,
+    backtracks: bool,
+}
+
+impl<'a> Translator<'a> {
+    fn run(pattern: &'a [u8], is_caseless: bool, captures: bool) -> Parsed<Translated> {
+        let mut translator = Self {
+            rest: pattern,
+            captures,
+            ..Self::default()
+        };
+        translator.flags.is_caseless = is_caseless;
+        let Piece { text, elements, .. } = translator.alternatives()?;
+        if !translator.rest.is_empty() {
+            return Err("a ) has no opening (".into());
+        }
+        Ok(Translated {
+            text,
+            elements,
+            backtracks: translator.backtracks,
+            has_backreference: translator.has_backreference,
+        })
+    }
+
+    /// Reads up to a `)` or the end.
+    pub(super) fn alternatives(&mut self) -> Parsed<Piece> {
+        let mut all = Piece::anchor("");
+        let mut is_first = true;
+        loop {
+            self.skip_ignored()?;
+            if self.rest.is_empty() || !self.is_quoting && self.rest.starts_with(b")") {
+                return Ok(all);
+            }
+            if self.eat_syntax(b"|") {
+                all.text.push('|');
+                is_first = true;
+                continue;
+            }
+            let atom = self.atom()?;
+            let is_leading = std::mem::take(&mut is_first) && self.depth == 0;
+            let is_leading_set = is_leading && atom.text.starts_with('[');
+            let piece = self.repeated(atom, is_leading_set)?;
+            all.text.push_str(&piece.text);
+            all.elements = all.elements.saturating_add(piece.elements);
+        }
+    }
+
+    fn atom(&mut self) -> Parsed<Piece> {
+        if !self.is_quoting && (matches!(self.rest, [b'*' | b'+' | b'?', ..]) || self.has_bounds())
+        {
+            return Err("a quantifier has nothing to repeat".into());
+        }
+        Ok(match self.next().unwrap_or_default() {
+            byte if self.is_quoting => self.literal(byte),
+            b'\\' => self.escape()?,
+            b'(' => self.group()?,
+            b'[' => Piece::set(&self.class()?),
+            b'.' => Piece::any(self.flags.dot_matches_newline),
+            b'^' => self.start(),
+            b'$' => self.end(self.flags.is_multi_line),
+            byte => self.literal(byte),
+        })
+    }
+
+    pub(super) fn literal(&self, byte: u8) -> Piece {
+        Piece::set(&Set::range(byte, byte, self.flags.is_caseless))
+    }
+
+    /// Applies the quantifier that follows, if there is one.
+    fn repeated(&mut self, atom: Piece, is_leading_set: bool) -> Parsed<Piece> {
+        self.skip_ignored()?;
+        let is_allowed = atom.is_repeatable && !self.is_quoting;
+        let Some((min, mut max)) = is_allowed.then(|| self.quantifier()).flatten() else {
+            return Ok(atom);
+        };
+        let count = max.unwrap_or(min);
+        if count < min || count > COUNT_MAX {
+            return Err(format!("{{n,m}} requires n <= m <= {COUNT_MAX}"));
+        }
+        self.skip_ignored()?;
+        let is_possessive = self.eat_syntax(b"+");
+        let is_lazy = !is_possessive && self.eat_syntax(b"?") != self.flags.is_lazy;
+        if is_leading_set && !is_possessive {
+            // The search tries every start anyway. A leading `.*` would make it quadratic.
+            max = Some(min);
+        }
+        let max = max.map(|max| max.to_string()).unwrap_or_default();
+        let lazy = if is_lazy { "?" } else { "" };
+        // The backtracking engine refuses to repeat an empty group.
+        let is_empty = atom
+            .text
+            .replace("(?:", "")
+            .bytes()
+            .all(|byte| byte == b')');
+        let mut text = atom.text;
+        if !is_empty {
+            text = format!("{text}{{{min},{max}}}{lazy}");
+        }
+        if is_possessive {
+            text = self.counted(&format!("(?>{text})"));
+        }
+        Ok(Piece {
+            text,
+            elements: atom.elements.saturating_mul(count.max(1)),
+            is_repeatable: false,
+        })
+    }
+
+    /// Reads the minimum and the maximum of a quantifier.
+    fn quantifier(&mut self) -> Option<(usize, Option<usize>)> {
+        let before = self.rest;
+        let bounds = match self.next() {
+            Some(b'*') => Some((0, None)),
+            Some(b'+') => Some((1, None)),
+            Some(b'?') => Some((0, Some(1))),
+            Some(b'{') => self.bounds(),
+            _ => None,
+        };
+        if bounds.is_none() {
+            self.rest = before;
+        }
+        bounds
+    }
+
+    fn bounds(&mut self) -> Option<(usize, Option<usize>)> {
+        let min = self.number(10, usize::MAX)?;
+        let max = if self.eat(b",") {
+            self.number(10, usize::MAX)
+        } else {
+            Some(min)
+        };
+        self.eat(b"}").then_some((min, max))
+    }
+
+    /// Whether `{n}`, `{n,}` or `{n,m}` follows. Any other brace stands for itself.
+    pub(super) fn has_bounds(&mut self) -> bool {
+        let before = self.rest;
+        let has_bounds = self.eat(b"{") && self.bounds().is_some();
+        self.rest = before;
+        has_bounds
+    }
+
+    /// Wraps a construct that needs the backtracking engine. The engine counts only failed
+    /// branches, so one is put first: otherwise nested look-aheads would run without a limit.
+    pub(super) fn counted(&mut self, text: &str) -> String {
+        self.backtracks = true;
+        format!("(?:(?:(?!)|){text})")
+    }
+
+    /// Skips `\Q`, `\E`, comments and, under `(?x)`, white space.
+    fn skip_ignored(&mut self) -> Parsed<()> {
+        loop {
+            self.skip_quote_marks();
+            let is_extended = self.flags.is_extended && !self.is_quoting;
+            if self.eat_syntax(b"(?#") {
+                self.until(b')')?;
+            } else if is_extended && self.eat(b"#") {
+                while self.next().is_some_and(|byte| byte != b'\n') {}
+            } else if is_extended && matches!(self.rest, [b'\t'..=b'\r' | b' ', ..]) {
+                self.next();
+            } else {
+                return Ok(());
+            }
+        }
+    }
+
+    pub(super) fn skip_quote_marks(&mut self) {
+        loop {
+            if self.eat(br"\E") {
+                self.is_quoting = false;
+            } else if self.eat_syntax(br"\Q") {
+                self.is_quoting = true;
+            } else {
+                return;
+            }
+        }
+    }
+
+    pub(super) fn next(&mut self) -> Option<u8> {
+        self.rest.split_off_first().copied()
+    }
+
+    pub(super) fn take(&mut self, count: usize) -> &'a [u8] {
+        self.rest.split_off(..count).unwrap_or_default()
+    }
+
+    pub(super) fn eat(&mut self, prefix: &[u8]) -> bool {
+        let rest = self.rest.strip_prefix(prefix);
+        self.rest = rest.unwrap_or(self.rest);
+        rest.is_some()
+    }
+
+    /// As [`Self::eat`], except between `\Q` and `\E`.
+    pub(super) fn eat_syntax(&mut self, prefix: &[u8]) -> bool {
+        !self.is_quoting && self.eat(prefix)
+    }
+
+    /// Reads up to and including `end`, and returns what precedes it.
+    pub(super) fn until(&mut self, end: u8) -> Parsed<&'a [u8]> {
+        let length = self.rest.iter().position(|byte| *byte == end);
+        let text = self.take(length.ok_or_else(|| format!("missing {}", char::from(end)))?);
+        self.next();
+        Ok(text)
+    }
+
+    /// Reads a number, which saturates. `None` if no digit follows.
+    pub(super) fn number(&mut self, radix: u32, digits_max: usize) -> Option<usize> {
+        let digit = |byte: &u8| char::from(*byte).to_digit(radix);
+        let count = self.rest.iter().take(digits_max).map_while(digit).count();
+        let digits = self.take(count).iter().filter_map(digit);
+        let number = digits.reduce(|all, one| all.saturating_mul(radix).saturating_add(one))?;
+        usize::try_from(number).ok()
+    }
+}

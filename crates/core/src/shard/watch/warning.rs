@@ -1,0 +1,49 @@
+//! Warnings about declarations and policies, which the driver writes to the log.
+
+use menzil_model::{Fact, Name, Table};
+
+use super::Shard;
+use crate::api::{Object, Warning};
+use crate::arguments::{Holder, misplaced};
+use crate::policy::inactive_key;
+
+impl Shard {
+    /// The warnings since the last call.
+    pub fn take_warnings(&mut self) -> Vec<Warning> {
+        self.watch.warnings.take()
+    }
+
+    /// Warns about the parts of a new definition that have no effect.
+    pub(in super::super) fn warn_of(&mut self, fact: &Fact) {
+        for part in fact.parts() {
+            if let Fact::QueueDeclared(queue) = part {
+                let object = Object::Queue(queue.name.clone());
+                self.warn_of_arguments(Holder::Queue, &queue.arguments, &object);
+            } else if let Fact::ExchangeDeclared(exchange) = part {
+                let object = Object::Exchange(exchange.name.clone());
+                self.warn_of_arguments(Holder::Exchange, &exchange.arguments, &object);
+            } else if let Fact::PolicySet(policy) = part
+                && let Some(key) = inactive_key(policy)
+            {
+                let policy = policy.name.clone();
+                self.watch
+                    .warnings
+                    .add(Warning::InactivePolicyKey { policy, key });
+            }
+        }
+    }
+
+    pub(in super::super) fn warn_of_arguments(
+        &mut self,
+        holder: Holder,
+        table: &Table,
+        object: &Object,
+    ) {
+        for argument in misplaced(holder, table) {
+            self.watch.warnings.add(Warning::IgnoredArgument {
+                object: object.clone(),
+                argument: Name::cut(argument),
+            });
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Log lines for the warnings of shards (see [`Warning`]).
+
+use menzil_base::log;
+use menzil_core::{Object, Warning};
+use menzil_model::Name;
+use parking_lot::Mutex;
+
+/// Warnings that wait to be written, which happens at most once a second. Further ones are dropped.
+const PENDING_MAX: usize = 10;
+
+/// Warnings that are not logged yet, each with its virtual host.
+#[derive(Default)]
+pub(crate) struct Warnings(Mutex<Vec<(Name, Warning)>>);
+
+impl Warnings {
+    pub(crate) fn add(&self, virtual_host: &Name, warnings: Vec<Warning>) {
+        let mut pending = self.0.lock();
+        pending.extend(warnings.into_iter().map(|one| (virtual_host.clone(), one)));
+        pending.truncate(PENDING_MAX);
+    }
+
+    /// Returns whether there were any.
+    pub(crate) fn write(&self) -> bool {
+        let pending = std::mem::take(&mut *self.0.lock());
+        for (virtual_host, warning) in &pending {
+            write(virtual_host, warning);
+        }
+        !pending.is_empty()
+    }
+}
+
+fn write(virtual_host: &Name, warning: &Warning) {
+    let host: log::Field<'_> = ("virtual_host", virtual_host);
+    match warning {
+        Warning::IgnoredArgument { object, argument } => {
+            let object: log::Field<'_> = match object {
+                Object::Queue(name) => ("queue", name),
+                Object::Exchange(name) => ("exchange", name),
+            };
+            log::warn(
+                "argument ignored: it belongs to another kind of object",
+                &[host, object, ("argument", argument)],
+            );
+        }
+        Warning::InactivePolicyKey { policy, key } => log::warn(
+            "policy key is inactive: federation is not supported",
+            &[host, ("policy", policy), ("key", key)],
+        ),
+        Warning::PatternLimit { policy, name } => log::warn(
+            "policy not applied: its pattern exceeded the backtracking limit; simplify the pattern",
+            &[host, ("policy", policy), ("name", name)],
+        ),
+    }
+}
