@@ -1,26 +1,34 @@
 //! An HTTP client for authentication backends and the log collector. Concurrency, time and
 //! response size are limited.
 
+mod pool;
+mod proxy;
+
 use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited};
-use hyper::header::{CONTENT_TYPE, HOST, USER_AGENT};
-use hyper::{Request, Uri};
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper::header::{CONTENT_TYPE, HOST, LOCATION, USER_AGENT};
+use hyper::{HeaderMap, Request, Response, Uri};
 use hyper_util::rt::TokioIo;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsConnector;
 
 use crate::config::Settings;
+use crate::host::is_loopback;
 use crate::log;
 use crate::login::LoginRefused;
 use crate::rate_limit::RateLimiter;
-use crate::tls::{self, PemFile};
+use crate::tls::ClientOptions;
+use pool::Pool;
+use proxy::Proxy;
 
 /// Why there is no answer. For the log, so it never has the question in it.
 pub type Failure = Box<dyn Error + Send + Sync>;
@@ -30,30 +38,51 @@ pub struct Remote {
     backend: &'static str,
     pub tls: Arc<ClientConfig>,
     pub patience: Duration,
+    /// Sent with every request.
+    pub(crate) headers: HeaderMap,
+    proxy: Option<Proxy>,
+    pool: Option<Pool>,
     turns: Semaphore,
     lines: RateLimiter,
     since: Instant,
 }
 
 impl Remote {
-    pub fn new(backend: &'static str, settings: &Settings) -> Result<Self, String> {
-        let roots = match PemFile::read("auth_ca", &settings.auth_ca)? {
-            Some(file) => file.roots()?,
-            None => roots_of_the_system(),
-        };
-        let tls = ClientConfig::builder_with_provider(tls::provider().into())
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-        Ok(Self {
+    pub fn new(
+        backend: &'static str,
+        settings: &Settings,
+        tls: ClientOptions<'_>,
+    ) -> Result<Self, String> {
+        Ok(Self::with_tls(backend, settings, tls.config(settings)?))
+    }
+
+    pub(crate) fn with_tls(backend: &'static str, settings: &Settings, tls: ClientConfig) -> Self {
+        Self {
             backend,
             tls: Arc::new(tls),
             patience: Duration::from_secs(settings.auth_timeout_seconds),
+            headers: HeaderMap::new(),
+            proxy: None,
+            pool: None,
             turns: Semaphore::new(QUESTIONS_MAX),
             lines: RateLimiter::default(),
             since: Instant::now(),
-        })
+        }
+    }
+
+    /// Honours `HTTPS_PROXY` and `NO_PROXY`.
+    #[must_use]
+    pub fn with_proxy(mut self) -> Self {
+        self.proxy = Proxy::from_environment();
+        self
+    }
+
+    /// Keeps connections open. A request is sent again if the server has closed its connection, so
+    /// requests must be idempotent.
+    #[must_use]
+    pub fn with_pool(mut self) -> Self {
+        self.pool = Some(Pool::default());
+        self
     }
 
     /// Gives a question its turn and its time, and logs why it failed.
@@ -79,10 +108,26 @@ impl Remote {
         Err(LoginRefused::Unreachable)
     }
 
-    /// The body that a GET gets, or a POST of that form. No redirection is followed.
+    /// The body of a public document. Redirects are followed to HTTPS URLs and within one origin.
+    pub async fn document(&self, url: &Uri) -> Result<Bytes, Failure> {
+        let mut url = url.clone();
+        for _ in 0..=REDIRECTS_MAX {
+            let response = self.exchange(&url, FORM, None).await?;
+            let location = response.headers().get(LOCATION);
+            let Some(location) = location.filter(|_| response.status().is_redirection()) else {
+                return body_of_success(response);
+            };
+            url = resolve(&url, location.to_str()?)
+                .filter(|next| is_https(next) || is_same_origin(next, &url))
+                .ok_or("the server redirects to a URL that does not begin with https://")?;
+        }
+        Err(format!("the server redirects more than {REDIRECTS_MAX} times").into())
+    }
+
+    /// The body that a GET gets, or a POST of that form. Either may carry credentials, so no
+    /// redirect is followed.
     pub async fn fetch(&self, url: &Uri, form: Option<String>) -> Result<Bytes, Failure> {
-        self.send(url, "application/x-www-form-urlencoded", form)
-            .await
+        self.send(url, FORM, form).await
     }
 
     /// As [`Remote::fetch`], with a body of any type.
@@ -92,57 +137,98 @@ impl Remote {
         content_type: &str,
         body: Option<String>,
     ) -> Result<Bytes, Failure> {
+        body_of_success(self.exchange(url, content_type, body).await?)
+    }
+
+    async fn exchange(
+        &self,
+        url: &Uri,
+        content_type: &str,
+        body: Option<String>,
+    ) -> Result<Response<Bytes>, Failure> {
         let target = url.path_and_query().map_or("/", |target| target.as_str());
         let request = match body {
             Some(_) => Request::post(target).header(CONTENT_TYPE, content_type),
             None => Request::get(target),
         };
-        let request = request
-            .header(
-                HOST,
-                url.authority().map_or("", |authority| authority.as_str()),
-            )
+        let mut request = request
+            .header(HOST, url.authority().map_or("", |one| one.as_str()))
             .header(USER_AGENT, "menzil")
             .body(body.unwrap_or_default())?;
-        let port = url
-            .port_u16()
-            .unwrap_or_else(|| if is_https(url) { 443 } else { 80 });
-        let socket = TcpStream::connect((host(url), port)).await?;
+        request.headers_mut().extend(self.headers.clone());
+        if let Some(mut sender) = self.pool.as_ref().and_then(|pool| pool.take(url))
+            && sender.ready().await.is_ok()
+            && let Ok(response) = sender.send_request(request.clone()).await
+        {
+            return self.finish(url, sender, response).await;
+        }
+        let mut sender = Box::pin(self.connect(url)).await?;
+        let response = sender.send_request(request).await?;
+        self.finish(url, sender, response).await
+    }
+
+    /// Reads the body, after which the connection can take another request.
+    async fn finish(
+        &self,
+        url: &Uri,
+        sender: SendRequest<String>,
+        response: Response<Incoming>,
+    ) -> Result<Response<Bytes>, Failure> {
+        let (head, body) = response.into_parts();
+        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await?;
+        if let Some(pool) = &self.pool {
+            pool.put(url, sender);
+        }
+        Ok(Response::from_parts(head, body.to_bytes()))
+    }
+
+    async fn connect(&self, url: &Uri) -> Result<SendRequest<String>, Failure> {
+        let socket = match self.proxy.as_ref().filter(|proxy| proxy.applies_to(url)) {
+            Some(proxy) => (proxy.tunnel(url).await)
+                .map_err(|why| format!("cannot connect through HTTPS_PROXY: {why}"))?,
+            None => TcpStream::connect((host(url), port(url))).await?,
+        };
         socket.set_nodelay(true)?;
         if !is_https(url) {
-            return exchange(socket, request).await;
+            return start(socket).await;
         }
         let name = host(url).to_owned().try_into()?;
-        let stream = TlsConnector::from(Arc::clone(&self.tls))
-            .connect(name, socket)
-            .await?;
-        exchange(Box::new(stream), request).await
+        let connector = TlsConnector::from(Arc::clone(&self.tls));
+        start(Box::new(connector.connect(name, socket).await?)).await
     }
 }
 
-async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
-    request: Request<String>,
-) -> Result<Bytes, Failure> {
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let answer = async {
-        let response = sender.send_request(request).await?;
-        if !response.status().is_success() {
-            return Err(format!("the server responded with {}", response.status()).into());
-        }
-        let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX);
-        Ok(body.collect().await?.to_bytes())
-    };
-    let driven = async {
-        // However it ends, the answer hears of it.
-        let _ = connection.await;
-        std::future::pending().await
-    };
-    tokio::select! {
-        answer = answer => answer,
-        never = driven => never,
+/// The connection's task ends when the sender and its response are dropped.
+async fn start(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) -> Result<SendRequest<String>, Failure> {
+    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection);
+    Ok(sender)
+}
+
+fn body_of_success(response: Response<Bytes>) -> Result<Bytes, Failure> {
+    if !response.status().is_success() {
+        return Err(format!("the server responded with {}", response.status()).into());
     }
+    Ok(response.into_body())
+}
+
+/// The URL that a `Location` header refers to (RFC 3986 §5.2). Dot segments are left to the server.
+fn resolve(base: &Uri, location: &str) -> Option<Uri> {
+    let (scheme, authority, path) = (base.scheme_str()?, base.authority()?, base.path());
+    let first_segment = location.split(['/', '?']).next()?;
+    let text = match location.as_bytes() {
+        _ if first_segment.contains(':') => location.to_owned(),
+        [b'/', b'/', ..] => format!("{scheme}:{location}"),
+        [b'/', ..] => format!("{scheme}://{authority}{location}"),
+        [b'?', ..] => format!("{scheme}://{authority}{path}{location}"),
+        _ => format!(
+            "{scheme}://{authority}{}/{location}",
+            path.rsplit_once('/')?.0
+        ),
+    };
+    url("Location", &text).ok()
 }
 
 /// The URL that a setting has. The complaint does not show it: it may have a password.
@@ -166,11 +252,21 @@ pub fn host(url: &Uri) -> &str {
     url.host().unwrap_or_default().trim_matches(['[', ']'])
 }
 
-fn roots_of_the_system() -> RootCertStore {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    roots
+/// Whether the host is `localhost` or a loopback address.
+pub fn is_local(url: &Uri) -> bool {
+    host(url) == "localhost" || host(url).parse().is_ok_and(is_loopback)
 }
 
+fn port(url: &Uri) -> u16 {
+    let default = if is_https(url) { 443 } else { 80 };
+    url.port_u16().unwrap_or(default)
+}
+
+fn is_same_origin(one: &Uri, other: &Uri) -> bool {
+    one.scheme() == other.scheme() && one.authority() == other.authority()
+}
+
+const FORM: &str = "application/x-www-form-urlencoded";
+const REDIRECTS_MAX: usize = 5;
 const QUESTIONS_MAX: usize = 32;
 const ANSWER_BYTES_MAX: usize = 1 << 20;

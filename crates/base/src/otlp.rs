@@ -7,12 +7,15 @@ use std::sync::OnceLock;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
+use hyper::HeaderMap;
+use hyper::header::{HeaderName, HeaderValue};
+use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
 use crate::config::{LogLevel, Settings};
-use crate::host;
 use crate::http_client::{self, Failure, Remote};
 use crate::log::{Field, name};
+use crate::{host, tls};
 
 static MAILBOX: OnceLock<SyncSender<Item>> = OnceLock::new();
 
@@ -24,7 +27,8 @@ enum Item {
 
 pub fn start(settings: &Settings) -> Result<(), String> {
     let url = http_client::url("log_otlp_url", &settings.log_otlp_url)?;
-    let remote = Remote::new("otlp", settings)?;
+    let mut remote = Remote::with_tls("otlp", settings, tls::collector_config(settings)?);
+    remote.headers = headers(settings)?;
     let no_thread = |error| format!("cannot start threads: {error}");
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -41,6 +45,38 @@ pub fn start(settings: &Settings) -> Result<(), String> {
         .map_err(no_thread)?;
     MAILBOX.get_or_init(|| sender);
     Ok(())
+}
+
+/// The headers of OpenTelemetry's variables and of `log_otlp_headers`; the last of a name wins.
+/// Errors show no entry, because it may be an API key.
+fn headers(settings: &Settings) -> Result<HeaderMap, String> {
+    let mut headers = HeaderMap::new();
+    let mut add = |source: &str, number: usize, entry: &str, decode: fn(&str) -> Vec<u8>| {
+        let header = entry.split_once('=').and_then(|(name, value)| {
+            let name = HeaderName::try_from(name.trim()).ok()?;
+            Some((name, HeaderValue::try_from(decode(value.trim())).ok()?))
+        });
+        let (name, value) = header.ok_or_else(|| {
+            format!("entry {number} of {source} must be an HTTP header, written as NAME=VALUE")
+        })?;
+        headers.insert(name, value);
+        Ok::<_, String>(())
+    };
+    for variable in [
+        "OTEL_EXPORTER_OTLP_HEADERS",
+        "OTEL_EXPORTER_OTLP_LOGS_HEADERS",
+    ] {
+        let list = std::env::var(variable).unwrap_or_default();
+        for (number, entry) in (1..).zip(list.split(',').filter(|one| !one.trim().is_empty())) {
+            add(variable, number, entry, |value| {
+                percent_decode_str(value).collect()
+            })?;
+        }
+    }
+    for (number, entry) in (1..).zip(&settings.log_otlp_headers) {
+        add("log_otlp_headers", number, entry, |value| value.into())?;
+    }
+    Ok(headers)
 }
 
 pub fn post(since_1970: Duration, level: LogLevel, message: &str, fields: &[Field<'_>]) {

@@ -5,6 +5,7 @@
 
 mod certificate;
 mod ciphers;
+mod client;
 mod decrypt;
 mod details;
 mod failure;
@@ -24,6 +25,9 @@ use rustls::crypto::CryptoProvider;
 use tokio_rustls::TlsAcceptor;
 
 pub use certificate::Certificate;
+pub use client::ClientOptions;
+#[cfg(feature = "otlp")]
+pub(crate) use client::collector_config;
 pub use details::Details;
 pub use failure::describe_failure;
 pub(crate) use material::Material;

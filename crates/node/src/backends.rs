@@ -10,6 +10,7 @@ mod ldap;
 mod oauth2;
 pub(crate) mod rehash;
 mod scopes;
+mod secret;
 
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -47,6 +48,18 @@ pub(crate) struct Claim<'a> {
     pub(crate) proof: Proof<'a>,
     pub(crate) from: IpAddr,
     pub(crate) protocol: Protocol,
+    #[cfg_attr(
+        not(feature = "auth-http"),
+        expect(dead_code, reason = "only the HTTP backend reads it")
+    )]
+    pub(crate) session: Option<Session<'a>>,
+}
+
+/// What an MQTT client names along with its credentials. The HTTP backend passes it on.
+#[derive(Clone, Copy)]
+pub struct Session<'a> {
+    pub client_id: &'a [u8],
+    pub vhost: &'a [u8],
 }
 
 /// Why that should be believed.

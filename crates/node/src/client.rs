@@ -255,6 +255,7 @@ impl Client {
         let mut touched = Touched::new();
         if let Some(guard) = &mut self.guard {
             guard.trim(self.node.clock.now_ms());
+            guard.forget_failures();
         }
         let done = loop {
             let refusal = {

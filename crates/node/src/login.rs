@@ -12,17 +12,26 @@ use menzil_base::tls::Certificate;
 use menzil_model::Name;
 
 use crate::access::{Identity, certificate_only};
-pub use crate::backends::{AuthorizationServer, Grant, Tokens};
+pub use crate::backends::{AuthorizationServer, Grant, Session, Tokens};
 use crate::backends::{Claim, Proof};
 use crate::driver::Node;
 use crate::users::lane_of;
 
 /// Who it is. Waits for its turn where many come at once; dropping the future gives the turn up.
 pub async fn login(node: &Node, attempt: Attempt<'_>) -> Result<Identity, LoginRefused> {
+    login_to(node, attempt, None).await
+}
+
+/// As [`login`], for a client that has already named its session.
+pub async fn login_to(
+    node: &Node,
+    attempt: Attempt<'_>,
+    session: Option<Session<'_>>,
+) -> Result<Identity, LoginRefused> {
     let trial = Trial::begin(node, &attempt)?;
     let verdict = tokio::select! {
         biased;
-        verdict = authenticate(node, attempt) => verdict,
+        verdict = authenticate(node, attempt, session) => verdict,
         () = node.stopped() => Err(LoginRefused::Busy),
     };
     trial.end(verdict)
@@ -34,12 +43,17 @@ pub fn authorization_server(node: &Node) -> Option<&AuthorizationServer> {
 }
 
 /// Asks the back-ends.
-async fn authenticate(node: &Node, attempt: Attempt<'_>) -> Result<Identity, LoginRefused> {
+async fn authenticate(
+    node: &Node,
+    attempt: Attempt<'_>,
+    session: Option<Session<'_>>,
+) -> Result<Identity, LoginRefused> {
     let claim = Claim {
         user: attempt.user,
         proof: Proof::Password(&attempt.password),
         from: attempt.from,
         protocol: attempt.protocol,
+        session,
     };
     node.backends.identify(&node.clock, claim).await
 }
@@ -56,6 +70,7 @@ pub async fn login_proved(
         proof: Proof::AlreadyGiven,
         from,
         protocol,
+        session: None,
     };
     let verdict = node.backends.identify(&node.clock, claim).await;
     record(
@@ -73,6 +88,7 @@ pub async fn login_certified(
     node: &Node,
     certificate: &Certificate,
     (from, protocol): (IpAddr, Protocol),
+    session: Option<Session<'_>>,
     any_user: bool,
 ) -> Result<Identity, LoginRefused> {
     let first = certificate
@@ -89,6 +105,7 @@ pub async fn login_certified(
             proof: Proof::AlreadyGiven,
             from,
             protocol,
+            session,
         };
         verdict = node.backends.identify(&node.clock, claim).await;
         if !matches!(verdict, Err(LoginRefused::Credentials)) {

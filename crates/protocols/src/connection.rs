@@ -169,6 +169,10 @@ pub(crate) fn receive(handler: &mut impl Handler, bytes: &mut [u8]) {
     let clock = handler.state().node.clock;
     if let Some(guard) = handler.guard() {
         guard.trim(clock.now_ms());
+        // Without new input, this resumes a request that waited for the backend.
+        if !bytes.is_empty() {
+            guard.forget_failures();
+        }
     }
     handler.receive(bytes);
 }

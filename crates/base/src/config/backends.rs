@@ -71,6 +71,8 @@ pub struct AuthHttpSettings {
     pub certificate: Option<PathBuf>,
     /// PEM file with the private key of `certificate`.
     pub key: Option<PathBuf>,
+    /// The passphrase of `key`, if it is encrypted.
+    pub key_password: Option<String>,
 }
 
 /// Settings of the LDAP backend.
@@ -87,6 +89,8 @@ pub struct LdapSettings {
     pub certificate: Option<PathBuf>,
     /// PEM file with the private key of `certificate`.
     pub key: Option<PathBuf>,
+    /// The passphrase of `key`, if it is encrypted.
+    pub key_password: Option<String>,
     /// Pattern of a user's DN or, with `dn_lookup_base`, of the value that is searched for.
     pub user_dn_pattern: Option<String>,
     /// Pattern of the name that a user binds with. Default `user_dn_pattern`.

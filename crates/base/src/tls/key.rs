@@ -1,4 +1,4 @@
-//! Loads the server's private key and checks it against the certificate.
+//! Loads a private key and checks it against the certificate.
 //!
 //! rustls has such a check too, but it rejects X.509 version 1 certificates.
 
@@ -14,15 +14,15 @@ use x509_cert::spki::SubjectPublicKeyInfoOwned;
 use super::decrypt::{Failure, decrypt, fields};
 use super::{PemFile, public_key};
 use crate::Secret;
-use crate::config::TlsOptions;
 
 const SUPPORTED: &str = "RSA with 2048, 3072 or 4096 bits and an exponent of at least 65537, ECDSA \
                          with P-256 or P-384, and Ed25519";
 
-/// The server's certificate chain with its private key.
+/// A certificate chain with its private key. `setting` gives the full name of a setting.
 pub(super) fn certified_key(
     (chain, key): (&PemFile, &PemFile),
-    options: &TlsOptions,
+    password: &str,
+    setting: &dyn Fn(&str) -> String,
     provider: &CryptoProvider,
 ) -> Result<CertifiedKey, String> {
     let (parsed, certificates): (Vec<_>, Vec<_>) = chain.parsed_certificates()?.into_iter().unzip();
@@ -38,12 +38,12 @@ pub(super) fn certified_key(
              new key; supported are {SUPPORTED}"
         )));
     }
-    let der = private_key(key, options)?;
+    let der = private_key(key, password, &setting("key_password"))?;
     let signer = load(der.reveal(), provider)
         .or_else(|| load(with_public_key(der.reveal(), public)?.reveal(), provider));
     let mismatch = format!(
         "the key does not match the first certificate in {}",
-        options.setting("certificate")
+        setting("certificate")
     );
     let signer = signer.ok_or_else(|| {
         key.wrong(format!(
@@ -58,7 +58,7 @@ pub(super) fn certified_key(
 }
 
 /// The DER of the first private key in the file, decrypted.
-fn private_key(file: &PemFile, options: &TlsOptions) -> Result<Secret, String> {
+fn private_key(file: &PemFile, password: &str, setting: &str) -> Result<Secret, String> {
     let sections = file.sections(|label| label.ends_with("PRIVATE KEY"))?;
     let section = sections.into_iter().next().ok_or_else(|| {
         file.wrong("found no private key in PEM format; convert a DER or PKCS#12 file with openssl")
@@ -66,7 +66,6 @@ fn private_key(file: &PemFile, options: &TlsOptions) -> Result<Secret, String> {
     if section.dek_info.is_none() && section.label != "ENCRYPTED PRIVATE KEY" {
         return Ok(section.der);
     }
-    let (password, setting) = (&options.key_password, options.setting("key_password"));
     decrypt(&section, password.as_bytes()).map_err(|failure| {
         let what = match failure {
             Failure::Unsupported => "the key's encryption is not supported: convert it with \

@@ -162,7 +162,8 @@ impl Files {
             .filter(|(name, _)| wanted.is_empty() || wanted.iter().any(|one| one == name))
             .map(|(_, version)| version)
             .collect();
-        let key = certified_key((&self.chain, &self.key), options, &provider)?;
+        let (files, name) = ((&self.chain, &self.key), |key: &str| options.setting(key));
+        let key = certified_key(files, &options.key_password, &name, &provider)?;
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&versions)
             .map_err(|_| {

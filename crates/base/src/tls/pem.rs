@@ -7,7 +7,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use base64ct::{Base64Unpadded, Encoding as _};
-use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use x509_cert::der::Decode as _;
 use x509_cert::{Certificate, TbsCertificate};
@@ -72,15 +71,6 @@ impl PemFile {
         }
         let bytes = Secret::new(text);
         Ok(Some(Self { place, bytes }))
-    }
-
-    /// Its certificates as authorities.
-    pub(crate) fn roots(&self) -> Result<RootCertStore, String> {
-        let mut roots = RootCertStore::empty();
-        for der in self.certificates()? {
-            roots.add(der).map_err(|error| self.wrong(error))?;
-        }
-        Ok(roots)
     }
 
     pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {

@@ -81,7 +81,13 @@ impl Verifier {
         let listed = self.trust.listed.iter().map(|(one, _)| one);
         let mut outcome = Err(CertificateError::UnknownIssuer);
         for issuer in listed.filter(|one| one.subject() == signed.issuer() && may_issue(one)) {
-            outcome = self.check_signature(issuer, der, signed.signature(), whole.signature());
+            outcome = check_signature(
+                &self.algorithms,
+                issuer,
+                der,
+                signed.signature(),
+                whole.signature(),
+            );
             if outcome.is_err() {
                 continue;
             }
@@ -118,43 +124,19 @@ impl Verifier {
                  point: issue it again as version 3",
             ));
         }
-        self.check_signature(issuer, der, &content.signature, &list.signature)
-            .map_err(|_| explained("the signature of its CA's revocation list is not valid"))?;
+        check_signature(
+            &self.algorithms,
+            issuer,
+            der,
+            &content.signature,
+            &list.signature,
+        )
+        .map_err(|_| explained("the signature of its CA's revocation list is not valid"))?;
         let mut revoked = content.revoked_certificates.iter().flatten();
         if revoked.any(|entry| entry.serial_number == *one.serial_number()) {
             return Err(CertificateError::Revoked);
         }
         Ok(())
-    }
-
-    /// Checks that `issuer` signed the certificate or revocation list in `der`.
-    fn check_signature(
-        &self,
-        issuer: &TbsCertificate,
-        der: &[u8],
-        algorithm: &AlgorithmIdentifierOwned,
-        signature: &BitString,
-    ) -> Result<(), CertificateError> {
-        let signature_algorithm_id = public_key::content(algorithm)?;
-        let mut candidates = self.algorithms.all.to_vec();
-        candidates.retain(|one| *one.signature_alg_id() == *signature_algorithm_id);
-        if candidates.is_empty() {
-            return Err(CertificateError::UnsupportedSignatureAlgorithmContext {
-                signature_algorithm_id,
-                supported_algorithms: Vec::new(),
-            });
-        }
-        // The signed bytes as they were received, not as they would be encoded again.
-        let message =
-            AnyRef::from_der(der).and_then(|all| SliceReader::new(all.value())?.tlv_bytes());
-        let (message, signature) =
-            (message.ok().zip(signature.as_bytes())).ok_or(CertificateError::BadEncoding)?;
-        public_key::verify(
-            issuer.subject_public_key_info(),
-            &candidates,
-            message,
-            signature,
-        )
     }
 }
 
@@ -179,7 +161,7 @@ impl ClientCertVerifier for Verifier {
     ) -> Result<ClientCertVerified, Error> {
         if let Some(listed) = self.listed(der) {
             check_validity(listed, now)?;
-            check_purpose(listed)?;
+            check_purpose(listed, ID_KP_CLIENT_AUTH)?;
         } else if let Some(whole) = version_1(der) {
             check_validity(whole.tbs_certificate(), now)?;
             self.check_version_1(&whole, der)?;
@@ -195,15 +177,7 @@ impl ClientCertVerifier for Verifier {
         der: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let Some(whole) = version_1(der) else {
-            return self.standard.verify_tls12_signature(message, der, signed);
-        };
-        let (_, candidates) = (self.algorithms.mapping.iter())
-            .find(|(scheme, _)| *scheme == signed.scheme)
-            .ok_or(CertificateError::BadSignature)?;
-        let key = whole.tbs_certificate().subject_public_key_info();
-        public_key::verify(key, candidates, message, signed.signature())?;
-        Ok(HandshakeSignatureValid::assertion())
+        check_tls12_signature(&self.algorithms, message, der, signed)
     }
 
     fn verify_tls13_signature(
@@ -212,23 +186,78 @@ impl ClientCertVerifier for Verifier {
         der: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let Some(whole) = version_1(der) else {
-            return self.standard.verify_tls13_signature(message, der, signed);
-        };
-        let key = whole.tbs_certificate().subject_public_key_info().to_der();
-        let key = key.map_err(|_| CertificateError::BadEncoding)?.into();
-        rustls::crypto::verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms)
+        check_tls13_signature(&self.algorithms, message, der, signed)
     }
 }
 
-fn version_1(der: &[u8]) -> Option<Certificate> {
+/// Checks that `issuer` signed the certificate or revocation list in `der`.
+pub(super) fn check_signature(
+    algorithms: &WebPkiSupportedAlgorithms,
+    issuer: &TbsCertificate,
+    der: &[u8],
+    algorithm: &AlgorithmIdentifierOwned,
+    signature: &BitString,
+) -> Result<(), CertificateError> {
+    let signature_algorithm_id = public_key::content(algorithm)?;
+    let mut candidates = algorithms.all.to_vec();
+    candidates.retain(|one| *one.signature_alg_id() == *signature_algorithm_id);
+    if candidates.is_empty() {
+        return Err(CertificateError::UnsupportedSignatureAlgorithmContext {
+            signature_algorithm_id,
+            supported_algorithms: Vec::new(),
+        });
+    }
+    // The signed bytes as they were received, not as they would be encoded again.
+    let message = AnyRef::from_der(der).and_then(|all| SliceReader::new(all.value())?.tlv_bytes());
+    let (message, signature) =
+        (message.ok().zip(signature.as_bytes())).ok_or(CertificateError::BadEncoding)?;
+    public_key::verify(
+        issuer.subject_public_key_info(),
+        &candidates,
+        message,
+        signature,
+    )
+}
+
+pub(super) fn check_tls12_signature(
+    algorithms: &WebPkiSupportedAlgorithms,
+    message: &[u8],
+    der: &CertificateDer<'_>,
+    signed: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, Error> {
+    let Some(whole) = version_1(der) else {
+        return rustls::crypto::verify_tls12_signature(message, der, signed, algorithms);
+    };
+    let (_, candidates) = (algorithms.mapping.iter())
+        .find(|(scheme, _)| *scheme == signed.scheme)
+        .ok_or(CertificateError::BadSignature)?;
+    let key = whole.tbs_certificate().subject_public_key_info();
+    public_key::verify(key, candidates, message, signed.signature())?;
+    Ok(HandshakeSignatureValid::assertion())
+}
+
+pub(super) fn check_tls13_signature(
+    algorithms: &WebPkiSupportedAlgorithms,
+    message: &[u8],
+    der: &CertificateDer<'_>,
+    signed: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, Error> {
+    let Some(whole) = version_1(der) else {
+        return rustls::crypto::verify_tls13_signature(message, der, signed, algorithms);
+    };
+    let key = whole.tbs_certificate().subject_public_key_info().to_der();
+    let key = key.map_err(|_| CertificateError::BadEncoding)?.into();
+    rustls::crypto::verify_tls13_signature_with_raw_key(message, &key, signed, algorithms)
+}
+
+pub(super) fn version_1(der: &[u8]) -> Option<Certificate> {
     Certificate::from_der(der).ok().filter(|whole| {
         let signed = whole.tbs_certificate();
         signed.version() == Version::V1 && signed.extensions().is_none()
     })
 }
 
-fn check_validity(one: &TbsCertificate, now: UnixTime) -> Result<(), CertificateError> {
+pub(super) fn check_validity(one: &TbsCertificate, now: UnixTime) -> Result<(), CertificateError> {
     let validity = one.validity();
     if now.as_secs() < validity.not_before.to_unix_duration().as_secs() {
         Err(CertificateError::NotValidYet)
@@ -239,15 +268,18 @@ fn check_validity(one: &TbsCertificate, now: UnixTime) -> Result<(), Certificate
     }
 }
 
-fn check_purpose(one: &TbsCertificate) -> Result<(), CertificateError> {
+pub(super) fn check_purpose(
+    one: &TbsCertificate,
+    purpose: ObjectIdentifier,
+) -> Result<(), CertificateError> {
     match one.get_extension::<ExtendedKeyUsage>() {
         Ok(None) => Ok(()),
-        Ok(Some((_, purposes))) if purposes.0.contains(&ID_KP_CLIENT_AUTH) => Ok(()),
+        Ok(Some((_, purposes))) if purposes.0.contains(&purpose) => Ok(()),
         Ok(Some(_)) | Err(_) => Err(CertificateError::InvalidPurpose),
     }
 }
 
-fn has_extension(extensions: Option<&Extensions>, oid: ObjectIdentifier) -> bool {
+pub(super) fn has_extension(extensions: Option<&Extensions>, oid: ObjectIdentifier) -> bool {
     extensions
         .into_iter()
         .flatten()

@@ -27,6 +27,8 @@ pub struct Guard {
     since_ms: u64,
     /// What the authority has to look up.
     unknown: Vec<Box<[u8]>>,
+    /// Answers that are `false` only because the authority was unreachable.
+    failed: Vec<Box<[u8]>>,
     scratch: Vec<u8>,
 }
 
@@ -50,6 +52,7 @@ impl Guard {
                 bytes: 0,
                 since_ms: now_ms,
                 unknown: Vec::new(),
+                failed: Vec::new(),
                 scratch: Vec::new(),
             })
         })
@@ -112,10 +115,21 @@ impl Guard {
                 continue;
             }
             let answer = match read_subject(&key) {
-                Some(subject) => self.authority.look_up(self.ask(subject)).await == Some(true),
-                None => false,
+                Some(subject) => self.authority.look_up(self.ask(subject)).await,
+                None => Some(false),
             };
-            self.remember(key, answer);
+            if answer.is_none() {
+                self.failed.push(key.clone());
+            }
+            self.remember(key, answer == Some(true));
+        }
+    }
+
+    /// Lets the next request repeat the lookups that failed. Called only between reads.
+    pub fn forget_failures(&mut self) {
+        for key in std::mem::take(&mut self.failed) {
+            self.answers.remove(&key);
+            self.exchanges.clear();
         }
     }
 

@@ -10,6 +10,7 @@ use menzil_base::clock::Clock;
 use menzil_base::config::Settings;
 use menzil_base::http_client::{self, Failure, Remote};
 use menzil_base::login::LoginRefused::{self, Credentials};
+use menzil_base::tls::ClientOptions;
 use menzil_model::Name;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
@@ -55,8 +56,15 @@ impl WebService {
                     .into(),
             );
         }
+        let tls = ClientOptions {
+            table: "auth_http",
+            ca: own.ca.as_deref(),
+            certificate: own.certificate.as_deref(),
+            key: own.key.as_deref(),
+            key_password: own.key_password.as_deref(),
+        };
         Ok(Arc::new(Self {
-            remote: Remote::new("http", settings)?,
+            remote: Remote::new("http", settings, tls)?.with_pool(),
             is_get: match own.http_method.as_deref() {
                 None | Some("post") => false,
                 Some("get") => true,
@@ -117,6 +125,9 @@ impl Backend for Arc<WebService> {
                 }
                 Proof::Password(password) => form.push(("password", password.reveal())),
                 Proof::AlreadyGiven => {}
+            }
+            if let Some(session) = claim.session {
+                form.extend([("vhost", session.vhost), ("client_id", session.client_id)]);
             }
             let tags = self.ask(&self.user, form).await?;
             let admitted = Admitted {

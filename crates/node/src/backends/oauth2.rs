@@ -13,7 +13,9 @@ use std::sync::Arc;
 use base64ct::{Base64UrlUnpadded, Encoding as _};
 use menzil_base::clock::Clock;
 use menzil_base::config::Settings;
+use menzil_base::http_client::Remote;
 use menzil_base::login::LoginRefused::{self, Credentials, Unproved};
+use menzil_base::tls::ClientOptions;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
@@ -77,8 +79,18 @@ impl OAuth2 {
 
     async fn verify(&self, token: &Signed<'_>) -> Result<(), LoginRefused> {
         let Header { alg, kid, crit } = &token.header;
-        let is_allowed = self.algorithms.is_empty() || self.algorithms.contains(alg);
-        if !is_allowed || !ALGORITHMS.contains(&alg.as_str()) {
+        if alg == "ES512" {
+            return Err(Unproved(
+                "the token's alg is ES512, which is not supported: have the issuer sign with \
+                 ES256, ES384 or RS256",
+            ));
+        }
+        if !ALGORITHMS.contains(&alg.as_str()) {
+            return Err(Unproved(
+                "the token's alg is not supported: have the issuer sign with RS256 or ES256",
+            ));
+        }
+        if !self.algorithms.is_empty() && !self.algorithms.contains(alg) {
             return Err(Unproved("the token's alg is not in oauth2.algorithms"));
         }
         if crit.is_some() {
@@ -146,6 +158,16 @@ impl<'a> Signed<'a> {
             signature: decoded(signature)?,
         })
     }
+}
+
+/// The HTTP client for the issuer's endpoints.
+fn remote(settings: &Settings) -> Result<Remote, String> {
+    let tls = ClientOptions {
+        table: "oauth2",
+        ca: settings.oauth2.ca.as_deref(),
+        ..ClientOptions::default()
+    };
+    Ok(Remote::new("oauth2", settings, tls)?.with_proxy())
 }
 
 fn json<T: DeserializeOwned>(part: &str) -> Option<T> {

@@ -52,7 +52,7 @@ impl Response {
             }
             Mechanism::External => {
                 let certificate = link.certificate().ok_or(LoginRefused::Credentials)?;
-                return login_certified(node, certificate, (from, protocol), false).await;
+                return login_certified(node, certificate, (from, protocol), None, false).await;
             }
         };
         let attempt = Attempt {

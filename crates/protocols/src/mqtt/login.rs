@@ -13,7 +13,7 @@ use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{AuthStep, Login, SCRAM_SHA_256, ScramExchange, ScramFirst};
 use menzil_node::access::{self, Identity};
 use menzil_node::driver::Node;
-use menzil_node::login::{Trial, login as password_login, login_certified};
+use menzil_node::login::{Session, Trial, login_certified, login_to};
 use menzil_node::sessions::anonymous;
 use menzil_node::users::{Stamp, Users};
 
@@ -44,6 +44,7 @@ pub(crate) async fn admit(
     service: &Service,
     (login, challenge): (&Login, Option<Box<Challenge>>),
     (from, certificate): (IpAddr, Option<&Certificate>),
+    session: Option<Session<'_>>,
 ) -> Result<Progress, Refused> {
     if let Some(certificate) = certificate.filter(|_| service.certificate_login) {
         if login.step.is_some() {
@@ -55,7 +56,7 @@ pub(crate) async fn admit(
         }
         let origin = (from, service.login_protocol());
         let any_user = service.certificate_any_user;
-        let identity = login_certified(node, certificate, origin, any_user).await?;
+        let identity = login_certified(node, certificate, origin, session, any_user).await?;
         return Ok(Progress::Proved(identity, None));
     }
     if let Some(step) = &login.step {
@@ -84,7 +85,8 @@ pub(crate) async fn admit(
         from,
         protocol: service.login_protocol(),
     };
-    Ok(Progress::Proved(password_login(node, attempt).await?, None))
+    let identity = login_to(node, attempt, session).await?;
+    Ok(Progress::Proved(identity, None))
 }
 
 /// The user name that a login is checked under, for the log.

@@ -57,7 +57,7 @@ impl Connection {
             return Some(Err(unavailable("mqtt_connects_per_second is exceeded")));
         }
         let from = (link.peer.ip(), link.certificate());
-        let admitted = pin!(login::admit(&node, &service, (login, None), from));
+        let admitted = pin!(login::admit(&node, &service, (login, None), from, None));
         let restart = |this: &mut Self, now_ms: u64| {
             this.timer_at_ms = now_ms.saturating_add(this.client.service.config.connect_ms);
         };

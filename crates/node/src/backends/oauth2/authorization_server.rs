@@ -10,6 +10,7 @@ use serde_json::Value;
 use tokio::sync::OnceCell;
 
 use super::key_set::{discovery_url, safe_url};
+use crate::backends::secret;
 
 /// The endpoints that issue tokens, and how this broker identifies itself to them.
 pub struct AuthorizationServer {
@@ -71,20 +72,18 @@ impl AuthorizationServer {
                     .into());
             }
         };
-        let client_secret = own.client_secret_file.as_ref().map(|path| {
-            let text = std::fs::read_to_string(path).map_err(|error| {
-                let path = path.display();
-                format!("oauth2.client_secret_file {path}: cannot read the file: {error}")
-            });
-            text.map(|text| Secret::new(text.trim()))
-        });
+        let client_secret = secret::read(
+            "oauth2.client_secret",
+            own.client_secret.as_deref(),
+            own.client_secret_file.as_deref(),
+        )?;
         Ok(Some(Self {
             client_id,
-            client_secret: client_secret.transpose()?,
+            client_secret: client_secret.map(|text| Secret::new(text.trim())),
             scope: (own.login_scopes.as_deref().unwrap_or("openid profile")).to_owned(),
             discovery,
             endpoints: OnceCell::new_with(endpoints),
-            remote: Remote::new("oauth2", settings)?,
+            remote: super::remote(settings)?,
         }))
     }
 
@@ -146,7 +145,7 @@ impl AuthorizationServer {
     async fn endpoints(&self) -> Result<&Endpoints, Failure> {
         let discover = || async {
             let url = self.discovery.as_ref().ok_or("oauth2.issuer is not set")?;
-            let document: Value = serde_json::from_slice(&self.remote.fetch(url, None).await?)?;
+            let document: Value = serde_json::from_slice(&self.remote.document(url).await?)?;
             let text = |name| (document.get(name).and_then(Value::as_str)).unwrap_or_default();
             let found = Endpoints::new(text("authorization_endpoint"), text("token_endpoint"));
             found.map_err(|why| format!("in the issuer's discovery document, {why}").into())

@@ -5,6 +5,8 @@
 use std::time::Duration;
 
 use menzil_base::config::OAuth2Settings;
+use menzil_base::log;
+use menzil_base::rate_limit::RateLimiter;
 use menzil_model::Name;
 use serde_json::Value;
 
@@ -16,6 +18,7 @@ pub(super) struct Expectations {
     settings: OAuth2Settings,
     audience: String,
     prefix: String,
+    lines: RateLimiter,
 }
 
 impl Expectations {
@@ -37,6 +40,7 @@ impl Expectations {
             settings: settings.clone(),
             audience,
             prefix,
+            lines: RateLimiter::default(),
         })
     }
 
@@ -56,11 +60,19 @@ impl Expectations {
         {
             return Err("the token is not valid yet (nbf)");
         }
-        if self.settings.issuer.is_some() && text("iss") != self.settings.issuer.as_deref() {
-            return Err("the token's iss does not match oauth2.issuer");
+        if let Some(issuer) = self.settings.issuer.as_deref()
+            && self.settings.verify_iss != Some(false)
+            && text("iss") != Some(issuer)
+        {
+            self.log_mismatch(claims, "iss", issuer, now_ms);
+            return Err(
+                "the token's iss does not match oauth2.issuer: set issuer to the token's value \
+                 and add jwks_uri, or set verify_iss = false",
+            );
         }
         let mut audiences = claims.get("aud").into_iter().flat_map(texts);
         if self.settings.verify_aud != Some(false) && !audiences.any(|one| one == self.audience) {
+            self.log_mismatch(claims, "aud", &self.audience, now_ms);
             return Err("the token's aud does not include oauth2.resource_server_id");
         }
         let preferred = self
@@ -73,27 +85,44 @@ impl Expectations {
             .find_map(text)
             .and_then(|name| Name::new(name.as_bytes()))
             .ok_or("the token has no sub or client_id of at most 255 bytes")?;
-        let mut identity = scopes::identity(name, &self.scopes(claims), &|claim| {
-            text(claim).map(str::to_owned)
-        });
+        let scopes = self.scopes(claims);
+        let scopes: Vec<&str> = scopes.iter().map(String::as_str).collect();
+        let mut identity = scopes::identity(name, &scopes, &|claim| text(claim).map(str::to_owned));
         identity.expires_at_ms = Some(expires_at_ms);
         Ok(identity)
     }
 
+    fn log_mismatch(&self, claims: &Value, claim: &str, expected: &str, now_ms: u64) {
+        if self.lines.take(now_ms) {
+            let found: Vec<&str> = claims.get(claim).into_iter().flat_map(texts).collect();
+            let found = Name::cut(found.join(" ").as_bytes());
+            log::warn(
+                "a token's claim does not match the settings",
+                &[
+                    ("claim", &claim),
+                    ("found", &found),
+                    ("expected", &expected),
+                ],
+            );
+        }
+    }
+
     /// Those for this broker, without their prefix.
-    fn scopes<'a>(&'a self, claims: &'a Value) -> Vec<&'a str> {
-        let paths = self
-            .settings
-            .additional_scopes_keys
-            .iter()
-            .map(String::as_str);
-        let mut scopes: Vec<&str> = paths
-            .chain(["scope"])
-            .flat_map(|path| at(claims, path))
-            // An object has them for each resource server.
-            .flat_map(|value| texts(value.get(&self.audience).unwrap_or(value)))
-            .flat_map(|scope| self.expanded(scope))
+    fn scopes(&self, claims: &Value) -> Vec<String> {
+        let paths = self.settings.additional_scopes_keys.iter();
+        let paths = paths.map(String::as_str).chain(["scope", KEYCLOAK_SCOPES]);
+        let mut written = Vec::new();
+        for value in paths.flat_map(|path| at(claims, path)) {
+            // An object has scopes for each resource server, whose name is their implied prefix.
+            let own = value.get(&self.audience);
+            written.extend(texts(own.unwrap_or(value)).map(str::to_owned));
+            let bare = own.into_iter().flat_map(texts);
+            written.extend(bare.map(|scope| format!("{}.{scope}", self.audience)));
+        }
+        let expanded = written.iter().flat_map(|scope| self.expanded(scope));
+        let mut scopes: Vec<String> = expanded
             .filter_map(|scope| scope.strip_prefix(&self.prefix))
+            .map(str::to_owned)
             .collect();
         scopes.sort_unstable();
         scopes.dedup();
@@ -144,5 +173,7 @@ fn milliseconds(seconds: &Value) -> Option<u64> {
         .ok()
 }
 
+/// Where a requesting party token has its scopes.
+const KEYCLOAK_SCOPES: &str = "authorization.permissions.scopes";
 /// How far the issuer's clock may be ahead.
 const SKEW_MS: u64 = 60_000;

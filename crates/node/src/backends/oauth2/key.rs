@@ -6,6 +6,7 @@
 use std::path::Path;
 
 use menzil_base::Secret;
+use menzil_base::text_file::Text;
 use ring::hmac;
 use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 use rustls::pki_types::pem::PemObject as _;
@@ -47,11 +48,12 @@ impl Key {
     /// One of `signing_keys`.
     pub(super) fn load(id: &str, path: &Path) -> Result<Self, String> {
         let place = format!("oauth2.signing_keys.{id} {}", path.display());
-        let text = std::fs::read(path)
+        let bytes = std::fs::read(path)
             .map_err(|error| format!("{place}: cannot read the file: {error}"))?;
-        let key = match serde_json::from_slice(&text) {
+        let text = Text::decode(&bytes);
+        let key = match serde_json::from_str(text.lossy()) {
             Ok(jwk) => Self::of_jwk(&jwk),
-            Err(_) => Self::of_pem(&text),
+            Err(_) => Self::of_pem(text.lossy()),
         };
         let id = Some(id.to_owned());
         key.map(|key| Self { id, ..key }).ok_or_else(|| {
@@ -84,8 +86,15 @@ impl Key {
         })
     }
 
-    fn of_pem(text: &[u8]) -> Option<Self> {
+    fn of_pem(text: &str) -> Option<Self> {
+        let lines: Vec<&str> = text.lines().map(str::trim).collect();
+        // The PEM reader skips the label of PKCS#1.
+        let text = lines.join("\n").replace("RSA PUBLIC KEY", "PUBLIC KEY");
+        let text = text.as_bytes();
         let info = if let Ok(der) = SubjectPublicKeyInfoDer::from_pem_slice(text) {
+            if let Some(kind) = Kind::pkcs_1(&der) {
+                return Some(Self::of_kind(kind));
+            }
             SubjectPublicKeyInfoOwned::from_der(&der).ok()?
         } else {
             let certificate =
@@ -101,20 +110,21 @@ impl Key {
             .parameters
             .and_then(|any| any.decode_as().ok());
         let kind = match (info.algorithm.oid, curve) {
-            (RSA_ENCRYPTION, _) => {
-                let numbers = Vec::<UintRef<'_>>::from_der(bytes).ok()?;
-                Kind::rsa(numbers.first()?.as_bytes(), numbers.get(1)?.as_bytes())?
-            }
+            (RSA_ENCRYPTION, _) => Kind::pkcs_1(bytes)?,
             (ID_EC_PUBLIC_KEY, Some(SECP_256_R_1)) => Kind::P256(bytes.to_vec()),
             (ID_EC_PUBLIC_KEY, Some(SECP_384_R_1)) => Kind::P384(bytes.to_vec()),
             (ID_ED_25519, _) => Kind::Ed25519(bytes.to_vec()),
             _ => return None,
         };
-        Some(Self {
+        Some(Self::of_kind(kind))
+    }
+
+    fn of_kind(kind: Kind) -> Self {
+        Self {
             id: None,
             algorithm: None,
             kind,
-        })
+        }
     }
 
     /// Whether who knows it cannot sign with it.
@@ -154,6 +164,11 @@ impl Key {
 }
 
 impl Kind {
+    fn pkcs_1(der: &[u8]) -> Option<Self> {
+        let numbers = Vec::<UintRef<'_>>::from_der(der).ok()?;
+        Self::rsa(numbers.first()?.as_bytes(), numbers.get(1)?.as_bytes())
+    }
+
     fn rsa(modulus: &[u8], exponent: &[u8]) -> Option<Self> {
         // Some issuers write a zero for the sign.
         let [n, e] =

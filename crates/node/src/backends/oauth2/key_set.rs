@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use hyper::Uri;
 use menzil_base::config::Settings;
-use menzil_base::host::is_loopback;
 use menzil_base::http_client::{self, Failure, Remote};
 use menzil_base::login::LoginRefused;
 use serde_json::Value;
@@ -56,7 +55,7 @@ impl KeySet {
         };
         Ok(Some(Self {
             source,
-            remote: Remote::new("oauth2", settings)?,
+            remote: super::remote(settings)?,
             refresh: Duration::from_secs(own.jwks_refresh_seconds.unwrap_or(300).into()),
             fetches: watch::Sender::default(),
             wanted: Notify::new(),
@@ -129,9 +128,7 @@ impl KeySet {
     }
 
     async fn document(&self, url: &Uri) -> Result<Value, Failure> {
-        Ok(serde_json::from_slice(
-            &self.remote.fetch(url, None).await?,
-        )?)
+        Ok(serde_json::from_slice(&self.remote.document(url).await?)?)
     }
 }
 
@@ -144,8 +141,7 @@ pub(super) fn discovery_url(issuer: &str) -> Result<Uri, String> {
 /// Requires TLS: anyone who could alter keys or read tokens in transit could log in.
 pub(super) fn safe_url(setting: &str, text: &str) -> Result<Uri, String> {
     let url = http_client::url(setting, text)?;
-    let host = http_client::host(&url);
-    if http_client::is_https(&url) || host == "localhost" || host.parse().is_ok_and(is_loopback) {
+    if http_client::is_https(&url) || http_client::is_local(&url) {
         return Ok(url);
     }
     Err(format!(

@@ -178,7 +178,7 @@ impl From<OpenError> for Refused {
             OpenError::NotFound | OpenError::Refused => Self {
                 reason: ReasonCode::NotAuthorized,
                 advice: "the user has no permissions in this virtual host: grant them with \
-                         set_permissions",
+                         set_permissions or, for a token or an LDAP user, with scopes",
             },
             OpenError::VhostLimit(_) | OpenError::UserLimit(_) | OpenError::NodeLimit(_) => Self {
                 reason: ReasonCode::QuotaExceeded,

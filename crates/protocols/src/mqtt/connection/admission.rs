@@ -13,6 +13,7 @@ use menzil_mqtt::codec::{ReasonCode, Version};
 use menzil_mqtt::{Admission, Login};
 use menzil_node::access::Right;
 use menzil_node::driver::connection_view::{ClientInfo, Handshake};
+use menzil_node::login::Session;
 use menzil_node::sessions::anonymous;
 
 use super::super::login::{self, Progress, Refused};
@@ -39,7 +40,7 @@ impl Connection {
             return self.refuse_by_limit(login, reason, "mqtt_connects_per_second");
         }
         let vhost = self.virtual_host_of(login);
-        let mut progress = self.check_login(login).await;
+        let mut progress = self.check_login(login, vhost.as_bytes()).await;
         // Re-authentication keeps the permissions; a different user is disconnected.
         if let Some(Ok(Progress::Proved(identity, _))) = &progress
             && !login.is_renewal
@@ -105,11 +106,18 @@ impl Connection {
     }
 
     /// `None` if the connection ended meanwhile.
-    async fn check_login(&mut self, login: &Login) -> Option<Result<Progress, Refused>> {
+    async fn check_login(
+        &mut self,
+        login: &Login,
+        vhost: &[u8],
+    ) -> Option<Result<Progress, Refused>> {
         let (node, service) = (Arc::clone(&self.state.node), Arc::clone(&self.service));
         let (link, challenge) = (Arc::clone(&self.state.link), self.challenge.take());
         let from = (self.address(), link.certificate());
-        let admitted = pin!(login::admit(&node, &service, (login, challenge), from));
+        let client_id = &login.client_id;
+        let session = Some(Session { client_id, vhost });
+        let admitted = login::admit(&node, &service, (login, challenge), from, session);
+        let admitted = pin!(admitted);
         let restart = |this: &mut Self, now_ms| this.inbound.restart_connect_timer(now_ms);
         connection::await_login(self, restart, login.is_renewal, admitted).await
     }

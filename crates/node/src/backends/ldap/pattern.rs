@@ -1,0 +1,116 @@
+//! Fills `${username}` and the other variables into bind names, DNs and search filters.
+//!
+//! Invariant: a substituted value is escaped, and is never searched for variables again.
+
+use std::borrow::Cow;
+
+use ldap3::{dn_escape, ldap_escape};
+
+pub(super) const USERNAME: &str = "${username}";
+
+/// Whether different users get different results.
+pub(super) fn names_user(pattern: &str) -> bool {
+    pattern.contains(USERNAME) || pattern.contains("${ad_user}")
+}
+
+/// False for Active Directory's bind names, `USER@DOMAIN` and `DOMAIN\USER`.
+pub(super) fn is_dn(pattern: &str) -> bool {
+    pattern.contains('=')
+}
+
+/// A DN or another bind name. Outside a DN, the backslash after a domain is kept.
+pub(super) fn name(pattern: &str, user: &str) -> String {
+    fill(pattern, |variable| match split_domain(user) {
+        Some((domain, rest)) if variable == "username" && !is_dn(pattern) => {
+            Some(format!("{}\\{}", dn_escape(domain), dn_escape(rest)).into())
+        }
+        Some(_) | None => value(variable, user).map(dn_escape),
+    })
+}
+
+/// The filter for the entry whose `attribute` equals the filled pattern.
+pub(super) fn user_filter(attribute: &str, pattern: &str, user: &str) -> String {
+    let wanted = fill(pattern, |variable| value(variable, user).map(Cow::from));
+    format!("({attribute}={})", ldap_escape(wanted))
+}
+
+/// The filter for groups that have at least one of `members`.
+pub(super) fn group_filter(pattern: &str, user: &str, members: &[String]) -> String {
+    let filter = |dn: &String| {
+        let filter = fill(pattern, |variable| match variable {
+            "user_dn" => Some(ldap_escape(dn.as_str())),
+            _ => value(variable, user).map(ldap_escape),
+        });
+        if filter.starts_with('(') {
+            filter
+        } else {
+            format!("({filter})")
+        }
+    };
+    match members {
+        [only] => filter(only),
+        _ => format!("(|{})", members.iter().map(filter).collect::<String>()),
+    }
+}
+
+fn value<'a>(variable: &str, user: &'a str) -> Option<&'a str> {
+    let (domain, rest) = split_domain(user).unwrap_or(("", user));
+    match variable {
+        "username" => Some(user),
+        "ad_domain" => Some(domain),
+        "ad_user" => Some(rest),
+        _ => None,
+    }
+}
+
+/// Neither part is empty, because a bind with an empty name is anonymous.
+fn split_domain(user: &str) -> Option<(&str, &str)> {
+    let parts = user.split_once('\\');
+    parts.filter(|(domain, rest)| !domain.is_empty() && !rest.is_empty())
+}
+
+fn fill<'a>(pattern: &str, value: impl Fn(&str) -> Option<Cow<'a, str>>) -> String {
+    let mut parts = pattern.split("${");
+    let mut filled = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let split = part.split_once('}');
+        match split.and_then(|(variable, rest)| Some((value(variable)?, rest))) {
+            Some((value, rest)) => filled.extend([&*value, rest]),
+            None => filled.extend(["${", part]),
+        }
+    }
+    filled
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_backslash_of_a_domain_is_not_escaped() {
+        for (pattern, user, expected) in [
+            ("${username}", r"CORP\ada", r"CORP\ada"),
+            ("${username}", r"CORP\a\da", r"CORP\a\5cda"),
+            ("${username}", "cn=root", r"cn\3droot"),
+            ("uid=${username},o=x", r"a\2cb", r"uid=a\5c2cb,o=x"),
+            ("${ad_user}@${ad_domain}", r"CORP\ada", "ada@CORP"),
+            ("${ad_user}", "CORP\\", r"CORP\5c"),
+            ("${username}@x", "${ad_user}", "${ad_user}@x"),
+        ] {
+            assert_eq!(name(pattern, user), expected);
+        }
+    }
+
+    #[test]
+    fn filters_escape_their_values() {
+        assert_eq!(
+            user_filter("mail", "${ad_user}@x", r"C\a*"),
+            r"(mail=a\2a@x)"
+        );
+        let members = ["cn=${username}".to_owned(), "cn=(b)".to_owned()];
+        assert_eq!(
+            group_filter("member=${user_dn}", "ada", &members),
+            r"(|(member=cn=${username})(member=cn=\28b\29))"
+        );
+    }
+}
