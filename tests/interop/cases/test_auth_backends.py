@@ -3,15 +3,16 @@
 Of a binary without the feature all that is seen is that it says so.
 """
 
+import json
+import select
 import socket
-import subprocess
 import threading
 
-import install
+import ldap_directory
 import pytest
 from mqtt_node import node, puback, user_entry  # noqa: F401
 from test_login_storms import outcomes
-from tls_fixtures import complaint, dial, logs_in, may, pki, until  # noqa: F401
+from tls_fixtures import complaint, dial, logs_in, may, pki  # noqa: F401
 from web_service import web_service
 
 import rawamqp
@@ -22,10 +23,6 @@ RIGHTS = """scopes = ["configure:*/{username}.*"]
 groups."cn=ops,o=acme" = ["tag:monitoring", "configure:*/*"]
 groups."cn=gone,o=acme" = ["tag:administrator"]
 """
-ENTRIES = "dn: o=acme\nobjectClass: organization\n\n" + "".join(
-    f"dn: uid={uid},o=acme\nobjectClass: account\nobjectClass: simpleSecurityObject\nuserPassword: secret\n\n"
-    for uid in ["alice", "bob", "guest", r"doe\, j (x)"]
-) + "dn: cn=ops,o=acme\nobjectClass: groupOfNames\nmember: uid=alice,o=acme\n"
 
 
 def needs(backend, folder):
@@ -102,37 +99,58 @@ def test_a_failing_web_service_is_no_refusal(node, pki, tmp_path, failing):
         assert outcomes(broker, "ada", "pw") == [320, 3, 503]
 
 
+def service_paths(url):
+    return "[auth_http]\n" + "".join(f'{kind}_path = "{url}/{kind}"\n' for kind in ["user", "vhost", "resource"])
+
+
+def test_a_web_service_gets_the_session_over_one_connection_with_a_client_certificate(node, pki, tmp_path):
+    needs("http", tmp_path)
+    logins, connections = [], []
+
+    def answer(path, form):
+        if path == "/user":
+            logins.append(form)
+        return "allow"
+
+    with web_service(pki, answer, client_ca=pki.ca, connections=connections) as url:
+        settings = f'{service_paths(url)}ca = "{pki.ca}"\n'
+        assert not logs_in(node(settings, auth_backends="http"), 320)
+        assert "both certificate and key" in complaint(
+            tmp_path, f'auth_backends = ["http"]\n{settings}key = "{pki.guest}.key"')
+        broker = node(f'{settings}certificate = "{pki.guest}.pem"\nkey = "{pki.guest}.key"', auth_backends="http",
+                      virtual_hosts="/,plant", tls_client_ca=pki.ca, tls_login_from="common_name",
+                      mqtt_certificate_login="true", **pki.settings)
+        assert broker.knock("d1", user="plant:ada", password="pw").reason == 0
+        assert broker.knock("d2", sock=dial(broker, "mqtt-tls", pki.context(pki.guest))).reason == 0
+        assert logins == [{"username": "ada", "password": "pw", "vhost": "plant", "client_id": "d1"},
+                          {"username": "guest", "vhost": "/", "client_id": "d2"}]
+        assert len(connections) == 1
+        socket.socket.shutdown(connections[0], socket.SHUT_RDWR)
+        assert logs_in(broker), "a connection that the service closed is replaced"
+
+
+def test_a_failed_check_is_repeated_for_the_next_request(node, pki, tmp_path):
+    needs("http", tmp_path)
+    is_down = threading.Event()
+    with web_service(pki, lambda *_: (500, "") if is_down.is_set() else "allow") as url:
+        broker = node(service_paths(url), auth_backends="http", auth_ca=pki.ca)
+        client = broker.mqtt("c", 5, user="ada", password="pw")
+        with broker.amqp() as conn:
+            assert may(conn, "queue.declare", queue="known", durable=True)
+            is_down.set()
+            assert not may(conn, "queue.declare", queue="q", durable=True)
+            assert may(conn, "queue.declare", queue="known", durable=True)
+            assert puback(client, "t") == 0x87
+            is_down.clear()
+            assert may(conn, "queue.declare", queue="q", durable=True)
+            assert puback(client, "t") in (0, 0x10)
+
+
 @pytest.fixture
 def slapd(pki, tmp_path):
-    """Its URLs, without TLS and with. It takes a name with an empty password, as Active Directory does."""
     needs("ldap", tmp_path)
-    try:
-        root = install.unpacked("slapd", "libltdl7", "libwrap0")
-    except install.Missing as missing:
-        pytest.skip(str(missing))
-    libraries = ":".join(map(str, root.glob("usr/lib/*-linux-*")))
-    program = ["env", f"LD_LIBRARY_PATH={libraries}", root / "usr/sbin/slapd"]
-    (tmp_path / "entries").mkdir()
-    (tmp_path / "slapd.conf").write_text(
-        f"include {root}/etc/ldap/schema/core.schema\ninclude {root}/etc/ldap/schema/cosine.schema\n"
-        f"TLSCertificateFile {pki.folder}/server.pem\nTLSCertificateKeyFile {pki.folder}/server.key\n"
-        f"allow bind_anon_dn\ndatabase ldif\nsuffix o=acme\ndirectory {tmp_path}/entries\n"
-        "access to * by users read by anonymous auth\n")
-    subprocess.run([*program, "-T", "add", "-f", tmp_path / "slapd.conf"], input=ENTRIES, text=True, check=True)
-    with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
-        urls = f"ldap://127.0.0.1:{one.getsockname()[1]}", f"ldaps://127.0.0.1:{other.getsockname()[1]}"
-        last = other.getsockname()
-
-    def listens():
-        with socket.socket() as sock:
-            return sock.connect_ex(last) == 0
-
-    with subprocess.Popen([*program, "-d", "0", "-f", tmp_path / "slapd.conf", "-h", " ".join(urls)]) as process:
-        try:
-            until(listens)
-            yield urls
-        finally:
-            process.kill()
+    with ldap_directory.serve(tmp_path, ldap_directory.server_certificate(pki.folder)) as urls:
+        yield urls
 
 
 def searching(folder):
@@ -174,3 +192,52 @@ def test_other_spellings_of_a_name_bring_no_more_guesses(node, slapd):
     tries = [("BOB", "secret"), ("Bob", "1"), ("bob ", "2"), ("boB", "secret")]
     assert [logs_in(broker, user=user, password=password) for user, password in tries[:3]] == [True, False, False]
     assert not logs_in(broker, 320, user=tries[3][0], password=tries[3][1])
+
+
+def lookup_settings(servers, tag_of_group):
+    keys = {"servers": servers, "scopes": ["tag:management"], **ldap_directory.LOOKUP,
+            **{f'groups."{group}"': [f"tag:{tag}"] for group, tag in tag_of_group.items()}}
+    return "[ldap]\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in keys.items())
+
+
+def test_users_look_up_their_own_entry_and_nested_groups_count(node, pki, slapd):
+    groups = {**ldap_directory.TAG_OF_GROUP, ldap_directory.REFERRED_GROUP: "administrator"}
+    broker = node(lookup_settings([slapd[1]], groups) + f'ca = "{pki.ca}"', auth_backends="ldap")
+    ldap_directory.assert_logins(broker.api())
+    broker = node(lookup_settings([slapd[0]], {"cn=level8,o=acme": "near", "cn=level9,o=acme": "far"}),
+                  auth_backends="ldap")
+    assert ldap_directory.tags(broker.api(), "erin") == {"management", "near"}
+
+
+def test_a_server_that_hangs_is_skipped(node, slapd):
+    with socket.create_server(("127.0.0.1", 0)) as hanging:
+        servers = [f"ldap://127.0.0.1:{hanging.getsockname()[1]}", slapd[0]]
+        broker = node(lookup_settings(servers, ldap_directory.TAG_OF_GROUP), auth_backends="ldap", auth_timeout_seconds=8)
+        ldap_directory.assert_logins(broker.api())
+        assert f"server={servers[0]}" in broker.logged()
+        hanging.accept()[0].close()
+        assert not select.select([hanging], [], [], 0)[0], "later logins begin with the other server"
+
+
+def test_an_anonymous_lookup_with_a_client_certificate(node, pki, tmp_path):
+    needs("ldap", tmp_path)
+    tls = f"{ldap_directory.server_certificate(pki.folder)}TLSCACertificateFile {pki.ca}\nTLSVerifyClient demand\n"
+    with ldap_directory.serve(tmp_path, tls, anonymous="read") as (_, ldaps):
+        settings = lookup_settings([ldaps], ldap_directory.TAG_OF_GROUP) + f'dn_lookup_bind = "anon"\nca = "{pki.ca}"\n'
+        assert not logs_in(node(settings, auth_backends="ldap"), 320, user="dave", password="secret")
+        api = node(f'{settings}certificate = "{pki.guest}.pem"\nkey = "{pki.guest}.key"', auth_backends="ldap").api()
+        assert ldap_directory.tags(api, "dave") == {"management", "policymaker"}
+        assert ldap_directory.tags(api, "dave", "wrong") is None
+        assert ldap_directory.tags(api, "frank") is None
+
+
+def test_the_password_for_searches_in_any_encoding(node, slapd, tmp_path):
+    head = f'[ldap]\nservers = ["{slapd[0]}"]\n{RIGHTS}'
+    settings = head + searching(tmp_path)
+    for content in "secret\r\n".encode("utf-16"), "secret \r\r".encode("utf-8-sig"):
+        (tmp_path / "password").write_bytes(content)
+        assert logs_in(node(settings, auth_backends="ldap"), user="alice", password="secret")
+    inline = head + 'dn_lookup_base = "o=acme"\nbind_dn = "uid=bob,o=acme"\nbind_password = "secret"'
+    assert logs_in(node(inline, auth_backends="ldap"), user="alice", password="secret")
+    (tmp_path / "password").write_bytes(b"s\xe9cret")
+    assert "password:1: the line is not valid UTF-8" in complaint(tmp_path, f'auth_backends = ["ldap"]\n{settings}')

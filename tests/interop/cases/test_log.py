@@ -2,6 +2,7 @@
 
 import http.server
 import json
+import ssl
 import subprocess
 import threading
 
@@ -10,6 +11,7 @@ import rawamqp
 from google.protobuf import json_format
 from opentelemetry.proto.collector.logs.v1.logs_service_pb2 import ExportLogsServiceRequest
 from opentelemetry.proto.logs.v1.logs_pb2 import SeverityNumber
+from tls_fixtures import Pki, complaint, pki, until  # noqa: F401
 from watched import Watched, node  # noqa: F401
 
 SETTINGS = ["log_format=json"]
@@ -77,6 +79,42 @@ def test_a_collector_gets_every_line_up_to_the_last(node, tmp_path):
     for line in written:
         del line["time"]
     assert len(sent) == len(written) and all(line in sent for line in written), (sent, written)
+
+
+@pytest.mark.parametrize("trust", ["log_otlp_ca", "auth_ca", "system"])
+def test_a_hosted_collector_gets_its_headers(pki, tmp_path, monkeypatch, trust):
+    said = complaint(tmp_path, 'log_otlp_url = "https://127.0.0.1:1"\nlog_otlp_headers = ["k3y"]')
+    if "--features otlp" in said:
+        pytest.skip("built without the feature otlp: `make backends` runs it")
+    assert "entry 1 of log_otlp_headers" in said and "k3y" not in said
+    received = []
+
+    class Collector(http.server.BaseHTTPRequestHandler):
+        def do_POST(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            received.append(self.headers)
+            self.send_response(200)
+            self.end_headers()
+
+    files = {"auth_ca": Pki(tmp_path / "private").ca, trust: pki.ca}
+    if trust == "system":
+        monkeypatch.setenv("SSL_CERT_FILE", str(files.pop(trust)))
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "Authorization=Basic%20k3y==, api-key=old")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(pki.folder / "server.pem", pki.folder / "server.key")
+    with http.server.HTTPServer(("127.0.0.1", 0), Collector) as collector:
+        collector.socket = context.wrap_socket(collector.socket, server_side=True)
+        threading.Thread(target=collector.serve_forever, args=[0.02], daemon=True).start()
+        sender = Watched(tmp_path / "other", [f"log_otlp_url=https://127.0.0.1:{collector.server_port}/v1/logs",
+                                              "log_otlp_headers=Api-Key=k3y%20", *(f"{k}={v}" for k, v in files.items())])
+        try:
+            sender.start()
+            until(lambda: received)
+            assert "k3y" not in sender.log_tail(100)
+        finally:
+            sender.close()
+            collector.shutdown()
+    assert (received[0]["Authorization"], received[0].get_all("Api-Key")) == ("Basic k3y==", ["k3y%20"])
 
 
 def lines_of(body):

@@ -106,6 +106,46 @@ def test_what_is_wrong_with_a_token_is_logged_and_the_token_is_not(node, issuer)
     assert "eyJ" not in broker.logged()
 
 
+def test_another_issuer_is_logged_with_both_values_unless_the_check_is_off(node, issuer):
+    settings, token = issuer.settings + 'issuer = "https://login.test/t/v2.0"\n', issuer.token(iss="https://sts.test/t/")
+    broker = node(settings)
+    assert not logs_in(broker, user="", password=token)
+    assert "found=https://sts.test/t/ expected=https://login.test/t/v2.0" in broker.logged()
+    assert not logs_in(broker, user="", password=issuer.token("none", header={"alg": "ES512"}))
+    until(lambda: "ES512, which is not supported" in broker.logged())
+    assert logs_in(node(settings + "verify_iss = false"), user="", password=token)
+
+
+def test_scopes_of_keycloak_and_of_a_map(node, issuer):
+    broker = node(issuer.settings + 'additional_scopes_keys = ["cx"]')
+    permissions = [{"scopes": ["mq.tag:management"]}, {"rsid": "none"}, {"scopes": ["mq.tag:a", "tag:b"]}]
+    for claims, tags in [
+        ({"authorization": {"permissions": permissions}}, {"management", "a"}),
+        ({"cx": {"mq": ["tag:management", "mq.tag:a"], "other": ["tag:b", "mq.tag:c"]}}, {"management", "a"}),
+        ({"cx": {"mq": "tag:management tag:b"}}, {"management", "b"}),
+    ]:
+        assert set(bearer(broker, issuer.token(**claims)).json["tags"]) == tags
+
+
+def test_initial_frame_max_admits_a_large_token(node, issuer):
+    token = issuer.token(groups=[f"{number:036}" for number in range(200)])
+    with pytest.raises((rawamqp.ConnectionClosed, rawamqp.Closed, ConnectionError)):
+        node(issuer.settings).amqp(password=token)
+    assert logs_in(node(issuer.settings, initial_frame_max="16 KiB"), password=token)
+
+
+def test_key_files_in_any_encoding(node, issuer, tmp_path):
+    texts = {"spki": (issuer.folder / "rsa").read_text(), "jwk": json.dumps(issuer.jwk("rsa"), indent=1),
+             "pkcs1": openssl("rsa", "-in", issuer.folder / "rsa.key", "-RSAPublicKey_out").decode()}
+    for kind, text in texts.items():
+        for encoding, ending in ("utf-8", "\n"), ("utf-8-sig", " \r\n"), ("utf-16", "\r\n"), ("utf-16-be", "\r"):
+            (tmp_path / f"{kind}-{encoding}").write_bytes(text.replace("\n", ending).encode(encoding))
+    files = list(tmp_path.iterdir())
+    broker = node(HEAD + "".join(f'signing_keys.{file.name} = "{file}"\n' for file in files))
+    for file in files:
+        assert logs_in(broker, user="", password=issuer.token("RS256", header={"kid": file.name})), file.name
+
+
 def test_scopes_are_rights(node, issuer):
     broker = node(issuer.settings, virtual_hosts="/,other")
     token = issuer.token(team="x*", scope=["mq.configure:%2F/a*b*b", "mq.configure:%2f/{vhost}{team}", "configure:*/*",
