@@ -10,6 +10,7 @@ mod ingest;
 mod layers;
 mod lines;
 mod listeners;
+pub mod plugins;
 mod protocols;
 mod rules;
 mod size;

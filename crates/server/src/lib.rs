@@ -26,7 +26,7 @@ pub mod config {
         Access, Address, Anonymous, AuthHttpSettings, ConfigError, Flag, LdapSettings, LogFormat,
         LogLevel, LoginFrom, Network, OAuth2Settings, Redirect, SanType, SessionLimit, Settings,
         SharedStrategy, Size, Sources, TopicRule, Translation, Unanswered, User, Watermark, load,
-        users_to_toml,
+        plugins, users_to_toml,
     };
 }
 

@@ -1,0 +1,102 @@
+//! RabbitMQ's plugins: which of them Menzil has built in, and the `enabled_plugins` file.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use super::ConfigError;
+use crate::text_file::Text;
+
+/// What Menzil has in place of a plugin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Support {
+    /// Its function is part of Menzil.
+    BuiltIn,
+    /// It may be enabled and configured, but does nothing.
+    Inactive,
+    /// Menzil does not have it.
+    Missing,
+}
+
+const BUILT_IN: &[&str] = &[
+    "rabbitmq_auth_backend_cache",
+    "rabbitmq_auth_backend_http",
+    "rabbitmq_auth_backend_ldap",
+    "rabbitmq_auth_backend_oauth2",
+    "rabbitmq_auth_mechanism_ssl",
+    "rabbitmq_consistent_hash_exchange",
+    "rabbitmq_delayed_message_exchange",
+    "rabbitmq_event_exchange",
+    "rabbitmq_management",
+    "rabbitmq_management_agent",
+    "rabbitmq_mqtt",
+    "rabbitmq_prometheus",
+    "rabbitmq_random_exchange",
+    "rabbitmq_recent_history_exchange",
+    "rabbitmq_web_dispatch",
+    "rabbitmq_web_mqtt",
+];
+
+const INACTIVE: &[&str] = &[
+    "rabbitmq_exchange_federation",
+    "rabbitmq_federation",
+    "rabbitmq_federation_common",
+    "rabbitmq_federation_management",
+    "rabbitmq_federation_prometheus",
+    "rabbitmq_peer_discovery_aws",
+    "rabbitmq_peer_discovery_common",
+    "rabbitmq_peer_discovery_consul",
+    "rabbitmq_peer_discovery_etcd",
+    "rabbitmq_peer_discovery_k8s",
+    "rabbitmq_queue_federation",
+    "rabbitmq_shovel",
+    "rabbitmq_shovel_management",
+    "rabbitmq_shovel_prometheus",
+];
+
+/// Whether Menzil has the plugin of that name.
+pub fn support(name: &str) -> Support {
+    if BUILT_IN.contains(&name) {
+        Support::BuiltIn
+    } else if INACTIVE.contains(&name) {
+        Support::Inactive
+    } else {
+        Support::Missing
+    }
+}
+
+/// The plugins that are built in or inactive, by name.
+pub fn all() -> impl Iterator<Item = &'static str> {
+    let mut names = [BUILT_IN, INACTIVE].concat();
+    names.sort_unstable();
+    names.into_iter()
+}
+
+/// The names in an `enabled_plugins` file, an Erlang list such as `[a,b].`; `None` without a file.
+pub fn read(path: &Path) -> Result<Option<Vec<String>>, ConfigError> {
+    let file = path.display();
+    let bytes = match std::fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        read => read.map_err(|error| ConfigError {
+            place: file.to_string(),
+            what: format!("cannot read the list of plugins: {error}"),
+        })?,
+    };
+    let mut names = Vec::new();
+    for (line, number) in Text::decode(&bytes).lossy().lines().zip(1_u64..) {
+        let code = line.split('%').next().unwrap_or_default();
+        let words = code.split(['[', ']', ',', '.', '\'', ' ', '\t']);
+        for name in words.filter(|word| !word.is_empty()) {
+            if !name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_') {
+                return Err(ConfigError {
+                    place: format!("{file}:{number}"),
+                    what: format!(
+                        "{name:?} is not a plugin name: write a list such as \
+                         [rabbitmq_management,rabbitmq_mqtt]."
+                    ),
+                });
+            }
+            names.push(name.to_owned());
+        }
+    }
+    Ok(Some(names))
+}
