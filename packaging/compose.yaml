@@ -19,6 +19,7 @@ services:
       interval: 5s
       start_period: 5m
     read_only: true
+    tmpfs: /tmp
     restart: unless-stopped
     stop_grace_period: 1m
 volumes:

@@ -87,6 +87,9 @@ spec:
               drop: [ALL]
           volumeMounts:
             - {name: data, mountPath: /var/lib/menzil}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -86,6 +86,11 @@ def test_in_place_of_mosquitto(container, volume, file, command):
     assert (data / "menzil" / "format").exists()
 
 
+def test_the_configuration_without_authentication_of_the_mosquitto_image(container):
+    ready = container().start("mosquitto", "-c", "/mosquitto-no-auth.conf")
+    assert any(address.endswith(":1883") for address in ready.values())
+
+
 @pytest.mark.parametrize("mount, below", [
     ("/var/lib/rabbitmq/mnesia", "menzil"),
     ("/var/lib/rabbitmq/mnesia/rabbit@host", "menzil"),
