@@ -90,7 +90,7 @@ use axum::response::IntoResponse as _;
 
 pub use admin::Admin;
 pub use metrics::metrics_router;
-pub use serve::{Peer, Service, is_mqtt, opening};
+pub use serve::{Peer, Service};
 pub use slots::Slot;
 pub use socket::{Socket, stats_socket};
 

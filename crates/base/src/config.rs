@@ -8,7 +8,6 @@ mod entries;
 mod file;
 mod ingest;
 mod layers;
-mod lines;
 mod listeners;
 pub mod plugins;
 mod protocols;
@@ -39,7 +38,6 @@ pub use topics::{Access, TopicRule};
 pub use transport::{LoginFrom, Network, SanType};
 pub use watermark::Watermark;
 
-pub use lines::read_lines;
 pub use listeners::Listener;
 pub use protocols::{Protocol, ProtocolNames};
 pub(crate) use transport::TLS_VERSIONS;

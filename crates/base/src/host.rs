@@ -5,6 +5,8 @@ pub mod resources;
 use std::net::IpAddr;
 use std::sync::LazyLock;
 
+use hyper::http::uri::Authority;
+
 /// Its name.
 pub fn name() -> &'static str {
     static NAME: LazyLock<String> = LazyLock::new(|| {
@@ -22,6 +24,17 @@ pub fn node_name() -> &'static str {
 
 /// The release whose behaviour and API are followed. Tools choose by it what to ask for.
 pub const RABBITMQ_VERSION: &str = "4.3.0";
+
+/// Whether an HTTP `Host` header is an IP address or a name of this machine. Any other name belongs
+/// to a proxy, or anybody may have pointed it at 127.0.0.1 (DNS rebinding).
+pub fn is_own_host(header: &str) -> bool {
+    header.parse().is_ok_and(|authority: Authority| {
+        let host = authority.host().trim_matches(['[', ']']);
+        host.parse::<IpAddr>().is_ok()
+            || host.eq_ignore_ascii_case("localhost")
+            || host.eq_ignore_ascii_case(name())
+    })
+}
 
 /// Whether it is this machine's own.
 pub fn is_loopback(address: IpAddr) -> bool {

@@ -11,6 +11,7 @@ pub mod entropy;
 pub mod fatal;
 pub mod host;
 pub mod http_client;
+pub mod lines;
 pub mod log;
 pub mod login;
 #[cfg(feature = "otlp")]

@@ -17,13 +17,10 @@ pub use encode::Frames;
 use decode::{Decoder, Event};
 use handshake::Handshake;
 
-/// The path that clients ask for.
-const PATH: &str = "/mqtt";
-
 /// What comes from a client: first a request, then frames.
 pub struct WebSocket {
     state: State,
-    is_foreign: bool,
+    why_foreign: Option<Box<str>>,
 }
 
 enum State {
@@ -63,7 +60,7 @@ impl WebSocket {
     pub fn new() -> Self {
         Self {
             state: State::Request(Handshake::default()),
-            is_foreign: false,
+            why_foreign: None,
         }
     }
 
@@ -72,10 +69,10 @@ impl WebSocket {
         matches!(self.state, State::Frames(_))
     }
 
-    /// Whether the request came through a reverse proxy or from a page of another machine. A
-    /// loopback address then says nothing about where the client is.
-    pub fn is_foreign(&self) -> bool {
-        self.is_foreign
+    /// What shows that the request came through a reverse proxy or from a page of another machine.
+    /// A loopback address then says nothing about where the client is. Contains the client's text.
+    pub fn why_foreign(&self) -> Option<&str> {
+        self.why_foreign.as_deref()
     }
 
     /// The next of what is in the input, which is shortened by it. `None` where more is to come.
@@ -83,7 +80,7 @@ impl WebSocket {
         match &mut self.state {
             State::Request(handshake) => match handshake.take(input)? {
                 Ok(accepted) => {
-                    self.is_foreign = accepted.is_foreign;
+                    self.why_foreign = accepted.why_foreign.map(String::into_boxed_str);
                     self.state = State::Frames(Decoder::default());
                     Some(Came::Answer(Saying::Response(accepted.response)))
                 }

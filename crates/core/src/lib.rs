@@ -30,7 +30,7 @@ pub use memory::{PAGED, Pager, Scratch};
 pub use mqtt::{
     Copy, CopyContent, EndReason, Filter, Glob, Options, OwnedCopy, SessionOpen, SessionOutput,
     SessionOwner, SessionRequest, TopicNotes, TopicPublish, TopicRights, Translation, Verdict,
-    is_plain_character, matches, plain_filter,
+    is_plain_character, matches, overlaps, plain_filter,
 };
 pub use policy::{
     Applied, Pattern, PoliciesView, PolicyMistake, PolicyOutcome, PolicyRequest, PolicyTrial,

@@ -43,5 +43,5 @@ pub use subscribe::{
 };
 pub use template::{Delivery, Payload, PublishTemplate};
 pub use text::TextPolicy;
-pub use topic::{TopicFilter, TopicName};
+pub use topic::{TopicFilter, TopicName, is_bridge_state};
 pub use violation::{Rule, Violation};

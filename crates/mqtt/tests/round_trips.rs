@@ -365,7 +365,7 @@ proptest! {
     #[test]
     fn a_connect_comes_back(
         version in versions(),
-        (clean_start, keep_alive_s) in any::<(bool, u16)>(),
+        (is_bridge, clean_start, keep_alive_s) in any::<(bool, bool, u16)>(),
         (client_id, topic) in (text(), topic()),
         (payload, password) in (vec(any::<u8>(), 0..20), proptest::option::of(vec(any::<u8>(), 0..9))),
         user_name in proptest::option::of(text()),
@@ -382,6 +382,7 @@ proptest! {
         };
         let connect = Connect {
             version,
+            is_bridge,
             clean_start,
             keep_alive_s,
             properties: of_version(&all, version),

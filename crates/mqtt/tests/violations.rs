@@ -422,7 +422,7 @@ fn first_packets() {
         let bytes = packet(0x10, &[&field(name), &[4, 2, 0, 60], &id]);
         assert_eq!(connect_refusal(&bytes), (Rule::ProtocolName, 0x84));
     }
-    for level in [0, 2, 6, 0x84] {
+    for level in [0, 2, 6, 0x80, 0x83, 0x86] {
         assert_eq!(
             connect_refusal(&connect(level, 2, &[&id])),
             (Rule::ProtocolLevel(level), 0x84)

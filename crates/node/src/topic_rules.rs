@@ -6,7 +6,7 @@ mod acl;
 
 use std::collections::BTreeMap;
 
-use menzil_base::config::{Access, Settings, read_lines};
+use menzil_base::config::{Access, Settings};
 use menzil_base::topic_pattern::{Filled, Pattern};
 use menzil_core::TopicRights;
 use menzil_mqtt::codec::ReasonCode;
@@ -48,10 +48,7 @@ impl TopicRules {
                     .for_each(|user| rules.of_user(user).push(rule.clone())),
             }
         }
-        let mut reader = acl::Reader::default();
-        read_lines("mqtt_acl_file", &settings.mqtt_acl_file, |line| {
-            reader.take(line, &mut rules)
-        })?;
+        acl::read(settings, &mut rules)?;
         Ok(Some(rules))
     }
 

@@ -127,14 +127,10 @@ impl Acceptor {
         peer: SocketAddr,
         slot: &Arc<http::Slot>,
     ) {
-        let Some(mut first) = http::opening(&self.node, &mut stream).await else {
-            return;
-        };
-        if self.messaging.is_some() && http::is_mqtt(&first) {
-            return self.start_messaging(stream, peer, &mut first);
+        let (client, has_mqtt) = ((http::Peer::Tcp(peer), slot), self.messaging.is_some());
+        if let Some(mut upgrade) = http.serve(&self.node, &mut stream, client, has_mqtt).await {
+            self.start_messaging(stream, peer, &mut upgrade);
         }
-        http.serve(&self.node, stream, (http::Peer::Tcp(peer), slot), first)
-            .await;
     }
 
     fn start_messaging(&self, stream: Stream, peer: SocketAddr, first: &mut [u8]) {

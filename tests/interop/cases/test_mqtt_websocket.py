@@ -9,7 +9,7 @@ from mqtt_fixtures import mqtt_address  # noqa: F401
 
 import rawmqtt
 
-REQUEST = ("GET {path} HTTP/1.1\r\nHost: menzil\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+REQUEST = ("GET {path} HTTP/1.1\r\nHost: {host}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
            "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n"
            "Sec-WebSocket-Protocol: {protocol}\r\n{more}\r\n")
 KEY = b"\x01\x02\x03\x04"
@@ -21,10 +21,10 @@ def frame(opcode, payload, final=True):
 
 
 class Socket:
-    def __init__(self, address, path="/mqtt", protocol="mqtt", more=""):
-        self.sock = socket.create_connection(address, rawmqtt.PATIENCE_SECONDS)
+    def __init__(self, address, path="/mqtt", protocol="mqtt", more="", host="localhost", sock=None):
+        self.sock = sock or socket.create_connection(address, rawmqtt.PATIENCE_SECONDS)
         self.sock.settimeout(rawmqtt.PATIENCE_SECONDS)
-        self.sock.sendall(REQUEST.format(path=path, protocol=protocol, more=more).encode())
+        self.sock.sendall(REQUEST.format(path=path, protocol=protocol, more=more, host=host).encode())
         self.buffer = b""
         while b"\r\n\r\n" not in self.buffer:
             self.more()
@@ -84,9 +84,15 @@ def connect_packet(client_id):
     return rawmqtt.packet(0x10, rawmqtt.text("MQTT") + bytes([4, 2, 0, 0]) + rawmqtt.text(client_id))
 
 
-@pytest.mark.parametrize("options, status", [({"path": "/other"}, 404), ({"protocol": "chat"}, 400)])
-def test_what_is_not_mqtt_is_refused(ws, options, status):
-    assert ws(**options).status == status
+def test_what_is_not_mqtt_is_refused(ws):
+    assert ws(protocol="chat").status == 400
+
+
+@pytest.mark.parametrize("path", ["/", "/ws", "/mqtt/", "/any/path?token=1"])
+def test_a_dedicated_listener_accepts_any_path(ws, name, path):
+    client = ws(path=path)
+    client.sock.sendall(frame(2, connect_packet(name("c"))))
+    assert (client.status, client.read()) == (101, (2, b"\x20\x02\x00\x00"))
 
 
 @pytest.mark.parametrize("protocol", ["mqtt", "mqttv3.1", "chat, mqtt"])

@@ -1,8 +1,5 @@
 //! Browser protections: cross-site request forgery, DNS rebinding and security headers.
 
-use std::net::IpAddr;
-
-use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use menzil_base::host;
 use menzil_base::transport::PROXY_HEADERS;
@@ -29,14 +26,8 @@ pub(super) fn refuse_forgery(method: &Method, headers: &HeaderMap) -> Result<(),
 /// Whether the request is for a name that anybody may have pointed at 127.0.0.1 (DNS rebinding),
 /// or came through a proxy: that it came over loopback then says nothing of who sent it.
 pub(super) fn is_from_elsewhere(headers: &HeaderMap) -> bool {
-    let is_this_machine = |authority: Authority| {
-        let name = authority.host().trim_matches(['[', ']']);
-        name.parse::<IpAddr>().is_ok()
-            || name.eq_ignore_ascii_case("localhost")
-            || name.eq_ignore_ascii_case(host::name())
-    };
     PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
-        || text(headers, "host").is_some_and(|host| !host.parse().is_ok_and(is_this_machine))
+        || text(headers, "host").is_some_and(|host| !host::is_own_host(host))
 }
 
 /// Forbids framing, type sniffing, caching and scripts of other origins, unless the response has

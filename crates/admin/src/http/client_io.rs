@@ -1,12 +1,10 @@
-//! Wraps a client's socket for hyper: replays the bytes that were read to detect the protocol, and
-//! times out writes to a client that has stopped reading.
+//! Wraps a client's socket for hyper, and times out writes to a client that has stopped reading.
 
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
@@ -18,17 +16,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
 /// See the module.
 pub(super) struct ClientIo<'s> {
     inner: &'s mut dyn Duplex,
-    first: Bytes,
     patience: Duration,
     /// Runs while nothing can be written.
     stalled: Option<Pin<Box<Sleep>>>,
 }
 
 impl<'s> ClientIo<'s> {
-    pub(super) fn new(inner: &'s mut dyn Duplex, first: Bytes, patience: Duration) -> Self {
+    pub(super) fn new(inner: &'s mut dyn Duplex, patience: Duration) -> Self {
         Self {
             inner,
-            first,
             patience,
             stalled: None,
         }
@@ -55,12 +51,7 @@ impl AsyncRead for ClientIo<'_> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.first.is_empty() {
-            return Pin::new(&mut self.inner).poll_read(cx, buffer);
-        }
-        let count = self.first.len().min(buffer.remaining());
-        buffer.put_slice(&self.first.split_to(count));
-        Poll::Ready(Ok(()))
+        Pin::new(&mut self.inner).poll_read(cx, buffer)
     }
 }
 

@@ -119,7 +119,7 @@ fn reach(node: &Node, caller: &Caller, tag: Tag) -> impl Fn(&SessionSummary) -> 
     move |session| {
         has_all
             || match SessionOwner::decode(&session.user) {
-                SessionOwner::Anonymous(_) => false,
+                SessionOwner::Anonymous(_) | SessionOwner::Unverified { .. } => false,
                 SessionOwner::User(user) | SessionOwner::Certificate(user) => user == *name,
                 SessionOwner::Unmarked(user) => user == *name && !is_ambiguous,
             }

@@ -2,18 +2,19 @@
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::pin;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::{Request, Uri};
+use axum::http::{Method, Request, Uri};
 use axum::response::{IntoResponse as _, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use menzil_node::driver::Node;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tower_service::Service as _;
 
@@ -50,45 +51,70 @@ impl Service {
         self.slots.take(peer)
     }
 
-    /// Answers requests until the client goes, stalls, or the server stops. `first` is what was
-    /// read of the stream already.
+    /// Answers requests until the client leaves or stalls, or the server stops.
+    ///
+    /// If the listener `has_mqtt`, any request may ask for MQTT over WebSocket (RFC 9110 §7.8), as
+    /// a proxy's pooled connection does. That request is returned unanswered, followed by the input
+    /// that was read after it.
     pub async fn serve(
         &self,
         node: &Node,
-        mut stream: impl AsyncRead + AsyncWrite + Unpin + Send,
+        stream: &mut (impl AsyncRead + AsyncWrite + Unpin + Send),
         (peer, slot): (Peer, &Arc<Slot>),
-        first: Vec<u8>,
-    ) {
-        let lent = ClientIo::new(&mut stream, first.into(), 3 * patience(node));
-        self.converse(node, lent, peer, Arc::clone(slot)).await;
-        // Closing with a refused body unread would take the refusal back.
-        let _ = timeout(
-            DISCARD_MAX,
-            tokio::io::copy(&mut stream, &mut tokio::io::sink()),
-        )
-        .await;
+        has_mqtt: bool,
+    ) -> Option<Vec<u8>> {
+        let lent = ClientIo::new(stream, 3 * patience(node));
+        let upgrade = self
+            .converse(node, lent, (peer, Arc::clone(slot)), has_mqtt)
+            .await;
+        if upgrade.is_none() {
+            // Closing with a refused body unread would take the refusal back.
+            let _ = timeout(DISCARD_MAX, tokio::io::copy(stream, &mut tokio::io::sink())).await;
+        }
+        upgrade
     }
 
-    async fn converse(&self, node: &Node, stream: ClientIo<'_>, peer: Peer, slot: Arc<Slot>) {
+    async fn converse(
+        &self,
+        node: &Node,
+        stream: ClientIo<'_>,
+        (peer, slot): (Peer, Arc<Slot>),
+        has_mqtt: bool,
+    ) -> Option<Vec<u8>> {
         let router = self.router.clone();
-        let service = hyper::service::service_fn(move |request| {
-            answer(router.clone(), peer, Place::new(&slot), request)
+        let (upgrade, mut upgrades) = mpsc::channel(1);
+        let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+            let (router, place) = (router.clone(), Place::new(&slot));
+            let is_upgrade =
+                has_mqtt && is_mqtt(&request) && upgrade.try_send(head_of(&request)).is_ok();
+            async move {
+                if is_upgrade {
+                    std::future::pending::<()>().await;
+                }
+                answer(router, peer, place, request).await
+            }
         });
-        let connection = http1::Builder::new()
+        let mut connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(patience(node))
             .max_buf_size(HEAD_BYTES_MAX)
             .half_close(true)
             .serve_connection(TokioIo::new(stream), service);
-        let mut connection = pin!(connection);
         let mut stopping = node.stopping.subscribe();
         // What fails here is the client's own doing, and it was told where it can be.
         tokio::select! {
-            _ = connection.as_mut() => return,
+            _ = &mut connection => return None,
+            Some(mut head) = upgrades.recv() => {
+                head.extend_from_slice(&connection.into_parts().read_buf);
+                return Some(head);
+            }
             _ = stopping.wait_for(|stopping| *stopping) => {}
         }
-        connection.as_mut().graceful_shutdown();
-        let _ = connection.await;
+        Pin::new(&mut connection).graceful_shutdown();
+        tokio::select! {
+            _ = connection => None,
+            Some(_) = upgrades.recv() => None,
+        }
     }
 }
 
@@ -124,22 +150,26 @@ fn without_last_slash(uri: &Uri) -> Option<Uri> {
         .ok()
 }
 
-/// The first bytes of a stream: enough for [`is_mqtt`]. `None` where they do not come in time.
-pub async fn opening(node: &Node, stream: &mut (impl AsyncRead + Unpin)) -> Option<Vec<u8>> {
-    let mut first = vec![0; MQTT.len() + 1];
-    let read = timeout(patience(node), stream.read_exact(&mut first)).await;
-    read.ok()?.ok().map(|_| first)
+fn is_mqtt(request: &Request<Incoming>) -> bool {
+    let path = request.uri().path();
+    request.method() == Method::GET && MQTT_PATHS.contains(&path.strip_suffix('/').unwrap_or(path))
 }
 
-/// Whether a connection that opens so asks for MQTT over WebSocket.
-pub fn is_mqtt(first: &[u8]) -> bool {
-    matches!(first.strip_prefix(MQTT), Some([b' ' | b'?', ..]))
+/// The request line and headers, for the WebSocket handshake to parse.
+fn head_of(request: &Request<Incoming>) -> Vec<u8> {
+    let mut head = format!("GET {} {:?}\r\n", request.uri().path(), request.version()).into_bytes();
+    for (name, value) in request.headers() {
+        head.extend([name.as_str().as_bytes(), b":", value.as_bytes(), b"\r\n"].concat());
+    }
+    head.extend_from_slice(b"\r\n");
+    head
 }
 
 fn patience(node: &Node) -> Duration {
     Duration::from_secs(node.settings.handshake_timeout_seconds)
 }
 
-const MQTT: &[u8] = b"GET /mqtt";
+/// The second is RabbitMQ's default.
+const MQTT_PATHS: [&str; 2] = ["/mqtt", "/ws"];
 const HEAD_BYTES_MAX: usize = 64 << 10;
 const DISCARD_MAX: Duration = Duration::from_secs(1);

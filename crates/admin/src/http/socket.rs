@@ -77,7 +77,7 @@ impl Socket {
                 accepted = self.listener.accept() => accepted,
                 _ = stopping.wait_for(|stopping| *stopping) => return,
             };
-            let Ok((stream, _)) = accepted else {
+            let Ok((mut stream, _)) = accepted else {
                 tokio::time::sleep(PAUSE_AFTER_ERROR).await;
                 continue;
             };
@@ -86,8 +86,8 @@ impl Socket {
             };
             let (node, api) = (Arc::clone(&node), api.clone());
             tokio::spawn(async move {
-                slot.hold(api.serve(&node, stream, (Peer::Owner, &slot), Vec::new()))
-                    .await;
+                let served = api.serve(&node, &mut stream, (Peer::Owner, &slot), false);
+                slot.hold(async { drop(served.await) }).await;
             });
         }
     }

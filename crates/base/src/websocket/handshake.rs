@@ -1,13 +1,14 @@
-//! The opening handshake (RFC 6455 §4.2) for MQTT clients.
+//! The opening handshake (RFC 6455 §4.2) for MQTT clients, on any path.
 //!
 //! Invariant: at most 8 KiB of a request are buffered, and input after it is left unconsumed.
 
 use std::net::IpAddr;
 
 use base64ct::{Base64, Encoding as _};
+use menzil_model::text_of;
 use sha1::{Digest as _, Sha1};
 
-use super::PATH;
+use crate::host::is_own_host;
 use crate::transport::PROXY_HEADERS;
 
 /// What has come of a request.
@@ -20,8 +21,8 @@ pub(super) struct Handshake {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Accepted {
     pub(super) response: Vec<u8>,
-    /// It came through a reverse proxy, or from a page of another machine.
-    pub(super) is_foreign: bool,
+    /// See [`super::WebSocket::why_foreign`].
+    pub(super) why_foreign: Option<String>,
 }
 
 /// One that is not.
@@ -62,11 +63,6 @@ fn answer(request: &[u8]) -> Result<Accepted, Refused> {
         Ok(httparse::Status::Partial) => return Err(bad("incomplete HTTP request")),
         Err(_) => return Err(bad("malformed HTTP request")),
     }
-    let target = parsed.path.unwrap_or_default();
-    if target.split('?').next() != Some(PATH) {
-        let why = "this listener serves only MQTT over WebSocket at /mqtt";
-        return Err(refuse("404 Not Found", why));
-    }
     if parsed.method != Some("GET") || parsed.version != Some(1) {
         return Err(bad("expected an HTTP/1.1 GET request"));
     }
@@ -100,14 +96,29 @@ fn answer(request: &[u8]) -> Result<Accepted, Refused> {
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
          Sec-WebSocket-Accept: {accept}\r\nSec-WebSocket-Protocol: {protocol}\r\n\r\n"
     );
-    let origin = value(parsed.headers, "origin");
-    let is_proxied = PROXY_HEADERS
-        .iter()
-        .any(|name| !tokens(parsed.headers, name).is_empty());
     Ok(Accepted {
         response: response.into_bytes(),
-        is_foreign: is_proxied || origin.is_some_and(|origin| !is_local(origin)),
+        why_foreign: why_foreign(parsed.headers),
     })
+}
+
+fn why_foreign(headers: &[httparse::Header<'_>]) -> Option<String> {
+    let shown = |value: &[u8]| text_of(value.get(..SHOWN_BYTES_MAX).unwrap_or(value));
+    let is_present = |name: &&str| !tokens(headers, name).is_empty();
+    if let Some(name) = PROXY_HEADERS.into_iter().find(is_present) {
+        return Some(format!(
+            "the header {name} shows that a proxy forwarded the request"
+        ));
+    }
+    if let Some(origin) = value(headers, "origin").filter(|origin| !is_local(origin)) {
+        let origin = shown(origin);
+        return Some(format!(
+            "the page's Origin is {origin}, not localhost or a loopback address"
+        ));
+    }
+    let host = value(headers, "host").filter(|host| !str::from_utf8(host).is_ok_and(is_own_host));
+    host.map(shown)
+        .map(|host| format!("the request's Host is {host}, not a name of this machine"))
 }
 
 fn refuse(status: &str, why: &'static str) -> Refused {
@@ -187,13 +198,14 @@ const PROTOCOLS: [&str; 2] = ["mqtt", "mqttv3.1"];
 const TOO_LONG: &str = "the request is larger than 8 KiB";
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;
+const SHOWN_BYTES_MAX: usize = 128;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     /// The example of RFC 6455 §1.2, asking for MQTT.
-    const REQUEST: &str = "GET /mqtt HTTP/1.1\r\nHost: server.example.com\r\n\
+    const REQUEST: &str = "GET /mqtt HTTP/1.1\r\nHost: localhost:15672\r\n\
         Upgrade: websocket\r\nConnection: keep-alive, Upgrade\r\n\
         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\
         Sec-WebSocket-Protocol: chat, mqtt\r\nSec-WebSocket-Version: 13\r\n\r\n";
@@ -227,7 +239,7 @@ mod tests {
             ] {
                 assert!(response.contains(header), "{response}");
             }
-            assert!(!accepted.is_foreign);
+            assert_eq!(accepted.why_foreign, None);
             assert_eq!(left, 5, "what follows is not the request's");
         }
     }
@@ -237,7 +249,6 @@ mod tests {
         for (from, to, status) in [
             ("GET", "POST", "400"),
             ("HTTP/1.1", "HTTP/1.0", "400"),
-            ("GET /mqtt", "GET /", "404"),
             ("Upgrade: websocket", "Upgrade: h2c", "426"),
             ("keep-alive, Upgrade", "keep-alive", "426"),
             ("Version: 13", "Version: 8", "426"),
@@ -267,7 +278,8 @@ mod tests {
         ] {
             let request = REQUEST.replace("Host:", &format!("Origin: {origin}\r\nHost:"));
             let (taken, _) = take(request.as_bytes(), request.len());
-            assert_eq!(taken.unwrap().unwrap().is_foreign, is_foreign, "{origin}");
+            let why = taken.unwrap().unwrap().why_foreign;
+            assert_eq!(why.is_some(), is_foreign, "{origin}");
         }
     }
 }

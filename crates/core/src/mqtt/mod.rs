@@ -28,7 +28,7 @@ pub use output::{Copy, CopyContent, EndReason, OwnedCopy, SessionOutput, Verdict
 pub use owner::SessionOwner;
 pub use properties::is_plain_character;
 pub use request::{Filter, SessionOpen, SessionRequest, TopicPublish};
-pub use rights::TopicRights;
+pub use rights::{TopicRights, overlaps};
 pub use subscriptions::plain_filter;
 pub use tree::{Options, matches};
 

@@ -10,6 +10,13 @@ use menzil_model::Name;
 pub enum SessionOwner {
     /// Clients without a user name, which are listed under this name.
     Anonymous(Name),
+    /// Anonymous clients that gave a user name, by which topic rules apply.
+    Unverified {
+        /// The name under which anonymous clients are listed.
+        listed: Name,
+        /// The name that they gave.
+        given: Name,
+    },
     /// An authenticated user whose name is also used for anonymous clients.
     User(Name),
     /// A client whose certificate has this name, which is not a user.
@@ -21,6 +28,8 @@ pub enum SessionOwner {
 const ANONYMOUS: u8 = 0xFF;
 const USER: u8 = 0xFE;
 const CERTIFICATE: u8 = 0xFD;
+/// Precedes each of the two names.
+const UNVERIFIED: u8 = 0xFC;
 
 impl SessionOwner {
     /// Reads the `user` of a session.
@@ -29,6 +38,12 @@ impl SessionOwner {
             Some((&ANONYMOUS, name)) => Self::Anonymous(Name::cut(name)),
             Some((&USER, name)) => Self::User(Name::cut(name)),
             Some((&CERTIFICATE, name)) => Self::Certificate(Name::cut(name)),
+            Some((&UNVERIFIED, names)) => {
+                let mut names = names.splitn(2, |byte| *byte == UNVERIFIED);
+                let mut next = || Name::cut(names.next().unwrap_or_default());
+                let (listed, given) = (next(), next());
+                Self::Unverified { listed, given }
+            }
             Some(_) | None => Self::Unmarked(stored.clone()),
         }
     }
@@ -38,6 +53,10 @@ impl SessionOwner {
         let marked = |mark: u8, name: &Name| Name::cut(&[&[mark], name.as_bytes()].concat());
         match self {
             Self::Anonymous(name) => marked(ANONYMOUS, name),
+            Self::Unverified { listed, given } => {
+                let [listed, given] = [listed, given].map(|name| marked(UNVERIFIED, name));
+                Name::cut(&[listed.as_bytes(), given.as_bytes()].concat())
+            }
             Self::User(name) => marked(USER, name),
             Self::Certificate(name) => marked(CERTIFICATE, name),
             Self::Unmarked(name) => name.clone(),
@@ -47,6 +66,7 @@ impl SessionOwner {
     /// The name that operators see.
     pub fn name(&self) -> &Name {
         let (Self::Anonymous(name)
+        | Self::Unverified { listed: name, .. }
         | Self::User(name)
         | Self::Certificate(name)
         | Self::Unmarked(name)) = self;
@@ -55,7 +75,15 @@ impl SessionOwner {
 
     /// Whether the session is known to belong to anonymous clients.
     pub fn is_anonymous(&self) -> bool {
-        matches!(self, Self::Anonymous(_))
+        matches!(self, Self::Anonymous(_) | Self::Unverified { .. })
+    }
+
+    /// The user name that anonymous clients gave, if topic rules apply by it.
+    pub fn unverified_name(&self) -> Option<&Name> {
+        match self {
+            Self::Unverified { given, .. } => Some(given),
+            Self::Anonymous(_) | Self::User(_) | Self::Certificate(_) | Self::Unmarked(_) => None,
+        }
     }
 
     /// Whether a client of `other` may resume a session of this owner.
@@ -63,6 +91,7 @@ impl SessionOwner {
         let is_unmarked = matches!(self, Self::Unmarked(_));
         self.encode() == other.encode()
             || self.name() == other.name()
+                && self.unverified_name() == other.unverified_name()
                 && (is_unmarked || self.is_anonymous() == other.is_anonymous())
     }
 }

@@ -71,8 +71,8 @@ fn covers(wide: &[u8], narrow: &[u8]) -> bool {
     }
 }
 
-/// Whether there is a topic of both.
-fn overlaps(left: &[u8], right: &[u8]) -> bool {
+/// Whether some topic matches both filters.
+pub fn overlaps(left: &[u8], right: &[u8]) -> bool {
     if is_hidden(left, right) || is_hidden(right, left) {
         return false;
     }

@@ -26,6 +26,9 @@ impl Options {
     /// QoS 0, and the retain flag stays.
     pub(crate) const RETAIN_AS_PUBLISHED: Self = Self(8);
 
+    /// No Local and Retain As Published, which the subscriptions of a bridge have.
+    pub const BRIDGE: Self = Self(4 | 8);
+
     /// A suspended subscription that its client has ended. It never resumes.
     pub(crate) const WITHDRAWN: Self = Self(0xC0);
 
@@ -53,6 +56,12 @@ impl Options {
     /// What the session itself publishes does not come to it.
     pub fn no_local(self) -> bool {
         self.0 & 4 != 0
+    }
+
+    /// The same without No Local.
+    #[must_use]
+    pub fn without_no_local(self) -> Self {
+        Self(self.0 & !4)
     }
 
     /// The retain flag stays as it was published.

@@ -23,6 +23,8 @@ use super::violation::{Rule, Violation};
 pub struct Connect<'a> {
     /// What all later packets are read and written as.
     pub version: Version,
+    /// The top bit of the protocol level, with which mosquitto marks a bridge.
+    pub is_bridge: bool,
     /// Clean start (§3.1.2.4); before 5.0 clean session: it ends with the connection too.
     pub clean_start: bool,
     /// Seconds; 0 is none (§3.1.2.10).
@@ -53,6 +55,9 @@ pub struct Will<'a> {
     /// Any bytes.
     pub payload: &'a [u8],
 }
+
+/// In the protocol level.
+pub(super) const BRIDGE: u8 = 0b1000_0000;
 
 pub(super) const CLEAN_START: u8 = 0b0000_0010;
 pub(super) const WILL: u8 = 0b0000_0100;
@@ -85,14 +90,15 @@ pub fn decode_connect<'a>(
         return Ok(Decoded::Incomplete(header.packet_bytes()));
     };
     let mut reader = Reader::new(body);
-    let version = read_version(&mut reader).map_err(|rule| violation(rule, first, None))?;
-    let connect = read_connect(&mut reader, version, &header, rules)
+    let (version, is_bridge) =
+        read_version(&mut reader).map_err(|rule| violation(rule, first, None))?;
+    let connect = read_connect(&mut reader, (version, is_bridge), &header, rules)
         .map_err(|rule| violation(rule, first, Some(version)))?;
     Ok(Decoded::Packet(connect, header.packet_bytes()))
 }
 
-/// Protocol name and level. What is no MQTT at all goes before what is a MQTT of another day.
-fn read_version(reader: &mut Reader<'_>) -> Result<Version, Rule> {
+/// The version, and whether the client is a bridge. A wrong name is reported before a wrong level.
+fn read_version(reader: &mut Reader<'_>) -> Result<(Version, bool), Rule> {
     let name = read_field(reader).map_err(|_| Rule::ProtocolName)?;
     if name != Version::V3_1.protocol_name() && name != Version::V5.protocol_name() {
         return Err(Rule::ProtocolName);
@@ -100,13 +106,16 @@ fn read_version(reader: &mut Reader<'_>) -> Result<Version, Rule> {
     let level = read_u8(reader)?;
     let version = Version::ALL
         .into_iter()
-        .find(|version| version.level() == level && version.protocol_name() == name);
-    version.ok_or(Rule::ProtocolLevel(level))
+        .find(|version| version.level() == level & !BRIDGE && version.protocol_name() == name);
+    Ok((
+        version.ok_or(Rule::ProtocolLevel(level))?,
+        level & BRIDGE != 0,
+    ))
 }
 
 fn read_connect<'a>(
     reader: &mut Reader<'a>,
-    version: Version,
+    (version, is_bridge): (Version, bool),
     header: &FixedHeader,
     rules: &Rules,
 ) -> Result<Connect<'a>, Rule> {
@@ -133,6 +142,7 @@ fn read_connect<'a>(
     }
     Ok(Connect {
         version,
+        is_bridge,
         clean_start: flags & CLEAN_START != 0,
         keep_alive_s,
         properties,

@@ -3,7 +3,7 @@
 use menzil_model::wire::Writer;
 
 use super::connect::{
-    CLEAN_START, Connect, PASSWORD, USER_NAME, WILL, WILL_QOS_SHIFT, WILL_RETAIN,
+    BRIDGE, CLEAN_START, Connect, PASSWORD, USER_NAME, WILL, WILL_QOS_SHIFT, WILL_RETAIN,
 };
 use super::header::{PacketType, REMAINING_BYTES_MAX};
 use super::packet::{Ack, Auth, ConnAck, Disconnect, Packet, PacketId, SubAck, Version};
@@ -135,7 +135,7 @@ impl Connect<'_> {
     pub fn encode(&self, out: &mut Vec<u8>) -> Result<usize, Oversize> {
         put_packet(out, PacketType::Connect.first_byte(), |out| {
             put_field(out, self.version.protocol_name());
-            out.put_u8(self.version.level());
+            out.put_u8(self.version.level() | if self.is_bridge { BRIDGE } else { 0 });
             out.put_u8(self.flags());
             out.put_u16(self.keep_alive_s);
             put_properties(out, self.version, &self.properties);

@@ -152,6 +152,13 @@ fn has_too_many_levels(bytes: &[u8], levels_max: u16) -> bool {
     bytes.len() >= most && bytes.split(|byte| *byte == b'/').count() > most
 }
 
+/// Whether a mosquitto bridge reports its state there: `$SYS/broker/connection/ID/state`.
+pub fn is_bridge_state(topic: &[u8]) -> bool {
+    let rest = topic.strip_prefix(b"$SYS/broker/connection/");
+    let id = rest.and_then(|rest| rest.strip_suffix(b"/state"));
+    id.is_some_and(|id| !id.contains(&b'/'))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -245,7 +245,7 @@ pub enum Outgoing {
     /// The client is let in: what CONNACK says when the core has opened the session, and how all
     /// that follows is written.
     Accepted(Box<Accepted>),
-    /// PUBACK or PUBREC with an error, in the order of the publishes.
+    /// PUBACK or PUBREC for a discarded message, in the order of the publishes.
     Refused {
         /// Of which PUBLISH.
         packet_id: u16,

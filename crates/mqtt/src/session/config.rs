@@ -78,7 +78,7 @@ pub struct MqttConfig {
     pub lets_subscription_ids_pass: bool,
 }
 
-/// What becomes of a publish that was denied, before 5.0. It is never acknowledged.
+/// The response to a denied publish before 5.0. Only a bridge's state is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Denied {
     /// The connection closes.

@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use menzil_core::{EndReason, SessionRequest};
+use menzil_core::{EndReason, Options, SessionRequest};
 use menzil_model::{ConnectionId, Name};
 
 use self::alias::TopicAliases;
@@ -52,6 +52,8 @@ pub struct Inbound {
     needed: usize,
     /// [`Version::V3_1_1`] until CONNECT has said so.
     version: Version,
+    /// The options of its subscriptions before 5.0, where SUBSCRIBE has only the QoS.
+    implied_options: Options,
     rules: Rules,
     client_id: Bytes,
     user: Name,
@@ -127,6 +129,7 @@ impl Inbound {
             user: Name::empty(),
             peer_packet_bytes_max: u32::MAX,
             has_expiry: false,
+            implied_options: Options(0),
             draft: None,
             authentication: None,
             aliases: TopicAliases::default(),

@@ -88,6 +88,7 @@ impl Hello {
         });
         let connect = Connect {
             version: self.version,
+            is_bridge: false,
             clean_start: self.clean,
             keep_alive_s: self.keep_alive_s,
             properties: self.properties.as_properties(),

@@ -24,6 +24,8 @@ pub struct Identity {
     pub stamp: Option<Stamp>,
     /// Nothing was proved: the name is the one that such clients count as.
     pub is_anonymous: bool,
+    /// The user name that an anonymous client gave, if topic rules apply by it.
+    pub unverified_name: Option<Name>,
     /// An MQTT client whose certificate has a name that is not a user.
     pub is_certificate_only: bool,
     /// Whether the limits of the user with this name apply.
@@ -42,6 +44,7 @@ impl Identity {
             authority,
             stamp: None,
             is_anonymous: false,
+            unverified_name: None,
             is_certificate_only: false,
             has_user_limits: true,
             is_owner: false,

@@ -16,6 +16,14 @@ pub fn identity(node: &Node, name: Name) -> Identity {
     access::anonymous(&node.users, name, has_user)
 }
 
+/// That anonymous client with the user name that it gave. `None` if a session record has no room
+/// for both names.
+pub fn unverified(node: &Node, mut identity: Identity, given: &[u8]) -> Option<Identity> {
+    identity.unverified_name = Some(Name::cut(given));
+    let stored = SessionOwner::decode(&owner_of(node, &identity).encode());
+    (stored.unverified_name()?.as_bytes() == given).then_some(identity)
+}
+
 /// Whether anonymous clients are or were listed under that name.
 pub fn is_anonymous_name(node: &Node, name: &Name) -> bool {
     let name = name.as_bytes();
@@ -25,7 +33,12 @@ pub fn is_anonymous_name(node: &Node, name: &Name) -> bool {
 /// The owner of the sessions that this client opens.
 pub fn owner_of(node: &Node, identity: &Identity) -> SessionOwner {
     let name = identity.name.clone();
-    if identity.is_anonymous {
+    if let Some(given) = identity.unverified_name.clone() {
+        SessionOwner::Unverified {
+            listed: name,
+            given,
+        }
+    } else if identity.is_anonymous {
         SessionOwner::Anonymous(name)
     } else if identity.is_certificate_only {
         SessionOwner::Certificate(name)

@@ -81,7 +81,7 @@ fn has_internal_rights(node: &Node, client: &SessionClient) -> bool {
     let mut steps = node.settings.auth_backends.iter();
     matches!(
         client.owner,
-        SessionOwner::Anonymous(_) | SessionOwner::Certificate(_)
+        SessionOwner::Anonymous(_) | SessionOwner::Unverified { .. } | SessionOwner::Certificate(_)
     ) || steps.all(|step| step.rsplit('+').next() == Some("internal"))
 }
 
@@ -120,6 +120,9 @@ fn apply_permissions(
 /// anonymous client, the session keeps what either may have until its client returns.
 fn rights_of_session(rules: &TopicRules, node: &Node, client: &SessionClient) -> TopicRights {
     let (client_id, owner) = (&client.client_id, &client.owner);
+    if let Some(given) = owner.unverified_name() {
+        return rules.rights_of(client_id, given.as_bytes(), false);
+    }
     let user = owner.name().as_bytes();
     let mut rights = rules.rights_of(client_id, user, owner.is_anonymous());
     if matches!(owner, SessionOwner::Unmarked(name) if anonymous::is_anonymous_name(node, name)) {

@@ -5,63 +5,169 @@
 //! user NAME
 //! pattern [ACCESS] FILTER   for everybody, with %c and %u for client identifier and user name
 //! ```
+//!
+//! Invariant: a line that does not mean what it appears to mean is refused or logged.
 
-use menzil_base::config::Access;
+use menzil_base::config::{ANONYMOUS, Access, Settings};
+use menzil_base::lines::{Place, invisible_character, read_lines};
+use menzil_base::topic_pattern::Filled;
+use menzil_core::overlaps;
+use menzil_model::Escaped;
 
 use super::{Pattern, Rule, TopicRules};
 
-/// Reads it from the top down.
-#[derive(Default)]
-pub(super) struct Reader {
-    user: Option<String>,
-}
-
-impl Reader {
-    /// Takes a line that is no comment.
-    pub(super) fn take(&mut self, line: &str, rules: &mut TopicRules) -> Result<(), String> {
+/// Adds the rules of `mqtt_acl_file`. An error names the file and the line.
+pub(super) fn read(settings: &Settings, rules: &mut TopicRules) -> Result<(), String> {
+    let (mut user, mut denying_patterns) = (None::<String>, Vec::new());
+    read_lines("mqtt_acl_file", &settings.mqtt_acl_file, |line, place| {
+        if let Some(character) = invisible_character(line) {
+            return Err(format!(
+                "the line has the invisible character {character}: delete it, or type a plain \
+                 space in its place"
+            ));
+        }
         match first_word(line) {
-            Some(("user", name)) => self.user = Some(name.to_owned()),
-            Some(("pattern", rest)) => rules.of_everybody.push(rule(rest, Pattern::of_acl)?),
+            Some(("user", name)) => {
+                check_user(name, settings, place);
+                user = Some(name.to_owned());
+            }
+            Some(("pattern", rest)) => {
+                if let Some(rule) = rule(rest, Pattern::of_acl, place)? {
+                    if matches!(rule.access, Access::Deny) {
+                        denying_patterns.push((rule.pattern.clone(), place));
+                    }
+                    rules.of_everybody.push(rule);
+                }
+            }
             Some(("topic", rest)) => {
-                let list = match &self.user {
+                if rest.contains("%c") || rest.contains("%u") {
+                    place.warn("%c and %u are replaced only in `pattern` lines", &[]);
+                }
+                let list = match &user {
                     Some(user) => rules.of_user(user),
                     None => &mut rules.of_anonymous,
                 };
-                list.push(rule(rest, Pattern::plain)?);
+                list.extend(rule(rest, Pattern::plain, place)?);
             }
-            _ => {
-                return Err(
-                    "write `user NAME`, `topic [ACCESS] FILTER` or `pattern [ACCESS] FILTER`"
-                        .to_owned(),
-                );
-            }
+            _ => return Err(SYNTAX.to_owned()),
         }
         Ok(())
+    })?;
+    for (pattern, place) in denying_patterns {
+        check_overlap(&pattern, rules, place);
     }
+    Ok(())
 }
 
-fn rule(text: &str, pattern_of: fn(&str) -> Result<Pattern, String>) -> Result<Rule, String> {
-    let (access, filter) = match first_word(text) {
-        None => (Access::ReadWrite, text),
-        Some(("read", filter)) => (Access::Read, filter),
-        Some(("write", filter)) => (Access::Write, filter),
-        Some(("readwrite", filter)) => (Access::ReadWrite, filter),
-        Some(("deny", filter)) => (Access::Deny, filter),
-        Some((word, _)) => {
-            return Err(format!(
-                "{word:?} is not an access type: use read, write, readwrite or deny"
-            ));
-        }
+fn check_user(name: &str, settings: &Settings, place: Place<'_>) {
+    let message = if name == ANONYMOUS || settings.is_mqtt_anonymous_user(name.as_bytes()) {
+        "this user's rules also apply to anonymous clients that are listed under this name, \
+         unlike in mosquitto: see mqtt_anonymous_user"
+    } else if has_comment(name) || is_quoted(name) {
+        "the comment or the quotes are part of the user name: remove them"
+    } else {
+        return;
     };
-    Ok(Rule {
+    place.warn(message, &[("user", &name)]);
+}
+
+/// `None` for a line without effect.
+fn rule(
+    text: &str,
+    pattern_of: fn(&str) -> Result<Pattern, String>,
+    place: Place<'_>,
+) -> Result<Option<Rule>, String> {
+    let (word, filter) = first_word(text).unwrap_or(("readwrite", text));
+    if has_comment(filter) || filter.starts_with("# ") {
+        return Err("a comment needs a line of its own: move it above this line".to_owned());
+    }
+    let access = access_of(word).ok_or_else(|| {
+        format!("{word:?} is not an access type: use read, write, readwrite or deny")
+    })?;
+    let warn = |message: &str| place.warn(message, &[("filter", &filter)]);
+    if filter.starts_with("$share/") {
+        warn("the rule has no effect, because rules apply to topics: omit $share/NAME/");
+        return Ok(None);
+    }
+    if access_of(text).is_some() {
+        warn("the rule has no topic, so it allows the topic with this name: add the topic");
+    } else if is_quoted(filter) {
+        warn("the quotes are part of the topic: remove them");
+    } else if text
+        .strip_prefix(word)
+        .is_some_and(|rest| rest.starts_with('\t'))
+    {
+        warn("the rule applies, but mosquitto takes the tab as part of the topic: use a space");
+    }
+    Ok(Some(Rule {
         pattern: pattern_of(filter)?,
         access,
         code: None,
-    })
+    }))
 }
 
-/// And the rest, which may have spaces.
+/// Warns if a `pattern deny` overrides a user's own rule, which wins in mosquitto.
+fn check_overlap(denying: &Pattern, rules: &TopicRules, place: Place<'_>) {
+    let named = (rules.by_user.iter()).map(|(user, own)| (Some(user.as_slice()), own));
+    for (user, own) in named.chain([(None, &rules.of_anonymous)]) {
+        let Some(denied) = for_any_client(denying, user) else {
+            continue;
+        };
+        let allowing = own
+            .iter()
+            .filter(|rule| !matches!(rule.access, Access::Deny));
+        let mut allowed = allowing.filter_map(|rule| for_any_client(&rule.pattern, user));
+        if let Some(filter) = allowed.find(|filter| overlaps(filter, &denied)) {
+            let user = Escaped(user.unwrap_or(ANONYMOUS.as_bytes()));
+            return place.warn(
+                "this `pattern deny` overrides a user's own rule, unlike in mosquitto: to keep \
+                 that access, write `topic deny` for the other users instead",
+                &[("user", &user), ("allowed", &Escaped(&filter))],
+            );
+        }
+    }
+}
+
+/// The filter with `+` for each level that depends on the client identifier.
+fn for_any_client(pattern: &Pattern, user: Option<&[u8]>) -> Option<Vec<u8>> {
+    // No filter contains NUL.
+    let (Filled::Whole(filter) | Filled::Wider(filter)) = pattern.fill(b"\0", user) else {
+        return None;
+    };
+    let levels = filter.split(|byte| *byte == b'/');
+    let levels = levels.map(|level| {
+        if level.contains(&0) {
+            b"+".as_slice()
+        } else {
+            level
+        }
+    });
+    Some(levels.collect::<Vec<_>>().join(&b'/'))
+}
+
+fn access_of(word: &str) -> Option<Access> {
+    match word {
+        "read" => Some(Access::Read),
+        "write" => Some(Access::Write),
+        "readwrite" => Some(Access::ReadWrite),
+        "deny" => Some(Access::Deny),
+        _ => None,
+    }
+}
+
+fn has_comment(text: &str) -> bool {
+    text.contains(" #") || text.contains("\t#")
+}
+
+fn is_quoted(text: &str) -> bool {
+    const QUOTES: [char; 6] = ['"', '\'', '“', '”', '‘', '’'];
+    text.starts_with(QUOTES) && text.ends_with(QUOTES)
+}
+
+/// The first word and the rest, which may have spaces.
 fn first_word(text: &str) -> Option<(&str, &str)> {
     let (word, rest) = text.split_once([' ', '\t'])?;
     Some((word, rest.trim_ascii_start()))
 }
+
+const SYNTAX: &str = "write `user NAME`, `topic [ACCESS] FILTER` or `pattern [ACCESS] FILTER`";

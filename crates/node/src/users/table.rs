@@ -4,7 +4,8 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use menzil_base::config::{Settings, User, read_lines};
+use menzil_base::config::{Settings, User};
+use menzil_base::lines::{Place, invisible_character, read_lines};
 use menzil_base::password::MosquittoHash;
 use menzil_base::password::{PasswordHash, ScramKeys};
 use menzil_model::Name;
@@ -36,12 +37,14 @@ impl UserTable {
         let mut entries: BTreeMap<Vec<u8>, Entry> = own
             .map(|(name, user)| (name.clone().into_bytes(), Entry::Own(user.clone())))
             .collect();
-        read_lines("mqtt_password_file", &settings.mqtt_password_file, |line| {
-            import(line, &mut entries)
-        })?;
+        read_lines(
+            "mqtt_password_file",
+            &settings.mqtt_password_file,
+            |line, place| import(line, place, &mut entries),
+        )?;
         // Sessions belong to a user by its name, so no two may be cut to one.
         if entries.keys().any(|name| name.len() > Name::BYTES_MAX) {
-            return Err("a user name is longer than 255 bytes: shorten it".to_owned());
+            return Err(NAME_TOO_LONG.to_owned());
         }
         Ok(Self {
             has_guest: settings.guest,
@@ -94,15 +97,38 @@ impl UserTable {
     }
 }
 
-/// A line of mosquitto's password file.
-fn import(line: &str, entries: &mut BTreeMap<Vec<u8>, Entry>) -> Result<(), String> {
-    let read = line
-        .split_once(':')
-        .and_then(|(name, hash)| Some((name, MosquittoHash::read(hash)?)));
-    let (name, hash) = read.ok_or(
-        "expected USER:HASH with a $6$, $7$ or $argon2id$ hash within the cost limits; \
+/// Adds a line of mosquitto's password file, which ignores anything after a second colon.
+fn import(
+    line: &str,
+    place: Place<'_>,
+    entries: &mut BTreeMap<Vec<u8>, Entry>,
+) -> Result<(), String> {
+    let mut fields = line.split(':').map(str::trim_ascii);
+    let (Some(name), Some(hash)) = (fields.next(), fields.next()) else {
+        place.warn(
+            "the line is ignored, because it has no colon: write USER:HASH",
+            &[],
+        );
+        return Ok(());
+    };
+    if let Some(character) = invisible_character(hash) {
+        return Err(format!(
+            "the hash has the invisible character {character}: delete it"
+        ));
+    }
+    let hash = MosquittoHash::read(hash)
+        .filter(|_| !name.is_empty())
+        .ok_or(
+            "expected USER:HASH with a $6$, $7$ or $argon2id$ hash within the cost limits; \
          `mosquitto_passwd -U FILE` hashes plain passwords",
-    )?;
+        )?;
+    if name.len() > Name::BYTES_MAX {
+        return Err(NAME_TOO_LONG.to_owned());
+    }
+    if let Some(character) = invisible_character(name) {
+        let message = "the user name has an invisible character, which clients must send too";
+        place.warn(message, &[("character", &character)]);
+    }
     match entries.insert(name.into(), Entry::Imported(hash)) {
         None => Ok(()),
         Some(_) => Err(format!(
@@ -111,6 +137,8 @@ fn import(line: &str, entries: &mut BTreeMap<Vec<u8>, Entry>) -> Result<(), Stri
         )),
     }
 }
+
+const NAME_TOO_LONG: &str = "a user name is longer than 255 bytes: shorten it";
 
 /// What an unknown user is checked against, of a password that was thrown away. It costs what
 /// `menzil hash-password` makes cost; whether it matches is never asked.

@@ -1,7 +1,7 @@
 //! What an MQTT client may publish and subscribe to.
 //!
 //! Both the topic rules and the user's permissions must allow an operation. Only the server
-//! publishes to `$SYS`.
+//! publishes to `$SYS`, except for the state topics of bridges.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use menzil_core::TopicRights;
 use menzil_model::Name;
 use menzil_mqtt::Permission;
-use menzil_mqtt::codec::ReasonCode;
+use menzil_mqtt::codec::{ReasonCode, is_bridge_state};
 use menzil_node::access::{Ask, Guard, Identity, Right};
 use menzil_node::driver::Node;
 use menzil_node::driver::link::Link;
@@ -48,7 +48,10 @@ impl Authorization {
         service: &Service,
         (node, link): (&Node, &Link),
     ) -> Self {
-        let (user, is_anonymous) = (identity.name.as_bytes(), identity.is_anonymous);
+        let (user, is_anonymous) = match &identity.unverified_name {
+            Some(name) => (name.as_bytes(), false),
+            None => (identity.name.as_bytes(), identity.is_anonymous),
+        };
         let rules = service.reloadable().rules.clone();
         let topics = rules.map(|rules| Arc::new(rules.rights_of(client_id, user, is_anonymous)));
         let now_ms = node.clock.now_ms();
@@ -97,7 +100,7 @@ impl Authorization {
 
     /// Whether the client may publish to the topic.
     pub(crate) fn may_publish(&mut self, topic: &[u8]) -> bool {
-        !is_sys_topic(topic)
+        !is_reserved(topic)
             && self.is_permitted(Right::Write, topic) == Some(true)
             && self
                 .topics
@@ -116,7 +119,7 @@ impl Authorization {
 
     /// Why [`Self::may_publish`] returned false. May contain client-supplied text.
     pub(crate) fn why_not_publish(&mut self, topic: &[u8]) -> String {
-        if is_sys_topic(topic) {
+        if is_reserved(topic) {
             return "only the server publishes to $SYS".to_owned();
         }
         match self.topics.as_ref().and_then(|all| all.denying(topic)) {
@@ -140,10 +143,10 @@ impl Authorization {
     }
 }
 
-/// `$SYS` and what is below it (MQTT 5.0 §4.7.2).
-fn is_sys_topic(topic: &[u8]) -> bool {
+/// `$SYS` and what is below it (MQTT 5.0 §4.7.2), except for the state topics of bridges.
+fn is_reserved(topic: &[u8]) -> bool {
     let rest = topic.strip_prefix(b"$SYS");
-    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(b"/"))
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(b"/")) && !is_bridge_state(topic)
 }
 
 #[cfg(test)]

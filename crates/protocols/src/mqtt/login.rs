@@ -18,6 +18,7 @@ use menzil_node::sessions::anonymous;
 use menzil_node::users::{Stamp, Users};
 
 use super::Service;
+use super::service::UnknownUser;
 
 /// The state of a login, with the authentication data for the client.
 pub(crate) enum Progress {
@@ -65,20 +66,32 @@ pub(crate) async fn admit(
             Some(challenge) => finish_scram(node, *challenge, step, from),
         };
     }
-    let Some(user) = &login.user else {
-        // A password without a user name (MQTT 5.0) identifies nobody.
-        return anonymous(node, service, from);
-    };
-    if node.users.stamp(user).is_none()
-        && service.unknown_as_anonymous
-        && let Ok(progress) = anonymous(node, service, from)
-    {
-        return Ok(progress);
-    }
     let password = login
         .password
         .as_ref()
         .map_or(&[][..], |one| one.as_bytes());
+    // An empty user name counts as none, unless the password may be an OAuth 2 token.
+    let is_token = || {
+        let mut backends = node.settings.auth_backends.iter();
+        !password.is_empty() && backends.any(|backend| backend != "internal")
+    };
+    let Some(user) = (login.user.as_ref()).filter(|user| !user.is_empty() || is_token()) else {
+        // A password without a user name (MQTT 5.0) identifies nobody.
+        return Ok(Progress::Proved(anonymous(node, service, from)?, None));
+    };
+    if service.unknown_user != UnknownUser::Checked
+        && node.users.stamp(user).is_none()
+        && let Ok(mut identity) = anonymous(node, service, from)
+    {
+        if service.unknown_user == UnknownUser::Unverified && !user.is_empty() {
+            identity = anonymous::unverified(node, identity, user).ok_or(Refused {
+                reason: ReasonCode::BadCredentials,
+                advice: "an unverified user name and mqtt_anonymous_user may have 253 bytes \
+                         together: shorten the user name",
+            })?;
+        }
+        return Ok(Progress::Proved(identity, None));
+    }
     let attempt = Attempt {
         user,
         password: Secret::new(password),
@@ -148,7 +161,7 @@ fn finish_scram(
     Ok(trial.end(verdict)?)
 }
 
-fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Progress, Refused> {
+fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Identity, Refused> {
     match service.anonymous {
         Anonymous::Loopback if !is_loopback(from) => Err(Refused {
             reason: ReasonCode::NotAuthorized,
@@ -162,7 +175,7 @@ fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Progress, R
         Anonymous::Loopback | Anonymous::Always => {
             node.logins.count(service.login_protocol(), true);
             let user = service.anonymous_user.clone();
-            Ok(Progress::Proved(anonymous::identity(node, user), None))
+            Ok(anonymous::identity(node, user))
         }
     }
 }

@@ -32,8 +32,7 @@ pub(crate) struct Service {
     pub(crate) anonymous: Anonymous,
     /// The user name under which anonymous clients are listed.
     pub(crate) anonymous_user: Name,
-    /// A client with an unknown user name counts as anonymous.
-    pub(crate) unknown_as_anonymous: bool,
+    pub(crate) unknown_user: UnknownUser,
     /// A client certificate identifies the user.
     pub(crate) certificate_login: bool,
     /// The certificate's name does not have to be a user.
@@ -45,6 +44,17 @@ pub(crate) struct Service {
     connects: Mutex<Rate>,
     reloads: AtomicU32,
     denials_logged: RateLimiter,
+}
+
+/// How a user name that is not a known user is treated where anonymous clients are allowed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum UnknownUser {
+    /// The authentication backends decide.
+    Checked,
+    /// The name is ignored.
+    Anonymous,
+    /// The client is anonymous, but topic rules apply by the name.
+    Unverified,
 }
 
 /// The settings that a reload changes.
@@ -100,7 +110,13 @@ impl Service {
                 [] => Name::from(menzil_base::config::ANONYMOUS),
                 user => Name::cut(user),
             },
-            unknown_as_anonymous: settings.mqtt_unknown_as_anonymous,
+            unknown_user: if settings.mqtt_unverified_users {
+                UnknownUser::Unverified
+            } else if settings.mqtt_unknown_as_anonymous {
+                UnknownUser::Anonymous
+            } else {
+                UnknownUser::Checked
+            },
             certificate_login: settings.mqtt_certificate_login,
             certificate_any_user: settings.mqtt_certificate_any_user,
             open: AtomicUsize::new(0),

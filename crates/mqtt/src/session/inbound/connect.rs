@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use menzil_core::{Body, SessionOpen, SessionRequest, TopicPublish};
+use menzil_core::{Body, Options, SessionOpen, SessionRequest, TopicPublish};
 use menzil_model::Name;
 use menzil_model::fact;
 
@@ -13,7 +13,7 @@ use super::publish::may_publish;
 use super::{Inbound, Phase};
 use crate::codec::{
     Connect, Decoded, Property, PropertyId, PropertyList, Qos, REMAINING_BYTES_MAX, ReasonCode,
-    Rule, Version, Will, decode_connect,
+    Rule, Version, Will, decode_connect, is_bridge_state,
 };
 use crate::session::action::{Accepted, Action, Admission, Login, Outgoing, Secret, Sink};
 use crate::session::fault::Fault;
@@ -69,6 +69,9 @@ impl Inbound {
         out: &mut dyn Sink,
     ) {
         self.version = connect.version;
+        if connect.is_bridge {
+            self.implied_options = Options::BRIDGE;
+        }
         let largest = connect.properties.number(PropertyId::MaximumPacketSize);
         self.peer_packet_bytes_max = largest.unwrap_or(u32::MAX);
         if !self.config.versions.contains(&connect.version) {
@@ -354,9 +357,15 @@ impl Inbound {
             && let Some(notes) = menzil_core::TopicNotes::read(will.message.notes())
             && !may_publish(self.config.dollar_topics, notes.topic, out)
         {
-            let text = "CONNECT: the client may not publish to the will's topic";
-            self.refuse(ReasonCode::NotAuthorized, text, out);
-            return;
+            if !is_bridge_state(notes.topic) {
+                let text = "CONNECT: the client may not publish to the will's topic";
+                self.refuse(ReasonCode::NotAuthorized, text, out);
+                return;
+            }
+            // Bridges set this will by default, and mosquitto admits them without a rule for it.
+            let (topic, qos) = (Bytes::copy_from_slice(notes.topic), will.qos);
+            out.action(Action::Denied { topic, qos });
+            open.will = None;
         }
         if let Some(authentication) = &mut self.authentication {
             authentication.is_over(&mut properties, data);

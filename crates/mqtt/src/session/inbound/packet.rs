@@ -78,13 +78,15 @@ impl Inbound {
             let refused = self.refusal(&subscription, id.is_some(), out);
             let qos = subscription.options.qos.min(self.config.qos_max);
             let options = if self.version.is_5() {
-                Options(subscription.options.to_byte()).with_qos(qos.number())
+                Options(subscription.options.to_byte())
+            } else if subscription.filter.group().is_some() {
+                self.implied_options.without_no_local() // MQTT-3.8.3-4
             } else {
-                Options(qos.number())
+                self.implied_options
             };
             filters.push(Filter {
                 filter: Bytes::copy_from_slice(subscription.filter.as_bytes()),
-                options,
+                options: options.with_qos(qos.number()),
                 refused: refused.map(ReasonCode::number),
             });
         }

@@ -8,7 +8,7 @@ use super::Inbound;
 use super::assembly::{Assembly, parts_of};
 use crate::codec::{
     Decoded, PacketId, Place, Properties, PropertyId, Publish, Qos, ReasonCode, TextPolicy,
-    decode_publish_start,
+    decode_publish_start, is_bridge_state,
 };
 use crate::session::action::{Action, Outgoing, OwnedPublish, Sink};
 use crate::session::config::Denied;
@@ -176,18 +176,25 @@ impl Inbound {
     /// It is not permitted: what has a word for that is told, and the next message is looked at.
     #[cold]
     fn deny(&mut self, packet_id: u16, qos: u8, topic: Bytes, out: &mut dyn Sink) {
+        let is_state = qos < 2 && is_bridge_state(&topic);
         out.action(Action::Denied { topic, qos });
-        if self.version.is_5() {
-            if qos > 0 {
-                let reason = ReasonCode::NotAuthorized;
-                out.action(Action::Send(Outgoing::Refused {
-                    packet_id,
-                    qos,
-                    reason,
-                }));
+        let reason = if self.version.is_5() {
+            ReasonCode::NotAuthorized
+        } else if is_state {
+            // A bridge sends its state after every CONNACK, so it could never stay connected.
+            ReasonCode::Success
+        } else {
+            if self.config.denied_before_5 == Denied::Close {
+                self.close_denied(out);
             }
-        } else if self.config.denied_before_5 == Denied::Close {
-            self.close_denied(out);
+            return;
+        };
+        if qos > 0 {
+            out.action(Action::Send(Outgoing::Refused {
+                packet_id,
+                qos,
+                reason,
+            }));
         }
     }
 }
@@ -199,7 +206,8 @@ fn expiry_of(publish: &Publish<'_>) -> Option<u32> {
 
 #[inline]
 pub(super) fn may_publish(dollar_topics: bool, topic: &[u8], out: &mut dyn Sink) -> bool {
-    (dollar_topics || topic.first() != Some(&b'$')) && out.may_publish(topic)
+    (dollar_topics || topic.first() != Some(&b'$') || is_bridge_state(topic))
+        && out.may_publish(topic)
 }
 
 /// Whether the payload is what the payload format indicator says (§3.3.2.3.2).

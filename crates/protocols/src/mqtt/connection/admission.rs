@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering;
 
 use menzil_base::host::is_loopback;
 use menzil_base::log;
-use menzil_base::websocket::WebSocket;
 use menzil_model::Escaped;
 use menzil_mqtt::codec::{ReasonCode, Version};
 use menzil_mqtt::{Admission, Login};
@@ -63,8 +62,15 @@ impl Connection {
                 let user = shown(login::claimed_user(&self.service, login, certificate));
                 let client_id = shown(self.inbound.client_id());
                 let ConnectionState { node, link, .. } = &self.state;
-                let fields =
+                let mut fields =
                     link.fields(&[("client_id", &client_id), ("user", &user), ("why", &advice)]);
+                let why_foreign = self.why_foreign();
+                if let Some(why) = why_foreign
+                    .as_ref()
+                    .filter(|_| reason == ReasonCode::NotAuthorized)
+                {
+                    fields.push(("not_loopback", why));
+                }
                 node.logins.log_refusal(node.clock.uptime_ms(), &fields);
                 Admission::Refused { reason }
             }
@@ -172,12 +178,16 @@ impl Connection {
 
     /// The client's address for access checks.
     fn address(&self) -> IpAddr {
-        let peer = self.state.link.peer.ip();
-        if is_loopback(peer) && self.websocket.as_deref().is_some_and(WebSocket::is_foreign) {
-            IpAddr::V4(Ipv4Addr::UNSPECIFIED)
-        } else {
-            peer
+        match self.why_foreign() {
+            Some(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+            None => self.state.link.peer.ip(),
         }
+    }
+
+    /// Why a WebSocket client with a loopback address does not count as a loopback client.
+    fn why_foreign(&self) -> Option<&str> {
+        let why = self.websocket.as_deref()?.why_foreign();
+        why.filter(|_| is_loopback(self.state.link.peer.ip()))
     }
 
     /// Counts every denial, and logs a connection's first, subject to a rate limit.
