@@ -21,8 +21,8 @@ def test_nginx_with_pooled_connections(node, tmp_path):
 @pytest.mark.parametrize("path", ["/mqtt", "/mqtt/", "/ws", "/ws?token=1"])
 def test_any_request_of_a_connection_can_upgrade(node, path):
     connection = node().api().connect()
-    for method, body in (("GET", None), ("POST", b"{}")):
-        connection.request(method, "/api/health/checks/is-in-service", body)
+    for target in ("/api/health/checks/is-in-service", "/api/overview"):
+        connection.request("GET", target)
         connection.getresponse().read()
         assert connection.sock, "the connection is kept"
     client = Socket(None, path=path, sock=connection.sock)
