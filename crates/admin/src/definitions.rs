@@ -15,7 +15,9 @@ mod import;
 mod json;
 mod plan;
 mod preview;
+mod screen;
 mod space;
+mod syntax;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,14 +28,15 @@ use menzil_node::changes::ChangeError;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::{ShardDriver, Touched};
 
-use file::File;
 use ignored::Ignored;
+use syntax::{Place, read};
 
 pub(crate) use file::PolicyParts;
 pub(crate) use import::import;
 pub(crate) use json::{json_of, table_of_fields};
 pub(crate) use plan::{OPERATOR_POLICY, Plan, policy_of};
 pub(crate) use preview::{ImportPreview, preview};
+pub use screen::{Objection, Screened, screen};
 
 /// The size limit of a definitions file sent over HTTP.
 pub(crate) const CONTENT_BYTES_MAX: usize = 256 << 20;
@@ -41,7 +44,11 @@ pub(crate) const CONTENT_BYTES_MAX: usize = 256 << 20;
 /// Why definitions were not imported: where the mistake is, and what.
 #[derive(Debug)]
 pub(crate) struct ImportError {
+    /// A line and column, or the name of `entry`.
     place: String,
+    entry: Option<Place>,
+    /// The line on which `entry` starts, once it has been looked up.
+    line: Option<usize>,
     what: String,
     /// Nothing is wrong with the file.
     pub(crate) is_temporary: bool,
@@ -49,7 +56,14 @@ pub(crate) struct ImportError {
 
 impl fmt::Display for ImportError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.place, self.what)
+        if let Some(line) = self.line {
+            write!(f, "line {line}, ")?;
+        }
+        match self.entry {
+            Some(Place(list, number)) => write!(f, "{list}[{number}] {:?}", self.place)?,
+            None => f.write_str(&self.place)?,
+        }
+        write!(f, ": {}", self.what)
     }
 }
 
@@ -57,9 +71,24 @@ impl ImportError {
     fn new(place: impl Into<String>, what: impl Into<String>) -> Self {
         Self {
             place: place.into(),
+            entry: None,
+            line: None,
             what: what.into(),
             is_temporary: false,
         }
+    }
+
+    fn in_entry(place: Place, name: &str, what: impl Into<String>) -> Self {
+        Self {
+            entry: Some(place),
+            ..Self::new(name, what)
+        }
+    }
+
+    /// Adds the line of the entry in `file`, from which the definitions were read.
+    pub(crate) fn located(mut self, file: &[u8]) -> Self {
+        self.line = self.entry.and_then(|place| place.line_in(file).ok());
+        self
     }
 
     fn not_now(why: String) -> Self {
@@ -104,27 +133,6 @@ pub(crate) fn parse_into(bytes: &[u8], vhost: &str) -> Result<Parsed, ImportErro
     file.pass_access_over();
     file.place_in(vhost, true);
     plan::plans(file)
-}
-
-fn read(bytes: &[u8]) -> Result<File, ImportError> {
-    let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-    if bytes.trim_ascii_start().first() == Some(&b'[') {
-        let what = "expected a JSON object, as exported by RabbitMQ";
-        return Err(ImportError::new("line 1, column 1", what));
-    }
-    serde_json::from_slice(bytes).map_err(|error| {
-        let place = format!("line {}, column {}", error.line(), error.column());
-        let text = error.to_string();
-        let what = text.split(" at line ").next().unwrap_or_default();
-        // Only now, for keeping track of the path slows reading down.
-        let mut again = serde_json::Deserializer::from_slice(bytes);
-        match serde_path_to_error::deserialize::<_, File>(&mut again) {
-            Err(found) if error.is_data() => {
-                ImportError::new(place, format!("{what} (in {})", found.path()))
-            }
-            _ => ImportError::new(place, what),
-        }
-    })
 }
 
 /// Waits until all of it is on disk, and has reached every object. Not for tasks.

@@ -13,6 +13,7 @@ mod tree;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
+use menzil_base::text_file::{NotText, Text};
 use menzil_core::explain::Explanation;
 use menzil_core::{QueueDeclare, Shard, ShardSettings, Topology};
 use menzil_model::{Name, Table};
@@ -44,7 +45,9 @@ pub struct Answer {
 /// Answers from a file of definitions. The error says what is wrong with the file.
 pub fn of_definitions(file: &[u8], question: &Question) -> Result<Answer, String> {
     let parsed = definitions::parse(file, Some(&question.vhost));
-    let mut plans = parsed.map_err(|error| error.to_string())?.plans;
+    let mut plans = parsed
+        .map_err(|error| error.located(file).to_string())?
+        .plans;
     let plan = plans.remove(&question.vhost);
     if plan.is_none() && !plans.is_empty() {
         let names: Vec<&str> = plans.keys().map(String::as_str).collect();
@@ -148,9 +151,8 @@ fn many(
 ) -> Result<Answer, String> {
     let (mut count, mut lost) = (0, 0);
     let mut text = String::new();
-    // Editors on Windows put it in front; no key begins with it.
-    let lines = lines.strip_prefix('\u{feff}').unwrap_or(lines);
-    for line in lines.lines().filter(|line| !is_ignored(line)) {
+    let lines = Text::decode(lines.as_bytes());
+    for line in lines.lossy().lines().filter_map(key_line) {
         let (exchange, key) = line
             .split_once('\t')
             .unwrap_or((question.exchange.as_str(), line));
@@ -176,10 +178,26 @@ fn many(
     })
 }
 
-/// Whether a line has no key: nothing, or a comment. A key that begins like one stands behind
-/// its exchange and a tab.
-fn is_ignored(line: &str) -> bool {
-    line.is_empty() || line == "#" || line.starts_with("# ")
+/// Decodes a file of routing keys for [`Question::keys`]. The error names the line.
+pub fn keys_of_file(file: &[u8]) -> Result<String, String> {
+    let text = Text::decode(file);
+    let is_readable =
+        |line: &str| text.is_intact(line) || key_line(line).is_none() && !line.contains('\0');
+    match (1..)
+        .zip(text.lossy().lines())
+        .find(|(_, line)| !is_readable(line))
+    {
+        Some((line, _)) => Err(format!("line {line}: {}", NotText { line })),
+        None => Ok(text.lossy().to_owned()),
+    }
+}
+
+/// A line without its trailing spaces, unless it is blank or a comment. A key that begins like a
+/// comment is written after its exchange and a tab.
+fn key_line(line: &str) -> Option<&str> {
+    let line = line.trim_end_matches(' ');
+    let is_ignored = line.trim_ascii().is_empty() || line == "#" || line.starts_with("# ");
+    (!is_ignored).then_some(line)
 }
 
 /// A shard that has what the file says, and what of it was left out.

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::path::Path;
 
-use menzil_server::explain::{Answer, Question, of_definitions};
+use menzil_server::explain::{Answer, Question, keys_of_file, of_definitions};
 use serde_json::{Value as Json, json};
 
 use crate::cli::{ExplainCommand, RouteArguments};
@@ -41,8 +41,7 @@ fn read(file: &Path) -> Result<Vec<u8>, Failure> {
 }
 
 fn text(file: &Path) -> Result<String, Failure> {
-    String::from_utf8(read(file)?)
-        .map_err(|_| Failure::new(format!("{}: the file is not valid UTF-8", file.display())))
+    keys_of_file(&read(file)?).map_err(|why| Failure::new(format!("{}: {why}", file.display())))
 }
 
 /// The message that the command line describes.

@@ -32,5 +32,10 @@ pub mod config {
 
 /// Explains where a message would be routed, and why.
 pub mod explain {
-    pub use menzil_admin::explain::{Answer, Question, of_definitions};
+    pub use menzil_admin::explain::{Answer, Question, keys_of_file, of_definitions};
+}
+
+/// Checks definitions without a server.
+pub mod definitions {
+    pub use menzil_admin::definitions::{Objection, Screened, screen};
 }

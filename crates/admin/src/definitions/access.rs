@@ -10,9 +10,9 @@ use menzil_node::changes::{ChangeError, Description, Draft, VHOST_LIMITS};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::ImportError;
 use super::file::{Parameter, object};
 use super::ignored::{Ignored, add};
+use super::{ImportError, Place};
 
 #[derive(Default)]
 pub(super) struct Access {
@@ -96,9 +96,8 @@ impl Entered {
         enter: impl FnOnce(&mut Draft<'_>) -> Result<(), ChangeError>,
     ) -> Result<(), ImportError> {
         let before = draft.change_count();
-        enter(draft).map_err(|why| {
-            ImportError::new(format!("{list}[{number}] {name:?}"), why.to_string())
-        })?;
+        enter(draft)
+            .map_err(|why| ImportError::in_entry(Place(list, number), name, why.to_string()))?;
         let differs = draft.change_count() > before;
         self.entries.push(CatalogEntry {
             list,

@@ -1,7 +1,8 @@
-//! The file of definitions that a server starts with: a mistake in it leaves a folder as it was,
-//! and no new one.
+//! The definitions that a server starts with: one file, or the files of a directory as one import.
+//!
+//! Invariant: an error in them neither changes nor creates the data directory.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use menzil_base::config::Settings;
 use menzil_base::log;
@@ -13,18 +14,23 @@ use menzil_node::driver::Node;
 use menzil_node::driver::recovery::Recovered;
 use menzil_node::users::Users;
 
+use super::file::File;
 use super::import::{finish_last, prepare};
-use super::{ImportError, Parsed, import, parse};
+use super::{ImportError, Parsed, Place, import, plan, syntax};
 
-/// The setting's file, if it names one, checked as far as it can be before a folder is opened.
+/// The setting's definitions, if it names any, checked as far as they can be before a folder is opened.
 /// Virtual hosts of a folder that is not there yet have nothing but their own exchanges.
 pub fn read(settings: &Settings, users: &Users) -> Result<Option<Parsed>, String> {
     let path = &settings.definitions;
     if path.as_os_str().is_empty() {
         return Ok(None);
     }
-    let bytes = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    let mut parsed = parse(&bytes, None).map_err(|error| told(settings, &error))?;
+    let mut all = File::default();
+    for file in files(path).map_err(|error| in_file(path, &error))? {
+        let bytes = std::fs::read(&file).map_err(|error| in_file(&file, &error))?;
+        all.append(syntax::read(&bytes).map_err(|error| in_file(&file, &error))?);
+    }
+    let mut parsed = plan::plans(all).map_err(|error| told(settings, &error))?;
     // After a crash the file itself is read again.
     parsed.objects = None;
     if is_new(&settings.data_dir) {
@@ -40,11 +46,27 @@ pub fn check(
     parsed: &mut Parsed,
     recovered: &[Recovered],
 ) -> Result<(), String> {
+    let mut draft = draft(settings, users, recovered);
+    let done = prepare(&mut draft, parsed, |vhost, check| {
+        let one = recovered
+            .iter()
+            .find(|one| !one.is_new && one.name.as_bytes() == vhost)?;
+        Some(check(&one.shard))
+    });
+    done.map(drop).map_err(|error| told(settings, &error))
+}
+
+/// The catalog of a node that has not started yet.
+pub(super) fn draft<'a>(
+    settings: &'a Settings,
+    users: &Users,
+    recovered: &[Recovered],
+) -> Draft<'a> {
     let named = settings
         .virtual_hosts
         .iter()
         .map(|name| Name::cut(name.as_bytes()));
-    let mut draft = Draft {
+    Draft {
         catalog: Catalog::clone(&users.catalog.read()),
         settings,
         table: users.table(),
@@ -53,14 +75,7 @@ pub fn check(
             .map(|one| one.name.clone())
             .chain(named)
             .collect(),
-    };
-    let done = prepare(&mut draft, parsed, |vhost, check| {
-        let one = recovered
-            .iter()
-            .find(|one| !one.is_new && one.name.as_bytes() == vhost)?;
-        Some(check(&one.shard))
-    });
-    done.map(drop).map_err(|error| told(settings, &error))
+    }
 }
 
 /// Finishes an import that was cut short, then imports the setting's file.
@@ -80,9 +95,48 @@ pub fn carry_out(node: &Node, parsed: Option<Parsed>) -> Result<(), String> {
         .map_err(|error| told(&node.settings, &error))
 }
 
-/// A mistake, and the file that it is in.
+/// The file itself, or the files of a directory in the order of their names. Editors' backups are
+/// left out, as are hidden entries and subdirectories, which Kubernetes adds to a mounted volume.
+fn files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
+    if !path.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(path)? {
+        let entry = entry?;
+        let (name, file) = (entry.file_name(), entry.path());
+        if !matches!(name.as_encoded_bytes(), [b'.', ..] | [.., b'~']) && !file.is_dir() {
+            files.push(file);
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+/// An error with its file and line, for which the files are read again.
 fn told(settings: &Settings, error: &ImportError) -> String {
-    format!("{}: {error}", settings.definitions.display())
+    let located = || {
+        let Place(list, mut number) = error.entry?;
+        for file in files(&settings.definitions).ok()? {
+            // A pipe cannot be read twice.
+            let bytes = file.is_file().then(|| std::fs::read(&file).ok())??;
+            let place = Place(list, number);
+            match place.line_in(&bytes) {
+                Ok(line) => {
+                    let mut error = ImportError::in_entry(place, &error.place, &error.what);
+                    error.line = Some(line);
+                    return Some(in_file(&file, &error));
+                }
+                Err(count) => number -= count,
+            }
+        }
+        None
+    };
+    located().unwrap_or_else(|| in_file(&settings.definitions, error))
+}
+
+fn in_file(file: &Path, error: &dyn std::fmt::Display) -> String {
+    format!("{}: {error}", file.display())
 }
 
 /// Whether a folder has nothing of a journal yet.

@@ -58,6 +58,23 @@ impl File {
         }
     }
 
+    /// Adds the entries of a later file to each section.
+    pub(super) fn append(&mut self, later: Self) {
+        let (access, objects) = (&mut self.access, &mut self.objects);
+        access.vhosts.extend(later.access.vhosts);
+        access.users.extend(later.access.users);
+        access.permissions.extend(later.access.permissions);
+        (access.topic_permissions).extend(later.access.topic_permissions);
+        (access.global_parameters).extend(later.access.global_parameters);
+        objects.parameters.extend(later.objects.parameters);
+        objects.policies.extend(later.objects.policies);
+        objects.exchanges.extend(later.objects.exchanges);
+        objects.queues.extend(later.objects.queues);
+        objects.bindings.extend(later.objects.bindings);
+        objects.ingest_rules.extend(later.objects.ingest_rules);
+        self.passed_over.extend(later.passed_over);
+    }
+
     pub(super) fn pass_access_over(&mut self) {
         let access = std::mem::take(&mut self.access);
         let counts = [

@@ -106,7 +106,7 @@ pub(super) fn prepare(
     );
     for (vhost, plan) in &mut parsed.plans {
         if !draft.vhosts.contains(vhost.as_bytes()) {
-            return Err(ImportError::new(plan.place(0), unknown_vhost(vhost)));
+            return Err(plan.error(0, unknown_vhost(vhost)));
         }
         let mut terms = draft.catalog.vhost(vhost.as_bytes()).terms();
         if parsed.access.limits_queues_of(vhost) {
@@ -125,7 +125,7 @@ pub(super) fn prepare(
     })
 }
 
-fn check(shard: &Shard, vhost: &str, plan: &Plan, terms: VirtualHostTerms) -> Checked {
+pub(super) fn check(shard: &Shard, vhost: &str, plan: &Plan, terms: VirtualHostTerms) -> Checked {
     let checked = shard.check_definitions(&plan.definitions);
     checked
         .and_then(|()| shard.check_queue_count(&plan.definitions, terms))
@@ -135,7 +135,7 @@ fn check(shard: &Shard, vhost: &str, plan: &Plan, terms: VirtualHostTerms) -> Ch
             if matches!(refusal, Refusal::Inequivalent { .. }) {
                 text.push_str("; delete it first, or change the file to match it");
             }
-            ImportError::new(plan.place(number), text)
+            plan.error(number, text)
         })
 }
 

@@ -14,7 +14,7 @@ use super::access::Access;
 use super::file::{Arguments, Binding, Exchange, File, Parameter, Policy, PolicyParts, Queue};
 use super::ignored::{Ignored, add};
 use super::json::field_of;
-use super::{ImportError, Parsed, exact};
+use super::{ImportError, Parsed, Place, exact};
 
 /// The component of a parameter that is an operator policy.
 pub(crate) const OPERATOR_POLICY: &str = "operator_policy";
@@ -30,13 +30,24 @@ pub(crate) struct Plan {
     queue_bindings: Vec<Place>,
 }
 
-/// A list of the file and a number in it.
-#[derive(Clone, Copy)]
-struct Place(&'static str, usize);
-
 impl Plan {
     /// Where the definition of that number stands.
     pub(crate) fn place(&self, number: usize) -> String {
+        match self.entry(number) {
+            Some((Place(list, number), name)) => format!("{list}[{number}] {name:?}"),
+            None => "definitions".to_owned(),
+        }
+    }
+
+    /// An error in the definition of that number.
+    pub(super) fn error(&self, number: usize, what: String) -> ImportError {
+        match self.entry(number) {
+            Some((place, name)) => error(place, &name, what),
+            None => ImportError::new("definitions", what),
+        }
+    }
+
+    fn entry(&self, number: usize) -> Option<(Place, String)> {
         let name = |name: &Name| name.to_string();
         let definitions = &self.definitions;
         let names = definitions.policies.iter().map(|one| name(&one.name));
@@ -46,11 +57,7 @@ impl Plan {
         let names = names.chain(between.map(|one| pair(&one.source, &one.destination)));
         let bindings = definitions.queue_bindings.iter();
         let mut names = names.chain(bindings.map(|one| pair(&one.exchange, &one.queue)));
-        let mut places = self.places();
-        match (places.nth(number), names.nth(number)) {
-            (Some(Place(list, number)), Some(name)) => format!("{list}[{number}] {name:?}"),
-            _ => "definitions".to_owned(),
-        }
+        self.places().nth(number).zip(names.nth(number))
     }
 
     /// Queues that say no type get the default of their virtual host.
@@ -275,8 +282,8 @@ pub(super) fn is_passed_over(name: &str) -> bool {
     name.is_empty() || name.starts_with("amq.")
 }
 
-fn error(Place(list, number): Place, name: &str, what: impl Into<String>) -> ImportError {
-    ImportError::new(format!("{list}[{number}] {name:?}"), what)
+fn error(place: Place, name: &str, what: impl Into<String>) -> ImportError {
+    ImportError::in_entry(place, name, what)
 }
 
 fn name_of(place: Place, name: &str) -> Result<Name, ImportError> {

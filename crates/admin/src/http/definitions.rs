@@ -1,5 +1,6 @@
 //! Export and import of definitions.
 
+use memchr::memmem;
 use tokio::sync::mpsc;
 
 use super::catalog::vhost_not_found;
@@ -88,25 +89,24 @@ async fn run(
     let bytes = read_body(&node, request, CONTENT_BYTES_MAX).await?;
     let reports_progress = query.flag("progress");
     let is_dry_run = query.condition("dry_run")?;
-    let parse = move || {
-        let file = uploaded(&bytes).unwrap_or(&bytes);
-        match &vhost {
-            Some(vhost) => definitions::parse_into(file, vhost),
-            None => definitions::parse(file, query.text("default_vhost")),
-        }
+    let parse = move |file: &[u8]| match &vhost {
+        Some(vhost) => definitions::parse_into(file, vhost),
+        None => definitions::parse(file, query.text("default_vhost")),
     };
     if is_dry_run {
         return blocking(move || {
-            ok(&definitions::preview(
-                &node,
-                &caller.identity.name,
-                parse()?,
-            )?)
+            let file = uploaded(&bytes).unwrap_or(&bytes);
+            let preview = |parsed| definitions::preview(&node, &caller.identity.name, parsed);
+            let preview = parse(file).and_then(preview);
+            ok(&preview.map_err(|error| error.located(file))?)
         })
         .await;
     }
     let import = move |progress: &mut dyn FnMut(u64, u64)| {
-        definitions::import(&node, &caller.identity.name, parse()?, progress)
+        let file = uploaded(&bytes).unwrap_or(&bytes);
+        let by = &caller.identity.name;
+        let done = parse(file).and_then(|parsed| definitions::import(&node, by, parsed, progress));
+        done.map_err(|error| error.located(file))
     };
     if !reports_progress {
         blocking(move || Ok(import(&mut |_, _| ())?)).await?;
@@ -128,14 +128,21 @@ async fn run(
 
 /// The part `file` of a form (RFC 7578), as `curl -F file=@…` sends it.
 fn uploaded(body: &[u8]) -> Option<&[u8]> {
-    let (boundary, parts) = str::from_utf8(body.strip_prefix(b"--")?)
-        .ok()?
-        .split_once("\r\n")?;
-    parts.split(&format!("\r\n--{boundary}")).find_map(|part| {
-        let (head, content) = part.split_once("\r\n\r\n")?;
-        head.contains(" name=\"file\"")
-            .then_some(content.as_bytes())
-    })
+    let (boundary, mut rest) = split_once(body.strip_prefix(b"--")?, b"\r\n")?;
+    let delimiter = [b"\r\n--".as_slice(), boundary].concat();
+    loop {
+        let (head, after) = split_once(rest, b"\r\n\r\n")?;
+        let (content, after) = split_once(after, &delimiter).unwrap_or((after, &[]));
+        if memmem::find(head, b" name=\"file\"").is_some() {
+            return Some(content);
+        }
+        rest = after;
+    }
+}
+
+fn split_once<'a>(bytes: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let (before, rest) = bytes.split_at_checked(memmem::find(bytes, separator)?)?;
+    Some((before, rest.get(separator.len()..)?))
 }
 
 impl From<ImportError> for ApiError {

@@ -235,7 +235,8 @@ pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
 pub(super) fn import(context: &Context, file: &Path) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     output.banner(&format!("Importing definitions from {}", file.display()));
-    let result = definitions::import(client, &definitions_path(context), "", &read_file(file)?)?;
+    let result = definitions::import(client, &definitions_path(context), "", &read_file(file)?)
+        .map_err(|error| error.exit.because(format!("{}: {error}", file.display())))?;
     definitions::ignored(&result).for_each(|one| warning(&one));
     Ok(())
 }

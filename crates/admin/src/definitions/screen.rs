@@ -1,0 +1,148 @@
+//! Finds every entry of a definitions file that an import would refuse or ignore.
+//!
+//! An import stops at its first error. Here each entry passes the import's own checks alone, and is
+//! then declared in a catalog and in shards that write nothing. What remains can be imported into a
+//! new server with the default settings.
+
+use std::collections::BTreeMap;
+
+use menzil_base::config::Settings;
+use menzil_core::{Effective, Object, Shard, ShardSettings};
+use menzil_model::Name;
+use menzil_node::changes::{Draft, unknown_vhost};
+use menzil_node::null_log::{NullLog, new_shard};
+use menzil_node::users::Users;
+use serde_json::{Map, Value, json};
+
+use super::at_start::draft;
+use super::ignored::Ignored;
+use super::import::check;
+use super::{Plan, plan, text_of};
+
+/// The result of [`screen`].
+#[derive(Default)]
+pub struct Screened {
+    /// The entries that were removed, because an import would fail on them.
+    pub refused: Vec<Objection>,
+    /// The entries that an import accepts, but that are without effect in whole or in part.
+    pub ignored: Vec<Objection>,
+    shards: BTreeMap<String, Shard>,
+}
+
+/// An entry that is refused or ignored.
+pub struct Objection {
+    /// Its section, such as `queues`.
+    pub section: &'static str,
+    /// The entry. It may contain a password or its hash.
+    pub entry: Value,
+    /// The import's message.
+    pub reason: String,
+}
+
+/// Removes the entries that an import would refuse, including those that depend on one.
+pub fn screen(definitions: &mut Map<String, Value>) -> Result<Screened, String> {
+    let settings = Settings::default();
+    let users = Users::new(&settings)?;
+    let mut trial = Trial {
+        draft: draft(&settings, &users, &[]),
+        users: &users,
+        log: NullLog::default(),
+        result: Screened::default(),
+    };
+    for section in SECTIONS {
+        if let Some(Value::Array(entries)) = definitions.get_mut(section) {
+            entries.retain(|entry| trial.accepts(section, entry));
+        }
+    }
+    Ok(trial.result)
+}
+
+impl Screened {
+    /// The arguments and policy keys that would apply to an accepted queue.
+    pub fn settings_of_queue(&self, vhost: &str, queue: &str) -> Option<Effective> {
+        let queue = Object::Queue(Name::new(queue.as_bytes())?);
+        self.shards.get(vhost)?.effective(&queue)
+    }
+}
+
+struct Trial<'a> {
+    draft: Draft<'a>,
+    users: &'a Users,
+    log: NullLog,
+    result: Screened,
+}
+
+impl Trial<'_> {
+    fn accepts(&mut self, section: &'static str, entry: &Value) -> bool {
+        let objection = |reason| Objection {
+            section,
+            entry: entry.clone(),
+            reason,
+        };
+        match self.enter(section, entry) {
+            Ok(ignored) => {
+                let reasons = ignored.into_iter().map(|one| one.why.to_owned());
+                self.result.ignored.extend(reasons.map(objection));
+                true
+            }
+            Err(reason) => {
+                self.result.refused.push(objection(reason));
+                false
+            }
+        }
+    }
+
+    fn enter(&mut self, section: &str, entry: &Value) -> Result<Vec<Ignored>, String> {
+        let file = serde_json::from_value(json!({ section: [entry] }));
+        let file = file.map_err(|error| error.to_string())?;
+        let mut parsed = plan::plans(file).map_err(|error| error.what)?;
+        if matches!(section, "vhosts" | "users") {
+            // These are entered in several steps, and a refused one must leave nothing behind.
+            let mut empty = draft(self.draft.settings, self.users, &[]);
+            parsed
+                .access
+                .enter(&mut empty)
+                .map_err(|error| error.what)?;
+        }
+        let entered = parsed.access.enter(&mut self.draft);
+        let entered = entered.map_err(|error| error.what)?;
+        for (vhost, plan) in &mut parsed.plans {
+            self.declare(vhost, plan)?;
+        }
+        Ok([entered.passed_over, parsed.passed_over].concat())
+    }
+
+    fn declare(&mut self, vhost: &str, plan: &mut Plan) -> Result<(), String> {
+        if !self.draft.vhosts.contains(vhost.as_bytes()) {
+            return Err(unknown_vhost(vhost));
+        }
+        let mut terms = self.draft.catalog.vhost(vhost.as_bytes()).terms();
+        // The limit is the file's own, so it does not apply to the file's queues.
+        terms.queues_max = None;
+        plan.give_types(terms);
+        let (name, log) = (Name::cut(vhost.as_bytes()), &mut self.log);
+        let shard = self.result.shards.entry(vhost.to_owned());
+        let shard = shard.or_insert_with(|| new_shard(ShardSettings::default(), &name, log));
+        check(shard, vhost, plan, terms).map_err(|error| error.what)?;
+        for definition in plan.definitions.iter() {
+            let defined = shard.define(0, definition, log, &mut Vec::new());
+            defined.map_err(|refusal| text_of(&refusal, vhost))?;
+        }
+        Ok(())
+    }
+}
+
+/// Each section depends only on earlier ones.
+const SECTIONS: [&str; 11] = [
+    "vhosts",
+    "users",
+    "permissions",
+    "topic_permissions",
+    "global_parameters",
+    "policies",
+    "parameters",
+    "ingest_rules",
+    "exchanges",
+    "queues",
+    "bindings",
+];

@@ -1,0 +1,91 @@
+//! Reads the JSON of a definitions file in any encoding, and finds the lines of its entries.
+
+use std::fmt;
+
+use menzil_base::text_file::Text;
+use serde::Deserializer as _;
+use serde::de::{MapAccess, Visitor};
+use serde_json::value::RawValue;
+
+use super::ImportError;
+use super::file::File;
+
+pub(super) fn read(bytes: &[u8]) -> Result<File, ImportError> {
+    let text = Text::decode(bytes).strict();
+    let text =
+        text.map_err(|bad| ImportError::new(format!("line {}", bad.line), bad.to_string()))?;
+    if text.trim_ascii_start().starts_with('[') {
+        let what = "expected a JSON object, as exported by RabbitMQ";
+        return Err(ImportError::new("line 1, column 1", what));
+    }
+    serde_json::from_str(&text).map_err(|error| {
+        let place = format!("line {}, column {}", error.line(), error.column());
+        let message = error.to_string();
+        let what = message.split(" at line ").next().unwrap_or_default();
+        // Only now, because tracking the path slows reading down.
+        let mut again = serde_json::Deserializer::from_str(&text);
+        let what = match serde_path_to_error::deserialize::<_, File>(&mut again) {
+            Err(found) if error.is_data() => format!("{what} (in {})", found.path()),
+            Ok(_) | Err(_) => format!("{what}; {}", fix(&text, &error, what)),
+        };
+        ImportError::new(place, what)
+    })
+}
+
+/// How to correct a syntax error.
+fn fix(text: &str, error: &serde_json::Error, what: &str) -> &'static str {
+    let line = text.lines().nth(error.line().saturating_sub(1));
+    let found = line.and_then(|line| line.as_bytes().get(error.column().checked_sub(1)?));
+    match found {
+        _ if text.trim_ascii().is_empty() => "the file is empty: write {} for no definitions",
+        _ if error.is_eof() => "the file is incomplete: add the missing end, or export it again",
+        _ if what == "trailing comma" => "remove the comma before this bracket",
+        _ if what == "invalid escape" => r"write a backslash as \\",
+        Some(b'/' | b'#') => "JSON has no comments: remove this one",
+        _ if what == "trailing characters" => {
+            "a file holds one JSON object: remove what follows it"
+        }
+        _ => "check the commas, brackets and double quotes here",
+    }
+}
+
+/// A section of a file, and an index into it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Place(pub(super) &'static str, pub(super) usize);
+
+impl Place {
+    /// The line on which the entry starts, or else the number of entries in the file's section.
+    pub(super) fn line_in(self, file: &[u8]) -> Result<usize, usize> {
+        let Self(section, number) = self;
+        let text = Text::decode(file);
+        let mut json = serde_json::Deserializer::from_str(text.lossy());
+        let entries = json.deserialize_map(Section(section)).unwrap_or_default();
+        let entry = entries.get(number).ok_or(entries.len())?;
+        let offset = entry.get().as_ptr().addr() - text.lossy().as_ptr().addr();
+        let before = text.lossy().get(..offset).unwrap_or_default();
+        Ok(before.matches('\n').count() + 1)
+    }
+}
+
+/// Collects the entries of a section, which a file may have more than once.
+struct Section(&'static str);
+
+impl<'de> Visitor<'de> for Section {
+    type Value = Vec<&'de RawValue>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a JSON object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        let mut entries = Vec::new();
+        while let Some(section) = map.next_key::<String>()? {
+            if section == self.0 {
+                entries.append(&mut map.next_value()?);
+            } else {
+                map.next_value::<&RawValue>()?;
+            }
+        }
+        Ok(entries)
+    }
+}
