@@ -29,7 +29,7 @@ pub struct Error {
     /// No server was reached, so this is not its refusal.
     pub is_unanswered: bool,
     /// The HTTP status, if this is the server's refusal.
-    pub(crate) status: Option<u16>,
+    pub status: Option<u16>,
     text: String,
 }
 

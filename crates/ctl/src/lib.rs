@@ -17,6 +17,7 @@ use clap::Args;
 
 pub use client::{Client, Target, of_folder, usual_folder};
 pub use commands::Command;
+pub use commands::definitions::import as import_definitions;
 pub use error::{Error, Exit};
 use output::Output;
 pub use top::Top;

@@ -57,6 +57,13 @@ pub(crate) enum Command {
     /// Show how a message would be routed
     #[command(subcommand)]
     Explain(ExplainCommand),
+    /// Check a running RabbitMQ, and import its definitions
+    ///
+    /// It reports what would behave differently on Menzil: blockers first, then
+    /// differences. RabbitMQ is only read, and messages are not copied. The exit code
+    /// is 3 if there are blockers, and 1 if the check or the import failed.
+    #[command(verbatim_doc_comment)]
+    Migrate(crate::migrate::Arguments),
     /// Inspect and repair the data directory of a stopped server
     #[command(subcommand)]
     Journal(JournalCommand),
@@ -101,8 +108,9 @@ pub(crate) struct ServerArguments {
     /// Prometheus metrics listener
     #[arg(long, value_name = "ADDR")]
     pub(crate) metrics: Option<String>,
-    /// Definitions (JSON) to import at every start; resets
-    /// the passwords and permissions of the users in it
+    /// Definitions (a JSON file, or a directory of them)
+    /// to import at every start; resets the passwords and
+    /// permissions of the users in them
     #[arg(verbatim_doc_comment, long, value_name = "FILE")]
     pub(crate) definitions: Option<String>,
     /// error, warn, info or debug
@@ -171,8 +179,9 @@ pub(crate) struct RouteArguments {
     pub(crate) key: String,
     /// Check the routing keys in a file, one per line
     /// (- for standard input). A line may start with an
-    /// exchange name and a tab. Empty lines and comments
-    /// (# alone, or # and a space) are ignored
+    /// exchange name and a tab. Trailing spaces, empty
+    /// lines and comments (# alone, or # and a space) are
+    /// ignored
     #[arg(long, value_name = "FILE", verbatim_doc_comment)]
     pub(crate) keys: Option<PathBuf>,
     /// String header, or NAME:=JSON for other types, as

@@ -30,7 +30,7 @@ pub(crate) fn parse() -> Cli {
         }
         if words
             .iter()
-            .any(|word| word == "publish" || word == "consume")
+            .any(|word| word == "publish" || word == "consume" || word == "migrate")
         {
             // The error may quote a misplaced URL.
             let safe = words

@@ -9,6 +9,7 @@ mod hash_password;
 mod journal;
 mod lines;
 mod manual;
+mod migrate;
 mod server;
 mod tls;
 
@@ -66,6 +67,7 @@ fn main() -> ExitCode {
         cli::Command::Bench(arguments) => bench(arguments.words),
         cli::Command::Remote(command) => command.run().map_err(Failure::new),
         cli::Command::Explain(command) => explain::run(&command),
+        cli::Command::Migrate(arguments) => migrate::run(&arguments),
         cli::Command::Journal(command) => journal::run(&command),
         cli::Command::Tls(command) => tls::run(&command),
         cli::Command::HashPassword(arguments) => hash_password::run(&arguments),

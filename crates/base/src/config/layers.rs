@@ -51,11 +51,12 @@ impl fmt::Display for ConfigError {
 impl std::error::Error for ConfigError {}
 
 /// Variables with the prefix that are not settings.
-const NOT_SETTINGS: [&str; 4] = [
+const NOT_SETTINGS: [&str; 5] = [
     "MENZIL_CONTROL",
     "MENZIL_CONFIG",
     "MENZIL_URL",
     "MENZIL_AMQP_URL",
+    "MENZIL_FROM_URL",
 ];
 const TEST_PREFIX: &str = "MENZIL_TEST_";
 const PREFIX: &str = "MENZIL_";

@@ -21,7 +21,7 @@ use crate::error::{Error, Exit, Found as _};
 use crate::verbs::{poll, read_file};
 
 /// The flags that name a server.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Server")]
 pub struct Target {
     /// Data directory of a local server; needs no login
@@ -89,6 +89,15 @@ pub fn usual_folder() -> PathBuf {
 }
 
 impl Target {
+    /// The server at a URL, which may contain a login and a path prefix.
+    pub fn at(url: String, ca_file: Option<PathBuf>) -> Self {
+        Self {
+            url: Some(url),
+            ca_file,
+            ..Self::default()
+        }
+    }
+
     /// The server that flags or variables name, or the one of this machine. It may be silent
     /// for `timeout`.
     pub fn client(&self, timeout: Duration) -> Result<Client, Error> {

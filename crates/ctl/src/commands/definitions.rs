@@ -44,12 +44,7 @@ impl Action {
 }
 
 /// Posts definitions to `route` and returns the server's summary. RabbitMQ sends none.
-pub(crate) fn import(
-    client: &Client,
-    route: &str,
-    options: &str,
-    content: &[u8],
-) -> Result<Value, Error> {
+pub fn import(client: &Client, route: &str, options: &str, content: &[u8]) -> Result<Value, Error> {
     let request = client.request("POST", &format!("{route}?progress=true{options}"));
     let result = client.send(request, content)?;
     if !result.is_null() && field(&result, "new").is_null() {

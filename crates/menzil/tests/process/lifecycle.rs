@@ -616,6 +616,7 @@ fn help_fits_a_terminal_of_80_columns() {
         &["definitions"],
         &["definitions", "import"],
         &["hash-password"],
+        &["migrate"],
         &["bench"],
         &["bench", "amqp"],
         &["bench", "mqtt"],

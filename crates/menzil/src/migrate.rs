@@ -1,0 +1,142 @@
+//! `menzil migrate`: reports what a running RabbitMQ would lose or do differently on Menzil, and
+//! imports its definitions.
+//!
+//! Invariant: the source gets only `GET` requests, and its password is never printed.
+
+mod clients;
+mod objects;
+mod output;
+mod report;
+mod source;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use menzil_ctl::{Client, Target};
+use menzil_server::definitions::screen;
+use serde_json::Value;
+
+use crate::{Failure, print};
+use report::{Imported, Report};
+use source::Source;
+
+const URL_VARIABLE: &str = "MENZIL_FROM_URL";
+const EXIT_BLOCKERS: u8 = 3;
+/// A large broker takes long to export or import its definitions.
+const TIMEOUT: Duration = Duration::from_mins(10);
+
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+pub(crate) struct Arguments {
+    #[arg(long, value_name = "URL", help = FROM_HELP)]
+    from: Option<String>,
+    /// CA certificates (PEM) for an https URL in --from
+    #[arg(long, value_name = "FILE")]
+    from_ca_file: Option<PathBuf>,
+    /// Import the definitions, unless there are blockers
+    #[arg(long)]
+    apply: bool,
+    /// Import despite blockers, leaving out the refused
+    /// objects and what depends on them
+    #[arg(long, requires = "apply", verbatim_doc_comment)]
+    skip_blockers: bool,
+    /// Print the report as JSON, with every object
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+const FROM_HELP: &str = "RabbitMQ's management API, as an administrator:\n\
+                         http[s]://USER:PASSWORD@HOST:PORT[/PREFIX]";
+const AFTER_HELP: &str = "\
+Without --from, MENZIL_FROM_URL is used, which keeps the password out of ps.
+The flags under Server select the Menzil for --apply, as for menzil ctl.
+
+Examples:
+  menzil migrate --from http://admin:secret@rabbit:15672
+  menzil migrate --from http://admin:secret@rabbit:15672 --apply";
+
+pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
+    let from = source_client(arguments)?;
+    let target = arguments.apply.then(|| target_client(&arguments.target));
+    let target = target.transpose()?;
+    let mut source = Source::read(&from).map_err(Failure::new)?;
+    let screened = screen(&mut source.definitions).map_err(Failure::new)?;
+    let mut report = Report::new(&source);
+    objects::check(&source, &screened, &mut report);
+    clients::check(&source, &mut report);
+
+    let is_blocked = !report.blockers.is_empty() && !arguments.skip_blockers;
+    let target = target.filter(|_| !is_blocked);
+    let done = target.map(|target| import(&target, source)).transpose();
+    if let Ok(Some(result)) = &done {
+        report.import = Some(Imported::new(result, &screened));
+    }
+    if arguments.json {
+        print(&output::json(&report));
+    } else {
+        print(&output::text(&report));
+    }
+    done?;
+    if is_blocked {
+        return Err(blocked(arguments.apply));
+    }
+    Ok(())
+}
+
+fn source_client(arguments: &Arguments) -> Result<Client, Failure> {
+    let url = (arguments.from.clone()).or_else(|| std::env::var(URL_VARIABLE).ok());
+    let url = url.ok_or_else(|| {
+        Failure::usage(format!(
+            "pass the URL of RabbitMQ's management API with --from or in {URL_VARIABLE}"
+        ))
+    })?;
+    // An address copied from the management UI ends with a fragment.
+    let url = match url.rsplit_once("/#/") {
+        Some((start, fragment)) if !fragment.contains('@') => start,
+        Some(_) | None => &url,
+    };
+    let source = Target::at(url.trim().to_owned(), arguments.from_ca_file.clone());
+    let client = source.client(TIMEOUT);
+    client.map_err(|error| Failure::usage(format!("--from: {error}")))
+}
+
+/// Refuses a RabbitMQ, which may be the source. It does not have this route.
+fn target_client(target: &Target) -> Result<Client, Failure> {
+    let failure = |why: &dyn std::fmt::Display| Failure::new(format!("--apply: {why}"));
+    let client = target.client(TIMEOUT).map_err(|error| failure(&error))?;
+    match client.stream("maintenance") {
+        Ok(_) => Ok(client),
+        Err(error) if error.status == Some(404) => Err(failure(
+            &"the target is not Menzil; select a Menzil with --url or --data-dir",
+        )),
+        Err(error) => Err(failure(&error)),
+    }
+}
+
+fn import(target: &Client, source: Source) -> Result<Value, Failure> {
+    let content = Value::Object(source.definitions).to_string();
+    let done = menzil_ctl::import_definitions(target, "definitions", "", content.as_bytes());
+    done.map_err(|error| {
+        let why = error.to_string();
+        // The user has no file to which the line could refer.
+        Failure::new(format!(
+            "the import failed: {}",
+            why.trim_start_matches("line 1, ")
+        ))
+    })
+}
+
+fn blocked(is_apply: bool) -> Failure {
+    let text = if is_apply {
+        "nothing was imported; fix the blockers, or add --skip-blockers to import the rest"
+    } else {
+        "the migration has blockers"
+    };
+    Failure {
+        text: text.to_owned(),
+        code: EXIT_BLOCKERS,
+    }
+}

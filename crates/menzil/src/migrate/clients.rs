@@ -1,0 +1,199 @@
+//! Checks how clients reach the source: its nodes, plugins, listeners, connections and users.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use menzil_server::config::plugins::{Support, support};
+use serde_json::Value;
+
+use super::report::{Check, Object, Report};
+use super::source::{Source, items, number, text};
+
+pub(super) fn check(source: &Source, report: &mut Report) {
+    nodes(source, report);
+    protocols(source, report);
+    listeners(source, report);
+    users(source, report);
+    statistics(source, report);
+}
+
+const CLUSTER: Check = Check {
+    id: "cluster",
+    title: "The source is a cluster. Menzil runs on one node, and does not replicate queues.",
+    fix: "Migrate only if one node with backups meets your availability needs, and give clients \
+          its address.",
+};
+const MISSING_PLUGINS: Check = Check {
+    id: "missing_plugins",
+    title: "Menzil has no equivalent of these plugins.",
+    fix: "If nothing uses a plugin, disable it with rabbitmq-plugins disable. Otherwise keep its \
+          users on RabbitMQ.",
+};
+const INACTIVE_PLUGINS: Check = Check {
+    id: "inactive_plugins",
+    title: "These plugins have no effect on Menzil.",
+    fix: "Check that nothing depends on them.",
+};
+
+fn nodes(source: &Source, report: &mut Report) {
+    if source.nodes.len() > 1 {
+        report.blocker(
+            CLUSTER,
+            source.nodes.iter().map(|one| Object::of("node", one)),
+        );
+    }
+    let (mut missing, mut inactive) = (Vec::new(), Vec::new());
+    for name in source.plugins() {
+        match support(name) {
+            Support::BuiltIn => {}
+            Support::Inactive => inactive.push(Object::named("plugin", name)),
+            Support::Missing => missing.push(Object::named("plugin", name)),
+        }
+    }
+    report.blocker(MISSING_PLUGINS, missing);
+    report.difference(INACTIVE_PLUGINS, inactive);
+}
+
+const PROTOCOLS: Check = Check {
+    id: "protocols",
+    title: "These clients use a protocol that Menzil does not have.",
+    fix: "Move them to AMQP 0-9-1 or MQTT, or keep them on RabbitMQ.",
+};
+
+fn protocols(source: &Source, report: &mut Report) {
+    let unsupported = source.connections.iter().filter_map(|one| {
+        let protocol = text(one, "protocol");
+        let lower = protocol.to_lowercase();
+        let is_missing = ["amqp 1", "stomp", "stream"]
+            .iter()
+            .any(|name| lower.contains(name));
+        let detail = || format!("{protocol}, user '{}'", text(one, "user"));
+        is_missing.then(|| Object::of("connection", one).with(detail()))
+    });
+    report.blocker(PROTOCOLS, unsupported);
+}
+
+const LISTENERS: Check = Check {
+    id: "listeners",
+    title: "By default, Menzil listens only on loopback, on the standard ports and without TLS.",
+    fix: "Start Menzil with --config and your rabbitmq.conf, or use these settings.",
+};
+
+/// RabbitMQ's name of a listener, Menzil's setting, and the port on which that is on by default.
+const LISTENER_SETTINGS: [(&str, &str, Option<u64>); 10] = [
+    ("amqp", "amqp", Some(5672)),
+    ("amqp/ssl", "amqp_tls", None),
+    ("mqtt", "mqtt", Some(1883)),
+    ("mqtt/ssl", "mqtt_tls", None),
+    ("http", "http", Some(15672)),
+    ("https", "http_tls", None),
+    ("http/web-mqtt", "mqtt_ws", None),
+    ("https/web-mqtt", "mqtt_wss", None),
+    ("http/prometheus", "metrics", Some(15692)),
+    ("https/prometheus", "metrics_tls", None),
+];
+
+fn listeners(source: &Source, report: &mut Report) {
+    let all = items(&source.overview, "listeners").iter();
+    let settings = all.filter_map(|one| {
+        let (name, setting, usual) = LISTENER_SETTINGS
+            .iter()
+            .find(|row| row.0 == text(one, "protocol"))?;
+        let (address, port) = (text(one, "ip_address"), number(one, "port")?);
+        let host = match address {
+            "::" | "0.0.0.0" => "*".to_owned(),
+            _ if address.contains(':') => format!("[{address}]"),
+            _ => address.to_owned(),
+        };
+        let is_default = address == "127.0.0.1" && *usual == Some(port);
+        (!is_default).then(|| (*name, format!("{setting} = \"{host}:{port}\"")))
+    });
+    // Each node of a cluster lists its own.
+    let settings = settings.collect::<BTreeSet<_>>().into_iter();
+    let objects = settings.map(|(name, setting)| Object::named("listener", name).with(setting));
+    report.difference(LISTENERS, objects);
+}
+
+const AUTH_BACKENDS: Check = Check {
+    id: "auth_backends",
+    title: "Some logins are checked outside RabbitMQ's user database, and the definitions do not \
+            say how.",
+    fix: "Configure auth_backends and the backend's settings in Menzil before you switch.",
+};
+const NO_PASSWORD: Check = Check {
+    id: "no_password",
+    title: "These users have no password, so they need a client certificate or another backend.",
+    fix: "Set tls_client_ca and tls_login_from, or auth_backends, as in RabbitMQ.",
+};
+const REMOTE_GUEST: Check = Check {
+    id: "remote_guest",
+    title: "These clients log in as guest from another host, which Menzil refuses by default.",
+    fix: "Give them a user of their own, or set loopback_users = [].",
+};
+const NO_GUEST: Check = Check {
+    id: "no_guest",
+    title: "A new Menzil has an administrator that the source does not have.",
+    fix: "Set guest = false, or run menzil ctl delete_user guest.",
+};
+
+fn users(source: &Source, report: &mut Report) {
+    let users = source.section("users").iter();
+    let names: BTreeSet<&str> = users.clone().map(|one| text(one, "name")).collect();
+    // Shovels and federation links connect inside the broker, and need no login.
+    let clients = source
+        .connections
+        .iter()
+        .filter(|one| !text(one, "protocol").starts_with("Direct"));
+    let logins: BTreeSet<&str> = clients.clone().map(|one| text(one, "user")).collect();
+    let external = logins.difference(&names).filter(|name| !name.is_empty());
+    let external = external.map(|name| {
+        Object::named("user", name).with("connected, but not among the imported users")
+    });
+    let backends = source
+        .plugins()
+        .into_iter()
+        .filter(|name| name.starts_with("rabbitmq_auth_backend_"));
+    let backends = backends.map(|name| Object::named("plugin", name));
+    report.difference(AUTH_BACKENDS, backends.chain(external));
+
+    let without = users.filter(|one| text(one, "password_hash").is_empty());
+    report.difference(NO_PASSWORD, without.map(|one| Object::of("user", one)));
+    let guests = clients.filter(|one| text(one, "user") == "guest" && is_remote(one));
+    report.difference(
+        REMOTE_GUEST,
+        guests.map(|one| Object::of("connection", one)),
+    );
+    let added = (!names.contains("guest")).then(|| Object::named("user", "guest"));
+    report.difference(NO_GUEST, added);
+}
+
+fn is_remote(connection: &Value) -> bool {
+    let address = text(connection, "peer_host").parse::<IpAddr>();
+    address.is_ok_and(|address| !address.to_canonical().is_loopback())
+}
+
+const NOT_CHECKED: Check = Check {
+    id: "not_checked",
+    title: "The source did not report everything, so this report may be incomplete.",
+    fix: "Start stopped nodes and queues, and run the command again in a few seconds. RabbitMQ \
+          needs management_agent.disable_metrics_collector = false to report all of it.",
+};
+
+fn statistics(source: &Source, report: &mut Report) {
+    let nodes = source
+        .nodes
+        .iter()
+        .filter(|one| one.get("enabled_plugins").is_none());
+    let nodes = nodes.map(|one| Object::of("node", one).with("its plugins are unknown"));
+    let queues = source
+        .queues
+        .iter()
+        .filter(|one| number(one, "messages").is_none());
+    let queues = queues.map(|one| Object::of("queue", one).with("its messages are unknown"));
+    let clients = source
+        .connections
+        .iter()
+        .filter(|one| text(one, "protocol").is_empty());
+    let clients = clients.map(|one| Object::of("connection", one).with("its protocol is unknown"));
+    report.difference(NOT_CHECKED, nodes.chain(clients).chain(queues));
+}

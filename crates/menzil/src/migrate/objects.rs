@@ -1,0 +1,261 @@
+//! Checks the source's definitions, and the state of its queues and exchanges.
+
+use menzil_core::{Setting, SettingOrigin, SettingValue};
+use menzil_server::definitions::Screened;
+use serde_json::Value;
+
+use super::report::{Check, Object, Report, counted};
+use super::source::{Source, flag, is_mqtt_session, key, number, text};
+
+pub(super) fn check(source: &Source, screened: &Screened, report: &mut Report) {
+    import_rules(screened, report);
+    contents(source, report);
+    // These differ only between the two products.
+    if report.source.product != "Menzil" {
+        exchanges(source, report);
+        queues(source, screened, report);
+    }
+}
+
+const REFUSED: Check = Check {
+    id: "refused",
+    title: "Menzil refuses these definitions.",
+    fix: "Change or delete each one in RabbitMQ, or leave them out with --apply --skip-blockers. \
+          A skipped queue receives no messages, and none of a skipped policy's keys apply.",
+};
+const REFUSED_BINDINGS: Check = Check {
+    id: "refused_bindings",
+    title: "Menzil refuses these bindings, so messages would not be routed along them.",
+    fix: "Fix the queue or exchange that the binding names, or delete the binding. \
+          --apply --skip-blockers leaves them out.",
+};
+const INACTIVE: Check = Check {
+    id: "inactive",
+    title: "Menzil imports these definitions, but does not run them.",
+    fix: "Run shovels on a RabbitMQ that connects to Menzil as a client, and replace federation \
+          links with such shovels.",
+};
+const IGNORED: Check = Check {
+    id: "ignored",
+    title: "The import ignores these definitions.",
+    fix: "Check that no application depends on them.",
+};
+
+fn import_rules(screened: &Screened, report: &mut Report) {
+    let refused = screened.refused.iter().map(Object::of_objection);
+    let (bindings, others): (Vec<_>, Vec<_>) = refused.partition(|one| one.kind == "binding");
+    report.blocker(REFUSED, others);
+    report.blocker(REFUSED_BINDINGS, bindings);
+    let ignored = screened.ignored.iter().map(Object::of_objection);
+    let (inactive, others): (Vec<_>, Vec<_>) =
+        ignored.partition(|one| matches!(one.kind, "parameter" | "policy"));
+    report.blocker(INACTIVE, inactive);
+    report.difference(IGNORED, others);
+}
+
+const MESSAGES: Check = Check {
+    id: "messages",
+    title: "Messages are not copied, and these queues or exchanges hold some.",
+    fix: "Switch the publishers first, and keep consumers on RabbitMQ until these are empty.",
+};
+const MQTT_SESSIONS: Check = Check {
+    id: "mqtt_sessions",
+    title: "MQTT sessions and retained messages are not copied. The queues of these sessions are \
+            not imported.",
+    fix: "Make clients subscribe again when the broker reports no session, and publish retained \
+          messages again.",
+};
+const AUTO_DELETE: Check = Check {
+    id: "auto_delete",
+    title: "These auto-delete queues are imported, and collect messages until a consumer has used \
+            them.",
+    fix: "After the switch, delete those that no client has declared again.",
+};
+
+fn contents(source: &Source, report: &mut Report) {
+    let holding = |kind, field, noun| {
+        move |one: &Value| {
+            let count = number(one, field).filter(|count| *count > 0)?;
+            Some(Object::of(kind, one).with(counted(count, noun)))
+        }
+    };
+    let (queues, exchanges) = (source.queues.iter(), source.exchanges.iter());
+    let queued = queues
+        .clone()
+        .filter_map(holding("queue", "messages", "message"));
+    let delayed = exchanges.filter_map(holding("exchange", "messages_delayed", "delayed message"));
+    report.difference(MESSAGES, queued.chain(delayed));
+    let sessions = queues.filter(|one| is_mqtt_session(text(one, "name")));
+    report.difference(MQTT_SESSIONS, sessions.map(|one| Object::of("queue", one)));
+    let temporary = source.section("queues").iter();
+    let temporary =
+        temporary.filter(|one| flag(one, "auto_delete") && !text(one, "name").starts_with("amq."));
+    report.difference(AUTO_DELETE, temporary.map(|one| Object::of("queue", one)));
+}
+
+const HASH: Check = Check {
+    id: "hash_exchanges",
+    title: "These hash exchanges assign keys to different queues on Menzil.",
+    fix: "If the order within a key matters, drain their queues before you switch the publishers.",
+};
+const EXCHANGE_ARGUMENTS: Check = Check {
+    id: "exchange_arguments",
+    title: "RabbitMQ ignores these exchange arguments, but Menzil applies them.",
+    fix: "Remove them from the declarations, unless you want their effect.",
+};
+
+fn exchanges(source: &Source, report: &mut Report) {
+    let all = source.section("exchanges").iter();
+    let hashing = all
+        .clone()
+        .filter(|one| text(one, "type").ends_with("-hash"));
+    report.difference(HASH, hashing.map(|one| Object::of("exchange", one)));
+    let extended = all.filter_map(|one| {
+        let names = one
+            .get("arguments")?
+            .as_object()?
+            .keys()
+            .map(String::as_str);
+        let own = names.filter(|name| {
+            name.starts_with("x-retain-")
+                || matches!(
+                    *name,
+                    "atomic-routing" | "x-delayed" | "x-max-weight" | "x-empty-matches-any"
+                )
+        });
+        listed(Object::of("exchange", one), own.map(str::to_owned))
+    });
+    report.difference(EXCHANGE_ARGUMENTS, extended);
+}
+
+/// A queue of the source, with the settings that it would have on Menzil.
+struct Queue<'a> {
+    listed: &'a Value,
+    settings: Vec<Setting>,
+}
+
+const DEDUPLICATION: Check = Check {
+    id: "deduplication",
+    title: "These queues use the deduplication plugin, whose argument Menzil ignores.",
+    fix: "Declare them with x-deduplication=true and \
+          x-deduplication-header=x-deduplication-header instead.",
+};
+const QUEUE_SETTINGS: Check = Check {
+    id: "queue_settings",
+    title: "RabbitMQ ignores these settings on a queue of this type, but Menzil applies them.",
+    fix: "Remove them from the arguments or the policy, unless you want their effect.",
+};
+const OTHER_POLICY: Check = Check {
+    id: "other_policy",
+    title: "Another policy would apply to these queues.",
+    fix: "Fix the refused policies, and give policies that match the same queue different \
+          priorities.",
+};
+const DELIVERY_LIMIT: Check = Check {
+    id: "delivery_limit",
+    title: "These quorum queues get a delivery limit of 20, as in RabbitMQ 4. A message that \
+            exceeds it is dead-lettered or dropped.",
+    fix: "Give them a dead-letter exchange, or set the policy key delivery-limit to -1.",
+};
+const CONSUMER_TIMEOUT: Check = Check {
+    id: "consumer_timeout",
+    title: "RabbitMQ's default consumer timeout of 30 minutes does not apply to these queues on \
+            Menzil. Where one is set, Menzil cancels the consumer and leaves its channel open.",
+    fix: "If you rely on the timeout, set the policy key consumer-timeout, and make consumers \
+          handle basic.cancel.",
+};
+
+fn queues(source: &Source, screened: &Screened, report: &mut Report) {
+    let accepted = source.queues.iter().filter_map(|listed| {
+        let (vhost, name) = key(listed);
+        let settings = screened.settings_of_queue(vhost, name)?.settings;
+        Some(Queue { listed, settings })
+    });
+    let accepted: Vec<Queue<'_>> = accepted.collect();
+    let found = |check: fn(&Queue<'_>) -> Option<Object>| accepted.iter().filter_map(check);
+    report.blocker(DEDUPLICATION, found(uses_deduplication_plugin));
+    report.difference(QUEUE_SETTINGS, found(ignored_settings));
+    report.difference(OTHER_POLICY, found(other_policy));
+    if report.source.version.starts_with("3.") {
+        report.difference(DELIVERY_LIMIT, found(gains_delivery_limit));
+    }
+    report.difference(CONSUMER_TIMEOUT, found(consumer_timeout));
+}
+
+impl Queue<'_> {
+    fn object(&self) -> Object {
+        Object::of("queue", self.listed)
+    }
+
+    fn is_quorum(&self) -> bool {
+        text(self.listed, "type") == "quorum"
+    }
+
+    fn setting(&self, key: &str) -> Option<&SettingValue> {
+        let found = self
+            .settings
+            .iter()
+            .find(|one| one.key.as_bytes() == key.as_bytes());
+        found.map(|one| &one.value)
+    }
+}
+
+fn uses_deduplication_plugin(queue: &Queue<'_>) -> Option<Object> {
+    let value = queue.setting("message-deduplication")?;
+    (*value != SettingValue::Flag(false)).then(|| queue.object())
+}
+
+fn ignored_settings(queue: &Queue<'_>) -> Option<Object> {
+    let is_quorum = queue.is_quorum();
+    let ignored = queue
+        .settings
+        .iter()
+        .filter(|one| match one.key.as_bytes() {
+            b"deduplication" | b"group-header" => true,
+            b"max-priority" => is_quorum,
+            b"overflow" => {
+                is_quorum && one.value == SettingValue::Text("reject-publish-dlx".into())
+            }
+            b"delivery-limit" | b"dead-letter-strategy" | b"delayed-retry-type" => !is_quorum,
+            _ => false,
+        });
+    let names = ignored.map(|one| match &one.origin {
+        SettingOrigin::Argument => format!("x-{}", one.key),
+        SettingOrigin::Policy(name) | SettingOrigin::OperatorPolicy(name) => {
+            format!("{} of policy '{name}'", one.key)
+        }
+    });
+    listed(queue.object(), names)
+}
+
+fn other_policy(queue: &Queue<'_>) -> Option<Object> {
+    let before = text(queue.listed, "policy");
+    let after = queue.settings.iter().find_map(|one| match &one.origin {
+        SettingOrigin::Policy(name) => Some(name),
+        SettingOrigin::Argument | SettingOrigin::OperatorPolicy(_) => None,
+    })?;
+    let differs = !before.is_empty() && before.as_bytes() != after.as_bytes();
+    differs.then(|| {
+        queue
+            .object()
+            .with(format!("'{after}' instead of '{before}'"))
+    })
+}
+
+fn gains_delivery_limit(queue: &Queue<'_>) -> Option<Object> {
+    (queue.is_quorum() && queue.setting("delivery-limit").is_none()).then(|| queue.object())
+}
+
+fn consumer_timeout(queue: &Queue<'_>) -> Option<Object> {
+    if queue.setting("consumer-timeout").is_some() {
+        return Some(queue.object().with("has its own timeout"));
+    }
+    let count = number(queue.listed, "consumers").filter(|count| *count > 0)?;
+    Some(queue.object().with(counted(count, "consumer")))
+}
+
+/// The object with `names` as its detail, unless there are none.
+fn listed(object: Object, names: impl Iterator<Item = String>) -> Option<Object> {
+    let names: Vec<String> = names.collect();
+    (!names.is_empty()).then(|| object.with(names.join(", ")))
+}

@@ -1,0 +1,106 @@
+//! Prints the report as text or JSON.
+//!
+//! Invariant: no character from the source can control the terminal or start a line.
+
+use std::fmt::Write as _;
+
+use super::report::{Finding, Imported, Object, Report, counted};
+
+/// The objects of one finding in the text. JSON has all of them.
+const OBJECTS_SHOWN_MAX: usize = 10;
+const COLUMNS: usize = 80;
+
+pub(super) fn json(report: &Report) -> String {
+    // JSON itself escapes only the characters below U+0020.
+    escaped(&serde_json::to_string(report).unwrap_or_default()) + "\n"
+}
+
+pub(super) fn text(report: &Report) -> String {
+    let source = &report.source;
+    let mut out = escaped(&format!(
+        "{} {} ({}): {}, {}, {}",
+        source.product,
+        source.version,
+        source.cluster_name,
+        counted(source.queues, "queue"),
+        counted(source.exchanges, "exchange"),
+        counted(source.connections, "connection"),
+    ));
+    out.push('\n');
+    section(&mut out, "Blockers", &report.blockers);
+    section(&mut out, "Differences", &report.differences);
+    let blockers = counted(report.blockers.len(), "blocker");
+    let differences = counted(report.differences.len(), "difference");
+    let _ = writeln!(out, "\n{blockers}, {differences}.");
+    if let Some(imported) = &report.import {
+        import(&mut out, imported);
+    }
+    out
+}
+
+fn section(out: &mut String, heading: &str, findings: &[Finding]) {
+    if !findings.is_empty() {
+        let _ = writeln!(out, "\n{heading}\n{}", "-".repeat(heading.len()));
+    }
+    for (number, Finding { check, objects }) in (1..).zip(findings) {
+        if number > 1 {
+            out.push('\n');
+        }
+        wrap(out, &format!("{number:2}. "), check.title);
+        for object in objects.iter().take(OBJECTS_SHOWN_MAX) {
+            let detail = object.detail.as_ref().map(|detail| format!(": {detail}"));
+            let line = name(object) + &escaped(&detail.unwrap_or_default());
+            let _ = writeln!(out, "    - {line}");
+        }
+        let more = objects.len().saturating_sub(OBJECTS_SHOWN_MAX);
+        if more > 0 {
+            let _ = writeln!(out, "    - and {more} more; --json lists all");
+        }
+        wrap(out, "    Fix: ", check.fix);
+    }
+}
+
+fn import(out: &mut String, Imported { new, kept, skipped }: &Imported) {
+    let count = skipped.len();
+    let _ = writeln!(
+        out,
+        "Imported the definitions: {new} new, {kept} kept, {count} skipped."
+    );
+    for object in skipped {
+        let _ = writeln!(out, "  skipped {}", name(object));
+    }
+}
+
+fn name(object: &Object) -> String {
+    let vhost = object.vhost.as_ref().map(|vhost| format!(" in '{vhost}'"));
+    let vhost = vhost.unwrap_or_default();
+    escaped(&format!("{} '{}'{vhost}", object.kind, object.name))
+}
+
+/// Writes a paragraph after `label`, with its further lines indented as far.
+fn wrap(out: &mut String, label: &str, paragraph: &str) {
+    let mut line = label.to_owned();
+    for word in paragraph.split(' ') {
+        if line.len() > label.len() && line.len() + word.len() > COLUMNS {
+            let _ = writeln!(out, "{}", line.trim_end());
+            line = " ".repeat(label.len());
+        }
+        let _ = write!(line, "{word} ");
+    }
+    let _ = writeln!(out, "{}", line.trim_end());
+}
+
+/// Writes control characters, line separators and bidirectional controls as JSON's escapes.
+fn escaped(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for character in text.chars() {
+        if character.is_control()
+            || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+        {
+            let _ = write!(shown, "\\u{:04x}", u32::from(character));
+        } else {
+            shown.push(character);
+        }
+    }
+    shown
+}

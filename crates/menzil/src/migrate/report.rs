@@ -1,0 +1,173 @@
+//! The findings of `menzil migrate`. These types are also its JSON output.
+
+use menzil_server::definitions::{Objection, Screened};
+use serde::Serialize;
+use serde_json::Value;
+
+use super::source::{Source, number, text};
+
+#[derive(Serialize)]
+pub(super) struct Report {
+    pub(super) source: Summary,
+    pub(super) blockers: Vec<Finding>,
+    pub(super) differences: Vec<Finding>,
+    /// `None` if nothing was imported.
+    pub(super) import: Option<Imported>,
+}
+
+#[derive(Serialize)]
+pub(super) struct Summary {
+    pub(super) product: String,
+    pub(super) version: String,
+    pub(super) cluster_name: String,
+    pub(super) queues: usize,
+    pub(super) exchanges: usize,
+    pub(super) connections: usize,
+}
+
+/// A check: what it means if it finds an object, and what to do.
+#[derive(Clone, Copy, Serialize)]
+pub(super) struct Check {
+    /// A stable name for scripts.
+    pub(super) id: &'static str,
+    pub(super) title: &'static str,
+    pub(super) fix: &'static str,
+}
+
+#[derive(Serialize)]
+pub(super) struct Finding {
+    #[serde(flatten)]
+    pub(super) check: Check,
+    pub(super) objects: Vec<Object>,
+}
+
+#[derive(Serialize)]
+pub(super) struct Object {
+    pub(super) kind: &'static str,
+    pub(super) vhost: Option<String>,
+    pub(super) name: String,
+    pub(super) detail: Option<String>,
+}
+
+#[derive(Serialize)]
+pub(super) struct Imported {
+    pub(super) new: u64,
+    pub(super) kept: u64,
+    pub(super) skipped: Vec<Object>,
+}
+
+impl Report {
+    pub(super) fn new(source: &Source) -> Self {
+        let field = |name| text(&source.overview, name).to_owned();
+        Self {
+            source: Summary {
+                product: field("product_name"),
+                version: field("rabbitmq_version"),
+                cluster_name: field("cluster_name"),
+                queues: source.queues.len(),
+                exchanges: source.exchanges.len(),
+                connections: source.connections.len(),
+            },
+            blockers: Vec::new(),
+            differences: Vec::new(),
+            import: None,
+        }
+    }
+
+    /// Adds a blocker, unless there are no objects.
+    pub(super) fn blocker(&mut self, check: Check, objects: impl IntoIterator<Item = Object>) {
+        self.blockers.extend(check.finding(objects));
+    }
+
+    /// Adds a difference, unless there are no objects.
+    pub(super) fn difference(&mut self, check: Check, objects: impl IntoIterator<Item = Object>) {
+        self.differences.extend(check.finding(objects));
+    }
+}
+
+impl Check {
+    fn finding(self, objects: impl IntoIterator<Item = Object>) -> Option<Finding> {
+        let objects: Vec<Object> = objects.into_iter().collect();
+        (!objects.is_empty()).then_some(Finding {
+            check: self,
+            objects,
+        })
+    }
+}
+
+impl Object {
+    pub(super) fn named(kind: &'static str, name: &str) -> Self {
+        Self {
+            kind,
+            vhost: None,
+            name: name.to_owned(),
+            detail: None,
+        }
+    }
+
+    /// An object of the API or of the definitions.
+    pub(super) fn of(kind: &'static str, object: &Value) -> Self {
+        let field = |name| text(object, name);
+        let name = match kind {
+            "binding" => format!("{} -> {}", field("source"), field("destination")),
+            "permission" | "topic permission" => field("user").to_owned(),
+            _ => field("name").to_owned(),
+        };
+        Self {
+            kind,
+            vhost: object
+                .get("vhost")
+                .and_then(Value::as_str)
+                .map(str::to_owned),
+            name,
+            detail: None,
+        }
+    }
+
+    /// Takes only names from the entry, because users and shovels hold credentials.
+    pub(super) fn of_objection(objection: &Objection) -> Self {
+        let kind = match (objection.section, text(&objection.entry, "component")) {
+            ("vhosts", _) => "virtual host",
+            ("users", _) => "user",
+            ("permissions", _) => "permission",
+            ("topic_permissions", _) => "topic permission",
+            ("policies", _) => "policy",
+            ("ingest_rules", _) => "ingest rule",
+            ("exchanges", _) => "exchange",
+            ("queues", _) => "queue",
+            ("bindings", _) => "binding",
+            (_, "operator_policy") => "operator policy",
+            _ => "parameter",
+        };
+        let reason = objection.reason.as_str();
+        // The reply code is for clients.
+        let reason = match reason.split_once(" - ") {
+            Some((code, rest)) if !code.contains(char::is_lowercase) => rest,
+            Some(_) | None => reason,
+        };
+        Self::of(kind, &objection.entry).with(reason)
+    }
+
+    pub(super) fn with(self, detail: impl Into<String>) -> Self {
+        Self {
+            detail: Some(detail.into()),
+            ..self
+        }
+    }
+}
+
+impl Imported {
+    pub(super) fn new(result: &Value, screened: &Screened) -> Self {
+        Self {
+            new: number(result, "new").unwrap_or_default(),
+            kept: number(result, "kept").unwrap_or_default(),
+            skipped: screened.refused.iter().map(Object::of_objection).collect(),
+        }
+    }
+}
+
+/// `1 queue` or `2 queues`.
+pub(super) fn counted(count: impl std::fmt::Display, noun: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
+}

@@ -1,0 +1,203 @@
+//! Reads the state of the source broker from its management API.
+
+use std::collections::BTreeSet;
+use std::io::Read as _;
+
+use menzil_ctl::Client;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+
+/// The limit of an import.
+const RESPONSE_BYTES_MAX: u64 = 256 << 20;
+/// RabbitMQ's limit.
+const PAGE_SIZE: usize = 500;
+const PAGES_MAX: usize = 2_000;
+
+const QUEUES: &str = "queues?enable_queue_totals=true&columns=vhost,name,type,\
+                      policy,messages,consumers";
+const EXCHANGES: &str =
+    "exchanges?columns=vhost,name,type,durable,auto_delete,internal,arguments,messages_delayed";
+const CONNECTIONS: &str = "connections?columns=vhost,name,user,protocol,peer_host";
+
+/// The responses of the source. Any field may be missing: that depends on the version, and on
+/// whether statistics are collected.
+pub(super) struct Source {
+    pub(super) overview: Value,
+    pub(super) nodes: Vec<Value>,
+    pub(super) queues: Vec<Value>,
+    pub(super) exchanges: Vec<Value>,
+    pub(super) connections: Vec<Value>,
+    /// The export, prepared for an import.
+    pub(super) definitions: Map<String, Value>,
+}
+
+impl Source {
+    pub(super) fn read(client: &Client) -> Result<Self, String> {
+        let overview: Value = get(client, "overview")?;
+        if text(&overview, "rabbitmq_version").is_empty() {
+            return Err(NOT_AN_API.to_owned());
+        }
+        let mut source = Self {
+            overview,
+            definitions: get(client, "definitions")?,
+            nodes: get(client, "nodes")?,
+            queues: list(client, QUEUES)?,
+            exchanges: list(client, EXCHANGES)?,
+            connections: list(client, CONNECTIONS)?,
+        };
+        source.add_internal_exchanges();
+        source.remove_mqtt_sessions();
+        Ok(source)
+    }
+
+    /// The entries of a section of the definitions.
+    pub(super) fn section(&self, name: &str) -> &[Value] {
+        let entries = self.definitions.get(name).and_then(Value::as_array);
+        entries.map_or(&[], Vec::as_slice)
+    }
+
+    /// The plugins that are enabled on any node.
+    pub(super) fn plugins(&self) -> BTreeSet<&str> {
+        let lists = self.nodes.iter().map(|node| items(node, "enabled_plugins"));
+        lists.flatten().filter_map(Value::as_str).collect()
+    }
+
+    /// RabbitMQ exports the bindings of internal exchanges without the exchanges.
+    fn add_internal_exchanges(&mut self) {
+        let exported: BTreeSet<_> = self.section("exchanges").iter().map(key).collect();
+        let is_missing = |one: &&Value| {
+            flag(one, "internal")
+                && !text(one, "name").starts_with("amq.")
+                && !exported.contains(&key(one))
+        };
+        let missing: Vec<Value> = self.exchanges.iter().filter(is_missing).cloned().collect();
+        if let Some(Value::Array(exchanges)) = self.definitions.get_mut("exchanges") {
+            exchanges.extend(missing);
+        }
+    }
+
+    /// Menzil's MQTT sessions would never consume from these queues, so they would only grow.
+    fn remove_mqtt_sessions(&mut self) {
+        if let Some(Value::Array(queues)) = self.definitions.get_mut("queues") {
+            queues.retain(|queue| !is_mqtt_session(text(queue, "name")));
+        }
+        if let Some(Value::Array(bindings)) = self.definitions.get_mut("bindings") {
+            bindings.retain(|binding| {
+                text(binding, "destination_type") != "queue"
+                    || !is_mqtt_session(text(binding, "destination"))
+            });
+        }
+    }
+}
+
+/// Whether RabbitMQ's MQTT plugin declared the queue of this name.
+pub(super) fn is_mqtt_session(queue: &str) -> bool {
+    let rest = queue.strip_prefix("mqtt-subscription-");
+    rest.is_some_and(|rest| rest.ends_with("qos0") || rest.ends_with("qos1"))
+        || queue.starts_with("mqtt-will-")
+}
+
+/// The virtual host and name of an object.
+pub(super) fn key(object: &Value) -> (&str, &str) {
+    (text(object, "vhost"), text(object, "name"))
+}
+
+pub(super) fn text<'a>(object: &'a Value, field: &str) -> &'a str {
+    let value = object.get(field).and_then(Value::as_str);
+    value.unwrap_or_default()
+}
+
+pub(super) fn number(object: &Value, field: &str) -> Option<u64> {
+    object.get(field)?.as_u64()
+}
+
+pub(super) fn flag(object: &Value, field: &str) -> bool {
+    object.get(field).and_then(Value::as_bool) == Some(true)
+}
+
+pub(super) fn items<'a>(object: &'a Value, field: &str) -> &'a [Value] {
+    let list = object.get(field).and_then(Value::as_array);
+    list.map_or(&[], Vec::as_slice)
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Page {
+    /// Without statistics, RabbitMQ does not divide some lists into pages.
+    Whole(Vec<Value>),
+    Part {
+        items: Vec<Value>,
+        page_count: usize,
+    },
+}
+
+fn list(client: &Client, path: &str) -> Result<Vec<Value>, String> {
+    let mut all = Vec::new();
+    for page in 1..=PAGES_MAX {
+        let path = format!("{path}&page={page}&page_size={PAGE_SIZE}");
+        let response = match client.stream(&path) {
+            // The list has become shorter since the previous page.
+            Err(error) if page > 1 && error.status == Some(400) => return Ok(all),
+            other => other.map_err(|error| explained(&error))?,
+        };
+        match parse(response, &path)? {
+            Page::Whole(items) => return Ok(items),
+            Page::Part { items, page_count } => {
+                all.extend(items);
+                if page >= page_count {
+                    return Ok(all);
+                }
+            }
+        }
+    }
+    let limit = PAGES_MAX * PAGE_SIZE;
+    Err(format!(
+        "--from: the source has more than {limit} {}",
+        route(path)
+    ))
+}
+
+fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, String> {
+    parse(
+        client.stream(path).map_err(|error| explained(&error))?,
+        path,
+    )
+}
+
+fn parse<T: DeserializeOwned>(response: impl std::io::Read, path: &str) -> Result<T, String> {
+    let failure = |why: &dyn std::fmt::Display| format!("--from: /api/{}: {why}", route(path));
+    let (mut response, mut bytes) = (response.take(RESPONSE_BYTES_MAX + 1), Vec::new());
+    response
+        .read_to_end(&mut bytes)
+        .map_err(|error| failure(&error))?;
+    if response.limit() == 0 {
+        return Err(failure(&"the response is larger than 256 MiB"));
+    }
+    // The parser's message could quote the response.
+    serde_json::from_slice(&bytes).map_err(|_| NOT_AN_API.to_owned())
+}
+
+fn route(path: &str) -> &str {
+    path.split('?').next().unwrap_or_default()
+}
+
+const NOT_AN_API: &str = "--from: the response is not from RabbitMQ's management API; check the \
+                          port (usually 15672) and the path prefix";
+
+fn explained(error: &menzil_ctl::Error) -> String {
+    let message = error.to_string().replace("--ca-file", "--from-ca-file");
+    let (why, fix) = match error.status {
+        Some(401 | 403) => (
+            // The client's own advice is about Menzil.
+            message.split("; ").next().unwrap_or_default(),
+            "; put the login of a user with the administrator tag into the URL",
+        ),
+        Some(300..=399 | 404) => (
+            &*message,
+            "; check the scheme, the port and the path prefix",
+        ),
+        Some(_) | None => (&*message, ""),
+    };
+    format!("--from: {why}{fix}")
+}
