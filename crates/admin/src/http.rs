@@ -36,6 +36,7 @@ mod effective;
 mod error;
 mod exchanges;
 mod explain;
+mod feature_flags;
 mod fields;
 mod health;
 mod ingest_rules;
@@ -127,6 +128,7 @@ pub fn router(admin: &Admin) -> Router {
         maintenance::routes(),
         verify::routes(),
         unsupported::routes(),
+        feature_flags::routes(),
         bindings::routes(),
         binding_copy::routes(),
         channels::routes(),

@@ -7,7 +7,7 @@ use crate::sasl::Mechanism;
 pub struct SessionConfig {
     /// Server property `product`.
     pub product: String,
-    /// Server property `version`.
+    /// Server property `version`. `product_version` is always that of this crate.
     pub version: String,
     /// Server property `platform`.
     pub platform: String,

@@ -58,6 +58,7 @@ pub(crate) fn start(config: &SessionConfig) -> Vec<u8> {
         .field("information", text(&config.information))
         .field("platform", text(&config.platform))
         .field("product", text(&config.product))
+        .field("product_version", text(env!("CARGO_PKG_VERSION")))
         .field("version", text(&config.version))
         .build();
     let mechanisms: Vec<&str> = config.mechanisms.iter().map(|one| one.name()).collect();

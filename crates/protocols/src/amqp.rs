@@ -29,6 +29,7 @@ impl Service {
     pub(crate) fn new(settings: &Settings) -> Self {
         Self(Arc::new(SessionConfig {
             product: settings.product.clone(),
+            version: menzil_base::host::RABBITMQ_VERSION.to_owned(),
             mechanisms: sasl::offered(settings, false),
             channel_max: settings.channel_max,
             frame_bytes_max: settings.frame_max.as_u32(),

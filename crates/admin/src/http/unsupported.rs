@@ -22,9 +22,8 @@ pub(super) fn routes() -> Routes {
     routes
 }
 
-const EMPTY: [&str; 14] = [
+const EMPTY: [&str; 13] = [
     "extensions",
-    "feature-flags",
     "deprecated-features",
     "deprecated-features/used",
     "federation-links",
@@ -39,7 +38,7 @@ const EMPTY: [&str; 14] = [
     "stream/consumers/{vhost}",
 ];
 
-const REASONS: [(&str, &[&str]); 10] = [
+const REASONS: [(&str, &[&str]); 9] = [
     (
         "login attempts are counted by protocol only; see the log for the addresses of failed logins",
         &["auth/attempts/{node}/source"],
@@ -56,10 +55,6 @@ const REASONS: [(&str, &[&str]); 10] = [
             "queues/quorum/{vhost}/{name}/replicas/{action}",
             "queues/quorum/replicas/on/{node}/{action}",
         ],
-    ),
-    (
-        "feature flags are not supported",
-        &["feature-flags/{name}/enable"],
     ),
     ("streams are not supported", &["stream/{*rest}"]),
     (

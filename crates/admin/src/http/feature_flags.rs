@@ -1,0 +1,77 @@
+//! `/api/feature-flags`. Clients read the flags to learn what the server can do, so the list has
+//! those of RabbitMQ 4.3, all enabled, except the flags for streams.
+
+use super::prelude::*;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(list))
+        .routes(routes!(enable))
+}
+
+#[derive(Serialize, ToSchema)]
+struct FeatureFlag {
+    name: &'static str,
+    desc: &'static str,
+    doc_url: &'static str,
+    /// Always `enabled`.
+    state: &'static str,
+    /// Always `required`: no flag can be disabled.
+    stability: &'static str,
+    provided_by: &'static str,
+}
+
+/// Lists the feature flags of RabbitMQ 4.3, except those for streams. All are enabled.
+#[utoipa::path(get, path = "/api/feature-flags", tag = "node",
+    responses((status = 200, body = Listing<FeatureFlag>)))]
+async fn list(_: Caller, query: Query) -> Reply {
+    let flag = |name| {
+        json!(FeatureFlag {
+            name,
+            desc: "Listed for compatibility with RabbitMQ",
+            doc_url: "",
+            state: "enabled",
+            stability: "required",
+            provided_by: "rabbit",
+        })
+    };
+    query.list(NAMES.into_iter().map(flag).collect::<Vec<_>>())
+}
+
+/// Succeeds for a listed flag, which is already enabled. Any other name is refused.
+#[utoipa::path(put, path = "/api/feature-flags/{name}/enable", tag = "node")]
+async fn enable(_: Administrator, Path(name): Path<String>) -> Reply {
+    if !NAMES.contains(&name.as_str()) {
+        return Err(ApiError::bad_request("unsupported"));
+    }
+    no_content()
+}
+
+const NAMES: [&str; 26] = [
+    "classic_mirrored_queue_version",
+    "classic_queue_type_delivery_support",
+    "detailed_queues_endpoint",
+    "direct_exchange_routing_v2",
+    "drop_unroutable_metric",
+    "empty_basic_get_metric",
+    "feature_flags_v2",
+    "implicit_default_bindings",
+    "khepri_db",
+    "listener_records_in_ets",
+    "maintenance_mode_status",
+    "message_containers",
+    "message_containers_deaths_v2",
+    "quorum_queue",
+    "quorum_queue_non_voters",
+    "rabbit_exchange_type_local_random",
+    "rabbitmq_4.0.0",
+    "rabbitmq_4.1.0",
+    "rabbitmq_4.2.0",
+    "rabbitmq_4.3.0",
+    "tie_binding_to_dest_with_keep_while_cond",
+    "topic_binding_projection_v4",
+    "track_qq_members_uids",
+    "tracking_records_in_ets",
+    "user_limits",
+    "virtual_host_metadata",
+];
