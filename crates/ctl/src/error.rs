@@ -13,7 +13,7 @@ pub enum Exit {
     NoUser = 67,
     /// No server answers, it refuses, or a check failed.
     Unavailable = 69,
-    /// The user is there already.
+    /// The user already exists, or the command cannot be carried out.
     Exists = 70,
     /// It took too long.
     Timeout = 75,
@@ -45,6 +45,9 @@ impl Error {
 }
 
 impl Exit {
+    /// `EX_SOFTWARE`, where it does not mean an existing user.
+    pub const SOFTWARE: Self = Self::Exists;
+
     pub(crate) fn because(self, text: impl fmt::Display) -> Error {
         Error {
             exit: self,

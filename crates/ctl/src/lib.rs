@@ -68,8 +68,23 @@ pub struct Arguments {
     /// Accepted for rabbitmqctl compatibility; ignored.
     #[arg(long, short, global = true, hide = true)]
     longnames: bool,
+    /// Accepted for rabbitmqctl compatibility; ignored.
+    #[arg(long, global = true, hide = true, allow_hyphen_values = true)]
+    erlang_cookie: Option<String>,
     #[command(flatten)]
     output: Output,
+    #[arg(skip)]
+    rabbitmq_version: Option<&'static str>,
+}
+
+impl Arguments {
+    /// For a program that is called by the name of a RabbitMQ tool: `version` prints this without
+    /// a server, and `server_version` prints the RabbitMQ release that the server follows.
+    #[must_use]
+    pub fn with_rabbitmq_version(mut self, version: &'static str) -> Self {
+        self.rabbitmq_version = Some(version);
+        self
+    }
 }
 
 /// Carries a verb out, and prints what it has to say.
@@ -82,15 +97,24 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         node,
         timeout,
         output,
+        rabbitmq_version,
         ..
     } = arguments;
+    if let Some(version) = rabbitmq_version.filter(|_| verb.is_version()) {
+        output.version(version);
+        return Ok(());
+    }
+    verb.refuse_if_unsupported()?;
     match verb {
+        Verb::Offline(verb) => return verb.run(&output, ask_password),
         Verb::Admin(_) if p.is_some() && target.password.is_some() => {
             return Err(unused_password("--password is also given"));
         }
         Verb::Admin(_) => target.password = target.password.or(p),
-        Verb::Absent { .. } => return Err(verbs::absent()),
-        Verb::Lists(_)
+        Verb::Absent { .. }
+        | Verb::Reset
+        | Verb::Cluster(_)
+        | Verb::Lists(_)
         | Verb::Users(_)
         | Verb::Settings(_)
         | Verb::Objects(_)
@@ -103,11 +127,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
             .unwrap_or_else(|| verb.usual_timeout_seconds())
             .into(),
     );
-    let client = if verb.awaits_the_server() {
-        target.await_server(timeout)?
-    } else {
-        target.client(timeout)?
-    };
+    let client = verb.connect(&target, timeout)?;
     if matches!(verb, Verb::Admin(_)) && target.password.is_some() && client.folder().is_some() {
         return Err(unused_password("the local socket needs no password"));
     }
@@ -117,6 +137,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         vhost,
         timeout,
         ask_password,
+        is_rabbitmq_tool: rabbitmq_version.is_some(),
     };
     if let Some(node) = node {
         context.require_node(&node)?;

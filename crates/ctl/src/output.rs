@@ -29,6 +29,9 @@ pub(crate) struct Output {
     /// Do not print column names
     #[arg(long, global = true)]
     no_table_headers: bool,
+    /// Accepted for rabbitmqctl compatibility; this is the default.
+    #[arg(long, global = true, hide = true)]
+    table_headers: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -67,6 +70,11 @@ impl Output {
         for text in lines {
             line(&escaped(text));
         }
+    }
+
+    pub(crate) fn version(&self, version: &str) {
+        let value = serde_json::json!({"result": "ok", "value": version});
+        self.result(&value, &[version.to_owned()]);
     }
 
     /// Without rows there is no header either.

@@ -2,15 +2,19 @@
 
 mod admin;
 mod checks;
+mod cluster;
 mod columns;
 mod lists;
 mod mqtt;
 mod node;
 mod objects;
+mod offline;
 mod settings;
 mod users;
+mod wait;
 
 use std::io::Read as _;
+use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -18,7 +22,7 @@ use clap::Subcommand;
 use serde_json::Value;
 
 use crate::AskPassword;
-use crate::client::Client;
+use crate::client::{Client, Target};
 use crate::error::{Error, Exit, Found as _};
 use crate::output::{Output, field, text};
 
@@ -40,16 +44,54 @@ pub(crate) enum Verb {
     Checks(checks::Verb),
     #[command(flatten)]
     Admin(admin::Verb),
-    #[command(name = "stop_app", hide = true, aliases = [
-        "start_app", "reset", "force_reset", "force_boot", "join_cluster",
-        "forget_cluster_node", "eval",
+    #[command(flatten)]
+    Cluster(cluster::Verb),
+    #[command(flatten)]
+    Offline(offline::Verb),
+    #[command(hide = true, alias = "force_reset")]
+    Reset,
+    #[command(name = "join_cluster", hide = true, aliases = [
+        "forget_cluster_node", "change_cluster_node_type", "eval_file", "environment", "report",
+        "erlang_version", "memory_breakdown", "add_member", "delete_member", "grow", "shrink",
     ])]
     Absent { words: Vec<String> },
 }
 
 impl Verb {
-    pub(crate) fn awaits_the_server(&self) -> bool {
-        matches!(self, Self::Node(node::Verb::AwaitStartup { .. }))
+    pub(crate) fn is_version(&self) -> bool {
+        matches!(self, Self::Node(node::Verb::Version))
+    }
+
+    /// Refuses, without asking a server, what Menzil cannot do.
+    pub(crate) fn refuse_if_unsupported(&self) -> Result<(), Error> {
+        if matches!(self, Self::Reset) {
+            return Err(Exit::Usage.because(
+                "reset is not supported, and nothing was deleted; to start empty, stop the server \
+                 and remove its data directory. After `stop_app`, run `start_app` to accept \
+                 connections again",
+            ));
+        }
+        let is_unknown_expression = matches!(self, Self::Cluster(cluster::Verb::Eval { expression })
+            if cluster::health_check(expression).is_none());
+        if is_unknown_expression || matches!(self, Self::Absent { .. }) {
+            return Err(absent());
+        }
+        Ok(())
+    }
+
+    /// Some commands first wait for the server to start.
+    pub(crate) fn connect(&self, target: &Target, timeout: Duration) -> Result<Client, Error> {
+        if let Self::Node(node::Verb::Wait { pid, .. }) = self {
+            wait::wait(target, *pid, timeout)?;
+        }
+        if matches!(
+            self,
+            Self::Node(node::Verb::AwaitStartup { .. })
+                | Self::Cluster(cluster::Verb::AwaitOnlineNodes { .. })
+        ) {
+            return target.await_server(timeout);
+        }
+        target.client(timeout)
     }
 
     /// These answer after their last message, of however many millions.
@@ -75,12 +117,14 @@ impl Verb {
             Self::Node(verb) => verb.run(context),
             Self::Checks(verb) => verb.run(context),
             Self::Admin(verb) => verb.run(context),
-            Self::Absent { .. } => Err(absent()),
+            Self::Cluster(verb) => verb.run(context),
+            Self::Offline(verb) => verb.run(&context.output, context.ask_password),
+            Self::Reset | Self::Absent { .. } => self.refuse_if_unsupported(),
         }
     }
 }
 
-pub(crate) fn absent() -> Error {
+fn absent() -> Error {
     Exit::Usage.because(
         "this command manages Erlang or a cluster, and Menzil is a single process; use `stop` to \
          stop it, or `drain` and `revive` to take it out of service and back",
@@ -93,6 +137,8 @@ pub(crate) struct Context {
     pub(crate) vhost: Option<String>,
     pub(crate) timeout: Duration,
     pub(crate) ask_password: AskPassword,
+    /// Whether the program was called by the name of a RabbitMQ tool.
+    pub(crate) is_rabbitmq_tool: bool,
 }
 
 impl Context {
@@ -102,7 +148,9 @@ impl Context {
             node.split_once('@')?.1.split('.').next()
         }
         let own = text(field(&self.client.get(&["overview"])?, "node"));
-        if [None, Some("localhost"), host(&own)].contains(&host(wanted)) {
+        if [None, Some("localhost"), host(&own)].contains(&host(wanted))
+            || self.client.folder().is_some() && has_local_address(wanted)
+        {
             return Ok(());
         }
         Err(Exit::Unavailable.because(format!(
@@ -141,6 +189,12 @@ impl Context {
             .get(&["vhosts", name])
             .or_missing(Exit::Unavailable, &format!("vhost {name:?}"))
     }
+}
+
+/// Whether a node name such as `rabbit@10.0.0.5` has an address of this machine.
+fn has_local_address(node: &str) -> bool {
+    let address = node.split_once('@').and_then(|(_, host)| host.parse().ok());
+    address.is_some_and(|address: IpAddr| UdpSocket::bind((address, 0)).is_ok())
 }
 
 /// Asks until the answer is yes, or for that long. The last answer.

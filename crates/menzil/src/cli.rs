@@ -80,7 +80,7 @@ pub(crate) enum Command {
     Tls(crate::tls::TlsCommand),
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(after_help = "ADDR is HOST:PORT (port 0 picks a free port) or off.\n\
                         Flags override MENZIL_* variables, which override the configuration file.")]
 pub(crate) struct ServerArguments {

@@ -1,7 +1,6 @@
-//! `menzil ctl`, also under the names of RabbitMQ's tools.
+//! `menzil ctl`, and the parsing of the command line.
 
 use std::ffi::OsString;
-use std::path::Path;
 
 use clap::Parser as _;
 use menzil_ctl::{Arguments, Exit};
@@ -12,16 +11,7 @@ use crate::{Failure, hash_password};
 
 /// The command line. Where it is wrong the process ends, for `ctl` with rabbitmqctl's code.
 pub(crate) fn parse() -> Cli {
-    let mut words: Vec<OsString> = std::env::args_os().collect();
-    let program = words
-        .first()
-        .and_then(|word| Path::new(word).file_name()?.to_str());
-    if matches!(
-        program,
-        Some("rabbitmqctl" | "rabbitmq-diagnostics" | "rabbitmq-upgrade")
-    ) {
-        words.splice(..1, ["menzil".into(), "ctl".into()]);
-    }
+    let words: Vec<OsString> = std::env::args_os().collect();
     Cli::try_parse_from(&words).unwrap_or_else(|error| {
         if error.use_stderr() && words.get(1).is_some_and(|word| word == "ctl") {
             // With stderr closed there is nobody left to tell.

@@ -1,5 +1,6 @@
 //! The Menzil broker.
 
+mod aliases;
 mod backup;
 mod cli;
 mod ctl;
@@ -53,8 +54,11 @@ impl Failure {
 }
 
 fn main() -> ExitCode {
+    if let Some(done) = aliases::run() {
+        return exit_code(done);
+    }
     let done = match ctl::parse().command {
-        cli::Command::Server(arguments) => server::run(&arguments),
+        cli::Command::Server(arguments) => server::run(&arguments, &aliases::Launcher::default()),
         cli::Command::Demo(arguments) => demo::run(&arguments),
         cli::Command::Ctl(arguments) => ctl::run(*arguments),
         cli::Command::Top(arguments) => top(arguments),
@@ -72,6 +76,10 @@ fn main() -> ExitCode {
         cli::Command::Tls(command) => tls::run(&command),
         cli::Command::HashPassword(arguments) => hash_password::run(&arguments),
     };
+    exit_code(done)
+}
+
+fn exit_code(done: Result<(), Failure>) -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {

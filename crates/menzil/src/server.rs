@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 use menzil_server::config::{self, Flag, Sources};
 use menzil_server::{Ready, Server};
 
+use crate::aliases::Launcher;
 use crate::cli::ServerArguments;
 use crate::{Failure, print};
 
-pub(crate) fn run(arguments: &ServerArguments) -> Result<(), Failure> {
-    let sources = sources(arguments)?;
+pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<(), Failure> {
+    let sources = launcher.with_defaults(sources(arguments)?);
     let settings = config::load(&sources).map_err(Failure::usage)?;
     if arguments.print_config {
         print(&settings.to_toml());
@@ -17,7 +18,12 @@ pub(crate) fn run(arguments: &ServerArguments) -> Result<(), Failure> {
     }
     menzil_server::log::init(&settings).map_err(Failure::usage)?;
     let server = Server::start(settings).map_err(Failure::new)?;
-    server.run(&sources, say_ready).map_err(Failure::new)
+    let _pid_file = launcher.write_pid_file();
+    let ready = |ready: &Ready| {
+        launcher.announce();
+        say_ready(ready);
+    };
+    server.run(&sources, ready).map_err(Failure::new)
 }
 
 /// The one line on standard output, for scripts that wait for it.
@@ -41,7 +47,7 @@ fn say_ready(ready: &Ready) {
     ));
 }
 
-fn sources(arguments: &ServerArguments) -> Result<Sources, Failure> {
+pub(crate) fn sources(arguments: &ServerArguments) -> Result<Sources, Failure> {
     let named = [
         ("data_dir", &arguments.data_dir),
         ("amqp", &arguments.amqp),

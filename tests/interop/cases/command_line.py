@@ -34,3 +34,14 @@ class Ctl:
 
     def json(self, *words):
         return json.loads(self(*words, "--formatter", "json"))
+
+
+def linked_programs(folder):
+    """An environment in whose PATH the programs of RabbitMQ and mosquitto are links to Menzil."""
+    (folder / "bin").mkdir()
+    for name in "ctl", "-diagnostics", "-plugins", "-queues", "-upgrade", "-server":
+        (folder / "bin" / f"rabbitmq{name}").symlink_to(os.path.abspath(binary()))
+    (folder / "bin" / "mosquitto").symlink_to(os.path.abspath(binary()))
+    return os.environ | {"PATH": f"{folder}/bin:{os.environ['PATH']}",
+                         "RABBITMQ_ENABLED_PLUGINS_FILE": str(folder / "enabled_plugins"),
+                         "RABBITMQ_CONFIG_FILE": str(folder / "rabbitmq.conf")}

@@ -27,6 +27,15 @@ pub(crate) enum Verb {
     CheckLocalAlarms,
     /// Check that all virtual hosts are running
     CheckVirtualHosts,
+    /// Check that stopping the node costs no queue its quorum
+    #[command(hide = true, alias = "check_if_node_is_mirror_sync_critical")]
+    CheckIfNodeIsQuorumCritical,
+    /// Check that the definitions are loaded
+    #[command(
+        hide = true,
+        alias = "check_if_metadata_store_is_initialized_with_data"
+    )]
+    CheckIfMetadataStoreIsInitialized,
     /// Check that the server listens on a port
     CheckPortListener {
         #[arg(value_name = "PORT")]
@@ -73,6 +82,14 @@ impl Verb {
                 health(&["local-alarms"], "The server reported no local alarms")
             }
             Self::CheckVirtualHosts => health(&["virtual-hosts"], "All vhosts are running"),
+            Self::CheckIfNodeIsQuorumCritical => health(
+                &["node-is-quorum-critical"],
+                "The node is not critical for any quorum",
+            ),
+            Self::CheckIfMetadataStoreIsInitialized => health(
+                &["metadata-store", "initialized"],
+                "The metadata store is initialized",
+            ),
             Self::CheckPortListener { number } => health(
                 &["port-listener", &number.to_string()],
                 "A listener is active on that port",

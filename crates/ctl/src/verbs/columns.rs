@@ -150,6 +150,10 @@ pub(super) const VHOSTS: Columns = Columns {
     usual: "name",
     others: "description tags default_queue_type tracing",
 };
+pub(super) const FEATURE_FLAGS: Columns = Columns {
+    usual: "name state",
+    others: "stability provided_by desc doc_url",
+};
 pub(super) const POLICIES: Columns =
     Columns::only("vhost name pattern apply-to definition priority");
 pub(super) const MQTT_SESSIONS: Columns = Columns {

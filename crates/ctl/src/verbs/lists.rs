@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use super::Context;
 use super::columns::{
-    BINDINGS, CHANNELS, CONNECTIONS, CONSUMERS, Column, Columns, EXCHANGES, POLICIES, QUEUES,
-    VHOSTS,
+    BINDINGS, CHANNELS, CONNECTIONS, CONSUMERS, Column, Columns, EXCHANGES, FEATURE_FLAGS,
+    POLICIES, QUEUES, VHOSTS,
 };
 use crate::client::path;
 use crate::error::{Error, Exit, Found as _};
@@ -70,7 +70,8 @@ pub(crate) enum Verb {
         #[arg(long, conflicts_with = "user")]
         global: bool,
     },
-    /// List feature flags (there are none)
+    /// List feature flags
+    #[command(after_help = FEATURE_FLAGS.help())]
     ListFeatureFlags(Chosen),
 }
 
@@ -157,9 +158,7 @@ impl Verb {
             Self::ListUserLimits {
                 user: Some(user), ..
             } => limits(context, "user", &user),
-            Self::ListFeatureFlags(chosen) => {
-                all("feature-flags", &Columns::only("name state"), &chosen)
-            }
+            Self::ListFeatureFlags(chosen) => all("feature-flags", &FEATURE_FLAGS, &chosen),
         }
     }
 }
@@ -220,7 +219,10 @@ fn limits(context: &Context, owner: &str, name: &str) -> Result<(), Error> {
         .output
         .banner(&format!("Listing limits for {owner} {name:?}"));
     let limits = limits_of(context, owner, name)?;
-    if limits != json!({}) || context.output.is_json() {
+    // Ansible's modules expect exactly this: an empty line for a virtual host, `{}` for a user.
+    if limits == json!({}) && owner == "vhost" && !context.output.is_json() {
+        line("");
+    } else {
         line(&limits.to_string());
     }
     Ok(())

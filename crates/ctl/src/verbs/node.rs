@@ -15,31 +15,41 @@ use crate::output::{field, items, joined, text};
 #[command(rename_all = "snake_case")]
 pub(crate) enum Verb {
     /// Show the server's status
-    #[command(alias = "cluster_status")]
     Status,
     /// List listeners
     Listeners,
     /// List active alarms
     Alarms,
     /// Show the server's version
-    #[command(alias = "version")]
     ServerVersion,
+    /// Show the version
+    #[command(hide = true)]
+    Version,
     /// Wait until the server responds
-    #[command(alias = "wait")]
     AwaitStartup {
-        /// Accepted for `rabbitmqctl wait` compatibility; ignored.
+        /// Ignored.
         #[arg(hide = true)]
         pid_file: Option<String>,
+    },
+    /// Wait for the server, unless a process exits
+    Wait {
+        /// Accepted for rabbitmqctl compatibility; not read
+        pid_file: Option<String>,
+        /// Fail if this process is not running
+        #[arg(long, value_parser = clap::value_parser!(i32).range(1..))]
+        pid: Option<i32>,
     },
     /// Refuse new connections and close existing ones
     ///
     /// Exits when no client is left. Lasts until `revive` or a restart.
+    #[command(alias = "stop_app")]
     Drain {
         /// Time for clients to disconnect first
         #[arg(long, value_name = "SECONDS", default_value_t = 0)]
         grace: u64,
     },
     /// Accept connections again after `drain`
+    #[command(alias = "start_app")]
     Revive,
     /// Stop the local server cleanly
     ///
@@ -61,8 +71,13 @@ pub(crate) enum Verb {
         #[arg(value_parser = ["debug", "info", "warn", "warning", "error", "critical"])]
         level: String,
     },
-    /// Do nothing (there are no feature flags)
-    EnableFeatureFlag { name: String },
+    /// Enable a feature flag, or `all`
+    EnableFeatureFlag {
+        name: String,
+        /// Accepted for rabbitmqctl compatibility; ignored.
+        #[arg(long = "opt-in", alias = "experimental", hide = true)]
+        opt_in: bool,
+    },
     /// Set the memory use that blocks publishers
     SetVmMemoryHighWatermark {
         /// A fraction such as 0.6, or `absolute 2GiB`; lasts until a restart
@@ -81,10 +96,12 @@ impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let Context { client, output, .. } = context;
         match self {
-            Self::EnableFeatureFlag { name } => output.remark(&format!(
-                "Nothing to do for {name:?}: there are no feature flags"
-            )),
-            Self::Status => status(context)?,
+            Self::EnableFeatureFlag { name, .. } => enable_feature_flag(context, &name)?,
+            Self::Status => {
+                let (status, lines) = status(context)?;
+                output.banner(&format!("Status of node {}", text(field(&status, "node"))));
+                output.result(&status, &lines);
+            }
             Self::Listeners => {
                 let listeners = listeners(&context.whole_overview()?);
                 let lines: Vec<_> = listeners.iter().map(listener_line).collect();
@@ -97,11 +114,15 @@ impl Verb {
                     &[alarms_line(&alarms)],
                 );
             }
-            Self::ServerVersion => {
-                let version = text(field(&client.get(&["overview"])?, "product_version"));
-                output.result(&json!({"result": "ok", "value": version}), &[version]);
+            Self::ServerVersion | Self::Version => {
+                let key = if context.is_rabbitmq_tool {
+                    "rabbitmq_version"
+                } else {
+                    "product_version"
+                };
+                output.version(&text(field(&client.get(&["overview"])?, key)));
             }
-            Self::AwaitStartup { .. } => {}
+            Self::AwaitStartup { .. } | Self::Wait { .. } => {}
             Self::Drain { grace } => drain(context, Duration::from_secs(grace))?,
             Self::Stop { no_wait, .. } => stop(context, !no_wait)?,
             Self::SetLogLevel { level } => {
@@ -154,6 +175,29 @@ fn amount(word: &str) -> Value {
     parse_json(word).unwrap_or_else(|_| json!(word))
 }
 
+fn enable_feature_flag(context: &Context, name: &str) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    output.banner(&format!("Enabling feature flag {name:?}"));
+    let flags = client.get(&["feature-flags"])?;
+    let is_meant = |flag: &&Value| match name {
+        "all" => field(flag, "stability") != "experimental",
+        _ => field(flag, "name") == name,
+    };
+    let meant: Vec<_> = items(&flags).iter().filter(is_meant).collect();
+    if meant.is_empty() && name != "all" {
+        return Err(Exit::Usage.because(format!(
+            "the server does not support the feature flag {name:?}; see `list_feature_flags`"
+        )));
+    }
+    for flag in meant {
+        if field(flag, "state") != "enabled" {
+            let name = text(field(flag, "name"));
+            client.put(&["feature-flags", &name, "enable"], &json!({}))?;
+        }
+    }
+    Ok(())
+}
+
 fn drain(context: &Context, grace: Duration) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     let are_gone = || Ok(field(&client.get(&["maintenance"])?, "connections") == 0);
@@ -198,7 +242,8 @@ fn overview_and_node(context: &Context) -> Result<(Value, Value), Error> {
     Ok((overview, node))
 }
 
-fn status(context: &Context) -> Result<(), Error> {
+/// The status for programs, and as lines for people.
+pub(super) fn status(context: &Context) -> Result<(Value, Vec<String>), Error> {
     let (overview, node) = overview_and_node(context)?;
     let (alarms, listeners) = (alarms(&node), listeners(&overview));
     let status = json!({
@@ -233,6 +278,8 @@ fn status(context: &Context) -> Result<(), Error> {
             word("product_name"),
             word("product_version")
         ),
+        format!("RabbitMQ version: {}", word("rabbitmq_version")),
+        format!("Node name: {}", word("node")),
         format!("OS PID: {}", word("pid")),
         format!("Uptime (seconds): {}", word("uptime")),
         format!("Is under maintenance?: {}", word("is_under_maintenance")),
@@ -252,11 +299,7 @@ fn status(context: &Context) -> Result<(), Error> {
         format!("Message count: {}", word("totals.message_count")),
     ];
     lines.extend(listeners.iter().map(listener_line));
-    context
-        .output
-        .banner(&format!("Status of node {}", word("node")));
-    context.output.result(&status, &lines);
-    Ok(())
+    Ok((status, lines))
 }
 
 pub(super) fn listeners(overview: &Value) -> Vec<Value> {

@@ -1,0 +1,43 @@
+//! `wait`: waits for a server that is starting.
+
+use std::time::Duration;
+
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
+
+use super::poll;
+use crate::client::Target;
+use crate::error::{Error, Exit};
+
+/// How often the process is checked.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Waits until the server responds. Fails early if the process `pid` exits.
+pub(crate) fn wait(target: &Target, pid: Option<i32>, timeout: Duration) -> Result<(), Error> {
+    let mut reason = String::new();
+    let is_up = poll(timeout, || {
+        if let Some(pid) = pid.filter(|pid| has_exited(*pid)) {
+            return Err(Exit::Unavailable.because(format!("process {pid} is not running")));
+        }
+        match target.await_server(INTERVAL) {
+            Err(error) if may_pass(&error) => {
+                reason = error.to_string();
+                Ok(false)
+            }
+            other => other.map(|_| true),
+        }
+    })?;
+    is_up
+        .then_some(())
+        .ok_or_else(|| Exit::Timeout.because(format!("timed out waiting for the server: {reason}")))
+}
+
+/// A refusal by a server that was found, not named, may come from another server.
+fn may_pass(error: &Error) -> bool {
+    matches!(error.exit, Exit::Unavailable | Exit::Timeout)
+        || error.exit == Exit::Denied && error.status.is_none()
+}
+
+fn has_exited(pid: i32) -> bool {
+    Pid::from_raw(pid).is_none_or(|pid| test_kill_process(pid) == Err(Errno::SRCH))
+}

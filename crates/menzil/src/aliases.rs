@@ -1,0 +1,97 @@
+//! The program called through a link that has the name of a RabbitMQ or mosquitto program.
+
+mod daemon;
+mod launcher;
+mod mosquitto;
+mod plugins;
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use clap::Parser;
+use menzil_base::host::RABBITMQ_VERSION;
+use menzil_ctl::Exit;
+
+pub(crate) use launcher::Launcher;
+
+use crate::cli::ServerArguments;
+use crate::{Failure, ctl, print, server};
+
+/// Runs the program that the name stands for. `None` for any other name.
+pub(crate) fn run() -> Option<Result<(), Failure>> {
+    let mut words = std::env::args_os();
+    let program = words.next()?;
+    let name = Path::new(&program).file_name()?.to_str()?;
+    let words = words.collect();
+    Some(match name {
+        "rabbitmqctl" | "rabbitmq-diagnostics" | "rabbitmq-queues" | "rabbitmq-upgrade" => {
+            rabbitmqctl(name, words)
+        }
+        "rabbitmq-plugins" => plugins::run(&parse_tool(name, words)),
+        "rabbitmq-server" => rabbitmq_server(name, words),
+        "mosquitto" => mosquitto::run(),
+        _ => return None,
+    })
+}
+
+/// Manage a running Menzil server with the commands of RabbitMQ's tools
+#[derive(Parser)]
+#[command(args_override_self = true)]
+struct Rabbitmqctl {
+    #[command(flatten)]
+    arguments: menzil_ctl::Arguments,
+}
+
+fn rabbitmqctl(name: &str, mut words: Vec<OsString>) -> Result<(), Failure> {
+    if words == ["--version"] {
+        print(&format!("{RABBITMQ_VERSION}\n"));
+        return Ok(());
+    }
+    // In `menzil ctl`, -P is the port.
+    if let Some(verb) = words.iter().position(|word| word == "wait") {
+        for word in words.iter_mut().skip(verb).filter(|word| **word == "-P") {
+            *word = "--pid".into();
+        }
+    }
+    let Rabbitmqctl { arguments } = parse_tool(name, words);
+    ctl::run(arguments.with_rabbitmq_version(RABBITMQ_VERSION))
+}
+
+/// Ends the process with rabbitmqctl's exit code if the arguments are invalid.
+fn parse_tool<T: Parser>(name: &str, words: Vec<OsString>) -> T {
+    T::try_parse_from([name.into()].into_iter().chain(words)).unwrap_or_else(|error| {
+        if !error.use_stderr() {
+            error.exit()
+        }
+        let _ = error.print();
+        std::process::exit(Exit::Usage as i32)
+    })
+}
+
+/// Run the Menzil broker with RabbitMQ's configuration files
+#[derive(Parser)]
+struct RabbitmqServer {
+    /// Run in the background; also written -detached
+    #[arg(long)]
+    detached: bool,
+    #[command(flatten)]
+    server: ServerArguments,
+}
+
+fn rabbitmq_server(name: &str, words: Vec<OsString>) -> Result<(), Failure> {
+    let long = |word: OsString| {
+        if word == "-detached" {
+            "--detached".into()
+        } else {
+            word
+        }
+    };
+    let words = [name.into()].into_iter().chain(words.into_iter().map(long));
+    let arguments = RabbitmqServer::parse_from(words);
+    if arguments.detached && !arguments.server.print_config && !daemon::is_child() {
+        let log_directory = std::env::var_os("RABBITMQ_LOG_BASE");
+        let log_directory = log_directory.unwrap_or_else(|| "/var/log/rabbitmq".into());
+        return daemon::start(Path::new(&log_directory));
+    }
+    server::run(&arguments.server, &Launcher::rabbitmq_server())
+}

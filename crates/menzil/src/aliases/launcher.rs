@@ -1,0 +1,75 @@
+//! What the name of the program changes about starting the server.
+
+use std::io::Write as _;
+use std::path::PathBuf;
+
+use menzil_server::config::Sources;
+use menzil_server::log;
+
+/// The default is `menzil server`, which changes nothing.
+#[derive(Default)]
+pub(crate) struct Launcher {
+    /// Environment variables that apply unless they are set.
+    pub(super) variables: Vec<(&'static str, String)>,
+    pub(super) pid_file: Option<PathBuf>,
+    /// The log line that scripts and Testcontainers wait for.
+    pub(super) ready_line: Option<String>,
+}
+
+/// Removes the file when dropped.
+pub(crate) struct PidFile(PathBuf);
+
+impl Launcher {
+    pub(super) fn rabbitmq_server() -> Self {
+        let config_file = "/etc/rabbitmq/rabbitmq.conf".to_owned();
+        let pid_file = std::env::var_os("RABBITMQ_PID_FILE").filter(|path| !path.is_empty());
+        let version = env!("CARGO_PKG_VERSION");
+        Self {
+            variables: vec![("RABBITMQ_CONFIG_FILE", config_file)],
+            pid_file: pid_file.map(PathBuf::from),
+            ready_line: Some(format!("Server startup complete; Menzil {version}")),
+        }
+    }
+
+    pub(crate) fn with_defaults(&self, mut sources: Sources) -> Sources {
+        for (name, value) in &self.variables {
+            let environment = &mut sources.environment;
+            environment.retain(|(key, text)| key != name || !text.is_empty());
+            if !environment.iter().any(|(key, _)| key == name) {
+                environment.push(((*name).to_owned(), value.clone()));
+            }
+        }
+        sources
+    }
+
+    /// Call it once the data directory is locked, so that a second start leaves the file alone.
+    pub(crate) fn write_pid_file(&self) -> Option<PidFile> {
+        let path = self.pid_file.as_ref()?;
+        let written = path
+            .parent()
+            .map_or(Ok(()), std::fs::create_dir_all)
+            .and_then(|()| std::fs::write(path, std::process::id().to_string()));
+        if let Err(error) = written {
+            let (path, error) = (path.display().to_string(), error.to_string());
+            log::warn(
+                "cannot write the PID file",
+                &[("file", &path), ("error", &error)],
+            );
+            return None;
+        }
+        Some(PidFile(path.clone()))
+    }
+
+    /// Writes to standard error, whatever the log level and format.
+    pub(crate) fn announce(&self) {
+        if let Some(line) = &self.ready_line {
+            let _ = std::io::stderr().write_all(format!("{line}\n").as_bytes());
+        }
+    }
+}
+
+impl Drop for PidFile {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.0);
+    }
+}

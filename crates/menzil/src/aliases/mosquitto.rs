@@ -1,0 +1,101 @@
+//! `mosquitto`: the server with mosquitto's flags.
+
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use clap::Parser;
+use menzil_base::text_file::Text;
+
+use super::{Launcher, daemon};
+use crate::cli::ServerArguments;
+use crate::{Failure, server};
+
+/// The release whose behaviour is followed.
+const MOSQUITTO_VERSION: &str = "2.1.2";
+
+/// Run the Menzil broker with mosquitto's flags
+#[derive(Parser)]
+#[command(name = "mosquitto", args_override_self = true)]
+struct Arguments {
+    /// Configuration file; without it, only MQTT on loopback
+    #[arg(long, short, value_name = "FILE")]
+    config_file: Option<PathBuf>,
+    /// Run in the background
+    #[arg(long, short)]
+    daemon: bool,
+    /// MQTT port on loopback, unless the file has a listener
+    #[arg(long, short)]
+    port: Option<u16>,
+    /// Log only errors
+    #[arg(long, short)]
+    quiet: bool,
+    /// Log at the debug level
+    #[arg(long, short)]
+    verbose: bool,
+    /// Check the configuration, print it and exit
+    #[arg(long)]
+    test_config: bool,
+}
+
+pub(super) fn run() -> Result<(), Failure> {
+    let arguments = Arguments::parse();
+    if arguments.daemon && !arguments.test_config && !daemon::is_child() {
+        return daemon::start(Path::new("/var/log/mosquitto"));
+    }
+    let version = env!("CARGO_PKG_VERSION");
+    let mut launcher = Launcher {
+        // Some wait strategies match the whole line, so it has to end as mosquitto's does.
+        ready_line: Some(format!(
+            "Menzil {version} in place of mosquitto version {MOSQUITTO_VERSION} running"
+        )),
+        ..Launcher::default()
+    };
+    let server_arguments = arguments.for_server();
+    if arguments.config_file.is_some() {
+        return server::run(&server_arguments, &launcher);
+    }
+    // Without a file, mosquitto keeps nothing and opens one port, so several can run at once.
+    let data = tempfile::tempdir().map_err(Failure::new)?;
+    launcher.variables = vec![
+        ("MENZIL_DATA_DIR", data.path().display().to_string()),
+        ("MENZIL_MQTT", "127.0.0.1:1883".to_owned()),
+        ("MENZIL_AMQP", "off".to_owned()),
+        ("MENZIL_HTTP", "off".to_owned()),
+        ("MENZIL_METRICS", "off".to_owned()),
+    ];
+    server::run(&server_arguments, &launcher)
+}
+
+impl Arguments {
+    fn for_server(&self) -> ServerArguments {
+        let level = self.verbose.then_some("debug");
+        let level = self.quiet.then_some("error").or(level);
+        ServerArguments {
+            config: self.config_file.clone(),
+            mqtt: self.listener(),
+            log_level: level.map(str::to_owned),
+            print_config: self.test_config,
+            ..ServerArguments::default()
+        }
+    }
+
+    fn listener(&self) -> Option<String> {
+        let port = self.port?;
+        if self.config_file.as_deref().is_some_and(may_have_listener) {
+            let warning = "-p is ignored: the configuration file has a listener or an include_dir";
+            let _ = writeln!(std::io::stderr(), "menzil: warning: {warning}");
+            return None;
+        }
+        Some(format!("127.0.0.1:{port}"))
+    }
+}
+
+/// A file that cannot be read is reported when the settings are loaded.
+fn may_have_listener(file: &Path) -> bool {
+    let bytes = std::fs::read(file).unwrap_or_default();
+    let text = Text::decode(&bytes);
+    text.lossy()
+        .lines()
+        .filter_map(|line| line.split_whitespace().next())
+        .any(|key| matches!(key, "listener" | "port" | "include_dir"))
+}

@@ -1,0 +1,267 @@
+//! `rabbitmq-plugins`. It reads and writes the `enabled_plugins` file and never contacts a server.
+
+mod enabled;
+
+use std::collections::BTreeSet;
+use std::io::Write as _;
+use std::path::PathBuf;
+
+use clap::{Args, Parser, Subcommand};
+use menzil_base::host::RABBITMQ_VERSION;
+use menzil_ctl::Exit;
+use menzil_server::config::plugins::{self, Support};
+use serde_json::{Value, json};
+
+use self::enabled::{Enabled, State};
+use crate::{Failure, print};
+
+/// List and enable the RabbitMQ plugins whose features Menzil has
+#[derive(Parser)]
+#[command(args_override_self = true)]
+pub(super) struct Arguments {
+    #[command(subcommand)]
+    verb: Verb,
+    /// [default: /etc/rabbitmq/enabled_plugins]
+    #[arg(long, global = true, value_name = "FILE")]
+    enabled_plugins_file: Option<PathBuf>,
+    /// Do not print progress messages
+    #[arg(
+        long,
+        short,
+        visible_alias = "silent",
+        short_alias = 's',
+        global = true
+    )]
+    quiet: bool,
+    /// Output format
+    #[arg(long, global = true, value_name = "NAME", value_parser = ["json"])]
+    formatter: Option<String>,
+    #[command(flatten)]
+    _ignored: Ignored,
+}
+
+// Flags for reaching a node, accepted for compatibility.
+#[derive(Args)]
+struct Ignored {
+    #[arg(long, global = true, hide = true)]
+    offline: bool,
+    #[arg(long, global = true, hide = true)]
+    online: bool,
+    #[arg(long, short, global = true, hide = true)]
+    node: Option<String>,
+    #[arg(long, short, global = true, hide = true)]
+    timeout: Option<String>,
+    #[arg(long, short, global = true, hide = true)]
+    longnames: bool,
+    #[arg(long, global = true, hide = true, allow_hyphen_values = true)]
+    erlang_cookie: Option<String>,
+}
+
+#[derive(Subcommand)]
+#[command(rename_all = "snake_case")]
+enum Verb {
+    /// List plugins and their state
+    List(List),
+    /// Add plugins to the file
+    Enable(Selection),
+    /// Remove plugins from the file
+    Disable(Selection),
+    /// Replace the plugins in the file
+    Set { plugins: Vec<String> },
+    /// Fail unless all of these plugins are enabled
+    IsEnabled {
+        #[arg(required = true)]
+        plugins: Vec<String>,
+    },
+    /// Show the path of the file
+    Directories,
+}
+
+#[derive(Args)]
+struct Selection {
+    #[arg(required_unless_present = "all")]
+    plugins: Vec<String>,
+    /// Select all plugins
+    #[arg(long, conflicts_with = "plugins")]
+    all: bool,
+}
+
+#[derive(Args)]
+struct List {
+    /// Regular expression for names
+    #[arg(default_value = ".*")]
+    pattern: String,
+    /// Only plugins in the file
+    #[arg(long, short = 'E')]
+    enabled: bool,
+    /// Also plugins that work without being in the file
+    #[arg(long, short = 'e')]
+    implicitly_enabled: bool,
+    /// Only names
+    #[arg(long, short)]
+    minimal: bool,
+    /// Accepted for compatibility; ignored
+    #[arg(long = "verbose", short = 'v', hide = true)]
+    _verbose: bool,
+}
+
+pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
+    let before = Enabled::read(arguments.enabled_plugins_file.as_deref())?;
+    let mut names = before.names.clone();
+    match &arguments.verb {
+        Verb::List(list) => return arguments.list(list, &before),
+        Verb::IsEnabled { plugins } => return arguments.is_enabled(plugins, &before),
+        Verb::Directories => {
+            let path = before.path.display().to_string();
+            let line = format!("Enabled plugins file: {path}\n");
+            arguments.result(&json!({ "enabled_plugins_file": path }), &line);
+            return Ok(());
+        }
+        Verb::Enable(Selection { all: true, .. }) => {
+            let built_in = known().filter(|name| plugins::support(name) == Support::BuiltIn);
+            names.extend(built_in.map(str::to_owned));
+        }
+        Verb::Enable(Selection { plugins, .. }) => names.extend(supported(plugins)?),
+        Verb::Disable(Selection { all: true, .. }) => names.clear(),
+        Verb::Disable(Selection { plugins, .. }) => names.retain(|name| !plugins.contains(name)),
+        Verb::Set { plugins } => names = supported(plugins)?,
+    }
+    arguments.change(&before, &names)
+}
+
+impl Arguments {
+    fn change(&self, before: &Enabled, names: &BTreeSet<String>) -> Result<(), Failure> {
+        let after = before.write(names)?;
+        let added: Vec<_> = names.difference(&before.names).collect();
+        let removed: Vec<_> = before.names.difference(names).collect();
+        let mut text = String::new();
+        for (change, names) in [("enabled", &added), ("disabled", &removed)] {
+            if !names.is_empty() {
+                text.extend(["The following plugins have been ", change, ":\n"]);
+                text.extend(names.iter().flat_map(|name| ["  ", name.as_str(), "\n"]));
+            }
+        }
+        if text.is_empty() {
+            text.push_str("Plugin configuration unchanged.\n");
+        }
+        for name in before.changed_listeners(&after) {
+            warn(&format!(
+                "restart the server to apply the change to the listener of {name}"
+            ));
+        }
+        for name in &removed {
+            if after.state(name) != State::Off {
+                warn(&format!("{name} is built into Menzil and stays available"));
+            }
+        }
+        let value = json!({"mode": "offline", "enabled": added, "disabled": removed, "set": names});
+        self.result(&value, &text);
+        Ok(())
+    }
+
+    fn list(&self, list: &List, enabled: &Enabled) -> Result<(), Failure> {
+        let pattern = regex_lite::Regex::new(&list.pattern)
+            .map_err(|error| failure(Exit::Usage, format!("invalid pattern: {error}")))?;
+        let is_wanted = |state| match state {
+            State::Explicit => true,
+            State::Implicit => list.implicitly_enabled || !list.enabled,
+            State::Off => !list.implicitly_enabled && !list.enabled,
+        };
+        let mut names: BTreeSet<&str> = enabled.names.iter().map(String::as_str).collect();
+        for name in known() {
+            names.insert(name);
+        }
+        names.retain(|name| pattern.is_match(name) && is_wanted(enabled.state(name)));
+        let mut lines = Vec::new();
+        if !self.quiet {
+            lines.push(format!(
+                "Listing plugins with pattern {:?} ...\n",
+                list.pattern
+            ));
+            lines.extend((!list.minimal).then(|| LEGEND.to_owned()));
+        }
+        let width = names.iter().map(|name| name.len()).max().unwrap_or(0);
+        let mut objects = Vec::new();
+        for name in names {
+            let (mark, word) = match enabled.state(name) {
+                State::Explicit => ('E', "enabled"),
+                State::Implicit => ('e', "implicit"),
+                State::Off => (' ', "not_enabled"),
+            };
+            let works = mark != ' ' && plugins::support(name) == Support::BuiltIn;
+            let star = if works { '*' } else { ' ' };
+            lines.push(if list.minimal {
+                format!("{name}\n")
+            } else {
+                format!("[{mark}{star}] {name:width$} {RABBITMQ_VERSION}\n")
+            });
+            objects.push(
+                json!({"name": name, "enabled": word, "running": works, "version": RABBITMQ_VERSION}),
+            );
+        }
+        self.result(&json!({ "plugins": objects }), &lines.concat());
+        Ok(())
+    }
+
+    fn is_enabled(&self, names: &[String], enabled: &Enabled) -> Result<(), Failure> {
+        let mut lines = Vec::new();
+        for name in supported(names).map_err(|error| failure(Exit::Unavailable, error.text))? {
+            if enabled.state(&name) == State::Off {
+                let text = format!("plugin {name} is not enabled");
+                return Err(failure(Exit::Unavailable, text));
+            }
+            lines.push(format!("Plugin {name} is enabled\n"));
+        }
+        self.result(&json!({"result": "ok"}), &lines.concat());
+        Ok(())
+    }
+
+    fn result(&self, value: &Value, text: &str) {
+        match self.formatter {
+            Some(_) => print(&format!("{value}\n")),
+            None => print(text),
+        }
+    }
+}
+
+/// The plugins that can be enabled.
+fn known() -> impl Iterator<Item = &'static str> {
+    plugins::all().filter(|name| plugins::support(name) != Support::Missing)
+}
+
+/// Fails if Menzil lacks one of the plugins, and warns about those that are inactive.
+fn supported(names: &[String]) -> Result<BTreeSet<String>, Failure> {
+    for name in names {
+        match plugins::support(name) {
+            Support::BuiltIn => {}
+            Support::Inactive => warn(&format!(
+                "{name} is inactive: it can be enabled and configured, but has no effect in Menzil"
+            )),
+            Support::Missing => {
+                let text = format!(
+                    "plugin {name:?} is not available: Menzil cannot load plugins, and \
+                     `rabbitmq-plugins list` shows those that are built in"
+                );
+                return Err(failure(Exit::SOFTWARE, text));
+            }
+        }
+    }
+    Ok(names.iter().cloned().collect())
+}
+
+fn failure(exit: Exit, text: String) -> Failure {
+    Failure {
+        text,
+        code: exit as u8,
+    }
+}
+
+fn warn(text: &str) {
+    let _ = writeln!(std::io::stderr(), "menzil: warning: {text}");
+}
+
+const LEGEND: &str = concat!(
+    " Configured: E = explicitly enabled; e = implicitly enabled\n",
+    " | Status: * = provided by Menzil\n",
+    " |/\n",
+);
