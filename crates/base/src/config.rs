@@ -4,8 +4,11 @@
 //! same name in capitals after `MENZIL_`. Later layers override earlier ones key by key.
 
 mod backends;
+mod default_user;
 mod entries;
+mod environment;
 mod file;
+mod foreign;
 mod ingest;
 mod layers;
 mod listeners;
@@ -25,8 +28,9 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 pub use backends::{AuthHttpSettings, LdapSettings, OAuth2Settings};
+pub use foreign::Notice;
 pub use ingest::{IngestOverflow, IngestRule};
-pub use layers::{ConfigError, Flag, Sources, load};
+pub use layers::{ConfigError, Flag, Sources, load, load_with_notices};
 pub use size::Size;
 pub use text::{
     Address, Anonymous, LogFormat, LogLevel, Redirect, SessionLimit, SharedStrategy, Translation,
@@ -82,6 +86,17 @@ pub struct Settings {
     pub product: String,
     /// Whether the user `guest` with password `guest` exists. Default true.
     pub guest: bool,
+    /// The user that an empty data directory gets instead of `guest`; empty for none. Default
+    /// `guest`.
+    pub default_user: String,
+    /// Its password, or an argon2id hash in PHC form. Default `guest`.
+    pub default_pass: String,
+    /// Its virtual host, which is created with it. Default the first of `virtual_hosts`.
+    pub default_vhost: String,
+    /// Its tags. Default `["administrator"]`.
+    pub default_user_tags: Vec<String>,
+    /// Its configure, write and read patterns. Default `.*` for each.
+    pub default_permissions: Vec<String>,
     /// Users that may log in over loopback addresses only. Default `["guest"]`.
     pub loopback_users: Vec<String>,
     /// Maximum concurrent password checks. Each uses 19 MiB, kept for reuse. Default 2.
@@ -426,6 +441,11 @@ impl Default for Settings {
             virtual_hosts: vec!["/".to_owned()],
             product: "Menzil".to_owned(),
             guest: true,
+            default_user: "guest".to_owned(),
+            default_pass: "guest".to_owned(),
+            default_vhost: String::new(),
+            default_user_tags: vec!["administrator".to_owned()],
+            default_permissions: vec![".*".to_owned(); 3],
             loopback_users: vec!["guest".to_owned()],
             password_checks_max: 2,
             password_hashing: crate::password::Hashing::Argon2id,
@@ -562,9 +582,13 @@ impl Settings {
         Size(self.segment_bytes.0 / 4).as_usize().min(1 << 20)
     }
 
-    /// Formats the settings as a settings file.
+    /// Formats the settings as a settings file, with a hash in place of `default_pass`.
     pub fn to_toml(&self) -> String {
-        toml::to_string(self).unwrap_or_default()
+        let printable = Self {
+            default_pass: self.printable_default_pass(),
+            ..self.clone()
+        };
+        toml::to_string(&printable).unwrap_or_default()
     }
 
     /// What is wrong with the values together, if anything: the setting and a text that names it.
@@ -631,6 +655,7 @@ impl Settings {
                 "virtual_hosts is empty: name at least one, such as [\"/\"]".to_owned(),
             ));
         }
+        self.check_default_user()?;
         self.check_transport()?;
         self.check_tls()?;
         self.all_ingest_rules()?;

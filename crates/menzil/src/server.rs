@@ -11,12 +11,20 @@ use crate::{Failure, print};
 
 pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<(), Failure> {
     let sources = launcher.with_defaults(sources(arguments)?);
-    let settings = config::load(&sources).map_err(Failure::usage)?;
+    let (settings, notices) = config::load_with_notices(&sources).map_err(Failure::usage)?;
     if arguments.print_config {
+        for notice in &notices {
+            let text = notice.to_string().replace(char::is_control, " ");
+            print(&format!("# {text}\n"));
+        }
         print(&settings.to_toml());
         return Ok(());
     }
     menzil_server::log::init(&settings).map_err(Failure::usage)?;
+    for notice in &notices {
+        let message = format!("{} {}", notice.key, notice.what).replace(char::is_control, " ");
+        menzil_server::log::warn(&message, &[("source", &notice.place)]);
+    }
     let server = Server::start(settings).map_err(Failure::new)?;
     let _pid_file = launcher.write_pid_file();
     let ready = |ready: &Ready| {

@@ -53,6 +53,11 @@ impl Catalog {
         self.vhosts.get([name]).unwrap_or(&PLAIN)
     }
 
+    /// The virtual hosts that have an entry.
+    pub fn vhost_names(&self) -> impl Iterator<Item = &Name> {
+        self.vhosts.iter().map(|([name], _)| name)
+    }
+
     /// What clients and tools are told that this broker is called.
     pub fn cluster_name(&self) -> &str {
         let set = self.global_parameters.get([CLUSTER_NAME]);

@@ -3,6 +3,7 @@
 //! Invariant: the files that the settings name are read before the data directory is touched.
 
 mod data_dir;
+mod default_user;
 mod shards;
 mod threads;
 
@@ -20,6 +21,7 @@ pub use threads::Threads;
 
 use crate::alarms::Alarms;
 use crate::backends::Backends;
+use crate::catalog::Catalog;
 use crate::commit_log::CommitLog;
 use crate::connection_counts::ConnectionCounts;
 use crate::driver::pause::Pause;
@@ -37,6 +39,8 @@ use crate::{access, monitor, stored_clock};
 pub struct Startup {
     pub settings: Settings,
     pub users: Arc<Users>,
+    /// What an empty data directory starts with.
+    first_catalog: Option<Catalog>,
     clock: Clock,
     backends: Backends,
     tls: Tls,
@@ -47,7 +51,13 @@ impl Startup {
     pub fn new(settings: Settings) -> Result<Self, String> {
         let clock = Clock::start();
         let users = Arc::new(Users::new(&settings)?);
+        let first_catalog = default_user::first_catalog(&settings, &users)?;
+        if let Some(catalog) = &first_catalog {
+            // The definitions for an empty directory are checked against it.
+            users.catalog.recovered(catalog.clone());
+        }
         Ok(Self {
+            first_catalog,
             backends: Backends::new(&settings, &users)?,
             tls: Tls::new(&settings)?,
             settings,
@@ -65,6 +75,7 @@ impl Startup {
         let Self {
             settings,
             users,
+            first_catalog,
             mut clock,
             backends,
             tls,
@@ -73,6 +84,9 @@ impl Startup {
         let mut recovery = Recovery::new(shards::shard_settings(&settings, &pager));
         let journal = Arc::new(data_dir::open_journal(&settings, &mut recovery)?);
         let log = CommitLog::new(&journal);
+        if let Some(first) = first_catalog {
+            default_user::install(&settings, first, &mut recovery, &log);
+        }
         stored_clock::resume(&mut clock, &mut recovery, journal.report().last_seconds);
         let (stopping, _) = watch::channel(false);
         users.catalog.recovered(recovery.catalog.clone());

@@ -3,6 +3,7 @@
 //! This crate joins the protocols and the management API to a node, and re-exports the stable
 //! interface of the crates below it.
 
+mod bind;
 mod listener;
 mod listeners;
 pub mod log;
@@ -24,9 +25,9 @@ pub use server::{Ready, Server, StartError};
 pub mod config {
     pub use menzil_base::config::{
         Access, Address, Anonymous, AuthHttpSettings, ConfigError, Flag, LdapSettings, LogFormat,
-        LogLevel, LoginFrom, Network, OAuth2Settings, Redirect, SanType, SessionLimit, Settings,
-        SharedStrategy, Size, Sources, TopicRule, Translation, Unanswered, User, Watermark, load,
-        plugins, users_to_toml,
+        LogLevel, LoginFrom, Network, Notice, OAuth2Settings, Redirect, SanType, SessionLimit,
+        Settings, SharedStrategy, Size, Sources, TopicRule, Translation, Unanswered, User,
+        Watermark, load, load_with_notices, plugins, users_to_toml,
     };
 }
 

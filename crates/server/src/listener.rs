@@ -1,4 +1,4 @@
-//! Binds one listener, accepts its connections and passes them to its protocol.
+//! Accepts the connections of one listener and passes them to its protocol.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use menzil_admin::http;
-use menzil_base::config::Listener;
 use menzil_base::log;
 use menzil_base::transport::Stream;
 use menzil_node::driver::Node;
@@ -22,36 +21,6 @@ pub(crate) struct Acceptor {
     /// If set, it gets every connection except WebSocket upgrades for `messaging`.
     pub(crate) http: Option<http::Service>,
     pub(crate) messaging: Option<Arc<dyn Service>>,
-}
-
-/// `None` if the listener is off.
-pub(crate) async fn bind(listener: &Listener) -> Result<Option<TcpListener>, String> {
-    let Some(address) = listener.address.host_and_port() else {
-        return Ok(None);
-    };
-    let error = match TcpListener::bind(address).await {
-        Ok(listener) => {
-            // If this fails, the standard library's backlog of 128 stays.
-            let _ = rustix::net::listen(&listener, BACKLOG);
-            return Ok(Some(listener));
-        }
-        Err(error) => error,
-    };
-    let option = listener.address_option();
-    let advice = if error.kind() == io::ErrorKind::AddrInUse {
-        let next = address.rsplit_once(':').and_then(|(host, port)| {
-            let next = port.parse::<u16>().ok()?.checked_add(1)?;
-            Some(format!(", such as {host}:{next}"))
-        });
-        format!(
-            "stop the program that uses the port, or choose another port with {option}{} (port 0 \
-             picks a free port; off disables the listener)",
-            next.unwrap_or_default()
-        )
-    } else {
-        format!("choose a local address and a permitted port with {option}")
-    };
-    Err(format!("cannot listen on {address}: {error}; {advice}"))
 }
 
 impl Acceptor {
@@ -141,7 +110,4 @@ impl Acceptor {
     }
 }
 
-/// Connections that may wait to be accepted, as when a fleet reconnects. The kernel lowers it to
-/// `net.core.somaxconn`.
-const BACKLOG: i32 = 65_535;
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);

@@ -14,11 +14,12 @@ use menzil_protocols::{Service, service_for};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use crate::listener::{self, Acceptor};
+use crate::bind::bind;
+use crate::listener::Acceptor;
 
 pub(crate) struct Listeners {
     /// A listener that is off has no socket.
-    all: Vec<(Listener, Option<TcpListener>)>,
+    all: Vec<(Listener, Vec<TcpListener>)>,
     rules: Option<Arc<TopicRules>>,
 }
 
@@ -31,25 +32,24 @@ impl Listeners {
         let mut all: Vec<_> = settings
             .listeners()?
             .into_iter()
-            .map(|one| (one, None))
+            .map(|one| (one, Vec::new()))
             .collect();
         // Metrics last, so that a port conflict names a listener for clients first.
         let mut order: Vec<_> = all.iter_mut().collect();
         order.sort_by_key(|(one, _)| one.protocol == Protocol::Metrics);
-        for (one, socket) in order {
-            *socket = listener::bind(one).await?;
+        for (one, sockets) in order {
+            *sockets = bind(one).await?;
         }
         Ok(Self { all, rules })
     }
 
-    /// Each listener with its bound address, in the order of the ready line: `amqp`, those that
+    /// Each listener with its bound addresses, in the order of the ready line: `amqp`, those that
     /// accept MQTT, then the rest.
-    pub(crate) fn each(&self) -> impl Iterator<Item = (&Listener, Option<SocketAddr>)> {
-        let address = |socket: &Option<TcpListener>| socket.as_ref()?.local_addr().ok();
+    pub(crate) fn each(&self) -> impl Iterator<Item = (&Listener, Vec<SocketAddr>)> {
         let mut all: Vec<_> = self
             .all
             .iter()
-            .map(|(one, socket)| (one, address(socket)))
+            .map(|(one, sockets)| (one, addresses(sockets)))
             .collect();
         if let [_amqp, rest @ ..] = all.as_mut_slice() {
             rest.sort_by_key(|(one, _)| !one.protocol.accepts_mqtt());
@@ -72,8 +72,10 @@ impl Listeners {
         let node = &admin.node;
         node.topic_rules.lock().clone_from(&self.rules);
         let mut services = Services::new();
-        for (one, socket) in self.all {
-            let Some(socket) = socket else { continue };
+        for (one, sockets) in self.all {
+            if sockets.is_empty() {
+                continue;
+            }
             let (protocol, is_tls) = (one.protocol, one.is_tls);
             let router = if protocol == Protocol::Metrics {
                 Some(http::metrics_router(admin))
@@ -84,7 +86,7 @@ impl Listeners {
             if router.is_none() && messaging.is_none() {
                 continue;
             }
-            if let Ok(address) = socket.local_addr() {
+            for address in addresses(&sockets) {
                 node.listening.lock().push(Endpoint {
                     protocol,
                     is_tls,
@@ -102,9 +104,16 @@ impl Listeners {
                 http: router.map(http::Service::new),
                 messaging: messaging.clone(),
             });
-            tasks.push(tokio::spawn(acceptor.run(socket)));
+            for socket in sockets {
+                tasks.push(tokio::spawn(Arc::clone(&acceptor).run(socket)));
+            }
             services.extend(messaging.map(|service| (one.name, service)));
         }
         services
     }
+}
+
+fn addresses(sockets: &[TcpListener]) -> Vec<SocketAddr> {
+    let bound = sockets.iter().map(TcpListener::local_addr);
+    bound.filter_map(Result::ok).collect()
 }

@@ -37,7 +37,7 @@ impl std::error::Error for StartError {}
 /// The addresses and data directory of a server that is ready.
 #[derive(Clone, Debug)]
 pub struct Ready {
-    /// Each listener's setting name and bound address; `None` if it is off. TLS and Redis listeners
+    /// Each listener's setting name and first address; `None` if it is off. TLS and Redis listeners
     /// are listed only when they are on.
     pub listeners: Vec<(String, Option<SocketAddr>)>,
     /// The data directory.
@@ -121,6 +121,7 @@ impl Server {
             let listening = Ready {
                 listeners: listeners
                     .each()
+                    .map(|(listener, addresses)| (listener, addresses.first().copied()))
                     .filter(|(listener, address)| {
                         address.is_some() || !listener.is_tls && listener.protocol != Protocol::Resp
                     })
@@ -175,7 +176,12 @@ fn warn_about_platform() {
 }
 
 fn warn_about_users(node: &Node) {
-    if node.settings.auth_backends == ["internal"]
+    let settings = &node.settings;
+    let is_without_users = settings.mqtt_anonymous_user.is_empty()
+        && settings.mqtt_anonymous != Anonymous::Never
+        || settings.has_certificate_any_user();
+    if settings.auth_backends == ["internal"]
+        && !is_without_users
         && node.users.look(|all| all.accounts().next().is_none())
     {
         log::warn(
@@ -188,8 +194,8 @@ fn warn_about_users(node: &Node) {
 
 /// Says what the settings make of who can log in from where.
 fn warn_about(settings: &Settings, listeners: &Listeners) {
-    for (listener, address) in listeners.each() {
-        let Some(address) = address.filter(|address| !is_loopback(address.ip())) else {
+    for (listener, addresses) in listeners.each() {
+        let Some(address) = addresses.into_iter().find(|one| !is_loopback(one.ip())) else {
             continue;
         };
         let fields: &[log::Field<'_>] = &[("listener", &listener.name), ("address", &address)];
@@ -218,7 +224,8 @@ fn warn_about(settings: &Settings, listeners: &Listeners) {
 
 /// What it means to be reached from other machines.
 fn exposed(settings: &Settings) -> &'static str {
-    let guest = settings.guest && !settings.users.contains_key("guest");
+    let guest =
+        settings.guest && settings.default_user == "guest" && !settings.users.contains_key("guest");
     if !guest {
         "remote hosts can connect without TLS: passwords and messages are sent unencrypted"
     } else if settings.loopback_users.iter().any(|user| user == "guest") {

@@ -74,6 +74,7 @@ pub(super) fn draft<'a>(
             .iter()
             .map(|one| one.name.clone())
             .chain(named)
+            .chain(users.catalog.read().vhost_names().cloned())
             .collect(),
     }
 }

@@ -2,12 +2,16 @@
 //!
 //! Invariant: an error gives the line, the setting and the values that are valid there.
 
+use std::path::Path;
+
 use toml::de::{DeString, DeTable};
 use toml::{Spanned, Table};
 
+use super::foreign::Translation;
 use super::layers::unknown;
 use super::rules::rule;
-use super::{Settings, entries};
+use super::{ConfigError, Settings, entries};
+use crate::text_file::{NotText, Text};
 
 /// What is wrong in a file, and in which line.
 #[derive(Debug)]
@@ -21,6 +25,27 @@ pub(super) struct Complaint {
 pub(super) struct Key {
     pub(super) line: usize,
     pub(super) name: String,
+}
+
+/// The settings that a TOML file has. Only its comments may be in another encoding.
+pub(super) fn translate(path: &Path, decoded: &Text<'_>) -> Result<Translation, ConfigError> {
+    let text = decoded.lossy();
+    let at = |line: usize| format!("{}:{line}", path.display());
+    let mut layer = Translation::default();
+    layer.table = toml::from_str(text).unwrap_or_default();
+    if text.contains('\0') || !decoded.is_intact(&layer.table.to_string()) {
+        let error = decoded.entries().find_map(Result::err);
+        let error = error.unwrap_or(NotText { line: 1 });
+        let (place, what) = (at(error.line), error.to_string());
+        return Err(ConfigError { place, what });
+    }
+    parse(text).map_err(|complaint| ConfigError {
+        place: (complaint.line).map_or_else(|| path.display().to_string(), at),
+        what: complaint.what,
+    })?;
+    let places = keys(text).into_iter();
+    layer.places = places.map(|key| (key.name, at(key.line))).collect();
+    Ok(layer)
 }
 
 /// Looks at each setting as it stands there, from the top down, before it becomes a field.

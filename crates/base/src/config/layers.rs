@@ -1,4 +1,5 @@
-//! Merges the settings file, then the environment, then flags.
+//! Merges the layers of settings, lowest first: the file that `MENZIL_DEFAULTS` names, the settings
+//! file, the `RABBITMQ_*` variables, the `MENZIL_*` variables and flags.
 //!
 //! Invariant: a layer overrides only the keys that it sets, and an error names the value's source.
 
@@ -8,15 +9,18 @@ use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
 
+use super::environment::Environment;
+use super::foreign::{Format, Notice, Translation, mosquitto, rabbitmq, read};
 use super::rules::rule;
-use super::{Settings, file};
+use super::{Address, Settings, file};
+use crate::text_file::Text;
 
 /// The sources of settings, lowest precedence first.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
     /// The settings file, if any.
     pub file: Option<PathBuf>,
-    /// The whole environment; variables that do not start with `MENZIL_` are ignored.
+    /// The whole environment; only `MENZIL_*` and `RABBITMQ_*` variables are settings.
     pub environment: Vec<(String, String)>,
     /// Flags.
     pub flags: Vec<Flag>,
@@ -50,16 +54,6 @@ impl fmt::Display for ConfigError {
 
 impl std::error::Error for ConfigError {}
 
-/// Variables with the prefix that are not settings.
-const NOT_SETTINGS: [&str; 5] = [
-    "MENZIL_CONTROL",
-    "MENZIL_CONFIG",
-    "MENZIL_URL",
-    "MENZIL_AMQP_URL",
-    "MENZIL_FROM_URL",
-];
-const TEST_PREFIX: &str = "MENZIL_TEST_";
-const PREFIX: &str = "MENZIL_";
 /// Settings that only a file has.
 const TABLES: [&str; 8] = [
     "ingest_rules",
@@ -74,18 +68,23 @@ const TABLES: [&str; 8] = [
 
 /// Reads all layers and checks the result.
 pub fn load(sources: &Sources) -> Result<Settings, ConfigError> {
-    let mut layers = match &sources.file {
-        Some(path) => read_file(path)?,
-        None => Layers::default(),
-    };
-    for (variable, text) in &sources.environment {
-        if NOT_SETTINGS.contains(&variable.as_str()) || variable.starts_with(TEST_PREFIX) {
-            continue;
-        }
-        let Some(key) = variable.strip_prefix(PREFIX) else {
-            continue;
-        };
-        layers.set(&key.to_ascii_lowercase(), text, variable)?;
+    load_with_notices(sources).map(|(settings, _)| settings)
+}
+
+/// As [`load`], with the keys of RabbitMQ's or mosquitto's configuration that have no effect.
+pub fn load_with_notices(sources: &Sources) -> Result<(Settings, Vec<Notice>), ConfigError> {
+    let environment = Environment(&sources.environment);
+    let mut layers = Layers::default();
+    if let Some(path) = environment.get("MENZIL_DEFAULTS").map(Path::new) {
+        layers.add(file::translate(path, &Text::decode(&read(path)?))?)?;
+        // They count as defaults.
+        layers.places.clear();
+    }
+    if layers.add_file(sources, environment)? != Format::RabbitMq {
+        layers.add(rabbitmq::of_variables(environment)?)?;
+    }
+    for (variable, key, text) in environment.settings() {
+        layers.set(&key, text, variable)?;
     }
     for flag in &sources.flags {
         layers.set(&flag.key, &flag.text, &flag.place)?;
@@ -93,12 +92,13 @@ pub fn load(sources: &Sources) -> Result<Settings, ConfigError> {
     let Layers {
         settings,
         mut places,
+        notices,
     } = layers;
     settings.check().map_err(|(key, what)| ConfigError {
         place: places.remove(key).unwrap_or_else(|| "settings".to_owned()),
         what,
     })?;
-    Ok(settings)
+    Ok((settings, notices))
 }
 
 /// The settings so far, always valid one by one.
@@ -108,9 +108,84 @@ struct Layers {
     /// Where each setting that is not the default was last set, for complaints about values that
     /// do not go together.
     places: BTreeMap<String, String>,
+    notices: Vec<Notice>,
 }
 
 impl Layers {
+    /// Adds the settings file, if there is one. That of RabbitMQ includes its variables.
+    fn add_file(
+        &mut self,
+        sources: &Sources,
+        environment: Environment<'_>,
+    ) -> Result<Format, ConfigError> {
+        let named = environment.get("MENZIL_CONFIG").map(PathBuf::from);
+        let named = sources.file.clone().or(named);
+        let is_rabbitmqs = named.is_none();
+        let Some(path) = named.or_else(|| rabbitmq::config_file(environment)) else {
+            return Ok(Format::Toml);
+        };
+        let is_missing = is_rabbitmqs && !path.exists();
+        let bytes = if is_missing { Vec::new() } else { read(&path)? };
+        let text = Text::decode(&bytes);
+        let format = if is_rabbitmqs {
+            Format::RabbitMq
+        } else {
+            Format::of(&path, text.lossy())
+        };
+        self.add(match format {
+            Format::Toml => file::translate(&path, &text)?,
+            Format::RabbitMq => rabbitmq::translate(&path, &text, environment)?,
+            Format::Mosquitto => mosquitto::translate(&path, &text)?,
+        })?;
+        let is_local = |address: &str| address.starts_with("127.");
+        if format == Format::RabbitMq
+            && !self.places.contains_key("amqp")
+            && self.settings.amqp.each().any(is_local)
+        {
+            self.notices.push(Notice {
+                place: path.display().to_string(),
+                key: "listeners.tcp".to_owned(),
+                what: "is not set, so AMQP defaults to loopback; for all addresses, as in \
+                       RabbitMQ, set listeners.tcp.default = 5672"
+                    .to_owned(),
+            });
+        }
+        Ok(format)
+    }
+
+    fn add(&mut self, layer: Translation) -> Result<(), ConfigError> {
+        let place = layer.places.values().next().cloned();
+        let error = |what: String| ConfigError {
+            place: place.clone().unwrap_or_else(|| "settings".to_owned()),
+            what,
+        };
+        let mut table = Table::try_from(&self.settings).map_err(|e| error(e.to_string()))?;
+        for (key, value) in layer.fallback {
+            // A variable must not take a server away from the data that it already has.
+            let has_data = |directory: &Path| directory.join("format").exists();
+            let leaves_data = key == "data_dir"
+                && has_data(&self.settings.data_dir)
+                && !has_data(Path::new(value.as_str().unwrap_or_default()));
+            if !self.places.contains_key(&key) && !leaves_data {
+                self.places.insert(key.clone(), "RABBITMQ_*".to_owned());
+                table.insert(key, value);
+            }
+        }
+        if let Some(port) = layer.web_mqtt_port {
+            let mqtt = self.settings.mqtt.each().next();
+            let host = mqtt.and_then(|address| Some(address.rsplit_once(':')?.0));
+            let address = Address::on(&format!("{}:{port}", host.unwrap_or("127.0.0.1")));
+            table.insert("mqtt_ws".to_owned(), address.to_string().into());
+        }
+        table.extend(layer.table);
+        self.settings = table
+            .try_into()
+            .map_err(|e: toml::de::Error| error(e.message().to_owned()))?;
+        self.places.extend(layer.places);
+        self.notices.extend(layer.notices);
+        Ok(())
+    }
+
     /// Overwrites one key by text from the environment or a flag.
     fn set(&mut self, key: &str, text: &str, place: &str) -> Result<(), ConfigError> {
         let error = |what: String| ConfigError {
@@ -190,7 +265,7 @@ pub(super) fn unknown(key: &str, known: &Table) -> String {
 }
 
 /// Letters to add, drop or change to get from one to the other; a name cut short is close too.
-fn distance(candidate: &str, key: &str) -> usize {
+pub(super) fn distance(candidate: &str, key: &str) -> usize {
     if key.len() > 2 && (candidate.starts_with(key) || key.starts_with(candidate)) {
         return 1;
     }
@@ -206,24 +281,6 @@ fn distance(candidate: &str, key: &str) -> usize {
         row = next;
     }
     row.last().copied().unwrap_or(usize::MAX)
-}
-
-fn read_file(path: &Path) -> Result<Layers, ConfigError> {
-    let place = path.display().to_string();
-    let text = std::fs::read_to_string(path).map_err(|error| ConfigError {
-        place: place.clone(),
-        what: format!("cannot read the settings file: {error}"),
-    })?;
-    let at = |line: usize| format!("{place}:{line}");
-    let settings = file::parse(&text).map_err(|complaint| ConfigError {
-        place: complaint.line.map_or_else(|| place.clone(), at),
-        what: complaint.what,
-    })?;
-    let places = file::keys(&text).into_iter();
-    Ok(Layers {
-        settings,
-        places: places.map(|key| (key.name, at(key.line))).collect(),
-    })
 }
 
 #[cfg(test)]

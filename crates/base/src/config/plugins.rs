@@ -51,6 +51,8 @@ const INACTIVE: &[&str] = &[
     "rabbitmq_shovel",
     "rabbitmq_shovel_management",
     "rabbitmq_shovel_prometheus",
+    "rabbitmq_top",
+    "rabbitmq_tracing",
 ];
 
 /// Whether Menzil has the plugin of that name.

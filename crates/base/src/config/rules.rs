@@ -64,6 +64,11 @@ const RULES: &[(&str, Rule)] = &[
     ("virtual_hosts", Rule::Names),
     ("product", Rule::OneOf(&["Menzil", "RabbitMQ"])),
     ("guest", Rule::Truth),
+    ("default_user", Rule::Text),
+    ("default_pass", Rule::Passphrase),
+    ("default_vhost", Rule::Text),
+    ("default_user_tags", Rule::Names),
+    ("default_permissions", Rule::Names),
     ("loopback_users", Rule::Names),
     ("password_checks_max", Rule::Number(1, 256)),
     (

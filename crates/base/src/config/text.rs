@@ -5,7 +5,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A listener's address, or `off`.
+/// A listener's addresses, separated by commas, or `off`. The host `*` is every address, and `*6`
+/// every IPv6 address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Address(Option<String>);
@@ -21,9 +22,14 @@ impl Address {
         Self(Some(address.to_owned()))
     }
 
-    /// `HOST:PORT`, or `None` where the listener is off.
+    /// The first `HOST:PORT`, or `None` where the listener is off.
     pub fn host_and_port(&self) -> Option<&str> {
-        self.0.as_deref()
+        self.each().next()
+    }
+
+    /// Every `HOST:PORT`.
+    pub fn each(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().flat_map(|all| all.split(',')).map(str::trim)
     }
 }
 
@@ -34,15 +40,16 @@ impl FromStr for Address {
         if text == "off" {
             return Ok(Self(None));
         }
-        let port = text
-            .rsplit_once(':')
-            .map(|(host, port)| (host, port.parse::<u16>()));
-        match port {
-            Some((host, Ok(_))) if !host.is_empty() => Ok(Self(Some(text.to_owned()))),
-            _ => Err(format!(
-                "{text:?} is not an address: write HOST:PORT, such as 127.0.0.1:5672, or off"
-            )),
+        let is_valid = |one: &str| {
+            let parts = one.trim().rsplit_once(':');
+            parts.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+        };
+        if text.split(',').all(is_valid) {
+            return Ok(Self::on(text));
         }
+        Err(format!(
+            "{text:?} is not an address: write HOST:PORT, such as 127.0.0.1:5672, or off"
+        ))
     }
 }
 

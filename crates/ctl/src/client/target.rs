@@ -69,6 +69,8 @@ fn usual_folders() -> impl Iterator<Item = PathBuf> {
     let folders = [
         env::var_os("MENZIL_SOCKET_LINK").and_then(|link| linked(link.into())),
         Some(DEFAULT_FOLDER.into()),
+        (env::var_os("RABBITMQ_MNESIA_BASE").or_else(|| env::var_os("RABBITMQ_MNESIA_DIR")))
+            .map(|base| Path::new(&base).join("menzil")),
         linked(PACKAGE_LINK.into()).filter(|dir| dir != Path::new(PACKAGE_FOLDER)),
         Some(PACKAGE_FOLDER.into()),
     ];

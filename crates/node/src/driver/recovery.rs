@@ -47,6 +47,12 @@ impl Recovery {
         }
     }
 
+    /// Whether the journal has no virtual host and no user.
+    pub(crate) fn is_empty(&self) -> bool {
+        let Catalog { users, retired, .. } = &self.catalog;
+        self.shards.is_empty() && users.iter().next().is_none() && retired.iter().next().is_none()
+    }
+
     /// Records that were damaged.
     pub(crate) fn quarantined(&self) -> u64 {
         self.quarantined

@@ -1,0 +1,53 @@
+//! The `default_` settings, which give an empty data directory its first user and virtual host.
+
+use super::Settings;
+use crate::Secret;
+use crate::password::{PasswordHash, StoredPassword};
+
+impl Settings {
+    /// Whether the `default_` settings ask for anything but the built-in `guest`.
+    pub fn has_default_user(&self) -> bool {
+        let usual = Self::default();
+        self.default_user != usual.default_user
+            || self.default_pass != usual.default_pass
+            || self.default_vhost != usual.default_vhost
+            || self.default_user_tags != usual.default_user_tags
+            || self.default_permissions != usual.default_permissions
+    }
+
+    /// The hash of `default_pass`, which may be one already. It is slow.
+    pub fn default_password(&self) -> Result<StoredPassword, String> {
+        match PasswordHash::try_from(self.default_pass.clone()) {
+            Ok(hash) => Ok(StoredPassword::Argon2id(hash)),
+            Err(_) => StoredPassword::of(&Secret::new(&*self.default_pass), self.password_hashing),
+        }
+    }
+
+    /// `default_pass` for printing: its hash, unless it is the well-known default.
+    pub(super) fn printable_default_pass(&self) -> String {
+        let text = &self.default_pass;
+        if text.is_empty() || text == "guest" || PasswordHash::try_from(text.clone()).is_ok() {
+            return text.clone();
+        }
+        let hash = PasswordHash::of(&Secret::new(text.as_str()));
+        hash.map(String::from).unwrap_or_default()
+    }
+
+    /// As [`Settings::check`].
+    pub(super) fn check_default_user(&self) -> Result<(), (&'static str, String)> {
+        for (key, name) in [
+            ("default_user", &self.default_user),
+            ("default_vhost", &self.default_vhost),
+        ] {
+            if name.len() > menzil_model::Name::BYTES_MAX || name.contains(char::is_control) {
+                let what = format!("{key} must be at most 255 bytes, without control characters");
+                return Err((key, what));
+            }
+        }
+        if self.default_permissions.len() != 3 {
+            let what = "default_permissions must be three patterns: configure, write and read";
+            return Err(("default_permissions", what.to_owned()));
+        }
+        Ok(())
+    }
+}

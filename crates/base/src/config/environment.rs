@@ -1,0 +1,53 @@
+//! Sorts the `MENZIL_*` variables into settings and others.
+
+use super::rules::rule;
+
+const PREFIX: &str = "MENZIL_";
+const TEST_PREFIX: &str = "MENZIL_TEST_";
+
+/// Variables with the prefix that are not settings.
+const NOT_SETTINGS: [&str; 6] = [
+    "MENZIL_FROM_URL",
+    "MENZIL_CONTROL",
+    "MENZIL_CONFIG",
+    "MENZIL_DEFAULTS",
+    "MENZIL_URL",
+    "MENZIL_AMQP_URL",
+];
+
+/// The variables of the process.
+#[derive(Clone, Copy)]
+pub(super) struct Environment<'a>(pub(super) &'a [(String, String)]);
+
+impl<'a> Environment<'a> {
+    /// An empty variable counts as unset.
+    pub(super) fn get(self, name: &str) -> Option<&'a str> {
+        let (_, value) = self.0.iter().rfind(|(key, _)| key == name)?;
+        Some(value.as_str()).filter(|value| !value.is_empty())
+    }
+
+    /// Each variable that is meant as a setting: its name, the setting and the value.
+    pub(super) fn settings(self) -> impl Iterator<Item = (&'a str, String, &'a str)> {
+        self.0.iter().filter_map(|(name, value)| {
+            let key = name.strip_prefix(PREFIX)?.to_ascii_lowercase();
+            let is_other = NOT_SETTINGS.contains(&name.as_str())
+                || name.starts_with(TEST_PREFIX)
+                || rule(&key).is_none() && is_service_link(name, value);
+            (!is_other).then_some((name.as_str(), key, value.as_str()))
+        })
+    }
+}
+
+/// Whether Kubernetes or Docker sets the variable for a service named `menzil` or `menzil-…`.
+/// `MENZIL_AMQP_PORT=5673` is not one: it is a user's guess at a setting, and an error helps.
+fn is_service_link(name: &str, value: &str) -> bool {
+    let is_numbered_port = name.split("_PORT_").skip(1).any(|rest| {
+        let protocol = rest.trim_start_matches(|one: char| one.is_ascii_digit());
+        let known = ["_TCP", "_UDP", "_SCTP"];
+        protocol != rest && known.iter().any(|one| protocol.starts_with(one))
+    });
+    name.ends_with("_SERVICE_HOST")
+        || name.contains("_SERVICE_PORT")
+        || name.ends_with("_PORT") && (value.contains("://") || name == "MENZIL_PORT")
+        || is_numbered_port
+}

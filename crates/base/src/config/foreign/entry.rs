@@ -1,0 +1,165 @@
+//! The keys and values of another broker's configuration, each with its source.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use crate::config::ConfigError;
+use crate::text_file::Text;
+
+/// A key and its value.
+#[derive(Clone)]
+pub(super) struct Entry {
+    pub(super) key: String,
+    pub(super) value: String,
+    /// File and line, or variable.
+    pub(super) place: String,
+    /// The directory of its file.
+    pub(super) directory: PathBuf,
+}
+
+impl Entry {
+    /// An error that names the key and its source.
+    pub(super) fn error(&self, what: impl std::fmt::Display) -> ConfigError {
+        ConfigError {
+            place: self.place.clone(),
+            what: format!("{}: {what}", self.key),
+        }
+    }
+
+    /// The error for a restriction that Menzil cannot enforce.
+    pub(super) fn refusal(&self, advice: &str) -> ConfigError {
+        self.error(format_args!(
+            "this restricts access, and Menzil cannot enforce it: {advice}"
+        ))
+    }
+
+    /// The value up to the first space, since mosquitto ignores the rest of such lines.
+    pub(super) fn word(&self) -> &str {
+        self.value.split_whitespace().next().unwrap_or_default()
+    }
+
+    pub(super) fn invalid(&self, expected: &str) -> ConfigError {
+        self.error(format_args!(
+            "{:?} is invalid: write {expected}",
+            self.value
+        ))
+    }
+
+    pub(super) fn boolean(&self) -> Result<bool, ConfigError> {
+        match self.word() {
+            "true" | "on" | "1" => Ok(true),
+            "false" | "off" | "0" => Ok(false),
+            _ => Err(self.invalid("true or false")),
+        }
+    }
+
+    pub(super) fn number(&self) -> Result<u64, ConfigError> {
+        (self.word().parse()).map_err(|_| self.invalid("a whole number"))
+    }
+
+    /// A number for which 0, -1 and `infinity` mean no limit.
+    pub(super) fn limit(&self) -> Result<u64, ConfigError> {
+        match self.word() {
+            "0" | "-1" | "infinity" => Ok(u64::MAX),
+            _ => self.number(),
+        }
+    }
+
+    pub(super) fn port(&self, text: &str) -> Result<u16, ConfigError> {
+        (text.parse()).map_err(|_| self.invalid("a port from 0 to 65535"))
+    }
+
+    /// A relative path starts at the working directory, as in the original. If nothing is there, it
+    /// starts at the directory of the configuration file.
+    pub(super) fn path(&self) -> String {
+        let beside = self.directory.join(&self.value);
+        if !Path::new(&self.value).exists() && beside.exists() {
+            return beside.display().to_string();
+        }
+        self.value.clone()
+    }
+}
+
+/// Entries by key. A later entry replaces an earlier one, and translating one removes it.
+#[derive(Clone, Default)]
+pub(super) struct Entries(BTreeMap<String, Entry>);
+
+impl Entries {
+    pub(super) fn insert(&mut self, entry: Entry) {
+        self.0.insert(entry.key.clone(), entry);
+    }
+
+    pub(super) fn get(&self, key: &str) -> Option<&Entry> {
+        self.0.get(key)
+    }
+
+    pub(super) fn take(&mut self, key: &str) -> Option<Entry> {
+        self.0.remove(key)
+    }
+
+    /// Takes a boolean; `None` if it is not set.
+    pub(super) fn take_boolean(&mut self, key: &str) -> Result<Option<bool>, ConfigError> {
+        self.take(key).map(|entry| entry.boolean()).transpose()
+    }
+
+    /// Takes the entries `PREFIX.NAME`, each with its name. Numeric names sort as numbers.
+    pub(super) fn take_under(&mut self, prefix: &str) -> Vec<(String, Entry)> {
+        let prefix = format!("{prefix}.");
+        let taken = self.0.extract_if(.., |key, _| key.starts_with(&prefix));
+        let mut all: Vec<_> = taken
+            .filter_map(|(key, entry)| Some((key.strip_prefix(&prefix)?.to_owned(), entry)))
+            .collect();
+        all.sort_by_key(|(name, _)| name.split('.').next()?.parse::<u64>().ok());
+        all
+    }
+
+    pub(super) fn into_values(self) -> impl Iterator<Item = Entry> {
+        self.0.into_values()
+    }
+}
+
+/// The lines of a file that are not comments, each with its place. A comment at the end of a line
+/// may be in any encoding if `ends_in_comment`.
+pub(super) fn lines<'a>(
+    path: &Path,
+    text: &'a Text<'_>,
+    ends_in_comment: bool,
+) -> Result<Vec<(String, &'a str)>, ConfigError> {
+    let mut lines = Vec::new();
+    for (line, number) in text.lossy().lines().map(str::trim_ascii).zip(1..) {
+        let place = format!("{}:{number}", path.display());
+        let is_comment = line.starts_with('#');
+        let code = match line.split_once('#') {
+            Some((code, _)) if is_comment || ends_in_comment && !code.contains('\'') => code,
+            Some(_) | None => line,
+        };
+        if !text.is_intact(code) || line.contains('\0') {
+            let what = crate::text_file::NotText { line: number }.to_string();
+            return Err(ConfigError { place, what });
+        }
+        if !line.is_empty() && !is_comment {
+            lines.push((place, line));
+        }
+    }
+    Ok(lines)
+}
+
+/// The files in `directory` whose names end in `suffix`, in alphabetical order.
+pub(super) fn files_in(directory: &Path, suffix: &str) -> std::io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.to_string_lossy().ends_with(suffix) && !path.is_dir() {
+            files.push(path);
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+pub(in crate::config) fn read(path: &Path) -> Result<Vec<u8>, ConfigError> {
+    std::fs::read(path).map_err(|error| ConfigError {
+        place: path.display().to_string(),
+        what: format!("cannot read the settings file: {error}"),
+    })
+}

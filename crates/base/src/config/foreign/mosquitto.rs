@@ -1,0 +1,125 @@
+//! Translates `mosquitto.conf`. Only its MQTT listeners are opened, and `guest` does not exist.
+
+mod keys;
+mod listeners;
+mod syntax;
+
+use std::path::Path;
+
+use super::Translation;
+use super::entry::{Entries, Entry};
+use crate::config::ConfigError;
+use crate::text_file::Text;
+
+pub(super) use keys::is_key;
+
+/// Limits for which 0 or -1 means none, and their settings.
+const LIMITS: [(&str, &str); 5] = [
+    ("max_inflight_messages", "mqtt_in_flight_max"),
+    ("max_queued_messages", "mqtt_session_messages_max"),
+    ("max_queued_bytes", "mqtt_session_bytes_max"),
+    ("global_max_connections", "connections_max"),
+    ("global_max_clients", "mqtt_sessions_max"),
+];
+
+/// What `message_size_limit` leaves for the topic and properties of a packet.
+const HEADER_BYTES: u64 = 1024;
+
+pub(in crate::config) fn translate(
+    path: &Path,
+    text: &Text<'_>,
+) -> Result<Translation, ConfigError> {
+    let mut out = Translation::default();
+    let mut file = syntax::read_all(path, text, &mut out)?;
+    for setting in ["amqp", "mqtt", "http", "metrics"] {
+        out.assume(setting, "off");
+    }
+    out.assume("guest", false);
+    out.assume("mqtt_anonymous_user", "");
+    out.assume("mqtt_dollar_topics", true);
+    out.assume("mqtt_denied_before_5", "silent");
+    out.assume("mqtt_session_limit", "drop-newest");
+    limits(&mut file.global, &mut out)?;
+    storage(&mut file.global, &mut out)?;
+    listeners::translate(&mut file, &mut out)?;
+    for entry in file.global.into_values() {
+        keys::report(&entry, &mut out)?;
+    }
+    Ok(out)
+}
+
+fn limits(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    for (key, setting) in LIMITS {
+        if let Some(entry) = entries.take(key) {
+            out.set_number(setting, entry.limit()?, &entry)?;
+        }
+    }
+    let mut packet_bytes = u64::MAX;
+    for (key, extra) in [("max_packet_size", 0), ("message_size_limit", HEADER_BYTES)] {
+        if let Some(entry) = entries.take(key) {
+            packet_bytes = packet_bytes.min(entry.limit()?.saturating_add(extra));
+            out.set_number("mqtt_packet_bytes_max", packet_bytes, &entry)?;
+        }
+    }
+    for (key, setting) in [
+        ("max_keepalive", "mqtt_keep_alive_max"),
+        ("sys_interval", "mqtt_sys_interval_seconds"),
+    ] {
+        if let Some(entry) = entries.take(key) {
+            out.set_number(setting, entry.number()?, &entry)?;
+        }
+    }
+    for (key, setting) in [
+        ("queue_qos0_messages", "mqtt_queue_qos0"),
+        ("retain_available", "mqtt_retain"),
+    ] {
+        if let Some(entry) = entries.take(key) {
+            out.set(setting, entry.boolean()?, &entry)?;
+        }
+    }
+    if let Some(entry) = entries.take("persistent_client_expiration") {
+        out.set_number("mqtt_session_expiry_max", seconds(&entry)?, &entry)?;
+    }
+    Ok(())
+}
+
+/// Reads a duration such as `14d`. The unit `m` is a month.
+fn seconds(entry: &Entry) -> Result<u64, ConfigError> {
+    const DAY: u64 = 86_400;
+    let units = [
+        ('s', 1),
+        ('h', 3600),
+        ('d', DAY),
+        ('w', 7 * DAY),
+        ('m', 30 * DAY),
+        ('y', 365 * DAY),
+    ];
+    let read = |(unit, seconds): (char, u64)| {
+        let count: u64 = entry.word().strip_suffix(unit)?.parse().ok()?;
+        Some(count.saturating_mul(seconds))
+    };
+    let seconds = units.into_iter().find_map(read);
+    seconds.ok_or_else(|| entry.invalid("a number followed by s, h, d, w, m or y"))
+}
+
+fn storage(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    if let Some(entry) = entries.take("persistence")
+        && !entry.boolean()?
+    {
+        out.ignore(&entry, "Menzil always stores what it acknowledges");
+    }
+    let Some(entry) = entries.take("persistence_location") else {
+        return Ok(());
+    };
+    let location = Path::new(&entry.value);
+    out.set(
+        "data_dir",
+        location.join("menzil").display().to_string(),
+        &entry,
+    )?;
+    if location.join("mosquitto.db").exists() {
+        let what = "has a mosquitto.db, whose sessions and retained messages are not imported";
+        out.report(&entry, what.to_owned());
+    }
+    Ok(())
+}

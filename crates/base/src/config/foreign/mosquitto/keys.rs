@@ -1,0 +1,132 @@
+//! The keys of `mosquitto.conf`: where they apply, and those that have no setting.
+
+use super::super::entry::Entry;
+use super::Translation;
+use crate::config::ConfigError;
+use crate::config::layers::distance;
+
+/// What a key applies to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    Global,
+    /// The preceding `listener`.
+    Listener,
+    /// As `Listener` with `per_listener_settings true`, otherwise all listeners.
+    Security,
+    /// The preceding `connection`.
+    Bridge,
+}
+
+#[rustfmt::skip]
+const KEYS: &[(Scope, &[&str])] = &[
+    (Scope::Global, &[
+        "allow_duplicate_messages", "auth_plugin", "auth_plugin_deny_special_chars",
+        "autosave_interval", "autosave_on_changes", "check_retain_source", "clientid_prefixes",
+        "connection", "connection_messages", "enable_control_api", "global_max_clients",
+        "global_max_connections", "global_plugin", "include_dir", "listener", "log_dest",
+        "log_facility", "log_timestamp", "log_timestamp_format", "log_type", "max_inflight_bytes",
+        "max_inflight_messages", "max_keepalive", "max_packet_size", "max_queued_bytes",
+        "max_queued_messages", "memory_limit", "message_size_limit", "packet_buffer_size",
+        "per_listener_settings", "persistence", "persistence_file", "persistence_location",
+        "persistent_client_expiration", "pid_file", "plugin", "plugin_load", "plugin_use",
+        "queue_qos0_messages", "retain_available", "retain_expiry_interval",
+        "retained_persistence", "retry_interval", "set_tcp_nodelay", "store_clean_interval",
+        "sys_interval", "upgrade_outgoing_qos", "user", "websockets_headers_size",
+        "websockets_log_level",
+    ]),
+    (Scope::Listener, &[
+        "accept_protocol_versions", "bind_address", "bind_interface", "cafile", "capath",
+        "certfile", "ciphers", "ciphers_tls1.3", "crlfile", "dhparamfile",
+        "disable_client_cert_date_checks", "enable_proxy_protocol", "http_dir", "keyfile",
+        "listener_allow_anonymous", "listener_auto_id_prefix", "max_connections", "max_qos",
+        "max_topic_alias", "max_topic_alias_broker", "maximum_qos", "mount_point", "port",
+        "protocol", "proxy_protocol_v2_require_tls", "psk_hint", "require_certificate",
+        "socket_domain", "tls_engine", "tls_engine_kpass_sha1", "tls_keyform", "tls_version",
+        "use_identity_as_username", "use_subject_as_username", "use_username_as_clientid",
+        "websockets_origin",
+    ]),
+    (Scope::Security, &[
+        "acl_file", "allow_anonymous", "allow_zero_length_clientid", "auto_id_prefix",
+        "password_file", "psk_file",
+    ]),
+    (Scope::Bridge, &[
+        "address", "addresses", "cleansession", "clientid", "idle_timeout", "keepalive_interval",
+        "local_cleansession", "local_clientid", "local_password", "local_username",
+        "notification_topic", "notifications", "notifications_local_only", "password",
+        "remote_clientid", "remote_password", "remote_username", "restart_timeout", "round_robin",
+        "start_type", "threshold", "topic", "try_private", "username",
+    ]),
+];
+
+/// Restrictions that Menzil cannot enforce, and what to do instead. `false` restricts nothing.
+#[rustfmt::skip]
+const REFUSED: &[(&[&str], &str)] = &[
+    (&["plugin", "auth_plugin", "global_plugin", "plugin_load", "plugin_use"],
+     "it loads no plugins; use password_file and acl_file, or an authentication backend"),
+    (&["clientid_prefixes"], "remove the key, and use %c in the patterns of acl_file"),
+    (&["mount_point"], "remove the key, or give the listener its own virtual host in TOML"),
+    (&["psk_file", "psk_hint"], "it has no pre-shared keys; use certfile and keyfile"),
+    (&["use_username_as_clientid"], "remove the key, and use %u instead of %c in acl_file"),
+    (&["bind_interface"], "write the interface's address instead: listener PORT ADDRESS"),
+    (&["websockets_origin"], "remove the key, and check the origin in a proxy"),
+    (&["proxy_protocol_v2_require_tls"], "remove the key, and require TLS in the proxy"),
+    (&["tls_engine", "tls_engine_kpass_sha1"], "it reads keys only from files; remove the key"),
+];
+
+#[rustfmt::skip]
+const IGNORED: &[(&[&str], &str)] = &[
+    (&["autosave_interval", "autosave_on_changes", "persistence_file", "retained_persistence",
+       "store_clean_interval"],
+     "Menzil writes each change to its journal"),
+    (&["log_dest", "log_facility", "log_timestamp", "log_timestamp_format", "websockets_log_level",
+       "connection_messages"],
+     "Menzil writes one log, to standard error"),
+    (&["user", "pid_file"], "set the user and track the process in the service manager"),
+    (&["allow_duplicate_messages"], "a client gets one copy for overlapping subscriptions"),
+    (&["memory_limit"], "set MENZIL_MEMORY_HIGH_WATERMARK instead"),
+    (&["set_tcp_nodelay"], "it is always set"),
+    (&["cafile", "capath", "crlfile"], "the listener does not require certificates, or has cafile"),
+    (&["use_identity_as_username", "use_subject_as_username"], "require_certificate is not true"),
+    (&["http_dir"], "Menzil does not serve files"),
+];
+
+pub(super) fn scope(key: &str) -> Option<Scope> {
+    if key.starts_with("bridge_") {
+        return Some(Scope::Bridge);
+    }
+    if key.starts_with("plugin_opt_") || key.starts_with("auth_opt_") {
+        return Some(Scope::Global);
+    }
+    let (scope, _) = KEYS.iter().find(|(_, keys)| keys.contains(&key))?;
+    Some(*scope)
+}
+
+pub(in super::super) fn is_key(key: &str) -> bool {
+    scope(key).is_some()
+}
+
+pub(super) fn unknown(entry: &Entry) -> ConfigError {
+    let keys = KEYS.iter().flat_map(|(_, keys)| keys.iter());
+    let nearest = keys.map(|key| (distance(key, &entry.key), key)).min();
+    match nearest.filter(|(distance, _)| *distance <= 2) {
+        Some((_, key)) => entry.error(format_args!("unknown key; did you mean {key}?")),
+        None => entry.error("mosquitto.conf has no such key: correct or remove it"),
+    }
+}
+
+/// Reports an entry that no translation has taken.
+pub(super) fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
+    let find = |table: &[(&[&str], &'static str)]| {
+        let found = table.iter().find(|(keys, _)| keys.contains(&&*entry.key));
+        found.map(|(_, text)| *text)
+    };
+    match find(REFUSED) {
+        Some(_) if entry.word() == "false" => {}
+        Some(advice) => return Err(entry.refusal(advice)),
+        None => out.ignore(
+            entry,
+            find(IGNORED).unwrap_or("Menzil does not have this option"),
+        ),
+    }
+    Ok(())
+}

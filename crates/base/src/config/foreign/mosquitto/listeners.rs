@@ -1,0 +1,356 @@
+//! Mosquitto's listeners, with their TLS and security options.
+//!
+//! The first listener's options become the top-level settings. A listener with other options, or a
+//! second one of its kind, becomes `[mqtt_listeners.port_PORT]`.
+
+use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+
+use toml::{Table, Value};
+
+use super::super::entry::{Entries, Entry};
+use super::syntax::File;
+use super::{Translation, keys};
+use crate::config::{ConfigError, MQTT_VERSIONS};
+
+/// The options that the listeners share unless `per_listener_settings` is true.
+const SHARED: [&str; 4] = [
+    "allow_anonymous",
+    "allow_zero_length_clientid",
+    "password_file",
+    "acl_file",
+];
+
+struct Listener {
+    address: String,
+    is_websocket: bool,
+    is_proxied: bool,
+    tls: Option<Table>,
+    /// By the keys of `[mqtt_listeners.NAME]`. Every listener has the same keys.
+    own: Table,
+    connections_max: Option<i64>,
+    password_file: Option<Entry>,
+    acl_file: Option<Entry>,
+}
+
+pub(super) fn translate(file: &mut File, out: &mut Translation) -> Result<(), ConfigError> {
+    let mut sections = std::mem::take(&mut file.listeners);
+    let default = std::mem::take(&mut file.default_listener);
+    if sections.is_empty()
+        || default
+            .get("port")
+            .or_else(|| default.get("bind_address"))
+            .is_some()
+    {
+        sections.insert(0, default);
+    } else if let Some(entry) = default
+        .into_values()
+        .find(|one| one.key != "max_connections")
+    {
+        return Err(entry.error("move this key below the `listener` that it applies to"));
+    }
+    let shared = SHARED.map(|key| file.global.take(key));
+    let mut listeners = Vec::new();
+    for mut entries in sections {
+        for entry in shared.iter().flatten() {
+            if entries.get(&entry.key).is_none() {
+                entries.insert(entry.clone());
+            }
+        }
+        listeners.extend(Listener::take(&mut entries, out)?);
+        for entry in entries.into_values() {
+            keys::report(&entry, out)?;
+        }
+    }
+    set_files(&listeners, out)?;
+    let Some(first) = listeners.first().map(|first| first.own.clone()) else {
+        return Ok(());
+    };
+    for (key, value) in &first {
+        out.assume(&format!("mqtt_{key}"), value.clone());
+    }
+    let is_alone = listeners.len() == 1;
+    for mut listener in listeners {
+        if let Some(most) = listener.connections_max.take_if(|_| is_alone) {
+            out.table.entry("connections_max").or_insert(most.into());
+        }
+        listener.apply(&first, out);
+    }
+    Ok(())
+}
+
+/// Menzil has one password file and one ACL file for all listeners.
+fn set_files(listeners: &[Listener], out: &mut Translation) -> Result<(), ConfigError> {
+    let passwords: Vec<_> = (listeners.iter())
+        .filter_map(|one| one.password_file.as_ref())
+        .collect();
+    if let Some(first) = passwords.first() {
+        if let Some(other) = passwords.iter().find(|other| other.value != first.value) {
+            return Err(other.refusal("all listeners share one password file; merge the files"));
+        }
+        out.set("mqtt_password_file", first.path(), first)?;
+    }
+    if let Some(first) = listeners.iter().find_map(|one| one.acl_file.as_ref()) {
+        let is_same = |acl: &Entry| acl.value == first.value;
+        if !(listeners.iter()).all(|one| one.acl_file.as_ref().is_some_and(is_same)) {
+            return Err(first.refusal(
+                "all listeners share one ACL file; merge the rules and name it for every listener",
+            ));
+        }
+        out.set("mqtt_acl_file", first.path(), first)?;
+    }
+    Ok(())
+}
+
+impl Listener {
+    /// `None` for a listener that Menzil does not open.
+    fn take(entries: &mut Entries, out: &mut Translation) -> Result<Option<Self>, ConfigError> {
+        let is_websocket = match entries.take("protocol") {
+            Some(entry) if entry.word() == "http_api" => {
+                out.ignore(&entry, "set MENZIL_HTTP for Menzil's HTTP API");
+                *entries = Entries::default();
+                return Ok(None);
+            }
+            Some(entry) if !matches!(entry.word(), "mqtt" | "websockets") => {
+                return Err(entry.invalid("mqtt or websockets"));
+            }
+            entry => entry.is_some_and(|entry| entry.word() == "websockets"),
+        };
+        if let Some(entry) = entries
+            .get("listener")
+            .filter(|entry| entry.value.contains('/'))
+            && entry.word() == "0"
+        {
+            out.ignore(entry, "Menzil does not serve MQTT on Unix sockets");
+            *entries = Entries::default();
+            return Ok(None);
+        }
+        let address = take_address(entries)?;
+        let mut own = Table::new();
+        let tls = take_tls(entries, &mut own, out)?;
+        let password_file = entries.take("password_file");
+        let general = entries.take_boolean("allow_anonymous")?;
+        let allowed = entries
+            .take_boolean("listener_allow_anonymous")?
+            .or(general);
+        // Without any listener, mosquitto serves anonymous clients on loopback.
+        let is_open = allowed.unwrap_or(address.is_none());
+        own.insert(
+            "anonymous".into(),
+            if is_open { "always" } else { "never" }.into(),
+        );
+        if address.is_none() && allowed.is_none() {
+            own.insert("anonymous".into(), "loopback".into());
+        }
+        own.insert(
+            "unverified_users".into(),
+            (is_open && password_file.is_none()).into(),
+        );
+        take_limits(entries, &mut own, out)?;
+        let connections_max = match entries.take("max_connections") {
+            Some(entry) if entry.limit()? != u64::MAX => {
+                Some(out.nearest("connections_max", entry.limit()?, &entry))
+            }
+            Some(_) | None => None,
+        };
+        Ok(Some(Self {
+            address: address.unwrap_or_else(|| resolve("localhost", 1883, |_| true)),
+            is_websocket,
+            is_proxied: entries.take("enable_proxy_protocol").is_some(),
+            tls,
+            own,
+            connections_max,
+            password_file,
+            acl_file: entries.take("acl_file"),
+        }))
+    }
+
+    fn apply(mut self, first: &Table, out: &mut Translation) {
+        let mut name = match (self.is_websocket, self.tls.is_some()) {
+            (false, false) => "mqtt",
+            (false, true) => "mqtt_tls",
+            (true, false) => "mqtt_ws",
+            (true, true) => "mqtt_wss",
+        }
+        .to_owned();
+        self.own.retain(|key, value| first.get(key) != Some(value));
+        (self.own).extend(
+            self.connections_max
+                .map(|most| ("connections_max".into(), most.into())),
+        );
+        let is_free = (out.table.get(&name)).is_none_or(|address| address.as_str() == Some("off"));
+        if is_free && self.own.is_empty() {
+            out.assume(&name, self.address);
+        } else {
+            let port = self.address.rsplit(':').next().unwrap_or_default();
+            let mut key = format!("port_{port}");
+            while (out.table.get("mqtt_listeners")).is_some_and(|all| all.get(&key).is_some()) {
+                key.push('_');
+            }
+            let transport = if self.is_websocket {
+                "websocket"
+            } else {
+                "tcp"
+            };
+            self.own.insert("address".into(), self.address.into());
+            self.own.insert("transport".into(), transport.into());
+            self.own.insert("tls".into(), self.tls.is_some().into());
+            out.set_in("mqtt_listeners", &key, self.own);
+            name = format!("mqtt_listeners.{key}");
+        }
+        if let Some(tls) = &self.tls {
+            out.set_tls(&name, tls);
+        }
+        if self.is_proxied {
+            out.require_proxy_header(&name);
+        }
+    }
+}
+
+/// `None` if the file has no listener.
+fn take_address(entries: &mut Entries) -> Result<Option<String>, ConfigError> {
+    let (v4, v6) = match entries.take("socket_domain") {
+        None => (true, true),
+        Some(entry) if entry.word() == "ipv4" => (true, false),
+        Some(entry) if entry.word() == "ipv6" => (false, true),
+        Some(entry) => return Err(entry.invalid("ipv4 or ipv6")),
+    };
+    let bound = entries.take("bind_address");
+    let listener = entries.take("listener").or_else(|| entries.take("port"));
+    let Some(entry) = listener.as_ref().or(bound.as_ref()) else {
+        return Ok(None);
+    };
+    let port = (listener.as_ref()).map_or(Ok(1883), |entry| entry.port(entry.word()))?;
+    let host = (bound.as_ref().map(Entry::word))
+        .or_else(|| entry.value.split_whitespace().nth(1))
+        .filter(|host| !host.starts_with('#'));
+    let address = match host {
+        None if v4 && v6 => format!("*:{port}"),
+        None if v4 => format!("0.0.0.0:{port}"),
+        None | Some("::" | "::0") => format!("*6:{port}"),
+        Some(host) => resolve(host, port, |one| if one.is_ipv4() { v4 } else { v6 }),
+    };
+    if address.is_empty() {
+        return Err(entry.invalid("a port and an address or host name of this machine"));
+    }
+    Ok(Some(address))
+}
+
+/// All addresses of `host`. As in mosquitto, those of IPv6 are left out if the machine lacks it.
+fn resolve(host: &str, port: u16, is_wanted: impl Fn(&SocketAddr) -> bool) -> String {
+    let has_ipv6 = || UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok();
+    let resolved = (host, port).to_socket_addrs().into_iter().flatten();
+    let mut addresses: Vec<_> = resolved
+        .filter(|one| is_wanted(one) && (one.is_ipv4() || host.contains(':') || has_ipv6()))
+        .collect();
+    addresses.sort_unstable();
+    addresses.dedup();
+    let addresses: Vec<_> = addresses.iter().map(SocketAddr::to_string).collect();
+    addresses.join(",")
+}
+
+fn take_limits(
+    entries: &mut Entries,
+    own: &mut Table,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
+    let assigns = entries.take_boolean("allow_zero_length_clientid")?;
+    own.insert("assigns_client_ids".into(), assigns.unwrap_or(true).into());
+    for (keys, name, default) in [
+        (["max_qos", "maximum_qos"], "qos_max", 2),
+        (["max_topic_alias"; 2], "topic_alias_max", 10),
+    ] {
+        let number = match keys.into_iter().find_map(|key| entries.take(key)) {
+            Some(entry) => out.nearest(&format!("mqtt_{name}"), entry.number()?, &entry),
+            None => default,
+        };
+        own.insert(name.into(), number.into());
+    }
+    let mut versions = MQTT_VERSIONS.to_vec();
+    if let Some(entry) = entries.take("accept_protocol_versions") {
+        let version = |level: &str| match level.trim() {
+            "3" => Ok("3.1"),
+            "4" => Ok("3.1.1"),
+            "5" => Ok("5.0"),
+            _ => Err(entry.invalid("3, 4 or 5, separated by commas")),
+        };
+        versions = entry
+            .value
+            .split(',')
+            .map(version)
+            .collect::<Result<_, _>>()?;
+    }
+    own.insert("versions".into(), versions.into());
+    Ok(())
+}
+
+/// The keys of `[tls_listeners.NAME]`; `None` without TLS. Certificate logins go into `own`.
+fn take_tls(
+    entries: &mut Entries,
+    own: &mut Table,
+    out: &mut Translation,
+) -> Result<Option<Table>, ConfigError> {
+    let mut tls = Table::new();
+    let required = entries.take("require_certificate");
+    let mut logs_in = false;
+    if let Some(required) = &required
+        && required.boolean()?
+    {
+        let ca = entries.take("cafile").or_else(|| entries.take("capath"));
+        let ca = ca.filter(|_| entries.get("certfile").is_some());
+        let ca = ca.ok_or_else(|| required.error("set cafile, certfile and keyfile too"))?;
+        tls.insert("client_ca".into(), ca.path().into());
+        tls.extend((entries.take("crlfile")).map(|crl| ("client_crl".into(), crl.path().into())));
+        for (key, field) in [
+            ("use_subject_as_username", "distinguished_name"),
+            ("use_identity_as_username", "common_name"),
+        ] {
+            if entries.take_boolean(key)? == Some(true) {
+                logs_in = true;
+                tls.insert("login_from".into(), field.into());
+            }
+        }
+    }
+    own.insert("certificate_login".into(), logs_in.into());
+    own.insert("certificate_any_user".into(), logs_in.into());
+    let (certificate, key) = match (entries.take("certfile"), entries.take("keyfile")) {
+        (Some(certificate), Some(key)) => (certificate, key),
+        (Some(entry), None) | (None, Some(entry)) => {
+            return Err(entry.error("TLS needs both certfile and keyfile"));
+        }
+        (None, None) => return Ok(None),
+    };
+    tls.insert("certificate".into(), certificate.path().into());
+    tls.insert("key".into(), key.path().into());
+    if let Some(entry) = entries.take("tls_version") {
+        match entry.word() {
+            "tlsv1.3" => drop(tls.insert("versions".into(), vec!["1.3"].into())),
+            "tlsv1.2" => {}
+            "tlsv1.1" | "tlsv1" => out.ignore(&entry, "Menzil has TLS 1.2 and 1.3"),
+            _ => return Err(entry.invalid("tlsv1.2 or tlsv1.3")),
+        }
+    }
+    tls.extend(take_ciphers(entries, out)?.map(|names| ("ciphers".into(), names)));
+    Ok(Some(tls))
+}
+
+/// Applies lists of names. OpenSSL's expressions, such as `HIGH:!aNULL`, are reported.
+fn take_ciphers(
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<Option<Value>, ConfigError> {
+    let is_name = |name: &str| name.starts_with(char::is_alphabetic) && name.contains('-');
+    let Some(entry) = entries.take("ciphers") else {
+        return Ok(None);
+    };
+    let mut names: Vec<_> = entry.value.split([':', ',', ' ']).collect();
+    if !names.iter().all(|name| is_name(name)) {
+        out.ignore(
+            &entry,
+            "only lists of names apply; all of Menzil's suites are AEAD with ECDHE",
+        );
+        return Ok(None);
+    }
+    let newer = entries.take("ciphers_tls1.3");
+    names.extend(newer.iter().flat_map(|entry| entry.value.split(':')));
+    out.ciphers(&names, &entry).map(Some)
+}

@@ -1,0 +1,131 @@
+//! Parses `mosquitto.conf` and its `include_dir` into global options and listeners.
+//!
+//! Each line is `KEY VALUE`. Only a whole line can be a comment.
+
+use std::path::Path;
+
+use super::super::entry::{Entries, Entry, files_in, lines, read};
+use super::Translation;
+use super::keys::{self, Scope};
+use crate::config::ConfigError;
+use crate::text_file::Text;
+
+/// Mosquitto's own plugins that only replace options which Menzil has.
+const PLUGINS: [&str; 3] = ["password_file", "acl_file", "persist_sqlite"];
+
+#[derive(Default)]
+pub(super) struct File {
+    pub(super) global: Entries,
+    /// The options of `port` and `bind_address`, and those before the first `listener`.
+    pub(super) default_listener: Entries,
+    /// Each has the entry `listener`.
+    pub(super) listeners: Vec<Entries>,
+    /// Whether listener options now belong to the last of `listeners`.
+    is_in_listener: bool,
+    is_per_listener: bool,
+    is_in_bridge: bool,
+}
+
+pub(super) fn read_all(
+    path: &Path,
+    text: &Text<'_>,
+    out: &mut Translation,
+) -> Result<File, ConfigError> {
+    let mut file = File::default();
+    for entry in entries(path, text)? {
+        if entry.key != "include_dir" {
+            file.add(entry, out)?;
+            continue;
+        }
+        let listed = files_in(Path::new(&entry.path()), ".conf");
+        let mut included =
+            listed.map_err(|error| entry.error(format!("cannot list {}: {error}", entry.value)))?;
+        included.sort_by_key(|path| path.to_string_lossy().to_lowercase());
+        for path in included {
+            for entry in entries(&path, &Text::decode(&read(&path)?))? {
+                file.add(entry, out)?;
+            }
+        }
+    }
+    Ok(file)
+}
+
+fn entries(path: &Path, text: &Text<'_>) -> Result<Vec<Entry>, ConfigError> {
+    let entry = |(place, line): (String, &str)| {
+        let (key, value) = line.split_once([' ', '\t']).unwrap_or((line, ""));
+        Entry {
+            key: key.to_owned(),
+            value: value.trim_ascii_start().to_owned(),
+            place,
+            directory: path.parent().unwrap_or(path).to_owned(),
+        }
+    };
+    Ok(lines(path, text, false)?.into_iter().map(entry).collect())
+}
+
+impl File {
+    fn add(&mut self, mut entry: Entry, out: &mut Translation) -> Result<(), ConfigError> {
+        if let Some(key @ ("password_file" | "acl_file")) = entry.key.strip_prefix("plugin_opt_") {
+            entry.key = key.to_owned();
+        }
+        let scope = keys::scope(&entry.key).ok_or_else(|| keys::unknown(&entry))?;
+        if entry.value.is_empty() || entry.value.starts_with('=') {
+            return Err(entry.error("write the key, a space and the value"));
+        }
+        match (entry.key.as_str(), scope) {
+            ("listener", _) => {
+                let mut listener = Entries::default();
+                listener.insert(entry);
+                self.listeners.push(listener);
+                self.is_in_listener = true;
+            }
+            ("port" | "bind_address", _) => {
+                self.is_in_listener = false;
+                self.default_listener.insert(entry);
+            }
+            ("per_listener_settings", _) => self.is_per_listener = entry.boolean()?,
+            ("connection", _) => {
+                self.is_in_bridge = true;
+                entry.key = format!("connection {}", entry.word());
+                out.ignore(
+                    &entry,
+                    "outgoing bridges are inactive; no messages are forwarded",
+                );
+            }
+            ("include_dir", _) => {
+                out.ignore(&entry, "as in mosquitto, only the main file includes")
+            }
+            ("log_type", _) if matches!(entry.word(), "debug" | "all") => {
+                out.set("log_level", "debug", &entry)?;
+            }
+            ("log_type", _) => out.ignore(&entry, "set MENZIL_LOG_LEVEL to log less"),
+            ("log_dest", _) if entry.word() == "stderr" => {}
+            ("plugin" | "global_plugin", _)
+                if (PLUGINS.iter()).any(|name| entry.value.contains(&format!("_{name}."))) => {}
+            ("plugin" | "global_plugin" | "auth_plugin", _) => keys::report(&entry, out)?,
+            (_, Scope::Bridge) if self.is_in_bridge => {}
+            (_, Scope::Bridge) => {
+                return Err(entry.error("write `connection NAME` before this key"));
+            }
+            (_, Scope::Security) if !self.is_per_listener => add_once(&mut self.global, entry)?,
+            (_, Scope::Global) => self.global.insert(entry),
+            (_, Scope::Listener | Scope::Security) => {
+                let last = self.listeners.last_mut().filter(|_| self.is_in_listener);
+                add_once(last.unwrap_or(&mut self.default_listener), entry)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A second password or ACL file must not replace the first without a word.
+fn add_once(entries: &mut Entries, entry: Entry) -> Result<(), ConfigError> {
+    if let Some(first) = entries.get(&entry.key)
+        && entry.key.ends_with("_file")
+        && first.value != entry.value
+    {
+        return Err(entry.error(format!("already set at {}: keep one file", first.place)));
+    }
+    entries.insert(entry);
+    Ok(())
+}

@@ -1,0 +1,223 @@
+//! Translates `rabbitmq.conf` and the `RABBITMQ_*` variables.
+
+mod access;
+mod backends;
+mod erlang;
+mod ignored;
+mod listeners;
+mod syntax;
+mod variables;
+
+use std::path::{Path, PathBuf};
+
+use super::entry::{Entries, Entry};
+use super::{Environment, Translation};
+use crate::config::plugins::{self, Support};
+use crate::config::{ConfigError, Watermark};
+use crate::text_file::Text;
+
+pub(super) use ignored::is_key;
+
+/// How a value becomes that of its setting.
+#[derive(Clone, Copy)]
+enum Kind {
+    Text,
+    Boolean,
+    Number,
+    /// A number for which 0 and `infinity` mean no limit.
+    Limit,
+    Milliseconds,
+    Minutes,
+}
+
+/// Keys that correspond to one setting. Of two for the same setting, the later wins.
+#[rustfmt::skip]
+const DIRECT: &[(&str, &str, Kind)] = &[
+    ("heartbeat", "heartbeat_seconds", Kind::Number),
+    ("frame_max", "frame_max", Kind::Limit),
+    ("initial_frame_max", "initial_frame_max", Kind::Limit),
+    ("channel_max", "channel_max", Kind::Limit),
+    ("max_channels", "channel_max", Kind::Limit),
+    ("ranch_connection_max", "connections_max", Kind::Limit),
+    ("connection_max", "connections_max", Kind::Limit),
+    ("max_connections", "connections_max", Kind::Limit),
+    ("handshake_timeout", "handshake_timeout_seconds", Kind::Milliseconds),
+    ("max_message_size", "message_bytes_max", Kind::Number),
+    ("ssl_cert_login_from", "tls_login_from", Kind::Text),
+    ("ssl_cert_login_san_type", "tls_login_san_type", Kind::Text),
+    ("ssl_cert_login_san_index", "tls_login_san_index", Kind::Number),
+    ("management.login_session_timeout", "http_session_seconds", Kind::Minutes),
+    ("event_exchange.vhost", "event_virtual_host", Kind::Text),
+    ("mqtt.exchange", "mqtt_exchange", Kind::Text),
+    ("mqtt.prefetch", "mqtt_in_flight_max", Kind::Limit),
+    ("mqtt.ssl_cert_login", "mqtt_certificate_login", Kind::Boolean),
+    ("mqtt.subscription_ttl", "mqtt_session_expiry_max", Kind::Milliseconds),
+    ("mqtt.max_session_expiry_interval_seconds", "mqtt_session_expiry_max", Kind::Number),
+    ("mqtt.max_packet_size_authenticated", "mqtt_packet_bytes_max", Kind::Number),
+    ("mqtt.max_packet_size_unauthenticated", "mqtt_connect_bytes_max", Kind::Number),
+    ("mqtt.topic_alias_maximum", "mqtt_topic_alias_max", Kind::Number),
+];
+
+/// The file that `RABBITMQ_CONFIG_FILE` names, with or without its extension. It may be missing.
+pub(in crate::config) fn config_file(environment: Environment<'_>) -> Option<PathBuf> {
+    let Some(name) = environment.get("RABBITMQ_CONFIG_FILE") else {
+        let has_more = environment.get("RABBITMQ_CONFIG_FILES").is_some();
+        return has_more.then(|| PathBuf::from("/etc/rabbitmq/rabbitmq.conf"));
+    };
+    let path = Path::new(name);
+    let is_complete = path.is_file() || path.extension().is_some();
+    Some(if is_complete {
+        path.to_owned()
+    } else {
+        path.with_extension("conf")
+    })
+}
+
+/// Translates the variables alone, for a settings file of another format or none.
+pub(in crate::config) fn of_variables(
+    environment: Environment<'_>,
+) -> Result<Translation, ConfigError> {
+    let (mut entries, mut out) = (Entries::default(), Translation::default());
+    variables::read(environment, &mut entries, &mut out)?;
+    apply(entries, out)
+}
+
+/// Translates `rabbitmq.conf` and the files beside it, with the variables.
+pub(in crate::config) fn translate(
+    path: &Path,
+    text: &Text<'_>,
+    environment: Environment<'_>,
+) -> Result<Translation, ConfigError> {
+    let variables = variables::with_env_file(path, environment)?;
+    let environment = Environment(&variables);
+    let mut out = Translation::default();
+    erlang::check_files(path, text, environment, &mut out)?;
+    let mut entries = syntax::read_all(path, text, environment)?;
+    variables::read(environment, &mut entries, &mut out)?;
+    out.assume("mqtt_translation", "plain");
+    out.assume("mqtt_anonymous_user", "guest");
+    let file = (environment.get("RABBITMQ_ENABLED_PLUGINS_FILE"))
+        .map_or_else(|| path.with_file_name("enabled_plugins"), PathBuf::from);
+    let enabled = plugins::read(&file)?;
+    let mut out = apply(entries, out)?;
+    if let Some(enabled) = enabled {
+        report_plugins(&file, &enabled, &mut out)?;
+        listeners::follow_plugins(&enabled, &mut out);
+    }
+    Ok(out)
+}
+
+fn apply(mut entries: Entries, mut out: Translation) -> Result<Translation, ConfigError> {
+    for (key, setting, kind) in DIRECT {
+        if let Some(entry) = entries.take(key) {
+            set_direct(setting, *kind, &entry, &mut out)?;
+        }
+    }
+    if let Some(size) = out.table.get("message_bytes_max").cloned()
+        && size.as_integer() > Some(256 << 20)
+    {
+        out.assume("assembling_bytes_per_connection", size);
+    }
+    if let Some(entry) = entries.take("mqtt.vhost").filter(|one| one.value != "/") {
+        out.set("virtual_hosts", vec!["/", &entry.value], &entry)?;
+        out.set("mqtt_virtual_host", entry.value.as_str(), &entry)?;
+    }
+    watermarks(&mut entries, &mut out)?;
+    logging(&mut entries, &mut out)?;
+    listeners::translate(&mut entries, &mut out)?;
+    access::translate(&mut entries, &mut out)?;
+    backends::translate(&mut entries, &mut out)?;
+    for entry in entries.into_values() {
+        ignored::report(&entry, &mut out)?;
+    }
+    Ok(out)
+}
+
+fn set_direct(
+    setting: &str,
+    kind: Kind,
+    entry: &Entry,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
+    let number = match kind {
+        Kind::Text => return out.set(setting, entry.value.as_str(), entry),
+        Kind::Boolean => return out.set(setting, entry.boolean()?, entry),
+        _ if matches!(entry.word(), "infinity" | "undefined") => u64::MAX,
+        Kind::Number => entry.number()?,
+        Kind::Limit => entry.limit()?,
+        Kind::Milliseconds => entry.number()?.div_ceil(1000),
+        Kind::Minutes => entry.number()?.saturating_mul(60),
+    };
+    out.set_number(setting, number, entry)
+}
+
+fn watermarks(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    for (prefix, setting) in [
+        ("vm_memory_high_watermark", "memory_high_watermark"),
+        ("disk_free_limit", "disk_free_limit"),
+    ] {
+        let relative = entries.take(&format!("{prefix}.relative"));
+        if let Some(entry) = entries.take(&format!("{prefix}.absolute")) {
+            let Ok(size @ Watermark::Absolute(_)) = entry.value.parse() else {
+                return Err(entry.invalid("a whole number of bytes, or one with a unit: 2GB"));
+            };
+            out.set(setting, size.to_string(), &entry)?;
+            if let Some(relative) = relative {
+                out.ignore(&relative, "the absolute limit takes precedence");
+            }
+        } else if let Some(entry) = relative {
+            let share = entry.value.parse::<f64>();
+            let share = share.map_err(|_| entry.invalid("a fraction, such as 0.6"))?;
+            out.set(setting, format!("{share:?}"), &entry)?;
+        }
+    }
+    Ok(())
+}
+
+fn logging(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    let keys = ["log.console.level", "log.default.level", "log.file.level"];
+    if let Some(entry) = keys.iter().find_map(|key| entries.take(key)) {
+        let level = match entry.value.as_str() {
+            "debug" => "debug",
+            "info" | "notice" => "info",
+            "warning" => "warn",
+            "error" | "critical" | "alert" | "emergency" | "none" => "error",
+            _ => return Err(entry.invalid("debug, info, warning, error, critical or none")),
+        };
+        out.set("log_level", level, &entry)?;
+    }
+    if let Some(entry) = entries.take("log.console.formatter") {
+        let format = if entry.value == "json" {
+            "json"
+        } else {
+            "text"
+        };
+        out.set("log_format", format, &entry)?;
+    }
+    for (key, already) in [("log.console", "true"), ("log.file", "false")] {
+        if entries.get(key).is_some_and(|entry| entry.value == already) {
+            entries.take(key);
+        }
+    }
+    Ok(())
+}
+
+fn report_plugins(file: &Path, names: &[String], out: &mut Translation) -> Result<(), ConfigError> {
+    for name in names {
+        let entry = Entry {
+            key: name.clone(),
+            value: String::new(),
+            place: file.display().to_string(),
+            directory: PathBuf::new(),
+        };
+        match plugins::support(name) {
+            Support::BuiltIn => {}
+            Support::Inactive => out.ignore(&entry, "this plugin is inactive in Menzil"),
+            Support::Missing if name == "rabbitmq_trust_store" => {
+                return Err(entry.refusal(ignored::TRUST_STORE));
+            }
+            Support::Missing => out.ignore(&entry, "Menzil does not have this plugin"),
+        }
+    }
+    Ok(())
+}

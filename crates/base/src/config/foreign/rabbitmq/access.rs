@@ -1,0 +1,171 @@
+//! RabbitMQ's first user, definitions, loopback users, mechanisms and anonymous logins.
+
+use super::super::entry::{Entries, Entry};
+use super::Translation;
+use crate::config::ConfigError;
+
+const GUEST: &str = "guest";
+
+pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    loopback_users(entries, out)?;
+    definitions(entries, out)?;
+    default_user(entries, out)?;
+    mechanisms(entries, out)?;
+    anonymous(entries, out)?;
+    if let Some(entry) = entries.take("password_hashing_module") {
+        match entry.value.strip_prefix("rabbit_password_hashing_") {
+            Some(name @ ("sha256" | "sha512")) => out.set("password_hashing", name, &entry)?,
+            _ => out.ignore(&entry, "new passwords are hashed with argon2id"),
+        }
+    }
+    Ok(())
+}
+
+/// The names `NAME` of the entries `PREFIX.NAME = true`, and an entry if there is one.
+fn names_of_true(
+    prefix: &str,
+    entries: &mut Entries,
+) -> Result<Option<(Vec<String>, Entry)>, ConfigError> {
+    let (mut names, mut last) = (Vec::new(), None);
+    for (name, entry) in entries.take_under(prefix) {
+        if entry.boolean()? {
+            names.push(name);
+        }
+        last = Some(entry);
+    }
+    Ok(last.map(|entry| (names, entry)))
+}
+
+fn loopback_users(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    let listed = names_of_true("loopback_users", entries)?;
+    if let Some(entry) = entries.take("loopback_users") {
+        if entry.value != "none" {
+            return Err(entry.invalid("none, or loopback_users.NAME = true"));
+        }
+        return out.set("loopback_users", Vec::<String>::new(), &entry);
+    }
+    if let Some((names, entry)) = listed {
+        return out.set("loopback_users", names, &entry);
+    }
+    // RabbitMQ's image lets guest in from anywhere. Here the variable has to ask for guest.
+    let user = entries.get("default_user");
+    if user.is_some_and(|entry| entry.value == GUEST && entry.place.starts_with("RABBITMQ_")) {
+        let nobody = Vec::<String>::new();
+        out.fallback.insert("loopback_users".into(), nobody.into());
+    }
+    Ok(())
+}
+
+fn definitions(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    if let Some(entry) = entries.take("definitions.import_backend")
+        && !entry.value.ends_with("local_filesystem")
+    {
+        return Err(entry.error(
+            "Menzil reads definitions only from files: download them and set load_definitions",
+        ));
+    }
+    let legacy = entries.take("management.load_definitions");
+    let [path, short] = ["definitions.local.path", "load_definitions"].map(|key| entries.take(key));
+    let replaces_default_user = path.is_some() || short.is_some();
+    let mut files = [short, path, legacy].into_iter().flatten();
+    let Some(file) = files.next() else {
+        return Ok(());
+    };
+    if let Some(other) = files.find(|other| other.value != file.value) {
+        let advice = format!("{} names other definitions: keep one of the two", file.key);
+        return Err(other.error(advice));
+    }
+    out.set("definitions", file.path(), &file)?;
+    if replaces_default_user {
+        out.assume("default_user", "");
+        let keys = ["default_user", "default_pass", "default_vhost"];
+        for entry in keys.into_iter().filter_map(|key| entries.take(key)) {
+            let reason = format!("as in RabbitMQ, {} replaces the default user", file.key);
+            out.ignore(&entry, &reason);
+        }
+    }
+    Ok(())
+}
+
+fn default_user(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    for key in ["default_user", "default_pass", "default_vhost"] {
+        if let Some(entry) = entries.take(key) {
+            out.set(key, entry.value.as_str(), &entry)?;
+        }
+    }
+    if let Some((tags, entry)) = names_of_true("default_user_tags", entries)? {
+        out.set("default_user_tags", tags, &entry)?;
+    }
+    let given = ["configure", "write", "read"]
+        .map(|right| entries.take(&format!("default_permissions.{right}")));
+    if let Some(entry) = given.iter().flatten().next() {
+        let pattern = |one: &Option<Entry>| one.as_ref().map_or(".*", |one| &one.value).to_owned();
+        let patterns: Vec<_> = given.iter().map(pattern).collect();
+        out.set("default_permissions", patterns, entry)?;
+    }
+    Ok(())
+}
+
+fn mechanisms(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    let listed = entries.take_under("auth_mechanisms");
+    let mut names = Vec::new();
+    for (_, entry) in &listed {
+        match entry.value.as_str() {
+            name @ ("PLAIN" | "AMQPLAIN" | "ANONYMOUS" | "EXTERNAL") => names.push(name),
+            _ => out.ignore(entry, "Menzil has PLAIN, AMQPLAIN, ANONYMOUS and EXTERNAL"),
+        }
+    }
+    match listed.first() {
+        Some((_, first)) => out.set("amqp_mechanisms", names, first),
+        None => Ok(()),
+    }
+}
+
+/// Menzil does not check the password of the anonymous user. So remote MQTT clients need a user
+/// name unless the file allows anonymous ones explicitly, as a user that is known to be created.
+fn anonymous(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    let shared = entries.take("anonymous_login_user");
+    let is_off = shared.as_ref().is_some_and(|entry| entry.value == "none");
+    if is_off {
+        let mechanisms = out.table.entry("amqp_mechanisms");
+        let mechanisms = mechanisms.or_insert(vec!["AMQPLAIN", "PLAIN"].into());
+        if let Some(names) = mechanisms.as_array_mut() {
+            names.retain(|name| name.as_str() != Some("ANONYMOUS"));
+        }
+        out.assume("mqtt_anonymous", "never");
+    } else if let Some(entry) = shared.as_ref().filter(|entry| entry.value != GUEST) {
+        out.set("amqp_anonymous_user", entry.value.as_str(), entry)?;
+    }
+    let named = entries.take("mqtt.default_user").or(shared);
+    let user = named.as_ref().map_or(GUEST, |entry| &entry.value);
+    if let Some(entry) = named.as_ref().filter(|_| !is_off) {
+        out.set("mqtt_anonymous_user", user, entry)?;
+    }
+    let Some(entry) = entries.take("mqtt.allow_anonymous") else {
+        return Ok(());
+    };
+    if !entry.boolean()? || is_off {
+        return out.set("mqtt_anonymous", "never", &entry);
+    }
+    let text = |key| out.table.get(key).and_then(|value| value.as_str());
+    let password = entries.get("mqtt.default_pass");
+    let password = password.or_else(|| entries.get("anonymous_login_pass"));
+    let password = password.map_or(GUEST, |entry| &entry.value);
+    let is_created = text("default_user").unwrap_or(GUEST) == user
+        && text("default_pass").unwrap_or(GUEST) == password;
+    let loopback = out.table.get("loopback_users");
+    let loopback = loopback.or_else(|| out.fallback.get("loopback_users"));
+    let is_local = (loopback.and_then(|names| names.as_array()))
+        .map_or(user == GUEST, |names| names.contains(&user.into()));
+    if is_created && !is_local {
+        return out.set("mqtt_anonymous", "always", &entry);
+    }
+    if !is_local {
+        let what = format!(
+            "applies only to loopback: make sure that the user {user:?} exists, then set \
+             MENZIL_MQTT_ANONYMOUS=always"
+        );
+        out.report(&entry, what);
+    }
+    Ok(())
+}

@@ -1,0 +1,153 @@
+//! Configuration in Erlang's syntax: `advanced.config`, `rabbitmq.config` and runtime arguments.
+//!
+//! Menzil does not evaluate Erlang terms. It looks in them for restrictions, which stop the start.
+
+use std::path::{Path, PathBuf};
+
+use super::super::entry::{Entries, Entry, read};
+use super::{Environment, Translation};
+use crate::config::ConfigError;
+use crate::text_file::Text;
+
+/// Parts of the names of keys and applications that restrict access.
+const RESTRICTIONS: [&str; 9] = [
+    "auth_",
+    "_query",
+    "ssl_opt",
+    "ssl_config",
+    "_listeners",
+    "loopback_users",
+    "default_user",
+    "allow_anonymous",
+    "trust_store",
+];
+const ADVICE: &str = "Menzil does not read Erlang terms; write it in rabbitmq.conf, or in TOML";
+
+pub(super) fn check_files(
+    config: &Path,
+    text: &Text<'_>,
+    environment: Environment<'_>,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
+    if is_terms(text) {
+        return Err(ConfigError {
+            place: config.display().to_string(),
+            what: "this is RabbitMQ's classic format, which Menzil does not read: write the \
+                   settings as rabbitmq.conf, with KEY = VALUE"
+                .to_owned(),
+        });
+    }
+    let advanced = (environment.get("RABBITMQ_ADVANCED_CONFIG_FILE"))
+        .map_or_else(|| config.with_file_name("advanced.config"), PathBuf::from);
+    let classic = (!config.exists()).then(|| config.with_extension("config"));
+    for path in classic.into_iter().chain([advanced]) {
+        if path.exists() {
+            check(&path, out)?;
+        }
+    }
+    Ok(())
+}
+
+fn is_terms(text: &Text<'_>) -> bool {
+    let mut lines = code(text).filter(|(_, line)| !line.is_empty());
+    lines.next().is_some_and(|(_, line)| line.starts_with('['))
+}
+
+/// The lines without comments and spaces.
+fn code<'a>(text: &'a Text<'_>) -> impl Iterator<Item = (u64, String)> + 'a {
+    let without_comment = |line: &str| {
+        let mut in_string = false;
+        let is_code = |one: &char| {
+            in_string ^= *one == '"';
+            in_string || *one != '%'
+        };
+        let code = line.chars().take_while(is_code);
+        code.filter(|one| !one.is_whitespace()).collect()
+    };
+    (1..).zip(text.lossy().lines().map(without_comment))
+}
+
+fn check(path: &Path, out: &mut Translation) -> Result<(), ConfigError> {
+    let bytes = read(path)?;
+    let text = Text::decode(&bytes);
+    let entry = |key: &str, place| Entry {
+        key: key.to_owned(),
+        value: String::new(),
+        place,
+        directory: PathBuf::new(),
+    };
+    let mut has_terms = false;
+    for (number, line) in code(&text) {
+        has_terms |= line.contains('{');
+        let line = line.replace("{loopback_users,[]}", "");
+        let mut words = line.split(|one: char| !one.is_ascii_alphanumeric() && one != '_');
+        if let Some(word) = words.find(|word| is_restriction(word)) {
+            return Err(entry(word, format!("{}:{number}", path.display())).refusal(ADVICE));
+        }
+    }
+    if has_terms {
+        out.ignore(&entry("the file", path.display().to_string()), ADVICE);
+    }
+    Ok(())
+}
+
+fn is_restriction(key: &str) -> bool {
+    RESTRICTIONS.iter().any(|part| key.contains(part))
+}
+
+/// Reads arguments such as `-rabbit heartbeat 30 -rabbitmq_management load_definitions "FILE"`.
+pub(super) fn read_arguments(
+    variable: &Entry,
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
+    let mut prefix = None;
+    let mut words = variable.value.split_whitespace();
+    while let Some(word) = words.next() {
+        if word.starts_with(['-', '+']) {
+            prefix = (word
+                .strip_prefix("-rabbitmq_")
+                .map(|name| format!("{name}.")))
+            .or_else(|| (word == "-rabbit").then(String::new));
+        }
+        let Some(prefix) = &prefix else {
+            out.ignore(
+                variable,
+                "Menzil has no Erlang runtime; only -rabbit arguments apply",
+            );
+            continue;
+        };
+        if word.starts_with('-') {
+            continue;
+        }
+        let value = term(&mut words);
+        let entry = Entry {
+            key: format!("{prefix}{word}"),
+            value: value.trim_matches(['"', '\'', '\\', '<', '>']).to_owned(),
+            ..variable.clone()
+        };
+        if word == "loopback_users" && value == "[]" {
+            let value = "none".to_owned();
+            entries.insert(Entry { value, ..entry });
+        } else if !value.starts_with(['[', '{']) {
+            entries.insert(entry);
+        } else if is_restriction(&entry.key) {
+            return Err(entry.refusal(ADVICE));
+        } else {
+            out.ignore(&entry, ADVICE);
+        }
+    }
+    Ok(())
+}
+
+/// Joins words until their brackets are closed.
+fn term<'a>(words: &mut impl Iterator<Item = &'a str>) -> String {
+    let mut term = String::new();
+    for word in words {
+        term += word;
+        if term.matches(['[', '{']).count() <= term.matches([']', '}']).count() {
+            break;
+        }
+    }
+    term
+}

@@ -1,0 +1,143 @@
+//! The keys of `rabbitmq.conf` that have no setting: why they have no effect, or stop the start.
+
+use super::super::entry::Entry;
+use super::{DIRECT, Translation};
+use crate::config::ConfigError;
+use crate::config::layers::distance;
+
+pub(super) const TRUST_STORE: &str =
+    "remove the trust store, and list the trusted certificates in ssl_options.cacertfile";
+
+/// Restrictions, by the start of their keys, and what to do instead. `false` restricts nothing.
+#[rustfmt::skip]
+const REFUSED: &[(&str, &str)] = &[
+    ("trust_store.", TRUST_STORE),
+    ("auth_ldap.queries.", "convert the file with --print-config and grant rights by ldap.groups"),
+    ("auth_oauth2.resource_servers.", "it has one resource server; set auth_oauth2.resource_server_id"),
+    ("auth_oauth2.oauth_providers.", "it has one identity provider; set auth_oauth2.issuer"),
+    ("http_dispatch.auth_backends.", "the HTTP API uses auth_backends; remove the key"),
+    ("management.disable_basic_auth", "the HTTP API accepts passwords; remove the key"),
+    ("management.restrictions.operator_policy", "administrators can change operator policies; remove the key"),
+    ("mqtt.ssl_cert_client_id_from", "client identifiers are not compared with certificates; remove the key"),
+    ("prometheus.authentication.", "metrics need no login; remove the key and set prometheus.tcp.ip = 127.0.0.1"),
+];
+
+/// Keys without effect, by their start, and the reason. The first match applies.
+#[rustfmt::skip]
+const IGNORED: &[(&[&str], &str)] = &[
+    (&["cluster_name"], "set it with `rabbitmqctl set_cluster_name`"),
+    (&["cluster_", "node_tags.", "distribution.", "net_ticktime", "queue_leader_locator",
+       "queue_master_locator", "mirroring_", "raft.", "quorum_queue.", "autocluster.", "aws.",
+       "nodename", "distributed_cookie", "prevent_startup_if_node_was_reset"],
+     "Menzil runs on one node"),
+    (&["consumer_timeout"], "there is no timeout by default; set the policy key consumer-timeout"),
+    (&["default_queue_type"], "set it with `rabbitmqctl update_vhost_metadata VHOST --default-queue-type TYPE`"),
+    (&["default_users.", "default_policies.", "default_limits.", "default_permissions.",
+       "default_user_tags."],
+     "put users, policies and limits in a definitions file"),
+    (&["definitions."], "Menzil imports the local definitions file at every start"),
+    (&["anonymous_login_pass", "mqtt.default_pass"], "the anonymous user's password is not checked"),
+    (&["credential_validator."], "Menzil has no rules for new passwords"),
+    (&["vhost_max", "channel_max_per_node", "consumer_max_per_channel", "runtime_parameters.",
+       "max_channels_per_node", "web_mqtt.max_connections"],
+     "Menzil does not have this limit; see the limits of users and virtual hosts"),
+    (&["log.", "management.http_log_dir"], "Menzil writes one log, to standard error"),
+    (&["stream.", "stream_"], "Menzil does not have streams"),
+    (&["stomp.", "web_stomp."], "Menzil does not have STOMP"),
+    (&["amqp1_0.", "session_max_per_connection", "link_max_per_session"], "Menzil does not have AMQP 1.0"),
+    (&["shovel.", "federation."], "shovels and federation are inactive in Menzil"),
+    (&["deprecated_features.", "queue_types.", "exchange_types."], "features cannot be turned on or off"),
+    (&["erlang.", "hipe_compile", "background_gc_", "delegate_count", "sysmon_handler.",
+       "default_worker_pool_size", "socket_writer.", "credentials_obfuscation.",
+       "vhost_restart_strategy"],
+     "Menzil does not run on Erlang"),
+    (&["mnesia_", "metadata_store.", "classic_queue.", "queue_index_", "msg_store_", "lazy_queue_",
+       "message_store_", "mqtt.retained_message_store", "mqtt.durable_queue_type"],
+     "Menzil stores everything in its journal"),
+    (&["vm_memory_", "memory_monitor_interval", "disk_monitor_"], "Menzil measures resident memory and free space by itself"),
+    (&["total_memory_available_override_value"], "the limit of the control group is used; or set vm_memory_high_watermark.absolute"),
+    (&["tcp_listen_options", "mqtt.tcp_listen_options", "num_acceptors.", "mqtt.num_acceptors.",
+       "reverse_dns_lookups"],
+     "Menzil chooses its own socket options"),
+    (&["ssl_handshake_timeout", "mqtt.login_timeout"], "handshake_timeout applies to all listeners"),
+    (&["ssl_options", "ssl_allow_poodle_attack", "management.ssl.", "prometheus.ssl.", "web_mqtt.ssl."],
+     "the listener is off or verifies no client, or Menzil does not have this TLS option"),
+    (&["auth_cache."], "Menzil caches permissions per connection"),
+    (&["auth_ldap.", "auth_http.", "auth_oauth2.", "management.oauth_"],
+     "the backend does not need this option, and always verifies its server's certificate"),
+    (&["management.path_prefix", "prometheus.path"], "Menzil serves the standard paths; let the proxy remove the prefix"),
+    (&["web_mqtt.ws_path"], "the listener accepts any path"),
+    (&["management.cors."], "the HTTP API does not allow requests from other origins"),
+    (&["collect_statistics", "management_agent.", "management.", "prometheus."],
+     "the built-in HTTP API and metrics do not have this option"),
+    (&["mqtt.", "web_mqtt."], "the built-in MQTT listeners do not have this option"),
+    (&["message_interceptors."], "Menzil does not change messages"),
+    (&["product.", "motd_file", "tracing.", "event_exchange."], "Menzil does not have this option"),
+];
+
+/// Keys that are translated, besides [`DIRECT`].
+#[rustfmt::skip]
+const TRANSLATED: &[&str] = &[
+    "listeners.", "loopback_users", "default_user", "default_pass", "default_vhost",
+    "load_definitions", "auth_backends", "auth_mechanisms", "anonymous_login_user",
+    "password_hashing_module", "proxy_protocol", "disk_free_limit",
+];
+
+/// Parts of unknown keys that suggest a restriction.
+const SENSITIVE: [&str; 7] = ["auth", "ssl", "tls", "listen", "loopback", "pass", "anonym"];
+
+fn known() -> impl Iterator<Item = &'static str> {
+    let ignored = IGNORED.iter().flat_map(|(starts, _)| starts.iter());
+    let refused = REFUSED.iter().map(|(start, _)| start);
+    TRANSLATED.iter().chain(refused).chain(ignored).copied()
+}
+
+/// Whether RabbitMQ has such a key.
+pub(in super::super) fn is_key(key: &str) -> bool {
+    DIRECT.iter().any(|(name, ..)| *name == key) || known().any(|start| key.starts_with(start))
+}
+
+/// Reports an entry that no translation has taken.
+pub(super) fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
+    let key = entry.key.as_str();
+    if let Some((_, advice)) = REFUSED.iter().find(|(start, _)| key.starts_with(start)) {
+        return if entry.value == "false" {
+            Ok(())
+        } else {
+            Err(entry.refusal(advice))
+        };
+    }
+    // A misspelt key must not pass as one of the options that its group lacks.
+    if let Some(meant) = misspelt(key) {
+        return Err(entry.error(format_args!("unknown key; did you mean {meant}?")));
+    }
+    let matches = |starts: &[&str]| starts.iter().any(|start| key.starts_with(start));
+    match IGNORED.iter().find(|(starts, _)| matches(starts)) {
+        Some((_, reason)) => out.ignore(entry, reason),
+        None if SENSITIVE.iter().any(|part| key.contains(part)) => {
+            return Err(entry.error("unknown key that may restrict access: correct or remove it"));
+        }
+        None => out.ignore(entry, "Menzil does not know this key"),
+    }
+    Ok(())
+}
+
+/// The translated key that `key` is nearly.
+fn misspelt(key: &str) -> Option<String> {
+    #[rustfmt::skip]
+    const ENDINGS: [&str; 8] = [
+        "verify", "fail_if_no_peer_cert", "allow_anonymous", "load_definitions", "user_dn_pattern",
+        "topic_path", "verify_aud", "crl_check",
+    ];
+    let is_near = |meant: &str, text: &str| {
+        let is_longer = text.starts_with(meant) || meant.starts_with(text);
+        !is_longer && distance(meant, text) <= 1 + meant.len() / 12
+    };
+    let whole = DIRECT.iter().map(|(name, ..)| name).chain(TRANSLATED);
+    if let Some(meant) = whole.into_iter().find(|meant| is_near(meant, key)) {
+        return Some((*meant).to_owned());
+    }
+    let (group, last) = key.rsplit_once('.')?;
+    let meant = ENDINGS.iter().find(|meant| is_near(meant, last))?;
+    Some(format!("{group}.{meant}"))
+}

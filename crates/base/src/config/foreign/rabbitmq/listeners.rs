@@ -1,0 +1,265 @@
+//! RabbitMQ's listeners and their TLS options.
+//!
+//! Invariant: a listener that the file names binds what RabbitMQ would, which is every address if
+//! it gives only a port. The others keep Menzil's defaults.
+
+use std::net::IpAddr;
+
+use toml::{Table, Value};
+
+use super::super::entry::{Entries, Entry};
+use super::super::translation::address;
+use super::Translation;
+use crate::config::ConfigError;
+
+/// Listeners with one address: the prefix of their keys, their setting and their default port.
+const WEB: [(&str, &str, u16); 6] = [
+    ("management.tcp", "http", 15672),
+    ("management.ssl", "http_tls", 15671),
+    ("prometheus.tcp", "metrics", 15692),
+    ("prometheus.ssl", "metrics_tls", 15691),
+    ("web_mqtt.tcp", "mqtt_ws", 15675),
+    ("web_mqtt.ssl", "mqtt_wss", 15676),
+];
+
+pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    rename_legacy_keys(entries)?;
+    let mut shared = None;
+    for (prefix, setting) in [
+        ("listeners.tcp", "amqp"),
+        ("listeners.ssl", "amqp_tls"),
+        ("mqtt.listeners.tcp", "mqtt"),
+        ("mqtt.listeners.ssl", "mqtt_tls"),
+    ] {
+        let Some(entry) = list(prefix, setting, entries, out)? else {
+            continue;
+        };
+        if setting.ends_with("_tls") {
+            let tls = match shared.take() {
+                Some(tls) => tls,
+                None => Tls::take("ssl_options", &entry, entries, out)?,
+            };
+            shared.insert(tls).apply(setting, out);
+        }
+    }
+    for (prefix, setting, port) in WEB {
+        let Some(entry) = single(prefix, (setting, port), entries, out)? else {
+            continue;
+        };
+        if let Some(plugin) = prefix.strip_suffix(".ssl") {
+            Tls::take(prefix, &entry, entries, out)?.apply(setting, out);
+            // With only a TLS listener configured, RabbitMQ does not open the plain one.
+            if plugin == "management" && !out.table.contains_key("http") {
+                out.assume("http", "off");
+            }
+        }
+    }
+    for (key, listeners) in [
+        ("proxy_protocol", ["amqp", "amqp_tls"]),
+        ("mqtt.proxy_protocol", ["mqtt", "mqtt_tls"]),
+        ("web_mqtt.proxy_protocol", ["mqtt_ws", "mqtt_wss"]),
+    ] {
+        if entries.take_boolean(key)? == Some(true) {
+            for listener in listeners {
+                out.require_proxy_header(listener);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Closes the listeners of plugins that are not enabled, and opens that of Web MQTT if it is.
+pub(super) fn follow_plugins(enabled: &[String], out: &mut Translation) {
+    let has = |part: &str| enabled.iter().any(|name| name.ends_with(part));
+    for (is_enabled, settings) in [
+        (has("_management"), ["http", "http_tls"]),
+        (has("_prometheus"), ["metrics", "metrics_tls"]),
+        (has("_mqtt"), ["mqtt", "mqtt_tls"]),
+        (has("_web_mqtt"), ["mqtt_ws", "mqtt_wss"]),
+    ] {
+        for setting in settings.into_iter().filter(|_| !is_enabled) {
+            out.assume(setting, "off");
+        }
+    }
+    if has("_web_mqtt") {
+        out.web_mqtt_port = Some(15675);
+    }
+}
+
+/// Renames the keys `management.listener.*` of older releases.
+fn rename_legacy_keys(entries: &mut Entries) -> Result<(), ConfigError> {
+    let is_tls = entries.take_boolean("management.listener.ssl")? == Some(true);
+    for (name, entry) in entries.take_under("management.listener") {
+        let key = match name.strip_prefix("ssl_opts.") {
+            Some(option) => format!("management.ssl.{option}"),
+            None if is_tls => format!("management.ssl.{name}"),
+            None => format!("management.tcp.{name}"),
+        };
+        entries.insert(Entry { key, ..entry });
+    }
+    Ok(())
+}
+
+/// Translates `PREFIX.NAME = [IP:]PORT` and `PREFIX = none`. Returns an entry if it listens.
+fn list(
+    prefix: &str,
+    setting: &str,
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<Option<Entry>, ConfigError> {
+    let listed = entries.take_under(prefix);
+    if let Some(entry) = entries.take(prefix) {
+        if entry.value != "none" {
+            return Err(entry.invalid(&format!("none, or {prefix}.default = PORT")));
+        }
+        for (_, entry) in &listed {
+            out.ignore(entry, &format!("{prefix} is none"));
+        }
+        return out.set(setting, "off", &entry).map(|()| None);
+    }
+    let mut addresses = Vec::new();
+    for (_, entry) in &listed {
+        let address = parse_address(entry)?;
+        if !addresses.contains(&address) {
+            addresses.push(address);
+        }
+    }
+    let Some((_, first)) = listed.into_iter().next() else {
+        return Ok(None);
+    };
+    out.set(setting, addresses.join(","), &first)?;
+    Ok(Some(first))
+}
+
+fn parse_address(entry: &Entry) -> Result<String, ConfigError> {
+    let Some((host, port)) = entry.value.rsplit_once(':') else {
+        return Ok(address("*", entry.port(&entry.value)?));
+    };
+    let host = host.trim_matches(['[', ']']);
+    if host != "localhost" && host.parse::<IpAddr>().is_err() {
+        return Err(entry.invalid("PORT or IP:PORT, such as 127.0.0.1:5672"));
+    }
+    Ok(address(host, entry.port(port)?))
+}
+
+/// Translates `PREFIX.ip`, `PREFIX.port` and `PREFIX.listener`. Returns an entry if it listens.
+fn single(
+    prefix: &str,
+    (setting, default_port): (&str, u16),
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<Option<Entry>, ConfigError> {
+    let [ip, port, listener] =
+        ["ip", "port", "listener"].map(|key| entries.take(&format!("{prefix}.{key}")));
+    let (text, entry) = match (listener, port, ip) {
+        (Some(entry), ..) if entry.value == "none" => {
+            return out.set(setting, "off", &entry).map(|()| None);
+        }
+        (Some(entry), None, None) => (parse_address(&entry)?, entry),
+        (_, Some(entry), ip) => {
+            let host = ip.as_ref().map_or("*", |ip| &ip.value);
+            (address(host, entry.port(&entry.value)?), entry)
+        }
+        (_, None, Some(entry)) => (address(&entry.value, default_port), entry),
+        (None, None, None) => return Ok(None),
+    };
+    out.set(setting, text, &entry)?;
+    Ok(Some(entry))
+}
+
+/// One group of TLS options, such as `ssl_options.*`.
+struct Tls {
+    options: Table,
+    is_client_optional: bool,
+}
+
+impl Tls {
+    fn take(
+        prefix: &str,
+        listener: &Entry,
+        entries: &mut Entries,
+        out: &mut Translation,
+    ) -> Result<Self, ConfigError> {
+        let key = |name: &str| format!("{prefix}.{name}");
+        let missing = |name| listener.error(format!("TLS needs a file: set {}", key(name)));
+        let mut options = Table::new();
+        let certificate = entries.take(&key("certfile"));
+        let certificate = certificate.ok_or_else(|| missing("certfile"))?;
+        let private = entries.take(&key("keyfile"));
+        let private = private.as_ref().unwrap_or(&certificate);
+        options.insert("certificate".into(), certificate.path().into());
+        options.insert("key".into(), private.path().into());
+        if let Some(entry) = entries.take(&key("password")) {
+            options.insert("key_password".into(), entry.value.into());
+        }
+        let verifies = match entries.take(&key("verify")) {
+            Some(entry) if entry.value == "verify_peer" => true,
+            Some(entry) if entry.value != "verify_none" => {
+                return Err(entry.invalid("verify_peer or verify_none"));
+            }
+            Some(_) | None => false,
+        };
+        let is_required = entries.take_boolean(&key("fail_if_no_peer_cert"))?;
+        if verifies {
+            let ca = entries.take(&key("cacertfile"));
+            let ca = ca.ok_or_else(|| missing("cacertfile"))?;
+            options.insert("client_ca".into(), ca.path().into());
+            check_verification(prefix, entries)?;
+        }
+        let versions = entries.take_under(&key("versions"));
+        if let Some((_, first)) = versions.first() {
+            options.insert("versions".into(), Self::versions(&versions, first, out)?);
+        }
+        let ciphers = entries.take_under(&key("ciphers"));
+        if let Some((_, first)) = ciphers.first() {
+            let names: Vec<_> = ciphers.iter().map(|(_, one)| one.value.as_str()).collect();
+            options.insert("ciphers".into(), out.ciphers(&names, first)?);
+        }
+        Ok(Self {
+            options,
+            is_client_optional: verifies && is_required == Some(false),
+        })
+    }
+
+    fn versions(
+        listed: &[(String, Entry)],
+        first: &Entry,
+        out: &mut Translation,
+    ) -> Result<Value, ConfigError> {
+        let mut versions = Vec::new();
+        for (_, entry) in listed {
+            match entry.value.as_str() {
+                "tlsv1.2" => versions.push("1.2"),
+                "tlsv1.3" => versions.push("1.3"),
+                "tlsv1.1" | "tlsv1" | "sslv3" => out.ignore(entry, "Menzil has TLS 1.2 and 1.3"),
+                _ => return Err(entry.invalid("tlsv1.2 or tlsv1.3")),
+            }
+        }
+        if versions.is_empty() {
+            return Err(first.invalid("tlsv1.2 or tlsv1.3"));
+        }
+        Ok(versions.into())
+    }
+
+    fn apply(&self, listener: &str, out: &mut Translation) {
+        out.set_tls(listener, &self.options);
+        if self.is_client_optional {
+            out.push("tls_client_optional", listener);
+        }
+    }
+}
+
+/// Refuses the checks of client certificates that Menzil would not make.
+fn check_verification(prefix: &str, entries: &Entries) -> Result<(), ConfigError> {
+    let get = |name| entries.get(&format!("{prefix}.{name}"));
+    if let Some(entry) = get("crl_check").filter(|entry| entry.value != "false") {
+        return Err(entry.refusal(
+            "it does not download revocation lists; remove the key and name a file of lists in \
+             MENZIL_TLS_CLIENT_CRL",
+        ));
+    }
+    match get("depth").filter(|entry| entry.value == "0") {
+        Some(entry) => Err(entry.refusal("it accepts intermediate CAs; remove the key")),
+        None => Ok(()),
+    }
+}

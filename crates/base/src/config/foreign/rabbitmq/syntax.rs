@@ -1,0 +1,139 @@
+//! Parses `rabbitmq.conf`, the files that it includes, and `conf.d`.
+//!
+//! ```text
+//! KEY = VALUE      # a comment; $(NAME) is a variable and $(< FILE) the content of a file
+//! KEY = 'VALUE'    # may contain #
+//! include PATH     # the file name may contain one *
+//! ```
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use super::super::entry::{Entries, Entry, files_in, lines, read};
+use super::Environment;
+use crate::config::ConfigError;
+use crate::text_file::Text;
+
+const INCLUDE_DEPTH_MAX: usize = 4;
+
+pub(super) fn read_all(
+    path: &Path,
+    text: &Text<'_>,
+    environment: Environment<'_>,
+) -> Result<Entries, ConfigError> {
+    let mut parser = Parser {
+        environment,
+        entries: Entries::default(),
+    };
+    parser.parse(path, text, 0)?;
+    let more = (environment.get("RABBITMQ_CONFIG_FILES"))
+        .map_or_else(|| path.with_file_name("conf.d"), PathBuf::from);
+    let is_directory = more.is_dir() || more.extension().is_none_or(|end| end == "d");
+    let pattern = if is_directory {
+        more.join("*.conf")
+    } else {
+        more
+    };
+    parser.include(&pattern, 1)?;
+    Ok(parser.entries)
+}
+
+struct Parser<'a> {
+    environment: Environment<'a>,
+    entries: Entries,
+}
+
+impl Parser<'_> {
+    fn include(&mut self, pattern: &Path, depth: usize) -> Result<(), ConfigError> {
+        let name = pattern.file_name().unwrap_or_default().to_string_lossy();
+        let Some((start, end)) = name.split_once('*') else {
+            return self.parse(pattern, &Text::decode(&read(pattern)?), depth);
+        };
+        let directory = pattern.with_file_name(".");
+        let files = match files_in(directory.components().as_path(), end) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            listed => listed.map_err(|error| ConfigError {
+                place: pattern.display().to_string(),
+                what: format!("cannot list the directory: {error}"),
+            })?,
+        };
+        for file in files {
+            let name = file.file_name().unwrap_or_default().to_string_lossy();
+            if name.starts_with(start) {
+                self.parse(&file, &Text::decode(&read(&file)?), depth)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn parse(&mut self, path: &Path, text: &Text<'_>, depth: usize) -> Result<(), ConfigError> {
+        let directory = path.parent().unwrap_or(path);
+        for (place, line) in lines(path, text, true)? {
+            let error = |what: &str| ConfigError {
+                place: place.clone(),
+                what: what.to_owned(),
+            };
+            if let Some(included) = line.strip_prefix("include ") {
+                if depth == INCLUDE_DEPTH_MAX {
+                    return Err(error("includes are nested too deeply: remove the cycle"));
+                }
+                self.include(&directory.join(before_comment(included)), depth + 1)?;
+                continue;
+            }
+            let (key, value) = split(line).map_err(error)?;
+            let mut entry = Entry {
+                key: key.replace("\\.", "."),
+                value: String::new(),
+                place,
+                directory: directory.to_owned(),
+            };
+            entry.value = self.expand(value).map_err(|what| entry.error(what))?;
+            self.entries.insert(entry);
+        }
+        Ok(())
+    }
+
+    fn expand(&self, value: &str) -> Result<String, String> {
+        if value.starts_with("encrypted:") {
+            return Err("Menzil cannot decrypt values: write the value, or $(VARIABLE)".to_owned());
+        }
+        let (mut expanded, mut rest) = (String::new(), value);
+        while let Some((before, after)) = rest.split_once("$(")
+            && let Some((name, after)) = after.split_once(')')
+        {
+            expanded += before;
+            expanded += &self.substitute(name)?;
+            rest = after;
+        }
+        Ok(expanded + rest)
+    }
+
+    fn substitute(&self, name: &str) -> Result<String, String> {
+        if let Some(file) = name.strip_prefix('<') {
+            return super::variables::read_value(file.trim());
+        }
+        let value = self.environment.get(name).map(str::to_owned);
+        let value = value.or_else(|| Some(self.entries.get(name)?.value.clone()));
+        value.ok_or_else(|| format!("the variable {name:?} is not set: set it, or write the value"))
+    }
+}
+
+/// The error does not show the line, which may hold a password.
+fn split(line: &str) -> Result<(&str, &str), &'static str> {
+    let (key, value) = line.split_once('=').unwrap_or((line, ""));
+    let (key, value) = (key.trim_end(), value.trim_start());
+    let is_key = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.\\".contains(&byte);
+    let quoted = value.strip_prefix('\'');
+    let value = match quoted.and_then(|rest| rest.split_once('\'')) {
+        Some((value, after)) if before_comment(after).is_empty() => value,
+        Some(_) | None => before_comment(value),
+    };
+    if key.is_empty() || !key.bytes().all(is_key) || value.is_empty() && quoted.is_none() {
+        return Err("expected KEY = VALUE, as in rabbitmq.conf; a comment starts with #");
+    }
+    Ok((key, value))
+}
+
+fn before_comment(text: &str) -> &str {
+    text.split('#').next().unwrap_or_default().trim_ascii()
+}

@@ -1,0 +1,144 @@
+//! The `RABBITMQ_*` variables of the server and its official image, and `rabbitmq-env.conf`.
+//!
+//! Other variables with that prefix belong to applications or to Kubernetes, and are not reported.
+
+use std::path::{Path, PathBuf};
+
+use super::super::entry::{Entries, Entry, lines, read as read_file};
+use super::super::translation::address;
+use super::{Environment, Translation, erlang};
+use crate::config::ConfigError;
+use crate::text_file::Text;
+
+const PREFIX: &str = "RABBITMQ_";
+
+#[rustfmt::skip]
+const IGNORED: &[(&[&str], &str)] = &[
+    (&["ERLANG_COOKIE", "NODENAME", "USE_LONGNAME", "DIST_PORT", "FORCE_BOOT"],
+     "Menzil runs on one node"),
+    (&["LOGS", "LOG", "LOG_BASE", "SASL_LOGS"], "Menzil logs to standard error"),
+    (&["SERVER_ERL_ARGS", "CTL_ERL_ARGS", "IO_THREAD_POOL_SIZE", "HIPE_COMPILE",
+       "DISTRIBUTION_BUFFER_SIZE", "MAX_NUMBER_OF_PROCESSES", "MAX_NUMBER_OF_ATOMS"],
+     "Menzil does not run on Erlang"),
+    (&["PLUGINS_DIR", "PLUGINS_EXPAND_DIR", "ENABLED_PLUGINS"], "plugins are built in"),
+    (&["FEATURE_FLAGS"], "all feature flags are enabled"),
+    (&["USERNAME", "PASSWORD"], "set RABBITMQ_DEFAULT_USER and RABBITMQ_DEFAULT_PASS to create a user"),
+];
+
+/// The environment, after the assignments in `rabbitmq-env.conf` that it overrides.
+pub(super) fn with_env_file(
+    config: &Path,
+    environment: Environment<'_>,
+) -> Result<Vec<(String, String)>, ConfigError> {
+    let path = (environment.get("RABBITMQ_CONF_ENV_FILE"))
+        .map_or_else(|| config.with_file_name("rabbitmq-env.conf"), PathBuf::from);
+    let mut variables = Vec::new();
+    let bytes = path.exists().then(|| read_file(&path)).transpose()?;
+    let text = Text::decode(bytes.as_deref().unwrap_or_default());
+    for (place, line) in lines(&path, &text, true)? {
+        let line = line.strip_prefix("export ").unwrap_or(line);
+        let Some((name, value)) = line.split_once('=') else {
+            continue;
+        };
+        let name = name.strip_prefix(PREFIX).unwrap_or(name);
+        let value = value.split(" #").next().unwrap_or_default().trim();
+        let is_path = name.starts_with("MNESIA_") || name.ends_with("_FILE");
+        if (is_path || name.starts_with("NODE_")) && value.contains(['$', '`']) {
+            let what = format!("{name}: Menzil does not run this file in a shell: write the value");
+            return Err(ConfigError { place, what });
+        }
+        let unquoted = ['"', '\'']
+            .iter()
+            .find_map(|quote| value.strip_prefix(*quote)?.strip_suffix(*quote));
+        let value = unquoted.unwrap_or(value).to_owned();
+        variables.push((format!("{PREFIX}{name}"), value));
+    }
+    variables.extend_from_slice(environment.0);
+    Ok(variables)
+}
+
+/// Adds the entries that the variables stand for.
+pub(super) fn read(
+    environment: Environment<'_>,
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
+    let get = |name: &str| {
+        let place = format!("{PREFIX}{name}");
+        Some(Entry {
+            value: environment.get(&place)?.to_owned(),
+            key: place.clone(),
+            place,
+            directory: PathBuf::new(),
+        })
+    };
+    for name in ["SERVER_START_ARGS", "SERVER_ADDITIONAL_ERL_ARGS"] {
+        if let Some(entry) = get(name) {
+            erlang::read_arguments(&entry, entries, out)?;
+        }
+    }
+    for name in ["DEFAULT_USER", "DEFAULT_PASS", "DEFAULT_VHOST"] {
+        let mut entry = get(name);
+        if let Some(mut file) = get(&format!("{name}_FILE")).filter(|_| entry.is_none()) {
+            file.value = read_value(&file.value).map_err(|what| file.error(what))?;
+            entry = Some(file);
+        }
+        if let Some(entry) = entry {
+            let key = name.to_ascii_lowercase();
+            entries.insert(Entry { key, ..entry });
+        }
+    }
+    if let Some(entry) = get("VM_MEMORY_HIGH_WATERMARK") {
+        entries.take_under("vm_memory_high_watermark");
+        entries.insert(watermark(entry));
+    }
+    if let Some(entry) = get("SSL_CERTFILE").or_else(|| get("MANAGEMENT_SSL_CERTFILE")) {
+        return Err(entry.refusal(
+            "like RabbitMQ's current image, it takes TLS options from rabbitmq.conf \
+             (listeners.ssl.default and ssl_options.*)",
+        ));
+    }
+    let (host, port) = (get("NODE_IP_ADDRESS"), get("NODE_PORT"));
+    if host.is_some() || port.is_some() {
+        let port = port.map_or(Ok(5672), |entry| entry.port(&entry.value))?;
+        let host = host.as_ref().map(|entry| entry.value.as_str());
+        let host = host.filter(|host| *host != "auto").unwrap_or("*");
+        out.fallback
+            .insert("amqp".into(), address(host, port).into());
+    }
+    if let Some(entry) = get("MNESIA_BASE").or_else(|| get("MNESIA_DIR")) {
+        let directory = Path::new(&entry.value).join("menzil").display().to_string();
+        out.fallback.insert("data_dir".into(), directory.into());
+    }
+    for (names, reason) in IGNORED {
+        for entry in names.iter().filter_map(|name| get(name)) {
+            out.ignore(&entry, reason);
+        }
+    }
+    Ok(())
+}
+
+/// The content of a file that holds one value, such as a secret.
+pub(super) fn read_value(file: &str) -> Result<String, String> {
+    let bytes = std::fs::read(file).map_err(|error| format!("cannot read {file}: {error}"))?;
+    let text = Text::decode(&bytes).strict();
+    let text = text.map_err(|error| format!("{file}:{}: {error}", error.line))?;
+    Ok(text.trim_end_matches('\n').to_owned())
+}
+
+/// Reads `0.49`, `49%` or a size.
+fn watermark(entry: Entry) -> Entry {
+    let percent = entry.value.strip_suffix('%');
+    let share = percent.and_then(|number| number.parse::<f64>().ok());
+    let value = share.map_or(entry.value, |share| format!("{:?}", share / 100.0));
+    let kind = if value.contains('.') {
+        "relative"
+    } else {
+        "absolute"
+    };
+    Entry {
+        key: format!("vm_memory_high_watermark.{kind}"),
+        value,
+        ..entry
+    }
+}

@@ -1,0 +1,187 @@
+//! The settings that another broker's configuration results in, and the keys that have no effect.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use toml::{Table, Value};
+
+use super::entry::Entry;
+use crate::config::ConfigError;
+use crate::config::rules::{Rule, rule};
+use crate::tls::is_cipher;
+
+/// The suites of TLS 1.3, which lists of TLS 1.2 suites leave enabled.
+const TLS_1_3_CIPHERS: [&str; 3] = [
+    "TLS_AES_256_GCM_SHA384",
+    "TLS_AES_128_GCM_SHA256",
+    "TLS_CHACHA20_POLY1305_SHA256",
+];
+
+/// A key of another broker's configuration that has no effect, or not the same one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Notice {
+    /// File and line, or variable.
+    pub place: String,
+    /// The key.
+    pub key: String,
+    /// What happens instead, and why.
+    pub what: String,
+}
+
+impl fmt::Display for Notice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {} {}", self.place, self.key, self.what)
+    }
+}
+
+/// One layer of settings.
+#[derive(Default)]
+pub(in crate::config) struct Translation {
+    pub(in crate::config) table: Table,
+    /// Settings that apply only if the settings file does not have them.
+    pub(in crate::config) fallback: Table,
+    /// The source of each setting.
+    pub(in crate::config) places: BTreeMap<String, String>,
+    pub(in crate::config) notices: Vec<Notice>,
+    /// The port for MQTT over WebSocket if nothing else sets it; the host is that of `mqtt`.
+    pub(in crate::config) web_mqtt_port: Option<u16>,
+    /// The TLS options of the first TLS listener, which the others inherit.
+    tls: Option<Table>,
+}
+
+impl Translation {
+    /// Sets a value that does not come from the user.
+    pub(super) fn assume(&mut self, setting: &str, value: impl Into<Value>) {
+        self.table.insert(setting.to_owned(), value.into());
+    }
+
+    /// Sets `setting`, which may be `TABLE.KEY`, to the value that `entry` stands for.
+    pub(super) fn set(
+        &mut self,
+        setting: &str,
+        value: impl Into<Value>,
+        entry: &Entry,
+    ) -> Result<(), ConfigError> {
+        let value = value.into();
+        if let Some((table, key)) = setting.split_once('.') {
+            self.set_in(table, key, value);
+            return Ok(());
+        }
+        if let Some(rule) = rule(setting) {
+            (rule.check(setting, &value)).map_err(|what| entry.error(what))?;
+        }
+        self.places.insert(setting.to_owned(), entry.place.clone());
+        self.assume(setting, value);
+        Ok(())
+    }
+
+    pub(super) fn set_in(&mut self, table: &str, key: &str, value: impl Into<Value>) {
+        let table = self.table.entry(table).or_insert(Table::new().into());
+        if let Some(table) = table.as_table_mut() {
+            table.insert(key.to_owned(), value.into());
+        }
+    }
+
+    /// Adds `item` to a list.
+    pub(super) fn push(&mut self, setting: &str, item: &str) {
+        let list = self.table.entry(setting).or_insert(Value::Array(vec![]));
+        if let Some(list) = list.as_array_mut() {
+            list.push(item.into());
+        }
+    }
+
+    /// Sets a number or size; `u64::MAX` is the largest that the setting allows.
+    pub(super) fn set_number(
+        &mut self,
+        setting: &str,
+        number: u64,
+        entry: &Entry,
+    ) -> Result<(), ConfigError> {
+        let number = self.nearest(setting, number, entry);
+        self.set(setting, number, entry)
+    }
+
+    /// The nearest value that the setting allows. A change is reported.
+    pub(super) fn nearest(&mut self, setting: &str, number: u64, entry: &Entry) -> i64 {
+        let allowed = match rule(setting) {
+            Some(Rule::Number(least, most) | Rule::Bytes(least, most)) => number.clamp(least, most),
+            _ => number,
+        };
+        if allowed != number && number != u64::MAX {
+            let what = format!("is applied as {setting} = {allowed}, the nearest valid value");
+            self.report(entry, what);
+        }
+        i64::try_from(allowed).unwrap_or(i64::MAX)
+    }
+
+    pub(super) fn ignore(&mut self, entry: &Entry, reason: &str) {
+        self.report(entry, format!("has no effect: {reason}"));
+    }
+
+    /// Reports a key once, however often it is repeated.
+    pub(super) fn report(&mut self, entry: &Entry, what: String) {
+        let is_same = |notice: &Notice| notice.key == entry.key && notice.what == what;
+        if !self.notices.iter().any(is_same) {
+            self.notices.push(Notice {
+                place: entry.place.clone(),
+                key: entry.key.clone(),
+                what,
+            });
+        }
+    }
+
+    /// Gives a listener its TLS options, by the keys of `[tls_listeners.NAME]`.
+    pub(super) fn set_tls(&mut self, listener: &str, options: &Table) {
+        let Some(first) = &self.tls else {
+            for (key, value) in options {
+                self.assume(&format!("tls_{key}"), value.clone());
+            }
+            self.tls = Some(options.clone());
+            return;
+        };
+        let mut own: Table = first.keys().map(|key| (key.clone(), "".into())).collect();
+        own.extend(options.clone());
+        own.retain(|key, value| first.get(key) != Some(value));
+        if !own.is_empty() {
+            self.set_in("tls_listeners", listener, own);
+        }
+    }
+
+    /// Requires a PROXY header on a listener. Like the original, it trusts every sender.
+    pub(super) fn require_proxy_header(&mut self, listener: &str) {
+        self.push("proxy_listeners", listener);
+        self.assume("proxy_trusted", vec!["0.0.0.0/0", "::/0"]);
+    }
+
+    /// The suites of `names` that Menzil has, with those of TLS 1.3 unless `names` has some.
+    pub(super) fn ciphers(&mut self, names: &[&str], entry: &Entry) -> Result<Value, ConfigError> {
+        let (mut known, unknown): (Vec<_>, Vec<_>) = names.iter().partition(|name| is_cipher(name));
+        if known.is_empty() {
+            return Err(entry.refusal(
+                "Menzil has none of these cipher suites; add an ECDHE suite with GCM or ChaCha20, \
+                 or remove the list",
+            ));
+        }
+        if !unknown.is_empty() {
+            let what = format!(
+                "is applied without {}, which Menzil lacks",
+                unknown.join(", ")
+            );
+            self.report(entry, what);
+        }
+        if !known.iter().any(|name| TLS_1_3_CIPHERS.contains(name)) {
+            known.extend(TLS_1_3_CIPHERS);
+        }
+        Ok(known.into())
+    }
+}
+
+/// `HOST:PORT`, with brackets around an IPv6 address.
+pub(super) fn address(host: &str, port: u16) -> String {
+    if host.contains(':') && !host.starts_with('[') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
+}

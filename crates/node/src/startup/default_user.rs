@@ -1,0 +1,88 @@
+//! Creates the first user and virtual host of an empty data directory.
+//!
+//! Invariant: their record precedes those of all shards, so after a crash the directory either has
+//! them or still counts as empty.
+
+use menzil_base::config::Settings;
+use menzil_base::log;
+use menzil_model::{Fact, Name};
+
+use crate::catalog::{Catalog, Expression, Permission};
+use crate::changes::{ChangeError, Draft};
+use crate::commit_log::CommitLog;
+use crate::driver::recovery::Recovery;
+use crate::users::{GUEST, Users};
+
+/// The catalog that an empty data directory starts with; `None` if that is the empty one.
+pub(super) fn first_catalog(settings: &Settings, users: &Users) -> Result<Option<Catalog>, String> {
+    if !settings.has_default_user() {
+        return Ok(None);
+    }
+    let names = settings.virtual_hosts.iter();
+    let mut draft = Draft {
+        catalog: Catalog::default(),
+        settings,
+        table: users.table(),
+        vhosts: names.map(|name| Name::cut(name.as_bytes())).collect(),
+    };
+    add_default_user(&mut draft)
+        .map_err(|error| format!("cannot create the default user: {error}"))?;
+    Ok(Some(draft.catalog))
+}
+
+fn add_default_user(draft: &mut Draft<'_>) -> Result<(), ChangeError> {
+    let settings = draft.settings;
+    let user = settings.default_user.as_str();
+    let vhost = Some(&settings.default_vhost).filter(|name| !name.is_empty());
+    let vhost = vhost.or(settings.virtual_hosts.first());
+    let vhost = vhost.map_or("/", String::as_str);
+    draft.add_vhost(vhost)?;
+    if !draft.table.decides(GUEST.as_bytes()) {
+        draft.delete_user(GUEST)?;
+    }
+    // A user of the settings or the password file takes precedence.
+    if user.is_empty() || draft.table.decides(user.as_bytes()) {
+        return Ok(());
+    }
+    let tags = settings.default_user_tags.clone();
+    draft.put_user(user, settings.default_password()?, tags)?;
+    let mut patterns = settings.default_permissions.iter();
+    let mut next = || Expression::new(patterns.next().map_or("", String::as_str));
+    let permission = Permission {
+        configure: next(),
+        write: next(),
+        read: next(),
+    };
+    draft.set_permission(user, vhost, permission).map(drop)
+}
+
+/// Appends the first catalog to an empty journal. The commit of the new shards includes it.
+pub(super) fn install(
+    settings: &Settings,
+    mut first: Catalog,
+    recovery: &mut Recovery,
+    commit_log: &CommitLog,
+) {
+    let user = &settings.default_user;
+    if !recovery.is_empty() {
+        if !user.is_empty() && recovery.catalog.users.get([user]).is_none() {
+            log::warn(
+                "the default user is not created, because the data directory is not empty; \
+                 create it with `menzil ctl add_user`",
+                &[("user", user)],
+            );
+        }
+        return;
+    }
+    let facts = first.take_changes();
+    if facts.is_empty() {
+        return;
+    }
+    let mut record = Vec::new();
+    Fact::Group(facts).encode(&mut record);
+    commit_log.append_to_catalog(&record);
+    recovery.catalog = first;
+    if !user.is_empty() {
+        log::info("default user created", &[("user", user)]);
+    }
+}
