@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use menzil_server::config::{self, Flag, Sources};
+use menzil_server::config::{self, Flag, LogLevel, Sources};
 use menzil_server::{Ready, Server};
 
 use crate::aliases::Launcher;
@@ -21,9 +21,15 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
         return Ok(());
     }
     menzil_server::log::init(&settings).map_err(Failure::usage)?;
+    // A file that asks for a quiet log must not hide what happens to its keys.
+    let report = if settings.log_level == LogLevel::Error {
+        menzil_server::log::error
+    } else {
+        menzil_server::log::warn
+    };
     for notice in &notices {
         let message = format!("{} {}", notice.key, notice.what).replace(char::is_control, " ");
-        menzil_server::log::warn(&message, &[("source", &notice.place)]);
+        report(&message, &[("source", &notice.place)]);
     }
     let server = Server::start(settings).map_err(Failure::new)?;
     let _pid_file = launcher.write_pid_file();

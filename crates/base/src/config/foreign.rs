@@ -47,7 +47,9 @@ impl Format {
         let is_only_rabbitmqs = |key| rabbitmq::is_key(key) && !is_setting(key);
         if is_toml && is_named_toml || assigned().any(|(key, _)| is_only_ours(key)) {
             Self::Toml
-        } else if assigned().any(|(key, _)| is_only_rabbitmqs(key)) {
+        } else if assigned().any(|(key, _)| is_only_rabbitmqs(key))
+            || !is_toml && text.contains("{rabbit")
+        {
             Self::RabbitMq
         } else if (keys.iter()).any(|(key, is_assigned)| !is_assigned && mosquitto::is_key(key)) {
             Self::Mosquitto

@@ -1,1 +1,407 @@
+use std::path::PathBuf;
 
+use toml::Table;
+
+use crate::config::{Settings, Sources, load_with_notices};
+
+/// Loads the first of `files`. `DIR` stands for their directory, in files, variables and results.
+fn load(files: &[(&str, &str)], variables: &str) -> Result<(Settings, Vec<String>), String> {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path().display().to_string();
+    for (name, text) in files {
+        let path = directory.path().join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, text.replace("DIR", &root)).unwrap();
+    }
+    let variables = variables.lines().filter_map(|line| line.split_once('='));
+    let sources = Sources {
+        file: files.first().map(|(name, _)| directory.path().join(name)),
+        environment: variables
+            .map(|(name, value)| (name.to_owned(), value.replace("DIR", &root)))
+            .collect(),
+        flags: Vec::new(),
+    };
+    let short = |text: String| text.replace(&format!("{root}/"), "");
+    let (settings, notices) = load_with_notices(&sources).map_err(|e| short(e.to_string()))?;
+    let notices = notices.iter().map(|notice| short(notice.to_string()));
+    Ok((settings, notices.collect()))
+}
+
+#[track_caller]
+fn assert_settings(files: &[(&str, &str)], variables: &str, expected: &str) {
+    let (settings, _) = load(files, variables).unwrap();
+    let found = Table::try_from(&settings).unwrap();
+    for (key, value) in expected.parse::<Table>().unwrap() {
+        assert_eq!(found[&key], value, "{key}");
+    }
+    // The printed TOML is equivalent, but for the hash of the password.
+    let (mut again, notices) = load(&[("printed", &settings.to_toml())], "").unwrap();
+    again.default_pass.clone_from(&settings.default_pass);
+    assert_eq!((again, notices), (settings, Vec::new()));
+}
+
+#[track_caller]
+fn assert_gives(text: &str, expected: &str) {
+    assert_settings(&[("settings", text)], "", expected);
+}
+
+#[track_caller]
+fn assert_refused(text: &str, expected: &str) {
+    let error = load(&[("settings", text)], "").unwrap_err();
+    assert!(error.starts_with(expected), "{text}: {error}");
+}
+
+#[test]
+fn the_format_is_recognised_by_content() {
+    assert_gives(
+        "heartbeat = 30",
+        "heartbeat_seconds = 30\nmqtt_translation = 'plain'",
+    );
+    assert_gives(
+        "default_user = app",
+        "default_user = 'app'\nmqtt_translation = 'plain'",
+    );
+    assert_gives(
+        "channel_max = 9",
+        "channel_max = 9\nmqtt_translation = 'reversible'",
+    );
+    assert_gives(
+        "listener 1884",
+        "mqtt = '*:1884'\namqp = 'off'\nguest = false",
+    );
+    assert_refused(
+        "guest = false\nheartbeat = 30",
+        "settings:2: unknown setting heartbeat",
+    );
+    assert_refused(
+        "amqp = 127.0.0.1:1",
+        "settings:1: amqp has a malformed value",
+    );
+    let empty = [
+        ("rabbitmq.conf", "# nothing"),
+        ("conf.d/a.conf", "heartbeat = 7"),
+    ];
+    assert_settings(&empty, "", "heartbeat_seconds = 7");
+    assert_settings(
+        &[("mosquitto.conf", "")],
+        "",
+        "amqp = 'off'\nmqtt_anonymous = 'loopback'",
+    );
+    assert_refused(
+        "% classic\n[{rabbit, [{heartbeat, 1}]}].",
+        "settings: this is RabbitMQ's classic",
+    );
+}
+
+#[test]
+fn rabbitmq_values_are_converted() {
+    assert_gives(
+        "channel_max = 0\nhandshake_timeout = 1500 # ms\nconnection_max = infinity\n\
+         max_message_size = 536870912\nvm_memory_high_watermark.relative = 1\n\
+         disk_free_limit.absolute = 2GB\nlog.console.level = warning\ndefault_pass = 'a#b c'\n\
+         loopback_users.guest = false\nloopback_users.ops = true\nmqtt.vhost = iot\n\
+         default_permissions.write = ^a\\.",
+        "channel_max = 65535\nhandshake_timeout_seconds = 2\nconnections_max = 1048576\n\
+         message_bytes_max = '512 MiB'\nmemory_high_watermark = '1.0'\n\
+         disk_free_limit = '1953125 KiB'\nlog_level = 'warn'\ndefault_pass = 'a#b c'\n\
+         loopback_users = ['ops']\nvirtual_hosts = ['/', 'iot']\nmqtt_virtual_host = 'iot'\n\
+         default_permissions = ['.*', '^a\\.', '.*']",
+    );
+}
+
+#[test]
+fn rabbitmq_listeners_bind_the_same_addresses() {
+    assert_gives(
+        "listeners.tcp.1 = 5672\nlisteners.tcp.2 = ::1:5673\nmqtt.listeners.tcp = none\n\
+         management.listener.port = 80\nprometheus.tcp.ip = 10.0.0.1\nproxy_protocol = true",
+        "amqp = '*:5672,[::1]:5673'\nmqtt = 'off'\nhttp = '*:80'\nmetrics = '10.0.0.1:15692'\n\
+         proxy_listeners = ['amqp', 'amqp_tls']",
+    );
+    assert_gives("heartbeat = 1", "amqp = '127.0.0.1:5672'");
+    assert_gives(
+        "listeners.ssl.default = 5671\nssl_options.certfile = c\nssl_options.keyfile = k\n\
+         ssl_options.cacertfile = ca\nssl_options.verify = verify_peer\n\
+         ssl_options.fail_if_no_peer_cert = false\nmanagement.ssl.port = 15671\n\
+         management.ssl.certfile = web\nmanagement.ssl.keyfile = k\nmanagement.ssl.cacertfile = ca",
+        "amqp_tls = '*:5671'\ntls_client_ca = 'ca'\ntls_client_optional = ['amqp_tls']\n\
+         http = 'off'\ntls_listeners.http_tls = {certificate = 'web', client_ca = ''}",
+    );
+    let plugins = (
+        "enabled_plugins",
+        "[rabbitmq_management,\n rabbitmq_web_mqtt].",
+    );
+    assert_settings(
+        &[("rabbitmq.conf", ""), plugins],
+        "",
+        "metrics = 'off'\nmqtt_ws = '127.0.0.1:15675'\nhttp = '127.0.0.1:15672'",
+    );
+}
+
+#[test]
+fn rabbitmq_backends_keep_their_order_and_defaults() {
+    assert_gives(
+        "auth_backends.10 = internal\nauth_backends.2.authn = ldap\n\
+         auth_backends.2.authz = internal\nauth_backends.3 = cache\n\
+         auth_cache.cached_backend = http\nauth_http.user_path = http://a/u\n\
+         auth_ldap.servers.1 = dc\nauth_ldap.use_ssl = true\nauth_ldap.port = 636",
+        "auth_backends = ['ldap+internal', 'http', 'internal']\n\
+         auth_http = {http_method = 'get', user_path = 'http://a/u'}\n\
+         ldap = {servers = ['ldaps://dc:636'], use_starttls = false, groups = {}, \
+         user_dn_pattern = '${username}', dn_lookup_bind = 'as_user', \
+         scopes = ['configure:*/*', 'write:*/*', 'read:*/*']}",
+    );
+    let text = "auth_backends.1 = rabbit_auth_backend_oauth2\nauth_oauth2.scope_aliases.ops = a b\n\
+                auth_oauth2.scope_aliases.1.alias = api://x\nauth_oauth2.scope_aliases.1.scope = c";
+    let oauth2 = load(&[("settings", text)], "").unwrap().0.oauth2;
+    assert_eq!(oauth2.scope_aliases["ops"], ["a", "b"]);
+    assert_eq!(oauth2.scope_aliases["api://x"], ["c"]);
+    assert_eq!(oauth2.verify_iss, Some(false));
+}
+
+#[test]
+fn remote_anonymous_mqtt_needs_what_rabbitmq_needs() {
+    for (text, expected) in [
+        (
+            "mqtt.allow_anonymous = true\nloopback_users = none",
+            "always",
+        ),
+        ("mqtt.allow_anonymous = true", "loopback"),
+        ("loopback_users = none", "loopback"),
+        (
+            "mqtt.allow_anonymous = true\nloopback_users = none\ndefault_pass = x",
+            "loopback",
+        ),
+        (
+            "mqtt.allow_anonymous = true\nanonymous_login_user = missing",
+            "loopback",
+        ),
+        (
+            "mqtt.allow_anonymous = true\nanonymous_login_user = none",
+            "never",
+        ),
+        ("mqtt.allow_anonymous = false", "never"),
+    ] {
+        assert_gives(text, &format!("mqtt_anonymous = '{expected}'"));
+    }
+}
+
+#[test]
+fn later_files_and_variables_override() {
+    let files = [
+        (
+            "rabbitmq.conf",
+            "heartbeat = 1\nchannel_max = 1\ndefault_user = a\ninclude more/*.conf",
+        ),
+        (
+            "more/a.conf",
+            "frame_max = $(FRAME)\ndefault_pass = $(< DIR/secret)",
+        ),
+        ("conf.d/20.conf", "heartbeat = 3"),
+        ("conf.d/10.conf", "heartbeat = 2"),
+        ("conf.d/30.conf.bak", "heartbeat = 4"),
+        ("secret", "pw\r\n"),
+        ("rabbitmq-env.conf", "NODE_PORT=5673\nMNESIA_BASE=\"/srv\""),
+    ];
+    assert_settings(
+        &files,
+        "FRAME=8192\nRABBITMQ_DEFAULT_USER=b\nRABBITMQ_DEFAULT_VHOST=v\nMENZIL_DEFAULT_VHOST=w\n\
+         RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=+S 1:1 -rabbit channel_max 5 loopback_users []",
+        "heartbeat_seconds = 3\nframe_max = '8 KiB'\ndefault_user = 'b'\ndefault_pass = 'pw'\n\
+         default_vhost = 'w'\nchannel_max = 5\nloopback_users = []\namqp = '*:5673'\n\
+         data_dir = '/srv/menzil'",
+    );
+}
+
+#[test]
+fn variables_name_files_and_defaults() {
+    let files = [
+        ("own.toml", "mqtt = 'off'\ndata_dir = 'own'"),
+        ("image.toml", "mqtt = '0.0.0.0:1'\namqp = '0.0.0.0:2'"),
+        ("other.toml", "guest = false"),
+    ];
+    assert_settings(
+        &files,
+        "MENZIL_DEFAULTS=DIR/image.toml\nMENZIL_CONFIG=DIR/other.toml\nRABBITMQ_MNESIA_BASE=/srv",
+        "mqtt = 'off'\namqp = '0.0.0.0:2'\nguest = true\ndata_dir = 'own'",
+    );
+    assert_settings(&[], "RABBITMQ_DEFAULT_USER=guest", "loopback_users = []");
+    assert_settings(
+        &[],
+        "RABBITMQ_DEFAULT_USER=app",
+        "loopback_users = ['guest']",
+    );
+    assert_settings(
+        &[],
+        "RABBITMQ_VM_MEMORY_HIGH_WATERMARK=40%",
+        "memory_high_watermark = '0.4'",
+    );
+    let missing = load(&[], "MENZIL_CONFIG=/missing.toml").unwrap_err();
+    assert!(
+        missing.starts_with("/missing.toml: cannot read"),
+        "{missing}"
+    );
+}
+
+#[test]
+fn service_variables_of_kubernetes_are_not_settings() {
+    let variables = "MENZIL_PORT=tcp://10.0.0.1:5672\nMENZIL_SERVICE_HOST=10.0.0.1\n\
+                     MENZIL_METRICS_SERVICE_PORT=1\nMENZIL_SERVICE_PORT_AMQP=1\n\
+                     MENZIL_HEADLESS_PORT=tcp://a:1\nMENZIL_PORT_5672_TCP_ADDR=a\n\
+                     RABBITMQ_PORT=tcp://a:1";
+    assert_eq!(load(&[], variables), Ok((Settings::default(), Vec::new())));
+    assert!(load(&[], "MENZIL_AMQP_PORT=5673").is_err());
+}
+
+#[test]
+fn keys_without_effect_are_reported_once() {
+    let text = "listeners.tcp.1 = 1\nlog.dir = a\nlog.dir = b\nframe_max = 1\nnew_key = 1";
+    assert_eq!(
+        load(&[("f", text)], "RABBITMQ_NODENAME=a").unwrap().1,
+        [
+            "RABBITMQ_NODENAME: RABBITMQ_NODENAME has no effect: Menzil runs on one node",
+            "f:4: frame_max is applied as frame_max = 4096, the nearest valid value",
+            "f:3: log.dir has no effect: Menzil writes one log, to standard error",
+            "f:5: new_key has no effect: Menzil does not know this key",
+        ]
+    );
+    let text = "log_dest stdout\nlog_dest syslog\nconnection up\naddress a:1\ntopic # both";
+    assert_eq!(
+        load(&[("f", text)], "").unwrap().1,
+        [
+            "f:3: connection up has no effect: outgoing bridges are inactive; no messages are \
+             forwarded",
+            "f:2: log_dest has no effect: Menzil writes one log, to standard error",
+        ]
+    );
+}
+
+#[test]
+fn restrictions_that_cannot_be_enforced_stop_the_start() {
+    for line in [
+        "trust_store.directory = a",
+        "auth_backends.1 = amqp",
+        "management.disable_basic_auth = true",
+        "prometheus.authentication.enabled = true",
+        "mqtt.ssl_cert_client_id_from = distinguished_name",
+        "plugin /usr/lib/mosquitto_dynamic_security.so",
+        "clientid_prefixes a",
+        "mount_point a/",
+        "psk_file a",
+        "use_username_as_clientid true",
+        "bind_interface eth0",
+    ] {
+        let error = load(&[("f", &format!("# comment\n{line}"))], "").unwrap_err();
+        assert!(
+            error.starts_with("f:2: ") && error.contains("restricts access"),
+            "{error}"
+        );
+    }
+    let advanced = ("advanced.config", "[{rabbit, [\n{auth_backends, [x]}]}].");
+    let error = load(&[("rabbitmq.conf", ""), advanced], "").unwrap_err();
+    assert!(
+        error.starts_with("advanced.config:2: auth_backends: this restricts"),
+        "{error}"
+    );
+    assert_refused(
+        "per_listener_settings true\nlistener 1\nacl_file a\nlistener 2",
+        "settings:3: acl_file: this restricts access",
+    );
+}
+
+#[test]
+fn errors_name_the_line_and_the_fix() {
+    for (text, expected) in [
+        (
+            "heartbeat = soon",
+            "1: heartbeat: \"soon\" is invalid: write a whole number",
+        ),
+        (
+            "heartbeat = 1\ndefault_pass secret",
+            "2: expected KEY = VALUE",
+        ),
+        (
+            "heartbeat = 1\nheartbeet = 1",
+            "2: heartbeet: unknown key; did you mean heartbeat?",
+        ),
+        (
+            "mqtt.alow_anonymous = false",
+            "1: mqtt.alow_anonymous: unknown key; did you mean",
+        ),
+        (
+            "listeners.ssl.1 = 5671",
+            "1: listeners.ssl.1: TLS needs a file: set ssl_options.certfile",
+        ),
+        (
+            "default_user = $(UNSET)",
+            "1: default_user: the variable \"UNSET\" is not set",
+        ),
+        (
+            "heartbeat = 1\ninclude settings",
+            "2: includes are nested too deeply",
+        ),
+        (
+            "listener 1\nalow_anonymous false",
+            "2: alow_anonymous: unknown key; did you mean",
+        ),
+        (
+            "listener 70000",
+            "1: listener: \"70000\" is invalid: write a port",
+        ),
+        (
+            "acl_file a\nacl_file b",
+            "2: acl_file: already set at settings:1",
+        ),
+        (
+            "protocol websockets\nlistener 1",
+            "1: protocol: move this key below",
+        ),
+        (
+            "listener 1\nrequire_certificate true",
+            "2: require_certificate: set cafile",
+        ),
+    ] {
+        assert_refused(text, &format!("settings:{expected}"));
+    }
+}
+
+#[test]
+fn mosquitto_listeners_keep_their_own_options() {
+    assert_gives(
+        "per_listener_settings true\nlistener 1883 127.0.0.1\nallow_anonymous true\n\
+         listener 9001\nprotocol websockets\nsocket_domain ipv4\nallow_anonymous true\n\
+         listener 8883\npassword_file p\nmax_connections 5\ncertfile c\nkeyfile k\ncafile ca\n\
+         require_certificate true\nuse_identity_as_username true\ntls_version tlsv1.3",
+        "mqtt = '127.0.0.1:1883'\nmqtt_ws = '0.0.0.0:9001'\nmqtt_anonymous = 'always'\n\
+         mqtt_unverified_users = true\nmqtt_password_file = 'p'\ntls_client_ca = 'ca'\n\
+         tls_login_from = 'common_name'\ntls_versions = ['1.3']\n\
+         mqtt_listeners.port_8883 = {address = '*:8883', transport = 'tcp', tls = true, \
+         anonymous = 'never', unverified_users = false, connections_max = 5, \
+         certificate_login = true, certificate_any_user = true}",
+    );
+    assert_gives(
+        "port 1\nbind_address 127.0.0.2\npersistent_client_expiration 2w\nmax_queued_messages 0\n\
+         persistence_location /srv/\nallow_anonymous true\npassword_file my passwords",
+        "mqtt = '127.0.0.2:1'\nmqtt_session_expiry_max = 1209600\ndata_dir = '/srv/menzil'\n\
+         mqtt_session_messages_max = 4294967296\nmqtt_unverified_users = false\n\
+         mqtt_password_file = 'my passwords'",
+    );
+}
+
+#[test]
+fn mosquitto_includes_a_directory_in_order() {
+    let files = [
+        ("mosquitto.conf", "include_dir conf.d\nmax_qos 1"),
+        ("conf.d/B.conf", "allow_anonymous true\nacl_file acl"),
+        ("conf.d/a.conf", "listener 1\nallow_anonymous false"),
+        ("conf.d/README", "text"),
+        ("conf.d/acl", ""),
+    ];
+    let (settings, _) = load(&files, "").unwrap();
+    assert_eq!(settings.mqtt_anonymous, crate::config::Anonymous::Always);
+    assert_eq!(settings.mqtt_qos_max, 1);
+    assert!(
+        settings
+            .mqtt_acl_file
+            .ends_with(PathBuf::from("conf.d/acl"))
+    );
+}

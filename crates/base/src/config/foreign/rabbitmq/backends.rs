@@ -160,6 +160,7 @@ fn ldap(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError>
     }
     // RabbitMQ's defaults: the login name is the DN, and without queries all resources are allowed.
     out.set_in("ldap", "user_dn_pattern", "${username}");
+    out.set_in("ldap", "dn_lookup_bind", "as_user");
     let everything = vec!["configure:*/*", "write:*/*", "read:*/*"];
     out.set_in("ldap", "scopes", everything);
     let attribute = entries.take("auth_ldap.dn_lookup_attribute");
@@ -177,13 +178,17 @@ fn oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigErro
     if let Some(is_on) = entries.take_boolean("auth_oauth2.verify_aud")? {
         out.set_in("oauth2", "verify_aud", is_on);
     }
-    for name in ["algorithms", "preferred_username_claims"] {
-        out.set_in(
-            "oauth2",
-            name,
-            values(entries, &format!("auth_oauth2.{name}")),
-        );
+    let claims = values(entries, "auth_oauth2.preferred_username_claims");
+    out.set_in("oauth2", "preferred_username_claims", claims);
+    let mut algorithms = entries.take_under("auth_oauth2.algorithms");
+    // Alone, it stays and stops the start: an empty list would accept every algorithm.
+    if algorithms.iter().any(|(_, entry)| entry.value != "ES512") {
+        for (_, entry) in algorithms.extract_if(.., |(_, entry)| entry.value == "ES512") {
+            out.ignore(&entry, "Menzil does not have ES512");
+        }
     }
+    let algorithms = algorithms.into_iter().map(|(_, entry)| entry.value);
+    out.set_in("oauth2", "algorithms", algorithms.collect::<Vec<_>>());
     if let Some(entry) = entries.take("auth_oauth2.additional_scopes_key") {
         out.set_in("oauth2", "additional_scopes_keys", words(&entry));
     }

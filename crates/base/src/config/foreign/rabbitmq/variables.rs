@@ -16,7 +16,7 @@ const PREFIX: &str = "RABBITMQ_";
 const IGNORED: &[(&[&str], &str)] = &[
     (&["ERLANG_COOKIE", "NODENAME", "USE_LONGNAME", "DIST_PORT", "FORCE_BOOT"],
      "Menzil runs on one node"),
-    (&["LOGS", "LOG", "LOG_BASE", "SASL_LOGS"], "Menzil logs to standard error"),
+    (&["LOGS", "LOG", "SASL_LOGS"], "Menzil logs to standard error"),
     (&["SERVER_ERL_ARGS", "CTL_ERL_ARGS", "IO_THREAD_POOL_SIZE", "HIPE_COMPILE",
        "DISTRIBUTION_BUFFER_SIZE", "MAX_NUMBER_OF_PROCESSES", "MAX_NUMBER_OF_ATOMS"],
      "Menzil does not run on Erlang"),
