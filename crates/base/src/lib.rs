@@ -4,6 +4,7 @@
 //! those that `menzil-server` re-exports.
 #![expect(missing_docs, reason = "internal crate")]
 
+mod ciphers;
 pub mod clock;
 pub mod combiner;
 pub mod config;

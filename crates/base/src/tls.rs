@@ -4,7 +4,6 @@
 //! does not need it afterwards, so a reload does not affect open connections.
 
 mod certificate;
-mod ciphers;
 mod client;
 mod decrypt;
 mod details;
@@ -21,7 +20,6 @@ mod verifier;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use rustls::crypto::CryptoProvider;
 use tokio_rustls::TlsAcceptor;
 
 pub use certificate::Certificate;
@@ -34,6 +32,7 @@ pub(crate) use material::Material;
 pub(crate) use pem::PemFile;
 pub use records::Records;
 
+pub(crate) use crate::ciphers::provider;
 use crate::config::{LoginField, Settings};
 use crate::log;
 
@@ -89,21 +88,6 @@ impl Tls {
         log::info("TLS certificates reloaded", &[]);
         Ok(())
     }
-}
-
-/// The cryptography of every handshake, as a server or as a client.
-#[expect(
-    deprecated,
-    reason = "ring has no post-quantum key exchange: see ADR 0021"
-)]
-pub(crate) fn provider() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
-}
-
-/// Whether `name` is the IANA or OpenSSL name of a supported cipher suite.
-pub(crate) fn is_cipher(name: &str) -> bool {
-    let mut suites = provider().cipher_suites.into_iter();
-    suites.any(|suite| ciphers::is_named(suite, name))
 }
 
 /// The most that one read takes from a socket, with or without TLS.

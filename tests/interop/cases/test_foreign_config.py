@@ -14,8 +14,8 @@ import management
 import rawmqtt
 
 # The user `sensor` with the password `secret`.
-PASSWORDS = ("sensor:$7$101$mLmB353tltwM3LEh$GwC8aUStIDA5NVNaXJD2BPfZcXI+zuu0nSe7Mj5VTPXXdWMH+cBOSeTC9rdd+9eeX+xYubLRTywiJRq"
-             "mBKduwg==\n")
+PASSWORDS = ("sensor:$7$101$mLmB353tltwM3LEh$GwC8aUStIDA5NVNaXJD2BPfZcXI+zuu0nSe7Mj5VTPXXdWMH+cBOSeTC9rdd+9eeX+xYub"
+             "LRTywiJRqmBKduwg==\n")
 LOOPBACK = {"MENZIL_AMQP": "127.0.0.1:0", "MENZIL_HTTP": "127.0.0.1:0", "MENZIL_MQTT": "off", "MENZIL_METRICS": "off"}
 COMPOSE = {"RABBITMQ_DEFAULT_USER": "app", "RABBITMQ_DEFAULT_PASS": "example", "RABBITMQ_DEFAULT_VHOST": "shop"}
 

@@ -293,13 +293,12 @@ impl Rule {
             {
                 Ok(())
             }
-            (Self::Headers, _) => Err(format!("{key} must be {self}")),
             (Self::Truth, Value::Boolean(_))
             | (Self::Text | Self::Passphrase, Value::String(_))
             | (Self::SubAckCode, Value::Integer(0x80 | 0x83 | 0x87 | 0x8F))
             | (Self::Rules(_), Value::Array(_))
             | (Self::Users | Self::Listeners | Self::Table, Value::Table(_)) => Ok(()),
-            (Self::Passphrase, _) => Err(format!("{key} must be {self}")),
+            (Self::Headers | Self::Passphrase, _) => Err(format!("{key} must be {self}")),
             _ => kind(),
         }
     }

@@ -3,7 +3,7 @@
 use rustls::ServerConnection;
 
 use super::Certificate;
-use super::ciphers::iana_name;
+use crate::ciphers::iana_name;
 use crate::config::LoginField;
 
 /// See the module.

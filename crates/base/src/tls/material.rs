@@ -15,7 +15,8 @@ use tokio_rustls::TlsAcceptor;
 use super::key::certified_key;
 use super::revocation::Trust;
 use super::verifier::Verifier;
-use super::{Certificate, PemFile, ciphers};
+use super::{Certificate, PemFile};
+use crate::ciphers;
 use crate::config::{LoginField, Settings, TLS_VERSIONS, TlsOptions};
 use crate::log;
 
@@ -154,7 +155,7 @@ impl Files {
 
     fn config(&self, options: &TlsOptions) -> Result<ServerConfig, String> {
         let setting = options.setting("ciphers");
-        let provider = Arc::new(ciphers::provider(&setting, &options.ciphers)?);
+        let provider = Arc::new(ciphers::provider_with(&setting, &options.ciphers)?);
         let wanted = &options.versions;
         let versions: Vec<_> = TLS_VERSIONS
             .into_iter()

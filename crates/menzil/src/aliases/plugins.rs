@@ -22,6 +22,7 @@ pub(super) struct Arguments {
     #[command(subcommand)]
     verb: Verb,
     /// [default: /etc/rabbitmq/enabled_plugins]
+    #[expect(clippy::doc_markdown, reason = "this is help text")]
     #[arg(long, global = true, value_name = "FILE")]
     enabled_plugins_file: Option<PathBuf>,
     /// Do not print progress messages

@@ -6,9 +6,9 @@ use std::fmt;
 use toml::{Table, Value};
 
 use super::entry::Entry;
+use crate::ciphers::is_cipher;
 use crate::config::ConfigError;
 use crate::config::rules::{Rule, rule};
-use crate::tls::is_cipher;
 
 /// The suites of TLS 1.3, which lists of TLS 1.2 suites leave enabled.
 const TLS_1_3_CIPHERS: [&str; 3] = [

@@ -47,7 +47,9 @@ pub(super) enum State {
 impl Enabled {
     pub(super) fn read(path: Option<&Path>) -> Result<Self, Failure> {
         let variable = std::env::var_os(VARIABLE).filter(|path| !path.is_empty());
-        let path = path.map(Path::to_owned).or(variable.map(PathBuf::from));
+        let path = path
+            .map(Path::to_owned)
+            .or_else(|| variable.map(PathBuf::from));
         let path = path.unwrap_or_else(|| "/etc/rabbitmq/enabled_plugins".into());
         let names = plugins::read(&path).map_err(|error| failure(Exit::Data, error.to_string()))?;
         let mut enabled = Self {

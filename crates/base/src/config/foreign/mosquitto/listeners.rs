@@ -133,7 +133,7 @@ impl Listener {
             .take_boolean("listener_allow_anonymous")?
             .or(general);
         // Without any listener, mosquitto serves anonymous clients on loopback.
-        let is_open = allowed.unwrap_or(address.is_none());
+        let is_open = allowed.unwrap_or_else(|| address.is_none());
         own.insert(
             "anonymous".into(),
             if is_open { "always" } else { "never" }.into(),

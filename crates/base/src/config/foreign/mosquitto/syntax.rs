@@ -65,8 +65,8 @@ fn entries(path: &Path, text: &Text<'_>) -> Result<Vec<Entry>, ConfigError> {
 
 impl File {
     fn add(&mut self, mut entry: Entry, out: &mut Translation) -> Result<(), ConfigError> {
-        if let Some(key @ ("password_file" | "acl_file")) = entry.key.strip_prefix("plugin_opt_") {
-            entry.key = key.to_owned();
+        if let Some("password_file" | "acl_file") = entry.key.strip_prefix("plugin_opt_") {
+            entry.key.drain(.."plugin_opt_".len());
         }
         let scope = keys::scope(&entry.key).ok_or_else(|| keys::unknown(&entry))?;
         if entry.value.is_empty() || entry.value.starts_with('=') {
@@ -93,7 +93,7 @@ impl File {
                 );
             }
             ("include_dir", _) => {
-                out.ignore(&entry, "as in mosquitto, only the main file includes")
+                out.ignore(&entry, "as in mosquitto, only the main file includes");
             }
             ("log_type", _) if matches!(entry.word(), "debug" | "all") => {
                 out.set("log_level", "debug", &entry)?;

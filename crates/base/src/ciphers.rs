@@ -3,11 +3,26 @@
 use rustls::SupportedCipherSuite;
 use rustls::crypto::CryptoProvider;
 
+/// The cryptography of every handshake, as a server or as a client.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange: see ADR 0021"
+)]
+pub(crate) fn provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
+/// Whether `name` is the IANA or OpenSSL name of a supported cipher suite.
+pub(crate) fn is_cipher(name: &str) -> bool {
+    let mut suites = provider().cipher_suites.into_iter();
+    suites.any(|suite| is_named(suite, name))
+}
+
 /// A provider with the suites that `setting` lists in `wanted`, or all if that is empty.
-pub(super) fn provider(setting: &str, wanted: &[String]) -> Result<CryptoProvider, String> {
-    let mut provider = super::provider();
+pub(crate) fn provider_with(setting: &str, wanted: &[String]) -> Result<CryptoProvider, String> {
+    let mut provider = provider();
     let suites = &mut provider.cipher_suites;
-    if let Some(name) = wanted.iter().find(|name| !super::is_cipher(name)) {
+    if let Some(name) = wanted.iter().find(|name| !is_cipher(name)) {
         let known: Vec<_> = suites.iter().copied().map(iana_name).collect();
         return Err(format!(
             "{setting} has {name:?}: valid values are {}, or their OpenSSL names",
@@ -18,13 +33,13 @@ pub(super) fn provider(setting: &str, wanted: &[String]) -> Result<CryptoProvide
     Ok(provider)
 }
 
-pub(super) fn iana_name(suite: SupportedCipherSuite) -> String {
+pub(crate) fn iana_name(suite: SupportedCipherSuite) -> String {
     let name = suite.suite().as_str().unwrap_or_default();
     name.replace("TLS13_", "TLS_")
 }
 
 /// OpenSSL has names of its own only for the suites of TLS 1.2.
-pub(super) fn is_named(suite: SupportedCipherSuite, name: &str) -> bool {
+pub(crate) fn is_named(suite: SupportedCipherSuite, name: &str) -> bool {
     let iana = iana_name(suite);
     let openssl = iana.split_once("_WITH_").map(|(key_exchange, cipher)| {
         let cipher = cipher.replace("AES_", "AES").replace("1305_SHA256", "1305");
