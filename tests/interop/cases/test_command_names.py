@@ -197,6 +197,13 @@ def test_plugins_are_recorded_without_a_server(sh):
     assert file.read_text() == "{rabbitmq_mqtt}"
 
 
+def test_enabling_a_plugin_in_the_image_keeps_the_management_api(sh):
+    (sh.folder / "defaults.toml").touch()
+    sh.env["MENZIL_DEFAULTS"] = "defaults.toml"
+    sh("rabbitmq-plugins enable --offline rabbitmq_mqtt")
+    assert (sh.folder / "enabled_plugins").read_text() == "[rabbitmq_management,rabbitmq_mqtt,rabbitmq_prometheus].\n"
+
+
 def test_plugins_without_a_directory_for_the_file(sh):
     sh.env["RABBITMQ_ENABLED_PLUGINS_FILE"] = str(sh.folder / "absent" / "enabled_plugins")
     assert "rabbitmq_management" in sh("rabbitmq-plugins list -E -m").split()

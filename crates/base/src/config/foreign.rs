@@ -57,9 +57,9 @@ impl Format {
             Self::Toml
         } else if name.contains("mosquitto") && !(is_toml && assigned().next().is_some()) {
             Self::Mosquitto
-        } else if name.contains("rabbitmq") && (keys.is_empty() || !is_toml)
-            || !is_toml && assigned().any(|(key, _)| rabbitmq::is_key(key))
-            || name == "rabbitmq.conf" && !text.contains(['"', '['])
+        } else if !is_toml && assigned().any(|(key, _)| rabbitmq::is_key(key))
+            || name.contains("rabbitmq")
+                && (!is_toml || !text.contains(['"', '[']) || text.contains("default_"))
         {
             Self::RabbitMq
         } else {

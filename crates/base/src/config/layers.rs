@@ -183,6 +183,10 @@ impl Layers {
             .map_err(|e: toml::de::Error| error(e.message().to_owned()))?;
         self.places.extend(layer.places);
         self.notices.extend(layer.notices);
+        self.notices.sort_by_cached_key(|notice| {
+            let (file, line) = notice.place.rsplit_once(':').unwrap_or((&notice.place, ""));
+            (file.to_owned(), line.parse::<u64>().ok())
+        });
         Ok(())
     }
 

@@ -146,8 +146,13 @@ impl Arguments {
             text.push_str("Plugin configuration unchanged.\n");
         }
         for name in before.changed_listeners(&after) {
+            let verb = if after.state(name) == State::Off {
+                "close"
+            } else {
+                "open"
+            };
             warn(&format!(
-                "restart the server to apply the change to the listener of {name}"
+                "restart the server to {verb} the listener of {name}"
             ));
         }
         for name in &removed {

@@ -67,6 +67,9 @@ fn limits(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigErro
     ] {
         if let Some(entry) = entries.take(key) {
             out.set_number(setting, entry.number()?, &entry)?;
+            if key == "max_keepalive" && (1..65_535).contains(&entry.number()?) {
+                out.report(&entry, "applies only to MQTT 5 clients".to_owned());
+            }
         }
     }
     for (key, setting) in [

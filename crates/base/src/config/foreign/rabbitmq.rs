@@ -38,6 +38,7 @@ const DIRECT: &[(&str, &str, Kind)] = &[
     ("initial_frame_max", "initial_frame_max", Kind::Limit),
     ("channel_max", "channel_max", Kind::Limit),
     ("max_channels", "channel_max", Kind::Limit),
+    ("max_channels_per_connection", "channel_max", Kind::Limit),
     ("ranch_connection_max", "connections_max", Kind::Limit),
     ("connection_max", "connections_max", Kind::Limit),
     ("max_connections", "connections_max", Kind::Limit),

@@ -258,19 +258,19 @@ fn keys_without_effect_are_reported_once() {
     assert_eq!(
         load(&[("f", text)], "RABBITMQ_NODENAME=a").unwrap().1,
         [
-            "RABBITMQ_NODENAME: RABBITMQ_NODENAME has no effect: Menzil runs on one node",
-            "f:4: frame_max is applied as frame_max = 4096, the nearest valid value",
             "f:3: log.dir has no effect: Menzil writes one log, to standard error",
+            "f:4: frame_max is applied as frame_max = 4096, the nearest valid value",
             "f:5: new_key has no effect: Menzil does not know this key",
+            "RABBITMQ_NODENAME has no effect: Menzil runs on one node",
         ]
     );
     let text = "log_dest stdout\nlog_dest syslog\nconnection up\naddress a:1\ntopic # both";
     assert_eq!(
         load(&[("f", text)], "").unwrap().1,
         [
+            "f:2: log_dest has no effect: Menzil writes one log, to standard error",
             "f:3: connection up has no effect: outgoing bridges are inactive; no messages are \
              forwarded",
-            "f:2: log_dest has no effect: Menzil writes one log, to standard error",
         ]
     );
 }
@@ -283,6 +283,7 @@ fn restrictions_that_cannot_be_enforced_stop_the_start() {
         "management.disable_basic_auth = true",
         "prometheus.authentication.enabled = true",
         "mqtt.ssl_cert_client_id_from = distinguished_name",
+        "web_mqtt.allow_origins.1 = https://a.example",
         "plugin /usr/lib/mosquitto_dynamic_security.so",
         "clientid_prefixes a",
         "mount_point a/",
@@ -305,6 +306,37 @@ fn restrictions_that_cannot_be_enforced_stop_the_start() {
     assert_refused(
         "per_listener_settings true\nlistener 1\nacl_file a\nlistener 2",
         "settings:3: acl_file: this restricts access",
+    );
+    assert_refused(
+        "per_listener_settings true\nlistener 1\npassword_file a\nlistener 2",
+        "settings:3: password_file: this restricts access",
+    );
+    assert_refused(
+        "listener 1\nuse_identity_as_username true\nallow_anonymous true",
+        "settings:2: use_identity_as_username: no client could log in",
+    );
+    assert_refused(
+        "listener 1\nremote_password=secret",
+        "settings:2: remote_password: write the key",
+    );
+}
+
+#[test]
+fn unknown_keys_beside_restrictions_stop_the_start() {
+    for line in [
+        "auth_ldap.use_sssl = true",
+        "auth_ldap.vhost_access_query = {constant,false}",
+        "auth_ldap.ssl_options.crl_check = peer",
+        "ssl_options.verify_peer = true",
+        "management.tcp.ipp = 127.0.0.1",
+        "management.disable_basic_auht = true",
+    ] {
+        assert_refused(&format!("auth_backends.1 = ldap\n{line}"), "settings:2: ");
+    }
+    assert_gives(
+        "auth_backends.1 = ldap\nauth_ldap.log = true\nssl_options.depth = 2\n\
+         amqp_client.ssl_options.verify = verify_peer\nmax_channels_per_connection = 5",
+        "channel_max = 5",
     );
 }
 

@@ -31,7 +31,10 @@ pub struct Notice {
 
 impl fmt::Display for Notice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {} {}", self.place, self.key, self.what)
+        if self.place != self.key {
+            write!(f, "{}: ", self.place)?;
+        }
+        write!(f, "{} {}", self.key, self.what)
     }
 }
 

@@ -52,6 +52,13 @@ impl Enabled {
             .or_else(|| variable.map(PathBuf::from));
         let path = path.unwrap_or_else(|| "/etc/rabbitmq/enabled_plugins".into());
         let names = plugins::read(&path).map_err(|error| failure(Exit::Data, error.to_string()))?;
+        // The image has no file, but stands in for one of RabbitMQ's that has these plugins.
+        let of_image = || {
+            ["rabbitmq_management", "rabbitmq_prometheus"]
+                .map(str::to_owned)
+                .to_vec()
+        };
+        let names = names.or_else(|| std::env::var_os("MENZIL_DEFAULTS").map(|_| of_image()));
         let mut enabled = Self {
             names: names.into_iter().flatten().collect(),
             listeners: listeners(&path),

@@ -85,8 +85,9 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["allow_duplicate_messages"], "a client gets one copy for overlapping subscriptions"),
     (&["memory_limit"], "set MENZIL_MEMORY_HIGH_WATERMARK instead"),
     (&["set_tcp_nodelay"], "it is always set"),
-    (&["cafile", "capath", "crlfile"], "the listener does not require certificates, or has cafile"),
-    (&["use_identity_as_username", "use_subject_as_username"], "require_certificate is not true"),
+    (&["cafile", "crlfile"], "require_certificate is not true; put the server's issuers in certfile"),
+    (&["capath"], "it is used only with require_certificate true and without cafile"),
+    (&["ciphers_tls1.3"], "it applies only together with a list of names in ciphers"),
     (&["http_dir"], "Menzil does not serve files"),
 ];
 
@@ -106,6 +107,15 @@ pub(in super::super) fn is_key(key: &str) -> bool {
 }
 
 pub(super) fn unknown(entry: &Entry) -> ConfigError {
+    // What follows may be a password.
+    if let Some((key, _)) = entry.key.split_once(['=', ':']) {
+        let key = key.to_owned();
+        return Entry {
+            key,
+            ..entry.clone()
+        }
+        .error("write the key, a space and the value");
+    }
     let keys = KEYS.iter().flat_map(|(_, keys)| keys.iter());
     let nearest = keys.map(|key| (distance(key, &entry.key), key)).min();
     match nearest.filter(|(distance, _)| *distance <= 2) {

@@ -42,11 +42,13 @@ pub(super) fn translate(file: &mut File, out: &mut Translation) -> Result<(), Co
             .is_some()
     {
         sections.insert(0, default);
-    } else if let Some(entry) = default
-        .into_values()
-        .find(|one| one.key != "max_connections")
-    {
-        return Err(entry.error("move this key below the `listener` that it applies to"));
+    } else {
+        for entry in default.into_values() {
+            if !entry.key.starts_with("allow_") && entry.key != "max_connections" {
+                return Err(entry.error("move this key below the `listener` that it applies to"));
+            }
+            out.ignore(&entry, "no `listener` precedes it");
+        }
     }
     let shared = SHARED.map(|key| file.global.take(key));
     let mut listeners = Vec::new();
@@ -86,6 +88,17 @@ fn set_files(listeners: &[Listener], out: &mut Translation) -> Result<(), Config
     if let Some(first) = passwords.first() {
         if let Some(other) = passwords.iter().find(|other| other.value != first.value) {
             return Err(other.refusal("all listeners share one password file; merge the files"));
+        }
+        for other in listeners.iter().filter(|one| one.password_file.is_none()) {
+            let has = |key| other.own.get(key).and_then(Value::as_bool) == Some(true);
+            if has("unverified_users") {
+                let what = "applies to all listeners: its users need their password on each";
+                out.report(first, what.to_owned());
+            } else if !has("certificate_login") {
+                return Err(first.refusal(
+                    "its users could log in on every listener; name the file for each of them",
+                ));
+            }
         }
         out.set("mqtt_password_file", first.path(), first)?;
     }
@@ -219,6 +232,9 @@ fn take_address(entries: &mut Entries) -> Result<Option<String>, ConfigError> {
     let Some(entry) = listener.as_ref().or(bound.as_ref()) else {
         return Ok(None);
     };
+    if listener.is_some() && entry.word().contains(':') {
+        return Err(entry.invalid("listener PORT ADDRESS"));
+    }
     let port = (listener.as_ref()).map_or(Ok(1883), |entry| entry.port(entry.word()))?;
     let host = (bound.as_ref().map(Entry::word))
         .or_else(|| entry.value.split_whitespace().nth(1))
@@ -308,6 +324,13 @@ fn take_tls(
                 logs_in = true;
                 tls.insert("login_from".into(), field.into());
             }
+        }
+    }
+    for key in ["use_subject_as_username", "use_identity_as_username"] {
+        if let Some(entry) = entries.take(key)
+            && entry.boolean()?
+        {
+            return Err(entry.error("no client could log in: set require_certificate true too"));
         }
     }
     own.insert("certificate_login".into(), logs_in.into());

@@ -92,8 +92,13 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
 /// Translates `auth_backends.N`, `auth_backends.N.authn` and `auth_backends.N.authz`.
 fn order(entries: &mut Entries, out: &mut Translation) -> Result<Vec<String>, ConfigError> {
     let listed = entries.take_under("auth_backends");
-    let cached = ["", ".authn", ".authz"]
-        .map(|role| entries.take(&format!("auth_cache.cached_backend{role}")));
+    let has_cache = listed
+        .iter()
+        .any(|(_, entry)| entry.value.ends_with("cache"));
+    let cached = ["", ".authn", ".authz"].map(|role| {
+        let key = has_cache.then(|| format!("auth_cache.cached_backend{role}"))?;
+        entries.take(&key)
+    });
     let mut positions = BTreeMap::<u64, [Option<&str>; 2]>::new();
     for (name, entry) in &listed {
         let (position, role) = name.split_once('.').unwrap_or((name, ""));

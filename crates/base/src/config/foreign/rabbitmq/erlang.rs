@@ -79,6 +79,10 @@ fn check(path: &Path, out: &mut Translation) -> Result<(), ConfigError> {
     let mut has_terms = false;
     for (number, line) in code(&text) {
         has_terms |= line.contains('{');
+        if line.contains("{loopback_users,[]}") {
+            let entry = entry("loopback_users", format!("{}:{number}", path.display()));
+            out.ignore(&entry, "write loopback_users = none in rabbitmq.conf");
+        }
         let line = line.replace("{loopback_users,[]}", "");
         let mut words = line.split(|one: char| !one.is_ascii_alphanumeric() && one != '_');
         if let Some(word) = words.find(|word| is_restriction(word)) {
@@ -126,7 +130,9 @@ pub(super) fn read_arguments(
             value: value.trim_matches(['"', '\'', '\\', '<', '>']).to_owned(),
             ..variable.clone()
         };
-        if word == "loopback_users" && value == "[]" {
+        if matches!(word, "disk_free_limit" | "vm_memory_high_watermark") && !value.contains('{') {
+            entries.insert(super::variables::watermark(word, entry));
+        } else if word == "loopback_users" && value == "[]" {
             let value = "none".to_owned();
             entries.insert(Entry { value, ..entry });
         } else if !value.starts_with(['[', '{']) {

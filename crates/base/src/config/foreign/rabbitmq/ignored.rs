@@ -18,6 +18,8 @@ const REFUSED: &[(&str, &str)] = &[
     ("http_dispatch.auth_backends.", "the HTTP API uses auth_backends; remove the key"),
     ("management.disable_basic_auth", "the HTTP API accepts passwords; remove the key"),
     ("management.restrictions.operator_policy", "administrators can change operator policies; remove the key"),
+    ("auth_oauth2.scope_pattern_syntax", "scopes are wildcard patterns; remove the key and rewrite them"),
+    ("web_mqtt.allow_origins", "remove the key, and check the origin in a proxy"),
     ("mqtt.ssl_cert_client_id_from", "client identifiers are not compared with certificates; remove the key"),
     ("prometheus.authentication.", "metrics need no login; remove the key and set prometheus.tcp.ip = 127.0.0.1"),
 ];
@@ -45,7 +47,7 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["stream.", "stream_"], "Menzil does not have streams"),
     (&["stomp.", "web_stomp."], "Menzil does not have STOMP"),
     (&["amqp1_0.", "session_max_per_connection", "link_max_per_session"], "Menzil does not have AMQP 1.0"),
-    (&["shovel.", "federation."], "shovels and federation are inactive in Menzil"),
+    (&["shovel.", "federation.", "amqp_client.", "amqp10_client."], "shovels and federation are inactive in Menzil"),
     (&["deprecated_features.", "queue_types.", "exchange_types."], "features cannot be turned on or off"),
     (&["erlang.", "hipe_compile", "background_gc_", "delegate_count", "sysmon_handler.",
        "default_worker_pool_size", "socket_writer.", "credentials_obfuscation.",
@@ -60,20 +62,56 @@ const IGNORED: &[(&[&str], &str)] = &[
        "reverse_dns_lookups"],
      "Menzil chooses its own socket options"),
     (&["ssl_handshake_timeout", "mqtt.login_timeout"], "handshake_timeout applies to all listeners"),
-    (&["ssl_options", "ssl_allow_poodle_attack", "management.ssl.", "prometheus.ssl.", "web_mqtt.ssl."],
-     "the listener is off or verifies no client, or Menzil does not have this TLS option"),
+    (&["ssl_allow_poodle_attack"], "Menzil has TLS 1.2 and 1.3"),
+    (&["auth_cache.cached_backend"], "auth_backends does not list cache"),
     (&["auth_cache."], "Menzil caches permissions per connection"),
-    (&["auth_ldap.", "auth_http.", "auth_oauth2.", "management.oauth_"],
-     "the backend does not need this option, and always verifies its server's certificate"),
+    (&["management.oauth_disable_basic_auth"], "the console also offers a password login"),
+    (&["management.oauth_"], "the console's OAuth 2 login is off, or does not have this option"),
+    (&["management.require_auth_for_api_reference"], "the API's description needs no login"),
+    (&["mqtt.ssl_cert_login_san_"], "client identifiers are not taken from certificates"),
+    (&["mqtt.disconnect_on_unauthorized"], "set MENZIL_MQTT_DENIED_BEFORE_5 instead"),
     (&["management.path_prefix", "prometheus.path"], "Menzil serves the standard paths; let the proxy remove the prefix"),
     (&["web_mqtt.ws_path"], "the listener accepts any path"),
     (&["management.cors."], "the HTTP API does not allow requests from other origins"),
-    (&["collect_statistics", "management_agent.", "management.", "prometheus."],
-     "the built-in HTTP API and metrics do not have this option"),
-    (&["mqtt.", "web_mqtt."], "the built-in MQTT listeners do not have this option"),
+    (&["collect_statistics", "management_agent."], "Menzil always collects its statistics"),
+    (&["web_mqtt.num_acceptors."], "Menzil chooses its own socket options"),
     (&["message_interceptors."], "Menzil does not change messages"),
     (&["product.", "motd_file", "tracing.", "event_exchange."], "Menzil does not have this option"),
 ];
+
+/// Groups in which an unknown key stops the start, because any of their keys may be a restriction.
+#[rustfmt::skip]
+const GUARDED: &[&str] = &[
+    "ssl_options", "auth_ldap.", "auth_http.", "auth_oauth2.", "management.tcp.", "management.ssl.",
+    "prometheus.tcp.", "prometheus.ssl.", "web_mqtt.tcp.", "web_mqtt.ssl.",
+];
+
+/// The keys of those groups that have no effect, by one of their parts, and the reason.
+#[rustfmt::skip]
+const HARMLESS: &[(&[&str], &str)] = &[
+    (&["depth"], "Menzil accepts up to six intermediate CAs"),
+    (&["cacertfile"], "the listener is off or does not verify clients; put issuers in certfile"),
+    (&["verify", "peer_verification", "hostname_verification", "fail_if_no_peer_cert", "sni"],
+     "the listener is off; a backend's certificate and host name are always verified"),
+    (&["certfile", "keyfile", "password", "versions", "ciphers", "crl_check", "crl_sources"],
+     "no listener uses it; connections to backends use TLS 1.2 or 1.3"),
+    (&["client_renegotiation", "secure_renegotiate", "honor_cipher_order", "honor_ecc_order",
+       "reuse_sessions", "dh", "dhfile", "log_alert", "log_level", "bypass_pem_cache"],
+     "Menzil does not have this TLS option"),
+    (&["backlog", "compress", "idle_timeout", "inactivity_timeout", "request_timeout",
+       "shutdown_timeout", "max_keepalive", "max_connections", "connection_timeout",
+       "connection_pool_size"],
+     "Menzil manages these connections by itself"),
+    (&["log"], "Menzil writes one log, to standard error"),
+    (&["other_bind", "group_lookup_base"], "it is used only by queries, which Menzil does not run"),
+    (&["dn_lookup_base"], "auth_ldap.dn_lookup_attribute is not set"),
+    (&["resource_server_type", "end_session_endpoint", "discovery_endpoint_path",
+       "discovery_endpoint_params"],
+     "the OAuth 2 backend does not have this option"),
+];
+
+/// Plugins whose other keys have no effect, unless they look like restrictions.
+const PLUGINS: [&str; 4] = ["management.", "prometheus.", "mqtt.", "web_mqtt."];
 
 /// Keys that are translated, besides [`DIRECT`].
 #[rustfmt::skip]
@@ -84,12 +122,14 @@ const TRANSLATED: &[&str] = &[
 ];
 
 /// Parts of unknown keys that suggest a restriction.
-const SENSITIVE: [&str; 7] = ["auth", "ssl", "tls", "listen", "loopback", "pass", "anonym"];
+#[rustfmt::skip]
+const SENSITIVE: [&str; 8] = ["auth", "ssl", "tls", "listen", "loopback", "pass", "anonym", "allow"];
 
 fn known() -> impl Iterator<Item = &'static str> {
     let ignored = IGNORED.iter().flat_map(|(starts, _)| starts.iter());
     let refused = REFUSED.iter().map(|(start, _)| start);
-    TRANSLATED.iter().chain(refused).chain(ignored).copied()
+    let groups = TRANSLATED.iter().chain(GUARDED).chain(&PLUGINS);
+    groups.chain(refused).chain(ignored).copied()
 }
 
 /// Whether RabbitMQ has such a key.
@@ -112,23 +152,37 @@ pub(super) fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigE
         return Err(entry.error(format_args!("unknown key; did you mean {meant}?")));
     }
     let matches = |starts: &[&str]| starts.iter().any(|start| key.starts_with(start));
-    match IGNORED.iter().find(|(starts, _)| matches(starts)) {
+    let has_part = |parts: &[&str]| key.split('.').any(|part| parts.contains(&part));
+    let is_guarded = matches(GUARDED);
+    let reason = if is_guarded {
+        check_backend_revocation(entry)?;
+        HARMLESS.iter().find(|(parts, _)| has_part(parts))
+    } else {
+        IGNORED.iter().find(|(starts, _)| matches(starts))
+    };
+    match reason {
         Some((_, reason)) => out.ignore(entry, reason),
-        None if SENSITIVE.iter().any(|part| key.contains(part)) => {
+        None if key.ends_with("ssl_options") && entry.value == "none" => {}
+        None if is_guarded || SENSITIVE.iter().any(|part| key.contains(part)) => {
             return Err(entry.error("unknown key that may restrict access: correct or remove it"));
         }
+        None if matches(&PLUGINS) => out.ignore(entry, "the built-in plugin lacks this option"),
         None => out.ignore(entry, "Menzil does not know this key"),
+    }
+    Ok(())
+}
+
+fn check_backend_revocation(entry: &Entry) -> Result<(), ConfigError> {
+    let is_check = entry.key.starts_with("auth_") && entry.key.ends_with(".crl_check");
+    if is_check && entry.value != "false" {
+        return Err(entry.refusal("it checks no revocation lists for backends; remove the key"));
     }
     Ok(())
 }
 
 /// The translated key that `key` is nearly.
 fn misspelt(key: &str) -> Option<String> {
-    #[rustfmt::skip]
-    const ENDINGS: [&str; 8] = [
-        "verify", "fail_if_no_peer_cert", "allow_anonymous", "load_definitions", "user_dn_pattern",
-        "topic_path", "verify_aud", "crl_check",
-    ];
+    const ENDINGS: [&str; 3] = ["allow_anonymous", "load_definitions", "disable_basic_auth"];
     let is_near = |meant: &str, text: &str| {
         let is_longer = text.starts_with(meant) || meant.starts_with(text);
         !is_longer && distance(meant, text) <= 1 + meant.len() / 12

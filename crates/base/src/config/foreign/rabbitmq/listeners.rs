@@ -10,7 +10,7 @@ use toml::{Table, Value};
 use super::super::entry::{Entries, Entry};
 use super::super::translation::address;
 use super::Translation;
-use crate::config::ConfigError;
+use crate::config::{ConfigError, Notice};
 
 /// Listeners with one address: the prefix of their keys, their setting and their default port.
 const WEB: [(&str, &str, u16); 6] = [
@@ -78,7 +78,15 @@ pub(super) fn follow_plugins(enabled: &[String], out: &mut Translation) {
         (has("_web_mqtt"), ["mqtt_ws", "mqtt_wss"]),
     ] {
         for setting in settings.into_iter().filter(|_| !is_enabled) {
-            out.assume(setting, "off");
+            let named = out.table.insert(setting.to_owned(), "off".into());
+            let is_open = named.is_some_and(|address| address.as_str() != Some("off"));
+            if let Some(place) = out.places.get(setting).filter(|_| is_open) {
+                out.notices.push(Notice {
+                    place: place.clone(),
+                    key: "the listener".to_owned(),
+                    what: "has no effect: enabled_plugins does not list its plugin".to_owned(),
+                });
+            }
         }
     }
     if has("_web_mqtt") {

@@ -90,9 +90,10 @@ pub(super) fn read(
     }
     if let Some(entry) = get("VM_MEMORY_HIGH_WATERMARK") {
         entries.take_under("vm_memory_high_watermark");
-        entries.insert(watermark(entry));
+        entries.insert(watermark("vm_memory_high_watermark", entry));
     }
-    if let Some(entry) = get("SSL_CERTFILE").or_else(|| get("MANAGEMENT_SSL_CERTFILE")) {
+    let tls = ["SSL_CERTFILE", "SSL_CACERTFILE", "MANAGEMENT_SSL_CERTFILE"];
+    if let Some(entry) = tls.into_iter().find_map(get) {
         return Err(entry.refusal(
             "like RabbitMQ's current image, it takes TLS options from rabbitmq.conf \
              (listeners.ssl.default and ssl_options.*)",
@@ -127,7 +128,7 @@ pub(super) fn read_value(file: &str) -> Result<String, String> {
 }
 
 /// Reads `0.49`, `49%` or a size.
-fn watermark(entry: Entry) -> Entry {
+pub(super) fn watermark(key: &str, entry: Entry) -> Entry {
     let percent = entry.value.strip_suffix('%');
     let share = percent.and_then(|number| number.parse::<f64>().ok());
     let value = share.map_or(entry.value, |share| format!("{:?}", share / 100.0));
@@ -137,7 +138,7 @@ fn watermark(entry: Entry) -> Entry {
         "absolute"
     };
     Entry {
-        key: format!("vm_memory_high_watermark.{kind}"),
+        key: format!("{key}.{kind}"),
         value,
         ..entry
     }
