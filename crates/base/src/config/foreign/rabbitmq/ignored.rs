@@ -99,7 +99,7 @@ const HARMLESS: &[(&[&str], &str)] = &[
        "reuse_sessions", "dh", "dhfile", "log_alert", "log_level", "bypass_pem_cache"],
      "Menzil does not have this TLS option"),
     (&["backlog", "compress", "idle_timeout", "inactivity_timeout", "request_timeout",
-       "shutdown_timeout", "max_keepalive", "max_connections", "connection_timeout",
+       "shutdown_timeout", "max_keepalive", "max_connections", "connection_timeout", "connect_timeout",
        "connection_pool_size"],
      "Menzil manages these connections by itself"),
     (&["log"], "Menzil writes one log, to standard error"),
@@ -123,7 +123,7 @@ const TRANSLATED: &[&str] = &[
 
 /// Parts of unknown keys that suggest a restriction.
 #[rustfmt::skip]
-const SENSITIVE: [&str; 8] = ["auth", "ssl", "tls", "listen", "loopback", "pass", "anonym", "allow"];
+const SENSITIVE: [&str; 8] = ["auth", "ssl", "tls", "listen", "loopback", "pass", "anonym", "origin"];
 
 fn known() -> impl Iterator<Item = &'static str> {
     let ignored = IGNORED.iter().flat_map(|(starts, _)| starts.iter());
