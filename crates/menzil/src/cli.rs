@@ -180,8 +180,8 @@ pub(crate) struct RouteArguments {
     /// Check the routing keys in a file, one per line
     /// (- for standard input). A line may start with an
     /// exchange name and a tab. Trailing spaces, empty
-    /// lines and comments (# alone, or # and a space) are
-    /// ignored
+    /// lines and comments (# alone, or # and a space)
+    /// are ignored
     #[arg(long, value_name = "FILE", verbatim_doc_comment)]
     pub(crate) keys: Option<PathBuf>,
     /// String header, or NAME:=JSON for other types, as
