@@ -84,7 +84,7 @@ fn a_fan_out_in_two_records_is_caught() {
 
 #[test]
 fn a_requeue_to_the_end_is_caught() {
-    is_caught(Sabotage::RequeueAtEnd, 8, 800, "overtook");
+    is_caught(Sabotage::RequeueAtEnd, 16, 800, "overtook");
 }
 
 #[test]
@@ -129,17 +129,17 @@ fn a_full_disk_that_is_ignored_is_caught() {
 
 #[test]
 fn a_dead_letter_that_stays_where_it_was_is_caught() {
-    is_caught_later(Sabotage::LetterKept, 4, 500, "doubled");
+    is_caught_later(Sabotage::LetterKept, 2, 500, "doubled");
 }
 
 #[test]
 fn a_dead_letter_that_comes_nowhere_is_caught() {
-    is_caught_later(Sabotage::LetterLost, 12, 500, "lost");
+    is_caught_later(Sabotage::LetterLost, 2, 500, "lost");
 }
 
 #[test]
 fn a_delay_that_is_too_short_is_caught() {
-    is_caught_with_all(Sabotage::DelayEarly, 24, 300, "early");
+    is_caught_with_all(Sabotage::DelayEarly, 2, 300, "early");
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn a_delayed_message_that_comes_nowhere_is_caught() {
 
 #[test]
 fn a_delivery_limit_that_counts_nothing_is_caught() {
-    is_caught_with_all(Sabotage::LimitIgnored, 84, 3000, "queue v0");
+    is_caught_with_all(Sabotage::LimitIgnored, 45, 3000, "queue v0");
 }
 
 #[test]
