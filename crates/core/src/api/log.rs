@@ -43,6 +43,14 @@ pub trait Log {
     /// it, beside the record that says of them.
     fn retain_run(&mut self, first: u64, count: u64);
 
+    /// `count` more entries need the record. A follower calls it for each message, because it
+    /// stores records without references.
+    fn retain(&mut self, index: u64, count: u32) {
+        for _ in 0..count {
+            self.retain_run(index, 1);
+        }
+    }
+
     /// As [`Log::release`], of one entry for each of `count` consecutive records.
     fn release_run(&mut self, first: u64, count: u64) {
         for index in (first..).take(usize::try_from(count).unwrap_or(usize::MAX)) {

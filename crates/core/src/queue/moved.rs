@@ -2,7 +2,8 @@
 //!
 //! Until it is, a crash leaves the message where it was: it would be moved again, and be delivered
 //! from here again as if for the first time. So the delivery waits for that record. A publish that
-//! a crash loses comes from nowhere again, and waits for nothing.
+//! a crash loses comes from nowhere again, and waits for nothing, except in a replicated
+//! shard: there every delivery waits for the records of its message and its entry.
 
 use super::item::Item;
 
@@ -14,9 +15,21 @@ pub(crate) struct Moved {
     durable: u64,
     /// By which others left a place where they were durable.
     transient: u64,
+    /// In a replicated shard, the last record that added entries by reference.
+    copied: u64,
 }
 
 impl Moved {
+    /// From now on every entry waits for the record of its message.
+    pub(crate) fn wait_for_all(&mut self) {
+        self.durable = u64::MAX;
+    }
+
+    /// Notes a record that added entries by reference.
+    pub(crate) fn note_copy(&mut self, index: u64) {
+        self.copied = index.max(self.copied);
+    }
+
     /// Notes the record of a move; `durable` says whether it has the entry that came.
     pub(crate) fn note(&mut self, durable: bool, index: u64) {
         let last = if durable {
@@ -36,9 +49,12 @@ impl Moved {
     #[inline]
     pub(crate) fn waits_for(&self, item: &Item) -> u64 {
         if !item.durable {
+            if self.durable == u64::MAX && item.is_journaled() {
+                return item.origin.index.max(self.transient);
+            }
             self.transient
         } else if item.origin.index <= self.durable {
-            item.origin.index
+            item.origin.index.max(self.copied)
         } else {
             0
         }

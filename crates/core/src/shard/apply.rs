@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use menzil_model::fact::{Origin, Packed, Published, QueueDefinition, Range, SeenKey, Why};
-use menzil_model::{Fact, QueueId, Sequence};
+use menzil_model::{Fact, Name, QueueId, Sequence};
 
 use super::Shard;
 use crate::memory::{Counted, Place};
@@ -25,16 +25,29 @@ impl Shard {
         }
     }
 
-    fn apply_part(&mut self, origin: Origin, fact: Fact) {
+    /// Whether the fact removes everything that the shard has.
+    pub(super) fn is_reset_by(&self, fact: &Fact) -> bool {
+        // A repair may have cost the record of a deletion: nothing is inherited.
+        let is_other = |name: &Name| !self.name.is_empty() && self.name != *name;
+        matches!(fact, Fact::VirtualHostDeleted)
+            || matches!(fact, Fact::VirtualHostCreated { name } if is_other(name))
+    }
+
+    fn reset(&mut self) {
+        let is_replicated = self.is_replicated;
+        *self = Self::new(self.settings.clone());
+        self.is_replicated = is_replicated;
+    }
+
+    pub(super) fn apply_part(&mut self, origin: Origin, fact: Fact) {
         match fact {
-            Fact::VirtualHostCreated { name } => {
-                // A repair may have cost the record of a deletion: nothing is inherited.
-                if !self.name.is_empty() && self.name != name {
-                    *self = Self::new(self.settings.clone());
+            Fact::VirtualHostCreated { ref name } => {
+                if self.is_reset_by(&fact) {
+                    self.reset();
                 }
-                self.name = name;
+                self.name = name.clone();
             }
-            Fact::VirtualHostDeleted => *self = Self::new(self.settings.clone()),
+            Fact::VirtualHostDeleted => self.reset(),
             Fact::ExchangeDeclared(exchange) => {
                 self.next_exchange = self.next_exchange.max(exchange.id.0 + 1);
                 let id = exchange.id;
@@ -71,7 +84,7 @@ impl Shard {
             Fact::Chunk(_) | Fact::Catalogued { .. } => {}
             Fact::Published(published) => self.apply_published(origin, published),
             Fact::Page { queue, entries } | Fact::Copied { queue, entries } => {
-                self.apply_page(queue, entries);
+                self.apply_page(origin.index, queue, entries);
             }
             Fact::Seen { queue, keys } => self.apply_seen(queue, &keys),
             Fact::Settled { queue, ranges, why } => self.apply_settled(queue, &ranges, why),
@@ -111,7 +124,7 @@ impl Shard {
             self.ingest.declared(&definition);
             let (entries, shelf) = (self.settings.index_page_entries, Arc::clone(&self.shelf));
             let queue = Queue::new(definition, Arc::default(), entries, shelf);
-            self.queues.insert(id, queue);
+            self.add_queue(queue);
             return;
         }
         let group = group_filter(&definition);
@@ -132,7 +145,7 @@ impl Shard {
         self.topology
             .declare_queue_name(definition.name.clone(), id);
         let queue = Queue::new(definition, settings, entries, shelf);
-        self.queues.insert(id, queue);
+        self.add_queue(queue);
     }
 
     pub(super) fn apply_queue_deleted(&mut self, id: QueueId) {
@@ -226,10 +239,13 @@ impl Shard {
         }
     }
 
-    fn apply_page(&mut self, queue: QueueId, entries: Packed) {
+    fn apply_page(&mut self, index: u64, queue: QueueId, entries: Packed) {
         let Some(queue) = self.queues.get_mut(&queue) else {
             return;
         };
+        if self.is_replicated {
+            queue.moved.note_copy(index);
+        }
         let summary = entries.summary();
         if !queue.delays() {
             queue.note_place(summary.last);

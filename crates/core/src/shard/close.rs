@@ -20,6 +20,7 @@ impl Shard {
             user,
             is_impersonator: false,
             cancel_notify,
+            node: 0,
             credit,
             turns: 0,
             channels: BTreeSet::new(),

@@ -73,7 +73,7 @@ impl Shard {
         if exchange.delays() && !self.queues.contains_key(&id) {
             let (entries, shelf) = (self.settings.index_page_entries, Arc::clone(&self.shelf));
             let queue = Queue::store_of_delays(exchange, entries, shelf);
-            self.queues.insert(id, queue);
+            self.add_queue(queue);
         }
     }
 

@@ -21,6 +21,7 @@ mod exchange;
 mod expire;
 mod fairness;
 mod fetch;
+mod follow;
 mod get;
 mod groups;
 mod ingest;
@@ -33,6 +34,7 @@ mod policy;
 mod publish;
 mod queue;
 mod replay;
+mod replicated;
 mod reply;
 mod reroute;
 mod returns;
@@ -154,6 +156,8 @@ struct Connection {
     /// Its `user_id` properties may name anybody.
     is_impersonator: bool,
     cancel_notify: bool,
+    /// The node of the cluster that its client is connected to.
+    node: u64,
     /// Bytes that deliveries may still add to its outbox; deliveries stop at zero or below.
     credit: i64,
     /// Turns that its consumers have had.
@@ -230,6 +234,8 @@ pub struct Shard {
     targets: Targets,
     sessions: session::Sessions,
     ingest: ingest::Ingest,
+    /// See [`Shard::set_replicated`].
+    is_replicated: bool,
 }
 
 impl Shard {
@@ -280,6 +286,7 @@ impl Shard {
             targets: Targets::default(),
             sessions: session::Sessions::default(),
             ingest: ingest::Ingest::default(),
+            is_replicated: false,
         }
     }
 

@@ -294,11 +294,14 @@ impl Shard {
             return false;
         };
         let delivery_tag = channel.next_tag();
-        let after = if durable {
+        let mut after = if durable {
             queue.mark.deliver(sequence)
         } else {
             0
         };
+        if self.is_replicated {
+            after = after.max(passage.origin.index);
+        }
         queue.next_sequence += 1;
         queue.counters.entered += 1;
         queue.counters.delivered += 1;

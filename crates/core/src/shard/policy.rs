@@ -128,8 +128,7 @@ impl Shard {
         if self.sweep.is_done() {
             return;
         }
-        let cost = 1 + BACKTRACKING_COST * self.policies.backtracking_count();
-        for _ in 0..(OBJECTS_AT_ONCE / cost).max(OBJECTS_AT_ONCE_MIN) {
+        for _ in 0..self.objects_at_once() {
             match self.sweep.left.pop() {
                 None => break,
                 Some(Destination::Exchange(id)) => self.refresh_exchange(id),
@@ -148,19 +147,36 @@ impl Shard {
         }
     }
 
-    /// After the last fact of recovery, when nobody is served yet.
-    pub(super) fn recover_policies(&mut self, now: u64) {
+    fn objects_at_once(&self) -> usize {
+        let cost = 1 + BACKTRACKING_COST * self.policies.backtracking_count();
+        (OBJECTS_AT_ONCE / cost).max(OBJECTS_AT_ONCE_MIN)
+    }
+
+    /// Brings some objects of a follower up to date.
+    pub(super) fn follow_policies(&mut self) {
+        // `start` sets the time since which each queue is unused.
+        self.refresh_objects(0, self.objects_at_once());
+    }
+
+    /// Brings at most `count` objects up to date, and enforces no limits.
+    fn refresh_objects(&mut self, now: u64, count: usize) {
         if self.sweep.is_due {
             self.list_objects();
-            for object in std::mem::take(&mut self.sweep.left) {
-                match object {
-                    Destination::Exchange(id) => self.refresh_exchange(id),
-                    Destination::Queue(id) => {
-                        self.refresh_queue(now, id);
-                    }
+        }
+        for _ in 0..count {
+            match self.sweep.left.pop() {
+                None => break,
+                Some(Destination::Exchange(id)) => self.refresh_exchange(id),
+                Some(Destination::Queue(id)) => {
+                    self.refresh_queue(now, id);
                 }
             }
         }
+    }
+
+    /// After the last fact of recovery, when nobody is served yet.
+    pub(super) fn recover_policies(&mut self, now: u64) {
+        self.refresh_objects(now, usize::MAX);
         // What was out counts again, and a crash may have come before a limit was enforced.
         let over = self.queues.iter().filter(|(id, queue)| {
             !id.is_store() && queue.settings.overflow == Overflow::DropHead && queue.is_over(0, 0)

@@ -29,7 +29,7 @@ impl Shard {
         }
         let (entries, shelf) = (self.settings.index_page_entries, Arc::clone(&self.shelf));
         let queue = Queue::store(exchange, retention, entries, shelf);
-        self.queues.insert(id, queue);
+        self.add_queue(queue);
     }
 
     /// Makes a store that is named and not there: a policy made it, which may be gone by now.

@@ -130,7 +130,7 @@ impl Shard {
         let session = Session::new(client_id.clone(), user);
         let (entries, shelf) = (self.settings.index_page_entries, Arc::clone(&self.shelf));
         let queue = Queue::of_session(definition, settings, session, entries, shelf);
-        self.queues.insert(id, queue);
+        self.add_queue(queue);
         self.sessions.clients.insert(client_id, id);
     }
 

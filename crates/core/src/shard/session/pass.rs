@@ -78,14 +78,15 @@ impl Shard {
             self.counters.routed += 1;
             let verdict = (Verdict::Accepted, passage.origin.index);
             self.answer_publish(cx, publisher, publish, verdict);
+            let after = passage.origin.index * u64::from(self.is_replicated);
             for (target, step) in route.sessions.iter().zip(&steps) {
                 match step {
                     Step::Through(link) => {
-                        self.hand_copy(cx, (publish, route), (target, link), 0);
+                        self.hand_copy(cx, (publish, route), (target, link), (0, after));
                     }
                     Step::Out(link, entry) => {
                         let packet_id = self.keep_out(&mut passage, target, entry);
-                        self.hand_copy(cx, (publish, route), (target, link), packet_id);
+                        self.hand_copy(cx, (publish, route), (target, link), (packet_id, after));
                     }
                     Step::Waits(entry) => self.keep_waiting(&mut passage, target, entry),
                     Step::Dropped => self.drop_offline((target.session, target.place)),
@@ -108,7 +109,7 @@ impl Shard {
         for target in &route.sessions {
             let queue = self.queues.at(target.place, target.session);
             match queue.and_then(|queue| self.overtaker_of(queue, grant_of(publish, target))) {
-                Some(link) => self.hand_copy(cx, (publish, route), (target, &link), 0),
+                Some(link) => self.hand_copy(cx, (publish, route), (target, &link), (0, 0)),
                 None => others.push(*target),
             }
         }
@@ -257,7 +258,7 @@ impl Shard {
         cx: &mut Context<'_>,
         (publish, route): (&TopicPublish<'_>, &TopicRoute),
         (target, link): (&SessionTarget, &SessionLink),
-        packet_id: u16,
+        (packet_id, after): (u16, u64),
     ) {
         let Some(queue) = self.queues.at_mut(target.place, target.session) else {
             return;
@@ -279,7 +280,7 @@ impl Shard {
         };
         let copy = Copy {
             to: link.connection,
-            after: 0,
+            after,
             packet_id,
             qos: grant.qos,
             dup: false,

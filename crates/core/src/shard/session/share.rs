@@ -71,7 +71,7 @@ impl Shard {
 
     pub(in super::super) fn apply_group_declared(&mut self, queue: Queue, filter: &Bytes) {
         let (id, name) = (queue.definition.id, queue.definition.name.clone());
-        self.queues.insert(id, queue);
+        self.add_queue(queue);
         let Some(place) = self.queues.place(&id) else {
             return;
         };

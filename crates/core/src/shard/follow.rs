@@ -1,0 +1,84 @@
+//! Follower mode: a shard that applies the committed facts of a leader and decides nothing.
+//!
+//! A follower stores every record without references, and derives them from the facts.
+//! Invariant: after [`Shard::finish_following`] has returned false, the references that the log
+//! was told of equal [`Shard::needs`].
+
+use menzil_model::Fact;
+use menzil_model::fact::{Chunks, Origin};
+
+use super::Shard;
+use crate::api::Log;
+
+impl Shard {
+    /// Makes a recovered shard a follower. Call it once, after the last [`Shard::apply`] and after
+    /// [`Shard::needs`]. [`Shard::start`] promotes it.
+    pub fn start_following(&mut self) {
+        self.releases.start();
+    }
+
+    /// Applies a committed fact, and tells `log` of the references that it creates. Appends
+    /// nothing.
+    pub fn follow(&mut self, index: u64, fact: Fact, log: &mut dyn Log) {
+        let Fact::Group(facts) = fact else {
+            self.follow_part(Origin { index, part: 0 }, fact, log);
+            return;
+        };
+        for (part, fact) in (0..).zip(facts) {
+            self.follow_part(Origin { index, part }, fact, log);
+        }
+    }
+
+    fn follow_part(&mut self, origin: Origin, fact: Fact, log: &mut dyn Log) {
+        if let Fact::Published(published) = &fact {
+            if published.entries.iter().any(|entry| entry.durable) {
+                let count = u32::try_from(published.entries.len()).unwrap_or(u32::MAX);
+                retain_message(log, origin.index, published.extent.chunks, count);
+            }
+        } else if let Fact::Copied { queue, entries } | Fact::Page { queue, entries } = &fact {
+            if self.queues.contains_key(queue) {
+                entries.needs(&mut |first, count| log.retain_run(first, count));
+            }
+        } else if let Fact::Retained {
+            kept: Some(kept), ..
+        } = &fact
+        {
+            let earlier = Some(kept.origin.index).filter(|index| *index != 0);
+            retain_message(log, earlier.unwrap_or(origin.index), kept.extent.chunks, 1);
+        } else if self.is_reset_by(&fact) {
+            self.needs(&mut |first, count, _| log.release_run(first, count));
+            while self.finish_following(log) {}
+            self.apply_part(origin, fact);
+            self.start_following();
+            return;
+        }
+        self.apply_part(origin, fact);
+    }
+
+    /// Tells `log` of a bounded number of releases, and does the housekeeping of a follower. Call
+    /// it after each run of [`Shard::follow`], and again while it returns true.
+    pub fn finish_following(&mut self, log: &mut dyn Log) -> bool {
+        self.topology.clear_away();
+        self.follow_policies();
+        // `start` looks at every queue, so a follower need not know which ones changed.
+        self.touched.clear();
+        self.take_discards();
+        self.take_warnings();
+        self.releases.write(log, &self.shelf);
+        self.releases.is_behind() || self.topology.is_behind() || !self.sweep.is_over()
+    }
+
+    /// Drops a shard that is no longer needed, without writing anything. Its paged messages are
+    /// freed at once; its index pages are freed unless a [`super::Frozen`] still shares them.
+    pub fn discard(self) {
+        drop(self);
+    }
+}
+
+/// `count` more entries need the record of a message and the chunks of its body.
+fn retain_message(log: &mut dyn Log, index: u64, chunks: Chunks, count: u32) {
+    log.retain(index, count);
+    for chunk in chunks.indexes() {
+        log.retain(chunk, count);
+    }
+}
