@@ -141,12 +141,14 @@ class Cluster:
         return self
 
     def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
-        if failure:
-            self.print_logs()
-        for node in self.nodes:
-            node.kill()
-        for node in self.nodes:
-            node.close()
+        try:
+            if failure:
+                self.print_logs()
+        finally:
+            for node in self.nodes:
+                node.kill()
+            for node in self.nodes:
+                node.close()
 
     def __iter__(self) -> Iterator[Node]:
         return iter(self.nodes)
