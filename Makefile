@@ -15,7 +15,7 @@ TEST := cargo test --workspace --all-features --locked
 
 .PHONY: run quick build deb test lint lint-python unit debug wire interop instructions conformance backends docs
 .PHONY: console-check console-test bench bench-client bench-documents differential soak soak-random soak-tests
-.PHONY: soak-client
+.PHONY: soak-client bench-cluster
 
 run: quick
 	$(QUICK) server
@@ -82,6 +82,9 @@ bench: build
 
 bench-client: quick
 	scripts/bench-client
+
+bench-cluster: build
+	scripts/bench-cluster
 
 bench-documents:
 	cargo build --profile quick --locked -p menzil -p menzil-documents --bins --example bare_insert
