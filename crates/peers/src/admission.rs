@@ -1,0 +1,146 @@
+//! The member's side of a join.
+
+use std::io;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::credentials::{Authority, Peer};
+use crate::frame::{read_json, write_json};
+use crate::hello::Version;
+use crate::peers::Peers;
+use crate::pending::{HANDSHAKE_TIMEOUT, Slot};
+use crate::proof::{self, Digest, Message};
+use crate::refusal::Refusal;
+use crate::socket::within;
+use crate::{PeerStream, token};
+
+pub(crate) const ADMIT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const WRONG_SECRET: &str = "it has a different cluster secret";
+
+/// An authenticated node's request to become a member.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct JoinRequest {
+    /// The node. Only the data directory that first used an ID can present it again.
+    pub peer: Peer,
+    /// How it authenticated.
+    pub proof: Proof,
+}
+
+/// How a joining node authenticated.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Proof {
+    /// With a token that the `on_token` hook accepted.
+    Token {
+        /// The token's digest.
+        digest: String,
+    },
+    /// With the shared secret, which has been verified.
+    Secret,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Application {
+    pub(crate) seed: Digest,
+    pub(crate) name: String,
+    pub(crate) address: String,
+    pub(crate) version: Version,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Admission {
+    /// The node creates its own key, and signs its certificate with the CA's.
+    Admitted(Authority, Vec<Peer>),
+    /// The `admit` hook's reason, which may be temporary.
+    Declined(String),
+    Refused(Refusal),
+}
+
+impl Peers {
+    pub(crate) async fn accept_joiner(
+        &self,
+        stream: &mut PeerStream,
+        slot: Slot,
+    ) -> io::Result<()> {
+        let proof = within(HANDSHAKE_TIMEOUT, self.check_proof(stream)).await?;
+        drop(slot);
+        let application: Application = within(HANDSHAKE_TIMEOUT, read_json(stream)).await?;
+        let admission = within(ADMIT_TIMEOUT, self.decide(&application, proof)).await?;
+        let reason = match &admission {
+            Admission::Admitted(..) => None,
+            Admission::Declined(reason) => Some(reason.clone()),
+            Admission::Refused(refusal) => Some(refusal.to_string()),
+        };
+        if let Some(reason) = reason {
+            self.reporter
+                .warn("refused a request to join", &application.name, &reason);
+        }
+        write_json(stream, &admission).await
+    }
+
+    async fn check_proof(&self, stream: &mut PeerStream) -> io::Result<Proof> {
+        let message = Message::read(stream).await?;
+        match message.kind {
+            proof::TOKEN => self.check_token(stream, &message.value).await,
+            proof::SECRET => self.check_secret(stream, &message).await,
+            _ => Err(io::Error::other(
+                "it has no certificate, join token or cluster secret",
+            )),
+        }
+    }
+
+    async fn check_token(&self, stream: &mut PeerStream, secret: &Digest) -> io::Result<Proof> {
+        let check = self.hooks.lock().token.clone().ok_or_else(not_ready)?;
+        let digest = token::digest_of(secret);
+        let result = check(&digest);
+        write_json(stream, &result).await?;
+        result
+            .map(|()| Proof::Token { digest })
+            .map_err(io::Error::other)
+    }
+
+    async fn check_secret(&self, stream: &mut PeerStream, message: &Message) -> io::Result<Proof> {
+        let secret = self.hooks.lock().secret.clone();
+        let (kind, reason) = match secret {
+            Some(secret) if secret.verifies(message, stream) => {
+                secret.prove(proof::MEMBER, stream).await?;
+                return Ok(Proof::Secret);
+            }
+            Some(_) => (proof::WRONG_FOR_MEMBER, WRONG_SECRET),
+            None => (
+                proof::NO_SECRET,
+                "it presented a cluster secret, but this node has none",
+            ),
+        };
+        Message::bare(kind).write(stream).await?;
+        Err(io::Error::other(reason))
+    }
+
+    async fn decide(&self, application: &Application, proof: Proof) -> io::Result<Admission> {
+        let peer = match Peer::new(&application.seed, &application.name, &application.address) {
+            Ok(peer) => peer,
+            Err(reason) => return Ok(Admission::Declined(reason)),
+        };
+        if !self.version.is_compatible(&application.version) {
+            return Ok(Admission::Refused(Refusal::Incompatible {
+                node: application.version.clone(),
+                member: self.version.clone(),
+            }));
+        }
+        if self.roster.lock().removed.contains(&peer.id) {
+            return Ok(Admission::Refused(Refusal::Removed));
+        }
+        let admit = self.hooks.lock().admit.clone().ok_or_else(not_ready)?;
+        let runtime = &self.started.get().ok_or_else(not_ready)?.runtime;
+        let decision = runtime.spawn(async move { admit(JoinRequest { peer, proof }).await });
+        Ok(match decision.await? {
+            Ok(members) => Admission::Admitted(self.credentials.authority.clone(), members),
+            Err(reason) => Admission::Declined(reason),
+        })
+    }
+}
+
+/// The connection is closed without an answer, so the node tries again.
+fn not_ready() -> io::Error {
+    io::Error::other("this node is not ready to admit others")
+}

@@ -1,0 +1,184 @@
+//! A member's identity: the cluster's certificate authority (CA) and the node's own certificate.
+//!
+//! A node's certificate has one name, which contains the node ID and the cluster ID.
+
+use std::path::Path;
+
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use serde::{Deserialize, Serialize};
+
+use crate::files::{self, Files};
+use crate::proof::{Digest, hex, random, sha256};
+use crate::socket;
+use crate::token::Token;
+
+const NAME_BYTES_MAX: usize = 255;
+
+/// A node of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Peer {
+    /// Random, not zero, and below 2^53.
+    pub id: u64,
+    /// The name that operators see.
+    pub name: String,
+    /// `HOST:PORT`, resolved for every connection.
+    pub address: String,
+}
+
+impl Peer {
+    pub(crate) fn new(seed: &Digest, name: &str, address: &str) -> Result<Self, String> {
+        if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
+            return Err(format!(
+                "a node name must have 1 to {NAME_BYTES_MAX} bytes and no control characters"
+            ));
+        }
+        socket::split(address)?;
+        // The ID is public and the seed is not, so a used token cannot claim its node's ID.
+        let [a, b, c, d, e, f, g, h, ..] = sha256(seed);
+        Ok(Self {
+            id: (u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 11).max(1),
+            name: name.to_owned(),
+            address: address.to_owned(),
+        })
+    }
+}
+
+/// What a node needs to be a member. It includes the CA's key, so every member can admit others.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Credentials {
+    pub(crate) authority: Authority,
+    pub(crate) peer: Peer,
+    certificate: String,
+    key: String,
+}
+
+/// The cluster's CA, in PEM.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Authority {
+    cluster_id: String,
+    certificate: String,
+    key: String,
+}
+
+impl Credentials {
+    /// Reads them from `DATA_DIR/cluster`. Returns `None` if the node is not a member.
+    pub fn load(data_dir: &Path) -> Result<Option<Self>, String> {
+        Files::of(data_dir).read(files::CREDENTIALS)
+    }
+
+    /// Creates a cluster ID, a CA and the first member. Nothing is stored.
+    pub fn found(name: &str, address: &str) -> Result<Self, String> {
+        Authority::new()?.issue(Peer::new(&random(), name, address)?)
+    }
+
+    /// The same node as the first member of a new cluster, for forced recovery. Nothing is stored.
+    pub fn refound(&self) -> Result<Self, String> {
+        Authority::new()?.issue(self.peer())
+    }
+
+    /// The same node at another address. Nothing is stored.
+    pub fn with_address(mut self, address: &str) -> Result<Self, String> {
+        socket::split(address)?;
+        address.clone_into(&mut self.peer.address);
+        Ok(self)
+    }
+
+    /// Writes them to `DATA_DIR/cluster` atomically.
+    pub fn store(&self, data_dir: &Path) -> Result<(), String> {
+        Files::of(data_dir).write(files::CREDENTIALS, self)
+    }
+
+    /// The cluster's random ID, in hexadecimal.
+    pub fn cluster_id(&self) -> &str {
+        &self.authority.cluster_id
+    }
+
+    /// This node.
+    pub fn peer(&self) -> Peer {
+        self.peer.clone()
+    }
+
+    /// A new random token with which a node can join through this member.
+    pub fn token(&self) -> Token {
+        let authority = self.authority_certificate();
+        Token {
+            address: self.peer.address.clone(),
+            fingerprint: sha256(authority.as_deref().unwrap_or_default()),
+            secret: random(),
+        }
+    }
+
+    pub(crate) fn authority_certificate(&self) -> Result<CertificateDer<'static>, String> {
+        CertificateDer::from_pem_slice(self.authority.certificate.as_bytes()).map_err(damaged)
+    }
+
+    /// The chain includes the CA, because a joining node has only its fingerprint.
+    pub(crate) fn chain(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+        let own = CertificateDer::from_pem_slice(self.certificate.as_bytes()).map_err(damaged)?;
+        Ok(vec![own, self.authority_certificate()?])
+    }
+
+    pub(crate) fn key(&self) -> Result<PrivateKeyDer<'static>, String> {
+        PrivateKeyDer::from_pem_slice(self.key.as_bytes()).map_err(damaged)
+    }
+}
+
+impl Authority {
+    fn new() -> Result<Self, String> {
+        let cluster_id = hex(&random::<16>());
+        let key = KeyPair::generate().map_err(not_issued)?;
+        let certificate = authority_parameters(&cluster_id).self_signed(&key);
+        Ok(Self {
+            cluster_id,
+            certificate: certificate.map_err(not_issued)?.pem(),
+            key: key.serialize_pem(),
+        })
+    }
+
+    pub(crate) fn issue(self, peer: Peer) -> Result<Credentials, String> {
+        let signer = KeyPair::from_pem(&self.key).map_err(not_issued)?;
+        let issuer = Issuer::new(authority_parameters(&self.cluster_id), signer);
+        let name = certificate_name(&self.cluster_id, peer.id);
+        let mut parameters = CertificateParams::new([name]).map_err(not_issued)?;
+        let subject = format!("Menzil node {}", peer.id);
+        parameters
+            .distinguished_name
+            .push(DnType::CommonName, subject);
+        let key = KeyPair::generate().map_err(not_issued)?;
+        let certificate = parameters.signed_by(&key, &issuer).map_err(not_issued)?;
+        Ok(Credentials {
+            authority: self,
+            peer,
+            certificate: certificate.pem(),
+            key: key.serialize_pem(),
+        })
+    }
+}
+
+pub(crate) fn certificate_name(cluster_id: &str, node_id: u64) -> String {
+    format!("n{node_id}.c{cluster_id}.menzil.invalid")
+}
+
+fn authority_parameters(cluster_id: &str) -> CertificateParams {
+    let mut parameters = CertificateParams::default();
+    let subject = format!("Menzil cluster {cluster_id}");
+    parameters
+        .distinguished_name
+        .push(DnType::CommonName, subject);
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    parameters
+}
+
+fn not_issued(error: impl std::fmt::Display) -> String {
+    format!("cannot create a cluster certificate: {error}")
+}
+
+pub(crate) fn damaged(error: impl std::fmt::Display) -> String {
+    format!(
+        "cluster/{} in the data directory is damaged: {error}; join the cluster again with an \
+         empty data directory",
+        files::CREDENTIALS
+    )
+}

@@ -1,0 +1,151 @@
+//! Outgoing connections to members.
+
+use std::io;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use menzil_base::log;
+
+use crate::frame::{read_json, write_json};
+use crate::hello::{Boot, Purpose, Verdict};
+use crate::lane::Lane;
+use crate::link::Link;
+use crate::peers::Peers;
+use crate::refusal::Refusal;
+use crate::screening::Direction;
+use crate::socket::{self, within};
+use crate::{PeerStream, files, tls};
+
+/// Includes the time that the other side may take to screen this process.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+const RETRY_AFTER_REFUSAL: Duration = Duration::from_secs(1);
+
+impl Peers {
+    pub(crate) async fn keep_connected(&self, link: &Link, lane: Lane) {
+        loop {
+            let pause = match self.dial(link, Purpose::Lane(lane)).await {
+                Ok(mut stream) => {
+                    log_change(link, lane, "connected to a cluster node");
+                    let _ = link.outboxes.get(lane).drain_into(&mut stream).await;
+                    log_change(link, lane, "lost the connection to a cluster node");
+                    RETRY_AFTER
+                }
+                Err(error) => self.report_failure(link, &error),
+            };
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Returns how long to wait before the next attempt.
+    fn report_failure(&self, link: &Link, error: &io::Error) -> Duration {
+        // A refusal has been logged where it was made or received.
+        if error
+            .get_ref()
+            .is_some_and(<dyn std::error::Error + Send + Sync>::is::<Refusal>)
+        {
+            return RETRY_AFTER_REFUSAL;
+        }
+        let (reason, pause) = match tls::explain(error) {
+            Some(reason) => (reason, RETRY_AFTER_REFUSAL),
+            None => (error.to_string(), RETRY_AFTER),
+        };
+        let peer = link.peer();
+        let peer = format!("{} at {}", peer.name, peer.address);
+        self.reporter
+            .warn("cannot connect to a cluster node", &peer, &reason);
+        pause
+    }
+
+    pub(crate) async fn dial(&self, link: &Link, purpose: Purpose) -> io::Result<PeerStream> {
+        let (stream, verdict) = within(DIAL_TIMEOUT, self.greet(link, purpose)).await?;
+        match verdict {
+            Verdict::Accepted(hello) => {
+                self.accepted.store(true, Ordering::Relaxed);
+                Box::pin(self.screen(&hello, Direction::Outgoing))
+                    .await
+                    .map_err(denied)?;
+                Ok(stream)
+            }
+            Verdict::Refused { refusal, uptime_ms } => {
+                self.refused(link, &refusal, uptime_ms);
+                Err(denied(refusal))
+            }
+            Verdict::UnknownService => Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                "the node does not offer this service",
+            )),
+        }
+    }
+
+    /// The process that answers at the peer's known address.
+    pub(crate) async fn probe(&self, link: &Link) -> Option<Boot> {
+        match within(PROBE_TIMEOUT, self.greet(link, Purpose::Probe))
+            .await
+            .ok()?
+            .1
+        {
+            Verdict::Accepted(hello) => Some(hello.boot),
+            Verdict::Refused { .. } | Verdict::UnknownService => None,
+        }
+    }
+
+    async fn greet(&self, link: &Link, purpose: Purpose) -> io::Result<(PeerStream, Verdict)> {
+        let name = tls::server_name(&self.credentials, link.id)?;
+        let socket = socket::connect(&link.peer().address).await?;
+        let mut stream = self.connector.connect(name, socket).await?.into();
+        write_json(&mut stream, &(self.hello(), purpose)).await?;
+        let verdict = read_json(&mut stream).await?;
+        if matches!(&verdict, Verdict::Accepted(hello) if hello.peer.id != link.id) {
+            return Err(io::Error::other("its hello does not match its certificate"));
+        }
+        Ok((stream, verdict))
+    }
+
+    fn refused(&self, link: &Link, refusal: &Refusal, member_uptime_ms: u64) {
+        let reason = refusal.to_string();
+        self.reporter.warn(
+            "a cluster member refused this node",
+            &link.peer().name,
+            &reason,
+        );
+        match refusal {
+            Refusal::Removed => {}
+            // Repeated starts would otherwise raise the copy's counter above the original's.
+            Refusal::Copy | Refusal::OldCopy => self.mark_as_copy(refusal),
+            // Incompatible nodes refuse each other. Only the newcomer must give way.
+            Refusal::Incompatible { .. } => {
+                if self.accepted.load(Ordering::Relaxed) || self.uptime_ms() > member_uptime_ms {
+                    return;
+                }
+            }
+        }
+        let hook = self.hooks.lock().refused.take();
+        if let Some(hook) = hook {
+            hook(refusal.clone());
+        }
+    }
+
+    fn mark_as_copy(&self, refusal: &Refusal) {
+        let stored = &self.roster.files;
+        if !stored.path(files::COPY).exists()
+            && let Err(error) = stored.write(files::COPY, refusal)
+        {
+            log::error(
+                "cannot mark the data directory as a copy",
+                &[("error", &error)],
+            );
+        }
+    }
+}
+
+fn denied(refusal: Refusal) -> io::Error {
+    io::Error::new(io::ErrorKind::PermissionDenied, refusal)
+}
+
+fn log_change(link: &Link, lane: Lane, message: &str) {
+    if lane == Lane::Control {
+        log::info(message, &[("peer", &link.peer().name)]);
+    }
+}

@@ -1,0 +1,86 @@
+//! The files in `DATA_DIR/cluster`. Only their owner can read them, and every write is synced.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+pub(crate) const CREDENTIALS: &str = "credentials.json";
+pub(crate) const MEMBERS: &str = "members.json";
+/// The random value from which a joining node's ID is derived.
+pub(crate) const SEED: &str = "join-seed";
+/// Exists if a member has refused this directory as a copy.
+pub(crate) const COPY: &str = "refused-as-copy";
+const STARTS: &str = "starts";
+
+#[derive(Clone)]
+pub(crate) struct Files(PathBuf);
+
+impl Files {
+    pub(crate) fn of(data_dir: &Path) -> Self {
+        Self(data_dir.join("cluster"))
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
+
+    pub(crate) fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, String> {
+        let path = self.path(name);
+        match fs::read(&path) {
+            Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| {
+                format!(
+                    "{} is damaged: {error}; join the cluster again with an empty data directory",
+                    path.display()
+                )
+            }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(format!("cannot read {}: {error}", path.display())),
+        }
+    }
+
+    pub(crate) fn write(&self, name: &str, value: &impl Serialize) -> Result<(), String> {
+        let bytes = serde_json::to_vec_pretty(value).map_err(io::Error::from);
+        self.written(name, bytes.and_then(|bytes| self.replace(name, &bytes)))
+    }
+
+    /// Adds one to the start counter. It is overwritten in place, which also works on a full disk.
+    pub(crate) fn count_start(&self) -> Result<u64, String> {
+        let before = self.read::<u64>(STARTS)?;
+        let starts = before.unwrap_or(0).saturating_add(1);
+        let text = format!("{starts:20}\n");
+        let result = match before {
+            Some(_) => write_synced(&self.path(STARTS), text.as_bytes(), false),
+            None => self.replace(STARTS, text.as_bytes()),
+        };
+        self.written(STARTS, result).map(|()| starts)
+    }
+
+    fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let mut directory = DirBuilder::new();
+        directory.recursive(true).mode(0o700).create(&self.0)?;
+        let temporary = self.path(&format!("{name}.new"));
+        write_synced(&temporary, bytes, true)?;
+        fs::rename(temporary, self.path(name))?;
+        File::open(&self.0)?.sync_all()?;
+        File::open(self.path(".."))?.sync_all()
+    }
+
+    fn written(&self, name: &str, result: io::Result<()>) -> Result<(), String> {
+        result.map_err(|error| format!("cannot write {}: {error}", self.path(name).display()))
+    }
+}
+
+fn write_synced(path: &Path, bytes: &[u8], truncate: bool) -> io::Result<()> {
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(truncate)
+        .mode(0o600)
+        .open(path)?;
+    file.write_all(bytes)?;
+    file.sync_all()
+}

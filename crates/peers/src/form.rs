@@ -1,0 +1,222 @@
+//! Forms a cluster unattended, from a shared secret and a list of peers.
+//!
+//! Invariant: only the first listed peer founds a cluster, and only after all the others have
+//! answered in one round that they are empty too.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use tokio::net::{TcpStream, lookup_host};
+use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
+
+use crate::admission::{Admission, WRONG_SECRET};
+use crate::credentials::Credentials;
+use crate::join::{Joiner, RETRY_AFTER};
+use crate::pending::{self, HANDSHAKE_TIMEOUT, Slot};
+use crate::proof::{self, Message, SharedSecret};
+use crate::report::Reporter;
+use crate::socket::{self, within};
+use crate::worker::Worker;
+use crate::{PeerStream, tls};
+
+/// The result of [`form`].
+#[expect(clippy::large_enum_variant, reason = "made once in a process")]
+pub enum Formed {
+    /// The node has joined, and its credentials are stored.
+    Joined(Credentials),
+    /// No cluster exists, and the caller must found it.
+    Found,
+}
+
+enum Answer {
+    Member(Box<PeerStream>),
+    Empty,
+    WrongSecret { is_member: bool },
+}
+
+/// Waits until this node has joined a listed peer's cluster, or may found one. `me` is the node's
+/// name and address. The cluster port is in use until this returns.
+pub async fn form(
+    secret: &str,
+    peers: &[String],
+    me: (&str, &str),
+    data_dir: &Path,
+) -> Result<Formed, String> {
+    let (name, address) = me;
+    let secret = SharedSecret::new(secret)?;
+    let mut others = peers.to_vec();
+    let position = find(address, peers).await?;
+    let listed_as = others.remove(position);
+    others.retain(|peer| *peer != listed_as);
+    let forming = Forming {
+        joiner: Joiner::new(name, address, data_dir)?,
+        founder: others.first().filter(|_| position > 0).cloned(),
+        others,
+        secret,
+        reporter: Arc::default(),
+    };
+    let _listening = forming.listen(name, address)?;
+    loop {
+        if let Some(formed) = Box::pin(forming.round()).await? {
+            return Ok(formed);
+        }
+        tokio::time::sleep(RETRY_AFTER).await;
+    }
+}
+
+struct Forming {
+    joiner: Joiner,
+    others: Vec<String>,
+    /// The first listed peer, unless that is this node.
+    founder: Option<String>,
+    secret: SharedSecret,
+    reporter: Arc<Reporter>,
+}
+
+impl Forming {
+    /// Tells the other peers that this node is empty. The certificate is a temporary one.
+    fn listen(&self, name: &str, address: &str) -> Result<Worker, String> {
+        let acceptor = tls::acceptor(&Credentials::found(name, address)?)?;
+        let (listener, secret) = (socket::listen(address)?, self.secret.clone());
+        let handle = move |socket, slot| {
+            within(
+                HANDSHAKE_TIMEOUT,
+                answer(acceptor.clone(), secret.clone(), socket, slot),
+            )
+        };
+        let worker = Worker::start("cluster-port")?;
+        worker
+            .handle
+            .spawn(pending::accept_all(listener, self.reporter.clone(), handle));
+        Ok(worker)
+    }
+
+    async fn round(&self) -> Result<Option<Formed>, String> {
+        let mut asking = JoinSet::new();
+        for peer in self.others.clone() {
+            let secret = self.secret.clone();
+            asking
+                .spawn(async move { (within(HANDSHAKE_TIMEOUT, ask(&peer, &secret)).await, peer) });
+        }
+        let (mut empty, mut differing) = (0, None);
+        while let Some(Ok((answer, peer))) = asking.join_next().await {
+            let is_founder = self.founder.as_ref() == Some(&peer);
+            match answer {
+                Ok(Answer::Member(mut stream)) => {
+                    if let Some(credentials) = self.join(&peer, &mut stream).await? {
+                        return Ok(Some(Formed::Joined(credentials)));
+                    }
+                }
+                Ok(Answer::Empty) if is_founder => {
+                    self.wait(&peer, "it has not founded the cluster yet")
+                }
+                Ok(Answer::Empty) => empty += 1,
+                // Another empty peer with a different secret may be the one that is wrong.
+                Ok(Answer::WrongSecret { is_member }) if is_member || is_founder => {
+                    differing = Some(peer)
+                }
+                Ok(Answer::WrongSecret { .. }) => self.wait(&peer, WRONG_SECRET),
+                Err(error) => self.wait(
+                    &peer,
+                    &tls::explain(&error).unwrap_or_else(|| error.to_string()),
+                ),
+            }
+        }
+        if let Some(peer) = differing {
+            return Err(format!(
+                "cannot join the cluster through {peer}: {WRONG_SECRET}; give all nodes the same secret"
+            ));
+        }
+        if self.founder.is_some() || empty < self.others.len() {
+            return Ok(None);
+        }
+        self.joiner.remove_seed();
+        Ok(Some(Formed::Found))
+    }
+
+    async fn join(
+        &self,
+        peer: &str,
+        stream: &mut PeerStream,
+    ) -> Result<Option<Credentials>, String> {
+        match self.joiner.apply(stream).await {
+            Ok(Admission::Admitted(authority, members)) => {
+                return self.joiner.store(authority, members).map(Some);
+            }
+            Ok(Admission::Refused(refusal)) => {
+                return Err(format!("cannot join the cluster through {peer}: {refusal}"));
+            }
+            Ok(Admission::Declined(reason)) => self.wait(peer, &reason),
+            Err(error) => self.wait(peer, &error.to_string()),
+        }
+        Ok(None)
+    }
+
+    fn wait(&self, peer: &str, reason: &str) {
+        self.reporter
+            .warn("waiting for a peer to form the cluster", peer, reason);
+    }
+}
+
+async fn ask(peer: &str, secret: &SharedSecret) -> io::Result<Answer> {
+    let mut stream = tls::connect_as_joiner(peer, None).await?;
+    secret.prove(proof::SECRET, &mut stream).await?;
+    let message = Message::read(&mut stream).await?;
+    match (message.kind, secret.verifies(&message, &stream)) {
+        (proof::MEMBER, true) => Ok(Answer::Member(Box::new(stream))),
+        (proof::EMPTY, true) => Ok(Answer::Empty),
+        (proof::WRONG_FOR_MEMBER, _) => Ok(Answer::WrongSecret { is_member: true }),
+        (proof::WRONG_FOR_EMPTY, _) => Ok(Answer::WrongSecret { is_member: false }),
+        (proof::NO_SECRET, _) => Err(io::Error::other("it is a member without a cluster secret")),
+        _ => Err(io::Error::other("it did not prove the cluster secret")),
+    }
+}
+
+async fn answer(
+    acceptor: TlsAcceptor,
+    secret: SharedSecret,
+    socket: TcpStream,
+    _slot: Slot,
+) -> io::Result<()> {
+    socket::tune(&socket)?;
+    let mut stream = acceptor.accept(socket).await?.into();
+    let message = Message::read(&mut stream).await?;
+    if message.kind == proof::SECRET && secret.verifies(&message, &stream) {
+        return secret.prove(proof::EMPTY, &mut stream).await;
+    }
+    Message::bare(proof::WRONG_FOR_EMPTY)
+        .write(&mut stream)
+        .await?;
+    Err(io::Error::other(WRONG_SECRET))
+}
+
+/// The position of `address` in `peers`, as written or else as resolved.
+async fn find(address: &str, peers: &[String]) -> Result<usize, String> {
+    for peer in peers {
+        socket::split(peer)?;
+    }
+    if let Some(position) = peers.iter().position(|peer| peer == address) {
+        return Ok(position);
+    }
+    let own = resolve(address).await;
+    for (position, peer) in peers.iter().enumerate() {
+        if resolve(peer)
+            .await
+            .iter()
+            .any(|resolved| own.contains(resolved))
+        {
+            return Ok(position);
+        }
+    }
+    Err(format!(
+        "this node's cluster address {address} is not among the peers ({}); add it to the list",
+        peers.join(", ")
+    ))
+}
+
+async fn resolve(address: &str) -> Vec<SocketAddr> {
+    lookup_host(address).await.into_iter().flatten().collect()
+}

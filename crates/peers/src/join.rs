@@ -1,0 +1,123 @@
+//! The new node's side of a join.
+
+use std::io;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use crate::admission::{ADMIT_TIMEOUT, Admission, Application};
+use crate::credentials::{Authority, Credentials, Peer};
+use crate::files::{self, Files};
+use crate::frame::{read_json, write_json};
+use crate::hello::Version;
+use crate::pending::HANDSHAKE_TIMEOUT;
+use crate::proof::{self, Message};
+use crate::roster::Roster;
+use crate::socket::{self, within};
+use crate::token::Token;
+use crate::{PeerStream, tls};
+
+/// How long a member that does not answer is tried again.
+const RETRY_FOR: Duration = Duration::from_secs(10);
+pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(200);
+
+/// Asks the token's member to admit this node, and stores the members and the credentials.
+/// After a failure it can be repeated with the same token and directory.
+pub async fn join(
+    token: &Token,
+    name: &str,
+    address: &str,
+    data_dir: &Path,
+) -> Result<Credentials, String> {
+    let joiner = Joiner::new(name, address, data_dir)?;
+    // A node that cannot listen must not become a member.
+    drop(socket::listen(address)?);
+    let began = Instant::now();
+    let reason = loop {
+        match Box::pin(present(token, &joiner)).await {
+            Ok(Admission::Admitted(authority, members)) => return joiner.store(authority, members),
+            Ok(Admission::Declined(reason)) => break reason,
+            Ok(Admission::Refused(refusal)) => break refusal.to_string(),
+            Err(error) => match tls::explain(&error) {
+                Some(reason) => {
+                    break format!("{reason}; get a new token with `menzil cluster token`");
+                }
+                None if began.elapsed() < RETRY_FOR => tokio::time::sleep(RETRY_AFTER).await,
+                None => break format!("{error}; check that this member is running and reachable"),
+            },
+        }
+    };
+    Err(format!(
+        "cannot join the cluster through {}: {reason}",
+        token.address
+    ))
+}
+
+async fn present(token: &Token, joiner: &Joiner) -> io::Result<Admission> {
+    let connecting = tls::connect_as_joiner(&token.address, Some(token.fingerprint));
+    let mut stream = within(HANDSHAKE_TIMEOUT, connecting).await?;
+    let message = Message {
+        kind: proof::TOKEN,
+        value: token.secret,
+    };
+    message.write(&mut stream).await?;
+    match within(HANDSHAKE_TIMEOUT, read_json(&mut stream)).await? {
+        Ok(()) => joiner.apply(&mut stream).await,
+        Err(reason) => Ok(Admission::Declined(reason)),
+    }
+}
+
+pub(crate) struct Joiner {
+    files: Files,
+    peer: Peer,
+    application: Application,
+}
+
+impl Joiner {
+    /// Stores the seed of the node ID first, so that every attempt uses the same ID.
+    pub(crate) fn new(name: &str, address: &str, data_dir: &Path) -> Result<Self, String> {
+        if Credentials::load(data_dir)?.is_some() {
+            return Err(format!(
+                "{} already belongs to a cluster",
+                data_dir.display()
+            ));
+        }
+        let files = Files::of(data_dir);
+        let seed = files.read(files::SEED)?.unwrap_or_else(proof::random);
+        let peer = Peer::new(&seed, name, address)?;
+        files.write(files::SEED, &seed)?;
+        let application = Application {
+            seed,
+            name: name.to_owned(),
+            address: address.to_owned(),
+            version: Version::current(),
+        };
+        Ok(Self {
+            files,
+            peer,
+            application,
+        })
+    }
+
+    pub(crate) async fn apply(&self, stream: &mut PeerStream) -> io::Result<Admission> {
+        write_json(stream, &self.application).await?;
+        within(ADMIT_TIMEOUT + HANDSHAKE_TIMEOUT, read_json(stream)).await
+    }
+
+    /// The credentials are written last, because they make the directory a member's.
+    pub(crate) fn store(
+        &self,
+        authority: Authority,
+        members: Vec<Peer>,
+    ) -> Result<Credentials, String> {
+        let credentials = authority.issue(self.peer.clone())?;
+        self.files
+            .write(files::MEMBERS, &Roster::new(&credentials, members))?;
+        self.files.write(files::CREDENTIALS, &credentials)?;
+        self.remove_seed();
+        Ok(credentials)
+    }
+
+    pub(crate) fn remove_seed(&self) {
+        let _ = std::fs::remove_file(self.files.path(files::SEED));
+    }
+}

@@ -1,0 +1,262 @@
+//! A member's end of the transport.
+//!
+//! One thread carries all lanes, and another accepts and authenticates connections. Services and
+//! the join hook run on the caller's runtime.
+
+use std::collections::BTreeMap;
+use std::net::TcpListener;
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Instant;
+
+use parking_lot::{Mutex, RwLock};
+use tokio::runtime::Handle;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use crate::credentials::{Credentials, Peer};
+use crate::files::{self, Files};
+use crate::hello::{Boot, Hello, Version};
+use crate::lane::{Input, Lane};
+use crate::link::Link;
+use crate::refusal::Refusal;
+use crate::report::Reporter;
+use crate::roster::StoredRoster;
+use crate::services::Hooks;
+use crate::worker::Worker;
+use crate::{pending, proof, socket, tls};
+
+/// The connections between this node and the other members. Once started, it runs until `stop`.
+pub struct Peers {
+    pub(crate) credentials: Credentials,
+    pub(crate) version: Version,
+    pub(crate) acceptor: TlsAcceptor,
+    pub(crate) connector: TlsConnector,
+    pub(crate) roster: Arc<StoredRoster>,
+    pub(crate) hooks: Mutex<Hooks>,
+    pub(crate) reporter: Arc<Reporter>,
+    /// Whether any member has accepted this process.
+    pub(crate) accepted: AtomicBool,
+    pub(crate) lanes: Handle,
+    pub(crate) started: OnceLock<Started>,
+    boot: Boot,
+    bound_at: Instant,
+    /// Locked before `roster`.
+    links: RwLock<BTreeMap<u64, Arc<Link>>>,
+    listener: Mutex<Option<TcpListener>>,
+    workers: Mutex<Option<[Worker; 2]>>,
+}
+
+pub(crate) struct Started {
+    pub(crate) runtime: Handle,
+    pub(crate) input: Box<dyn Fn(Input) + Send + Sync>,
+    peers: Weak<Peers>,
+}
+
+impl Peers {
+    /// Binds the cluster port, loads the stored members, and counts this start.
+    pub fn bind(credentials: Credentials, data_dir: &Path) -> Result<Arc<Self>, String> {
+        Self::bind_as(Version::current(), credentials, data_dir)
+    }
+
+    /// As [`Peers::bind`], but announces another version.
+    pub fn bind_as(
+        version: Version,
+        credentials: Credentials,
+        data_dir: &Path,
+    ) -> Result<Arc<Self>, String> {
+        let files = Files::of(data_dir);
+        if let Some(refusal) = files.read::<Refusal>(files::COPY)? {
+            return Err(format!(
+                "the cluster has refused this node: {refusal}. If this directory is the original, \
+                 stop the copy and delete {}",
+                files.path(files::COPY).display()
+            ));
+        }
+        let listener = socket::listen(&credentials.peer.address)?;
+        let (port, lanes) = (
+            Worker::start("cluster-port")?,
+            Worker::start("cluster-lanes")?,
+        );
+        let peers = Self {
+            version,
+            acceptor: tls::acceptor(&credentials)?,
+            connector: tls::connector(&credentials)?,
+            boot: Boot {
+                id: u64::from_ne_bytes(proof::random()),
+                starts: files.count_start()?,
+            },
+            roster: Arc::new(StoredRoster::load(files, &credentials)?),
+            credentials,
+            hooks: Mutex::default(),
+            reporter: Arc::default(),
+            accepted: AtomicBool::new(false),
+            lanes: lanes.handle.clone(),
+            started: OnceLock::new(),
+            bound_at: Instant::now(),
+            links: RwLock::default(),
+            listener: Mutex::new(Some(listener)),
+            workers: Mutex::new(Some([port, lanes])),
+        };
+        for member in peers.members() {
+            peers.link_to(&member);
+        }
+        Ok(Arc::new(peers))
+    }
+
+    /// Starts to accept and to connect. `input` must be quick and must not block.
+    pub fn start(
+        self: &Arc<Self>,
+        runtime: &Handle,
+        input: impl Fn(Input) + Send + Sync + 'static,
+    ) {
+        self.start_with(Started {
+            runtime: runtime.clone(),
+            input: Box::new(input),
+            peers: Arc::downgrade(self),
+        });
+    }
+
+    fn start_with(self: &Arc<Self>, started: Started) {
+        let Some(listener) = self.listener.lock().take() else {
+            return;
+        };
+        let links = self.links.write();
+        let _ = self.started.set(started);
+        links.values().for_each(|link| self.connect_lanes(link));
+        drop(links);
+        if let Some([port, _]) = &*self.workers.lock() {
+            let peers = self.clone();
+            let handle = move |socket, slot| peers.clone().accept(socket, slot);
+            port.handle
+                .spawn(pending::accept_all(listener, self.reporter.clone(), handle));
+        }
+    }
+
+    /// Closes the port and the lanes, and drops the hooks. Open streams continue.
+    pub fn stop(&self) {
+        let workers = self.workers.lock().take();
+        drop(workers);
+        self.listener.lock().take();
+        let _dropped_after_unlocking = std::mem::take(&mut *self.hooks.lock());
+    }
+
+    /// This node.
+    pub fn me(&self) -> &Peer {
+        &self.credentials.peer
+    }
+
+    /// This node's credentials.
+    pub fn credentials(&self) -> &Credentials {
+        &self.credentials
+    }
+
+    /// The last list that was set or stored. A new cluster's list has only this node.
+    pub fn members(&self) -> Vec<Peer> {
+        self.roster.lock().members.clone()
+    }
+
+    /// Replaces the members and adds to the removed nodes. A change is synced before this returns.
+    pub fn set_members(&self, mut members: Vec<Peer>, removed: Vec<u64>) {
+        let mut roster = self.roster.lock();
+        let removed: Vec<u64> = removed
+            .into_iter()
+            .filter(|id| roster.removed.insert(*id))
+            .collect();
+        members.retain(|member| !roster.removed.contains(&member.id));
+        let before = std::mem::replace(&mut roster.members, members.clone());
+        drop(roster);
+        for id in &removed {
+            if let Some(link) = self.links.write().remove(id) {
+                link.remove();
+            }
+        }
+        for member in members.iter().filter(|member| !before.contains(member)) {
+            if let Some(link) = self.link_to(member) {
+                link.state.lock().peer.clone_from(member);
+            }
+        }
+        if before != members || !removed.is_empty() {
+            self.roster.store();
+        }
+    }
+
+    /// Queues a frame without blocking. Frames of one lane arrive in order. A frame is dropped
+    /// while the lane is disconnected, or if 64 MiB are already queued.
+    pub fn send(&self, to: u64, lane: Lane, frame: Vec<u8>) {
+        if let Some(link) = self.links.read().get(&to) {
+            link.outboxes.get(lane).push(frame);
+        }
+    }
+
+    /// Whether both lanes to that node are connected.
+    pub fn is_connected(&self, id: u64) -> bool {
+        self.link(id).is_some_and(|link| {
+            link.outboxes.control.is_connected() && link.outboxes.entries.is_connected()
+        })
+    }
+
+    /// The version in that node's last accepted hello, or this node's own.
+    pub fn version_of(&self, id: u64) -> Option<Version> {
+        if id == self.me().id {
+            return Some(self.version.clone());
+        }
+        let (_, version) = self.link(id)?.state.lock().process.clone()?;
+        Some(version)
+    }
+
+    pub(crate) fn hello(&self) -> Hello {
+        Hello {
+            peer: self.credentials.peer(),
+            version: self.version.clone(),
+            boot: self.boot,
+            uptime_ms: self.uptime_ms(),
+        }
+    }
+
+    pub(crate) fn uptime_ms(&self) -> u64 {
+        u64::try_from(self.bound_at.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    pub(crate) fn input(&self, input: Input) {
+        if let Some(started) = self.started.get() {
+            (started.input)(input);
+        }
+    }
+
+    pub(crate) fn link(&self, id: u64) -> Option<Arc<Link>> {
+        self.links.read().get(&id).cloned()
+    }
+
+    /// Creates the link if needed. There is none to this node or to a removed one.
+    pub(crate) fn link_to(&self, peer: &Peer) -> Option<Arc<Link>> {
+        self.link(peer.id).or_else(|| {
+            let mut links = self.links.write();
+            if peer.id == self.me().id || self.roster.lock().removed.contains(&peer.id) {
+                return None;
+            }
+            let link = links.entry(peer.id).or_insert_with(|| {
+                let link = Arc::new(Link::new(peer.clone()));
+                self.connect_lanes(&link);
+                link
+            });
+            Some(link.clone())
+        })
+    }
+
+    fn connect_lanes(&self, link: &Arc<Link>) {
+        if let Some(peers) = self
+            .started
+            .get()
+            .and_then(|started| started.peers.upgrade())
+        {
+            for lane in [Lane::Control, Lane::Entries] {
+                let (peers, link) = (peers.clone(), link.clone());
+                self.lanes.spawn(async move {
+                    link.until_removed(Box::pin(peers.keep_connected(&link, lane)))
+                        .await;
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Warnings about other nodes. Each distinct one is logged at most every 30 seconds.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use menzil_base::log;
+use parking_lot::Mutex;
+
+use crate::tls;
+
+const REPEAT_AFTER: Duration = Duration::from_secs(30);
+/// For each message, in one period. Unauthenticated peers therefore cannot hide other messages.
+const LINES_MAX: usize = 64;
+
+#[derive(Default)]
+pub(crate) struct Reporter(Mutex<HashMap<&'static str, HashMap<String, Instant>>>);
+
+impl Reporter {
+    pub(crate) fn warn(&self, message: &'static str, peer: &str, reason: &str) {
+        if self.is_due(message, format!("{peer} {reason}")) {
+            log::warn(message, &[("peer", &peer), ("reason", &reason)]);
+        }
+    }
+
+    /// Reports a failed incoming connection, unless it was only closed, as by a port check.
+    pub(crate) fn failed(&self, from: SocketAddr, error: &io::Error) {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        if !matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof) {
+            let reason = tls::explain(error).unwrap_or_else(|| error.to_string());
+            let host = from.ip().to_canonical().to_string();
+            self.warn("refused a connection to the cluster port", &host, &reason);
+        }
+    }
+
+    fn is_due(&self, message: &'static str, line: String) -> bool {
+        let mut messages = self.0.lock();
+        let logged = messages.entry(message).or_default();
+        logged.retain(|_, at| at.elapsed() < REPEAT_AFTER);
+        let due = logged.len() < LINES_MAX && !logged.contains_key(&line);
+        if due {
+            logged.insert(line, Instant::now());
+        }
+        due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeats_and_floods_are_dropped() {
+        let reporter = Reporter::default();
+        let due = (0..1000).filter(|n| reporter.is_due("a", (n / 2).to_string()));
+        assert_eq!(due.count(), LINES_MAX);
+        assert!(reporter.is_due("b", String::new()));
+        assert!(!reporter.is_due("b", String::new()));
+    }
+}

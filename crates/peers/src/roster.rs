@@ -1,0 +1,70 @@
+//! The stored list of members, which lets a node find its peers before it has the catalog.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use menzil_base::log;
+use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
+
+use crate::credentials::{Credentials, Peer};
+use crate::files::{self, Files};
+use crate::hello::Boot;
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Roster {
+    cluster_id: String,
+    pub(crate) members: Vec<Peer>,
+    /// Only grows, because node IDs are never reused.
+    pub(crate) removed: BTreeSet<u64>,
+    /// The last accepted run of each node.
+    pub(crate) boots: BTreeMap<u64, Boot>,
+}
+
+impl Roster {
+    pub(crate) fn new(credentials: &Credentials, members: Vec<Peer>) -> Self {
+        Self {
+            cluster_id: credentials.cluster_id().to_owned(),
+            members,
+            removed: BTreeSet::new(),
+            boots: BTreeMap::new(),
+        }
+    }
+}
+
+pub(crate) struct StoredRoster {
+    pub(crate) files: Files,
+    roster: Mutex<Roster>,
+    /// Orders the writes, so that readers of `roster` never wait for the disk.
+    writing: Mutex<()>,
+}
+
+impl StoredRoster {
+    /// Ignores the list of another cluster, which forced recovery leaves behind.
+    pub(crate) fn load(files: Files, credentials: &Credentials) -> Result<Self, String> {
+        let roster = files
+            .read::<Roster>(files::MEMBERS)?
+            .filter(|roster| roster.cluster_id == credentials.cluster_id())
+            .unwrap_or_else(|| Roster::new(credentials, vec![credentials.peer()]));
+        Ok(Self {
+            files,
+            roster: Mutex::new(roster),
+            writing: Mutex::new(()),
+        })
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Roster> {
+        self.roster.lock()
+    }
+
+    /// A failure is only logged: a node with a full disk must still reach its peers.
+    pub(crate) fn store(&self) {
+        let _writing = self.writing.lock();
+        let roster = self.lock().clone();
+        if let Err(error) = self.files.write(files::MEMBERS, &roster) {
+            log::error(
+                "cannot store the list of cluster members",
+                &[("error", &error)],
+            );
+        }
+    }
+}

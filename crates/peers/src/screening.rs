@@ -1,0 +1,133 @@
+//! Decides whether an authenticated process may act as the node that its certificate names.
+//!
+//! Both sides of a connection screen each other. Invariant: a refused process changes nothing
+//! here, so a copy that starts beside its original does not lock the original out.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crate::hello::Hello;
+use crate::lane::{Input, Lane};
+use crate::link::Link;
+use crate::peers::Peers;
+use crate::refusal::Refusal;
+
+const CHECK_EVERY: Duration = Duration::from_millis(50);
+/// The previous process is gone after this many checks in a row without a read.
+const SILENT_CHECKS: u32 = 20;
+/// It is running after this many checks with a read. Fewer could be its last bytes in transit.
+const ACTIVE_CHECKS: u32 = 6;
+
+/// Which side opened the connection.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Direction {
+    Incoming,
+    Outgoing,
+}
+
+impl Peers {
+    pub(crate) async fn screen(
+        &self,
+        hello: &Hello,
+        direction: Direction,
+    ) -> Result<Arc<Link>, Refusal> {
+        let result = self.check(hello, direction).await;
+        if let Err(refusal) = &result {
+            self.reporter.warn(
+                "refused a cluster node",
+                &hello.peer.name,
+                &refusal.to_string(),
+            );
+        }
+        result
+    }
+
+    async fn check(&self, hello: &Hello, direction: Direction) -> Result<Arc<Link>, Refusal> {
+        if hello.peer.id == self.me().id {
+            return Err(Refusal::Copy);
+        }
+        let link = self.link_to(&hello.peer).ok_or(Refusal::Removed)?;
+        if !self.version.is_compatible(&hello.version) {
+            return Err(Refusal::Incompatible {
+                node: hello.version.clone(),
+                member: self.version.clone(),
+            });
+        }
+        if !link.state.lock().runs(hello.boot) {
+            let _screening = link.screening.lock().await;
+            if !link.state.lock().runs(hello.boot) {
+                self.check_new_process(&link, hello, direction).await?;
+                self.adopt(&link, hello).await;
+            }
+        }
+        Ok(link)
+    }
+
+    async fn check_new_process(
+        &self,
+        link: &Link,
+        hello: &Hello,
+        direction: Direction,
+    ) -> Result<(), Refusal> {
+        let last = self.roster.lock().boots.get(&link.id).copied();
+        if last == Some(hello.boot) {
+            return Ok(());
+        }
+        if is_still_sending(link).await {
+            return Err(Refusal::Copy);
+        }
+        // The original may be running although it is not connected to this node at the moment.
+        if direction == Direction::Incoming
+            && self
+                .probe(link)
+                .await
+                .is_some_and(|boot| boot != hello.boot)
+        {
+            return Err(Refusal::Copy);
+        }
+        if last.is_some_and(|last| hello.boot.starts <= last.starts) {
+            return Err(Refusal::OldCopy);
+        }
+        Ok(())
+    }
+
+    async fn adopt(&self, link: &Link, hello: &Hello) {
+        let was_receiving = {
+            let mut state = link.state.lock();
+            let was_receiving = state.is_receiving();
+            state.close(Lane::Control);
+            state.close(Lane::Entries);
+            state.peer.clone_from(&hello.peer);
+            state.process = Some((hello.boot, hello.version.clone()));
+            was_receiving
+        };
+        if was_receiving {
+            self.input(Input::Lost(link.id));
+        }
+        let before = self.roster.lock().boots.insert(link.id, hello.boot);
+        if before != Some(hello.boot) {
+            let roster = self.roster.clone();
+            let _ = tokio::task::spawn_blocking(move || roster.store()).await;
+        }
+    }
+}
+
+/// After a power cut the previous process's connection is still open, but silent.
+async fn is_still_sending(link: &Link) -> bool {
+    let reads = || link.reads.control.load(Ordering::Relaxed);
+    let (mut active, mut silent) = (0, 0);
+    while silent < SILENT_CHECKS && link.state.lock().is_receiving() {
+        if active == ACTIVE_CHECKS {
+            return true;
+        }
+        let before = reads();
+        tokio::time::sleep(CHECK_EVERY).await;
+        (active, silent) = if reads() == before {
+            (active, silent + 1)
+        } else {
+            (active + 1, 0)
+        };
+    }
+    false
+}

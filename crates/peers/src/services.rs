@@ -1,0 +1,156 @@
+//! Named services, each use of which has its own connection, and the hooks of a member.
+
+use std::collections::HashMap;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::PeerStream;
+use crate::admission::JoinRequest;
+use crate::credentials::Peer;
+use crate::frame::{FRAME_BYTES_MAX, read_frame, write_frame};
+use crate::hello::Purpose;
+use crate::link::Link;
+use crate::peers::Peers;
+use crate::proof::SharedSecret;
+use crate::refusal::Refusal;
+use crate::socket::within;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Includes the wait behind other streams that are being opened.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+
+type Task<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+type Service = Arc<dyn Fn(Arc<Link>, PeerStream) -> Task<()> + Send + Sync>;
+type Answerer = Arc<dyn Fn(u64, &[u8]) -> io::Result<Task<io::Result<Vec<u8>>>> + Send + Sync>;
+type Admit = Arc<dyn Fn(JoinRequest) -> Task<Result<Vec<Peer>, String>> + Send + Sync>;
+type CheckToken = Arc<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
+
+#[derive(Default)]
+pub(crate) struct Hooks {
+    pub(crate) services: HashMap<&'static str, Service>,
+    pub(crate) admit: Option<Admit>,
+    pub(crate) token: Option<CheckToken>,
+    pub(crate) secret: Option<SharedSecret>,
+    pub(crate) refused: Option<Box<dyn Fn(Refusal) + Send + Sync>>,
+}
+
+impl Peers {
+    /// Opens a connection to a service of another node, on the caller's runtime.
+    pub async fn open(&self, to: u64, service: &'static str) -> io::Result<PeerStream> {
+        let link = self.link(to).ok_or_else(|| {
+            let reason = format!("node {to} is not another member of this cluster");
+            io::Error::new(io::ErrorKind::NotFound, reason)
+        })?;
+        within(OPEN_TIMEOUT, async {
+            let _permit = link.opening.acquire().await.map_err(io::Error::other)?;
+            self.dial(&link, Purpose::Service(service.to_owned())).await
+        })
+        .await
+    }
+
+    /// Handles the connections to a service. `handler` gets the other node's ID, and its future
+    /// is dropped if that node is removed.
+    pub fn serve<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        service: &'static str,
+        handler: impl Fn(u64, PeerStream) -> F + Send + Sync + 'static,
+    ) {
+        let handler: Service = Arc::new(move |link, stream| {
+            let work: Task<()> = Box::pin(handler(link.id, stream));
+            Box::pin(async move { link.until_removed(work).await })
+        });
+        self.hooks.lock().services.insert(service, handler);
+    }
+
+    /// Sends a question as JSON and waits up to 10 seconds for the answer.
+    pub async fn call<Q: Serialize, A: DeserializeOwned>(
+        &self,
+        to: u64,
+        service: &'static str,
+        question: &Q,
+    ) -> io::Result<A> {
+        let question = serde_json::to_vec(question)?;
+        Ok(serde_json::from_slice(
+            &self.exchange(to, service, &question).await?,
+        )?)
+    }
+
+    async fn exchange(&self, to: u64, service: &'static str, question: &[u8]) -> io::Result<Bytes> {
+        within(CALL_TIMEOUT, async {
+            let mut stream = self.open(to, service).await?;
+            write_frame(&mut stream, question).await?;
+            read_frame(&mut stream, FRAME_BYTES_MAX).await
+        })
+        .await
+    }
+
+    /// Answers the calls to a service. The handler's future always runs to its end.
+    pub fn answer<Q: DeserializeOwned, A: Serialize, F: Future<Output = A> + Send + 'static>(
+        &self,
+        service: &'static str,
+        handler: impl Fn(u64, Q) -> F + Send + Sync + 'static,
+    ) {
+        self.answer_bytes(
+            service,
+            Arc::new(move |from, question| {
+                let answer = handler(from, serde_json::from_slice(question)?);
+                Ok(Box::pin(
+                    async move { Ok(serde_json::to_vec(&answer.await)?) },
+                ))
+            }),
+        );
+    }
+
+    fn answer_bytes(&self, service: &'static str, answerer: Answerer) {
+        let reporter = self.reporter.clone();
+        let handler: Service = Arc::new(move |link, mut stream| {
+            let (answerer, reporter) = (answerer.clone(), reporter.clone());
+            Box::pin(async move {
+                if let Err(error) = answer_call(&answerer, link.id, &mut stream).await {
+                    let reason = format!("{service}: {error}");
+                    reporter.warn("cannot answer a cluster node", &link.peer().name, &reason);
+                }
+            })
+        });
+        self.hooks.lock().services.insert(service, handler);
+    }
+
+    /// Decides on nodes that ask to join, within 30 seconds. `admit` returns the members, or the
+    /// reason to show to the node. A node whose reply was lost asks again with the same ID.
+    pub fn on_join<F: Future<Output = Result<Vec<Peer>, String>> + Send + 'static>(
+        &self,
+        admit: impl Fn(JoinRequest) -> F + Send + Sync + 'static,
+    ) {
+        self.hooks.lock().admit = Some(Arc::new(move |request| Box::pin(admit(request))));
+    }
+
+    /// Checks a token's digest before anything else is read from its sender. `check` must be
+    /// quick. To allow retries it must accept a used token, and leave that decision to `admit`.
+    pub fn on_token(&self, check: impl Fn(&str) -> Result<(), String> + Send + Sync + 'static) {
+        self.hooks.lock().token = Some(Arc::new(check));
+    }
+
+    /// Lets nodes join that prove this secret, which must have at least 16 characters.
+    pub fn set_secret(&self, secret: &str) -> Result<(), String> {
+        self.hooks.lock().secret = Some(SharedSecret::new(secret)?);
+        Ok(())
+    }
+
+    /// Calls `hook` once, when a member refuses this node. It must not block.
+    pub fn on_refused(&self, hook: impl Fn(Refusal) + Send + Sync + 'static) {
+        self.hooks.lock().refused = Some(Box::new(hook));
+    }
+}
+
+async fn answer_call(answerer: &Answerer, from: u64, stream: &mut PeerStream) -> io::Result<()> {
+    let question = within(CALL_TIMEOUT, read_frame(stream, FRAME_BYTES_MAX)).await?;
+    let answer = answerer(from, &question)?;
+    let answer = answer.await?;
+    within(CALL_TIMEOUT, write_frame(stream, &answer)).await
+}

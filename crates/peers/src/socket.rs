@@ -1,0 +1,126 @@
+//! Cluster addresses and their TCP sockets.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs as _};
+use std::os::fd::AsFd as _;
+use std::time::Duration;
+
+use rustix::net::sockopt;
+use tokio::net::{TcpSocket, TcpStream, lookup_host};
+use tokio::runtime::Handle;
+
+use crate::PeerStream;
+
+const ADDRESS_BYTES_MAX: usize = 260;
+const BACKLOG: i32 = 4096;
+/// Short, so that a new attempt follows a healed partition sooner than TCP's own would.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The host and the port.
+pub(crate) fn split(address: &str) -> Result<(&str, u16), String> {
+    let is_name = |host: &str| {
+        !host.is_empty()
+            && host
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
+    };
+    let literal = address.parse::<SocketAddr>().ok();
+    if literal.is_some_and(|literal| literal.ip().is_unspecified()) {
+        return Err(format!(
+            "other nodes cannot connect to {address}; use this host's name or IP address"
+        ));
+    }
+    address
+        .rsplit_once(':')
+        .and_then(|(host, port)| Some((host, port.parse().ok()?)))
+        .filter(|&(host, port)| port != 0 && (literal.is_some() || is_name(host)))
+        .filter(|_| address.len() <= ADDRESS_BYTES_MAX)
+        .ok_or_else(|| {
+            format!("{address:?} is not a cluster address; write HOST:PORT, such as node1:25672")
+        })
+}
+
+/// Binds the cluster port. The standard library sets `SO_REUSEADDR`.
+pub(crate) fn listen(address: &str) -> Result<TcpListener, String> {
+    let (host, port) = split(address)?;
+    let listener = match address.parse::<SocketAddr>() {
+        Ok(literal) => TcpListener::bind(literal),
+        Err(_) => bind_name(host, port),
+    };
+    let listener = listener.and_then(|listener| {
+        rustix::net::listen(&listener, BACKLOG)?;
+        listener.set_nonblocking(true)?;
+        Ok(listener)
+    });
+    listener.map_err(|error| format!("cannot listen on the cluster address {address}: {error}"))
+}
+
+/// Binds all interfaces unless the name has a local address that other hosts could reach.
+fn bind_name(host: &str, port: u16) -> io::Result<TcpListener> {
+    let resolved = (host, port).to_socket_addrs().into_iter().flatten();
+    for address in resolved.filter(|address| host == "localhost" || !address.ip().is_loopback()) {
+        match TcpListener::bind(address) {
+            Err(error) if error.kind() != io::ErrorKind::AddrInUse => {}
+            result => return result,
+        }
+    }
+    let all = [
+        IpAddr::from(Ipv6Addr::UNSPECIFIED),
+        Ipv4Addr::UNSPECIFIED.into(),
+    ];
+    TcpListener::bind(all.map(|ip| SocketAddr::new(ip, port)).as_slice())
+}
+
+pub(crate) async fn connect(address: &str) -> io::Result<TcpStream> {
+    let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
+    for target in lookup_host(address).await? {
+        result = within(CONNECT_TIMEOUT, connect_to(target)).await;
+        if result.is_ok() {
+            break;
+        }
+    }
+    result
+}
+
+async fn connect_to(target: SocketAddr) -> io::Result<TcpStream> {
+    let socket = if target.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    }?;
+    // Otherwise the local port could keep a restarting node on this host from binding it.
+    socket.set_reuseaddr(true)?;
+    let socket = socket.connect(target).await?;
+    if socket.local_addr()? == target {
+        return Err(io::ErrorKind::ConnectionRefused.into());
+    }
+    tune(&socket)?;
+    Ok(socket)
+}
+
+/// Sends at once, and ends an idle connection to a vanished host after 11 seconds.
+pub(crate) fn tune(socket: &TcpStream) -> io::Result<()> {
+    socket.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(socket, true)?;
+    sockopt::set_tcp_keepidle(socket, Duration::from_secs(5))?;
+    sockopt::set_tcp_keepintvl(socket, Duration::from_secs(2))?;
+    Ok(sockopt::set_tcp_keepcnt(socket, 3)?)
+}
+
+/// Moves the socket to the reactor of `runtime`.
+pub(crate) fn move_to(runtime: &Handle, stream: &mut PeerStream) -> io::Result<()> {
+    let socket = stream.get_mut().0;
+    let duplicate = socket.as_fd().try_clone_to_owned()?;
+    let _entered = runtime.enter();
+    *socket = TcpStream::from_std(duplicate.into())?;
+    Ok(())
+}
+
+/// The work is boxed at once, because a future that holds a TLS connection is large.
+pub(crate) fn within<T>(
+    limit: Duration,
+    work: impl Future<Output = io::Result<T>>,
+) -> impl Future<Output = io::Result<T>> {
+    let work = Box::pin(work);
+    async move { tokio::time::timeout(limit, work).await? }
+}

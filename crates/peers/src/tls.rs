@@ -1,0 +1,185 @@
+//! TLS settings for the cluster port.
+//!
+//! Certificates are checked against a fixed date, so a wrong clock never separates a node.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::time_provider::TimeProvider;
+use rustls::{
+    AlertDescription, CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error,
+    RootCertStore, ServerConfig, SignatureScheme, WantsVerifier,
+};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use crate::credentials::{Credentials, certificate_name, damaged};
+use crate::proof::{Digest, sha256};
+use crate::{PeerStream, socket};
+
+/// Accepts members, and nodes without a certificate, which must then present a proof.
+pub(crate) fn acceptor(credentials: &Credentials) -> Result<TlsAcceptor, String> {
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots(credentials)?, provider())
+        .allow_unauthenticated()
+        .build()
+        .map_err(damaged)?;
+    let config = ServerConfig::builder_with_details(provider(), Arc::new(FixedDate))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(damaged)?
+        .with_client_cert_verifier(verifier)
+        .with_single_cert(credentials.chain()?, credentials.key()?)
+        .map_err(damaged)?;
+    Ok(Arc::new(config).into())
+}
+
+pub(crate) fn connector(credentials: &Credentials) -> Result<TlsConnector, String> {
+    let config = client_builder()
+        .map_err(damaged)?
+        .with_root_certificates(roots(credentials)?)
+        .with_client_auth_cert(credentials.chain()?, credentials.key()?)
+        .map_err(damaged)?;
+    Ok(Arc::new(config).into())
+}
+
+/// Connects without a certificate. Without a `fingerprint` the other side is not authenticated.
+pub(crate) async fn connect_as_joiner(
+    address: &str,
+    fingerprint: Option<Digest>,
+) -> io::Result<PeerStream> {
+    let verifier = Pinned {
+        fingerprint,
+        algorithms: provider().signature_verification_algorithms,
+    };
+    let config = client_builder()
+        .map_err(io::Error::other)?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_no_client_auth();
+    let name = ServerName::try_from("join.menzil.invalid").map_err(io::Error::other)?;
+    let socket = socket::connect(address).await?;
+    let connector = TlsConnector::from(Arc::new(config));
+    Ok(Box::pin(connector.connect(name, socket)).await?.into())
+}
+
+pub(crate) fn server_name(credentials: &Credentials, id: u64) -> io::Result<ServerName<'static>> {
+    ServerName::try_from(certificate_name(credentials.cluster_id(), id)).map_err(io::Error::other)
+}
+
+/// Whether the other side's verified certificate has this name.
+pub(crate) fn is_named(stream: &PeerStream, name: &ServerName<'_>) -> bool {
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let parsed = chain.first().map(ParsedCertificate::try_from);
+    matches!(parsed, Some(Ok(certificate)) if verify_server_name(&certificate, name).is_ok())
+}
+
+/// The reason in an operator's terms, if TLS caused the error.
+pub(crate) fn explain(error: &io::Error) -> Option<String> {
+    let error = error.get_ref()?.downcast_ref::<Error>()?;
+    Some(if let Error::InvalidCertificate(problem) = error {
+        if matches!(
+            problem,
+            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
+        ) {
+            "another node of this cluster now has that address".to_owned()
+        } else {
+            "it has a certificate of another cluster".to_owned()
+        }
+    } else if *error == Error::AlertReceived(AlertDescription::UnknownCA) {
+        "it has a certificate or a join token of another cluster".to_owned()
+    } else if *error == Error::AlertReceived(AlertDescription::BadCertificate) {
+        "it expected another node at this address".to_owned()
+    } else {
+        format!("it does not speak the cluster protocol: {error}")
+    })
+}
+
+fn client_builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, Error> {
+    ClientConfig::builder_with_details(provider(), Arc::new(FixedDate))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+}
+
+fn provider() -> Arc<CryptoProvider> {
+    let mut provider = ring::default_provider();
+    provider.cipher_suites = vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
+    Arc::new(provider)
+}
+
+fn roots(credentials: &Credentials) -> Result<Arc<RootCertStore>, String> {
+    let mut roots = RootCertStore::empty();
+    roots
+        .add(credentials.authority_certificate()?)
+        .map_err(damaged)?;
+    Ok(Arc::new(roots))
+}
+
+/// A day in 2033. The certificates are valid from 1975 to 4096.
+#[derive(Debug)]
+struct FixedDate;
+
+impl TimeProvider for FixedDate {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(UnixTime::since_unix_epoch(Duration::from_secs(
+            2_000_000_000,
+        )))
+    }
+}
+
+/// Trusts the CA in the server's chain that has the given fingerprint.
+#[derive(Debug)]
+struct Pinned {
+    fingerprint: Option<Digest>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for Pinned {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if let Some(fingerprint) = self.fingerprint {
+            let authority = chain.iter().find(|der| sha256(der) == fingerprint);
+            let mut roots = RootCertStore::empty();
+            roots.add(authority.ok_or(CertificateError::UnknownIssuer)?.clone())?;
+            let parsed = ParsedCertificate::try_from(certificate)?;
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                &roots,
+                &[],
+                now,
+                self.algorithms.all,
+            )?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Err(Error::General("TLS 1.2 is not offered".to_owned()))
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
