@@ -309,7 +309,7 @@ impl Index {
 
     #[inline]
     fn push_back(&mut self, item: Item, content: Option<Arc<Message>>) {
-        let is_packable = content.is_none() && item.is_stored();
+        let is_packable = content.is_none() && item.is_packable();
         if is_packable && !self.packed_tail.is_empty() {
             self.packed_tail.add(&item.to_stored());
             if self.packed_tail.len() >= self.page_entries() {

@@ -21,6 +21,8 @@ pub(crate) struct Item {
     pub(crate) expires_at: Option<u64>,
     /// The journal has the entry, not only the message.
     pub(crate) durable: bool,
+    /// It is transient in a durable queue, and must not be packed, which would make it durable.
+    pub(crate) stays_unpacked: bool,
     /// It went out before, or may have before a crash.
     pub(crate) redelivered: bool,
     /// Deliveries of it that failed, and how often it came back at all, where its queue counts.
@@ -38,6 +40,7 @@ impl Item {
             extent,
             expires_at: entry.expires_at,
             durable: entry.durable,
+            stays_unpacked: false,
             redelivered: false,
             failed: 0,
             acquired: 0,
@@ -53,6 +56,7 @@ impl Item {
             extent: entry.extent,
             expires_at: entry.expires_at,
             durable: durable && !is_paged(entry.origin.index),
+            stays_unpacked: false,
             redelivered: false,
             failed: 0,
             acquired: 0,
@@ -97,6 +101,12 @@ impl Item {
     /// Whether the message can be read from disk: from the journal or the pager.
     pub(crate) fn is_stored(&self) -> bool {
         self.origin.index != 0
+    }
+
+    /// Whether the entry may be packed once its message has left memory.
+    #[inline]
+    pub(crate) fn is_packable(&self) -> bool {
+        self.is_stored() && !self.stays_unpacked
     }
 
     /// Whether the pager has the message.

@@ -416,6 +416,21 @@ impl Queue {
         self.line.is_single_active() && is_quorum(&self.definition.arguments)
     }
 
+    /// Keeps a transient entry of a replicated shard transient. If it became durable on the leader
+    /// alone, checkpoints and later facts would name a record that followers have freed.
+    pub(crate) fn keep_transient(&self, item: &mut Item) {
+        item.stays_unpacked = !item.durable && item.is_journaled() && self.is_durable();
+    }
+
+    /// Forgets settled entries that were noted as dying, once they are the majority.
+    pub(crate) fn forget_settled_dying(&mut self) {
+        if self.dying_count() > 2 * self.index.unsettled_count()
+            && let Some(dying) = &mut self.dying
+        {
+            dying.retain(|sequence| self.index.is_out(sequence));
+        }
+    }
+
     /// An entry goes out to a consumer.
     #[inline]
     pub(crate) fn went_out(&mut self, item: &Item, shard: &mut Counters) {

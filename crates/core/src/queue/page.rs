@@ -81,9 +81,9 @@ impl Page {
         })
     }
 
-    /// Whether the message is only on disk.
+    /// Whether the message is only on disk, and its entry may be packed.
     pub(crate) fn is_packable(held: &Held) -> bool {
-        held.content.is_none() && held.item.is_stored()
+        held.content.is_none() && held.item.is_packable()
     }
 
     /// A page of a checkpoint.

@@ -189,7 +189,7 @@ impl Shard {
         let origin = if stored { origin } else { Origin::default() };
         let last = entries.len().saturating_sub(1);
         for (at, entry) in entries.iter().enumerate() {
-            let item = Item::of(entry, origin, extent);
+            let mut item = Item::of(entry, origin, extent);
             if entry.queue.is_store() {
                 self.apply_store_named(entry.queue);
             }
@@ -197,6 +197,9 @@ impl Shard {
                 self.releases.entry(&item);
                 continue;
             };
+            if self.is_replicated {
+                queue.keep_transient(&mut item);
+            }
             queue.note_place(entry.sequence);
             queue.counters.entered += 1;
             let content = if at == last {
@@ -240,6 +243,7 @@ impl Shard {
     }
 
     fn apply_page(&mut self, index: u64, queue: QueueId, entries: Packed) {
+        self.apply_store_named(queue);
         let Some(queue) = self.queues.get_mut(&queue) else {
             return;
         };

@@ -401,7 +401,9 @@ impl Shard {
         let is_durable = queue.index.is_durable(sequence);
         // A large body stays where it is: the letter names the same records.
         let item = queue.index.out(sequence).filter(|item| item.is_stored());
-        let chunks = item.map(|item| item.extent.chunks).unwrap_or_default();
+        let chunks = item
+            .map(|item| self.chunks_to_share(item))
+            .unwrap_or_default();
         let letters = queue.settings.dead_letters.as_deref();
         // What a length limit drops has no place to wait.
         let may_wait = reason != Reason::MaxLength;

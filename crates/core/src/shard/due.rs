@@ -320,7 +320,7 @@ impl Shard {
         }
         self.counters.routed += u64::from(!way.is_rest && intake.reaches_a_queue());
         self.note_if_captured(cx.now, None, held);
-        pending.chunks = item.extent.chunks;
+        pending.chunks = self.chunks_to_share(&item);
         self.refuse_letters(&intake.dead_letters, &held.message, None);
         let gone = settled(id, item.sequence, Why::Acknowledged);
         let also = if left.is_empty() {
@@ -390,7 +390,7 @@ impl Shard {
     ) -> (Fact, bool) {
         let queue = self.queues.get(&id);
         let durable = queue.is_some_and(Queue::is_durable);
-        let extent = extent_of(cx, &message, item.extent.chunks, durable.into());
+        let extent = extent_of(cx, &message, self.chunks_to_share(&item), durable.into());
         let entry = Entry {
             queue: id,
             sequence: item.sequence,

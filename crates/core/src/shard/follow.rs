@@ -4,8 +4,8 @@
 //! Invariant: after [`Shard::finish_following`] has returned false, the references that the log
 //! was told of equal [`Shard::needs`].
 
-use menzil_model::Fact;
 use menzil_model::fact::{Chunks, Origin};
+use menzil_model::{Fact, QueueId};
 
 use super::Shard;
 use crate::api::Log;
@@ -36,6 +36,7 @@ impl Shard {
                 retain_message(log, origin.index, published.extent.chunks, count);
             }
         } else if let Fact::Copied { queue, entries } | Fact::Page { queue, entries } = &fact {
+            self.apply_store_named(*queue);
             if self.queues.contains_key(queue) {
                 entries.needs(&mut |first, count| log.retain_run(first, count));
             }
@@ -45,6 +46,8 @@ impl Shard {
         {
             let earlier = Some(kept.origin.index).filter(|index| *index != 0);
             retain_message(log, earlier.unwrap_or(origin.index), kept.extent.chunks, 1);
+        } else if let Fact::Returned { queue, .. } | Fact::Dying { queue, .. } = &fact {
+            self.compact(*queue);
         } else if self.is_reset_by(&fact) {
             self.needs(&mut |first, count, _| log.release_run(first, count));
             while self.finish_following(log) {}
@@ -53,6 +56,18 @@ impl Shard {
             return;
         }
         self.apply_part(origin, fact);
+    }
+
+    /// Frees the memory that earlier `Returned` and `Dying` facts left behind in a queue. A leader
+    /// does that when it delivers from the queue.
+    fn compact(&mut self, id: QueueId) {
+        let Some(queue) = self.queues.get_mut(&id) else {
+            return;
+        };
+        queue.forget_settled_dying();
+        if queue.groups.is_none() {
+            queue.index.pack_returned();
+        }
     }
 
     /// Tells `log` of a bounded number of releases, and does the housekeeping of a follower. Call

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use menzil_model::fact::{
-    Binding, Chunks, Destination, Entry, ExchangeDefinition, ExchangeKind, Published,
+    Binding, Chunks, Destination, Entry, ExchangeDefinition, ExchangeKind, Origin, Published,
 };
 use menzil_model::{Fact, Message, Name, Properties, QueueId, Sequence, StorePurpose};
 
@@ -201,15 +201,14 @@ impl Shard {
 
     /// Notes which of the entries match, or asks for messages that this takes.
     fn look_at_or_ask(&mut self, cx: &mut Context<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
-        // A fact cannot refer to a paged message, so that is always read.
-        let has_paged = entries.iter().any(|entry| entry.item.is_paged());
+        let has_copies = entries.iter().any(|entry| self.must_copy(&entry.item));
         let is_away = |entry: &Scanned| entry.content.is_none();
-        if !(replay.reads || has_paged) || !entries.iter().any(is_away) {
+        if !(replay.reads || has_copies) || !entries.iter().any(is_away) {
             self.look_at(cx, replay, entries);
             return;
         }
-        // The replay keeps paged messages in memory, so shorter runs would save none.
-        let run_bytes = if has_paged {
+        // The replay keeps copied messages in memory, so shorter runs would save none.
+        let run_bytes = if has_copies {
             RUN_BYTES_MAX
         } else {
             self.content.run_bytes()
@@ -303,13 +302,17 @@ impl Shard {
         let Some(expires_at) = self.expiry_of(replay.store, &entry.item, cx.now) else {
             return false;
         };
-        let item = Item {
+        let mut item = Item {
             expires_at,
             ..entry.item
         };
+        let must_copy = self.must_copy(&item);
+        if must_copy {
+            (item.origin, item.extent.chunks) = (Origin::default(), Chunks::default());
+        }
         let targets = match &entry.content {
             Some(message) => self.targets_of(replay, message),
-            None if item.is_paged() => Vec::new(),
+            None if must_copy => Vec::new(),
             None => match (&replay.probe, replay.binding.destination) {
                 (None, Destination::Queue(queue)) => vec![queue],
                 // The record of the message is gone.
@@ -317,9 +320,12 @@ impl Shard {
             },
         };
         for queue in &targets {
-            let Some(of_queue) = self.queues.get(queue) else {
+            let Some(of_queue) = self.queues.get_mut(queue) else {
                 continue;
             };
+            if must_copy && entry.item.is_journaled() {
+                of_queue.moved.note(false, entry.item.origin.index);
+            }
             let ttl = of_queue.settings.message_ttl;
             let expires_at = [item.expires_at, ttl.map(|ttl| cx.now.saturating_add(ttl))];
             let item = Item {

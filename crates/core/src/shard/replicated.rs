@@ -1,15 +1,18 @@
 //! What a shard does differently as the leader of a replicated group.
 
-use menzil_model::ConnectionId;
+use menzil_model::fact::Chunks;
+use menzil_model::{ConnectionId, ExchangeId, Properties, QueueId};
 
 use super::Shard;
-use crate::queue::Queue;
+use crate::queue::{Item, Queue};
+use crate::topology::{IsLocal, Routed, RoutingKeys, Targets};
 
 impl Shard {
     /// Makes the shard the leader of a replicated group. Call it before [`Shard::start`].
     ///
     /// Deliveries then wait for the records of their messages, because a new leader may discard
-    /// records that are not committed.
+    /// records that are not committed. Facts name only records that followers keep too, and
+    /// `x-local-random` prefers queues with a consumer on the publisher's node.
     pub fn set_replicated(&mut self) {
         self.is_replicated = true;
         let ids: Vec<_> = self.queues.keys().copied().collect();
@@ -25,6 +28,49 @@ impl Shard {
         if let Some(connection) = self.connections.get_mut(&connection) {
             connection.node = node;
         }
+    }
+
+    /// Whether a fact must carry the stored message of that entry instead of naming its record:
+    /// the message is paged, or the entry is transient and so keeps no record on a follower.
+    pub(super) fn must_copy(&self, item: &Item) -> bool {
+        item.is_paged() || self.is_replicated && item.is_stored() && !item.durable
+    }
+
+    /// The chunks that a new record may name when the message of that entry moves.
+    pub(super) fn chunks_to_share(&self, item: &Item) -> Chunks {
+        if self.must_copy(item) {
+            Chunks::default()
+        } else {
+            item.extent.chunks
+        }
+    }
+
+    /// Tells of a queue whether it has a consumer on the node of that connection.
+    fn local_to(&self, publisher: Option<ConnectionId>) -> impl Fn(QueueId) -> bool {
+        let node_of = |connection| Some(self.connections.get(&connection)?.node);
+        move |queue| {
+            let (Some(node), Some(queue)) = (publisher.and_then(node_of), self.queues.get(&queue))
+            else {
+                return false;
+            };
+            let takers = queue.line.everyone();
+            let mut consumers = takers.filter_map(|one| self.consumers.at(one.place, one.consumer));
+            consumers.any(|consumer| node_of(consumer.channel.connection) == Some(node))
+        }
+    }
+
+    /// Routes a message from that connection. It stops at exchanges that delay if `is_delayed`.
+    pub(super) fn route_from(
+        &self,
+        publisher: Option<ConnectionId>,
+        way: (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
+        is_delayed: bool,
+        targets: &mut Targets,
+    ) -> Routed {
+        let is_local = self.local_to(publisher);
+        let is_local = self.is_replicated.then_some::<IsLocal<'_>>(&is_local);
+        self.topology
+            .route_published(way, is_delayed, is_local, targets)
     }
 
     /// Adds a new queue of any kind.

@@ -140,7 +140,7 @@ impl Shard {
             .and_then(|text| parse_expiration(text).ok());
         let mut pending = Pending::default();
         if item.is_stored() {
-            pending.chunks = item.extent.chunks;
+            pending.chunks = self.chunks_to_share(item);
         }
         let intake = self.intake(cx, &held, true, &mut pending);
         if intake.is_refused() {

@@ -89,7 +89,7 @@ impl Shard {
         let mut targets = std::mem::take(&mut self.targets);
         let way = (exchange, &keys, &properties);
         let grounds = self.costed(exchange, &mut targets, |shard, targets| {
-            shard.find_targets(way, publish.mandatory, route, targets)
+            shard.find_targets(way, (key, publish.mandatory), route, targets)
         });
         self.find_subscribers(&targets, (&keys, &properties), route);
         self.targets = targets;
@@ -115,17 +115,14 @@ impl Shard {
     fn find_targets(
         &self,
         (exchange, keys, properties): (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
-        mandatory: bool,
+        (from, mandatory): (ChannelKey, bool),
         route: &mut Route,
         targets: &mut Targets,
     ) -> Grounds {
         route.delay = delay_of(properties).unwrap_or_default();
         let topology = &self.topology;
-        let _routed = if route.delay > 0 {
-            topology.route_delayed(exchange, keys, properties, targets)
-        } else {
-            topology.route(exchange, keys, properties, targets)
-        };
+        let way = (exchange, keys, properties);
+        let _routed = self.route_from(Some(from.connection), way, route.delay > 0, targets);
         let found = targets.queues().iter().chain(targets.stores());
         (route.targets).extend(found.map(|queue| (*queue, Place::default())));
         route.stores = targets.stores().len();

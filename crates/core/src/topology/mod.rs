@@ -47,6 +47,7 @@ pub(crate) use taps::{Taps, add_missing};
 pub(crate) use trie::{Scratch as TrieScratch, Syntax, Trie};
 pub(crate) use view::ExchangePlace;
 pub use view::{BindingView, Bindings, ExchangeView, VIEWED_AT_ONCE};
+pub(crate) use walk::IsLocal;
 pub use walk::{Grounds, Routed, Targets};
 
 use bytes::Bytes;

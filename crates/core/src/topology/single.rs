@@ -23,6 +23,7 @@ use super::placement::{
     ABSENT, MemberKind, Placement, Spot, hash_of_key, hash_of_keys, hash_of_member,
 };
 use super::slab::Slab;
+use super::walk::IsLocal;
 use super::weight::{HashOn, HashProperty, weight_max, weight_of};
 
 /// How the one is found.
@@ -279,6 +280,27 @@ impl Single {
             binding,
             ..member.end
         })
+    }
+
+    /// A random one of the `living` queues that are local; `None` if there is none.
+    pub(crate) fn choose_local(
+        &self,
+        is_local: IsLocal<'_>,
+        living: Living<'_>,
+        scratch: &mut Scratch,
+    ) -> Option<End> {
+        // The route must not be cached: it depends on the publisher and on the consumers.
+        scratch.by_chance |= self.order.len() > 1;
+        let is_candidate = |number: &usize| {
+            self.members.get(*number).is_some_and(|Member { end, .. }| {
+                living.has(end.point)
+                    && matches!(end.destination, Destination::Queue(queue) if is_local(queue))
+            })
+        };
+        scratch.there.clear();
+        (scratch.there).extend(self.order.iter().copied().filter(is_candidate));
+        let place = scratch.chance.below(scratch.there.len());
+        Some(self.members.get(*scratch.there.get(place)?)?.end)
     }
 
     /// How a message's destination is chosen.

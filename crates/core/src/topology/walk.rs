@@ -8,7 +8,7 @@
 //! The event and trace exchanges route only the broker's own notices. Any other message ends
 //! there, whether it comes by a binding, as an alternate exchange's, or as a dead letter.
 
-use menzil_model::fact::Destination;
+use menzil_model::fact::{Destination, ExchangeKind};
 use menzil_model::{ExchangeId, Properties, QueueId, StorePurpose, Value};
 
 use super::Topology;
@@ -38,6 +38,9 @@ pub enum Grounds {
     /// Chance: the next one like it may go elsewhere.
     Chance,
 }
+
+/// Tells whether a queue has a consumer on the publisher's node.
+pub(crate) type IsLocal<'a> = &'a dyn Fn(QueueId) -> bool;
 
 /// Where a message goes, and the room that finding it out needs. Kept by the caller between
 /// publishes, so that routing allocates nothing.
@@ -162,7 +165,7 @@ impl Topology {
         properties: &Properties<'_>,
         targets: &mut Targets,
     ) -> Routed {
-        self.walk(from, keys, properties, targets, Walk::Plain)
+        self.walk((from, keys, properties), targets, Walk::Plain, None)
     }
 
     /// As [`Topology::route`], for a message that is to wait: at an exchange that delays it goes
@@ -174,7 +177,7 @@ impl Topology {
         properties: &Properties<'_>,
         targets: &mut Targets,
     ) -> Routed {
-        self.walk(from, keys, properties, targets, Walk::Delayed)
+        self.walk((from, keys, properties), targets, Walk::Delayed, None)
     }
 
     /// As [`Topology::route`], for an event or a trace that the broker publishes.
@@ -185,16 +188,32 @@ impl Topology {
         properties: &Properties<'_>,
         targets: &mut Targets,
     ) -> Routed {
-        self.walk(from, keys, properties, targets, Walk::Notice)
+        self.walk((from, keys, properties), targets, Walk::Notice, None)
+    }
+
+    /// As [`Topology::route`] or [`Topology::route_delayed`]. With `is_local`, `x-local-random`
+    /// exchanges prefer the queues that it accepts.
+    pub(crate) fn route_published(
+        &self,
+        way: (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
+        is_delayed: bool,
+        is_local: Option<IsLocal<'_>>,
+        targets: &mut Targets,
+    ) -> Routed {
+        let walk = if is_delayed {
+            Walk::Delayed
+        } else {
+            Walk::Plain
+        };
+        self.walk(way, targets, walk, is_local)
     }
 
     fn walk(
         &self,
-        from: ExchangeId,
-        keys: &RoutingKeys<'_>,
-        properties: &Properties<'_>,
+        (from, keys, properties): (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
         targets: &mut Targets,
         walk: Walk,
+        is_local: Option<IsLocal<'_>>,
     ) -> Routed {
         let Targets { reached, scratch } = targets;
         reached.clear();
@@ -215,7 +234,7 @@ impl Topology {
             }
             match exchange.delays.filter(|_| walk == Walk::Delayed) {
                 Some(store) => reached.delays.push(store),
-                None => self.leave(exchange, keys, properties, reached, scratch),
+                None => self.leave(exchange, (keys, properties), is_local, reached, scratch),
             }
         }
         if reached.queues.is_empty() {
@@ -229,8 +248,8 @@ impl Topology {
     fn leave(
         &self,
         exchange: &Exchange,
-        keys: &RoutingKeys<'_>,
-        properties: &Properties<'_>,
+        (keys, properties): (&RoutingKeys<'_>, &Properties<'_>),
+        is_local: Option<IsLocal<'_>>,
         reached: &mut Reached,
         scratch: &mut Scratch,
     ) {
@@ -250,6 +269,13 @@ impl Topology {
                     self.add_point(*point, reached);
                 }
             }
+        } else if let Some(is_local) = is_local
+            && let Index::Single(single) = &exchange.index
+            && exchange.definition.routes_as() == ExchangeKind::LocalRandom
+            && let Some(end) = single.choose_local(is_local, self.living(), &mut scratch.single)
+        {
+            any = true;
+            reached.add(end.point, end.destination);
         } else {
             let living = self.living();
             let index = &exchange.index;

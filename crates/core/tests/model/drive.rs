@@ -17,7 +17,7 @@ use crate::plan::{
     Arguments, CHANNELS, Exchange, Features, Mail, Overflow, Policy, Random, Retry, Step, To,
     Verdict,
 };
-use crate::support::{Seen, World, arguments, body_of, key, name, references_of};
+use crate::support::{Seen, World, arguments, body_of, key, name};
 
 /// Steps that a crash may lose.
 const LOST_MAX: usize = 6;
@@ -268,11 +268,7 @@ impl Pair {
         for (index, bytes) in facts.chain(tail) {
             shard.apply(index, Fact::decode(bytes, Content::Skip).unwrap());
         }
-        world.log.references = references_of(&shard, length);
-        shard.start(world.now, &name("/"), &mut world.log);
-        world.shard = shard;
-        world.connect(1);
-        world.open(key(1, 1));
+        world.take_over(shard);
         open_channels(world);
         let effects = world.pass_time(0);
         for host in &mut self.hosts {

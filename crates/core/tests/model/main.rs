@@ -15,6 +15,8 @@
 )]
 
 mod drive;
+#[path = "../shard/follower.rs"]
+mod follower;
 mod naive;
 #[path = "../shard/pager.rs"]
 mod pager;
@@ -110,4 +112,15 @@ fn a_virtual_host_does_what_its_naive_twin_does() {
     println!("{cases} cases of {CASE} operations, {followed} of them to their ends");
     // The others come to more that may have happened than can be followed.
     assert!(followed * 10 >= cases * 9);
+}
+
+#[test]
+fn a_follower_agrees_with_its_leader() {
+    let cases = setting("MENZIL_MODEL_OPERATIONS", 4_000).div_ceil(CASE as u64);
+    let first = setting("MENZIL_MODEL_SEED", 1);
+    follower::replicated(|| {
+        for seed in first..first + cases {
+            check(seed, features());
+        }
+    });
 }

@@ -552,3 +552,8 @@ fn without_numbers(facts: &[Fact]) -> Vec<Known> {
         .collect();
     expanded(&facts)
 }
+
+#[test]
+fn a_follower_agrees_with_its_leader() {
+    crate::follower::replicated(recovery_makes_the_durable_state_again);
+}

@@ -492,3 +492,8 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_follower_agrees_with_its_leader() {
+    crate::follower::replicated(queues_keep_to_the_policies_that_are_set);
+}

@@ -1142,3 +1142,8 @@ proptest! {
         twin.end();
     }
 }
+
+#[test]
+fn a_follower_agrees_with_its_leader() {
+    crate::follower::replicated(clients_get_what_the_twin_says);
+}

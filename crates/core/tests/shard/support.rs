@@ -13,6 +13,8 @@ use menzil_model::{
     TableBuilder, Value,
 };
 
+use crate::follower::Follower;
+
 /// The journal's stand-in: encoded facts, the first has index 1.
 #[derive(Clone, Default)]
 pub(crate) struct Records {
@@ -118,6 +120,17 @@ pub(crate) struct World {
     /// Invariants are checked after each command; a test with thousands of objects checks once.
     pub(crate) checks_each: bool,
     entropy: u128,
+    /// Inside [`crate::follower::replicated`].
+    follower: Option<Follower>,
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        if let Some(follower) = self.follower.take().filter(|_| !std::thread::panicking()) {
+            self.shard.finish(&mut self.log);
+            follower.check_promotion(&self.shard, &self.log, self.now);
+        }
+    }
 }
 
 pub(crate) fn key(connection: u64, channel: u16) -> ChannelKey {
@@ -183,6 +196,10 @@ impl World {
     pub(crate) fn with(settings: ShardSettings) -> Self {
         let mut log = Records::default();
         let mut shard = Shard::new(settings.clone());
+        let follower = Follower::if_replicated(&settings);
+        if follower.is_some() {
+            shard.set_replicated();
+        }
         shard.start(1_000, &name("/"), &mut log);
         let mut world = Self {
             shard,
@@ -192,6 +209,7 @@ impl World {
             answer_fetches: true,
             checks_each: true,
             entropy: 7,
+            follower,
         };
         world.connect(1);
         world.open(key(1, 1));
@@ -252,11 +270,15 @@ impl World {
 
     /// Puts effects where all are, and for those that ask for messages the answers.
     fn sort_out(
-        &self,
+        &mut self,
         effects: Vec<Effect>,
         all: &mut Vec<Effect>,
         answers: &mut Vec<(Command, bool)>,
     ) {
+        if let Some(follower) = &mut self.follower {
+            follower.catch_up(&self.log);
+            follower.check_deliveries(&effects);
+        }
         for effect in effects {
             match effect {
                 Effect::Fetch {
@@ -381,7 +403,12 @@ impl World {
         self.take_over(shard);
     }
 
-    fn take_over(&mut self, mut shard: Shard) {
+    /// Puts a recovered shard in place of the one that died.
+    pub(crate) fn take_over(&mut self, mut shard: Shard) {
+        if let Some(follower) = &mut self.follower {
+            follower.leader_changed(&shard, &self.log);
+            shard.set_replicated();
+        }
         self.log.references = references_of(&shard, self.log.records.len());
         shard.start(self.now, &name("/"), &mut self.log);
         shard.check_invariants();

@@ -236,6 +236,7 @@ pub(super) fn item_of(kept: &Kept) -> Item {
         extent: Extent { ..kept.extent },
         expires_at: kept.expires_at,
         durable: true,
+        stays_unpacked: false,
         redelivered: false,
         failed: 0,
         acquired: 0,

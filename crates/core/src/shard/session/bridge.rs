@@ -107,7 +107,10 @@ impl Shard {
         let mut targets = std::mem::take(&mut self.sessions.bridge.targets);
         let keys = RoutingKeys::one(&key);
         let _somewhere = self.costed(exchange, &mut targets, |shard, targets| {
-            shard.topology.route(exchange, &keys, &properties, targets)
+            let session = shard.queues.get(&publisher);
+            let link = session.and_then(|queue| queue.session.as_deref()?.link);
+            let from = link.map(|link| link.connection);
+            shard.route_from(from, (exchange, &keys, &properties), false, targets)
         });
         let queues = targets.queues().iter().chain(targets.stores());
         let queues = queues.copied().collect();

@@ -244,7 +244,7 @@ impl Shard {
             ),
             None => 0,
         };
-        let item = Item::unpacked(loan.entry, false);
+        let mut item = Item::unpacked(loan.entry, false);
         needs_of(&item, &mut |first, count| cx.log.retain_run(first, count));
         if let Some(pager) = self.shelf.pager().filter(|_| item.is_paged()) {
             pager.retain(item.origin);
@@ -252,6 +252,9 @@ impl Shard {
         let Some(queue) = self.queues.at_mut(place, session) else {
             return;
         };
+        if self.is_replicated {
+            queue.keep_transient(&mut item);
+        }
         if is_droppable(&item, false) {
             (self.sessions.qos0).add(queue, item.sequence, item.extent.total_bytes);
         }

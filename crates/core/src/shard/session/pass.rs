@@ -232,7 +232,10 @@ impl Shard {
         let Some(queue) = self.queues.at_mut(target.place, target.session) else {
             return;
         };
-        let item = Item::of(entry, passage.origin, passage.extent());
+        let mut item = Item::of(entry, passage.origin, passage.extent());
+        if self.is_replicated {
+            queue.keep_transient(&mut item);
+        }
         if Grant::of(item.sequence).qos == 0 {
             (self.sessions.qos0).add(queue, item.sequence, item.extent.total_bytes);
         }
