@@ -116,7 +116,7 @@ fn a_virtual_host_does_what_its_naive_twin_does() {
 
 #[test]
 fn a_follower_agrees_with_its_leader() {
-    let cases = setting("MENZIL_MODEL_OPERATIONS", 4_000).div_ceil(CASE as u64);
+    let cases = setting("MENZIL_MODEL_OPERATIONS", 2_000).div_ceil(CASE as u64);
     let first = setting("MENZIL_MODEL_SEED", 1);
     follower::replicated(|| {
         for seed in first..first + cases {

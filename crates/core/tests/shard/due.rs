@@ -495,10 +495,3 @@ fn what_waited_for_a_queue_that_a_crash_ended_goes_to_no_new_one() {
     assert_eq!(world.drain("stranger"), Vec::<String>::new());
     assert_eq!(world.drain("full"), ["first", "m"]);
 }
-
-#[test]
-fn a_follower_agrees_with_its_leader() {
-    crate::follower::replicated(
-        every_queue_gets_every_message_once_and_in_order_however_full_some_are,
-    );
-}

@@ -147,7 +147,10 @@ impl Follower {
     /// Another shard leads, which was recovered from `log` or from a checkpoint of the last leader.
     pub(crate) fn leader_changed(&mut self, leader: &Shard, log: &Records) {
         if log.records.len() < self.counts.references.len() {
+            let mut records = std::mem::take(&mut self.records);
+            records.retain(|_, index| *index <= log.records.len() as u64);
             *self = Self::recovered(&self.settings, &log.records);
+            self.records = records;
         }
         self.catch_up(log);
         assert_eq!(entries_of(leader), entries_of(&self.shard));

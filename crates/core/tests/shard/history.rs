@@ -438,6 +438,26 @@ proptest! {
     }
 }
 
+proptest! {
+    #![proptest_config(crate::replication::seeded(20))]
+
+    #[test]
+    fn a_follower_agrees_with_its_leader(
+        steps in prop::collection::vec(step(), 1..120),
+        cache in prop::sample::select(&[0, 1000, 1 << 20][..]),
+        page in prop::sample::select(&[1, 4, 256][..]),
+    ) {
+        crate::follower::replicated(|| {
+            let mut world = World::with(settings(cache, page));
+            declare_all(&mut world);
+            let mut count = 0;
+            for step in &steps {
+                run(&mut world, step, &mut count);
+            }
+        });
+    }
+}
+
 #[test]
 fn a_checkpoint_of_many_queues_is_copied_in_turns() {
     let mut world = World::new();
@@ -551,9 +571,4 @@ fn without_numbers(facts: &[Fact]) -> Vec<Known> {
         })
         .collect();
     expanded(&facts)
-}
-
-#[test]
-fn a_follower_agrees_with_its_leader() {
-    crate::follower::replicated(recovery_makes_the_durable_state_again);
 }

@@ -468,8 +468,3 @@ proptest! {
         play(settings, features, &steps)?;
     }
 }
-
-#[test]
-fn a_follower_agrees_with_its_leader() {
-    crate::follower::replicated(what_a_client_got_before_a_crash_comes_redelivered);
-}

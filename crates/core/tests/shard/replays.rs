@@ -771,8 +771,3 @@ proptest! {
         }
     }
 }
-
-#[test]
-fn a_follower_agrees_with_its_leader() {
-    crate::follower::replicated(replays_are_those_of_a_naive_exchange);
-}

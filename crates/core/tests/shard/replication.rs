@@ -5,15 +5,26 @@ use std::sync::Arc;
 
 use menzil_core::testing::MemoryScratch;
 use menzil_core::{
-    Command, Effect, ExchangeDeclare, Log, Output, Request, Scratch, Shard, ShardSettings,
+    Command, Effect, ExchangeBind, ExchangeDeclare, Log, Output, Request, Scratch, Shard,
+    ShardSettings,
 };
-use menzil_model::fact::Content;
-use menzil_model::{ConnectionId, Fact, Properties, Table, Value};
+use menzil_model::fact::{ApplyTo, Content, PolicyDefinition, Range, Ranges, Why};
+use menzil_model::{ConnectionId, Fact, Properties, QueueId, Sequence, Table, Value};
+use proptest::test_runner::{Config, RngSeed};
 
 use crate::follower::replicated;
 use crate::support::{Records, World, arguments, key, name, references_of};
 
 const LARGE: &str = "a body that takes several chunks";
+
+/// The same `cases` in every run. `PROPTEST_CASES` asks for more.
+pub(crate) fn seeded(cases: u32) -> Config {
+    Config {
+        cases,
+        rng_seed: RngSeed::Fixed(21),
+        ..Config::default()
+    }
+}
 
 /// Bodies go in chunks, entries are packed at once, and no message stays in memory.
 fn tight() -> World {
@@ -37,6 +48,17 @@ fn declare_transient_exchange(world: &mut World, exchange: &str, kind: &str, arg
         arguments,
     };
     world.request(key(1, 1), Request::ExchangeDeclare(declare));
+}
+
+fn bind_exchange(world: &mut World, (destination, source): (&str, &str), arguments: Table) {
+    let bind = ExchangeBind {
+        destination: name(destination),
+        source: name(source),
+        routing_key: name(""),
+        nowait: false,
+        arguments,
+    };
+    world.request(key(1, 1), Request::ExchangeBind(bind));
 }
 
 fn replay(world: &mut World, queue: &str) {
@@ -91,14 +113,7 @@ fn a_transient_entry_in_a_durable_queue_stays_out_of_checkpoints() {
         let mut world = tight();
         let delays = arguments(&[("x-delayed-type", Value::LongString(b"fanout"))]);
         world.declare_exchange("later", "x-delayed-message", delays);
-        let bind = menzil_core::ExchangeBind {
-            destination: name("later"),
-            source: name("amq.fanout"),
-            routing_key: name(""),
-            nowait: false,
-            arguments: Table::empty(),
-        };
-        world.request(key(1, 1), Request::ExchangeBind(bind));
+        bind_exchange(&mut world, ("later", "amq.fanout"), Table::empty());
         world.declare("q");
         world.bind("q", "amq.fanout", "");
         let headers = arguments(&[("x-delay", Value::I32(1000))]);
@@ -205,6 +220,53 @@ fn a_follower_releases_everything_when_its_virtual_host_is_deleted() {
     world.log.append(&Fact::VirtualHostDeleted, 0);
     let references = follow_all(&mut Shard::new(world.settings.clone()), &world.log);
     assert!(references.iter().all(|count| *count == 0));
+}
+
+#[test]
+fn a_follower_forgets_dead_letters_that_have_moved() {
+    let checkpoint_bytes_after = |letters: u64| {
+        let mut world = World::new();
+        world.declare("q");
+        let (queue, why) = (QueueId(1), Why::Rejected);
+        for sequence in (1..=letters).map(Sequence) {
+            world.publish("", "q", "letter");
+            let (first, last) = (sequence, sequence);
+            let one = || Ranges::from_slice(&[Range { first, last }]);
+            let ranges = one();
+            world.log.append_lazy(&Fact::Dying { queue, why, ranges });
+            let ranges = one();
+            world.log.append_lazy(&Fact::Settled { queue, ranges, why });
+        }
+        let mut follower = Shard::new(world.settings.clone());
+        follow_all(&mut follower, &world.log);
+        follower.checkpoint_bytes()
+    };
+    assert_eq!(checkpoint_bytes_after(50), checkpoint_bytes_after(1));
+}
+
+#[test]
+fn a_replay_into_the_store_of_a_policy_reaches_a_follower() {
+    let mut world = World::new();
+    let keeps = arguments(&[("x-retain-messages", Value::I32(5))]);
+    world.declare_exchange("kept", "fanout", keeps);
+    world.declare_exchange("copy", "fanout", Table::empty());
+    let policy = PolicyDefinition {
+        name: name("keep"),
+        is_operator: false,
+        pattern: "^copy$".into(),
+        apply_to: ApplyTo::Exchanges,
+        priority: 0,
+        definition: arguments(&[("retain-messages", Value::I32(5))]),
+    };
+    let (now, log) = (world.now, &mut world.log);
+    (world.shard.set_policy(now, policy, log, &mut Vec::new())).unwrap();
+    world.tick(0);
+    world.publish("kept", "", "old");
+    let from = arguments(&[("x-replay-from", Value::LongString(b"first"))]);
+    bind_exchange(&mut world, ("copy", "kept"), from);
+    assert!(world.log.references.contains(&2), "both stores have it");
+    let references = follow_all(&mut Shard::new(world.settings.clone()), &world.log);
+    assert_eq!(references, world.log.references);
 }
 
 /// Follows a whole log in one run, and returns the reference counts.

@@ -1143,7 +1143,20 @@ proptest! {
     }
 }
 
-#[test]
-fn a_follower_agrees_with_its_leader() {
-    crate::follower::replicated(clients_get_what_the_twin_says);
+proptest! {
+    #![proptest_config(crate::replication::seeded(60))]
+
+    #[test]
+    fn a_follower_agrees_with_its_leader(
+        from_disk in any::<bool>(),
+        steps in prop::collection::vec(step(), 1..120),
+    ) {
+        crate::follower::replicated(|| {
+            let mut twin = Twin::new(false, from_disk);
+            for step in &steps {
+                twin.step(step);
+            }
+            twin.end();
+        });
+    }
 }
