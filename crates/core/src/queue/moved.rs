@@ -11,12 +11,12 @@ use super::item::Item;
 /// own.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Moved {
-    /// By which entries came that the journal has; it is their origin.
+    /// By which entries came that the journal has; it is their origin. `u64::MAX` in a
+    /// replicated shard.
     durable: u64,
-    /// By which others left a place where they were durable.
+    /// By which others left a place where they were durable. In a replicated shard also by which
+    /// entries came by reference, and every entry waits for it.
     transient: u64,
-    /// In a replicated shard, the last record that added entries by reference.
-    copied: u64,
 }
 
 impl Moved {
@@ -25,9 +25,9 @@ impl Moved {
         self.durable = u64::MAX;
     }
 
-    /// Notes a record that added entries by reference.
+    /// Notes a record of a replicated shard that added entries by reference.
     pub(crate) fn note_copy(&mut self, index: u64) {
-        self.copied = index.max(self.copied);
+        self.note(false, index);
     }
 
     /// Notes the record of a move; `durable` says whether it has the entry that came.
@@ -48,13 +48,12 @@ impl Moved {
     /// The index that the delivery of an entry waits for because of how it came.
     #[inline]
     pub(crate) fn waits_for(&self, item: &Item) -> u64 {
-        if !item.durable {
-            if self.durable == u64::MAX && item.is_journaled() {
-                return item.origin.index.max(self.transient);
-            }
+        if self.durable == u64::MAX && item.is_journaled() {
+            item.origin.index.max(self.transient)
+        } else if !item.durable {
             self.transient
         } else if item.origin.index <= self.durable {
-            item.origin.index.max(self.copied)
+            item.origin.index
         } else {
             0
         }
