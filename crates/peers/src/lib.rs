@@ -30,6 +30,8 @@ mod roster;
 mod screening;
 mod services;
 mod socket;
+#[cfg(test)]
+mod tests;
 mod tls;
 mod token;
 mod worker;

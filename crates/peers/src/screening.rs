@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::hello::Hello;
+use crate::hello::{Boot, Hello};
 use crate::lane::{Input, Lane};
 use crate::link::Link;
 use crate::peers::Peers;
@@ -77,16 +77,18 @@ impl Peers {
         if is_still_sending(link).await {
             return Err(Refusal::Copy);
         }
+        let is_old =
+            |boot: Boot| last.is_some_and(|last| boot != last && boot.starts <= last.starts);
         // The original may be running although it is not connected to this node at the moment.
         if direction == Direction::Incoming
             && self
                 .probe(link)
                 .await
-                .is_some_and(|boot| boot != hello.boot)
+                .is_some_and(|boot| boot != hello.boot && !is_old(boot))
         {
             return Err(Refusal::Copy);
         }
-        if last.is_some_and(|last| hello.boot.starts <= last.starts) {
+        if is_old(hello.boot) {
             return Err(Refusal::OldCopy);
         }
         Ok(())

@@ -103,6 +103,10 @@ fn client_builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, Error>
         .with_protocol_versions(&[&rustls::version::TLS13])
 }
 
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange: see ADR 0021"
+)]
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = ring::default_provider();
     provider.cipher_suites = vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
