@@ -128,7 +128,7 @@ impl Credentials {
 impl Authority {
     fn new() -> Result<Self, String> {
         let cluster_id = hex(&random::<16>());
-        let key = KeyPair::generate().map_err(not_issued)?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(not_issued)?;
         let certificate = authority_parameters(&cluster_id).self_signed(&key);
         Ok(Self {
             cluster_id,
@@ -146,7 +146,7 @@ impl Authority {
         parameters
             .distinguished_name
             .push(DnType::CommonName, subject);
-        let key = KeyPair::generate().map_err(not_issued)?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(not_issued)?;
         let certificate = parameters.signed_by(&key, &issuer).map_err(not_issued)?;
         Ok(Credentials {
             authority: self,

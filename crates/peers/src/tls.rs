@@ -110,6 +110,8 @@ fn client_builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, Error>
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = ring::default_provider();
     provider.cipher_suites = vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
+    // P-256 is mostly assembly, so it is also fast in a debug build.
+    provider.kx_groups = vec![ring::kx_group::SECP256R1];
     Arc::new(provider)
 }
 
