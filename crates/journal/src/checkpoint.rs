@@ -73,15 +73,20 @@ impl std::error::Error for CheckpointError {}
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "a freeze without its checkpoint sets nothing free"]
 pub struct Freeze {
-    shard: ShardId,
-    index: u64,
-    unneeded: Vec<u64>,
+    pub(crate) shard: ShardId,
+    pub(crate) index: u64,
+    pub(crate) unneeded: Vec<u64>,
 }
 
 impl Freeze {
     /// The record that the state stands after.
     pub fn index(&self) -> u64 {
         self.index
+    }
+
+    /// Whether its checkpoint would set a file free.
+    pub fn frees_files(&self) -> bool {
+        !self.unneeded.is_empty()
     }
 }
 
@@ -250,7 +255,7 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    fn remove_older(&self, shard: ShardId, index: u64) -> io::Result<()> {
+    pub(crate) fn remove_older(&self, shard: ShardId, index: u64) -> io::Result<()> {
         for name in self.disk.list()? {
             if is_older(Name::parse(&name), shard, index) {
                 self.retire_checkpoint(&name)?;

@@ -192,6 +192,12 @@ impl Run {
         self.references = references;
     }
 
+    /// No record of it is needed.
+    pub(crate) fn clear_references(&mut self) {
+        self.references.zero();
+        self.sealed_live_bytes = self.sealed_live_bytes.map(|_| 0);
+    }
+
     /// No more records come.
     pub(crate) fn seal(&mut self) {
         self.sealed_live_bytes = Some(self.count_live_bytes());

@@ -74,6 +74,13 @@ impl References {
         }
     }
 
+    /// Sets every count to zero.
+    pub(crate) fn zero(&mut self) {
+        self.bytes.fill(0);
+        self.large.clear();
+        self.live = 0;
+    }
+
     /// Forgets all; the memory stays.
     pub(crate) fn clear(&mut self) {
         self.bytes.clear();

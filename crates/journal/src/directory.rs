@@ -24,6 +24,8 @@ pub(crate) struct Directory<F> {
     files: BTreeMap<u64, Entry<F>>,
     shards: Map<ShardId, Places>,
     pub(crate) pins: Pins,
+    /// See [`Journal::keep_log`](crate::Journal::keep_log).
+    kept_from: Map<ShardId, u64>,
 }
 
 /// The files that have records of a shard.
@@ -93,6 +95,7 @@ impl<F> Default for Directory<F> {
             files: BTreeMap::new(),
             shards: Map::default(),
             pins: Pins::default(),
+            kept_from: Map::default(),
         }
     }
 }
@@ -200,7 +203,9 @@ impl<F> Directory<F> {
         let mut next = first;
         for file in places.between(first, last) {
             let entry = self.files.get_mut(&file);
-            let Some(run) = entry.and_then(|entry| entry.contents.runs.get_mut(&shard)) else {
+            let run = entry.and_then(|entry| entry.contents.runs.get_mut(&shard));
+            // What is needed of a run that was set free has been evacuated.
+            let Some(run) = run.filter(|run| !run.free) else {
                 continue;
             };
             if next < run.first {
@@ -300,11 +305,14 @@ impl<F> Directory<F> {
         let unneeded = |entry: &&Entry<F>| {
             let run = entry.contents.runs.get(&shard);
             entry.is_complete()
-                && run
-                    .is_some_and(|run| !run.free && run.references.live() == 0 && run.last <= index)
+                && run.is_some_and(|run| !run.free && self.is_unneeded(shard, run, index))
         };
         let files = self.files.values().filter(unneeded);
         files.map(|entry| entry.segment.id).collect()
+    }
+
+    fn is_unneeded(&self, shard: ShardId, run: &Run, index: u64) -> bool {
+        run.references.live() == 0 && run.last <= index && !self.keeps(shard, run)
     }
 
     /// A checkpoint of the shard needs nothing of these files.
@@ -322,7 +330,7 @@ impl<F> Directory<F> {
     pub(crate) fn unneeded_bytes(&self, index: impl Fn(ShardId) -> u64) -> u64 {
         let is_unneeded = |entry: &&Entry<F>| {
             let gone = |(shard, run): (&ShardId, &Run)| {
-                run.free || run.references.live() == 0 && run.last <= index(*shard)
+                run.free || self.is_unneeded(*shard, run, index(*shard))
             };
             entry.is_complete() && entry.contents.runs.iter().all(gone)
         };
@@ -550,5 +558,6 @@ impl<F> Entry<F> {
     }
 }
 
+mod replica;
 #[cfg(test)]
 mod tests;

@@ -33,6 +33,13 @@ pub(crate) struct Evacuation {
     wake: Condvar,
 }
 
+impl Evacuation {
+    /// Waits for the current step. No other begins until the result is dropped.
+    pub(crate) fn suspend(&self) -> impl Sized {
+        locked(&self.state)
+    }
+}
+
 #[derive(Debug, Default)]
 struct State {
     /// Files with a record that cannot be read: they stay as they are.
@@ -364,7 +371,7 @@ fn victims<F>(
             && entry.contents.live() > 0
             && runs.all(|(shard, run)| {
                 let checkpoint = checkpoints.get(shard);
-                checkpoint.is_some_and(|index| run.last <= *index)
+                checkpoint.is_some_and(|index| run.last <= *index) && !directory.keeps(*shard, run)
             })
     };
     let newest = directory.entries().map(|entry| entry.segment.id).max();

@@ -68,6 +68,7 @@ mod recovery;
 mod releases;
 mod remains;
 mod repair;
+mod replica;
 mod report;
 mod reserve;
 mod run;

@@ -1,0 +1,42 @@
+//! The directory's part of what replicated shards need; see [`crate::replica`].
+
+use menzil_model::ShardId;
+
+use super::Directory;
+use crate::contents::Run;
+
+impl<F> Directory<F> {
+    pub(crate) fn keep_log(&mut self, shard: ShardId, first: u64) {
+        if first == u64::MAX {
+            self.kept_from.remove(&shard);
+        } else {
+            self.kept_from.insert(shard, first);
+        }
+    }
+
+    /// Whether the run has records of a log that is kept.
+    pub(crate) fn keeps(&self, shard: ShardId, run: &Run) -> bool {
+        (self.kept_from.get(&shard)).is_some_and(|first| run.last >= *first)
+    }
+
+    /// Whether a file has records of the shard.
+    pub(crate) fn has(&self, shard: ShardId) -> bool {
+        let places = self.shards.get(&shard);
+        places.is_some_and(|places| !places.log.is_empty() || !places.cold.is_empty())
+    }
+
+    pub(crate) fn clear_references(&mut self, shard: ShardId) {
+        let entries = self.files.values_mut();
+        for run in entries.filter_map(|entry| entry.contents.runs.get_mut(&shard)) {
+            run.clear_references();
+        }
+    }
+
+    /// As [`Directory::settle_copies`], for the cold files of one shard.
+    pub(crate) fn settle_copies_of(&mut self, shard: ShardId) {
+        let places = self.shards.get(&shard);
+        for file in places.map(|places| places.cold.clone()).unwrap_or_default() {
+            self.take_over(file);
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! What a replicated shard needs beyond appending: references that are counted after the commit,
+//! a log that outlives its checkpoint, and records that come from another node.
+//!
+//! Invariant: references are changed here only for records that are on disk, and take effect at
+//! once.
+
+use std::io;
+
+use menzil_model::{Class, Position, ShardId};
+
+use crate::checkpoint::{self, Freeze};
+use crate::cold;
+use crate::directory::Kind;
+use crate::disk::Disk;
+use crate::error::StorageError;
+use crate::folder::Name;
+use crate::journal::{Journal, locked, reading, writing};
+use crate::layout::{checksum, to_u32};
+use crate::preparer::folder;
+use crate::record::RecordHeader;
+use crate::releases::{Release, Way};
+
+impl<D: Disk> Journal<D> {
+    /// Adds references to consecutive records that have some, or removes references if `change` is
+    /// negative. [`Journal::need`] gives a record its first.
+    pub fn adjust(&self, shard: ShardId, first: u64, records: u64, change: i64) {
+        self.count_releases(&[Release {
+            shard,
+            first,
+            records,
+            count: u32::try_from(change.unsigned_abs()).unwrap_or(u32::MAX),
+            way: if change < 0 { Way::Down } else { Way::Up },
+        }]);
+    }
+
+    /// Replaces all references of a shard by those that `count` adds with [`Journal::need`].
+    /// Nothing is evacuated meanwhile; the caller must not freeze the shard.
+    pub fn recount<T>(&self, shard: ShardId, count: impl FnOnce() -> T) -> T {
+        let _evacuation = self.evacuation.suspend();
+        writing(&self.directory).clear_references(shard);
+        let counted = count();
+        writing(&self.directory).settle_copies_of(shard);
+        counted
+    }
+
+    /// Keeps the shard's records from that index on in place, whatever its checkpoints cover. With
+    /// 0 nothing of it is moved or set free; `u64::MAX` ends that.
+    pub fn keep_log(&self, shard: ShardId, first: u64) {
+        writing(&self.directory).keep_log(shard, first);
+    }
+
+    /// As [`Journal::freeze`], for the state after an earlier record. The references must be those
+    /// of that state.
+    pub fn freeze_after(&self, shard: ShardId, index: u64) -> Freeze {
+        Freeze {
+            shard,
+            index,
+            unneeded: reading(&self.directory).unneeded(shard, index),
+        }
+    }
+
+    /// The index of the shard's current checkpoint.
+    pub fn checkpoint_index(&self, shard: ShardId) -> Option<u64> {
+        locked(&self.checkpoints).get(&shard).copied()
+    }
+
+    /// The index and payload of the shard's current checkpoint.
+    pub fn read_checkpoint(&self, shard: ShardId) -> io::Result<Option<(u64, Vec<u8>)>> {
+        let checkpoints = locked(&self.checkpoints);
+        let Some(index) = checkpoints.get(&shard).copied() else {
+            return Ok(None);
+        };
+        let mut files = Name::checkpoint_files(shard, index).into_iter();
+        let payload = files.find_map(|name| checkpoint::read(&self.disk, name).ok()?);
+        let damaged = || io::Error::other(format!("{} is damaged", Name::Checkpoint(shard, index)));
+        Ok(Some((index, payload.ok_or_else(damaged)?)))
+    }
+
+    /// Makes the log of an unused shard begin after that index. Install a checkpoint there before
+    /// anything is appended or imported.
+    pub fn begin_after(&self, shard: ShardId, index: u64) {
+        debug_assert_eq!(self.appended(shard), 0, "the shard is unused");
+        self.marks.recovered(shard, index);
+    }
+
+    /// Stores records that the shard's checkpoint refers to in a new cold file, without references.
+    /// Their indexes ascend.
+    pub fn import(&self, shard: ShardId, records: Vec<(u64, Vec<u8>)>) -> io::Result<()> {
+        let mut file = cold::begin(&self.disk, self.next_file(), false)?;
+        let pushed = records.into_iter().try_for_each(|(index, payload)| {
+            let header = RecordHeader {
+                position: Position { shard, index },
+                class: Class::Message,
+                flags: 0,
+                term: 0,
+                length: to_u32(payload.len()),
+                payload_crc: checksum(&payload),
+            };
+            file.push(&(header, payload))
+        });
+        let finished = pushed.and_then(|()| cold::finish(&self.disk, &mut file));
+        let (segment, contents) = finished.inspect_err(|_| cold::abandon(&self.disk, &file))?;
+        if let Err(error) = self.add_to_inventory(Name::Cold(segment.id)) {
+            return Err(io::Error::other(
+                self.fail(folder("importing records", error)),
+            ));
+        }
+        writing(&self.directory).add(segment, contents, Kind::Cold);
+        Ok(())
+    }
+
+    /// Removes the checkpoint of a shard that will never be written again, unless a file still has
+    /// records of it. Returns whether the shard is gone. Do not install checkpoints meanwhile.
+    pub fn remove_shard(&self, shard: ShardId) -> Result<bool, StorageError> {
+        let mut checkpoints = locked(&self.checkpoints);
+        if self.committed(shard) < self.appended(shard) || reading(&self.directory).has(shard) {
+            return Ok(false);
+        }
+        if let Some(index) = checkpoints.remove(&shard) {
+            let files = Name::checkpoint_files(shard, index);
+            self.update_inventory(|names| names.retain(|name| !files.contains(name)))
+                .and_then(|()| self.remove_older(shard, u64::MAX))
+                .map_err(|error| self.fail(folder("removing a checkpoint", error)))?;
+        }
+        Ok(true)
+    }
+}
