@@ -1,0 +1,82 @@
+//! The checkpoint of a replica.
+//!
+//! ```text
+//! payload := (length:u32be item)*      the first item is a replication record, the rest are facts
+//! ```
+//! Invariant: it stands at the end of a batch of commands that is committed and on this node's disk.
+
+use menzil_core::Frozen;
+use menzil_journal::{CheckpointError, Disk, Freeze, Journal};
+use menzil_model::wire::Reader;
+use menzil_model::{Fact, ShardId};
+
+use crate::entry::push_fact;
+use crate::record::{Record, Start};
+
+/// The place of a checkpoint in a replica's log.
+#[derive(Debug)]
+pub struct Cut {
+    pub(crate) shard: ShardId,
+    pub(crate) freeze: Freeze,
+    pub(crate) start: Start,
+    /// The last entry whose records it does not keep.
+    pub(crate) unneeded: u64,
+}
+
+/// A frozen state with its place.
+#[derive(Debug)]
+pub struct Checkpoint {
+    pub(crate) cut: Cut,
+    pub(crate) content: Option<Content>,
+}
+
+#[derive(Debug)]
+pub(crate) enum Content {
+    Shard(Box<Frozen>),
+    Catalog(Vec<Fact>),
+}
+
+impl Checkpoint {
+    /// A leader's checkpoint; see [`crate::Proposal::request_cut`].
+    pub fn new(cut: Cut, frozen: Frozen) -> Self {
+        Self {
+            cut,
+            content: Some(Content::Shard(Box::new(frozen))),
+        }
+    }
+
+    /// Writes it. If that succeeds, pass it to [`crate::Engine::checkpointed`].
+    pub fn install<D: Disk>(&mut self, journal: &Journal<D>) -> Result<(), CheckpointError> {
+        let mut payload = header(&Record::Start(self.cut.start.clone()));
+        let mut write = |fact: &Fact| write_checkpoint_fact(fact, &mut payload);
+        match self.content.take() {
+            Some(Content::Shard(frozen)) => frozen.write(&mut write),
+            Some(Content::Catalog(facts)) => facts.iter().for_each(write),
+            None => return Ok(()),
+        }
+        journal.install_checkpoint(self.cut.freeze.clone(), &[&payload])
+    }
+}
+
+/// Appends one fact of a checkpoint to its payload.
+pub fn write_checkpoint_fact(fact: &Fact, payload: &mut Vec<u8>) {
+    push_fact(payload, |out| fact.encode(out));
+}
+
+/// The beginning of a payload.
+pub(crate) fn header(record: &Record) -> Vec<u8> {
+    let mut payload = Vec::new();
+    push_fact(&mut payload, |out| record.encode(out));
+    payload
+}
+
+/// The replication record of a payload, which a single node's lacks, and the facts.
+pub(crate) fn split(payload: &[u8]) -> Result<(Option<Record>, &[u8]), String> {
+    let mut reader = Reader::new(payload);
+    Ok(
+        match Record::decode(reader.long_string().unwrap_or_default())? {
+            Some(record) => (Some(record), reader.rest()),
+            None => (None, payload),
+        },
+    )
+}

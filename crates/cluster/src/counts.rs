@@ -1,0 +1,106 @@
+//! Changes to the references of records, by fact index, until the journal is told of them.
+
+use menzil_core::Log;
+use menzil_journal::{Disk, Journal};
+use menzil_model::{Fact, ShardId};
+
+use crate::offsets::Offsets;
+
+#[derive(Debug, Default)]
+pub(crate) struct Counts {
+    added: Vec<Run>,
+    removed: Vec<Run>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Run {
+    first: u64,
+    records: u64,
+    references: u32,
+}
+
+impl Counts {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.added.is_empty() && self.removed.is_empty()
+    }
+
+    pub(crate) fn add(&mut self, first: u64, records: u64, references: u32) {
+        push(&mut self.added, first, records, references);
+    }
+
+    pub(crate) fn remove(&mut self, first: u64, records: u64, references: u32) {
+        push(&mut self.removed, first, records, references);
+    }
+
+    /// Tells the journal, additions first. Only facts above `new_after` may get their first
+    /// reference. Returns how many of those records are missing.
+    pub(crate) fn tell<D: Disk>(
+        &mut self,
+        journal: &Journal<D>,
+        (shard, offsets): (ShardId, &Offsets),
+        new_after: u64,
+    ) -> u64 {
+        let mut missing = 0;
+        for run in self.added.drain(..) {
+            let first = offsets.record_of(run.first);
+            if run.first > new_after {
+                missing += run.records - journal.need(shard, first, run.records, run.references);
+            } else {
+                journal.adjust(shard, first, run.records, i64::from(run.references));
+            }
+        }
+        for run in self.removed.drain(..) {
+            let first = offsets.record_of(run.first);
+            journal.adjust(shard, first, run.records, -i64::from(run.references));
+        }
+        missing
+    }
+}
+
+fn push(runs: &mut Vec<Run>, first: u64, records: u64, references: u32) {
+    match runs.last_mut() {
+        _ if references == 0 || records == 0 => {}
+        Some(last) if last.references == references && last.first + last.records == first => {
+            last.records += records;
+        }
+        Some(last) if (last.first, last.records) == (first, records) => {
+            last.references = last.references.saturating_add(references);
+        }
+        _ => runs.push(Run {
+            first,
+            records,
+            references,
+        }),
+    }
+}
+
+/// The log of a follower, which only counts.
+impl Log for Counts {
+    fn append(&mut self, fact: &Fact, _: u32) -> u64 {
+        self.append_lazy(fact)
+    }
+
+    fn append_lazy(&mut self, _: &Fact) -> u64 {
+        unreachable!("a follower decides nothing")
+    }
+
+    fn has_room(&self, _: u64) -> bool {
+        false
+    }
+
+    fn release(&mut self, index: u64, count: u32) {
+        self.remove(index, 1, count);
+    }
+
+    fn release_run(&mut self, first: u64, count: u64) {
+        self.remove(first, count, 1);
+    }
+
+    fn retain(&mut self, index: u64, count: u32) {
+        self.add(index, 1, count);
+    }
+
+    fn retain_run(&mut self, first: u64, count: u64) {
+        self.add(first, count, 1);
+    }
+}

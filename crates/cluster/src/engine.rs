@@ -1,0 +1,305 @@
+//! All replicas of a node.
+
+mod groups;
+mod start;
+mod status;
+mod storage;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use menzil_core::{Shard, ShardSettings};
+use menzil_journal::Disk;
+use menzil_model::{Fact, ShardId};
+use raft::eraftpb::MessageType;
+
+use crate::group::{GroupId, NodeId, Placement};
+use crate::leadership::Leadership;
+use crate::message::{Body, Envelope, Message, Ping};
+use crate::record::Tombstone;
+use crate::replica::{Replica, Shared};
+
+pub use status::{Counters, FollowerStatus, ReplicaStatus};
+pub use storage::VacantShard;
+
+/// The time between two calls of [`Engine::tick`].
+pub const TICK_MS: u64 = 50;
+const PING_EVERY_TICKS: u64 = 2;
+/// Claims are sent when they change, and this often in case they were lost.
+const CLAIMS_EVERY_TICKS: u64 = 20;
+
+pub struct Options {
+    pub node: NodeId,
+    /// For the timeouts of elections.
+    pub seed: u64,
+    /// The journal's newest bytes, in which entries are kept for a member that is away.
+    pub log_bytes: u64,
+    /// The size at which an entry is ended.
+    pub entry_bytes: usize,
+    pub shard: ShardSettings,
+}
+
+/// What the host is to do.
+pub enum Event {
+    Send {
+        to: NodeId,
+        message: Message,
+    },
+    /// This node leads. For a virtual host, start its shard with [`Leadership::propose`] as the log.
+    Promoted {
+        leadership: Arc<Leadership>,
+        shard: Option<Box<Shard>>,
+    },
+    /// Release what waited for [`Leadership::committed`] or [`Leadership::take_cut`].
+    Committed(Arc<Leadership>),
+    /// Close the clients of the shard, and drop it.
+    Demoted(Arc<Leadership>),
+    /// Run [`Engine::begin_reload`].
+    Reload(GroupId),
+    /// Make a checkpoint, and send it with [`crate::Outgoing`].
+    SnapshotWanted {
+        group: GroupId,
+        to: NodeId,
+    },
+    /// The catalog is committed up to the fact index `through`. The facts are its changes, or all of
+    /// its entries.
+    Catalog {
+        facts: Vec<Fact>,
+        is_whole: bool,
+        through: u64,
+    },
+    /// The result of [`Engine::claims`] or [`Engine::is_alive`] has changed.
+    ViewChanged,
+}
+
+pub struct Engine<D: Disk> {
+    shared: Shared<D>,
+    replicas: BTreeMap<GroupId, Replica<D>>,
+    placements: BTreeMap<GroupId, Placement>,
+    /// Shards without a replica, until the journal has removed them.
+    vacant: BTreeMap<ShardId, Vacant>,
+    next_shard: u32,
+    /// Replicas that have something to do, that tick, and that wait for the disk.
+    dirty: BTreeSet<GroupId>,
+    awake: BTreeSet<GroupId>,
+    syncing: BTreeSet<GroupId>,
+    own_claims: Vec<crate::Claim>,
+    has_view_changed: bool,
+}
+
+#[derive(Clone, Copy)]
+struct Vacant {
+    tombstone: Option<Tombstone>,
+    /// The journal no longer counts its references.
+    is_released: bool,
+}
+
+impl<D: Disk> Engine<D> {
+    /// Takes a message from another node. An error means that this node must stop.
+    pub fn receive(&mut self, from: NodeId, message: Message, now_ms: u64) -> Result<(), String> {
+        if self.shared.nodes.heard(from) {
+            self.shared.now_ms = now_ms;
+            self.ping(from);
+            self.wake_leaders();
+            (self.shared.has_new_claims, self.has_view_changed) = (true, true);
+        }
+        match message.0 {
+            Body::Raft(envelope) => return self.receive_raft(from, *envelope),
+            Body::Ping(ping) => {
+                if self.shared.nodes.pinged(from, ping, now_ms) {
+                    self.wake_leaders();
+                }
+            }
+            Body::Claims(claims) => {
+                self.retire_removed(&claims);
+                self.has_view_changed |= self.shared.nodes.set_claims(from, claims);
+            }
+            Body::Missing(group) => {
+                if let Some(replica) = self.replicas.get_mut(&group) {
+                    replica.note_missing(from);
+                    self.dirty.insert(group);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn receive_raft(&mut self, from: NodeId, mut envelope: Envelope) -> Result<(), String> {
+        let group = envelope.group;
+        envelope.raft.from = from;
+        if let Some(replica) = self.replicas.get_mut(&group) {
+            self.dirty.insert(group);
+            return replica.receive(envelope, &self.shared);
+        }
+        if envelope.raft.msg_type == MessageType::MsgHeartbeat {
+            self.send(from, Body::Missing(group));
+        }
+        Ok(())
+    }
+
+    /// The connection from that node has closed, so elections need not wait for a timeout.
+    pub fn lose(&mut self, node: NodeId) {
+        if !self.shared.nodes.lose(node) {
+            return;
+        }
+        self.has_view_changed = true;
+        for (group, replica) in &mut self.replicas {
+            if replica.members.contains(node) || replica.node.raft.leader_id == node {
+                replica.lose(node, &mut self.shared);
+                self.dirty.insert(*group);
+            }
+        }
+    }
+
+    /// Call it every [`TICK_MS`], and once only after a pause.
+    pub fn tick(&mut self, now_ms: u64) {
+        let shared = &mut self.shared;
+        (shared.now_ms, shared.ticks) = (now_ms, shared.ticks + 1);
+        shared.written = shared.journal.counters().bytes;
+        for node in shared.nodes.tick() {
+            self.lose(node);
+        }
+        self.take_signals();
+        for group in &self.awake {
+            if let Some(replica) = self.replicas.get_mut(group) {
+                let intended = self.placements.get(group).map(|one| &one.members);
+                replica.tick(intended, &mut self.shared);
+                self.dirty.insert(*group);
+            }
+        }
+        if self.shared.ticks.is_multiple_of(PING_EVERY_TICKS) {
+            let others: Vec<NodeId> = self.shared.nodes.others().collect();
+            others.into_iter().for_each(|node| self.ping(node));
+        }
+        self.shared.has_new_claims |= self.shared.ticks.is_multiple_of(CLAIMS_EVERY_TICKS);
+    }
+
+    /// Does what can be done now. Call it after messages, ticks, commits of the journal, and
+    /// whenever the engine asks for it. Returns whether work is left; an error stops the node.
+    pub fn turn(&mut self, now_ms: u64) -> Result<bool, String> {
+        self.shared.now_ms = now_ms;
+        self.take_signals();
+        let synced = |group: &&GroupId| self.replicas.get(group).is_some_and(Replica::has_synced);
+        self.dirty.extend(self.syncing.iter().filter(synced));
+        for group in std::mem::take(&mut self.dirty) {
+            let Some(replica) = self.replicas.get_mut(&group) else {
+                continue;
+            };
+            let has_more = (replica.turn(&mut self.shared))
+                .map_err(|why| format!("replica of group {}: {why}", group.0))?;
+            set(&mut self.dirty, group, has_more);
+            set(&mut self.awake, group, !replica.timers.is_quiet);
+            set(&mut self.syncing, group, replica.is_syncing());
+        }
+        if std::mem::take(&mut self.shared.has_new_claims) {
+            self.send_claims();
+        }
+        if std::mem::take(&mut self.has_view_changed) {
+            self.shared.events.push(Event::ViewChanged);
+        }
+        Ok(!self.dirty.is_empty())
+    }
+
+    pub fn take_events(&mut self) -> Vec<Event> {
+        std::mem::take(&mut self.shared.events)
+    }
+
+    /// Sets the nodes that get pings.
+    pub fn set_nodes(&mut self, nodes: &[NodeId]) {
+        self.shared.nodes.set(nodes);
+    }
+
+    /// Whether this node's disk can take more messages.
+    pub fn set_has_room(&mut self, has_room: bool) {
+        if std::mem::replace(&mut self.shared.nodes.has_room, has_room) != has_room {
+            self.wake_leaders();
+        }
+    }
+
+    /// A draining node hands its groups to others, and is given none.
+    pub fn set_draining(&mut self, is_draining: bool) {
+        if std::mem::replace(&mut self.shared.nodes.is_draining, is_draining) != is_draining {
+            self.wake_leaders();
+        }
+    }
+
+    /// Hands a group to a voter that has caught up. False if this node cannot do that now.
+    pub fn transfer(&mut self, group: GroupId, to: NodeId) -> bool {
+        self.touch(group);
+        let replica = self.replicas.get_mut(&group);
+        replica.is_some_and(|replica| replica.transfer(to, &mut self.shared))
+    }
+
+    /// Ends all leaderships, before the host stops turning.
+    pub fn resign(&mut self) {
+        for replica in self.replicas.values_mut() {
+            replica.demote(&mut self.shared);
+        }
+    }
+
+    fn take_signals(&mut self) {
+        let groups = std::mem::take(&mut *self.shared.signal.groups.lock());
+        for group in groups {
+            self.wake(group);
+        }
+    }
+
+    fn wake(&mut self, group: GroupId) {
+        if let Some(replica) = self.replicas.get_mut(&group) {
+            replica.wake();
+            self.awake.insert(group);
+            self.dirty.insert(group);
+        }
+    }
+
+    /// As [`Engine::wake`], for a call that no turn follows by itself.
+    fn touch(&mut self, group: GroupId) {
+        self.wake(group);
+        (self.shared.signal.wake)();
+    }
+
+    fn wake_leaders(&mut self) {
+        for (group, replica) in &mut self.replicas {
+            if replica.is_raft_leader() {
+                replica.wake();
+                self.awake.insert(*group);
+            }
+        }
+    }
+
+    fn ping(&mut self, to: NodeId) {
+        let ping = Ping {
+            time_ms: self.shared.now_ms,
+            has_room: self.shared.nodes.has_room,
+            is_draining: self.shared.nodes.is_draining,
+        };
+        self.send(to, Body::Ping(ping));
+    }
+
+    fn send_claims(&mut self) {
+        let leading = self.replicas.values().filter(|one| one.lead.is_some());
+        let claims: Vec<_> = leading.filter_map(|one| one.claim(&self.shared)).collect();
+        if !self.own_claims.iter().eq(claims.iter().map(|one| &one.0)) {
+            self.own_claims = claims.iter().map(|one| one.0.clone()).collect();
+            self.has_view_changed = true;
+        }
+        let nodes = &self.shared.nodes;
+        let others: Vec<NodeId> = nodes.others().filter(|id| nodes.is_alive(*id)).collect();
+        for node in others {
+            self.send(node, Body::Claims(claims.clone()));
+        }
+    }
+
+    fn send(&mut self, to: NodeId, body: Body) {
+        let message = Message(body);
+        self.shared.events.push(Event::Send { to, message });
+    }
+}
+
+fn set(groups: &mut BTreeSet<GroupId>, group: GroupId, is_member: bool) {
+    if is_member {
+        groups.insert(group);
+    } else {
+        groups.remove(&group);
+    }
+}

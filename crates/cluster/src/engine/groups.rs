@@ -1,0 +1,202 @@
+//! Creates, replaces and retires replicas.
+//!
+//! Invariant: a node's vote in a group outlives its replica, and a node founds a group only once.
+
+use std::collections::BTreeMap;
+
+use menzil_journal::Disk;
+use menzil_model::{Class, ShardId};
+
+use super::{Engine, Event, Vacant};
+use crate::entry::Point;
+use crate::group::{Claim, GroupId, Members, Placement};
+use crate::offsets::Offsets;
+use crate::record::{Record, Start, Tombstone, Vote};
+use crate::replica::{Replica, Stored};
+use crate::snapshot::{Incoming, Staged};
+use crate::state::State;
+
+impl<D: Disk> Engine<D> {
+    /// Sets the groups that the catalog has. Any other below `next_group` has been deleted.
+    pub fn set_groups(
+        &mut self,
+        placements: BTreeMap<GroupId, Placement>,
+        next_group: GroupId,
+    ) -> Result<(), String> {
+        let is_deleted = |group: &GroupId| {
+            *group != GroupId::CATALOG && *group < next_group && !placements.contains_key(group)
+        };
+        for group in self
+            .replicas
+            .keys()
+            .copied()
+            .filter(is_deleted)
+            .collect::<Vec<_>>()
+        {
+            self.retire(group, None);
+        }
+        for vacant in self.vacant.values_mut() {
+            vacant.tombstone.take_if(|one| is_deleted(&one.group));
+        }
+        for (group, placement) in &placements {
+            if self.placements.get(group) != Some(placement) {
+                self.found(*group, placement)?;
+                self.touch(*group);
+            }
+        }
+        self.placements = placements;
+        Ok(())
+    }
+
+    fn found(&mut self, group: GroupId, placement: &Placement) -> Result<(), String> {
+        let me = self.shared.nodes.me;
+        if !placement.founders.contains(&me) || self.last_vote(group).is_some() {
+            return Ok(());
+        }
+        let start = Start {
+            group,
+            vote: Vote::default().at_least(1),
+            point: Point::first(0, 0, Members::voting(placement.founders.clone())),
+            offsets: Offsets::default(),
+        };
+        let (shard, state) = (
+            self.new_shard(),
+            State::new(group, &self.shared.options.shard),
+        );
+        let mut stored = self.write_start(shard, start, state);
+        (stored.state).start_following(&self.shared.journal, (shard, &Offsets::default()));
+        self.add(stored, placement.founders.first() == Some(&me))
+    }
+
+    pub(super) fn write_start(&self, shard: ShardId, start: Start, state: State) -> Stored {
+        let record = self.write(shard, &Record::Start(start.clone()));
+        Stored::new(shard, record, start, state)
+    }
+
+    fn write(&self, shard: ShardId, record: &Record) -> u64 {
+        let encode = |out: &mut Vec<u8>| record.encode(out);
+        (self
+            .shared
+            .journal
+            .append(shard, Class::Topology, 0, encode))
+        .index
+    }
+
+    pub(super) fn add(&mut self, stored: Stored, is_candidate: bool) -> Result<(), String> {
+        let mut replica = Replica::new(stored, &self.shared)?;
+        if is_candidate || replica.members.voters == [self.shared.nodes.me] {
+            replica.hurry(0);
+        }
+        let group = replica.group;
+        self.replicas.insert(group, replica);
+        self.touch(group);
+        Ok(())
+    }
+
+    fn new_shard(&mut self) -> ShardId {
+        self.next_shard += 1;
+        ShardId(self.next_shard - 1)
+    }
+
+    /// `None` if this node never had a replica of the group.
+    fn last_vote(&self, group: GroupId) -> Option<Vote> {
+        let tombstones = self.vacant.values().filter_map(|vacant| vacant.tombstone);
+        let votes = tombstones
+            .filter(|one| one.group == group)
+            .map(|one| one.vote);
+        votes
+            .chain(self.replicas.get(&group).map(Replica::current_vote))
+            .max()
+    }
+
+    /// Retires the replicas of groups that have removed this node and that it is not meant to join.
+    pub(super) fn retire_removed(&mut self, claims: &[(Claim, u64)]) {
+        let me = self.shared.nodes.me;
+        for (Claim { group, members, .. }, index) in claims {
+            let is_unwanted = !members.contains(me)
+                && (self.placements.get(group)).is_some_and(|one| !one.members.contains(me));
+            // With a longer log it may have acknowledged entries as a member again.
+            let replica = self
+                .replicas
+                .get(group)
+                .filter(|one| one.last_index() <= *index);
+            if let Some(vote) = replica.filter(|_| is_unwanted).map(Replica::current_vote) {
+                let group = *group;
+                self.retire(group, Some(Tombstone { group, vote }));
+            }
+        }
+    }
+
+    fn retire(&mut self, group: GroupId, tombstone: Option<Tombstone>) {
+        if let Some(mut replica) = self.replicas.remove(&group) {
+            replica.demote(&mut self.shared);
+            self.vacate(replica.shard(), tombstone);
+            self.awake.remove(&group);
+            self.syncing.remove(&group);
+            (self.shared.signal.wake)();
+        }
+    }
+
+    pub(super) fn vacate(&mut self, shard: ShardId, tombstone: Option<Tombstone>) {
+        self.write(shard, &Record::Retired(tombstone));
+        let is_released = false;
+        let vacant = Vacant {
+            tombstone,
+            is_released,
+        };
+        self.vacant.insert(shard, vacant);
+    }
+
+    /// Another node begins to send a snapshot.
+    pub fn begin_snapshot(&mut self) -> Incoming {
+        Incoming::new(self.new_shard(), self.shared.options.shard.clone())
+    }
+
+    pub fn abandon_snapshot(&mut self, incoming: &Incoming) {
+        // Without its checkpoint the shard has nothing on disk, and must get no record.
+        if self
+            .shared
+            .journal
+            .checkpoint_index(incoming.shard)
+            .is_some()
+        {
+            self.vacate(incoming.shard, None);
+        }
+    }
+
+    /// Replaces the group's replica by a snapshot, unless its log already reaches that far.
+    pub fn install_snapshot(&mut self, staged: Staged) -> Result<(), String> {
+        let (group, shard, point) = (staged.group, staged.shard, staged.point);
+        if let Some(replica) = self.replicas.get(&group) {
+            let log = &replica.node.raft.raft_log;
+            if log.committed >= point.index || log.match_term(point.index, point.term) {
+                self.vacate(shard, None);
+                return Ok(());
+            }
+        }
+        let vote = self.last_vote(group).unwrap_or_default();
+        let vote = vote.at_least(staged.term.max(point.term));
+        let start = Start {
+            group,
+            vote,
+            point,
+            offsets: Offsets::default(),
+        };
+        let stored = self.write_start(shard, start, staged.state);
+        self.retire(group, None);
+        for vacant in self.vacant.values_mut() {
+            vacant.tombstone.take_if(|one| one.group == group);
+        }
+        // Responses wait for this record, so the old replica has none after them.
+        self.write(shard, &Record::Vote(vote));
+        if let State::Catalog(table) = &stored.state {
+            self.shared.events.push(Event::Catalog {
+                facts: table.facts(),
+                is_whole: true,
+                through: stored.applied.point.fact,
+            });
+        }
+        self.shared.counters.snapshots_installed += 1;
+        self.add(stored, false)
+    }
+}

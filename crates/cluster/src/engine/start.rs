@@ -1,0 +1,173 @@
+//! Starts an engine on a journal that was just opened, before anything else writes to it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use menzil_journal::{Disk, Journal};
+use menzil_model::ShardId;
+use parking_lot::Mutex;
+
+use super::{Counters, Engine, Event, Options, Vacant};
+use crate::entry::Point;
+use crate::group::{GroupId, Members};
+use crate::leadership::Signal;
+use crate::nodes::Nodes;
+use crate::offsets::Offsets;
+use crate::record::{Start, Vote};
+use crate::recovery::Recovered;
+use crate::replica::{Shared, Stored};
+use crate::state::State;
+
+impl<D: Disk> Engine<D> {
+    /// The shards of a single node become groups with this node as their only voter; each group has
+    /// the number of its shard. `wake` asks for a call of [`Engine::turn`], from any thread.
+    pub fn new(
+        journal: Arc<Journal<D>>,
+        recovered: Recovered,
+        options: Options,
+        now_ms: u64,
+        wake: impl Fn() + Send + Sync + 'static,
+    ) -> Result<Self, String> {
+        let Recovered {
+            mut replicas,
+            singles,
+            vacant,
+            ..
+        } = recovered;
+        let shards = replicas.iter().map(|(stored, _)| stored.shard);
+        let shards = shards.chain(singles.iter().map(|(shard, _)| *shard));
+        let last_shard = shards.chain(vacant.keys().copied()).max();
+        let mut engine = Self::empty(journal, options, now_ms, Box::new(wake));
+        engine.next_shard = last_shard.map_or(1, |last| last.0 + 1);
+        for (shard, tombstone) in vacant {
+            let is_released = true;
+            let vacant = Vacant {
+                tombstone,
+                is_released,
+            };
+            engine.vacant.insert(shard, vacant);
+        }
+        for (shard, state) in singles {
+            replicas.push((engine.adopt(shard, state), true));
+        }
+        // A crash during the switch to a snapshot leaves two replicas, and either is valid.
+        replicas.sort_by_key(|(stored, _)| std::cmp::Reverse(stored.applied.point.index));
+        let mut unsaved = Vec::new();
+        for (stored, needs_checkpoint) in replicas {
+            if engine.replicas.contains_key(&stored.group) {
+                engine.vacate(stored.shard, None);
+                continue;
+            }
+            unsaved.extend(needs_checkpoint.then_some(stored.group));
+            engine.resume(stored)?;
+        }
+        engine.shared.journal.needs_known();
+        engine.save(unsaved)?;
+        Ok(engine)
+    }
+
+    fn empty(
+        journal: Arc<Journal<D>>,
+        options: Options,
+        now_ms: u64,
+        wake: Box<dyn Fn() + Send + Sync>,
+    ) -> Self {
+        let signal = Signal {
+            groups: Mutex::default(),
+            uncommitted_bytes: AtomicU64::new(0),
+            buffered_bytes: AtomicU64::new(0),
+            entry_bytes: options.entry_bytes,
+            wake,
+        };
+        Self {
+            shared: Shared {
+                journal,
+                nodes: Nodes::new(options.node),
+                options,
+                signal: Arc::new(signal),
+                events: Vec::new(),
+                counters: Counters::default(),
+                now_ms,
+                ticks: 0,
+                written: 0,
+                has_new_claims: false,
+            },
+            replicas: BTreeMap::new(),
+            placements: BTreeMap::new(),
+            vacant: BTreeMap::new(),
+            next_shard: 1,
+            dirty: BTreeSet::new(),
+            awake: BTreeSet::new(),
+            syncing: BTreeSet::new(),
+            own_claims: Vec::new(),
+            has_view_changed: false,
+        }
+    }
+
+    fn adopt(&self, shard: ShardId, state: State) -> Stored {
+        let shared = &self.shared;
+        let members = Members::voting(vec![shared.nodes.me]);
+        let start = Start {
+            group: GroupId(shard.0.into()),
+            vote: Vote::default().at_least(1),
+            point: Point::first(shared.journal.appended(shard), shared.now_ms, members),
+            offsets: Offsets::default(),
+        };
+        self.write_start(shard, start, state)
+    }
+
+    fn resume(&mut self, mut stored: Stored) -> Result<(), String> {
+        let place = (stored.shard, &stored.slots.offsets);
+        let missing = stored.state.start_following(&self.shared.journal, place);
+        self.shared.counters.records_missing += missing;
+        for vacant in self.vacant.values_mut() {
+            vacant.tombstone.take_if(|one| one.group == stored.group);
+        }
+        if let State::Catalog(table) = &stored.state {
+            self.shared.events.push(Event::Catalog {
+                facts: table.facts(),
+                is_whole: true,
+                through: stored.applied.point.fact,
+            });
+        }
+        self.add(stored, false)
+    }
+
+    /// Writes the checkpoints from which these replicas can be reloaded.
+    fn save(&mut self, groups: Vec<GroupId>) -> Result<(), String> {
+        let journal = Arc::clone(&self.shared.journal);
+        journal.step().map_err(|error| error.to_string())?;
+        for group in groups {
+            if let Some(mut checkpoint) = self.freeze(group) {
+                (checkpoint.install(&journal))
+                    .map_err(|error| format!("cannot write a checkpoint: {error}"))?;
+                self.checkpointed(&checkpoint);
+            }
+        }
+        Ok(())
+    }
+
+    /// After the loss of a majority, or in a restored backup: makes this node the only voter of all
+    /// its groups, with every entry that it has. Call it before the first turn; the journal must
+    /// then be closed and opened again.
+    pub fn force_single_voter(self) -> Result<(), String> {
+        let me = self.shared.nodes.me;
+        for replica in self.replicas.values() {
+            let mut point = replica.applied.point.clone();
+            for slot in replica.slots().from(point.index + 1) {
+                point.pass(slot.term, &slot.summary);
+            }
+            point.members = Members::voting(vec![me]);
+            let start = Start {
+                group: replica.group,
+                vote: Vote::default().at_least(replica.current_vote().term + 1),
+                point,
+                offsets: replica.slots().offsets.clone(),
+            };
+            let state = State::new(replica.group, &self.shared.options.shard);
+            self.write_start(replica.shard(), start, state);
+        }
+        (self.shared.journal.finish()).map_err(|error| error.to_string())
+    }
+}

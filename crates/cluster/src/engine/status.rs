@@ -1,0 +1,144 @@
+//! What an engine reports.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::leadership::Uncommitted;
+use menzil_core::Shard;
+use menzil_journal::Disk;
+
+use super::Engine;
+use crate::group::{Claim, GroupId, Members, NodeId};
+use crate::state::State;
+
+/// Since the start of the process.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Counters {
+    /// Terms in which this node stood for election.
+    pub elections: u64,
+    /// Times that it began to lead a group.
+    pub promotions: u64,
+    pub snapshots_sent: u64,
+    pub snapshots_installed: u64,
+    /// Records that queues needed at the start and the journal lacked.
+    pub records_missing: u64,
+}
+
+/// A replica on this node. Indexes are Raft's.
+#[derive(Clone, Debug)]
+pub struct ReplicaStatus {
+    pub term: u64,
+    /// The leader that Raft knows of.
+    pub leader: Option<NodeId>,
+    pub members: Members,
+    pub last_index: u64,
+    pub committed_index: u64,
+    pub applied_index: u64,
+    pub is_reloading: bool,
+    /// Empty unless this node leads.
+    pub followers: Vec<FollowerStatus>,
+}
+
+#[derive(Clone, Debug)]
+pub struct FollowerStatus {
+    pub node: NodeId,
+    /// Committed entries that it does not have.
+    pub lag_entries: u64,
+    pub has_caught_up: bool,
+    pub is_receiving_snapshot: bool,
+}
+
+impl<D: Disk> Engine<D> {
+    pub fn counters(&self) -> Counters {
+        self.shared.counters
+    }
+
+    /// Whether that node has been heard in the last second. This node is alive.
+    pub fn is_alive(&self, node: NodeId) -> bool {
+        self.shared.nodes.is_alive(node)
+    }
+
+    /// Whether that node's disk could take more messages at its last ping.
+    pub fn has_room(&self, node: NodeId) -> bool {
+        self.shared.nodes.has_room(node)
+    }
+
+    /// Whether that node was draining at its last ping.
+    pub fn is_draining(&self, node: NodeId) -> bool {
+        let nodes = &self.shared.nodes;
+        nodes.is_draining(node) || node == nodes.me && nodes.is_draining
+    }
+
+    /// That node's clock minus this one's, as of its last ping.
+    pub fn clock_offset_ms(&self, node: NodeId) -> Option<i64> {
+        self.shared.nodes.clock_offset_ms(node)
+    }
+
+    pub fn uncommitted(&self) -> Uncommitted {
+        Uncommitted(Arc::clone(&self.shared.signal))
+    }
+
+    /// Whether this node is still Raft's leader of a group that another voter could take.
+    pub fn is_handing_over(&self) -> bool {
+        let nodes = &self.shared.nodes;
+        let is_fit =
+            |id: &NodeId| *id != nodes.me && nodes.is_alive(*id) && !nodes.is_draining(*id);
+        let mut leading = self.replicas.values().filter(|one| one.is_raft_leader());
+        leading.any(|one| one.members.voters.iter().any(is_fit))
+    }
+
+    /// Whether a group that this node leads lacks a majority with disk space.
+    pub fn lacks_room(&self) -> bool {
+        let mut leads = self.replicas.values().filter_map(|one| one.lead.as_ref());
+        let nodes = &self.shared.nodes;
+        nodes.others().any(|id| !nodes.has_room(id)) && leads.any(|one| !one.leadership.has_room())
+    }
+
+    /// The newest claim for each group that this node or a live one leads.
+    pub fn claims(&self) -> BTreeMap<GroupId, Claim> {
+        let mut all: Vec<&Claim> = self.shared.nodes.claims().chain(&self.own_claims).collect();
+        all.sort_by_key(|claim| claim.term);
+        all.into_iter()
+            .map(|one| (one.group, one.clone()))
+            .collect()
+    }
+
+    /// Whether the group has a live leader, and this replica has applied what that last reported.
+    pub fn is_current(&self, group: GroupId) -> bool {
+        self.replicas.get(&group).is_some_and(|replica| {
+            let claimed = self.shared.nodes.claimed_index(group);
+            replica.lead.is_some() || claimed.is_some_and(|at| at <= replica.applied.point.index)
+        })
+    }
+
+    /// The state of a virtual host that this node follows, with the last fact that it has applied.
+    pub fn follower_shard(&self, group: GroupId) -> Option<(&Shard, u64)> {
+        let replica = self.replicas.get(&group)?;
+        match replica.state.as_ref()? {
+            State::Shard(shard) => Some((shard, replica.applied.point.fact)),
+            State::Catalog(_) => None,
+        }
+    }
+
+    pub fn status(&self, group: GroupId) -> Option<ReplicaStatus> {
+        let replica = self.replicas.get(&group)?;
+        let raft = &replica.node.raft;
+        let followers = replica.followers().filter(|_| replica.is_raft_leader());
+        let followers = followers.map(|(node, progress)| FollowerStatus {
+            node,
+            lag_entries: replica.committed.saturating_sub(progress.matched),
+            has_caught_up: replica.has_caught_up(node, &self.shared),
+            is_receiving_snapshot: replica.snapshots.get(&node) == Some(&None),
+        });
+        Some(ReplicaStatus {
+            term: raft.term,
+            leader: Some(raft.leader_id).filter(|id| *id != raft::INVALID_ID),
+            members: replica.members.clone(),
+            last_index: replica.last_index(),
+            committed_index: replica.committed,
+            applied_index: replica.applied.point.index,
+            is_reloading: replica.state.is_none() && replica.lead.is_none(),
+            followers: followers.collect(),
+        })
+    }
+}

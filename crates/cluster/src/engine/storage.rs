@@ -1,0 +1,162 @@
+//! The engine's part of checkpoints, reloads and outgoing snapshots.
+
+use menzil_journal::{CheckpointError, Disk, Journal};
+use menzil_model::{Position, ShardId};
+
+use super::Engine;
+use crate::checkpoint::{Checkpoint, Content, header};
+use crate::group::{GroupId, NodeId};
+use crate::record::{Record, Tombstone};
+use crate::reload::{Reload, Reloaded};
+use crate::state::State;
+
+/// A shard without a replica, whose files are to be set free.
+pub struct VacantShard {
+    shard: ShardId,
+    tombstone: Option<Tombstone>,
+    is_released: bool,
+}
+
+impl<D: Disk> Engine<D> {
+    /// The groups that have a replica here.
+    pub fn groups(&self) -> Vec<GroupId> {
+        self.replicas.keys().copied().collect()
+    }
+
+    /// Whether a checkpoint would cover new entries or set files free.
+    pub fn wants_checkpoint(&mut self, group: GroupId) -> bool {
+        self.replicas.get_mut(&group).is_some_and(|replica| {
+            let is_loaded = replica.state.is_some() || replica.lead.is_some();
+            is_loaded
+                && (replica.applied.point.index > replica.checkpointed
+                    || replica.cut(&self.shared).freeze.frees_files())
+        })
+    }
+
+    /// Freezes the state of a follower, or of the catalog. `None` if the host has the state, or if
+    /// no checkpoint may stand here.
+    pub fn freeze(&mut self, group: GroupId) -> Option<Checkpoint> {
+        let replica = self.replicas.get_mut(&group)?;
+        let is_synced = self.shared.journal.committed(replica.shard()) >= replica.applied.record;
+        let state = replica.state.as_ref();
+        let content = match state.filter(|_| is_synced && replica.applied.ends_batch())? {
+            State::Shard(shard) => Content::Shard(Box::new(shard.freeze())),
+            State::Catalog(table) => Content::Catalog(table.facts()),
+        };
+        Some(Checkpoint {
+            cut: replica.cut(&self.shared),
+            content: Some(content),
+        })
+    }
+
+    /// The checkpoint is installed.
+    pub fn checkpointed(&mut self, checkpoint: &Checkpoint) {
+        let cut = &checkpoint.cut;
+        let replica = self.replicas.get_mut(&cut.start.group);
+        if let Some(replica) = replica.filter(|one| one.shard() == cut.shard) {
+            replica.checkpointed = cut.start.point.index;
+            replica.node.mut_store().slots.trim(cut.unneeded);
+        }
+    }
+
+    /// About how many bytes the checkpoint of a follower takes.
+    pub fn checkpoint_bytes(&self, group: GroupId) -> u64 {
+        match self.replicas.get(&group).and_then(|one| one.state.as_ref()) {
+            Some(State::Shard(shard)) => shard.checkpoint_bytes(),
+            Some(State::Catalog(_)) | None => 0,
+        }
+    }
+
+    pub fn vacant_shards(&self) -> Vec<VacantShard> {
+        let all = self.vacant.iter().map(|(shard, vacant)| VacantShard {
+            shard: *shard,
+            tombstone: vacant.tombstone,
+            is_released: vacant.is_released,
+        });
+        all.collect()
+    }
+
+    /// `is_removed` is the result of [`VacantShard::release`].
+    pub fn released(&mut self, vacant: &VacantShard, is_removed: bool) {
+        if is_removed {
+            self.vacant.remove(&vacant.shard);
+        } else if let Some(vacant) = self.vacant.get_mut(&vacant.shard) {
+            vacant.is_released = true;
+        }
+    }
+
+    /// `None` if the replica needs no reload any more.
+    pub fn begin_reload(&self, group: GroupId) -> Option<Reload> {
+        let replica = self.replicas.get(&group)?;
+        if replica.state.is_some() || replica.lead.is_some() {
+            return None;
+        }
+        let first = replica.checkpointed + 1;
+        let slots = (first..=replica.applied.point.index).zip(replica.slots().from(first));
+        let slots: Vec<_> = slots.map(|(_, slot)| slot.clone()).collect();
+        let next_fact = slots.first().map(|slot| slot.summary.first_fact);
+        Some(Reload {
+            group,
+            shard: replica.shard(),
+            settings: self.shared.options.shard.clone(),
+            checkpoint_fact: next_fact.map_or(replica.applied.point.fact, |next| next - 1),
+            slots,
+            offsets: replica.slots().offsets.clone(),
+        })
+    }
+
+    pub fn finish_reload(&mut self, reloaded: Reloaded) {
+        let replica = self.replicas.get_mut(&reloaded.group);
+        if let Some(replica) = replica.filter(|one| one.shard() == reloaded.shard) {
+            replica.state = Some(reloaded.state);
+            self.touch(reloaded.group);
+        }
+    }
+
+    /// The shard and term for [`crate::Outgoing::open`], while this node leads the group. Until
+    /// [`Engine::end_snapshot`], its later checkpoints set nothing free.
+    pub fn snapshot_source(&mut self, group: GroupId) -> Option<(ShardId, u64)> {
+        let replica = self.replicas.get_mut(&group)?;
+        replica.trim(&self.shared);
+        Some((replica.shard(), replica.lead.as_ref()?.leadership.term))
+    }
+
+    /// Answers [`crate::Event::SnapshotWanted`], whether or not the snapshot was sent.
+    pub fn end_snapshot(&mut self, group: GroupId, to: NodeId, is_sent: bool) {
+        self.shared.counters.snapshots_sent += u64::from(is_sent);
+        if let Some(replica) = self.replicas.get_mut(&group) {
+            replica.end_snapshot(to);
+            self.touch(group);
+        }
+    }
+
+    /// Where this node has a committed fact; `None` if it is not that far.
+    pub fn locate(&self, group: GroupId, fact: u64) -> Option<Position> {
+        let replica = self.replicas.get(&group)?;
+        (fact <= replica.applied.point.fact).then(|| Position {
+            shard: replica.shard(),
+            index: replica.slots().offsets.record_of(fact),
+        })
+    }
+}
+
+impl VacantShard {
+    /// Sets its files free, as far as it can now. Returns whether the journal has removed it.
+    pub fn release<D: Disk>(&self, journal: &Journal<D>) -> Result<bool, CheckpointError> {
+        let shard = self.shard;
+        if !self.is_released {
+            journal.keep_log(shard, u64::MAX);
+            journal.recount(shard, || ());
+        }
+        let freeze = journal.freeze(shard);
+        let index = freeze.index();
+        let is_stale = freeze.frees_files() || journal.checkpoint_index(shard) != Some(index);
+        if is_stale && journal.committed(shard) >= index {
+            journal.install_checkpoint(freeze, &[&header(&Record::Retired(self.tombstone))])?;
+        }
+        Ok(self.tombstone.is_none()
+            && journal
+                .remove_shard(shard)
+                .map_err(CheckpointError::Storage)?)
+    }
+}

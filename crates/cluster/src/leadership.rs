@@ -1,0 +1,165 @@
+//! One period in which this node leads a group.
+//!
+//! Invariant: whatever waits for a commit waits on a `Leadership`. Its commit index stops for good
+//! when the period ends, so another leader's entry at the same index releases nothing.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use menzil_core::{Effect, Output, SessionOutput};
+use menzil_model::ShardId;
+use parking_lot::Mutex;
+
+use crate::checkpoint::Cut;
+use crate::group::GroupId;
+use crate::offsets::Offsets;
+use crate::proposal::{Buffer, Proposal};
+
+pub struct Leadership {
+    pub group: GroupId,
+    pub term: u64,
+    /// Where this node's journal has the group.
+    pub shard: ShardId,
+    pub offsets: Offsets,
+    /// The group's time minus the node's.
+    pub clock_offset_ms: i64,
+    /// By how much the group's time is ahead of the clocks of a majority.
+    pub clock_lead_ms: u64,
+    pub(crate) buffer: Mutex<Buffer>,
+    pub(crate) appended: AtomicU64,
+    pub(crate) committed: AtomicU64,
+    pub(crate) is_over: AtomicBool,
+    pub(crate) has_room: AtomicBool,
+    pub(crate) cut: Mutex<Option<Cut>>,
+    pub(crate) signal: Arc<Signal>,
+}
+
+/// How leaders reach the engine without locking it.
+pub(crate) struct Signal {
+    /// The groups that have something to propose.
+    pub(crate) groups: Mutex<Vec<GroupId>>,
+    /// Bytes of all groups that are not committed.
+    pub(crate) uncommitted_bytes: AtomicU64,
+    /// Bytes of all groups that are not in the journal.
+    pub(crate) buffered_bytes: AtomicU64,
+    pub(crate) entry_bytes: usize,
+    pub(crate) wake: Box<dyn Fn() + Send + Sync>,
+}
+
+/// The bytes that wait for their commit in all groups that a node leads.
+pub struct Uncommitted(pub(crate) Arc<Signal>);
+
+impl Uncommitted {
+    pub fn bytes(&self) -> u64 {
+        self.0.uncommitted_bytes.load(Ordering::Relaxed)
+    }
+}
+
+impl Leadership {
+    /// Locks the group's log for one batch of commands.
+    pub fn propose(&self) -> Proposal<'_> {
+        Proposal::new(self)
+    }
+
+    /// The last fact index that was given out.
+    pub fn appended(&self) -> u64 {
+        self.appended.load(Ordering::Acquire)
+    }
+
+    /// The last fact index that a majority, including this node, has on disk.
+    pub fn committed(&self) -> u64 {
+        self.committed.load(Ordering::Acquire)
+    }
+
+    /// Whether nothing more will be committed. The outcome of the rest is unknown.
+    pub fn is_over(&self) -> bool {
+        self.is_over.load(Ordering::Acquire)
+    }
+
+    /// Whether a majority has disk space for more messages.
+    pub fn has_room(&self) -> bool {
+        self.has_room.load(Ordering::Relaxed)
+    }
+
+    /// Bytes of all groups that the journal will get and does not know of yet.
+    pub fn buffered_bytes(&self) -> u64 {
+        self.signal.buffered_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The group's time when the node's clock shows `node_ms`.
+    pub fn time_ms(&self, node_ms: u64) -> u64 {
+        node_ms.saturating_add_signed(self.clock_offset_ms)
+    }
+
+    /// For the requests that have arrived by now.
+    pub fn barrier(&self) -> Barrier {
+        Barrier {
+            index: self.appended() + 1,
+            is_used: false,
+        }
+    }
+
+    /// An index whose commit shows that everything so far is committed, and that this node was
+    /// still the leader after this call.
+    pub fn sync(&self) -> u64 {
+        let index = self.appended() + 1;
+        self.propose().reach(index);
+        index
+    }
+
+    /// The result of [`Proposal::request_cut`], once it is committed.
+    pub fn take_cut(&self) -> Option<Cut> {
+        self.cut.lock().take()
+    }
+}
+
+/// Makes the replies to a batch of requests wait for an entry that is proposed after they arrived.
+/// Without it, a deposed leader could confirm a message as unroutable after its successor added a
+/// binding.
+#[derive(Clone, Copy, Debug)]
+pub struct Barrier {
+    index: u64,
+    is_used: bool,
+}
+
+impl Barrier {
+    /// Changes nothing; for a node that is not in a cluster.
+    pub const NONE: Self = Self {
+        index: 0,
+        is_used: false,
+    };
+
+    /// The index that a reply waits for.
+    #[inline]
+    pub fn after(&mut self, after: u64) -> u64 {
+        if after >= self.index {
+            return after;
+        }
+        self.is_used = true;
+        self.index
+    }
+
+    /// Applies [`Barrier::after`] to every effect but deliveries, which are of committed messages.
+    pub fn delay(&mut self, effect: &mut Effect) {
+        match effect {
+            Effect::Fetch { .. }
+            | Effect::Channel {
+                output: Output::Deliver { .. },
+                ..
+            }
+            | Effect::Session {
+                output: SessionOutput::Copy(_),
+                ..
+            } => {}
+            Effect::Channel { after, .. }
+            | Effect::Connection { after, .. }
+            | Effect::Session { after, .. } => *after = self.after(*after),
+        }
+    }
+
+    /// The index to pass to [`Proposal::reach`] at the end of the batch, if a reply waits for it.
+    #[inline]
+    pub fn awaited(self) -> Option<u64> {
+        self.is_used.then_some(self.index)
+    }
+}

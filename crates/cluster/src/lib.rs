@@ -1,0 +1,51 @@
+//! Replicates shards with Raft: one group for each virtual host, and one for the catalog
+//! (ADR 0030).
+//!
+//! The [`Engine`] holds a node's replicas. It has no threads, sockets or clock, and reaches the disk
+//! only through the journal, so the server and the simulator run the same code. Its host passes in
+//! [`Message`]s and ticks, calls [`Engine::turn`], and carries out the resulting [`Event`]s.
+//!
+//! ```text
+//! leader:    Shard → Proposal → entry ─┬─► journal ─────────────┬─► commit → Leadership::committed
+//! follower:                            └─► journal → response ──┘   commit → Shard::follow
+//! ```
+//!
+//! Work that reads or writes much ([`Checkpoint`], [`Reload`], [`Outgoing`], [`Incoming`]) begins and
+//! ends in the engine and runs outside of it. The host runs checkpoints and reloads one at a time.
+//!
+//! Invariant: a fact index names the same fact on every replica once it is committed, and the
+//! journal counts only the references of committed facts.
+
+#![expect(missing_docs, reason = "internal crate")]
+
+mod checkpoint;
+mod counts;
+mod engine;
+mod entry;
+mod group;
+mod leadership;
+mod log;
+mod message;
+mod nodes;
+mod offsets;
+mod proposal;
+mod record;
+mod recovery;
+mod reload;
+mod replica;
+mod snapshot;
+mod state;
+
+pub use checkpoint::{Checkpoint, Cut, write_checkpoint_fact};
+pub use engine::{
+    Counters, Engine, Event, FollowerStatus, Options, ReplicaStatus, TICK_MS, VacantShard,
+};
+pub use group::{Claim, GroupId, Members, NodeId, Placement};
+pub use leadership::{Barrier, Leadership, Uncommitted};
+pub use message::Message;
+pub use offsets::Offsets;
+pub use proposal::Proposal;
+pub use record::is_replica_record;
+pub use recovery::{Recovered, Recovery};
+pub use reload::{Reload, Reloaded};
+pub use snapshot::{Incoming, Outgoing, RecordCopy, Staged};

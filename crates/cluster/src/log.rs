@@ -1,0 +1,360 @@
+//! A replica's Raft log, which is stored in the journal: one record for each fact, then a trailer.
+//!
+//! Memory holds a slot for every entry that is kept, and the data of the newest ones.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_journal::{Disk, Journal};
+use menzil_model::wire::Reader;
+use menzil_model::{Class, ShardId};
+use raft::eraftpb::{Entry, EntryType, Snapshot};
+use raft::{GetEntriesContext, RaftState, StorageError};
+
+use crate::entry::{Summary, facts, push_fact};
+use crate::group::NodeId;
+use crate::offsets::Offsets;
+use crate::record::Record;
+
+/// Entries in one message.
+const ENTRIES_MAX: usize = 1024;
+/// Bytes of entries in memory, beside the newest.
+const CACHE_BYTES_MAX: u64 = 32 << 20;
+
+/// One entry.
+#[derive(Clone, Debug)]
+pub(crate) struct Slot {
+    pub(crate) term: u64,
+    pub(crate) summary: Summary,
+    /// The journal index of its trailer.
+    pub(crate) record: u64,
+    pub(crate) bytes: u64,
+    /// The bytes that the journal had written before it.
+    pub(crate) written: u64,
+    pub(crate) data: Option<Bytes>,
+}
+
+/// The entries that are kept.
+#[derive(Debug)]
+pub(crate) struct Slots {
+    /// The entry before the first.
+    before: Before,
+    slots: VecDeque<Slot>,
+    pub(crate) offsets: Offsets,
+    /// No entry below this index has its data.
+    cached_from: u64,
+    cached_bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Before {
+    pub(crate) index: u64,
+    pub(crate) term: u64,
+    pub(crate) fact: u64,
+    pub(crate) time_ms: u64,
+}
+
+pub(crate) struct Log<D: Disk> {
+    pub(crate) journal: Arc<Journal<D>>,
+    pub(crate) shard: ShardId,
+    pub(crate) slots: Slots,
+    pub(crate) initial: RaftState,
+    /// Followers that need entries which are gone.
+    pub(crate) snapshots_wanted: RefCell<Vec<NodeId>>,
+}
+
+impl Slot {
+    /// The journal index of its first record.
+    pub(crate) fn first_record(&self) -> u64 {
+        self.record - self.summary.count
+    }
+}
+
+impl Slots {
+    pub(crate) fn after(point: &crate::entry::Point, offsets: Offsets) -> Self {
+        Self {
+            before: Before {
+                index: point.index,
+                term: point.term,
+                fact: point.fact,
+                time_ms: point.time_ms,
+            },
+            slots: VecDeque::new(),
+            offsets,
+            cached_from: point.index + 1,
+            cached_bytes: 0,
+        }
+    }
+
+    pub(crate) fn first_index(&self) -> u64 {
+        self.before.index + 1
+    }
+
+    pub(crate) fn last_index(&self) -> u64 {
+        self.before.index + self.slots.len() as u64
+    }
+
+    pub(crate) fn get(&self, index: u64) -> Option<&Slot> {
+        self.slots.get(self.place(index)?)
+    }
+
+    /// The entries from that index on.
+    pub(crate) fn from(&self, index: u64) -> impl Iterator<Item = &Slot> {
+        let place = self.place(index).unwrap_or(0).min(self.slots.len());
+        self.slots.range(place..)
+    }
+
+    fn place(&self, index: u64) -> Option<usize> {
+        usize::try_from(index.checked_sub(self.first_index())?).ok()
+    }
+
+    fn at(&self, index: u64) -> Option<Before> {
+        if index == self.before.index {
+            return Some(self.before);
+        }
+        self.get(index).map(|slot| Before {
+            index,
+            term: slot.term,
+            fact: slot.summary.last_fact(),
+            time_ms: slot.summary.time_ms,
+        })
+    }
+
+    /// Adds an entry, in place of those from its index on.
+    pub(crate) fn push(&mut self, index: u64, slot: Slot) -> Result<(), String> {
+        let previous = self.at(index.saturating_sub(1));
+        if previous.is_none_or(|previous| previous.fact + 1 != slot.summary.first_fact) {
+            return Err(format!(
+                "entry {index}, from fact {}, does not continue the log",
+                slot.summary.first_fact
+            ));
+        }
+        while self.last_index() >= index {
+            let superseded = self.slots.pop_back().filter(|slot| slot.data.is_some());
+            self.cached_bytes -= superseded.map_or(0, |slot| slot.bytes);
+        }
+        (self.offsets).note(slot.summary.first_fact, slot.first_record());
+        self.cached_from = self.cached_from.min(index);
+        self.cached_bytes += slot.data.as_ref().map_or(0, |_| slot.bytes);
+        self.slots.push_back(slot);
+        Ok(())
+    }
+
+    /// Drops the data of the entries up to that index, and what exceeds the limit.
+    pub(crate) fn evict(&mut self, through: u64) {
+        self.drop_data(through);
+        while self.cached_bytes > CACHE_BYTES_MAX && self.cached_from < self.last_index() {
+            self.drop_data(self.cached_from);
+        }
+    }
+
+    pub(crate) fn drop_data(&mut self, through: u64) {
+        while self.cached_from <= through.min(self.last_index()) {
+            let place = self.place(self.cached_from);
+            if let Some(slot) = place.and_then(|place| self.slots.get_mut(place)) {
+                self.cached_bytes -= slot.data.take().map_or(0, |_| slot.bytes);
+            }
+            self.cached_from += 1;
+        }
+    }
+
+    /// Forgets the entries up to that index.
+    pub(crate) fn trim(&mut self, through: u64) {
+        if let Some((place, before)) = self.place(through).zip(self.at(through)) {
+            self.drop_data(through);
+            self.slots.drain(..=place);
+            self.slots.shrink_to(2 * self.slots.len());
+            self.before = before;
+        }
+    }
+
+    /// The last entry that was appended before the journal had written that many bytes.
+    pub(crate) fn last_before(&self, written: u64) -> u64 {
+        self.before.index + self.slots.partition_point(|slot| slot.written < written) as u64
+    }
+}
+
+impl<D: Disk> Log<D> {
+    /// Appends an entry to the journal. `commit` is Raft's commit index.
+    pub(crate) fn append(&mut self, entry: Entry, commit: u64, written: u64) -> Result<(), String> {
+        let (index, term) = (entry.index, entry.term);
+        let summary = self.summary_of(&entry)?;
+        if facts(&entry.data).count() as u64 != summary.count {
+            return Err(format!(
+                "entry {index} does not have the facts that it names"
+            ));
+        }
+        if self.journal.is_longer_than_segment(entry.data.len() as u64) {
+            for fact in facts(&entry.data) {
+                // Without room the writer waits for it.
+                (self.journal).make_room_for_record(self.shard, fact.len() as u64);
+            }
+        }
+        let trailer = Record::Trailer {
+            index,
+            term,
+            commit: commit.min(index),
+            summary: summary.clone(),
+        };
+        let mut batch = self.journal.batch();
+        for fact in facts(&entry.data) {
+            batch.append_lazy(self.shard, Class::Message, |out| {
+                out.extend_from_slice(fact)
+            });
+        }
+        let trailer = batch.append(self.shard, Class::Topology, 0, |out| trailer.encode(out));
+        drop(batch);
+        let slot = Slot {
+            term,
+            summary,
+            record: trailer.index,
+            bytes: entry.data.len() as u64,
+            written,
+            data: Some(entry.data),
+        };
+        self.slots.push(index, slot)
+    }
+
+    fn summary_of(&self, entry: &Entry) -> Result<Summary, String> {
+        let summary = if entry.context.is_empty() {
+            // Raft made it for a new leader.
+            self.slots.at(entry.index - 1).map(|previous| Summary {
+                first_fact: previous.fact + 1,
+                count: 0,
+                time_ms: previous.time_ms,
+                ends_batch: true,
+                members: None,
+            })
+        } else {
+            Summary::decode(&mut Reader::new(&entry.context)).ok()
+        };
+        summary.ok_or_else(|| format!("entry {} is malformed", entry.index))
+    }
+
+    /// The data of consecutive entries, from memory or from the journal.
+    pub(crate) fn data_of(&self, slots: &[&Slot]) -> Result<Vec<Bytes>, String> {
+        let absent: Vec<&Slot> = (slots.iter().copied())
+            .filter(|slot| slot.data.is_none())
+            .collect();
+        let mut read = read(&self.journal, self.shard, &absent)?.into_iter();
+        let all = slots
+            .iter()
+            .map(|slot| slot.data.clone().or_else(|| read.next()));
+        Ok(all.flatten().collect())
+    }
+
+    /// The entries from that index on that fit into so many bytes, but at least one.
+    pub(crate) fn some(&self, first: u64, last: u64, bytes_max: u64) -> Vec<&Slot> {
+        let mut bytes = 0;
+        let slots = (first..=last).zip(self.slots.from(first)).take(ENTRIES_MAX);
+        let fitting = slots.take_while(|(index, slot)| {
+            bytes += slot.bytes;
+            *index == first || bytes <= bytes_max
+        });
+        fitting.map(|(_, slot)| slot).collect()
+    }
+}
+
+/// Reads the data of entries from the journal.
+pub(crate) fn read<D: Disk>(
+    journal: &Journal<D>,
+    shard: ShardId,
+    slots: &[&Slot],
+) -> Result<Vec<Bytes>, String> {
+    let records = slots
+        .iter()
+        .flat_map(|slot| slot.first_record()..slot.record);
+    let records: Vec<u64> = records.collect();
+    let mut read = journal.read_many(shard, &records).into_iter();
+    let data_of = |slot: &&Slot| {
+        let mut data = Vec::with_capacity(usize::try_from(slot.bytes).unwrap_or_default());
+        for (_, fact) in (0..slot.summary.count).zip(&mut read) {
+            let fact = fact.map_err(|error| error.to_string())?;
+            push_fact(&mut data, |out| out.extend_from_slice(&fact));
+        }
+        Ok(Bytes::from(data))
+    };
+    slots.iter().map(data_of).collect()
+}
+
+/// An entry for Raft. Its protobuf fields stay empty, so that Raft parses nothing from the network.
+pub(crate) fn raft_entry(summary: &Summary, data: Bytes) -> Entry {
+    let mut context = Vec::new();
+    summary.encode(&mut context);
+    Entry {
+        entry_type: entry_type(summary),
+        context: context.into(),
+        data,
+        ..Entry::default()
+    }
+}
+
+fn entry_type(summary: &Summary) -> EntryType {
+    match summary.members {
+        Some(_) => EntryType::EntryConfChange,
+        None => EntryType::EntryNormal,
+    }
+}
+
+impl<D: Disk> raft::Storage for Log<D> {
+    fn initial_state(&self) -> raft::Result<RaftState> {
+        Ok(self.initial.clone())
+    }
+
+    fn entries(
+        &self,
+        low: u64,
+        high: u64,
+        max_size: impl Into<Option<u64>>,
+        context: GetEntriesContext,
+    ) -> raft::Result<Vec<Entry>> {
+        if low < self.slots.first_index() {
+            return Err(StorageError::Compacted.into());
+        }
+        if !context.can_async() {
+            // They are not for a follower, and Raft looks only at their types.
+            let slots = (low..high).zip(self.slots.from(low));
+            let entries = slots.map(|(index, slot)| Entry {
+                index,
+                term: slot.term,
+                entry_type: entry_type(&slot.summary),
+                ..Entry::default()
+            });
+            return Ok(entries.collect());
+        }
+        let slots = self.some(low, high - 1, max_size.into().unwrap_or(u64::MAX));
+        // If they are damaged the follower gets a snapshot.
+        let data = self.data_of(&slots).map_err(|_| StorageError::Compacted)?;
+        let entries = (low..).zip(slots).zip(data);
+        let entries = entries.map(|((index, slot), data)| Entry {
+            index,
+            term: slot.term,
+            ..raft_entry(&slot.summary, data)
+        });
+        Ok(entries.collect())
+    }
+
+    fn term(&self, index: u64) -> raft::Result<u64> {
+        match self.slots.at(index) {
+            Some(entry) => Ok(entry.term),
+            None if index < self.slots.first_index() => Err(StorageError::Compacted.into()),
+            None => Err(StorageError::Unavailable.into()),
+        }
+    }
+
+    fn first_index(&self) -> raft::Result<u64> {
+        Ok(self.slots.first_index())
+    }
+
+    fn last_index(&self) -> raft::Result<u64> {
+        Ok(self.slots.last_index())
+    }
+
+    /// Snapshots bypass Raft, which learns of one from the follower's next response.
+    fn snapshot(&self, _: u64, to: u64) -> raft::Result<Snapshot> {
+        self.snapshots_wanted.borrow_mut().push(to);
+        Err(StorageError::SnapshotTemporarilyUnavailable.into())
+    }
+}

@@ -1,0 +1,213 @@
+//! What the engines of two nodes send each other. Messages may be lost, repeated or reordered.
+//!
+//! ```text
+//! message := tag fields          a frame is any number of messages; numbers are varints
+//! ```
+
+use bytes::Bytes;
+use menzil_model::wire::{Reader, Truncated, Writer};
+use raft::eraftpb::{self, Entry, EntryType, MessageType};
+
+use crate::group::{Claim, GroupId, Members, NodeId, decode_nodes, encode_nodes};
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Message(pub(crate) Body);
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Body {
+    Raft(Box<Envelope>),
+    /// The sender is alive. This stands for the heartbeats of all idle groups.
+    Ping(Ping),
+    /// All groups that the sender leads, each with the Raft index that it has applied.
+    Claims(Vec<(Claim, u64)>),
+    /// The sender has no replica of that group.
+    Missing(GroupId),
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Envelope {
+    pub(crate) group: GroupId,
+    /// From a leader: every member has the log up to this index.
+    pub(crate) floor: u64,
+    /// From a leader: this is its last heartbeat until something happens.
+    pub(crate) is_quiet: bool,
+    pub(crate) raft: eraftpb::Message,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Ping {
+    pub(crate) time_ms: u64,
+    pub(crate) has_room: bool,
+    pub(crate) is_draining: bool,
+}
+
+/// The Raft messages that cross the network, by their codes. A proposal is never forwarded: its
+/// facts were decided on a state that the new leader does not have.
+const RAFT_TYPES: [MessageType; 9] = [
+    MessageType::MsgAppend,
+    MessageType::MsgAppendResponse,
+    MessageType::MsgHeartbeat,
+    MessageType::MsgHeartbeatResponse,
+    MessageType::MsgRequestPreVote,
+    MessageType::MsgRequestPreVoteResponse,
+    MessageType::MsgRequestVote,
+    MessageType::MsgRequestVoteResponse,
+    MessageType::MsgTimeoutNow,
+];
+const PING: u8 = 32;
+const CLAIMS: u8 = 33;
+const MISSING: u8 = 34;
+
+impl Message {
+    /// Whether it belongs with the entries, where it cannot delay heartbeats and votes.
+    pub fn is_append(&self) -> bool {
+        matches!(&self.0, Body::Raft(envelope) if envelope.raft.msg_type == MessageType::MsgAppend)
+    }
+
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        match &self.0 {
+            Body::Raft(envelope) => envelope.encode(out),
+            Body::Ping(ping) => {
+                out.put(&[PING, flags(ping.has_room, ping.is_draining)]);
+                out.put_varint(ping.time_ms);
+            }
+            Body::Claims(claims) => {
+                out.put_u8(CLAIMS);
+                out.put_varint(claims.len() as u64);
+                for (claim, index) in claims {
+                    for number in [claim.group.0, claim.term, *index] {
+                        out.put_varint(number);
+                    }
+                    claim.members.encode(out);
+                    encode_nodes(&claim.behind, out);
+                }
+            }
+            Body::Missing(group) => {
+                out.put_u8(MISSING);
+                out.put_varint(group.0);
+            }
+        }
+    }
+
+    /// The messages of a frame from that node; `None` if it is malformed.
+    pub fn decode_all(from: NodeId, frame: &Bytes) -> Option<Vec<Self>> {
+        let (mut reader, mut messages) = (Reader::new(frame), Vec::new());
+        while !reader.is_empty() {
+            messages.push(Self(decode(from, frame, &mut reader).ok()?));
+        }
+        Some(messages)
+    }
+}
+
+fn decode(from: NodeId, frame: &Bytes, reader: &mut Reader<'_>) -> Result<Body, Truncated> {
+    Ok(match reader.u8()? {
+        PING => {
+            let (has_room, is_draining) = decode_flags(reader)?;
+            Body::Ping(Ping {
+                time_ms: reader.varint()?,
+                has_room,
+                is_draining,
+            })
+        }
+        CLAIMS => {
+            let claims = (0..reader.varint()?).map(|_| decode_claim(from, reader));
+            Body::Claims(claims.collect::<Result<_, _>>()?)
+        }
+        MISSING => Body::Missing(GroupId(reader.varint()?)),
+        code => {
+            let msg_type = RAFT_TYPES.get(usize::from(code)).ok_or(Truncated)?;
+            let mut envelope = Envelope::decode(frame, reader)?;
+            (envelope.raft.msg_type, envelope.raft.from) = (*msg_type, from);
+            Body::Raft(Box::new(envelope))
+        }
+    })
+}
+
+fn decode_claim(leader: NodeId, reader: &mut Reader<'_>) -> Result<(Claim, u64), Truncated> {
+    let (group, term, index) = (reader.varint()?, reader.varint()?, reader.varint()?);
+    let claim = Claim {
+        group: GroupId(group),
+        leader,
+        term,
+        members: Members::decode(reader)?,
+        behind: decode_nodes(reader)?,
+    };
+    Ok((claim, index))
+}
+
+impl Envelope {
+    /// Whether a message of that type may be sent.
+    pub(crate) fn carries(msg_type: MessageType) -> bool {
+        RAFT_TYPES.contains(&msg_type)
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        let raft = &self.raft;
+        let code = (0..).zip(RAFT_TYPES).find(|code| code.1 == raft.msg_type);
+        out.put_u8(code.map_or(u8::MAX, |code| code.0));
+        out.put_u8(flags(self.is_quiet, raft.reject));
+        for number in [
+            self.group.0,
+            self.floor,
+            raft.term,
+            raft.log_term,
+            raft.index,
+            raft.commit,
+            raft.commit_term,
+            raft.reject_hint,
+        ] {
+            out.put_varint(number);
+        }
+        out.put_short_string(&raft.context);
+        out.put_varint(raft.entries.len() as u64);
+        for entry in &raft.entries {
+            out.put_u8(u8::from(entry.entry_type != EntryType::EntryNormal));
+            out.put_varint(entry.term);
+            out.put_long_string(&entry.context);
+            out.put_long_string(&entry.data);
+        }
+    }
+
+    fn decode(frame: &Bytes, reader: &mut Reader<'_>) -> Result<Self, Truncated> {
+        let (is_quiet, reject) = decode_flags(reader)?;
+        let (group, floor) = (GroupId(reader.varint()?), reader.varint()?);
+        let mut raft = eraftpb::Message {
+            reject,
+            term: reader.varint()?,
+            log_term: reader.varint()?,
+            index: reader.varint()?,
+            commit: reader.varint()?,
+            commit_term: reader.varint()?,
+            reject_hint: reader.varint()?,
+            context: frame.slice_ref(reader.short_string()?),
+            ..eraftpb::Message::default()
+        };
+        for number in 1..=reader.varint()? {
+            raft.entries.push(Entry {
+                entry_type: match reader.u8()? {
+                    0 => EntryType::EntryNormal,
+                    _ => EntryType::EntryConfChange,
+                },
+                index: raft.index.checked_add(number).ok_or(Truncated)?,
+                term: reader.varint()?,
+                context: frame.slice_ref(reader.long_string()?),
+                data: frame.slice_ref(reader.long_string()?),
+                ..Entry::default()
+            });
+        }
+        Ok(Self {
+            group,
+            floor,
+            is_quiet,
+            raft,
+        })
+    }
+}
+
+fn flags(first: bool, second: bool) -> u8 {
+    u8::from(first) | u8::from(second) << 1
+}
+
+fn decode_flags(reader: &mut Reader<'_>) -> Result<(bool, bool), Truncated> {
+    reader.u8().map(|flags| (flags & 1 != 0, flags & 2 != 0))
+}

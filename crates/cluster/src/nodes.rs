@@ -1,0 +1,140 @@
+//! What a node knows of the others: whether they are alive, their clocks, and what they lead.
+
+use std::collections::BTreeMap;
+
+use crate::group::{Claim, GroupId, Members, NodeId};
+use crate::message::Ping;
+
+/// Ticks without a message after which a node counts as lost.
+const SILENCE_TICKS: u32 = 20;
+
+pub(crate) struct Nodes {
+    pub(crate) me: NodeId,
+    pub(crate) has_room: bool,
+    pub(crate) is_draining: bool,
+    others: BTreeMap<NodeId, Other>,
+}
+
+#[derive(Default)]
+struct Other {
+    /// Ticks since its last message; `None` while it is lost.
+    silence: Option<u32>,
+    /// Its last ping, and the time here when that arrived.
+    ping: Option<(Ping, u64)>,
+    claims: BTreeMap<GroupId, (Claim, u64)>,
+}
+
+impl Nodes {
+    pub(crate) fn new(me: NodeId) -> Self {
+        Self {
+            me,
+            has_room: true,
+            is_draining: false,
+            others: BTreeMap::new(),
+        }
+    }
+
+    /// Sets the cluster's nodes. One that is not listed stays known while it is alive.
+    pub(crate) fn set(&mut self, nodes: &[NodeId]) {
+        (self.others).retain(|id, other| nodes.contains(id) || other.silence.is_some());
+        for id in nodes.iter().filter(|id| **id != self.me) {
+            self.others.entry(*id).or_default();
+        }
+    }
+
+    pub(crate) fn others(&self) -> impl Iterator<Item = NodeId> {
+        self.others.keys().copied()
+    }
+
+    pub(crate) fn is_alive(&self, node: NodeId) -> bool {
+        node == self.me || (self.others.get(&node)).is_some_and(|other| other.silence.is_some())
+    }
+
+    pub(crate) fn has_room(&self, node: NodeId) -> bool {
+        if node == self.me {
+            return self.has_room;
+        }
+        // Without a live majority the leader steps down, which tells clients more than a nack.
+        !self.is_alive(node) || self.ping(node).is_none_or(|ping| ping.has_room)
+    }
+
+    pub(crate) fn is_draining(&self, node: NodeId) -> bool {
+        self.ping(node).is_some_and(|ping| ping.is_draining)
+    }
+
+    fn ping(&self, node: NodeId) -> Option<Ping> {
+        self.others.get(&node)?.ping.map(|(ping, _)| ping)
+    }
+
+    /// Notes a message. Returns whether the node was lost until now.
+    pub(crate) fn heard(&mut self, node: NodeId) -> bool {
+        let other = self.others.entry(node).or_default();
+        other.silence.replace(0).is_none()
+    }
+
+    /// Returns whether the ping changes more than the time.
+    pub(crate) fn pinged(&mut self, node: NodeId, ping: Ping, now_ms: u64) -> bool {
+        let before = (self.others.entry(node).or_default().ping).replace((ping, now_ms));
+        before.is_none_or(|(before, _)| {
+            (before.has_room, before.is_draining) != (ping.has_room, ping.is_draining)
+        })
+    }
+
+    /// Returns whether the node was alive until now.
+    pub(crate) fn lose(&mut self, node: NodeId) -> bool {
+        self.others.get_mut(&node).is_some_and(|other| {
+            other.claims.clear();
+            other.silence.take().is_some()
+        })
+    }
+
+    /// Counts a tick, and returns the nodes that have been silent for too long.
+    pub(crate) fn tick(&mut self) -> Vec<NodeId> {
+        let silent = self.others.iter_mut().filter_map(|(id, other)| {
+            let silence = other.silence.as_mut()?;
+            *silence += 1;
+            (*silence > SILENCE_TICKS).then_some(*id)
+        });
+        silent.collect()
+    }
+
+    /// A node's clock minus this one's.
+    pub(crate) fn clock_offset_ms(&self, node: NodeId) -> Option<i64> {
+        if node == self.me {
+            return Some(0);
+        }
+        let (ping, at_ms) = self.others.get(&node)?.ping?;
+        ping.time_ms.checked_signed_diff(at_ms)
+    }
+
+    /// The latest time that the clocks of a majority have reached, if enough of them are known.
+    pub(crate) fn majority_time_ms(&self, members: &Members, now_ms: u64) -> Option<u64> {
+        let voters = members.voters.iter();
+        let mut offsets: Vec<i64> = voters.filter_map(|id| self.clock_offset_ms(*id)).collect();
+        offsets.sort_unstable();
+        let offset = offsets.iter().rev().nth(members.quorum() - 1)?;
+        Some(now_ms.saturating_add_signed(*offset))
+    }
+
+    /// Replaces a node's claims. Returns whether they differ in more than their indexes.
+    pub(crate) fn set_claims(&mut self, node: NodeId, claims: Vec<(Claim, u64)>) -> bool {
+        let known = &mut self.others.entry(node).or_default().claims;
+        let is_same = (known.values().map(|one| &one.0)).eq(claims.iter().map(|one| &one.0));
+        *known = claims.into_iter().map(|one| (one.0.group, one)).collect();
+        !is_same
+    }
+
+    pub(crate) fn claims(&self) -> impl Iterator<Item = &Claim> {
+        let all = self.others.values().flat_map(|other| other.claims.values());
+        all.map(|(claim, _)| claim)
+    }
+
+    /// The highest Raft index that a live leader of the group has reported.
+    pub(crate) fn claimed_index(&self, group: GroupId) -> Option<u64> {
+        let claims = self
+            .others
+            .values()
+            .filter_map(|one| one.claims.get(&group));
+        claims.map(|(_, index)| *index).max()
+    }
+}

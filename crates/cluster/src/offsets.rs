@@ -1,0 +1,60 @@
+//! Maps fact indexes, which all replicas share, to the indexes of this node's journal.
+//!
+//! The two differ because the journal also has votes and superseded entries. The difference changes
+//! only between entries, so consecutive facts that have references are consecutive records.
+
+use menzil_model::wire::{Reader, Truncated, Writer};
+
+/// For each change of the difference, the first fact index and the new difference.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Offsets(Vec<(u64, u64)>);
+
+impl Offsets {
+    /// The journal index of a fact.
+    pub fn record_of(&self, fact: u64) -> u64 {
+        fact + self.offset_of(fact)
+    }
+
+    /// Notes where an entry begins. It supersedes the facts from there on.
+    pub(crate) fn note(&mut self, fact: u64, record: u64) {
+        self.0.truncate(self.0.partition_point(|run| run.0 < fact));
+        if self.record_of(fact) != record {
+            self.0.push((fact, record.saturating_sub(fact)));
+        }
+    }
+
+    fn offset_of(&self, fact: u64) -> u64 {
+        let run = self.0.partition_point(|run| run.0 <= fact).checked_sub(1);
+        run.and_then(|run| self.0.get(run)).map_or(0, |run| run.1)
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_varint(self.0.len() as u64);
+        for (fact, offset) in &self.0 {
+            out.put_varint(*fact);
+            out.put_varint(*offset);
+        }
+    }
+
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
+        let runs = (0..reader.varint()?).map(|_| Ok((reader.varint()?, reader.varint()?)));
+        runs.collect::<Result<_, _>>().map(Self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_superseding_entry_moves_only_the_facts_from_its_first_on() {
+        let mut offsets = Offsets::default();
+        offsets.note(5, 6);
+        offsets.note(9, 10);
+        offsets.note(12, 15);
+        offsets.note(9, 20);
+        let records = [4, 5, 8, 9, 12].map(|fact| offsets.record_of(fact));
+        assert_eq!(records, [4, 6, 9, 20, 23]);
+        assert_eq!(offsets.0.len(), 2);
+    }
+}

@@ -1,0 +1,212 @@
+//! A leader's facts on their way into entries.
+//!
+//! Invariant: every fact index is given out here, including those of trailers, and the engine takes
+//! entries only between two batches of commands.
+
+use std::sync::atomic::Ordering;
+
+use menzil_core::Log;
+use menzil_model::Fact;
+use menzil_model::fact::PublishedRef;
+use parking_lot::MutexGuard;
+
+use crate::counts::Counts;
+use crate::entry::push_fact;
+use crate::leadership::Leadership;
+
+/// An entry that is not proposed yet.
+#[derive(Debug, Default)]
+pub(crate) struct Draft {
+    pub(crate) first_fact: u64,
+    pub(crate) count: u64,
+    pub(crate) data: Vec<u8>,
+    pub(crate) counts: Counts,
+    pub(crate) ends_batch: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Buffer {
+    pub(crate) sealed: Vec<Draft>,
+    open: Draft,
+    pub(crate) urgency: Urgency,
+    /// The fact index after which a checkpoint is wanted.
+    pub(crate) cut_after: Option<u64>,
+    is_after_chunk: bool,
+}
+
+/// When the open entry is to be proposed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Urgency {
+    /// It has no content.
+    Never,
+    NextTick,
+    Now,
+}
+
+impl Buffer {
+    /// Continues the log after that fact.
+    pub(crate) fn after(fact: u64) -> Self {
+        Self {
+            sealed: Vec::new(),
+            open: Draft {
+                first_fact: fact + 1,
+                ..Draft::default()
+            },
+            urgency: Urgency::Never,
+            cut_after: None,
+            is_after_chunk: false,
+        }
+    }
+
+    /// The last fact index that was given out.
+    pub(crate) fn appended(&self) -> u64 {
+        self.open.first_fact + self.open.count - 1
+    }
+
+    /// Ends the open entry, even if it is empty.
+    pub(crate) fn seal(&mut self, ends_batch: bool) {
+        let next = Draft {
+            first_fact: self.appended() + 2,
+            ..Draft::default()
+        };
+        let mut draft = std::mem::replace(&mut self.open, next);
+        draft.ends_batch = ends_batch;
+        self.sealed.push(draft);
+        self.urgency = Urgency::Never;
+    }
+}
+
+/// A group's log, locked for one batch of commands. After its leadership has ended, what is
+/// appended gets an index and is discarded.
+pub struct Proposal<'a> {
+    leadership: &'a Leadership,
+    buffer: MutexGuard<'a, Buffer>,
+    urgency_before: Urgency,
+    must_signal: bool,
+    bytes: u64,
+}
+
+impl<'a> Proposal<'a> {
+    pub(crate) fn new(leadership: &'a Leadership) -> Self {
+        let buffer = leadership.buffer.lock();
+        Self {
+            leadership,
+            urgency_before: buffer.urgency,
+            buffer,
+            must_signal: false,
+            bytes: 0,
+        }
+    }
+
+    /// Bytes appended so far.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Appends a fact that is already encoded and has no references.
+    pub fn append_encoded(&mut self, fact: &[u8]) -> u64 {
+        self.push(false, 0, Urgency::Now, |out| out.extend_from_slice(fact))
+    }
+
+    /// Makes sure that the log is soon committed up to that index, with an empty entry if needed.
+    pub fn reach(&mut self, index: u64) {
+        if index >= self.buffer.open.first_fact {
+            self.buffer.urgency = Urgency::Now;
+        }
+    }
+
+    /// Asks for a checkpoint of the state after everything that was appended. Call it with the
+    /// shard locked; see [`Leadership::take_cut`].
+    pub fn request_cut(mut self) {
+        if self.buffer.urgency != Urgency::Never {
+            self.buffer.seal(true);
+        }
+        self.leadership.take_cut();
+        self.buffer.cut_after = Some(self.buffer.appended());
+        self.must_signal = true;
+    }
+
+    fn push(
+        &mut self,
+        is_chunk: bool,
+        references: u32,
+        urgency: Urgency,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> u64 {
+        let buffer = &mut *self.buffer;
+        // The chunks of a body have consecutive indexes, so no trailer may come between them.
+        let continues_body = std::mem::replace(&mut buffer.is_after_chunk, is_chunk) && is_chunk;
+        if buffer.open.data.len() >= self.leadership.signal.entry_bytes && !continues_body {
+            buffer.seal(self.bytes == 0);
+            self.must_signal = true;
+        }
+        let open = &mut buffer.open;
+        let (index, before) = (open.first_fact + open.count, open.data.len());
+        push_fact(&mut open.data, encode);
+        open.count += 1;
+        open.counts.add(index, 1, references);
+        self.bytes += (open.data.len() - before) as u64;
+        buffer.urgency = buffer.urgency.max(urgency);
+        index
+    }
+}
+
+/// It always has room: the host asks its journal and [`Leadership::has_room`].
+impl Log for Proposal<'_> {
+    fn append(&mut self, fact: &Fact, references: u32) -> u64 {
+        let is_chunk = matches!(fact, Fact::Chunk(_));
+        self.push(is_chunk, references, Urgency::Now, |out| fact.encode(out))
+    }
+
+    fn append_published(&mut self, published: &PublishedRef<'_>, references: u32) -> u64 {
+        self.push(false, references, Urgency::Now, |out| published.encode(out))
+    }
+
+    fn append_lazy(&mut self, fact: &Fact) -> u64 {
+        self.push(false, 0, Urgency::NextTick, |out| fact.encode(out))
+    }
+
+    fn has_room(&self, _: u64) -> bool {
+        true
+    }
+
+    fn release(&mut self, index: u64, count: u32) {
+        self.buffer.open.counts.remove(index, 1, count);
+    }
+
+    fn release_run(&mut self, first: u64, count: u64) {
+        self.buffer.open.counts.remove(first, count, 1);
+    }
+
+    fn retain(&mut self, index: u64, count: u32) {
+        self.buffer.open.counts.add(index, 1, count);
+    }
+
+    fn retain_run(&mut self, first: u64, count: u64) {
+        self.buffer.open.counts.add(first, count, 1);
+    }
+}
+
+impl Drop for Proposal<'_> {
+    fn drop(&mut self) {
+        let (leadership, buffer) = (self.leadership, &mut *self.buffer);
+        (leadership.appended).store(buffer.appended(), Ordering::Release);
+        if leadership.is_over() {
+            *buffer = Buffer::after(buffer.appended());
+            return;
+        }
+        if !buffer.open.counts.is_empty() {
+            buffer.urgency = buffer.urgency.max(Urgency::NextTick);
+        }
+        let signal = &leadership.signal;
+        for total in [&signal.uncommitted_bytes, &signal.buffered_bytes] {
+            total.fetch_add(self.bytes, Ordering::Relaxed);
+        }
+        if self.must_signal || buffer.urgency > self.urgency_before {
+            signal.groups.lock().push(leadership.group);
+            if self.must_signal || buffer.urgency == Urgency::Now {
+                (signal.wake)();
+            }
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! The journal records of a replica that are not facts.
+//!
+//! ```text
+//! record  := 0xC1 tag fields              a fact begins with its version, which is lower
+//! Trailer := index term commit summary    follows the facts of an entry; without it they are void
+//! Vote    := term node
+//! Start   := group vote point offsets     the shard is that replica; its state so far is at `point`
+//! Staged  := group                        a snapshot that is being received; only in a checkpoint
+//! Retired := 0 | 1 group vote             the shard is unused, and perhaps remembers its last vote
+//! ```
+//! A replica's checkpoint begins with one of the last three. A trailer whose index is not above the
+//! previous one supersedes the entries from that index on; nothing is erased.
+
+use menzil_model::wire::{Reader, Truncated, Writer};
+
+use crate::entry::{Point, Summary};
+use crate::group::{GroupId, NodeId};
+use crate::offsets::Offsets;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Record {
+    Trailer {
+        index: u64,
+        term: u64,
+        /// An index that was known to be committed; at most `index`.
+        commit: u64,
+        summary: Summary,
+    },
+    Vote(Vote),
+    Start(Start),
+    Staged(GroupId),
+    Retired(Option<Tombstone>),
+}
+
+/// The current term, and the node that has this replica's vote in it, or 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Vote {
+    pub(crate) term: u64,
+    pub(crate) node: NodeId,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Start {
+    pub(crate) group: GroupId,
+    pub(crate) vote: Vote,
+    pub(crate) point: Point,
+    pub(crate) offsets: Offsets,
+}
+
+/// What is left of a replica of a group that still exists. It keeps the node from founding the
+/// group again, and from voting twice in a term.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Tombstone {
+    pub(crate) group: GroupId,
+    pub(crate) vote: Vote,
+}
+
+/// Whether a journal record, or an item of a checkpoint, belongs to replication and is no fact.
+pub fn is_replica_record(payload: &[u8]) -> bool {
+    payload.first() == Some(&MARKER)
+}
+
+impl Vote {
+    /// The same, or no vote yet in that term if it is later.
+    pub(crate) fn at_least(self, term: u64) -> Self {
+        self.max(Self { term, node: 0 })
+    }
+
+    fn encode(self, out: &mut Vec<u8>) {
+        out.put_varint(self.term);
+        out.put_u64(self.node);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
+        Ok(Self {
+            term: reader.varint()?,
+            node: reader.u64()?,
+        })
+    }
+}
+
+impl Record {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u8(MARKER);
+        match self {
+            Self::Trailer {
+                index,
+                term,
+                commit,
+                summary,
+            } => {
+                out.put_u8(TRAILER);
+                for number in [index, term, commit] {
+                    out.put_varint(*number);
+                }
+                summary.encode(out);
+            }
+            Self::Vote(vote) => {
+                out.put_u8(VOTE);
+                vote.encode(out);
+            }
+            Self::Start(start) => {
+                out.put_u8(START);
+                out.put_varint(start.group.0);
+                start.vote.encode(out);
+                start.point.encode(out);
+                start.offsets.encode(out);
+            }
+            Self::Staged(group) => {
+                out.put_u8(STAGED);
+                out.put_varint(group.0);
+            }
+            Self::Retired(tombstone) => {
+                out.put(&[RETIRED, u8::from(tombstone.is_some())]);
+                if let Some(Tombstone { group, vote }) = tombstone {
+                    out.put_varint(group.0);
+                    vote.encode(out);
+                }
+            }
+        }
+    }
+
+    /// `None` for a fact.
+    pub(crate) fn decode(payload: &[u8]) -> Result<Option<Self>, String> {
+        let [MARKER, tag, fields @ ..] = payload else {
+            return Ok(None);
+        };
+        match Self::decode_fields(*tag, &mut Reader::new(fields)) {
+            Ok(Some(record)) => Ok(Some(record)),
+            Ok(None) => Err(format!(
+                "unknown replication record {tag}: start a newer Menzil on this data directory"
+            )),
+            Err(Truncated) => Err("a replication record is truncated".to_owned()),
+        }
+    }
+
+    fn decode_fields(tag: u8, reader: &mut Reader<'_>) -> Result<Option<Self>, Truncated> {
+        Ok(Some(match tag {
+            TRAILER => Self::Trailer {
+                index: reader.varint()?,
+                term: reader.varint()?,
+                commit: reader.varint()?,
+                summary: Summary::decode(reader)?,
+            },
+            VOTE => Self::Vote(Vote::decode(reader)?),
+            START => Self::Start(Start {
+                group: GroupId(reader.varint()?),
+                vote: Vote::decode(reader)?,
+                point: Point::decode(reader)?,
+                offsets: Offsets::decode(reader)?,
+            }),
+            STAGED => Self::Staged(GroupId(reader.varint()?)),
+            RETIRED if reader.u8()? == 0 => Self::Retired(None),
+            RETIRED => Self::Retired(Some(Tombstone {
+                group: GroupId(reader.varint()?),
+                vote: Vote::decode(reader)?,
+            })),
+            _ => return Ok(None),
+        }))
+    }
+}
+
+const MARKER: u8 = 0xC1;
+const TRAILER: u8 = 1;
+const VOTE: u8 = 2;
+const START: u8 = 3;
+const STAGED: u8 = 4;
+const RETIRED: u8 = 5;

@@ -1,0 +1,227 @@
+//! One group on this node: its Raft instance, its log and its state.
+//!
+//! ```text
+//! Following ──its whole log is committed in its own term──► Leading
+//!     ▲                                                        │ loses or gives up the leadership
+//!     └──────── checkpoint and committed log are read ◄── Reloading
+//! ```
+//! The catalog's leader keeps its state and follows its own entries, so it never reloads.
+
+mod apply;
+mod election;
+mod lead;
+mod membership;
+mod ready;
+mod retention;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use menzil_journal::{Disk, Journal, Marks};
+use menzil_model::ShardId;
+use raft::eraftpb::{ConfState, HardState};
+use raft::{RaftState, RawNode, StateRole};
+
+use crate::engine::{Counters, Event, Options};
+use crate::entry::Point;
+use crate::group::{GroupId, Members, NodeId};
+use crate::leadership::Signal;
+use crate::log::{Log, Slots};
+use crate::nodes::Nodes;
+use crate::record::Vote;
+use crate::state::State;
+
+/// Raft's timers, in ticks.
+const HEARTBEAT_TICKS: usize = 2;
+const ELECTION_TICKS: std::ops::Range<usize> = 20..30;
+/// Messages with entries that a follower has not answered.
+const INFLIGHT_MAX: usize = 16;
+
+pub(crate) struct Replica<D: Disk> {
+    pub(crate) group: GroupId,
+    pub(crate) node: RawNode<Log<D>>,
+    marks: Arc<Marks>,
+    /// The last vote that was appended to the journal.
+    pub(crate) vote: Vote,
+    /// The membership that Raft uses.
+    pub(crate) members: Members,
+    /// The last entry that is committed and on this node's disk.
+    pub(crate) committed: u64,
+    /// `None` while it leads a virtual host or reloads.
+    pub(crate) state: Option<State>,
+    pub(crate) applied: Applied,
+    /// The state has work left from facts that it has applied.
+    has_housekeeping: bool,
+    pub(crate) lead: Option<lead::Lead>,
+    /// The Raft index of the current checkpoint.
+    pub(crate) checkpointed: u64,
+    /// Every member has the log up to this index, as the leader last said.
+    floor: u64,
+    unsynced: VecDeque<ready::Unsynced>,
+    pub(crate) timers: election::Timers,
+    /// Followers that get a snapshot now (`None`), or may get the next after so many ticks.
+    pub(crate) snapshots: BTreeMap<NodeId, Option<u32>>,
+}
+
+/// How far the state has followed the log.
+#[derive(Clone, Debug)]
+pub(crate) struct Applied {
+    pub(crate) point: Point,
+    /// The journal index of the entry's trailer.
+    pub(crate) record: u64,
+    /// The last fact index that ended a batch of commands.
+    pub(crate) batch_end: u64,
+}
+
+/// A replica as it is stored.
+pub(crate) struct Stored {
+    pub(crate) group: GroupId,
+    pub(crate) shard: ShardId,
+    pub(crate) vote: Vote,
+    pub(crate) state: State,
+    pub(crate) applied: Applied,
+    pub(crate) slots: Slots,
+}
+
+/// What the replicas of a node share.
+pub(crate) struct Shared<D: Disk> {
+    pub(crate) journal: Arc<Journal<D>>,
+    pub(crate) options: Options,
+    pub(crate) nodes: Nodes,
+    pub(crate) signal: Arc<Signal>,
+    pub(crate) events: Vec<Event>,
+    pub(crate) counters: Counters,
+    pub(crate) now_ms: u64,
+    pub(crate) ticks: u64,
+    /// The bytes that the journal had written at the last tick.
+    pub(crate) written: u64,
+    /// The groups that this node leads, or their members, have changed.
+    pub(crate) has_new_claims: bool,
+}
+
+impl Applied {
+    /// At the end of a batch.
+    pub(crate) fn at(point: Point, record: u64) -> Self {
+        Self {
+            batch_end: point.fact,
+            point,
+            record,
+        }
+    }
+
+    pub(crate) fn pass(&mut self, slot: &crate::log::Slot) {
+        self.point.pass(slot.term, &slot.summary);
+        self.record = slot.record;
+        if slot.summary.ends_batch {
+            self.batch_end = self.point.fact;
+        }
+    }
+
+    /// Whether a checkpoint may stand here. Within a batch it would free chunks whose message has
+    /// not been applied yet.
+    pub(crate) fn ends_batch(&self) -> bool {
+        self.batch_end == self.point.fact
+    }
+}
+
+impl<D: Disk> Replica<D> {
+    pub(crate) fn new(stored: Stored, shared: &Shared<D>) -> Result<Self, String> {
+        let Stored {
+            group,
+            shard,
+            vote,
+            state,
+            applied,
+            slots,
+        } = stored;
+        let Point { index, members, .. } = applied.point.clone();
+        let config = raft::Config {
+            id: shared.nodes.me,
+            applied: index,
+            heartbeat_tick: HEARTBEAT_TICKS,
+            election_tick: ELECTION_TICKS.start,
+            max_election_tick: ELECTION_TICKS.end,
+            max_size_per_msg: shared.options.entry_bytes as u64,
+            max_inflight_msgs: INFLIGHT_MAX,
+            check_quorum: true,
+            pre_vote: true,
+            // The followers of a virtual host learn of a commit with the next message.
+            skip_bcast_commit: group != GroupId::CATALOG,
+            ..raft::Config::default()
+        };
+        let hard_state = HardState {
+            term: vote.term,
+            vote: vote.node,
+            commit: index,
+            ..HardState::default()
+        };
+        let conf_state = ConfState::from((members.voters.clone(), members.learners.clone()));
+        let checkpointed = slots.first_index() - 1;
+        let log = Log {
+            journal: Arc::clone(&shared.journal),
+            shard,
+            slots,
+            initial: RaftState::new(hard_state, conf_state),
+            snapshots_wanted: RefCell::default(),
+        };
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let node = RawNode::new(&config, log, &logger).map_err(|error| error.to_string())?;
+        Ok(Self {
+            group,
+            node,
+            marks: shared.journal.marks(shard),
+            vote,
+            members,
+            committed: index,
+            state: Some(state),
+            applied,
+            has_housekeeping: false,
+            lead: None,
+            checkpointed,
+            floor: 0,
+            unsynced: VecDeque::new(),
+            timers: election::Timers::default(),
+            snapshots: BTreeMap::new(),
+        })
+    }
+
+    pub(crate) fn shard(&self) -> ShardId {
+        self.node.store().shard
+    }
+
+    pub(crate) fn slots(&self) -> &Slots {
+        &self.node.store().slots
+    }
+
+    pub(crate) fn is_raft_leader(&self) -> bool {
+        self.node.raft.state == StateRole::Leader
+    }
+
+    pub(crate) fn last_index(&self) -> u64 {
+        self.node.raft.raft_log.last_index()
+    }
+
+    /// The vote as Raft has it, which may not be in the journal yet.
+    pub(crate) fn current_vote(&self) -> Vote {
+        Vote {
+            term: self.node.raft.term,
+            node: self.node.raft.vote,
+        }
+    }
+
+    /// Does what can be done now. Returns whether work is left for the next turn.
+    pub(crate) fn turn(&mut self, shared: &mut Shared<D>) -> Result<bool, String> {
+        self.finish_synced(shared);
+        self.check_leadership(shared);
+        self.handle_ready(shared)?;
+        let has_more = self.apply(shared)?;
+        self.promote(shared);
+        self.propose(crate::proposal::Urgency::Now, shared);
+        self.handle_ready(shared)?;
+        self.check_leadership(shared);
+        self.request_snapshots(shared);
+        self.evict(shared);
+        Ok(has_more || self.can_apply())
+    }
+}

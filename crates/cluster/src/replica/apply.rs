@@ -1,0 +1,96 @@
+//! What committed entries do: a follower applies their facts, and a leader, which has applied them
+//! already, advances its commit index. Both then tell the journal of their references.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use menzil_journal::Disk;
+
+use super::{Replica, Shared};
+use crate::counts::Counts;
+use crate::engine::Event;
+use crate::entry::facts;
+use crate::state::{State, decode};
+
+/// Bytes of entries that a follower applies in one turn.
+const TURN_BYTES: u64 = 1 << 20;
+
+impl<D: Disk> Replica<D> {
+    pub(super) fn can_apply(&self) -> bool {
+        self.applied.point.index < self.committed && (self.state.is_some() || self.lead.is_some())
+    }
+
+    /// Returns whether the state has housekeeping left.
+    pub(super) fn apply(&mut self, shared: &mut Shared<D>) -> Result<bool, String> {
+        let before = self.applied.point.index;
+        let has_more = if self.state.is_some() {
+            self.follow(shared)?
+        } else {
+            self.advance_leader(shared);
+            false
+        };
+        if let Some(lead) = self
+            .lead
+            .as_mut()
+            .filter(|_| self.applied.point.index > before)
+        {
+            for _ in before..self.applied.point.index {
+                let bytes = lead.proposed.pop_front().map_or(0, |(_, bytes)| bytes);
+                (shared.signal.uncommitted_bytes).fetch_sub(bytes, Ordering::Relaxed);
+            }
+            let leadership = Arc::clone(&lead.leadership);
+            (leadership.committed).store(self.applied.point.fact, Ordering::Release);
+            shared.events.push(Event::Committed(leadership));
+        }
+        Ok(has_more)
+    }
+
+    fn advance_leader(&mut self, shared: &mut Shared<D>) {
+        for (place, index) in (self.applied.point.index + 1..=self.committed).enumerate() {
+            let log = self.node.store();
+            let counts = (self.lead.as_mut()).and_then(|lead| lead.proposed.get_mut(place));
+            let (Some((counts, _)), Some(slot)) = (counts, log.slots.get(index)) else {
+                return;
+            };
+            let place = (log.shard, &log.slots.offsets);
+            counts.tell(&shared.journal, place, self.applied.batch_end);
+            self.applied.pass(slot);
+            self.cut_if_due(shared);
+        }
+    }
+
+    fn follow(&mut self, shared: &mut Shared<D>) -> Result<bool, String> {
+        let log = self.node.store();
+        let slots = log.some(self.applied.point.index + 1, self.committed, TURN_BYTES);
+        let data = (log.data_of(&slots)).map_err(|why| format!("cannot read the log: {why}"))?;
+        let (new_after, mut counts) = (self.applied.batch_end, Counts::default());
+        let mut changes = Vec::new();
+        for (slot, data) in slots.iter().zip(&data) {
+            for (index, fact) in (slot.summary.first_fact..).zip(facts(data)) {
+                let fact = decode(fact)?;
+                match &mut self.state {
+                    Some(State::Shard(shard)) => shard.follow(index, fact, &mut counts),
+                    Some(State::Catalog(table)) => {
+                        table.apply(&fact);
+                        changes.push(fact);
+                    }
+                    None => {}
+                }
+            }
+            self.applied.pass(slot);
+        }
+        if let Some(State::Shard(shard)) = &mut self.state {
+            // Only after facts, or while housekeeping is left: heartbeats must stay cheap.
+            let is_due = !slots.is_empty() || self.has_housekeeping;
+            self.has_housekeeping = is_due && shard.finish_following(&mut counts);
+            counts.tell(&shared.journal, (log.shard, &log.slots.offsets), new_after);
+        } else if !slots.is_empty() {
+            shared.events.push(Event::Catalog {
+                facts: changes,
+                is_whole: false,
+                through: self.applied.point.fact,
+            });
+        }
+        Ok(self.has_housekeeping)
+    }
+}

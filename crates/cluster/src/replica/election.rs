@@ -1,0 +1,161 @@
+//! A replica's timers: elections, and the silence of an idle group.
+//!
+//! An idle group stops ticking. Its followers rely on the pings of the leader's node, and start an
+//! election when those stop.
+
+use menzil_journal::Disk;
+use raft::StateRole;
+
+use super::{ELECTION_TICKS, Replica, Shared};
+use crate::group::{Members, NodeId};
+use crate::proposal::Urgency;
+
+/// Ticks without work after which a group goes quiet.
+const IDLE_TICKS: u32 = 6;
+/// Early elections: how many are tried, the ticks between two, and between two candidates.
+const HURRY_TRIES: u32 = 8;
+const HURRY_EVERY_TICKS: u32 = 3;
+const HURRY_STAGGER_TICKS: u32 = 2;
+
+#[derive(Debug, Default)]
+pub(crate) struct Timers {
+    pub(crate) is_quiet: bool,
+    idle_ticks: u32,
+    /// The election timeout; it comes from the seed, so that a simulation repeats.
+    timeout_ticks: usize,
+    hurry: Option<Hurry>,
+}
+
+/// Elections before the timeout, while the term has no leader.
+#[derive(Clone, Copy, Debug)]
+struct Hurry {
+    term: u64,
+    in_ticks: u32,
+    tries: u32,
+}
+
+impl<D: Disk> Replica<D> {
+    pub(crate) fn wake(&mut self) {
+        (self.timers.is_quiet, self.timers.idle_ticks) = (false, 0);
+    }
+
+    pub(crate) fn tick(&mut self, intended: Option<&Members>, shared: &mut Shared<D>) {
+        if self.is_raft_leader() {
+            return self.tick_leader(intended, shared);
+        }
+        if self.node.raft.election_elapsed == 0 || self.timers.timeout_ticks == 0 {
+            self.timers.timeout_ticks = self.draw_timeout(shared);
+        }
+        let (timeout, raft) = (self.timers.timeout_ticks, &mut self.node.raft);
+        raft.set_randomized_election_timeout(timeout);
+        if raft.election_elapsed + 1 >= timeout && !self.may_campaign() {
+            self.node.raft.election_elapsed = timeout;
+        } else {
+            self.node.tick();
+        }
+        if let Some(hurry) = &mut self.timers.hurry {
+            hurry.in_ticks = hurry.in_ticks.saturating_sub(1);
+            self.campaign_if_due();
+        }
+    }
+
+    fn tick_leader(&mut self, intended: Option<&Members>, shared: &mut Shared<D>) {
+        self.node.tick();
+        self.propose(Urgency::NextTick, shared);
+        self.count_snapshot_pauses();
+        let is_busy = self.hand_over_if_unfit(shared)
+            || intended.is_some_and(|intended| self.change_membership(intended, shared));
+        self.update_room(shared);
+        if is_busy || !self.is_idle(shared) {
+            return self.wake();
+        }
+        self.timers.idle_ticks += 1;
+        if self.timers.idle_ticks >= IDLE_TICKS {
+            self.timers.is_quiet = true;
+            self.node.ping();
+        }
+    }
+
+    /// Whether everything is committed, and every live member knows that.
+    fn is_idle(&self, shared: &Shared<D>) -> bool {
+        let last = self.last_index();
+        let mut followers = self.followers();
+        self.lead.is_some()
+            && self.applied.point.index == last
+            && followers.all(|(id, progress)| {
+                !shared.nodes.is_alive(id) || progress.matched.min(progress.committed_index) == last
+            })
+    }
+
+    /// Raft requires the whole log of a new leader to be on disk.
+    fn may_campaign(&self) -> bool {
+        let raft = &self.node.raft;
+        raft.promotable() && raft.raft_log.persisted == self.last_index() && !self.is_syncing()
+    }
+
+    fn draw_timeout(&self, shared: &Shared<D>) -> usize {
+        let parts = [shared.nodes.me, self.group.0, shared.ticks];
+        let mixed = parts.into_iter().fold(shared.options.seed, |hash, part| {
+            (hash ^ part)
+                .wrapping_mul(0x9E37_79B9_7F4A_7C15)
+                .rotate_left(29)
+        });
+        let spread = usize::try_from(mixed % ELECTION_TICKS.len() as u64).unwrap_or_default();
+        ELECTION_TICKS.start + spread
+    }
+
+    /// Stands for election after so many ticks, unless a leader appears.
+    pub(crate) fn hurry(&mut self, in_ticks: u32) {
+        self.timers.hurry = Some(Hurry {
+            term: self.node.raft.term,
+            in_ticks,
+            tries: HURRY_TRIES,
+        });
+        self.campaign_if_due();
+    }
+
+    fn campaign_if_due(&mut self) {
+        let Some(mut hurry) = self.timers.hurry.take() else {
+            return;
+        };
+        let raft = &self.node.raft;
+        if raft.term != hurry.term || raft.leader_id != raft::INVALID_ID || hurry.tries == 0 {
+            return;
+        }
+        if hurry.in_ticks == 0 && raft.state != StateRole::Candidate && self.may_campaign() {
+            (hurry.in_ticks, hurry.tries) = (HURRY_EVERY_TICKS, hurry.tries - 1);
+            // A campaign has no errors.
+            let _ = self.node.campaign();
+        }
+        self.timers.hurry = Some(hurry);
+    }
+
+    /// Another member has become unreachable.
+    pub(crate) fn lose(&mut self, node: NodeId, shared: &mut Shared<D>) {
+        if self.is_raft_leader() {
+            self.node.report_unreachable(node);
+            self.update_room(shared);
+            shared.has_new_claims = true;
+            if !self.members.has_quorum(|id| shared.nodes.is_alive(id)) {
+                let term = self.node.raft.term;
+                self.node.raft.become_follower(term, raft::INVALID_ID);
+                self.wake();
+            }
+        } else if self.node.raft.leader_id == node {
+            self.node.raft.leader_id = raft::INVALID_ID;
+            self.wake();
+            self.hurry(self.rank(shared) * HURRY_STAGGER_TICKS);
+        }
+    }
+
+    /// This node's place among the live voters. It differs by group, which spreads the leaders.
+    fn rank(&self, shared: &Shared<D>) -> u32 {
+        let mut voters = self.members.voters.clone();
+        voters.retain(|id| shared.nodes.is_alive(*id));
+        voters.sort_unstable();
+        let shift = self.group.0.checked_rem(voters.len() as u64);
+        voters.rotate_left(usize::try_from(shift.unwrap_or(0)).unwrap_or(0));
+        let place = (0..).zip(voters).find(|(_, id)| *id == shared.nodes.me);
+        place.map_or(0, |(place, _)| place)
+    }
+}

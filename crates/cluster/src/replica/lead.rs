@@ -1,0 +1,266 @@
+//! Promotion, proposals and demotion.
+//!
+//! Invariant: facts are proposed only in the term in which they were decided, and without gaps. If
+//! Raft would not take one, the leadership ends.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use menzil_journal::Disk;
+use parking_lot::Mutex;
+use raft::Progress;
+use raft::eraftpb::{self, MessageType};
+
+use super::{Replica, Shared};
+use crate::counts::Counts;
+use crate::engine::Event;
+use crate::entry::Summary;
+use crate::group::{Claim, Members, NodeId};
+use crate::leadership::Leadership;
+use crate::log::raft_entry;
+use crate::proposal::{Buffer, Draft, Urgency};
+use crate::state::State;
+
+/// Uncommitted entries above which the next one collects more facts.
+const UNCOMMITTED_ENTRIES: usize = 3;
+/// Ticks that a write may take before the leader gives way to a follower with a faster disk.
+const STALL_TICKS: u64 = 60;
+/// A follower has caught up if it has what was appended before the journal's last so many bytes.
+const LAG_BYTES_MAX: u64 = 32 << 20;
+
+pub(crate) struct Lead {
+    pub(crate) leadership: Arc<Leadership>,
+    /// For each uncommitted entry, its references and its size.
+    pub(super) proposed: VecDeque<(Counts, u64)>,
+    pub(super) cut_after: Option<u64>,
+}
+
+impl<D: Disk> Replica<D> {
+    /// Hands the state to the host once all of the log, with an entry of this term, is applied.
+    pub(super) fn promote(&mut self, shared: &mut Shared<D>) {
+        let (raft, point) = (&self.node.raft, &self.applied.point);
+        let is_due = self.lead.is_none()
+            && self.state.is_some()
+            && self.may_propose(point.term)
+            && point.index == self.last_index();
+        if !is_due {
+            return;
+        }
+        // One fast clock must not expire a backlog.
+        let Some(majority_ms) = shared.nodes.majority_time_ms(&self.members, shared.now_ms) else {
+            return;
+        };
+        let start_ms = majority_ms.max(point.time_ms);
+        let leadership = Arc::new(Leadership {
+            group: self.group,
+            term: raft.term,
+            shard: self.shard(),
+            offsets: self.slots().offsets.clone(),
+            clock_offset_ms: start_ms.checked_signed_diff(shared.now_ms).unwrap_or(0),
+            clock_lead_ms: start_ms - majority_ms,
+            buffer: Mutex::new(Buffer::after(point.fact)),
+            appended: AtomicU64::new(point.fact),
+            committed: AtomicU64::new(point.fact),
+            is_over: AtomicBool::new(false),
+            has_room: AtomicBool::new(true),
+            cut: Mutex::new(None),
+            signal: Arc::clone(&shared.signal),
+        });
+        self.lead = Some(Lead {
+            leadership: Arc::clone(&leadership),
+            proposed: VecDeque::new(),
+            cut_after: None,
+        });
+        self.update_room(shared);
+        let shard = match self.state.take_if(|state| matches!(state, State::Shard(_))) {
+            Some(State::Shard(shard)) => Some(shard),
+            Some(State::Catalog(_)) | None => None,
+        };
+        shared.events.push(Event::Promoted { leadership, shard });
+        shared.counters.promotions += 1;
+        shared.has_new_claims = true;
+    }
+
+    fn may_propose(&self, term: u64) -> bool {
+        let raft = &self.node.raft;
+        self.is_raft_leader()
+            && raft.term == term
+            && raft.lead_transferee.is_none()
+            && raft.promotable()
+    }
+
+    pub(super) fn check_leadership(&mut self, shared: &mut Shared<D>) {
+        if (self.lead.as_ref()).is_some_and(|lead| !self.may_propose(lead.leadership.term)) {
+            self.demote(shared);
+        }
+    }
+
+    pub(crate) fn demote(&mut self, shared: &mut Shared<D>) {
+        let Some(lead) = self.lead.take() else {
+            return;
+        };
+        let leadership = lead.leadership;
+        let mut buffer = leadership.buffer.lock();
+        leadership.is_over.store(true, Ordering::Release);
+        buffer.seal(true);
+        let buffered: usize = buffer.sealed.drain(..).map(|draft| draft.data.len()).sum();
+        drop(buffer);
+        let proposed: u64 = lead.proposed.iter().map(|(_, bytes)| bytes).sum();
+        let signal = &shared.signal;
+        (signal.buffered_bytes).fetch_sub(buffered as u64, Ordering::Relaxed);
+        (signal.uncommitted_bytes).fetch_sub(buffered as u64 + proposed, Ordering::Relaxed);
+        shared.events.push(Event::Demoted(leadership));
+        if self.state.is_none() {
+            shared.events.push(Event::Reload(self.group));
+        }
+        shared.has_new_claims = true;
+        self.wake();
+    }
+
+    /// Proposes the buffered facts, if they are at least that urgent.
+    pub(super) fn propose(&mut self, least: Urgency, shared: &mut Shared<D>) {
+        let Some(lead) = &self.lead else { return };
+        let has_window = least < Urgency::Now || lead.proposed.len() < UNCOMMITTED_ENTRIES;
+        self.propose_with(None, shared, |buffer| has_window && buffer.urgency >= least);
+    }
+
+    /// Proposes the sealed entries, the open one if `seals` says so, and a change of membership.
+    pub(super) fn propose_with(
+        &mut self,
+        mut members: Option<Members>,
+        shared: &mut Shared<D>,
+        seals: impl FnOnce(&Buffer) -> bool,
+    ) {
+        self.check_leadership(shared);
+        let Some(lead) = &mut self.lead else { return };
+        let mut buffer = lead.leadership.buffer.lock();
+        if buffer.urgency != Urgency::Never && seals(&buffer) {
+            buffer.seal(true);
+        }
+        if members.is_some() {
+            buffer.seal(true);
+        }
+        (lead.leadership.appended).store(buffer.appended(), Ordering::Release);
+        lead.cut_after = buffer.cut_after.take().or(lead.cut_after);
+        let drafts = std::mem::take(&mut buffer.sealed);
+        drop(buffer);
+        let (time_ms, count) = (lead.leadership.time_ms(shared.now_ms), drafts.len());
+        let entries = (1..).zip(drafts).map(|(number, draft): (usize, Draft)| {
+            let summary = Summary {
+                first_fact: draft.first_fact,
+                count: draft.count,
+                time_ms,
+                ends_batch: draft.ends_batch,
+                members: members.take_if(|_| number == count).map(Box::new),
+            };
+            let bytes = draft.data.len() as u64;
+            (shared.signal.buffered_bytes).fetch_sub(bytes, Ordering::Relaxed);
+            lead.proposed.push_back((draft.counts, bytes));
+            raft_entry(&summary, draft.data.into())
+        });
+        let proposal = eraftpb::Message {
+            msg_type: MessageType::MsgPropose,
+            from: shared.nodes.me,
+            entries: entries.collect(),
+            ..eraftpb::Message::default()
+        };
+        self.cut_if_due(shared);
+        if count > 0 {
+            self.wake();
+            if self.node.raft.step(proposal).is_err() {
+                self.demote(shared);
+            }
+        }
+    }
+
+    /// Ends the leadership and asks another voter to take over. False if it cannot.
+    pub(crate) fn transfer(&mut self, to: NodeId, shared: &mut Shared<D>) -> bool {
+        let is_fit = to != shared.nodes.me
+            && self.members.voters.contains(&to)
+            && self.has_caught_up(to, shared);
+        if !is_fit || self.node.raft.lead_transferee.is_some() {
+            return false;
+        }
+        self.propose_with(None, shared, |_| true);
+        self.node.transfer_leader(to);
+        self.demote(shared);
+        self.wake();
+        true
+    }
+
+    /// Transfers the leadership to the candidate that has the most of the log.
+    pub(super) fn transfer_to_best(
+        &mut self,
+        is_candidate: impl Fn(NodeId, &Progress) -> bool,
+        shared: &mut Shared<D>,
+    ) -> bool {
+        let candidates = self.followers().filter(|(id, progress)| {
+            self.members.voters.contains(id)
+                && self.has_caught_up(*id, shared)
+                && !shared.nodes.is_draining(*id)
+                && is_candidate(*id, progress)
+        });
+        let spread = |id: NodeId| (id ^ self.group.0).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+        let best = candidates.max_by_key(|(id, progress)| (progress.matched, spread(*id)));
+        (best.map(|(id, _)| id)).is_some_and(|to| self.transfer(to, shared))
+    }
+
+    /// Gives way if this node is draining or its disk has stalled. Returns whether it did.
+    pub(super) fn hand_over_if_unfit(&mut self, shared: &mut Shared<D>) -> bool {
+        let oldest = self.unsynced.front();
+        let is_stalled = oldest.is_some_and(|one| one.since_tick + STALL_TICKS < shared.ticks);
+        let (persisted, is_draining) =
+            (self.node.raft.raft_log.persisted, shared.nodes.is_draining);
+        (is_stalled || is_draining)
+            && self.transfer_to_best(|_, other| is_draining || other.matched > persisted, shared)
+    }
+
+    pub(super) fn update_room(&self, shared: &Shared<D>) {
+        if let Some(lead) = &self.lead {
+            let has_room = self
+                .members
+                .has_quorum(|id| shared.nodes.has_room(id) && shared.nodes.is_alive(id))
+                || self
+                    .members
+                    .voters
+                    .iter()
+                    .all(|id| shared.nodes.has_room(*id));
+            (lead.leadership.has_room).store(has_room, Ordering::Relaxed);
+        }
+    }
+
+    /// The other members, as a leader sees them.
+    pub(crate) fn followers(&self) -> impl Iterator<Item = (NodeId, &Progress)> {
+        let raft = &self.node.raft;
+        let others = self.members.all().filter(|id| *id != raft.id);
+        others.filter_map(|id| Some((id, raft.prs().get(id)?)))
+    }
+
+    /// Whether this node leads, and that member is alive and has nearly all of the log.
+    pub(crate) fn has_caught_up(&self, node: NodeId, shared: &Shared<D>) -> bool {
+        let Some(progress) = self.node.raft.prs().get(node) else {
+            return false;
+        };
+        let next = self.slots().get(progress.matched + 1);
+        self.is_raft_leader()
+            && shared.nodes.is_alive(node)
+            && (progress.matched >= self.committed
+                || progress.state == raft::ProgressState::Replicate
+                    && next.is_some_and(|next| next.written + LAG_BYTES_MAX >= shared.written))
+    }
+
+    pub(crate) fn claim(&self, shared: &Shared<D>) -> Option<(Claim, u64)> {
+        let followers = self.followers().map(|(id, _)| id);
+        let claim = Claim {
+            group: self.group,
+            leader: shared.nodes.me,
+            term: self.lead.as_ref()?.leadership.term,
+            members: self.applied.point.members.clone(),
+            behind: followers
+                .filter(|id| !self.has_caught_up(*id, shared))
+                .collect(),
+        };
+        Some((claim, self.applied.point.index))
+    }
+}

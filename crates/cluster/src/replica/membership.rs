@@ -1,0 +1,94 @@
+//! Changes of membership, one node at a time.
+//!
+//! A node joins as a learner and votes once it has caught up. A voter leaves only after its
+//! replacement votes, and never if the rest would lack a live majority.
+
+use menzil_journal::Disk;
+use raft::eraftpb::{ConfChange, ConfChangeType};
+
+use super::{Replica, Shared};
+use crate::group::{Members, NodeId};
+
+impl<D: Disk> Replica<D> {
+    /// Takes the next step towards the intended membership. Returns whether one is under way.
+    pub(super) fn change_membership(&mut self, intended: &Members, shared: &mut Shared<D>) -> bool {
+        if self.lead.is_none() || intended.voters.is_empty() || self.members.is_same(intended) {
+            return false;
+        }
+        if self.node.raft.has_pending_conf() {
+            return true;
+        }
+        if let Some(next) = self.next_members(intended, shared) {
+            self.propose_with(Some(next), shared, |_| true);
+            return true;
+        }
+        !intended.voters.contains(&shared.nodes.me)
+            && self.transfer_to_best(|id, _| intended.voters.contains(&id), shared)
+    }
+
+    fn next_members(&self, intended: &Members, shared: &Shared<D>) -> Option<Members> {
+        let current = &self.members;
+        let as_learner = |node: NodeId| {
+            let mut next = current.without(node);
+            next.learners.push(node);
+            next
+        };
+        if let Some(node) = intended.all().find(|node| !current.contains(*node)) {
+            return Some(as_learner(node));
+        }
+        if let Some(node) = current.learners.iter().find(|id| !intended.contains(**id)) {
+            return Some(current.without(*node));
+        }
+        let voters = intended.voters.iter().copied();
+        let mut waiting = voters
+            .filter(|node| !current.voters.contains(node))
+            .peekable();
+        if waiting.peek().is_some() {
+            let node = waiting.find(|node| self.has_caught_up(*node, shared))?;
+            let mut next = current.without(node);
+            next.voters.push(node);
+            return Some(next);
+        }
+        let voters = current.voters.iter().copied();
+        let leaving = voters.filter(|id| *id != shared.nodes.me && !intended.voters.contains(id));
+        let mut without = leaving.map(|node| match intended.contains(node) {
+            true => as_learner(node),
+            false => current.without(node),
+        });
+        without.find(|next| next.has_quorum(|id| shared.nodes.is_alive(id)))
+    }
+
+    /// Raft has committed the entries up to that one. Their changes of membership take effect now,
+    /// even if the state applies them later.
+    pub(super) fn commit(&mut self, last: u64, shared: &mut Shared<D>) -> Result<(), String> {
+        let slots = (self.committed..last).zip(self.slots().from(self.committed + 1));
+        let changes = slots.filter_map(|(_, slot)| slot.summary.members.as_deref().cloned());
+        for next in changes.collect::<Vec<_>>() {
+            let change = difference(&self.members, &next);
+            (self.node.apply_conf_change(&change)).map_err(|error| error.to_string())?;
+            self.members = next;
+            shared.has_new_claims |= self.lead.is_some();
+        }
+        self.committed = last;
+        self.node.advance_apply_to(last);
+        Ok(())
+    }
+}
+
+/// The one change that makes `next` of `current`.
+fn difference(current: &Members, next: &Members) -> ConfChange {
+    let new = |of: &[NodeId], before: &[NodeId]| of.iter().copied().find(|id| !before.contains(id));
+    let (change_type, node_id) = if let Some(node) = new(&next.voters, &current.voters) {
+        (ConfChangeType::AddNode, node)
+    } else if let Some(node) = new(&next.learners, &current.learners) {
+        (ConfChangeType::AddLearnerNode, node)
+    } else {
+        let gone = current.all().find(|node| !next.contains(*node));
+        (ConfChangeType::RemoveNode, gone.unwrap_or(raft::INVALID_ID))
+    };
+    ConfChange {
+        change_type,
+        node_id,
+        ..ConfChange::default()
+    }
+}

@@ -1,0 +1,173 @@
+//! Passes messages to Raft, and carries out what it asks for.
+//!
+//! Invariant: a vote or a response leaves only after everything that the replica had appended by
+//! then is on disk. A leader's entries leave at once, unless its term is not on disk.
+
+use menzil_journal::{Disk, Space};
+use menzil_model::Class;
+use raft::eraftpb::{self, MessageType};
+
+use super::{Replica, Shared};
+use crate::engine::Event;
+use crate::message::{Body, Envelope, Message};
+use crate::record::Record;
+
+/// Bytes that wait for this node's disk, above which a follower drops entries.
+const PENDING_BYTES_MAX: u64 = 256 << 20;
+/// The most that the journal adds to an entry's facts, for each and in all.
+const FACT_OVERHEAD_BYTES: u64 = 40;
+const ENTRY_OVERHEAD_BYTES: u64 = 512;
+
+/// One of Raft's `Ready`s that waits for the disk.
+pub(super) struct Unsynced {
+    number: u64,
+    /// The journal index that it waits for.
+    record: u64,
+    has_vote: bool,
+    pub(super) since_tick: u64,
+    messages: Vec<eraftpb::Message>,
+}
+
+impl<D: Disk> Replica<D> {
+    pub(crate) fn is_syncing(&self) -> bool {
+        !self.unsynced.is_empty()
+    }
+
+    /// Whether something that waited for the disk can go on.
+    pub(crate) fn has_synced(&self) -> bool {
+        (self.unsynced.front()).is_some_and(|first| first.record <= self.marks.committed())
+    }
+
+    pub(crate) fn receive(&mut self, envelope: Envelope, shared: &Shared<D>) -> Result<(), String> {
+        let mut message = envelope.raft;
+        message.to = shared.nodes.me;
+        let (from, term, kind) = (message.from, message.term, message.msg_type);
+        let is_heartbeat = kind == MessageType::MsgHeartbeat && term >= self.node.raft.term;
+        if is_heartbeat && message.commit > self.last_index() {
+            return Err(
+                "the data directory lacks entries that this node has acknowledged, so it is an \
+                 older copy: remove the node from the cluster, and join with an empty directory"
+                    .to_owned(),
+            );
+        }
+        if !self.has_room_for(&message, shared) {
+            return Ok(());
+        }
+        if kind == MessageType::MsgRequestPreVote && from == self.node.raft.leader_id {
+            self.node.raft.leader_id = raft::INVALID_ID;
+        }
+        let is_leader_behind = is_heartbeat && message.commit < self.node.raft.raft_log.committed;
+        // The only errors are for a response from a node that is no member.
+        let _ = self.node.step(message);
+        if is_leader_behind {
+            // Raft answers this with its commit index, which tells the leader of a snapshot.
+            let _ = self.node.step(eraftpb::Message {
+                msg_type: MessageType::MsgAppend,
+                from,
+                term,
+                ..eraftpb::Message::default()
+            });
+        }
+        let is_from_leader = from == self.node.raft.leader_id && term == self.node.raft.term;
+        if is_from_leader {
+            self.floor = envelope.floor;
+        }
+        if kind != MessageType::MsgHeartbeatResponse || !self.is_raft_leader() {
+            self.wake();
+        }
+        if envelope.is_quiet && is_from_leader {
+            self.timers.is_quiet = self.node.raft.raft_log.committed == self.last_index();
+        }
+        Ok(())
+    }
+
+    /// A follower drops entries rather than block its writer. It may use the reserve, because the
+    /// leader refuses publishes unless a majority has room.
+    fn has_room_for(&self, message: &eraftpb::Message, shared: &Shared<D>) -> bool {
+        let journal = &shared.journal;
+        let sizes = message.entries.iter().map(|entry| {
+            let facts = crate::entry::facts(&entry.data).count() as u64;
+            entry.data.len() as u64 + facts * FACT_OVERHEAD_BYTES + ENTRY_OVERHEAD_BYTES
+        });
+        let bytes: u64 = sizes.sum();
+        if bytes == 0 {
+            return true;
+        }
+        let log = &self.node.raft.raft_log;
+        let accepted = log.unstable_entries().iter().map(|entry| entry.data.len());
+        let bytes = bytes + accepted.sum::<usize>() as u64;
+        !journal.is_overdrawn()
+            && journal.pending_bytes() < PENDING_BYTES_MAX
+            && (journal.has_reserve(bytes + bytes / 4)
+                || journal.space() == Space::Ample && journal.make_room(bytes))
+    }
+
+    pub(super) fn handle_ready(&mut self, shared: &mut Shared<D>) -> Result<(), String> {
+        while self.node.has_ready() {
+            let mut ready = self.node.ready();
+            let has_vote = self.vote != self.current_vote();
+            let mut held = ready.take_persisted_messages();
+            if has_vote || self.unsynced.iter().any(|earlier| earlier.has_vote) {
+                held.append(&mut ready.take_messages());
+            }
+            self.send(ready.take_messages(), shared);
+            if has_vote {
+                self.vote = self.current_vote();
+                shared.counters.elections += u64::from(self.vote.node == shared.nodes.me);
+                let encode = |out: &mut Vec<u8>| Record::Vote(self.vote).encode(out);
+                (shared.journal).append(self.shard(), Class::Topology, 0, encode);
+            }
+            let commit = self.node.raft.raft_log.committed;
+            for entry in ready.take_entries() {
+                (self.node.mut_store()).append(entry, commit, shared.written)?;
+            }
+            if ready.must_sync() || !held.is_empty() {
+                self.unsynced.push_back(Unsynced {
+                    number: ready.number(),
+                    record: self.marks.appended(),
+                    has_vote,
+                    since_tick: shared.ticks,
+                    messages: held,
+                });
+            } else if let Some(last) = self.unsynced.back_mut() {
+                last.number = ready.number();
+            }
+            let (number, committed) = (ready.number(), ready.committed_entries().last());
+            let committed = committed.map(|entry| entry.index);
+            self.node.advance_append_async(ready);
+            if self.unsynced.is_empty() {
+                self.node.on_persist_ready(number);
+            }
+            if let Some(committed) = committed {
+                self.commit(committed, shared)?;
+            }
+            self.finish_synced(shared);
+        }
+        Ok(())
+    }
+
+    pub(super) fn finish_synced(&mut self, shared: &mut Shared<D>) {
+        let synced = self.marks.committed();
+        while let Some(done) = self.unsynced.pop_front_if(|first| first.record <= synced) {
+            self.node.on_persist_ready(done.number);
+            self.send(done.messages, shared);
+        }
+    }
+
+    fn send(&self, messages: Vec<eraftpb::Message>, shared: &mut Shared<D>) {
+        for raft in messages {
+            if !Envelope::carries(raft.msg_type) {
+                continue;
+            }
+            let to = raft.to;
+            let envelope = Envelope {
+                group: self.group,
+                floor: self.floor(),
+                is_quiet: self.timers.is_quiet && raft.msg_type == MessageType::MsgHeartbeat,
+                raft,
+            };
+            let message = Message(Body::Raft(Box::new(envelope)));
+            shared.events.push(Event::Send { to, message });
+        }
+    }
+}

@@ -1,0 +1,322 @@
+//! Sends a replica to a node that cannot catch up from the log: a checkpoint, and the records that
+//! it refers to.
+//!
+//! ```text
+//! pieces  := Begin State* Records* End
+//! Begin   := group term point length      State   := bytes of the checkpoint's facts
+//! Records := (fact_index record)*         End     := the number of records that no replica has
+//! ```
+//! Invariant: the receiver writes into an unused shard, which replaces its replica only when it is
+//! complete and on disk.
+
+use std::collections::VecDeque;
+
+use menzil_core::ShardSettings;
+use menzil_journal::{Disk, Journal};
+use menzil_model::ShardId;
+use menzil_model::wire::{Reader, Truncated, Writer};
+
+use crate::checkpoint::{header, split};
+use crate::entry::Point;
+use crate::group::GroupId;
+use crate::offsets::Offsets;
+use crate::record::Record;
+use crate::state::State;
+
+const PIECE_BYTES: usize = 1 << 20;
+const RECORDS_AT_ONCE: usize = 4096;
+/// Bytes of records in one cold file.
+const FILE_BYTES: usize = 32 << 20;
+
+const BEGIN: u8 = 1;
+const STATE: u8 = 2;
+const RECORDS: u8 = 3;
+const END: u8 = 4;
+
+/// What a replica answers when it is asked for a record that this node cannot read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RecordCopy {
+    Found(Vec<u8>),
+    /// It cannot read the record either.
+    Damaged,
+    /// It is unreachable or behind.
+    Unknown,
+}
+
+impl RecordCopy {
+    /// The outcome of asking all other replicas. A message may be dropped only if it is `Damaged`.
+    pub fn best(answers: impl IntoIterator<Item = Self>) -> Self {
+        let mut outcome = Self::Damaged;
+        for answer in answers {
+            match answer {
+                Self::Found(_) => return answer,
+                Self::Unknown => outcome = answer,
+                Self::Damaged => {}
+            }
+        }
+        outcome
+    }
+}
+
+/// The sending side. Call [`crate::Engine::end_snapshot`] when it is done or has failed.
+pub struct Outgoing {
+    shard: ShardId,
+    offsets: Offsets,
+    begin: Option<Vec<u8>>,
+    state: VecDeque<Vec<u8>>,
+    /// The fact indexes that are left, ascending and apart.
+    runs: VecDeque<std::ops::Range<u64>>,
+    records_at_once: usize,
+    lost: u64,
+    has_ended: bool,
+}
+
+impl Outgoing {
+    /// Reads the shard's checkpoint, which should be new. `term` is the leader's.
+    pub fn open<D: Disk>(
+        journal: &Journal<D>,
+        (shard, term): (ShardId, u64),
+        settings: &ShardSettings,
+    ) -> Result<Self, String> {
+        let stored = (journal.read_checkpoint(shard)).map_err(|error| error.to_string())?;
+        let payload = stored.unwrap_or_default().1;
+        let (Some(Record::Start(start)), facts) = split(&payload)? else {
+            return Err("the replica has no checkpoint yet".to_owned());
+        };
+        let mut state = State::new(start.group, settings);
+        state.load(start.point.fact, facts)?;
+        let mut begin = vec![BEGIN];
+        begin.put_varint(start.group.0);
+        begin.put_varint(term);
+        start.point.encode(&mut begin);
+        begin.put_varint(facts.len() as u64);
+        let parts = facts.chunks(PIECE_BYTES);
+        Ok(Self {
+            shard,
+            offsets: start.offsets,
+            begin: Some(begin),
+            state: parts.map(|part| [&[STATE], part].concat()).collect(),
+            runs: needed_runs(&state),
+            records_at_once: 1,
+            lost: 0,
+            has_ended: false,
+        })
+    }
+
+    /// The next piece; `None` after the last. `ask` gets a damaged record from other replicas.
+    pub fn next_piece<D: Disk>(
+        &mut self,
+        journal: &Journal<D>,
+        ask: &mut dyn FnMut(u64) -> RecordCopy,
+    ) -> Result<Option<Vec<u8>>, String> {
+        if let Some(piece) = self.begin.take().or_else(|| self.state.pop_front()) {
+            return Ok(Some(piece));
+        }
+        if !self.runs.is_empty() {
+            return self.read_records(journal, ask).map(Some);
+        }
+        let mut end = vec![END];
+        end.put_varint(self.lost);
+        Ok((!std::mem::replace(&mut self.has_ended, true)).then_some(end))
+    }
+
+    fn read_records<D: Disk>(
+        &mut self,
+        journal: &Journal<D>,
+        ask: &mut dyn FnMut(u64) -> RecordCopy,
+    ) -> Result<Vec<u8>, String> {
+        let facts = self.runs.iter().cloned().flatten();
+        let facts: Vec<u64> = facts.take(self.records_at_once).collect();
+        let records: Vec<u64> = facts
+            .iter()
+            .map(|fact| self.offsets.record_of(*fact))
+            .collect();
+        // Sizes are unknown before the read. What exceeds the piece is read again for the next.
+        let (mut read, mut bytes) = (vec![None; facts.len()], 0);
+        journal.read_each(self.shard, &records, &mut |at, record| {
+            if let Some(place) = read
+                .get_mut(at)
+                .filter(|_| at == 0 || bytes < 4 * PIECE_BYTES)
+            {
+                bytes += record.as_ref().map_or(0, |record| record.len());
+                *place = Some(record.map(<[u8]>::to_vec).ok());
+            }
+        });
+        let (mut piece, mut count) = (vec![RECORDS], 0);
+        for (fact, record) in facts.into_iter().zip(read.into_iter().map_while(|one| one)) {
+            match record.map_or_else(|| ask(fact), RecordCopy::Found) {
+                RecordCopy::Found(record) => {
+                    piece.put_varint(fact);
+                    piece.put_long_string(&record);
+                }
+                RecordCopy::Damaged => self.lost += 1,
+                RecordCopy::Unknown => {
+                    return Err(format!(
+                        "record {fact} is damaged, and no replica has sent it"
+                    ));
+                }
+            }
+            count += 1;
+            if let Some(run) = self.runs.front_mut() {
+                run.start += 1;
+            }
+            self.runs.pop_front_if(|run| run.is_empty());
+        }
+        let fitting = count * PIECE_BYTES / piece.len();
+        self.records_at_once = fitting.clamp(1, (2 * count).clamp(1, RECORDS_AT_ONCE));
+        Ok(piece)
+    }
+}
+
+fn needed_runs(state: &State) -> VecDeque<std::ops::Range<u64>> {
+    let mut runs = Vec::new();
+    state.needs(&mut |first, records, _| runs.push(first..first + records));
+    runs.sort_unstable_by_key(|run| run.start);
+    runs.dedup_by(|next, last| {
+        let joins = next.start <= last.end;
+        if joins {
+            last.end = last.end.max(next.end);
+        }
+        joins
+    });
+    runs.into()
+}
+
+/// The receiving side. Unless it completes, pass it to [`crate::Engine::abandon_snapshot`].
+pub struct Incoming {
+    pub(crate) shard: ShardId,
+    settings: ShardSettings,
+    begin: Option<Begin>,
+    facts: Vec<u8>,
+    state: Option<State>,
+    records: Vec<(u64, Vec<u8>)>,
+    records_bytes: usize,
+    received: u64,
+}
+
+struct Begin {
+    group: GroupId,
+    term: u64,
+    point: Point,
+    length: u64,
+}
+
+/// A complete snapshot, for [`crate::Engine::install_snapshot`].
+pub struct Staged {
+    pub(crate) group: GroupId,
+    pub(crate) shard: ShardId,
+    /// The sender's.
+    pub(crate) term: u64,
+    pub(crate) point: Point,
+    pub(crate) state: State,
+}
+
+impl Incoming {
+    pub(crate) fn new(shard: ShardId, settings: ShardSettings) -> Self {
+        Self {
+            shard,
+            settings,
+            begin: None,
+            facts: Vec::new(),
+            state: None,
+            records: Vec::new(),
+            records_bytes: 0,
+            received: 0,
+        }
+    }
+
+    /// Takes the next piece. The last one gives the snapshot.
+    pub fn take<D: Disk>(
+        &mut self,
+        journal: &Journal<D>,
+        piece: &[u8],
+    ) -> Result<Option<Staged>, String> {
+        let malformed = |_: Truncated| "the snapshot is malformed".to_owned();
+        let mut reader = Reader::new(piece);
+        match (reader.u8().map_err(malformed)?, &self.begin, &self.state) {
+            (BEGIN, None, _) => self.begin = Some(Begin::decode(&mut reader).map_err(malformed)?),
+            (STATE, Some(_), None) => self.facts.extend_from_slice(reader.rest()),
+            (RECORDS, _, Some(_)) => self.add_records(&mut reader).map_err(malformed)?,
+            (END, _, Some(_)) => return self.finish(journal, reader.varint().map_err(malformed)?),
+            _ => return Err(malformed(Truncated)),
+        }
+        self.store_state(journal)?;
+        if self.records_bytes >= FILE_BYTES {
+            self.store_records(journal)?;
+        }
+        Ok(None)
+    }
+
+    fn add_records(&mut self, reader: &mut Reader<'_>) -> Result<(), Truncated> {
+        while !reader.is_empty() {
+            let (fact, record) = (reader.varint()?, reader.long_string()?);
+            self.records_bytes += record.len();
+            self.received += 1;
+            self.records.push((fact, record.to_vec()));
+        }
+        Ok(())
+    }
+
+    /// The checkpoint comes first, so that a crash leaves no records without their shard.
+    fn store_state<D: Disk>(&mut self, journal: &Journal<D>) -> Result<(), String> {
+        let is_due =
+            |begin: &&Begin| self.state.is_none() && begin.length <= self.facts.len() as u64;
+        let Some(begin) = self.begin.as_ref().filter(is_due) else {
+            return Ok(());
+        };
+        let (facts, mut state) = (&self.facts, State::new(begin.group, &self.settings));
+        state.load(begin.point.fact, facts)?;
+        journal.begin_after(self.shard, begin.point.fact);
+        let freeze = journal.freeze_after(self.shard, begin.point.fact);
+        let payload = [&header(&Record::Staged(begin.group)), facts.as_slice()];
+        (journal.install_checkpoint(freeze, &payload)).map_err(|error| error.to_string())?;
+        (self.state, self.facts) = (Some(state), Vec::new());
+        Ok(())
+    }
+
+    fn store_records<D: Disk>(&mut self, journal: &Journal<D>) -> Result<(), String> {
+        self.records_bytes = 0;
+        match std::mem::take(&mut self.records) {
+            records if records.is_empty() => Ok(()),
+            records => (journal.import(self.shard, records)).map_err(|error| error.to_string()),
+        }
+    }
+
+    fn finish<D: Disk>(
+        &mut self,
+        journal: &Journal<D>,
+        lost: u64,
+    ) -> Result<Option<Staged>, String> {
+        self.store_records(journal)?;
+        let Some((begin, mut state)) = self.begin.take().zip(self.state.take()) else {
+            return Ok(None);
+        };
+        let needed: u64 = needed_runs(&state)
+            .iter()
+            .map(|run| run.end - run.start)
+            .sum();
+        let place = (self.shard, &Offsets::default());
+        let missing = journal.recount(self.shard, || state.start_following(journal, place));
+        if self.received + lost != needed || missing > 0 && lost == 0 {
+            return Err("the snapshot lacks records that its queues need".to_owned());
+        }
+        Ok(Some(Staged {
+            group: begin.group,
+            shard: self.shard,
+            term: begin.term,
+            point: begin.point,
+            state,
+        }))
+    }
+}
+
+impl Begin {
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
+        Ok(Self {
+            group: GroupId(reader.varint()?),
+            term: reader.varint()?,
+            point: Point::decode(reader)?,
+            length: reader.varint()?,
+        })
+    }
+}

@@ -1,0 +1,104 @@
+//! The state that a group replicates: a virtual host, or the catalog.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use menzil_core::{Shard, ShardSettings};
+use menzil_journal::{Disk, Journal};
+use menzil_model::fact::Content;
+use menzil_model::{Fact, Name, ShardId};
+
+use crate::counts::Counts;
+use crate::entry::facts;
+use crate::group::GroupId;
+use crate::offsets::Offsets;
+
+#[derive(Debug)]
+pub(crate) enum State {
+    Shard(Box<Shard>),
+    Catalog(Table),
+}
+
+/// The catalog's values by section and key. Only the host knows what they mean.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Table(BTreeMap<(Name, Vec<Name>), Bytes>);
+
+impl State {
+    pub(crate) fn new(group: GroupId, settings: &ShardSettings) -> Self {
+        if group == GroupId::CATALOG {
+            Self::Catalog(Table::default())
+        } else {
+            Self::Shard(Box::new(Shard::new(settings.clone())))
+        }
+    }
+
+    /// Applies an encoded fact without counting references.
+    pub(crate) fn apply(&mut self, index: u64, fact: &[u8]) -> Result<(), String> {
+        let fact = decode(fact)?;
+        match self {
+            Self::Shard(shard) => shard.apply(index, fact),
+            Self::Catalog(table) => table.apply(&fact),
+        }
+        Ok(())
+    }
+
+    /// Applies the facts of a checkpoint that stands after that fact.
+    pub(crate) fn load(&mut self, index: u64, data: &[u8]) -> Result<(), String> {
+        facts(data).try_for_each(|fact| self.apply(index, fact))
+    }
+
+    /// The records that it needs, as [`Shard::needs`] gives them.
+    pub(crate) fn needs(&self, each: &mut dyn FnMut(u64, u64, u32)) {
+        if let Self::Shard(shard) = self {
+            shard.needs(each);
+        }
+    }
+
+    /// Gives the journal its references, and makes it a follower. Returns how many of the records
+    /// that it needs are missing.
+    pub(crate) fn start_following<D: Disk>(
+        &mut self,
+        journal: &Journal<D>,
+        place: (ShardId, &Offsets),
+    ) -> u64 {
+        let mut counts = Counts::default();
+        self.needs(&mut |first, records, references| counts.add(first, records, references));
+        if let Self::Shard(shard) = self {
+            shard.start_following();
+        }
+        counts.tell(journal, place, 0)
+    }
+}
+
+impl Table {
+    pub(crate) fn apply(&mut self, fact: &Fact) {
+        for part in fact.parts() {
+            if let Fact::Catalogued {
+                section,
+                key,
+                value,
+            } = part
+            {
+                let key = (section.clone(), key.clone());
+                match value {
+                    Some(value) => self.0.insert(key, value.clone()),
+                    None => self.0.remove(&key),
+                };
+            }
+        }
+    }
+
+    pub(crate) fn facts(&self) -> Vec<Fact> {
+        let entries = self.0.iter();
+        let facts = entries.map(|((section, key), value)| Fact::Catalogued {
+            section: section.clone(),
+            key: key.clone(),
+            value: Some(value.clone()),
+        });
+        facts.collect()
+    }
+}
+
+pub(crate) fn decode(fact: &[u8]) -> Result<Fact, String> {
+    Fact::decode(fact, Content::Skip).map_err(|error| error.to_string())
+}
