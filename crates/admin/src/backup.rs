@@ -110,7 +110,8 @@ fn send(
             .map_err(|_| io::Error::other("the client disconnected or stopped reading"))
     };
     // A publisher without confirms, or a request over HTTP, may be ahead of its commit.
-    let commit_all = || (node.shards.all()).for_each(|shard| node.log.sync_blocking(shard.id));
+    let commit_all =
+        || (node.shards.all()).for_each(|shard| _ = node.log.sync_blocking(&shard.marks));
     commit_all();
     let mut sender = node.journal.backup()?;
     let collections = ingest.map(|ingest| menzil_ingest::backup::Sender::start(ingest, &post));

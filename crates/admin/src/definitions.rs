@@ -25,6 +25,7 @@ use std::fmt;
 use menzil_core::Refusal;
 use menzil_model::Escaped;
 use menzil_node::changes::ChangeError;
+use menzil_node::commit_log::NotLeader;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::{ShardDriver, Touched};
 
@@ -99,10 +100,19 @@ impl ImportError {
     }
 }
 
+impl From<NotLeader> for ImportError {
+    fn from(why: NotLeader) -> Self {
+        Self::not_now(why.to_string())
+    }
+}
+
 impl From<ChangeError> for ImportError {
     fn from(error: ChangeError) -> Self {
         Self {
-            is_temporary: matches!(error, ChangeError::NoRoom | ChangeError::Stopping),
+            is_temporary: matches!(
+                error,
+                ChangeError::NoRoom | ChangeError::Stopping | ChangeError::Unavailable(_)
+            ),
             ..Self::new("definitions", error.to_string())
         }
     }
@@ -136,7 +146,7 @@ pub(crate) fn parse_into(bytes: &[u8], vhost: &str) -> Result<Parsed, ImportErro
 }
 
 /// Waits until all of it is on disk, and has reached every object. Not for tasks.
-pub fn finish(node: &Node, shard: &ShardDriver) {
+pub fn finish(node: &Node, shard: &ShardDriver) -> Result<(), NotLeader> {
     loop {
         let mut touched = Touched::new();
         let mut batch = shard.batch(node);
@@ -150,7 +160,7 @@ pub fn finish(node: &Node, shard: &ShardDriver) {
             break;
         }
     }
-    node.log.sync_blocking(shard.id);
+    node.log.sync_blocking(&shard.marks)
 }
 
 /// A refusal as a client would read it.

@@ -22,6 +22,7 @@ mod cause;
 mod change;
 mod channels;
 mod client_io;
+mod cluster;
 mod collections;
 mod connections;
 mod console;
@@ -132,6 +133,7 @@ pub fn router(admin: &Admin) -> Router {
         bindings::routes(),
         binding_copy::routes(),
         channels::routes(),
+        cluster::routes(),
         collections::routes(),
         connections::routes(),
         consumers::routes(),

@@ -71,7 +71,7 @@ pub(crate) fn json(vhost: &Name, policy: &PolicyDefinition) -> Value {
 }
 
 fn finish(node: &Node, shard: &ShardDriver, what: &str, (name, is_operator): (&str, bool)) {
-    definitions::finish(node, shard);
+    let _ = definitions::finish(node, shard);
     log::info(
         what,
         &[

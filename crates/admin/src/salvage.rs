@@ -13,12 +13,12 @@ use std::path::{Path, PathBuf};
 use base64ct::{Base64, Encoding as _};
 use bytes::Bytes;
 use menzil_base::config::ANONYMOUS;
+use menzil_cluster::write_checkpoint_fact;
 use menzil_core::TopicNotes;
 use menzil_journal::LostShard;
 use menzil_model::fact::{Content, Origin, Published, read_chunk};
 use menzil_model::wire::Reader;
 use menzil_model::{Fact, Name, QueueId, Sequence, ShardId, text_of};
-use menzil_node::checkpoint::write_checkpoint_fact;
 use menzil_node::users::GUEST;
 use serde_json::{Value, json};
 

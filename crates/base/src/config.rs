@@ -337,6 +337,12 @@ pub struct Settings {
     pub checkpoint_bytes: Size,
     /// Seconds after which a checkpoint is made if anything was written. Default 300.
     pub checkpoint_seconds: u64,
+    /// The address at which other cluster nodes reach this one, when it joins. Default none.
+    pub cluster: String,
+    /// The token with which an empty node joins a cluster. Default none.
+    pub cluster_join: String,
+    /// The log that is kept for a cluster node that is away. Default 1 GiB.
+    pub cluster_log_bytes: Size,
     /// Memory for queued messages per virtual host, capped at a third of the memory watermark.
     /// Default 64 MiB.
     pub body_cache_bytes: Size,
@@ -546,6 +552,9 @@ impl Default for Settings {
             journal_pending_bytes_max: Size::mib(32),
             checkpoint_bytes: Size::mib(64),
             checkpoint_seconds: 300,
+            cluster: String::new(),
+            cluster_join: String::new(),
+            cluster_log_bytes: Size::mib(1024),
             body_cache_bytes: Size::mib(64),
             paging_bytes_max: Size::mib(1 << 20),
             index_page_entries: 256,

@@ -16,10 +16,17 @@ pub fn name() -> &'static str {
     &NAME
 }
 
-/// What tools know the node by: `menzil@HOST`.
+static NODE_NAME: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+
+/// What tools know the node by: `menzil@HOST`, or its name in a cluster.
 pub fn node_name() -> &'static str {
     static NAME: LazyLock<String> = LazyLock::new(|| format!("menzil@{}", name()));
-    &NAME
+    NODE_NAME.get().unwrap_or_else(|| &NAME)
+}
+
+/// Sets the name of a cluster member, once in a process.
+pub fn set_node_name(name: &str) {
+    NODE_NAME.get_or_init(|| name.to_owned());
 }
 
 /// The release whose behaviour and API are followed. Tools choose by it what to ask for.

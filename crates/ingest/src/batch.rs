@@ -55,7 +55,7 @@ impl Batch {
         };
         entries.retain(|entry| entry.sequence().0 > cursor.sequence);
         ingest.with_journal(|| {
-            ingest.node.log.sync_blocking(shard.id);
+            ingest.node.log.sync_blocking(&shard.marks).ok()?;
             for some in entries.chunks(READ_AT_ONCE) {
                 let messages = peek::read(&ingest.node, shard, some.to_vec(), u64::MAX);
                 for peeked in messages {

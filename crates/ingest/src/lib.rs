@@ -198,8 +198,9 @@ impl Ingest {
         }
         self.with_journal(|| {
             shard.delete_backlog(&self.node, name);
-            self.node.log.sync_blocking(shard.id);
-        })
+            self.node.log.sync_blocking(&shard.marks)
+        })?
+        .map_err(|why| Error::Unavailable(why.to_string()))
     }
 }
 

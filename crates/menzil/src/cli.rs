@@ -78,6 +78,9 @@ pub(crate) enum Command {
     /// Create TLS certificates for development
     #[command(subcommand)]
     Tls(crate::tls::TlsCommand),
+    /// Form a cluster
+    #[command(subcommand)]
+    Cluster(crate::cluster::ClusterCommand),
 }
 
 #[derive(Debug, Default, Args)]
@@ -113,6 +116,12 @@ pub(crate) struct ServerArguments {
     /// permissions of the users in them
     #[arg(verbatim_doc_comment, long, value_name = "FILE")]
     pub(crate) definitions: Option<String>,
+    /// Address for other cluster nodes; needed only to join
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) cluster: Option<String>,
+    /// Join a cluster; `menzil cluster token` prints a token
+    #[arg(long, value_name = "TOKEN")]
+    pub(crate) join: Option<String>,
     /// error, warn, info or debug
     #[arg(long, value_name = "LEVEL")]
     pub(crate) log_level: Option<String>,

@@ -3,6 +3,7 @@
 mod aliases;
 mod backup;
 mod cli;
+mod cluster;
 mod ctl;
 mod demo;
 mod explain;
@@ -73,6 +74,7 @@ fn main() -> ExitCode {
         cli::Command::Explain(command) => explain::run(&command),
         cli::Command::Migrate(arguments) => migrate::run(&arguments),
         cli::Command::Journal(command) => journal::run(&command),
+        cli::Command::Cluster(command) => cluster::run(&command),
         cli::Command::Tls(command) => tls::run(&command),
         cli::Command::HashPassword(arguments) => hash_password::run(&arguments),
     };

@@ -71,6 +71,8 @@ pub(crate) fn sources(arguments: &ServerArguments) -> Result<Sources, Failure> {
         ("http", &arguments.http),
         ("metrics", &arguments.metrics),
         ("definitions", &arguments.definitions),
+        ("cluster", &arguments.cluster),
+        ("cluster_join", &arguments.join),
         ("log_level", &arguments.log_level),
         ("log_format", &arguments.log_format),
     ];

@@ -124,6 +124,11 @@ impl Alarms {
         self.is_raised(Alarm::DiskLow) || self.is_raised(Alarm::DiskFull)
     }
 
+    /// Whether this node's own disk can take more messages.
+    pub(crate) fn has_disk_room(&self) -> bool {
+        !self.is_disk_raised()
+    }
+
     /// Whether a watermark is passed.
     pub fn is_past_watermark(&self) -> bool {
         self.is_raised(Alarm::Memory) || self.is_raised(Alarm::DiskLow)

@@ -3,6 +3,7 @@
 //! Readers take a snapshot of the [`Catalog`] and never wait. Invariant: a change is made on a
 //! draft, written as one journal record, and visible only once that record is committed.
 
+pub mod cluster;
 mod entries;
 mod expression;
 pub(crate) mod section;
@@ -11,6 +12,7 @@ mod store;
 use menzil_base::config::IngestRule;
 use menzil_model::{Fact, Name};
 use serde_json::Value;
+use std::collections::BTreeMap;
 
 pub use entries::{Limits, Permission, TagList, TopicPermission, User, VirtualHost};
 pub use expression::Expression;
@@ -43,6 +45,14 @@ pub struct Catalog {
     pub import: Section<0, String>,
     /// The time of the node's clock, while it is not the system's.
     pub(crate) clock: Section<0, u64>,
+    /// The nodes of a cluster, by [`cluster::node_key`].
+    pub members: Section<1, cluster::Member>,
+    /// The names of former members, by the same key.
+    pub removed: Section<1, String>,
+    /// In a cluster, all virtual hosts.
+    pub groups: Section<1, cluster::Group>,
+    pub cluster: Section<0, cluster::ClusterEntry>,
+    pub tokens: Section<1, cluster::JoinToken>,
 }
 
 impl Catalog {
@@ -66,6 +76,53 @@ impl Catalog {
 
     /// Applies a recovered fact.
     pub(crate) fn apply(&mut self, fact: &Fact) -> Result<(), String> {
+        self.apply_as_change(fact)?;
+        self.forget_changes();
+        Ok(())
+    }
+
+    pub(crate) fn forget_changes(&mut self) {
+        for (_, stored) in self.sections() {
+            stored.forget_changes();
+        }
+    }
+
+    /// The facts that turn it into the catalog with these entries.
+    pub(crate) fn difference_to(&self, entries: Vec<Fact>) -> Vec<Fact> {
+        let keyed = |fact| {
+            let Fact::Catalogued {
+                section,
+                key,
+                value,
+            } = fact
+            else {
+                return None;
+            };
+            Some(((section, key), value))
+        };
+        let mut old: BTreeMap<_, _> = self
+            .clone()
+            .into_facts()
+            .into_iter()
+            .filter_map(keyed)
+            .collect();
+        let new = entries.into_iter().filter_map(keyed);
+        let mut changes: Vec<_> = new
+            .filter(|(key, value)| old.remove(key).as_ref() != Some(value))
+            .collect();
+        changes.extend(old.into_keys().map(|key| (key, None)));
+        let facts = changes.into_iter();
+        facts
+            .map(|((section, key), value)| Fact::Catalogued {
+                section,
+                key,
+                value,
+            })
+            .collect()
+    }
+
+    /// Applies a fact, and counts its entries as changed.
+    pub(crate) fn apply_as_change(&mut self, fact: &Fact) -> Result<(), String> {
         for part in fact.parts() {
             let Fact::Catalogued {
                 section,
@@ -105,7 +162,7 @@ impl Catalog {
     }
 
     /// By their names in the journal.
-    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 12] {
+    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 17] {
         [
             ("user", &mut self.users),
             ("retired", &mut self.retired),
@@ -119,6 +176,11 @@ impl Catalog {
             ("deleted-collections", &mut self.deleted_collections),
             ("import", &mut self.import),
             ("clock", &mut self.clock),
+            ("member", &mut self.members),
+            ("removed-member", &mut self.removed),
+            ("group", &mut self.groups),
+            ("cluster", &mut self.cluster),
+            ("join-token", &mut self.tokens),
         ]
     }
 }

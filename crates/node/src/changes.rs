@@ -6,13 +6,17 @@
 mod audit;
 mod commit;
 mod draft;
+mod grant;
 mod ingest;
 mod parameters;
+mod placement;
 mod users;
 mod vhosts;
 
 pub use commit::Turn;
+pub(crate) use commit::take_effect;
 pub use draft::{ChangeError, Draft, change, check_new_name};
+pub(crate) use grant::serve as serve_turns;
 pub use vhosts::{Description, VHOST_LIMITS, delete_vhost};
 
 /// The error text for a virtual host that does not exist.

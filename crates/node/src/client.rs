@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use crate::commit_log::NotLeader;
 use bytes::Bytes;
 use menzil_amqp::Violation;
 use menzil_core::{
@@ -57,6 +58,12 @@ pub enum Failure {
     Refused(Violation),
     /// It may work later.
     Unavailable(&'static str),
+}
+
+impl From<NotLeader> for Failure {
+    fn from(_: NotLeader) -> Self {
+        Self::Unavailable(NotLeader::TEXT)
+    }
 }
 
 /// As `basic.get-ok`.
@@ -159,7 +166,7 @@ impl Client {
     /// The next reply, delivery, return or confirm. Cancelling the future loses nothing.
     pub async fn next(&mut self) -> Result<Output, Failure> {
         let after = self.peek().await?;
-        self.node.log.committed(&self.shard.marks, after).await;
+        self.node.log.committed(&self.shard.marks, after).await?;
         self.take().await
     }
 

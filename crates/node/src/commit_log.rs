@@ -4,15 +4,17 @@
 //! `scripts/layers` checks. Other code uses the journal directly only for what is local to this
 //! node: reading, disk space, checkpoints and statistics.
 
+mod marks;
 mod shard_log;
 
 use std::sync::Arc;
 
-use menzil_journal::{Journal, Marks, OsDisk, StorageError};
+use menzil_journal::{Journal, OsDisk, StorageError};
 use menzil_model::{Class, ShardId};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
+pub use marks::{CommitMarks, NotLeader};
 pub(crate) use shard_log::ShardLog;
 
 /// The log of all shards of a node.
@@ -32,9 +34,15 @@ impl CommitLog {
         }
     }
 
-    /// For appending a batch of one shard's facts.
+    /// For appending a batch of one shard's facts on a single node.
     pub(crate) fn shard(&self, shard: ShardId) -> ShardLog<'_> {
-        ShardLog::new(&self.journal, shard)
+        ShardLog::new(&self.journal, shard, None)
+    }
+
+    /// For appending a batch of facts to the log that those marks belong to.
+    #[inline]
+    pub(crate) fn of<'a>(&'a self, shard: ShardId, marks: &'a CommitMarks) -> ShardLog<'a> {
+        ShardLog::new(&self.journal, shard, marks.leadership().map(Arc::as_ref))
     }
 
     /// Appends an encoded change of the catalog.
@@ -44,48 +52,72 @@ impl CommitLog {
             .append(ShardId::CATALOG, Class::Topology, 0, encode);
     }
 
-    /// The shard's last appended and last committed index.
-    pub(crate) fn marks(&self, shard: ShardId) -> Arc<Marks> {
-        self.journal.marks(shard)
+    /// The marks of a shard on a single node.
+    pub(crate) fn marks(&self, shard: ShardId) -> CommitMarks {
+        CommitMarks::Journal(self.journal.marks(shard))
     }
 
     /// Completes when that index is committed.
-    pub(crate) async fn committed(&self, marks: &Marks, index: u64) {
+    pub(crate) async fn committed(&self, marks: &CommitMarks, index: u64) -> Result<(), NotLeader> {
         loop {
             let commit = self.tasks.notified();
-            if marks.committed() >= index {
-                return;
+            if let Some(outcome) = marks.outcome(index) {
+                return outcome;
             }
             commit.await;
         }
     }
 
     /// Completes when everything appended to the shard so far is committed.
-    pub async fn sync(&self, shard: ShardId) {
-        let marks = self.marks(shard);
-        self.committed(&marks, marks.appended()).await;
+    pub async fn sync(&self, marks: &CommitMarks) -> Result<(), NotLeader> {
+        self.committed(marks, marks.sync_index()).await
+    }
+
+    /// Blocks the thread until `outcome`, which is asked after every commit, has a result.
+    pub(crate) fn wait_blocking<T>(&self, mut outcome: impl FnMut() -> Option<T>) -> T {
+        let (lock, commits) = &self.threads;
+        let mut guard = lock.lock();
+        loop {
+            if let Some(outcome) = outcome() {
+                return outcome;
+            }
+            commits.wait(&mut guard);
+        }
     }
 
     /// As [`CommitLog::committed`], but blocks the thread.
-    pub(crate) fn committed_blocking(&self, marks: &Marks, index: u64) {
-        let (lock, commits) = &self.threads;
-        commits.wait_while(&mut lock.lock(), |()| marks.committed() < index);
+    pub(crate) fn committed_blocking(
+        &self,
+        marks: &CommitMarks,
+        index: u64,
+    ) -> Result<(), NotLeader> {
+        self.wait_blocking(|| marks.outcome(index))
     }
 
     /// As [`CommitLog::sync`], but blocks the thread.
-    pub fn sync_blocking(&self, shard: ShardId) {
-        let marks = self.marks(shard);
-        self.committed_blocking(&marks, marks.appended());
+    pub fn sync_blocking(&self, marks: &CommitMarks) -> Result<(), NotLeader> {
+        self.committed_blocking(marks, marks.sync_index())
+    }
+
+    /// As [`CommitLog::sync_blocking`], for a shard of a single node.
+    pub(crate) fn sync_journal(&self, shard: ShardId) {
+        // Only a leader's wait can fail.
+        let _ = self.sync_blocking(&self.marks(shard));
+    }
+
+    /// Wakes everything that waits for a commit.
+    pub(crate) fn notify(&self) {
+        // A thread that has read the marks, and does not wait yet, holds the lock.
+        drop(self.threads.0.lock());
+        self.threads.1.notify_all();
+        self.tasks.notify_waiters();
     }
 
     /// Commits records until the journal is closed or fails, and calls `on_commit` after each sync.
     pub(crate) fn run(&self, mut on_commit: impl FnMut()) -> Result<(), StorageError> {
         self.journal.run(|_| {
             on_commit();
-            // A thread that has read the marks, and does not wait yet, holds the lock.
-            drop(self.threads.0.lock());
-            self.threads.1.notify_all();
-            self.tasks.notify_waiters();
+            self.notify();
         })
     }
 }

@@ -61,6 +61,7 @@ pub struct Endpoint {
 
 /// Everything that the tasks and threads of a server share.
 pub struct Node {
+    pub(crate) this: std::sync::Weak<Self>,
     pub settings: Settings,
     pub tls: Tls,
     pub(crate) backends: Backends,
@@ -75,9 +76,12 @@ pub struct Node {
     pub logins: crate::access::Logins,
     pub(crate) connection_counts: crate::connection_counts::ConnectionCounts,
     pub log: crate::commit_log::CommitLog,
+    /// `None` on a single node.
+    pub cluster: Option<crate::cluster::Cluster>,
     /// For reading, disk space, checkpoints and statistics. Appends go through `log`.
     pub journal: Arc<Journal<OsDisk>>,
     pub(crate) pause: pause::Pause,
+    /// In a cluster, the virtual hosts that this node leads.
     pub shards: shards::Shards,
     pub(crate) fetches: Fetches,
     pub pager: Arc<crate::pager::Pager>,
@@ -152,6 +156,28 @@ impl Node {
         }
     }
 
+    /// Sends the output of links that waited for a commit.
+    pub(crate) fn release(&self, released: &mut Touched) {
+        for link in &*released {
+            link.released();
+        }
+        self.flush(released);
+        self.let_publishers_go_on();
+    }
+
+    /// The names of all virtual hosts in order, including those that other nodes lead.
+    pub fn vhost_names(&self) -> Vec<menzil_model::Name> {
+        if self.cluster.is_none() {
+            return self.shards.all().map(|shard| shard.name.clone()).collect();
+        }
+        let catalog = self.catalog.read();
+        catalog
+            .groups
+            .iter()
+            .map(|([name], _)| name.clone())
+            .collect()
+    }
+
     fn credit_step(&self, link: &Link) -> u64 {
         let usual = self.settings.delivery_credit_bytes.0 / 2;
         let reduced = self.subscriber_memory.credit_step();
@@ -219,7 +245,8 @@ impl Node {
     /// faster than what lives among them can be evacuated, or paged messages wait to be written.
     pub(crate) fn is_journal_behind(&self) -> bool {
         let settings = &self.settings;
-        self.journal.pending_bytes() >= settings.journal_pending_bytes_max.0
+        let uncommitted = (self.cluster.as_ref()).map_or(0, |one| one.uncommitted.bytes());
+        self.journal.pending_bytes().max(uncommitted) >= settings.journal_pending_bytes_max.0
             || !self
                 .journal
                 .has_room(LOW_ROOM_BYTES.min(settings.segment_bytes.0 / 4))

@@ -5,14 +5,13 @@
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::commit_log::CommitMarks;
 use menzil_base::clock::system_ms;
 use menzil_base::config::{Protocol, Settings};
 use menzil_base::log::Field;
 use menzil_core::{Notice, NoticeKind};
-use menzil_journal::Marks;
 use menzil_model::{Name, Value};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -36,14 +35,19 @@ struct Letter {
     notice: Notice,
     virtual_host: Name,
     /// It tells of what is true only once that index is committed.
-    after: Option<(Arc<Marks>, u64)>,
+    after: Option<(CommitMarks, u64)>,
 }
 
 impl Letter {
     fn is_due(&self) -> bool {
         self.after
             .as_ref()
-            .is_none_or(|(marks, index)| marks.committed() >= *index)
+            .is_none_or(|(marks, index)| marks.outcome(*index).is_some())
+    }
+
+    /// Whether what it tells of was committed, and not lost with a leadership.
+    fn is_true(&self) -> bool {
+        (self.after.as_ref()).is_none_or(|(marks, index)| marks.committed() >= *index)
     }
 }
 
@@ -97,10 +101,15 @@ impl Events {
     }
 
     /// Takes a notice of that shard, which waits for that index if it is an event.
-    pub(crate) fn pass_on(&self, vhost: &Name, notice: Notice, (marks, after): (&Arc<Marks>, u64)) {
+    pub(crate) fn pass_on(
+        &self,
+        vhost: &Name,
+        notice: Notice,
+        (marks, after): (&CommitMarks, u64),
+    ) {
         let notice = notice.text("vhost", vhost.as_bytes());
         match notice.kind {
-            NoticeKind::Event => self.post_event(notice, Some((Arc::clone(marks), after))),
+            NoticeKind::Event => self.post_event(notice, Some((marks.clone(), after))),
             NoticeKind::Trace => self.post(Letter {
                 notice,
                 virtual_host: vhost.clone(),
@@ -109,7 +118,7 @@ impl Events {
         }
     }
 
-    fn post_event(&self, notice: Notice, after: Option<(Arc<Marks>, u64)>) {
+    fn post_event(&self, notice: Notice, after: Option<(CommitMarks, u64)>) {
         if let Some(virtual_host) = self.virtual_host.clone() {
             let notice = notice.with("timestamp_in_ms", Value::I64(system_ms().cast_signed()));
             self.post(Letter {
@@ -151,13 +160,10 @@ impl Events {
         let count = first
             .take_while(|letter| letter.virtual_host == host && letter.is_due())
             .count();
-        let due: Vec<_> = mailbox
-            .letters
-            .drain(..count)
-            .map(|letter| letter.notice)
-            .collect();
-        mailbox.bytes -= due.iter().map(Notice::bytes).sum::<usize>();
-        Some((host, due))
+        let due: Vec<Letter> = mailbox.letters.drain(..count).collect();
+        mailbox.bytes -= due.iter().map(|one| one.notice.bytes()).sum::<usize>();
+        let due = due.into_iter().filter(Letter::is_true);
+        Some((host, due.map(|letter| letter.notice).collect()))
     }
 }
 

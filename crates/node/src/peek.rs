@@ -118,11 +118,11 @@ pub fn durable_messages<'a>(
             return None;
         }
         first = Sequence(run.last()?.sequence().0.checked_add(1)?);
-        let now = node.clock.now_ms();
+        let now = shard.now_ms(node);
         run.retain(|entry| entry.is_durable() && entry.arrival() < end && !entry.has_expired(now));
         if run.iter().any(|entry| entry.content().is_none()) {
             // Only committed records can be read.
-            node.log.sync_blocking(shard.id);
+            node.log.sync_blocking(&shard.marks).ok()?;
         }
         Some(read(node, shard, run, body_bytes))
     });

@@ -118,7 +118,14 @@ fn user_limit(node: &Node, user: &Name, limit: &str) -> Option<u64> {
 /// Why a connection has to go, if it has, in RabbitMQ's words.
 pub fn close_reason(node: &Node, link: &Link, identity: &Identity) -> Option<String> {
     if let Some(shard) = link.shard().filter(|shard| shard.is_deleted()) {
-        return Some(format!("vhost '{}' is deleted", shard.name));
+        let group = (node.cluster.as_ref()).and_then(|one| one.group_of(shard.name.as_bytes()));
+        let is_there = group.is_some() && group == shard.marks.leadership().map(|one| one.group);
+        let what = if is_there {
+            "has lost its leader; reconnect"
+        } else {
+            "is deleted"
+        };
+        return Some(format!("vhost '{}' {what}", shard.name));
     }
     if identity.stamp.is_some()
         && node

@@ -4,12 +4,14 @@
 
 mod data_dir;
 mod default_user;
+mod member;
 mod shards;
 mod threads;
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, mpsc};
 
+use crate::driver::shards::Shards;
 use menzil_base::clock::Clock;
 use menzil_base::config::Settings;
 use menzil_base::log;
@@ -17,6 +19,7 @@ use menzil_base::tls::Tls;
 use tokio::sync::watch;
 
 pub use data_dir::format_advice;
+pub use member::prepare_first_member;
 pub use threads::Threads;
 
 use crate::alarms::Alarms;
@@ -41,6 +44,10 @@ pub struct Startup {
     pub users: Arc<Users>,
     /// What an empty data directory starts with.
     first_catalog: Option<Catalog>,
+    /// Set for a member of a cluster.
+    pub member: Option<(Arc<menzil_peers::Peers>, tokio::runtime::Handle)>,
+    /// A member may lead a virtual host, and review its sessions, before it has listeners.
+    pub topic_rules: Option<Arc<TopicRules>>,
     clock: Clock,
     backends: Backends,
     tls: Tls,
@@ -58,6 +65,8 @@ impl Startup {
         }
         Ok(Self {
             first_catalog,
+            member: None,
+            topic_rules: None,
             backends: Backends::new(&settings, &users)?,
             tls: Tls::new(&settings)?,
             settings,
@@ -76,24 +85,43 @@ impl Startup {
             settings,
             users,
             first_catalog,
+            member,
+            topic_rules,
             mut clock,
             backends,
             tls,
         } = self;
         let pager = Pager::new(settings.data_dir.clone(), settings.paging_bytes_max.0);
-        let mut recovery = Recovery::new(shards::shard_settings(&settings, &pager));
-        let journal = Arc::new(data_dir::open_journal(&settings, &mut recovery)?);
+        let shard_settings = shards::shard_settings(&settings, &pager);
+        let (journal, shards, cluster) = if let Some(member) = member {
+            let shards = Shards::new(
+                Vec::new(),
+                std::collections::BTreeSet::new(),
+                shard_settings.clone(),
+            );
+            let (journal, cluster) =
+                member::open((&settings, &clock), member, shard_settings, &users.catalog)?;
+            (journal, shards, Some(cluster))
+        } else {
+            let mut recovery = Recovery::new(shard_settings);
+            let journal = Arc::new(data_dir::open_journal(&settings, &mut recovery)?);
+            let log = CommitLog::new(&journal);
+            if let Some(first) = first_catalog {
+                default_user::install(&settings, first, &mut recovery, &log);
+            }
+            stored_clock::resume(&mut clock, &mut recovery, journal.report().last_seconds);
+            users.catalog.recovered(recovery.catalog.clone());
+            let check = |recovered: &[Recovered]| check(&settings, &users, recovered);
+            let shards =
+                shards::start_shards(&settings, &clock, (&journal, &log), recovery, check)?;
+            (journal, shards, None)
+        };
         let log = CommitLog::new(&journal);
-        if let Some(first) = first_catalog {
-            default_user::install(&settings, first, &mut recovery, &log);
-        }
-        stored_clock::resume(&mut clock, &mut recovery, journal.report().last_seconds);
         let (stopping, _) = watch::channel(false);
-        users.catalog.recovered(recovery.catalog.clone());
-        let check = |recovered: &[Recovered]| check(&settings, &users, recovered);
-        let shards = shards::start_shards(&settings, &clock, (&journal, &log), recovery, check)?;
         let (call, calls) = mpsc::channel();
-        let node = Arc::new(Node {
+        let node = Arc::new_cyclic(|this| Node {
+            this: this.clone(),
+            cluster,
             clock,
             stop_asked: tokio::sync::Notify::new(),
             refusals_logged: menzil_base::rate_limit::RateLimiter::default(),
@@ -120,7 +148,7 @@ impl Startup {
             alarms: Alarms::new(&settings),
             events: Events::new(&settings),
             discards: crate::discards::Discards::default(),
-            topic_rules: parking_lot::Mutex::default(),
+            topic_rules: parking_lot::Mutex::new(topic_rules),
             ingest_changed: tokio::sync::Notify::new(),
             subscriber_memory: SubscriberMemory::default(),
             metrics: Metrics::default(),
@@ -139,9 +167,11 @@ impl Startup {
         });
         let threads = Threads::start(&node, call, calls)
             .map_err(|error| format!("cannot start threads: {error}"))?;
-        commit_start(&node);
-        stored_clock::renew(&node);
-        anonymous::mark_stored_sessions(&node);
+        if node.cluster.is_none() {
+            commit_start(&node);
+            stored_clock::renew(&node);
+            anonymous::mark_stored_sessions(&node);
+        }
         Ok((node, threads))
     }
 }
@@ -161,6 +191,6 @@ fn commit_start(node: &Node) {
         );
     }
     for shard in node.shards.all() {
-        node.log.sync_blocking(shard.id);
+        node.log.sync_journal(shard.id);
     }
 }

@@ -60,6 +60,10 @@ pub(crate) fn renew(node: &Node) {
 }
 
 fn is_due(node: &Node) -> bool {
+    // In a cluster every entry has its group's time.
+    if node.cluster.is_some() {
+        return false;
+    }
     let now_ms = node.clock.now_ms();
     let is_behind = now_ms + GRAIN_MS < system_ms();
     match noted(&node.catalog.read()) {

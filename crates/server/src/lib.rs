@@ -7,6 +7,7 @@ mod bind;
 mod listener;
 mod listeners;
 pub mod log;
+pub mod member;
 mod reload;
 mod server;
 

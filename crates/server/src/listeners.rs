@@ -62,6 +62,10 @@ impl Listeners {
         self.rules.as_deref()
     }
 
+    pub(crate) fn shared_rules(&self) -> Option<Arc<TopicRules>> {
+        self.rules.clone()
+    }
+
     /// Starts accepting connections.
     pub(crate) fn serve(
         self,
@@ -70,7 +74,6 @@ impl Listeners {
         tasks: &mut Vec<JoinHandle<()>>,
     ) -> Services {
         let node = &admin.node;
-        node.topic_rules.lock().clone_from(&self.rules);
         let mut services = Services::new();
         for (one, sockets) in self.all {
             if sockets.is_empty() {

@@ -57,7 +57,7 @@ impl Server {
     /// Binds the listeners, recovers the data directory and starts the threads. No client is served
     /// before [`Server::run`]. A port that is in use leaves no partly created directory.
     pub fn start(settings: Settings) -> Result<Self, StartError> {
-        let startup = Startup::new(settings).map_err(StartError)?;
+        let mut startup = Startup::new(settings).map_err(StartError)?;
         let settings = &startup.settings;
         let mut definitions = at_start::read(settings, &startup.users).map_err(StartError)?;
         let store = menzil_ingest::store_of(settings).map_err(StartError)?;
@@ -72,13 +72,22 @@ impl Server {
             .map_err(StartError)?;
         warn_about(settings, &listeners);
         warn_about_platform();
+        let peers = crate::member::connect(settings, &runtime).map_err(StartError)?;
+        if peers.is_some() {
+            definitions = None;
+        }
+        startup.member = peers.map(|peers| (peers, runtime.handle().clone()));
+        startup.topic_rules = listeners.shared_rules();
         let opened = startup.open(|settings, users, recovered| match &mut definitions {
             Some(parsed) => at_start::check(settings, users, parsed, recovered),
             None => Ok(()),
         });
         let (node, threads) = opened.map_err(StartError)?;
-        let restored = menzil_ingest::backup::finish_restore(&node);
-        if let Err(error) = restored.and_then(|()| at_start::carry_out(&node, definitions)) {
+        let complete = || {
+            menzil_ingest::backup::finish_restore(&node)?;
+            at_start::carry_out(&node, definitions)
+        };
+        if let Some(Err(error)) = node.cluster.is_none().then(complete) {
             threads.stop(&node);
             return Err(StartError(error));
         }
@@ -266,6 +275,14 @@ const OTHER_FILES: u64 = 128;
 async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
     let node = &admin.node;
     node.stopping.send_replace(true);
+    // First, so that the clients find a leader when they reconnect to another node.
+    let own = Arc::clone(node);
+    let hand_over = move || {
+        own.cluster
+            .as_ref()
+            .map(menzil_node::replication::hand_over)
+    };
+    let _ = tokio::task::spawn_blocking(hand_over).await;
     for task in tasks {
         let _ = task.await;
     }

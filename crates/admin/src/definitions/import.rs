@@ -171,7 +171,9 @@ fn declare_all(
     for (shard, plan) in plans.clone() {
         declare(node, (&shard, plan), imported, &mut tell)?;
     }
-    plans.for_each(|(shard, _)| finish(node, &shard));
+    for (shard, _) in plans {
+        finish(node, &shard)?;
+    }
     let mut draft = turn.draft();
     draft.catalog.import.remove_where(|_| true);
     if let Err(why) = turn.commit(draft) {
@@ -220,7 +222,7 @@ fn declare(
         }
         tell(imported.new + imported.kept);
         if node.journal.pending_bytes() >= node.settings.journal_pending_bytes_max.0 {
-            node.log.sync_blocking(shard.id);
+            node.log.sync_blocking(&shard.marks)?;
         }
     }
     Ok(())

@@ -35,7 +35,9 @@ impl From<ChangeError> for ApiError {
                 "precondition_failed",
                 error,
             ),
-            ChangeError::NoRoom | ChangeError::Stopping => Self::unavailable(error),
+            ChangeError::NoRoom | ChangeError::Stopping | ChangeError::Unavailable(_) => {
+                Self::unavailable(error)
+            }
         }
     }
 }

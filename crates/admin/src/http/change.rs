@@ -10,6 +10,7 @@ use menzil_model::{Escaped, text_of};
 use menzil_node::access::Ask;
 use menzil_node::changes::unknown_vhost;
 use menzil_node::client::{Client, Failure};
+use menzil_node::commit_log::NotLeader;
 use menzil_node::driver::shard_driver::ShardDriver;
 
 use super::Admin;
@@ -72,10 +73,10 @@ impl Change {
         work: impl FnOnce(Client) -> F + Send + 'static,
     ) -> Result<T, ApiError> {
         let task = tokio::spawn(async move {
-            let (node, id) = (Arc::clone(&self.node), self.shard.id);
+            let (node, marks) = (Arc::clone(&self.node), self.shard.marks.clone());
             let done =
                 work(Client::open(self.node, self.shard, &self.caller.identity).await?).await;
-            node.log.sync(id).await;
+            node.log.sync(&marks).await?;
             done
         });
         Ok(task.await.map_err(ApiError::internal)??)
@@ -99,6 +100,12 @@ pub(super) fn missing_object(kind: &str, name: &[u8], vhost: &str) -> ApiError {
     missing(&format!(
         "there is no {kind} '{name}' in virtual host '{vhost}'"
     ))
+}
+
+impl From<NotLeader> for ApiError {
+    fn from(why: NotLeader) -> Self {
+        Self::unavailable(why)
+    }
 }
 
 impl From<Failure> for ApiError {

@@ -335,7 +335,7 @@ pub(super) fn cancel_all(
         drop(batch);
         node.flush(&mut touched);
     }
-    node.log.sync_blocking(shard.id);
+    node.log.sync_blocking(&shard.marks)?;
     if !cancelled.is_empty() {
         log::info(
             "delayed messages cancelled",

@@ -96,7 +96,9 @@ fn end(
 ) -> usize {
     let (caller, shard) = (&change.caller, &change.shard);
     let may_end = reach(&change.node, caller, Tag::Administrator);
-    let count = shard.delete_sessions(&change.node, clients, |one| is_meant(one) && may_end(one));
+    let count = shard
+        .delete_sessions(&change.node, clients, |one| is_meant(one) && may_end(one))
+        .unwrap_or(0);
     if count > 0 {
         log::info(
             "MQTT sessions deleted by an operator",

@@ -68,7 +68,7 @@ pub(super) fn read(
         );
     }
     // Only committed records can be read, and only those may be revealed.
-    node.log.sync_blocking(shard.id);
+    node.log.sync_blocking(&shard.marks)?;
     let read = |entry| peek::read(node, shard, vec![entry], bytes).pop()?.message;
     let contents = entries
         .into_iter()

@@ -60,14 +60,14 @@ pub(super) async fn read<T: Send + 'static>(
     mut cursor: Cursor,
     work: impl FnOnce(&mut Cursor) -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let (node, shard) = (Arc::clone(&cursor.node), cursor.shard.id);
+    let (node, marks) = (Arc::clone(&cursor.node), cursor.shard.marks.clone());
     let turn = TURNS.acquire().await;
     let done = blocking(move || {
         let _turn = turn;
         work(&mut cursor)
     });
     let done = done.await?;
-    node.log.sync(shard).await;
+    node.log.sync(&marks).await?;
     Ok(done)
 }
 

@@ -110,6 +110,7 @@ pub(crate) trait Stored {
     /// Counts every entry as changed.
     fn touch_all(&mut self);
 
+    fn forget_changes(&mut self);
     fn change_count(&self) -> usize;
 
     fn take_changes(&mut self, section: &Name) -> Vec<Fact>;
@@ -118,6 +119,7 @@ pub(crate) trait Stored {
 impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> Stored for Section<N, T> {
     fn apply(&mut self, key: &[Name], value: Option<&[u8]>) -> Result<(), String> {
         let key = <&[Name; N]>::try_from(key).map_err(|_| "a catalog key has the wrong length")?;
+        self.changed.insert(key.clone());
         let entries = Arc::make_mut(&mut self.entries);
         match value.map(serde_json::from_slice).transpose() {
             Ok(Some(value)) => entries.insert(key.clone(), Arc::new(value)),
@@ -131,6 +133,10 @@ impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> Stored for Sec
 
     fn touch_all(&mut self) {
         self.changed.extend(self.entries.keys().cloned());
+    }
+
+    fn forget_changes(&mut self) {
+        self.changed.clear();
     }
 
     fn change_count(&self) -> usize {

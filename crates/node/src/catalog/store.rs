@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use menzil_cluster::write_checkpoint_fact;
 use menzil_journal::{Freeze, Journal, OsDisk};
+use menzil_model::Fact;
 use menzil_model::ShardId;
 use parking_lot::Mutex;
 
 use super::Catalog;
-use crate::checkpoint::write_checkpoint_fact;
 
 /// The catalog of a node. Nothing is written until something is changed.
 #[derive(Default)]
@@ -34,6 +35,21 @@ impl Store {
         let catalog = Arc::new(catalog);
         *self.appended.lock() = Arc::clone(&catalog);
         *self.in_force.lock() = catalog;
+    }
+
+    /// In a cluster: puts the catalog in force that these committed facts have made.
+    pub(crate) fn replace(&self, changed: &Catalog, facts: &[Fact]) {
+        let mut record = Vec::new();
+        facts.iter().for_each(|fact| fact.encode(&mut record));
+        self.bytes.fetch_add(record.len() as u64, Ordering::Relaxed);
+        let mut catalog = changed.clone();
+        catalog.forget_changes();
+        *self.in_force.lock() = Arc::new(catalog);
+    }
+
+    /// Renews the size of its checkpoint.
+    pub(crate) fn measure(&self) {
+        self.payload(&self.read());
     }
 
     /// About how many bytes a checkpoint of it takes, with the objects of a running import.

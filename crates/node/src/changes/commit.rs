@@ -6,8 +6,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::grant::Grant;
+use crate::cluster::Cluster;
 use menzil_model::{Fact, Name, ShardId};
 use parking_lot::MutexGuard;
+use std::cell::RefCell;
 
 use super::{ChangeError, Draft};
 use crate::catalog::Catalog;
@@ -18,17 +21,60 @@ use crate::ingest_rules;
 pub struct Turn<'a> {
     node: &'a Node,
     by: &'a Name,
+    /// In a cluster: the same right among all nodes, or why this node does not have it.
+    grant: Option<RefCell<Result<Grant, ChangeError>>>,
     _held: MutexGuard<'a, ()>,
 }
 
 impl<'a> Turn<'a> {
     /// Waits until no other change is in progress. Blocks the thread.
     pub fn take(node: &'a Node, by: &'a Name) -> Self {
+        let held = node.catalog.turn.lock();
+        let grant = node.cluster.as_ref().map(|cluster| {
+            let node = node.this.upgrade();
+            let take = async move {
+                Some(Grant::take(node.as_ref()?, node.as_ref()?.cluster.as_ref()?).await)
+            };
+            RefCell::new(
+                cluster
+                    .block_on(take)
+                    .flatten()
+                    .unwrap_or(Err(ChangeError::Stopping)),
+            )
+        });
         Self {
             node,
             by,
-            _held: node.catalog.turn.lock(),
+            grant,
+            _held: held,
         }
+    }
+
+    /// Fails if the cluster cannot be changed through this node now. Its catalog may then be stale.
+    pub fn check_granted(&self) -> Result<(), ChangeError> {
+        let grant = self.grant.as_ref();
+        grant.map_or(Ok(()), |grant| {
+            grant.borrow().as_ref().map(drop).map_err(Clone::clone)
+        })
+    }
+
+    /// Commits the record in a cluster, whose nodes then put it in force.
+    fn replicate(&self, cluster: &Cluster, record: Vec<u8>) -> Result<(), ChangeError> {
+        let place = self.grant.as_ref().ok_or(ChangeError::Stopping)?;
+        let (mut grant, node) = (
+            place.replace(Err(ChangeError::Stopping))?,
+            self.node.this.upgrade(),
+        );
+        let commit = async move {
+            let node = node?;
+            let committed = grant.commit((&node, node.cluster.as_ref()?), &record).await;
+            Some(committed.map(|()| grant))
+        };
+        *place.borrow_mut() = cluster
+            .block_on(commit)
+            .flatten()
+            .unwrap_or(Err(ChangeError::Stopping));
+        self.check_granted()
     }
 
     pub fn draft(&self) -> Draft<'a> {
@@ -37,7 +83,7 @@ impl<'a> Turn<'a> {
             catalog: Catalog::clone(&node.catalog.read()),
             settings: &node.settings,
             table: node.users.table(),
-            vhosts: node.shards.all().map(|shard| shard.name.clone()).collect(),
+            vhosts: node.vhost_names().into_iter().collect(),
         }
     }
 
@@ -59,8 +105,12 @@ impl<'a> Turn<'a> {
     }
 
     /// Returns once it is on disk and in force.
-    pub fn commit(&self, draft: Draft<'_>) -> Result<(), ChangeError> {
+    pub fn commit(&self, mut draft: Draft<'_>) -> Result<(), ChangeError> {
         let (node, store) = (self.node, &self.node.catalog);
+        self.check_granted()?;
+        if let Some(cluster) = &node.cluster {
+            draft.place_groups(&cluster.view());
+        }
         let (before, mut catalog) = (store.read(), draft.catalog.clone());
         let facts = catalog.take_changes();
         if facts.is_empty() {
@@ -68,8 +118,13 @@ impl<'a> Turn<'a> {
         }
         let mut record = Vec::new();
         Fact::Group(facts).encode(&mut record);
-        let added = draft.vhosts.len().saturating_sub(node.shards.all().count());
+        let added = draft.vhosts.len().saturating_sub(node.vhost_names().len());
         self.check_room((record.len() + added * NEW_VHOST_BYTES) as u64)?;
+        if let Some(cluster) = &node.cluster {
+            self.replicate(cluster, record)?;
+            super::audit::tell(node, self.by, &before, &draft.catalog);
+            return Ok(());
+        }
         if !node
             .journal
             .make_room_for_record(ShardId::CATALOG, record.len() as u64)
@@ -77,7 +132,7 @@ impl<'a> Turn<'a> {
             return Err(ChangeError::NoRoom);
         }
         // First, so that no crash leaves them to the next user of that name.
-        self.end_sessions_of_deleted(&draft.catalog);
+        end_sessions_of_deleted(node, &draft.catalog);
         let catalog = Arc::new(catalog);
         let mut appended = store.appended.lock();
         node.log.append_to_catalog(&record);
@@ -86,75 +141,77 @@ impl<'a> Turn<'a> {
         store
             .bytes
             .fetch_add(record.len() as u64, Ordering::Relaxed);
-        node.log.sync_blocking(ShardId::CATALOG);
+        node.log.sync_journal(ShardId::CATALOG);
         *store.in_force.lock() = catalog;
         let changed = draft.catalog;
-        // Of clients that came meanwhile.
-        self.end_sessions_of_deleted(&changed);
-        self.publish(&changed);
-        self.publish_ingest_rules(&changed);
-        crate::sessions::review::after_change(node, &changed);
+        take_effect(node, &changed);
         super::audit::tell(node, self.by, &before, &changed);
         Ok(())
     }
+}
 
-    fn end_sessions_of_deleted(&self, changed: &Catalog) {
-        let removed = changed.users.changes().filter(|(_, now)| now.is_none());
-        let retired = changed.retired.changes().filter(|(_, now)| now.is_some());
-        let users: BTreeSet<&Name> = removed
-            .map(|([user], _)| user)
-            .chain(retired.map(|([user], _)| user))
-            .collect();
-        if !users.is_empty() {
-            for shard in self.node.shards.all() {
-                shard.revoke_sessions(self.node, &users);
-            }
+/// Carries a change that is in force out on this node's shards and connections.
+pub(crate) fn take_effect(node: &Node, changed: &Catalog) {
+    end_sessions_of_deleted(node, changed);
+    publish(node, changed);
+    publish_ingest_rules(node, changed);
+    crate::sessions::review::after_change(node, changed);
+}
+
+fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {
+    let removed = changed.users.changes().filter(|(_, now)| now.is_none());
+    let retired = changed.retired.changes().filter(|(_, now)| now.is_some());
+    let users: BTreeSet<&Name> = removed
+        .map(|([user], _)| user)
+        .chain(retired.map(|([user], _)| user))
+        .collect();
+    if !users.is_empty() {
+        for shard in node.shards.all() {
+            shard.revoke_sessions(node, &users);
         }
     }
+}
 
-    fn publish_ingest_rules(&self, changed: &Catalog) {
-        let node = self.node;
-        let keys = changed.ingest_rules.changes();
-        let vhosts: BTreeSet<&Name> = keys.map(|([vhost, _], _)| vhost).collect();
-        for shard in vhosts
-            .iter()
-            .filter_map(|name| node.shards.get(name.as_bytes()))
-        {
-            let rules = ingest_rules::all(&node.settings, changed, &shard.name);
-            shard.set_ingest_rules(node, ingest_rules::by_collection(&rules));
-        }
-        if !vhosts.is_empty() || changed.deleted_collections.changes().next().is_some() {
-            node.ingest_changed.notify_one();
+fn publish_ingest_rules(node: &Node, changed: &Catalog) {
+    let keys = changed.ingest_rules.changes();
+    let vhosts: BTreeSet<&Name> = keys.map(|([vhost, _], _)| vhost).collect();
+    for shard in vhosts
+        .iter()
+        .filter_map(|name| node.shards.get(name.as_bytes()))
+    {
+        let rules = ingest_rules::all(&node.settings, changed, &shard.name);
+        shard.set_ingest_rules(node, ingest_rules::by_collection(&rules));
+    }
+    if !vhosts.is_empty() || changed.deleted_collections.changes().next().is_some() {
+        node.ingest_changed.notify_one();
+    }
+}
+
+/// Tells shards and connections of what has changed for them.
+fn publish(node: &Node, changed: &Catalog) {
+    for ([name], vhost) in changed.vhosts.changes() {
+        match (node.shards.get(name.as_bytes()), vhost) {
+            (Some(shard), Some(vhost)) => shard.describe(vhost),
+            (None, Some(vhost)) if node.cluster.is_none() => node.shards.add(node, name, vhost),
+            _ => {}
         }
     }
-
-    /// Tells shards and connections of what has changed for them.
-    fn publish(&self, changed: &Catalog) {
-        let node = self.node;
-        for ([name], vhost) in changed.vhosts.changes() {
-            match (node.shards.get(name.as_bytes()), vhost) {
-                (Some(shard), Some(vhost)) => shard.describe(vhost),
-                (None, Some(vhost)) => node.shards.add(node, name, vhost),
-                (_, None) => {}
-            }
-        }
-        let users: BTreeSet<&Name> = (changed.users.changes().map(|([user], _)| user))
-            .chain(changed.retired.changes().map(|([user], _)| user))
-            .chain(changed.permissions.changes().map(|([user, _], _)| user))
-            .chain(
-                changed
-                    .topic_permissions
-                    .changes()
-                    .map(|([user, ..], _)| user),
-            )
-            .collect();
-        if users.is_empty() {
-            return;
-        }
-        for link in node.links.lock().values() {
-            if link.identity().is_some_and(|who| users.contains(&who.name)) {
-                link.ask_for_review();
-            }
+    let users: BTreeSet<&Name> = (changed.users.changes().map(|([user], _)| user))
+        .chain(changed.retired.changes().map(|([user], _)| user))
+        .chain(changed.permissions.changes().map(|([user, _], _)| user))
+        .chain(
+            changed
+                .topic_permissions
+                .changes()
+                .map(|([user, ..], _)| user),
+        )
+        .collect();
+    if users.is_empty() {
+        return;
+    }
+    for link in node.links.lock().values() {
+        if link.identity().is_some_and(|who| users.contains(&who.name)) {
+            link.ask_for_review();
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::driver::Node;
 use crate::users::{Directory, UserTable};
 
 /// Why nothing was changed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum ChangeError {
     /// It names the field and the fix.
     Invalid(String),
@@ -27,12 +27,14 @@ pub enum ChangeError {
     Protected(String),
     NoRoom,
     Stopping,
+    /// The cluster cannot make the change now, for that reason.
+    Unavailable(String),
 }
 
 impl fmt::Display for ChangeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Invalid(what) => f.write_str(what),
+            Self::Invalid(what) | Self::Unavailable(what) => f.write_str(what),
             Self::NoUser(name) => write!(f, "there is no user {name:?}"),
             Self::UserExists(name) => write!(f, "the user {name:?} already exists"),
             Self::NoVirtualHost(name) => f.write_str(&crate::changes::unknown_vhost(name)),
@@ -60,6 +62,7 @@ pub fn change<T>(
     work: impl FnOnce(&mut Draft<'_>) -> Result<T, ChangeError>,
 ) -> Result<T, ChangeError> {
     let turn = Turn::take(node, by);
+    turn.check_granted()?;
     let mut draft = turn.draft();
     let done = work(&mut draft)?;
     turn.commit(draft)?;

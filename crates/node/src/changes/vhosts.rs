@@ -136,20 +136,27 @@ impl Draft<'_> {
 pub fn delete_vhost(node: &Node, by: &Name, name: &str) -> Result<(), ChangeError> {
     let turn = Turn::take(node, by);
     let mut draft = turn.draft();
-    let shard = node
-        .shards
-        .get(name.as_bytes())
-        .ok_or(ChangeError::Absent)?;
+    turn.check_granted()?;
+    let key = draft.vhost(name).map_err(|_| ChangeError::Absent)?;
     if draft.catalog.vhost(name.as_bytes()).protected_from_deletion {
         return Err(ChangeError::Protected(name.to_owned()));
     }
-    if node.settings.virtual_hosts.iter().any(|one| one == name) {
+    // In a cluster the settings only seed the catalog.
+    if node.cluster.is_none() && node.settings.virtual_hosts.iter().any(|one| one == name) {
         return Err(format!(
             "the setting virtual_hosts lists {name:?}: remove it there and restart first"
         )
         .into());
     }
     turn.check_room(0)?;
+    if node.cluster.is_some() {
+        // Each node retires its replica when the group leaves the catalog.
+        draft.vhosts.remove(&key);
+        draft.catalog.groups.remove([&key]);
+        draft.forget_vhost(&key);
+        return turn.commit(draft);
+    }
+    let shard = node.shards.get(key.as_bytes()).ok_or(ChangeError::Absent)?;
     if !shard.look(Shard::backlogs).is_empty() {
         // The sink may be down, and a later virtual host of this name must not inherit documents.
         (draft.catalog.deleted_collections).set([shard.name.clone()], ());

@@ -183,7 +183,8 @@ impl Client {
             None => done.skipped += 1,
         }
         if self.node.is_journal_behind() {
-            self.node.log.sync(self.shard.id).await;
+            // This only paces the work; its next reply reports a lost leadership.
+            let _ = self.node.log.sync(&self.shard.marks).await;
         }
     }
 }

@@ -69,7 +69,7 @@ fn persistent() -> Publish {
 #[tokio::test]
 async fn publishes_are_limited_by_credit_and_confirmed_after_their_commit() {
     let (_running, mut client) = client().await;
-    let marks = Arc::clone(&client.shard.marks);
+    let marks = client.shard.marks.clone();
     for number in 1..=20 {
         assert_eq!(client.publish(persistent()).await.unwrap(), number);
         let (index, confirm) = (marks.appended(), client.next().await.unwrap());

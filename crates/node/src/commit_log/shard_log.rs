@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 
+use menzil_cluster::{Leadership, Proposal};
 use menzil_core::Log;
 use menzil_journal::{Journal, OsDisk, Space};
 use menzil_model::fact::PublishedRef;
@@ -13,6 +14,9 @@ pub(crate) struct ShardLog<'a> {
     journal: &'a Journal<OsDisk>,
     shard: ShardId,
     batch: RefCell<Option<menzil_journal::Batch<'a>>>,
+    /// In a cluster, facts go to the group's next entry instead.
+    leadership: Option<&'a Leadership>,
+    proposal: Option<Proposal<'a>>,
     /// The last index of this batch that somebody may wait for; 0 is none.
     pub(crate) awaited: u64,
     /// The caller has reserved the disk space for what it declares.
@@ -20,14 +24,27 @@ pub(crate) struct ShardLog<'a> {
 }
 
 impl<'a> ShardLog<'a> {
-    pub(super) fn new(journal: &'a Journal<OsDisk>, shard: ShardId) -> Self {
+    pub(super) fn new(
+        journal: &'a Journal<OsDisk>,
+        shard: ShardId,
+        leadership: Option<&'a Leadership>,
+    ) -> Self {
         Self {
             journal,
             shard,
             batch: RefCell::new(None),
+            leadership,
+            proposal: None,
             awaited: 0,
             is_reserved: false,
         }
+    }
+
+    /// `None` on a single node.
+    #[inline]
+    pub(crate) fn proposal(&mut self) -> Option<&mut Proposal<'a>> {
+        let leadership = self.leadership?;
+        Some(self.proposal.get_or_insert_with(|| leadership.propose()))
     }
 
     fn batch(&mut self) -> &mut menzil_journal::Batch<'a> {
@@ -45,6 +62,10 @@ const OBJECT_BYTES: u64 = 128;
 
 impl Log for ShardLog<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
+        if let Some(proposal) = self.proposal() {
+            self.awaited = proposal.append(fact, references);
+            return self.awaited;
+        }
         let shard = self.shard;
         let encode = |bytes: &mut Vec<u8>| fact.encode(bytes);
         let position = self.batch().append(shard, fact.class(), references, encode);
@@ -53,6 +74,10 @@ impl Log for ShardLog<'_> {
     }
 
     fn append_published(&mut self, published: &PublishedRef<'_>, references: u32) -> u64 {
+        if let Some(proposal) = self.proposal() {
+            self.awaited = proposal.append_published(published, references);
+            return self.awaited;
+        }
         let shard = self.shard;
         let encode = |bytes: &mut Vec<u8>| published.encode(bytes);
         let position = self
@@ -63,22 +88,34 @@ impl Log for ShardLog<'_> {
     }
 
     fn append_lazy(&mut self, fact: &Fact) -> u64 {
+        if let Some(proposal) = self.proposal() {
+            return proposal.append_lazy(fact);
+        }
         let shard = self.shard;
         let encode = |bytes: &mut Vec<u8>| fact.encode(bytes);
         self.batch().append_lazy(shard, fact.class(), encode).index
     }
 
     fn release(&mut self, index: u64, count: u32) {
+        if let Some(proposal) = self.proposal() {
+            return proposal.release(index, count);
+        }
         let shard = self.shard;
         self.batch().release(shard, index, count);
     }
 
     fn release_run(&mut self, first: u64, count: u64) {
+        if let Some(proposal) = self.proposal() {
+            return proposal.release_run(first, count);
+        }
         let shard = self.shard;
         self.batch().release_run(shard, first, count);
     }
 
     fn retain_run(&mut self, first: u64, count: u64) {
+        if let Some(proposal) = self.proposal() {
+            return proposal.retain_run(first, count);
+        }
         let shard = self.shard;
         self.batch().retain_run(shard, first, count);
     }
@@ -86,7 +123,14 @@ impl Log for ShardLog<'_> {
     /// Room is counted, and made where there is too little: nobody holds back what the shard
     /// moves itself, and that the disk is full shows only when a segment is prepared.
     fn has_room(&self, bytes: u64) -> bool {
-        let bytes = bytes.saturating_add(RECORD_OVERHEAD_BYTES);
+        let mut bytes = bytes.saturating_add(RECORD_OVERHEAD_BYTES);
+        if let Some(leadership) = self.leadership {
+            if !leadership.has_room() {
+                return false;
+            }
+            bytes +=
+                leadership.buffered_bytes() + self.proposal.as_ref().map_or(0, Proposal::bytes);
+        }
         let mut batch = self.batch.borrow_mut();
         let uncounted = batch.as_ref().map_or(0, menzil_journal::Batch::bytes);
         let space = self.journal.space();

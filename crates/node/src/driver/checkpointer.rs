@@ -2,19 +2,23 @@
 //!
 //! Invariant: a failed checkpoint loses nothing; the journal keeps every record until one succeeds.
 
+mod replicas;
+
+pub(crate) use replicas::checkpoint_replica;
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use menzil_base::log;
+use menzil_cluster::write_checkpoint_fact;
 use menzil_journal::CheckpointError;
 use menzil_model::{Fact, ShardId};
 
 use super::Node;
 use super::shard_driver::ShardDriver;
 use crate::alarms::Alarm;
-use crate::checkpoint::write_checkpoint_fact;
 
 /// What does not wait for the checkpointer's next look.
 pub(crate) enum Call {
@@ -43,13 +47,14 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<Call>) {
         trimmed_ms: node.clock.now_ms(),
     };
     loop {
+        let of_followers = (node.cluster.as_ref()).map_or(0, replicas::checkpoint_bytes);
         let expected: u64 = node
             .shards
             .all()
             .map(|shard| shard.checkpoint_bytes())
             .sum();
         node.journal
-            .expect_checkpoint_bytes(expected + node.catalog.checkpoint_bytes());
+            .expect_checkpoint_bytes(expected + of_followers + node.catalog.checkpoint_bytes());
         match calls.recv_timeout(LOOK_EVERY) {
             Ok(Call::Renew) => node.pause.end(renew_reserve(node)),
             Err(RecvTimeoutError::Timeout) => {}
@@ -57,6 +62,9 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<Call>) {
         }
         if !node.journal.is_overdrawn() {
             node.pause.rearm();
+        } else if node.cluster.is_some() {
+            // A follower has no client that would ask for it.
+            renew_reserve(node);
         }
         if last.is_due(node) {
             let before = node.journal.counters();
@@ -110,6 +118,9 @@ fn renew_reserve(node: &Node) -> bool {
 /// A checkpoint of every shard that has changed. One that fails for want of space is tried
 /// again later; the log holds everything until then.
 pub(crate) fn checkpoint_all(node: &Node) {
+    if let Some(cluster) = &node.cluster {
+        return replicas::checkpoint_all(node, cluster);
+    }
     if let Err(error) = checkpoint_others(node) {
         log::warn(NOT_MADE, &[("why", &error.to_string())]);
     }
@@ -128,7 +139,7 @@ fn checkpoint_others(node: &Node) -> Result<(), CheckpointError> {
         node.journal.install_checkpoint(freeze, &[&deleted])?;
     }
     if let Some((freeze, payload)) = node.catalog.freeze(&node.journal) {
-        node.log.sync_blocking(ShardId::CATALOG);
+        node.log.sync_journal(ShardId::CATALOG);
         node.journal.install_checkpoint(freeze, &[&payload])?;
     }
     Ok(())
@@ -159,7 +170,7 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
             ("held_ms", &held_ms),
         ],
     );
-    node.log.committed_blocking(&shard.marks, index);
+    (node.log.committed_blocking(&shard.marks, index)).map_err(|why| why.to_string())?;
     // They alone grow without asking for room, and no message depends on them.
     if counts.is_empty() || node.journal.holds_checkpoint(payload.len() as u64) {
         counts.clear();

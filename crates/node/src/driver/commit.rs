@@ -16,19 +16,15 @@ use super::shard_driver::Touched;
 pub(crate) fn commit_loop(node: &Arc<Node>) {
     let mut released = Touched::new();
     let done = node.log.run(|| {
-        let now = Instant::now();
-        for shard in node.shards.all() {
-            released.append(&mut shard.waiting.lock());
-            shard
-                .latencies
-                .lock()
-                .committed(shard.marks.committed(), now);
+        if let Some(cluster) = &node.cluster {
+            cluster.inbox.wake();
+        } else {
+            let now = Instant::now();
+            for shard in node.shards.all() {
+                shard.take_committed(now, &mut released);
+            }
         }
-        for link in &released {
-            link.released();
-        }
-        node.flush(&mut released);
-        node.let_publishers_go_on();
+        node.release(&mut released);
     });
     match done {
         Ok(()) | Err(StorageError::Closed) => {}

@@ -21,6 +21,7 @@ pub(crate) struct Outlet<'a> {
     pub(crate) node: &'a Node,
     pub(crate) driver: &'a ShardDriver,
     pub(crate) links: &'a Map<ConnectionId, Arc<Link>>,
+    pub(crate) barrier: &'a mut menzil_cluster::Barrier,
     pub(crate) open: &'a mut Open,
     pub(crate) touched: &'a mut Touched,
 }
@@ -69,7 +70,8 @@ pub(super) fn stop_if_panicking() {
 }
 
 impl Effects for Outlet<'_> {
-    fn effect(&mut self, effect: Effect) {
+    fn effect(&mut self, mut effect: Effect) {
+        self.barrier.delay(&mut effect);
         let to = match &effect {
             Effect::Channel { to, output, .. } => {
                 if let Some(ended) = ended_by(to.channel, output)
@@ -122,6 +124,7 @@ impl Effects for Outlet<'_> {
     }
 
     fn confirm(&mut self, to: ChannelKey, after: u64, sequence: u64, accepted: bool) {
+        let after = self.barrier.after(after);
         if let Some(outbound) = self.outbound(to.connection) {
             outbound.confirm(to, after, sequence, accepted);
         } else {

@@ -5,6 +5,10 @@
 //! waits while others are served. So that stuck consumers cannot starve the rest, one waiting read
 //! is admitted anyway after each [`PATIENCE`] without room.
 
+mod replicas;
+
+pub(crate) use replicas::{ask_replicas, serve_records};
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -70,6 +74,10 @@ impl Fetches {
             spare,
             reserved_bytes: 0,
         };
+        self.enqueue(fetch);
+    }
+
+    fn enqueue(&self, fetch: Fetch) {
         self.backlog.lock().fetches.push_back(fetch);
         self.arrived.notify_one();
     }
@@ -155,7 +163,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// Reads what is asked for until the server stops.
-pub(crate) fn fetch_loop(node: &Node) {
+pub(crate) fn fetch_loop(node: &Arc<Node>) {
     let mut touched = Touched::new();
     while let Some(mut fetch) = node.fetches.next(node) {
         let Some(shard) = node
@@ -168,9 +176,21 @@ pub(crate) fn fetch_loop(node: &Node) {
         };
         let spare = std::mem::take(&mut fetch.spare);
         let last = read_ahead_from(&fetch.wanted);
-        let (messages, unread) = read_run(node, &fetch, spare);
+        let ((messages, unread), wanted) = read_run(node, &shard, &fetch, spare);
         node.fetches.release(&fetch);
         let queue = fetch.queue;
+        if !wanted.is_empty() {
+            let (spare, reserved_bytes) = (Vec::new(), 0);
+            replicas::postpone(
+                node,
+                Fetch {
+                    wanted,
+                    spare,
+                    reserved_bytes,
+                    ..fetch
+                },
+            );
+        }
         let fetched = Command::Fetched { queue, messages };
         let mut batch = shard.batch(node);
         let damaged_before = batch.damaged();
@@ -184,7 +204,8 @@ pub(crate) fn fetch_loop(node: &Node) {
         node.flush(&mut touched);
         // Only now: nobody waits for this.
         if let Some(last) = last {
-            node.journal.read_ahead(fetch.shard, last);
+            node.journal
+                .read_ahead(fetch.shard, shard.marks.record_of(last));
         }
     }
 }
@@ -196,25 +217,54 @@ pub(crate) fn read_now(
     shard: &ShardDriver,
     wanted: Vec<Wanted>,
 ) -> Vec<(Sequence, Option<Arc<Message>>)> {
-    let (shard, since) = shard.tenancy();
     let fetch = Fetch {
-        shard,
-        since,
+        shard: shard.id,
+        since: shard.tenancy().1,
         queue: QueueId(0),
         wanted,
         spare: Vec::new(),
         reserved_bytes: 0,
     };
-    read_run(node, &fetch, Vec::new()).0
+    let ((mut messages, _), postponed) = read_run(node, shard, &fetch, Vec::new());
+    if !postponed.is_empty() {
+        let mut read = messages.into_iter().peekable();
+        let all = fetch.wanted.iter().map(|one| {
+            (read.next_if(|(sequence, _)| *sequence == one.sequence))
+                .unwrap_or((one.sequence, None))
+        });
+        messages = all.collect();
+    }
+    messages
 }
 
-fn read_run(node: &Node, fetch: &Fetch, spare: Vec<Arc<Message>>) -> Read {
-    if fetch.wanted.iter().any(Wanted::is_paged) {
-        read_with_paged(node, fetch, spare)
-    } else {
-        read(node, fetch, spare)
+/// What was read, and the messages that are left out because only a missing replica may have them.
+fn read_run(
+    node: &Node,
+    shard: &ShardDriver,
+    fetch: &Fetch,
+    spare: Vec<Arc<Message>>,
+) -> (Read, Vec<Wanted>) {
+    let marks = &shard.marks;
+    if marks.leadership().is_some() {
+        // Before its commit a fact may not be in the journal, or may be superseded there.
+        let stored = fetch.wanted.iter().filter(|one| !one.is_paged());
+        let last = stored.map(|one| one.origin.index).max().unwrap_or(0);
+        if node.log.committed_blocking(marks, last).is_err() {
+            return (Read::default(), fetch.wanted.clone());
+        }
     }
+    let mut all = if fetch.wanted.iter().any(Wanted::is_paged) {
+        read_with_paged((node, marks), fetch, spare)
+    } else {
+        read((node, marks), fetch, spare)
+    };
+    let leadership = marks.leadership().filter(|_| !all.1.is_empty());
+    let postponed = leadership.map(|one| replicas::repair(node, one, fetch, &mut all));
+    (all, postponed.unwrap_or_default())
 }
+
+/// A node, and the marks that say where its journal has a shard's facts.
+type Source<'a> = (&'a Node, &'a crate::commit_log::CommitMarks);
 
 /// The last record of a run of neighbours in the journal. What follows scattered records is
 /// mostly not this queue's, and is not read ahead.
@@ -252,7 +302,7 @@ fn report(shard: &ShardDriver, unread: &[(u64, String)]) {
 type Read = (Vec<(Sequence, Option<Arc<Message>>)>, Vec<(u64, String)>);
 
 /// Reads a run of which the pager has some messages, or all.
-fn read_with_paged(node: &Node, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {
+fn read_with_paged((node, marks): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {
     let all = &fetch.wanted;
     let (paged, wanted): (Vec<Wanted>, _) = all.iter().partition(|wanted| wanted.is_paged());
     let origins: Vec<_> = paged.iter().map(|wanted| wanted.origin).collect();
@@ -266,7 +316,7 @@ fn read_with_paged(node: &Node, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> 
         spare: Vec::new(),
         ..*fetch
     };
-    let (journaled, mut unread) = read(node, &of_journal, spare);
+    let (journaled, mut unread) = read((node, marks), &of_journal, spare);
     let mut journaled = journaled.into_iter();
     let messages = all.iter().filter_map(|wanted| {
         if !wanted.is_paged() {
@@ -279,22 +329,25 @@ fn read_with_paged(node: &Node, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> 
 }
 
 /// Reads a run from the journal: its records at once, for most are neighbours.
-fn read(node: &Node, fetch: &Fetch, spare: Vec<Arc<Message>>) -> Read {
+fn read(source: Source<'_>, fetch: &Fetch, spare: Vec<Arc<Message>>) -> Read {
     let mut wanted = fetch.wanted.iter();
     let is_ascending = fetch
         .wanted
         .is_sorted_by(|one, next| one.origin.index < next.origin.index);
     if is_ascending && wanted.all(|wanted| wanted.chunks.count == 0) {
-        read_in_order(node, fetch, spare)
+        read_in_order(source, fetch, spare)
     } else {
-        read_any(node, fetch)
+        read_any(source, fetch)
     }
 }
 
 /// The usual run: each message is made where its record was read, which is copied once.
-fn read_in_order(node: &Node, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {
+fn read_in_order((node, marks): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {
     let wanted = &fetch.wanted;
-    let indexes: Vec<u64> = wanted.iter().map(|wanted| wanted.origin.index).collect();
+    let indexes: Vec<u64> = wanted
+        .iter()
+        .map(|one| marks.record_of(one.origin.index))
+        .collect();
     let absent = |wanted: &Wanted| (wanted.sequence, None);
     let mut messages: Vec<_> = wanted.iter().map(absent).collect();
     let mut unread = Vec::new();
@@ -318,11 +371,12 @@ fn read_in_order(node: &Node, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Re
 }
 
 /// Bodies in parts, and several messages of one record.
-fn read_any(node: &Node, fetch: &Fetch) -> Read {
+fn read_any((node, marks): Source<'_>, fetch: &Fetch) -> Read {
     let mut indexes: Vec<u64> = fetch.wanted.iter().map(|one| one.origin.index).collect();
     indexes.sort_unstable();
     indexes.dedup();
-    let records = node.journal.read_many(fetch.shard, &indexes);
+    let records: Vec<u64> = indexes.iter().map(|fact| marks.record_of(*fact)).collect();
+    let records = node.journal.read_many(fetch.shard, &records);
     let record = |index: u64| {
         let at = indexes.binary_search(&index).ok();
         match at.and_then(|at| records.get(at)) {
@@ -334,7 +388,7 @@ fn read_any(node: &Node, fetch: &Fetch) -> Read {
     let mut messages = Vec::with_capacity(fetch.wanted.len());
     let mut unread = Vec::new();
     for wanted in &fetch.wanted {
-        let message = match message_of(node, fetch, wanted, record) {
+        let message = match message_of((node, marks), fetch, wanted, record) {
             Ok(message) => Some(message),
             Err(why) => {
                 unread.push((wanted.origin.index, why));
@@ -346,17 +400,18 @@ fn read_any(node: &Node, fetch: &Fetch) -> Read {
     (messages, unread)
 }
 
-fn chunk_of(node: &Node, fetch: &Fetch, index: u64) -> Result<bytes::Bytes, String> {
+fn chunk_of((node, marks): Source<'_>, fetch: &Fetch, index: u64) -> Result<bytes::Bytes, String> {
     let shard = fetch.shard;
     let key = ((shard, fetch.since), index);
     node.fetches.chunks.get_or_read(key, || {
+        let index = marks.record_of(index);
         let record = node.journal.read(Position { shard, index });
         read_chunk(&record.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
     })
 }
 
 fn message_of<'a>(
-    node: &Node,
+    source: Source<'_>,
     fetch: &Fetch,
     wanted: &Wanted,
     record: impl Fn(u64) -> Result<&'a Vec<u8>, String>,
@@ -364,7 +419,7 @@ fn message_of<'a>(
     let chunks = wanted
         .chunks
         .indexes()
-        .map(|index| chunk_of(node, fetch, index))
+        .map(|index| chunk_of(source, fetch, index))
         .collect::<Result<_, String>>()?;
     let origin = wanted.origin;
     read_message(record(origin.index)?, origin.part, chunks).map_err(|error| error.to_string())

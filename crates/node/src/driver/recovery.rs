@@ -163,5 +163,10 @@ impl Replay for Recovery {
 }
 
 fn decode(bytes: &[u8]) -> Result<Fact, String> {
+    if menzil_cluster::is_replica_record(bytes) {
+        let why = "it belongs to a cluster member whose `cluster` directory is missing: restore \
+                   that, or remove the node from its cluster and join with an empty directory";
+        return Err(why.to_owned());
+    }
     Fact::decode(bytes, Content::Skip).map_err(|error| error.to_string())
 }

@@ -9,12 +9,13 @@ mod observe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use menzil_cluster::{Barrier, Cut};
 use menzil_core::{
     Census, ChannelKey, Command, Counters, Definition, Delay, DelaySummary, Effective, Frozen,
     Object, Output, PublishRef, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, Refusal, Shard,
     Stays, Summary, TopicPublish, Topology,
 };
-use menzil_journal::{Freeze, Marks};
+use menzil_journal::Freeze;
 use menzil_model::fact::PolicyDefinition;
 use menzil_model::{ConnectionId, DeliveryTag, Map, Message, Name, Sequence, ShardId};
 use menzil_mqtt::Traffic;
@@ -24,7 +25,7 @@ use tokio::sync::{Notify, mpsc};
 use super::Node;
 use super::dispatch::{Open, Outlet, stop_if_panicking};
 use super::link::{Link, OutboundGuard};
-use crate::commit_log::ShardLog;
+use crate::commit_log::{CommitMarks, ShardLog};
 use crate::meters::histogram::BYTES;
 use crate::meters::{Latencies, Meters};
 
@@ -33,11 +34,11 @@ pub struct ShardDriver {
     pub id: ShardId,
     pub name: Name,
     /// How far the journal is with it.
-    pub marks: Arc<Marks>,
+    pub marks: CommitMarks,
     state: Mutex<State>,
     is_deleted: AtomicBool,
-    /// How far the shard was when this was made.
-    first_index: u64,
+    /// Tells it from earlier and later drivers of the same shard.
+    serial: u64,
     /// Links that hold output back until a commit.
     pub(crate) waiting: Mutex<Vec<Arc<Link>>>,
     /// The shard's next deadline is earlier than its timer knows.
@@ -54,6 +55,8 @@ pub struct ShardDriver {
     pub(crate) cache_cut_bytes: AtomicU64,
 }
 
+static NEXT_SERIAL: AtomicU64 = AtomicU64::new(0);
+
 struct State {
     shard: Shard,
     links: Map<ConnectionId, Arc<Link>>,
@@ -67,11 +70,11 @@ struct State {
 }
 
 impl ShardDriver {
-    pub(crate) fn new(id: ShardId, name: Name, shard: Shard, marks: Arc<Marks>) -> Self {
+    pub(crate) fn new(id: ShardId, name: Name, shard: Shard, marks: CommitMarks) -> Self {
         Self {
             id,
             name,
-            first_index: marks.appended(),
+            serial: NEXT_SERIAL.fetch_add(1, Ordering::Relaxed),
             marks,
             state: Mutex::new(State {
                 shard,
@@ -93,8 +96,21 @@ impl ShardDriver {
         }
     }
 
-    /// Whether its virtual host is no more: who still has it is to let go.
-    pub(crate) fn is_deleted(&self) -> bool {
+    /// The time in which the shard decides. In a cluster it may differ from the node's.
+    #[inline]
+    pub fn now_ms(&self, node: &Node) -> u64 {
+        let now_ms = node.clock.now_ms();
+        (self.marks.leadership()).map_or(now_ms, |one| one.time_ms(now_ms))
+    }
+
+    /// After a commit: adds the links that waited for one.
+    pub(crate) fn take_committed(&self, now: std::time::Instant, released: &mut Touched) {
+        released.append(&mut self.waiting.lock());
+        self.latencies.lock().committed(self.marks.committed(), now);
+    }
+
+    /// Whether its virtual host is deleted, or led by another node. Its users must then let go.
+    pub fn is_deleted(&self) -> bool {
         self.is_deleted.load(Ordering::Acquire)
     }
 
@@ -105,9 +121,10 @@ impl ShardDriver {
         Batch {
             node,
             driver: self,
-            now_ms: node.clock.now_ms(),
+            now_ms: self.now_ms(node),
+            barrier: self.marks.barrier(),
             state,
-            log: node.log.shard(self.id),
+            log: node.log.of(self.id, &self.marks),
             open: Open::default(),
             visit: None,
             left: None,
@@ -208,6 +225,21 @@ impl ShardDriver {
     /// The whole durable state, and what the journal knows of this moment. What can be copied
     /// before it is, in turns between those of others. `None` once it is deleted.
     pub(crate) fn freeze(&self, node: &Node) -> Option<(Frozen, Freeze)> {
+        self.freeze_with(node, || node.journal.freeze(self.id))
+    }
+
+    /// As [`ShardDriver::freeze`] in a cluster. Returns once that state is committed.
+    pub(crate) fn freeze_leader(&self, node: &Node) -> Option<(Frozen, Cut)> {
+        let leadership = self.marks.leadership()?;
+        let (frozen, ()) = self.freeze_with(node, || leadership.propose().request_cut())?;
+        let ended = || leadership.is_over().then_some(None);
+        let cut = node
+            .log
+            .wait_blocking(|| leadership.take_cut().map(Some).or_else(ended));
+        Some((frozen, cut?))
+    }
+
+    fn freeze_with<T>(&self, node: &Node, mark: impl FnOnce() -> T) -> Option<(Frozen, T)> {
         let mut draft = self.state.lock().shard.draft();
         loop {
             let mut state = self.state.lock();
@@ -221,9 +253,9 @@ impl ShardDriver {
         if self.is_deleted() {
             return None;
         }
-        state.shard.finish(&mut node.log.shard(self.id));
+        state.shard.finish(&mut node.log.of(self.id, &self.marks));
         let frozen = state.shard.freeze_draft(draft);
-        Some((frozen, node.journal.freeze(self.id)))
+        Some((frozen, mark()))
     }
 
     /// About how many bytes a checkpoint of it takes.
@@ -239,7 +271,7 @@ impl ShardDriver {
 
     /// Before a clean stop.
     pub(crate) fn stop(&self, node: &Node) {
-        let mut log = node.log.shard(self.id);
+        let mut log = node.log.of(self.id, &self.marks);
         self.state.lock().shard.stop(&mut log);
     }
 }
@@ -250,6 +282,7 @@ pub struct Batch<'a> {
     node: &'a Node,
     driver: &'a ShardDriver,
     now_ms: u64,
+    barrier: Barrier,
     log: ShardLog<'a>,
     open: Open,
     visit: Option<observe::Visit<'a>>,
@@ -440,6 +473,7 @@ impl Batch<'_> {
             node: self.node,
             driver: self.driver,
             links,
+            barrier: &mut self.barrier,
             open: &mut self.open,
             touched,
         };
@@ -498,6 +532,11 @@ impl Drop for Batch<'_> {
         if self.state.null_log.is_none() {
             self.update_qos0_limit();
             self.state.shard.finish(&mut self.log);
+        }
+        if let Some(index) = self.barrier.awaited()
+            && let Some(proposal) = self.log.proposal()
+        {
+            proposal.reach(index);
         }
         self.end_visit();
         self.pass_notices_on();

@@ -3,9 +3,10 @@
 //! Invariant: vacant shards are reused, so their number is bounded by the peak number of virtual
 //! hosts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use menzil_cluster::GroupId;
 use menzil_core::Log as _;
 use menzil_core::{Shard, ShardSettings};
 use menzil_journal::Freeze;
@@ -28,6 +29,8 @@ pub struct Shards {
     /// Counters of deleted virtual hosts. Locked before any shard, and held while totals are read
     /// or a virtual host is emptied, so that each is counted exactly once.
     deleted: Mutex<Totals>,
+    /// In a cluster, the same shards by group.
+    groups: RwLock<BTreeMap<GroupId, Arc<ShardDriver>>>,
     pub(crate) settings: ShardSettings,
     pub(crate) changed: Notify,
 }
@@ -43,6 +46,7 @@ impl Shards {
             all: RwLock::new(Arc::new(all)),
             vacant: Mutex::new(vacant),
             deleted: Mutex::default(),
+            groups: RwLock::default(),
             settings,
             changed: Notify::new(),
         }
@@ -81,21 +85,59 @@ impl Shards {
         shard.start(node.clock.now_ms(), name, &mut node.log.shard(id));
         let driver = ShardDriver::new(id, name.clone(), shard, node.log.marks(id));
         driver.describe(described);
+        self.insert(Arc::new(driver));
+    }
+
+    pub(crate) fn insert(&self, driver: Arc<ShardDriver>) {
+        if let Some(leadership) = driver.marks.leadership() {
+            self.groups
+                .write()
+                .insert(leadership.group, Arc::clone(&driver));
+        }
         let mut all = self.all.write();
-        let place = all.partition_point(|one| one.name < *name);
-        Arc::make_mut(&mut all).insert(place, Arc::new(driver));
+        let place = all.partition_point(|one| one.name < driver.name);
+        Arc::make_mut(&mut all).insert(place, driver);
         self.changed.notify_one();
     }
 
-    /// Returns once that is on disk. Not for tasks.
+    /// The shard of a group that this node leads.
+    pub fn of_group(&self, group: GroupId) -> Option<Arc<ShardDriver>> {
+        self.groups.read().get(&group).cloned()
+    }
+
+    /// Deletes a virtual host of a single node. Returns once that is on disk. Not for tasks.
     pub(crate) fn delete(&self, node: &Node, driver: &ShardDriver) {
+        let was = self.vacate(node, driver);
+        node.log.sync_journal(driver.id);
+        self.remove(node, driver);
+        was.needs(&mut |first, count, references| {
+            for _ in 0..references {
+                node.log.shard(driver.id).release_run(first, count);
+            }
+        });
+        self.vacant.lock().insert(driver.id);
+    }
+
+    /// Drops a shard whose leadership is over, and closes its clients.
+    pub(crate) fn demote(&self, node: &Node, driver: &ShardDriver) {
+        let was = self.vacate(node, driver);
+        if let Some(leadership) = driver.marks.leadership() {
+            self.groups.write().remove(&leadership.group);
+        }
+        self.remove(node, driver);
+        was.discard();
+    }
+
+    fn vacate(&self, node: &Node, driver: &ShardDriver) -> Shard {
         let mut deleted = self.deleted.lock();
         let (was, totals) = driver.vacate(node);
         *deleted += totals;
         let slices = (0..).map_while(|slice| was.traffic(slice));
         slices.for_each(|traffic| deleted.traffic += traffic);
-        drop(deleted);
-        node.log.sync_blocking(driver.id);
+        was
+    }
+
+    fn remove(&self, node: &Node, driver: &ShardDriver) {
         Arc::make_mut(&mut self.all.write()).retain(|one| one.id != driver.id);
         self.changed.notify_one();
         for link in node.links.lock().values() {
@@ -104,12 +146,6 @@ impl Shards {
             }
         }
         driver.waiting.lock().clear();
-        was.needs(&mut |first, count, references| {
-            for _ in 0..references {
-                node.log.shard(driver.id).release_run(first, count);
-            }
-        });
-        self.vacant.lock().insert(driver.id);
     }
 
     /// The moment for a checkpoint of each vacant shard.

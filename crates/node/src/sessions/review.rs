@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crate::driver::shard_driver::ShardDriver;
 use menzil_core::{SessionClient, SessionOwner, TopicRights};
 use menzil_model::Name;
 
@@ -49,7 +50,8 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
             }
         });
         if has_any {
-            node.log.sync_blocking(shard.id);
+            // The next leader reviews all sessions.
+            let _ = node.log.sync_blocking(&shard.marks);
         }
     }
 }
@@ -59,21 +61,32 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
 /// notice SIGTERM, and the next start would repeat the review.
 pub fn after_reload(node: &Node, rules: Option<&TopicRules>) {
     for shard in node.shards.all() {
-        shard.change_sessions(
-            node,
-            |_| true,
-            |client, batch, touched| {
-                if client.connection.is_some() {
-                    return;
-                }
-                let rights = rules.map(|rules| Arc::new(rights_of_session(rules, node, client)));
-                batch.review_rules(client.session, rights, touched);
-                if has_internal_rights(node, client) {
-                    apply_permissions(node, (&shard.name, client), batch, touched);
-                }
-            },
-        );
+        review_offline(node, &shard, rules);
     }
+}
+
+/// Catches up with what changed while this node did not lead the virtual host. Its clients come
+/// later, so what they are told follows this in the log.
+pub(crate) fn after_promotion(node: &Node, shard: &ShardDriver) {
+    let rules = node.topic_rules.lock().clone();
+    review_offline(node, shard, rules.as_deref());
+}
+
+fn review_offline(node: &Node, shard: &ShardDriver, rules: Option<&TopicRules>) {
+    shard.change_sessions(
+        node,
+        |_| true,
+        |client, batch, touched| {
+            if client.connection.is_some() {
+                return;
+            }
+            let rights = rules.map(|rules| Arc::new(rights_of_session(rules, node, client)));
+            batch.review_rules(client.session, rights, touched);
+            if has_internal_rights(node, client) {
+                apply_permissions(node, (&shard.name, client), batch, touched);
+            }
+        },
+    );
 }
 
 /// Whether the client's permissions can only come from the node's own users.

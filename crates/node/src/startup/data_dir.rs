@@ -10,11 +10,9 @@ use menzil_base::config::Settings;
 use menzil_base::log;
 use menzil_journal::{Journal, OpenError, Options, OsDisk};
 
-use crate::driver::recovery::Recovery;
-
 pub(super) fn open_journal(
     settings: &Settings,
-    recovery: &mut Recovery,
+    recovery: &mut dyn menzil_journal::Replay,
 ) -> Result<Journal<OsDisk>, String> {
     let path = &settings.data_dir;
     let error = |what: &dyn fmt::Display| format!("data directory {}: {what}", path.display());
@@ -133,7 +131,8 @@ fn foreign_file(path: &Path) -> Option<String> {
             return None;
         }
         // A first start that was cut off leaves some of these.
-        let is_ours = menzil_journal::is_own_name(&name) || name.starts_with("menzil");
+        let is_ours =
+            menzil_journal::is_own_name(&name) || name.starts_with("menzil") || name == "cluster";
         if !is_ours && name != "lost+found" && !name.starts_with('.') {
             foreign = Some(name);
         }

@@ -14,6 +14,7 @@ use crate::driver::{Node, commit_loop, fetcher};
 pub struct Threads {
     commit: thread::JoinHandle<()>,
     fetchers: Vec<thread::JoinHandle<()>>,
+    replication: Vec<thread::JoinHandle<()>>,
     pager: thread::JoinHandle<()>,
     checkpointer: thread::JoinHandle<()>,
     stop_checkpointer: mpsc::Sender<Call>,
@@ -37,6 +38,7 @@ impl Threads {
             fetchers: (0..node.settings.read_threads)
                 .map(|_| spawn("reader", Box::new(|node| fetcher::fetch_loop(&node))))
                 .collect::<io::Result<_>>()?,
+            replication: crate::replication::start(node, &spawn)?,
             pager: spawn("pager", Box::new(|node| node.write_paged()))?,
             checkpointer: spawn(
                 "checkpoint",
@@ -62,6 +64,10 @@ impl Threads {
             shard.stop(node);
         }
         checkpointer::checkpoint_all(node);
+        if let Some(cluster) = &node.cluster {
+            crate::replication::stop(cluster);
+        }
+        self.replication.into_iter().for_each(join);
         node.journal.close();
         join(self.commit);
     }

@@ -27,7 +27,9 @@ pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
             if due_ms == u64::MAX {
                 std::future::pending::<()>().await;
             }
-            tokio::time::sleep_until(node.clock.instant(due_ms).into()).await;
+            let offset_ms = (shard.marks.leadership()).map_or(0, |one| one.clock_offset_ms);
+            let due = node.clock.instant(due_ms.saturating_sub_signed(offset_ms));
+            tokio::time::sleep_until(due.into()).await;
         };
         tokio::select! {
             () = sleep => {}
@@ -43,7 +45,7 @@ fn do_what_is_due(node: &Node, shard: &ShardDriver, told_ms: &mut u64) -> u64 {
     let mut batch = shard.batch(node);
     batch.expire(&mut touched);
     let due_ms = batch.deadline();
-    let now_ms = node.clock.now_ms();
+    let now_ms = shard.now_ms(node);
     let strays = if now_ms >= told_ms.saturating_add(TOLD_EVERY) {
         batch.take_strays()
     } else {

@@ -95,7 +95,9 @@ impl Generator<'_> {
                 entries.collect()
             });
             // Only committed records can be read.
-            node.log.sync_blocking(shard.id);
+            if node.log.sync_blocking(&shard.marks).is_err() {
+                return ControlFlow::Break(());
+            }
             for (view, entry) in some.iter().zip(entries) {
                 if let Some(entry) = entry.filter(|entry| !entry.has_expired(node.clock.now_ms()))
                     && let Some(found) =

@@ -158,7 +158,7 @@ impl Reader {
                 let check = self.collections.permitted(name.as_str(), Right::Read);
                 Handle::current().block_on(check)?;
             }
-            Source::Broker(_) => change.node.log.sync_blocking(change.shard.id),
+            Source::Broker(_) => change.node.log.sync_blocking(&change.shard.marks)?,
         }
         Ok(())
     }

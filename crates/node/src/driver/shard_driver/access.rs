@@ -15,7 +15,7 @@ use crate::null_log::NullLog;
 impl ShardDriver {
     /// Tells it from other virtual hosts that had, or will have, the same shard.
     pub(crate) fn tenancy(&self) -> (ShardId, u64) {
-        (self.id, self.first_index)
+        (self.id, self.serial)
     }
 
     /// What the catalog says of it holds from now on.
@@ -24,11 +24,14 @@ impl ShardDriver {
         self.set_tracing(described.tracing);
     }
 
-    /// Writes that the virtual host is deleted, and returns what it was. Those who have not heard
+    /// Empties the shard, which a single node records as the deletion of the virtual host,
+    /// and returns what it was. Those who have not heard
     /// yet find an empty one, of which nothing is written.
     pub(in crate::driver) fn vacate(&self, node: &Node) -> (Shard, Totals) {
         let mut state = self.state.lock();
-        node.log.shard(self.id).append(&Fact::VirtualHostDeleted, 0);
+        if self.marks.leadership().is_none() {
+            node.log.shard(self.id).append(&Fact::VirtualHostDeleted, 0);
+        }
         self.is_deleted.store(true, Ordering::Release);
         self.clients.lock().clear();
         node.subscriber_memory.limit_for(&self.subscriber_share, 0);

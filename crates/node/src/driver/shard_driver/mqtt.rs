@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::commit_log::NotLeader;
 use bytes::Bytes;
 use menzil_core::{
     Discard, DiscardReason, DiscardSource, Glob, Permitted, SessionClient, SessionOwner,
@@ -30,7 +31,8 @@ impl ShardDriver {
             shard.revoke_session(outlet.now_ms, client.session, log, &mut outlet);
         });
         if has_any {
-            node.log.sync_blocking(self.id);
+            // The next leader reviews all sessions.
+            let _ = node.log.sync_blocking(&self.marks);
         }
     }
 
@@ -83,7 +85,7 @@ impl ShardDriver {
         node: &Node,
         clients: impl IntoIterator<Item = Bytes>,
         is_meant: impl Fn(&SessionSummary) -> bool,
-    ) -> usize {
+    ) -> Result<usize, NotLeader> {
         let mut count = 0;
         for client_id in clients {
             self.in_one_turn(node, |batch, touched| {
@@ -97,12 +99,11 @@ impl ShardDriver {
                 }
             });
         }
-        node.log.sync_blocking(self.id);
-        count
+        node.log.sync_blocking(&self.marks).map(|()| count)
     }
 
     /// Takes away the retained messages that a filter matches. Returns how many, once that is on
-    /// disk; `None` where the server stops before the last.
+    /// disk; `None` if the server stops, or stops leading, before the last.
     pub fn delete_retained(&self, node: &Node, filter: &[u8]) -> Option<usize> {
         let (mut count, mut behind) = (0, None::<Vec<u8>>);
         while !*node.stopping.borrow() {
@@ -111,7 +112,7 @@ impl ShardDriver {
                 shard.delete_retained(outlet.now_ms, (filter, behind.as_deref()), log, &mut outlet)
             });
             // Each time, or millions of topics would pile up before the disk.
-            node.log.sync_blocking(self.id);
+            node.log.sync_blocking(&self.marks).ok()?;
             count += slice.found.len();
             behind = slice.behind;
             if behind.is_none() {

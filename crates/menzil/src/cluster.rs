@@ -1,0 +1,43 @@
+//! `menzil cluster`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Subcommand;
+use menzil_ctl::Target;
+
+use crate::{Failure, print};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterCommand {
+    /// Make an empty or stopped node the first member of a new cluster
+    Init {
+        /// Data directory
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
+        /// Address at which other nodes reach this one
+        #[arg(long, value_name = "ADDR")]
+        cluster: String,
+    },
+    /// Print a token with which one node can join
+    Token(Target),
+}
+
+pub(crate) fn run(command: &ClusterCommand) -> Result<(), Failure> {
+    match command {
+        ClusterCommand::Init { data_dir, cluster } => {
+            let name = menzil_server::member::init(data_dir, cluster).map_err(Failure::new)?;
+            print(&format!("{name} is the first member of a new cluster\n"));
+        }
+        ClusterCommand::Token(server) => {
+            let client = server
+                .client(Duration::from_mins(1))
+                .map_err(Failure::new)?;
+            let answer = client.post(&["cluster", "tokens"], &serde_json::json!({}));
+            let answer = answer.map_err(Failure::new)?;
+            let token = answer.get("token").and_then(|token| token.as_str());
+            print(&format!("{}\n", token.unwrap_or_default()));
+        }
+    }
+    Ok(())
+}

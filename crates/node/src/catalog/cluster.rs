@@ -1,0 +1,117 @@
+//! The catalog's entries about a cluster: its members, and where its groups are meant to be.
+//!
+//! Invariant: node and group numbers are never reused. Raft's membership is authoritative, and these
+//! entries are the intent that leaders follow.
+
+use std::collections::BTreeMap;
+
+use menzil_cluster::{GroupId, Members, NodeId, Placement};
+use menzil_model::Name;
+use menzil_peers::Peer;
+use serde::{Deserialize, Serialize};
+
+use super::Catalog;
+
+/// Voters of a virtual host, and of the catalog.
+pub const VHOST_VOTERS: usize = 3;
+const CATALOG_VOTERS: usize = 5;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Member {
+    pub peer: Peer,
+    /// Members that joined earlier have lower ranks, and vote in the catalog.
+    pub rank: u64,
+    /// Its replicas are moving to other nodes, so that it can be removed.
+    pub is_leaving: bool,
+}
+
+/// The group of a virtual host.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Group {
+    pub id: u64,
+    /// See [`Placement::founders`]. Empty for a virtual host that a single node had.
+    pub founders: Vec<NodeId>,
+    pub voters: Vec<NodeId>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClusterEntry {
+    pub next_group: u64,
+}
+
+/// A join token, by its digest.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct JoinToken {
+    pub expires_at_ms: u64,
+    pub used_by: Option<NodeId>,
+}
+
+/// The key of a node in the sections `members` and `removed`.
+pub fn node_key(node: NodeId) -> [Name; 1] {
+    [Name::cut(node.to_string().as_bytes())]
+}
+
+impl Catalog {
+    pub fn member(&self, node: NodeId) -> Option<&Member> {
+        self.members.get(node_key(node))
+    }
+
+    /// In the order in which they joined.
+    pub fn members_by_rank(&self) -> Vec<&Member> {
+        let mut members: Vec<&Member> = self.members.iter().map(|(_, member)| member).collect();
+        members.sort_by_key(|member| member.rank);
+        members
+    }
+
+    /// The members that may be given replicas.
+    pub fn staying_nodes(&self) -> Vec<NodeId> {
+        let staying = self
+            .members_by_rank()
+            .into_iter()
+            .filter(|one| !one.is_leaving);
+        staying.map(|member| member.peer.id).collect()
+    }
+
+    pub fn add_member(&mut self, peer: Peer) {
+        let last = self.members_by_rank().last().map(|member| member.rank);
+        let member = Member {
+            rank: last.map_or(0, |last| last + 1),
+            is_leaving: false,
+            peer,
+        };
+        self.members.set(node_key(member.peer.id), member);
+    }
+
+    pub fn removed_nodes(&self) -> Vec<NodeId> {
+        let keys = self.removed.iter().map(|([key], _)| key.to_string());
+        keys.filter_map(|key| key.parse().ok()).collect()
+    }
+
+    pub fn cluster_entry(&self) -> ClusterEntry {
+        self.cluster.get([""; 0]).cloned().unwrap_or_default()
+    }
+
+    /// The intended membership of every group. Every member has the catalog.
+    pub fn placements(&self) -> BTreeMap<GroupId, Placement> {
+        let voters: Vec<NodeId> = self
+            .staying_nodes()
+            .into_iter()
+            .take(CATALOG_VOTERS)
+            .collect();
+        let all = self.members.iter().map(|(_, member)| member.peer.id);
+        let learners = all.filter(|id| !voters.contains(id)).collect();
+        let catalog = Placement {
+            founders: Vec::new(),
+            members: Members { voters, learners },
+        };
+        let vhosts = self.groups.iter().map(|(_, group)| {
+            let placement = Placement {
+                founders: group.founders.clone(),
+                members: Members::voting(group.voters.clone()),
+            };
+            (GroupId(group.id), placement)
+        });
+        vhosts.chain([(GroupId::CATALOG, catalog)]).collect()
+    }
+}

@@ -1,0 +1,199 @@
+//! The right to change a cluster's catalog. Its leader grants it to one node at a time.
+//!
+//! ```text
+//! node ── connects ──► leader: waits for the turn, commits an empty entry
+//!      ◄── index ───           the node applies the catalog up to there, and makes its draft
+//!      ── record ───►          proposes it
+//!      ◄── index ───           the node waits until all live nodes have applied it
+//! ```
+//! Invariant: a grant ends with the leadership that gave it, so a change is based on the catalog
+//! that precedes it in the log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_cluster::{GroupId, Leadership, NodeId};
+use menzil_peers::{PeerStream, read_frame, write_frame};
+use tokio::sync::OwnedMutexGuard;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::ChangeError;
+use crate::cluster::Cluster;
+use crate::commit_log::CommitMarks;
+use crate::driver::Node;
+
+const TURN: &str = "catalog-turn";
+const APPLIED: &str = "catalog-applied";
+const RECORD_BYTES_MAX: usize = 512 << 20;
+
+/// How long a change waits for an election, for its turn, for a commit, and for other nodes.
+const ELECTION_PATIENCE: Duration = Duration::from_secs(5);
+const TURN_PATIENCE: Duration = Duration::from_mins(1);
+const COMMIT_PATIENCE: Duration = Duration::from_secs(30);
+const OTHERS_PATIENCE: Duration = Duration::from_secs(2);
+
+pub(super) enum Grant {
+    Local {
+        leadership: Arc<Leadership>,
+        _turn: OwnedMutexGuard<()>,
+    },
+    Remote(NodeId, Box<PeerStream>),
+}
+
+/// Answers other nodes' requests for the turn.
+pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+    let own = Arc::clone(node);
+    cluster.peers.serve(TURN, move |from, stream| {
+        let node = Arc::clone(&own);
+        async move {
+            if let Some(cluster) = &node.cluster {
+                while_alive(cluster, from, lend_turn(&node, cluster, stream)).await;
+            }
+        }
+    });
+    let applied = cluster.catalog_applied.subscribe();
+    cluster.peers.answer(APPLIED, move |_, index: u64| {
+        let mut applied = applied.clone();
+        async move {
+            let reached = applied.wait_for(|applied| *applied >= index);
+            timeout(OTHERS_PATIENCE, reached).await.is_ok()
+        }
+    });
+}
+
+async fn lend_turn(node: &Node, cluster: &Cluster, mut stream: PeerStream) -> Option<()> {
+    let (mut grant, mut index) = Grant::take_here(node, cluster).await?;
+    loop {
+        write_frame(&mut stream, &index.to_be_bytes()).await.ok()?;
+        let record = read_frame(&mut stream, RECORD_BYTES_MAX).await.ok()?;
+        index = grant.propose(node, cluster, &record).await?;
+    }
+}
+
+/// The result of `work`, unless that node is lost first.
+async fn while_alive<T>(
+    cluster: &Cluster,
+    node: NodeId,
+    work: impl Future<Output = Option<T>>,
+) -> Option<T> {
+    let mut view = cluster.view.subscribe();
+    let lost = async {
+        // Its first ping may come after its request.
+        tokio::time::sleep(OTHERS_PATIENCE).await;
+        drop(view.wait_for(|view| !view.alive.contains(&node)).await);
+    };
+    tokio::select! {
+        done = work => done,
+        () = lost => None,
+    }
+}
+
+impl Grant {
+    /// Completes once this node has the turn and the current catalog.
+    pub(super) async fn take(node: &Node, cluster: &Cluster) -> Result<Self, ChangeError> {
+        let deadline = tokio::time::Instant::now() + ELECTION_PATIENCE;
+        loop {
+            let leader = cluster.wait_for(ELECTION_PATIENCE, || cluster.catalog_leader());
+            let leader = leader.await.map_err(unavailable)?;
+            let taken = match timeout(TURN_PATIENCE, Self::take_at(node, cluster, leader)).await {
+                Ok(taken) => taken,
+                Err(_) => return Err(unavailable("another change is still in progress")),
+            };
+            if let Some((grant, index)) = taken {
+                return wait_until_applied(cluster, index).await.map(|()| grant);
+            }
+            if tokio::time::Instant::now() > deadline {
+                return Err(unavailable("the catalog's leader does not answer"));
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    async fn take_at(node: &Node, cluster: &Cluster, leader: NodeId) -> Option<(Self, u64)> {
+        if leader == cluster.me() {
+            return Self::take_here(node, cluster).await;
+        }
+        let mut stream = cluster.peers.open(leader, TURN).await.ok()?;
+        let index = while_alive(cluster, leader, read_index(&mut stream)).await?;
+        Some((Self::Remote(leader, Box::new(stream)), index))
+    }
+
+    async fn take_here(node: &Node, cluster: &Cluster) -> Option<(Self, u64)> {
+        let turn = Arc::clone(&cluster.catalog_turn).lock_owned().await;
+        let leadership = cluster.leadership(GroupId::CATALOG)?;
+        let (index, marks) = (
+            leadership.sync(),
+            CommitMarks::Leader(Arc::clone(&leadership)),
+        );
+        node.log.committed(&marks, index).await.ok()?;
+        let grant = Self::Local {
+            leadership,
+            _turn: turn,
+        };
+        Some((grant, index))
+    }
+
+    /// Completes once the record is committed, and in force on this node and on all that answer.
+    pub(super) async fn commit(
+        &mut self,
+        (node, cluster): (&Node, &Cluster),
+        record: &[u8],
+    ) -> Result<(), ChangeError> {
+        let proposed = timeout(COMMIT_PATIENCE, self.propose(node, cluster, record)).await;
+        let index = proposed.ok().flatten().ok_or_else(|| {
+            unavailable(
+                "the catalog's leader was lost, so the change may or may not have been made",
+            )
+        })?;
+        let mut others = JoinSet::new();
+        for other in cluster
+            .view()
+            .alive
+            .iter()
+            .filter(|id| **id != cluster.me())
+        {
+            let (peers, other) = (Arc::clone(&cluster.peers), *other);
+            others.spawn(async move { peers.call::<_, bool>(other, APPLIED, &index).await });
+        }
+        let _ = timeout(OTHERS_PATIENCE, others.join_all()).await;
+        wait_until_applied(cluster, index).await
+    }
+
+    /// The index of the record, once it is committed.
+    async fn propose(&mut self, node: &Node, cluster: &Cluster, record: &[u8]) -> Option<u64> {
+        match self {
+            Self::Local { leadership, .. } => {
+                let index = leadership.propose().append_encoded(record);
+                let marks = CommitMarks::Leader(Arc::clone(leadership));
+                node.log.committed(&marks, index).await.ok().map(|()| index)
+            }
+            Self::Remote(leader, stream) => {
+                let exchange = async {
+                    write_frame(stream, record).await.ok()?;
+                    read_index(stream).await
+                };
+                while_alive(cluster, *leader, exchange).await
+            }
+        }
+    }
+}
+
+async fn read_index(stream: &mut PeerStream) -> Option<u64> {
+    let frame = read_frame(stream, 8).await.ok()?;
+    Some(u64::from_be_bytes(*frame.first_chunk()?))
+}
+
+async fn wait_until_applied(cluster: &Cluster, index: u64) -> Result<(), ChangeError> {
+    let mut applied = cluster.catalog_applied.subscribe();
+    let reached = timeout(
+        COMMIT_PATIENCE,
+        applied.wait_for(|applied| *applied >= index),
+    );
+    let reached = reached.await.map(drop);
+    reached.map_err(|_| unavailable(crate::cluster::Unavailable::CatchingUp))
+}
+
+fn unavailable(why: impl std::fmt::Display) -> ChangeError {
+    ChangeError::Unavailable(why.to_string())
+}

@@ -1,0 +1,178 @@
+//! The state of a node that is a member of a cluster (ADR 0030). [`crate::replication`] acts on it.
+//!
+//! Lock order: `storage`, a shard, the engine, a group's proposal. The engine is never held across
+//! a wait.
+
+mod inbox;
+mod view;
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use menzil_cluster::{Engine, GroupId, Leadership, NodeId, Uncommitted};
+use menzil_journal::OsDisk;
+use menzil_model::Name;
+use menzil_peers::Peers;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+pub(crate) use inbox::Inbox;
+pub use view::{Unavailable, View};
+
+use crate::catalog::Store;
+
+/// How long a node serves logins without contact to the catalog's leader.
+const CATALOG_PATIENCE_MS: u64 = 10_000;
+
+pub struct Cluster {
+    pub peers: Arc<Peers>,
+    engine: Mutex<Engine<OsDisk>>,
+    pub(crate) uncommitted: Uncommitted,
+    pub(crate) inbox: Arc<Inbox>,
+    pub runtime: Handle,
+    catalog: Arc<Store>,
+    /// Who is alive and who leads. It also changes with the catalog and with this node's shards.
+    pub view: watch::Sender<Arc<View>>,
+    /// The groups that this node leads.
+    pub(crate) leaderships: Mutex<BTreeMap<GroupId, Arc<Leadership>>>,
+    /// Held for one checkpoint or reload.
+    pub(crate) storage: Mutex<()>,
+    /// On the catalog's leader: held by the node that may change the catalog.
+    pub(crate) catalog_turn: Arc<tokio::sync::Mutex<()>>,
+    /// The fact index up to which the catalog is in force here.
+    pub catalog_applied: watch::Sender<u64>,
+    /// The uptime at which the catalog was last known to be current; `u64::MAX` for never.
+    pub(crate) catalog_current_ms: AtomicU64,
+    /// The uptime at which that is next renewed.
+    pub(crate) catalog_asked_ms: AtomicU64,
+}
+
+impl Cluster {
+    pub(crate) fn new(
+        (peers, runtime): (Arc<Peers>, Handle),
+        engine: Engine<OsDisk>,
+        inbox: Arc<Inbox>,
+        catalog: Arc<Store>,
+    ) -> Self {
+        Self {
+            peers,
+            uncommitted: engine.uncommitted(),
+            engine: Mutex::new(engine),
+            inbox,
+            runtime,
+            catalog,
+            view: watch::Sender::default(),
+            leaderships: Mutex::default(),
+            storage: Mutex::default(),
+            catalog_turn: Arc::default(),
+            catalog_applied: watch::Sender::default(),
+            catalog_current_ms: AtomicU64::new(u64::MAX),
+            catalog_asked_ms: AtomicU64::new(0),
+        }
+    }
+
+    pub fn me(&self) -> NodeId {
+        self.peers.me().id
+    }
+
+    /// Keep it briefly: all replication waits.
+    pub fn engine(&self) -> MutexGuard<'_, Engine<OsDisk>> {
+        self.engine.lock()
+    }
+
+    pub fn view(&self) -> Arc<View> {
+        Arc::clone(&self.view.borrow())
+    }
+
+    pub(crate) fn leadership(&self, group: GroupId) -> Option<Arc<Leadership>> {
+        self.leaderships.lock().get(&group).cloned()
+    }
+
+    /// The group of a virtual host.
+    pub fn group_of(&self, vhost: &[u8]) -> Option<GroupId> {
+        let catalog = self.catalog.read();
+        catalog.groups.get([vhost]).map(|group| GroupId(group.id))
+    }
+
+    /// The node that serves a virtual host now. If that is this node, it has the shard.
+    pub fn leader_of(&self, vhost: &[u8]) -> Result<NodeId, Unavailable> {
+        let group = self.group_of(vhost).ok_or(Unavailable::NoVirtualHost)?;
+        self.leader_of_group(group, || Some(Name::cut(vhost)))
+    }
+
+    pub fn catalog_leader(&self) -> Result<NodeId, Unavailable> {
+        self.leader_of_group(GroupId::CATALOG, || None)
+    }
+
+    fn leader_of_group(
+        &self,
+        group: GroupId,
+        vhost: impl FnOnce() -> Option<Name>,
+    ) -> Result<NodeId, Unavailable> {
+        let view = self.view();
+        let leader = view.claims.get(&group).map(|claim| claim.leader);
+        let is_serving = || self.leadership(group).is_some_and(|one| !one.is_over());
+        match leader {
+            Some(leader) if leader != self.me() || is_serving() => Ok(leader),
+            Some(_) | None => Err(Unavailable::NoLeader {
+                vhost: vhost(),
+                reachable: view.alive.len(),
+                nodes: self.peers.members().len(),
+            }),
+        }
+    }
+
+    /// Asks again whenever the view changes, until `find` succeeds or the time is up. A virtual host
+    /// that does not exist is not waited for.
+    pub async fn wait_for<T>(
+        &self,
+        patience: Duration,
+        find: impl Fn() -> Result<T, Unavailable>,
+    ) -> Result<T, Unavailable> {
+        let (mut view, deadline) = (
+            self.view.subscribe(),
+            tokio::time::Instant::now() + patience,
+        );
+        loop {
+            let found = find();
+            let waits = found
+                .as_ref()
+                .is_err_and(|why| *why != Unavailable::NoVirtualHost);
+            if !waits
+                || tokio::time::timeout_at(deadline, view.changed())
+                    .await
+                    .is_err()
+            {
+                return found;
+            }
+        }
+    }
+
+    /// Whether users and permissions are recent enough to decide on logins.
+    pub fn check_catalog(&self, uptime_ms: u64) -> Result<(), Unavailable> {
+        let current_ms = self.catalog_current_ms.load(Ordering::Acquire);
+        if current_ms != u64::MAX && uptime_ms <= current_ms + CATALOG_PATIENCE_MS {
+            return Ok(());
+        }
+        self.catalog_leader().and(Err(Unavailable::CatchingUp))
+    }
+
+    /// Runs a future on the runtime, from a thread outside of it. `None` once the server has stopped.
+    pub fn block_on<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Option<T> {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        self.runtime.spawn(async move { sender.send(work.await) });
+        receiver.recv().ok()
+    }
+
+    /// Wakes those who wait in [`Cluster::wait_for`].
+    pub(crate) fn notify(&self) {
+        self.view.send_modify(|_| ());
+    }
+}

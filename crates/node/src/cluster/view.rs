@@ -1,0 +1,56 @@
+//! The cluster as one node sees it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use menzil_cluster::{Claim, GroupId, NodeId};
+use menzil_model::Name;
+
+#[derive(Debug, Default)]
+pub struct View {
+    /// The members that were heard in the last second, and this node.
+    pub alive: Vec<NodeId>,
+    /// The groups that one of them leads.
+    pub claims: BTreeMap<GroupId, Claim>,
+}
+
+/// Why a virtual host or the catalog cannot be used through this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Unavailable {
+    NoVirtualHost,
+    NoLeader {
+        /// `None` for the catalog.
+        vhost: Option<Name>,
+        /// Including this node.
+        reachable: usize,
+        nodes: usize,
+    },
+    /// This node does not have the current catalog yet.
+    CatchingUp,
+}
+
+impl fmt::Display for Unavailable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (vhost, reachable, nodes) = match self {
+            Self::NoVirtualHost => return f.write_str("the virtual host does not exist"),
+            Self::CatchingUp => return f.write_str("this node is catching up with the cluster"),
+            Self::NoLeader {
+                vhost,
+                reachable,
+                nodes,
+            } => (vhost, reachable, nodes),
+        };
+        if 2 * reachable <= *nodes {
+            f.write_str("no quorum")?;
+        } else {
+            f.write_str("no leader")?;
+        }
+        if let Some(vhost) = vhost {
+            write!(f, " for vhost '{vhost}'")?;
+        }
+        write!(
+            f,
+            ": this node reaches {reachable} of {nodes} cluster nodes"
+        )
+    }
+}

@@ -1,0 +1,89 @@
+//! How far a shard's log is appended and committed.
+
+use std::fmt;
+use std::sync::Arc;
+
+use menzil_cluster::{Barrier, Leadership};
+use menzil_journal::Marks;
+
+/// Indexes are fact indexes, which on a single node are the journal's.
+#[derive(Clone)]
+pub enum CommitMarks {
+    /// Committed means on this node's disk.
+    Journal(Arc<Marks>),
+    /// Committed means on the disks of a majority.
+    Leader(Arc<Leadership>),
+}
+
+/// This node stopped leading the virtual host before the commit, so the outcome is unknown.
+#[derive(Clone, Copy, Debug)]
+pub struct NotLeader;
+
+impl NotLeader {
+    pub const TEXT: &str =
+        "the virtual host's leader has changed, so the request may or may not have taken effect";
+}
+
+impl fmt::Display for NotLeader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(Self::TEXT)
+    }
+}
+
+impl CommitMarks {
+    pub fn appended(&self) -> u64 {
+        match self {
+            Self::Journal(marks) => marks.appended(),
+            Self::Leader(leadership) => leadership.appended(),
+        }
+    }
+
+    #[inline]
+    pub fn committed(&self) -> u64 {
+        match self {
+            Self::Journal(marks) => marks.committed(),
+            Self::Leader(leadership) => leadership.committed(),
+        }
+    }
+
+    /// `None` on a single node.
+    #[inline]
+    pub fn leadership(&self) -> Option<&Arc<Leadership>> {
+        match self {
+            Self::Journal(_) => None,
+            Self::Leader(leadership) => Some(leadership),
+        }
+    }
+
+    /// Whether nothing more will be committed.
+    pub fn is_over(&self) -> bool {
+        self.leadership().is_some_and(|one| one.is_over())
+    }
+
+    /// Whether a wait for that index has ended, and how.
+    pub(crate) fn outcome(&self, index: u64) -> Option<Result<(), NotLeader>> {
+        let is_over = self.is_over();
+        if self.committed() >= index {
+            return Some(Ok(()));
+        }
+        is_over.then_some(Err(NotLeader))
+    }
+
+    /// An index whose commit covers everything so far, and proves that this node still leads.
+    pub(crate) fn sync_index(&self) -> u64 {
+        self.leadership()
+            .map_or_else(|| self.appended(), |one| one.sync())
+    }
+
+    #[inline]
+    pub(crate) fn barrier(&self) -> Barrier {
+        self.leadership().map_or(Barrier::NONE, |one| one.barrier())
+    }
+
+    /// The journal index of a fact.
+    #[inline]
+    pub(crate) fn record_of(&self, fact: u64) -> u64 {
+        self.leadership()
+            .map_or(fact, |one| one.offsets.record_of(fact))
+    }
+}

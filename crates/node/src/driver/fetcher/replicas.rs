@@ -1,0 +1,160 @@
+//! Reads from other replicas what a leader cannot read from its own disk.
+//!
+//! Invariant: a message is dropped as damaged only if no replica can read it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_cluster::{GroupId, Leadership, NodeId, RecordCopy};
+use menzil_core::Wanted;
+use menzil_model::fact::{read_chunk, read_message};
+use menzil_model::{Message, Position};
+use menzil_peers::{PeerStream, Peers, read_frame, write_frame};
+
+use super::{Fetch, Read};
+use crate::cluster::Cluster;
+use crate::driver::Node;
+
+const SERVICE: &str = "record";
+const RECORD_BYTES_MAX: usize = 600 << 20;
+const PATIENCE: Duration = Duration::from_secs(5);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// The first byte of an answer.
+const FOUND: u8 = 1;
+const DAMAGED: u8 = 2;
+
+/// Fills in the messages that could not be read. Those that a missing replica may have are taken
+/// out, and returned.
+pub(super) fn repair(
+    node: &Node,
+    leadership: &Leadership,
+    fetch: &Fetch,
+    read: &mut Read,
+) -> Vec<Wanted> {
+    let mut postponed = Vec::new();
+    let mut wanted = fetch.wanted.iter();
+    read.0.retain_mut(|(_, message)| {
+        let Some(wanted) = wanted
+            .next()
+            .filter(|one| message.is_none() && !one.is_paged())
+        else {
+            return true;
+        };
+        match read_from_any(node, leadership, wanted) {
+            Ok(found) => *message = found,
+            Err(Postponed) => postponed.push(*wanted),
+        }
+        postponed
+            .last()
+            .is_none_or(|last| last.sequence != wanted.sequence)
+    });
+    postponed
+}
+
+struct Postponed;
+
+fn read_from_any(
+    node: &Node,
+    leadership: &Leadership,
+    wanted: &Wanted,
+) -> Result<Option<Arc<Message>>, Postponed> {
+    let mut records = Vec::new();
+    for fact in wanted.chunks.indexes().chain([wanted.origin.index]) {
+        let (shard, index) = (leadership.shard, leadership.offsets.record_of(fact));
+        let own = node.journal.read(Position { shard, index });
+        match own.map_or_else(
+            |_| ask_replicas(node, leadership.group, fact),
+            RecordCopy::Found,
+        ) {
+            RecordCopy::Found(record) => records.push(record),
+            RecordCopy::Damaged => return Ok(None),
+            RecordCopy::Unknown => return Err(Postponed),
+        }
+    }
+    let record = records.pop().unwrap_or_default();
+    let chunks: Result<_, _> = records.iter().map(|chunk| read_chunk(chunk)).collect();
+    Ok(chunks
+        .and_then(|chunks| read_message(&record, wanted.origin.part, chunks))
+        .ok())
+}
+
+/// Asks for these messages again in a while.
+pub(super) fn postpone(node: &Arc<Node>, fetch: Fetch) {
+    if let Some(cluster) = &node.cluster {
+        let node = Arc::clone(node);
+        cluster.runtime.spawn(async move {
+            tokio::time::sleep(RETRY_AFTER).await;
+            node.fetches.enqueue(fetch);
+        });
+    }
+}
+
+/// Asks the group's other members for a record. Blocks the thread.
+pub(crate) fn ask_replicas(node: &Node, group: GroupId, fact: u64) -> RecordCopy {
+    let Some(cluster) = &node.cluster else {
+        return RecordCopy::Damaged;
+    };
+    let Some(status) = cluster.engine().status(group) else {
+        return RecordCopy::Unknown;
+    };
+    let (view, voters) = (cluster.view(), status.members.voters.into_iter());
+    let answers = voters.filter(|id| *id != cluster.me()).map(|other| {
+        let asked = ask(Arc::clone(&cluster.peers), other, (group, fact));
+        let asked = async { tokio::time::timeout(PATIENCE, asked).await.ok()? };
+        let answer = view
+            .alive
+            .contains(&other)
+            .then(|| cluster.block_on(asked)?);
+        answer.flatten().unwrap_or(RecordCopy::Unknown)
+    });
+    let copy = RecordCopy::best(answers);
+    if matches!(copy, RecordCopy::Found(_)) && node.alarms.lines.take(node.clock.uptime_ms()) {
+        log::error(
+            "a record is damaged on this node and was read from another; check the disk, and \
+             replace this node",
+            &[("group", &group.0), ("fact", &fact)],
+        );
+    }
+    copy
+}
+
+async fn ask(
+    peers: Arc<Peers>,
+    other: NodeId,
+    (group, fact): (GroupId, u64),
+) -> Option<RecordCopy> {
+    let mut stream = peers.open(other, SERVICE).await.ok()?;
+    let question = [group.0.to_be_bytes(), fact.to_be_bytes()].concat();
+    write_frame(&mut stream, &question).await.ok()?;
+    match &*read_frame(&mut stream, RECORD_BYTES_MAX).await.ok()? {
+        [FOUND, record @ ..] => Some(RecordCopy::Found(record.to_vec())),
+        [DAMAGED] => Some(RecordCopy::Damaged),
+        _ => None,
+    }
+}
+
+pub(crate) fn serve_records(node: &Arc<Node>, cluster: &Cluster) {
+    let node = Arc::clone(node);
+    cluster.peers.serve(SERVICE, move |_, stream| {
+        let node = Arc::clone(&node);
+        async move {
+            answer(node, stream).await;
+        }
+    });
+}
+
+async fn answer(node: Arc<Node>, mut stream: PeerStream) -> Option<()> {
+    let question = read_frame(&mut stream, 16).await.ok()?;
+    let group = GroupId(u64::from_be_bytes(*question.first_chunk()?));
+    let fact = u64::from_be_bytes(*question.last_chunk()?);
+    let read = tokio::task::spawn_blocking(move || {
+        let position = node.cluster.as_ref()?.engine().locate(group, fact)?;
+        Some(match node.journal.read(position) {
+            Ok(record) => [&[FOUND], record.as_slice()].concat(),
+            Err(_) => vec![DAMAGED],
+        })
+    });
+    write_frame(&mut stream, &read.await.ok()??).await.ok()
+}

@@ -1,0 +1,123 @@
+//! Runs a member of a cluster: the engine's thread, and what carries out its events.
+//!
+//! ```text
+//! peers ─► replication ─► peers
+//!              ├─► release      sends the output that waited for a commit
+//!              ├─► leadership   starts and drops shards, and puts the catalog in force
+//!              ├─► reload       rebuilds the state of a former leader
+//!              └─► tasks        send snapshots
+//! ```
+//! Invariant: the engine's thread never waits for a shard's mutex or for a commit.
+
+mod engine_loop;
+mod joining;
+mod leadership;
+mod snapshots;
+
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use menzil_base::fatal::stop_node;
+use menzil_cluster::GroupId;
+
+pub use joining::new_token;
+
+use crate::cluster::Cluster;
+use crate::driver::shard_driver::{ShardDriver, Touched};
+use crate::driver::{Node, fetcher};
+
+/// How long a stopping node waits for others to take over its groups.
+const HAND_OVER_PATIENCE: Duration = Duration::from_secs(3);
+
+type Work = Box<dyn FnOnce(Arc<Node>) + Send>;
+
+/// Starts the threads, which end after [`stop`], and connects to the other nodes.
+pub(crate) fn start(
+    node: &Arc<Node>,
+    spawn: &dyn Fn(&str, Work) -> io::Result<JoinHandle<()>>,
+) -> io::Result<Vec<JoinHandle<()>>> {
+    let Some(cluster) = &node.cluster else {
+        return Ok(Vec::new());
+    };
+    crate::changes::serve_turns(node, cluster);
+    fetcher::serve_records(node, cluster);
+    snapshots::serve(node, cluster);
+    joining::serve(node, cluster);
+    let inbox = Arc::clone(&cluster.inbox);
+    (cluster.peers).start(&cluster.runtime, move |input| inbox.push(input));
+    let (commits, committed) = mpsc::channel();
+    let (changes, changed) = mpsc::channel();
+    let (reloads, demoted) = mpsc::channel();
+    let workers = engine_loop::Workers {
+        commits,
+        changes,
+        reloads,
+    };
+    let member = |name: &str, work: Box<dyn FnOnce(&Arc<Node>, &Cluster) + Send>| {
+        let work = move |node: Arc<Node>| {
+            if let Some(cluster) = &node.cluster {
+                work(&node, cluster);
+            }
+        };
+        spawn(name, Box::new(work))
+    };
+    Ok(vec![
+        member(
+            "replication",
+            Box::new(|node, cluster| engine_loop::run(node, cluster, workers)),
+        )?,
+        member("release", Box::new(|node, _| release_loop(node, committed)))?,
+        member(
+            "leadership",
+            Box::new(|node, cluster| leadership::run(node, cluster, changed)),
+        )?,
+        member(
+            "reload",
+            Box::new(|node, cluster| reload_loop(node, cluster, demoted)),
+        )?,
+    ])
+}
+
+/// Gives this node's groups to others, as far as they can take them. Blocks for a bounded time.
+pub fn hand_over(cluster: &Cluster) {
+    cluster.engine().set_draining(true);
+    let deadline = Instant::now() + HAND_OVER_PATIENCE;
+    while Instant::now() < deadline && cluster.engine().is_handing_over() {
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+pub(crate) fn stop(cluster: &Cluster) {
+    cluster.inbox.close();
+    cluster.peers.stop();
+}
+
+fn release_loop(node: &Node, committed: Receiver<Arc<ShardDriver>>) {
+    let mut released = Touched::new();
+    while let Ok(first) = committed.recv() {
+        let now = Instant::now();
+        for shard in std::iter::once(first).chain(committed.try_iter()) {
+            shard.take_committed(now, &mut released);
+        }
+        node.release(&mut released);
+    }
+    drop(committed);
+}
+
+fn reload_loop(node: &Node, cluster: &Cluster, demoted: Receiver<GroupId>) {
+    for group in demoted.into_iter().filter(|_| !*node.stopping.borrow()) {
+        let _storage = cluster.storage.lock();
+        let reload = cluster.engine().begin_reload(group);
+        match reload.map(|reload| reload.run(&node.journal)) {
+            Some(Ok(reloaded)) => cluster.engine().finish_reload(reloaded),
+            Some(Err(why)) => stop_node(&format!(
+                "a replica cannot be read back ({why}): remove this node from the cluster, and \
+                 join again with an empty directory"
+            )),
+            None => {}
+        }
+    }
+}

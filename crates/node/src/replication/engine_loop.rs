@@ -1,0 +1,163 @@
+//! The thread that drives all groups of a node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::Sender;
+use std::time::{Duration, Instant};
+
+use menzil_base::fatal::stop_node;
+use menzil_base::log;
+use menzil_cluster::{Engine, Event, GroupId, Message, NodeId, TICK_MS};
+use menzil_journal::OsDisk;
+use menzil_peers::{Input, Lane};
+
+use super::leadership::Change;
+use super::snapshots;
+use crate::cluster::{Cluster, View};
+use crate::driver::Node;
+use crate::driver::shard_driver::ShardDriver;
+
+const TICK: Duration = Duration::from_millis(TICK_MS);
+/// The size at which a frame is sent without waiting for the turn's other messages.
+const FRAME_BYTES: usize = 1 << 20;
+
+/// The other threads. They end when this is dropped, so a failed send means nothing.
+pub(super) struct Workers {
+    pub(super) commits: Sender<Arc<ShardDriver>>,
+    pub(super) changes: Sender<Change>,
+    pub(super) reloads: Sender<GroupId>,
+}
+
+pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, workers: Workers) {
+    let (mut tick_at, mut until) = (Instant::now(), Instant::now());
+    while let Some(inputs) = cluster.inbox.take(until) {
+        let (now, now_ms) = (Instant::now(), node.clock.now_ms());
+        let mut engine = cluster.engine();
+        let received = inputs
+            .into_iter()
+            .try_for_each(|one| receive(&mut engine, one, now_ms));
+        if now >= tick_at {
+            tick_at = now + TICK;
+            engine.set_has_room(node.alarms.has_disk_room());
+            engine.tick(now_ms);
+        }
+        let has_more = received.and_then(|()| engine.turn(now_ms));
+        let has_more = has_more.unwrap_or_else(|why| stop_node(&why));
+        let (events, is_current) = (engine.take_events(), engine.is_current(GroupId::CATALOG));
+        parking_lot::MutexGuard::unlock_fair(engine);
+        dispatch(node, cluster, events, &workers);
+        if is_current {
+            note_current_catalog(node, cluster, &workers);
+        }
+        until = if has_more { now } else { tick_at };
+    }
+    cluster.engine().resign();
+    let events = cluster.engine().take_events();
+    dispatch(node, cluster, events, &workers);
+    drop(workers);
+}
+
+/// The leadership thread confirms it, behind the changes that it has yet to put in force.
+fn note_current_catalog(node: &Node, cluster: &Cluster, workers: &Workers) {
+    let (noted_ms, now_ms) = (&cluster.catalog_asked_ms, node.clock.uptime_ms());
+    if now_ms >= noted_ms.load(Ordering::Relaxed) {
+        noted_ms.store(now_ms + 1000, Ordering::Relaxed);
+        let _ = workers.changes.send(Change::CatalogIsCurrent(now_ms));
+    }
+}
+
+fn receive(engine: &mut Engine<OsDisk>, input: Input, now_ms: u64) -> Result<(), String> {
+    match input {
+        Input::Lost(node) => engine.lose(node),
+        Input::Frame { from, bytes } => {
+            let Some(messages) = Message::decode_all(from, &bytes) else {
+                log::warn("ignored a malformed frame from a node", &[("node", &from)]);
+                return Ok(());
+            };
+            for message in messages {
+                engine.receive(from, message, now_ms)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn dispatch(node: &Arc<Node>, cluster: &Cluster, events: Vec<Event>, workers: &Workers) {
+    let mut frames: BTreeMap<(NodeId, bool), Vec<u8>> = BTreeMap::new();
+    let send = |(to, is_append): (NodeId, bool), frame: Vec<u8>| {
+        let lane = if is_append {
+            Lane::Entries
+        } else {
+            Lane::Control
+        };
+        cluster.peers.send(to, lane, frame);
+    };
+    let change = |change| drop(workers.changes.send(change));
+    let mut has_waiters = false;
+    for event in events {
+        match event {
+            Event::Send { to, message } => {
+                let key = (to, message.is_append());
+                let frame = frames.entry(key).or_default();
+                message.encode(frame);
+                if frame.len() >= FRAME_BYTES {
+                    send(key, std::mem::take(frame));
+                }
+            }
+            Event::Committed(leadership) => {
+                has_waiters = true;
+                if let Some(shard) = node.shards.of_group(leadership.group) {
+                    let _ = workers.commits.send(shard);
+                }
+            }
+            Event::Promoted { leadership, shard } => change(Change::Promoted(leadership, shard)),
+            Event::Demoted(leadership) => {
+                has_waiters = true;
+                change(Change::Demoted(leadership));
+            }
+            Event::Catalog {
+                facts,
+                is_whole,
+                through,
+            } => change(Change::Catalog {
+                facts,
+                is_whole,
+                through,
+            }),
+            Event::Reload(group) => drop(workers.reloads.send(group)),
+            Event::SnapshotWanted { group, to } => snapshots::start(node, cluster, group, to),
+            Event::ViewChanged => update_view(cluster),
+        }
+    }
+    for (key, frame) in frames.into_iter().filter(|(_, frame)| !frame.is_empty()) {
+        send(key, frame);
+    }
+    if has_waiters {
+        node.log.notify();
+    }
+}
+
+pub(super) fn update_view(cluster: &Cluster) {
+    let members = cluster.peers.members();
+    // The engine stays locked, so that an older view never replaces a newer one.
+    let engine = cluster.engine();
+    let nodes = members.iter().map(|peer| peer.id);
+    let view = View {
+        alive: nodes.filter(|id| engine.is_alive(*id)).collect(),
+        claims: engine.claims(),
+    };
+    let before = cluster.view.send_replace(Arc::new(view));
+    drop(engine);
+    let view = cluster.view();
+    for peer in members.iter().filter(|peer| peer.id != cluster.me()) {
+        match (
+            before.alive.contains(&peer.id),
+            view.alive.contains(&peer.id),
+        ) {
+            (false, true) => log::info("cluster node is reachable", &[("node", &peer.name)]),
+            (true, false) => log::warn("cluster node is unreachable", &[("node", &peer.name)]),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! Starts and drops the shards that this node leads, and puts committed changes of the catalog in
+//! force.
+//!
+//! Invariant: one thread does both, so a shard gets every change of the catalog, either when it
+//! starts or afterwards.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::Receiver;
+
+use menzil_base::fatal::stop_node;
+use menzil_base::log;
+use menzil_cluster::{GroupId, Leadership};
+use menzil_core::Shard;
+use menzil_model::{Fact, Name};
+
+use super::engine_loop::update_view;
+use crate::catalog::Catalog;
+use crate::cluster::Cluster;
+use crate::commit_log::CommitMarks;
+use crate::driver::Node;
+use crate::driver::shard_driver::ShardDriver;
+use crate::{changes, ingest_rules, sessions};
+
+pub(super) enum Change {
+    Promoted(Arc<Leadership>, Option<Box<Shard>>),
+    Demoted(Arc<Leadership>),
+    Catalog {
+        facts: Vec<Fact>,
+        is_whole: bool,
+        through: u64,
+    },
+    /// At that uptime.
+    CatalogIsCurrent(u64),
+}
+
+pub(super) fn run(node: &Node, cluster: &Cluster, changes: Receiver<Change>) {
+    // Groups that were won before the catalog here names their virtual hosts.
+    let mut unnamed: BTreeMap<GroupId, (Arc<Leadership>, Box<Shard>)> = BTreeMap::new();
+    for change in changes {
+        match change {
+            Change::Promoted(leadership, Some(shard)) => {
+                unnamed.insert(leadership.group, (leadership, shard));
+            }
+            Change::Promoted(leadership, None) => {
+                log::info("leading the catalog", &[("term", &leadership.term)]);
+                cluster
+                    .leaderships
+                    .lock()
+                    .insert(leadership.group, leadership);
+            }
+            Change::Demoted(leadership) => {
+                unnamed.remove(&leadership.group);
+                demote(node, cluster, leadership.group);
+            }
+            Change::Catalog {
+                facts,
+                is_whole,
+                through,
+            } => {
+                apply_catalog(node, cluster, facts, is_whole).unwrap_or_else(|why| stop_node(&why));
+                cluster.catalog_applied.send_replace(through);
+            }
+            Change::CatalogIsCurrent(at_ms) => {
+                cluster.catalog_current_ms.store(at_ms, Ordering::Release);
+            }
+        }
+        if !unnamed.is_empty() {
+            let catalog = node.catalog.read();
+            for ([name], group) in catalog.groups.iter() {
+                if let Some((leadership, shard)) = unnamed.remove(&GroupId(group.id)) {
+                    promote(node, cluster, (name, &catalog), leadership, *shard);
+                }
+            }
+        }
+        cluster.notify();
+    }
+}
+
+fn promote(
+    node: &Node,
+    cluster: &Cluster,
+    (name, catalog): (&Name, &Catalog),
+    leadership: Arc<Leadership>,
+    mut shard: Shard,
+) {
+    let marks = CommitMarks::Leader(Arc::clone(&leadership));
+    let now_ms = leadership.time_ms(node.clock.now_ms());
+    let rules = ingest_rules::by_collection(&ingest_rules::all(&node.settings, catalog, name));
+    shard.set_replicated();
+    shard.set_clock_lead(leadership.clock_lead_ms);
+    let mut log = node.log.of(leadership.shard, &marks);
+    shard.set_ingest_rules(now_ms, rules, &mut log);
+    shard.start(now_ms, name, &mut log);
+    drop(log);
+    let driver = Arc::new(ShardDriver::new(
+        leadership.shard,
+        name.clone(),
+        shard,
+        marks,
+    ));
+    driver.describe(catalog.vhost(name.as_bytes()));
+    sessions::review::after_promotion(node, &driver);
+    node.shards.insert(driver);
+    node.ingest_changed.notify_one();
+    log::info(
+        "leading a virtual host",
+        &[("virtual_host", name), ("term", &leadership.term)],
+    );
+    cluster
+        .leaderships
+        .lock()
+        .insert(leadership.group, leadership);
+}
+
+fn demote(node: &Node, cluster: &Cluster, group: GroupId) {
+    cluster.leaderships.lock().remove(&group);
+    if let Some(driver) = node.shards.of_group(group) {
+        log::info(
+            "no longer leading a virtual host",
+            &[("virtual_host", &driver.name)],
+        );
+        node.shards.demote(node, &driver);
+    }
+}
+
+fn apply_catalog(
+    node: &Node,
+    cluster: &Cluster,
+    facts: Vec<Fact>,
+    is_whole: bool,
+) -> Result<(), String> {
+    if facts.is_empty() && !is_whole {
+        return Ok(());
+    }
+    let mut changed = Catalog::clone(&node.catalog.read());
+    let facts = if is_whole {
+        changed.difference_to(facts)
+    } else {
+        facts
+    };
+    facts
+        .iter()
+        .try_for_each(|fact| changed.apply_as_change(fact))?;
+    node.catalog.replace(&changed, &facts);
+    let has_members = is_whole || changed.members.changes().next().is_some();
+    if has_members && changed.members.iter().next().is_some() {
+        let members = changed.members_by_rank().into_iter();
+        let peers = members.map(|member| member.peer.clone()).collect();
+        cluster.peers.set_members(peers, changed.removed_nodes());
+        let nodes: Vec<_> = cluster.peers.members().iter().map(|peer| peer.id).collect();
+        cluster.engine().set_nodes(&nodes);
+        update_view(cluster);
+    }
+    if has_members || changed.groups.changes().next().is_some() {
+        let (placements, next) = (changed.placements(), changed.cluster_entry().next_group);
+        cluster.engine().set_groups(placements, GroupId(next))?;
+    }
+    // A deleted virtual host must be gone before a new one takes its name.
+    for driver in node.shards.all() {
+        if let Some(leadership) = driver.marks.leadership().filter(|one| one.is_over()) {
+            demote(node, cluster, leadership.group);
+        }
+    }
+    changes::take_effect(node, &changed);
+    Ok(())
+}

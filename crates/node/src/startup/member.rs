@@ -1,0 +1,108 @@
+//! Opens the data directory of a cluster member, and prepares that of the first one.
+
+use std::sync::Arc;
+
+use menzil_base::clock::Clock;
+use menzil_base::config::Settings;
+use menzil_base::log;
+use menzil_cluster::{Engine, Options, Recovery};
+use menzil_core::ShardSettings;
+use menzil_journal::{Journal, OsDisk};
+use menzil_model::Name;
+use menzil_peers::{Peer, Peers};
+use tokio::runtime::Handle;
+
+use super::data_dir;
+use crate::catalog::cluster::{ClusterEntry, Group};
+use crate::catalog::{Catalog, Store};
+use crate::changes::{ChangeError, change};
+use crate::cluster::{Cluster, Inbox};
+use crate::driver::Node;
+
+/// The size at which a Raft entry is ended.
+const ENTRY_BYTES: usize = 1 << 20;
+
+/// Recovers the replicas. None of them is served before it has a leader.
+pub(super) fn open(
+    (settings, clock): (&Settings, &Clock),
+    (peers, runtime): (Arc<Peers>, Handle),
+    shard: ShardSettings,
+    store: &Arc<Store>,
+) -> Result<(Arc<Journal<OsDisk>>, Cluster), String> {
+    let mut recovery = Recovery::new(shard.clone());
+    let journal = Arc::new(data_dir::open_journal(settings, &mut recovery)?);
+    let recovered = recovery.finish();
+    for (record, what) in &recovered.quarantined {
+        log::error(
+            "a damaged record was quarantined",
+            &[("record", record), ("what", what)],
+        );
+    }
+    let mut catalog = Catalog::default();
+    recovered
+        .catalog()
+        .iter()
+        .try_for_each(|fact| catalog.apply(fact))?;
+    store.recovered(catalog);
+    let options = Options {
+        node: peers.me().id,
+        seed: getrandom::u64().unwrap_or_default(),
+        log_bytes: settings.cluster_log_bytes.0,
+        entry_bytes: ENTRY_BYTES,
+        shard,
+    };
+    let inbox = Arc::new(Inbox::default());
+    let woken = Arc::clone(&inbox);
+    let wake = move || woken.wake();
+    let mut engine = Engine::new(
+        Arc::clone(&journal),
+        recovered,
+        options,
+        clock.now_ms(),
+        wake,
+    )?;
+    let nodes: Vec<_> = peers.members().iter().map(|peer| peer.id).collect();
+    engine.set_nodes(&nodes);
+    log::info(
+        "data directory recovered",
+        &[
+            ("data_dir", &settings.data_dir.display()),
+            ("node", &peers.me().name),
+            ("replicas", &engine.groups().len()),
+            ("records_replayed", &journal.report().records),
+            ("records_missing", &engine.counters().records_missing),
+            ("took_ms", &clock.uptime_ms()),
+        ],
+    );
+    for warning in journal.warnings() {
+        log::warn("check the data directory", &[("what", warning)]);
+    }
+    Ok((
+        journal,
+        Cluster::new((peers, runtime), engine, inbox, Arc::clone(store)),
+    ))
+}
+
+/// Enters a single node in its own catalog as the only member, with a group for each virtual host.
+/// Its next start as a member turns its shards into those groups.
+pub fn prepare_first_member(node: &Node, me: &Peer) -> Result<(), ChangeError> {
+    change(node, &Name::from("menzil"), |draft| {
+        let catalog = &mut draft.catalog;
+        catalog.members.remove_where(|_| true);
+        catalog.groups.remove_where(|_| true);
+        catalog.clock.remove_where(|_| true);
+        catalog.add_member(me.clone());
+        let mut next_group = 1;
+        for shard in node.shards.all() {
+            let group = Group {
+                id: shard.id.0.into(),
+                founders: Vec::new(),
+                voters: vec![me.id],
+            };
+            next_group = next_group.max(group.id + 1);
+            catalog.groups.set([shard.name.clone()], group);
+        }
+        catalog.cluster.set([], ClusterEntry { next_group });
+        Ok(())
+    })
+}
