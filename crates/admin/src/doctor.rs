@@ -6,6 +6,7 @@
 
 mod alarms;
 mod churn;
+mod cluster;
 mod collections;
 mod consumers;
 mod discards;
@@ -31,6 +32,8 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
+pub(crate) use cluster::{findings as cluster_findings, group_names};
+pub(crate) use finding::Finding;
 pub(crate) use progress::{Activity, ConsumerState};
 pub(crate) use report::{Diagnosis, Report};
 
@@ -51,6 +54,7 @@ struct State {
     hosts: Map<ShardId, HostState>,
     alarms: alarms::Alarms,
     churn: churn::Churn,
+    cluster: cluster::Seen,
     discards: discards::Discards,
     limits: limits::Limits,
 }
@@ -148,6 +152,7 @@ impl Examination<'_> {
         state.hosts = hosts;
         state.alarms.examine(node, now, &self.holders, &mut report);
         state.churn.examine_connections(node, now, &mut report);
+        state.cluster.examine(node, &mut report);
         state.discards.examine(node, now, &mut report);
         state.limits.examine(node, &mut report);
         *self.doctor.consumers.write() = consumers;

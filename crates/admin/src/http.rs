@@ -51,6 +51,7 @@ mod messages;
 mod metrics;
 mod mqtt_retained;
 mod mqtt_sessions;
+mod nodes;
 mod oauth2;
 mod overview;
 mod parameters;
@@ -64,6 +65,7 @@ pub(crate) mod properties;
 mod query;
 mod queue_snapshot;
 mod queues;
+mod quorum_status;
 mod quota;
 mod rates;
 mod read_request;
@@ -153,7 +155,9 @@ pub fn router(admin: &Admin) -> Router {
         replay::routes(),
         mqtt_retained::routes(),
         mqtt_sessions::routes(),
+        nodes::routes(),
         overview::routes(),
+        quorum_status::routes(),
         policies::routes(),
         previews::routes(),
         rights::routes(),

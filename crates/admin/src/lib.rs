@@ -4,6 +4,7 @@
 #![expect(missing_docs, reason = "internal crate")]
 
 pub mod backup;
+mod cluster_status;
 pub mod definitions;
 mod doctor;
 pub mod explain;

@@ -4,6 +4,7 @@
 //! is deleted, so a scrape only reads.
 
 mod clients;
+mod cluster;
 mod collections;
 mod exchanges;
 mod journal;
@@ -41,6 +42,7 @@ pub(crate) async fn scrape(
         process::write(&mut page, &node);
         vhosts::write(&mut page, &node, &totals);
         journal::write(&mut page, &node);
+        cluster::write(&mut page, &node);
         queues::write(&mut page, &shards, &totals.traffic, node.clock.now_ms());
         exchanges::write(&mut page, &shards, &totals.traffic);
         clients::write(&mut page, &node, &shards, &totals.traffic);

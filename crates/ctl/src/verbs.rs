@@ -3,6 +3,7 @@
 mod admin;
 mod checks;
 mod cluster;
+mod cluster_status;
 mod columns;
 mod lists;
 mod mqtt;

@@ -4,6 +4,7 @@ import re
 
 import jsonschema
 import pytest
+from cluster import Cluster
 from management import message, path
 from mqtt_fixtures import durable
 from mqtt_node import node  # noqa: F401
@@ -181,6 +182,20 @@ def test_collection_responses_match_their_schemas(node):
     reference = Reference(api)
     assert [error for method, route, body in answers for error in reference.errors(method, route, 200, body)] == []
     assert {"Collection", "FieldTable"} <= reference.seen
+
+
+def test_a_cluster_matches_its_schemas_with_and_without_a_quorum():
+    routes = ["/api/cluster", "/api/nodes", "/api/cluster/replicas/{name}", "/api/health/checks/virtual-hosts",
+              "/api/health/checks/node-is-quorum-critical"]
+    with Cluster(2) as cluster:
+        api = cluster[0].api()
+        reference = Reference(api)
+        answers = [(route, api.request("GET", route.replace("{name}", "%2F"))) for route in routes]
+        cluster[1].kill()
+        cluster.wait_for(lambda seen: seen[0]["unavailable"] and not seen[0]["vhosts"][0]["leader"], "no quorum")
+        answers += [(route, api.request("GET", route.replace("{name}", "%2F"))) for route in routes]
+    assert [error for route, one in answers for error in reference.errors("get", route, one.status, one.json)] == []
+    assert {"ClusterNode", "ClusterGroup", "Finding", "UnreachableNode", "Replica", "AffectedQueues"} <= reference.seen
 
 
 def test_unlisted_missing_and_mistyped_fields_are_detected(broker):

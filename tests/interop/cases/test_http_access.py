@@ -16,7 +16,7 @@ from test_mqtt_websocket import Socket, frame
 
 ALL = {"configure": ".*", "write": ".*", "read": ".*"}
 OPEN = ("/api/login", "/api/login/oauth2", "is-in-service", "ready-to-serve-clients", "below-node-connection-limit",
-        "reached-target-cluster-size")
+        "reached-target-cluster-size", "is-leader/{name}")
 
 
 @pytest.mark.parametrize("listener", ["http", "mqtt-ws"])

@@ -92,6 +92,7 @@ def test_all_that_is_described_wants_a_login(api):
             if nobody.request(method.upper(), at.replace("{", "").replace("}", "")).status != 401:
                 without.add(at)
     probes = "is-in-service ready-to-serve-clients below-node-connection-limit reached-target-cluster-size".split()
+    probes.append("is-leader/{name}")
     assert without == {"/api/login", "/api/login/oauth2", *(f"/api/health/checks/{probe}" for probe in probes)}
     assert nobody.request("GET", "overview").headers["WWW-Authenticate"].startswith("Basic")
 

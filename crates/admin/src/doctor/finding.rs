@@ -32,7 +32,13 @@ pub(crate) struct Finding {
 #[serde(rename_all = "snake_case")]
 #[schema(as = FindingKind)]
 pub(super) enum Kind {
+    NoQuorum,
+    NoLeader,
     Alarm,
+    NodeDown,
+    QuorumCritical,
+    UnderReplicated,
+    LaggingFollower,
     SilentLoss,
     MqttSessionDrops,
     MessagesDiscarded,
@@ -50,6 +56,10 @@ pub(super) enum Kind {
     RoutingCost,
     CertificateExpiry,
     LowLimit,
+    ClockSkew,
+    TwoVoters,
+    MixedVersions,
+    UnbalancedLeaders,
 }
 
 /// `serious` means that messages are lost or clients are refused, now or soon.
@@ -62,6 +72,7 @@ pub(super) enum Severity {
 }
 
 /// What `object` names. For `node`, it is a setting, a limit, a collection or a certificate's subject.
+/// For `cluster`, it is a node or the word `cluster`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = FindingObjectType)]
@@ -70,6 +81,7 @@ pub(super) enum ObjectType {
     Queue,
     MqttSession,
     Node,
+    Cluster,
 }
 
 impl Finding {

@@ -8,6 +8,7 @@ use menzil_node::driver::Node;
 
 use super::sessions::Sessions;
 use crate::backup::Backups;
+use crate::cluster_status::Survey;
 use crate::doctor::Doctor;
 use crate::history::{self, History};
 
@@ -19,6 +20,7 @@ pub struct Admin {
     pub backups: Arc<Backups>,
     pub(super) history: Arc<History>,
     pub(super) doctor: Arc<Doctor>,
+    pub(super) survey: Arc<Survey>,
     pub(super) sessions: Arc<Sessions>,
     pub(super) pace: Arc<super::live::Pace>,
     pub(super) snapshots: Arc<super::queue_snapshot::SharedSnapshots>,
@@ -33,6 +35,7 @@ impl Admin {
             backups: Arc::new(Backups::new()),
             history: Arc::default(),
             doctor: Arc::default(),
+            survey: Arc::default(),
             sessions: Arc::default(),
             pace: Arc::default(),
             snapshots: Arc::default(),
@@ -40,9 +43,20 @@ impl Admin {
         }
     }
 
-    /// Takes samples for rates, charts and findings until the server stops.
+    /// Takes samples for rates, charts and findings until the server stops, and answers the other
+    /// nodes' questions about them.
     pub async fn sample_history(self) {
+        self.serve_status();
         history::sample_loop(self.node, self.ingest, self.history, self.doctor).await;
+    }
+
+    /// Answers other nodes' questions about this one.
+    fn serve_status(&self) {
+        if let Some(cluster) = &self.node.cluster {
+            Survey::serve(&self.node, cluster);
+            super::nodes::serve(self, cluster);
+            super::quorum_status::serve(self, cluster);
+        }
     }
 }
 

@@ -1,11 +1,7 @@
 //! The cluster's nodes and groups, and join tokens.
 
-use menzil_cluster::{GroupId, Members, NodeId};
-use menzil_model::text_of;
-use menzil_node::catalog::Catalog;
-use menzil_node::cluster::View;
-
 use super::prelude::*;
+use crate::cluster_status::{ClusterStatus, Report};
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -13,60 +9,23 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(token))
 }
 
-/// Returns the cluster's nodes, and the leader and members of the catalog and each virtual host.
-#[utoipa::path(get, path = "/api/cluster", tag = "service")]
-async fn show(State(node): State<Arc<Node>>, _: Monitor) -> Reply {
-    let Some(cluster) = &node.cluster else {
-        return ok(&json!({"enabled": false}));
-    };
-    let (catalog, view) = (node.catalog.read(), cluster.view());
-    let placements = catalog.placements();
-    let group = |id: GroupId| {
-        let intended = placements.get(&id).map(|one| one.members.clone());
-        group(&catalog, &view, id, &intended.unwrap_or_default())
-    };
-    let nodes = catalog.members_by_rank().into_iter().map(|member| {
-        json!({
-            "name": member.peer.name,
-            "id": member.peer.id,
-            "address": member.peer.address,
-            "running": view.alive.contains(&member.peer.id),
-            "state": if member.is_leaving { "leaving" } else { "member" },
-        })
-    });
-    let vhosts = catalog.groups.iter().map(|([name], one)| {
-        let mut vhost = group(GroupId(one.id));
-        vhost["name"] = text_of(name.as_bytes()).into();
-        vhost
-    });
-    ok(&json!({
-        "enabled": true,
-        "cluster_id": cluster.peers.credentials().cluster_id(),
-        "node": cluster.peers.me().name,
-        "nodes": nodes.collect::<Vec<_>>(),
-        "catalog": group(GroupId::CATALOG),
-        "vhosts": vhosts.collect::<Vec<_>>(),
-    }))
-}
-
-fn group(catalog: &Catalog, view: &View, id: GroupId, intended: &Members) -> Value {
-    let name = |node: &NodeId| catalog.member(*node).map(|member| &member.peer.name);
-    let claim = view.claims.get(&id);
-    let members = claim.map_or(intended, |claim| &claim.members);
-    let is_online = |node: &&NodeId| {
-        claim.map_or_else(
-            || view.alive.contains(node),
-            |one| !one.behind.contains(node),
-        )
-    };
-    json!({
-        "leader": claim.and_then(|claim| name(&claim.leader)),
-        "term": claim.map(|claim| claim.term),
-        "members": members.voters.iter().filter_map(name).collect::<Vec<_>>(),
-        "online": members.voters.iter().filter(is_online).filter_map(name).collect::<Vec<_>>(),
-        "learners": members.learners.iter().filter_map(name).collect::<Vec<_>>(),
-        "settled": claim.is_some() && members.is_same(intended),
+/// Returns the cluster's nodes, the leader and members of the catalog and each virtual host, and
+/// what is wrong. Needs no quorum.
+#[utoipa::path(get, path = "/api/cluster", tag = "service",
+    responses((status = 200, body = ClusterStatus)))]
+async fn show(State(admin): State<Admin>, _: Monitor) -> Reply {
+    let mut reports = admin.survey.recent(&admin.node).await;
+    blocking(move || {
+        let node = &admin.node;
+        let Some(cluster) = &node.cluster else {
+            return ok(&json!({"enabled": false}));
+        };
+        reports.insert(cluster.me(), Arc::new(Report::with_lags(node, cluster)));
+        let mut status = ClusterStatus::of(node, cluster, &reports);
+        status.findings = crate::doctor::cluster_findings(&status);
+        ok(&status)
     })
+    .await
 }
 
 /// Creates a token with which one node can join through this one, within a day.

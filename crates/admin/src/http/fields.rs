@@ -127,7 +127,7 @@ const FIGURES: [&str; 5] = [
     "send_",
 ];
 
-const OBSERVED: [&str; 13] = [
+const OBSERVED: [&str; 16] = [
     "cluster_state",
     "consumer_capacity",
     "consumer_utilisation",
@@ -136,7 +136,10 @@ const OBSERVED: [&str; 13] = [
     "disk_writes",
     "effective_policy_definition",
     "exclusive_consumer_tag",
+    "leader",
+    "members",
     "memory",
+    "online",
     "operator_policy",
     "policy",
     "single_active_consumer_tag",

@@ -1,50 +1,60 @@
 //! `/api/health/checks`: each check returns 200 or 503. As in RabbitMQ, the checks used by probes
 //! need no authentication.
 
+mod cluster;
+
+use axum::routing::get;
 use menzil_base::config::Protocol;
 use menzil_base::{host, log};
 
 use super::prelude::*;
 use super::schemas::HealthCheck;
+use crate::cluster_status::{Report, Reports, availability};
 
 pub(super) fn routes() -> Routes {
-    let checks = Routes::default()
+    cluster::routes()
         .routes(routes!(check_alarms))
         .routes(routes!(check_local_alarms))
         .routes(routes!(check_port))
         .routes(routes!(check_protocols))
         .routes(routes!(check_certificates))
-        .routes(routes!(check_quorum))
         .routes(routes!(check_cluster_size))
         .routes(routes!(check_service))
         .routes(routes!(check_connections))
         .routes(routes!(check_readiness))
-        .routes(routes!(check_recovered));
-    LIKE_RECOVERED.iter().fold(checks, |checks, path| {
-        checks.route(path, axum::routing::get(check_recovered))
-    })
+        .route("/api/healthchecks/node", get(check_answers))
+        .route("/api/healthchecks/node/{node}", get(check_answers))
 }
 
-/// Fails if an alarm is active.
+/// Fails if an alarm is active on any reachable node.
 #[utoipa::path(get, path = "/api/health/checks/alarms", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_alarms(State(node): State<Arc<Node>>, _: Caller) -> Reply {
-    alarms(&node, "There are alarms in effect in the cluster")
+async fn check_alarms(State(admin): State<Admin>, _: Caller) -> Reply {
+    let others = admin.survey.current(&admin.node).await;
+    alarms(
+        &admin.node,
+        &others,
+        "There are alarms in effect in the cluster",
+    )
 }
 
 /// Fails if an alarm is active on this node.
 #[utoipa::path(get, path = "/api/health/checks/local-alarms", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_local_alarms(State(node): State<Arc<Node>>, _: Caller) -> Reply {
-    alarms(&node, "There are alarms in effect on the node")
+    alarms(
+        &node,
+        &Reports::new(),
+        "There are alarms in effect on the node",
+    )
 }
 
-fn alarms(node: &Node, reason: &str) -> Reply {
-    let raised = node.alarms.raised();
-    let mut alarms: Vec<_> = raised
-        .map(|alarm| json!({"node": host::node_name(), "resource": alarm.resource()}))
-        .collect();
-    alarms.dedup();
+fn alarms(node: &Node, others: &Reports, reason: &str) -> Reply {
+    let (own, mut alarms) = (Arc::new(Report::of(node)), Vec::new());
+    for report in std::iter::once(&own).chain(others.values()) {
+        let resources = report.alarms.iter();
+        alarms.extend(resources.map(|one| json!({"node": report.name, "resource": one})));
+    }
     if alarms.is_empty() {
         return passed();
     }
@@ -136,24 +146,15 @@ async fn check_certificates(
     failed(&json!({"status": "failed", "reason": "Certificates expiring", "expired": expired}))
 }
 
-/// Always passes, because a single node has no quorum to lose.
-#[utoipa::path(get, path = "/api/health/checks/node-is-quorum-critical", tag = "health",
-    responses((status = 200, body = HealthCheck)))]
-async fn check_quorum(_: Caller) -> Reply {
-    ok(&json!({"status": "ok", "reason": "single node cluster"}))
-}
-
-/// Always passes, because the target size is one node. Needs no authentication.
+/// Always passes, because no target size is configured. Needs no authentication.
 #[utoipa::path(get, path = "/api/health/checks/reached-target-cluster-size", tag = "health",
     responses((status = 200, body = HealthCheck)))]
 async fn check_cluster_size() -> Reply {
     passed()
 }
 
-/// Always passes, because a node listens only after it has recovered every virtual host.
-#[utoipa::path(get, path = "/api/health/checks/virtual-hosts", tag = "health",
-    responses((status = 200, body = HealthCheck)))]
-async fn check_recovered(_: Caller) -> Reply {
+/// RabbitMQ's oldest check, which passes whenever the node answers.
+async fn check_answers(_: Caller) -> Reply {
     passed()
 }
 
@@ -171,11 +172,13 @@ async fn check_connections(State(node): State<Arc<Node>>) -> Reply {
     crowded(&node).unwrap_or_else(passed)
 }
 
-/// Fails if the node is out of service or at its connection limit. Needs no authentication.
+/// Fails if the node is out of service, is at its connection limit, has no quorum, or lacks the
+/// current catalog. Needs no authentication.
 #[utoipa::path(get, path = "/api/health/checks/ready-to-serve-clients", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_readiness(State(node): State<Arc<Node>>) -> Reply {
     out_of_service(&node)
+        .or_else(|| cut_off(&node))
         .or_else(|| crowded(&node))
         .unwrap_or_else(passed)
 }
@@ -185,6 +188,13 @@ fn out_of_service(node: &Node) -> Option<Reply> {
     is_out.then(|| {
         failed(&json!({"status": "failed", "reason": "the node is drained or shutting down"}))
     })
+}
+
+fn cut_off(node: &Node) -> Option<Reply> {
+    let reason = availability(node, node.cluster.as_ref()?)
+        .err()?
+        .to_string();
+    Some(failed(&json!({"status": "failed", "reason": reason})))
 }
 
 fn crowded(node: &Node) -> Option<Reply> {
@@ -205,15 +215,3 @@ fn failed(body: &Value) -> Reply {
 
 const NO_LISTENER: &str = "No active listener";
 const NO_UNIT: &str = "Time unit not recognised. Supported units: days, weeks, months, years.";
-
-/// What else is true of one node that answers.
-const LIKE_RECOVERED: [&str; 8] = [
-    "/api/healthchecks/node",
-    "/api/healthchecks/node/{node}",
-    "/api/health/checks/metadata-store/initialized",
-    "/api/health/checks/metadata-store/initialized/with-data",
-    "/api/health/checks/quorum-queues-without-elected-leaders/all-vhosts",
-    "/api/health/checks/quorum-queues-without-elected-leaders/all-vhosts/pattern/{pattern}",
-    "/api/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}",
-    "/api/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}/pattern/{pattern}",
-];

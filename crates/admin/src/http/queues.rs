@@ -15,6 +15,7 @@ use super::prelude::*;
 use super::rates::Rates;
 use super::read_request::{ReadRequest, add_policies, extend, found, text};
 use super::{connections, consumers};
+use crate::cluster_status::vhost_status;
 use crate::definitions::json_of;
 use crate::history::Reading;
 
@@ -51,14 +52,17 @@ async fn list_in(request: ReadRequest) -> Reply {
 fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
     let snapshots = request.shards.iter().map(|shard| request.queues(shard));
     let snapshots: Vec<_> = snapshots.collect();
+    let shards = request.shards.iter();
+    let replicas: Vec<_> = shards.map(|one| replicas(&request.node, one)).collect();
     let mut items = Vec::new();
     let mut keys = Vec::new();
-    for (shard, snapshot) in request.shards.iter().zip(&snapshots) {
+    for ((shard, snapshot), replicas) in request.shards.iter().zip(&snapshots).zip(&replicas) {
         let own = || {
             snapshot.queues().map(|(name, queue)| Item {
                 name,
                 shard,
                 policies: &snapshot.policies,
+                replicas,
                 queue,
                 rates,
                 sort_key: None,
@@ -93,6 +97,7 @@ fn one(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply {
         name: &text(&queue.definition.name),
         shard,
         policies,
+        replicas: &replicas(node, shard),
         queue,
         rates,
         sort_key: None,
@@ -214,10 +219,18 @@ pub(super) fn find(shard: &ShardDriver, name: &Short) -> Result<QueueView, ApiEr
     found(shard.look(|shard| shard.view_queue(name.as_bytes())))
 }
 
+/// The fields of a virtual host's replicated queues. Null on a single node.
+fn replicas(node: &Node, shard: &ShardDriver) -> Value {
+    vhost_status(node, shard.name.as_bytes()).map_or(Value::Null, |(_, group)| {
+        json!({ "leader": host::node_name(), "members": group.members, "online": group.online })
+    })
+}
+
 struct Item<'a> {
     name: &'a str,
     shard: &'a ShardDriver,
     policies: &'a PoliciesView,
+    replicas: &'a Value,
     queue: &'a QueueView,
     rates: &'a Rates<'a>,
     /// The value of the field that the request sorts by.
@@ -237,6 +250,9 @@ impl Listed for Item<'_> {
             json!({ "effective_policy_definition": json_of(&applied.definition) }),
         );
         add_policies(&mut object, &applied);
+        if self.queue.definition.durable && !self.queue.definition.exclusive {
+            extend(&mut object, self.replicas.clone());
+        }
         self.rates
             .add(&mut object, Reading::of_queue(self.shard.id, self.queue));
         object

@@ -48,10 +48,9 @@ const REASONS: [(&str, &[&str]); 9] = [
         &["config/effective"],
     ),
     (
-        "queue replicas are not supported on a single node",
+        "replicas belong to a virtual host, and cannot be changed for a single queue",
         &[
             "queues/{vhost}/{name}/actions",
-            "queues/quorum/{vhost}/{name}/status",
             "queues/quorum/{vhost}/{name}/replicas/{action}",
             "queues/quorum/replicas/on/{node}/{action}",
         ],

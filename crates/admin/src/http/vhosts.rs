@@ -67,10 +67,25 @@ fn shown(node: &Node, shard: &ShardDriver, rates: &Rates<'_>) -> Value {
         "default_queue_type": vhost.default_queue_type(),
         "protected_from_deletion": vhost.protected_from_deletion,
         "tracing": vhost.tracing,
-        "cluster_state": { host::node_name(): "running" },
+        "cluster_state": cluster_state(node, shard.name.as_bytes()),
     });
     rates.add_of_virtual_host(&mut object, shard);
     object
+}
+
+/// Every node that reaches the leader serves a virtual host, with or without a replica.
+fn cluster_state(node: &Node, vhost: &[u8]) -> Value {
+    let Some(cluster) = &node.cluster else {
+        return json!({ host::node_name(): "running" });
+    };
+    let (view, has_leader) = (cluster.view(), cluster.leader_of(vhost).is_ok());
+    let state = |id| match (view.alive.contains(&id), has_leader) {
+        (false, _) => "nodedown",
+        (true, false) => "stopped",
+        (true, true) => "running",
+    };
+    let members = cluster.peers.members().into_iter();
+    members.map(|peer| (peer.name, state(peer.id))).collect()
 }
 
 /// Omitted fields keep their current values.

@@ -27,9 +27,18 @@ pub(crate) enum Verb {
     CheckLocalAlarms,
     /// Check that all virtual hosts are running
     CheckVirtualHosts,
-    /// Check that stopping the node costs no queue its quorum
-    #[command(hide = true, alias = "check_if_node_is_mirror_sync_critical")]
+    /// Check that the node can be stopped
+    #[command(alias = "check_if_node_is_mirror_sync_critical")]
     CheckIfNodeIsQuorumCritical,
+    /// Check that the virtual host's queues have a leader
+    #[command(hide = true)]
+    CheckForQuorumQueuesWithoutAnElectedLeader {
+        /// Ignored, since a virtual host's queues share one leader
+        pattern: Option<String>,
+        /// Check all virtual hosts
+        #[arg(long)]
+        across_all_vhosts: bool,
+    },
     /// Check that the definitions are loaded
     #[command(
         hide = true,
@@ -86,6 +95,14 @@ impl Verb {
                 &["node-is-quorum-critical"],
                 "The node is not critical for any quorum",
             ),
+            Self::CheckForQuorumQueuesWithoutAnElectedLeader {
+                across_all_vhosts, ..
+            } => {
+                let check = "quorum-queues-without-elected-leaders";
+                let (all, one) = ([check, "all-vhosts"], [check, "vhost", context.vhost()]);
+                let path: &[&str] = if across_all_vhosts { &all } else { &one };
+                health(path, "All queues have a leader")
+            }
             Self::CheckIfMetadataStoreIsInitialized => health(
                 &["metadata-store", "initialized"],
                 "The metadata store is initialized",

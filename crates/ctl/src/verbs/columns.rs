@@ -78,7 +78,9 @@ impl Column {
             ("definition" | "value" | "limits", _) => json!(value.to_string()),
             ("arguments" | "client_properties", false) => json!(term(value)),
             ("arguments" | "client_properties", true) => typed(value).1,
-            ("tags", false) => json!(format!("[{}]", joined(items(value).iter().map(text), ", "))),
+            ("tags" | "members" | "online", false) => {
+                json!(format!("[{}]", joined(items(value).iter().map(text), ", ")))
+            }
             _ => value.clone(),
         }
     }
@@ -119,7 +121,7 @@ pub(super) const QUEUES: Columns = Columns {
     others: "type state durable auto_delete exclusive arguments policy operator_policy \
              effective_policy_definition messages_ready messages_unacknowledged consumers \
              message_bytes message_bytes_ready message_bytes_unacknowledged memory \
-             consumer_capacity consumer_utilisation",
+             consumer_capacity consumer_utilisation leader members online",
 };
 pub(super) const EXCHANGES: Columns = Columns {
     usual: "name type",

@@ -310,17 +310,18 @@ pub(super) fn listeners(overview: &Value) -> Vec<Value> {
     };
     items(field(overview, "listeners"))
         .iter()
+        .filter(|one| field(one, "node") == field(overview, "node"))
         .map(listener)
         .collect()
 }
 
-fn listener_line(listener: &Value) -> String {
+pub(super) fn listener_line(listener: &Value) -> String {
     let [interface, port, protocol] =
         ["interface", "port", "protocol"].map(|key| text(field(listener, key)));
     format!("Interface: {interface}, port: {port}, protocol: {protocol}")
 }
 
-fn alarms(node: &Value) -> Vec<Value> {
+pub(super) fn alarms(node: &Value) -> Vec<Value> {
     let all = [("mem_alarm", "memory"), ("disk_free_alarm", "disk")].into_iter();
     let raised = all.filter(|(key, _)| field(node, key) == true);
     raised

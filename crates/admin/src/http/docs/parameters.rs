@@ -105,5 +105,5 @@ const HISTORY: [(&str, &[Series]); 7] = [
     ("Exchange", &[MESSAGES]),
     ("Channel", &[MESSAGES]),
     ("Connection", &[("data_rates", "data rate")]),
-    ("Node", &[("node_stats", "resource use")]),
+    ("AnyNode", &[("node_stats", "resource use")]),
 ];

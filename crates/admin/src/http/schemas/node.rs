@@ -73,6 +73,22 @@ struct WebContext {
 }
 
 #[derive(ToSchema)]
+#[serde(untagged)]
+pub(crate) enum AnyNode {
+    Answering(Box<Node>),
+    Unreachable(UnreachableNode),
+}
+
+/// A member of the cluster that is down or did not answer in time.
+#[derive(ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct UnreachableNode {
+    name: String,
+    r#type: String,
+    running: bool,
+}
+
+#[derive(ToSchema)]
 pub(crate) struct Node {
     #[serde(flatten)]
     product: Product,
@@ -149,6 +165,39 @@ pub(crate) struct HealthCheck {
     missing: Option<Value>,
     expired: Option<Vec<ExpiringCertificate>>,
     connections: Option<u64>,
+    queues: Option<Vec<AffectedQueues>>,
+    #[schema(rename = "virtual-hosts")]
+    virtual_hosts: Option<Vec<String>>,
+}
+
+/// All queues of a virtual host (`*`), or the catalog.
+#[derive(ToSchema)]
+struct AffectedQueues {
+    name: String,
+    readable_name: String,
+    virtual_host: String,
+    r#type: String,
+}
+
+/// A replica on a node that did not answer has no numbers.
+#[derive(ToSchema)]
+pub(crate) struct Replica {
+    #[schema(rename = "Node Name")]
+    node: String,
+    /// `leader`, `follower`, or `noproc` if the node did not answer.
+    #[schema(rename = "Raft State")]
+    state: String,
+    /// `voter` or `non_voter`.
+    #[schema(rename = "Membership")]
+    membership: String,
+    #[schema(rename = "Last Log Index")]
+    last: Option<u64>,
+    #[schema(rename = "Last Applied")]
+    applied: Option<u64>,
+    #[schema(rename = "Commit Index")]
+    committed: Option<u64>,
+    #[schema(rename = "Term")]
+    term: Option<u64>,
 }
 
 #[derive(ToSchema)]

@@ -11,6 +11,12 @@ pub(crate) struct Queue {
     name: String,
     vhost: String,
     node: String,
+    /// The node that leads its virtual host. Only for replicated queues: durable ones in a cluster.
+    leader: Option<String>,
+    /// The nodes with a voting replica. Only for replicated queues.
+    members: Option<Vec<String>>,
+    /// The members that are reachable and have caught up. Only for replicated queues.
+    online: Option<Vec<String>>,
     state: String,
     /// `classic` or `quorum`.
     r#type: String,

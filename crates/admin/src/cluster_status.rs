@@ -1,0 +1,150 @@
+//! The state of a cluster as this node sees it, for the API, health checks, metrics and the doctor.
+//!
+//! Invariant: it is built from local knowledge, so a node without a quorum can show it. The other
+//! nodes' [`Reports`] only add details.
+
+mod group;
+mod survey;
+
+use menzil_base::host;
+use menzil_cluster::{GroupId, NodeId};
+use menzil_model::text_of;
+use menzil_node::cluster::{Cluster, Unavailable};
+use menzil_node::driver::Node;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use crate::doctor::Finding;
+use group::Groups;
+pub(crate) use group::{GroupState, GroupStatus};
+pub(crate) use survey::{Report, Reports, Survey, ask};
+
+/// A single node has only `enabled`.
+#[derive(Default, Serialize, ToSchema)]
+pub(crate) struct ClusterStatus {
+    /// Whether this node is a member of a cluster.
+    enabled: bool,
+    #[serde(default)]
+    cluster_id: String,
+    /// The node that answers.
+    #[serde(default)]
+    pub(crate) node: String,
+    /// Why this node cannot serve clients. Null if it has a quorum and the current catalog.
+    pub(crate) unavailable: Option<String>,
+    /// In the order in which they joined.
+    #[serde(default)]
+    pub(crate) nodes: Vec<NodeStatus>,
+    /// The group that replicates users, permissions and the lists of nodes and virtual hosts.
+    #[serde(default)]
+    pub(crate) catalog: GroupStatus,
+    #[serde(default)]
+    pub(crate) vhosts: Vec<GroupStatus>,
+    /// The cluster's problems at this instant. `/api/doctor` has those that last.
+    #[serde(default)]
+    pub(crate) findings: Vec<Finding>,
+}
+
+#[derive(Default, Serialize, ToSchema)]
+#[schema(as = ClusterNode)]
+pub(crate) struct NodeStatus {
+    pub(crate) name: String,
+    pub(crate) id: u64,
+    /// Where the other nodes connect.
+    pub(crate) address: String,
+    /// Whether the answering node has heard from it in the last second.
+    pub(crate) running: bool,
+    /// `member`, or `leaving` while it is being removed.
+    pub(crate) state: &'static str,
+    pub(crate) being_drained: bool,
+    /// Null if it has not connected since the answering node started.
+    pub(crate) version: Option<String>,
+    /// Its clock minus that of the answering node.
+    pub(crate) clock_offset_ms: Option<i64>,
+    /// `memory` and `disk`.
+    pub(crate) alarms: Vec<String>,
+    /// The number of virtual hosts that it leads.
+    pub(crate) leaders: usize,
+    /// The number of virtual hosts of which it has a replica.
+    pub(crate) replicas: usize,
+    /// The most committed entries that one of its replicas lacks.
+    pub(crate) lag_entries: u64,
+}
+
+impl ClusterStatus {
+    /// Takes time in proportion to the number of virtual hosts.
+    pub(crate) fn of(node: &Node, cluster: &Cluster, reports: &Reports) -> Self {
+        let groups = Groups::new(node, cluster, reports);
+        let vhosts = groups.catalog.groups.iter();
+        let vhosts = vhosts.map(|([name], one)| groups.vhost(text_of(name.as_bytes()), one));
+        let mut status = Self {
+            enabled: true,
+            cluster_id: cluster.peers.credentials().cluster_id().to_owned(),
+            node: host::node_name().to_owned(),
+            unavailable: availability(node, cluster).err().map(|why| why.to_string()),
+            nodes: Vec::new(),
+            catalog: groups.of_catalog(),
+            vhosts: vhosts.collect(),
+            findings: Vec::new(),
+        };
+        for member in groups.catalog.members_by_rank() {
+            let (id, name) = (member.peer.id, &member.peer.name);
+            let (running, report) = (groups.view.alive.contains(&id), reports.get(&id));
+            let version = cluster.peers.version_of(id).map(|version| version.release);
+            let (is_draining, clock_offset_ms) = last_ping(cluster, id);
+            let lags = status.groups().filter_map(|one| one.lag_entries.get(name));
+            let vhosts = status.vhosts.iter();
+            let node = NodeStatus {
+                name: name.clone(),
+                id,
+                address: member.peer.address.clone(),
+                running,
+                state: if member.is_leaving {
+                    "leaving"
+                } else {
+                    "member"
+                },
+                being_drained: running && is_draining || report.is_some_and(|one| one.is_drained),
+                version,
+                clock_offset_ms: clock_offset_ms.filter(|_| running),
+                alarms: report.map(|one| one.alarms.clone()).unwrap_or_default(),
+                leaders: vhosts.clone().filter(|one| one.is_led_by(name)).count(),
+                replicas: vhosts.filter(|one| one.has_replica_on(name)).count(),
+                lag_entries: lags.max().copied().unwrap_or(0),
+            };
+            status.nodes.push(node);
+        }
+        status
+    }
+
+    /// The catalog, then the virtual hosts.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = &GroupStatus> + Clone {
+        std::iter::once(&self.catalog).chain(&self.vhosts)
+    }
+
+    /// Whether the answering node reaches more than half of the nodes.
+    pub(crate) fn has_majority(&self) -> bool {
+        2 * self.nodes.iter().filter(|one| one.running).count() > self.nodes.len()
+    }
+}
+
+/// Whether this node can serve clients. An election among a majority does not count against it.
+pub(crate) fn availability(node: &Node, cluster: &Cluster) -> Result<(), Unavailable> {
+    if 2 * cluster.view().alive.len() <= cluster.peers.members().len() {
+        cluster.catalog_leader()?;
+    }
+    cluster.check_catalog(node.clock.uptime_ms())
+}
+
+/// The group of a virtual host. `None` on a single node.
+pub(crate) fn vhost_status(node: &Node, vhost: &[u8]) -> Option<(GroupId, GroupStatus)> {
+    let reports = Reports::new();
+    let groups = Groups::new(node, node.cluster.as_ref()?, &reports);
+    let group = groups.catalog.groups.get([vhost])?;
+    Some((GroupId(group.id), groups.vhost(text_of(vhost), group)))
+}
+
+/// Whether a node was draining, and its clock offset.
+fn last_ping(cluster: &Cluster, id: NodeId) -> (bool, Option<i64>) {
+    let engine = cluster.engine();
+    (engine.is_draining(id), engine.clock_offset_ms(id))
+}

@@ -1,0 +1,145 @@
+//! The leader and the replicas of a virtual host or of the catalog.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use menzil_cluster::{GroupId, Members, NodeId};
+use menzil_node::catalog::Catalog;
+use menzil_node::catalog::cluster::Group;
+use menzil_node::cluster::{Cluster, View};
+use menzil_node::driver::Node;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::Reports;
+
+#[derive(Default, Serialize, ToSchema)]
+#[schema(as = ClusterGroup)]
+pub(crate) struct GroupStatus {
+    /// The virtual host. Absent for the catalog.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) name: Option<String>,
+    pub(crate) state: GroupState,
+    /// Null if the answering node reaches no leader.
+    pub(crate) leader: Option<String>,
+    pub(crate) term: Option<u64>,
+    /// The nodes that vote.
+    pub(crate) members: Vec<String>,
+    /// The members that the leader reaches and that have caught up. Without a leader, those that
+    /// the answering node reaches.
+    pub(crate) online: Vec<String>,
+    /// The nodes that receive the log and do not vote.
+    pub(crate) learners: Vec<String>,
+    /// Whether it has a leader, and no change of members is pending.
+    pub(crate) settled: bool,
+    /// For each replica that lacks committed entries, their number. An entry is a batch of changes.
+    pub(crate) lag_entries: BTreeMap<String, u64>,
+    /// The replicas that are catching up by snapshot.
+    pub(crate) receiving_snapshot: Vec<String>,
+}
+
+/// `under_replicated` means that a replica is offline or still to be added, and `quorum_critical`
+/// that the loss of one more would also stop the group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = ClusterGroupState)]
+pub(crate) enum GroupState {
+    #[default]
+    Healthy,
+    UnderReplicated,
+    QuorumCritical,
+    NoLeader,
+}
+
+impl GroupStatus {
+    pub(crate) fn is_led_by(&self, node: &str) -> bool {
+        self.leader.as_deref() == Some(node)
+    }
+
+    pub(crate) fn has_replica_on(&self, node: &String) -> bool {
+        self.members.contains(node) || self.learners.contains(node)
+    }
+
+    /// Whether that node votes, and the other online members are no majority.
+    pub(crate) fn depends_on(&self, node: &String) -> bool {
+        let others = self.online.iter().filter(|one| *one != node).count();
+        self.members.contains(node) && 2 * others <= self.members.len()
+    }
+
+    /// Whether there is a leader, and it does not count that voter as online.
+    pub(crate) fn is_behind_on(&self, node: &String) -> bool {
+        self.leader.is_some() && self.members.contains(node) && !self.online.contains(node)
+    }
+
+    fn state_with(&self, intended_voters: usize) -> GroupState {
+        let (online, voters) = (self.online.len(), self.members.len());
+        if self.leader.is_none() {
+            GroupState::NoLeader
+        } else if online < voters && online <= voters / 2 + 1 {
+            GroupState::QuorumCritical
+        } else if online < voters.max(intended_voters) {
+            GroupState::UnderReplicated
+        } else {
+            GroupState::Healthy
+        }
+    }
+}
+
+/// Describes groups from one view and one version of the catalog.
+pub(super) struct Groups<'a> {
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) view: Arc<View>,
+    reports: &'a Reports,
+}
+
+impl<'a> Groups<'a> {
+    pub(super) fn new(node: &Node, cluster: &Cluster, reports: &'a Reports) -> Self {
+        Self {
+            catalog: node.catalog.read(),
+            view: cluster.view(),
+            reports,
+        }
+    }
+
+    pub(super) fn of_catalog(&self) -> GroupStatus {
+        let placement = self.catalog.placements().remove(&GroupId::CATALOG);
+        self.status(GroupId::CATALOG, &placement.unwrap_or_default().members)
+    }
+
+    pub(super) fn vhost(&self, name: String, group: &Group) -> GroupStatus {
+        GroupStatus {
+            name: Some(name),
+            ..self.status(GroupId(group.id), &Members::voting(group.voters.clone()))
+        }
+    }
+
+    fn status(&self, id: GroupId, intended: &Members) -> GroupStatus {
+        let name = |node: &NodeId| Some(self.catalog.member(*node)?.peer.name.clone());
+        let claim = self.view.claims.get(&id);
+        let members = claim.map_or(intended, |claim| &claim.members);
+        let online = members.voters.iter().filter(|node| match claim {
+            Some(claim) => !claim.behind.contains(node),
+            None => self.view.alive.contains(node),
+        });
+        let report = claim.and_then(|claim| self.reports.get(&claim.leader));
+        let lags = report.and_then(|report| report.lags.get(&id.0));
+        let lags = lags.into_iter().flatten();
+        let receiving = lags.clone().filter(|lag| lag.is_receiving_snapshot);
+        let mut status = GroupStatus {
+            name: None,
+            state: GroupState::Healthy,
+            leader: claim.and_then(|claim| name(&claim.leader)),
+            term: claim.map(|claim| claim.term),
+            members: members.voters.iter().filter_map(name).collect(),
+            online: online.filter_map(name).collect(),
+            learners: members.learners.iter().filter_map(name).collect(),
+            settled: claim.is_some() && members.is_same(intended),
+            receiving_snapshot: receiving.filter_map(|lag| name(&lag.node)).collect(),
+            lag_entries: lags
+                .filter_map(|lag| Some((name(&lag.node)?, lag.entries)))
+                .collect(),
+        };
+        status.state = status.state_with(intended.voters.len());
+        status
+    }
+}

@@ -1,0 +1,196 @@
+//! Asks the other nodes for what only they know.
+//!
+//! Invariant: no request waits for a node for longer than [`DEADLINE`], or after that node is lost.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use menzil_base::config::Protocol;
+use menzil_base::host;
+use menzil_cluster::NodeId;
+use menzil_node::cluster::Cluster;
+use menzil_node::driver::Node;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+const SERVICE: &str = "status-report";
+const DEADLINE: Duration = Duration::from_secs(3);
+/// The age up to which [`Survey::recent`] uses reports again, and how long it waits for new ones.
+const AGE_MAX: Duration = Duration::from_secs(1);
+const PATIENCE: Duration = Duration::from_millis(250);
+
+/// What a node says about itself.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Report {
+    pub(crate) name: String,
+    pub(crate) is_drained: bool,
+    /// The resources, as RabbitMQ names them.
+    pub(crate) alarms: Vec<String>,
+    /// As in `/api/overview`.
+    pub(crate) listeners: Vec<Value>,
+    pub(crate) contexts: Vec<Value>,
+    /// For the groups that it leads, the followers that lack entries.
+    pub(super) lags: BTreeMap<u64, Vec<Lag>>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Lag {
+    pub(super) node: NodeId,
+    pub(super) entries: u64,
+    pub(super) is_receiving_snapshot: bool,
+}
+
+pub(crate) type Reports = BTreeMap<NodeId, Arc<Report>>;
+
+impl Report {
+    /// Without the lags.
+    pub(crate) fn of(node: &Node) -> Self {
+        let (name, alarms) = (host::node_name(), node.alarms.raised());
+        let mut report = Self {
+            name: name.to_owned(),
+            is_drained: node.maintenance.is_draining(),
+            alarms: alarms.map(|alarm| alarm.resource().to_owned()).collect(),
+            ..Self::default()
+        };
+        report.alarms.dedup();
+        for endpoint in node.listening.lock().iter() {
+            let (ip, port) = (endpoint.address.ip(), endpoint.address.port());
+            let (protocol, tls) = (endpoint.protocol.api_name(endpoint.is_tls), endpoint.is_tls);
+            report.listeners.push(json!({
+                "node": name, "protocol": protocol, "ip_address": ip, "port": port, "tls": tls,
+            }));
+            if endpoint.protocol == Protocol::Http {
+                report.contexts.push(json!({
+                    "node": name, "description": "HTTP API", "path": "/", "port": port.to_string(),
+                }));
+            }
+        }
+        report
+    }
+
+    /// Locks the engine once for each group that this node leads.
+    pub(crate) fn with_lags(node: &Node, cluster: &Cluster) -> Self {
+        let (mut report, view) = (Self::of(node), cluster.view());
+        let led = view.claims.values();
+        for claim in led.filter(|claim| claim.leader == cluster.me()) {
+            let status = cluster.engine().status(claim.group);
+            let followers = status.into_iter().flat_map(|status| status.followers);
+            for follower in followers.filter(|follower| follower.lag_entries > 0) {
+                report.lags.entry(claim.group.0).or_default().push(Lag {
+                    node: follower.node,
+                    entries: follower.lag_entries,
+                    is_receiving_snapshot: follower.is_receiving_snapshot,
+                });
+            }
+        }
+        report
+    }
+}
+
+/// The latest reports of the other nodes.
+#[derive(Default)]
+pub(crate) struct Survey {
+    reports: Mutex<Reports>,
+    /// When the last round of questions began. Held during a round.
+    began: Arc<tokio::sync::Mutex<Option<Instant>>>,
+}
+
+impl Survey {
+    /// Answers the other nodes' surveys.
+    pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+        let node = Arc::clone(node);
+        cluster.peers.answer(SERVICE, move |_, _: Value| {
+            let node = Arc::clone(&node);
+            let report = move || Some(Report::with_lags(&node, node.cluster.as_ref()?));
+            async { tokio::task::spawn_blocking(report).await.ok().flatten() }
+        });
+    }
+
+    /// The reports of the other reachable nodes, made after this call if they answer.
+    pub(crate) async fn current(self: &Arc<Self>, node: &Arc<Node>) -> Reports {
+        self.refreshed(node, Duration::ZERO, 2 * DEADLINE).await
+    }
+
+    /// As [`Survey::current`], but prefers older reports to a wait.
+    pub(crate) async fn recent(self: &Arc<Self>, node: &Arc<Node>) -> Reports {
+        self.refreshed(node, AGE_MAX, PATIENCE).await
+    }
+
+    async fn refreshed(
+        self: &Arc<Self>,
+        node: &Arc<Node>,
+        age_max: Duration,
+        patience: Duration,
+    ) -> Reports {
+        let Some(cluster) = &node.cluster else {
+            return Reports::new();
+        };
+        let asked = Instant::now();
+        let round = async {
+            let mut began = Arc::clone(&self.began).lock_owned().await;
+            if began.is_some_and(|began| began + age_max >= asked) {
+                return;
+            }
+            let (survey, node) = (Arc::clone(self), Arc::clone(node));
+            // A task, so that the round ends even if this request stops waiting.
+            let _ = tokio::spawn(async move {
+                *began = Some(Instant::now());
+                let nodes = node.cluster.as_ref().map(|one| one.view().alive.clone());
+                let answers = ask(&node, &nodes.unwrap_or_default(), SERVICE, &Value::Null).await;
+                survey.store(answers);
+                drop(began);
+            })
+            .await;
+        };
+        let _ = tokio::time::timeout(patience, round).await;
+        let (view, mut reports) = (cluster.view(), self.reports.lock());
+        reports.retain(|id, _| view.alive.contains(id));
+        reports.clone()
+    }
+
+    fn store(&self, answers: BTreeMap<NodeId, Value>) {
+        for (id, answer) in answers {
+            if let Ok(report) = serde_json::from_value(answer) {
+                self.reports.lock().insert(id, Arc::new(report));
+            }
+        }
+    }
+}
+
+/// Asks those of the nodes that are reachable, at the same time, and returns the answers that came.
+/// This node is not asked.
+pub(crate) async fn ask(
+    node: &Arc<Node>,
+    nodes: &[NodeId],
+    service: &'static str,
+    question: &Value,
+) -> BTreeMap<NodeId, Value> {
+    let mut calls = JoinSet::new();
+    for &id in nodes {
+        let (node, question) = (Arc::clone(node), question.clone());
+        calls.spawn(async move {
+            let cluster = node.cluster.as_ref().filter(|one| one.me() != id)?;
+            let mut view = cluster.view.subscribe();
+            let lost = async {
+                view.wait_for(|view| !view.alive.contains(&id))
+                    .await
+                    .is_ok()
+            };
+            let answer: Value = tokio::select! {
+                biased;
+                _ = tokio::time::timeout(DEADLINE, lost) => return None,
+                answer = cluster.peers.call(id, service, &question) => answer.ok()?,
+            };
+            (!answer.is_null()).then_some((id, answer))
+        });
+    }
+    let mut answers = BTreeMap::new();
+    while let Some(answer) = calls.join_next().await {
+        answers.extend(answer.ok().flatten());
+    }
+    answers
+}

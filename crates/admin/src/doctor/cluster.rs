@@ -1,0 +1,202 @@
+//! Problems of a cluster: lost quorums, missing replicas, and nodes that differ from the others.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use menzil_node::driver::Node;
+
+use super::finding::{Finding, Kind, ObjectType};
+use super::report::{Audience, Report};
+use super::words::{argument, count, duration, quoted};
+use crate::cluster_status::{self, ClusterStatus, GroupState, GroupStatus, NodeStatus, Reports};
+
+const CLOCK_OFFSET_MS_MAX: u64 = 2000;
+/// With fewer virtual hosts, one node may well lead them all.
+const BALANCED_VHOSTS_MIN: usize = 3;
+const NAMES_MAX: usize = 3;
+
+/// The problems of the last examination. One is reported when it is seen twice in a row, so that
+/// elections and restarts are not.
+#[derive(Default)]
+pub(super) struct Seen(BTreeSet<(Kind, String)>);
+
+impl Seen {
+    pub(super) fn examine(&mut self, node: &Node, report: &mut Report) {
+        let Some(cluster) = &node.cluster else { return };
+        let own = cluster_status::Report::of(node);
+        let reports = Reports::from([(cluster.me(), own.into())]);
+        let before = std::mem::take(&mut self.0);
+        for finding in findings(&ClusterStatus::of(node, cluster, &reports)) {
+            let key = (finding.kind, finding.object.clone());
+            if before.contains(&key) {
+                if finding.kind == Kind::NoQuorum {
+                    report.add(Audience::Others, finding.clone());
+                }
+                report.add(Audience::Monitors, finding);
+            }
+            self.0.insert(key);
+        }
+    }
+}
+
+/// The most severe first. There is at most one of a kind for each node.
+pub(crate) fn findings(status: &ClusterStatus) -> Vec<Finding> {
+    let mut all = Vec::from_iter(no_quorum(status).or_else(|| no_leader(status)));
+    all.extend(status.nodes.iter().filter_map(node_down));
+    all.extend(quorum_critical(status));
+    all.extend(under_replicated(status));
+    all.extend(status.nodes.iter().filter_map(|one| lagging(status, one)));
+    all.extend(
+        status
+            .nodes
+            .iter()
+            .filter_map(|one| clock_skew(status, one)),
+    );
+    all.extend(two_voters(status));
+    all.extend(mixed_versions(status));
+    all.extend(status.nodes.iter().find_map(|one| unbalanced(status, one)));
+    all
+}
+
+fn finding(kind: Kind, object: &str, text: String, fix: &str) -> Finding {
+    Finding {
+        object_type: ObjectType::Cluster,
+        ..Finding::new(kind, object, text, fix.to_owned())
+    }
+}
+
+fn no_quorum(status: &ClusterStatus) -> Option<Finding> {
+    let reason = status.unavailable.as_ref()?;
+    let text = format!("Node {} cannot serve clients ({reason}).", status.node);
+    let fix = if status.has_majority() {
+        "Connect clients to another node. If this lasts, check this node's log, and that the \
+         cluster port is open in both directions."
+    } else {
+        "Start the stopped nodes or repair the network, until more than half of the nodes reach \
+         each other. If most nodes are lost for good, see `menzil cluster recover --help`."
+    };
+    Some(finding(Kind::NoQuorum, &status.node, text, fix).serious_if(true))
+}
+
+fn no_leader(status: &ClusterStatus) -> Option<Finding> {
+    let names = names_in_state(status, GroupState::NoLeader)?;
+    let text = format!("There is no leader for {names}, so clients are refused there.");
+    let fix = "A leader needs more than half of the replicas. Start the nodes that \
+               `menzil ctl cluster_status` lists as offline.";
+    Some(finding(Kind::NoLeader, "cluster", text, fix).serious_if(true))
+}
+
+fn node_down(node: &NodeStatus) -> Option<Finding> {
+    let name = &node.name;
+    (!node.running).then(|| {
+        let text = format!("Node {name} is down or unreachable.");
+        let fix = format!(
+            "Start it, or check the network path to {}. If it is lost for good, add a new node and \
+             run `menzil ctl forget_cluster_node {}`.",
+            node.address,
+            argument(name)
+        );
+        finding(Kind::NodeDown, name, text, &fix)
+    })
+}
+
+fn quorum_critical(status: &ClusterStatus) -> Option<Finding> {
+    let names = names_in_state(status, GroupState::QuorumCritical)?;
+    let text = format!("A replica is offline, and one more failure would stop {names}.");
+    let fix = "Bring the offline replicas back. Until then, stop no node on which \
+               `menzil ctl check_if_node_is_quorum_critical` fails.";
+    Some(finding(Kind::QuorumCritical, "cluster", text, fix))
+}
+
+fn under_replicated(status: &ClusterStatus) -> Option<Finding> {
+    let names = names_in_state(status, GroupState::UnderReplicated)?;
+    let text = format!("There are fewer current replicas than intended of {names}.");
+    let fix = "Start the nodes that are down. A new replica votes as soon as it has caught up.";
+    Some(finding(Kind::UnderReplicated, "cluster", text, fix))
+}
+
+fn lagging(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
+    let behind = status.groups().filter(|one| one.is_behind_on(&node.name));
+    let behind: Vec<_> = behind.collect();
+    (node.running && !behind.is_empty()).then(|| {
+        let (name, groups) = (&node.name, group_names(&behind));
+        let text = format!("Node {name} is running, but is behind the leader of {groups}.");
+        let fix = "After a restart, wait for it to catch up. Otherwise check its disk, its alarms, \
+                   and the network between it and the leader.";
+        finding(Kind::LaggingFollower, name, text, fix)
+    })
+}
+
+fn clock_skew(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
+    let offset_ms = node.clock_offset_ms?;
+    (offset_ms.unsigned_abs() >= CLOCK_OFFSET_MS_MAX).then(|| {
+        let text = format!(
+            "The clock of {} is {} {} that of {}, so expiry times and delays can shift at a failover.",
+            node.name,
+            duration(offset_ms.unsigned_abs() / 1000),
+            if offset_ms > 0 { "ahead of" } else { "behind" },
+            status.node
+        );
+        let fix = "Synchronise the clocks of all nodes, for example with NTP.";
+        finding(Kind::ClockSkew, &node.name, text, fix)
+    })
+}
+
+fn two_voters(status: &ClusterStatus) -> Option<Finding> {
+    (status.nodes.len() == 2).then(|| {
+        let text = "The cluster has two nodes, and stops if either of them fails.";
+        let fix = "Add a third node, with a token from `menzil cluster token`.";
+        finding(Kind::TwoVoters, "cluster", text.to_owned(), fix)
+    })
+}
+
+fn mixed_versions(status: &ClusterStatus) -> Option<Finding> {
+    let running = status.nodes.iter().filter(|one| one.running);
+    let versions: BTreeSet<_> = running.filter_map(|one| one.version.as_deref()).collect();
+    (versions.len() > 1).then(|| {
+        let versions = Vec::from_iter(versions).join(", ");
+        let text = format!("The nodes run different versions: {versions}.");
+        let fix =
+            "Finish the rolling upgrade. `menzil ctl cluster_status` shows each node's version.";
+        finding(Kind::MixedVersions, "cluster", text, fix)
+    })
+}
+
+fn unbalanced(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
+    let could_lead = |one: &NodeStatus| {
+        one.name != node.name && one.running && !one.being_drained && one.replicas > 0
+    };
+    let leads_all = node.leaders >= BALANCED_VHOSTS_MIN && node.leaders == status.vhosts.len();
+    (leads_all && status.nodes.iter().any(could_lead)).then(|| {
+        let all = count(node.leaders as u64, "virtual host");
+        let text = format!("Node {} leads all {all}.", node.name);
+        let fix = "Run `menzil ctl rebalance` at a quiet time. The clients of a virtual host whose \
+                   leader moves have to reconnect.";
+        finding(Kind::UnbalancedLeaders, &node.name, text, fix)
+    })
+}
+
+fn names_in_state(status: &ClusterStatus, state: GroupState) -> Option<String> {
+    let groups: Vec<_> = status.groups().filter(|one| one.state == state).collect();
+    (!groups.is_empty()).then(|| group_names(&groups))
+}
+
+/// `the catalog, vhost '/', vhost 'a' and 12 more virtual hosts`
+pub(crate) fn group_names(groups: &[&GroupStatus]) -> String {
+    let name = |group: &&GroupStatus| match &group.name {
+        Some(name) => format!("vhost {}", quoted(name)),
+        None => "the catalog".to_owned(),
+    };
+    let mut names: Vec<_> = groups.iter().take(NAMES_MAX).map(name).collect();
+    let more = groups.len() - names.len();
+    if more > 0 {
+        names.push(count(more as u64, "more virtual host"));
+    }
+    match names.pop() {
+        None => "some virtual hosts".to_owned(),
+        Some(last) if names.is_empty() => last,
+        Some(last) => format!("{} and {last}", names.join(", ")),
+    }
+}

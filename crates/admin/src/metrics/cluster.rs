@@ -1,0 +1,108 @@
+//! Metrics of a cluster's member. Their number depends only on the number of nodes.
+
+use std::sync::Arc;
+
+use menzil_cluster::Counters;
+use menzil_node::driver::Node;
+
+use super::page::{Family, Labels, Page, ratio};
+use crate::cluster_status::{ClusterStatus, GroupState, GroupStatus, Report, Reports};
+
+const GROUPS: &[&str] = &["menzil_cluster"];
+
+pub(super) fn write(page: &mut Page<'_>, node: &Node) {
+    let Some(cluster) = node.cluster.as_ref().filter(|_| page.scope.has_any(GROUPS)) else {
+        return;
+    };
+    let own = Reports::from([(cluster.me(), Arc::new(Report::with_lags(node, cluster)))]);
+    let status = ClusterStatus::of(node, cluster, &own);
+    let counters = cluster.engine().counters();
+    let uncommitted = cluster.engine().uncommitted();
+    page.group(GROUPS).singles(GAUGES, &status);
+    page.singles(COUNTERS, &counters);
+    page.single(
+        "menzil_cluster_uncommitted_bytes",
+        uncommitted.bytes(),
+        "Data of the groups that this node leads that a majority does not have on disk yet.",
+    );
+    write_peers(page, &status);
+}
+
+fn write_peers(page: &mut Page<'_>, status: &ClusterStatus) {
+    let peers = status.nodes.iter().filter(|one| one.name != status.node);
+    let peers: Vec<_> = peers
+        .map(|one| (Labels::of("peer", &one.name), one))
+        .collect();
+    page.family(
+        "menzil_cluster_peer_reachable",
+        "1 if this node has heard from the peer in the last second.",
+    );
+    for (labels, peer) in &peers {
+        page.sample(labels, u8::from(peer.running));
+    }
+    page.family(
+        "menzil_cluster_peer_lag_entries",
+        "The most committed entries that the peer lacks in a group that this node leads.",
+    );
+    for (labels, peer) in &peers {
+        page.sample(labels, peer.lag_entries);
+    }
+    page.family(
+        "menzil_cluster_peer_replicas_behind",
+        "Groups that this node leads in which the peer votes, and is offline or catching up.",
+    );
+    for (labels, peer) in &peers {
+        let is_behind =
+            |one: &GroupStatus| one.is_led_by(&status.node) && one.is_behind_on(&peer.name);
+        page.sample(labels, count(status, &is_behind));
+    }
+    page.family(
+        "menzil_cluster_peer_clock_offset_seconds",
+        "A reachable peer's clock minus this node's.",
+    );
+    for (labels, peer) in &peers {
+        if let Some(ms) = peer.clock_offset_ms {
+            let seconds = ratio(ms.unsigned_abs(), 1000);
+            page.sample(labels, if ms < 0 { -seconds } else { seconds });
+        }
+    }
+}
+
+fn count(status: &ClusterStatus, condition: &dyn Fn(&GroupStatus) -> bool) -> u64 {
+    status.groups().filter(|one| condition(one)).count() as u64
+}
+
+#[rustfmt::skip]
+const GAUGES: &[Family<ClusterStatus>] = &[
+    ("menzil_cluster_nodes", |status| status.nodes.len() as u64,
+        "Members of the cluster."),
+    ("menzil_cluster_nodes_reachable",
+        |status| status.nodes.iter().filter(|one| one.running).count() as u64,
+        "Members that this node has heard from in the last second, including itself."),
+    ("menzil_cluster_has_quorum", |status| status.unavailable.is_none().into(),
+        "1 if this node has a quorum and the current catalog."),
+    ("menzil_cluster_groups", |status| status.groups().count() as u64,
+        "Replication groups: one for each virtual host, and one for the catalog."),
+    ("menzil_cluster_groups_led", |status| count(status, &|one| one.is_led_by(&status.node)),
+        "Groups that this node leads."),
+    ("menzil_cluster_groups_without_leader", |status| count(status, &|one| one.leader.is_none()),
+        "Groups of which this node reaches no leader."),
+    ("menzil_cluster_groups_under_replicated",
+        |status| count(status, &|one| one.leader.is_some() && one.state != GroupState::Healthy),
+        "Groups with a leader in which a replica is offline or still to be added."),
+    ("menzil_cluster_groups_quorum_critical",
+        |status| count(status, &|one| one.state == GroupState::QuorumCritical),
+        "Under-replicated groups that would stop if one more replica failed."),
+];
+
+#[rustfmt::skip]
+const COUNTERS: &[Family<Counters>] = &[
+    ("menzil_cluster_elections_total", |all| all.elections,
+        "Elections in which this node was a candidate."),
+    ("menzil_cluster_leader_changes_total", |all| all.promotions,
+        "Times that this node became the leader of a group."),
+    ("menzil_cluster_snapshots_sent_total", |all| all.snapshots_sent,
+        "Snapshots sent to replicas that could not catch up from the log."),
+    ("menzil_cluster_snapshots_installed_total", |all| all.snapshots_installed,
+        "Snapshots received and installed."),
+];

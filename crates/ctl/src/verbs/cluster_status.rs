@@ -1,0 +1,248 @@
+//! `cluster_status`, `await_online_nodes` and `quorum_status`. None of them needs a quorum.
+
+use serde_json::{Value, json};
+
+use super::{Context, node, poll};
+use crate::error::{Error, Exit, Found as _};
+use crate::output::{field, items, joined, text};
+
+const REPLICA_COLUMNS: [&str; 7] = [
+    "Node Name",
+    "Raft State",
+    "Membership",
+    "Last Log Index",
+    "Last Applied",
+    "Commit Index",
+    "Term",
+];
+
+type Section = (&'static str, Vec<String>);
+
+pub(super) fn show(context: &Context) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    let (mut status, details) = node::status(context)?;
+    let (overview, nodes) = (client.get(&["overview"])?, client.get(&["nodes"])?);
+    let cluster = cluster(context)?;
+    let mut all = summary(&overview, items(&nodes));
+    let mut sections = vec![
+        (
+            "Basics",
+            vec![format!("Cluster name: {}", word(&all, "cluster_name"))],
+        ),
+        ("Disk Nodes", words(&all, "disk_nodes")),
+        ("Running Nodes", words(&all, "running_nodes")),
+    ];
+    if let Some(cluster) = &cluster {
+        sections.extend(node_sections(&all));
+        sections.extend(group_sections(cluster));
+        let names = ["unavailable", "catalog", "vhosts", "findings"];
+        let more = names.map(|name| (name, field(cluster, name).clone()));
+        extend(&mut status, more.into_iter().collect());
+    } else {
+        sections.push(("Status", details));
+        // A single node keeps the forms that `status` has.
+        let own = ["listeners", "alarms"].map(|name| (name, field(&status, name).clone()));
+        extend(&mut all, own.into_iter().collect());
+    }
+    extend(&mut status, all);
+    output.banner(&format!("Cluster status of node {}", word(&status, "node")));
+    output.result(&status, &lines(sections));
+    Ok(())
+}
+
+/// `None` for a single node, and for a server without that route.
+fn cluster(context: &Context) -> Result<Option<Value>, Error> {
+    let cluster = context.client.get(&["cluster"]).found()?;
+    Ok(cluster.filter(|cluster| field(cluster, "enabled") == true))
+}
+
+/// The fields of `rabbitmqctl cluster_status --formatter json`.
+fn summary(overview: &Value, nodes: &[Value]) -> Value {
+    let running: Vec<_> = nodes.iter().filter(|one| is_running(one)).collect();
+    let by_node = |value: &dyn Fn(&Value) -> Value| -> Value {
+        let pairs = running.iter().map(|one| (word(one, "name"), value(one)));
+        pairs.collect()
+    };
+    let alarms = running.iter().flat_map(|one| {
+        node::alarms(one).into_iter().map(|mut alarm| {
+            extend(&mut alarm, json!({"node": field(one, "name")}));
+            alarm
+        })
+    });
+    let partitioned = nodes
+        .iter()
+        .filter(|one| !items(field(one, "partitions")).is_empty());
+    let partitions = partitioned.map(|one| (word(one, "name"), field(one, "partitions").clone()));
+    let listeners = by_node(&|one| {
+        let view = json!({"node": field(one, "name"), "listeners": field(overview, "listeners")});
+        node::listeners(&view).into()
+    });
+    let versions = by_node(&|one| {
+        json!({
+            "rabbitmq_name": field(one, "product_name"),
+            "rabbitmq_version": field(one, "rabbitmq_version"),
+            "product_version": field(one, "product_version"),
+            "erlang_version": "",
+        })
+    });
+    let maintenance = by_node(&|one| match field(one, "being_drained").as_bool() {
+        Some(true) => "marked for maintenance".into(),
+        Some(false) => "not under maintenance".into(),
+        None => "unknown".into(),
+    });
+    json!({
+        "cluster_name": field(overview, "cluster_name"),
+        "disk_nodes": nodes.iter().map(|one| word(one, "name")).collect::<Value>(),
+        "ram_nodes": [],
+        "running_nodes": running.iter().map(|one| word(one, "name")).collect::<Value>(),
+        "partitions": partitions.collect::<Value>(),
+        "alarms": alarms.collect::<Value>(),
+        "listeners": listeners,
+        "versions": versions,
+        "cpu_cores": by_node(&|one| field(one, "processors").clone()),
+        "maintenance_status": maintenance,
+    })
+}
+
+fn node_sections(all: &Value) -> [Section; 4] {
+    let by_node = |name| field(all, name).as_object().into_iter().flatten();
+    let versions = by_node("versions").map(|(node, one)| {
+        let (product, version) = (word(one, "rabbitmq_name"), word(one, "product_version"));
+        format!("{node}: {product} {version}")
+    });
+    let maintenance = by_node("maintenance_status")
+        .map(|(node, status)| format!("Node: {node}, status: {}", text(status)));
+    let alarms = items(field(all, "alarms")).iter();
+    let alarms = alarms.map(|one| {
+        format!(
+            "Node: {}, {} alarm",
+            word(one, "node"),
+            word(one, "resource")
+        )
+    });
+    let listeners = by_node("listeners").flat_map(|(node, listeners)| {
+        let lines = items(listeners).iter().map(node::listener_line);
+        lines.map(move |line| format!("Node: {node}, {}", line.replacen('I', "i", 1)))
+    });
+    [
+        ("Versions", versions.collect()),
+        ("Maintenance status", maintenance.collect()),
+        ("Alarms", alarms.collect()),
+        ("Listeners", listeners.collect()),
+    ]
+}
+
+fn group_sections(cluster: &Value) -> [Section; 2] {
+    let catalog = group_line("Catalog", field(cluster, "catalog"));
+    let vhosts = items(field(cluster, "vhosts")).iter();
+    let vhosts = vhosts.map(|one| group_line(&format!("Virtual host {}", word(one, "name")), one));
+    let problems = items(field(cluster, "findings")).iter().flat_map(|one| {
+        let severity = word(one, "severity").to_uppercase();
+        [
+            format!("{severity}: {}", word(one, "text")),
+            format!("  Fix: {}", word(one, "fix")),
+        ]
+    });
+    [
+        ("Leaders", std::iter::once(catalog).chain(vhosts).collect()),
+        ("Problems", problems.collect()),
+    ]
+}
+
+fn group_line(title: &str, group: &Value) -> String {
+    let (members, online) = (words(group, "members"), words(group, "online"));
+    let offline = members.iter().filter(|one| !online.contains(one));
+    let offline = joined(offline.cloned(), ", ");
+    format!(
+        "{title}: {}, {} of {} replicas online{}{offline}",
+        field(group, "leader").as_str().unwrap_or("no leader"),
+        online.len(),
+        members.len(),
+        if offline.is_empty() {
+            ""
+        } else {
+            ", offline: "
+        },
+    )
+}
+
+fn lines(sections: Vec<Section>) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (heading, section) in sections {
+        lines.extend([heading.to_owned(), String::new()]);
+        lines.extend(section.is_empty().then(|| "(none)".to_owned()));
+        lines.extend(section);
+        lines.push(String::new());
+    }
+    lines.pop();
+    lines
+}
+
+pub(super) fn await_nodes(context: &Context, count: usize) -> Result<(), Error> {
+    context
+        .output
+        .banner(&format!("Waiting for {count} running nodes"));
+    let (is_member, mut running) = (cluster(context)?.is_some(), 0);
+    let patience = context.timeout * u32::from(is_member);
+    let is_reached = poll(patience, || {
+        let nodes = context.client.get(&["nodes"])?;
+        running = items(&nodes).iter().filter(|one| is_running(one)).count();
+        Ok(running >= count)
+    })?;
+    let found = format!("{running} of {count} nodes are running");
+    match (is_reached, is_member) {
+        (true, _) => Ok(()),
+        (false, true) => Err(Exit::Timeout.because(format!("timed out: {found}"))),
+        (false, false) => {
+            Err(Exit::SOFTWARE.because(format!("{found}; this node is not in a cluster")))
+        }
+    }
+}
+
+pub(super) fn replicas(context: &Context, queue: Option<&str>) -> Result<(), Error> {
+    let (client, vhost) = (&context.client, context.vhost());
+    if cluster(context)?.is_none() {
+        return Err(
+            Exit::Unavailable.because("this node is not in a cluster, so it has no replicas")
+        );
+    }
+    let rows = client.get(&["cluster", "replicas", vhost]);
+    let rows = rows.or_missing(Exit::Data, &format!("vhost {vhost:?}"))?;
+    // Only a leader knows the queues.
+    let has_leader = items(&rows)
+        .iter()
+        .any(|row| field(row, "Raft State") == "leader");
+    if let Some(queue) = queue.filter(|_| has_leader) {
+        let found = client.get(&["queues", vhost, queue]);
+        found.or_missing(Exit::Data, &context.named("queue", queue))?;
+    }
+    context
+        .output
+        .banner(&format!("Replicas of vhost {vhost:?}"));
+    let cells = |row| {
+        REPLICA_COLUMNS
+            .map(|name| field(row, name).clone())
+            .to_vec()
+    };
+    let rows: Vec<_> = items(&rows).iter().map(cells).collect();
+    context.output.table(&REPLICA_COLUMNS, &rows);
+    Ok(())
+}
+
+fn is_running(node: &Value) -> bool {
+    field(node, "running") == true
+}
+
+fn word(object: &Value, name: &str) -> String {
+    text(field(object, name))
+}
+
+fn words(object: &Value, name: &str) -> Vec<String> {
+    items(field(object, name)).iter().map(text).collect()
+}
+
+fn extend(object: &mut Value, more: Value) {
+    if let (Some(object), Value::Object(more)) = (object.as_object_mut(), more) {
+        object.extend(more);
+    }
+}
