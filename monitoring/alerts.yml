@@ -77,3 +77,62 @@ groups:
         annotations:
           summary: All publishers on {{ $labels.instance }} are blocked ({{ $labels.alarm }}).
           action: Drain or purge the longest queues, free memory or disk space, or adjust the watermark.
+
+  # Only the members of a cluster export these metrics. Scrape every node.
+  - name: menzil-cluster
+    rules:
+      - alert: MenzilClusterNoQuorum
+        expr: menzil_cluster_has_quorum == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Node {{ $labels.instance }} has no quorum and refuses clients.
+          action: Start the stopped nodes or repair the network. Run menzil ctl cluster_status.
+
+      - alert: MenzilClusterNoLeader
+        expr: menzil_cluster_groups_without_leader > 0 and menzil_cluster_has_quorum == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Node {{ $labels.instance }} reaches no leader of {{ $value }} groups.
+          action: Start the nodes that menzil ctl cluster_status lists as offline.
+
+      - alert: MenzilClusterNodeDown
+        expr: count by(job, peer) (menzil_cluster_peer_reachable == 0)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.peer }} is unreachable from {{ $value }} other nodes.
+          action: Start it or repair the network. If it is lost for good, replace it.
+
+      - alert: MenzilClusterUnderReplicated
+        expr: max by(job) (menzil_cluster_groups_under_replicated) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A current replica is missing in {{ $value }} groups.
+          action: Bring the offline replicas back. Stop no node on which check_if_node_is_quorum_critical fails.
+
+      - alert: MenzilClusterFollowerLags
+        expr: menzil_cluster_peer_replicas_behind > 0 and menzil_cluster_peer_reachable == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.peer }} is running, but stays behind {{ $labels.instance }} in {{ $value }} groups.
+          action: Check its disk, its alarms, and the network between the two.
+
+      # One failover, whatever its number of groups, is one or two changes. A new virtual host also starts an election.
+      - alert: MenzilClusterFrequentElections
+        expr: changes(menzil_cluster_elections_total[10m]) > 4 and changes(menzil_cluster_groups[10m]) == 0
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.instance }} keeps starting elections, and each new leader disconnects clients.
+          action: Look for packet loss, stalled disks and overloaded CPUs on the other nodes.
+
+      - alert: MenzilClusterClockSkew
+        expr: abs(menzil_cluster_peer_clock_offset_seconds) >= 2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The clocks of {{ $labels.peer }} and {{ $labels.instance }} differ by {{ $value | humanizeDuration }}.
+          action: Synchronise the clocks, for example with NTP.

@@ -107,7 +107,7 @@ def test_dashboards_find_their_families(node, tmp_path):
     queries = [target["expr"].replace("$__rate_interval", "1m") for panel in panels for target in panel.get("targets", [])]
     page = node.page("/per-object")
     for name in re.findall(r"(\w+?)(?:_bucket|_sum|_count)?\{", " ".join(queries)):
-        assert f"# TYPE {name} " in page
+        assert f"# TYPE {name} " in page or name.startswith("menzil_cluster_")  # See test_cluster_status.py.
     rules = [{"record": f"query{at}", "expr": query} for at, query in enumerate(queries)]
     (tmp_path / "rules").write_text(json.dumps({"groups": [{"name": "all", "rules": rules}]}))
     promtool("check", "rules", tmp_path / "rules")
