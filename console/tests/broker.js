@@ -1,12 +1,22 @@
 // A real broker for one test.
 
 import amqp from 'amqplib';
-import { spawn } from 'node:child_process';
+import { execFileSync, spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { createServer } from 'node:net';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { createInterface } from 'node:readline';
+import { setTimeout } from 'node:timers/promises';
+
+async function freeAddress() {
+  const server = createServer().listen(0, '127.0.0.1');
+  await once(server, 'listening');
+  const { port } = server.address();
+  await once(server.close(), 'close');
+  return `127.0.0.1:${port}`;
+}
 
 export class Broker {
   folder = mkdtempSync(join(tmpdir(), 'menzil-console-'));
@@ -24,12 +34,12 @@ export class Broker {
   }
 
   /** Starts it with these settings in TOML; after `stop`, on the same ports and data. */
-  async start(settings = '') {
+  async start(settings = '', flags = []) {
     const config = join(this.folder, 'menzil.toml');
     writeFileSync(config, settings);
     const listeners = Object.entries(this.ports).flatMap(([name, port]) => [`--${name}`, `127.0.0.1:${port}`]);
     const options = ['--config', config, '--data-dir', join(this.folder, 'data'), '--metrics', 'off', ...listeners];
-    this.#process = spawn(process.env.MENZIL_BINARY, ['server', ...options], { env: {} });
+    this.#process = spawn(process.env.MENZIL_BINARY, ['server', ...options, ...flags], { env: {} });
     this.#process.stderr.on('data', (text) => (this.log += text));
     for await (const line of createInterface(this.#process.stdout)) {
       if (!line.startsWith('menzil ready')) continue;
@@ -39,8 +49,30 @@ export class Broker {
     throw new Error(`the broker did not start:\n${this.log}`);
   }
 
+  /** Starts it as the first member of a cluster. */
+  async found() {
+    this.#clusterCommand('init', '--cluster', await freeAddress());
+    await this.start();
+    await this.#untilReady();
+  }
+
+  /** Starts it as a new member of that broker's cluster. */
+  async join(member) {
+    await this.start('', ['--cluster', await freeAddress(), '--join', member.#clusterCommand('token').trim()]);
+    await this.#untilReady();
+  }
+
+  async #untilReady() {
+    while (!(await this.request('GET', 'health/checks/ready-to-serve-clients')).ok) await setTimeout(100);
+  }
+
+  #clusterCommand(...words) {
+    const all = ['cluster', ...words, '--data-dir', join(this.folder, 'data')];
+    return execFileSync(process.env.MENZIL_BINARY, all, { encoding: 'utf8', env: {} });
+  }
+
   async stop(signal = 'SIGKILL') {
-    if (this.#process.kill(signal)) await once(this.#process, 'exit');
+    if (this.#process?.kill(signal)) await once(this.#process, 'exit');
   }
 
   async close() {

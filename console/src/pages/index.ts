@@ -13,6 +13,7 @@ export { default as Channels } from './clients/Channels.svelte';
 export { default as Connection } from './clients/Connection.svelte';
 export { default as Connections } from './clients/Connections.svelte';
 export { default as Consumers } from './clients/Consumers.svelte';
+export { default as Cluster } from './cluster/Cluster.svelte';
 export { default as Collection } from './collections/Collection.svelte';
 export { default as Collections } from './collections/Collections.svelte';
 export { default as Exchange } from './exchanges/Exchange.svelte';

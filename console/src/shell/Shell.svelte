@@ -4,7 +4,7 @@
   import { stream } from '../api/stream.svelte';
   import Feedback from '../components/Feedback.svelte';
   import { time, visible } from '../lib/format';
-  import { route } from '../lib/route.svelte';
+  import { href, route } from '../lib/route.svelte';
   import { vhosts } from '../lib/vhosts.svelte';
   import Overview from '../pages/overview/Overview.svelte';
   import Navigation from './Navigation.svelte';
@@ -14,6 +14,8 @@
   const whoami = live('/api/whoami', () => ({}));
   const visibleVhosts = live('/api/vhosts', () => ({ columns: 'name' }));
   const diagnosis = live('/api/doctor', () => ({ vhost: route.vhost }));
+  const readiness = live('/api/health/checks/ready-to-serve-clients', () => ({}));
+  const minority = $derived(readiness.error?.message.match(/^no quorum: this node (.*)/)?.[1]);
   const section = $derived(SECTIONS.find(({ path }) => path === route.parts[0]));
 
   let showsMenu = $state(false);
@@ -46,6 +48,11 @@
       <p class="notice lost connection" role="alert">
         <b>The connection to the server is lost.</b>
         {visible(stream.refusal ?? '')} This page shows data from {time(stream.lostAt).slice(11)}. Reconnecting…
+      </p>
+    {:else if minority}
+      <p class="notice lost" role="alert">
+        <b>This node has no quorum.</b> It {minority}, so it refuses clients and changes.
+        {#if session.has('monitoring') && section?.path !== 'cluster'}<a href={href(['cluster'])}>Open cluster</a>{/if}
       </p>
     {/if}
     {#key route.path}
@@ -92,6 +99,10 @@
     position: sticky;
     z-index: 1;
     top: 56px;
+  }
+
+  .notice a {
+    text-decoration: underline;
   }
 
   .skip {

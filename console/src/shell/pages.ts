@@ -32,6 +32,7 @@ export const SECTIONS: Section[] = [
   { group: 'Clients', path: 'consumers', title: 'Consumers', list: 'Consumers' },
   { group: 'Clients', path: 'mqtt-sessions', title: 'MQTT sessions', list: 'MqttSessions', one: ['MqttSession', 'vhost', 'clientId'] },
   { group: 'Clients', path: 'retained', title: 'Retained topics', tag: 'monitoring', list: 'Retained' },
+  { group: 'Admin', path: 'cluster', title: 'Cluster', tag: 'monitoring', list: 'Cluster' },
   { group: 'Admin', path: 'policies', title: 'Policies', list: 'Policies' },
   { group: 'Admin', path: 'users', title: 'Users', tag: 'administrator', list: 'Users', one: ['User', 'name'] },
   { group: 'Admin', path: 'vhosts', title: 'Virtual hosts', tag: 'administrator', list: 'VirtualHosts', one: ['VirtualHost', 'name'] },

@@ -7,6 +7,7 @@
   import { attempt, confirm, toast } from '../../lib/feedback.svelte';
   import { bytes, count, duration, plural, visible } from '../../lib/format';
   import { samples } from '../../lib/history';
+  import { ownNode } from '../../lib/nodes';
   import { usageTone } from './limits.svelte';
   import NodeCharts from './NodeCharts.svelte';
   import NodeDetails from './NodeDetails.svelte';
@@ -15,11 +16,11 @@
 
   const nodes = live('/api/nodes', () => ({ page: 1, ...samples('node_stats') }));
   const overview = live('/api/overview', () => ({
-    columns: 'cluster_name,listeners,churn_rates',
+    columns: 'cluster_name,node,listeners,churn_rates',
     ...samples('msg_rates'),
   }));
   const watermarks = live('/api/watermarks', () => ({}));
-  const node = $derived(pageOf(nodes.data)?.items[0]);
+  const node = $derived(ownNode(pageOf(nodes.data)?.items, overview.data));
   const mayChange = $derived(session.has('administrator'));
   let isEditing = $state(false);
 

@@ -4,6 +4,7 @@
   import Details from '../../components/Details.svelte';
   import Table from '../../components/Table.svelte';
   import { bytes, duration, time } from '../../lib/format';
+  import { ownListeners } from '../../lib/nodes';
 
   interface Props {
     node: Schema['Node'];
@@ -55,7 +56,7 @@
   <h2>Listeners</h2>
   <Table
     label="Listeners"
-    rows={overview.listeners ?? []}
+    rows={ownListeners(overview)}
     key={({ protocol, ip_address, port }) => `${protocol} ${ip_address} ${port}`}
     columns={[
       { title: 'Protocol', value: (one) => one.protocol },

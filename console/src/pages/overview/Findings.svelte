@@ -2,7 +2,7 @@
 <script lang="ts">
   import { session, type Schema } from '../../api';
   import { plural, visible } from '../../lib/format';
-  import { href, to } from '../../lib/route.svelte';
+  import { href, route, to } from '../../lib/route.svelte';
 
   type Finding = Schema['Finding'];
 
@@ -25,6 +25,8 @@
     else if (object_type === 'queue') all.push(['Open queue', to.queue(vhost, object)]);
     else if (object_type === 'mqtt_session') all.push(['Open session', to.mqttSession(vhost, object)]);
     else if (object_type === 'node' && session.has('monitoring')) all.push(['Open node', href(['node'])]);
+    else if (object_type === 'cluster' && session.has('monitoring') && route.parts[0] !== 'cluster')
+      all.push(['Open cluster', href(['cluster'])]);
     if (connection && session.has('monitoring')) all.push(['Open connection', to.connection(connection)]);
     return all;
   }

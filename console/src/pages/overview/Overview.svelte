@@ -7,6 +7,7 @@
   import TrafficCharts from '../../components/TrafficCharts.svelte';
   import { bytes, count, duration, growth, rate, visible } from '../../lib/format';
   import { samples } from '../../lib/history';
+  import { ownListeners, ownNode } from '../../lib/nodes';
   import { href, route } from '../../lib/route.svelte';
   import Findings from './Findings.svelte';
   import FirstRun from './FirstRun.svelte';
@@ -26,7 +27,7 @@
       columns: 'name,vhost,messages,messages_details,consumers',
     }));
   const [growing, longest] = [top('messages_details.rate'), top('messages')];
-  const node = $derived(Array.isArray(nodes.data) ? nodes.data[0] : undefined);
+  const node = $derived(ownNode(Array.isArray(nodes.data) ? nodes.data : [], overview.data));
 </script>
 
 <Page title="Overview">
@@ -44,11 +45,11 @@
     {#snippet children({ findings })}<Findings {findings} />{/snippet}
   </Loaded>
   <Loaded of={overview} what="virtual host">
-    {#snippet children({ message_stats: stats, queue_totals: totals, object_totals: objects, listeners, rates_mode })}
+    {#snippet children({ message_stats: stats, queue_totals: totals, object_totals: objects, rates_mode })}
       {const dropped = $derived(stats.drop_unroutable_details?.rate)}
       {const change = $derived(totals.messages_details?.rate)}
       {const isUnused = $derived(!objects.queues && !objects.connections)}
-      {#if isUnused}<FirstRun listeners={listeners ?? []} />{/if}
+      {#if isUnused}<FirstRun listeners={ownListeners(overview.data)} />{/if}
       <Figures
         figures={[
           { label: 'Publish', value: rate(stats.publish_details?.rate), href: href(['exchanges']) },

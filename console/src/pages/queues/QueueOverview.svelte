@@ -10,6 +10,7 @@
   let { queue }: { queue: Schema['Queue'] } = $props();
 
   const owner = $derived(queue.owner_pid_details?.name);
+  const members = $derived(queue.members?.map((node) => (queue.online?.includes(node) ? node : `${node} (offline)`)));
 </script>
 
 <div><RangePicker /></div>
@@ -22,6 +23,8 @@
         ['Virtual host', queue.vhost],
         ['Type', queue.type],
         ['Durability', queue.durable ? 'Durable' : 'Transient'],
+        ['Leader', queue.leader],
+        ['Members', members?.join(', ')],
         ['Auto delete', queue.auto_delete ? 'Yes' : 'No'],
         ['Exclusive owner', owner, owner && to.connection(owner)],
         ['Policy', queue.policy],
