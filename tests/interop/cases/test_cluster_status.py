@@ -91,6 +91,9 @@ def test_durable_queues_have_the_replicas_of_their_virtual_host(cluster):
         assert sorted(queue["members"]) == sorted(queue["online"]) == names
         listed = leader.api("GET", "queues/%2F")
         assert {one["name"]: "members" in one for one in listed} == {"orders": True, "brief": False}
+        members = f"[{', '.join(queue['members'])}]"
+        columns = leader.ctl("list_queues", "name", "leader", "members", "online")
+        assert f"orders\t{leader.name}\t{members}\t{members}\n" in columns
         leader.api("PUT", "queues/%2F/orders", queue)
         assert leader.api("GET", "vhosts/%2F")["cluster_state"] == dict.fromkeys(names, "running")
         rows = json.loads(leader.ctl("quorum_status", "orders", "--formatter", "json"))
