@@ -65,6 +65,8 @@ pub struct Inbound {
     patience_until_ms: Option<u64>,
     /// The core has this connection.
     is_in_core: bool,
+    /// See [`Inbound::set_replayed`].
+    is_replayed: bool,
 }
 
 /// What a handshake came to.
@@ -137,7 +139,13 @@ impl Inbound {
             has_alarm: false,
             is_blocked: false,
             is_in_core: false,
+            is_replayed: false,
         }
+    }
+
+    /// Another node has already sent `connection.start` and `connection.tune` to the client.
+    pub fn set_replayed(&mut self) {
+        self.is_replayed = true;
     }
 
     /// Takes what was read from the socket, split anywhere. After an answer to

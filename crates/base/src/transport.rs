@@ -39,10 +39,8 @@ impl Stream {
             Self::Plain(socket) => (socket, None),
             Self::Tls(stream, login_field) => {
                 let (socket, connection) = stream.into_inner();
-                (
-                    socket,
-                    Some(Box::new(Records::new(connection, login_field))),
-                )
+                let records = Records::new(connection.into(), login_field);
+                (socket, Some(Box::new(records)))
             }
         };
         let (reader, socket) = socket.into_split();
@@ -55,6 +53,16 @@ impl Stream {
             Self::Tls(stream, _) => stream,
         })
     }
+}
+
+/// As [`Stream::into_split`], for a TLS connection that this node has opened.
+pub fn split_outgoing(
+    stream: tokio_rustls::client::TlsStream<TcpStream>,
+) -> (OwnedReadHalf, Writer) {
+    let (socket, connection) = stream.into_inner();
+    let records = Records::new(connection.into(), LoginField::default());
+    let (records, (reader, socket)) = (Some(Box::new(records)), socket.into_split());
+    (reader, Writer { socket, records })
 }
 
 impl Writer {

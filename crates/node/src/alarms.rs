@@ -83,6 +83,10 @@ impl Alarm {
     }
 }
 
+/// The bit in [`Alarms::raised`] for a virtual host led here whose majority lacks disk space. It
+/// blocks like [`Alarm::DiskLow`], but says nothing about this node's disk.
+pub(crate) const MAJORITY_DISK_LOW: u8 = 16;
+
 /// The alarms of a node.
 pub struct Alarms {
     /// A bit for each.
@@ -131,7 +135,8 @@ impl Alarms {
 
     /// Whether a watermark is passed.
     pub fn is_past_watermark(&self) -> bool {
-        self.is_raised(Alarm::Memory) || self.is_raised(Alarm::DiskLow)
+        let watermarks = Alarm::Memory as u8 | Alarm::DiskLow as u8 | MAJORITY_DISK_LOW;
+        self.raised.load(Ordering::Acquire) & watermarks != 0
     }
 
     /// Whether one stands that may last until queues are drained; a stall ends by itself.
@@ -155,7 +160,7 @@ impl Alarms {
         let raised = self.raised.load(Ordering::Acquire);
         let has = |alarm: Alarm| raised & alarm as u8 != 0;
         match (
-            has(Alarm::DiskLow) || has(Alarm::DiskFull),
+            has(Alarm::DiskLow) || has(Alarm::DiskFull) || raised & MAJORITY_DISK_LOW != 0,
             has(Alarm::Memory),
         ) {
             (true, true) => Some("low on disk & memory"),

@@ -104,6 +104,13 @@ impl Cluster {
         self.leader_of_group(group, || Some(Name::cut(vhost)))
     }
 
+    /// Whether `leader` has become unreachable, or another node leads the virtual host.
+    pub fn has_replaced(&self, vhost: &[u8], leader: NodeId) -> bool {
+        let view = self.view();
+        let claim = self.group_of(vhost).and_then(|one| view.claims.get(&one));
+        !view.alive.contains(&leader) || claim.is_some_and(|claim| claim.leader != leader)
+    }
+
     pub fn catalog_leader(&self) -> Result<NodeId, Unavailable> {
         self.leader_of_group(GroupId::CATALOG, || None)
     }

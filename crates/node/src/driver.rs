@@ -287,7 +287,9 @@ impl Node {
     /// Connections that have opened a virtual host; a probe of the port is not one.
     pub fn clients(&self) -> usize {
         let links = self.links.lock();
-        links.values().filter(|link| link.shard().is_some()).count()
+        let is_client =
+            |link: &&Arc<Link>| link.shard().is_some() || link.is_forwarded.load(Ordering::Relaxed);
+        links.values().filter(is_client).count()
     }
 
     /// Each connection's own task does what the stage requires.

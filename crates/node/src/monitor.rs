@@ -14,8 +14,30 @@ use menzil_base::log;
 
 pub use subscribers::make_room_for_connection;
 
-use crate::alarms::Alarm;
+use crate::alarms::{Alarm, MAJORITY_DISK_LOW};
 use crate::driver::Node;
+
+/// Blocks publishers while a virtual host that this node leads lacks a majority with disk space.
+pub(crate) fn set_majority_disk_low(node: &Node, is_low: bool) {
+    let raised = &node.alarms.raised;
+    if (raised.load(Ordering::Acquire) & MAJORITY_DISK_LOW != 0) == is_low {
+        return;
+    }
+    raised.fetch_xor(MAJORITY_DISK_LOW, Ordering::AcqRel);
+    if is_low {
+        log::error(
+            "too few cluster nodes have disk space for a majority: publishers are blocked, \
+             consumers continue; free space on the nodes that have a disk alarm",
+            &[],
+        );
+    } else {
+        log::info(
+            "publishers no longer wait for disk space on other nodes",
+            &[],
+        );
+    }
+    node.wake_connections();
+}
 
 /// Says of alarms whether they stand, and tells the log, the event exchange and the connections
 /// of what is new.

@@ -22,14 +22,18 @@ pub struct ConnectionSlot {
 
 impl ConnectionSlot {
     /// Lets a connection into the virtual host that is asked about, if it may come.
-    /// [`OpenError::Down`] means that the backend that decides is unreachable.
+    /// [`OpenError::Down`] means that the backend that decides is unreachable, or that this node
+    /// no longer leads the virtual host.
     pub async fn take(
         node: &Arc<Node>,
         link: &Link,
         identity: &Identity,
         ask: Ask<'_>,
     ) -> Result<Self, OpenError> {
-        let shard = node.shards.get(ask.vhost).ok_or(OpenError::NotFound)?;
+        let shard = node.shards.get(ask.vhost).ok_or_else(|| {
+            let group = (node.cluster.as_ref()).and_then(|one| one.group_of(ask.vhost));
+            group.map_or(OpenError::NotFound, |_| OpenError::Down)
+        })?;
         if !identity.may(ask).await.ok_or(OpenError::Down)? {
             return Err(OpenError::Refused);
         }
@@ -118,14 +122,8 @@ fn user_limit(node: &Node, user: &Name, limit: &str) -> Option<u64> {
 /// Why a connection has to go, if it has, in RabbitMQ's words.
 pub fn close_reason(node: &Node, link: &Link, identity: &Identity) -> Option<String> {
     if let Some(shard) = link.shard().filter(|shard| shard.is_deleted()) {
-        let group = (node.cluster.as_ref()).and_then(|one| one.group_of(shard.name.as_bytes()));
-        let is_there = group.is_some() && group == shard.marks.leadership().map(|one| one.group);
-        let what = if is_there {
-            "has lost its leader; reconnect"
-        } else {
-            "is deleted"
-        };
-        return Some(format!("vhost '{}' {what}", shard.name));
+        let deleted = || format!("vhost '{}' is deleted", shard.name);
+        return Some(failover_reason(node, link).unwrap_or_else(deleted));
     }
     if identity.stamp.is_some()
         && node
@@ -137,6 +135,24 @@ pub fn close_reason(node: &Node, link: &Link, identity: &Identity) -> Option<Str
     identity
         .has_expired(&node.clock)
         .then(|| "credential expired".to_owned())
+}
+
+/// The reason to close a connection whose virtual host this node has stopped leading.
+pub fn failover_reason(node: &Node, link: &Link) -> Option<String> {
+    let shard = link.shard().filter(|shard| shard.is_deleted())?;
+    let group = node.cluster.as_ref()?.group_of(shard.name.as_bytes())?;
+    (group == shard.marks.leadership()?.group).then(|| lost_leader_text(&shard.name))
+}
+
+/// Whether the virtual host exists in the cluster, and this node does not lead it.
+pub fn is_led_elsewhere(node: &Node, vhost: &Name) -> bool {
+    let group = (node.cluster.as_ref()).and_then(|one| one.group_of(vhost.as_bytes()));
+    group.is_some() && node.shards.get(vhost.as_bytes()).is_none()
+}
+
+/// What a client is told when it is closed by a failover.
+pub fn lost_leader_text(vhost: &Name) -> String {
+    format!("vhost '{vhost}' has lost its leader; reconnect")
 }
 
 /// Whether the last of so many connections is in the fifth of a limit that is kept for consumers.

@@ -4,6 +4,7 @@ mod events;
 mod rehash;
 mod sys_topics;
 mod timer;
+mod tunnels;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ pub fn spawn_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
         tokio::spawn(events::announce_loop(own())),
         tokio::spawn(log_discards(own())),
         tokio::spawn(watch_tls(own())),
+        tokio::spawn(tunnels::watch(own())),
     ]
 }
 

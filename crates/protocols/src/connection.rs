@@ -8,8 +8,12 @@
 
 mod batch;
 mod blocked;
+mod boundary;
 pub(crate) mod isolation;
+mod pipe;
+mod route;
 mod state;
+mod tunnel;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -25,7 +29,8 @@ use tokio::time::{Instant, Sleep};
 
 pub(crate) use batch::LazyBatch;
 pub(crate) use blocked::{CloseCause, probe};
-pub(crate) use state::ConnectionState;
+pub(crate) use route::{Route, await_catalog};
+pub(crate) use state::{ConnectionState, discard_uncommitted};
 
 /// The protocol's part of a connection. Any method may end it by setting [`ConnectionState::end`].
 pub(crate) trait Handler: Send + Sized + 'static {
@@ -87,6 +92,9 @@ pub(crate) trait Handler: Send + Sized + 'static {
     /// Queues output that follows the session's last.
     fn before_linger(&mut self) {}
 
+    /// The bytes that close a client whose connection is tunnelled to another node.
+    fn closing_bytes(&self, has_conn_ack: bool, text: &str) -> Vec<u8>;
+
     fn log_end(&self, end: &End<Self::CloseReason>);
 }
 
@@ -111,6 +119,17 @@ pub(crate) enum ServerClose<'a> {
     Maintenance,
     /// With the operator's reason.
     Operator(&'a str),
+}
+
+impl<'a> ServerClose<'a> {
+    /// The reason in RabbitMQ's words.
+    pub(crate) fn text(self) -> &'a str {
+        match self {
+            Self::Shutdown => "broker forced connection closure with reason 'shutdown'",
+            Self::Maintenance => menzil_node::maintenance::CLOSE_TEXT,
+            Self::Operator(reason) => reason,
+        }
+    }
 }
 
 /// Starts the connection's task. `first` is input that was read before.
@@ -163,6 +182,7 @@ fn apply_refusals(handler: &mut impl Handler) {
 /// Passes input to the protocol, under the current permissions.
 pub(crate) fn receive(handler: &mut impl Handler, bytes: &mut [u8]) {
     catch_up(handler);
+    handler.state().record(bytes);
     if handler.state().end.is_some() {
         return;
     }
@@ -205,9 +225,12 @@ struct Task<H: Handler>(H);
 impl<H: Handler> Task<H> {
     async fn run(&mut self) {
         log::debug("connected", &self.0.state().link.fields(&[]));
-        let end = self.serve().await;
+        let mut end = self.serve().await;
         self.0.leave();
-        if !matches!(end, End::Aborted(_)) {
+        if let Some(tunnel) = self.0.state().tunnel.take() {
+            end = End::Transport(Box::pin(tunnel.run(&mut self.0)).await);
+            Box::pin(self.0.state().linger()).await;
+        } else if !matches!(end, End::Aborted(_)) {
             self.0.before_linger();
             Box::pin(self.0.state().linger()).await;
         }
@@ -284,6 +307,9 @@ impl<H: Handler> Task<H> {
     /// Another task has changed something on the link, or reading may resume.
     fn on_wake(&mut self) {
         let handler = &mut self.0;
+        if handler.state().is_entry_lost() {
+            return handler.state().abort("the client's node is unreachable");
+        }
         if handler.state().node.maintenance.closes_connections() {
             handler.close(ServerClose::Maintenance);
         }

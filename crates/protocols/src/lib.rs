@@ -6,12 +6,14 @@
 
 mod amqp;
 mod connection;
+mod handover;
 mod mqtt;
 pub mod preamble;
 mod resp;
 mod service;
 #[cfg(test)]
 mod tests;
+mod tunnels;
 
 use std::sync::Arc;
 
@@ -20,6 +22,7 @@ use menzil_node::driver::Node;
 use menzil_node::sessions::TopicRules;
 
 pub use service::{Incoming, Service};
+pub use tunnels::serve_tunnels;
 
 /// The service for a listener's messaging clients; `None` if it has none.
 pub fn service_for(

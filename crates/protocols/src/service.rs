@@ -9,7 +9,7 @@ use menzil_base::log;
 use menzil_base::transport::Stream;
 use menzil_model::ConnectionId;
 use menzil_node::driver::Node;
-use menzil_node::driver::link::Link;
+use menzil_node::driver::link::{Entry, Link};
 use menzil_node::driver::outbound::Outbound;
 use menzil_node::sessions::TopicRules;
 
@@ -30,6 +30,10 @@ pub struct Incoming<'a> {
     pub node: &'a Arc<Node>,
     pub stream: Stream,
     pub peer: SocketAddr,
+    /// The listener's name.
+    pub listener: &'a str,
+    /// `Some` if the stream is a tunnel from another node.
+    pub entry: Option<Box<Entry>>,
 }
 
 impl Incoming<'_> {
@@ -41,14 +45,21 @@ impl Incoming<'_> {
         outbound: Outbound,
         limit_reached: Option<usize>,
     ) -> Option<ConnectionState<R>> {
-        let Self { node, stream, peer } = self;
+        let Self {
+            node,
+            stream,
+            peer,
+            listener,
+            entry,
+        } = self;
         let number = node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1;
         let max = node.settings.connections_max;
         let of_node = || (node.links.lock().len() >= max).then_some(max);
         let Some(limit) = limit_reached.or_else(of_node) else {
             let (reader, writer) = stream.into_split();
-            let link = Link::new((ConnectionId(number), peer, protocol), writer, outbound);
-            return Some(ConnectionState::new(node, link, reader));
+            let mut link = Link::new((ConnectionId(number), peer, protocol), writer, outbound);
+            link.entry = entry;
+            return Some(ConnectionState::new(node, link, reader, listener));
         };
         let refused = node.connections_refused.fetch_add(1, Ordering::Relaxed);
         if refused.is_multiple_of(REFUSALS_PER_LOG_LINE) {

@@ -111,7 +111,14 @@ fn a_panic_on_one_connection_ends_only_that_connection() {
                 Ok(accepted) = sockets[1].accept() => (&services[1], accepted),
             };
             let (node, stream) = (&node, Stream::Plain(socket));
-            Arc::clone(service).accept(Incoming { node, stream, peer }, &mut []);
+            let incoming = Incoming {
+                node,
+                stream,
+                peer,
+                listener: "",
+                entry: None,
+            };
+            Arc::clone(service).accept(incoming, &mut []);
         }
     });
 

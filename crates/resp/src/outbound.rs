@@ -171,6 +171,13 @@ impl Outbound {
         self.committed = self.committed.max(index);
     }
 
+    /// Nothing more will be committed: drops the output that waits.
+    pub fn discard_waiting(&mut self) {
+        self.waiting.clear();
+        self.after_array.clear();
+        (self.waiting_reply_bytes, self.elements_missing) = (0, 0);
+    }
+
     /// Encodes what is due; call it before [`Outbound::hand_over`].
     pub fn flush(&mut self) {
         while self

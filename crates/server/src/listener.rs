@@ -17,6 +17,8 @@ use tokio::net::{TcpListener, TcpStream};
 /// Where the connections of one listener go.
 pub(crate) struct Acceptor {
     pub(crate) node: Arc<Node>,
+    /// The listener's name.
+    pub(crate) name: String,
     pub(crate) preamble: Option<Preamble>,
     /// If set, it gets every connection except WebSocket upgrades for `messaging`.
     pub(crate) http: Option<http::Service>,
@@ -104,8 +106,14 @@ impl Acceptor {
 
     fn start_messaging(&self, stream: Stream, peer: SocketAddr, first: &mut [u8]) {
         if let Some(service) = self.messaging.clone() {
-            let node = &self.node;
-            service.accept(Incoming { node, stream, peer }, first);
+            let incoming = Incoming {
+                node: &self.node,
+                stream,
+                peer,
+                listener: &self.name,
+                entry: None,
+            };
+            service.accept(incoming, first);
         }
     }
 }

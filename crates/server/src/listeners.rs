@@ -10,7 +10,7 @@ use menzil_base::log;
 use menzil_node::driver::Endpoint;
 use menzil_node::sessions::TopicRules;
 use menzil_protocols::preamble::Preamble;
-use menzil_protocols::{Service, service_for};
+use menzil_protocols::{Service, serve_tunnels, service_for};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
@@ -76,7 +76,8 @@ impl Listeners {
         let node = &admin.node;
         let mut services = Services::new();
         for (one, sockets) in self.all {
-            if sockets.is_empty() {
+            // A listener that is off here may be on at a node that tunnels its clients.
+            if sockets.is_empty() && node.cluster.is_none() {
                 continue;
             }
             let (protocol, is_tls) = (one.protocol, one.is_tls);
@@ -103,6 +104,7 @@ impl Listeners {
             }
             let acceptor = Arc::new(Acceptor {
                 node: Arc::clone(node),
+                name: one.name.clone(),
                 preamble: Preamble::of(&node.settings, &one),
                 http: router.map(http::Service::new),
                 messaging: messaging.clone(),
@@ -112,6 +114,7 @@ impl Listeners {
             }
             services.extend(messaging.map(|service| (one.name, service)));
         }
+        serve_tunnels(node, services.clone());
         services
     }
 }

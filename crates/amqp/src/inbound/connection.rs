@@ -22,7 +22,9 @@ impl Inbound {
     /// The protocol header is right.
     pub(super) fn start(&mut self, out: &mut dyn Sink) {
         self.phase = Phase::Start;
-        send(out, handshake::start(&self.config));
+        if !self.is_replayed {
+            send(out, handshake::start(&self.config));
+        }
     }
 
     /// A frame of channel 0.
@@ -128,7 +130,9 @@ impl Inbound {
                 self.mechanism = *mechanism;
                 self.user = user;
                 self.phase = Phase::Tune;
-                send(out, handshake::tune(&self.config));
+                if !self.is_replayed {
+                    send(out, handshake::tune(&self.config));
+                }
             }
             (Phase::Authenticating(mechanism), Err(_)) => {
                 let violation = handshake::login_refused(mechanism.name());

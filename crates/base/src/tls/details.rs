@@ -1,6 +1,6 @@
 //! The negotiated parameters of a TLS connection, named as in RabbitMQ's API.
 
-use rustls::ServerConnection;
+use rustls::Connection;
 
 use super::Certificate;
 use crate::ciphers::iana_name;
@@ -22,7 +22,7 @@ pub struct Details {
 }
 
 impl Details {
-    pub(super) fn of(connection: &ServerConnection, login_field: LoginField) -> Self {
+    pub(super) fn of(connection: &Connection, login_field: LoginField) -> Self {
         let suite = connection
             .negotiated_cipher_suite()
             .map(iana_name)

@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use parking_lot::Mutex;
-use rustls::ServerConnection;
+use rustls::Connection;
 use tokio::io::{AsyncRead as _, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedReadHalf;
@@ -26,7 +26,7 @@ pub struct Records {
 }
 
 struct State {
-    connection: ServerConnection,
+    connection: Connection,
     /// Bytes of the protocol in the records that the socket has not taken whole.
     sealed_bytes: usize,
 }
@@ -37,7 +37,7 @@ thread_local! {
 }
 
 impl Records {
-    pub(crate) fn new(connection: ServerConnection, login_field: LoginField) -> Self {
+    pub(crate) fn new(connection: Connection, login_field: LoginField) -> Self {
         Self {
             details: Details::of(&connection, login_field),
             state: Mutex::new(State {
@@ -95,6 +95,12 @@ impl Records {
                 }
             }
         })
+    }
+
+    /// Whether the peer has sent `close_notify`.
+    pub fn is_closed_by_peer(&self) -> bool {
+        let now = self.state.lock().connection.process_new_packets();
+        now.is_ok_and(|now| now.peer_has_closed())
     }
 
     /// Says `close_notify`, if the socket takes it.

@@ -15,6 +15,7 @@ use menzil_base::log::Field;
 use menzil_base::tls::{Certificate, Details, Records};
 use menzil_base::transport::Writer;
 use menzil_base::websocket::{Frames, Saying};
+use menzil_cluster::NodeId;
 use menzil_core::{EndReason, Sending};
 use menzil_model::{ChannelId, ConnectionId};
 use parking_lot::{ArcMutexGuard, Mutex, MutexGuard, RawMutex};
@@ -33,6 +34,10 @@ pub struct Link {
     pub id: ConnectionId,
     pub peer: SocketAddr,
     pub protocol: Protocol,
+    /// `Some` if the client is connected to another node, and the socket is a tunnel from there.
+    pub entry: Option<Box<Entry>>,
+    /// This node only copies the client's bytes to and from the leader of its virtual host.
+    pub is_forwarded: AtomicBool,
     writer: Writer,
     outbound: Arc<Mutex<Outbound>>,
     /// Bytes being written, used by the thread that the combiner admits.
@@ -74,6 +79,15 @@ pub struct Link {
     pub assembling_bytes: AtomicU64,
     pub bytes_in: AtomicU64,
     pub bytes_out: AtomicU64,
+}
+
+/// The node that a tunnelled client is connected to, and that end of its connection.
+#[derive(Clone, Debug)]
+pub struct Entry {
+    pub node: NodeId,
+    /// The address that the client connected to.
+    pub local: SocketAddr,
+    pub tls: Option<Details>,
 }
 
 /// What is on its way into a socket.
@@ -118,6 +132,8 @@ impl Link {
             id,
             peer,
             protocol,
+            entry: None,
+            is_forwarded: AtomicBool::new(false),
             writer,
             outbound: Arc::new(Mutex::new(outbound)),
             sending: Mutex::new(Leaving {
@@ -173,9 +189,25 @@ impl Link {
         self.writer.records.as_deref()
     }
 
-    /// The result of the TLS handshake.
+    /// For a forwarded connection, whose bytes bypass the outbound.
+    pub fn writer(&self) -> &Writer {
+        &self.writer
+    }
+
+    /// The address that the client connected to.
+    pub fn local(&self) -> std::io::Result<SocketAddr> {
+        match &self.entry {
+            Some(entry) => Ok(entry.local),
+            None => self.socket().local_addr(),
+        }
+    }
+
+    /// The result of the client's TLS handshake.
     pub fn tls(&self) -> Option<&Details> {
-        Some(&self.records()?.details)
+        match &self.entry {
+            Some(entry) => entry.tls.as_ref(),
+            None => Some(&self.records()?.details),
+        }
     }
 
     /// The client's verified certificate.

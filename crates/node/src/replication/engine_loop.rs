@@ -45,7 +45,9 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, workers: Workers) {
         let has_more = received.and_then(|()| engine.turn(now_ms));
         let has_more = has_more.unwrap_or_else(|why| stop_node(&why));
         let (events, is_current) = (engine.take_events(), engine.is_current(GroupId::CATALOG));
+        let lacks_room = engine.lacks_room();
         parking_lot::MutexGuard::unlock_fair(engine);
+        crate::monitor::set_majority_disk_low(node, lacks_room);
         dispatch(node, cluster, events, &workers);
         if is_current {
             note_current_catalog(node, cluster, &workers);

@@ -17,13 +17,12 @@ use menzil_model::{Escaped, Name, text_of};
 use menzil_node::access::Guard;
 use menzil_node::driver::Node;
 use menzil_node::driver::link::Refused;
-use menzil_node::maintenance;
 
 use crate::amqp::executor::{AuthRequest, Executor};
 use crate::amqp::sasl::{self, Response};
 use crate::connection::{
-    self, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, ServerClose, await_login,
-    isolation,
+    self, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, Route, ServerClose,
+    await_catalog, await_login, isolation,
 };
 
 use authorization::Authorization;
@@ -88,25 +87,20 @@ impl Handler for Connection {
 
     async fn authenticate(&mut self) {
         match self.auth_request.take() {
-            Some(AuthRequest::Login(response)) => {
-                let Some(verdict) = self.check_login(response).await else {
-                    return;
-                };
-                let now_ms = self.state.now_ms();
-                let (inbound, out) = (&mut self.inbound, &mut self.actions);
-                inbound.restart_handshake_timer(now_ms);
-                match verdict {
-                    Err(refused) if refused.is_temporary() => {
-                        inbound.refuse_for_now(now_ms, refused.retry_text(), out);
-                    }
-                    verdict => inbound.authenticated(now_ms, verdict.map_err(auth_error), out),
-                }
-            }
+            Some(AuthRequest::Login(response)) => self.log_in(response).await,
             Some(AuthRequest::Open { .. }) if self.state.node.maintenance.is_draining() => {
                 self.close(ServerClose::Maintenance);
             }
-            Some(AuthRequest::Open { virtual_host }) => self.open(&virtual_host).await,
+            Some(AuthRequest::Open { virtual_host }) => match self.state.route(&virtual_host).await
+            {
+                Route::Here => self.open(&virtual_host).await,
+                Route::Tunnel => return,
+                Route::Refused(why) => self.refuse_for_now(&why),
+            },
             None => return,
+        }
+        if self.state.end.is_some() {
+            return;
         }
         // Continue with the input that the session buffered meanwhile.
         self.review_permissions();
@@ -191,11 +185,7 @@ impl Handler for Connection {
     }
 
     fn close(&mut self, cause: ServerClose<'_>) {
-        self.force_close(match cause {
-            ServerClose::Shutdown => "broker forced connection closure with reason 'shutdown'",
-            ServerClose::Maintenance => maintenance::CLOSE_TEXT,
-            ServerClose::Operator(reason) => reason,
-        });
+        self.force_close(cause.text());
     }
 
     fn leave(&mut self) {
@@ -212,6 +202,12 @@ impl Handler for Connection {
         }
     }
 
+    fn closing_bytes(&self, _has_conn_ack: bool, text: &str) -> Vec<u8> {
+        let mut frame = Vec::new();
+        Violation::new(Code::ConnectionForced, text).write_connection_close(&mut frame);
+        frame
+    }
+
     fn log_end(&self, end: &End<CloseReason>) {
         let describe = |reason: &_| describe_close(&self.state.node, reason);
         self.state.log_end(end, describe, &[("user", &self.user)]);
@@ -222,8 +218,12 @@ impl Connection {
     pub(super) fn new(state: ConnectionState<CloseReason>, config: &Arc<SessionConfig>) -> Self {
         let config = sasl::session_config(&state.node, config, &state.link);
         let config = with_cluster_name(&state.node, config);
+        let mut inbound = Inbound::new(config, state.link.id, state.now_ms());
+        if state.link.entry.is_some() {
+            inbound.set_replayed();
+        }
         Self {
-            inbound: Inbound::new(config, state.link.id, state.now_ms()),
+            inbound,
             state,
             user: Name::empty(),
             access: Authorization::default(),
@@ -320,6 +320,16 @@ impl Connection {
 
     /// Closes with `CONNECTION_FORCED`. Deferred actions are dropped, like unread input.
     fn force_close(&mut self, text: &str) {
+        let ConnectionState { node, link, .. } = &self.state;
+        if link.shard().is_some_and(|shard| shard.marks.is_over()) {
+            // Nothing more is committed, so the close must not wait behind other output.
+            connection::discard_uncommitted(node, link);
+            let close = Outgoing::ConnectionException {
+                violation: Violation::new(Code::ConnectionForced, text),
+                is_open: false,
+            };
+            self.in_batch(|_, executor| executor.action(Action::Send(close)));
+        }
         if self.actions.iter().any(is_end) {
             // No reply: `connection.close-ok` would claim that everything before it was executed.
             self.leave();
@@ -344,6 +354,32 @@ impl Connection {
         });
         // Ahead of the deferred actions.
         self.in_batch(|_, executor| executor.action(Action::Send(outgoing)));
+    }
+
+    fn refuse_for_now(&mut self, text: &str) {
+        let now_ms = self.state.now_ms();
+        self.inbound.refuse_for_now(now_ms, text, &mut self.actions);
+    }
+
+    async fn log_in(&mut self, response: Response) {
+        let ConnectionState { node, link, .. } = &self.state;
+        if link.identity().is_none()
+            && let Err(why) = await_catalog(node, link).await
+        {
+            return self.refuse_for_now(&why);
+        }
+        let Some(verdict) = self.check_login(response).await else {
+            return;
+        };
+        let now_ms = self.state.now_ms();
+        self.inbound.restart_handshake_timer(now_ms);
+        match verdict {
+            Err(refused) if refused.is_temporary() => self.refuse_for_now(refused.retry_text()),
+            verdict => {
+                let verdict = verdict.map_err(auth_error);
+                (self.inbound).authenticated(now_ms, verdict, &mut self.actions);
+            }
+        }
     }
 
     /// `None` if the connection ended meanwhile.

@@ -144,10 +144,14 @@ impl<'a> Executor<'a> {
         let Some((batch, touched)) = self.batch.lock() else {
             return;
         };
-        if let Command::ConnectionOpened { .. } = &command {
+        let is_first = matches!(command, Command::ConnectionOpened { .. });
+        if is_first {
             batch.enter(link);
         }
         batch.execute(command, touched);
+        if is_first && let Some(entry) = &link.entry {
+            batch.set_connection_node(link.id, entry.node);
+        }
         batch.park(link);
         if asks_for_content
             && let Some(outbound) = batch.outbound(link, touched)

@@ -24,6 +24,8 @@ use tokio::net::tcp::OwnedReadHalf;
 use super::blocked::{self, BlockedState, CloseCause};
 #[cfg(test)]
 use super::isolation::planted;
+use super::route::Recording;
+use super::tunnel::Tunnel;
 use super::{End, Logger};
 
 /// What every connection has. `R` is the protocol's reason for closing.
@@ -36,6 +38,10 @@ pub(crate) struct ConnectionState<R> {
     blocked: BlockedState,
     /// Counts against the limits of the user and the virtual host.
     pub(crate) slot: Option<ConnectionSlot>,
+    /// In a cluster: the input so far, until it is known which node serves the client.
+    pub(super) recording: Option<Box<Recording>>,
+    /// Set with `end` if another node serves the client.
+    pub(super) tunnel: Option<Box<Tunnel>>,
     /// Set to end the connection.
     pub(crate) end: Option<End<R>>,
 }
@@ -52,11 +58,18 @@ pub(super) fn with_buffer<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
 
 impl<R> ConnectionState<R> {
     /// Registers the link with the node until this is dropped.
-    pub(crate) fn new(node: &Arc<Node>, link: Link, reader: OwnedReadHalf) -> Self {
+    pub(crate) fn new(node: &Arc<Node>, link: Link, reader: OwnedReadHalf, listener: &str) -> Self {
         let link = Arc::new(link);
         node.links.lock().insert(link.id, Arc::clone(&link));
         menzil_node::monitor::make_room_for_connection(node);
+        if link.entry.is_some() {
+            // The entry node may have been lost before the link was registered.
+            link.wake.notify_one();
+        }
+        let may_tunnel = node.cluster.is_some() && link.entry.is_none();
         Self {
+            recording: may_tunnel.then(|| Recording::new(listener)),
+            tunnel: None,
             node: Arc::clone(node),
             link,
             reader,
@@ -79,7 +92,7 @@ impl<R> ConnectionState<R> {
     /// The handshake is complete: the connection appears in listings and events. A later call
     /// changes what they show.
     pub(crate) fn set_open(&self, user: Name, handshake: Handshake) {
-        let Ok(local) = self.link.socket().local_addr() else {
+        let Ok(local) = self.link.local() else {
             return;
         };
         let since_ms = self.link.opened.lock().as_ref().map(|opened| opened.at_ms);
@@ -242,12 +255,16 @@ impl<R> ConnectionState<R> {
     pub(super) async fn linger(&mut self) {
         let link = Arc::clone(&self.link);
         link.flush(&self.node);
+        let node = Arc::clone(&self.node);
         let sent = async {
             while link.has_unsent() && !link.broken.load(Ordering::Acquire) {
+                if link.shard().is_some_and(|shard| shard.marks.is_over()) {
+                    discard_uncommitted(&node, &link);
+                }
                 tokio::select! {
                     _ = link.socket().writable(), if link.blocked.load(Ordering::Acquire) => {
                         link.blocked.store(false, Ordering::Release);
-                        link.flush(&self.node);
+                        link.flush(&node);
                     }
                     () = link.wake.notified() => {}
                     () = tokio::time::sleep(LINGER_POLL_INTERVAL) => {}
@@ -290,6 +307,15 @@ impl<R> Drop for ConnectionState<R> {
             node.metrics.closed.fetch_add(1, Ordering::Relaxed);
             node.raise_of_connection("connection.closed", link);
         }
+    }
+}
+
+/// Sends what is committed, after the shard's last commit. Redis replies that still wait are
+/// dropped; the other protocols drop theirs with their last frame.
+pub(crate) fn discard_uncommitted(node: &Node, link: &Arc<Link>) {
+    link.flush(node);
+    if let Some(outbound) = link.outbound().resp() {
+        outbound.discard_waiting();
     }
 }
 

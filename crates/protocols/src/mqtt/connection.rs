@@ -25,6 +25,9 @@ use crate::connection::{
     self, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, ServerClose, isolation,
 };
 
+/// A WebSocket close frame with status 1001. Unlike DISCONNECT, it may interrupt a packet.
+const GOING_AWAY_FRAME: [u8; 4] = [0x88, 2, 0x03, 0xE9];
+
 /// One MQTT connection.
 pub(super) struct Connection {
     state: ConnectionState<CloseReason>,
@@ -185,6 +188,14 @@ impl Handler for Connection {
         }
     }
 
+    fn closing_bytes(&self, has_conn_ack: bool, text: &str) -> Vec<u8> {
+        if self.websocket.is_some() {
+            return GOING_AWAY_FRAME.to_vec();
+        }
+        let packet = self.inbound.unavailable(has_conn_ack, text);
+        packet.unwrap_or_default()
+    }
+
     fn log_end(&self, end: &End<CloseReason>) {
         let client_id = admission::shown(self.inbound.client_id());
         let client: [log::Field<'_>; 2] = [("client_id", &client_id), ("user", self.access.user())];
@@ -222,6 +233,7 @@ impl Connection {
     /// Like [`Connection::decode`] for WebSocket frames, with one batch for all of them.
     fn decode_frames(&mut self, websocket: &mut WebSocket, mut bytes: &mut [u8]) {
         let now_ms = self.state.now_ms();
+        let is_replayed = self.state.link.entry.is_some();
         let (mut sayings, mut end) = (Vec::new(), None);
         self.in_batch(|inbound, executor| {
             while let Some(came) = websocket.next(&mut bytes) {
@@ -229,6 +241,8 @@ impl Connection {
                     Came::Bytes(bytes) => {
                         inbound.receive(now_ms, bytes, &mut entropy, executor);
                     }
+                    // The entry node has sent it.
+                    Came::Answer(Saying::Response(_)) if is_replayed => {}
                     Came::Answer(saying) => sayings.push(saying),
                     Came::End(why, saying) => end = Some(Box::new((why, saying))),
                 }

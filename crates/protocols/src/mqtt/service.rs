@@ -10,7 +10,6 @@ use menzil_mqtt::codec::{Qos, ReasonCode, TextPolicy, Version};
 use menzil_mqtt::{MqttConfig, Rate};
 use menzil_node::driver::Node;
 use menzil_node::driver::outbound::Outbound;
-use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::sessions::{TopicRules, other_exchange};
 use parking_lot::Mutex;
 
@@ -23,7 +22,7 @@ pub(crate) struct Service {
     pub(crate) protocol: Protocol,
     pub(crate) config: Arc<MqttConfig>,
     /// The listener's virtual host.
-    pub(crate) shard: Arc<ShardDriver>,
+    pub(crate) vhost: Name,
     /// The settings name the virtual host, so clients cannot choose another.
     pub(crate) is_confined: bool,
     /// The exchange that permissions are checked against.
@@ -85,7 +84,7 @@ impl service::Service for Service {
 }
 
 impl Service {
-    /// `None` if the virtual host does not exist, which validation of the settings rules out.
+    /// `None` if a single node lacks the virtual host, which validation of the settings rules out.
     pub(crate) fn new(
         node: &Node,
         listener: &Listener,
@@ -94,7 +93,10 @@ impl Service {
         let settings = &listener.settings;
         let named = Some(&settings.mqtt_virtual_host).filter(|name| !name.is_empty());
         let virtual_host = named.or_else(|| settings.virtual_hosts.first())?;
-        let shard = node.shards.get(virtual_host.as_bytes())?;
+        let vhost = Name::cut(virtual_host.as_bytes());
+        if node.cluster.is_none() {
+            node.shards.get(vhost.as_bytes())?;
+        }
         Some(Self {
             protocol: if listener.protocol == Protocol::Http {
                 Protocol::MqttWs
@@ -102,7 +104,7 @@ impl Service {
                 listener.protocol
             },
             config: Arc::new(config(settings, other_exchange(&node.settings, listener))),
-            shard,
+            vhost,
             is_confined: named.is_some(),
             exchange: Name::cut(settings.mqtt_exchange.as_bytes()),
             anonymous: settings.mqtt_anonymous,

@@ -14,7 +14,7 @@ use menzil_mqtt::{Login, Secret};
 use menzil_node::access::{Ask, Identity};
 use menzil_node::driver::connection_view::{ClientInfo, Handshake};
 use menzil_node::sessions::anonymous;
-use menzil_node::slot::ConnectionSlot;
+use menzil_node::slot::{ConnectionSlot, failover_reason, is_led_elsewhere, lost_leader_text};
 use menzil_resp::shown;
 
 use super::connection::{Connection, NOAUTH};
@@ -28,6 +28,18 @@ impl Connection {
         &mut self,
         credentials: Option<(Bytes, Secret)>,
     ) -> Option<Result<(), String>> {
+        let (node, vhost) = (&self.state.node, &self.client.service.vhost);
+        let unavailable = if is_led_elsewhere(node, vhost) {
+            Some(lost_leader_text(vhost))
+        } else {
+            connection::await_catalog(node, &self.state.link)
+                .await
+                .err()
+        };
+        if let Some(why) = unavailable {
+            self.close_for_now(&why);
+            return None;
+        }
         let (user, password) = credentials.unzip();
         let login = Login {
             version: Version::V5,
@@ -70,7 +82,7 @@ impl Connection {
 
     /// Opens the virtual host and the session for that user.
     async fn open(&mut self, identity: Identity) -> Result<(), Refused> {
-        let vhost = self.client.service.shard.name.clone();
+        let vhost = self.client.service.vhost.clone();
         let ask = Ask {
             client_id: Some(self.client.id.as_ref()),
             ..Ask::virtual_host(vhost.as_bytes())
@@ -92,7 +104,9 @@ impl Connection {
 
     fn open_session(&mut self, identity: &Identity) -> Result<(), Refused> {
         let (node, link) = (&self.state.node, &self.state.link);
-        let shard = link.shard().unwrap_or(&self.client.service.shard);
+        let shard = link
+            .shard()
+            .ok_or(unavailable("the virtual host is not open"))?;
         let mut batch = shard.batch(node);
         let sessions_max = node.settings.mqtt_sessions_max;
         if sessions_max > 0 && batch.shard().session_count() >= sessions_max {
@@ -167,6 +181,9 @@ impl Connection {
         let (node, link, client) = (&self.state.node, &self.state.link, &mut self.client);
         if !client.has_session || !link.take_review() {
             return;
+        }
+        if let Some(why) = failover_reason(node, link) {
+            return self.close_for_now(&why);
         }
         let identity = client.access.identity.clone();
         let revocation = client.access.revocation(node, link, link.peer.ip());

@@ -12,11 +12,12 @@ use menzil_core::{Command, SessionRequest};
 use menzil_mqtt::Secret;
 use menzil_node::access::Guard;
 use menzil_node::driver::link::Refused;
-use menzil_resp::{Framer, Transaction};
+use menzil_resp::{Framer, Reply, Transaction};
 
 use super::executor::Executor;
 use crate::connection::{
-    self, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, ServerClose, isolation,
+    self, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, Route, ServerClose,
+    await_catalog, isolation,
 };
 use crate::mqtt::{Authorization, Service};
 
@@ -61,6 +62,8 @@ pub(super) enum Wait {
     Login(Option<(Bytes, Secret)>),
     /// The client has not logged in in time. It may stay only as an anonymous client.
     LateLogin,
+    /// It is not known yet which node serves the client.
+    Leader,
     Permissions,
     Alarm,
 }
@@ -86,7 +89,11 @@ impl Handler for Connection {
 
     fn receive(&mut self, bytes: &mut [u8]) {
         self.input.extend_from_slice(bytes);
-        self.execute();
+        if self.state.needs_route() {
+            self.wait = Some(Wait::Leader);
+        } else {
+            self.execute();
+        }
     }
 
     /// The loop has looked up all open permissions before it calls this.
@@ -94,7 +101,7 @@ impl Handler for Connection {
         let may_continue = match self.wait {
             Some(Wait::Permissions) => true,
             Some(Wait::Alarm) => self.state.has_room(),
-            Some(Wait::Login(_) | Wait::LateLogin) | None => false,
+            Some(Wait::Login(_) | Wait::LateLogin | Wait::Leader) | None => false,
         };
         if may_continue {
             self.execute_buffered();
@@ -103,11 +110,20 @@ impl Handler for Connection {
     }
 
     fn wants_authentication(&self) -> bool {
-        matches!(self.wait, Some(Wait::Login(_) | Wait::LateLogin))
+        matches!(
+            self.wait,
+            Some(Wait::Login(_) | Wait::LateLogin | Wait::Leader)
+        )
     }
 
     async fn authenticate(&mut self) {
-        if let Some(Wait::Login(credentials)) = self.wait.take() {
+        if self.state.needs_route() && !self.is_served_here().await {
+            return;
+        }
+        let wait = self.wait.take();
+        if matches!(wait, Some(Wait::Leader)) {
+            self.execute_buffered();
+        } else if let Some(Wait::Login(credentials)) = wait {
             let has_credentials = credentials.is_some();
             let verdict = self.log_in(credentials).await;
             // An anonymous login must not answer an AUTH that was too large to be read without it.
@@ -195,6 +211,10 @@ impl Handler for Connection {
         }
     }
 
+    fn closing_bytes(&self, _has_conn_ack: bool, text: &str) -> Vec<u8> {
+        format!("-{}\r\n", temporary_error(text)).into_bytes()
+    }
+
     fn log_end(&self, end: &End<CloseReason>) {
         let user = self.client.access.user();
         self.state.log_end(end, Clone::clone, &[("user", user)]);
@@ -226,6 +246,29 @@ impl Connection {
 
     pub(super) fn end(&mut self, level: Logger, why: &str) {
         self.state.end = Some(End::Closed((level, why.to_owned())));
+    }
+
+    /// Ends the connection with an error that makes the client connect again.
+    pub(super) fn close_for_now(&mut self, text: &str) {
+        let (node, link) = (&self.state.node, &self.state.link);
+        connection::discard_uncommitted(node, link);
+        if let Some(outbound) = link.outbound().resp() {
+            outbound.reply(Reply::Error(&temporary_error(text)));
+        }
+        self.end(log::debug, text);
+    }
+
+    async fn is_served_here(&mut self) -> bool {
+        let route = match await_catalog(&self.state.node, &self.state.link).await {
+            Ok(()) => self.state.route(&self.client.service.vhost).await,
+            Err(why) => Route::Refused(why),
+        };
+        match route {
+            Route::Here => return true,
+            Route::Tunnel => self.input = Vec::new(),
+            Route::Refused(why) => self.close_for_now(&why),
+        }
+        false
     }
 
     /// Continues after a wait, under the current permissions.
@@ -262,6 +305,11 @@ impl Connection {
             self.list();
         }
     }
+}
+
+/// Redis clients take `LOADING` for a server that is restarting.
+fn temporary_error(text: &str) -> String {
+    format!("LOADING {}", text.replace(['\r', '\n'], " "))
 }
 
 pub(super) const NOAUTH: &str = "NOAUTH Authentication required.";

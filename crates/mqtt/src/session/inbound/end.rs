@@ -39,6 +39,35 @@ impl Inbound {
         self.end(CloseReason::Stopped(reason), last, out);
     }
 
+    /// The server cannot serve the client now, which should connect again.
+    pub fn close_for_now(&mut self, now_ms: u64, text: &str, out: &mut dyn Sink) {
+        self.now_ms = now_ms;
+        match self.phase {
+            Phase::Authenticating | Phase::Challenged => {
+                self.refuse(ReasonCode::ServerUnavailable, text, out);
+            }
+            Phase::Running | Phase::Renewing => {
+                let last = self.unavailable(true, text);
+                self.end(
+                    CloseReason::Stopped(ReasonCode::ServerUnavailable),
+                    last,
+                    out,
+                );
+            }
+            Phase::Connect | Phase::Ended => self.close(now_ms, ReasonCode::ServerUnavailable, out),
+        }
+    }
+
+    /// The last packet of [`Inbound::close_for_now`]. DISCONNECT has no reason code Server
+    /// unavailable (§3.14.2.1).
+    pub fn unavailable(&self, has_conn_ack: bool, text: &str) -> Option<Vec<u8>> {
+        if has_conn_ack {
+            self.disconnect(ReasonCode::ShuttingDown, Some(text))
+        } else {
+            self.conn_ack(ReasonCode::ServerUnavailable, Some(text))
+        }
+    }
+
     /// As [`Inbound::close`], with another server reference than that of the settings (§4.11).
     pub fn redirect(
         &mut self,

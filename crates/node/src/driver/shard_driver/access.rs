@@ -58,6 +58,11 @@ impl Batch<'_> {
         &self.state.shard
     }
 
+    /// See [`Shard::set_connection_node`].
+    pub fn set_connection_node(&mut self, connection: ConnectionId, node: u64) {
+        self.state.shard.set_connection_node(connection, node);
+    }
+
     /// See [`Shard::deny`].
     pub fn deny(
         &mut self,

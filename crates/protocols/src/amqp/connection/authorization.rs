@@ -7,7 +7,7 @@ use menzil_model::Name;
 use menzil_node::access::{Ask, Guard};
 use menzil_node::driver::connection_view::{ChannelHandshake, ClientInfo, Handshake};
 use menzil_node::driver::link::Link;
-use menzil_node::slot::{ConnectionSlot, close_reason};
+use menzil_node::slot::{ConnectionSlot, close_reason, is_led_elsewhere, lost_leader_text};
 use menzil_node::users::Tag;
 
 use super::Connection;
@@ -30,6 +30,9 @@ impl Connection {
             Some(identity) => ConnectionSlot::take(node, link, &identity, ask).await,
             None => Err(OpenError::Refused),
         };
+        if slot.is_err() && is_led_elsewhere(node, virtual_host) {
+            return self.refuse_for_now(&lost_leader_text(virtual_host));
+        }
         let verdict = slot.map(|slot| self.state.slot = Some(slot));
         // Logged now, because many clients disconnect without completing the closing handshake.
         if let Err(error) = verdict
@@ -43,8 +46,7 @@ impl Connection {
         }
         let now_ms = node.clock.now_ms();
         if verdict == Err(OpenError::Down) {
-            let text = LoginRefused::Unreachable.retry_text();
-            self.inbound.refuse_for_now(now_ms, text, &mut self.actions);
+            self.refuse_for_now(LoginRefused::Unreachable.retry_text());
         } else {
             self.inbound.opened(now_ms, verdict, &mut self.actions);
         }

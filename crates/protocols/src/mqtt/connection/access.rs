@@ -7,7 +7,7 @@ use menzil_mqtt::Login;
 use menzil_mqtt::codec::ReasonCode;
 use menzil_node::access::{Ask, Identity, Right};
 use menzil_node::sessions::anonymous;
-use menzil_node::slot::ConnectionSlot;
+use menzil_node::slot::{ConnectionSlot, is_led_elsewhere};
 use menzil_node::users::Account;
 
 use super::super::authorization::Authorization;
@@ -25,21 +25,20 @@ impl Connection {
             .filter(|_| !self.service.is_confined && login.step.is_none())
             .and_then(|whole| {
                 let colon = whole.iter().rposition(|byte| *byte == b':')?;
-                let (shard, user) = (
-                    node.shards.get(whole.get(..colon)?)?,
-                    whole.slice(colon + 1..),
-                );
+                let (vhost, user) = (Name::new(whole.get(..colon)?)?, whole.slice(colon + 1..));
+                let exists =
+                    node.shards.get(vhost.as_bytes()).is_some() || is_led_elsewhere(node, &vhost);
                 let may_choose = node.users.look(|all| {
                     all.account(whole).is_none()
                         && !all.account(&user).is_some_and(Account::is_mqtt_only)
                 });
-                may_choose.then_some((shard, user))
+                (exists && may_choose).then_some((vhost, user))
             });
-        let Some((shard, user)) = named else {
-            return self.service.shard.name.clone();
+        let Some((vhost, user)) = named else {
+            return self.service.vhost.clone();
         };
         login.user = Some(user);
-        shard.name.clone()
+        vhost
     }
 
     /// Opens the virtual host for an authenticated client, if permissions and limits allow it.
@@ -48,11 +47,6 @@ impl Connection {
         identity: Identity,
         vhost: &Name,
     ) -> Result<(), Refused> {
-        let vhost = if identity.is_anonymous || identity.is_certificate_only {
-            &self.service.shard.name
-        } else {
-            vhost
-        };
         let ask = Ask {
             client_id: Some(self.inbound.client_id()),
             ..Ask::virtual_host(vhost.as_bytes())

@@ -7,18 +7,19 @@ use std::sync::atomic::Ordering;
 
 use menzil_base::host::is_loopback;
 use menzil_base::log;
-use menzil_model::Escaped;
+use menzil_model::{Escaped, Name};
 use menzil_mqtt::codec::{ReasonCode, Version};
 use menzil_mqtt::{Admission, Login};
 use menzil_node::access::Right;
 use menzil_node::driver::connection_view::{ClientInfo, Handshake};
 use menzil_node::login::Session;
 use menzil_node::sessions::anonymous;
+use menzil_node::slot::{failover_reason, is_led_elsewhere, lost_leader_text};
 
 use super::super::login::{self, Progress, Refused};
 use super::super::service::Reloadable;
 use super::Connection;
-use crate::connection::{self, ConnectionState};
+use crate::connection::{self, ConnectionState, Route, await_catalog};
 
 impl Connection {
     /// Decides on a login. The session then continues with the input that it buffered.
@@ -38,16 +39,7 @@ impl Connection {
             let reason = ReasonCode::ConnectionRateExceeded;
             return self.refuse_by_limit(login, reason, "mqtt_connects_per_second");
         }
-        let vhost = self.virtual_host_of(login);
-        let mut progress = self.check_login(login, vhost.as_bytes()).await;
-        // Re-authentication keeps the permissions; a different user is disconnected.
-        if let Some(Ok(Progress::Proved(identity, _))) = &progress
-            && !login.is_renewal
-            && let Err(refused) = self.open_virtual_host(identity.clone(), &vhost).await
-        {
-            progress = Some(Err(refused));
-        }
-        let admission = match progress {
+        let admission = match self.log_in(login).await {
             None => return,
             Some(Ok(Progress::Proved(identity, data))) => Admission::Granted {
                 user: anonymous::owner_of(&self.state.node, &identity).encode(),
@@ -101,6 +93,55 @@ impl Connection {
         self.decode(&[]);
     }
 
+    /// Authenticates the client and opens its virtual host. `None` if the connection has ended
+    /// here, or is tunnelled.
+    async fn log_in(&mut self, login: &mut Login) -> Option<Result<Progress, Refused>> {
+        if !login.is_renewal
+            && let Err(why) = await_catalog(&self.state.node, &self.state.link).await
+        {
+            self.close_for_now(&why);
+            return None;
+        }
+        let mut vhost = self.virtual_host_of(login);
+        // Whether another virtual host applies depends on the identity.
+        if vhost == self.service.vhost {
+            self.stay_for(&vhost).await?;
+        }
+        let progress = self.check_login(login, vhost.as_bytes()).await?;
+        // Re-authentication keeps the permissions; a different user is disconnected.
+        if let Ok(Progress::Proved(identity, _)) = &progress
+            && !login.is_renewal
+        {
+            if identity.is_anonymous || identity.is_certificate_only {
+                vhost = self.service.vhost.clone();
+            }
+            self.stay_for(&vhost).await?;
+            if let Err(refused) = self.open_virtual_host(identity.clone(), &vhost).await {
+                if !is_led_elsewhere(&self.state.node, &vhost) {
+                    return Some(Err(refused));
+                }
+                self.close_for_now(&lost_leader_text(&vhost));
+                return None;
+            }
+        }
+        Some(progress)
+    }
+
+    /// `None` unless this node serves the client.
+    async fn stay_for(&mut self, vhost: &Name) -> Option<()> {
+        match self.state.route(vhost).await {
+            Route::Here => return Some(()),
+            Route::Tunnel => {}
+            Route::Refused(why) => self.close_for_now(&why),
+        }
+        None
+    }
+
+    fn close_for_now(&mut self, text: &str) {
+        let now_ms = self.state.now_ms();
+        self.in_batch(|inbound, executor| inbound.close_for_now(now_ms, text, executor));
+    }
+
     fn refuse_by_limit(&mut self, login: &Login, reason: ReasonCode, setting: &str) {
         let clock = self.state.node.clock;
         if self.service.may_log_denial(clock.uptime_ms()) {
@@ -136,6 +177,10 @@ impl Connection {
             return;
         }
         self.reloads = reloads;
+        if let Some(why) = failover_reason(node, link) {
+            connection::discard_uncommitted(node, link);
+            return self.close_for_now(&why);
+        }
         let reloadable = self.service.reloadable();
         let identity = self.access.identity.clone();
         let user = identity.name.as_bytes();

@@ -1,0 +1,189 @@
+//! The entry node's end of a tunnel: copies bytes between a client and the leader.
+//!
+//! Invariant: a socket is read only when the previous read from it is written, so back-pressure
+//! reaches the sender and an idle tunnel holds no buffer.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use menzil_base::tls::{READ_BYTES, Records};
+use menzil_base::transport::Writer;
+use menzil_model::Name;
+use menzil_node::driver::link::Link;
+use menzil_node::slot::lost_leader_text;
+use tokio::net::tcp::OwnedReadHalf;
+use tokio::time::{Sleep, sleep, timeout};
+
+use super::boundary::Boundary;
+use super::pipe::Pipe;
+use super::state::{CLOSED_BY_PEER, with_buffer};
+use super::{ConnectionState, Handler, ServerClose, blocked};
+
+/// How long the leader may take to finish its current frame when the tunnel is to close.
+const FRAME_PATIENCE: Duration = Duration::from_millis(250);
+/// How long the client may then take to read what is pending.
+const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
+
+pub(crate) struct Tunnel {
+    leader: u64,
+    vhost: Name,
+    reader: OwnedReadHalf,
+    writer: Writer,
+    to_leader: Pipe,
+    to_client: Pipe,
+    boundary: Boundary,
+    has_client_left: bool,
+    /// Runs while the leader does not read, because the client's close would then go unnoticed.
+    stall: Option<Pin<Box<Sleep>>>,
+}
+
+impl Tunnel {
+    pub(super) fn new(leader: u64, vhost: Name, halves: (OwnedReadHalf, Writer)) -> Box<Self> {
+        Box::new(Self {
+            leader,
+            vhost,
+            reader: halves.0,
+            writer: halves.1,
+            to_leader: Pipe::default(),
+            to_client: Pipe::default(),
+            boundary: Boundary::default(),
+            has_client_left: false,
+            stall: None,
+        })
+    }
+
+    /// Copies until the tunnel ends, and returns why it did.
+    pub(super) async fn run(mut self: Box<Self>, handler: &mut impl Handler) -> String {
+        let link = Arc::clone(&handler.state().link);
+        if link.has_unsent() {
+            return "the client does not read the replies to its handshake".to_owned();
+        }
+        link.is_forwarded.store(true, Ordering::Release);
+        // Not every protocol has heartbeats, and the leader cannot probe this socket.
+        let _ = blocked::probe(link.socket().as_ref());
+        let Some(why) = self.copy(handler.state()).await else {
+            let why = if self.has_client_left {
+                CLOSED_BY_PEER
+            } else {
+                "closed by the leader"
+            };
+            return why.to_owned();
+        };
+        let _ = timeout(CLOSE_PATIENCE, self.finish_frame(&link)).await;
+        if self.boundary.is_reached() && !self.boundary.is_closed && self.to_client.is_empty() {
+            let close = handler.closing_bytes(self.boundary.has_conn_ack, &why);
+            self.to_client.push(link.writer(), &close);
+            let _ = timeout(CLOSE_PATIENCE, self.flush(&link)).await;
+        }
+        why
+    }
+
+    /// Returns the reason if it is up to this node to close the client.
+    async fn copy<R>(&mut self, state: &mut ConnectionState<R>) -> Option<String> {
+        let (node, link) = (Arc::clone(&state.node), Arc::clone(&state.link));
+        let cluster = node.cluster.as_ref()?;
+        while !cluster.has_replaced(self.vhost.as_bytes(), self.leader) {
+            if node.maintenance.closes_connections() {
+                return Some(ServerClose::Maintenance.text().to_owned());
+            }
+            tokio::select! {
+                () = poll_fn(|cx| self.poll_copy(cx, state)) => break,
+                () = link.wake.notified() => {}
+                () = node.stopped() => return Some(ServerClose::Shutdown.text().to_owned()),
+            }
+        }
+        let records = self.writer.records.as_deref();
+        let is_orderly = self.has_client_left || records.is_some_and(Records::is_closed_by_peer);
+        (!is_orderly).then(|| lost_leader_text(&self.vhost))
+    }
+
+    /// Ready when the leader has closed, or the client has left a stalled tunnel. The directions
+    /// take turns, so that neither starves the other.
+    fn poll_copy<R>(&mut self, cx: &mut Context<'_>, state: &mut ConnectionState<R>) -> Poll<()> {
+        loop {
+            let sent = self.poll_client(cx, state);
+            match self.poll_leader(cx, &state.link, false) {
+                Poll::Ready(false) => return Poll::Ready(()),
+                Poll::Pending if sent.is_pending() => return self.poll_stall(cx, state),
+                Poll::Ready(true) | Poll::Pending => {}
+            }
+        }
+    }
+
+    /// Passes on one read from the client, or its close.
+    fn poll_client<R>(&mut self, cx: &mut Context<'_>, state: &mut ConnectionState<R>) -> Poll<()> {
+        ready!(self.to_leader.poll_flush(cx, &self.writer));
+        self.stall = None;
+        if self.has_client_left {
+            return Poll::Pending;
+        }
+        with_buffer(|buffer| {
+            match ready!(state.poll_read(cx, buffer)) {
+                Ok(bytes) => self.to_leader.push(&self.writer, bytes),
+                Err(_) => self.close_write(),
+            }
+            Poll::Ready(())
+        })
+    }
+
+    fn close_write(&mut self) {
+        self.has_client_left = true;
+        let socket = self.writer.socket.as_ref();
+        if let Some(records) = &self.writer.records {
+            records.close(socket);
+        }
+        let _ = rustix::net::shutdown(socket, rustix::net::Shutdown::Write);
+    }
+
+    /// Passes on one read from the leader, with `stops` only up to a frame's end. False at its close.
+    fn poll_leader(&mut self, cx: &mut Context<'_>, link: &Link, stops: bool) -> Poll<bool> {
+        ready!(self.to_client.poll_flush(cx, link.writer()));
+        let Some(records) = &self.writer.records else {
+            return Poll::Ready(false);
+        };
+        with_buffer(|buffer| {
+            let count = ready!(records.poll_read(cx, &mut self.reader, READ_BYTES, buffer));
+            let bytes = buffer.get(..count.unwrap_or(0)).unwrap_or_default();
+            let passed = self.boundary.pass(link.protocol, bytes, stops);
+            (self.to_client).push(link.writer(), bytes.get(..passed).unwrap_or_default());
+            link.bytes_out.fetch_add(passed as u64, Ordering::Relaxed);
+            Poll::Ready(!bytes.is_empty())
+        })
+    }
+
+    fn poll_stall<R>(&mut self, cx: &mut Context<'_>, state: &ConnectionState<R>) -> Poll<()> {
+        let interval = Duration::from_secs(state.node.settings.blocked_linger_seconds.max(1));
+        while !self.to_leader.is_empty() {
+            let timer = self.stall.get_or_insert_with(|| Box::pin(sleep(interval)));
+            ready!(timer.as_mut().poll(cx));
+            self.stall = None;
+            if blocked::has_peer_closed(state.link.socket().as_ref()) {
+                self.has_client_left = true;
+                return Poll::Ready(());
+            }
+        }
+        Poll::Pending
+    }
+
+    /// Sends the client the rest of the current frame, if the leader supplies it.
+    async fn finish_frame(&mut self, link: &Link) {
+        loop {
+            self.flush(link).await;
+            if self.boundary.is_reached() {
+                return;
+            }
+            let read = poll_fn(|cx| self.poll_leader(cx, link, true));
+            if timeout(FRAME_PATIENCE, read).await != Ok(true) {
+                return;
+            }
+        }
+    }
+
+    async fn flush(&mut self, link: &Link) {
+        poll_fn(|cx| self.to_client.poll_flush(cx, link.writer())).await;
+    }
+}

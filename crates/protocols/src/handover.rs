@@ -1,0 +1,127 @@
+//! The start of a tunnel: what the entry node tells the leader about a client.
+//!
+//! ```text
+//! entry → leader   frame: vhost | listener | client address | local address | input | TLS details
+//! leader → entry   frame: empty, or why the leader does not take the client
+//! ```
+//! The client's bytes follow in both directions. The leader replays the input, so it authenticates
+//! the client itself, and omits the replies that the entry node has sent.
+
+use std::net::SocketAddr;
+
+use menzil_base::tls::{Certificate, Details};
+use menzil_model::Name;
+use menzil_model::wire::{Reader, Writer as _};
+use menzil_node::driver::link::Entry;
+
+/// The name of the service between nodes.
+pub(crate) const SERVICE: &str = "client";
+
+/// Room for the fields other than the input, and the limit of the leader's answer.
+pub(crate) const DETAILS_BYTES_MAX: usize = 256 << 10;
+
+pub(crate) struct Handover {
+    pub(crate) vhost: Name,
+    pub(crate) listener: String,
+    pub(crate) peer: SocketAddr,
+    pub(crate) entry: Entry,
+    /// Everything that the client has sent after its PROXY header and TLS handshake.
+    pub(crate) input: Vec<u8>,
+}
+
+/// The most input that is kept for a handover: a CONNECT, and what a client may send ahead.
+pub(crate) fn input_bytes_max(settings: &menzil_base::config::Settings) -> usize {
+    settings.mqtt_connect_bytes_max.as_u32() as usize + (256 << 10)
+}
+
+impl Handover {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        out.put_short_string(self.vhost.as_bytes());
+        let (peer, local) = (self.peer.to_string(), self.entry.local.to_string());
+        put_texts([&self.listener, &peer, &local], &mut out);
+        out.put_long_string(&self.input);
+        out.put_u8(self.entry.tls.is_some().into());
+        if let Some(tls) = &self.entry.tls {
+            put_tls(tls, &mut out);
+        }
+        out
+    }
+
+    /// `node` is the sender. Bytes after the known fields are ignored, for later versions.
+    pub(crate) fn decode(node: u64, bytes: &[u8]) -> Option<Self> {
+        let reader = &mut Reader::new(bytes);
+        let (vhost, listener) = (name(reader)?, text(reader)?);
+        let (peer, local) = (text(reader)?.parse().ok()?, text(reader)?.parse().ok()?);
+        let input = reader.long_string().ok()?.to_vec();
+        let tls = match reader.u8().ok()? {
+            0 => None,
+            _ => Some(tls(reader)?),
+        };
+        let entry = Entry { node, local, tls };
+        Some(Self {
+            vhost,
+            listener,
+            peer,
+            entry,
+            input,
+        })
+    }
+}
+
+fn put_tls(tls: &Details, out: &mut Vec<u8>) {
+    put_texts([&tls.key_exchange, &tls.cipher, &tls.hash], out);
+    out.put_short_string(tls.protocol.as_bytes());
+    out.put_u8(tls.peer.is_some().into());
+    if let Some(certificate) = &tls.peer {
+        put_texts([&certificate.subject, &certificate.issuer], out);
+        out.put_u64(certificate.not_before);
+        out.put_u64(certificate.not_after);
+        out.put_varint(certificate.user_names.len() as u64);
+        for name in &certificate.user_names {
+            out.put_short_string(name.as_bytes());
+        }
+    }
+}
+
+fn tls(reader: &mut Reader<'_>) -> Option<Details> {
+    Some(Details {
+        key_exchange: text(reader)?,
+        cipher: text(reader)?,
+        hash: text(reader)?,
+        protocol: match reader.short_string().ok()? {
+            b"tlsv1.2" => "tlsv1.2",
+            _ => "tlsv1.3",
+        },
+        peer: match reader.u8().ok()? {
+            0 => None,
+            _ => Some(certificate(reader)?),
+        },
+    })
+}
+
+fn certificate(reader: &mut Reader<'_>) -> Option<Certificate> {
+    Some(Certificate {
+        subject: text(reader)?,
+        issuer: text(reader)?,
+        not_before: reader.u64().ok()?,
+        not_after: reader.u64().ok()?,
+        user_names: (0..reader.varint().ok()?)
+            .map(|_| name(reader))
+            .collect::<Option<_>>()?,
+    })
+}
+
+fn put_texts<const N: usize>(texts: [&String; N], out: &mut Vec<u8>) {
+    for text in texts {
+        out.put_long_string(text.as_bytes());
+    }
+}
+
+fn text(reader: &mut Reader<'_>) -> Option<String> {
+    String::from_utf8(reader.long_string().ok()?.to_vec()).ok()
+}
+
+fn name(reader: &mut Reader<'_>) -> Option<Name> {
+    Name::new(reader.short_string().ok()?)
+}

@@ -1,0 +1,88 @@
+//! The leader's end of tunnels: each becomes a connection of the listener that the client used.
+//!
+//! Invariant: a client that came through a tunnel is never tunnelled further.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_base::config::LoginField;
+use menzil_base::transport::Stream;
+use menzil_node::cluster::{Cluster, Unavailable};
+use menzil_node::driver::Node;
+use menzil_peers::{PeerStream, read_frame, write_frame};
+use tokio::time::timeout;
+
+use crate::handover::{self, Handover};
+use crate::service::{Incoming, Service};
+
+/// Other nodes may learn of a leader just before its shard has started.
+const PROMOTION_PATIENCE: Duration = Duration::from_secs(1);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Each listener's name and service.
+type Services = Vec<(String, Arc<dyn Service>)>;
+
+/// Accepts the clients of other nodes. Does nothing on a single node.
+pub fn serve_tunnels(node: &Arc<Node>, services: Services) {
+    let Some(cluster) = &node.cluster else {
+        return;
+    };
+    let (node, services) = (Arc::clone(node), Arc::new(services));
+    cluster.peers.serve(handover::SERVICE, move |from, stream| {
+        let (node, services) = (Arc::clone(&node), Arc::clone(&services));
+        async move {
+            // The entry node reports a failure to its client.
+            let _ = timeout(HANDOVER_TIMEOUT, accept(&node, &services, from, stream)).await;
+        }
+    });
+}
+
+async fn accept(
+    node: &Arc<Node>,
+    services: &Services,
+    from: u64,
+    mut stream: PeerStream,
+) -> Option<()> {
+    let bytes_max = handover::input_bytes_max(&node.settings) + handover::DETAILS_BYTES_MAX;
+    let mut client = Handover::decode(from, &read_frame(&mut stream, bytes_max).await.ok()?)?;
+    let service = choose(node, node.cluster.as_ref()?, services, &client).await;
+    let answer = service.as_ref().err().map_or("", String::as_str);
+    write_frame(&mut stream, answer.as_bytes()).await.ok()?;
+    let (Ok(service), PeerStream::Server(stream)) = (service, stream) else {
+        return None;
+    };
+    let incoming = Incoming {
+        node,
+        stream: Stream::Tls(Box::new(stream), LoginField::default()),
+        peer: client.peer,
+        listener: &client.listener,
+        entry: Some(Box::new(client.entry)),
+    };
+    service.accept(incoming, &mut client.input);
+    Some(())
+}
+
+/// The service for a client, or why this node does not take it.
+async fn choose(
+    node: &Node,
+    cluster: &Cluster,
+    services: &Services,
+    client: &Handover,
+) -> Result<Arc<dyn Service>, String> {
+    let listener = &client.listener;
+    let (_, service) = (services.iter().find(|(name, _)| name == listener))
+        .ok_or_else(|| format!("it has no listener named {listener}"))?;
+    let find = || {
+        let is_heard = cluster.view().alive.contains(&client.entry.node);
+        let leader = cluster.leader_of(client.vhost.as_bytes())?;
+        is_heard.then_some(leader).ok_or(Unavailable::CatchingUp)
+    };
+    let leader = cluster.wait_for(PROMOTION_PATIENCE, find).await;
+    if leader != Ok(cluster.me()) {
+        Err("it is not ready".to_owned())
+    } else if node.maintenance.is_draining() || *node.stopping.borrow() {
+        Err("it is stopping or in maintenance mode".to_owned())
+    } else {
+        Ok(Arc::clone(service))
+    }
+}
