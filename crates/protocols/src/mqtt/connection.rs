@@ -233,7 +233,8 @@ impl Connection {
     /// Like [`Connection::decode`] for WebSocket frames, with one batch for all of them.
     fn decode_frames(&mut self, websocket: &mut WebSocket, mut bytes: &mut [u8]) {
         let now_ms = self.state.now_ms();
-        let is_replayed = self.state.link.entry.is_some();
+        // A tunnel's first input begins with the upgrade, and the entry node has answered all of it.
+        let is_replayed = self.state.link.entry.is_some() && !websocket.is_open();
         let (mut sayings, mut end) = (Vec::new(), None);
         self.in_batch(|inbound, executor| {
             while let Some(came) = websocket.next(&mut bytes) {
@@ -241,8 +242,7 @@ impl Connection {
                     Came::Bytes(bytes) => {
                         inbound.receive(now_ms, bytes, &mut entropy, executor);
                     }
-                    // The entry node has sent it.
-                    Came::Answer(Saying::Response(_)) if is_replayed => {}
+                    Came::Answer(_) if is_replayed => {}
                     Came::Answer(saying) => sayings.push(saying),
                     Came::End(why, saying) => end = Some(Box::new((why, saying))),
                 }
