@@ -76,6 +76,8 @@ pub struct Engine<D: Disk> {
     shared: Shared<D>,
     replicas: BTreeMap<GroupId, Replica<D>>,
     placements: BTreeMap<GroupId, Placement>,
+    /// The catalog has never had this group or a higher one.
+    next_group: GroupId,
     /// Shards without a replica, until the journal has removed them.
     vacant: BTreeMap<ShardId, Vacant>,
     next_shard: u32,
@@ -160,9 +162,14 @@ impl<D: Disk> Engine<D> {
             self.lose(node);
         }
         self.take_signals();
+        let catalog = self.catalog_with_leavers();
+        if catalog.is_some() {
+            self.wake(GroupId::CATALOG);
+        }
         for group in &self.awake {
             if let Some(replica) = self.replicas.get_mut(group) {
-                let intended = self.placements.get(group).map(|one| &one.members);
+                let intended = (catalog.as_ref().filter(|_| *group == GroupId::CATALOG))
+                    .or_else(|| self.placements.get(group).map(|one| &one.members));
                 replica.tick(intended, &mut self.shared);
                 self.dirty.insert(*group);
             }

@@ -46,6 +46,8 @@ pub(crate) struct Replica<D: Disk> {
     pub(crate) vote: Vote,
     /// The membership that Raft uses.
     pub(crate) members: Members,
+    /// The membership that it would use after a restart, which depends on the trailers on disk.
+    saved_members: Members,
     /// The last entry that is committed and on this node's disk.
     pub(crate) committed: u64,
     /// `None` while it leads a virtual host or reloads.
@@ -172,6 +174,7 @@ impl<D: Disk> Replica<D> {
             node,
             marks: shared.journal.marks(shard),
             vote,
+            saved_members: members.clone(),
             members,
             committed: index,
             state: Some(state),

@@ -9,7 +9,7 @@ use menzil_model::{Class, ShardId};
 
 use super::{Engine, Event, Vacant};
 use crate::entry::Point;
-use crate::group::{Claim, GroupId, Members, Placement};
+use crate::group::{Claim, GroupId, Members, NodeId, Placement};
 use crate::offsets::Offsets;
 use crate::record::{Record, Start, Tombstone, Vote};
 use crate::replica::{Replica, Stored};
@@ -23,9 +23,7 @@ impl<D: Disk> Engine<D> {
         placements: BTreeMap<GroupId, Placement>,
         next_group: GroupId,
     ) -> Result<(), String> {
-        let is_deleted = |group: &GroupId| {
-            *group != GroupId::CATALOG && *group < next_group && !placements.contains_key(group)
-        };
+        let is_deleted = |group: &GroupId| is_deleted(*group, &placements, next_group);
         for group in self
             .replicas
             .keys()
@@ -33,10 +31,8 @@ impl<D: Disk> Engine<D> {
             .filter(is_deleted)
             .collect::<Vec<_>>()
         {
-            self.retire(group, None);
-        }
-        for vacant in self.vacant.values_mut() {
-            vacant.tombstone.take_if(|one| is_deleted(&one.group));
+            let vote = self.last_vote(group).unwrap_or_default();
+            self.retire(group, Some(Tombstone { group, vote }));
         }
         for (group, placement) in &placements {
             if self.placements.get(group) != Some(placement) {
@@ -44,8 +40,16 @@ impl<D: Disk> Engine<D> {
                 self.touch(*group);
             }
         }
-        self.placements = placements;
+        (self.placements, self.next_group) = (placements, next_group);
         Ok(())
+    }
+
+    /// A deleted group needs no tombstone once a checkpoint of the catalog has the deletion. Until
+    /// then a restart can bring back an older catalog, by which this node would found it again.
+    pub(super) fn needs_tombstone(&self, group: GroupId) -> bool {
+        let catalog = self.replicas.get(&GroupId::CATALOG);
+        let is_saved = catalog.is_some_and(|one| one.checkpointed == one.applied.point.index);
+        !is_saved || !is_deleted(group, &self.placements, self.next_group)
     }
 
     fn found(&mut self, group: GroupId, placement: &Placement) -> Result<(), String> {
@@ -109,6 +113,36 @@ impl<D: Disk> Engine<D> {
             .max()
     }
 
+    /// While the catalog that this node leads has a member that is to leave: its members for now.
+    /// Such a node stays a learner until all other groups have removed it. Without the catalog it
+    /// could lead one of them by an old placement for ever.
+    pub(super) fn catalog_with_leavers(&self) -> Option<Members> {
+        let catalog = self.replicas.get(&GroupId::CATALOG)?;
+        let intended = &self.placements.get(&GroupId::CATALOG)?.members;
+        let is_leaving = |node: &NodeId| !intended.contains(*node);
+        if catalog.lead.is_none() || !catalog.members.all().any(|node| is_leaving(&node)) {
+            return None;
+        }
+        let claims = self.claims();
+        let may_have_replica = |node: &NodeId| {
+            let mut others = (self.placements.keys()).filter(|group| **group != GroupId::CATALOG);
+            others.any(|group| {
+                claims
+                    .get(group)
+                    .is_none_or(|one| one.members.contains(*node))
+            })
+        };
+        let mut members = intended.clone();
+        (members.learners).extend(
+            catalog
+                .members
+                .all()
+                .filter(is_leaving)
+                .filter(may_have_replica),
+        );
+        Some(members)
+    }
+
     /// Retires the replicas of groups that have removed this node and that it is not meant to join.
     pub(super) fn retire_removed(&mut self, claims: &[(Claim, u64)]) {
         let me = self.shared.nodes.me;
@@ -164,15 +198,17 @@ impl<D: Disk> Engine<D> {
         }
     }
 
-    /// Replaces the group's replica by a snapshot, unless its log already reaches that far.
+    /// Replaces the group's replica by a snapshot, unless its log already reaches that far or the
+    /// group has been deleted.
     pub fn install_snapshot(&mut self, staged: Staged) -> Result<(), String> {
         let (group, shard, point) = (staged.group, staged.shard, staged.point);
-        if let Some(replica) = self.replicas.get(&group) {
+        let is_reached = self.replicas.get(&group).is_some_and(|replica| {
             let log = &replica.node.raft.raft_log;
-            if log.committed >= point.index || log.match_term(point.index, point.term) {
-                self.vacate(shard, None);
-                return Ok(());
-            }
+            log.committed >= point.index || log.match_term(point.index, point.term)
+        });
+        if is_reached || is_deleted(group, &self.placements, self.next_group) {
+            self.vacate(shard, None);
+            return Ok(());
         }
         let vote = self.last_vote(group).unwrap_or_default();
         let vote = vote.at_least(staged.term.max(point.term));
@@ -199,4 +235,8 @@ impl<D: Disk> Engine<D> {
         self.shared.counters.snapshots_installed += 1;
         self.add(stored, false)
     }
+}
+
+fn is_deleted(group: GroupId, placements: &BTreeMap<GroupId, Placement>, next: GroupId) -> bool {
+    group != GroupId::CATALOG && group < next && !placements.contains_key(&group)
 }

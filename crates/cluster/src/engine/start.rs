@@ -95,6 +95,7 @@ impl<D: Disk> Engine<D> {
             },
             replicas: BTreeMap::new(),
             placements: BTreeMap::new(),
+            next_group: GroupId::CATALOG,
             vacant: BTreeMap::new(),
             next_shard: 1,
             dirty: BTreeSet::new(),

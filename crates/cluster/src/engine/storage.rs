@@ -70,7 +70,7 @@ impl<D: Disk> Engine<D> {
     pub fn vacant_shards(&self) -> Vec<VacantShard> {
         let all = self.vacant.iter().map(|(shard, vacant)| VacantShard {
             shard: *shard,
-            tombstone: vacant.tombstone,
+            tombstone: (vacant.tombstone).filter(|one| self.needs_tombstone(one.group)),
             is_released: vacant.is_released,
         });
         all.collect()
@@ -118,7 +118,7 @@ impl<D: Disk> Engine<D> {
     pub fn snapshot_source(&mut self, group: GroupId) -> Option<(ShardId, u64)> {
         let replica = self.replicas.get_mut(&group)?;
         replica.trim(&self.shared);
-        Some((replica.shard(), replica.lead.as_ref()?.leadership.term))
+        (replica.is_raft_leader()).then(|| (replica.shard(), replica.node.raft.term))
     }
 
     /// Answers [`crate::Event::SnapshotWanted`], whether or not the snapshot was sent.

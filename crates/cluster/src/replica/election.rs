@@ -64,6 +64,7 @@ impl<D: Disk> Replica<D> {
         self.propose(Urgency::NextTick, shared);
         self.count_snapshot_pauses();
         let is_busy = self.hand_over_if_unfit(shared)
+            || self.save_members()
             || intended.is_some_and(|intended| self.change_membership(intended, shared));
         self.update_room(shared);
         if is_busy || !self.is_idle(shared) {

@@ -256,7 +256,7 @@ impl<D: Disk> Replica<D> {
             group: self.group,
             leader: shared.nodes.me,
             term: self.lead.as_ref()?.leadership.term,
-            members: self.applied.point.members.clone(),
+            members: self.claimed_members().clone(),
             behind: followers
                 .filter(|id| !self.has_caught_up(*id, shared))
                 .collect(),

@@ -26,6 +26,31 @@ impl<D: Disk> Replica<D> {
             && self.transfer_to_best(|id, _| intended.voters.contains(&id), shared)
     }
 
+    /// Proposes an empty entry, whose trailer records that the last change is committed. Returns
+    /// whether that is not on disk yet.
+    pub(super) fn save_members(&self) -> bool {
+        let is_unsaved = self.members != self.saved_members;
+        if let Some(lead) = self
+            .lead
+            .as_ref()
+            .filter(|_| is_unsaved && !self.is_syncing())
+        {
+            lead.leadership.sync();
+        }
+        is_unsaved
+    }
+
+    /// A node drops its replica when a claim omits it. That must wait until this node would not
+    /// need its vote after a restart.
+    pub(super) fn claimed_members(&self) -> &Members {
+        let applied = &self.applied.point.members;
+        if self.saved_members.all().all(|node| applied.contains(node)) {
+            applied
+        } else {
+            &self.saved_members
+        }
+    }
+
     fn next_members(&self, intended: &Members, shared: &Shared<D>) -> Option<Members> {
         let current = &self.members;
         let as_learner = |node: NodeId| {

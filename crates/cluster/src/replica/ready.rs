@@ -9,6 +9,7 @@ use raft::eraftpb::{self, MessageType};
 
 use super::{Replica, Shared};
 use crate::engine::Event;
+use crate::group::Members;
 use crate::message::{Body, Envelope, Message};
 use crate::record::Record;
 
@@ -24,6 +25,8 @@ pub(super) struct Unsynced {
     /// The journal index that it waits for.
     record: u64,
     has_vote: bool,
+    /// A new membership that its trailers show to be committed.
+    members: Option<Members>,
     pub(super) since_tick: u64,
     messages: Vec<eraftpb::Message>,
 }
@@ -118,6 +121,7 @@ impl<D: Disk> Replica<D> {
                 (shared.journal).append(self.shard(), Class::Topology, 0, encode);
             }
             let commit = self.node.raft.raft_log.committed;
+            let saves_members = !ready.entries().is_empty() && self.members != self.saved_members;
             for entry in ready.take_entries() {
                 (self.node.mut_store()).append(entry, commit, shared.written)?;
             }
@@ -126,6 +130,7 @@ impl<D: Disk> Replica<D> {
                     number: ready.number(),
                     record: self.marks.appended(),
                     has_vote,
+                    members: saves_members.then(|| self.members.clone()),
                     since_tick: shared.ticks,
                     messages: held,
                 });
@@ -150,6 +155,10 @@ impl<D: Disk> Replica<D> {
         let synced = self.marks.committed();
         while let Some(done) = self.unsynced.pop_front_if(|first| first.record <= synced) {
             self.node.on_persist_ready(done.number);
+            if let Some(members) = done.members {
+                self.saved_members = members;
+                shared.has_new_claims |= self.lead.is_some();
+            }
             self.send(done.messages, shared);
         }
     }

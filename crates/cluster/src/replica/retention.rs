@@ -116,12 +116,32 @@ impl<D: Disk> Replica<D> {
     pub(super) fn request_snapshots(&mut self, shared: &mut Shared<D>) {
         for to in self.node.store().snapshots_wanted.take() {
             let is_due = matches!(self.snapshots.get(&to), None | Some(Some(0)));
-            if is_due && self.lead.is_some() && shared.nodes.is_alive(to) {
+            if self.is_commit_blocked_by(to, shared) {
+                self.demote(shared);
+            }
+            // Also before the promotion, which may need that follower for its majority.
+            if is_due && self.is_raft_leader() && shared.nodes.is_alive(to) {
                 self.snapshots.insert(to, None);
                 let group = self.group;
                 shared.events.push(Event::SnapshotWanted { group, to });
             }
         }
+    }
+
+    /// Whether proposals wait for a follower that needs a snapshot. The checkpoint of a leader waits
+    /// for those proposals, so only a replica that has given up its leadership can send one.
+    fn is_commit_blocked_by(&self, follower: NodeId, shared: &Shared<D>) -> bool {
+        let follows_log = |id: NodeId| {
+            let progress = self.node.raft.prs().get(id);
+            id != follower
+                && shared.nodes.is_alive(id)
+                && progress.is_some_and(|one| one.matched + 1 >= self.slots().first_index())
+        };
+        self.lead
+            .as_ref()
+            .is_some_and(|lead| !lead.proposed.is_empty())
+            && self.members.voters.contains(&follower)
+            && !self.members.has_quorum(follows_log)
     }
 
     pub(crate) fn end_snapshot(&mut self, to: NodeId) {
@@ -130,7 +150,8 @@ impl<D: Disk> Replica<D> {
     }
 
     pub(super) fn count_snapshot_pauses(&mut self) {
-        self.snapshots.retain(|id, _| self.members.contains(*id));
+        // A snapshot that is being sent keeps its records, even if the receiver is no member now.
+        (self.snapshots).retain(|id, pause| pause.is_none() || self.members.contains(*id));
         for ticks in self.snapshots.values_mut().flatten() {
             *ticks = ticks.saturating_sub(1);
         }
