@@ -43,6 +43,21 @@ impl<D: Disk> Journal<D> {
         counted
     }
 
+    /// The shard's records that have references, ascending, with their counts. For checks: it reads
+    /// every count.
+    pub fn references(&self, shard: ShardId) -> Vec<(u64, u32)> {
+        let mut counts = Vec::new();
+        for entry in reading(&self.directory).entries() {
+            if let Some(run) = entry.contents.runs.get(&shard) {
+                let all = run.ranks(0, u64::MAX);
+                let all = all.map(|(index, rank)| (index, run.references.of(rank)));
+                counts.extend(all.filter(|(_, count)| *count > 0));
+            }
+        }
+        counts.sort_unstable();
+        counts
+    }
+
     /// Keeps the shard's records from that index on in place, whatever its checkpoints cover. With
     /// 0 nothing of it is moved or set free; `u64::MAX` ends that.
     pub fn keep_log(&self, shard: ShardId, first: u64) {

@@ -24,6 +24,7 @@ mod brief;
 mod catalogue;
 mod channel;
 mod client;
+pub mod cluster;
 mod codec;
 mod disk;
 mod fault;

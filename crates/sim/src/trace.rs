@@ -28,9 +28,7 @@ impl Trace {
         self.line.clear();
         // Writing to a string does not fail.
         let _ = self.line.write_fmt(what);
-        for byte in self.line.bytes() {
-            self.hash = (self.hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-        }
+        self.hash = mix(self.hash, self.line.as_bytes());
         if self.lines_max == 0 {
             return;
         }
@@ -38,6 +36,11 @@ impl Trace {
             self.lines.pop_front();
         }
         self.lines.push_back(self.line.clone());
+    }
+
+    /// Adds to the hash without keeping a line.
+    pub(crate) fn note_bytes(&mut self, bytes: &[u8]) {
+        self.hash = mix(self.hash, bytes);
     }
 
     pub(crate) fn hash(&self) -> u64 {
@@ -52,4 +55,9 @@ impl Trace {
             all
         })
     }
+}
+
+fn mix(hash: u64, bytes: &[u8]) -> u64 {
+    let mix = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+    bytes.iter().fold(hash, mix)
 }

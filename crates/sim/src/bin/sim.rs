@@ -3,12 +3,13 @@
 //! ```text
 //! cargo run -p menzil-sim -- --seed 1 --seeds 100 --steps 20000
 //! cargo run -p menzil-sim -- --seed 7 --steps 5000 --sabotage SettleLost --trace 60
+//! cargo run -p menzil-sim -- cluster --seed 1 --operations 10000000
 //! ```
 #![expect(clippy::print_stdout, reason = "a command-line tool")]
 
 use std::process::ExitCode;
 
-use menzil_sim::{Failure, Report, Sabotage, Settings, Tally};
+use menzil_sim::{Failure, Report, Sabotage, Settings, Tally, cluster};
 
 struct Arguments {
     settings: Settings,
@@ -16,6 +17,12 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
+    if std::env::args().nth(1).as_deref() == Some("cluster") {
+        return run_cluster(std::env::args().skip(2)).unwrap_or_else(|why| {
+            println!("{why}\n{USAGE}");
+            ExitCode::from(2)
+        });
+    }
     let arguments = match parse(std::env::args().skip(1)) {
         Ok(arguments) => arguments,
         Err(why) => {
@@ -41,6 +48,42 @@ fn main() -> ExitCode {
     } else {
         ExitCode::FAILURE
     }
+}
+
+/// Runs at least so many seeds, and more until they have done so many operations or one has failed.
+fn run_cluster(mut words: impl Iterator<Item = String>) -> Result<ExitCode, String> {
+    let (mut settings, mut seeds, mut operations) = (cluster::Settings::new(1, 3000), 1, 0);
+    while let Some(option) = words.next() {
+        let value = words
+            .next()
+            .ok_or_else(|| format!("{option} requires a value"))?;
+        let invalid = || format!("invalid value for {option}: {value}");
+        let number = || value.parse::<u64>().map_err(|_| invalid());
+        match option.as_str() {
+            "--seed" => settings.seed = number()?,
+            "--steps" => settings.steps = number()?,
+            "--seeds" => seeds = number()?,
+            "--operations" => operations = number()?,
+            "--trace" => settings.trace_lines = usize::try_from(number()?).unwrap_or(usize::MAX),
+            "--sabotage" => {
+                settings.bug = Some(cluster::Bug::from_name(&value).ok_or_else(invalid)?)
+            }
+            _ => return Err(format!("unknown option {option}")),
+        }
+    }
+    let (mut total, mut failures, end) = (cluster::Report::default(), 0, settings.seed + seeds);
+    while settings.seed < end || failures == 0 && total.count("operations") < operations {
+        match cluster::run(&settings) {
+            Ok(report) => total.add(&report),
+            Err(failure) => {
+                failures += 1;
+                println!("{failure}\nrepeat: {}\n", settings.command());
+            }
+        }
+        settings.seed += 1;
+    }
+    println!("{total}{failures:>10} failed seeds");
+    Ok(ExitCode::from(u8::from(failures > 0)))
 }
 
 #[derive(Default)]
@@ -140,4 +183,5 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Arguments, String> {
     Ok(arguments)
 }
 
-const USAGE: &str = "menzil-sim [--seed N] [--steps M] [--seeds COUNT] [--trace LINES] [--later 1|2] [--sabotage BUG]";
+const USAGE: &str = "menzil-sim [--seed N] [--steps M] [--seeds COUNT] [--trace LINES] [--later 1|2] [--sabotage BUG]
+menzil-sim cluster [--seed N] [--steps M] [--seeds COUNT] [--operations COUNT] [--trace LINES] [--sabotage BUG]";

@@ -1,0 +1,57 @@
+//! A deterministic simulation of a cluster: the real engine, journals and shards of three or five
+//! nodes, with a simulated network, disks, clocks and clients.
+//!
+//! ```text
+//! clients ─► driver (shard) ─► host (engine, journal, storage) ◄─► network ◄─► other hosts
+//!    │                           │                                   │
+//!    └─► history                 └─► audit                           └─► elections
+//! ```
+//! The last row is the oracle. A run has faults for some steps, and must then recover: every group
+//! gets a leader, the queues are drained, all replicas catch up, and disk space is freed.
+
+mod amqp;
+mod audit;
+mod client;
+mod disk;
+mod driver;
+mod elections;
+mod fault;
+mod history;
+mod host;
+mod mqtt;
+mod network;
+mod plan;
+mod recovery;
+mod scenario;
+mod single;
+mod storage;
+mod transfer;
+mod world;
+
+pub use scenario::{Bug, Report, Settings};
+
+use crate::Failure;
+
+/// The error is a violation, in words.
+type Checked<T = ()> = Result<T, String>;
+
+/// Runs one seed. A panic counts as a failure too.
+pub fn run(settings: &Settings) -> Result<Report, Failure> {
+    let mut world = world::World::new(settings);
+    let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| world.run()));
+    let outcome = outcome.unwrap_or_else(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+        Err(format!("panic: {}", text.unwrap_or_default()))
+    });
+    outcome.map_err(|what| Failure {
+        seed: settings.seed,
+        step: world.env.step,
+        what,
+        tail: world.env.trace.tail(),
+    })
+}
+
+fn ensure(holds: bool, violation: impl FnOnce() -> String) -> Checked {
+    if holds { Ok(()) } else { Err(violation()) }
+}

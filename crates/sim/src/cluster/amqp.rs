@@ -1,0 +1,294 @@
+//! AMQP clients: publishers with confirms or transactions, consumers, and one that changes a binding.
+
+mod topology;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use menzil_core::{Consume, Effect, Output, Publish, Rejection, Reply, Request};
+use menzil_model::{DeliveryTag, Name, Properties, Table};
+
+use super::Checked;
+use super::client::{Role, Turn};
+use super::history::{Delivery, Target};
+use crate::body::MessageNumber;
+use topology::{FAN_OUT, QUEUES, SWITCH, binding, name_of, open, request};
+
+const UNCONFIRMED_MAX: usize = 128;
+
+pub(super) struct Publisher {
+    mode: Mode,
+    /// By their sequence numbers on the channel.
+    unconfirmed: BTreeMap<u64, MessageNumber>,
+    sequence: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Confirms,
+    Transactions,
+    /// With confirms, to the queue whose binding changes.
+    Mandatory,
+}
+
+struct Consumer {
+    target: Target,
+    unsettled: VecDeque<(DeliveryTag, MessageNumber)>,
+}
+
+#[derive(Default)]
+struct Binder {
+    is_waiting: bool,
+    binds: bool,
+}
+
+pub(super) fn roles() -> Vec<Box<dyn Role>> {
+    let mut roles: Vec<Box<dyn Role>> = vec![Box::<Binder>::default()];
+    for mode in [Mode::Confirms, Mode::Transactions, Mode::Mandatory] {
+        roles.push(Box::new(Publisher {
+            mode,
+            ..Publisher::confirming()
+        }));
+    }
+    for target in QUEUES {
+        let unsettled = VecDeque::new();
+        roles.push(Box::new(Consumer { target, unsettled }));
+    }
+    roles
+}
+
+/// A full disk can refuse a declaration or a transaction, which closes the channel.
+fn output_of(effect: Effect, turn: &mut Turn<'_>) -> Option<Output> {
+    let Effect::Channel { output, .. } = effect else {
+        return None;
+    };
+    turn.closes |= matches!(output, Output::Refused { .. });
+    Some(output)
+}
+
+impl Publisher {
+    pub(super) fn confirming() -> Self {
+        Self {
+            mode: Mode::Confirms,
+            unconfirmed: BTreeMap::new(),
+            sequence: 0,
+        }
+    }
+
+    fn publish(&mut self, turn: &mut Turn<'_>) -> MessageNumber {
+        let (exchange, targets): (_, &[Target]) = match turn.env.prng.below(4) {
+            _ if self.mode == Mode::Mandatory => (SWITCH, &[Target::Bound]),
+            0 => ("", &[Target::Work]),
+            1 => ("", &[Target::Brief]),
+            _ => ("amq.fanout", &FAN_OUT),
+        };
+        let (number, is_persistent) = (turn.new_message(targets), !turn.env.prng.one_in(12));
+        turn.env.history.message(number).is_persistent = is_persistent;
+        let mut properties = Vec::new();
+        let delivery_mode = Some(1 + u8::from(is_persistent));
+        Properties {
+            delivery_mode,
+            ..Properties::default()
+        }
+        .write(&mut properties);
+        let publish = Publish {
+            exchange: Name::from(exchange),
+            routing_key: name_of(targets[0]),
+            mandatory: self.mode == Mode::Mandatory,
+            properties: properties.into(),
+            body: turn.body(number),
+        };
+        turn.operate(request(turn, Request::Publish(publish)));
+        self.sequence += 1;
+        self.unconfirmed.insert(self.sequence, number);
+        number
+    }
+}
+
+impl Role for Publisher {
+    fn connect(&mut self, turn: &mut Turn<'_>) {
+        (self.unconfirmed, self.sequence) = (BTreeMap::new(), 0);
+        open(
+            turn,
+            [match self.mode {
+                Mode::Transactions => Request::TxSelect,
+                Mode::Confirms | Mode::Mandatory => Request::ConfirmSelect { nowait: true },
+            }],
+        );
+    }
+
+    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked {
+        match output_of(effect, turn) {
+            Some(Output::Return { message }) => turn.env.history.returned(&message),
+            Some(Output::Confirm { sequence, accepted }) => {
+                let number = self
+                    .unconfirmed
+                    .remove(&sequence)
+                    .ok_or("a second confirm")?;
+                if accepted {
+                    turn.confirmed(number)
+                } else {
+                    Ok(())
+                }
+            }
+            Some(Output::Reply(Reply::TxCommitOk)) => (std::mem::take(&mut self.unconfirmed)
+                .into_values())
+            .try_for_each(|number| turn.confirmed(number)),
+            _ => Ok(()),
+        }
+    }
+
+    fn act(&mut self, turn: &mut Turn<'_>) {
+        if turn.env.is_recovering || self.unconfirmed.len() >= UNCONFIRMED_MAX {
+            return;
+        }
+        if self.mode != Mode::Transactions {
+            let count_max = if self.mode == Mode::Mandatory {
+                3
+            } else {
+                turn.env.scenario.batch_max
+            };
+            for _ in 0..turn.env.prng.below(count_max) {
+                self.publish(turn);
+            }
+        } else if self.unconfirmed.is_empty() {
+            let first = turn.env.history.next_number();
+            for _ in 0..=turn.env.prng.below(4) {
+                let number = self.publish(turn);
+                turn.env.history.message(number).transaction = first;
+            }
+            turn.operate(request(turn, Request::TxCommit));
+        }
+    }
+
+    fn is_done(&self) -> bool {
+        self.unconfirmed.is_empty()
+    }
+}
+
+impl Role for Consumer {
+    fn connect(&mut self, turn: &mut Turn<'_>) {
+        self.unsettled.clear();
+        let qos = Request::Qos {
+            prefetch_size: 0,
+            prefetch_count: if turn.env.is_recovering {
+                200
+            } else {
+                turn.env.prng.pick(&[3, 40, 200])
+            },
+            global: false,
+        };
+        let consume = Consume {
+            queue: name_of(self.target),
+            consumer_tag: Name::from("consumer"),
+            no_local: false,
+            no_ack: false,
+            exclusive: false,
+            nowait: false,
+            arguments: Table::empty(),
+            entropy: 0,
+            reply_entropy: 0,
+        };
+        open(turn, [qos, Request::Consume(consume)]);
+    }
+
+    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked {
+        if let Some(Output::Deliver {
+            delivery_tag,
+            redelivered,
+            message,
+            ..
+        }) = output_of(effect, turn)
+        {
+            let number = turn.env.history.delivered(Delivery {
+                message: &message,
+                target: self.target,
+                term: turn.term,
+                may_repeat: redelivered,
+            })?;
+            self.unsettled.push_back((delivery_tag, number));
+        }
+        Ok(())
+    }
+
+    fn act(&mut self, turn: &mut Turn<'_>) {
+        let is_recovering = turn.env.is_recovering;
+        // It keeps some messages for long, so that their records are evacuated.
+        let kept = if is_recovering {
+            0
+        } else {
+            turn.env.prng.pick(&[1, 1, 2, 10])
+        };
+        while let Some((delivery_tag, number)) = self.unsettled.remove(kept) {
+            let reject = |requeue| Request::Reject {
+                delivery_tag,
+                multiple: false,
+                requeue,
+                method: Rejection::Nack,
+            };
+            let settle = match turn.env.prng.below(16) {
+                0 if !is_recovering => reject(true),
+                1..6 if self.target == Target::Work => reject(false),
+                _ => {
+                    turn.env.history.acknowledged(number, self.target);
+                    Request::Ack {
+                        delivery_tag,
+                        multiple: false,
+                    }
+                }
+            };
+            turn.operate(request(turn, settle));
+        }
+    }
+
+    fn is_done(&self) -> bool {
+        self.unsettled.is_empty()
+    }
+
+    fn absence_max(&self) -> u64 {
+        match self.target {
+            Target::Backlog | Target::Brief => 300,
+            _ => 5,
+        }
+    }
+}
+
+impl Role for Binder {
+    fn connect(&mut self, turn: &mut Turn<'_>) {
+        self.is_waiting = false;
+        open(turn, []);
+    }
+
+    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked {
+        if let Some(Output::Reply(reply @ (Reply::QueueBindOk | Reply::QueueUnbindOk))) =
+            output_of(effect, turn)
+        {
+            let history = &mut turn.env.history;
+            let bound_from = (reply == Reply::QueueBindOk).then(|| history.next_number());
+            history.group(turn.group).bound_from = bound_from;
+            (self.is_waiting, self.binds) = (false, bound_from.is_none());
+        }
+        Ok(())
+    }
+
+    fn act(&mut self, turn: &mut Turn<'_>) {
+        if self.is_waiting || turn.env.is_recovering || !turn.env.prng.one_in(20) {
+            return;
+        }
+        self.is_waiting = true;
+        turn.env.history.group(turn.group).bound_from = None;
+        let change = if self.binds {
+            Request::QueueBind
+        } else {
+            Request::QueueUnbind
+        };
+        turn.operate(request(turn, change(binding(SWITCH, Target::Bound, false))));
+    }
+
+    fn is_done(&self) -> bool {
+        !self.is_waiting
+    }
+
+    fn follows_leader(&self) -> bool {
+        true
+    }
+}

@@ -1,0 +1,92 @@
+//! The queues and bindings that every AMQP client declares when it connects.
+
+use std::num::NonZeroU16;
+
+use menzil_core::{ChannelKey, Command, QueueBind, QueueDeclare, Request};
+use menzil_model::table::TableBuilder;
+use menzil_model::{ChannelId, Name, Table, Value};
+
+use crate::cluster::client::Turn;
+use crate::cluster::driver::Input;
+use crate::cluster::history::Target;
+
+pub(super) const QUEUES: [Target; 7] = [
+    Target::First,
+    Target::Second,
+    Target::Backlog,
+    Target::Dead,
+    Target::Work,
+    Target::Brief,
+    Target::Bound,
+];
+pub(super) const FAN_OUT: [Target; 3] = [Target::First, Target::Second, Target::Backlog];
+/// The exchange whose binding changes.
+pub(super) const SWITCH: &str = "amq.direct";
+
+pub(super) fn name_of(target: Target) -> Name {
+    Name::cut(&[b'a' + target as u8])
+}
+
+pub(super) fn request(turn: &Turn<'_>, request: Request) -> Input {
+    let channel = channel_of(turn);
+    Input::Command(Command::Request { channel, request })
+}
+
+pub(super) fn binding(exchange: &'static str, target: Target, nowait: bool) -> QueueBind {
+    QueueBind {
+        queue: name_of(target),
+        exchange: Name::from(exchange),
+        routing_key: name_of(target),
+        nowait,
+        arguments: Table::empty(),
+    }
+}
+
+/// Opens the channel, declares everything, and sends these requests.
+pub(super) fn open(turn: &mut Turn<'_>, requests: impl IntoIterator<Item = Request>) {
+    let opened = Command::ChannelOpened(channel_of(turn));
+    turn.inputs.push(Input::Command(opened));
+    let bindings = FAN_OUT.map(|target| Request::QueueBind(binding("amq.fanout", target, true)));
+    for one in QUEUES
+        .map(declaration)
+        .into_iter()
+        .chain(bindings)
+        .chain(requests)
+    {
+        let input = request(turn, one);
+        turn.inputs.push(input);
+    }
+}
+
+fn channel_of(turn: &Turn<'_>) -> ChannelKey {
+    ChannelKey {
+        connection: turn.connection,
+        channel: ChannelId(NonZeroU16::MIN),
+    }
+}
+
+fn declaration(target: Target) -> Request {
+    let mut arguments = TableBuilder::new();
+    if matches!(target, Target::Work | Target::Brief) {
+        let dead = name_of(Target::Dead);
+        arguments = arguments
+            .field("x-dead-letter-exchange", Value::LongString(b""))
+            .field(
+                "x-dead-letter-routing-key",
+                Value::LongString(dead.as_bytes()),
+            );
+    }
+    if target == Target::Brief {
+        arguments = arguments.field("x-message-ttl", Value::I64(300));
+    }
+    Request::QueueDeclare(QueueDeclare {
+        queue: name_of(target),
+        passive: false,
+        durable: true,
+        exclusive: false,
+        auto_delete: false,
+        nowait: true,
+        arguments: arguments.build(),
+        entropy: 0,
+    })
+}

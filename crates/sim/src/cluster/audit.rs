@@ -1,0 +1,142 @@
+//! Checks the replicas themselves: their states, their records and their reference counts.
+
+use std::collections::BTreeMap;
+
+use menzil_cluster::{GroupId, NodeId};
+use menzil_core::Shard;
+use menzil_model::fact::StoredEntry;
+use menzil_model::{Fact, QueueId};
+
+use super::host::Host;
+use super::world::World;
+use super::{Checked, ensure};
+
+/// States that are kept for comparison, of each group.
+const STATES_MAX: usize = 16;
+
+/// Recent states by fact index, each with the node that had it.
+#[derive(Default)]
+pub(super) struct States(BTreeMap<GroupId, BTreeMap<u64, (NodeId, State)>>);
+
+#[derive(PartialEq)]
+struct State {
+    entries: Vec<(QueueId, StoredEntry)>,
+    facts: Vec<Fact>,
+}
+
+impl World {
+    pub(super) fn audit(&mut self) -> Checked {
+        let checks_records = !self.env.has_lossy_snapshot;
+        for group in self.plan().placements.keys().copied().collect::<Vec<_>>() {
+            for host in self.hosts.values() {
+                if let Some(status) = host.engine.status(group) {
+                    self.env.elections.check_term(group, host.id, status.term)?;
+                }
+                if let Some((shard, fact)) = host.engine.follower_shard(group) {
+                    self.states.compare(group, fact, host.id, shard)?;
+                    if checks_records && !host.has_more {
+                        host.disk.undamaged(|| host.check_records(group, shard))?;
+                    }
+                }
+            }
+        }
+        self.env.report.note("audits", 1);
+        for host in self.hosts.values().filter(|_| checks_records) {
+            ensure(host.journal.counters().released_unknown == 0, || {
+                format!(
+                    "node {} changed the reference count of a record that has none",
+                    host.id
+                )
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Once nothing is uncommitted, leaders must equal their followers too.
+    pub(super) fn audit_all(&mut self) -> Checked {
+        for host in self.hosts.values() {
+            for group in self.plan().virtual_hosts() {
+                let leading =
+                    (host.drivers.get(&group)).map(|one| (&*one.shard, one.leadership.committed()));
+                if let Some((shard, fact)) = leading.or_else(|| host.engine.follower_shard(group)) {
+                    self.states.compare(group, fact, host.id, shard)?;
+                    host.check_records(group, shard)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl States {
+    fn compare(&mut self, group: GroupId, fact: u64, node: NodeId, shard: &Shard) -> Checked {
+        let (states, state) = (self.0.entry(group).or_default(), State::of(shard));
+        if let Some((other, known)) = states.get(&fact) {
+            return ensure(state == *known, || {
+                let difference = difference(&state.entries, &known.entries);
+                let difference =
+                    difference.or_else(|| self::difference(&state.facts, &known.facts));
+                format!(
+                    "replicas of {group:?} on nodes {node} and {other} differ at fact {fact}: {}",
+                    difference.unwrap_or_default()
+                )
+            });
+        }
+        states.insert(fact, (node, state));
+        if states.len() > STATES_MAX {
+            states.pop_first();
+        }
+        Ok(())
+    }
+}
+
+impl State {
+    fn of(shard: &Shard) -> Self {
+        let (mut entries, mut facts) = (Vec::new(), Vec::new());
+        shard.freeze().write(&mut |fact| match fact {
+            Fact::Page {
+                queue,
+                entries: page,
+            } => entries.extend(page.entries().map(|entry| (*queue, entry))),
+            // A leader's checkpoint has counters that its transient traffic has advanced.
+            Fact::Numbering { .. } | Fact::QueueState { .. } | Fact::Delivering { .. } => {}
+            _ => facts.push(fact.clone()),
+        });
+        entries.sort_by_key(|(queue, entry)| (*queue, entry.sequence));
+        Self { entries, facts }
+    }
+}
+
+impl Host {
+    fn check_records(&self, group: GroupId, shard: &Shard) -> Checked {
+        let (id, mut facts) = (self.id, BTreeMap::<u64, u32>::new());
+        shard.needs(&mut |first, records, references| {
+            (first..first + records).for_each(|fact| *facts.entry(fact).or_default() += references);
+        });
+        let locate = |fact| self.engine.locate(group, fact).expect("an applied fact");
+        let needed: Vec<(u64, u32)> = facts
+            .iter()
+            .map(|(fact, count)| (locate(*fact).index, *count))
+            .collect();
+        let (shard, records) = (
+            locate(0).shard,
+            needed.iter().map(|one| one.0).collect::<Vec<_>>(),
+        );
+        for (fact, read) in facts.keys().zip(self.journal.read_many(shard, &records)) {
+            read.map_err(|why| {
+                format!("fact {fact} of {group:?} cannot be read on node {id}: {why}")
+            })?;
+        }
+        match difference(&self.journal.references(shard), &needed) {
+            Some(what) => Err(format!(
+                "the reference counts of {group:?} on node {id} are wrong: {what}"
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+fn difference<T: PartialEq + std::fmt::Debug>(one: &[T], other: &[T]) -> Option<String> {
+    let at = (0..one.len().max(other.len())).find(|at| one.get(*at) != other.get(*at))?;
+    Some(format!("{:?} against {:?}", one.get(at), other.get(at)))
+}

@@ -1,0 +1,228 @@
+//! A client: it connects to a node that believes to lead its group, and reconnects when that ends
+//! or stays silent.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use menzil_cluster::{GroupId, NodeId};
+use menzil_core::{Command, Effect, Output, SessionOutput, SessionRequest, credit_bytes};
+use menzil_model::{ConnectionId, Name};
+
+use super::driver::Input;
+use super::history::Target;
+use super::host::Host;
+use super::world::Env;
+use super::{Bug, Checked, amqp, mqtt};
+use crate::body::MessageNumber;
+
+pub(super) struct Client {
+    pub(super) group: GroupId,
+    pub(super) role: Box<dyn Role>,
+    link: Option<Link>,
+    away_until: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Link {
+    node: NodeId,
+    connection: ConnectionId,
+    /// Steps of silence after which it reconnects.
+    patience: u64,
+    silence: u64,
+}
+
+/// What a client does.
+pub(super) trait Role {
+    fn connect(&mut self, turn: &mut Turn<'_>);
+    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked;
+    fn act(&mut self, turn: &mut Turn<'_>);
+    /// Whether it waits for nothing.
+    fn is_done(&self) -> bool;
+    /// Whether it moves to a new leader at once, as if a load balancer had closed its connection.
+    fn follows_leader(&self) -> bool {
+        false
+    }
+    /// Steps that it stays away at most after it has closed its connection.
+    fn absence_max(&self) -> u64 {
+        5
+    }
+}
+
+/// One turn of a connected client.
+pub(super) struct Turn<'a> {
+    pub(super) env: &'a mut Env,
+    pub(super) group: GroupId,
+    pub(super) connection: ConnectionId,
+    /// The term of the leader.
+    pub(super) term: u64,
+    pub(super) inputs: Vec<Input>,
+    pub(super) closes: bool,
+}
+
+impl<'a> Turn<'a> {
+    pub(super) fn new(
+        env: &'a mut Env,
+        group: GroupId,
+        connection: ConnectionId,
+        term: u64,
+    ) -> Self {
+        let opened = Command::ConnectionOpened {
+            connection,
+            user: Name::from("guest"),
+            cancel_notify: true,
+        };
+        let is_new = connection.0 > env.last_connection;
+        env.last_connection = env.last_connection.max(connection.0);
+        Self {
+            env,
+            group,
+            connection,
+            term,
+            inputs: is_new
+                .then_some(Input::Command(opened))
+                .into_iter()
+                .collect(),
+            closes: false,
+        }
+    }
+
+    /// Sends a request that counts as an operation.
+    pub(super) fn operate(&mut self, input: Input) {
+        self.env.operations += 1;
+        self.inputs.push(input);
+    }
+
+    pub(super) fn new_message(&mut self, targets: &[Target]) -> MessageNumber {
+        let (prng, chunk_bytes) = (&mut self.env.prng, self.env.scenario.shard.chunk_bytes);
+        let length_max = if prng.one_in(25) { 4 * chunk_bytes } else { 40 };
+        let number = (self.env.history).send(self.group, targets, 8 + prng.index(length_max));
+        self.env.history.message(number).publisher = Some(self.connection.0);
+        number
+    }
+
+    pub(super) fn body(&mut self, number: MessageNumber) -> Vec<Bytes> {
+        (self.env.history).body(number, self.env.scenario.shard.chunk_bytes)
+    }
+
+    pub(super) fn confirmed(&mut self, number: MessageNumber) -> Checked {
+        self.env.report.note("messages confirmed", 1);
+        self.env.history.confirmed(number)
+    }
+}
+
+impl Client {
+    pub(super) fn all_of(group: GroupId) -> impl Iterator<Item = Self> {
+        (amqp::roles().into_iter().chain(mqtt::roles())).map(move |role| Self {
+            group,
+            role,
+            link: None,
+            away_until: 0,
+        })
+    }
+
+    pub(super) fn run(&mut self, hosts: &mut BTreeMap<NodeId, Host>, env: &mut Env) -> Checked {
+        let is_new = self.link.is_none();
+        let Some(mut link) = self.link.take().or_else(|| self.choose(hosts, env)) else {
+            return Ok(());
+        };
+        let term_of = |host: &Host| Some(host.drivers.get(&self.group)?.leadership.term);
+        let is_outdated = self.role.follows_leader()
+            && hosts.get(&link.node).and_then(term_of) < hosts.values().filter_map(term_of).max();
+        let Some(host) = hosts.get_mut(&link.node) else {
+            return Ok(());
+        };
+        let (connection, now_ms) = (link.connection, host.now_ms(env));
+        let is_served = host.paused_until <= env.step && !host.journal.is_overdrawn();
+        let Some(driver) = host.drivers.get_mut(&self.group) else {
+            return Ok(());
+        };
+        if is_new && is_served {
+            driver.outputs.insert(connection, [].into());
+        }
+        let Some(output) = driver.outputs.get_mut(&connection) else {
+            return Ok(());
+        };
+        let mut turn = Turn::new(env, self.group, connection, driver.leadership.term);
+        link.silence += 1;
+        if is_served {
+            if is_new {
+                self.role.connect(&mut turn);
+            }
+            let is_planted = turn.env.bug == Some(Bug::OldConfirm);
+            let is_due = |(after, _): &mut (u64, Effect)| {
+                *after <= driver.leadership.committed()
+                    || is_planted && host.engine.locate(self.group, *after).is_some()
+            };
+            let mut bytes = 0;
+            while !turn.closes
+                && let Some((_, effect)) = output.pop_front_if(is_due)
+            {
+                link.silence = 0;
+                bytes += credit_of(&effect);
+                self.role.hear(effect, &mut turn)?;
+            }
+            if bytes > 0 {
+                (turn.inputs).push(Input::Command(Command::Drained { connection, bytes }));
+            }
+            turn.closes |= is_outdated;
+            if !turn.closes {
+                self.role.act(&mut turn);
+            }
+            if !turn.inputs.is_empty() {
+                driver.batch(now_ms, turn.inputs);
+            }
+        }
+        let closes = turn.closes;
+        if closes || !env.is_recovering && (link.silence > link.patience || env.prng.one_in(300)) {
+            driver.outputs.remove(&connection);
+            driver.queued.extend(closing(connection));
+            self.away_until = env.step + env.prng.below(self.role.absence_max());
+        } else {
+            self.link = Some(link);
+        }
+        Ok(())
+    }
+
+    fn choose(&self, hosts: &BTreeMap<NodeId, Host>, env: &mut Env) -> Option<Link> {
+        let leads = |host: &&Host| {
+            (host.drivers.get(&self.group)).is_some_and(|one| !one.leadership.is_over())
+        };
+        let leaders: Vec<NodeId> = hosts.values().filter(leads).map(|host| host.id).collect();
+        let is_back = env.is_recovering || env.step >= self.away_until;
+        (is_back && !leaders.is_empty()).then(|| Link {
+            node: env.prng.pick(&leaders),
+            connection: ConnectionId(env.last_connection + 1),
+            patience: env.prng.pick(&[15, 60, 400]),
+            silence: 0,
+        })
+    }
+}
+
+fn credit_of(effect: &Effect) -> u64 {
+    match effect {
+        Effect::Channel {
+            output: Output::Deliver { message, .. },
+            ..
+        } => credit_bytes(message),
+        Effect::Session {
+            output: SessionOutput::Copy(copy),
+            ..
+        } => credit_bytes(&copy.message),
+        _ => 0,
+    }
+}
+
+fn closing(connection: ConnectionId) -> [Input; 2] {
+    let request = SessionRequest::Leave {
+        with_will: true,
+        expiry: None,
+    };
+    [
+        Command::Session {
+            connection,
+            request,
+        },
+        Command::ConnectionClosed { connection },
+    ]
+    .map(Input::Command)
+}

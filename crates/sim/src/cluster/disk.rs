@@ -1,0 +1,175 @@
+//! A node's disk. It tells the oracle which messages it has synced, and can damage bodies.
+
+use std::io::{self, IoSlice};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use menzil_cluster::NodeId;
+use menzil_journal::testing::{MemoryDisk, MemoryFile, MemoryLock};
+use menzil_journal::{Disk, DiskFile};
+
+use crate::body::MessageNumber;
+
+/// The first bytes of every body. Its number follows.
+pub(super) const MARKER: [u8; 4] = *b"\xF0SIM";
+
+/// For each message, a bit for each node that has synced it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Holders(Arc<Mutex<menzil_model::Map<MessageNumber, u64>>>);
+
+#[derive(Clone, Debug)]
+pub(super) struct NodeDisk {
+    pub(super) memory: MemoryDisk,
+    node: NodeId,
+    holders: Holders,
+    is_damaged: Arc<AtomicBool>,
+}
+
+#[derive(Debug)]
+pub(super) struct NodeFile {
+    file: MemoryFile,
+    disk: NodeDisk,
+    unsynced: Mutex<Vec<MessageNumber>>,
+}
+
+impl Holders {
+    pub(super) fn has(&self, node: NodeId, number: MessageNumber) -> bool {
+        let all = self.0.lock().expect("one thread");
+        all.get(&number).is_some_and(|bits| bits >> node & 1 == 1)
+    }
+}
+
+impl NodeDisk {
+    pub(super) fn new(node: NodeId, seed: u64, holders: Holders) -> Self {
+        let memory = MemoryDisk::new(seed);
+        memory.pad_to_sectors();
+        Self {
+            memory,
+            node,
+            holders,
+            is_damaged: Arc::default(),
+        }
+    }
+
+    /// While it is set, every third body is read with a flipped bit. Returns the previous value.
+    pub(super) fn set_damaged(&self, is_damaged: bool) -> bool {
+        self.is_damaged.swap(is_damaged, Ordering::Relaxed)
+    }
+
+    /// Runs something that reads the log, whose damage would stop the node.
+    pub(super) fn undamaged<T>(&self, work: impl FnOnce() -> T) -> T {
+        let was_damaged = self.set_damaged(false);
+        let done = work();
+        self.set_damaged(was_damaged);
+        done
+    }
+
+    fn file(&self, file: MemoryFile) -> NodeFile {
+        NodeFile {
+            file,
+            disk: self.clone(),
+            unsynced: Mutex::default(),
+        }
+    }
+}
+
+impl Disk for NodeDisk {
+    type File = NodeFile;
+    type Lock = MemoryLock;
+
+    fn create(&self, name: &str) -> io::Result<NodeFile> {
+        self.memory.create(name).map(|file| self.file(file))
+    }
+
+    fn open(&self, name: &str) -> io::Result<NodeFile> {
+        self.memory.open(name).map(|file| self.file(file))
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        self.memory.list()
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.memory.remove(name)
+    }
+
+    fn rename(&self, source: &str, target: &str) -> io::Result<()> {
+        self.memory.rename(source, target)
+    }
+
+    fn sync_folder(&self) -> io::Result<()> {
+        self.memory.sync_folder()
+    }
+
+    fn lock(&self, name: &str) -> io::Result<MemoryLock> {
+        self.memory.lock(name)
+    }
+
+    fn entropy(&self) -> u64 {
+        self.memory.entropy()
+    }
+}
+
+impl NodeFile {
+    fn note_synced(&self) {
+        let mut holders = self.disk.holders.0.lock().expect("one thread");
+        for number in self.unsynced.lock().expect("one thread").drain(..) {
+            *holders.entry(number).or_default() |= 1 << self.disk.node;
+        }
+    }
+}
+
+/// What is written as the power fails may survive, so it counts as synced.
+impl DiskFile for NodeFile {
+    fn write_vectored_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
+        let bytes = slices.iter().map(|one| &**one).collect::<Vec<_>>().concat();
+        let numbers = bodies_in(&bytes).into_iter().map(|(_, number)| number);
+        self.unsynced.lock().expect("one thread").extend(numbers);
+        (self.file.write_vectored_at(slices, offset)).inspect_err(|_| self.note_synced())
+    }
+
+    fn padding(&self) -> u64 {
+        self.file.padding()
+    }
+
+    fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file.read_at(bytes, offset)?;
+        if self.disk.is_damaged.load(Ordering::Relaxed) {
+            for (at, number) in bodies_in(bytes) {
+                bytes[at] ^= u8::from(number.is_multiple_of(3));
+            }
+        }
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.note_synced();
+        self.file.sync_data()
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.file.len()
+    }
+
+    fn truncate(&self, length: u64) -> io::Result<()> {
+        self.file.truncate(length)
+    }
+
+    fn zero_fill(&self, length: u64) -> io::Result<()> {
+        self.file.zero_fill(length)
+    }
+}
+
+/// The offsets and numbers of the bodies that begin in these bytes.
+fn bodies_in(bytes: &[u8]) -> Vec<(usize, MessageNumber)> {
+    let (mut found, mut at) = (Vec::new(), 0);
+    while at < bytes.len() {
+        if bytes[at] == MARKER[0]
+            && let Some(number) = (bytes[at..].strip_prefix(&MARKER)).and_then(<[u8]>::first_chunk)
+        {
+            found.push((at, u64::from_be_bytes(*number)));
+        }
+        at += 1;
+    }
+    found
+}

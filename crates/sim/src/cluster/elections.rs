@@ -1,0 +1,72 @@
+//! Checks Raft's elections by reading the encoded messages.
+
+use std::collections::BTreeMap;
+
+use menzil_cluster::{GroupId, NodeId};
+use menzil_model::wire::Reader;
+
+use super::{Checked, ensure};
+
+const APPEND: u8 = 0;
+const HEARTBEAT: u8 = 2;
+const REQUEST_VOTE: u8 = 6;
+const VOTE: u8 = 7;
+const REJECTS: u8 = 2;
+
+#[derive(Default)]
+pub(super) struct Elections {
+    leaders: BTreeMap<(GroupId, u64), NodeId>,
+    /// By group, voter and term.
+    votes: BTreeMap<(GroupId, NodeId, u64), NodeId>,
+}
+
+impl Elections {
+    pub(super) fn sent(&mut self, from: NodeId, to: NodeId, message: &[u8]) -> Checked {
+        let [
+            kind @ (APPEND | HEARTBEAT | REQUEST_VOTE | VOTE),
+            flags,
+            rest @ ..,
+        ] = message
+        else {
+            return Ok(());
+        };
+        let mut reader = Reader::new(rest);
+        let [group, _floor, term] = [(); 3].map(|()| reader.varint().expect("a Raft message"));
+        let group = GroupId(group);
+        match *kind {
+            REQUEST_VOTE => self.votes(group, from, term, from),
+            VOTE if flags & REJECTS == 0 => self.votes(group, from, term, to),
+            VOTE => Ok(()),
+            _ => self.leads(group, term, from),
+        }
+    }
+
+    pub(super) fn leads(&mut self, group: GroupId, term: u64, node: NodeId) -> Checked {
+        let first = *self.leaders.entry((group, term)).or_insert(node);
+        ensure(first == node, || {
+            format!("{group:?} has two leaders in term {term}: nodes {first} and {node}")
+        })
+    }
+
+    fn votes(&mut self, group: GroupId, voter: NodeId, term: u64, node: NodeId) -> Checked {
+        let first = *self.votes.entry((group, voter, term)).or_insert(node);
+        ensure(first == node, || {
+            format!("node {voter} votes twice in term {term} of {group:?}")
+        })
+    }
+
+    /// A replica whose term is below that of its last vote could vote in that term again.
+    pub(super) fn check_term(&self, group: GroupId, node: NodeId, term: u64) -> Checked {
+        let mut later = (self.votes).range((group, node, term + 1)..=(group, node, u64::MAX));
+        later.next().map_or(Ok(()), |((_, _, voted), _)| {
+            Err(format!(
+                "node {node} has forgotten its vote in term {voted} of {group:?}"
+            ))
+        })
+    }
+
+    /// The terms that had a leader.
+    pub(super) fn won(&self) -> u64 {
+        self.leaders.len() as u64
+    }
+}

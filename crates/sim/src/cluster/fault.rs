@@ -1,0 +1,283 @@
+//! What goes wrong with nodes, disks, clocks and the network.
+
+use menzil_cluster::NodeId;
+
+use super::Bug;
+use super::world::{EPOCH_MS, World};
+use crate::prng::Prng;
+
+/// The most by which two clocks differ at the start of a node.
+const SKEW_MS: u64 = 20_000;
+
+#[derive(Clone, Copy)]
+enum Fault {
+    Partition,
+    /// A partition that begins with closed connections, which only the other nodes notice.
+    Isolation,
+    UnreliableNetwork,
+    ClosedConnection,
+    Pause,
+    StalledDisk,
+    Kill,
+    PowerCut,
+    PowerCutDuringWrites,
+    PowerCutAfterCheckpoint,
+    PowerCutOfAll,
+    FullDisk,
+    ClockChange,
+    Transfer,
+    Drain,
+    Idleness,
+    NewPlan,
+}
+
+const WEIGHTS: [(Fault, u64); 17] = [
+    (Fault::Partition, 8),
+    (Fault::Isolation, 2),
+    (Fault::UnreliableNetwork, 4),
+    (Fault::ClosedConnection, 4),
+    (Fault::Pause, 4),
+    (Fault::StalledDisk, 2),
+    (Fault::Kill, 2),
+    (Fault::PowerCut, 2),
+    (Fault::PowerCutDuringWrites, 2),
+    (Fault::PowerCutAfterCheckpoint, 2),
+    (Fault::PowerCutOfAll, 1),
+    (Fault::FullDisk, 3),
+    (Fault::ClockChange, 2),
+    (Fault::Transfer, 4),
+    (Fault::Drain, 2),
+    (Fault::Idleness, 3),
+    (Fault::NewPlan, 10),
+];
+
+impl Fault {
+    /// A run with a planted bug has only the faults that expose it, so that it can be short.
+    fn any(bug: Option<Bug>, prng: &mut Prng) -> Self {
+        match bug {
+            None => WEIGHTS[prng.weighted(&WEIGHTS.map(|one| one.1))].0,
+            Some(Bug::OldConfirm | Bug::StaleFacts | Bug::NoBarrier) => Self::Isolation,
+            Some(Bug::EarlyRelease) => Self::PowerCutAfterCheckpoint,
+            Some(Bug::SplitBatch | Bug::DropDamaged) => Self::ClockChange,
+            Some(Bug::NoTombstone) => {
+                prng.pick(&[Self::NewPlan, Self::NewPlan, Self::Kill, Self::Idleness])
+            }
+        }
+    }
+}
+
+impl World {
+    pub(super) fn inject_fault(&mut self) {
+        let nodes: Vec<NodeId> = self.hosts.keys().copied().collect();
+        if nodes.is_empty() {
+            return;
+        }
+        let leaders = self.hosts.values().filter(|host| !host.drivers.is_empty());
+        let likely: Vec<NodeId> =
+            (leaders.flat_map(|host| [host.id; 3]).chain(nodes.clone())).collect();
+        let (prng, step) = (&mut self.env.prng, self.env.step);
+        let (id, other) = (prng.pick(&likely), prng.pick(&nodes));
+        let until = step + prng.pick(&[5, 40, 150, 300]) + prng.below(50);
+        let host = self.hosts.get_mut(&id).expect("it runs");
+        let machine = self.machines.get_mut(&id).expect("it exists");
+        let kind = match Fault::any(self.env.bug, prng) {
+            Fault::Partition => self.partition(id, other, until),
+            Fault::Isolation => self.isolate(id, until),
+            Fault::UnreliableNetwork => {
+                self.env.network.unreliable_percent = prng.pick(&[2, 10, 30]);
+                self.unreliable_until = until;
+                "periods of lost, repeated and reordered frames"
+            }
+            Fault::ClosedConnection => {
+                let receivers = if prng.one_in(2) { nodes } else { vec![other] };
+                for to in receivers.into_iter().filter(|to| *to != id) {
+                    self.env.network.close((id, to), step);
+                }
+                "closed connections"
+            }
+            Fault::Pause => {
+                host.paused_until = until;
+                "pauses"
+            }
+            Fault::StalledDisk => {
+                host.stalled_until = until + prng.pick(&[0, 200]);
+                "stalled disks"
+            }
+            Fault::Kill => self.stop(id, false),
+            Fault::PowerCut => self.stop(id, true),
+            Fault::PowerCutDuringWrites => self.cut_power_during_writes(id),
+            Fault::PowerCutAfterCheckpoint => {
+                machine.fails_after_checkpoint = true;
+                "power cuts planned after a checkpoint"
+            }
+            Fault::PowerCutOfAll => {
+                for id in nodes {
+                    self.stop(id, true);
+                }
+                "power cuts of all nodes"
+            }
+            Fault::FullDisk => {
+                let memory = &machine.disk.memory;
+                memory.set_capacity(Some(memory.used() + prng.below(20_000)));
+                machine.full_until = until + 100;
+                self.was_full.insert(id);
+                "full disks"
+            }
+            Fault::ClockChange => {
+                host.epoch_ms += prng.below(SKEW_MS);
+                machine.epoch_ms = EPOCH_MS + prng.below(SKEW_MS);
+                "clock changes"
+            }
+            Fault::Transfer => {
+                let is_begun = (host.engine.groups().into_iter())
+                    .filter(|group| host.engine.transfer(*group, other));
+                let count = is_begun.count() as u64;
+                self.env.report.note("leader transfers", count);
+                "requests for leader transfers"
+            }
+            Fault::Drain => {
+                host.engine.set_draining(true);
+                machine.draining_until = until;
+                "drains"
+            }
+            Fault::Idleness => {
+                self.idle_until = until;
+                "idle periods"
+            }
+            Fault::NewPlan => self.change_plan(),
+        };
+        (self.env).note(format_args!("{kind}: node {id}, {other}, until {until}"));
+        self.env.report.note(kind, 1);
+        self.env.report.note("faults and changes", 1);
+        self.damage_one(id);
+    }
+
+    /// From the first fault at which every group has several voters, one node reads damaged bodies.
+    fn damage_one(&mut self, id: NodeId) {
+        let is_replicated = |group| {
+            let mut statuses = self
+                .hosts
+                .values()
+                .filter_map(|host| host.engine.status(group))
+                .peekable();
+            statuses.peek().is_some() && statuses.all(|status| status.members.voters.len() > 2)
+        };
+        let is_due = self.env.scenario.has_damage && self.damaged.is_none();
+        if is_due && self.plan().virtual_hosts().into_iter().all(is_replicated) {
+            self.damaged = Some(id);
+            self.machines[&id].disk.set_damaged(true);
+            self.env
+                .note(format_args!("the disk of node {id} is damaged"));
+            self.env.report.note("damaged disks", 1);
+        }
+    }
+
+    fn partition(&mut self, id: NodeId, other: NodeId, until: u64) -> &'static str {
+        let (prng, cuts) = (&mut self.env.prng, &mut self.env.network.cuts);
+        let side = if prng.one_in(2) {
+            [id, id]
+        } else {
+            [id, other]
+        };
+        let rest = self
+            .machines
+            .keys()
+            .copied()
+            .filter(|node| !side.contains(node));
+        let mut rest: Vec<NodeId> = rest.collect();
+        let (kind, outwards, inwards) = match prng.below(5) {
+            0 => ("one-way partitions", true, false),
+            1 => ("one-way partitions", false, true),
+            2 => {
+                rest.swap_remove(prng.index(rest.len()));
+                ("bridge partitions", true, true)
+            }
+            _ => ("clean partitions", true, true),
+        };
+        cuts.clear();
+        for (inside, outside) in side
+            .into_iter()
+            .flat_map(|one| rest.iter().map(move |other| (one, *other)))
+        {
+            cuts.extend(outwards.then_some((inside, outside)));
+            cuts.extend(inwards.then_some((outside, inside)));
+        }
+        self.partitioned_until = until;
+        kind
+    }
+
+    fn isolate(&mut self, id: NodeId, until: u64) -> &'static str {
+        let network = &mut self.env.network;
+        network.cuts.clear();
+        for other in self.machines.keys().copied().filter(|other| *other != id) {
+            network.close((id, other), self.env.step + 1);
+            network.cuts.extend([(id, other), (other, id)]);
+        }
+        self.partitioned_until = until;
+        "partitions that only one side notices"
+    }
+
+    /// The power fails in the middle of a commit, a checkpoint or an evacuation.
+    fn cut_power_during_writes(&mut self, id: NodeId) -> &'static str {
+        let host = self.hosts.get_mut(&id).expect("it runs");
+        let operations_max = self.env.prng.pick(&[3, 40]);
+        (host.disk.memory).power_off_after(self.env.prng.below(operations_max));
+        host.checkpoint_all();
+        // The first error is the loss of power.
+        if host.journal.step().is_ok() && host.journal.evacuate_step().is_ok() {
+            drop((0..20).try_for_each(|_| host.run_storage(&mut self.env)));
+        }
+        self.stop(id, true);
+        "power cuts during writes"
+    }
+
+    /// Kills a node, or cuts its power. It starts again after a while.
+    pub(super) fn stop(&mut self, id: NodeId, cuts_power: bool) -> &'static str {
+        let (prng, step) = (&mut self.env.prng, self.env.step);
+        let machine = self.machines.get_mut(&id).expect("it exists");
+        if let Some(host) = self.hosts.remove(&id) {
+            (self.env.report).note(
+                "records evacuated",
+                host.journal.counters().records_evacuated,
+            );
+        }
+        machine.starts_at = step + 1 + prng.pick(&[0, 20, 100, 300]);
+        machine.fails_after_checkpoint = false;
+        if cuts_power {
+            machine.disk.memory.crash(&mut |bound| prng.below(bound));
+            return "power cuts";
+        }
+        machine.disk.memory.kill();
+        for other in self.hosts.keys() {
+            self.env.network.close((id, *other), step);
+        }
+        "kills"
+    }
+
+    /// Ends the faults whose time is over, or all of them while the cluster is to recover.
+    pub(super) fn end_faults(&mut self) {
+        let step = if self.env.is_recovering {
+            u64::MAX
+        } else {
+            self.env.step
+        };
+        if step >= self.partitioned_until {
+            self.env.network.cuts.clear();
+        }
+        if step >= self.unreliable_until {
+            self.env.network.unreliable_percent = 0;
+        }
+        for (id, machine) in &mut self.machines {
+            if step >= machine.full_until {
+                machine.disk.memory.set_capacity(None);
+            }
+            if let Some(host) = self
+                .hosts
+                .get_mut(id)
+                .filter(|_| step >= machine.draining_until)
+            {
+                host.engine.set_draining(false);
+            }
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! What clients sent and received, and what must follow from it. It uses nothing of the broker but
+//! the leaders' reports of who the voters are.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use menzil_cluster::{GroupId, NodeId};
+use menzil_model::Message;
+
+use super::disk::{Holders, MARKER};
+use super::{Checked, ensure};
+use crate::body::{self, MessageNumber};
+
+/// A queue or an MQTT subscriber.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Target {
+    First,
+    Second,
+    /// Its consumer is mostly away.
+    Backlog,
+    /// Its consumer rejects some messages.
+    Work,
+    /// Its messages expire.
+    Brief,
+    /// It gets the dead letters of `Work` and `Brief`.
+    Dead,
+    /// It is bound and unbound in turn.
+    Bound,
+    Subscriber,
+    SlowSubscriber,
+}
+
+#[derive(Default)]
+pub(super) struct History {
+    pub(super) holders: Holders,
+    messages: Vec<Sent>,
+    groups: BTreeMap<GroupId, Group>,
+    /// The newest message that a target has got of a publisher's connection.
+    newest: BTreeMap<(u64, Target), MessageNumber>,
+}
+
+/// What clients have been told of a group.
+#[derive(Default)]
+pub(super) struct Group {
+    /// Its voters over time.
+    pub(super) voters: Vec<Vec<NodeId>>,
+    /// While `Bound` is certainly bound: the first message that was sent after the bind-ok.
+    pub(super) bound_from: Option<MessageNumber>,
+    pub(super) subscribers: Vec<Target>,
+    /// The last retained message that was acknowledged.
+    pub(super) retained: Option<MessageNumber>,
+}
+
+pub(super) struct Sent {
+    group: GroupId,
+    length: usize,
+    /// The position in [`Group::voters`] when it was sent.
+    voters_from: usize,
+    /// Its connection, unless it was sent again.
+    pub(super) publisher: Option<u64>,
+    /// The first message of its transaction, or itself.
+    pub(super) transaction: MessageNumber,
+    pub(super) is_persistent: bool,
+    pub(super) is_exactly_once: bool,
+    /// Sets of targets.
+    targets: u16,
+    delivered: u16,
+    acknowledged: u16,
+    /// The highest term in which it was delivered.
+    term: u64,
+    is_confirmed: bool,
+    is_returned: bool,
+}
+
+/// A message as a consumer gets it.
+#[derive(Clone, Copy)]
+pub(super) struct Delivery<'a> {
+    pub(super) message: &'a Message,
+    pub(super) target: Target,
+    pub(super) term: u64,
+    pub(super) may_repeat: bool,
+}
+
+impl Target {
+    fn bit(self) -> u16 {
+        1 << self as u16
+    }
+}
+
+impl History {
+    pub(super) fn group(&mut self, group: GroupId) -> &mut Group {
+        self.groups.entry(group).or_default()
+    }
+
+    pub(super) fn note_voters(&mut self, group: GroupId, voters: Vec<NodeId>) {
+        let known = &mut self.group(group).voters;
+        if known.last() != Some(&voters) {
+            known.push(voters);
+        }
+    }
+
+    pub(super) fn next_number(&self) -> MessageNumber {
+        self.messages.len() as u64
+    }
+
+    pub(super) fn send(
+        &mut self,
+        group: GroupId,
+        targets: &[Target],
+        length: usize,
+    ) -> MessageNumber {
+        let number = self.next_number();
+        let voters_from = self.group(group).voters.len().saturating_sub(1);
+        self.messages.push(Sent {
+            group,
+            length,
+            voters_from,
+            publisher: None,
+            transaction: number,
+            is_persistent: true,
+            is_exactly_once: false,
+            targets: targets.iter().map(|target| target.bit()).sum(),
+            delivered: 0,
+            acknowledged: 0,
+            term: 0,
+            is_confirmed: false,
+            is_returned: false,
+        });
+        number
+    }
+
+    pub(super) fn message(&mut self, number: MessageNumber) -> &mut Sent {
+        &mut self.messages[usize::try_from(number).expect("a message's number")]
+    }
+
+    pub(super) fn body(&mut self, number: MessageNumber, chunk_bytes: usize) -> Vec<Bytes> {
+        let whole = [&MARKER, &*body::body(number, self.message(number).length)].concat();
+        (whole.chunks(chunk_bytes).map(Bytes::copy_from_slice)).collect()
+    }
+
+    /// The number of a message whose body is intact.
+    pub(super) fn identify(&mut self, message: &Message) -> Checked<MessageNumber> {
+        let whole = Bytes::from(message.body_parts().collect::<Vec<_>>().concat());
+        ensure(whole.starts_with(&MARKER), || "a body is damaged".into())?;
+        let (number, length) = body::number(&[whole.slice(MARKER.len()..)])?;
+        ensure(length == self.message(number).length, || {
+            format!("message {number} has only {length} bytes")
+        })?;
+        Ok(number)
+    }
+
+    pub(super) fn returned(&mut self, message: &Message) -> Checked {
+        let number = self.identify(message)?;
+        self.message(number).is_returned = true;
+        Ok(())
+    }
+
+    pub(super) fn confirmed(&mut self, number: MessageNumber) -> Checked {
+        let sent = self.message(number);
+        if sent.is_returned {
+            let group = sent.group;
+            let bound_from = self.group(group).bound_from;
+            return ensure(bound_from.is_none_or(|first| number < first), || {
+                format!("message {number} is confirmed as unroutable after a bind-ok")
+            });
+        }
+        if !sent.is_persistent || sent.targets == 0 {
+            return Ok(());
+        }
+        sent.is_confirmed = true;
+        self.check_majority(number, "confirmed")
+    }
+
+    pub(super) fn check_majority(&mut self, number: MessageNumber, what: &str) -> Checked {
+        let Sent {
+            group, voters_from, ..
+        } = *self.message(number);
+        let is_majority = |voters: &Vec<NodeId>| {
+            let holders = voters.iter().filter(|id| self.holders.has(**id, number));
+            2 * holders.count() > voters.len()
+        };
+        let since = &self.groups[&group].voters[voters_from..];
+        ensure(since.iter().any(is_majority), || {
+            format!("message {number} of {group:?} is {what} before a majority has synced it")
+        })
+    }
+
+    pub(super) fn delivered(&mut self, delivery: Delivery<'_>) -> Checked<MessageNumber> {
+        let (number, target) = (self.identify(delivery.message)?, delivery.target);
+        let sent = self.message(number);
+        if !sent.is_persistent {
+            return Ok(number);
+        }
+        ensure(!sent.is_returned, || {
+            format!("message {number} is returned and delivered")
+        })?;
+        let is_first = sent.delivered & target.bit() == 0;
+        // A deposed leader does not know what its successor has delivered.
+        let is_excused = delivery.may_repeat || delivery.term < sent.term;
+        ensure(is_first || is_excused && !sent.is_exactly_once, || {
+            format!("message {number} is doubled in {target:?}")
+        })?;
+        sent.delivered |= target.bit();
+        sent.term = sent.term.max(delivery.term);
+        let is_ordered = is_first && !matches!(target, Target::Brief | Target::Dead);
+        if let Some(publisher) = sent.publisher.filter(|_| is_ordered) {
+            let before = self.newest.insert((publisher, target), number);
+            ensure(before < Some(number), || {
+                format!("message {before:?} overtook message {number} in {target:?}")
+            })?;
+        }
+        self.check_majority(number, "delivered")?;
+        Ok(number)
+    }
+
+    pub(super) fn acknowledged(&mut self, number: MessageNumber, target: Target) {
+        self.message(number).acknowledged |= match target {
+            Target::Dead => Target::Work.bit() | Target::Brief.bit(),
+            _ => target.bit(),
+        };
+    }
+
+    /// Once all queues are drained: if a message, or another of its transaction, was confirmed or
+    /// delivered, then the consumers of all its targets have acknowledged it.
+    pub(super) fn check_drained(&self, exists: impl Fn(GroupId) -> bool) -> Checked {
+        let known = (self.messages.iter()).filter(|sent| sent.is_confirmed || sent.delivered != 0);
+        let committed: menzil_model::Set<_> = known.map(|sent| sent.transaction).collect();
+        for (number, sent) in self.messages.iter().enumerate() {
+            let missing = sent.targets & !sent.acknowledged;
+            let is_due = sent.is_persistent && committed.contains(&sent.transaction);
+            ensure(missing == 0 || !is_due || !exists(sent.group), || {
+                let (group, targets) = (sent.group, sent.targets);
+                let kind = if sent.is_confirmed {
+                    "confirmed"
+                } else {
+                    "partly delivered"
+                };
+                format!(
+                    "{kind} message {number} of {group:?} is lost in targets {missing:b} of {targets:b}"
+                )
+            })?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,241 @@
+//! A running node. Each `run_` method is one turn of one of the server's threads.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use menzil_cluster::{
+    Engine, Event, GroupId, Leadership, Message, NodeId, RecordCopy, Recovery, TICK_MS,
+};
+use menzil_journal::{Damage, Journal, Replay, Space};
+use menzil_model::{Class, Position, ShardId};
+
+use super::disk::NodeDisk;
+use super::driver::{Driver, Input};
+use super::network;
+use super::storage::{Job, Storage};
+use super::world::{Env, STEP_MS};
+use super::{Bug, Checked, ensure, plan};
+
+pub(super) struct Host {
+    pub(super) id: NodeId,
+    /// The step at which it started.
+    pub(super) started: u64,
+    pub(super) disk: NodeDisk,
+    pub(super) journal: Arc<Journal<NodeDisk>>,
+    pub(super) engine: Engine<NodeDisk>,
+    pub(super) drivers: BTreeMap<GroupId, Driver>,
+    pub(super) catalog_leadership: Option<Arc<Leadership>>,
+    /// The plan that its catalog has in force.
+    pub(super) plan: Option<usize>,
+    pub(super) storage: Storage,
+    /// Events for the leadership thread.
+    changes: VecDeque<Event>,
+    /// Its clock at step 0.
+    pub(super) epoch_ms: u64,
+    tick_step: u64,
+    pub(super) has_more: bool,
+    pub(super) paused_until: u64,
+    /// Its writer makes no progress before this step.
+    pub(super) stalled_until: u64,
+}
+
+impl Host {
+    pub(super) fn start(
+        id: NodeId,
+        disk: &NodeDisk,
+        epoch_ms: u64,
+        env: &mut Env,
+    ) -> Checked<Self> {
+        let scenario = &env.scenario;
+        let mut replay = Replayed(Recovery::new(scenario.shard.clone()), env.bug);
+        let journal = Journal::open(disk.clone(), scenario.journal.clone(), &mut replay);
+        let journal = Arc::new(journal.map_err(|why| format!("cannot open the journal: {why}"))?);
+        let recovered = replay.0.finish();
+        ensure(recovered.quarantined.is_empty(), || {
+            format!("quarantined records: {:?}", recovered.quarantined)
+        })?;
+        let options = menzil_cluster::Options {
+            node: id,
+            seed: env.prng.next(),
+            log_bytes: scenario.log_bytes,
+            entry_bytes: scenario.entry_bytes,
+            shard: scenario.shard.clone(),
+        };
+        let now_ms = epoch_ms + env.step * STEP_MS;
+        let mut engine = Engine::new(Arc::clone(&journal), recovered, options, now_ms, || ())?;
+        let missing = engine.counters().records_missing;
+        ensure(missing == 0 || env.has_lossy_snapshot, || {
+            format!("{missing} records that queues need cannot be read")
+        })?;
+        engine.set_nodes(&env.plans.last().expect("a first plan").nodes);
+        Ok(Self {
+            id,
+            started: env.step,
+            disk: disk.clone(),
+            journal,
+            engine,
+            drivers: BTreeMap::new(),
+            catalog_leadership: None,
+            plan: None,
+            storage: Storage::default(),
+            changes: VecDeque::new(),
+            epoch_ms,
+            tick_step: 0,
+            has_more: false,
+            paused_until: 0,
+            stalled_until: 0,
+        })
+    }
+
+    pub(super) fn now_ms(&self, env: &Env) -> u64 {
+        self.epoch_ms + env.step * STEP_MS
+    }
+
+    pub(super) fn run_engine(&mut self, env: &mut Env) -> Checked {
+        let now_ms = self.now_ms(env);
+        while let Some(input) = env.network.take(self.id, env.step) {
+            match input {
+                network::Input::Lost(node) => self.engine.lose(node),
+                network::Input::Frame(from, frame) => {
+                    for message in Message::decode_all(from, &frame).ok_or("a malformed frame")? {
+                        self.engine.receive(from, message, now_ms)?;
+                    }
+                }
+            }
+        }
+        if env.step >= self.tick_step {
+            self.tick_step = env.step + TICK_MS / STEP_MS;
+            (self.engine).set_has_room(self.journal.space() == Space::Ample);
+            self.engine.tick(now_ms);
+        }
+        self.has_more = self.engine.turn(now_ms)?;
+        self.dispatch(env)
+    }
+
+    fn dispatch(&mut self, env: &mut Env) -> Checked {
+        let mut frames: BTreeMap<(NodeId, bool), Vec<u8>> = BTreeMap::new();
+        for event in self.engine.take_events() {
+            match event {
+                Event::Send { to, message } => {
+                    let frame = frames.entry((to, message.is_append())).or_default();
+                    let start = frame.len();
+                    message.encode(frame);
+                    env.elections.sent(self.id, to, &frame[start..])?;
+                    env.trace
+                        .note_bytes(&frame[start..frame.len().min(start + 16)]);
+                }
+                Event::Committed(leadership) => self.note_voters(leadership.group, env),
+                Event::Reload(group) => self.storage.jobs.push_back(Job::Reload(group)),
+                Event::SnapshotWanted { group, to } => {
+                    self.storage.jobs.push_back(Job::Snapshot(group, to));
+                }
+                Event::ViewChanged => {}
+                change => self.changes.push_back(change),
+            }
+        }
+        for ((to, _), frame) in frames {
+            (env.network).send((self.id, to), &frame.into(), env.step, &mut env.prng);
+        }
+        Ok(())
+    }
+
+    fn note_voters(&self, group: GroupId, env: &mut Env) {
+        if let Some(status) = self.engine.status(group) {
+            env.history.note_voters(group, status.members.voters);
+        }
+    }
+
+    pub(super) fn run_leadership(&mut self, env: &mut Env) -> Checked {
+        match self.changes.pop_front() {
+            Some(Event::Promoted { leadership, shard }) => {
+                let (group, term) = (leadership.group, leadership.term);
+                env.note(format_args!(
+                    "node {} leads {group:?} in term {term}",
+                    self.id
+                ));
+                env.elections.leads(group, term, self.id)?;
+                self.note_voters(group, env);
+                let Some(shard) = shard else {
+                    self.catalog_leadership = Some(leadership);
+                    return Ok(());
+                };
+                for fact in env.stale_facts.remove(&group).unwrap_or_default() {
+                    leadership.propose().append_encoded(&fact);
+                }
+                let mut driver = Driver::new(leadership, shard, Arc::clone(&self.journal), env.bug);
+                driver.batch(self.now_ms(env), Vec::new());
+                self.drivers.insert(group, driver);
+            }
+            Some(Event::Demoted(leadership)) => {
+                let group = leadership.group;
+                env.note(format_args!("node {} no longer leads {group:?}", self.id));
+                if group == GroupId::CATALOG {
+                    self.catalog_leadership = None;
+                } else if env.bug != Some(Bug::OldConfirm) {
+                    let facts = self
+                        .drivers
+                        .remove(&group)
+                        .into_iter()
+                        .flat_map(|one| one.facts);
+                    let stale = facts.filter(|(index, _)| *index > leadership.committed());
+                    (env.stale_facts).insert(group, stale.map(|(_, fact)| fact).collect());
+                }
+            }
+            Some(Event::Catalog { facts, .. }) => {
+                if let Some(version) = facts.iter().filter_map(plan::version_in).next_back() {
+                    ensure(self.plan <= Some(version), || {
+                        "the catalog goes back".into()
+                    })?;
+                    self.plan = Some(version);
+                    let plan = &env.plans[version];
+                    self.engine.set_nodes(&plan.nodes);
+                    (self.engine).set_groups(plan.placements.clone(), plan.next_group)?;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Runs the timers and the queued commands of the shards that it leads.
+    pub(super) fn run_shards(&mut self, env: &Env) {
+        let now_ms = self.now_ms(env);
+        for driver in self.drivers.values_mut() {
+            if env.is_recovering {
+                driver.shard.set_content_bytes_max(1 << 20);
+            }
+            if driver.has_work(now_ms) && !self.journal.is_overdrawn() {
+                driver.batch(now_ms, vec![Input::Expire]);
+            }
+        }
+    }
+
+    /// Its answer to a replica that cannot read that record.
+    pub(super) fn copy_of(&self, group: GroupId, fact: u64) -> RecordCopy {
+        match self.engine.locate(group, fact) {
+            Some(at) => (self.journal.read(at)).map_or(RecordCopy::Damaged, RecordCopy::Found),
+            None => RecordCopy::Unknown,
+        }
+    }
+}
+
+/// The real recovery, unless [`Bug::NoTombstone`] is planted.
+struct Replayed(Recovery, Option<Bug>);
+
+impl Replay for Replayed {
+    fn checkpoint(&mut self, shard: ShardId, index: u64, payload: &[u8]) -> Checked {
+        let payload = match (self.1, payload) {
+            (Some(Bug::NoTombstone), [_, _, _, _, 0xC1, 5, ..]) => &[0, 0, 0, 3, 0xC1, 5, 0],
+            _ => payload,
+        };
+        self.0.checkpoint(shard, index, payload)
+    }
+
+    fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Checked {
+        self.0.record(position, class, payload)
+    }
+
+    fn quarantined(&mut self, position: Position, class: Class, what: &Damage) {
+        self.0.quarantined(position, class, what);
+    }
+}

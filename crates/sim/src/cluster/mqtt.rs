@@ -1,0 +1,334 @@
+//! MQTT clients: a publisher and subscribers with persistent sessions, and a reader of the retained
+//! message.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use menzil_core::{
+    Body, Command, Effect, Filter, Options, OwnedCopy, SessionOpen, SessionOutput, SessionRequest,
+    TopicPublish, Verdict,
+};
+use menzil_model::Name;
+
+use super::client::{Role, Turn};
+use super::driver::Input;
+use super::history::{Delivery, Target};
+use super::{Checked, ensure};
+use crate::body::MessageNumber;
+
+const IN_FLIGHT_MAX: usize = 32;
+const RETAINED_TOPIC: &[u8] = b"t/retained";
+
+/// What a client knows of its session.
+#[derive(Default)]
+struct Session {
+    exists: bool,
+    is_open: bool,
+}
+
+#[derive(Default)]
+struct Publisher {
+    session: Session,
+    in_flight: Vec<Packet>,
+    last_id: u16,
+}
+
+#[derive(Clone, Copy)]
+struct Packet {
+    id: u16,
+    number: MessageNumber,
+    qos: u8,
+    retain: bool,
+    /// PUBREC has arrived.
+    is_received: bool,
+}
+
+struct Subscriber {
+    session: Session,
+    target: Target,
+    /// The packet identifiers of QoS 2 that the broker has not released.
+    unreleased: BTreeSet<u16>,
+}
+
+#[derive(Default)]
+struct RetainedReader {
+    /// The retained message that was acknowledged when it connected.
+    least: Option<MessageNumber>,
+    is_done: bool,
+}
+
+pub(super) fn roles() -> Vec<Box<dyn Role>> {
+    let subscriber = |target| Subscriber {
+        session: Session::default(),
+        target,
+        unreleased: BTreeSet::new(),
+    };
+    vec![
+        Box::<Publisher>::default(),
+        Box::<RetainedReader>::default(),
+        Box::new(subscriber(Target::Subscriber)),
+        Box::new(subscriber(Target::SlowSubscriber)),
+    ]
+}
+
+fn send(turn: &mut Turn<'_>, request: SessionRequest) {
+    let connection = turn.connection;
+    turn.operate(Input::Command(Command::Session {
+        connection,
+        request,
+    }));
+}
+
+fn subscribe(turn: &mut Turn<'_>, filter: &'static [u8]) {
+    let filters = vec![Filter {
+        filter: Bytes::from_static(filter),
+        options: Options(2),
+        refused: None,
+    }];
+    send(
+        turn,
+        SessionRequest::Subscribe {
+            packet_id: 1,
+            id: 0,
+            filters,
+        },
+    );
+}
+
+fn connect(turn: &mut Turn<'_>, client_id: String, expiry: u32) {
+    let request = SessionRequest::Open(Box::new(SessionOpen {
+        repeats_refused: false,
+        client_id: client_id.into(),
+        user: Name::from("guest"),
+        clean_start: expiry == 0,
+        expiry,
+        receive_max: turn.env.prng.pick(&[20, 100]),
+        will: None,
+        exchange: None,
+        rights: None,
+    }));
+    let connection = turn.connection;
+    (turn.inputs).push(Input::Command(Command::Session {
+        connection,
+        request,
+    }));
+}
+
+impl Session {
+    fn connect(&mut self, turn: &mut Turn<'_>, client_id: String) {
+        self.is_open = false;
+        connect(turn, client_id, u32::MAX);
+    }
+
+    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked<Option<SessionOutput>> {
+        let Effect::Session { output, .. } = effect else {
+            return Ok(None);
+        };
+        if let SessionOutput::Opened { session_present } = output {
+            ensure(session_present || !self.exists, || {
+                "a session is lost".into()
+            })?;
+            (self.exists, self.is_open) = (true, true);
+        }
+        turn.closes |= matches!(output, SessionOutput::Ended(_));
+        Ok(Some(output))
+    }
+}
+
+impl Packet {
+    fn send(self, turn: &mut Turn<'_>) {
+        if self.is_received {
+            return send(turn, SessionRequest::Release { packet_id: self.id });
+        }
+        let publish = TopicPublish {
+            packet_id: self.id,
+            qos: self.qos,
+            retain: self.retain,
+            topic: if self.retain {
+                RETAINED_TOPIC
+            } else {
+                b"t/plain"
+            },
+            properties: &[],
+            expiry: None,
+            payload: Body::Whole(&[]),
+        };
+        let body = turn.body(self.number);
+        turn.operate(Input::Topic(turn.connection, publish, body));
+    }
+}
+
+impl Publisher {
+    fn answered(&mut self, id: u16, verdict: Verdict, turn: &mut Turn<'_>) -> Checked {
+        let at = self.in_flight.iter().position(|one| one.id == id);
+        let at = at.ok_or("an answer to no PUBLISH")?;
+        let packet = self.in_flight[at];
+        if verdict == Verdict::Full || packet.qos == 1 {
+            self.in_flight.remove(at);
+        } else {
+            self.in_flight[at].is_received = true;
+            self.in_flight[at].send(turn);
+        }
+        if verdict == Verdict::Full {
+            return Ok(());
+        }
+        if packet.retain {
+            turn.env.history.group(turn.group).retained = Some(packet.number);
+        }
+        turn.confirmed(packet.number)
+    }
+}
+
+impl Role for Publisher {
+    fn connect(&mut self, turn: &mut Turn<'_>) {
+        self.session.connect(turn, "publisher".into());
+    }
+
+    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked {
+        match self.session.hear(effect, turn)? {
+            Some(SessionOutput::Opened { .. }) => {
+                for packet in &self.in_flight {
+                    turn.env.history.message(packet.number).publisher = None;
+                    packet.send(turn);
+                }
+            }
+            Some(SessionOutput::Published {
+                packet_id, verdict, ..
+            }) => self.answered(packet_id, verdict, turn)?,
+            Some(SessionOutput::Completed { packet_id, .. }) => {
+                self.in_flight.retain(|one| one.id != packet_id)
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn act(&mut self, turn: &mut Turn<'_>) {
+        if !self.session.is_open || turn.env.is_recovering || self.in_flight.len() >= IN_FLIGHT_MAX
+        {
+            return;
+        }
+        let targets = turn.env.history.group(turn.group).subscribers.clone();
+        for _ in 0..turn.env.prng.below(turn.env.scenario.batch_max / 2) {
+            // Few identifiers, so that each is used again soon.
+            self.last_id = self.last_id % 500 + 1;
+            let qos = turn.env.prng.pick(&[1, 2]);
+            let packet = Packet {
+                id: self.last_id,
+                number: turn.new_message(&targets),
+                qos,
+                retain: qos == 1 && turn.env.prng.one_in(8),
+                is_received: false,
+            };
+            turn.env.history.message(packet.number).is_exactly_once = qos == 2;
+            self.in_flight.push(packet);
+            packet.send(turn);
+        }
+    }
+
+    fn is_done(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+}
+
+impl Subscriber {
+    fn take(&mut self, copy: &OwnedCopy, turn: &mut Turn<'_>) -> Checked {
+        let packet_id = copy.packet_id;
+        if !copy.retain && (copy.qos == 1 || self.unreleased.insert(packet_id)) {
+            let number = turn.env.history.delivered(Delivery {
+                message: &copy.message,
+                target: self.target,
+                term: turn.term,
+                may_repeat: copy.qos == 1,
+            })?;
+            turn.env.history.acknowledged(number, self.target);
+        }
+        let is_refused = false;
+        send(
+            turn,
+            match copy.qos {
+                1 => SessionRequest::Acknowledge { packet_id },
+                _ => SessionRequest::Received {
+                    packet_id,
+                    is_refused,
+                },
+            },
+        );
+        Ok(())
+    }
+}
+
+impl Role for Subscriber {
+    fn connect(&mut self, turn: &mut Turn<'_>) {
+        self.session.connect(turn, format!("{:?}", self.target));
+        if !(turn.env.history.group(turn.group).subscribers).contains(&self.target) {
+            subscribe(turn, b"t/#");
+        }
+    }
+
+    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked {
+        match self.session.hear(effect, turn)? {
+            Some(SessionOutput::Subscribed { codes, .. }) if codes == [2] => {
+                (turn.env.history.group(turn.group).subscribers).push(self.target);
+            }
+            Some(SessionOutput::Copy(copy)) => self.take(&copy, turn)?,
+            Some(SessionOutput::Release { packet_id, .. }) => {
+                self.unreleased.remove(&packet_id);
+                send(turn, SessionRequest::Complete { packet_id });
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn act(&mut self, _: &mut Turn<'_>) {}
+
+    fn is_done(&self) -> bool {
+        self.session.is_open && self.unreleased.is_empty()
+    }
+
+    fn absence_max(&self) -> u64 {
+        if self.target == Target::SlowSubscriber {
+            300
+        } else {
+            5
+        }
+    }
+}
+
+impl Role for RetainedReader {
+    fn connect(&mut self, turn: &mut Turn<'_>) {
+        self.least = turn.env.history.group(turn.group).retained;
+        self.is_done = false;
+        connect(turn, "reader".into(), 0);
+        subscribe(turn, RETAINED_TOPIC);
+    }
+
+    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked {
+        let Effect::Session { output, .. } = effect else {
+            return Ok(());
+        };
+        turn.closes |= matches!(output, SessionOutput::Ended(_));
+        if let SessionOutput::Copy(copy) = output {
+            let number = turn.env.history.identify(&copy.message)?;
+            ensure(!copy.retain || Some(number) >= self.least, || {
+                format!("retained message {number} is older than {:?}", self.least)
+            })?;
+            (self.is_done, turn.closes) = (true, !turn.env.is_recovering);
+            if copy.retain {
+                turn.env.history.check_majority(number, "delivered")?;
+            }
+        }
+        Ok(())
+    }
+
+    fn act(&mut self, _: &mut Turn<'_>) {}
+
+    fn is_done(&self) -> bool {
+        self.is_done || self.least.is_none()
+    }
+
+    fn absence_max(&self) -> u64 {
+        100
+    }
+}

@@ -1,0 +1,70 @@
+//! Frames between nodes, which are delayed, reordered, repeated and lost.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use menzil_cluster::NodeId;
+
+use crate::prng::Prng;
+
+#[derive(Default)]
+pub(super) struct Network {
+    /// By receiver, step of arrival and serial number.
+    inputs: BTreeMap<(NodeId, u64, u64), Input>,
+    serial: u64,
+    /// Pairs of sender and receiver between which nothing passes.
+    pub(super) cuts: BTreeSet<(NodeId, NodeId)>,
+    /// The share of frames that is lost, and likewise that is repeated and that is late.
+    pub(super) unreliable_percent: u64,
+}
+
+pub(super) enum Input {
+    Frame(NodeId, Bytes),
+    /// The connection from that node has closed.
+    Lost(NodeId),
+}
+
+impl Network {
+    pub(super) fn connects(&self, one: NodeId, other: NodeId) -> bool {
+        !self.cuts.contains(&(one, other)) && !self.cuts.contains(&(other, one))
+    }
+
+    pub(super) fn send(
+        &mut self,
+        link: (NodeId, NodeId),
+        frame: &Bytes,
+        step: u64,
+        prng: &mut Prng,
+    ) {
+        let percent = self.unreliable_percent;
+        let copies = 1 + u64::from(prng.below(100) < percent);
+        for _ in 0..copies {
+            let steps_max = if prng.below(100) < percent {
+                prng.pick(&[5, 30, 300])
+            } else {
+                1
+            };
+            if prng.below(100) >= percent {
+                let input = Input::Frame(link.0, frame.clone());
+                self.push(link, step + prng.below(steps_max), input);
+            }
+        }
+    }
+
+    pub(super) fn close(&mut self, link: (NodeId, NodeId), step: u64) {
+        self.push(link, step, Input::Lost(link.0));
+    }
+
+    fn push(&mut self, link: (NodeId, NodeId), step: u64, input: Input) {
+        if !self.cuts.contains(&link) {
+            self.serial += 1;
+            self.inputs.insert((link.1, step, self.serial), input);
+        }
+    }
+
+    /// The next input that has arrived at that node.
+    pub(super) fn take(&mut self, node: NodeId, step: u64) -> Option<Input> {
+        let (&key, _) = (self.inputs.range((node, 0, 0)..(node, step + 1, 0))).next()?;
+        self.inputs.remove(&key)
+    }
+}

@@ -1,0 +1,182 @@
+//! The operator, who changes nodes, groups and placements through the catalog. The catalog stores
+//! only the number of a plan.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_cluster::{GroupId, Leadership, Members, NodeId, Placement};
+use menzil_core::Log;
+use menzil_model::{Fact, Name};
+
+use super::world::World;
+use crate::prng::Prng;
+
+const GROUPS_MAX: usize = 3;
+/// The oracle has a bit for each node.
+const NODE_ID_MAX: NodeId = 63;
+
+#[derive(Clone, Debug)]
+pub(super) struct Plan {
+    pub(super) nodes: Vec<NodeId>,
+    pub(super) placements: BTreeMap<GroupId, Placement>,
+    pub(super) next_group: GroupId,
+}
+
+#[derive(Default)]
+pub(super) struct Operator {
+    /// The last plan that was committed.
+    pub(super) committed: usize,
+    /// A plan that was proposed, with its leader and its fact index.
+    proposed: Option<(usize, NodeId, Arc<Leadership>, u64)>,
+}
+
+impl Plan {
+    /// The groups of a converted node gain the other nodes.
+    pub(super) fn first(nodes: u64) -> Self {
+        let placement = |voters: u64| Placement {
+            founders: Vec::new(),
+            members: Members::voting((1..=voters).collect()),
+        };
+        Self {
+            nodes: (1..=nodes).collect(),
+            placements: [
+                (GroupId::CATALOG, placement(nodes)),
+                (GroupId(1), placement(3)),
+            ]
+            .into(),
+            next_group: GroupId(2),
+        }
+    }
+
+    pub(super) fn virtual_hosts(&self) -> Vec<GroupId> {
+        self.placements.keys().copied().skip(1).collect()
+    }
+
+    fn any_voters(&self, least: usize, prng: &mut Prng) -> Members {
+        let mut nodes = self.nodes.clone();
+        let count = prng.pick(&[least, 2, 3, 3, 3, 3, 4, 5]).min(nodes.len());
+        Members::voting(
+            (0..count)
+                .map(|_| nodes.swap_remove(prng.index(nodes.len())))
+                .collect(),
+        )
+    }
+
+    fn replace(&mut self, old: NodeId, new: NodeId) {
+        let members = self.placements.values_mut().map(|one| &mut one.members);
+        let members = members.flat_map(|one| one.voters.iter_mut().chain(&mut one.learners));
+        for node in members.chain(&mut self.nodes).filter(|node| **node == old) {
+            *node = new;
+        }
+    }
+}
+
+pub(super) fn fact_of(version: usize) -> Fact {
+    Fact::Catalogued {
+        section: Name::from("plan"),
+        key: Vec::new(),
+        value: Some(Bytes::from(version.to_string())),
+    }
+}
+
+pub(super) fn version_in(fact: &Fact) -> Option<usize> {
+    match fact {
+        Fact::Catalogued { value, .. } => std::str::from_utf8(value.as_ref()?).ok()?.parse().ok(),
+        _ => None,
+    }
+}
+
+impl World {
+    pub(super) fn plan(&self) -> &Plan {
+        self.env.plans.last().expect("a first plan")
+    }
+
+    /// Returns what kind of change it was.
+    pub(super) fn change_plan(&mut self) -> &'static str {
+        let mut plan = self.plan().clone();
+        let (groups, prng) = (plan.virtual_hosts(), &mut self.env.prng);
+        let mut members = plan.any_voters(1 + usize::from(self.env.scenario.has_damage), prng);
+        let new_node = plan.nodes.iter().max().expect("a node") + 1;
+        let kind = match prng.below(12) {
+            0..3 if groups.len() < GROUPS_MAX => {
+                let (group, founders) = (plan.next_group, members.voters.clone());
+                self.env.history.note_voters(group, founders.clone());
+                (plan.placements).insert(group, Placement { founders, members });
+                plan.next_group.0 += 1;
+                "groups created"
+            }
+            3 if groups.len() == GROUPS_MAX => {
+                plan.placements.remove(&prng.pick(&groups));
+                "groups deleted"
+            }
+            4 if new_node <= NODE_ID_MAX && self.machines.len() == plan.nodes.len() => {
+                plan.replace(prng.pick(&plan.nodes), new_node);
+                "nodes replaced"
+            }
+            choice => {
+                let group = if choice == 5 {
+                    GroupId::CATALOG
+                } else {
+                    prng.pick(&groups)
+                };
+                if group == GroupId::CATALOG {
+                    let others = plan.nodes.iter().filter(|id| !members.contains(**id));
+                    members.learners = others.copied().collect();
+                }
+                plan.placements.get_mut(&group).expect("a group").members = members;
+                "placements changed"
+            }
+        };
+        let version = self.env.plans.len();
+        (self.env).note(format_args!("plan {version}: {plan:?}"));
+        self.env.plans.push(plan);
+        self.follow_plan();
+        kind
+    }
+
+    /// Proposes the last plan until it is committed.
+    pub(super) fn run_operator(&mut self) {
+        if let Some((version, node, leadership, index)) = &self.operator.proposed {
+            let current = (self.hosts.get(node)).and_then(|host| host.catalog_leadership.as_ref());
+            if leadership.committed() >= *index {
+                self.operator.committed = *version;
+            } else if current.is_some_and(|current| Arc::ptr_eq(current, leadership)) {
+                return;
+            }
+            self.operator.proposed = None;
+        }
+        let version = self.env.plans.len() - 1;
+        let mut leaders = self.hosts.values();
+        let leader = leaders.find_map(|host| Some((host.id, host.catalog_leadership.clone()?)));
+        if let Some((node, leadership)) = leader.filter(|_| self.operator.committed < version) {
+            let index = leadership.propose().append(&fact_of(version), 0);
+            self.operator.proposed = Some((version, node, leadership, index));
+        }
+    }
+
+    /// Shuts a replaced node down for good once every group's leader has removed it.
+    pub(super) fn retire_replaced(&mut self) {
+        let plan = self.plan();
+        let Some(old) = self
+            .machines
+            .keys()
+            .copied()
+            .find(|id| !plan.nodes.contains(id))
+        else {
+            return;
+        };
+        let has_left = |group: &GroupId| {
+            let mut hosts = self.hosts.values().filter(|host| host.id != old);
+            hosts.all(|host| {
+                (host.engine.claims().get(group)).is_some_and(|one| !one.members.contains(old))
+            })
+        };
+        let is_known = self.hosts.len() > 1 && self.operator.committed + 1 == self.env.plans.len();
+        if is_known && plan.placements.keys().all(has_left) {
+            self.stop(old, false);
+            self.machines.remove(&old);
+            self.env.note(format_args!("node {old} is removed"));
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! The end of a run: without faults, the cluster must recover within a bounded number of steps.
+
+use menzil_cluster::{GroupId, NodeId};
+
+use super::host::Host;
+use super::world::World;
+use super::{Checked, ensure};
+
+/// The limit for each phase: one minute.
+const STEPS_MAX: u64 = 6000;
+/// A drained node keeps no more log than this many segments.
+const SEGMENTS_MAX: u64 = 3;
+
+impl World {
+    pub(super) fn recover(&mut self) -> Checked {
+        self.env.is_recovering = true;
+        self.env.note(format_args!("the faults end"));
+        for machine in self.machines.values_mut() {
+            machine.fails_after_checkpoint = false;
+            machine.disk.set_damaged(false);
+        }
+        // Evacuation skips a file with a damaged record until the next start.
+        if let Some(id) = self.damaged.filter(|id| self.hosts.contains_key(id)) {
+            self.stop(id, false);
+        }
+        self.recover_without_one()?;
+        self.wait_for(Self::check_settled)?;
+        let plan = self.plan();
+        (self.env.history).check_drained(|group| plan.placements.contains_key(&group))?;
+        self.wait_for(|world| world.check_settled().and_then(|()| world.check_space()))?;
+        self.audit_all()
+    }
+
+    /// A majority must be enough: while one node stays down, every group commits all that it has.
+    fn recover_without_one(&mut self) -> Checked {
+        let nodes: Vec<_> = self.machines.keys().copied().collect();
+        let absent = self.env.prng.pick(&nodes);
+        self.stop(absent, true);
+        self.machines.get_mut(&absent).expect("it exists").starts_at = u64::MAX;
+        self.env.note(format_args!("node {absent} stays down"));
+        for group in self.plan().virtual_hosts() {
+            self.wait_for(|world| {
+                let is_idle = |host: &Host| {
+                    (host.drivers.get(&group)).is_some_and(|one| {
+                        !one.leadership.is_over()
+                            && one.leadership.committed() == one.leadership.appended()
+                    })
+                };
+                let is_needed = [GroupId::CATALOG, group]
+                    .into_iter()
+                    .any(|one| world.may_need(one, absent));
+                ensure(is_needed || world.hosts.values().any(is_idle), || {
+                    format!(
+                        "{group:?} does not commit without node {absent}{}",
+                        world.statuses(group)
+                    )
+                })
+            })?;
+        }
+        if let Some(machine) = self.machines.get_mut(&absent) {
+            machine.starts_at = 0;
+        }
+        Ok(())
+    }
+
+    /// Whether the group may lack a majority without that node.
+    fn may_need(&self, group: GroupId, node: NodeId) -> bool {
+        let statuses = self
+            .hosts
+            .values()
+            .filter_map(|host| host.engine.status(group));
+        let mut members = statuses.map(|status| status.members).peekable();
+        members.peek().is_none() || members.any(|one| !one.has_quorum(|id| id != node))
+    }
+
+    fn statuses(&self, group: GroupId) -> String {
+        let each = self
+            .hosts
+            .values()
+            .map(|host| format!("\n{}: {:?}", host.id, host.engine.status(group)));
+        each.collect::<Vec<_>>().concat()
+    }
+
+    fn wait_for(&mut self, check: impl Fn(&Self) -> Checked) -> Checked {
+        for _ in 0..STEPS_MAX / 10 {
+            (0..10).try_for_each(|_| self.step())?;
+            if check(self).is_ok() {
+                return Ok(());
+            }
+        }
+        check(self).map_err(|why| format!("no recovery: {why}"))
+    }
+
+    fn check_settled(&self) -> Checked {
+        let plan = self.plan();
+        ensure(self.hosts.len() == self.machines.len(), || {
+            "a node is down".into()
+        })?;
+        for group in plan.placements.keys() {
+            (self.check_group(*group))
+                .map_err(|why| format!("{group:?} {why}{}", self.statuses(*group)))?;
+        }
+        ensure(self.hosts.keys().all(|id| plan.nodes.contains(id)), || {
+            "a replaced node is still a member".into()
+        })?;
+        for host in self.hosts.values() {
+            let is_planned = |group: &GroupId| {
+                (plan.placements.get(group)).is_some_and(|one| one.members.contains(host.id))
+            };
+            ensure(host.plan == Some(self.env.plans.len() - 1), || {
+                format!("node {} has an old catalog", host.id)
+            })?;
+            ensure(host.engine.groups().iter().all(is_planned), || {
+                format!("node {} keeps a removed replica", host.id)
+            })?;
+            ensure(host.engine.uncommitted().bytes() == 0, || {
+                format!("node {} has uncommitted bytes", host.id)
+            })?;
+        }
+        let waiting = self
+            .clients
+            .iter()
+            .position(|client| !client.role.is_done());
+        ensure(waiting.is_none(), || {
+            format!("client {waiting:?} still waits")
+        })
+    }
+
+    fn check_group(&self, group: GroupId) -> Checked {
+        let members = &self.plan().placements[&group].members;
+        let status_of = |host: &Host| host.engine.status(group);
+        let leads =
+            |host: &&Host| status_of(host).is_some_and(|status| status.leader == Some(host.id));
+        let leader = self.hosts.values().find(leads).ok_or("has no leader")?;
+        let last_index = status_of(leader).expect("it leads").last_index;
+        for id in members.all() {
+            let status = self
+                .hosts
+                .get(&id)
+                .and_then(status_of)
+                .ok_or("lacks a replica")?;
+            ensure(status.members.is_same(members), || {
+                format!("is not placed on {members:?}")
+            })?;
+            ensure(
+                status.applied_index == last_index && !status.is_reloading,
+                || format!("is behind on node {id}"),
+            )?;
+        }
+        if group == GroupId::CATALOG {
+            return Ok(());
+        }
+        let driver = leader.drivers.get(&group).ok_or("has no shard")?;
+        let (leadership, shard) = (&driver.leadership, &driver.shard);
+        ensure(leadership.committed() == leadership.appended(), || {
+            "has uncommitted facts".into()
+        })?;
+        let mut entries = 0;
+        shard.freeze().write(&mut |fact| {
+            entries += u64::from(matches!(fact, menzil_model::Fact::Page { .. }))
+        });
+        ensure(
+            entries == 0 && driver.outputs.values().all(|output| output.is_empty()),
+            || {
+                format!(
+                    "is not drained: {:?}",
+                    shard
+                        .queues()
+                        .iter()
+                        .map(|one| (one.ready, one.unsettled, one.dying))
+                        .collect::<Vec<_>>()
+                )
+            },
+        )
+    }
+
+    fn check_space(&self) -> Checked {
+        self.hosts.values().try_for_each(|host| {
+            let files = host.journal.segments();
+            let bytes: u64 = files.iter().map(|file| file.length).sum();
+            ensure(
+                bytes <= SEGMENTS_MAX * self.env.scenario.journal.segment_bytes,
+                || format!("node {} does not free its disk space: {files:?}", host.id),
+            )
+        })
+    }
+}

@@ -1,0 +1,169 @@
+//! The settings of a run, what its seed chooses, and its report.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use menzil_core::ShardSettings;
+use menzil_core::testing::MemoryScratch;
+
+use crate::prng::Prng;
+
+/// How to run.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The source of all choices. An even seed has three nodes, an odd one five.
+    pub seed: u64,
+    /// Steps with faults, of 10 ms each.
+    pub steps: u64,
+    /// A planted bug.
+    pub bug: Option<Bug>,
+    /// Lines of the trace to keep for a failure.
+    pub trace_lines: usize,
+}
+
+/// A bug that can be planted in the simulated host; see `PLANTED.md`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bug {
+    /// A deposed leader releases its output when another leader commits the same index.
+    OldConfirm,
+    /// The uncommitted facts of a deposed leader are forwarded to its successor.
+    StaleFacts,
+    /// Replies that wrote nothing do not wait for the next entry.
+    NoBarrier,
+    /// The journal is told of a release before its entry is committed.
+    EarlyRelease,
+    /// The entry that ends with a message's chunks is marked as the end of a batch.
+    SplitBatch,
+    /// A leader drops a damaged message without asking the other replicas.
+    DropDamaged,
+    /// A node forgets the tombstones of its removed replicas when it starts.
+    NoTombstone,
+}
+
+/// What a run did.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// The hash of the trace.
+    pub trace: u64,
+    counts: BTreeMap<&'static str, u64>,
+}
+
+/// What the seed chooses.
+pub(super) struct Scenario {
+    pub(super) nodes: u64,
+    /// Messages that a publisher sends at once.
+    pub(super) batch_max: u64,
+    pub(super) shard: ShardSettings,
+    pub(super) journal: menzil_journal::Options,
+    pub(super) log_bytes: u64,
+    pub(super) entry_bytes: usize,
+    /// One node's disk returns damaged bodies. Groups then have at least two voters.
+    pub(super) has_damage: bool,
+    pub(super) fault_one_in: u64,
+    pub(super) checkpoint_one_in: u64,
+}
+
+impl Settings {
+    /// A run of that seed and length.
+    pub fn new(seed: u64, steps: u64) -> Self {
+        Self {
+            seed,
+            steps,
+            bug: None,
+            trace_lines: 40,
+        }
+    }
+
+    /// The command that repeats this run.
+    pub fn command(&self) -> String {
+        let bug = (self.bug).map_or_else(String::new, |bug| format!(" --sabotage {bug:?}"));
+        let (seed, steps) = (self.seed, self.steps);
+        format!("cargo run -p menzil-sim -- cluster --seed {seed} --steps {steps}{bug}")
+    }
+}
+
+impl Bug {
+    /// The bug of that name.
+    pub fn from_name(name: &str) -> Option<Self> {
+        let all = [
+            Self::OldConfirm,
+            Self::StaleFacts,
+            Self::NoBarrier,
+            Self::EarlyRelease,
+            Self::SplitBatch,
+            Self::DropDamaged,
+            Self::NoTombstone,
+        ];
+        all.into_iter().find(|bug| format!("{bug:?}") == name)
+    }
+}
+
+impl Report {
+    /// How often that happened. `operations` are the requests of clients, without those that set up
+    /// a connection.
+    pub fn count(&self, what: &str) -> u64 {
+        self.counts.get(what).copied().unwrap_or(0)
+    }
+
+    /// Adds the counts of another run.
+    pub fn add(&mut self, other: &Self) {
+        for (what, count) in &other.counts {
+            self.note(what, *count);
+        }
+    }
+
+    pub(super) fn note(&mut self, what: &'static str, count: u64) {
+        *self.counts.entry(what).or_default() += count;
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut counts = self.counts.iter();
+        counts.try_for_each(|(what, count)| writeln!(f, "{count:>10} {what}"))
+    }
+}
+
+impl Scenario {
+    pub(super) fn new(settings: &Settings, prng: &mut Prng) -> Self {
+        let mut scenario = Self::any(settings.seed, prng);
+        if let Some(bug) = settings.bug {
+            scenario.has_damage = bug == Bug::DropDamaged;
+            scenario.shard.content_bytes_max = 1000;
+            (scenario.entry_bytes, scenario.batch_max) = (300, 6);
+            (scenario.log_bytes, scenario.checkpoint_one_in) = (0, 10);
+            scenario.fault_one_in = if bug == Bug::NoTombstone { 15 } else { 100 };
+        }
+        scenario
+    }
+
+    fn any(seed: u64, prng: &mut Prng) -> Self {
+        Self {
+            nodes: 3 + seed % 2 * 2,
+            batch_max: prng.pick(&[6, 20, 60]),
+            shard: ShardSettings {
+                content_bytes_max: prng.pick(&[1000, 20_000, 1 << 20]),
+                index_page_entries: prng.pick(&[4, 64]),
+                index_bytes_max: prng.pick(&[0, 1 << 20]),
+                scratch: Some(MemoryScratch::shared()),
+                chunk_bytes: prng.pick(&[256, 1024]),
+                ..ShardSettings::default()
+            },
+            journal: menzil_journal::Options {
+                segment_bytes: prng.pick(&[32 << 10, 64 << 10]),
+                record_bytes_max: 1 << 20,
+                checkpoint_reserve_bytes: 16 << 10,
+                log_reserve_bytes: 16 << 10,
+                evacuation_reserve_bytes: 8 << 10,
+                evacuate_below_percent: 90,
+                evacuate_age_segments: 1,
+                ..menzil_journal::Options::default()
+            },
+            log_bytes: prng.pick(&[0, 32 << 10, 1 << 20]),
+            entry_bytes: prng.pick(&[300, 2000, 8000]),
+            has_damage: prng.one_in(4),
+            fault_one_in: prng.pick(&[30, 80, 200]),
+            checkpoint_one_in: prng.pick(&[10, 30, 100]),
+        }
+    }
+}

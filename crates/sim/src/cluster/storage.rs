@@ -1,0 +1,166 @@
+//! A node's checkpoints, reloads and the start of its snapshots. One runs at a time, as under the
+//! server's storage lock, and anything else may happen between two of its stages.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use menzil_cluster::{
+    Checkpoint, GroupId, Leadership, NodeId, Outgoing, Reload, Reloaded, VacantShard,
+};
+use menzil_core::Frozen;
+use menzil_journal::CheckpointError;
+use menzil_model::ShardId;
+
+use super::Checked;
+use super::host::Host;
+use super::transfer::Transfer;
+use super::world::Env;
+
+#[derive(Default)]
+pub(super) struct Storage {
+    pub(super) jobs: VecDeque<Job>,
+    stage: Option<Stage>,
+    /// The snapshot that follows the current checkpoint: group, receiver and source.
+    snapshot: Option<(GroupId, NodeId, (ShardId, u64))>,
+}
+
+pub(super) enum Job {
+    Checkpoint(GroupId),
+    Release(VacantShard),
+    RenewReserve,
+    Reload(GroupId),
+    Snapshot(GroupId, NodeId),
+}
+
+enum Stage {
+    Freeze(GroupId),
+    FreezeLeader(GroupId),
+    AwaitCut(Arc<Leadership>, Box<Frozen>),
+    Install(Box<Checkpoint>),
+    Installed(Box<Checkpoint>),
+    Released(VacantShard, bool),
+    Reload(Reload),
+    Reloaded(Reloaded),
+}
+
+impl Storage {
+    pub(super) fn is_idle(&self) -> bool {
+        self.jobs.is_empty() && self.stage.is_none() && self.snapshot.is_none()
+    }
+
+    pub(super) fn has_just_installed(&self) -> bool {
+        matches!(self.stage, Some(Stage::Installed(_)))
+    }
+}
+
+impl Host {
+    pub(super) fn checkpoint_all(&mut self) {
+        let checkpoints = self.engine.groups().into_iter().map(Job::Checkpoint);
+        let releases = self.engine.vacant_shards().into_iter().map(Job::Release);
+        (self.storage.jobs).extend(checkpoints.chain(releases).chain([Job::RenewReserve]));
+    }
+
+    pub(super) fn run_storage(&mut self, env: &mut Env) -> Checked {
+        if let Some(stage) = self.storage.stage.take() {
+            self.storage.stage = self.advance(stage, env)?;
+        } else if let Some((group, to, source)) = self.storage.snapshot.take() {
+            match Outgoing::open(&self.journal, source, &env.scenario.shard) {
+                Ok(outgoing) => env.transfers.push(Transfer::new(self, group, to, outgoing)),
+                Err(_) => self.engine.end_snapshot(group, to, false),
+            }
+        } else if let Some(job) = self.storage.jobs.pop_front() {
+            self.storage.stage = self.begin(job)?;
+        }
+        Ok(())
+    }
+
+    fn begin(&mut self, job: Job) -> Checked<Option<Stage>> {
+        Ok(match job {
+            Job::Checkpoint(group) => {
+                (self.engine.wants_checkpoint(group)).then_some(Stage::Freeze(group))
+            }
+            Job::Release(shard) => {
+                let is_removed = unless_full(shard.release(&self.journal))?;
+                is_removed.map(|is_removed| Stage::Released(shard, is_removed))
+            }
+            Job::RenewReserve => {
+                if self.journal.is_overdrawn() {
+                    // The writer reports a failure.
+                    drop(self.journal.renew_reserve());
+                }
+                None
+            }
+            Job::Reload(group) => self.engine.begin_reload(group).map(Stage::Reload),
+            Job::Snapshot(group, to) => {
+                let source = self
+                    .engine
+                    .has_room(to)
+                    .then(|| self.engine.snapshot_source(group));
+                let Some(source) = source.flatten() else {
+                    self.engine.end_snapshot(group, to, false);
+                    return Ok(None);
+                };
+                self.storage.snapshot = Some((group, to, source));
+                return self.begin(Job::Checkpoint(group));
+            }
+        })
+    }
+
+    fn advance(&mut self, stage: Stage, env: &mut Env) -> Checked<Option<Stage>> {
+        let (id, now_ms) = (self.id, self.now_ms(env));
+        Ok(match stage {
+            Stage::Freeze(group) => Some(match self.engine.freeze(group) {
+                Some(checkpoint) => Stage::Install(Box::new(checkpoint)),
+                None => Stage::FreezeLeader(group),
+            }),
+            Stage::FreezeLeader(group) => self.drivers.get_mut(&group).map(|driver| {
+                driver.batch(now_ms, Vec::new());
+                let frozen = Box::new(driver.shard.freeze());
+                driver.leadership.propose().request_cut();
+                Stage::AwaitCut(Arc::clone(&driver.leadership), frozen)
+            }),
+            Stage::AwaitCut(leadership, frozen) => match leadership.take_cut() {
+                Some(cut) => Some(Stage::Install(Box::new(Checkpoint::new(cut, *frozen)))),
+                None => (!leadership.is_over()).then_some(Stage::AwaitCut(leadership, frozen)),
+            },
+            Stage::Install(mut checkpoint) => {
+                let installed = unless_full(checkpoint.install(&self.journal))?;
+                if installed.is_none()
+                    && let Some((group, to, _)) = self.storage.snapshot.take()
+                {
+                    self.engine.end_snapshot(group, to, false);
+                }
+                installed.map(|()| Stage::Installed(checkpoint))
+            }
+            Stage::Installed(checkpoint) => {
+                self.engine.checkpointed(&checkpoint);
+                env.report.note("checkpoints", 1);
+                None
+            }
+            Stage::Released(shard, is_removed) => {
+                self.engine.released(&shard, is_removed);
+                None
+            }
+            Stage::Reload(reload) => {
+                env.note(format_args!("node {id} reloads"));
+                env.report.note("reloads", 1);
+                Some(Stage::Reloaded(
+                    self.disk.undamaged(|| reload.run(&self.journal))?,
+                ))
+            }
+            Stage::Reloaded(reloaded) => {
+                self.engine.finish_reload(reloaded);
+                None
+            }
+        })
+    }
+}
+
+/// A checkpoint may fail only for lack of space.
+fn unless_full<T>(outcome: Result<T, CheckpointError>) -> Checked<Option<T>> {
+    match outcome {
+        Ok(done) => Ok(Some(done)),
+        Err(CheckpointError::Full) => Ok(None),
+        Err(why) => Err(format!("a checkpoint fails: {why}")),
+    }
+}

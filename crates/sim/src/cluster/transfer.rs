@@ -1,0 +1,214 @@
+//! What nodes do on connections of their own: they send snapshots, and ask each other for records.
+
+use std::collections::VecDeque;
+
+use menzil_cluster::{GroupId, Incoming, NodeId, Outgoing, RecordCopy, Staged};
+use menzil_core::{Command, Wanted};
+use menzil_model::Position;
+use menzil_model::fact::{read_chunk, read_message};
+
+use super::driver::Input;
+use super::host::Host;
+use super::world::World;
+use super::{Bug, Checked, ensure};
+
+pub(super) struct Transfer {
+    group: GroupId,
+    /// The sender, and the step at which it started.
+    from: (NodeId, u64),
+    to: NodeId,
+    outgoing: Outgoing,
+    pieces: VecDeque<Vec<u8>>,
+    /// With the step at which the receiver started.
+    incoming: Option<(Incoming, u64)>,
+    staged: Option<Staged>,
+}
+
+impl Transfer {
+    pub(super) fn new(from: &Host, group: GroupId, to: NodeId, outgoing: Outgoing) -> Self {
+        Self {
+            group,
+            from: (from.id, from.started),
+            to,
+            outgoing,
+            pieces: VecDeque::new(),
+            incoming: None,
+            staged: None,
+        }
+    }
+}
+
+impl World {
+    pub(super) fn run_transfers(&mut self) -> Checked {
+        for mut transfer in std::mem::take(&mut self.env.transfers) {
+            let (group, (from, started), to) = (transfer.group, transfer.from, transfer.to);
+            let is_sent = match self.advance(&mut transfer) {
+                Ok(false) => {
+                    self.env.transfers.push(transfer);
+                    continue;
+                }
+                Ok(true) => true,
+                Err(why) => {
+                    (self.env).note(format_args!(
+                        "snapshot of {group:?} from {from} to {to}: {why}"
+                    ));
+                    ensure(
+                        !why.contains("lacks records") && !why.contains("malformed"),
+                        || why,
+                    )?;
+                    false
+                }
+            };
+            if let Some((incoming, started)) = transfer.incoming
+                && let Some(host) = self.same_host((to, started))
+            {
+                host.engine.abandon_snapshot(&incoming);
+            }
+            if let Some(host) = self.same_host((from, started)) {
+                host.engine.end_snapshot(group, to, is_sent);
+            }
+        }
+        Ok(())
+    }
+
+    fn same_host(&mut self, (id, started): (NodeId, u64)) -> Option<&mut Host> {
+        (self.hosts.get_mut(&id)).filter(|host| host.started == started)
+    }
+
+    /// Returns whether the snapshot is installed. An error only ends the transfer.
+    fn advance(&mut self, transfer: &mut Transfer) -> Checked<bool> {
+        let (group, from, to) = (transfer.group, transfer.from.0, transfer.to);
+        if self.env.prng.one_in(2) {
+            if transfer.pieces.is_empty() && transfer.staged.is_none() {
+                self.same_host(transfer.from).ok_or("the sender is down")?;
+                ensure(self.env.network.connects(from, to), || {
+                    "no connection".into()
+                })?;
+                let (mut has_asked, mut is_lossy) = (false, false);
+                let mut ask = |fact| {
+                    let copy = self.ask_replicas(from, group, fact);
+                    (has_asked, is_lossy) = (true, is_lossy || copy == RecordCopy::Damaged);
+                    copy
+                };
+                let piece = (transfer.outgoing).next_piece(&self.hosts[&from].journal, &mut ask);
+                // Only a full disk lets the sender set records free during a snapshot.
+                let is_excused = self.env.scenario.has_damage
+                    || self.env.has_lossy_snapshot
+                    || self.was_full.contains(&from);
+                assert!(
+                    is_excused || !has_asked,
+                    "a record for a snapshot cannot be read on node {from}"
+                );
+                self.env.has_lossy_snapshot |= is_lossy;
+                transfer.pieces.extend(piece?);
+            }
+            return Ok(false);
+        }
+        let host = self.hosts.get_mut(&to).ok_or("the receiver is down")?;
+        let begin = || (host.engine.begin_snapshot(), host.started);
+        let (incoming, started) = transfer.incoming.get_or_insert_with(begin);
+        ensure(*started == host.started, || {
+            "the receiver has restarted".into()
+        })?;
+        if host.paused_until > self.env.step {
+            return Ok(false);
+        }
+        if let Some(staged) = transfer.staged.take() {
+            transfer.incoming = None;
+            (host.engine.install_snapshot(staged)).expect("a snapshot makes a valid replica");
+            (self.env).note(format_args!(
+                "node {to} has a snapshot of {group:?} from {from}"
+            ));
+            self.env.report.note("snapshots", 1);
+            return Ok(true);
+        }
+        if let Some(piece) = transfer.pieces.pop_front() {
+            transfer.staged = incoming.take(&host.journal, &piece)?;
+        }
+        Ok(false)
+    }
+
+    fn ask_replicas(&self, asker: NodeId, group: GroupId, fact: u64) -> RecordCopy {
+        let Some(status) = self.hosts[&asker].engine.status(group) else {
+            return RecordCopy::Unknown;
+        };
+        let others = status.members.voters.into_iter().filter(|id| *id != asker);
+        RecordCopy::best(others.map(|id| {
+            let other = (self.hosts.get(&id)).filter(|_| self.env.network.connects(asker, id));
+            other.map_or(RecordCopy::Unknown, |other| other.copy_of(group, fact))
+        }))
+    }
+
+    /// Answers the fetches of the shards that the node leads, once their records are committed.
+    pub(super) fn run_fetches(&mut self, id: NodeId) -> Checked {
+        let drivers = self.hosts[&id].drivers.iter();
+        let each = drivers.flat_map(|(group, one)| std::iter::repeat_n(*group, one.fetches.len()));
+        for group in each.collect::<Vec<_>>() {
+            let driver = &self.hosts[&id].drivers[&group];
+            let Some((queue, wanted)) = driver.fetches.front() else {
+                continue;
+            };
+            let (queue, mut messages) = (*queue, Vec::new());
+            let is_committed = |one: &Wanted| one.origin.index <= driver.leadership.committed();
+            if driver.leadership.is_over() || !wanted.iter().all(is_committed) {
+                continue;
+            }
+            let mut repairs = 0;
+            for wanted in wanted {
+                let Some(mut records) = self.read(id, group, wanted, &mut repairs) else {
+                    break;
+                };
+                let message = records.pop().map(|record| {
+                    let chunks: Result<_, _> = records.iter().map(|one| read_chunk(one)).collect();
+                    read_message(&record, wanted.origin.part, chunks?)
+                });
+                let message = message
+                    .transpose()
+                    .map_err(|why| format!("a fetch fails: {why}"))?;
+                messages.push((wanted.sequence, message));
+            }
+            let is_complete = messages.len() == wanted.len();
+            let host = self.hosts.get_mut(&id).expect("it runs");
+            let driver = host.drivers.get_mut(&group).expect("it leads");
+            if is_complete {
+                driver.fetches.pop_front();
+                (driver.queued).push(Input::Command(Command::Fetched { queue, messages }));
+                self.env
+                    .report
+                    .note("records read from another replica", repairs);
+            } else {
+                driver.fetches.rotate_left(1);
+            }
+        }
+        Ok(())
+    }
+
+    /// A message's records: none if no replica can read one, `None` if that is not known yet.
+    fn read(
+        &self,
+        id: NodeId,
+        group: GroupId,
+        wanted: &Wanted,
+        repairs: &mut u64,
+    ) -> Option<Vec<Vec<u8>>> {
+        let host = &self.hosts[&id];
+        let (leadership, mut records) = (&host.drivers[&group].leadership, Vec::new());
+        for fact in wanted.chunks.indexes().chain([wanted.origin.index]) {
+            let (shard, index) = (leadership.shard, leadership.offsets.record_of(fact));
+            let copy = match host.journal.read(Position { shard, index }) {
+                Ok(record) => RecordCopy::Found(record),
+                Err(_) if self.env.bug == Some(Bug::DropDamaged) => RecordCopy::Damaged,
+                Err(_) => {
+                    *repairs += 1;
+                    self.ask_replicas(id, group, fact)
+                }
+            };
+            match copy {
+                RecordCopy::Found(record) => records.push(record),
+                RecordCopy::Damaged => return Some(Vec::new()),
+                RecordCopy::Unknown => return None,
+            }
+        }
+        Some(records)
+    }
+}

@@ -1,0 +1,252 @@
+//! The nodes and clients of a run, and the order in which their threads take turns.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use menzil_cluster::{GroupId, NodeId};
+use menzil_journal::StorageError;
+
+use super::audit::States;
+use super::client::Client;
+use super::disk::NodeDisk;
+use super::elections::Elections;
+use super::history::History;
+use super::host::Host;
+use super::network::Network;
+use super::plan::{Operator, Plan};
+use super::scenario::Scenario;
+use super::transfer::Transfer;
+use super::{Bug, Checked, Report, Settings, single};
+use crate::prng::Prng;
+use crate::trace::Trace;
+
+pub(super) const STEP_MS: u64 = 10;
+pub(super) const EPOCH_MS: u64 = 1_800_000_000_000;
+/// Turns that the threads of a node get in one step.
+const TURNS: usize = 10;
+const AUDIT_ONE_IN: u64 = 40;
+
+pub(super) struct World {
+    pub(super) env: Env,
+    pub(super) machines: BTreeMap<NodeId, Machine>,
+    /// The nodes that run.
+    pub(super) hosts: BTreeMap<NodeId, Host>,
+    pub(super) clients: Vec<Client>,
+    pub(super) operator: Operator,
+    pub(super) states: States,
+    pub(super) damaged: Option<NodeId>,
+    pub(super) was_full: BTreeSet<NodeId>,
+    pub(super) partitioned_until: u64,
+    pub(super) unreliable_until: u64,
+    pub(super) idle_until: u64,
+    steps: u64,
+}
+
+/// What nodes and clients share.
+pub(super) struct Env {
+    pub(super) step: u64,
+    pub(super) prng: Prng,
+    pub(super) scenario: Scenario,
+    pub(super) bug: Option<Bug>,
+    pub(super) network: Network,
+    pub(super) transfers: Vec<Transfer>,
+    pub(super) plans: Vec<Plan>,
+    pub(super) history: History,
+    pub(super) elections: Elections,
+    pub(super) trace: Trace,
+    pub(super) report: Report,
+    pub(super) operations: u64,
+    pub(super) last_connection: u64,
+    /// The faults have ended, and nothing more is published.
+    pub(super) is_recovering: bool,
+    /// A snapshot lacked a record that its sender could not read and the others no longer needed.
+    /// Records are then checked only at the end.
+    pub(super) has_lossy_snapshot: bool,
+    /// With [`Bug::StaleFacts`]: what the next leader appends.
+    pub(super) stale_facts: BTreeMap<GroupId, Vec<Vec<u8>>>,
+}
+
+/// What outlives a node's process.
+pub(super) struct Machine {
+    pub(super) disk: NodeDisk,
+    /// Its clock at step 0, as of its next start.
+    pub(super) epoch_ms: u64,
+    pub(super) starts_at: u64,
+    pub(super) full_until: u64,
+    pub(super) draining_until: u64,
+    pub(super) fails_after_checkpoint: bool,
+}
+
+impl Env {
+    pub(super) fn note(&mut self, what: fmt::Arguments<'_>) {
+        self.trace.note(format_args!("{}: {what}", self.step));
+    }
+}
+
+impl World {
+    pub(super) fn new(settings: &Settings) -> Self {
+        let mut prng = Prng::new(settings.seed);
+        let scenario = Scenario::new(settings, &mut prng);
+        Self {
+            env: Env {
+                step: 0,
+                prng,
+                plans: vec![Plan::first(scenario.nodes)],
+                scenario,
+                bug: settings.bug,
+                network: Network::default(),
+                transfers: Vec::new(),
+                history: History::default(),
+                elections: Elections::default(),
+                trace: Trace::new(settings.trace_lines),
+                report: Report::default(),
+                operations: 0,
+                last_connection: 0,
+                is_recovering: false,
+                has_lossy_snapshot: false,
+                stale_facts: BTreeMap::new(),
+            },
+            machines: BTreeMap::new(),
+            hosts: BTreeMap::new(),
+            clients: Vec::new(),
+            operator: Operator::default(),
+            states: States::default(),
+            damaged: None,
+            was_full: BTreeSet::new(),
+            partitioned_until: 0,
+            unreliable_until: 0,
+            idle_until: 0,
+            steps: settings.steps,
+        }
+    }
+
+    pub(super) fn run(&mut self) -> Checked<Report> {
+        self.follow_plan();
+        single::write_journal(&self.machines[&1].disk, &mut self.env)?;
+        while self.env.step < self.steps {
+            self.step()?;
+            if self.env.prng.one_in(self.env.scenario.fault_one_in) {
+                self.inject_fault();
+            }
+        }
+        self.recover()?;
+        let mut report = self.env.report.clone();
+        report.note("seeds", 1);
+        report.note("operations", self.env.operations);
+        report.note("elections won", self.env.elections.won());
+        report.trace = self.env.trace.hash();
+        Ok(report)
+    }
+
+    /// Adds the machines and clients of the last plan, and ends the clients of deleted groups.
+    pub(super) fn follow_plan(&mut self) {
+        let (nodes, groups) = (self.plan().nodes.clone(), self.plan().virtual_hosts());
+        for id in nodes {
+            self.machines.entry(id).or_insert_with(|| Machine {
+                disk: NodeDisk::new(id, self.env.prng.next(), self.env.history.holders.clone()),
+                epoch_ms: EPOCH_MS + self.env.prng.below(1000),
+                starts_at: 0,
+                full_until: 0,
+                draining_until: 0,
+                fails_after_checkpoint: false,
+            });
+        }
+        self.clients.retain(|client| groups.contains(&client.group));
+        for group in groups {
+            if self.clients.iter().all(|client| client.group != group) {
+                self.clients.extend(Client::all_of(group));
+            }
+        }
+    }
+
+    pub(super) fn step(&mut self) -> Checked {
+        self.env.step += 1;
+        self.end_faults();
+        self.start_nodes()?;
+        let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
+        let is_idle = self.env.step < self.idle_until;
+        let clients = if is_idle { 0 } else { self.clients.len() / 2 };
+        for _ in 0..nodes.len() * TURNS + clients {
+            if self.env.prng.index(nodes.len() * TURNS + clients) < clients {
+                let at = self.env.prng.index(self.clients.len());
+                self.clients[at].run(&mut self.hosts, &mut self.env)?;
+            } else {
+                let id = self.env.prng.pick(&nodes);
+                (self.run_thread(id)).map_err(|why| format!("node {id}: {why}"))?;
+            }
+        }
+        self.run_transfers()?;
+        self.run_operator();
+        if self.env.prng.one_in(AUDIT_ONE_IN) {
+            self.retire_replaced();
+            self.audit()?;
+        }
+        Ok(())
+    }
+
+    fn start_nodes(&mut self) -> Checked {
+        let env = &mut self.env;
+        for (&id, machine) in &mut self.machines {
+            if self.hosts.contains_key(&id) {
+                continue;
+            }
+            while env.network.take(id, env.step).is_some() {}
+            if env.step >= machine.starts_at {
+                env.note(format_args!("node {id} starts"));
+                machine.disk.memory.set_capacity(None);
+                let host = (machine.disk)
+                    .undamaged(|| Host::start(id, &machine.disk, machine.epoch_ms, env));
+                (self.hosts).insert(
+                    id,
+                    host.map_err(|why| format!("node {id} does not start: {why}"))?,
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn run_thread(&mut self, id: NodeId) -> Checked {
+        let env = &mut self.env;
+        let Some(host) = self
+            .hosts
+            .get_mut(&id)
+            .filter(|host| host.paused_until <= env.step)
+        else {
+            return Ok(());
+        };
+        let can_write = host.stalled_until <= env.step;
+        match env.prng.index(TURNS) {
+            0..3 => host.run_engine(env)?,
+            3 => host.run_leadership(env)?,
+            4 => host.run_shards(env),
+            5 => self.run_fetches(id)?,
+            6 if can_write => match host.journal.step() {
+                // The server's writer would wait for space, with the same effect on the others.
+                Err(StorageError::Full) => {
+                    env.note(format_args!("node {id} has no space left"));
+                    env.report.note("stops for lack of space", 1);
+                    self.stop(id, false);
+                }
+                outcome => drop(outcome.map_err(|why| why.to_string())?),
+            },
+            7 | 8 if can_write => {
+                host.run_storage(env)?;
+                if host.storage.has_just_installed() && self.machines[&id].fails_after_checkpoint {
+                    env.note(format_args!("node {id} loses power after a checkpoint"));
+                    self.stop(id, true);
+                }
+            }
+            9 if can_write => {
+                let is_due =
+                    host.journal.is_overdrawn() || env.prng.one_in(env.scenario.checkpoint_one_in);
+                if is_due && host.storage.is_idle() {
+                    host.checkpoint_all();
+                } else if env.prng.one_in(10) {
+                    (host.journal.evacuate_step()).map_err(|why| why.to_string())?;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
