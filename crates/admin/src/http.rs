@@ -41,6 +41,7 @@ mod feature_flags;
 mod fields;
 mod health;
 mod ingest_rules;
+mod join_tokens;
 mod limits;
 mod list;
 mod live;
@@ -128,6 +129,7 @@ type Routes = utoipa_axum::router::OpenApiRouter<Admin>;
 pub fn router(admin: &Admin) -> Router {
     let resources = vec![
         backup::routes(),
+        join_tokens::routes(),
         maintenance::routes(),
         verify::routes(),
         unsupported::routes(),

@@ -4,6 +4,7 @@
 //! same name in capitals after `MENZIL_`. Later layers override earlier ones key by key.
 
 mod backends;
+mod cluster;
 mod default_user;
 mod entries;
 mod environment;
@@ -341,6 +342,14 @@ pub struct Settings {
     pub cluster: String,
     /// The token with which an empty node joins a cluster. Default none.
     pub cluster_join: String,
+    /// The addresses of the nodes that form a cluster unattended, including this one. Default none.
+    pub cluster_peers: Vec<String>,
+    /// The secret with which nodes join without a token. Default none.
+    pub cluster_secret: String,
+    /// A file that contains that secret. Default none.
+    pub cluster_secret_file: PathBuf,
+    /// The node's name. A cluster member keeps its first one. Default `menzil@HOST`.
+    pub node_name: String,
     /// The log that is kept for a cluster node that is away. Default 1 GiB.
     pub cluster_log_bytes: Size,
     /// Memory for queued messages per virtual host, capped at a third of the memory watermark.
@@ -554,6 +563,10 @@ impl Default for Settings {
             checkpoint_seconds: 300,
             cluster: String::new(),
             cluster_join: String::new(),
+            cluster_peers: Vec::new(),
+            cluster_secret: String::new(),
+            cluster_secret_file: PathBuf::new(),
+            node_name: String::new(),
             cluster_log_bytes: Size::mib(1024),
             body_cache_bytes: Size::mib(64),
             paging_bytes_max: Size::mib(1 << 20),
@@ -591,10 +604,13 @@ impl Settings {
         Size(self.segment_bytes.0 / 4).as_usize().min(1 << 20)
     }
 
-    /// Formats the settings as a settings file, with a hash in place of `default_pass`.
+    /// Formats the settings as a settings file, with a hash in place of `default_pass`, and
+    /// without the join token and the cluster secret.
     pub fn to_toml(&self) -> String {
         let printable = Self {
             default_pass: self.printable_default_pass(),
+            cluster_join: String::new(),
+            cluster_secret: String::new(),
             ..self.clone()
         };
         toml::to_string(&printable).unwrap_or_default()
@@ -665,6 +681,7 @@ impl Settings {
             ));
         }
         self.check_default_user()?;
+        self.check_cluster()?;
         self.check_transport()?;
         self.check_tls()?;
         self.all_ingest_rules()?;

@@ -15,7 +15,7 @@ pub(crate) enum ClusterCommand {
         /// Data directory
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
-        /// Address at which other nodes reach this one
+        /// HOST:PORT at which other nodes reach this one
         #[arg(long, value_name = "ADDR")]
         cluster: String,
     },
@@ -26,8 +26,12 @@ pub(crate) enum ClusterCommand {
 pub(crate) fn run(command: &ClusterCommand) -> Result<(), Failure> {
     match command {
         ClusterCommand::Init { data_dir, cluster } => {
-            let name = menzil_server::member::init(data_dir, cluster).map_err(Failure::new)?;
-            print(&format!("{name} is the first member of a new cluster\n"));
+            menzil_server::member::init(data_dir, cluster).map_err(Failure::new)?;
+            let dir = data_dir.display();
+            print(&format!(
+                "{dir} is the first member of a new cluster; start it with `menzil server \
+                 --data-dir {dir}`\n"
+            ));
         }
         ClusterCommand::Token(server) => {
             let client = server
@@ -36,7 +40,8 @@ pub(crate) fn run(command: &ClusterCommand) -> Result<(), Failure> {
             let answer = client.post(&["cluster", "tokens"], &serde_json::json!({}));
             let answer = answer.map_err(Failure::new)?;
             let token = answer.get("token").and_then(|token| token.as_str());
-            print(&format!("{}\n", token.unwrap_or_default()));
+            let token = token.ok_or_else(|| Failure::new("the server's answer has no token"))?;
+            print(&format!("{token}\n"));
         }
     }
     Ok(())

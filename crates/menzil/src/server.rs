@@ -31,7 +31,13 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
         let message = format!("{} {}", notice.key, notice.what).replace(char::is_control, " ");
         report(&message, &[("source", &notice.place)]);
     }
-    let server = Server::start(settings).map_err(Failure::new)?;
+    let server = match Server::start(settings) {
+        Err(error) if error.is_stop() => {
+            menzil_server::log::warn(&error.to_string(), &[]);
+            return Ok(());
+        }
+        started => started.map_err(Failure::new)?,
+    };
     let _pid_file = launcher.write_pid_file();
     let ready = |ready: &Ready| {
         launcher.announce();

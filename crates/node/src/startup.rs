@@ -18,7 +18,7 @@ use menzil_base::log;
 use menzil_base::tls::Tls;
 use tokio::sync::watch;
 
-pub use data_dir::format_advice;
+pub use data_dir::{LockedDirectory, format_advice, lock_directory};
 pub use member::prepare_first_member;
 pub use threads::Threads;
 

@@ -85,6 +85,13 @@ impl Credentials {
         Ok(self)
     }
 
+    /// The same node under another name. Nothing is stored.
+    #[must_use]
+    pub fn with_name(mut self, name: &str) -> Self {
+        name.clone_into(&mut self.peer.name);
+        self
+    }
+
     /// Writes them to `DATA_DIR/cluster` atomically.
     pub fn store(&self, data_dir: &Path) -> Result<(), String> {
         Files::of(data_dir).write(files::CREDENTIALS, self)

@@ -28,9 +28,9 @@ pub async fn join(
     address: &str,
     data_dir: &Path,
 ) -> Result<Credentials, String> {
-    let joiner = Joiner::new(name, address, data_dir)?;
     // A node that cannot listen must not become a member.
-    drop(socket::listen(address)?);
+    socket::check_address(address)?;
+    let joiner = Joiner::new(name, address, data_dir)?;
     let began = Instant::now();
     let reason = loop {
         match Box::pin(present(token, &joiner)).await {

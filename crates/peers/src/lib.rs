@@ -45,6 +45,7 @@ pub use join::join;
 pub use lane::{Input, Lane};
 pub use peers::Peers;
 pub use refusal::Refusal;
+pub use socket::check_address;
 pub use token::Token;
 
 /// A connection to another member. The accepting side always has the `Server` variant.

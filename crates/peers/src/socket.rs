@@ -40,6 +40,11 @@ pub(crate) fn split(address: &str) -> Result<(&str, u16), String> {
         })
 }
 
+/// Checks that `address` is a cluster address on which this host can listen now.
+pub fn check_address(address: &str) -> Result<(), String> {
+    listen(address).map(drop)
+}
+
 /// Binds the cluster port. The standard library sets `SO_REUSEADDR`.
 pub(crate) fn listen(address: &str) -> Result<TcpListener, String> {
     let (host, port) = split(address)?;
@@ -52,7 +57,15 @@ pub(crate) fn listen(address: &str) -> Result<TcpListener, String> {
         listener.set_nonblocking(true)?;
         Ok(listener)
     });
-    listener.map_err(|error| format!("cannot listen on the cluster address {address}: {error}"))
+    listener.map_err(|error| {
+        let fix = if error.kind() == io::ErrorKind::AddrInUse {
+            "stop the process that uses the port; a copy of a member's data directory cannot run \
+             as another node"
+        } else {
+            "use a name or IP address of this host, and a port above 1023"
+        };
+        format!("cannot listen on the cluster address {address}: {error}; {fix}")
+    })
 }
 
 /// Binds all interfaces unless the name has a local address that other hosts could reach.

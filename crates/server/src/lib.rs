@@ -10,6 +10,7 @@ pub mod log;
 pub mod member;
 mod reload;
 mod server;
+mod signals;
 
 pub use menzil_admin::http::stats_socket;
 pub use menzil_admin::salvage::{Salvaged, salvage};

@@ -3,62 +3,148 @@
 //! Invariant: a directory is a member's once it has credentials. The first member then starts once
 //! more as a single node, which enters it in its own catalog.
 
+mod joining;
+
+use std::fs::{DirBuilder, File};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use menzil_admin::definitions::at_start;
 use menzil_base::config::Settings;
 use menzil_base::{host, log};
-use menzil_node::startup::{Startup, prepare_first_member};
-use menzil_peers::{Credentials, Peers, Token};
+use menzil_node::startup::{Startup, lock_directory, prepare_first_member};
+use menzil_peers::{Credentials, Peers, Refusal};
 use tokio::runtime::Runtime;
+
+use crate::signals::Signals;
+
+pub(crate) use joining::{STOPPED, wait_for_second_voter};
 
 /// The port that a node's name need not mention.
 const USUAL_PORT: &str = "25672";
 
-/// Turns an empty directory, or a stopped node's, into the first member. Returns the node's name.
-pub fn init(data_dir: &Path, address: &str) -> Result<String, String> {
-    if Credentials::load(data_dir)?.is_some() {
+/// Turns an empty directory, or a stopped node's, into the first member of a new cluster.
+pub fn init(data_dir: &Path, address: &str) -> Result<(), String> {
+    let credentials = Credentials::found(&name_for(address), address)?;
+    check_owner(data_dir)?;
+    if !data_dir.exists() {
+        // A refusal must not leave a new directory behind.
+        menzil_peers::check_address(address)?;
+    }
+    let _locked = lock_directory(data_dir)?;
+    if let Some(member) = Credentials::load(data_dir)? {
         return Err(format!(
-            "{} already belongs to a cluster",
-            data_dir.display()
+            "{dir} already belongs to a cluster, as {name}: start it with `menzil server \
+             --data-dir {dir}`, or use another directory",
+            dir = data_dir.display(),
+            name = member.peer().name
         ));
     }
-    let credentials = Credentials::found(&name_for(address), address)?;
-    let error = |error: std::io::Error| format!("{}: {error}", data_dir.display());
-    let marker = founding_marker(data_dir);
-    std::fs::create_dir_all(data_dir.join("cluster")).map_err(error)?;
-    std::fs::File::create(marker)
-        .and_then(|file| file.sync_all())
-        .map_err(error)?;
-    credentials.store(data_dir)?;
-    Ok(credentials.peer().name)
+    menzil_peers::check_address(address)?;
+    store_founder(data_dir, &credentials)
+}
+
+/// The server could not read the files that root creates in another user's directory.
+fn check_owner(data_dir: &Path) -> Result<(), String> {
+    let owner = data_dir.metadata().map_or(0, |metadata| metadata.uid());
+    if owner == 0 || !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    Err(format!(
+        "{} belongs to user {owner}: run this command as that user, with `sudo -u '#{owner}'`",
+        data_dir.display()
+    ))
+}
+
+/// The credentials are written last: after a crash before that, the directory is as it was.
+fn store_founder(data_dir: &Path, credentials: &Credentials) -> Result<(), String> {
+    let (directory, marker) = (data_dir.join("cluster"), founding_marker(data_dir));
+    (DirBuilder::new().recursive(true).mode(0o700))
+        .create(&directory)
+        .and_then(|()| File::create(&marker)?.sync_all())
+        .and_then(|()| File::open(&directory)?.sync_all())
+        .map_err(|error| format!("cannot write {}: {error}", marker.display()))?;
+    credentials.store(data_dir)
 }
 
 /// Binds the cluster port of a member, which joins first if the settings say so. `None` for a single
-/// node.
+/// node. `signals` is set if the node has waited for others.
 pub(crate) fn connect(
     settings: &Settings,
     runtime: &Runtime,
+    signals: &mut Option<Signals>,
 ) -> Result<Option<Arc<Peers>>, String> {
     let data_dir = &settings.data_dir;
     let credentials = match Credentials::load(data_dir)? {
         Some(credentials) => credentials,
-        None if settings.cluster_join.is_empty() => return Ok(None),
+        None if joining::is_asked_for(settings) => {
+            runtime.block_on(joining::become_member(settings, signals))?
+        }
         None => {
-            let token: Token = settings
-                .cluster_join
-                .parse()
-                .map_err(|why| format!("{why}"))?;
-            let (name, address) = (name_for(&settings.cluster), &settings.cluster);
-            runtime.block_on(menzil_peers::join(&token, &name, address, data_dir))?
+            if !settings.node_name.is_empty() {
+                host::set_node_name(&settings.node_name);
+            }
+            return Ok(None);
         }
     };
+    let credentials = apply_settings(settings, credentials)?;
     host::set_node_name(&credentials.peer().name);
     if founding_marker(data_dir).exists() {
         found(settings, &credentials)?;
+    } else if !settings.definitions.as_os_str().is_empty() {
+        log::info(
+            "the definitions setting applies only when a cluster is founded; import later \
+             changes with `menzil definitions import`",
+            &[],
+        );
     }
-    Peers::bind(credentials, data_dir).map(Some)
+    let secret = settings.read_cluster_secret()?;
+    let peers = Peers::bind(credentials, data_dir)?;
+    if let Some(secret) = secret {
+        peers.set_secret(&secret)?;
+    }
+    peers.on_refused(|refusal| exit_refused(&refusal));
+    Ok(Some(peers))
+}
+
+/// A member's address never changes, and its name only before the cluster is founded.
+fn apply_settings(settings: &Settings, credentials: Credentials) -> Result<Credentials, String> {
+    let (data_dir, me) = (&settings.data_dir, credentials.peer());
+    let _locked = lock_directory(data_dir)?;
+    if !settings.cluster.is_empty() && settings.cluster != me.address {
+        return Err(format!(
+            "--cluster is {}, but {} belongs to the member {} at {}: omit --cluster. A member's \
+             address cannot change, and a copy of its directory cannot run as another node; to \
+             add a node, start it with an empty data directory and a new join token",
+            settings.cluster,
+            data_dir.display(),
+            me.name,
+            me.address
+        ));
+    }
+    if settings.node_name.is_empty() || settings.node_name == me.name {
+        return Ok(credentials);
+    }
+    if !founding_marker(data_dir).exists() {
+        log::warn(
+            "node_name has no effect: a cluster member keeps the name with which it joined",
+            &[("name", &me.name)],
+        );
+        return Ok(credentials);
+    }
+    let renamed = credentials.with_name(&settings.node_name);
+    renamed.store(data_dir).map(|()| renamed)
+}
+
+/// The exit is immediate, because a refused node can neither commit nor hand anything over.
+fn exit_refused(refusal: &Refusal) -> ! {
+    log::error(
+        "the cluster has refused this node; stopping",
+        &[("reason", &refusal.to_string())],
+    );
+    crate::log::flush();
+    std::process::exit(1)
 }
 
 /// Runs the first member as a single node, without clients, to seed the catalog from the settings.
@@ -76,10 +162,7 @@ fn found(settings: &Settings, credentials: &Credentials) -> Result<(), String> {
         });
     threads.stop(&node);
     prepared?;
-    let marker = founding_marker(&settings.data_dir);
-    let removed = std::fs::remove_file(&marker)
-        .and_then(|()| std::fs::File::open(settings.data_dir.join("cluster"))?.sync_all());
-    removed.map_err(|error| format!("{}: {error}", marker.display()))?;
+    remove_founding_marker(&settings.data_dir)?;
     log::info("cluster founded", &[("cluster", &credentials.cluster_id())]);
     Ok(())
 }
@@ -87,6 +170,16 @@ fn found(settings: &Settings, credentials: &Credentials) -> Result<(), String> {
 /// Present until the first member is in its own catalog.
 fn founding_marker(data_dir: &Path) -> PathBuf {
     data_dir.join("cluster").join("founding")
+}
+
+fn remove_founding_marker(data_dir: &Path) -> Result<(), String> {
+    let marker = founding_marker(data_dir);
+    if !marker.exists() {
+        return Ok(());
+    }
+    std::fs::remove_file(&marker)
+        .and_then(|()| File::open(data_dir.join("cluster"))?.sync_all())
+        .map_err(|error| format!("cannot remove {}: {error}", marker.display()))
 }
 
 /// A name that differs for every address.

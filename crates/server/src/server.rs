@@ -1,10 +1,10 @@
 //! The server's life cycle: start, serve and stop.
 
+use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io};
 
 use menzil_admin::definitions::at_start;
 use menzil_admin::http::{self, Admin};
@@ -20,11 +20,20 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
 use crate::listeners::Listeners;
+use crate::member;
 use crate::reload::reload;
+use crate::signals::Signals;
 
 /// Why a server did not start.
 #[derive(Debug)]
 pub struct StartError(String);
+
+impl StartError {
+    /// Whether a signal stopped the server while it waited for the other nodes of a cluster.
+    pub fn is_stop(&self) -> bool {
+        self.0 == member::STOPPED
+    }
+}
 
 impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -51,6 +60,8 @@ pub struct Server {
     runtime: Runtime,
     listeners: Listeners,
     threads: Threads,
+    /// Set if the start has waited for other nodes.
+    signals: Option<Signals>,
 }
 
 impl Server {
@@ -72,7 +83,8 @@ impl Server {
             .map_err(StartError)?;
         warn_about(settings, &listeners);
         warn_about_platform();
-        let peers = crate::member::connect(settings, &runtime).map_err(StartError)?;
+        let mut signals = None;
+        let peers = member::connect(settings, &runtime, &mut signals).map_err(StartError)?;
         if peers.is_some() {
             definitions = None;
         }
@@ -99,6 +111,7 @@ impl Server {
             runtime,
             listeners,
             threads,
+            signals,
         })
     }
 
@@ -111,12 +124,17 @@ impl Server {
             runtime,
             listeners,
             threads,
+            signals,
         } = self;
         let socket = runtime.block_on(async {
-            let mut stop = Signals::new()?;
-            let statistics = http::Socket::bind(&node.settings.data_dir);
+            let mut stop = signals.map_or_else(Signals::new, Ok).map_err(StartError)?;
             let mut tasks = spawn_tasks(&node);
             tasks.push(tokio::spawn(Arc::clone(&ingest).run()));
+            if !member::wait_for_second_voter(&node, &mut stop).await {
+                node.stopping.send_replace(true);
+                return Ok(None);
+            }
+            let statistics = http::Socket::bind(&node.settings.data_dir);
             let admin = Admin::new(&node, &ingest);
             tasks.push(tokio::spawn(admin.clone().sample_history()));
             let api = http::router(&admin);
@@ -311,36 +329,6 @@ async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
         );
     }
     admin.backups.finish().await;
-}
-
-/// The signals that ask a server to stop, or to reload.
-struct Signals {
-    terminate: tokio::signal::unix::Signal,
-    interrupt: tokio::signal::unix::Signal,
-    hangup: tokio::signal::unix::Signal,
-}
-
-impl Signals {
-    fn new() -> Result<Self, StartError> {
-        use tokio::signal::unix::{SignalKind, signal};
-        let error = |error: io::Error| StartError(format!("cannot listen for signals: {error}"));
-        Ok(Self {
-            terminate: signal(SignalKind::terminate()).map_err(error)?,
-            interrupt: signal(SignalKind::interrupt()).map_err(error)?,
-            hangup: signal(SignalKind::hangup()).map_err(error)?,
-        })
-    }
-
-    /// The next that asks to stop.
-    async fn next(&mut self, on_hangup: impl Fn()) -> &'static str {
-        loop {
-            tokio::select! {
-                _ = self.terminate.recv() => return "SIGTERM",
-                _ = self.interrupt.recv() => return "SIGINT",
-                Some(()) = self.hangup.recv() => on_hangup(),
-            }
-        }
-    }
 }
 
 const STOP_LOOK_EVERY: Duration = Duration::from_millis(10);

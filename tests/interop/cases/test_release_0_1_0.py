@@ -9,11 +9,14 @@ import decimal
 import json
 import pathlib
 import tarfile
+import time
 
 import pytest
 from command_line import binary, menzil
 from conftest import arrival, deaths, declare, get_all, settled_publish
 
+import broker
+import cluster
 import fake_clock
 import rawamqp
 import rawmqtt
@@ -46,6 +49,10 @@ def opened(source, seconds):
         else:
             unpack("data", node.data)
         menzil("journal", "verify", node.data)
+        if source == MEMBER:
+            start_as_member(node)
+            yield node
+            return
         node.start()
         if source == "data after two restarts":
             for end in node.kill9, node.stop:
@@ -56,7 +63,19 @@ def opened(source, seconds):
         menzil("journal", "verify", node.data)
 
 
-SOURCES = ["data", "data after two restarts", "backup"]
+def start_as_member(node):
+    node.reserved.append(broker.reserve_port(node.host))
+    address = "{}:{}".format(*node.reserved[-1].getsockname())
+    menzil("cluster", "init", "--data-dir", node.data, "--cluster", address)
+    node.start()
+    deadline = time.monotonic() + cluster.WAIT_SECONDS
+    while node.log_tail(1000).count("leading a virtual host") < len(node.api().get("cluster")["vhosts"]):
+        assert time.monotonic() < deadline, node.log_tail()
+        time.sleep(0.05)
+
+
+MEMBER = "data after cluster init"
+SOURCES = ["data", "data after two restarts", "backup", MEMBER]
 
 
 @pytest.fixture(scope="module", params=SOURCES)

@@ -1,21 +1,27 @@
 //! Join tokens, and the admission of new members.
 //!
-//! Invariant: a token admits one node, which may use it again if the reply was lost.
+//! Invariant: a token admits one node, which may use it again if the reply was lost. A node
+//! that joins at the address of an unreachable member replaces that member.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use menzil_base::log;
+use menzil_cluster::NodeId;
 use menzil_model::Name;
 use menzil_peers::{JoinRequest, Peer, Proof, Token};
 
-use crate::catalog::cluster::JoinToken;
-use crate::changes::{ChangeError, Draft, change};
+use crate::catalog::Catalog;
+use crate::catalog::cluster::{JoinToken, Member, node_key};
+use crate::changes::{ChangeError, change};
 use crate::cluster::Cluster;
 use crate::driver::Node;
 
 const TOKEN_LIFE_MS: u64 = 24 * 3_600_000;
 const TOKENS_MAX: usize = 1000;
 const MEMBERS_MAX: usize = 64;
+/// How long a join waits for the previous node at its address to count as unreachable.
+const PREDECESSOR_PATIENCE: Duration = Duration::from_secs(3);
 
 const WRONG_TOKEN: &str = "the join token is not valid or has expired: create another with \
                            `menzil cluster token`";
@@ -53,51 +59,97 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
         token.map(drop).ok_or_else(|| WRONG_TOKEN.to_owned())
     });
     let own = Arc::clone(node);
-    cluster.peers.on_join(move |request| {
-        let node = Arc::clone(&own);
-        async move {
-            let admit = move || change(&node, &Name::from("menzil"), |draft| admit(draft, request));
-            let admitted = tokio::task::spawn_blocking(admit).await;
-            (admitted.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
-        }
-    });
+    (cluster.peers).on_join(move |request| decide(Arc::clone(&own), request));
 }
 
-/// Returns all members.
-fn admit(
-    draft: &mut Draft<'_>,
-    JoinRequest { peer, proof }: JoinRequest,
-) -> Result<Vec<Peer>, ChangeError> {
-    let catalog = &mut draft.catalog;
-    if let Proof::Token { digest } = proof {
-        let token = catalog.tokens.get([&digest]);
-        let mut token = token.cloned().ok_or_else(|| WRONG_TOKEN.to_owned())?;
-        if token
-            .used_by
-            .replace(peer.id)
-            .is_some_and(|other| other != peer.id)
-        {
-            let why = "the join token was already used: create another with `menzil cluster token`";
-            return Err(why.to_owned().into());
-        }
-        catalog.tokens.set([Name::cut(digest.as_bytes())], token);
+/// Returns all members, or the reason to show to the node.
+async fn decide(node: Arc<Node>, request: JoinRequest) -> Result<Vec<Peer>, String> {
+    let cluster = node.cluster.as_ref().ok_or("this node is not a member")?;
+    wait_for_predecessors(cluster, &request.peer).await;
+    let view = cluster.view.subscribe();
+    let admitted = tokio::task::spawn_blocking(move || {
+        change(&node, &Name::from("menzil"), |draft| {
+            let JoinRequest { peer, proof } = request;
+            if let Proof::Token { digest } = proof {
+                use_token(&mut draft.catalog, &digest, peer.id)?;
+            }
+            let alive = view.borrow().alive.clone();
+            admit(&mut draft.catalog, peer, &alive)?;
+            let members = draft.catalog.members_by_rank().into_iter();
+            Ok(members.map(|member| member.peer.clone()).collect())
+        })
+    });
+    (admitted.await.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
+}
+
+async fn wait_for_predecessors(cluster: &Cluster, peer: &Peer) {
+    let mut before = cluster.peers.members();
+    before.retain(|other| other.address == peer.address && other.id != peer.id);
+    let mut view = cluster.view.subscribe();
+    let gone = view.wait_for(|view| before.iter().all(|other| !view.alive.contains(&other.id)));
+    drop(tokio::time::timeout(PREDECESSOR_PATIENCE, gone).await);
+}
+
+fn use_token(catalog: &mut Catalog, digest: &str, by: NodeId) -> Result<(), String> {
+    let mut token = catalog.tokens.get([digest]).cloned().ok_or(WRONG_TOKEN)?;
+    if token.used_by.replace(by).is_some_and(|other| other != by) {
+        let why = "the join token was already used: create another with `menzil cluster token`";
+        return Err(why.to_owned());
     }
-    if catalog.member(peer.id).is_none() {
-        let members = catalog.members_by_rank();
-        let is_same = |other: &Peer| other.name == peer.name || other.address == peer.address;
-        if let Some(other) = members.iter().find(|other| is_same(&other.peer)) {
-            let Peer { name, address, .. } = &other.peer;
+    catalog.tokens.set([Name::cut(digest.as_bytes())], token);
+    Ok(())
+}
+
+/// A node that is already a member is repeating a join whose reply was lost.
+fn admit(catalog: &mut Catalog, peer: Peer, alive: &[NodeId]) -> Result<(), String> {
+    let known = catalog.member(peer.id);
+    if known.is_some_and(|known| known.peer == peer && !known.is_leaving) {
+        return Ok(());
+    }
+    if let Some(Member { peer: known, .. }) = known {
+        return Err(format!(
+            "this data directory was already admitted as {} at {}: join with that name and \
+             address, or with a new directory",
+            known.name, known.address
+        ));
+    }
+    if catalog.members.iter().len() >= MEMBERS_MAX {
+        return Err(format!("a cluster can have at most {MEMBERS_MAX} nodes"));
+    }
+    for mut member in predecessors(catalog, &peer, alive)? {
+        log::warn(
+            "replacing an unreachable cluster node with a new one at its address",
+            &[("node", &member.peer.name), ("address", &peer.address)],
+        );
+        member.is_leaving = true;
+        catalog.members.set(node_key(member.peer.id), member);
+    }
+    log::info("admitting a node to the cluster", &[("node", &peer.name)]);
+    catalog.add_member(peer);
+    Ok(())
+}
+
+/// The members that `peer` replaces. Fails if a member that it cannot replace has its name or
+/// address.
+fn predecessors(catalog: &Catalog, peer: &Peer, alive: &[NodeId]) -> Result<Vec<Member>, String> {
+    let mut replaced = Vec::new();
+    for member in catalog.members_by_rank() {
+        let Peer { id, name, address } = &member.peer;
+        if *address != peer.address && *name == peer.name {
             return Err(format!(
-                "the member {name} at {address} has the same name or address: remove it first"
-            )
-            .into());
+                "the member at {address} already has the name {name}: set another node_name, or \
+                 remove that member with `menzil ctl forget_cluster_node`"
+            ));
         }
-        if members.len() >= MEMBERS_MAX {
-            return Err(format!("a cluster can have at most {MEMBERS_MAX} nodes").into());
+        if *address == peer.address && alive.contains(id) {
+            return Err(format!(
+                "the running member {name} already has the address {address}: choose another \
+                 for --cluster"
+            ));
         }
-        log::info("admitting a node to the cluster", &[("node", &peer.name)]);
-        catalog.add_member(peer);
+        if *address == peer.address && !member.is_leaving {
+            replaced.push(member.clone());
+        }
     }
-    let members = catalog.members_by_rank().into_iter();
-    Ok(members.map(|member| member.peer.clone()).collect())
+    Ok(replaced)
 }

@@ -8,13 +8,42 @@ use std::{fmt, io};
 
 use menzil_base::config::Settings;
 use menzil_base::log;
-use menzil_journal::{Journal, OpenError, Options, OsDisk};
+use menzil_journal::{Disk as _, Journal, OpenError, Options, OsDisk};
 
-pub(super) fn open_journal(
-    settings: &Settings,
-    recovery: &mut dyn menzil_journal::Replay,
-) -> Result<Journal<OsDisk>, String> {
-    let path = &settings.data_dir;
+/// The file that a journal locks while it is open.
+const LOCK: &str = "lock";
+const IN_USE: &str =
+    "it is in use by another server: stop that server, or set data_dir to another directory";
+
+/// Keeps servers out of a data directory until it is dropped.
+pub struct LockedDirectory {
+    /// Whether a server has stored anything in it.
+    pub has_journal: bool,
+    _lock: std::fs::File,
+}
+
+/// Creates the data directory if it is missing, and locks it without opening the journal.
+pub fn lock_directory(path: &Path) -> Result<LockedDirectory, String> {
+    let disk = open_disk(path)?;
+    let locked = disk.lock(LOCK).and_then(|lock| {
+        let is_journal = |name: &String| name != LOCK && menzil_journal::is_own_name(name);
+        Ok(LockedDirectory {
+            has_journal: disk.list()?.iter().any(is_journal),
+            _lock: lock,
+        })
+    });
+    locked.map_err(|error| {
+        let what = if error.kind() == io::ErrorKind::WouldBlock {
+            IN_USE.to_owned()
+        } else {
+            let advice = owner_advice(path, &error).unwrap_or_default();
+            format!("cannot lock it: {error}{advice}")
+        };
+        format!("data directory {}: {what}", path.display())
+    })
+}
+
+fn open_disk(path: &Path) -> Result<OsDisk, String> {
     let error = |what: &dyn fmt::Display| format!("data directory {}: {what}", path.display());
     if path.join(menzil_journal::backup::MANIFEST).exists() {
         return Err(error(
@@ -27,20 +56,26 @@ pub(super) fn open_journal(
             "it contains {foreign:?} and no journal: set data_dir to an empty or new directory"
         )));
     }
-    let disk = OsDisk::new(path).map_err(|e| {
+    OsDisk::new(path).map_err(|e| {
         let advice = owner_advice(path, &e);
         let advice = advice
             .as_deref()
             .unwrap_or("; set data_dir to a writable directory");
         error(&format_args!("cannot open it: {e}{advice}"))
-    })?;
+    })
+}
+
+pub(super) fn open_journal(
+    settings: &Settings,
+    recovery: &mut dyn menzil_journal::Replay,
+) -> Result<Journal<OsDisk>, String> {
+    let path = &settings.data_dir;
+    let error = |what: &dyn fmt::Display| format!("data directory {}: {what}", path.display());
+    let disk = open_disk(path)?;
     warn_about_folder(path);
     Journal::open(disk, journal_options(settings), recovery).map_err(|e| {
         if matches!(e, OpenError::Locked) {
-            return error(
-                &"it is in use by another server: stop that server, or set data_dir to another \
-                     directory",
-            );
+            return error(&IN_USE);
         }
         let advice = if let OpenError::Io { error, .. } = &e {
             owner_advice(path, error)

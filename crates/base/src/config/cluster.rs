@@ -1,0 +1,52 @@
+//! The settings with which a node becomes a member of a cluster.
+
+use std::fs::File;
+use std::io::Read as _;
+
+use super::Settings;
+
+const NAME_BYTES_MAX: usize = 255;
+const SECRET_BYTES_MAX: u64 = 4096;
+
+impl Settings {
+    /// `cluster_secret`, or the content of `cluster_secret_file`, without surrounding white space.
+    pub fn read_cluster_secret(&self) -> Result<Option<String>, String> {
+        let path = &self.cluster_secret_file;
+        if path.as_os_str().is_empty() {
+            let secret = self.cluster_secret.trim();
+            return Ok((!secret.is_empty()).then(|| secret.to_owned()));
+        }
+        let mut text = String::new();
+        let read = File::open(path)
+            .and_then(|file| file.take(SECRET_BYTES_MAX + 1).read_to_string(&mut text));
+        let problem = match read {
+            Ok(bytes) if bytes as u64 <= SECRET_BYTES_MAX => {
+                return Ok(Some(text.trim().to_owned()));
+            }
+            Ok(_) => format!("it is larger than {SECRET_BYTES_MAX} bytes"),
+            Err(error) => error.to_string(),
+        };
+        Err(format!(
+            "cannot read cluster_secret_file {}: {problem}; it must contain only the secret, as \
+             `openssl rand -hex 32` prints it",
+            path.display()
+        ))
+    }
+
+    /// As [`Settings::check`].
+    pub(super) fn check_cluster(&self) -> Result<(), (&'static str, String)> {
+        let is_unprintable = |one: char| one.is_control() || one.is_whitespace();
+        if self.node_name.len() > NAME_BYTES_MAX || self.node_name.contains(is_unprintable) {
+            let what = format!(
+                "node_name must be at most {NAME_BYTES_MAX} bytes, without spaces or control \
+                 characters, such as menzil@node1"
+            );
+            return Err(("node_name", what));
+        }
+        if !self.cluster_secret.is_empty() && !self.cluster_secret_file.as_os_str().is_empty() {
+            let what = "cluster_secret and cluster_secret_file are both set: remove one of them";
+            return Err(("cluster_secret_file", what.to_owned()));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,137 @@
+//! The first start of a node that joins with a token, or forms a cluster from a list of peers.
+//!
+//! Invariant: only a directory without a journal joins, because a member's data comes from the
+//! cluster.
+
+use std::time::Duration;
+
+use menzil_base::config::Settings;
+use menzil_base::log;
+use menzil_node::cluster::Cluster;
+use menzil_node::driver::Node;
+use menzil_node::startup::lock_directory;
+use menzil_peers::{Credentials, Formed, Token};
+
+use super::{name_for, remove_founding_marker, store_founder};
+use crate::signals::Signals;
+
+/// The error of a start that a signal has ended.
+pub(crate) const STOPPED: &str = "stopped while waiting for other cluster nodes";
+
+const CHECK_EVERY: Duration = Duration::from_millis(50);
+
+enum Method {
+    Token(Token),
+    Secret(String),
+}
+
+/// Whether the settings are meant for a member. Such a node never runs as a single one.
+pub(super) fn is_asked_for(settings: &Settings) -> bool {
+    !settings.cluster.is_empty()
+        || !settings.cluster_join.is_empty()
+        || !settings.cluster_peers.is_empty()
+}
+
+/// Returns the stored credentials.
+pub(super) async fn become_member(
+    settings: &Settings,
+    signals: &mut Option<Signals>,
+) -> Result<Credentials, String> {
+    let (method, data_dir) = (method(settings)?, &settings.data_dir);
+    let locked = lock_directory(data_dir)?;
+    if locked.has_journal {
+        return Err(format!(
+            "{dir} has the data of a single node, which cannot be merged into a cluster: join \
+             with an empty directory, or make this node the first member with `menzil cluster \
+             init --data-dir {dir} --cluster {}`",
+            settings.cluster,
+            dir = data_dir.display()
+        ));
+    }
+    // An interrupted `init` leaves it behind.
+    remove_founding_marker(data_dir)?;
+    // Process 1 of a container ignores a signal that has no handler.
+    let stop = signals.insert(Signals::new()?);
+    tokio::select! {
+        credentials = Box::pin(join(settings, &method)) => credentials,
+        _ = stop.next(|| ()) => Err(STOPPED.to_owned()),
+    }
+}
+
+fn method(settings: &Settings) -> Result<Method, String> {
+    if settings.cluster.is_empty() {
+        let why = "to join a cluster, this node needs the address at which the others reach it: \
+                   add --cluster HOST:PORT, such as --cluster node2:25672";
+        return Err(why.to_owned());
+    }
+    if !settings.cluster_join.is_empty() {
+        return settings.cluster_join.parse().map(Method::Token);
+    }
+    if settings.cluster_peers.is_empty() {
+        return Err(format!(
+            "--cluster is set, but {dir} does not belong to a cluster: create one with `menzil \
+             cluster init --data-dir {dir} --cluster {}`, or join one with --join TOKEN or \
+             cluster_peers",
+            settings.cluster,
+            dir = settings.data_dir.display()
+        ));
+    }
+    let missing = "cluster_peers needs a shared secret: set cluster_secret or cluster_secret_file \
+                   on all nodes; generate one with `openssl rand -hex 32`";
+    let secret = settings.read_cluster_secret()?.ok_or(missing)?;
+    Ok(Method::Secret(secret))
+}
+
+async fn join(settings: &Settings, method: &Method) -> Result<Credentials, String> {
+    let (address, data_dir) = (settings.cluster.as_str(), &settings.data_dir);
+    let name = match settings.node_name.as_str() {
+        "" => name_for(address),
+        name => name.to_owned(),
+    };
+    let formed = match method {
+        Method::Token(token) => {
+            Formed::Joined(menzil_peers::join(token, &name, address, data_dir).await?)
+        }
+        Method::Secret(secret) => {
+            let peers = &settings.cluster_peers;
+            menzil_peers::form(secret, peers, (&name, address), data_dir).await?
+        }
+    };
+    match formed {
+        Formed::Joined(credentials) => {
+            log::info("cluster joined", &[("cluster", &credentials.cluster_id())]);
+            Ok(credentials)
+        }
+        Formed::Found => {
+            let credentials = Credentials::found(&name, address)?;
+            store_founder(data_dir, &credentials).map(|()| credentials)
+        }
+    }
+}
+
+/// If `cluster_peers` lists other nodes, waits while this node alone could confirm a message.
+/// Returns false if a signal stops the server first.
+pub(crate) async fn wait_for_second_voter(node: &Node, stop: &mut Signals) -> bool {
+    let has_peers = node.settings.cluster_peers.len() > 1;
+    let waits = || has_peers && node.cluster.as_ref().is_some_and(is_only_voter);
+    if waits() {
+        log::info(
+            "waiting for another node of cluster_peers to join before serving clients; to run \
+             with a single copy, remove that setting",
+            &[],
+        );
+    }
+    while waits() {
+        if (tokio::time::timeout(CHECK_EVERY, stop.next(|| ())).await).is_ok() {
+            return false;
+        }
+    }
+    true
+}
+
+fn is_only_voter(cluster: &Cluster) -> bool {
+    let engine = cluster.engine();
+    let groups = engine.groups().into_iter();
+    let mut replicas = groups.filter_map(|group| engine.status(group));
+    replicas.any(|replica| replica.members.voters == [cluster.me()])
+}
