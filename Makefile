@@ -15,10 +15,14 @@ TEST := cargo test --workspace --all-features --locked
 
 .PHONY: run quick build deb test lint lint-python unit debug wire interop instructions conformance backends docs
 .PHONY: console-check console-test bench bench-client bench-documents differential soak soak-random soak-tests
-.PHONY: soak-client bench-cluster
+.PHONY: soak-client bench-cluster cluster
 
 run: quick
 	$(QUICK) server
+
+# Three nodes on loopback, with their data in ./cluster-data.
+cluster: quick
+	scripts/local-cluster $(QUICK)
 
 quick:
 	cargo build --profile quick --locked -p menzil

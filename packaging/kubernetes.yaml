@@ -20,7 +20,7 @@ metadata:
   name: menzil
 spec:
   serviceName: menzil
-  # Menzil does not cluster: a second replica would be a separate broker.
+  # A second replica would be a separate broker. For a cluster, use kubernetes-cluster.yaml.
   replicas: 1
   selector:
     matchLabels:

@@ -1,4 +1,4 @@
-"""The Compose file, the Kubernetes manifest and the packaging scripts, checked by their validators."""
+"""The Compose files, the Kubernetes manifests and the packaging scripts, checked by their validators."""
 
 import json
 import os
