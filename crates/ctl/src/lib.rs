@@ -113,6 +113,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         Verb::Admin(_) => target.password = target.password.or(p),
         Verb::Absent { .. }
         | Verb::Reset
+        | Verb::JoinCluster { .. }
         | Verb::Cluster(_)
         | Verb::Lists(_)
         | Verb::Users(_)

@@ -51,8 +51,13 @@ pub(crate) enum Verb {
     Offline(offline::Verb),
     #[command(hide = true, alias = "force_reset")]
     Reset,
-    #[command(name = "join_cluster", hide = true, aliases = [
-        "forget_cluster_node", "change_cluster_node_type", "eval_file", "environment", "report",
+    #[command(name = "join_cluster", hide = true)]
+    JoinCluster {
+        #[arg(allow_hyphen_values = true)]
+        words: Vec<String>,
+    },
+    #[command(name = "change_cluster_node_type", hide = true, aliases = [
+        "forget_cluster_node", "eval_file", "environment", "report",
         "erlang_version", "memory_breakdown", "add_member", "delete_member", "grow", "shrink",
     ])]
     Absent { words: Vec<String> },
@@ -70,6 +75,13 @@ impl Verb {
                 "reset is not supported, and nothing was deleted; to start empty, stop the server \
                  and remove its data directory. After `stop_app`, run `start_app` to accept \
                  connections again",
+            ));
+        }
+        if matches!(self, Self::JoinCluster { .. }) {
+            return Err(Exit::Usage.because(
+                "a node joins a cluster when it first starts: run `menzil cluster token` on a \
+                 member, then `menzil server --cluster HOST:PORT --join TOKEN` with an empty data \
+                 directory. `menzil cluster init` creates the first member",
             ));
         }
         let is_unknown_expression = matches!(self, Self::Cluster(cluster::Verb::Eval { expression })
@@ -120,15 +132,17 @@ impl Verb {
             Self::Admin(verb) => verb.run(context),
             Self::Cluster(verb) => verb.run(context),
             Self::Offline(verb) => verb.run(&context.output, context.ask_password),
-            Self::Reset | Self::Absent { .. } => self.refuse_if_unsupported(),
+            Self::Reset | Self::JoinCluster { .. } | Self::Absent { .. } => {
+                self.refuse_if_unsupported()
+            }
         }
     }
 }
 
 fn absent() -> Error {
     Exit::Usage.because(
-        "this command manages Erlang or a cluster, and Menzil is a single process; use `stop` to \
-         stop it, or `drain` and `revive` to take it out of service and back",
+        "this command manages Erlang or the replicas of single queues, which Menzil does not have; \
+         see `menzil ctl help` and `menzil cluster --help`",
     )
 }
 

@@ -117,7 +117,7 @@ def test_cluster_commands_are_refused_and_delete_nothing(sh, server):
     sh("rabbitmq-diagnostics check_in_service", 69)
     for verb in "reset", "force_reset":
         assert "nothing was deleted" in sh(f"rabbitmqctl {verb}", 64)
-    sh("rabbitmqctl join_cluster rabbit@other", 64)
+    assert "menzil cluster token" in sh("rabbitmqctl join_cluster --ram rabbit@other", 64)
     sh("rabbitmqctl eval 'halt().'", 64)
     sh("rabbitmqctl start_app")
     server.amqp().close()

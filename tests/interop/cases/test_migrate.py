@@ -118,7 +118,6 @@ def with_blockers():
         parameters=[{"vhost": "/", "component": "shovel", "name": "move", "value": {"src-uri": "amqp://u:hidden@a"}}],
         bindings=[binding("inner", "orders"), binding("jms", "orders"), binding("amq.topic", "log"),
                   binding("amq.topic", "mqtt-subscription-lampqos1")])
-    responses["nodes"].append(responses["nodes"][0] | {"name": "rabbit@b"})
     return responses
 
 
@@ -130,7 +129,6 @@ def test_every_blocker_is_reported_with_its_objects(serve):
         "refused_bindings": ["amq.topic -> log", "jms -> orders"],
         "inactive": ["link", "move"],
         "deduplication": ["once"],
-        "cluster": ["rabbit@a", "rabbit@b"],
         "missing_plugins": ["rabbitmq_stomp"],
         "protocols": ["c1", "c2"],
     }
@@ -159,7 +157,9 @@ def test_differences_name_only_the_objects_that_they_concern(serve):
         {"protocol": protocol, "ip_address": address, "port": port}
         for protocol, address, port in [("amqp", "127.0.0.1", 5672), ("amqp/ssl", "::", 5671),
                                         ("clustering", "::", 25672)]]
+    responses["nodes"].append(responses["nodes"][0] | {"name": "rabbit@b"})
     assert names(report(MENZIL_FROM_URL=serve(responses))["differences"]) == {
+        "cluster": ["rabbit@a", "rabbit@b"],
         "ignored": ["amq.gen-1"],
         "messages": ["full", "later"],
         "mqtt_sessions": ["mqtt-subscription-lampqos1"],

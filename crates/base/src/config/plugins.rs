@@ -17,6 +17,9 @@ pub enum Support {
     Missing,
 }
 
+/// The start of the names of the plugins that `cluster_peers` replaces.
+pub(super) const PEER_DISCOVERY: &str = "rabbitmq_peer_discovery_";
+
 const BUILT_IN: &[&str] = &[
     "rabbitmq_auth_backend_cache",
     "rabbitmq_auth_backend_http",

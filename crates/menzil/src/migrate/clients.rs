@@ -19,9 +19,10 @@ pub(super) fn check(source: &Source, report: &mut Report) {
 
 const CLUSTER: Check = Check {
     id: "cluster",
-    title: "The source is a cluster. Menzil runs on one node, and does not replicate queues.",
-    fix: "Migrate only if one node with backups meets your availability needs, and give clients \
-          its address.",
+    title: "The source is a cluster. A Menzil cluster has one leader for each virtual host, closes \
+            connections at a failover, and serves no clients in a minority.",
+    fix: "Form a cluster with menzil cluster init or the setting cluster_peers, and check that \
+          clients reconnect. A single Menzil node keeps one copy of each queue.",
 };
 const MISSING_PLUGINS: Check = Check {
     id: "missing_plugins",
@@ -37,7 +38,7 @@ const INACTIVE_PLUGINS: Check = Check {
 
 fn nodes(source: &Source, report: &mut Report) {
     if source.nodes.len() > 1 {
-        report.blocker(
+        report.difference(
             CLUSTER,
             source.nodes.iter().map(|one| Object::of("node", one)),
         );

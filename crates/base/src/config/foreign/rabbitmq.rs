@@ -213,6 +213,9 @@ fn report_plugins(file: &Path, names: &[String], out: &mut Translation) -> Resul
         };
         match plugins::support(name) {
             Support::BuiltIn => {}
+            Support::Inactive if name.starts_with(plugins::PEER_DISCOVERY) => {
+                out.ignore(&entry, "list the cluster's nodes in MENZIL_CLUSTER_PEERS");
+            }
             Support::Inactive => out.ignore(&entry, "this plugin is inactive in Menzil"),
             Support::Missing if name == "rabbitmq_trust_store" => {
                 return Err(entry.refusal(ignored::TRUST_STORE));

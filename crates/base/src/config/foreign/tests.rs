@@ -261,7 +261,7 @@ fn keys_without_effect_are_reported_once() {
             "f:3: log.dir has no effect: Menzil writes one log, to standard error",
             "f:4: frame_max is applied as frame_max = 4096, the nearest valid value",
             "f:5: new_key has no effect: Menzil does not know this key",
-            "RABBITMQ_NODENAME has no effect: Menzil runs on one node",
+            "RABBITMQ_NODENAME has no effect: set MENZIL_NODE_NAME instead",
         ]
     );
     let text = "log_dest stdout\nlog_dest syslog\nconnection up\naddress a:1\ntopic # both";

@@ -14,8 +14,10 @@ const PREFIX: &str = "RABBITMQ_";
 
 #[rustfmt::skip]
 const IGNORED: &[(&[&str], &str)] = &[
-    (&["ERLANG_COOKIE", "NODENAME", "USE_LONGNAME", "DIST_PORT", "FORCE_BOOT"],
-     "Menzil runs on one node"),
+    (&["ERLANG_COOKIE"], "to form a cluster, set MENZIL_CLUSTER, MENZIL_CLUSTER_PEERS and MENZIL_CLUSTER_SECRET"),
+    (&["NODENAME", "USE_LONGNAME"], "set MENZIL_NODE_NAME instead"),
+    (&["DIST_PORT"], "MENZIL_CLUSTER sets the address for other nodes"),
+    (&["FORCE_BOOT"], "cluster nodes start in any order"),
     (&["LOGS", "LOG", "SASL_LOGS"], "Menzil logs to standard error"),
     (&["SERVER_ERL_ARGS", "CTL_ERL_ARGS", "IO_THREAD_POOL_SIZE", "HIPE_COMPILE",
        "DISTRIBUTION_BUFFER_SIZE", "MAX_NUMBER_OF_PROCESSES", "MAX_NUMBER_OF_ATOMS"],
