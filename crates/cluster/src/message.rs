@@ -211,3 +211,6 @@ fn flags(first: bool, second: bool) -> u8 {
 fn decode_flags(reader: &mut Reader<'_>) -> Result<(bool, bool), Truncated> {
     reader.u8().map(|flags| (flags & 1 != 0, flags & 2 != 0))
 }
+
+#[cfg(test)]
+mod tests;

@@ -166,3 +166,6 @@ const VOTE: u8 = 2;
 const START: u8 = 3;
 const STAGED: u8 = 4;
 const RETIRED: u8 = 5;
+
+#[cfg(test)]
+mod tests;
