@@ -29,6 +29,8 @@ struct Link {
     /// Steps of silence after which it reconnects.
     patience: u64,
     silence: u64,
+    /// It was opened after the faults. Earlier ones may have a prefetch too small to drain a backlog.
+    is_final: bool,
 }
 
 /// What a client does.
@@ -164,7 +166,7 @@ impl Client {
             if bytes > 0 {
                 (turn.inputs).push(Input::Command(Command::Drained { connection, bytes }));
             }
-            turn.closes |= is_outdated;
+            turn.closes |= is_outdated || turn.env.is_recovering && !link.is_final;
             if !turn.closes {
                 self.role.act(&mut turn);
             }
@@ -194,6 +196,7 @@ impl Client {
             connection: ConnectionId(env.last_connection + 1),
             patience: env.prng.pick(&[15, 60, 400]),
             silence: 0,
+            is_final: env.is_recovering,
         })
     }
 }

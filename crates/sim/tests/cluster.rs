@@ -1,0 +1,90 @@
+//! A few seeds of the cluster simulation, and the bugs that it must catch (`PLANTED.md`).
+
+use menzil_sim::cluster::{self, Bug, Report, Settings};
+
+fn holds(seed: u64, steps: u64) -> Report {
+    let settings = Settings::new(seed, steps);
+    cluster::run(&settings).unwrap_or_else(|why| panic!("{why}\nrepeat: {}", settings.command()))
+}
+
+fn hold(seeds: [u64; 2]) {
+    let mut total = Report::default();
+    seeds.iter().for_each(|seed| total.add(&holds(*seed, 500)));
+    for what in [
+        "messages confirmed",
+        "faults and changes",
+        "snapshots",
+        "checkpoints",
+    ] {
+        assert!(total.count(what) > 0, "no {what} in:\n{total}");
+    }
+}
+
+/// Every change of the broker changes what a seed does, so it tries several.
+fn is_caught(bug: Bug, steps: u64, symptom: &str) {
+    let mut others = Vec::new();
+    for seed in (2..=80).step_by(2) {
+        let bug = Some(bug);
+        match cluster::run(&Settings {
+            bug,
+            ..Settings::new(seed, steps)
+        }) {
+            Err(failure) if failure.what.contains(symptom) => return,
+            Err(failure) => others.push((seed, failure.what)),
+            Ok(_) => {}
+        }
+    }
+    panic!("no seed shows {bug:?} as {symptom:?}; other failures: {others:#?}");
+}
+
+#[test]
+fn three_nodes_hold() {
+    hold([2, 4]);
+}
+
+#[test]
+fn five_nodes_hold() {
+    hold([1, 3]);
+}
+
+#[test]
+fn one_seed_gives_one_trace() {
+    let first = holds(6, 150);
+    assert_eq!(first, holds(6, 150));
+    assert_ne!(first.trace, holds(8, 150).trace);
+}
+
+#[test]
+fn a_confirm_that_another_leaders_entry_releases_is_caught() {
+    is_caught(Bug::OldConfirm, 800, "before a majority");
+}
+
+#[test]
+fn stale_facts_in_a_new_leaders_log_are_caught() {
+    is_caught(Bug::StaleFacts, 800, "differ at fact");
+}
+
+#[test]
+fn a_stale_unroutable_confirm_is_caught() {
+    is_caught(Bug::NoBarrier, 2000, "confirmed as unroutable");
+}
+
+#[test]
+fn a_body_freed_by_an_uncommitted_acknowledgement_is_caught() {
+    is_caught(Bug::EarlyRelease, 2000, "cannot be read");
+}
+
+#[test]
+fn a_batch_that_ends_between_chunks_and_their_publish_is_caught() {
+    is_caught(Bug::SplitBatch, 500, "reference count");
+}
+
+#[test]
+fn a_message_dropped_for_one_bad_disk_is_caught() {
+    is_caught(Bug::DropDamaged, 300, "is lost");
+}
+
+#[test]
+fn a_recreated_replica_that_could_vote_twice_is_caught() {
+    is_caught(Bug::NoTombstone, 1500, "vote");
+}
