@@ -26,6 +26,8 @@ pub(crate) struct ClusterStatus {
     enabled: bool,
     #[serde(default)]
     cluster_id: String,
+    #[serde(default)]
+    cluster_name: String,
     /// The node that answers.
     #[serde(default)]
     pub(crate) node: String,
@@ -62,6 +64,9 @@ pub(crate) struct NodeStatus {
     pub(crate) clock_offset_ms: Option<i64>,
     /// `memory` and `disk`.
     pub(crate) alarms: Vec<String>,
+    /// As in `/api/overview`. Empty if it is down.
+    #[schema(value_type = Vec<Object>)]
+    pub(crate) listeners: Vec<serde_json::Value>,
     /// The number of virtual hosts that it leads.
     pub(crate) leaders: usize,
     /// The number of virtual hosts of which it has a replica.
@@ -79,6 +84,7 @@ impl ClusterStatus {
         let mut status = Self {
             enabled: true,
             cluster_id: cluster.peers.credentials().cluster_id().to_owned(),
+            cluster_name: groups.catalog.cluster_name().to_owned(),
             node: host::node_name().to_owned(),
             unavailable: availability(node, cluster).err().map(|why| why.to_string()),
             nodes: Vec::new(),
@@ -107,6 +113,7 @@ impl ClusterStatus {
                 version,
                 clock_offset_ms: clock_offset_ms.filter(|_| running),
                 alarms: report.map(|one| one.alarms.clone()).unwrap_or_default(),
+                listeners: report.map(|one| one.listeners.clone()).unwrap_or_default(),
                 leaders: vhosts.clone().filter(|one| one.is_led_by(name)).count(),
                 replicas: vhosts.filter(|one| one.has_replica_on(name)).count(),
                 lag_entries: lags.max().copied().unwrap_or(0),

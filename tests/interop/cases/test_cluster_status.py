@@ -188,6 +188,8 @@ def test_a_minority_says_why_it_cannot_serve(cluster):
     check(node, "quorum-queues-without-elected-leaders/vhost/%2F/pattern/x", 503)
     assert [one["name"] for one in node.api("GET", "nodes") if one["running"]] == [node.name]
     assert "Virtual host /: no leader, 1 of 3 replicas online" in node.ctl("cluster_status")
+    remote = node.run("ctl", "--url", "http://guest:guest@{}:{}".format(*node.address("http")), "cluster_status")
+    assert "SERIOUS: " in remote and f"Node: {node.name}, interface: " in remote
     assert node.ctl("quorum_status", "orders").count("noproc") == 2
     assert "no leader" in node.ctl("check_for_quorum_queues_without_an_elected_leader", "x", code=69)
     assert node.ctl("eval", "rabbit:is_running().") == "true\n"

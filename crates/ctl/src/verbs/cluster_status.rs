@@ -19,35 +19,45 @@ const REPLICA_COLUMNS: [&str; 7] = [
 type Section = (&'static str, Vec<String>);
 
 pub(super) fn show(context: &Context) -> Result<(), Error> {
-    let Context { client, output, .. } = context;
-    let (mut status, details) = node::status(context)?;
-    let (overview, nodes) = (client.get(&["overview"])?, client.get(&["nodes"])?);
-    let cluster = cluster(context)?;
-    let mut all = summary(&overview, items(&nodes));
+    let (status, more) = match cluster(context)? {
+        Some(cluster) => of_member(context, cluster)?,
+        None => of_single_node(context)?,
+    };
+    let name = format!("Cluster name: {}", word(&status, "cluster_name"));
     let mut sections = vec![
-        (
-            "Basics",
-            vec![format!("Cluster name: {}", word(&all, "cluster_name"))],
-        ),
-        ("Disk Nodes", words(&all, "disk_nodes")),
-        ("Running Nodes", words(&all, "running_nodes")),
+        ("Basics", vec![name]),
+        ("Disk Nodes", words(&status, "disk_nodes")),
+        ("Running Nodes", words(&status, "running_nodes")),
     ];
-    if let Some(cluster) = &cluster {
-        sections.extend(node_sections(&all));
-        sections.extend(group_sections(cluster));
-        let names = ["unavailable", "catalog", "vhosts", "findings"];
-        let more = names.map(|name| (name, field(cluster, name).clone()));
-        extend(&mut status, more.into_iter().collect());
-    } else {
-        sections.push(("Status", details));
-        // A single node keeps the forms that `status` has.
-        let own = ["listeners", "alarms"].map(|name| (name, field(&status, name).clone()));
-        extend(&mut all, own.into_iter().collect());
-    }
-    extend(&mut status, all);
-    output.banner(&format!("Cluster status of node {}", word(&status, "node")));
-    output.result(&status, &lines(sections));
+    sections.extend(more);
+    let banner = format!("Cluster status of node {}", word(&status, "node"));
+    context.output.banner(&banner);
+    context.output.result(&status, &lines(sections));
     Ok(())
+}
+
+/// Uses only routes that answer without a quorum.
+fn of_member(context: &Context, cluster: Value) -> Result<(Value, Vec<Section>), Error> {
+    let nodes = context.client.get(&["nodes"])?;
+    let members = items(field(&cluster, "nodes")).iter();
+    let listeners = members.flat_map(|one| items(field(one, "listeners")));
+    let overview = json!({
+        "cluster_name": field(&cluster, "cluster_name"),
+        "listeners": listeners.cloned().collect::<Value>(),
+    });
+    let mut status = summary(&overview, items(&nodes));
+    let mut sections = Vec::from(node_sections(&status));
+    sections.extend(group_sections(&cluster));
+    extend(&mut status, cluster);
+    Ok((status, sections))
+}
+
+/// The fields of `status` take precedence.
+fn of_single_node(context: &Context) -> Result<(Value, Vec<Section>), Error> {
+    let ((own, details), client) = (node::status(context)?, &context.client);
+    let mut status = summary(&client.get(&["overview"])?, items(&client.get(&["nodes"])?));
+    extend(&mut status, own);
+    Ok((status, vec![("Status", details)]))
 }
 
 /// `None` for a single node, and for a server without that route.
