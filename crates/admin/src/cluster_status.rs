@@ -14,7 +14,7 @@ use menzil_node::driver::Node;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::doctor::Finding;
+use crate::finding::Finding;
 use group::Groups;
 pub(crate) use group::{GroupState, GroupStatus};
 pub(crate) use survey::{Report, Reports, Survey, ask};

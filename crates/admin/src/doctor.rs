@@ -12,7 +12,6 @@ mod consumers;
 mod discards;
 mod episode;
 mod exchanges;
-mod finding;
 mod limits;
 mod paths;
 mod progress;
@@ -32,8 +31,8 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
+use crate::finding::{self, Finding};
 pub(crate) use cluster::{findings as cluster_findings, group_names};
-pub(crate) use finding::Finding;
 pub(crate) use progress::{Activity, ConsumerState};
 pub(crate) use report::{Diagnosis, Report};
 

@@ -8,6 +8,7 @@ mod cluster_status;
 pub mod definitions;
 mod doctor;
 pub mod explain;
+mod finding;
 mod history;
 pub mod http;
 mod metrics;

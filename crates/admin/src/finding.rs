@@ -7,31 +7,31 @@ use utoipa::ToSchema;
 /// A problem and how to fix it.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(crate) struct Finding {
-    pub(super) kind: Kind,
-    pub(super) severity: Severity,
+    pub(crate) kind: Kind,
+    pub(crate) severity: Severity,
     /// Null if the finding concerns the whole node.
     #[schema(required)]
-    pub(super) vhost: Option<String>,
+    pub(crate) vhost: Option<String>,
     /// The name of the exchange, queue, MQTT client or setting.
-    pub(super) object: String,
-    pub(super) object_type: ObjectType,
+    pub(crate) object: String,
+    pub(crate) object_type: ObjectType,
     /// What happens, how much, since when, and the likely cause.
-    pub(super) text: String,
+    pub(crate) text: String,
     /// What to do. Commands and settings are in backticks.
-    pub(super) fix: String,
+    pub(crate) fix: String,
     /// The routing key of the lost messages.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) routing_key: Option<String>,
+    pub(crate) routing_key: Option<String>,
     /// The name of the connection that is involved.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) connection: Option<String>,
+    pub(crate) connection: Option<String>,
 }
 
 /// Findings of equal severity are listed in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = FindingKind)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     NoQuorum,
     NoLeader,
     Alarm,
@@ -66,7 +66,7 @@ pub(super) enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = FindingSeverity)]
-pub(super) enum Severity {
+pub(crate) enum Severity {
     Serious,
     Warning,
 }
@@ -76,7 +76,7 @@ pub(super) enum Severity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = FindingObjectType)]
-pub(super) enum ObjectType {
+pub(crate) enum ObjectType {
     Exchange,
     Queue,
     MqttSession,
@@ -86,7 +86,7 @@ pub(super) enum ObjectType {
 
 impl Finding {
     /// A warning about the node.
-    pub(super) fn new(kind: Kind, object: &str, text: String, fix: String) -> Self {
+    pub(crate) fn new(kind: Kind, object: &str, text: String, fix: String) -> Self {
         Self {
             kind,
             severity: Severity::Warning,
@@ -101,7 +101,7 @@ impl Finding {
     }
 
     /// A warning about a queue.
-    pub(super) fn of_queue(kind: Kind, queue: &Name, text: String, fix: String) -> Self {
+    pub(crate) fn of_queue(kind: Kind, queue: &Name, text: String, fix: String) -> Self {
         Self {
             object_type: ObjectType::Queue,
             ..Self::new(kind, &text_of(queue.as_bytes()), text, fix)
@@ -109,7 +109,7 @@ impl Finding {
     }
 
     /// A warning about an exchange.
-    pub(super) fn of_exchange(kind: Kind, exchange: &Name, text: String, fix: String) -> Self {
+    pub(crate) fn of_exchange(kind: Kind, exchange: &Name, text: String, fix: String) -> Self {
         let name = super::words::exchange_name(exchange);
         Self {
             object_type: ObjectType::Exchange,
@@ -117,7 +117,7 @@ impl Finding {
         }
     }
 
-    pub(super) fn serious_if(mut self, is_serious: bool) -> Self {
+    pub(crate) fn serious_if(mut self, is_serious: bool) -> Self {
         if is_serious {
             self.severity = Severity::Serious;
         }
