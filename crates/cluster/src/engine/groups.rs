@@ -202,12 +202,14 @@ impl<D: Disk> Engine<D> {
     /// group has been deleted.
     pub fn install_snapshot(&mut self, staged: Staged) -> Result<(), String> {
         let (group, shard, point) = (staged.group, staged.shard, staged.point);
-        let is_reached = self.replicas.get(&group).is_some_and(|replica| {
-            let log = &replica.node.raft.raft_log;
-            log.committed >= point.index || log.match_term(point.index, point.term)
+        // The leader learns how far the log reaches from its commit index, so that must advance.
+        let is_reached = self.replicas.get_mut(&group).is_some_and(|replica| {
+            let log = &mut replica.node.raft.raft_log;
+            log.committed >= point.index || log.maybe_commit(point.index, point.term)
         });
         if is_reached || is_deleted(group, &self.placements, self.next_group) {
             self.vacate(shard, None);
+            self.touch(group);
             return Ok(());
         }
         let vote = self.last_vote(group).unwrap_or_default();
