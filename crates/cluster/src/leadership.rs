@@ -11,7 +11,7 @@ use menzil_model::ShardId;
 use parking_lot::Mutex;
 
 use crate::checkpoint::Cut;
-use crate::group::GroupId;
+use crate::group::{GroupId, NodeId};
 use crate::offsets::Offsets;
 use crate::proposal::{Buffer, Proposal};
 
@@ -31,6 +31,7 @@ pub struct Leadership {
     pub(crate) is_over: AtomicBool,
     pub(crate) has_room: AtomicBool,
     pub(crate) cut: Mutex<Option<Cut>>,
+    pub(crate) approved_voters: Mutex<Option<Vec<NodeId>>>,
     pub(crate) signal: Arc<Signal>,
 }
 
@@ -105,6 +106,16 @@ impl Leadership {
         let index = self.appended() + 1;
         self.propose().reach(index);
         index
+    }
+
+    /// Lets the voters change to these. See [`crate::Engine::require_approval`].
+    pub fn approve_voters(&self, voters: Vec<NodeId>) {
+        *self.approved_voters.lock() = Some(voters);
+    }
+
+    /// What was last passed to [`Leadership::approve_voters`].
+    pub fn approved_voters(&self) -> Option<Vec<NodeId>> {
+        self.approved_voters.lock().clone()
     }
 
     /// The result of [`Proposal::request_cut`], once it is committed.

@@ -100,6 +100,8 @@ pub(crate) struct Shared<D: Disk> {
     pub(crate) written: u64,
     /// The groups that this node leads, or their members, have changed.
     pub(crate) has_new_claims: bool,
+    /// See [`crate::Engine::require_approval`].
+    pub(crate) needs_approval: bool,
 }
 
 impl Applied {

@@ -7,6 +7,7 @@ mod errors;
 mod names;
 mod pool;
 mod postgres;
+mod shared;
 mod sqlite;
 mod trim;
 
@@ -22,6 +23,9 @@ use sea_query::{SelectStatement, SimpleExpr};
 
 use crate::Error;
 use crate::document::Row;
+
+pub use shared::Fence;
+pub use sqlite::copies::{Copies, CopyState, Generation, Page};
 
 /// The collections of all virtual hosts.
 pub struct Store {
@@ -211,6 +215,7 @@ impl Store {
                 Database::Postgres(server) => Arc::new(postgres::Postgres::new(
                     Arc::clone(server),
                     names::of_vhost(vhost),
+                    None,
                 )),
                 Database::Sqlite(directory) => Arc::new(sqlite::Sqlite::new(
                     directory.join(Self::sqlite_file_name(vhost)),

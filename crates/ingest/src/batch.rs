@@ -11,6 +11,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::peek::{self, Peeked};
 
 use crate::Ingest;
+use crate::cluster::not_leader;
 
 const MESSAGES_MAX: usize = 8192;
 
@@ -55,15 +56,15 @@ impl Batch {
         };
         entries.retain(|entry| entry.sequence().0 > cursor.sequence);
         ingest.with_journal(|| {
-            ingest.node.log.sync_blocking(&shard.marks).ok()?;
+            (ingest.node.log.sync_blocking(&shard.marks)).map_err(|_| not_leader())?;
             for some in entries.chunks(READ_AT_ONCE) {
-                let messages = peek::read(&ingest.node, shard, some.to_vec(), u64::MAX);
-                for peeked in messages {
+                let messages = peek::read_all(&ingest.node, shard, some.to_vec());
+                for peeked in messages.ok_or_else(|| out_of_reach(shard))? {
                     batch.add(peeked);
                 }
             }
-            Some(batch)
-        })
+            Ok(Some(batch))
+        })?
     }
 
     fn add(&mut self, Peeked { entry, message }: Peeked) {
@@ -76,6 +77,15 @@ impl Batch {
             self.damaged.push(entry.sequence());
         }
     }
+}
+
+fn out_of_reach(shard: &ShardDriver) -> Error {
+    if shard.marks.is_over() {
+        return not_leader();
+    }
+    Error::Unavailable(
+        "a message is damaged on this node, and a node that may have it is unreachable".to_owned(),
+    )
 }
 
 fn entries(shard: &ShardDriver, backlog: QueueId, after: Sequence) -> Vec<PeekedEntry> {

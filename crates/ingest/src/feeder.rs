@@ -16,6 +16,7 @@ use menzil_node::{changes, ingest_rules};
 use parking_lot::{Condvar, Mutex};
 
 use crate::Ingest;
+use crate::cluster::Leader;
 use crate::writer::{Target, Writer};
 
 /// The time between two rounds while no backlog has a full batch.
@@ -28,6 +29,8 @@ type Outcome = Result<(), String>;
 
 #[derive(Default)]
 pub(crate) struct Feeder {
+    /// In a cluster, a feeder serves one leadership.
+    pub(crate) leader: Option<Arc<Leader>>,
     /// Locked while a collection is written.
     pub(crate) writers: Mutex<Map<QueueId, Writer>>,
     /// The outcome of each collection's last turn, and when it ended.
@@ -40,19 +43,26 @@ pub(crate) struct Feeder {
 }
 
 impl Feeder {
-    pub(crate) fn start(ingest: &Arc<Ingest>, vhost: Name) -> Arc<Self> {
-        let feeder = Arc::new(Self::default());
+    pub(crate) fn start(
+        ingest: &Arc<Ingest>,
+        vhost: Name,
+        leader: Option<Arc<Leader>>,
+    ) -> Arc<Self> {
+        let feeder = Arc::new(Self {
+            leader,
+            ..Self::default()
+        });
         let (own, ingest) = (Arc::clone(&feeder), Arc::clone(ingest));
-        let run = move || {
-            let run = std::panic::AssertUnwindSafe(|| own.run(&ingest, &vhost));
-            if std::panic::catch_unwind(run).is_err() {
-                stop_node("an ingest thread failed: this is a bug, please report it");
-            }
-        };
-        if let Err(error) = std::thread::Builder::new().name("ingest".into()).spawn(run) {
-            stop_node(&format!("cannot start an ingest thread: {error}"));
-        }
+        spawn("ingest", move || match &own.leader {
+            Some(leader) => own.lead(&ingest, leader),
+            None => own.run(&ingest, &vhost),
+        });
         feeder
+    }
+
+    /// Whether it is not the feeder of another leadership.
+    pub(crate) fn serves(&self, shard: &ShardDriver) -> bool {
+        (self.leader.as_ref()).is_none_or(|leader| std::ptr::eq(&raw const *leader.shard, shard))
     }
 
     /// The outcome of a collection's last turn; `None` before the first.
@@ -89,15 +99,46 @@ impl Feeder {
                 return;
             }
             drop(feeders);
-            let mut is_woken = self.is_woken.lock();
-            self.woken.wait_while_for(&mut is_woken, |is| !*is, POLL);
-            *is_woken = false;
+            self.pause();
         }
+    }
+
+    /// [`Feeder::run`] in a cluster, where the next leader stores what is left.
+    fn lead(&self, ingest: &Ingest, leader: &Arc<Leader>) {
+        let shard = &leader.shard;
+        while !leader.is_over() && ingest.has_collections(shard) {
+            let may_write = !ingest.is_being_deleted(&shard.name) && leader.prepare(ingest);
+            if !(may_write && self.round(ingest, shard)) {
+                self.pause();
+            }
+        }
+        leader.close();
+        let mut feeders = ingest.feeders.lock();
+        if feeders
+            .get(&shard.name)
+            .is_some_and(|one| one.serves(shard))
+        {
+            feeders.remove(&shard.name);
+        }
+        drop(feeders);
+        // A rule may have been added since the last check.
+        ingest.node.ingest_changed.notify_one();
+        ingest.progress.notify_waiters();
+    }
+
+    fn pause(&self) {
+        let mut is_woken = self.is_woken.lock();
+        self.woken.wait_while_for(&mut is_woken, |is| !*is, POLL);
+        *is_woken = false;
     }
 
     /// Gives each collection a turn. Returns whether one has more to do at once.
     fn round(&self, ingest: &Ingest, shard: &ShardDriver) -> bool {
-        let sink = ingest.store.sink(&text_of(shard.name.as_bytes()));
+        let leader = self.leader.as_deref();
+        let sink = match leader {
+            Some(leader) => Arc::clone(&leader.sink),
+            None => ingest.store.sink(&text_of(shard.name.as_bytes())),
+        };
         let node = &ingest.node;
         let rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
         let mut has_more = false;
@@ -114,11 +155,15 @@ impl Feeder {
             let target = Target {
                 ingest,
                 shard,
+                leader,
                 sink: sink.as_ref(),
                 backlog: &backlog,
                 rules: &rules,
             };
             let done = writers.entry(backlog.id).or_default().turn(&target);
+            if leader.is_some_and(Leader::is_over) {
+                return false;
+            }
             has_more |= done == Ok(true);
             let outcome = done.map(drop).map_err(|error| error.to_string());
             let is_change = last.is_none_or(|(last, _)| last != outcome);
@@ -176,6 +221,18 @@ impl Feeder {
         }
         std::thread::sleep(RETRY_AFTER);
         true
+    }
+}
+
+/// Starts a thread whose failure stops the node.
+pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
+    let run = move || {
+        if std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)).is_err() {
+            stop_node("an ingest thread failed: this is a bug, please report it");
+        }
+    };
+    if let Err(error) = std::thread::Builder::new().name(name.into()).spawn(run) {
+        stop_node(&format!("cannot start an ingest thread: {error}"));
     }
 }
 

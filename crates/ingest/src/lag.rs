@@ -9,6 +9,7 @@ use menzil_model::CollectionName;
 use menzil_node::driver::shard_driver::ShardDriver;
 
 use crate::Ingest;
+use crate::cluster::not_leader;
 
 /// How far a sink is behind.
 pub struct Lag {
@@ -42,13 +43,16 @@ impl Ingest {
     ) -> Result<(), Lag> {
         let mut targets = shard.look(Shard::backlogs);
         targets.retain(|one| wanted(&one.collection));
+        let mut is_confirmed = self.node.cluster.is_none();
         let wait = async {
+            // A former leader does not know what its successor has acknowledged.
+            is_confirmed = is_confirmed || self.node.log.sync(&shard.marks).await.is_ok();
             loop {
                 let progress = self.progress.notified();
-                if self.lag(shard, &targets).is_none() {
+                if self.lag(shard, &targets).is_none() || shard.marks.is_over() {
                     return;
                 }
-                if let Some(feeder) = self.feeder(&shard.name) {
+                if let Some(feeder) = self.feeder(shard) {
                     feeder.wake();
                 }
                 progress.await;
@@ -58,7 +62,12 @@ impl Ingest {
         let wait = self
             .node
             .until_stopped(tokio::time::timeout(patience, wait));
-        match wait.await {
+        let outcome = wait.await;
+        if !is_confirmed || shard.marks.is_over() {
+            let error = Some(not_leader().to_string());
+            return Err(Lag { messages: 0, error });
+        }
+        match outcome {
             Some(Ok(())) => Ok(()),
             Some(Err(_)) | None => self.lag(shard, &targets).map_or(Ok(()), Err),
         }
@@ -71,7 +80,10 @@ impl Ingest {
             error: None,
         };
         let mut lag = self.is_being_deleted(&shard.name).then(blank);
-        let feeder = self.feeder(&shard.name);
+        if let Err(error) = self.leader(shard) {
+            lag.get_or_insert_with(blank).error = Some(error.to_string());
+        }
+        let feeder = self.feeder(shard);
         for now in shard.look(Shard::backlogs) {
             let Some(target) = targets.iter().find(|target| target.id == now.id) else {
                 continue;

@@ -10,6 +10,7 @@
 
 pub mod backup;
 mod batch;
+mod cluster;
 mod feeder;
 mod lag;
 mod writer;
@@ -31,6 +32,7 @@ use tokio::sync::Notify;
 
 pub use lag::Lag;
 
+use cluster::Leader;
 use feeder::Feeder;
 
 /// The collections of a node, and the threads that write to them.
@@ -79,17 +81,22 @@ pub fn store_of(settings: &Settings) -> Result<Store, String> {
 impl Ingest {
     /// No thread starts before [`Ingest::run`].
     pub fn new(node: &Arc<Node>, store: Store) -> Arc<Self> {
-        Arc::new(Self {
+        let ingest = Arc::new(Self {
             node: Arc::clone(node),
             store,
             feeders: Mutex::default(),
             progress: Notify::new(),
             is_journal_open: RwLock::new(true),
-        })
+        });
+        if let Some(cluster) = &node.cluster {
+            cluster::service::serve(&ingest, cluster);
+        }
+        ingest
     }
 
     /// Starts a feeder for each virtual host that needs one, until the server stops.
     pub async fn run(self: Arc<Self>) {
+        tokio::spawn(cluster::sweep::run(Arc::clone(&self)));
         loop {
             let ingest = Arc::clone(&self);
             // A task that panics has stopped the node.
@@ -102,6 +109,9 @@ impl Ingest {
     }
 
     fn start_feeders(self: &Arc<Self>) {
+        if self.node.cluster.is_some() {
+            return self.node.shards.all().for_each(|shard| self.lead(shard));
+        }
         let catalog = self.node.catalog.read();
         let deleted = catalog
             .deleted_collections
@@ -111,8 +121,37 @@ impl Ingest {
         for vhost in deleted.chain(current) {
             let mut feeders = self.feeders.lock();
             if !feeders.contains_key(&vhost) && self.needs_feeder(&vhost) {
-                feeders.insert(vhost.clone(), Feeder::start(self, vhost));
+                feeders.insert(vhost.clone(), Feeder::start(self, vhost, None));
             }
+        }
+    }
+
+    /// Starts the feeder of a leadership, in place of that of an earlier one.
+    fn lead(self: &Arc<Self>, shard: Arc<ShardDriver>) {
+        cluster::approve_if_empty(&self.node, &shard);
+        let is_over = shard.marks.is_over() || *self.node.stopping.borrow();
+        if !is_over && self.feeder(&shard).is_none() && self.has_collections(&shard) {
+            let (vhost, leader) = (shard.name.clone(), Leader::new(self, shard));
+            let mut feeders = self.feeders.lock();
+            feeders.insert(vhost.clone(), Feeder::start(self, vhost, leader));
+        }
+    }
+
+    /// In a cluster, a file may have collections that were deleted while its node was away.
+    fn has_collections(&self, shard: &ShardDriver) -> bool {
+        !shard.look(Shard::backlogs).is_empty()
+            || self.store.has_file(&text_of(shard.name.as_bytes()))
+    }
+
+    /// `None` on a single node, and without collections. Fails while the sink must not be read.
+    fn leader(&self, shard: &ShardDriver) -> Result<Option<Arc<Leader>>, Error> {
+        match self.feeder(shard).and_then(|feeder| feeder.leader.clone()) {
+            Some(leader) => leader.check_prepared().map(|()| Some(leader)),
+            None if shard.marks.is_over() => Err(cluster::not_leader()),
+            None if self.node.cluster.is_some() && self.has_collections(shard) => {
+                Err(cluster::not_prepared())
+            }
+            None => Ok(None),
         }
     }
 
@@ -128,8 +167,12 @@ impl Ingest {
         catalog.deleted_collections.get([vhost]).is_some()
     }
 
-    fn feeder(&self, vhost: &Name) -> Option<Arc<Feeder>> {
-        self.feeders.lock().get(vhost).cloned()
+    fn feeder(&self, shard: &ShardDriver) -> Option<Arc<Feeder>> {
+        let feeders = self.feeders.lock();
+        feeders
+            .get(&shard.name)
+            .filter(|one| one.serves(shard))
+            .cloned()
     }
 
     /// Runs `work`, which appends to the journal or waits for it, unless the journal is closing.
@@ -158,12 +201,30 @@ impl Ingest {
                     .to_owned(),
             ));
         }
-        Ok(self.store.sink(&text_of(shard.name.as_bytes())))
+        let vhost = text_of(shard.name.as_bytes());
+        Ok(match (self.leader(shard)?, &self.node.cluster) {
+            (Some(leader), _) => Arc::clone(&leader.sink),
+            (None, Some(cluster)) => {
+                let fence = cluster::fence(&self.node, cluster, &shard.marks);
+                self.store.fenced_sink(&vhost, fence)
+            }
+            (None, None) => self.store.sink(&vhost),
+        })
+    }
+
+    /// Call it after a collection's indexes have changed. In a cluster it blocks the thread until a
+    /// majority has the change.
+    pub fn replicate_indexes(
+        &self,
+        shard: &ShardDriver,
+        name: &CollectionName,
+    ) -> Result<(), Error> {
+        (self.leader(shard)?).map_or(Ok(()), |leader| leader.replicate_indexes(name))
     }
 
     /// The backlogs of a virtual host's collections.
     pub fn backlogs(&self, shard: &ShardDriver) -> Vec<Backlog> {
-        let feeder = self.feeder(&shard.name);
+        let feeder = self.feeder(shard);
         let views = shard.look(Shard::backlogs).into_iter();
         let backlogs = views.map(|view| Backlog {
             error: feeder.as_ref().and_then(|one| one.status(view.id)?.err()),
@@ -179,7 +240,7 @@ impl Ingest {
 
     /// Deletes a collection with its documents and its backlog. Blocks the thread.
     pub fn drop_collection(&self, shard: &ShardDriver, name: &CollectionName) -> Result<(), Error> {
-        let feeder = self.feeder(&shard.name);
+        let feeder = self.feeder(shard);
         let mut writers = feeder.as_ref().map(|feeder| feeder.writers.lock());
         let mut backlogs = shard.look(Shard::backlogs).into_iter();
         let backlog = backlogs.find(|one| one.collection == *name);
@@ -191,8 +252,13 @@ impl Ingest {
                 "an ingest rule writes to collection {name}: delete the rule first"
             )));
         }
-        // The table goes first, so that no crash leaves one that the journal does not know.
-        self.sink(shard)?.drop_collection(name)?;
+        // The table goes first, so that no crash leaves one that the journal does not know. Copies
+        // go last, because every leader deletes those without a backlog.
+        let sink = self.sink(shard)?;
+        let leader = self.leader(shard)?.filter(|leader| leader.has_copies());
+        if leader.is_none() {
+            sink.drop_collection(name)?;
+        }
         if let (Some(writers), Some(backlog)) = (&mut writers, backlog) {
             writers.remove(&backlog.id);
         }
@@ -200,7 +266,11 @@ impl Ingest {
             shard.delete_backlog(&self.node, name);
             self.node.log.sync_blocking(&shard.marks)
         })?
-        .map_err(|why| Error::Unavailable(why.to_string()))
+        .map_err(|why| Error::Unavailable(why.to_string()))?;
+        leader.map_or(Ok(()), |leader| {
+            leader.deleted(name);
+            sink.drop_collection(name)
+        })
     }
 }
 

@@ -13,6 +13,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 
 use crate::Ingest;
 use crate::batch::Batch;
+use crate::cluster::Leader;
 
 /// Batches per turn, after which the other collections have theirs.
 const BATCHES_MAX: usize = 8;
@@ -27,6 +28,8 @@ const TRIMS_MAX: usize = 16;
 pub(crate) struct Target<'a> {
     pub(crate) ingest: &'a Ingest,
     pub(crate) shard: &'a ShardDriver,
+    /// `None` on a single node.
+    pub(crate) leader: Option<&'a Leader>,
     pub(crate) sink: &'a dyn Sink,
     pub(crate) backlog: &'a BacklogView,
     /// Of the whole virtual host.
@@ -75,13 +78,21 @@ impl Writer {
         Ok(has_more || self.trimmed_at.is_none())
     }
 
-    /// Reads the sink's cursor, and reconciles it with a journal or sink that was restored.
     fn open(&mut self, target: &Target<'_>) -> Result<Cursor, Error> {
-        let Target { sink, backlog, .. } = target;
-        let found = sink.open_collection(&backlog.collection)?;
+        let backlog = target.backlog;
         if backlog.head.is_none_or(|head| head > backlog.recovered) {
             self.settled = self.settled.max(backlog.recovered.0);
         }
+        target.as_leader(|leader| leader.catch_up(backlog, self.settled))?;
+        let cursor = self.reconcile(target)?;
+        target.as_leader(|leader| leader.opened(backlog, cursor))?;
+        Ok(cursor)
+    }
+
+    /// Reads the sink's cursor, and reconciles it with a journal or sink that was restored.
+    fn reconcile(&mut self, target: &Target<'_>) -> Result<Cursor, Error> {
+        let Target { sink, backlog, .. } = target;
+        let found = sink.open_collection(&backlog.collection)?;
         if found.sequence < self.settled {
             target.warn(
                 "the collection lacks documents that were stored earlier: its database was \
@@ -93,6 +104,8 @@ impl Writer {
         if found.sequence <= sequence {
             return Ok(found);
         }
+        // The cursor is also ahead if a later leader has moved it.
+        target.as_leader(Leader::sync)?;
         // Later sequences of this journal name other messages than those that the sink has.
         let rewound = Cursor { sequence, ..found };
         sink.append(&backlog.collection, &[], found, rewound)?;
@@ -114,6 +127,7 @@ impl Writer {
         }
         // First, so that a query that waits for these entries sees the retention applied.
         self.trim(target)?;
+        target.as_leader(|leader| leader.replicate(backlog, batch.cursor.sequence))?;
         let stored = (backlog.id, batch.last);
         ingest
             .with_journal(|| (target.shard).settle_backlog(&ingest.node, stored, &batch.damaged))?;
@@ -130,6 +144,11 @@ impl Writer {
 }
 
 impl Target<'_> {
+    /// Does nothing on a single node.
+    fn as_leader(&self, work: impl FnOnce(&Leader) -> Result<(), Error>) -> Result<(), Error> {
+        self.leader.map_or(Ok(()), work)
+    }
+
     fn read(&self, after: Sequence, cursor: Cursor) -> Result<Option<Batch>, Error> {
         if self.backlog.messages == 0 {
             return Ok(None);
@@ -147,6 +166,9 @@ impl Target<'_> {
             if self.sink.trim(&self.backlog.collection, retention)? == 0 {
                 return Ok(false);
             }
+            if let Some(leader) = self.leader {
+                leader.send(&self.backlog.collection);
+            }
         }
         Ok(true)
     }
@@ -155,7 +177,10 @@ impl Target<'_> {
         let node = &self.ingest.node;
         let name = self.backlog.collection.as_str();
         let rules = || self.rules.iter().filter(|rule| rule.collection == name);
-        let now = node.clock.by_calendar(node.clock.now_ms());
+        let now = match self.shard.marks.leadership() {
+            Some(one) => self.shard.now_ms(node).saturating_sub(one.clock_lead_ms),
+            None => node.clock.by_calendar(node.clock.now_ms()),
+        };
         let age = rules().find_map(|rule| rule.max_age_seconds);
         Retention {
             received_at_min: age.map(|seconds| now.saturating_sub(seconds.saturating_mul(1000))),

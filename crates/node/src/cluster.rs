@@ -88,7 +88,8 @@ impl Cluster {
         Arc::clone(&self.view.borrow())
     }
 
-    pub(crate) fn leadership(&self, group: GroupId) -> Option<Arc<Leadership>> {
+    /// `None` unless this node leads the group.
+    pub fn leadership(&self, group: GroupId) -> Option<Arc<Leadership>> {
         self.leaderships.lock().get(&group).cloned()
     }
 

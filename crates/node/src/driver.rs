@@ -104,7 +104,7 @@ pub struct Node {
     pub discards: crate::discards::Discards,
     /// The current MQTT topic rules, for readers that are not MQTT connections.
     pub topic_rules: Mutex<Option<Arc<crate::topic_rules::TopicRules>>>,
-    /// Ingest rules changed, or a virtual host with collections was deleted.
+    /// Ingest rules, leaderships or placements changed, or a virtual host was deleted.
     pub ingest_changed: Notify,
     pub(crate) subscriber_memory: crate::subscriber_memory::SubscriberMemory,
     pub metrics: Metrics,

@@ -156,7 +156,27 @@ pub fn read(
     entries: Vec<PeekedEntry>,
     body_bytes: u64,
 ) -> Vec<Peeked> {
-    let (mut whole, mut found) = (Vec::new(), Map::default());
+    read_checked(node, shard, entries, body_bytes).0
+}
+
+/// Reads whole messages, of which only damaged ones are missing. `None` if this node no longer leads,
+/// or if only a replica that is away may have one of them.
+pub fn read_all(
+    node: &Node,
+    shard: &ShardDriver,
+    entries: Vec<PeekedEntry>,
+) -> Option<Vec<Peeked>> {
+    let (peeked, is_final) = read_checked(node, shard, entries, u64::MAX);
+    (is_final && !shard.marks.is_over()).then_some(peeked)
+}
+
+fn read_checked(
+    node: &Node,
+    shard: &ShardDriver,
+    entries: Vec<PeekedEntry>,
+    body_bytes: u64,
+) -> (Vec<Peeked>, bool) {
+    let (mut whole, mut found, mut is_final) = (Vec::new(), Map::default(), true);
     for entry in entries.iter().filter(|entry| entry.content().is_none()) {
         let Some(wanted) = entry.stored() else {
             continue;
@@ -169,13 +189,15 @@ pub fn read(
         }
     }
     if !whole.is_empty() {
-        found.extend(fetcher::read_now(node, shard, whole));
+        let read;
+        (read, is_final) = fetcher::read_now(node, shard, whole);
+        found.extend(read);
     }
     let peeked = entries.into_iter().map(|entry| Peeked {
         message: (entry.content().cloned()).or_else(|| found.remove(&entry.sequence())?),
         entry,
     });
-    peeked.collect()
+    (peeked.collect(), is_final)
 }
 
 /// A large message with only the chunks that hold the first `body_bytes` of its body.

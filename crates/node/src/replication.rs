@@ -46,6 +46,8 @@ pub(crate) fn start(
     fetcher::serve_records(node, cluster);
     snapshots::serve(node, cluster);
     joining::serve(node, cluster);
+    // Collections are copied outside the log, so `menzil-ingest` approves new voters.
+    cluster.engine().require_approval();
     let inbox = Arc::clone(&cluster.inbox);
     (cluster.peers).start(&cluster.runtime, move |input| inbox.push(input));
     let (commits, committed) = mpsc::channel();

@@ -98,6 +98,7 @@ async fn create_index(
     let name = collections.with_configurable_table(&name).await?;
     blocking(move || {
         let is_new = query::create_index(&*collections.sink_of(&name)?, &name, &path)?;
+        (collections.ingest).replicate_indexes(&collections.change.shard, &name)?;
         if is_new {
             log_change("index created", &collections, &name, &[("path", &path)]);
         }
@@ -119,6 +120,7 @@ async fn delete_index(
     let name = collections.with_configurable_table(&name).await?;
     blocking(move || {
         collections.sink_of(&name)?.drop_index(&name, &path)?;
+        (collections.ingest).replicate_indexes(&collections.change.shard, &name)?;
         log_change("index deleted", &collections, &name, &[("path", &path)]);
         no_content()
     })

@@ -52,6 +52,12 @@ impl<D: Disk> Engine<D> {
         !is_saved || !is_deleted(group, &self.placements, self.next_group)
     }
 
+    /// Makes the voters of a virtual host change only after [`crate::Leadership::approve_voters`],
+    /// for a host that keeps data of the group outside the log. Learners are added without it.
+    pub fn require_approval(&mut self) {
+        self.shared.needs_approval = true;
+    }
+
     fn found(&mut self, group: GroupId, placement: &Placement) -> Result<(), String> {
         let me = self.shared.nodes.me;
         if !placement.founders.contains(&me) || self.last_vote(group).is_some() {

@@ -92,6 +92,7 @@ impl<D: Disk> Engine<D> {
                 ticks: 0,
                 written: 0,
                 has_new_claims: false,
+                needs_approval: false,
             },
             replicas: BTreeMap::new(),
             placements: BTreeMap::new(),

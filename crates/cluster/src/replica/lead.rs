@@ -65,6 +65,7 @@ impl<D: Disk> Replica<D> {
             is_over: AtomicBool::new(false),
             has_room: AtomicBool::new(true),
             cut: Mutex::new(None),
+            approved_voters: Mutex::new(None),
             signal: Arc::clone(&shared.signal),
         });
         self.lead = Some(Lead {

@@ -7,7 +7,7 @@ use menzil_journal::Disk;
 use raft::eraftpb::{ConfChange, ConfChangeType};
 
 use super::{Replica, Shared};
-use crate::group::{Members, NodeId};
+use crate::group::{GroupId, Members, NodeId};
 
 impl<D: Disk> Replica<D> {
     /// Takes the next step towards the intended membership. Returns whether one is under way.
@@ -19,7 +19,9 @@ impl<D: Disk> Replica<D> {
             return true;
         }
         if let Some(next) = self.next_members(intended, shared) {
-            self.propose_with(Some(next), shared, |_| true);
+            if next.voters == self.members.voters || self.is_approved(intended, shared) {
+                self.propose_with(Some(next), shared, |_| true);
+            }
             return true;
         }
         !intended.voters.contains(&shared.nodes.me)
@@ -49,6 +51,13 @@ impl<D: Disk> Replica<D> {
         } else {
             &self.saved_members
         }
+    }
+
+    fn is_approved(&self, intended: &Members, shared: &Shared<D>) -> bool {
+        let approved = (self.lead.as_ref()).and_then(|lead| lead.leadership.approved_voters());
+        !shared.needs_approval
+            || self.group == GroupId::CATALOG
+            || approved.as_ref() == Some(&intended.voters)
     }
 
     fn next_members(&self, intended: &Members, shared: &Shared<D>) -> Option<Members> {

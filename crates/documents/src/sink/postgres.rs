@@ -20,7 +20,9 @@ use self::connection::Connection;
 use self::schema::Role;
 pub(super) use self::server::Server;
 use super::pool::{Pool, READ_TIMEOUT};
-use super::{CollectionInfo, Cursor, Dialect, EachRow, Removable, Retention, Sink, SqlResult};
+use super::{
+    CollectionInfo, Cursor, Dialect, EachRow, Fence, Removable, Retention, Sink, SqlResult,
+};
 use crate::Error;
 use crate::document::Row;
 
@@ -33,6 +35,8 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Postgres {
     server: Arc<Server>,
     schema: String,
+    /// `None` on a single node.
+    fence: Option<Fence>,
     readers: Pool<Connection>,
     writer: Mutex<Option<Connection>>,
     /// Held while an index is created or deleted.
@@ -40,10 +44,11 @@ pub(super) struct Postgres {
 }
 
 impl Postgres {
-    pub(super) fn new(server: Arc<Server>, schema: String) -> Self {
+    pub(super) fn new(server: Arc<Server>, schema: String, fence: Option<Fence>) -> Self {
         Self {
             server,
             schema,
+            fence,
             readers: Pool::new(),
             writer: Mutex::new(None),
             indexing: Mutex::new(()),
@@ -92,8 +97,16 @@ impl Postgres {
 
     fn connect(&self, role: Role) -> Result<Connection, Error> {
         let mut connection = Connection::open(&self.server)?;
+        let fence = self.fence.as_ref().filter(|_| role != Role::Reader);
+        if let (Some(fence), Role::Writer) = (fence, role) {
+            (fence.check)()?;
+            connection.run(WRITE_TIMEOUT, async |client: &mut Client| {
+                schema::evict(client, &self.schema, &fence.cluster).await
+            })?;
+        }
         let prepare = async |client: &mut Client| schema::prepare(client, &self.schema, role).await;
         connection.run(WRITE_TIMEOUT, prepare)?;
+        fence.map_or(Ok(()), |fence| (fence.check)())?;
         Ok(connection)
     }
 }

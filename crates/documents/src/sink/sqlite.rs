@@ -1,5 +1,6 @@
 //! The SQLite sink: one file, one writer and a pool of readers.
 
+pub(super) mod copies;
 mod export;
 mod file;
 mod read;
@@ -39,6 +40,18 @@ impl Sqlite {
             readers: Pool::new(),
             writer: Mutex::new(None),
         }
+    }
+
+    /// Deletes the files if the condition holds once nothing uses them.
+    pub(super) fn remove_if(&self, condition: &dyn Fn() -> bool) -> Result<(), Error> {
+        let _files = self.files.write();
+        let mut writer = self.writer.lock();
+        if !condition() {
+            return Ok(());
+        }
+        self.readers.close_idle();
+        *writer = None;
+        file::remove(&self.path)
     }
 
     /// Runs one transaction, and creates the file if necessary.
@@ -167,11 +180,7 @@ impl Sink for Sqlite {
 
 impl Removable for Sqlite {
     fn remove(&self) -> Result<(), Error> {
-        let _files = self.files.write();
-        let mut writer = self.writer.lock();
-        self.readers.close_idle();
-        *writer = None;
-        file::remove(&self.path)
+        self.remove_if(&|| true)
     }
 
     fn as_sqlite(&self) -> Option<&Self> {

@@ -153,6 +153,10 @@ pub fn delete_vhost(node: &Node, by: &Name, name: &str) -> Result<(), ChangeErro
         // Each node retires its replica when the group leaves the catalog.
         draft.vhosts.remove(&key);
         draft.catalog.groups.remove([&key]);
+        if !node.settings.ingest_url.is_empty() {
+            // Each node deletes its SQLite file by itself, but PostgreSQL is shared.
+            draft.catalog.deleted_collections.set([key.clone()], ());
+        }
         draft.forget_vhost(&key);
         return turn.commit(draft);
     }

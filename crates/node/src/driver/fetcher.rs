@@ -211,12 +211,12 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
 }
 
 /// Reads messages on the calling thread, for a reader other than their queue. `None` for one that
-/// is gone or damaged.
+/// is gone, damaged or out of reach. Also returns whether none is out of reach.
 pub(crate) fn read_now(
     node: &Node,
     shard: &ShardDriver,
     wanted: Vec<Wanted>,
-) -> Vec<(Sequence, Option<Arc<Message>>)> {
+) -> (Vec<(Sequence, Option<Arc<Message>>)>, bool) {
     let fetch = Fetch {
         shard: shard.id,
         since: shard.tenancy().1,
@@ -234,7 +234,7 @@ pub(crate) fn read_now(
         });
         messages = all.collect();
     }
-    messages
+    (messages, postponed.is_empty())
 }
 
 /// What was read, and the messages that are left out because only a missing replica may have them.

@@ -156,6 +156,7 @@ fn apply_catalog(
     if has_members || changed.groups.changes().next().is_some() {
         let (placements, next) = (changed.placements(), changed.cluster_entry().next_group);
         cluster.engine().set_groups(placements, GroupId(next))?;
+        node.ingest_changed.notify_one();
     }
     // A deleted virtual host must be gone before a new one takes its name.
     for driver in node.shards.all() {

@@ -139,9 +139,31 @@ async fn check_encoding(client: &Client) -> Result<(), Error> {
     }
 }
 
+/// Names the session after its cluster, and ends the session of that cluster that has the schema's
+/// lock. A former leader that is suspended would keep it.
+pub(super) async fn evict(client: &Client, schema: &str, cluster: &str) -> Result<(), Error> {
+    let (name, key) = (
+        format!("menzil {:032x}", names::hash(cluster)),
+        lock_key(schema),
+    );
+    let evict = format!(
+        "SET application_name = '{name}';
+         SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid)
+         WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND classid::bigint = {}
+         AND objid::bigint = {} AND datname = current_database() AND application_name = '{name}'",
+        key >> 32,
+        key & 0xffff_ffff
+    );
+    Ok(client.batch_execute(&evict).await?)
+}
+
+fn lock_key(schema: &str) -> u128 {
+    names::hash(schema) >> 65
+}
+
 /// Waits briefly, because this broker's previous session may still be ending.
 async fn lock(client: &Client, schema: &str) -> Result<(), Error> {
-    let key = names::hash(schema) >> 65;
+    let key = lock_key(schema);
     let lock = format!("SET LOCAL lock_timeout = '3s'; SELECT pg_advisory_lock({key})");
     client.batch_execute(&lock).await.map_err(|error| {
         if error.code() != Some(&SqlState::LOCK_NOT_AVAILABLE) {

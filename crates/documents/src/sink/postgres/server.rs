@@ -61,6 +61,13 @@ impl Server {
         each.saturating_mul(hosts.max(1))
     }
 
+    /// The database and its first host.
+    pub(in crate::sink) fn location(&self) -> String {
+        let database = self.config.get_dbname().or(self.config.get_user());
+        let (database, address) = (database.unwrap_or_default(), self.address());
+        format!("PostgreSQL database {database:?} at {address}")
+    }
+
     /// The first host and port, for errors.
     pub(super) fn address(&self) -> String {
         let port = self.config.get_ports().first().unwrap_or(&5432);

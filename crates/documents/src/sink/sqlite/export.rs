@@ -65,12 +65,25 @@ fn page(
     let Some((sequence, last_id)) = cursor.optional()? else {
         return Ok(None);
     };
+    let (rows, _) = rows(&db, name, after, i64::MAX.cast_unsigned(), PAGE_BYTES)?;
+    Ok(Some((Cursor { sequence, last_id }, rows)))
+}
+
+/// The rows whose ids are above `after` and at most `last`, up to the one that reaches `page_bytes`.
+/// Also returns whether they are known to be all.
+pub(super) fn rows(
+    db: &Connection,
+    name: &CollectionName,
+    after: u64,
+    last: u64,
+    page_bytes: usize,
+) -> Result<(Vec<Row>, bool), Error> {
     let mut select = db.prepare(&format!(
-        "SELECT id, topic, received_at, json(doc) FROM {} WHERE id > ?1 ORDER BY id",
+        "SELECT id, topic, received_at, json(doc) FROM {} WHERE id > ?1 AND id <= ?2 ORDER BY id",
         names::table(name)
     ))?;
-    let (mut found, mut rows, mut bytes) = (select.query([after])?, Vec::new(), 0);
-    while bytes < PAGE_BYTES
+    let (mut found, mut rows, mut bytes) = (select.query([after, last])?, Vec::new(), 0);
+    while bytes < page_bytes
         && let Some(row) = found.next()?
     {
         let (id, topic, received_at, doc): (u64, String, u64, String) = row.try_into()?;
@@ -82,5 +95,5 @@ fn page(
             doc,
         });
     }
-    Ok(Some((Cursor { sequence, last_id }, rows)))
+    Ok((rows, bytes < page_bytes))
 }

@@ -92,12 +92,23 @@ pub(super) fn trim(
     for id in &trim.ids {
         delete.execute([id])?;
     }
+    subtract(db, name, trim.count(), trim.bytes)?;
+    Ok(trim.count())
+}
+
+/// Accounts for rows that were deleted.
+pub(super) fn subtract(
+    db: &Connection,
+    name: &CollectionName,
+    count: u64,
+    bytes: u64,
+) -> Result<(), Error> {
     db.execute(
         "UPDATE _collections SET count = max(count - ?2, 0), bytes = max(bytes - ?3, 0) \
          WHERE name = ?1",
-        params![name.as_str(), trim.count(), trim.bytes],
+        params![name.as_str(), count, bytes],
     )?;
-    Ok(trim.count())
+    Ok(())
 }
 
 pub(super) fn drop_collection(db: &Connection, name: &CollectionName) -> Result<(), Error> {
@@ -143,7 +154,7 @@ pub(super) fn drop_index(db: &Connection, name: &CollectionName, path: &str) -> 
     ))?)
 }
 
-fn state(db: &Connection, name: &CollectionName) -> Result<Option<State>, Error> {
+pub(super) fn state(db: &Connection, name: &CollectionName) -> Result<Option<State>, Error> {
     let select = "SELECT sequence, last_id, count, bytes FROM _collections WHERE name = ?1";
     let state = db
         .prepare_cached(select)?

@@ -1,0 +1,305 @@
+//! Keeps the SQLite files of a cluster's nodes equal, by copying rows from one to another.
+//!
+//! Invariant: a copy has every row up to its cursor that retention has not deleted. While it catches
+//! up it also has later rows, without gaps.
+
+use std::sync::Arc;
+
+use menzil_model::CollectionName;
+use rusqlite::{Connection, params};
+
+use super::{Sqlite, export, file, read, write};
+use crate::document::Row;
+use crate::sink::{Cursor, Removable, Sink, Store, errors, names};
+use crate::{Error, query};
+
+/// A page ends with the row that reaches this size.
+const PAGE_BYTES: usize = 4 << 20;
+
+/// The rows that one page deletes for each reason.
+const DELETIONS_MAX: u64 = 20_000;
+
+const SCHEMA: &str = "
+    CREATE TABLE IF NOT EXISTS _copies (
+        name TEXT PRIMARY KEY,
+        cluster TEXT NOT NULL,
+        group_id INTEGER NOT NULL,
+        backlog INTEGER NOT NULL,
+        index_version INTEGER NOT NULL DEFAULT 0
+    ) WITHOUT ROWID;
+    CREATE TRIGGER IF NOT EXISTS _copies_drop AFTER DELETE ON _collections
+    BEGIN DELETE FROM _copies WHERE name = old.name; END";
+
+/// Distinguishes the collections that have had one name. A later one is greater. The default stands
+/// for a collection of a single node or of another cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Generation {
+    /// The replication group of its virtual host.
+    pub group: u64,
+    /// The number of its backlog.
+    pub backlog: u64,
+}
+
+/// What one node has of a collection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CopyState {
+    /// The collection.
+    pub name: CollectionName,
+    /// Which collection of that name it is.
+    pub generation: Generation,
+    /// How far it is complete.
+    pub cursor: Cursor,
+    /// The id after which it needs rows.
+    pub position: u64,
+    /// Retention has deleted all rows with a lower id.
+    pub first_id: u64,
+    /// The same for `received_at`.
+    pub first_received_at: u64,
+    /// The paths that have an index.
+    pub indexes: Vec<String>,
+    /// Grows with every change of the indexes.
+    pub index_version: u64,
+}
+
+impl CopyState {
+    /// Of two copies, the one with the higher rank has all rows of the other.
+    pub fn rank(&self) -> (u64, u64) {
+        (self.cursor.last_id, self.cursor.sequence)
+    }
+}
+
+/// Consecutive rows of a copy.
+pub struct Page {
+    /// The copy.
+    pub source: CopyState,
+    /// The id that the rows follow.
+    pub after: u64,
+    /// The rows.
+    pub rows: Vec<Row>,
+    /// Whether they reach the source's cursor.
+    pub is_last: bool,
+}
+
+/// This node's copies of the collections of one virtual host. All calls use the connection that
+/// writes, so queries cannot delay them and what they report is durable.
+pub struct Copies {
+    sink: Arc<dyn Removable>,
+    cluster: String,
+}
+
+impl Store {
+    /// `None` with PostgreSQL. It does no I/O.
+    pub fn copies(&self, vhost: &str, cluster: &str) -> Option<Copies> {
+        self.is_sqlite().then(|| Copies {
+            sink: self.removable(vhost),
+            cluster: cluster.to_owned(),
+        })
+    }
+}
+
+impl Copies {
+    /// All copies. It creates no file.
+    pub fn list(&self) -> Result<Vec<CopyState>, Error> {
+        if !file::exists(&self.sqlite()?.path)? {
+            return Ok(Vec::new());
+        }
+        self.transaction(|db| {
+            let all = read::collections(db)?.into_iter();
+            all.filter_map(|one| self.state(db, &one.name).transpose())
+                .collect()
+        })
+    }
+
+    /// Creates a copy if it is missing or of an earlier generation.
+    pub fn open(&self, name: &CollectionName, generation: Generation) -> Result<CopyState, Error> {
+        self.transaction(|db| self.open_in(db, name, generation))
+    }
+
+    /// Gives a generation to a collection that was written outside this cluster.
+    pub fn adopt(&self, name: &CollectionName, generation: Generation) -> Result<(), Error> {
+        self.transaction(|db| self.mark(db, name, generation))
+    }
+
+    /// Deletes a copy if it is of that generation.
+    pub fn remove(&self, name: &CollectionName, generation: Generation) -> Result<(), Error> {
+        self.transaction(|db| match self.state(db, name)? {
+            Some(state) if state.generation == generation => write::drop_collection(db, name),
+            Some(_) | None => Ok(()),
+        })
+    }
+
+    /// The rows that follow the id `after`, up to the cursor.
+    pub fn read(&self, name: &CollectionName, after: u64) -> Result<Page, Error> {
+        self.sqlite()?.change(name, |db| {
+            db.execute_batch(SCHEMA)?;
+            let source = self.existing(db, name)?;
+            let (rows, is_last) = export::rows(db, name, after, source.cursor.last_id, PAGE_BYTES)?;
+            Ok(Page {
+                source,
+                after,
+                rows,
+                is_last,
+            })
+        })
+    }
+
+    /// Stores a page if it continues this copy, and repeats its source's deletions and indexes.
+    pub fn write(&self, page: &Page) -> Result<CopyState, Error> {
+        let (source, name) = (&page.source, &page.source.name);
+        let state = self.transaction(|db| {
+            let own = self.open_in(db, name, source.generation)?;
+            if own.position == page.after {
+                let is_complete = page.is_last && source.rank() > own.rank();
+                let to = if is_complete { source } else { &own }.cursor;
+                if !page.rows.is_empty() || is_complete {
+                    write::append(db, name, &page.rows, own.cursor, to)?;
+                }
+                let (time, last_id) = (source.first_received_at, source.cursor.last_id);
+                delete(db, name, &format!("id < {}", source.first_id))?;
+                let is_expired = format!("received_at < {time} AND +id <= {last_id}");
+                delete(db, name, &is_expired)?;
+            }
+            self.existing(db, name)
+        })?;
+        let is_same =
+            (state.index_version, &state.indexes) == (source.index_version, &source.indexes);
+        if is_same || !page.is_last || state.index_version > source.index_version {
+            return Ok(state);
+        }
+        self.set_indexes(&state, &source.indexes, source.index_version)
+    }
+
+    /// Deletes the rows beyond the cursor, so that they can be made again from the backlog.
+    pub fn truncate(&self, state: &CopyState) -> Result<(), Error> {
+        let is_later = format!("id > {}", state.cursor.last_id);
+        self.transaction(|db| {
+            if self.existing(db, &state.name)?.cursor != state.cursor {
+                return Err(errors::cursor_moved(&state.name));
+            }
+            while delete(db, &state.name, &is_later)? > 0 {}
+            Ok(())
+        })
+    }
+
+    /// Gives a copy exactly these indexes.
+    pub fn set_indexes(
+        &self,
+        state: &CopyState,
+        paths: &[String],
+        version: u64,
+    ) -> Result<CopyState, Error> {
+        let (sink, name) = (self.sqlite()?, &state.name);
+        for path in state.indexes.iter().filter(|path| !paths.contains(path)) {
+            sink.drop_index(name, path)?;
+        }
+        for path in paths.iter().filter(|path| !state.indexes.contains(path)) {
+            query::create_index(sink, name, path)?;
+        }
+        self.raise_index_version(name, 0, version)
+    }
+
+    /// Adds `step` to the version of a copy's indexes, and makes it at least `least`.
+    pub fn raise_index_version(
+        &self,
+        name: &CollectionName,
+        step: u64,
+        least: u64,
+    ) -> Result<CopyState, Error> {
+        self.transaction(|db| {
+            db.execute(
+                "UPDATE _copies SET index_version = max(index_version + ?2, ?3) WHERE name = ?1",
+                params![name.as_str(), step, least],
+            )?;
+            self.existing(db, name)
+        })
+    }
+
+    fn sqlite(&self) -> Result<&Sqlite, Error> {
+        self.sink.as_sqlite().ok_or_else(errors::no_table)
+    }
+
+    fn transaction<T>(
+        &self,
+        work: impl FnOnce(&Connection) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        self.sqlite()?.write(|db| {
+            db.execute_batch(SCHEMA)?;
+            work(db)
+        })
+    }
+
+    fn open_in(
+        &self,
+        db: &Connection,
+        name: &CollectionName,
+        generation: Generation,
+    ) -> Result<CopyState, Error> {
+        match self.state(db, name)? {
+            Some(state) if state.generation == generation => return Ok(state),
+            Some(state) if state.generation > generation => return Err(errors::cursor_moved(name)),
+            Some(_) | None => write::drop_collection(db, name)?,
+        }
+        write::open_collection(db, name)?;
+        self.mark(db, name, generation)?;
+        self.existing(db, name)
+    }
+
+    fn mark(&self, db: &Connection, name: &CollectionName, to: Generation) -> Result<(), Error> {
+        db.execute(
+            "INSERT OR REPLACE INTO _copies VALUES (?1, ?2, ?3, ?4, 0)",
+            params![name.as_str(), self.cluster, to.group, to.backlog],
+        )?;
+        Ok(())
+    }
+
+    fn existing(&self, db: &Connection, name: &CollectionName) -> Result<CopyState, Error> {
+        (self.state(db, name)?).ok_or_else(|| errors::no_collection(name))
+    }
+
+    fn state(&self, db: &Connection, name: &CollectionName) -> Result<Option<CopyState>, Error> {
+        let Some(cursor) = write::state(db, name)?.map(|state| state.cursor) else {
+            return Ok(None);
+        };
+        let table = names::table(name);
+        let mut select = db.prepare_cached(&format!(
+            "SELECT (SELECT min(id) FROM {table}), (SELECT max(id) FROM {table}), \
+             (SELECT min(received_at) FROM {table}), group_id, backlog, index_version, \
+             (SELECT json_group_array(path ORDER BY path) FROM _indexes WHERE collection = ?1) \
+             FROM (SELECT 1) LEFT JOIN _copies ON name = ?1 AND cluster = ?2"
+        ))?;
+        let state = select.query_one([name.as_str(), &self.cluster], |row| {
+            let number = |column: usize| row.get::<_, Option<u64>>(column);
+            let position = cursor.last_id.max(number(1)?.unwrap_or(0));
+            Ok(CopyState {
+                name: name.clone(),
+                generation: Generation {
+                    group: number(3)?.unwrap_or(0),
+                    backlog: number(4)?.unwrap_or(0),
+                },
+                cursor,
+                position,
+                first_id: number(0)?.unwrap_or(position + 1),
+                first_received_at: number(2)?.unwrap_or(0),
+                indexes: serde_json::from_str(&row.get::<_, String>(6)?).unwrap_or_default(),
+                index_version: number(5)?.unwrap_or(0),
+            })
+        });
+        Ok(Some(state?))
+    }
+}
+
+/// Deletes a bounded number of the rows that meet a condition, and returns that number.
+fn delete(db: &Connection, name: &CollectionName, condition: &str) -> Result<usize, Error> {
+    let table = names::table(name);
+    let mut delete = db.prepare(&format!(
+        "DELETE FROM {table} WHERE id IN \
+         (SELECT id FROM {table} WHERE {condition} LIMIT {DELETIONS_MAX}) \
+         RETURNING octet_length(json(doc))"
+    ))?;
+    let sizes = delete.query_map([], |row| row.get(0))?;
+    let sizes = sizes.collect::<Result<Vec<u64>, _>>()?;
+    if !sizes.is_empty() {
+        write::subtract(db, name, sizes.len() as u64, sizes.iter().sum())?;
+    }
+    Ok(sizes.len())
+}

@@ -1,0 +1,189 @@
+//! Collections in a cluster (ADR 0027). The leader of a virtual host feeds its sink. With SQLite it
+//! also copies the rows to the files of the other members.
+//!
+//! Invariant: an entry is settled only after a majority of the voters has its row, and a leader
+//! feeds a collection only after it has the best copy of a majority.
+
+mod catch_up;
+mod connection;
+mod followers;
+mod link;
+mod message;
+pub(crate) mod service;
+pub(crate) mod sweep;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_cluster::{Leadership, NodeId};
+use menzil_core::{BacklogView, Shard};
+use menzil_documents::Error;
+use menzil_documents::sink::{Copies, Fence, Generation, Sink};
+use menzil_model::{CollectionName, QueueId, text_of};
+use menzil_node::cluster::Cluster;
+use menzil_node::commit_log::CommitMarks;
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::ShardDriver;
+use parking_lot::{Condvar, Mutex};
+
+use crate::Ingest;
+use followers::{Followers, Progress};
+
+/// How long a change of indexes waits for a majority.
+const INDEX_PATIENCE: Duration = Duration::from_mins(1);
+
+/// The collections of a virtual host during one leadership of this node.
+pub(crate) struct Leader {
+    node: Arc<Node>,
+    pub(crate) shard: Arc<ShardDriver>,
+    leadership: Arc<Leadership>,
+    pub(crate) sink: Arc<dyn Sink>,
+    /// `None` with PostgreSQL.
+    copies: Option<Copies>,
+    location: String,
+    /// Whether the file is rid of collections that were deleted while this node was away.
+    prepared: Mutex<Result<(), Error>>,
+    followers: Mutex<Followers>,
+    /// Signals a change of `followers`.
+    changed: Condvar,
+}
+
+impl Leader {
+    /// `None` on a single node.
+    pub(crate) fn new(ingest: &Ingest, shard: Arc<ShardDriver>) -> Option<Arc<Self>> {
+        let (cluster, vhost) = (
+            ingest.node.cluster.as_ref()?,
+            text_of(shard.name.as_bytes()),
+        );
+        Some(Arc::new(Self {
+            node: Arc::clone(&ingest.node),
+            leadership: Arc::clone(shard.marks.leadership()?),
+            sink: (ingest.store).fenced_sink(&vhost, fence(&ingest.node, cluster, &shard.marks)),
+            copies: ingest.store.copies(&vhost, &cluster_id(cluster)),
+            location: ingest.store.location(),
+            prepared: Mutex::new(Err(not_prepared())),
+            followers: Mutex::default(),
+            changed: Condvar::new(),
+            shard,
+        }))
+    }
+
+    pub(crate) fn is_over(&self) -> bool {
+        self.leadership.is_over() || *self.node.stopping.borrow()
+    }
+
+    pub(crate) fn has_copies(&self) -> bool {
+        self.copies.is_some()
+    }
+
+    /// Fails until the sink may be read.
+    pub(crate) fn check_prepared(&self) -> Result<(), Error> {
+        self.prepared.lock().clone()
+    }
+
+    /// Call it before each round of the feeder. Returns whether the sink may be written.
+    pub(crate) fn prepare(self: &Arc<Self>, ingest: &Ingest) -> bool {
+        if self.check_prepared().is_err() {
+            let outcome = self.remove_deleted();
+            *self.prepared.lock() = outcome;
+            ingest.progress.notify_waiters();
+        }
+        let is_prepared = self.check_prepared().is_ok();
+        if is_prepared {
+            self.start_links();
+            self.approve_voters();
+        }
+        is_prepared
+    }
+
+    /// Proves that this node still leads, and that all of the shard is committed.
+    pub(crate) fn sync(&self) -> Result<(), Error> {
+        sync(&self.node, &self.shard.marks)
+    }
+
+    /// Waits until a majority has the rows up to a sequence, which this node has stored.
+    pub(crate) fn replicate(&self, backlog: &BacklogView, sequence: u64) -> Result<(), Error> {
+        let wanted = Progress {
+            sequence,
+            index_version: 0,
+        };
+        self.require(&backlog.collection, wanted, followers::PATIENCE)
+    }
+
+    /// Waits until a majority has the indexes that this node has.
+    pub(crate) fn replicate_indexes(&self, name: &CollectionName) -> Result<(), Error> {
+        let Some(copies) = &self.copies else {
+            return Ok(());
+        };
+        let wanted = Progress {
+            sequence: 0,
+            index_version: copies.raise_index_version(name, 1, 0)?.index_version,
+        };
+        self.require(name, wanted, INDEX_PATIENCE)
+    }
+
+    fn generation(&self, backlog: QueueId) -> Generation {
+        Generation {
+            group: self.leadership.group.0,
+            backlog: backlog.number(),
+        }
+    }
+
+    /// Of the collections that exist now.
+    fn generations(&self) -> Vec<(CollectionName, Generation)> {
+        let backlogs = self.shard.look(Shard::backlogs).into_iter();
+        let all = backlogs.map(|one| (one.collection, self.generation(one.id)));
+        all.collect()
+    }
+
+    fn cluster(&self) -> Result<&Cluster, Error> {
+        self.node.cluster.as_ref().ok_or_else(not_leader)
+    }
+}
+
+/// Lets the voters of a virtual host without collections change.
+pub(crate) fn approve_if_empty(node: &Node, shard: &ShardDriver) {
+    let (Some(leadership), Some(voters)) = (shard.marks.leadership(), intended_voters(node, shard))
+    else {
+        return;
+    };
+    shard.look(|shard| {
+        if shard.backlogs().is_empty() {
+            leadership.approve_voters(voters);
+        }
+    });
+}
+
+fn intended_voters(node: &Node, shard: &ShardDriver) -> Option<Vec<NodeId>> {
+    let catalog = node.catalog.read();
+    Some(catalog.groups.get([&shard.name])?.voters.clone())
+}
+
+pub(crate) fn fence(node: &Arc<Node>, cluster: &Cluster, marks: &CommitMarks) -> Fence {
+    let (node, marks) = (Arc::clone(node), marks.clone());
+    Fence {
+        cluster: cluster_id(cluster),
+        check: Box::new(move || sync(&node, &marks)),
+    }
+}
+
+fn sync(node: &Node, marks: &CommitMarks) -> Result<(), Error> {
+    node.log.sync_blocking(marks).map_err(|_| not_leader())
+}
+
+fn cluster_id(cluster: &Cluster) -> String {
+    cluster.peers.credentials().cluster_id().to_owned()
+}
+
+fn node_name(cluster: &Cluster, id: NodeId) -> String {
+    let mut members = cluster.peers.members().into_iter();
+    (members.find(|peer| peer.id == id)).map_or_else(|| id.to_string(), |peer| peer.name)
+}
+
+pub(crate) fn not_leader() -> Error {
+    Error::Unavailable("the virtual host's leader has changed: try again".to_owned())
+}
+
+pub(crate) fn not_prepared() -> Error {
+    Error::Unavailable("the virtual host's leader is opening its collections: try again".to_owned())
+}

@@ -1,0 +1,119 @@
+//! Brings a new leader's file up to date before it is written or queried.
+
+use std::time::{Duration, Instant};
+
+use menzil_cluster::NodeId;
+use menzil_core::BacklogView;
+use menzil_documents::Error;
+use menzil_documents::sink::{Copies, CopyState, Generation};
+
+use super::connection::Connection;
+use super::followers::PATIENCE;
+use super::{Leader, node_name, not_leader};
+
+/// How long a collection copies rows before the others have their turn.
+const TURN: Duration = Duration::from_secs(4);
+
+impl Leader {
+    /// Deletes the copies of collections that no longer exist, and adopts those of a single node.
+    pub(super) fn remove_deleted(&self) -> Result<(), Error> {
+        let Some(copies) = &self.copies else {
+            return Ok(());
+        };
+        let (found, existing) = (copies.list()?, self.generations());
+        self.sync()?;
+        let catalog = self.node.catalog.read();
+        let group = catalog.groups.get([&self.shard.name]);
+        let is_converted = group.ok_or_else(not_leader)?.founders.is_empty();
+        for copy in found {
+            let current = existing.iter().find(|(name, _)| *name == copy.name);
+            let current = current.map(|(_, generation)| *generation);
+            if is_converted && copy.generation == Generation::default() {
+                current.map_or(Ok(()), |current| copies.adopt(&copy.name, current))?;
+            } else if current != Some(copy.generation) {
+                copies.remove(&copy.name, copy.generation)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks a majority for its copies of a collection, and takes the latest rows and indexes.
+    /// The entries up to the sequence `settled` are known to be settled.
+    pub(crate) fn catch_up(&self, backlog: &BacklogView, settled: u64) -> Result<(), Error> {
+        let Some(copies) = &self.copies else {
+            return self.wait_for_majority(&|_| true, PATIENCE).map(drop);
+        };
+        // The number of a backlog that is not committed could be given out again.
+        self.sync()?;
+        let generation = self.generation(backlog.id);
+        let opened = copies.open(&backlog.collection, generation);
+        let mut own = opened.inspect_err(|error| {
+            let impossible = &mut self.followers.lock().impossible;
+            if matches!(error, Error::Invalid(_)) && !impossible.contains(&generation) {
+                impossible.push(generation);
+            }
+        })?;
+        let others = self.other_copies(&own, settled)?;
+        let best = others.iter().max_by_key(|(_, copy)| copy.rank());
+        if let Some((from, best)) = best {
+            own = self.pull(copies, own, *from, best)?;
+        }
+        copies.truncate(&own)?;
+        let all = others.iter().map(|(_, copy)| copy).chain([&own]);
+        let latest = all.max_by_key(|copy| copy.index_version).unwrap_or(&own);
+        // It overrides a change that an earlier leader made on a minority.
+        let version = latest.index_version.max(self.leadership.term << 32);
+        copies.set_indexes(&own, &latest.indexes, version).map(drop)
+    }
+
+    fn other_copies(
+        &self,
+        own: &CopyState,
+        settled: u64,
+    ) -> Result<Vec<(NodeId, CopyState)>, Error> {
+        let followers = self.wait_for_majority(&|_| true, PATIENCE)?;
+        let (mut others, mut answered) = (Vec::new(), vec![self.cluster()?.me()]);
+        for (id, report) in &followers.reports {
+            let Ok(copies) = report else { continue };
+            let same = copies.iter().find(|one| one.generation == own.generation);
+            others.extend(same.map(|copy| (*id, copy.clone())));
+            answered.push(*id);
+        }
+        let lacks = |copy: &CopyState| copy.cursor.sequence < settled;
+        let is_lacking = lacks(own) && others.iter().all(|(_, copy)| lacks(copy));
+        let voters = self.members().ok_or_else(not_leader)?.voters;
+        // Only a file that was deleted or replaced leaves a majority without a settled row.
+        match voters.iter().find(|id| !answered.contains(id)) {
+            Some(absent) if is_lacking => Err(Error::Unavailable(format!(
+                "the reachable nodes lack documents of this collection: start node {}",
+                node_name(self.cluster()?, *absent)
+            ))),
+            Some(_) | None => Ok(others),
+        }
+    }
+
+    fn pull(
+        &self,
+        copies: &Copies,
+        mut own: CopyState,
+        from: NodeId,
+        best: &CopyState,
+    ) -> Result<CopyState, Error> {
+        let (deadline, name) = (Instant::now() + TURN, node_name(self.cluster()?, from));
+        let failed = |why: &dyn std::fmt::Display| {
+            Error::Unavailable(format!("copying the collection from node {name}: {why}"))
+        };
+        let mut connection = Connection::new(self, from);
+        while own.rank() < best.rank() {
+            if Instant::now() >= deadline {
+                return Err(failed(&"not finished yet"));
+            }
+            let page = connection.read(&own).map_err(|why| failed(&why))?;
+            if page.source.generation != own.generation {
+                return Err(not_leader());
+            }
+            own = copies.write(&page)?;
+        }
+        Ok(own)
+    }
+}

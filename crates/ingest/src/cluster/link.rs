@@ -1,0 +1,177 @@
+//! The thread that sends a leader's rows to one other member. With PostgreSQL it only checks that
+//! the member uses the same database.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_cluster::NodeId;
+use menzil_documents::Error;
+use menzil_documents::sink::{Copies, CopyState, Generation};
+
+use super::connection::Connection;
+use super::followers::Followers;
+use super::message::Request;
+use super::{Leader, node_name};
+use crate::feeder::spawn;
+
+/// How often an idle link asks for the member's copies, in case that restarted without them.
+const CHECK_EVERY: Duration = Duration::from_secs(30);
+
+/// The pause after a failure doubles from the first to the second.
+const RETRY_MIN: Duration = Duration::from_millis(25);
+const RETRY_MAX: Duration = Duration::from_millis(1600);
+
+struct Link<'a> {
+    leader: &'a Leader,
+    to: NodeId,
+    connection: Connection<'a>,
+    /// The member's copies.
+    theirs: Vec<CopyState>,
+    /// The revision of each collection that was sent completely.
+    sent: BTreeMap<Generation, u64>,
+}
+
+impl Leader {
+    /// Starts a link to each live member that has none, and wakes the links that are to end.
+    pub(super) fn start_links(self: &Arc<Self>) {
+        let mut followers = self.followers.lock();
+        if followers.reports.keys().any(|to| !self.needs_link(*to)) {
+            followers.revision += 1;
+            self.changed.notify_all();
+        }
+        for to in self.members().unwrap_or_default().all() {
+            if !followers.reports.contains_key(&to) && self.needs_link(to) {
+                (followers.reports).insert(to, Err("it has not answered yet".to_owned()));
+                let leader = Arc::clone(self);
+                spawn("ingest-link", move || Link::run(&leader, to));
+            }
+        }
+    }
+
+    fn needs_link(&self, to: NodeId) -> bool {
+        let is_other = (self.cluster())
+            .is_ok_and(|cluster| to != cluster.me() && cluster.view().alive.contains(&to));
+        is_other && !self.is_over() && self.members().is_some_and(|all| all.contains(to))
+    }
+}
+
+impl<'a> Link<'a> {
+    fn run(leader: &'a Leader, to: NodeId) {
+        let mut link = Self {
+            leader,
+            to,
+            connection: Connection::new(leader, to),
+            theirs: Vec::new(),
+            sent: BTreeMap::new(),
+        };
+        let mut pause = RETRY_MIN;
+        while link.is_needed() {
+            let Err(error) = link.serve() else {
+                pause = RETRY_MIN;
+                continue;
+            };
+            if pause * 2 == RETRY_MAX {
+                link.warn(&error);
+            }
+            link.report(Err(error.to_string()));
+            std::thread::sleep(pause);
+            pause = RETRY_MAX.min(pause * 2);
+        }
+        leader.followers.lock().reports.remove(&to);
+    }
+
+    fn is_needed(&self) -> bool {
+        self.leader.needs_link(self.to) && !self.leader.followers.lock().is_closed
+    }
+
+    /// Asks for the member's copies, and sends changes until there are none for a while.
+    fn serve(&mut self) -> Result<(), Error> {
+        let (leader, listed) = (self.leader, self.connection.states(&Request::List)?);
+        if listed != self.theirs {
+            self.sent.clear();
+        }
+        self.theirs = listed;
+        self.report(Ok(self.theirs.clone()));
+        while self.is_needed() {
+            let revision = leader.followers.lock().revision;
+            if let Some(copies) = &leader.copies {
+                self.remove_deleted()?;
+                if self.send_pages(copies)? {
+                    continue;
+                }
+            }
+            let is_idle = |all: &mut Followers| all.revision == revision && !all.is_closed;
+            let mut followers = leader.followers.lock();
+            let waited = (leader.changed).wait_while_for(&mut followers, is_idle, CHECK_EVERY);
+            if waited.timed_out() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn remove_deleted(&mut self) -> Result<(), Error> {
+        let existing = self.leader.generations();
+        let is_deleted = |copy: &&CopyState| {
+            copy.generation != Generation::default()
+                && existing.iter().all(|(_, one)| *one != copy.generation)
+        };
+        let deleted: Vec<_> = self.theirs.iter().filter(is_deleted).cloned().collect();
+        for copy in deleted {
+            // A former leader does not know the collections that its successor has made.
+            self.leader.sync()?;
+            self.sent.remove(&copy.generation);
+            self.theirs.retain(|one| one.name != copy.name);
+            (self.connection).states(&Request::Remove(copy.name, copy.generation))?;
+        }
+        Ok(())
+    }
+
+    /// Sends one page of each collection that has changed. Returns whether more may be left.
+    fn send_pages(&mut self, copies: &Copies) -> Result<bool, Error> {
+        let (opened, mut has_more) = (self.leader.followers.lock().opened.clone(), false);
+        for (name, opened) in opened {
+            if self.sent.get(&opened.generation) == Some(&opened.revision) {
+                continue;
+            }
+            let mut known = self.theirs.iter();
+            let before = known.find(|copy| copy.generation == opened.generation);
+            let before = before.cloned();
+            let page = copies.read(&name, before.as_ref().map_or(0, |copy| copy.position))?;
+            let (source, mut after) = (page.source.clone(), before.clone());
+            if before.as_ref() != Some(&source) {
+                after = self.connection.states(&Request::Write(page))?.pop();
+                self.theirs.retain(|copy| copy.name != name);
+                self.theirs.extend(after.clone());
+                self.report(Ok(self.theirs.clone()));
+            }
+            // A copy that is ahead never becomes equal.
+            if after == before || after == Some(source) {
+                self.sent.insert(opened.generation, opened.revision);
+            } else {
+                has_more = true;
+            }
+        }
+        Ok(has_more)
+    }
+
+    fn report(&self, report: Result<Vec<CopyState>, String>) {
+        (self.leader.followers.lock().reports).insert(self.to, report);
+        self.leader.changed.notify_all();
+        self.leader.approve_voters();
+    }
+
+    fn warn(&self, error: &Error) {
+        let name = (self.leader.cluster()).map(|cluster| node_name(cluster, self.to));
+        log::warn(
+            "cannot share collections with a cluster node; retrying",
+            &[
+                ("virtual_host", &self.leader.shard.name),
+                ("node", &name.unwrap_or_default()),
+                ("why", &error.to_string()),
+            ],
+        );
+    }
+}

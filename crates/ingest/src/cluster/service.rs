@@ -1,0 +1,83 @@
+//! Answers a leader's requests for this node's copies.
+//!
+//! Invariant: a request of a former leader does no harm. Its rows are those of committed entries,
+//! and what it deletes is named by its generation.
+
+use std::sync::Arc;
+
+use menzil_documents::Error;
+use menzil_model::text_of;
+use menzil_node::cluster::Cluster;
+use menzil_peers::{FRAME_BYTES_MAX, PeerStream, read_frame, write_frame};
+
+use super::cluster_id;
+use super::message::{Address, Reply, Request};
+use crate::Ingest;
+
+pub(super) const SERVICE: &str = "collections";
+
+pub(crate) fn serve(ingest: &Arc<Ingest>, cluster: &Cluster) {
+    let ingest = Arc::downgrade(ingest);
+    cluster.peers.serve(SERVICE, move |_, stream| {
+        let ingest = ingest.upgrade();
+        async move {
+            if let Some(ingest) = ingest {
+                answer_all(&ingest, stream).await;
+            }
+        }
+    });
+}
+
+async fn answer_all(ingest: &Arc<Ingest>, mut stream: PeerStream) -> Option<()> {
+    loop {
+        let frame = read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()?;
+        let ingest = Arc::clone(ingest);
+        let reply = tokio::task::spawn_blocking(move || {
+            let (address, request) = Request::decode(&frame)?;
+            let reply = answer(&ingest, ingest.node.cluster.as_ref()?, &address, request);
+            let reply = reply.unwrap_or_else(|why| Reply::Refused(why.to_string()));
+            Some(reply.encode())
+        });
+        write_frame(&mut stream, &reply.await.ok()??).await.ok()?;
+    }
+}
+
+fn answer(
+    ingest: &Ingest,
+    cluster: &Cluster,
+    address: &Address,
+    request: Request,
+) -> Result<Reply, Error> {
+    check(ingest, cluster, address).map_err(Error::Unavailable)?;
+    let vhost = text_of(address.vhost.as_bytes());
+    let Some(copies) = ingest.store.copies(&vhost, &cluster_id(cluster)) else {
+        return Ok(Reply::States(Vec::new()));
+    };
+    Ok(match request {
+        Request::List => Reply::States(copies.list()?),
+        Request::Read(name, after) => Reply::Page(copies.read(&name, after)?),
+        Request::Write(page) => Reply::States(vec![copies.write(&page)?]),
+        Request::Remove(name, generation) => {
+            copies.remove(&name, generation)?;
+            Reply::States(Vec::new())
+        }
+    })
+}
+
+fn check(ingest: &Ingest, cluster: &Cluster, address: &Address) -> Result<(), String> {
+    let (vhost, location) = (address.vhost.as_bytes(), ingest.store.location());
+    if location != address.location {
+        return Err(format!(
+            "it stores collections in {location}, and the leader in {}: set the same ingest_url on \
+             all nodes",
+            address.location
+        ));
+    }
+    if cluster.group_of(vhost).map(|group| group.0) != Some(address.group) {
+        return Err("its catalog does not have the virtual host".to_owned());
+    }
+    match ingest.node.shards.get(vhost) {
+        Some(shard) if !shard.marks.is_over() => Err("it leads the virtual host".to_owned()),
+        Some(_) | None => Ok(()),
+    }
+}

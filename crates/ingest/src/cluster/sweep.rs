@@ -1,0 +1,141 @@
+//! Deletes the collections of deleted virtual hosts, and the files of replicas that have moved.
+//!
+//! Each node compares its SQLite files with the catalog. The catalog's leader deletes the PostgreSQL
+//! schemas that `deleted_collections` lists; a later virtual host of that name waits for it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_cluster::GroupId;
+use menzil_documents::Error;
+use menzil_documents::sink::Store;
+use menzil_model::{Name, text_of};
+use menzil_node::changes;
+use menzil_node::cluster::Cluster;
+use menzil_node::commit_log::CommitMarks;
+
+use super::{cluster_id, fence};
+use crate::Ingest;
+
+/// The least time between two sweeps.
+const PAUSE: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+struct Sweep {
+    /// For each file, the group whose predecessors it is known to lack.
+    checked: BTreeMap<String, u64>,
+    is_failing: bool,
+}
+
+/// Sweeps after the catalog or the view has changed, until the server stops.
+pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
+    let node = &ingest.node;
+    let cluster = node.cluster.as_ref()?;
+    let (mut changes, mut sweep) = (cluster.view.subscribe(), Sweep::default());
+    loop {
+        let (catalog, view, own) = (node.catalog.read(), cluster.view(), Arc::clone(&ingest));
+        let work = tokio::task::spawn_blocking(move || (sweep.run(&own), sweep));
+        let is_done;
+        (is_done, sweep) = node.until_stopped(work).await?.ok()?;
+        node.sleep(PAUSE).await.then_some(())?;
+        while is_done
+            && Arc::ptr_eq(&catalog, &node.catalog.read())
+            && Arc::ptr_eq(&view, &cluster.view())
+        {
+            node.until_stopped(changes.changed()).await?.ok()?;
+        }
+    }
+}
+
+impl Sweep {
+    /// Returns whether nothing is left to do.
+    fn run(&mut self, ingest: &Ingest) -> bool {
+        // The catalog that a node recovers may lack virtual hosts whose files it has.
+        let is_current = |one: &&Cluster| one.check_catalog(ingest.node.clock.uptime_ms()).is_ok();
+        let Some(cluster) = ingest.node.cluster.as_ref().filter(is_current) else {
+            return false;
+        };
+        let done = (self.remove_files(ingest, cluster)).and(remove_listed(ingest, cluster));
+        if let (Err(error), false) = (&done, self.is_failing) {
+            log::warn(
+                "cannot remove the collections of a deleted virtual host; retrying",
+                &[("why", &error.to_string())],
+            );
+        }
+        self.is_failing = done.is_err();
+        done == Ok(true)
+    }
+
+    fn remove_files(&mut self, ingest: &Ingest, cluster: &Cluster) -> Result<(), Error> {
+        let files = ingest.store.files()?;
+        if files.is_empty() {
+            return Ok(());
+        }
+        let replicas = replicas(ingest, cluster);
+        self.checked.retain(|file, _| replicas.contains_key(file));
+        for file in files {
+            let Some((vhost, group)) = replicas.get(&file) else {
+                let is_unwanted = || !self::replicas(ingest, cluster).contains_key(&file);
+                ingest.store.remove_file(&file, &is_unwanted)?;
+                continue;
+            };
+            if self.checked.get(&file) != Some(group)
+                && let Some(copies) = ingest.store.copies(vhost, &cluster_id(cluster))
+            {
+                let is_earlier = |number: u64| (1..*group).contains(&number);
+                for copy in copies.list()? {
+                    if is_earlier(copy.generation.group) {
+                        copies.remove(&copy.name, copy.generation)?;
+                    }
+                }
+                self.checked.insert(file, *group);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The virtual hosts that have or will get a replica here, with their groups, by file name.
+fn replicas(ingest: &Ingest, cluster: &Cluster) -> BTreeMap<String, (String, u64)> {
+    let catalog = ingest.node.catalog.read();
+    let own = catalog.groups.iter().filter(|(_, group)| {
+        group.voters.contains(&cluster.me()) || cluster.engine().status(GroupId(group.id)).is_some()
+    });
+    let named = own.map(|([vhost], group)| {
+        let vhost = text_of(vhost.as_bytes());
+        (Store::sqlite_file_name(&vhost), (vhost, group.id))
+    });
+    named.collect()
+}
+
+/// Returns whether nothing is left for this node to do.
+fn remove_listed(ingest: &Ingest, cluster: &Cluster) -> Result<bool, Error> {
+    let node = &ingest.node;
+    if node.catalog.read().deleted_collections.iter().len() == 0 {
+        return Ok(true);
+    }
+    let Some(leadership) = cluster.leadership(GroupId::CATALOG) else {
+        return Ok(false);
+    };
+    // Read after the promotion, it has no entry that an earlier leader has removed.
+    let catalog = node.catalog.read();
+    let exists = |id: u64| catalog.groups.iter().any(|(_, group)| group.id == id);
+    let view = cluster.view();
+    if (view.claims.keys()).any(|group| *group != GroupId::CATALOG && !exists(group.0)) {
+        // The deleted virtual host's leader could create its tables again.
+        return Ok(false);
+    }
+    let marks = CommitMarks::Leader(leadership);
+    for ([vhost], ()) in catalog.deleted_collections.iter() {
+        let fence = fence(node, cluster, &marks);
+        (ingest.store).drop_vhost_fenced(&text_of(vhost.as_bytes()), fence)?;
+        let forgotten = changes::change(node, &Name::from("menzil"), |draft| {
+            // After a change of leader, the entry may be that of a later deletion.
+            Ok(!marks.is_over() && draft.catalog.deleted_collections.remove([vhost]))
+        });
+        forgotten.map_err(|error| Error::Unavailable(error.to_string()))?;
+    }
+    Ok(true)
+}
