@@ -114,6 +114,13 @@ impl<D: Disk> Engine<D> {
             }
             Body::Claims(claims) => {
                 self.retire_removed(&claims);
+                for (claim, index) in &claims {
+                    if let Some(replica) = self.replicas.get_mut(&claim.group)
+                        && replica.answer_claim(claim, *index)
+                    {
+                        self.dirty.insert(claim.group);
+                    }
+                }
                 self.has_view_changed |= self.shared.nodes.set_claims(from, claims);
             }
             Body::Missing(group) => {

@@ -9,7 +9,7 @@ use raft::eraftpb::{self, MessageType};
 
 use super::{Replica, Shared};
 use crate::engine::Event;
-use crate::group::Members;
+use crate::group::{Claim, Members, NodeId};
 use crate::message::{Body, Envelope, Message};
 use crate::record::Record;
 
@@ -63,13 +63,8 @@ impl<D: Disk> Replica<D> {
         // The only errors are for a response from a node that is no member.
         let _ = self.node.step(message);
         if is_leader_behind {
-            // Raft answers this with its commit index, which tells the leader of a snapshot.
-            let _ = self.node.step(eraftpb::Message {
-                msg_type: MessageType::MsgAppend,
-                from,
-                term,
-                ..eraftpb::Message::default()
-            });
+            // This tells the leader of a snapshot.
+            self.report_commit(from, term);
         }
         let is_from_leader = from == self.node.raft.leader_id && term == self.node.raft.term;
         if is_from_leader {
@@ -82,6 +77,30 @@ impl<D: Disk> Replica<D> {
             self.timers.is_quiet = self.node.raft.raft_log.committed == self.last_index();
         }
         Ok(())
+    }
+
+    /// Wakes the quiet leader of a learner that is behind, as after a quick restart. A voter does
+    /// that by standing for election. Returns whether it did.
+    pub(crate) fn answer_claim(&mut self, claim: &Claim, index: u64) -> bool {
+        let raft = &self.node.raft;
+        let is_due = raft.leader_id == raft::INVALID_ID
+            && !raft.promotable()
+            && raft.raft_log.committed < index
+            && claim.members.contains(raft.id);
+        if is_due {
+            self.report_commit(claim.leader, claim.term);
+        }
+        is_due
+    }
+
+    /// Raft answers an append at index 0 with its commit index.
+    fn report_commit(&mut self, leader: NodeId, term: u64) {
+        let _ = self.node.step(eraftpb::Message {
+            msg_type: MessageType::MsgAppend,
+            from: leader,
+            term,
+            ..eraftpb::Message::default()
+        });
     }
 
     /// A follower drops entries rather than block its writer. It may use the reserve, because the
