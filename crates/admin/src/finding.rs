@@ -110,7 +110,7 @@ impl Finding {
 
     /// A warning about an exchange.
     pub(crate) fn of_exchange(kind: Kind, exchange: &Name, text: String, fix: String) -> Self {
-        let name = super::words::exchange_name(exchange);
+        let name = exchange_name(exchange);
         Self {
             object_type: ObjectType::Exchange,
             ..Self::new(kind, &name, text, fix)
@@ -122,5 +122,14 @@ impl Finding {
             self.severity = Severity::Serious;
         }
         self
+    }
+}
+
+/// The API calls the default exchange `amq.default`.
+pub(crate) fn exchange_name(name: &Name) -> String {
+    if name.is_empty() {
+        "amq.default".to_owned()
+    } else {
+        text_of(name.as_bytes())
     }
 }

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use crate::finding::exchange_name;
 use menzil_core::{DIRECT_REPLY_TO, RoutingKeys, Topology, UnroutableExchange};
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{Map, Name, Properties};
@@ -9,7 +10,7 @@ use menzil_model::{Map, Name, Properties};
 use super::episode::{Episode, increase};
 use super::finding::{Finding, Kind};
 use super::report::Report;
-use super::words::{argument, count, exchange_name, quoted, vhost_option};
+use super::words::{argument, count, quoted, vhost_option};
 use super::{Host, paths};
 
 /// A loss is reported for this long after the last message, unless its key is routed before.

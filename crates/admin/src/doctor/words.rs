@@ -39,15 +39,6 @@ pub(super) fn quoted(name: impl AsRef<[u8]>) -> String {
     format!("'{}'", text_of(name.as_ref()).escape_debug()).replace("\\\"", "\"")
 }
 
-/// The API calls the default exchange `amq.default`.
-pub(super) fn exchange_name(name: &Name) -> String {
-    if name.is_empty() {
-        "amq.default".to_owned()
-    } else {
-        text_of(name.as_bytes())
-    }
-}
-
 /// One argument of a shell command. Clients choose names, so pasting it must not run anything.
 pub(super) fn argument(name: impl AsRef<[u8]>) -> String {
     let bytes = name.as_ref();
