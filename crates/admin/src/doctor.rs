@@ -31,7 +31,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
-use crate::finding::{self, Finding};
+use crate::finding;
 pub(crate) use cluster::{findings as cluster_findings, group_names};
 pub(crate) use progress::{Activity, ConsumerState};
 pub(crate) use report::{Diagnosis, Report};

@@ -183,7 +183,9 @@ impl<D: Disk> Engine<D> {
         }
         if self.shared.ticks.is_multiple_of(PING_EVERY_TICKS) {
             let others: Vec<NodeId> = self.shared.nodes.others().collect();
-            others.into_iter().for_each(|node| self.ping(node));
+            for node in others {
+                self.ping(node);
+            }
         }
         self.shared.has_new_claims |= self.shared.ticks.is_multiple_of(CLAIMS_EVERY_TICKS);
     }

@@ -97,7 +97,9 @@ impl Members {
 
 pub(crate) fn encode_nodes(nodes: &[NodeId], out: &mut Vec<u8>) {
     out.put_varint(nodes.len() as u64);
-    nodes.iter().for_each(|node| out.put_u64(*node));
+    for node in nodes {
+        out.put_u64(*node);
+    }
 }
 
 pub(crate) fn decode_nodes(reader: &mut Reader<'_>) -> Result<Vec<NodeId>, Truncated> {

@@ -201,7 +201,7 @@ impl<D: Disk> Log<D> {
         let mut batch = self.journal.batch();
         for fact in facts(&entry.data) {
             batch.append_lazy(self.shard, Class::Message, |out| {
-                out.extend_from_slice(fact)
+                out.extend_from_slice(fact);
             });
         }
         let trailer = batch.append(self.shard, Class::Topology, 0, |out| trailer.encode(out));

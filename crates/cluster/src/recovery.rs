@@ -230,10 +230,10 @@ impl Recovered {
     pub fn catalog(&self) -> Vec<Fact> {
         let replicas = self.replicas.iter().map(|(stored, _)| &stored.state);
         let states = replicas.chain(self.singles.iter().map(|(_, state)| state));
-        let tables = states.filter_map(|state| match state {
+        let mut tables = states.filter_map(|state| match state {
             State::Catalog(table) => Some(table.facts()),
             State::Shard(_) => None,
         });
-        tables.last().unwrap_or_default()
+        tables.next_back().unwrap_or_default()
     }
 }

@@ -33,6 +33,7 @@ use crate::driver::{Node, fetcher};
 const HAND_OVER_PATIENCE: Duration = Duration::from_secs(3);
 
 type Work = Box<dyn FnOnce(Arc<Node>) + Send>;
+type MemberWork = Box<dyn FnOnce(&Arc<Node>, &Cluster) + Send>;
 
 /// Starts the threads, which end after [`stop`], and connects to the other nodes.
 pub(crate) fn start(
@@ -58,7 +59,7 @@ pub(crate) fn start(
         changes,
         reloads,
     };
-    let member = |name: &str, work: Box<dyn FnOnce(&Arc<Node>, &Cluster) + Send>| {
+    let member = |name: &str, work: MemberWork| {
         let work = move |node: Arc<Node>| {
             if let Some(cluster) = &node.cluster {
                 work(&node, cluster);

@@ -36,9 +36,9 @@ impl Peer {
         }
         socket::split(address)?;
         // The ID is public and the seed is not, so a used token cannot claim its node's ID.
-        let [a, b, c, d, e, f, g, h, ..] = sha256(seed);
+        let hash = sha256(seed).first_chunk().copied().unwrap_or_default();
         Ok(Self {
-            id: (u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 11).max(1),
+            id: (u64::from_be_bytes(hash) >> 11).max(1),
             name: name.to_owned(),
             address: address.to_owned(),
         })

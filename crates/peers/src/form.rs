@@ -23,7 +23,6 @@ use crate::worker::Worker;
 use crate::{PeerStream, tls};
 
 /// The result of [`form`].
-#[expect(clippy::large_enum_variant, reason = "made once in a process")]
 pub enum Formed {
     /// The node has joined, and its credentials are stored.
     Joined(Credentials),
@@ -111,12 +110,12 @@ impl Forming {
                     }
                 }
                 Ok(Answer::Empty) if is_founder => {
-                    self.wait(&peer, "it has not founded the cluster yet")
+                    self.wait(&peer, "it has not founded the cluster yet");
                 }
                 Ok(Answer::Empty) => empty += 1,
                 // Another empty peer with a different secret may be the one that is wrong.
                 Ok(Answer::WrongSecret { is_member }) if is_member || is_founder => {
-                    differing = Some(peer)
+                    differing = Some(peer);
                 }
                 Ok(Answer::WrongSecret { .. }) => self.wait(&peer, WRONG_SECRET),
                 Err(error) => self.wait(

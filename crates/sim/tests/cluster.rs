@@ -9,7 +9,9 @@ fn holds(seed: u64, steps: u64) -> Report {
 
 fn hold(seeds: [u64; 2]) {
     let mut total = Report::default();
-    seeds.iter().for_each(|seed| total.add(&holds(*seed, 500)));
+    for seed in seeds {
+        total.add(&holds(seed, 500));
+    }
     for what in [
         "messages confirmed",
         "faults and changes",

@@ -62,7 +62,9 @@ fn samples() -> Vec<Message> {
 
 fn frame_of(messages: &[Message]) -> Bytes {
     let mut frame = Vec::new();
-    messages.iter().for_each(|one| one.encode(&mut frame));
+    for one in messages {
+        one.encode(&mut frame);
+    }
     frame.into()
 }
 

@@ -85,9 +85,12 @@ impl<D: Disk> Replica<D> {
         }
         let voters = current.voters.iter().copied();
         let leaving = voters.filter(|id| *id != shared.nodes.me && !intended.voters.contains(id));
-        let mut without = leaving.map(|node| match intended.contains(node) {
-            true => as_learner(node),
-            false => current.without(node),
+        let mut without = leaving.map(|node| {
+            if intended.contains(node) {
+                as_learner(node)
+            } else {
+                current.without(node)
+            }
         });
         without.find(|next| next.has_quorum(|id| shared.nodes.is_alive(id)))
     }

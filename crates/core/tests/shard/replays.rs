@@ -66,7 +66,8 @@ fn recent_history_goes_to_each_new_binding_in_order_and_before_what_comes() {
 
 #[test]
 fn a_replay_takes_what_matches_of_every_kind() {
-    for mut world in [World::new(), reading()] {
+    for new_world in [World::new, reading] {
+        let mut world = new_world();
         for kind in ["direct", "topic", "fanout", "headers"] {
             keep_all(&mut world, kind, kind);
         }

@@ -40,7 +40,9 @@ impl Store {
     /// In a cluster: puts the catalog in force that these committed facts have made.
     pub(crate) fn replace(&self, changed: &Catalog, facts: &[Fact]) {
         let mut record = Vec::new();
-        facts.iter().for_each(|fact| fact.encode(&mut record));
+        for fact in facts {
+            fact.encode(&mut record);
+        }
         self.bytes.fetch_add(record.len() as u64, Ordering::Relaxed);
         let mut catalog = changed.clone();
         catalog.forget_changes();

@@ -96,10 +96,8 @@ impl Grant {
         loop {
             let leader = cluster.wait_for(ELECTION_PATIENCE, || cluster.catalog_leader());
             let leader = leader.await.map_err(unavailable)?;
-            let taken = match timeout(TURN_PATIENCE, Self::take_at(node, cluster, leader)).await {
-                Ok(taken) => taken,
-                Err(_) => return Err(unavailable("another change is still in progress")),
-            };
+            let taken = timeout(TURN_PATIENCE, Self::take_at(node, cluster, leader)).await;
+            let taken = taken.map_err(|_| unavailable("another change is still in progress"))?;
             if let Some((grant, index)) = taken {
                 return wait_until_applied(cluster, index).await.map(|()| grant);
             }

@@ -65,7 +65,9 @@ impl<'a> Load<'a> {
 
     fn count(&mut self, group: &Group) {
         let claim = self.view.claims.get(&menzil_cluster::GroupId(group.id));
-        let leader = claim.map(|claim| &claim.leader).or(group.founders.first());
+        let leader = claim
+            .map(|claim| &claim.leader)
+            .or_else(|| group.founders.first());
         if let Some(count) = leader.and_then(|leader| self.leaders.get_mut(leader)) {
             *count += 1;
         }

@@ -62,7 +62,7 @@ impl Node {
             async { Ok(members) }
         });
         peers.start(&tokio::runtime::Handle::current(), move |event| {
-            drop(input.send(event))
+            drop(input.send(event));
         });
         Self {
             peers,

@@ -37,11 +37,11 @@ pub(crate) struct Recording {
 }
 
 impl Recording {
-    pub(super) fn new(listener: &str) -> Box<Self> {
-        Box::new(Self {
+    pub(super) fn new(listener: &str) -> Self {
+        Self {
             listener: listener.to_owned(),
             input: Vec::new(),
-        })
+        }
     }
 }
 

@@ -68,7 +68,7 @@ impl<R> ConnectionState<R> {
         }
         let may_tunnel = node.cluster.is_some() && link.entry.is_none();
         Self {
-            recording: may_tunnel.then(|| Recording::new(listener)),
+            recording: may_tunnel.then(|| Box::new(Recording::new(listener))),
             tunnel: None,
             node: Arc::clone(node),
             link,

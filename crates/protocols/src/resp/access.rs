@@ -106,7 +106,7 @@ impl Connection {
         let (node, link) = (&self.state.node, &self.state.link);
         let shard = link
             .shard()
-            .ok_or(unavailable("the virtual host is not open"))?;
+            .ok_or_else(|| unavailable("the virtual host is not open"))?;
         let mut batch = shard.batch(node);
         let sessions_max = node.settings.mqtt_sessions_max;
         if sessions_max > 0 && batch.shard().session_count() >= sessions_max {

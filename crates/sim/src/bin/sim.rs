@@ -66,7 +66,7 @@ fn run_cluster(mut words: impl Iterator<Item = String>) -> Result<ExitCode, Stri
             "--operations" => operations = number()?,
             "--trace" => settings.trace_lines = usize::try_from(number()?).unwrap_or(usize::MAX),
             "--sabotage" => {
-                settings.bug = Some(cluster::Bug::from_name(&value).ok_or_else(invalid)?)
+                settings.bug = Some(cluster::Bug::from_name(&value).ok_or_else(invalid)?);
             }
             _ => return Err(format!("unknown option {option}")),
         }

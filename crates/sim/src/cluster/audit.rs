@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use menzil_cluster::{GroupId, NodeId};
 use menzil_core::Shard;
-use menzil_model::fact::StoredEntry;
+use menzil_model::fact::{SessionChange, SessionState, StoredEntry};
 use menzil_model::{Fact, QueueId};
 
 use super::host::Host;
@@ -100,6 +100,18 @@ impl State {
             } => entries.extend(page.entries().map(|entry| (*queue, entry))),
             // A leader's checkpoint has counters that its transient traffic has advanced.
             Fact::Numbering { .. } | Fact::QueueState { .. } | Fact::Delivering { .. } => {}
+            // On a full disk a new leader notes that a client has left without recording it, and
+            // its successor notes that again.
+            Fact::Session {
+                session,
+                change: SessionChange::State(state),
+            } => facts.push(Fact::Session {
+                session: *session,
+                change: SessionChange::State(SessionState {
+                    left_at: None,
+                    ..state.clone()
+                }),
+            }),
             _ => facts.push(fact.clone()),
         });
         entries.sort_by_key(|(queue, entry)| (*queue, entry.sequence));

@@ -90,8 +90,8 @@ impl Driver {
                     let publish = TopicPublish { payload, ..publish };
                     shard.publish_topic(now, connection, &publish, &mut log, &mut effects);
                 }
-                Input::Start => drop(shard.start(now, &Name::from("/"), &mut log)),
-                Input::Expire => drop(shard.expire(now, &mut log, &mut effects)),
+                Input::Start => shard.start(now, &Name::from("/"), &mut log),
+                Input::Expire => shard.expire(now, &mut log, &mut effects),
             }
         }
         shard.finish(&mut log);

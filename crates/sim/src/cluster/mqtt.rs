@@ -196,7 +196,7 @@ impl Role for Publisher {
                 packet_id, verdict, ..
             }) => self.answered(packet_id, verdict, turn)?,
             Some(SessionOutput::Completed { packet_id, .. }) => {
-                self.in_flight.retain(|one| one.id != packet_id)
+                self.in_flight.retain(|one| one.id != packet_id);
             }
             _ => {}
         }

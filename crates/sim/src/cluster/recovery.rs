@@ -157,10 +157,14 @@ impl World {
         })?;
         let mut entries = 0;
         shard.freeze().write(&mut |fact| {
-            entries += u64::from(matches!(fact, menzil_model::Fact::Page { .. }))
+            entries += u64::from(matches!(fact, menzil_model::Fact::Page { .. }));
         });
         ensure(
-            entries == 0 && driver.outputs.values().all(|output| output.is_empty()),
+            entries == 0
+                && driver
+                    .outputs
+                    .values()
+                    .all(std::collections::VecDeque::is_empty),
             || {
                 format!(
                     "is not drained: {:?}",

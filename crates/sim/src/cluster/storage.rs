@@ -32,6 +32,7 @@ pub(super) enum Job {
     Snapshot(GroupId, NodeId),
 }
 
+#[expect(clippy::large_enum_variant, reason = "a host has one")]
 enum Stage {
     Freeze(GroupId),
     FreezeLeader(GroupId),
