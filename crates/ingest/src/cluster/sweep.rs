@@ -57,7 +57,11 @@ impl Sweep {
         let Some(cluster) = ingest.node.cluster.as_ref().filter(is_current) else {
             return false;
         };
-        let done = (self.remove_files(ingest, cluster)).and(remove_listed(ingest, cluster));
+        let (files, listed) = (
+            self.remove_files(ingest, cluster),
+            remove_listed(ingest, cluster),
+        );
+        let done = files.and(listed);
         if let (Err(error), false) = (&done, self.is_failing) {
             log::warn(
                 "cannot remove the collections of a deleted virtual host; retrying",

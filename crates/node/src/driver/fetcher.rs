@@ -212,11 +212,7 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
 
 /// Reads messages on the calling thread, for a reader other than their queue. `None` for one that
 /// is gone, damaged or out of reach. Also returns whether none is out of reach.
-pub(crate) fn read_now(
-    node: &Node,
-    shard: &ShardDriver,
-    wanted: Vec<Wanted>,
-) -> (Vec<(Sequence, Option<Arc<Message>>)>, bool) {
+pub(crate) fn read_now(node: &Node, shard: &ShardDriver, wanted: Vec<Wanted>) -> (Messages, bool) {
     let fetch = Fetch {
         shard: shard.id,
         since: shard.tenancy().1,
@@ -299,7 +295,9 @@ fn report(shard: &ShardDriver, unread: &[(u64, String)]) {
 
 /// What was read for each entry, and the records of those that could not be, with the reason.
 /// A paged message has record 0.
-type Read = (Vec<(Sequence, Option<Arc<Message>>)>, Vec<(u64, String)>);
+type Read = (Messages, Vec<(u64, String)>);
+
+type Messages = Vec<(Sequence, Option<Arc<Message>>)>;
 
 /// Reads a run of which the pager has some messages, or all.
 fn read_with_paged((node, marks): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {

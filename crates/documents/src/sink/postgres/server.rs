@@ -63,7 +63,7 @@ impl Server {
 
     /// The database and its first host.
     pub(in crate::sink) fn location(&self) -> String {
-        let database = self.config.get_dbname().or(self.config.get_user());
+        let database = self.config.get_dbname().or_else(|| self.config.get_user());
         let (database, address) = (database.unwrap_or_default(), self.address());
         format!("PostgreSQL database {database:?} at {address}")
     }
