@@ -11,6 +11,7 @@ use menzil_journal::backup::{BackupError, Next};
 use menzil_model::text_of;
 use menzil_node::access::Identity;
 use menzil_node::driver::Node;
+use menzil_node::operations::catch_up;
 use menzil_node::users::Tag;
 use tokio::sync::{Semaphore, mpsc};
 
@@ -95,7 +96,16 @@ fn send(
     follows: bool,
     mailbox: &mpsc::Sender<Vec<u8>>,
 ) -> Result<(), BackupError> {
+    let snapshots =
+        || (node.cluster.as_ref()).map(|one| one.engine().counters().snapshots_installed);
+    let installed = snapshots();
     let post = |bytes| {
+        // The files of a snapshot are not part of the log that a backup follows.
+        if snapshots() != installed {
+            return Err(io::Error::other(
+                "this node has received a snapshot: start a new backup",
+            ));
+        }
         if !follows && *node.stopping.borrow() {
             return Err(io::Error::other("the server is shutting down"));
         }
@@ -110,8 +120,12 @@ fn send(
             .map_err(|_| io::Error::other("the client disconnected or stopped reading"))
     };
     // A publisher without confirms, or a request over HTTP, may be ahead of its commit.
-    let commit_all =
-        || (node.shards.all()).for_each(|shard| _ = node.log.sync_blocking(&shard.marks));
+    let commit_all = || {
+        (node.shards.all()).for_each(|shard| _ = node.log.sync_blocking(&shard.marks));
+        if let Some(cluster) = &node.cluster {
+            catch_up::sync_replicas(node, cluster);
+        }
+    };
     commit_all();
     let mut sender = node.journal.backup()?;
     let collections = ingest.map(|ingest| menzil_ingest::backup::Sender::start(ingest, &post));

@@ -28,6 +28,9 @@ pub(crate) struct ClusterStatus {
     cluster_id: String,
     #[serde(default)]
     cluster_name: String,
+    /// The newest version of the cluster protocol that all members support.
+    #[serde(default)]
+    feature_level: u32,
     /// The node that answers.
     #[serde(default)]
     pub(crate) node: String,
@@ -85,6 +88,7 @@ impl ClusterStatus {
             enabled: true,
             cluster_id: cluster.peers.credentials().cluster_id().to_owned(),
             cluster_name: groups.catalog.cluster_name().to_owned(),
+            feature_level: groups.catalog.cluster_entry().feature_level,
             node: host::node_name().to_owned(),
             unavailable: availability(node, cluster).err().map(|why| why.to_string()),
             nodes: Vec::new(),

@@ -23,6 +23,7 @@ mod change;
 mod channels;
 mod client_io;
 mod cluster;
+mod cluster_operations;
 mod collections;
 mod connections;
 mod console;
@@ -138,6 +139,7 @@ pub fn router(admin: &Admin) -> Router {
         binding_copy::routes(),
         channels::routes(),
         cluster::routes(),
+        cluster_operations::routes(),
         collections::routes(),
         connections::routes(),
         consumers::routes(),

@@ -23,10 +23,12 @@ mod counts;
 mod engine;
 mod entry;
 mod group;
+mod inspect;
 mod leadership;
 mod log;
 mod message;
 mod nodes;
+mod offline;
 mod offsets;
 mod proposal;
 mod record;
@@ -41,8 +43,10 @@ pub use engine::{
     Counters, Engine, Event, FollowerStatus, Options, ReplicaStatus, TICK_MS, VacantShard,
 };
 pub use group::{Claim, GroupId, Members, NodeId, Placement};
+pub use inspect::{Logs, describe_record};
 pub use leadership::{Barrier, Leadership, Uncommitted};
 pub use message::Message;
+pub use offline::Offline;
 pub use offsets::Offsets;
 pub use proposal::Proposal;
 pub use record::is_replica_record;

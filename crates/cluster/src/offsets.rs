@@ -15,6 +15,14 @@ impl Offsets {
         fact + self.offset_of(fact)
     }
 
+    /// The fact at a journal index, if the log goes that far. `None` for a vote or a superseded record.
+    pub(crate) fn fact_of(&self, record: u64) -> Option<u64> {
+        let run = self.0.partition_point(|run| run.0 + run.1 <= record);
+        let run = run.checked_sub(1).and_then(|run| self.0.get(run));
+        let fact = record - run.map_or(0, |run| run.1);
+        (self.record_of(fact) == record).then_some(fact)
+    }
+
     /// Notes where an entry begins. It supersedes the facts from there on.
     pub(crate) fn note(&mut self, fact: u64, record: u64) {
         self.0.truncate(self.0.partition_point(|run| run.0 < fact));
@@ -56,5 +64,10 @@ mod tests {
         let records = [4, 5, 8, 9, 12].map(|fact| offsets.record_of(fact));
         assert_eq!(records, [4, 6, 9, 20, 23]);
         assert_eq!(offsets.0.len(), 2);
+        let facts = [4, 5, 6, 9, 10, 19, 20].map(|record| offsets.fact_of(record));
+        assert_eq!(
+            facts,
+            [Some(4), None, Some(5), Some(8), None, None, Some(9)]
+        );
     }
 }

@@ -116,6 +116,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         | Verb::JoinCluster { .. }
         | Verb::Cluster(_)
         | Verb::Lists(_)
+        | Verb::Operations(_)
         | Verb::Users(_)
         | Verb::Settings(_)
         | Verb::Objects(_)

@@ -10,6 +10,7 @@ mod mqtt;
 mod node;
 mod objects;
 mod offline;
+mod operations;
 mod settings;
 mod users;
 mod wait;
@@ -48,6 +49,8 @@ pub(crate) enum Verb {
     #[command(flatten)]
     Cluster(cluster::Verb),
     #[command(flatten)]
+    Operations(operations::Verb),
+    #[command(flatten)]
     Offline(offline::Verb),
     #[command(hide = true, alias = "force_reset")]
     Reset,
@@ -57,7 +60,7 @@ pub(crate) enum Verb {
         words: Vec<String>,
     },
     #[command(name = "change_cluster_node_type", hide = true, aliases = [
-        "forget_cluster_node", "eval_file", "environment", "report",
+        "eval_file", "environment", "report",
         "erlang_version", "memory_breakdown", "add_member", "delete_member", "grow", "shrink",
     ])]
     Absent { words: Vec<String> },
@@ -115,6 +118,9 @@ impl Verb {
                 | Self::Mqtt(mqtt::Verb::DeleteRetained { .. })
         ) {
             24 * 3600
+        } else if matches!(self, Self::Operations(_)) {
+            // They wait for replicas to be copied.
+            3600
         } else {
             60
         }
@@ -131,6 +137,7 @@ impl Verb {
             Self::Checks(verb) => verb.run(context),
             Self::Admin(verb) => verb.run(context),
             Self::Cluster(verb) => verb.run(context),
+            Self::Operations(verb) => verb.run(context),
             Self::Offline(verb) => verb.run(&context.output, context.ask_password),
             Self::Reset | Self::JoinCluster { .. } | Self::Absent { .. } => {
                 self.refuse_if_unsupported()

@@ -11,6 +11,7 @@
 //! Invariant: both files are durable before the manifest first declares the backup complete.
 
 mod backlogs;
+mod copies;
 mod frame;
 mod receiver;
 mod restore;

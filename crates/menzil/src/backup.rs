@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
+use menzil_cluster::Logs;
 use menzil_ctl::Target;
 use menzil_ingest::backup::{self as collections, Saved};
 use menzil_journal::OsDisk;
@@ -146,11 +147,21 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
         (None, Some(position)) => Until::Position(position),
         (None, None) => arguments.before.map_or(Until::End, Until::Before),
     };
+    let logs = Logs::read(&source).unwrap_or_default();
+    if logs.is_replicated() && arguments.to_position.is_some() {
+        return Err(failed(
+            folder,
+            "a cluster's backup cannot end at every record: use --before or --to-time",
+        ));
+    }
     let saved = Saved::open(folder).map_err(|error| failed(folder, error))?;
     let target = OsDisk::new(data_dir).map_err(|error| failed(data_dir, error))?;
     let mut warnings = Vec::new();
     let restored = backup::restore_with(&source, &target, until, &mut || {
         warnings = collections::restore(&source, saved.as_ref(), &target)?;
+        if logs.is_replicated() {
+            menzil_server::refounding::mark_restored(data_dir)?;
+        }
         Ok(())
     });
     let last = match restored {
@@ -177,6 +188,13 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     for warning in warnings {
         print(&format!("warning: {warning}\n"));
     }
+    if logs.is_replicated() {
+        print(&format!(
+            "this is a cluster's backup: before you start the server, run `menzil cluster init \
+             --data-dir {} --cluster ADDR`\n",
+            data_dir.display()
+        ));
+    }
     journal::check(data_dir)
 }
 
@@ -189,11 +207,16 @@ fn choices(backup: &OsDisk, span: &Span) -> String {
         let (first, last) = (time(*seconds.start()), time(*seconds.end()));
         let _ = write!(lines, "\n  --to-time {first} to {last}");
     }
+    let option = if names.is_member {
+        "--before"
+    } else {
+        "--to-position"
+    };
     for (shard, indexes) in &span.indexes {
         let (first, last) = (indexes.start(), indexes.end());
         let _ = write!(
             lines,
-            "\n  --to-position {shard}:{first} to {shard}:{last} ({})",
+            "\n  {option} {shard}:{first} to {shard}:{last} ({})",
             names.of_shard(*shard)
         );
     }

@@ -21,6 +21,8 @@ pub(crate) enum ClusterCommand {
     },
     /// Print a token with which one node can join
     Token(Target),
+    /// Make a stopped member a new cluster, after the loss of a majority
+    Recover(crate::recover::Arguments),
 }
 
 pub(crate) fn run(command: &ClusterCommand) -> Result<(), Failure> {
@@ -33,6 +35,7 @@ pub(crate) fn run(command: &ClusterCommand) -> Result<(), Failure> {
                  --data-dir {dir}`\n"
             ));
         }
+        ClusterCommand::Recover(arguments) => crate::recover::run(arguments)?,
         ClusterCommand::Token(server) => {
             let client = server
                 .client(Duration::from_mins(1))

@@ -3,11 +3,13 @@
 mod fact_line;
 mod findings;
 mod lost;
+mod member;
 mod needed;
 mod stats;
 
 use std::path::Path;
 
+use menzil_cluster::{Logs, is_replica_record};
 use menzil_ingest::backup::Saved;
 use menzil_journal::{Dumped, OpenError, OsDisk, Report};
 use menzil_model::Position;
@@ -19,6 +21,7 @@ use fact_line::fact_line;
 use findings::{counted, describe};
 use lost::Lost;
 pub(crate) use lost::Names;
+pub(crate) use member::quoted_names;
 use needed::Needed;
 
 pub(crate) fn run(command: &JournalCommand) -> Result<(), Failure> {
@@ -30,8 +33,10 @@ pub(crate) fn run(command: &JournalCommand) -> Result<(), Failure> {
         }
         JournalCommand::Repair { dir } => repair(dir, &disk(dir)?),
         JournalCommand::Dump { dir } => {
-            let mut names = Names::default();
-            menzil_journal::dump(&disk(dir)?, &mut |dumped| print(&line(dumped, &mut names)))
+            let (disk, mut names) = (disk(dir)?, Names::default());
+            // The dump reports what makes this fail.
+            let logs = Logs::read(&disk).unwrap_or_default();
+            menzil_journal::dump(&disk, &mut |dumped| print(&line(dumped, &mut names, &logs)))
                 .map_err(|error| failed(dir, &error))
         }
     }
@@ -43,18 +48,23 @@ pub(crate) fn check(dir: &Path) -> Result<(), Failure> {
     let (report, needed) = verify(dir, &disk)?;
     let missing = needed.missing(&report);
     let lost = needed.names().lost(&disk, &report);
-    print(&describe(&report, &missing, &needed.virtual_hosts(), &lost));
+    if needed.is_member {
+        print(&member::describe(&report, &missing, &needed));
+    } else {
+        print(&describe(&report, &missing, &needed.virtual_hosts(), &lost));
+    }
     Saved::open(dir).map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
     if report.is_sound() && missing.is_empty() {
         print("no damage was found\n");
+    } else if needed.is_member && !member::is_repairable(&report, &missing) {
+        return Err(member::damaged(dir));
     }
     sound(dir, &report, missing.len())
 }
 
 fn verify(dir: &Path, disk: &OsDisk) -> Result<(Report, Needed), Failure> {
-    let mut needed = Needed::default();
-    let mut report =
-        menzil_journal::verify_with(disk, &mut needed).map_err(|error| failed(dir, &error))?;
+    let verified = Needed::read(|needed| menzil_journal::verify_with(disk, needed));
+    let (mut report, needed) = verified.map_err(|error| failed(dir, &error))?;
     needed.classify(&mut report.quarantined);
     Ok((report, needed))
 }
@@ -64,9 +74,17 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
     // Afterwards nothing of what is lost can be read any more. A directory that cannot be verified
     // may still be repaired.
     let (mut lost, mut refusals) = (Lost::new(), Vec::new());
-    if let Ok((before, needed)) = verify(dir, disk) {
+    let (verified, is_member) = (verify(dir, disk), menzil_server::refounding::is_member(dir));
+    if is_member && let Err(failure) = verified {
+        return Err(failure);
+    }
+    if let Ok((before, needed)) = verified {
+        let missing = needed.missing(&before);
+        if (is_member || needed.is_member) && !member::is_repairable(&before, &missing) {
+            print(&member::describe(&before, &missing, &needed));
+            return Err(member::damaged(dir));
+        }
         if before.is_sound() {
-            let missing = needed.missing(&before);
             print(&describe(&before, &missing, &needed.virtual_hosts(), &lost));
             print("nothing to repair; nothing was changed\n");
             return sound(dir, &before, missing.len());
@@ -166,7 +184,7 @@ fn sound(dir: &Path, report: &Report, missing: usize) -> Result<(), Failure> {
     }))
 }
 
-fn line(dumped: &Dumped<'_>, names: &mut Names) -> String {
+fn line(dumped: &Dumped<'_>, names: &mut Names, logs: &Logs) -> String {
     let deleted = names.follow(dumped).concat();
     match dumped {
         Dumped::Checkpoint {
@@ -199,6 +217,14 @@ fn line(dumped: &Dumped<'_>, names: &mut Names) -> String {
             payload,
             ..
         } => match dropped {
+            0 if logs.is_replicated() && !is_replica_record(payload) => {
+                let place = logs.fact_of(*position);
+                let place = place.map_or_else(|| "void".to_owned(), |fact| format!("fact {fact}"));
+                format!(
+                    "{position} {}{deleted} [{place}]\n",
+                    fact_line(None, payload)
+                )
+            }
             0 => format!("{position} {}{deleted}\n", fact_line(Some(*class), payload)),
             count => format!(
                 "{position} to {}: removed by a repair\n",

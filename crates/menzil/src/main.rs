@@ -12,6 +12,7 @@ mod journal;
 mod lines;
 mod manual;
 mod migrate;
+mod recover;
 mod server;
 mod tls;
 

@@ -295,6 +295,10 @@ impl Node {
     /// Each connection's own task does what the stage requires.
     pub fn enter_maintenance(&self, stage: crate::maintenance::Stage) {
         self.maintenance.set(stage);
+        if let Some(cluster) = &self.cluster {
+            // A transfer closes the virtual host's connections, so it waits for the last stage.
+            (cluster.engine()).set_draining(self.maintenance.closes_connections());
+        }
         self.wake_connections();
     }
 

@@ -25,6 +25,7 @@ pub mod maintenance;
 pub mod meters;
 pub mod monitor;
 pub mod null_log;
+pub mod operations;
 pub mod pager;
 pub mod peek;
 pub mod replication;

@@ -47,6 +47,7 @@ pub(crate) fn start(
     fetcher::serve_records(node, cluster);
     snapshots::serve(node, cluster);
     joining::serve(node, cluster);
+    crate::operations::start(node, cluster);
     // Collections are copied outside the log, so `menzil-ingest` approves new voters.
     cluster.engine().require_approval();
     let inbox = Arc::clone(&cluster.inbox);

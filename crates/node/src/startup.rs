@@ -5,6 +5,7 @@
 mod data_dir;
 mod default_user;
 mod member;
+mod refounding;
 mod shards;
 mod threads;
 
@@ -20,6 +21,7 @@ use tokio::sync::watch;
 
 pub use data_dir::{LockedDirectory, format_advice, lock_directory};
 pub use member::prepare_first_member;
+pub use refounding::Refounding;
 pub use threads::Threads;
 
 use crate::alarms::Alarms;

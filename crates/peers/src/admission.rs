@@ -121,10 +121,10 @@ impl Peers {
             Ok(peer) => peer,
             Err(reason) => return Ok(Admission::Declined(reason)),
         };
-        if !self.version.is_compatible(&application.version) {
+        if !self.version().is_compatible(&application.version) {
             return Ok(Admission::Refused(Refusal::Incompatible {
                 node: application.version.clone(),
-                member: self.version.clone(),
+                member: self.version(),
             }));
         }
         if self.roster.lock().removed.contains(&peer.id) {

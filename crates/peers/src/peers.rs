@@ -29,7 +29,7 @@ use crate::{pending, proof, socket, tls};
 /// The connections between this node and the other members. Once started, it runs until `stop`.
 pub struct Peers {
     pub(crate) credentials: Credentials,
-    pub(crate) version: Version,
+    version: Mutex<Version>,
     pub(crate) acceptor: TlsAcceptor,
     pub(crate) connector: TlsConnector,
     pub(crate) roster: Arc<StoredRoster>,
@@ -79,7 +79,7 @@ impl Peers {
             Worker::start("cluster-lanes")?,
         );
         let peers = Self {
-            version,
+            version: Mutex::new(version),
             acceptor: tls::acceptor(&credentials)?,
             connector: tls::connector(&credentials)?,
             boot: Boot {
@@ -199,16 +199,31 @@ impl Peers {
     /// The version in that node's last accepted hello, or this node's own.
     pub fn version_of(&self, id: u64) -> Option<Version> {
         if id == self.me().id {
-            return Some(self.version.clone());
+            return Some(self.version());
         }
         let (_, version) = self.link(id)?.state.lock().process.clone()?;
         Some(version)
     }
 
+    /// Refuses from now on the nodes that do not speak that version of the protocol or a newer one.
+    /// Fails if this node does not.
+    pub fn require_protocol(&self, least: u32) -> Result<(), Version> {
+        let mut version = self.version.lock();
+        if version.protocol_max < least {
+            return Err(version.clone());
+        }
+        version.protocol_min = version.protocol_min.max(least);
+        Ok(())
+    }
+
+    pub(crate) fn version(&self) -> Version {
+        self.version.lock().clone()
+    }
+
     pub(crate) fn hello(&self) -> Hello {
         Hello {
             peer: self.credentials.peer(),
-            version: self.version.clone(),
+            version: self.version(),
             boot: self.boot,
             uptime_ms: self.uptime_ms(),
         }

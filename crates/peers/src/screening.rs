@@ -48,10 +48,10 @@ impl Peers {
             return Err(Refusal::Copy);
         }
         let link = self.link_to(&hello.peer).ok_or(Refusal::Removed)?;
-        if !self.version.is_compatible(&hello.version) {
+        if !self.version().is_compatible(&hello.version) {
             return Err(Refusal::Incompatible {
                 node: hello.version.clone(),
-                member: self.version.clone(),
+                member: self.version(),
             });
         }
         if !link.state.lock().runs(hello.boot) {

@@ -8,6 +8,7 @@ mod listener;
 mod listeners;
 pub mod log;
 pub mod member;
+pub mod refounding;
 mod reload;
 mod server;
 mod signals;

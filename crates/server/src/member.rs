@@ -46,7 +46,7 @@ pub fn init(data_dir: &Path, address: &str) -> Result<(), String> {
 }
 
 /// The server could not read the files that root creates in another user's directory.
-fn check_owner(data_dir: &Path) -> Result<(), String> {
+pub(crate) fn check_owner(data_dir: &Path) -> Result<(), String> {
     let owner = data_dir.metadata().map_or(0, |metadata| metadata.uid());
     if owner == 0 || !rustix::process::geteuid().is_root() {
         return Ok(());

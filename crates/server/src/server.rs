@@ -83,6 +83,7 @@ impl Server {
             .map_err(StartError)?;
         warn_about(settings, &listeners);
         warn_about_platform();
+        crate::refounding::complete(settings).map_err(StartError)?;
         let mut signals = None;
         let peers = member::connect(settings, &runtime, &mut signals).map_err(StartError)?;
         if peers.is_some() {

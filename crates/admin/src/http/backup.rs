@@ -16,6 +16,8 @@ async fn stream(
     Administrator(caller): Administrator,
     query: Query,
 ) -> Reply {
+    let caught_up = menzil_node::operations::catch_up::catch_up(&admin.node).await;
+    caught_up.map_err(ApiError::unavailable)?;
     let pieces = backup::start_with(
         admin.node,
         query.flag("collections").then_some(admin.ingest),

@@ -2,7 +2,9 @@
 
 use menzil_base::log;
 use menzil_node::maintenance::Stage;
+use menzil_node::operations::quorum;
 
+use super::cluster_operations::quorum_critical;
 use super::prelude::*;
 
 pub(super) fn routes() -> Routes {
@@ -12,14 +14,19 @@ pub(super) fn routes() -> Routes {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Drain {
-    /// Whether to close existing connections. Default: true.
+    /// Whether to close existing connections and hand over leaderships. Default: true.
     close_connections: Option<bool>,
+    /// Whether to proceed although a cluster's quorum depends on this node. Default: false.
+    force: Option<bool>,
 }
 
 #[derive(Serialize, ToSchema)]
 struct Maintenance {
     being_drained: bool,
     connections: usize,
+    /// Only in a cluster: whether the node is drained and still has leaderships to hand over.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    handing_over: Option<bool>,
 }
 
 /// Returns whether the node is drained, and its number of client connections.
@@ -29,6 +36,9 @@ async fn show(State(node): State<Arc<Node>>, _: Monitor) -> Reply {
     ok(&Maintenance {
         being_drained: node.maintenance.is_draining(),
         connections: node.clients(),
+        handing_over: (node.cluster.as_ref()).map(|cluster| {
+            node.maintenance.closes_connections() && cluster.engine().is_handing_over()
+        }),
     })
 }
 
@@ -39,6 +49,9 @@ async fn drain(
     Administrator(caller): Administrator,
     Body(asked): Body<Drain>,
 ) -> Reply {
+    if !asked.force.unwrap_or_default() && !node.maintenance.is_draining() {
+        quorum::check_drain(&node).map_err(quorum_critical)?;
+    }
     let closes = asked.close_connections.unwrap_or(true);
     log::warn(
         "draining: refusing new connections",

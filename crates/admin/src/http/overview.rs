@@ -18,7 +18,6 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(overview))
         .routes(routes!(version))
         .routes(routes!(aliveness))
-        .routes(routes!(rebalance))
         .routes(routes!(reset))
         .routes(routes!(reset_node))
 }
@@ -114,12 +113,6 @@ async fn version(_: Caller) -> Reply {
 async fn aliveness(change: Change) -> Reply {
     change.carry_out(|_| async { Ok(()) }).await?;
     ok(&json!({ "status": "ok" }))
-}
-
-/// Has no effect on a single node.
-#[utoipa::path(post, path = "/api/rebalance/queues", tag = "node")]
-async fn rebalance(_: Administrator) -> Reply {
-    no_content()
 }
 
 /// Clears the history of rates and queue lengths. Counters are not reset.

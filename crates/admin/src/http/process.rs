@@ -5,6 +5,7 @@ use menzil_base::config::LogLevel;
 use menzil_base::log;
 
 use super::Peer;
+use super::cluster_operations::quorum_critical;
 use super::prelude::*;
 
 pub(super) fn routes() -> Routes {
@@ -16,12 +17,13 @@ pub(super) fn routes() -> Routes {
 /// Starts a graceful shutdown.
 ///
 /// Available only on the socket in the data directory, because a remote user could not start the
-/// server again.
+/// server again. Refused if a cluster would lose a quorum, unless `force=true`.
 #[utoipa::path(post, path = "/api/stop", tag = "service")]
 async fn stop(
     State(node): State<Arc<Node>>,
     _: Administrator,
     Extension(peer): Extension<Peer>,
+    query: Query,
 ) -> Reply {
     if !matches!(peer, Peer::Owner) {
         return Err(ApiError::new(
@@ -29,6 +31,9 @@ async fn stop(
             "forbidden",
             "the server can only be stopped through its data directory; run `menzil ctl --data-dir DIR stop`",
         ));
+    }
+    if !query.flag("force") {
+        menzil_node::operations::quorum::check_stop(&node).map_err(quorum_critical)?;
     }
     node.stop_asked.notify_one();
     no_content()

@@ -149,27 +149,4 @@ impl<D: Disk> Engine<D> {
         }
         Ok(())
     }
-
-    /// After the loss of a majority, or in a restored backup: makes this node the only voter of all
-    /// its groups, with every entry that it has. Call it before the first turn; the journal must
-    /// then be closed and opened again.
-    pub fn force_single_voter(self) -> Result<(), String> {
-        let me = self.shared.nodes.me;
-        for replica in self.replicas.values() {
-            let mut point = replica.applied.point.clone();
-            for slot in replica.slots().from(point.index + 1) {
-                point.pass(slot.term, &slot.summary);
-            }
-            point.members = Members::voting(vec![me]);
-            let start = Start {
-                group: replica.group,
-                vote: Vote::default().at_least(replica.current_vote().term + 1),
-                point,
-                offsets: replica.slots().offsets.clone(),
-            };
-            let state = State::new(replica.group, &self.shared.options.shard);
-            self.write_start(replica.shard(), start, state);
-        }
-        (self.shared.journal.finish()).map_err(|error| error.to_string())
-    }
 }

@@ -18,12 +18,6 @@ pub(crate) enum Verb {
     /// Wait until stopping the node costs no queue its quorum
     #[command(hide = true, alias = "await_online_synchronized_mirror")]
     AwaitOnlineQuorumPlusOne,
-    /// Rebalance queue leaders; no effect on a single node
-    #[command(hide = true, alias = "post_upgrade")]
-    Rebalance {
-        #[arg(value_name = "TYPE", value_parser = ["all", "classic", "quorum", "stream"])]
-        kind: Option<String>,
-    },
     /// Answer one of the Erlang expressions that probes use
     #[command(hide = true)]
     Eval { expression: String },
@@ -31,7 +25,7 @@ pub(crate) enum Verb {
 
 impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
-        let Context { client, output, .. } = context;
+        let Context { output, .. } = context;
         match self {
             Self::ClusterStatus => cluster_status::show(context),
             Self::AwaitOnlineNodes { count } => cluster_status::await_nodes(context, count),
@@ -43,10 +37,6 @@ impl Verb {
                 })?
                 .then_some(())
                 .ok_or_else(|| Exit::Timeout.because("the node is still critical for a quorum"))
-            }
-            Self::Rebalance { .. } => {
-                output.banner("Rebalancing queue leaders");
-                client.post(&["rebalance", "queues"], &json!({})).map(drop)
             }
             Self::Eval { expression } => {
                 let passed = passes(context, health_check(&expression).ok_or_else(absent)?)?;

@@ -41,12 +41,16 @@ pub(crate) enum Verb {
     },
     /// Refuse new connections and close existing ones
     ///
-    /// Exits when no client is left. Lasts until `revive` or a restart.
+    /// Exits when no client is left, and other cluster nodes have taken over.
+    /// Lasts until `revive` or a restart.
     #[command(alias = "stop_app")]
     Drain {
         /// Time for clients to disconnect first
         #[arg(long, value_name = "SECONDS", default_value_t = 0)]
         grace: u64,
+        /// Proceed even if a cluster would lose a quorum
+        #[arg(long)]
+        force: bool,
     },
     /// Accept connections again after `drain`
     #[command(alias = "start_app")]
@@ -59,6 +63,9 @@ pub(crate) enum Verb {
         /// Do not wait for the server to stop
         #[arg(long)]
         no_wait: bool,
+        /// Proceed even if a cluster would lose a quorum
+        #[arg(long)]
+        force: bool,
         /// Accepted for `rabbitmqctl shutdown` compatibility; this is the default.
         #[arg(long, hide = true, conflicts_with = "no_wait")]
         wait: bool,
@@ -123,8 +130,8 @@ impl Verb {
                 output.version(&text(field(&client.get(&["overview"])?, key)));
             }
             Self::AwaitStartup { .. } | Self::Wait { .. } => {}
-            Self::Drain { grace } => drain(context, Duration::from_secs(grace))?,
-            Self::Stop { no_wait, .. } => stop(context, !no_wait)?,
+            Self::Drain { grace, force } => drain(context, Duration::from_secs(grace), force)?,
+            Self::Stop { no_wait, force, .. } => stop(context, !no_wait, force)?,
             Self::SetLogLevel { level } => {
                 let level = match level.as_str() {
                     "warning" => "warn",
@@ -198,11 +205,18 @@ fn enable_feature_flag(context: &Context, name: &str) -> Result<(), Error> {
     Ok(())
 }
 
-fn drain(context: &Context, grace: Duration) -> Result<(), Error> {
+fn drain(context: &Context, grace: Duration, force: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     let are_gone = || Ok(field(&client.get(&["maintenance"])?, "connections") == 0);
+    let has_handed_over = || Ok(field(&client.get(&["maintenance"])?, "handing_over") != true);
     output.banner("Refusing new connections");
-    client.put(&["maintenance"], &json!({"close_connections": false}))?;
+    // Release 0.1.0 refuses the field `force`.
+    let request = if force {
+        json!({"close_connections": false, "force": true})
+    } else {
+        json!({"close_connections": false})
+    };
+    client.put(&["maintenance"], &request)?;
     poll(grace, are_gone)?;
     output.banner("Closing connections");
     client.put(&["maintenance"], &json!({"close_connections": true}))?;
@@ -210,15 +224,21 @@ fn drain(context: &Context, grace: Duration) -> Result<(), Error> {
         return Err(Exit::Timeout
             .because("timed out waiting for connections to close; the server is still draining"));
     }
+    if !poll(context.timeout, has_handed_over)? {
+        return Err(Exit::Timeout.because(
+            "timed out waiting for other nodes to take over; the server is still draining",
+        ));
+    }
     output.remark("Drained. Run `revive` or restart the server to accept connections again.");
     Ok(())
 }
 
 /// The server holds the folder's lock until its last checkpoint is written.
-fn stop(context: &Context, waits: bool) -> Result<(), Error> {
+fn stop(context: &Context, waits: bool, force: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     output.banner("Stopping the server");
-    client.post(&["stop"], &json!({}))?;
+    let target = if force { "stop?force=true" } else { "stop" };
+    client.send(client.request("POST", target), b"{}")?;
     let Some(folder) = client.folder.as_ref().filter(|_| waits) else {
         return Ok(());
     };

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::RangeInclusive;
 
+use menzil_cluster::Logs;
 use menzil_core::{Shard, ShardSettings};
 use menzil_journal::{Dumped, OsDisk, dump_unlocked};
 use menzil_model::fact::{Content, Entry};
@@ -20,6 +21,8 @@ pub(super) struct Backlogs {
     vhosts: BTreeMap<ShardId, Name>,
     /// The last record of each shard.
     ends: BTreeMap<ShardId, u64>,
+    /// Of the restored journal.
+    pub(super) logs: Logs,
 }
 
 pub(super) struct Backlog {
@@ -67,7 +70,10 @@ impl Backlog {
 
 impl Backlogs {
     pub(super) fn read(journal: &OsDisk) -> io::Result<Self> {
-        let mut backlogs = Self::default();
+        let (mut backlogs, logs) = (
+            Self::default(),
+            Logs::read(journal).map_err(io::Error::other)?,
+        );
         let read = dump_unlocked(journal, &mut |dumped| {
             if let Dumped::Checkpoint {
                 shard,
@@ -76,22 +82,23 @@ impl Backlogs {
             } = *dumped
             {
                 backlogs.checkpoint(Position { shard, index }, payload);
-            } else if let Some((position, fact)) = backlogs.next_fact(dumped) {
+            } else if let Some((position, fact)) = backlogs.next_fact(dumped, &logs) {
                 for part in fact.parts() {
                     backlogs.apply(position, part);
                 }
             }
         });
         read.map_err(io::Error::other)?;
-        Ok(backlogs)
+        backlogs.all.retain(|(shard, _), _| !logs.is_vacant(*shard));
+        Ok(Self { logs, ..backlogs })
     }
 
     /// Fills in [`Backlog::later`] from the rest of the backup's journal.
     pub(super) fn read_later(&mut self, backup: &OsDisk, saved: &Saved) -> io::Result<()> {
-        let mut is_damaged = false;
+        let (mut is_damaged, logs) = (false, Logs::read(backup).map_err(io::Error::other)?);
         let read = dump_unlocked(backup, &mut |dumped| {
             is_damaged |= matches!(dumped, Dumped::Damaged { .. });
-            if let Some((position, fact)) = self.next_fact(dumped) {
+            if let Some((position, fact)) = self.next_fact(dumped, &logs) {
                 for part in fact.parts() {
                     self.note_later(position, part, saved);
                 }
@@ -105,14 +112,16 @@ impl Backlogs {
     }
 
     /// The fact of a record, unless a checkpoint or an earlier file had it.
-    fn next_fact(&mut self, dumped: &Dumped<'_>) -> Option<(Position, Fact)> {
+    fn next_fact(&mut self, dumped: &Dumped<'_>, logs: &Logs) -> Option<(Position, Fact)> {
         let (position, class, payload) = record(dumped)?;
+        logs.fact_of(position)?;
         let end = self.ends.entry(position.shard).or_default();
         if position.index <= *end {
             return None;
         }
         *end = position.index;
-        if self.all.is_empty() && class != Class::Topology {
+        // A member stores every fact as a message.
+        if self.all.is_empty() && class != Class::Topology && !logs.is_replicated() {
             return None;
         }
         Some((position, Fact::decode(payload, Content::Skip).ok()?))

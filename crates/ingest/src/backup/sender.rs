@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
+use menzil_cluster::GroupId;
 use menzil_core::Shard;
 use menzil_documents::Error;
-use menzil_model::{CollectionName, text_of};
-use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_model::{CollectionName, Name, ShardId, text_of};
 use menzil_node::ingest_rules;
 
 use super::frame::{Frame, Indexes, Key, Snapshot};
@@ -29,6 +28,12 @@ pub struct Sender<'a> {
     paths: BTreeMap<Key, Vec<String>>,
 }
 
+/// A virtual host that this node leads or follows.
+struct Source {
+    id: ShardId,
+    name: Name,
+}
+
 impl<'a> Sender<'a> {
     /// Sends all documents and indexes. Call it after `Journal::backup`, and before the first round.
     pub fn start(ingest: &'a Ingest, post: &Post<'_>) -> io::Result<Self> {
@@ -39,10 +44,11 @@ impl<'a> Sender<'a> {
         };
         let mut snapshots = 0;
         for shard in sender.shards() {
+            let collections = sender.collections(&shard)?;
             let noted = sender.note_indexes(&shard, FIRST_LIST_TIMEOUT);
             noted.map_err(io::Error::other)?;
-            for backlog in shard.look(Shard::backlogs) {
-                snapshots += usize::from(sender.snapshot(&shard, &backlog.collection, post)?);
+            for collection in &collections {
+                snapshots += usize::from(sender.snapshot(&shard, collection, post)?);
             }
         }
         post(Frame::Indexes(sender.changes.clone()).encode()?)?;
@@ -67,17 +73,42 @@ impl<'a> Sender<'a> {
         post(Frame::Indexes(self.changes.clone()).encode()?)
     }
 
-    /// The virtual hosts with collections in SQLite.
-    fn shards(&self) -> Vec<Arc<ShardDriver>> {
+    /// The virtual hosts that can have collections in SQLite.
+    fn shards(&self) -> Vec<Source> {
         if !self.ingest.store.is_sqlite() {
             return Vec::new();
         }
-        let all = self.ingest.node.shards.all();
-        all.filter(|shard| !shard.look(Shard::backlogs).is_empty())
-            .collect()
+        let node = &self.ingest.node;
+        let Some(cluster) = &node.cluster else {
+            let all = node.shards.all();
+            let all = all.filter(|shard| !shard.look(Shard::backlogs).is_empty());
+            let sources = all.map(|shard| Source {
+                id: shard.id,
+                name: shard.name.clone(),
+            });
+            return sources.collect();
+        };
+        let catalog = node.catalog.read();
+        let replicas = catalog.groups.iter().filter_map(|([name], group)| {
+            Some(Source {
+                id: cluster.engine().locate(GroupId(group.id), 0)?.shard,
+                name: name.clone(),
+            })
+        });
+        replicas.collect()
     }
 
-    fn note_indexes(&mut self, shard: &ShardDriver, timeout: Duration) -> Result<(), Error> {
+    fn collections(&self, source: &Source) -> io::Result<Vec<CollectionName>> {
+        let node = &self.ingest.node;
+        if let Some(cluster) = &node.cluster {
+            return super::copies::wait(self.ingest, cluster, &source.name);
+        }
+        let shard = node.shards.get(source.name.as_bytes());
+        let backlogs = shard.map_or_else(Vec::new, |shard| shard.look(Shard::backlogs));
+        Ok(backlogs.into_iter().map(|one| one.collection).collect())
+    }
+
+    fn note_indexes(&mut self, shard: &Source, timeout: Duration) -> Result<(), Error> {
         if self.ingest.is_being_deleted(&shard.name) {
             return Ok(());
         }
@@ -96,12 +127,7 @@ impl<'a> Sender<'a> {
     }
 
     /// Returns false, and sends nothing, if the collection has no table.
-    fn snapshot(
-        &self,
-        shard: &ShardDriver,
-        name: &CollectionName,
-        post: &Post<'_>,
-    ) -> io::Result<bool> {
+    fn snapshot(&self, shard: &Source, name: &CollectionName, post: &Post<'_>) -> io::Result<bool> {
         let Ingest { node, store, .. } = self.ingest;
         let key = Key::new(shard.id, &shard.name, name);
         let page = |after| (store.export(&key.vhost, name, after)).map_err(io::Error::other);

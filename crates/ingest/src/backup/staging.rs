@@ -63,7 +63,9 @@ impl Staging {
         backlogs: &Backlogs,
         chunks: &mut BTreeSet<Position>,
     ) -> Result<(), Error> {
-        let Ok(fact) = Fact::decode(payload, Content::Keep) else {
+        let logs = &backlogs.logs;
+        let fact = logs.fact_of(Position { shard, index });
+        let Some(Ok(fact)) = fact.map(|_| Fact::decode(payload, Content::Keep)) else {
             return Ok(());
         };
         for part in fact.parts() {
@@ -77,14 +79,15 @@ impl Staging {
                 }
                 let (body, mut bytes) = (published.extent.chunks, Vec::new());
                 part.encode(&mut bytes);
-                chunks.extend(body.indexes().map(|index| Position { shard, index }));
+                let indexes = body.indexes().map(|fact| logs.record_of(shard, fact));
+                chunks.extend(indexes.map(|index| Position { shard, index }));
                 let insert = "INSERT OR IGNORE INTO messages VALUES (?, ?, ?, ?, ?, ?, ?)";
                 self.0.prepare_cached(insert)?.execute(params![
                     shard.0,
                     entry.queue.number(),
                     entry.sequence.0,
                     entry.expires_at.unwrap_or_default(),
-                    body.first,
+                    logs.record_of(shard, body.first),
                     body.count,
                     bytes
                 ])?;

@@ -23,6 +23,9 @@ pub(crate) fn class_word(class: Class) -> &'static str {
 
 /// Class, size and content of an encoded fact.
 pub(crate) fn fact_line(class: Option<Class>, payload: &[u8]) -> String {
+    if let Some(text) = menzil_cluster::describe_record(payload) {
+        return format!("replication {} bytes {text}", payload.len());
+    }
     let fact = Fact::decode(payload, Content::Keep);
     let class = class.or_else(|| fact.as_ref().ok().map(Fact::class));
     let text = match &fact {

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use menzil_cluster::is_replica_record;
 use menzil_journal::{Disk, Dumped, Report, remains};
 use menzil_model::fact::{Content, Destination};
 use menzil_model::wire::Reader;
@@ -22,6 +23,8 @@ pub(crate) struct Names {
     exchanges: BTreeMap<(ShardId, ExchangeId), Name>,
     /// A shard may have had several, one after the other.
     virtual_hosts: BTreeMap<ShardId, BTreeSet<Name>>,
+    /// Whether the dump has had a replication record. A member stores every fact as a message.
+    pub(crate) is_member: bool,
 }
 
 impl Names {
@@ -71,15 +74,23 @@ impl Names {
         let read = |bytes| Fact::decode(bytes, Content::Skip).ok();
         if let Dumped::Checkpoint { shard, payload, .. } = *dumped {
             let mut reader = Reader::new(payload);
-            while let Some(fact) = reader.long_string().ok().and_then(read) {
-                self.learn(shard, &fact);
+            while let Ok(item) = reader.long_string() {
+                self.is_member |= is_replica_record(item);
+                if let Some(fact) = read(item) {
+                    self.learn(shard, &fact);
+                }
             }
+        } else if let Dumped::Record { payload, .. } = *dumped
+            && is_replica_record(payload)
+        {
+            self.is_member = true;
         } else if let Dumped::Record {
             position,
-            class: Class::Topology,
+            class,
             payload,
             ..
         } = *dumped
+            && (class == Class::Topology || self.is_member)
             && let Some(fact) = read(payload)
         {
             self.learn(position.shard, &fact);

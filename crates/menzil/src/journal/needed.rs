@@ -3,10 +3,11 @@
 //! Lacks content and judgement of bytes, which is the journal's. Invariant: facts are applied as
 //! a server applies them at its start, so what is missing here is missing there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use menzil_cluster::{Offline, Offsets, Recovery, is_replica_record};
 use menzil_core::{Shard, ShardSettings};
-use menzil_journal::{Damage, Quarantined, Replay, Report};
+use menzil_journal::{Damage, OpenError, Quarantined, Replay, Report};
 use menzil_model::fact::Content;
 use menzil_model::wire::Reader;
 use menzil_model::{Class, Fact, Name, Position, ShardId};
@@ -23,9 +24,63 @@ pub(crate) struct Needed {
     shards: BTreeMap<ShardId, Shard>,
     names: Names,
     census: Census,
+    /// Whether the directory has replication records.
+    pub(crate) is_member: bool,
+    /// Takes the records of a member's directory.
+    recovery: Option<Recovery>,
+    offsets: BTreeMap<ShardId, Offsets>,
+    /// The virtual hosts of a member's cluster that it has no replica of.
+    pub(crate) elsewhere: Vec<Name>,
 }
 
 impl Needed {
+    /// Calls `replay` to read a directory, and a second time if that turns out to be a member's.
+    pub(crate) fn read<T>(
+        replay: impl Fn(&mut Self) -> Result<T, OpenError>,
+    ) -> Result<(T, Self), OpenError> {
+        let mut needed = Self::default();
+        let first = replay(&mut needed)?;
+        if !needed.is_member {
+            return Ok((first, needed));
+        }
+        // It may hold the directory's lock.
+        drop(first);
+        needed = Self {
+            is_member: true,
+            recovery: Some(Recovery::new(ShardSettings::default())),
+            ..Self::default()
+        };
+        let second = replay(&mut needed)?;
+        needed
+            .take_replicas()
+            .map_err(|message| OpenError::Replay {
+                position: None,
+                message,
+            })?;
+        Ok((second, needed))
+    }
+
+    fn take_replicas(&mut self) -> Result<(), String> {
+        let Some(recovery) = self.recovery.take() else {
+            return Ok(());
+        };
+        let replicas = Offline::new(recovery.finish())?;
+        let catalog = replicas.catalog();
+        for (id, shard, offsets) in replicas.into_shards() {
+            self.shards.insert(id, shard);
+            self.offsets.insert(id, offsets);
+        }
+        let here: BTreeSet<Name> = self.virtual_hosts().into_values().collect();
+        for fact in catalog {
+            if let Fact::Catalogued { section, key, .. } = fact
+                && section.as_bytes() == b"group"
+            {
+                (self.elsewhere).extend(key.into_iter().filter(|name| !here.contains(name)));
+            }
+        }
+        Ok(())
+    }
+
     pub(crate) fn virtual_hosts(&self) -> VirtualHosts {
         let named = self
             .shards
@@ -43,14 +98,14 @@ impl Needed {
 
     /// Records of messages in queues, and of their bodies, that are in no segment.
     pub(crate) fn missing(&self, report: &Report) -> Vec<Position> {
-        let of_shard = |(id, state): (&ShardId, &Shard)| {
+        let of_shard = |id: &ShardId| {
             let shard = *id;
-            let missing = report.missing(shard, &needed(state));
+            let missing = report.missing(shard, &self.needed(shard));
             missing
                 .into_iter()
                 .map(move |index| Position { shard, index })
         };
-        self.shards.iter().flat_map(of_shard).collect()
+        self.shards.keys().flat_map(of_shard).collect()
     }
 
     /// A damaged record that a queue needs is a message, even if its header is gone.
@@ -61,20 +116,39 @@ impl Needed {
             .filter(|one| one.class == Class::Topology)
         {
             let Position { shard, index } = one.position;
-            let indexes = of_shards
-                .entry(shard)
-                .or_insert_with(|| self.shards.get(&shard).map(needed).unwrap_or_default());
+            let indexes = of_shards.entry(shard).or_insert_with(|| self.needed(shard));
             if indexes.binary_search(&index).is_ok() {
                 one.class = Class::Message;
             }
         }
     }
 
-    /// What each shard needs, as [`Shard::needs`] tells it.
+    /// What each shard needs, as [`Shard::needs`] tells it, but by journal index.
     pub(crate) fn needs(&self, each: &mut dyn FnMut(ShardId, u64, u64, u32)) {
-        for (id, state) in &self.shards {
-            state.needs(&mut |first, count, references| each(*id, first, count, references));
+        for id in self.shards.keys() {
+            self.needs_of(*id, &mut |first, count, references| {
+                each(*id, first, count, references)
+            });
         }
+    }
+
+    fn needs_of(&self, shard: ShardId, each: &mut dyn FnMut(u64, u64, u32)) {
+        let offsets = self.offsets.get(&shard);
+        let record_of = |fact| offsets.map_or(fact, |offsets| offsets.record_of(fact));
+        if let Some(state) = self.shards.get(&shard) {
+            state.needs(&mut |first, count, references| each(record_of(first), count, references));
+        }
+    }
+
+    /// Records that the shard needs, ascending.
+    fn needed(&self, shard: ShardId) -> Vec<u64> {
+        let mut needed = Vec::new();
+        self.needs_of(shard, &mut |first: u64, count, _| {
+            needed.extend((first..).take(usize::try_from(count).unwrap_or(usize::MAX)));
+        });
+        needed.sort_unstable();
+        needed.dedup();
+        needed
     }
 
     fn apply(
@@ -84,6 +158,10 @@ impl Needed {
         bytes: &[u8],
         is_checkpoint: bool,
     ) -> Result<(), String> {
+        self.is_member |= is_replica_record(bytes);
+        if self.is_member {
+            return Ok(());
+        }
         let fact = Fact::decode(bytes, Content::Skip).map_err(|error| error.to_string())?;
         self.names.learn(shard, &fact);
         self.census.learn(shard, &fact, is_checkpoint);
@@ -95,19 +173,11 @@ impl Needed {
     }
 }
 
-/// Records that the state needs, ascending.
-fn needed(state: &Shard) -> Vec<u64> {
-    let mut needed = Vec::new();
-    state.needs(&mut |first: u64, count, _| {
-        needed.extend((first..).take(usize::try_from(count).unwrap_or(usize::MAX)));
-    });
-    needed.sort_unstable();
-    needed.dedup();
-    needed
-}
-
 impl Replay for Needed {
     fn checkpoint(&mut self, shard: ShardId, index: u64, payload: &[u8]) -> Result<(), String> {
+        if let Some(recovery) = &mut self.recovery {
+            return recovery.checkpoint(shard, index, payload);
+        }
         let mut reader = Reader::new(payload);
         while !reader.is_empty() {
             let bytes = reader
@@ -118,7 +188,10 @@ impl Replay for Needed {
         Ok(())
     }
 
-    fn record(&mut self, position: Position, _: Class, payload: &[u8]) -> Result<(), String> {
+    fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String> {
+        if let Some(recovery) = &mut self.recovery {
+            return recovery.record(position, class, payload);
+        }
         self.apply(position.shard, position.index, payload, false)
     }
 

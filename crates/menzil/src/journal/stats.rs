@@ -10,8 +10,7 @@ use super::needed::Needed;
 
 /// A table of files, then sums.
 pub(crate) fn stats(disk: &OsDisk) -> Result<String, OpenError> {
-    let mut needed = Needed::default();
-    let mut inspection = Inspection::new(disk, &mut needed)?;
+    let (mut inspection, needed) = Needed::read(|needed| Inspection::new(disk, needed))?;
     let (mut records, mut found) = (0, 0);
     needed.needs(&mut |shard, first, count, references| {
         records += count;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use menzil_cluster::{GroupId, Members, NodeId, Placement};
 use menzil_model::Name;
-use menzil_peers::Peer;
+use menzil_peers::{Peer, Peers};
 use serde::{Deserialize, Serialize};
 
 use super::Catalog;
@@ -38,6 +38,8 @@ pub struct Group {
 #[serde(default)]
 pub struct ClusterEntry {
     pub next_group: u64,
+    /// The newest version of the cluster protocol that all members speak.
+    pub feature_level: u32,
 }
 
 /// A join token, by its digest.
@@ -90,6 +92,17 @@ impl Catalog {
 
     pub fn cluster_entry(&self) -> ClusterEntry {
         self.cluster.get([""; 0]).cloned().unwrap_or_default()
+    }
+
+    /// Makes `peers` refuse nodes below the cluster's feature level. Fails if this node is below it.
+    pub(crate) fn enforce_feature_level(&self, peers: &Peers) -> Result<(), String> {
+        let level = self.cluster_entry().feature_level;
+        peers.require_protocol(level).map_err(|version| {
+            format!(
+                "the cluster has feature level {level}, which version {version} does not support: \
+                 install the release that the other members run"
+            )
+        })
     }
 
     /// The intended membership of every group. Every member has the catalog.

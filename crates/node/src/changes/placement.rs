@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use menzil_cluster::NodeId;
 
 use super::Draft;
-use crate::catalog::cluster::{ClusterEntry, Group, VHOST_VOTERS};
+use crate::catalog::cluster::{Group, VHOST_VOTERS};
 use crate::cluster::View;
 
 /// How many groups each node that may have replicas leads, and votes in.
@@ -19,7 +19,7 @@ struct Load<'a> {
 }
 
 impl Draft<'_> {
-    pub(super) fn place_groups(&mut self, view: &View) {
+    pub(crate) fn place_groups(&mut self, view: &View) {
         let nodes = self.catalog.staying_nodes();
         let mut load = Load::new(view, &nodes);
         let mut groups: BTreeMap<_, Group> = BTreeMap::new();
@@ -37,7 +37,7 @@ impl Draft<'_> {
         }
         for name in &self.vhosts {
             if self.catalog.groups.get([name]).is_none() {
-                let entry = self.catalog.cluster_entry();
+                let mut entry = self.catalog.cluster_entry();
                 let (id, voters) = (entry.next_group, load.found());
                 let founders = voters.clone();
                 let group = Group {
@@ -46,8 +46,8 @@ impl Draft<'_> {
                     voters,
                 };
                 self.catalog.groups.set([name.clone()], group);
-                let next_group = id + 1;
-                self.catalog.cluster.set([], ClusterEntry { next_group });
+                entry.next_group = id + 1;
+                self.catalog.cluster.set([], entry);
             }
         }
     }

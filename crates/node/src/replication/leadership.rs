@@ -143,6 +143,7 @@ fn apply_catalog(
     facts
         .iter()
         .try_for_each(|fact| changed.apply_as_change(fact))?;
+    changed.enforce_feature_level(&cluster.peers)?;
     node.catalog.replace(&changed, &facts);
     let has_members = is_whole || changed.members.changes().next().is_some();
     if has_members && changed.members.iter().next().is_some() {

@@ -43,6 +43,7 @@ pub(super) fn open(
         .catalog()
         .iter()
         .try_for_each(|fact| catalog.apply(fact))?;
+    catalog.enforce_feature_level(&peers)?;
     store.recovered(catalog);
     let options = Options {
         node: peers.me().id,
@@ -102,7 +103,11 @@ pub fn prepare_first_member(node: &Node, me: &Peer) -> Result<(), ChangeError> {
             next_group = next_group.max(group.id + 1);
             catalog.groups.set([shard.name.clone()], group);
         }
-        catalog.cluster.set([], ClusterEntry { next_group });
+        let entry = ClusterEntry {
+            next_group,
+            feature_level: menzil_peers::Version::current().protocol_max,
+        };
+        catalog.cluster.set([], entry);
         Ok(())
     })
 }

@@ -1,0 +1,119 @@
+//! Removes nodes from a cluster, and rebalances it.
+
+use std::time::Duration;
+
+use menzil_node::cluster::Cluster;
+use menzil_node::operations::rebalance::{self, Step};
+use menzil_node::operations::removal::{self, Progress};
+
+use super::prelude::*;
+
+/// The pause between the steps of a rebalance in the background, and their number.
+const STEP_PAUSE: Duration = Duration::from_secs(1);
+const STEPS_MAX: usize = 3600;
+
+pub(super) fn routes() -> Routes {
+    Routes::default()
+        .routes(routes!(begin_removal))
+        .routes(routes!(show_removal))
+        .routes(routes!(rebalance_step))
+        .routes(routes!(rebalance_queues))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Removal {
+    /// The node's name.
+    node: String,
+    /// Whether to proceed although the remaining nodes lack a quorum. Default: false.
+    force: Option<bool>,
+}
+
+/// Begins to remove a node, and returns its `id`. The removal continues in the background.
+#[utoipa::path(post, path = "/api/cluster/removals", tag = "service", request_body = Removal)]
+async fn begin_removal(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Body(asked): Body<Removal>,
+) -> Reply {
+    blocking(move || {
+        let (cluster, by) = (cluster_of(&node)?, &caller.identity.name);
+        let is_forced = asked.force.unwrap_or_default();
+        let begun = removal::begin((&node, cluster), by, &asked.node, is_forced)?;
+        ok(&json!({
+            "id": begun.id,
+            "is_this_node": begun.id == cluster.me(),
+            "lacks_quorum": begun.lacks_quorum,
+        }))
+    })
+    .await
+}
+
+/// Returns whether a node is `removed`, and otherwise what the removal is `waiting_for`.
+#[utoipa::path(get, path = "/api/cluster/removals/{id}", tag = "service")]
+async fn show_removal(State(node): State<Arc<Node>>, _: Monitor, Path(id): Path<String>) -> Reply {
+    let known = node.cluster.as_ref().zip(id.parse().ok());
+    let progress = known
+        .and_then(|(cluster, id)| removal::progress(&node.catalog.read(), &cluster.view(), id));
+    ok(&match progress.ok_or_else(ApiError::not_found)? {
+        Progress::Leaving(groups) => json!({"removed": false, "waiting_for": groups}),
+        Progress::Removed => json!({"removed": true}),
+    })
+}
+
+/// Takes one step towards evenly spread replicas and leaders. Repeat it until `balanced` is true.
+#[utoipa::path(post, path = "/api/cluster/rebalance", tag = "service")]
+async fn rebalance_step(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+) -> Reply {
+    ok(&match step(node, caller.identity.name.clone()).await? {
+        Step::Waiting(groups) => json!({"balanced": false, "waiting_for": groups}),
+        Step::Balanced(leaders) => json!({"balanced": true, "leaders": leaders}),
+    })
+}
+
+/// Rebalances a cluster in the background. Has no effect on a single node.
+#[utoipa::path(post, path = "/api/rebalance/queues", tag = "node")]
+async fn rebalance_queues(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+) -> Reply {
+    static RUNNING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let by = caller.identity.name.clone();
+    if let Step::Waiting(_) = step(Arc::clone(&node), by.clone()).await?
+        && let Ok(running) = RUNNING.try_lock()
+    {
+        tokio::spawn(async move {
+            let _running = running;
+            for _ in 0..STEPS_MAX {
+                if !node.sleep(STEP_PAUSE).await
+                    || matches!(
+                        step(Arc::clone(&node), by.clone()).await,
+                        Ok(Step::Balanced(_))
+                    )
+                {
+                    break;
+                }
+            }
+        });
+    }
+    no_content()
+}
+
+async fn step(node: Arc<Node>, by: menzil_model::Name) -> Result<Step, ApiError> {
+    blocking(move || match &node.cluster {
+        Some(cluster) => Ok(rebalance::step(&node, cluster, &by)?),
+        None => Ok(Step::Balanced(std::collections::BTreeMap::new())),
+    })
+    .await
+}
+
+fn cluster_of(node: &Node) -> Result<&Cluster, ApiError> {
+    (node.cluster.as_ref()).ok_or_else(|| ApiError::bad_request("this node is not in a cluster"))
+}
+
+/// 409, for a drain or a stop that was not forced.
+pub(super) fn quorum_critical(reason: String) -> ApiError {
+    ApiError::new(StatusCode::CONFLICT, "quorum_critical", reason)
+}

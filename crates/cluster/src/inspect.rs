@@ -1,0 +1,136 @@
+//! Reads the replicated logs of a directory that no engine runs on, for `menzil journal` and restores.
+
+use std::collections::BTreeMap;
+
+use menzil_journal::{Disk, Dumped, OpenError, dump_unlocked};
+use menzil_model::wire::Reader;
+use menzil_model::{Position, ShardId};
+
+use crate::group::Members;
+use crate::offsets::Offsets;
+use crate::record::{Record, Start, Vote};
+
+/// Which journal records are facts of a log. In a single node's directory, all of them are.
+#[derive(Debug, Default)]
+pub struct Logs(BTreeMap<ShardId, Extent>);
+
+#[derive(Debug, Default)]
+struct Extent {
+    offsets: Offsets,
+    last_fact: u64,
+    is_vacant: bool,
+}
+
+impl Logs {
+    /// Reads the whole directory, without taking its lock.
+    pub fn read<D: Disk>(disk: &D) -> Result<Self, OpenError> {
+        let (mut logs, mut ends) = (Self::default(), BTreeMap::new());
+        dump_unlocked(disk, &mut |dumped| {
+            if let Some((Position { shard, index }, payload)) = first_item(dumped) {
+                // Records that a checkpoint covers, and copies in cold files, come out of order.
+                let is_next = ends.get(&shard).is_none_or(|end| index > *end);
+                if is_next {
+                    ends.insert(shard, index);
+                    if let Ok(Some(record)) = Record::decode(payload) {
+                        logs.0.entry(shard).or_default().follow(index, record);
+                    }
+                }
+            }
+        })?;
+        Ok(logs)
+    }
+
+    /// Whether the directory is that of a cluster member, or a backup of one.
+    pub fn is_replicated(&self) -> bool {
+        !self.0.is_empty()
+    }
+
+    /// Whether the shard's replica was retired, or never completely received.
+    pub fn is_vacant(&self, shard: ShardId) -> bool {
+        self.0.get(&shard).is_some_and(|log| log.is_vacant)
+    }
+
+    /// The fact index of a record. `None` if its entry is incomplete or was superseded.
+    pub fn fact_of(&self, Position { shard, index }: Position) -> Option<u64> {
+        self.0.get(&shard).map_or(Some(index), |log| {
+            let fact = log.offsets.fact_of(index);
+            fact.filter(|fact| *fact <= log.last_fact)
+        })
+    }
+
+    /// The journal index of a fact.
+    pub fn record_of(&self, shard: ShardId, fact: u64) -> u64 {
+        (self.0.get(&shard)).map_or(fact, |log| log.offsets.record_of(fact))
+    }
+}
+
+impl Extent {
+    fn follow(&mut self, index: u64, record: Record) {
+        match record {
+            Record::Start(start) => {
+                (self.offsets, self.last_fact) = (start.offsets, start.point.fact);
+                self.is_vacant = false;
+            }
+            Record::Trailer { summary, .. } => {
+                (self.offsets).note(summary.first_fact, index.saturating_sub(summary.count));
+                self.last_fact = summary.last_fact();
+            }
+            Record::Staged(_) | Record::Retired(_) => self.is_vacant = true,
+            Record::Vote(_) => {}
+        }
+    }
+}
+
+/// A record, or the first item of a checkpoint.
+fn first_item<'a>(dumped: &Dumped<'a>) -> Option<(Position, &'a [u8])> {
+    if let Dumped::Checkpoint {
+        shard,
+        index,
+        payload,
+    } = *dumped
+    {
+        let item = Reader::new(payload).long_string().unwrap_or_default();
+        return Some((Position { shard, index }, item));
+    }
+    if let Dumped::Record {
+        position, payload, ..
+    } = *dumped
+    {
+        return Some((position, payload));
+    }
+    None
+}
+
+/// A replication record as one line of text. `None` for a fact.
+pub fn describe_record(payload: &[u8]) -> Option<String> {
+    Some(match Record::decode(payload).transpose()? {
+        Ok(Record::Trailer {
+            index,
+            term,
+            commit,
+            summary,
+        }) => format!(
+            "Trailer entry={index} term={term} commit={commit} first-fact={} facts={}{}",
+            summary.first_fact,
+            summary.count,
+            summary.members.as_deref().map(members).unwrap_or_default()
+        ),
+        Ok(Record::Vote(Vote { term, node })) => format!("Vote term={term} node={node}"),
+        Ok(Record::Start(Start { group, point, .. })) => format!(
+            "Start group={} entry={} term={} fact={}{}",
+            group.0,
+            point.index,
+            point.term,
+            point.fact,
+            members(&point.members)
+        ),
+        Ok(Record::Staged(group)) => format!("Staged group={}", group.0),
+        Ok(Record::Retired(Some(tombstone))) => format!("Retired group={}", tombstone.group.0),
+        Ok(Record::Retired(None)) => "Retired".to_owned(),
+        Err(why) => format!("cannot be decoded: {why}"),
+    })
+}
+
+fn members(Members { voters, learners }: &Members) -> String {
+    format!(" voters={voters:?} learners={learners:?}")
+}

@@ -1,0 +1,116 @@
+//! The replicas of a node that has left its cluster: after the loss of a majority, or in a backup.
+//!
+//! Every complete entry counts, because a node learns of a commit only later. An entry that was
+//! never committed holds requests that got no answer, and those may take effect.
+
+use menzil_core::Shard;
+use menzil_journal::{Disk, Journal};
+use menzil_model::{Class, Fact, ShardId};
+
+use crate::entry::Summary;
+use crate::group::{GroupId, Members, NodeId};
+use crate::offsets::Offsets;
+use crate::record::{Record, Start, Vote};
+use crate::recovery::Recovered;
+use crate::replica::Stored;
+use crate::state::State;
+
+/// One replica of each group, with its whole log applied.
+pub struct Offline {
+    replicas: Vec<Stored>,
+    /// Shards whose replica a snapshot has replaced.
+    replaced: Vec<ShardId>,
+}
+
+impl Offline {
+    pub fn new(recovered: Recovered) -> Result<Self, String> {
+        let mut all: Vec<Stored> = (recovered.replicas.into_iter().map(|one| one.0)).collect();
+        all.sort_by_key(|one| (one.group, std::cmp::Reverse(one.applied.point.index)));
+        let (mut replicas, mut replaced) = (Vec::<Stored>::new(), Vec::new());
+        for mut stored in all {
+            if replicas.last().is_some_and(|one| one.group == stored.group) {
+                replaced.push(stored.shard);
+            } else {
+                stored.apply_through(stored.slots.last_index())?;
+                replicas.push(stored);
+            }
+        }
+        Ok(Self { replicas, replaced })
+    }
+
+    /// In ascending order.
+    pub fn groups(&self) -> Vec<GroupId> {
+        self.replicas.iter().map(|one| one.group).collect()
+    }
+
+    /// The catalog's entries.
+    pub fn catalog(&self) -> Vec<Fact> {
+        match self.replicas.first().map(|one| &one.state) {
+            Some(State::Catalog(table)) => table.facts(),
+            Some(State::Shard(_)) | None => Vec::new(),
+        }
+    }
+
+    /// The virtual hosts. Their states name records by fact index.
+    pub fn into_shards(self) -> Vec<(ShardId, Shard, Offsets)> {
+        let replicas = self.replicas.into_iter();
+        let shards = replicas.filter_map(|one| match one.state {
+            State::Shard(shard) => Some((one.shard, *shard, one.slots.offsets)),
+            State::Catalog(_) => None,
+        });
+        shards.collect()
+    }
+
+    /// Makes `node` the only voter of every group, commits `change` to the catalog, and closes the
+    /// journal. After a crash it must be repeated before an engine starts.
+    pub fn force_single_voter<D: Disk>(
+        self,
+        journal: &Journal<D>,
+        node: NodeId,
+        change: &Fact,
+    ) -> Result<(), String> {
+        for shard in self.replaced {
+            write(journal, shard, &Record::Retired(None));
+        }
+        for stored in self.replicas {
+            let mut start = Start {
+                group: stored.group,
+                vote: Vote::default().at_least(stored.vote.term.max(stored.applied.point.term) + 1),
+                point: stored.applied.point,
+                offsets: stored.slots.offsets,
+            };
+            if start.group == GroupId::CATALOG {
+                append_entry(journal, stored.shard, &mut start, change);
+            }
+            start.point.members = Members::voting(vec![node]);
+            write(journal, stored.shard, &Record::Start(start));
+        }
+        journal.finish().map_err(|error| error.to_string())
+    }
+}
+
+/// Appends an entry with one fact, and moves `start` behind it.
+fn append_entry<D: Disk>(journal: &Journal<D>, shard: ShardId, start: &mut Start, fact: &Fact) {
+    let record = journal.append(shard, Class::Message, 0, |out| fact.encode(out));
+    let summary = Summary {
+        first_fact: start.point.fact + 1,
+        count: 1,
+        time_ms: start.point.time_ms,
+        ends_batch: true,
+        members: None,
+    };
+    let commit = start.point.index;
+    start.offsets.note(summary.first_fact, record.index);
+    start.point.pass(start.vote.term, &summary);
+    let trailer = Record::Trailer {
+        index: start.point.index,
+        term: start.point.term,
+        commit,
+        summary,
+    };
+    write(journal, shard, &trailer);
+}
+
+fn write<D: Disk>(journal: &Journal<D>, shard: ShardId, record: &Record) {
+    journal.append(shard, Class::Topology, 0, |out| record.encode(out));
+}

@@ -1,0 +1,115 @@
+//! The commands that change a cluster: removing a node, and rebalancing.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::{Context, poll};
+use crate::error::{Error, Exit, Found as _};
+use crate::output::{field, text};
+
+/// Lets the transfers of one step finish before the next is planned.
+const STEP_PAUSE: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(crate) enum Verb {
+    /// Remove a node from the cluster
+    ///
+    /// Exits when its replicas have moved. The node may be running or not.
+    ForgetClusterNode {
+        /// As `cluster_status` shows it
+        #[arg(value_name = "NODE")]
+        name: String,
+        /// Proceed even if the other nodes lack a quorum
+        #[arg(long)]
+        force: bool,
+    },
+    /// Spread leaders and replicas evenly over the nodes
+    ///
+    /// Closes the connections of each virtual host whose leader moves.
+    #[command(alias = "post_upgrade")]
+    Rebalance {
+        /// Accepted for rabbitmq-queues compatibility; ignored.
+        #[arg(hide = true, value_parser = ["all", "classic", "quorum", "stream"])]
+        kind: Option<String>,
+    },
+}
+
+impl Verb {
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        match self {
+            Self::ForgetClusterNode { name, force } => forget(context, &name, force),
+            Self::Rebalance { .. } => rebalance(context),
+        }
+    }
+}
+
+fn forget(context: &Context, name: &str, force: bool) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    output.banner(&format!("Removing node {name} from the cluster"));
+    let request = json!({"node": name, "force": force});
+    let begun = client.post(&["cluster", "removals"], &request)?;
+    if field(&begun, "lacks_quorum") == true {
+        output.remark("The node is leaving. It is removed once the other nodes have a quorum.");
+        return Ok(());
+    }
+    let (id, is_own) = (text(field(&begun, "id")), field(&begun, "is_this_node"));
+    let (mut progress, mut has_stopped) = (Value::Null, false);
+    let is_done = poll(context.timeout, || {
+        match client.get(&["cluster", "removals", &id]) {
+            Ok(answer) => progress = answer,
+            // A node exits when it is removed.
+            Err(error) if is_own == true && error.is_unanswered => has_stopped = true,
+            Err(error) if error.status == Some(503) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(has_stopped || field(&progress, "removed") == true)
+    })?;
+    if !is_done {
+        return Err(timed_out(&progress, "the removal continues"));
+    }
+    output.remark(if has_stopped {
+        "The node has stopped. Confirm its removal with `cluster_status` on another node."
+    } else {
+        "The node is removed."
+    });
+    Ok(())
+}
+
+fn rebalance(context: &Context) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    output.banner("Rebalancing queue leaders");
+    let mut step = Value::Null;
+    let is_done = poll(context.timeout, || {
+        if !step.is_null() {
+            std::thread::sleep(STEP_PAUSE);
+        }
+        // RabbitMQ and release 0.1.0 have only the second route.
+        step = match client.post(&["cluster", "rebalance"], &json!({})).found() {
+            Ok(Some(step)) => step,
+            Ok(None) => client.post(&["rebalance", "queues"], &json!({}))?,
+            Err(error) if error.status == Some(503) => {
+                json!({"balanced": false, "waiting_for": format!("a leader ({error})")})
+            }
+            Err(error) => return Err(error),
+        };
+        Ok(field(&step, "balanced") != false)
+    })?;
+    if !is_done {
+        return Err(timed_out(&step, "run the command again to continue"));
+    }
+    let leaders = field(&step, "leaders").as_object().into_iter().flatten();
+    let rows: Vec<_> = (leaders.map(|(node, count)| vec![json!(node), count.clone()])).collect();
+    if !rows.is_empty() {
+        output.table(&["node", "vhosts_led"], &rows);
+    }
+    Ok(())
+}
+
+fn timed_out(progress: &Value, outcome: &str) -> Error {
+    let groups = field(progress, "waiting_for").as_str();
+    let groups = groups.unwrap_or("the catalog's leader");
+    Exit::Timeout.because(format!("timed out waiting for {groups}; {outcome}"))
+}

@@ -1,0 +1,67 @@
+//! Waits for a cluster member's copies of the collections. An entry is settled once a majority has
+//! its row, so this node can have dropped an entry whose row it has yet to receive.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::{Duration, Instant};
+
+use menzil_core::{BacklogView, Shard};
+use menzil_model::{CollectionName, Name, QueueId, text_of};
+use menzil_node::cluster::Cluster;
+
+use crate::Ingest;
+
+const PATIENCE: Duration = Duration::from_secs(20);
+const POLL_EVERY: Duration = Duration::from_millis(50);
+
+/// Blocks until the copies have the rows of all entries that are settled by now. Returns the
+/// collections that have had an entry; the copy of any other is left from a deleted one.
+pub(super) fn wait(
+    ingest: &Ingest,
+    cluster: &Cluster,
+    vhost: &Name,
+) -> io::Result<Vec<CollectionName>> {
+    let (deadline, mut targets) = (Instant::now() + PATIENCE, BTreeMap::<QueueId, u64>::new());
+    loop {
+        if let Some(mut backlogs) = backlogs(ingest, cluster, vhost) {
+            backlogs.retain(|backlog| backlog.last.0 > 0);
+            let mut is_complete = true;
+            for backlog in &backlogs {
+                let next = backlog.head.unwrap_or(backlog.last);
+                let target = *targets.entry(backlog.id).or_insert(next.0);
+                is_complete &= stored(ingest, vhost, &backlog.collection)? >= target;
+            }
+            if is_complete {
+                return Ok(backlogs.into_iter().map(|one| one.collection).collect());
+            }
+        }
+        if Instant::now() > deadline {
+            return Err(io::Error::other(format!(
+                "this node's collections of vhost '{vhost}' are behind or cannot be written: run \
+                 `menzil doctor`, or use another node"
+            )));
+        }
+        std::thread::sleep(POLL_EVERY);
+    }
+}
+
+/// `None` while this node changes between leader and follower.
+fn backlogs(ingest: &Ingest, cluster: &Cluster, vhost: &Name) -> Option<Vec<BacklogView>> {
+    if let Some(shard) = ingest.node.shards.get(vhost.as_bytes()) {
+        let backlogs = shard.look(Shard::backlogs);
+        return (!shard.marks.is_over()).then_some(backlogs);
+    }
+    let group = cluster.group_of(vhost.as_bytes());
+    let engine = cluster.engine();
+    match group.filter(|group| engine.locate(*group, 0).is_some()) {
+        Some(group) => Some(engine.follower_shard(group)?.0.backlogs()),
+        None => Some(Vec::new()),
+    }
+}
+
+/// The last sequence that this node's copy has.
+fn stored(ingest: &Ingest, vhost: &Name, name: &CollectionName) -> io::Result<u64> {
+    let (vhost, no_rows) = (text_of(vhost.as_bytes()), i64::MAX.cast_unsigned());
+    let page = ingest.store.export(&vhost, name, no_rows);
+    Ok((page.map_err(io::Error::other)?).map_or(0, |(cursor, _)| cursor.sequence))
+}

@@ -1,0 +1,48 @@
+//! What `menzil journal` says about the directory of a cluster member.
+//!
+//! Invariant: a repair never drops a member's records. It has acknowledged them, and a quorum may
+//! count on that.
+
+use std::path::Path;
+
+use menzil_journal::Report;
+use menzil_model::{Escaped, Name, Position};
+
+use super::findings;
+use super::lost::Lost;
+use super::needed::Needed;
+use crate::Failure;
+
+/// The findings, without their effects on a single node.
+pub(super) fn describe(report: &Report, missing: &[Position], needed: &Needed) -> String {
+    let text = findings::describe(report, missing, &needed.virtual_hosts(), &Lost::new());
+    let lines = text.split_inclusive('\n');
+    let mut text: String = lines.filter(|line| !line.starts_with("effect: ")).collect();
+    if let Some(names) = quoted_names(&needed.elsewhere) {
+        text.push_str("warning: these virtual hosts have no replica here, only on other nodes: ");
+        text.push_str(&names);
+        text.push('\n');
+    }
+    text
+}
+
+/// Whether no record is lost, so that a repair only rewrites redundant data.
+pub(super) fn is_repairable(report: &Report, missing: &[Position]) -> bool {
+    report.quarantined.is_empty() && report.refusals.is_empty() && missing.is_empty()
+}
+
+pub(super) fn damaged(dir: &Path) -> Failure {
+    Failure::new(format!(
+        "{}: damaged (see above), and the records of a cluster member cannot be repaired. Remove \
+         the node with `menzil ctl forget_cluster_node`, then join again with an empty data \
+         directory; if there is no other member, restore an intact backup",
+        dir.display()
+    ))
+}
+
+/// Such as `"a", "b"`. `None` if there are none.
+pub(crate) fn quoted_names(names: &[Name]) -> Option<String> {
+    let quoted = |name: &Name| format!("\"{}\"", Escaped(name.as_bytes()));
+    let names: Vec<String> = names.iter().map(quoted).collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}

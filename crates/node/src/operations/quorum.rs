@@ -1,0 +1,52 @@
+//! Refuses to take a node out of service if a quorum depends on it.
+
+use menzil_cluster::{GroupId, NodeId};
+
+use super::name_groups;
+use crate::driver::Node;
+
+/// Fails, with the reason, if a group would lose its quorum without this node.
+pub fn check_stop(node: &Node) -> Result<(), String> {
+    check(node, "stopping", &[])
+}
+
+/// As [`check_stop`], but counts other drained nodes as stopped, which they are about to be.
+pub fn check_drain(node: &Node) -> Result<(), String> {
+    let Some(cluster) = &node.cluster else {
+        return Ok(());
+    };
+    let mut drained = cluster.view().alive.clone();
+    let engine = cluster.engine();
+    drained.retain(|id| engine.is_draining(*id));
+    drop(engine);
+    check(node, "draining", &drained)
+}
+
+fn check(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), String> {
+    let catalog = node.catalog.read();
+    let Some(cluster) = (node.cluster.as_ref()).filter(|_| catalog.members.iter().len() > 1) else {
+        return Ok(());
+    };
+    let (view, placements, me) = (cluster.view(), catalog.placements(), cluster.me());
+    let is_critical = |group: GroupId| {
+        let claim = view.claims.get(&group);
+        let intended = placements.get(&group).map(|one| &one.members);
+        let is_alive = |id: NodeId| view.alive.contains(&id);
+        let stays = |id: NodeId| {
+            let is_behind = claim.is_some_and(|claim| claim.behind.contains(&id));
+            id != me && is_alive(id) && !is_behind && !absent.contains(&id)
+        };
+        (claim.map(|claim| &claim.members).or(intended)).is_some_and(|members| {
+            members.voters.contains(&me)
+                && members.has_quorum(is_alive)
+                && !members.has_quorum(stays)
+        })
+    };
+    name_groups(&catalog, is_critical).map_or(Ok(()), |groups| {
+        Err(format!(
+            "{action} {} would lose the quorum of {groups}: start or revive the other nodes and \
+             run `menzil ctl await_online_quorum_plus_one`, or use --force",
+            cluster.peers.me().name
+        ))
+    })
+}

@@ -1,0 +1,123 @@
+//! Spreads the replicas and leaders of virtual hosts evenly over the nodes that are in service.
+//!
+//! It works in steps, which the caller repeats: first the catalog gets the new voters, and once the
+//! groups have them, the leaders move.
+
+mod plan;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use menzil_cluster::{GroupId, NodeId};
+use menzil_model::Name;
+
+use super::name_groups;
+use crate::catalog::Catalog;
+use crate::changes::{ChangeError, change};
+use crate::cluster::{Cluster, View};
+use crate::driver::Node;
+
+const TRANSFER: &str = "transfer-leaders";
+
+pub enum Step {
+    /// These groups are moving, or have no leader.
+    Waiting(String),
+    /// The number of virtual hosts that each node leads.
+    Balanced(BTreeMap<String, usize>),
+}
+
+pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+    let node = Arc::clone(node);
+    (cluster.peers).answer(TRANSFER, move |_, transfers: Vec<(u64, NodeId)>| {
+        if let Some(cluster) = &node.cluster {
+            transfer_here(cluster, &transfers);
+        }
+        std::future::ready(())
+    });
+}
+
+/// Takes the next step. Blocks the thread.
+pub fn step(node: &Node, cluster: &Cluster, by: &Name) -> Result<Step, ChangeError> {
+    (cluster.catalog_leader()).map_err(|why| ChangeError::Unavailable(why.to_string()))?;
+    let nodes = in_service(&node.catalog.read(), cluster);
+    if move_replicas(&mut Catalog::clone(&node.catalog.read()), &nodes) {
+        change(node, by, |draft| {
+            Ok(move_replicas(&mut draft.catalog, &nodes))
+        })?;
+    }
+    let (catalog, view) = (node.catalog.read(), cluster.view());
+    if let Some(groups) = unsettled(&catalog, &view) {
+        return Ok(Step::Waiting(groups));
+    }
+    let groups = catalog.groups.iter();
+    let claims: Vec<_> =
+        (groups.filter_map(|(_, one)| view.claims.get(&GroupId(one.id)))).collect();
+    let moves = plan::leaders(&claims, &nodes);
+    if let Some(groups) = name_groups(&catalog, |group| moves.contains_key(&group)) {
+        transfer(cluster, &view, &moves);
+        return Ok(Step::Waiting(groups));
+    }
+    let counts = catalog.members.iter().map(|(_, member)| {
+        let led = claims.iter().filter(|one| one.leader == member.peer.id);
+        (member.peer.name.clone(), led.count())
+    });
+    Ok(Step::Balanced(counts.collect()))
+}
+
+/// The nodes that are running, and neither drained nor leaving.
+fn in_service(catalog: &Catalog, cluster: &Cluster) -> Vec<NodeId> {
+    let mut nodes = catalog.staying_nodes();
+    let engine = cluster.engine();
+    nodes.retain(|id| engine.is_alive(*id) && !engine.is_draining(*id));
+    nodes
+}
+
+/// Returns whether any has moved.
+fn move_replicas(catalog: &mut Catalog, nodes: &[NodeId]) -> bool {
+    let groups = catalog.groups.iter();
+    let (keys, mut groups): (Vec<_>, Vec<_>) =
+        groups.map(|(key, one)| (key.clone(), one.clone())).unzip();
+    let has_moved = plan::replicas(&mut groups, nodes);
+    for (key, group) in keys.into_iter().zip(groups) {
+        catalog.groups.set(key, group);
+    }
+    has_moved
+}
+
+/// The virtual hosts that have no leader, or still lack a running voter that they are meant to have.
+fn unsettled(catalog: &Catalog, view: &View) -> Option<String> {
+    let placements = catalog.placements();
+    name_groups(catalog, |group| {
+        let both = view.claims.get(&group).zip(placements.get(&group));
+        group != GroupId::CATALOG
+            && both.is_none_or(|(claim, intended)| {
+                let is_alive = |id| view.alive.contains(&id);
+                !claim.members.is_same(&intended.members) && intended.members.all().all(is_alive)
+            })
+    })
+}
+
+/// A transfer that fails is planned again by the next step.
+fn transfer(cluster: &Cluster, view: &View, moves: &BTreeMap<GroupId, NodeId>) {
+    let mut by_leader: BTreeMap<NodeId, Vec<(u64, NodeId)>> = BTreeMap::new();
+    for (group, to) in moves {
+        if let Some(claim) = view.claims.get(group) {
+            (by_leader.entry(claim.leader).or_default()).push((group.0, *to));
+        }
+    }
+    for (leader, transfers) in by_leader {
+        if leader == cluster.me() {
+            transfer_here(cluster, &transfers);
+        } else {
+            let peers = Arc::clone(&cluster.peers);
+            cluster
+                .block_on(async move { peers.call::<_, ()>(leader, TRANSFER, &transfers).await });
+        }
+    }
+}
+
+fn transfer_here(cluster: &Cluster, transfers: &[(u64, NodeId)]) {
+    for (group, to) in transfers {
+        cluster.engine().transfer(GroupId(*group), *to);
+    }
+}

@@ -1,0 +1,74 @@
+//! Turns the journal of a cluster's member into that of the only member of a new cluster.
+
+use menzil_base::config::Settings;
+use menzil_cluster::{GroupId, Offline, Recovery};
+use menzil_core::ShardSettings;
+use menzil_journal::{Journal, OsDisk};
+use menzil_model::{Fact, Name};
+use menzil_peers::Peer;
+
+use super::data_dir;
+use crate::catalog::Catalog;
+
+/// An open journal, which holds the data directory's lock.
+pub struct Refounding {
+    journal: Journal<OsDisk>,
+    replicas: Offline,
+    catalog: Catalog,
+}
+
+impl Refounding {
+    /// Reads the data directory of a stopped node.
+    pub fn open(settings: &Settings) -> Result<Self, String> {
+        let mut recovery = Recovery::new(ShardSettings::default());
+        let journal = data_dir::open_journal(settings, &mut recovery)?;
+        let (replicas, mut catalog) = (Offline::new(recovery.finish())?, Catalog::default());
+        for fact in replicas.catalog() {
+            catalog.apply(&fact)?;
+        }
+        if catalog.members.iter().len() == 0 {
+            return Err(format!(
+                "{} has no replica of the cluster's catalog: use another member's data directory",
+                settings.data_dir.display()
+            ));
+        }
+        Ok(Self {
+            journal,
+            replicas,
+            catalog,
+        })
+    }
+
+    /// The virtual hosts of which the directory has no replica.
+    pub fn lost_vhosts(&self) -> Vec<Name> {
+        let (groups, kept) = (self.catalog.groups.iter(), self.replicas.groups());
+        let lost = groups.filter(|(_, group)| !kept.contains(&GroupId(group.id)));
+        lost.map(|([name], _)| name.clone()).collect()
+    }
+
+    /// Makes `me` the only member and voter. Lost virtual hosts start empty. Returns the journal,
+    /// which is closed but keeps the lock.
+    pub fn commit(self, me: &Peer) -> Result<impl Sized + use<>, String> {
+        let (mut catalog, kept) = (self.catalog.clone(), self.replicas.groups());
+        catalog.members.remove_where(|_| true);
+        catalog.removed.remove_where(|_| true);
+        catalog.tokens.remove_where(|_| true);
+        catalog.add_member(me.clone());
+        let mut entry = catalog.cluster_entry();
+        // A replica that the catalog does not know yet must not become a later virtual host's.
+        entry.next_group = (entry.next_group).max(kept.last().map_or(0, |last| last.0 + 1));
+        for (key, group) in self.catalog.groups.iter() {
+            let mut group = group.clone();
+            (group.founders, group.voters) = (Vec::new(), vec![me.id]);
+            if !kept.contains(&GroupId(group.id)) {
+                (group.id, group.founders) = (entry.next_group, vec![me.id]);
+                entry.next_group += 1;
+            }
+            catalog.groups.set(key.clone(), group);
+        }
+        catalog.cluster.set([], entry);
+        let change = Fact::Group(catalog.take_changes());
+        (self.replicas).force_single_voter(&self.journal, me.id, &change)?;
+        Ok(self.journal)
+    }
+}

@@ -1,0 +1,128 @@
+//! Starts a new cluster from a member's data: forced recovery, and a restored backup.
+//!
+//! Invariant: a marker file keeps the server from using the directory until both its credentials and
+//! its journal are those of the new cluster.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use menzil_base::config::Settings;
+use menzil_base::log;
+use menzil_model::Name;
+use menzil_node::startup::Refounding;
+use menzil_peers::Credentials;
+
+const RECOVERING: &str = "recovering";
+const RESTORED: &str = "restored";
+/// Files about the old cluster that would affect the new one.
+const OBSOLETE: [&str; 2] = ["founding", "refused-as-copy"];
+
+/// The data directory of a stopped member, locked for a forced recovery.
+pub struct Recovery {
+    data_dir: PathBuf,
+    credentials: Credentials,
+    journal: Refounding,
+}
+
+impl Recovery {
+    /// Reads the directory, which stays a member of its cluster.
+    pub fn open(data_dir: &Path) -> Result<Self, String> {
+        let credentials = Credentials::load(data_dir)?.ok_or_else(|| {
+            format!(
+                "{} is not the data directory of a cluster member",
+                data_dir.display()
+            )
+        })?;
+        crate::member::check_owner(data_dir)?;
+        let settings = Settings {
+            data_dir: data_dir.to_owned(),
+            ..Settings::default()
+        };
+        Ok(Self {
+            journal: Refounding::open(&settings)?,
+            data_dir: settings.data_dir,
+            credentials,
+        })
+    }
+
+    /// The virtual hosts of which the directory has no replica.
+    pub fn lost_vhosts(&self) -> Vec<Name> {
+        self.journal.lost_vhosts()
+    }
+
+    /// Makes the node the only member of a new cluster. Returns the node's name.
+    pub fn run(self) -> Result<String, String> {
+        let (data_dir, credentials) = (&self.data_dir, self.credentials.refound()?);
+        mark(data_dir, RECOVERING).map_err(|error| failed(data_dir, &error))?;
+        credentials.store(data_dir)?;
+        let _lock = self.journal.commit(&credentials.peer())?;
+        unmark(data_dir, RECOVERING).map_err(|error| failed(data_dir, &error))?;
+        Ok(credentials.peer().name)
+    }
+}
+
+/// Whether the directory has a member's credentials, readable or not.
+pub fn is_member(data_dir: &Path) -> bool {
+    !matches!(Credentials::load(data_dir), Ok(None))
+}
+
+/// Notes that the journal in that directory comes from a member's backup.
+pub fn mark_restored(data_dir: &Path) -> io::Result<()> {
+    mark(data_dir, RESTORED)
+}
+
+/// At every start: completes the restore of a member's backup, and refuses a directory that is not
+/// ready.
+pub(crate) fn complete(settings: &Settings) -> Result<(), String> {
+    let (data_dir, dir) = (&settings.data_dir, settings.data_dir.display());
+    if data_dir.join("cluster").join(RECOVERING).exists() {
+        return Err(format!(
+            "the recovery of {dir} was interrupted: run `menzil cluster recover` again"
+        ));
+    }
+    if !data_dir.join("cluster").join(RESTORED).exists() {
+        return Ok(());
+    }
+    let credentials = Credentials::load(data_dir)?.ok_or_else(|| {
+        format!(
+            "{dir} was restored from the backup of a cluster: make it the first member of a new \
+             cluster with `menzil cluster init --data-dir {dir} --cluster ADDR`"
+        )
+    })?;
+    let journal = Refounding::open(settings)?;
+    for name in journal.lost_vhosts() {
+        log::warn(
+            "the backup has no replica of a virtual host, which starts empty",
+            &[("virtual_host", &name)],
+        );
+    }
+    let _lock = journal.commit(&credentials.peer())?;
+    unmark(data_dir, RESTORED).map_err(|error| failed(data_dir, &error))?;
+    log::info("cluster founded", &[("cluster", &credentials.cluster_id())]);
+    Ok(())
+}
+
+fn mark(data_dir: &Path, marker: &str) -> io::Result<()> {
+    let directory = data_dir.join("cluster");
+    (DirBuilder::new().recursive(true).mode(0o700)).create(&directory)?;
+    File::create(directory.join(marker))?.sync_all()?;
+    File::open(directory)?.sync_all()
+}
+
+fn unmark(data_dir: &Path, marker: &str) -> io::Result<()> {
+    let directory = data_dir.join("cluster");
+    let paths = OBSOLETE.iter().chain([&marker]);
+    for path in paths.map(|name| directory.join(name)) {
+        if path.exists() {
+            fs::remove_file(path)?;
+            File::open(&directory)?.sync_all()?;
+        }
+    }
+    Ok(())
+}
+
+fn failed(data_dir: &Path, error: &io::Error) -> String {
+    format!("{}: {error}", data_dir.join("cluster").display())
+}
