@@ -42,6 +42,7 @@ pub(crate) enum Verb {
     /// Refuse new connections and close existing ones
     ///
     /// Exits when no client is left, and other cluster nodes have taken over.
+    ///
     /// Lasts until `revive` or a restart.
     #[command(alias = "stop_app")]
     Drain {

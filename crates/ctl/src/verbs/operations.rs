@@ -26,7 +26,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         force: bool,
     },
-    /// Spread leaders and replicas evenly over the nodes
+    /// Spread leaders and replicas over the nodes
     ///
     /// Closes the connections of each virtual host whose leader moves.
     #[command(alias = "post_upgrade")]
