@@ -5,6 +5,7 @@
 //! the order that `plan` chooses. Invariant: neither the sink nor an index changes a result.
 
 mod budget;
+mod copies;
 mod date;
 mod expression;
 mod filter;

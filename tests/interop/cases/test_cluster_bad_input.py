@@ -223,3 +223,13 @@ def test_a_token_admits_one_node(cluster):
     node.join(token)
     assert node.token().startswith("menzil1_")
     assert "already used" in refused_join(cluster.new_node(), token)
+
+
+def test_a_removed_node_that_returns_is_refused(cluster, until):
+    node = cluster.join()
+    node.stop()
+    name, node.name = node.name, ""
+    cluster[0].ctl("forget_cluster_node", name)
+    until(lambda: not any(name in member_names(member) for member in cluster.running()), "the removal",
+          limit=WAIT_SECONDS)
+    assert "the node was removed from the cluster" in refused(node)

@@ -9,9 +9,9 @@ use menzil_model::CollectionName;
 use rusqlite::{Connection, params};
 
 use super::{Sqlite, export, file, read, write};
+use crate::Error;
 use crate::document::Row;
 use crate::sink::{Cursor, Removable, Sink, Store, errors, names};
-use crate::{Error, query};
 
 /// A page ends with the row that reaches this size.
 const PAGE_BYTES: usize = 4 << 20;
@@ -181,21 +181,8 @@ impl Copies {
         })
     }
 
-    /// Gives a copy exactly these indexes.
-    pub fn set_indexes(
-        &self,
-        state: &CopyState,
-        paths: &[String],
-        version: u64,
-    ) -> Result<CopyState, Error> {
-        let (sink, name) = (self.sqlite()?, &state.name);
-        for path in state.indexes.iter().filter(|path| !paths.contains(path)) {
-            sink.drop_index(name, path)?;
-        }
-        for path in paths.iter().filter(|path| !state.indexes.contains(path)) {
-            query::create_index(sink, name, path)?;
-        }
-        self.raise_index_version(name, 0, version)
+    pub(crate) fn sink(&self) -> Result<&dyn Sink, Error> {
+        Ok(self.sqlite()?)
     }
 
     /// Adds `step` to the version of a copy's indexes, and makes it at least `least`.

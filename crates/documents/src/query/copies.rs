@@ -1,0 +1,24 @@
+//! The indexes of a collection's copy on a cluster node.
+
+use super::create_index;
+use crate::Error;
+use crate::sink::{Copies, CopyState};
+
+impl Copies {
+    /// Gives a copy exactly these indexes.
+    pub fn set_indexes(
+        &self,
+        state: &CopyState,
+        paths: &[String],
+        version: u64,
+    ) -> Result<CopyState, Error> {
+        let (sink, name) = (self.sink()?, &state.name);
+        for path in state.indexes.iter().filter(|path| !paths.contains(path)) {
+            sink.drop_index(name, path)?;
+        }
+        for path in paths.iter().filter(|path| !state.indexes.contains(path)) {
+            create_index(sink, name, path)?;
+        }
+        self.raise_index_version(name, 0, version)
+    }
+}
