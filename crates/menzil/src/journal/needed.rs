@@ -127,7 +127,7 @@ impl Needed {
     pub(crate) fn needs(&self, each: &mut dyn FnMut(ShardId, u64, u64, u32)) {
         for id in self.shards.keys() {
             self.needs_of(*id, &mut |first, count, references| {
-                each(*id, first, count, references)
+                each(*id, first, count, references);
             });
         }
     }
