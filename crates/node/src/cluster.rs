@@ -27,6 +27,8 @@ use crate::catalog::Store;
 
 /// How long a node serves logins without contact to the catalog's leader.
 const CATALOG_PATIENCE_MS: u64 = 10_000;
+/// A node's first ping may come after its request.
+const FIRST_PING_PATIENCE: Duration = Duration::from_secs(2);
 
 pub struct Cluster {
     pub peers: Arc<Peers>,
@@ -156,6 +158,25 @@ impl Cluster {
                     .is_err()
             {
                 return found;
+            }
+        }
+    }
+
+    /// The result of `work`, unless that node is lost first.
+    pub fn while_alive<T, F: Future<Output = Option<T>>>(
+        &self,
+        node: NodeId,
+        work: F,
+    ) -> impl Future<Output = Option<T>> + use<T, F> {
+        let mut view = self.view.subscribe();
+        let lost = async move {
+            tokio::time::sleep(FIRST_PING_PATIENCE).await;
+            drop(view.wait_for(|view| !view.alive.contains(&node)).await);
+        };
+        async move {
+            tokio::select! {
+                done = work => done,
+                () = lost => None,
             }
         }
     }

@@ -48,7 +48,9 @@ pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster) {
         let node = Arc::clone(&own);
         async move {
             if let Some(cluster) = &node.cluster {
-                while_alive(cluster, from, lend_turn(&node, cluster, stream)).await;
+                cluster
+                    .while_alive(from, lend_turn(&node, cluster, stream))
+                    .await;
             }
         }
     });
@@ -68,24 +70,6 @@ async fn lend_turn(node: &Node, cluster: &Cluster, mut stream: PeerStream) -> Op
         write_frame(&mut stream, &index.to_be_bytes()).await.ok()?;
         let record = read_frame(&mut stream, RECORD_BYTES_MAX).await.ok()?;
         index = grant.propose(node, cluster, &record).await?;
-    }
-}
-
-/// The result of `work`, unless that node is lost first.
-async fn while_alive<T>(
-    cluster: &Cluster,
-    node: NodeId,
-    work: impl Future<Output = Option<T>>,
-) -> Option<T> {
-    let mut view = cluster.view.subscribe();
-    let lost = async {
-        // Its first ping may come after its request.
-        tokio::time::sleep(OTHERS_PATIENCE).await;
-        drop(view.wait_for(|view| !view.alive.contains(&node)).await);
-    };
-    tokio::select! {
-        done = work => done,
-        () = lost => None,
     }
 }
 
@@ -113,7 +97,7 @@ impl Grant {
             return Self::take_here(node, cluster).await;
         }
         let mut stream = cluster.peers.open(leader, TURN).await.ok()?;
-        let index = while_alive(cluster, leader, read_index(&mut stream)).await?;
+        let index = cluster.while_alive(leader, read_index(&mut stream)).await?;
         Some((Self::Remote(leader, Box::new(stream)), index))
     }
 
@@ -171,7 +155,7 @@ impl Grant {
                     write_frame(stream, record).await.ok()?;
                     read_index(stream).await
                 };
-                while_alive(cluster, *leader, exchange).await
+                cluster.while_alive(*leader, exchange).await
             }
         }
     }

@@ -1,5 +1,7 @@
 //! Publishes queued events and traces to their exchanges.
 
+mod relay;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,13 +13,15 @@ use crate::driver::shard_driver::Touched;
 
 /// Empties the mailbox until the server stops.
 pub(super) async fn announce_loop(node: Arc<Node>) {
+    let mut relay = relay::Relay::start(&node, announce);
     let rounds = async {
         loop {
             match node.events.take_due() {
                 None => node.events.posted.notified().await,
                 Some((_, due)) if due.is_empty() => tokio::time::sleep(LOOK_EVERY).await,
                 Some((host, due)) => {
-                    announce(&node, &host, due);
+                    let own = relay.pass_on(&node, &host, due).await;
+                    announce(&node, &host, own);
                     tokio::task::yield_now().await;
                 }
             }

@@ -1,0 +1,164 @@
+//! Sends this node's events to the leader of the event exchange's virtual host.
+//!
+//! ```text
+//! node ── a field table: routing key → encoded headers ──► leader
+//!      ◄── one byte: whether it leads ──
+//! ```
+//! Invariant: an event is published at most once, and one that may be lost is counted as dropped.
+//! Waiting events stay in the mailbox, which bounds them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_cluster::NodeId;
+use menzil_core::{Notice, NoticeKind};
+use menzil_model::{Name, Table, TableBuilder, Value, text_of};
+use menzil_peers::{FRAME_BYTES_MAX, PeerStream, read_frame, write_frame};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster::Cluster;
+use crate::driver::Node;
+
+const SERVICE: &str = "events";
+/// How long events wait for a leader, and for its answer.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// An older connection may have been closed, and events written to it would be lost.
+const IDLE_MAX: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+type Announce = fn(&Node, &Name, Vec<Notice>);
+
+#[derive(Default)]
+pub(super) struct Relay {
+    /// With its leader and its last use.
+    stream: Option<(NodeId, Instant, Box<PeerStream>)>,
+    /// The last events found no leader. Later ones do not wait, so that traces keep moving.
+    is_failing: bool,
+}
+
+impl Relay {
+    /// Begins to publish the events of other nodes.
+    pub(super) fn start(node: &Arc<Node>, announce: Announce) -> Self {
+        if let Some(cluster) = &node.cluster {
+            let node = Arc::clone(node);
+            cluster.peers.serve(SERVICE, move |from, stream| {
+                let node = Arc::clone(&node);
+                async move {
+                    if let Some(cluster) = &node.cluster {
+                        let received = receive(&node, stream, announce);
+                        cluster.while_alive(from, received).await;
+                    }
+                }
+            });
+        }
+        Self::default()
+    }
+
+    /// Returns the notices that this node must publish itself, or count as dropped.
+    pub(super) async fn pass_on(
+        &mut self,
+        node: &Node,
+        vhost: &Name,
+        due: Vec<Notice>,
+    ) -> Vec<Notice> {
+        let is_event = |notice: &Notice| notice.kind == NoticeKind::Event;
+        let Some(cluster) = node.cluster.as_ref().filter(|_| due.iter().any(is_event)) else {
+            return due;
+        };
+        let deadline = Instant::now() + PATIENCE;
+        while node.shards.get(vhost.as_bytes()).is_none() {
+            let frame = || encode(due.iter().filter(|notice| is_event(notice)));
+            match self.send(cluster, vhost, frame).await {
+                Some(true) => {
+                    self.is_failing = false;
+                    return due.into_iter().filter(|notice| !is_event(notice)).collect();
+                }
+                Some(false) if !self.is_failing && Instant::now() < deadline => {
+                    sleep(RETRY_PAUSE).await;
+                }
+                Some(false) | None => {
+                    self.is_failing = true;
+                    return due;
+                }
+            }
+        }
+        self.is_failing = false;
+        due
+    }
+
+    /// Whether a leader took the events; `None` if that is unknown.
+    async fn send(
+        &mut self,
+        cluster: &Cluster,
+        vhost: &Name,
+        frame: impl FnOnce() -> Table,
+    ) -> Option<bool> {
+        let Some((leader, mut stream)) = self.connect(cluster, vhost).await else {
+            return Some(false);
+        };
+        let frame = frame();
+        let exchange = async {
+            write_frame(&mut stream, frame.as_bytes()).await.ok()?;
+            read_frame(&mut stream, 1).await.ok()
+        };
+        let answer = timeout(PATIENCE, exchange).await.ok()??;
+        self.stream = Some((leader, Instant::now(), stream));
+        Some(answer.first() == Some(&1))
+    }
+
+    async fn connect(
+        &mut self,
+        cluster: &Cluster,
+        vhost: &Name,
+    ) -> Option<(NodeId, Box<PeerStream>)> {
+        let leader = cluster.leader_of(vhost.as_bytes()).ok()?;
+        if let Some((to, used, stream)) = self.stream.take()
+            && to == leader
+            && used.elapsed() < IDLE_MAX
+        {
+            return Some((leader, stream));
+        }
+        let opened = timeout(PATIENCE, Box::pin(cluster.peers.open(leader, SERVICE))).await;
+        Some((leader, Box::new(opened.ok()?.ok()?)))
+    }
+}
+
+async fn receive(node: &Node, mut stream: PeerStream, announce: Announce) -> Option<()> {
+    let vhost = crate::events::virtual_host(&node.settings)?;
+    loop {
+        let frame = read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()?;
+        let leads = node.shards.get(vhost.as_bytes()).is_some();
+        if leads {
+            announce(node, &vhost, decode(&Table::new(frame).ok()?)?);
+        }
+        write_frame(&mut stream, &[u8::from(leads)]).await.ok()?;
+    }
+}
+
+fn encode<'a>(events: impl Iterator<Item = &'a Notice>) -> Table {
+    let all = events.fold(TableBuilder::new(), |all, event| {
+        let (key, headers) = (
+            text_of(event.routing_key.as_bytes()),
+            event.headers.clone().build(),
+        );
+        all.field(&key, Value::LongString(headers.as_bytes()))
+    });
+    all.build()
+}
+
+fn decode(events: &Table) -> Option<Vec<Notice>> {
+    let events = events.fields().map(|(routing_key, headers)| {
+        let Value::LongString(headers) = headers else {
+            return None;
+        };
+        let (mut event, headers) = (
+            Notice::event(&text_of(routing_key)),
+            Table::copy_from(headers).ok()?,
+        );
+        for (name, value) in headers.fields() {
+            event.headers = event.headers.field(&text_of(name), value);
+        }
+        Some(event)
+    });
+    events.collect()
+}
