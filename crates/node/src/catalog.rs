@@ -12,7 +12,7 @@ mod store;
 use menzil_base::config::IngestRule;
 use menzil_model::{Fact, Name};
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub use entries::{Limits, Permission, TagList, TopicPermission, User, VirtualHost};
 pub use expression::Expression;
@@ -27,6 +27,8 @@ pub struct Catalog {
     /// Deleted users whose names would have rights without any entry: `guest`, and whom anonymous
     /// clients count as.
     pub(crate) retired: Section<1, ()>,
+    /// In a cluster, deleted users with the ascending numbers of their deletions.
+    pub(crate) deleted_users: Section<1, u64>,
     pub user_limits: Section<1, Limits>,
     /// By user and virtual host. `None` takes away what a user of the settings has by itself.
     pub permissions: Section<2, Option<Permission>>,
@@ -72,6 +74,16 @@ impl Catalog {
     pub fn cluster_name(&self) -> &str {
         let set = self.global_parameters.get([CLUSTER_NAME]);
         set.and_then(Value::as_str).unwrap_or("menzil")
+    }
+
+    /// The users that its changes delete.
+    pub(crate) fn users_being_deleted(&self) -> BTreeSet<&Name> {
+        let removed = self.users.changes().filter(|(_, now)| now.is_none());
+        let retired = self.retired.changes().filter(|(_, now)| now.is_some());
+        removed
+            .map(|([user], _)| user)
+            .chain(retired.map(|([user], _)| user))
+            .collect()
     }
 
     /// Applies a recovered fact.
@@ -162,10 +174,11 @@ impl Catalog {
     }
 
     /// By their names in the journal.
-    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 17] {
+    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 18] {
         [
             ("user", &mut self.users),
             ("retired", &mut self.retired),
+            ("deleted-user", &mut self.deleted_users),
             ("user-limits", &mut self.user_limits),
             ("vhost", &mut self.vhosts),
             ("permission", &mut self.permissions),

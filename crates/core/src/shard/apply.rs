@@ -81,7 +81,10 @@ impl Shard {
                 self.policies.clear(&name, is_operator);
                 self.sweep.start();
             }
-            Fact::Chunk(_) | Fact::Catalogued { .. } => {}
+            Fact::Chunk(_) => {}
+            Fact::Catalogued { section, value, .. } => {
+                self.apply_users_deleted(&section, value.as_deref());
+            }
             Fact::Published(published) => self.apply_published(origin, published),
             Fact::Page { queue, entries } | Fact::Copied { queue, entries } => {
                 self.apply_page(origin.index, queue, entries);

@@ -23,6 +23,7 @@ pub struct Frozen {
     name: Name,
     next_exchange: u64,
     next_queue: u64,
+    users_deleted_through: u64,
     policies: Vec<PolicyDefinition>,
     exchanges: Vec<ExchangeDefinition>,
     queues: Vec<Option<FrozenQueue>>,
@@ -62,6 +63,9 @@ impl Frozen {
             exchange: self.next_exchange,
             queue: self.next_queue,
         });
+        if self.users_deleted_through > 0 {
+            sink(&super::deleted_users::fact(self.users_deleted_through));
+        }
         // Before what they are for, which needs them when it is declared.
         for policy in self.policies {
             sink(&Fact::PolicySet(policy));
@@ -263,6 +267,7 @@ impl Shard {
             name: self.name.clone(),
             next_exchange: self.next_exchange,
             next_queue: self.next_queue,
+            users_deleted_through: self.users_deleted_through,
             policies: self.policies.all().cloned().collect(),
             exchanges: exchanges.filter(|one| one.durable).cloned().collect(),
             queues,

@@ -14,6 +14,7 @@ mod dead_letter;
 mod deduplicate;
 mod define;
 mod delays;
+mod deleted_users;
 mod deliver;
 mod due;
 mod effective;
@@ -236,6 +237,8 @@ pub struct Shard {
     ingest: ingest::Ingest,
     /// See [`Shard::set_replicated`].
     is_replicated: bool,
+    /// See [`Shard::users_deleted_through`].
+    users_deleted_through: u64,
 }
 
 impl Shard {
@@ -287,6 +290,7 @@ impl Shard {
             sessions: session::Sessions::default(),
             ingest: ingest::Ingest::default(),
             is_replicated: false,
+            users_deleted_through: 0,
         }
     }
 

@@ -361,7 +361,7 @@ pub enum Fact {
     /// The virtual host and all that it had are gone; another may be created in the shard.
     VirtualHostDeleted,
     /// An entry of the node's catalog has another value, or none. In [`crate::ShardId::CATALOG`]
-    /// alone, and in its checkpoints.
+    /// and its checkpoints. In a cluster, a virtual host has one for the last deleted user that it applied.
     Catalogued {
         /// Such as `user`.
         section: Name,

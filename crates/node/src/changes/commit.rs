@@ -110,6 +110,7 @@ impl<'a> Turn<'a> {
         self.check_granted()?;
         if let Some(cluster) = &node.cluster {
             draft.place_groups(&cluster.view());
+            draft.number_deleted_users(node.clock.now_ms());
         }
         let (before, mut catalog) = (store.read(), draft.catalog.clone());
         let facts = catalog.take_changes();
@@ -159,15 +160,20 @@ pub(crate) fn take_effect(node: &Node, changed: &Catalog) {
 }
 
 fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {
-    let removed = changed.users.changes().filter(|(_, now)| now.is_none());
-    let retired = changed.retired.changes().filter(|(_, now)| now.is_some());
-    let users: BTreeSet<&Name> = removed
-        .map(|([user], _)| user)
-        .chain(retired.map(|([user], _)| user))
-        .collect();
-    if !users.is_empty() {
-        for shard in node.shards.all() {
-            shard.revoke_sessions(node, &users);
+    let users = changed.users_being_deleted();
+    let is_numbered = changed.deleted_users.changes().next().is_some();
+    if users.is_empty() && !is_numbered {
+        return;
+    }
+    for shard in node.shards.all() {
+        let has_any = if node.cluster.is_some() {
+            crate::sessions::review::end_sessions_of_deleted(node, &shard, changed)
+        } else {
+            shard.revoke_sessions(node, &users)
+        };
+        if has_any {
+            // If this fails, the next leader ends them.
+            let _ = node.log.sync_blocking(&shard.marks);
         }
     }
 }

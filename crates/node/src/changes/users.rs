@@ -11,6 +11,9 @@ use super::{ChangeError, Draft};
 use crate::catalog::{Limits, Permission, TopicPermission, User};
 use crate::users::GUEST;
 
+/// How many deleted users a cluster remembers for virtual hosts that have no leader.
+const DELETED_USERS_MAX: usize = 100_000;
+
 impl Draft<'_> {
     /// True where it is new.
     pub fn put_user(
@@ -58,6 +61,28 @@ impl Draft<'_> {
             self.catalog.retired.set([user], ());
         }
         Ok(())
+    }
+
+    /// Gives this change's deletions a number above all earlier ones. The time keeps it so after a
+    /// forced recovery from an older catalog.
+    pub(super) fn number_deleted_users(&mut self, now_ms: u64) {
+        let users = self.catalog.users_being_deleted();
+        let users: Vec<Name> = users.into_iter().cloned().collect();
+        if users.is_empty() {
+            return;
+        }
+        let deleted = &mut self.catalog.deleted_users;
+        let earlier = deleted.iter().map(|([user], at)| (*at, user.clone()));
+        let mut earlier: Vec<_> = earlier.collect();
+        earlier.sort_unstable();
+        let number = earlier.last().map_or(0, |(last, _)| last + 1).max(now_ms);
+        let excess = (earlier.len() + users.len()).saturating_sub(DELETED_USERS_MAX);
+        for (_, user) in earlier.into_iter().take(excess) {
+            deleted.remove([user]);
+        }
+        for user in users {
+            deleted.set([user], number);
+        }
     }
 
     /// Whether the settings leave that user to the catalog.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::driver::shard_driver::ShardDriver;
-use menzil_core::{SessionClient, SessionOwner, TopicRights};
+use menzil_core::{SessionClient, SessionOwner, Shard, TopicRights};
 use menzil_model::Name;
 
 use super::permissions::Permissions;
@@ -68,8 +68,21 @@ pub fn after_reload(node: &Node, rules: Option<&TopicRules>) {
 /// Catches up with what changed while this node did not lead the virtual host. Its clients come
 /// later, so what they are told follows this in the log.
 pub(crate) fn after_promotion(node: &Node, shard: &ShardDriver) {
+    end_sessions_of_deleted(node, shard, &node.catalog.read());
     let rules = node.topic_rules.lock().clone();
     review_offline(node, shard, rules.as_deref());
+}
+
+/// In a cluster, applies the deletions of users that are new to the shard. True if sessions ended.
+pub(crate) fn end_sessions_of_deleted(node: &Node, shard: &ShardDriver, catalog: &Catalog) -> bool {
+    let applied = shard.look(Shard::users_deleted_through);
+    let new = || (catalog.deleted_users.iter()).filter(|(_, number)| **number > applied);
+    let Some(last) = new().map(|(_, number)| *number).max() else {
+        return false;
+    };
+    let has_any = shard.revoke_sessions(node, &new().map(|([user], _)| user).collect());
+    shard.set_users_deleted_through(node, last);
+    has_any
 }
 
 fn review_offline(node: &Node, shard: &ShardDriver, rules: Option<&TopicRules>) {

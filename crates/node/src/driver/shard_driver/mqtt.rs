@@ -20,20 +20,24 @@ use crate::driver::link::Link;
 const SESSIONS_AT_ONCE: usize = 16;
 
 impl ShardDriver {
-    /// Ends the sessions of those users, and returns once that is on disk.
-    pub(crate) fn revoke_sessions(&self, node: &Node, users: &BTreeSet<&Name>) {
+    /// Ends the sessions of those users. False if they have none.
+    pub(crate) fn revoke_sessions(&self, node: &Node, users: &BTreeSet<&Name>) -> bool {
         let is_meant = |stored: &Name| {
             let owner = SessionOwner::decode(stored);
             !owner.is_anonymous() && users.contains(owner.name())
         };
-        let has_any = self.change_sessions(node, is_meant, |client, batch, touched| {
+        self.change_sessions(node, is_meant, |client, batch, touched| {
             let (shard, mut outlet, log) = batch.parts(touched);
             shard.revoke_session(outlet.now_ms, client.session, log, &mut outlet);
+        })
+    }
+
+    /// See [`menzil_core::Shard::set_users_deleted_through`].
+    pub(crate) fn set_users_deleted_through(&self, node: &Node, number: u64) {
+        self.in_one_turn(node, |batch, touched| {
+            let (shard, mut outlet, log) = batch.parts(touched);
+            shard.set_users_deleted_through(outlet.now_ms, number, log, &mut outlet);
         });
-        if has_any {
-            // The next leader reviews all sessions.
-            let _ = node.log.sync_blocking(&self.marks);
-        }
     }
 
     /// Calls `change` for each session whose encoded owner `is_meant`. False if there are none.

@@ -1,0 +1,45 @@
+//! The last deletion of a user that a cluster's virtual host has applied to its MQTT sessions.
+//!
+//! Invariant: the number follows the ended sessions in the log, and precedes every session of a later
+//! user with the same name. A new leader therefore applies each deletion exactly once.
+
+use menzil_model::{Fact, Name};
+
+use super::Shard;
+use crate::api::Context;
+use crate::{Effects, Log};
+
+const SECTION: &str = "users-deleted-through";
+
+impl Shard {
+    /// The catalog's number of the last deletion whose sessions were ended; 0 on a single node.
+    pub fn users_deleted_through(&self) -> u64 {
+        self.users_deleted_through
+    }
+
+    /// Records [`Shard::users_deleted_through`].
+    pub fn set_users_deleted_through(
+        &mut self,
+        now: u64,
+        number: u64,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        self.record(&mut Context { now, log, effects }, fact(number), true);
+    }
+
+    pub(super) fn apply_users_deleted(&mut self, section: &Name, value: Option<&[u8]>) {
+        let number = value.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
+        if let Some(number) = number.filter(|_| section.as_bytes() == SECTION.as_bytes()) {
+            self.users_deleted_through = number;
+        }
+    }
+}
+
+pub(super) fn fact(number: u64) -> Fact {
+    Fact::Catalogued {
+        section: Name::from(SECTION),
+        key: Vec::new(),
+        value: Some(number.to_string().into()),
+    }
+}
