@@ -65,14 +65,24 @@ class Node(broker.Menzil):
         """Makes the stopped node the first member of a new cluster, and starts it."""
         self.run("cluster", "init", "--data-dir", self.data, "--cluster", self.cluster_address)
         self.start()
-        self.name = self.status()["node"]
+        self.name = self._own_name()
 
     def token(self) -> str:
         return self.run("cluster", "token", "--data-dir", self.data).strip()
 
     def join(self, token: str) -> None:
         self.start("--cluster", self.cluster_address, "--join", token)
-        self.name = self.status()["node"]
+        self.name = self._own_name()
+
+    def _own_name(self) -> str:
+        """Logins get 503 until the node has received the catalog."""
+        deadline = time.monotonic() + WAIT_SECONDS
+        while True:
+            try:
+                return str(self.status()["node"])
+            except management.Refused as refused:
+                if refused.status != 503 or time.monotonic() > deadline:
+                    raise
 
     def start(self, *flags: str) -> None:
         """Waits for the ready line, not for a quorum. `flags` apply to this start only."""

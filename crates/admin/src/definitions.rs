@@ -13,6 +13,8 @@ mod file;
 mod ignored;
 mod import;
 mod json;
+mod leaders;
+pub mod member;
 mod plan;
 mod preview;
 mod screen;

@@ -11,7 +11,6 @@ mod text;
 mod tree;
 
 use std::fmt::Write as _;
-use std::sync::Arc;
 
 use menzil_base::text_file::{NotText, Text};
 use menzil_core::explain::Explanation;
@@ -72,16 +71,14 @@ pub(crate) struct Explained {
     explanation: Option<RouteExplanation>,
 }
 
-/// Answers from a running server. `shards` are the virtual hosts that the caller may see.
+/// Answers from a running server. `shard` is the question's, and `vhosts` are those that the caller sees.
 pub(crate) fn of_server(
-    shards: &[Arc<ShardDriver>],
+    shard: Option<&ShardDriver>,
+    vhosts: &[Name],
     question: &Question,
 ) -> Result<Explained, String> {
-    let Some(shard) = shards
-        .iter()
-        .find(|one| one.name.as_bytes() == question.vhost.as_bytes())
-    else {
-        let names: Vec<String> = shards.iter().map(|one| one.name.to_string()).collect();
+    let Some(shard) = shard else {
+        let names: Vec<String> = vhosts.iter().map(ToString::to_string).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         return Err(no_virtual_host(&question.vhost, &names));
     };

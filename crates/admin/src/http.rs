@@ -32,6 +32,8 @@ mod control;
 mod dead_letters;
 mod definitions;
 mod delays;
+mod delegate;
+mod dispatch;
 mod docs;
 mod doctor;
 mod effective;
@@ -126,8 +128,7 @@ mod prelude {
 /// Handlers, with what the reference page says of them.
 type Routes = utoipa_axum::router::OpenApiRouter<Admin>;
 
-/// The whole API of that node.
-pub fn router(admin: &Admin) -> Router {
+fn resources() -> Routes {
     let resources = vec![
         backup::routes(),
         join_tokens::routes(),
@@ -182,14 +183,19 @@ pub fn router(admin: &Admin) -> Router {
         users::routes(),
         vhosts::routes(),
     ];
-    let all = resources.into_iter().fold(Routes::default(), Routes::merge);
-    let (router, described) = all.split_for_parts();
+    resources.into_iter().fold(Routes::default(), Routes::merge)
+}
+
+/// The whole API of that node. A member of a cluster also begins to answer other nodes.
+pub fn router(admin: &Admin) -> Router {
+    let (router, described) = resources().split_for_parts();
     let router = router
         .merge(docs::routes(described))
         .merge(console::routes())
         .fallback(async || ApiError::not_found())
         .method_not_allowed_fallback(other_method)
         .with_state(admin.clone());
+    let router = dispatch::around(admin, router);
     let watchable = live::Watchable(router.clone());
     router.layer(axum::Extension(watchable))
 }

@@ -43,7 +43,7 @@ pub(crate) async fn scrape(
         vhosts::write(&mut page, &node, &totals);
         journal::write(&mut page, &node);
         cluster::write(&mut page, &node);
-        queues::write(&mut page, &shards, &totals.traffic, node.clock.now_ms());
+        queues::write(&mut page, &shards, &totals.traffic, &node);
         exchanges::write(&mut page, &shards, &totals.traffic);
         clients::write(&mut page, &node, &shards, &totals.traffic);
         collections::write(&mut page, &ingest, &shards);

@@ -5,6 +5,7 @@ use menzil_base::log;
 use menzil_core::{PolicyMistake, Refusal};
 use menzil_model::fact::PolicyDefinition;
 use menzil_model::{Name, text_of};
+use menzil_node::commit_log::NotLeader;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::{ShardDriver, Touched};
 use serde::Serialize;
@@ -19,18 +20,27 @@ pub(crate) fn set(
     shard: &ShardDriver,
     (name, is_operator): (&str, bool),
     parts: &PolicyParts,
-) -> Result<PolicyDefinition, Vec<PolicyMistake>> {
-    let policy = definitions::policy_of(name, is_operator, parts)?;
+) -> Result<Result<PolicyDefinition, Vec<PolicyMistake>>, NotLeader> {
+    let policy = match definitions::policy_of(name, is_operator, parts) {
+        Ok(policy) => policy,
+        mistakes @ Err(_) => return Ok(mistakes),
+    };
     let mut touched = Touched::new();
     let done = shard.batch(node).set_policy(policy.clone(), &mut touched);
     node.flush(&mut touched);
-    done.map_err(|refusal| vec![mistake_of(&refusal, shard)])?;
-    finish(node, shard, "policy set", (name, is_operator));
-    Ok(policy)
+    if let Err(refusal) = done {
+        return Ok(Err(vec![mistake_of(&refusal, shard)]));
+    }
+    finish(node, shard, "policy set", (name, is_operator))?;
+    Ok(Ok(policy))
 }
 
 /// False where there is no such policy.
-pub(crate) fn clear(node: &Node, shard: &ShardDriver, (name, is_operator): (&str, bool)) -> bool {
+pub(crate) fn clear(
+    node: &Node,
+    shard: &ShardDriver,
+    (name, is_operator): (&str, bool),
+) -> Result<bool, NotLeader> {
     let mut touched = Touched::new();
     let was_there = Name::new(name.as_bytes()).is_some_and(|name| {
         shard
@@ -39,9 +49,9 @@ pub(crate) fn clear(node: &Node, shard: &ShardDriver, (name, is_operator): (&str
     });
     node.flush(&mut touched);
     if was_there {
-        finish(node, shard, "policy cleared", (name, is_operator));
+        finish(node, shard, "policy cleared", (name, is_operator))?;
     }
-    was_there
+    Ok(was_there)
 }
 
 /// A policy or an operator policy.
@@ -70,8 +80,13 @@ pub(crate) fn json(vhost: &Name, policy: &PolicyDefinition) -> Value {
     })
 }
 
-fn finish(node: &Node, shard: &ShardDriver, what: &str, (name, is_operator): (&str, bool)) {
-    let _ = definitions::finish(node, shard);
+fn finish(
+    node: &Node,
+    shard: &ShardDriver,
+    what: &str,
+    (name, is_operator): (&str, bool),
+) -> Result<(), NotLeader> {
+    definitions::finish(node, shard)?;
     log::info(
         what,
         &[
@@ -80,6 +95,7 @@ fn finish(node: &Node, shard: &ShardDriver, what: &str, (name, is_operator): (&s
             ("operator", &is_operator),
         ],
     );
+    Ok(())
 }
 
 /// A refusal without the code that it has for clients.

@@ -1,6 +1,7 @@
 //! The counters that `menzil stats` shows.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use menzil_base::config::Protocol;
@@ -10,7 +11,7 @@ use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use serde_json::{Value, json};
 
-pub(crate) fn all(node: &Node) -> Value {
+pub(crate) fn all(node: &Node, shards: &[Arc<ShardDriver>]) -> Value {
     let journal = node.journal.counters();
     let (bytes_in, bytes_out) = node.socket_bytes();
     let mut open: BTreeMap<_, u64> = Protocol::all().map(|protocol| (protocol, 0)).collect();
@@ -65,7 +66,7 @@ pub(crate) fn all(node: &Node) -> Value {
             "directory_bytes": node.journal.directory_bytes(),
             "pending_bytes": node.journal.pending_bytes(),
         },
-        "virtual_hosts": node.shards.all().map(|shard| of_shard(&shard)).collect::<Vec<_>>(),
+        "virtual_hosts": shards.iter().map(|shard| of_shard(shard)).collect::<Vec<_>>(),
     })
 }
 

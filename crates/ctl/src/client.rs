@@ -5,16 +5,17 @@ mod target;
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde_json::Value;
 use ureq::Agent;
-use ureq::http::{Request, StatusCode, request::Builder};
+use ureq::http::{HeaderMap, Request, StatusCode, request::Builder};
 
 pub use target::{Target, of_folder, usual_folder};
 
 use crate::error::{Error, Exit};
-use crate::output::{escaped, field, items, joined, text};
+use crate::output::{escaped, field, items, joined, text, warning};
 
 /// One server, and who asks it.
 pub struct Client {
@@ -159,6 +160,7 @@ impl Client {
             .run(request)
             .map_err(|error| self.unreachable(&error))?;
         if response.status().is_success() {
+            self.warn_if_incomplete(response.headers());
             return Ok(response.into_body().into_reader());
         }
         let said = response.body_mut().read_to_vec().unwrap_or_default();
@@ -166,6 +168,32 @@ impl Client {
         let mut error = self.refused(response.status(), &path, &said);
         error.status = Some(response.status().as_u16());
         Err(error)
+    }
+
+    /// A cluster names the virtual hosts and nodes that its answer leaves out. Warns once.
+    fn warn_if_incomplete(&self, headers: &HeaderMap) {
+        static WARNED: Once = Once::new();
+        let missing = [
+            ("menzil-missing-vhosts", "virtual hosts"),
+            ("menzil-missing-nodes", "nodes"),
+        ];
+        let missing = missing.into_iter().filter_map(|(header, kind)| {
+            let names = headers.get(header)?.to_str().ok()?.replace(',', ", ");
+            Some(format!(
+                "{kind} {}",
+                percent_decode_str(&names).decode_utf8_lossy()
+            ))
+        });
+        let missing = joined(missing, " and ");
+        if !missing.is_empty() {
+            WARNED.call_once(|| {
+                warning(&format!(
+                    "menzil: warning: the answer of {} is incomplete, because it lacks the \
+                     {missing}; see `menzil ctl cluster_status`",
+                    self.place
+                ));
+            });
+        }
     }
 
     fn refused(&self, status: StatusCode, path: &str, said: &Value) -> Error {

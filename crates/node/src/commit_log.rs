@@ -73,6 +73,15 @@ impl CommitLog {
         self.committed(marks, marks.sync_index()).await
     }
 
+    /// As [`CommitLog::sync`] for several shards, which share their writes.
+    pub async fn sync_all(&self, all: &[CommitMarks]) -> Result<(), NotLeader> {
+        let indexes: Vec<u64> = all.iter().map(CommitMarks::sync_index).collect();
+        for (marks, index) in all.iter().zip(indexes) {
+            self.committed(marks, index).await?;
+        }
+        Ok(())
+    }
+
     /// Blocks the thread until `outcome`, which is asked after every commit, has a result.
     pub(crate) fn wait_blocking<T>(&self, mut outcome: impl FnMut() -> Option<T>) -> T {
         let (lock, commits) = &self.threads;

@@ -165,6 +165,14 @@ impl Node {
         self.let_publishers_go_on();
     }
 
+    /// Whether the virtual host exists, whichever node leads it.
+    pub fn has_vhost(&self, name: &[u8]) -> bool {
+        self.cluster.as_ref().map_or_else(
+            || self.shards.get(name).is_some(),
+            |cluster| cluster.group_of(name).is_some(),
+        )
+    }
+
     /// The names of all virtual hosts in order, including those that other nodes lead.
     pub fn vhost_names(&self) -> Vec<menzil_model::Name> {
         if self.cluster.is_none() {

@@ -82,7 +82,7 @@ impl Cursor {
     fn read(&self, entries: Vec<PeekedEntry>) -> Vec<Peeked> {
         let mut run = read(&self.node, &self.shard, entries, self.body_bytes);
         if self.state != EntryState::Unacknowledged {
-            let now = self.node.clock.now_ms();
+            let now = self.shard.now_ms(&self.node);
             for one in run.iter_mut().filter(|one| one.entry.has_expired(now)) {
                 one.message = None;
             }
@@ -103,6 +103,7 @@ fn truncate_to_run(entries: &mut Vec<PeekedEntry>) {
 
 /// The durable messages of a queue in its order, including unacknowledged ones, with at least
 /// `body_bytes` of each body. Expired messages, and those that arrive after the call, are skipped.
+/// It ends early if this node stops leading, so the caller must sync before it reports the end.
 pub fn durable_messages<'a>(
     node: &'a Node,
     shard: &'a ShardDriver,

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use menzil_admin::definitions::at_start;
+use menzil_admin::definitions::{self, Parsed, at_start};
 use menzil_admin::http::{self, Admin};
 use menzil_base::config::{Anonymous, Protocol, Settings, Sources};
 use menzil_base::host::is_loopback;
@@ -62,6 +62,8 @@ pub struct Server {
     threads: Threads,
     /// Set if the start has waited for other nodes.
     signals: Option<Signals>,
+    /// What a member imports once its cluster is available.
+    definitions: Option<Parsed>,
 }
 
 impl Server {
@@ -86,9 +88,7 @@ impl Server {
         crate::refounding::complete(settings).map_err(StartError)?;
         let mut signals = None;
         let peers = member::connect(settings, &runtime, &mut signals).map_err(StartError)?;
-        if peers.is_some() {
-            definitions = None;
-        }
+        let of_cluster = definitions.take_if(|_| peers.is_some());
         startup.member = peers.map(|peers| (peers, runtime.handle().clone()));
         startup.topic_rules = listeners.shared_rules();
         let opened = startup.open(|settings, users, recovered| match &mut definitions {
@@ -113,6 +113,7 @@ impl Server {
             listeners,
             threads,
             signals,
+            definitions: of_cluster,
         })
     }
 
@@ -126,6 +127,7 @@ impl Server {
             listeners,
             threads,
             signals,
+            definitions,
         } = self;
         let socket = runtime.block_on(async {
             let mut stop = signals.map_or_else(Signals::new, Ok).map_err(StartError)?;
@@ -136,6 +138,10 @@ impl Server {
                 return Ok(None);
             }
             let statistics = http::Socket::bind(&node.settings.data_dir);
+            tasks.push(tokio::spawn(definitions::member::run(
+                Arc::clone(&node),
+                definitions,
+            )));
             let admin = Admin::new(&node, &ingest);
             tasks.push(tokio::spawn(admin.clone().sample_history()));
             let api = http::router(&admin);

@@ -31,8 +31,7 @@ pub fn read(settings: &Settings, users: &Users) -> Result<Option<Parsed>, String
         all.append(syntax::read(&bytes).map_err(|error| in_file(&file, &error))?);
     }
     let mut parsed = plan::plans(all).map_err(|error| told(settings, &error))?;
-    // After a crash the file itself is read again.
-    parsed.objects = None;
+
     if is_new(&settings.data_dir) {
         check(settings, users, &mut parsed, &[])?;
     }
@@ -47,11 +46,11 @@ pub fn check(
     recovered: &[Recovered],
 ) -> Result<(), String> {
     let mut draft = draft(settings, users, recovered);
-    let done = prepare(&mut draft, parsed, |vhost, check| {
+    let done = prepare(&mut draft, parsed, |vhost, plan| {
         let one = recovered
             .iter()
-            .find(|one| !one.is_new && one.name.as_bytes() == vhost)?;
-        Some(check(&one.shard))
+            .find(|one| !one.is_new && one.name.as_bytes() == vhost.as_bytes())?;
+        Some(import::check(&one.shard, vhost, plan))
     });
     done.map(drop).map_err(|error| told(settings, &error))
 }
@@ -90,7 +89,11 @@ pub fn carry_out(node: &Node, parsed: Option<Parsed>) -> Result<(), String> {
         );
         return Ok(());
     }
-    let done = parsed.map(|parsed| import(node, &by, parsed, &mut |_, _| ()));
+    let done = parsed.map(|mut parsed| {
+        // After a crash the file itself is read again.
+        parsed.objects = None;
+        import(node, &by, parsed, &mut |_, _| ())
+    });
     done.transpose()
         .map(drop)
         .map_err(|error| told(&node.settings, &error))
@@ -115,7 +118,7 @@ fn files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
 }
 
 /// An error with its file and line, for which the files are read again.
-fn told(settings: &Settings, error: &ImportError) -> String {
+pub(super) fn told(settings: &Settings, error: &ImportError) -> String {
     let located = || {
         let Place(list, mut number) = error.entry?;
         for file in files(&settings.definitions).ok()? {

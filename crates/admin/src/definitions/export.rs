@@ -17,10 +17,11 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::access::{Granted, OnExchange};
-use super::exact;
 use super::file::{Arguments, Binding, Exchange, Objects, Parameter, Policy, PolicyParts, Queue};
+use super::import::finish_last;
 use super::json::json_of;
 use super::plan::{OPERATOR_POLICY, QUEUE_TYPE, is_passed_over};
+use super::{ImportError, exact, leaders};
 
 /// A whole file.
 #[derive(Serialize)]
@@ -37,9 +38,13 @@ pub(crate) struct Export {
 }
 
 impl Export {
-    /// Of the whole node, and never of half an import. Not for tasks.
-    pub(crate) fn of_node(node: &Node, by: &Name) -> Self {
+    /// Of the whole node or cluster, and never of half an import. Not for tasks.
+    pub(crate) fn of_node(node: &Node, by: &Name) -> Result<Self, ImportError> {
         let turn = Turn::take(node, by);
+        turn.check_granted()?;
+        if node.cluster.is_some() {
+            finish_last(node, &turn)?;
+        }
         let draft = turn.draft();
         let (all, catalog) = (draft.directory(), &draft.catalog);
         // Elsewhere nothing would keep them to MQTT.
@@ -61,10 +66,21 @@ impl Export {
             "topic_permissions": users().flat_map(|user| topic_permissions(all, user)).collect::<Value>(),
             "global_parameters": global_parameters(catalog),
         }));
-        for shard in node.shards.all() {
-            export.add(node, catalog, &shard, Some(&text(&shard.name)));
+        for name in &draft.vhosts {
+            if node.cluster.is_some() {
+                export.objects.append(leaders::export(node, &text(name))?);
+            } else if let Some(shard) = node.shards.get(name.as_bytes()) {
+                export.add(node, catalog, &shard, Some(&text(name)));
+            }
         }
-        export
+        Ok(export)
+    }
+
+    /// One virtual host's part of [`Export::of_node`].
+    pub(super) fn objects_of(node: &Node, shard: &ShardDriver) -> Objects {
+        let mut export = Self::new(Value::Null);
+        export.add(node, &node.catalog.read(), shard, Some(&text(&shard.name)));
+        export.objects
     }
 
     /// Of one virtual host, to be imported into any. Not for tasks.
@@ -182,7 +198,7 @@ pub(crate) fn user(all: Directory<'_>, (name, account): (&[u8], Account<'_>)) ->
 /// Of one user, by virtual host.
 pub(crate) fn permissions(node: &Node, all: Directory<'_>, user: &[u8]) -> Vec<Value> {
     let vhosts: Vec<Name> = if all.is_of_settings(user) {
-        node.shards.all().map(|shard| shard.name.clone()).collect()
+        node.vhost_names()
     } else {
         all.catalog
             .permissions

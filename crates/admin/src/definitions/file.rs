@@ -1,5 +1,6 @@
 //! A file of definitions as it reads.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use menzil_base::config::IngestRule;
@@ -20,7 +21,8 @@ pub(super) struct File {
 }
 
 /// The sections whose entries are each in a virtual host.
-#[derive(Default, serde::Serialize)]
+#[derive(Default, serde::Deserialize, serde::Serialize)]
+#[serde(default)]
 pub(super) struct Objects {
     pub(super) parameters: Vec<Parameter>,
     pub(super) policies: Vec<Policy>,
@@ -29,6 +31,44 @@ pub(super) struct Objects {
     pub(super) bindings: Vec<Binding>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) ingest_rules: Vec<IngestRule>,
+}
+
+impl Objects {
+    pub(super) fn append(&mut self, later: Self) {
+        self.parameters.extend(later.parameters);
+        self.policies.extend(later.policies);
+        self.exchanges.extend(later.exchanges);
+        self.queues.extend(later.queues);
+        self.bindings.extend(later.bindings);
+        self.ingest_rules.extend(later.ingest_rules);
+    }
+
+    /// By virtual host and in the same order, without the ingest rules.
+    pub(super) fn split(self) -> BTreeMap<Option<String>, Self> {
+        let mut all = BTreeMap::<_, Self>::new();
+        for one in self.parameters {
+            all.entry(one.vhost.clone())
+                .or_default()
+                .parameters
+                .push(one);
+        }
+        for one in self.policies {
+            all.entry(one.vhost.clone()).or_default().policies.push(one);
+        }
+        for one in self.exchanges {
+            all.entry(one.vhost.clone())
+                .or_default()
+                .exchanges
+                .push(one);
+        }
+        for one in self.queues {
+            all.entry(one.vhost.clone()).or_default().queues.push(one);
+        }
+        for one in self.bindings {
+            all.entry(one.vhost.clone()).or_default().bindings.push(one);
+        }
+        all
+    }
 }
 
 impl File {
@@ -60,18 +100,13 @@ impl File {
 
     /// Adds the entries of a later file to each section.
     pub(super) fn append(&mut self, later: Self) {
-        let (access, objects) = (&mut self.access, &mut self.objects);
+        let access = &mut self.access;
         access.vhosts.extend(later.access.vhosts);
         access.users.extend(later.access.users);
         access.permissions.extend(later.access.permissions);
         (access.topic_permissions).extend(later.access.topic_permissions);
         (access.global_parameters).extend(later.access.global_parameters);
-        objects.parameters.extend(later.objects.parameters);
-        objects.policies.extend(later.objects.policies);
-        objects.exchanges.extend(later.objects.exchanges);
-        objects.queues.extend(later.objects.queues);
-        objects.bindings.extend(later.objects.bindings);
-        objects.ingest_rules.extend(later.objects.ingest_rules);
+        self.objects.append(later.objects);
         self.passed_over.extend(later.passed_over);
     }
 

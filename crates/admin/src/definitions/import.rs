@@ -3,10 +3,11 @@
 //! Everything is checked first, and the disk space for it is reserved. Then one record of the catalog
 //! has its users, virtual hosts and the like, and with them the objects that are still to be declared.
 //! Those follow some at a time, so that no shard is held for long. After a crash the next start
-//! declares the rest before any client can connect.
+//! declares the rest before any client can connect. In a cluster each virtual host's leader checks
+//! and declares its objects, and the catalog's leader finishes an interrupted import.
 
 use menzil_base::log;
-use menzil_core::{Definition, Refusal, Shard, ShardSettings, VirtualHostTerms};
+use menzil_core::{Definition, Refusal, Shard, ShardSettings};
 use menzil_model::Name;
 use menzil_node::changes::{Draft, Turn, unknown_vhost};
 use menzil_node::driver::Node;
@@ -17,15 +18,15 @@ use serde::Serialize;
 use super::access::CatalogEntry;
 use super::ignored::Ignored;
 use super::space::ImportSpace;
-use super::{ImportError, Parsed, Plan, finish, parse, text_of};
+use super::{ImportError, Parsed, Plan, finish, leaders, parse, text_of};
 
 /// What an import did.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Imported {
     /// What was not there before, or was changed.
-    new: u64,
+    pub(super) new: u64,
     /// What was there already.
-    kept: u64,
+    pub(super) kept: u64,
     /// What of the file has no use here.
     pub(super) passed_over: Vec<Ignored>,
     #[serde(skip)]
@@ -43,15 +44,14 @@ pub(crate) fn import(
     progress: Progress<'_>,
 ) -> Result<Imported, ImportError> {
     let turn = Turn::take(node, by);
+    turn.check_granted()?;
     // The catalog has room for one, and this one would make it forget the other.
     finish_last(node, &turn).map_err(|why| {
         ImportError::not_now(format!("an interrupted import must finish first: {why}"))
     })?;
     let mut draft = turn.draft();
-    let mut imported = prepare(&mut draft, &mut parsed, |vhost, check| {
-        Some(node.shards.get(vhost)?.look(check))
-    })?;
-    let _space = ImportSpace::reserve(node, &parsed)?;
+    let mut imported = prepare_on(node, &mut draft, &mut parsed)?;
+    let _space = reserve(node, &parsed)?;
     if let Some(objects) = parsed.objects.take() {
         draft.catalog.import.set([], objects);
     }
@@ -66,7 +66,7 @@ pub(crate) fn import(
     Ok(imported)
 }
 
-type Checked = Result<(), ImportError>;
+pub(super) type Checked = Result<(), ImportError>;
 
 /// Declares what is left of an import that a crash or a shutdown interrupted.
 pub(super) fn finish_last(node: &Node, turn: &Turn<'_>) -> Checked {
@@ -79,9 +79,10 @@ pub(super) fn finish_last(node: &Node, turn: &Turn<'_>) -> Checked {
     for (vhost, plan) in &mut parsed.plans {
         plan.give_types(catalog.vhost(vhost.as_bytes()).terms());
     }
+    leaders::split(node, &mut parsed)?;
     // The catalog has the objects already.
     parsed.objects = None;
-    let _space = ImportSpace::reserve(node, &parsed)?;
+    let _space = reserve(node, &parsed)?;
     declare_all(
         node,
         turn,
@@ -91,12 +92,36 @@ pub(super) fn finish_last(node: &Node, turn: &Turn<'_>) -> Checked {
     )
 }
 
+/// In a cluster, each leader reserves the space for its own objects.
+fn reserve<'a>(node: &'a Node, parsed: &Parsed) -> Result<Option<ImportSpace<'a>>, ImportError> {
+    if node.cluster.is_some() {
+        return Ok(None);
+    }
+    ImportSpace::reserve(node, parsed)
+}
+
+/// [`prepare`] with the virtual hosts of a running node.
+pub(super) fn prepare_on(
+    node: &Node,
+    draft: &mut Draft<'_>,
+    parsed: &mut Parsed,
+) -> Result<Imported, ImportError> {
+    leaders::split(node, parsed)?;
+    prepare(draft, parsed, |vhost, plan| {
+        if node.cluster.is_some() {
+            return leaders::check(node, vhost, plan);
+        }
+        let shard = node.shards.get(vhost.as_bytes())?;
+        Some(shard.look(|shard| check(shard, vhost, plan)))
+    })
+}
+
 /// Enters the catalog's part into the draft and checks the rest. `in_shard` runs a check on a
 /// virtual host, if it is there yet.
 pub(super) fn prepare(
     draft: &mut Draft<'_>,
     parsed: &mut Parsed,
-    in_shard: impl Fn(&[u8], &dyn Fn(&Shard) -> Checked) -> Option<Checked>,
+    in_shard: impl Fn(&str, &Plan) -> Option<Checked>,
 ) -> Result<Imported, ImportError> {
     let entered = parsed.access.enter(draft)?;
     let fresh = new_shard(
@@ -114,8 +139,7 @@ pub(super) fn prepare(
             terms.queues_max = None;
         }
         plan.give_types(terms);
-        let check = |shard: &Shard| check(shard, vhost, plan, terms);
-        in_shard(vhost.as_bytes(), &check).unwrap_or_else(|| check(&fresh))?;
+        in_shard(vhost, plan).unwrap_or_else(|| check(&fresh, vhost, plan))?;
     }
     Ok(Imported {
         new: entered.new,
@@ -125,17 +149,23 @@ pub(super) fn prepare(
     })
 }
 
-pub(super) fn check(shard: &Shard, vhost: &str, plan: &Plan, terms: VirtualHostTerms) -> Checked {
+pub(super) fn check(shard: &Shard, vhost: &str, plan: &Plan) -> Checked {
+    refusal(shard, vhost, plan).map_or(Ok(()), |(number, text)| Err(plan.error(number, text)))
+}
+
+/// The number of the first definition that the shard would refuse, and the reason.
+pub(super) fn refusal(shard: &Shard, vhost: &str, plan: &Plan) -> Option<(usize, String)> {
     let checked = shard.check_definitions(&plan.definitions);
     checked
-        .and_then(|()| shard.check_queue_count(&plan.definitions, terms))
-        .map_err(|refused| {
+        .and_then(|()| shard.check_queue_count(&plan.definitions, plan.terms))
+        .err()
+        .map(|refused| {
             let (number, refusal) = *refused;
             let mut text = text_of(&refusal, vhost);
             if matches!(refusal, Refusal::Inequivalent { .. }) {
                 text.push_str("; delete it first, or change the file to match it");
             }
-            plan.error(number, text)
+            (number, text)
         })
 }
 
@@ -164,15 +194,13 @@ fn declare_all(
             progress(done, total);
         }
     };
-    let plans = parsed
-        .plans
-        .iter()
-        .filter_map(|(vhost, plan)| Some((node.shards.get(vhost.as_bytes())?, plan)));
-    for (shard, plan) in plans.clone() {
-        declare(node, (&shard, plan), imported, &mut tell)?;
-    }
-    for (shard, _) in plans {
-        finish(node, &shard)?;
+    if node.cluster.is_some() {
+        for (vhost, plan) in &parsed.plans {
+            leaders::declare(node, vhost, plan, imported)?;
+            tell(imported.new + imported.kept);
+        }
+    } else {
+        declare_here(node, parsed, imported, &mut tell)?;
     }
     let mut draft = turn.draft();
     draft.catalog.import.remove_where(|_| true);
@@ -190,7 +218,26 @@ fn declare_all(
     Ok(())
 }
 
-fn declare(
+fn declare_here(
+    node: &Node,
+    parsed: &Parsed,
+    imported: &mut Imported,
+    tell: &mut dyn FnMut(u64),
+) -> Checked {
+    let plans = parsed
+        .plans
+        .iter()
+        .filter_map(|(vhost, plan)| Some((node.shards.get(vhost.as_bytes())?, plan)));
+    for (shard, plan) in plans.clone() {
+        declare(node, (&shard, plan), imported, tell)?;
+    }
+    for (shard, _) in plans {
+        finish(node, &shard)?;
+    }
+    Ok(())
+}
+
+pub(super) fn declare(
     node: &Node,
     (shard, plan): (&ShardDriver, &Plan),
     imported: &mut Imported,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use menzil_core::{
     Definitions, ExchangeBind, ExchangeDeclare, PolicyMistake, PolicyRequest, QueueBind,
     QueueDeclare, VirtualHostTerms,
@@ -23,6 +24,10 @@ pub(crate) const OPERATOR_POLICY: &str = "operator_policy";
 #[derive(Default)]
 pub(crate) struct Plan {
     pub(crate) definitions: Definitions,
+    /// Set by [`Plan::give_types`].
+    pub(super) terms: VirtualHostTerms,
+    /// In a cluster, the same objects as a file for the leader; `None` if there are none.
+    pub(super) file: Option<Bytes>,
     policies: Vec<Place>,
     exchanges: Vec<Place>,
     queues: Vec<Place>,
@@ -62,6 +67,7 @@ impl Plan {
 
     /// Queues that say no type get the default of their virtual host.
     pub(super) fn give_types(&mut self, terms: VirtualHostTerms) {
+        self.terms = terms;
         for queue in &mut self.definitions.queues {
             terms.give_type(queue);
         }

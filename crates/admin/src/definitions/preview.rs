@@ -4,12 +4,13 @@ use menzil_core::{Definition, Shard};
 use menzil_model::{Name, text_of};
 use menzil_node::changes::Turn;
 use menzil_node::driver::Node;
-use serde::Serialize;
+use menzil_node::driver::shard_driver::ShardDriver;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::ignored::Ignored;
-use super::import::{OBJECTS_AT_ONCE, prepare};
-use super::{ImportError, Parsed, Plan};
+use super::import::{OBJECTS_AT_ONCE, prepare_on};
+use super::{ImportError, Parsed, Plan, leaders};
 
 /// What an import would do. It never deletes anything.
 #[derive(Serialize, ToSchema)]
@@ -44,8 +45,8 @@ struct ImportEntry {
 }
 
 /// Whether an entry exists, and whether the import would modify it.
-#[derive(Clone, Copy)]
-struct Status {
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(super) struct Status {
     exists: bool,
     differs: bool,
 }
@@ -57,9 +58,8 @@ pub(crate) fn preview(
     mut parsed: Parsed,
 ) -> Result<ImportPreview, ImportError> {
     let turn = Turn::take(node, by);
-    let imported = prepare(&mut turn.draft(), &mut parsed, |vhost, check| {
-        Some(node.shards.get(vhost)?.look(check))
-    })?;
+    turn.check_granted()?;
+    let imported = prepare_on(node, &mut turn.draft(), &mut parsed)?;
     let current = turn.draft();
     let mut preview = ImportPreview {
         kinds: Vec::new(),
@@ -75,30 +75,29 @@ pub(crate) fn preview(
     }
     drop(turn);
     for (vhost, plan) in &parsed.plans {
-        preview.add_objects(node, vhost, plan);
+        let statuses = if node.cluster.is_some() {
+            leaders::statuses(node, vhost, plan)?
+        } else {
+            (node.shards.get(vhost.as_bytes())).map(|shard| statuses(&shard, plan))
+        };
+        preview.add_objects(vhost, plan, &statuses.unwrap_or_default());
     }
     Ok(preview)
 }
 
 impl ImportPreview {
-    fn add_objects(&mut self, node: &Node, vhost: &str, plan: &Plan) {
-        let shard = node.shards.get(vhost.as_bytes());
-        let all: Vec<_> = plan.definitions.iter().collect();
-        for some in all.chunks(OBJECTS_AT_ONCE) {
-            let look = |shard: &Shard| some.iter().map(|one| status(shard, *one)).collect();
-            let statuses = shard
-                .as_ref()
-                .map_or_else(|| vec![ABSENT; some.len()], |shard| shard.look(look));
-            for (one, status) in some.iter().zip(statuses) {
-                let (kind, source, name) = describe(*one);
-                self.add(kind, status, Some(vhost), || {
-                    let name = text_of(name.as_bytes());
-                    match source {
-                        Some(source) => format!("{} -> {name}", text_of(source.as_bytes())),
-                        None => name,
-                    }
-                });
-            }
+    /// `statuses` is empty if the virtual host does not exist yet.
+    fn add_objects(&mut self, vhost: &str, plan: &Plan, statuses: &[Status]) {
+        for (number, one) in plan.definitions.iter().enumerate() {
+            let (kind, source, name) = describe(one);
+            let status = statuses.get(number).copied().unwrap_or(ABSENT);
+            self.add(kind, status, Some(vhost), || {
+                let name = text_of(name.as_bytes());
+                match source {
+                    Some(source) => format!("{} -> {name}", text_of(source.as_bytes())),
+                    None => name,
+                }
+            });
         }
     }
 
@@ -129,6 +128,15 @@ impl ImportPreview {
             });
         }
     }
+}
+
+/// Of each definition of the plan, in order.
+pub(super) fn statuses(shard: &ShardDriver, plan: &Plan) -> Vec<Status> {
+    let (all, mut found): (Vec<_>, _) = (plan.definitions.iter().collect(), Vec::new());
+    for some in all.chunks(OBJECTS_AT_ONCE) {
+        shard.look(|shard| found.extend(some.iter().map(|one| status(shard, *one))));
+    }
+    found
 }
 
 /// Only a policy can be modified: an import refuses an exchange or queue that is not equivalent.

@@ -123,7 +123,7 @@ impl Trial<'_> {
         let (name, log) = (Name::cut(vhost.as_bytes()), &mut self.log);
         let shard = self.result.shards.entry(vhost.to_owned());
         let shard = shard.or_insert_with(|| new_shard(ShardSettings::default(), &name, log));
-        check(shard, vhost, plan, terms).map_err(|error| error.what)?;
+        check(shard, vhost, plan).map_err(|error| error.what)?;
         for definition in plan.definitions.iter() {
             let defined = shard.define(0, definition, log, &mut Vec::new());
             defined.map_err(|refusal| text_of(&refusal, vhost))?;

@@ -34,7 +34,7 @@ struct Key {
 
 impl Unroutable {
     pub(super) fn examine(&mut self, host: &Host<'_>, report: &mut Report) {
-        let now_ms = host.node.clock.now_ms();
+        let now_ms = host.shard.now_ms(host.node);
         let mut exchanges = host.shard.look(|shard| shard.unroutable(now_ms));
         exchanges.sort_by_key(|one| (Reverse(one.counts.dropped), one.first_at));
         let mut before = std::mem::take(&mut self.0);

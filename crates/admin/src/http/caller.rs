@@ -12,6 +12,7 @@ use menzil_base::config::Protocol;
 use menzil_base::login::{Attempt, LoginRefused};
 use menzil_model::{Name, text_of};
 use menzil_node::access::{Ask, Identity};
+use menzil_node::cluster::Unavailable;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::driver::shard_driver::ShardDriver;
@@ -20,7 +21,7 @@ use menzil_node::users::Tag;
 use super::Admin;
 use super::error::ApiError;
 use super::quota::{Party, Place, Quota};
-use super::{Peer, browser, sessions};
+use super::{Peer, browser, delegate, dispatch, sessions};
 
 /// Somebody who has logged in and has a tag that allows the API.
 #[derive(Clone)]
@@ -29,6 +30,8 @@ pub(crate) struct Caller {
     /// Virtual hosts that a back-end had to be asked about, and allowed.
     granted: Vec<Name>,
     pub(super) quota: Arc<Quota>,
+    /// In one node's part of a cluster's answer: the virtual hosts that it covers.
+    pub(super) scope: Option<Arc<[Arc<ShardDriver>]>>,
 }
 
 impl Caller {
@@ -96,12 +99,33 @@ impl Caller {
         allowed(self.sees(vhost), NOT_THAT_VHOST).map(|()| shard)
     }
 
-    /// All of those, by name.
+    /// All of those that this node answers for, by name.
     pub(crate) fn seen_shards(&self, node: &Node) -> Vec<Arc<ShardDriver>> {
-        node.shards
-            .all()
-            .filter(|shard| self.sees(shard.name.as_bytes()))
-            .collect()
+        let scope = self.scope.as_deref();
+        let mut all = scope.map_or_else(|| node.shards.all().collect(), <[_]>::to_vec);
+        all.retain(|shard| self.sees(&shard.name));
+        all
+    }
+
+    /// As [`Caller::shard`], for a request that needs only the catalog.
+    pub(crate) fn check_enters(&self, node: &Node, vhost: &str) -> Result<(), ApiError> {
+        self.check_sees(node, vhost)?;
+        allowed(self.enters(vhost), NOT_THAT_VHOST)
+    }
+
+    /// As [`Caller::seen_shard`], for a request that needs only the catalog.
+    pub(crate) fn check_sees(&self, node: &Node, vhost: &str) -> Result<(), ApiError> {
+        if !node.has_vhost(vhost.as_bytes()) {
+            return Err(ApiError::not_found());
+        }
+        allowed(self.sees(vhost), NOT_THAT_VHOST)
+    }
+
+    /// The virtual hosts that it sees, whichever nodes lead them.
+    pub(crate) fn seen_vhosts(&self, node: &Node) -> Vec<Name> {
+        let mut all = node.vhost_names();
+        all.retain(|name| self.sees(name));
+        all
     }
 
     /// Without a user, the password is a token of a back-end.
@@ -111,6 +135,7 @@ impl Caller {
         user: &[u8],
         password: Secret,
     ) -> Result<Self, ApiError> {
+        wait_for_first_catalog(node).await?;
         let peer = match parts.extensions.get() {
             Some(Peer::Tcp(peer)) => peer.ip(),
             Some(Peer::Owner) | None => IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -148,15 +173,19 @@ impl Caller {
         allowed(identity.tags.has(Tag::Management), "Not management user")?;
         let mut granted = Vec::new();
         if !identity.tags.has(Tag::Administrator) {
-            for shard in node.shards.all() {
-                let ask = Ask::virtual_host(shard.name.as_bytes());
+            for vhost in node.vhost_names() {
+                let ask = Ask::virtual_host(vhost.as_bytes());
                 if !identity.may_now(ask)
                     && identity.may(ask).await.ok_or(LoginRefused::Unreachable)?
                 {
-                    granted.push(shard.name.clone());
+                    granted.push(vhost);
                 }
             }
         }
+        Ok(Self::new(node, identity, granted))
+    }
+
+    pub(super) fn new(node: &Node, identity: Identity, granted: Vec<Name>) -> Self {
         let quota = Quota::of(
             node,
             if identity.is_owner {
@@ -165,11 +194,12 @@ impl Caller {
                 Party::User(identity.name.clone())
             },
         );
-        Ok(Self {
+        Self {
             identity,
             granted,
             quota,
-        })
+            scope: None,
+        }
     }
 
     /// 401 where the login holds no more, or a tag was taken away since.
@@ -195,6 +225,14 @@ impl Caller {
         Self::of(node, identity.ok_or_else(ApiError::login_refused)?).await
     }
 
+    /// Of a session that this node opened.
+    pub(super) async fn of_session(admin: &Admin, token: &str) -> Result<Self, ApiError> {
+        let node = &admin.node;
+        let identity = admin.sessions.find(token, node.clock.now_ms());
+        let identity = identity.and_then(|identity| identity.renewed(&node.users, &node.clock));
+        Self::of(node, identity.ok_or_else(ApiError::login_refused)?).await
+    }
+
     async fn of_request(parts: &Parts, admin: &Admin) -> Result<Self, ApiError> {
         let node = &admin.node;
         if let Some(Peer::Owner) = parts.extensions.get() {
@@ -204,9 +242,10 @@ impl Caller {
             if !token.starts_with(sessions::PREFIX) {
                 return Self::log_in(node, parts, b"", Secret::new(token)).await;
             }
-            let identity = admin.sessions.find(token, node.clock.now_ms());
-            let identity = identity.and_then(|identity| identity.renewed(&node.users, &node.clock));
-            return Self::of(node, identity.ok_or_else(ApiError::login_refused)?).await;
+            return match delegate::session_elsewhere(node, token).await? {
+                Some(caller) => Ok(caller),
+                None => Self::of_session(admin, token).await,
+            };
         }
         let encoded = credentials(&parts.headers, "basic").ok_or_else(ApiError::login_needed)?;
         let both = Base64::decode_vec(encoded).map_err(|_| ApiError::login_refused())?;
@@ -274,6 +313,18 @@ impl FromRequestParts<Admin> for Policymaker {
         let caller = Caller::from_request_parts(parts, admin).await?;
         caller.policymaker().map(|()| Self(caller))
     }
+}
+
+/// A catalog from before this node joined may still have `guest`, or other deleted users.
+async fn wait_for_first_catalog(node: &Node) -> Result<(), ApiError> {
+    let Some(cluster) = &node.cluster else {
+        return Ok(());
+    };
+    let has_joined = || {
+        let is_listed = node.catalog.read().member(cluster.me()).is_some();
+        is_listed.then_some(()).ok_or(Unavailable::CatchingUp)
+    };
+    Ok(cluster.wait_for(dispatch::PATIENCE, has_joined).await?)
 }
 
 /// Of the header `Authorization`, if it has that scheme.

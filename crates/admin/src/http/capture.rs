@@ -110,7 +110,7 @@ async fn start(_: Policymaker, change: Change, Path((_, name)): Path<(String, Sh
         }
         let capture = state();
         if !capture.active {
-            policies::clear(&node, &shard, (&capture.queue, false));
+            policies::clear(&node, &shard, (&capture.queue, false))?;
             return Err(ApiError::bad_request(format_args!(
                 "another policy of exchange '{exchange}' has the highest possible priority; lower it"
             )));
@@ -131,7 +131,7 @@ async fn stop(_: Policymaker, change: Change, Path((_, name)): Path<(String, Sho
     check_permissions(&change, &exchange).await?;
     let name = capture_name(&exchange);
     let (driver, policy) = (Arc::clone(&shard), text(&name));
-    blocking(move || Ok(policies::clear(&node, &driver, (&policy, false)))).await?;
+    blocking(move || Ok(policies::clear(&node, &driver, (&policy, false))?)).await?;
     let state = || shard.look(|shard| Capture::of(shard, &exchange));
     if state().messages.unwrap_or(0) == 0 {
         let (if_unused, nowait) = (false, false);
@@ -253,6 +253,6 @@ fn set_policy(node: &Node, shard: &ShardDriver, exchange: &Name) -> Result<(), A
         priority: Some(json!(above.max(PRIORITY_MIN))),
         definition: Some(json!({"alternate-exchange": name, "layered": true})),
     };
-    let set = policies::set(node, shard, (&name, false), &parts);
+    let set = policies::set(node, shard, (&name, false), &parts)?;
     super::policies::described(shard, set).map(drop)
 }

@@ -87,11 +87,11 @@ fn answer(
     body: &[u8],
 ) -> Result<Value, ApiError> {
     match operation {
-        "stats" => Ok(crate::stats::all(node)),
+        "stats" => Ok(crate::stats::all(node, &caller.seen_shards(node))),
         "queue" => read(body).and_then(|of: QueueOf| stats::of_queue(node, &of.vhost, &of.queue)),
-        "explain" => explain::of(node, &read(body)?),
+        "explain" => explain::of(node, caller, &read(body)?),
         "policies" => {
-            let all = node.shards.all().flat_map(|shard| {
+            let all = caller.seen_shards(node).into_iter().flat_map(|shard| {
                 shard.policies().into_iter().map(move |policy| {
                     let mut shown = policies::json(&shard.name, &policy);
                     extend(&mut shown, json!({ "operator": policy.is_operator }));
@@ -103,7 +103,7 @@ fn answer(
         "set-policy" => {
             let of: PolicyOf = read(body)?;
             let shard = existing_shard(node, &of.vhost)?;
-            let set = policies::set(node, &shard, (&of.name, of.operator), &of.parts);
+            let set = policies::set(node, &shard, (&of.name, of.operator), &of.parts)?;
             Ok(json!({ "set": super::policies::described(&shard, set)? }))
         }
         "clear-policy" => {
@@ -112,7 +112,7 @@ fn answer(
                 node,
                 &*existing_shard(node, &of.vhost)?,
                 (&of.name, of.operator),
-            ) {
+            )? {
                 return Ok(json!({ "cleared": of.name }));
             }
             let kind = if of.operator { "operator " } else { "" };

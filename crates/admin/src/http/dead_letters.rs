@@ -45,6 +45,12 @@ struct DeadLetterQueue {
     has_dead_letters: Option<bool>,
 }
 
+impl DeadLetterQueue {
+    fn is_holding(&self) -> bool {
+        self.has_dead_letters != Some(false)
+    }
+}
+
 impl Listed for DeadLetterQueue {
     fn name(&self) -> Cow<'_, str> {
         Cow::from(&self.name)
@@ -61,6 +67,7 @@ impl Listed for DeadLetterQueue {
             "messages_ready" => json!(self.messages_ready),
             "consumers" => json!(self.consumers),
             "sources" => json!(self.sources),
+            "is_holding" => json!(self.is_holding()),
             _ => return None,
         })
     }
@@ -101,10 +108,7 @@ async fn list(request: ReadRequest) -> Reply {
         for shard in &request.shards {
             queues.extend(queues_of(&request.node, shard, &mut reads_left));
         }
-        queues.sort_by_key(|one| {
-            let is_holding = one.has_dead_letters != Some(false);
-            Reverse((is_holding, one.messages_ready))
-        });
+        queues.sort_by_key(|one| Reverse((one.is_holding(), one.messages_ready)));
         request.query.list(queues)
     };
     request.answer(move |request, _| work(request)).await

@@ -23,7 +23,7 @@ pub(super) fn routes() -> Routes {
 #[utoipa::path(get, path = "/api/definitions", tag = "definitions",
     responses((status = 200, body = schemas::Definitions)))]
 async fn export(State(node): State<Arc<Node>>, Administrator(caller): Administrator) -> Reply {
-    blocking(move || ok(&Export::of_node(&node, &caller.identity.name))).await
+    blocking(move || ok(&Export::of_node(&node, &caller.identity.name)?)).await
 }
 
 /// Imports definitions; on an error, imports nothing.
@@ -73,9 +73,9 @@ async fn import_vhost(
     query: Query,
     request: axum::extract::Request,
 ) -> Reply {
-    node.shards
-        .get(vhost.as_bytes())
-        .ok_or_else(vhost_not_found)?;
+    if !node.has_vhost(vhost.as_bytes()) {
+        return Err(vhost_not_found());
+    }
     run(node, caller, Some(vhost), query, request).await
 }
 

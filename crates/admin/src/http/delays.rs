@@ -90,8 +90,8 @@ pub(super) struct CancelResult {
     responses((status = 200, body = Listing<DelayedExchange>)))]
 async fn list_exchanges(request: ReadRequest) -> Reply {
     let work = |request: &ReadRequest| {
-        let due_at = |at| timestamp(request.node.clock.by_calendar(at));
         let all = request.shards.iter().flat_map(|shard| {
+            let due_at = move |at| timestamp(shard.by_calendar(&request.node, at));
             shard.delays().into_iter().map(move |one| {
                 let exchange = DelayedExchange {
                     vhost: text(&shard.name),
@@ -254,10 +254,13 @@ fn page_of(
     let has_more = listed.len() > shown;
     listed.truncate(shown);
     read_keys(node, shard, &mut listed);
-    let now = node.clock.now_ms();
+    let now = shard.now_ms(node);
     let next = listed.last().filter(|_| has_more);
     DelayPage {
-        delays: listed.iter().map(|one| of_listed(node, one, now)).collect(),
+        delays: listed
+            .iter()
+            .map(|one| of_listed(node, shard, one, now))
+            .collect(),
         next: next.map(|one| one.delay.id.0.to_string()),
         refused: exchanges.iter().map(|one| one.refused).sum(),
         waiting: exchanges.iter().map(|one| one.count).sum(),
@@ -273,11 +276,11 @@ fn whole_places(listed: &[Listed], count: usize) -> usize {
     listed.partition_point(|one| one.delay.id <= last.delay.id)
 }
 
-fn of_listed(node: &Node, one: &Listed, now: u64) -> DelayedMessage {
+fn of_listed(node: &Node, shard: &ShardDriver, one: &Listed, now: u64) -> DelayedMessage {
     let delay = &one.delay;
     DelayedMessage {
         body_bytes: delay.body_bytes,
-        due_at: timestamp(node.clock.by_calendar(delay.due_at)),
+        due_at: timestamp(shard.by_calendar(node, delay.due_at)),
         due_in_ms: delay.due_at.saturating_sub(now),
         exchange: text(&one.exchange),
         id: delay.id.0.to_string(),

@@ -19,11 +19,11 @@ pub(super) fn routes() -> Routes {
 )]
 async fn diagnose(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
     let only = query.text("vhost");
-    let only = only
-        .map(|name| caller.seen_shard(&admin.node, name))
-        .transpose()?;
+    if let Some(name) = only {
+        caller.check_sees(&admin.node, name)?;
+    }
     let report = admin.doctor.report();
     ok(&report.diagnosis(caller.has(Tag::Monitoring), |vhost| {
-        only.as_ref().is_none_or(|shard| shard.name == *vhost) && caller.sees(vhost)
+        only.is_none_or(|name| name.as_bytes() == vhost.as_bytes()) && caller.sees(vhost)
     }))
 }

@@ -6,6 +6,7 @@ use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use menzil_base::login::LoginRefused;
+use menzil_node::cluster::Unavailable;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -97,6 +98,12 @@ impl From<LoginRefused> for ApiError {
         } else {
             Self::login_refused()
         }
+    }
+}
+
+impl From<Unavailable> for ApiError {
+    fn from(why: Unavailable) -> Self {
+        Self::unavailable(why)
     }
 }
 

@@ -1,6 +1,5 @@
 //! `/api/explain`: how a message would be routed.
 
-use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::users::Tag;
 
 use super::body::{JSON_BYTES_MAX, parse};
@@ -32,7 +31,7 @@ async fn route(read: ReadRequest, request: axum::extract::Request) -> Reply {
     };
     let body = read_body(&read.node, request, bytes_max).await?;
     if is_administrator {
-        return blocking(move || ok(&among(&read.shards, &parse(&body)?)?)).await;
+        return blocking(move || ok(&among(&read.node, &read.caller, &parse(&body)?)?)).await;
     }
     read.answer(move |read, _| {
         let question: Question = parse(&body)?;
@@ -45,17 +44,17 @@ async fn route(read: ReadRequest, request: axum::extract::Request) -> Reply {
                 "keys: more than {KEYS_MAX} lines need the administrator tag; split the list"
             )));
         }
-        ok(&among(&read.shards, &question)?)
+        ok(&among(&read.node, &read.caller, &question)?)
     })
     .await
 }
 
 /// For an administrator.
-pub(super) fn of(node: &Node, question: &Question) -> Result<Value, ApiError> {
-    let shards: Vec<_> = node.shards.all().collect();
-    Ok(json!(among(&shards, question)?))
+pub(super) fn of(node: &Node, caller: &Caller, question: &Question) -> Result<Value, ApiError> {
+    Ok(json!(among(node, caller, question)?))
 }
 
-fn among(shards: &[Arc<ShardDriver>], question: &Question) -> Result<Explained, ApiError> {
-    of_server(shards, question).map_err(ApiError::bad_request)
+fn among(node: &Node, caller: &Caller, question: &Question) -> Result<Explained, ApiError> {
+    let shard = caller.seen_shard(node, &question.vhost).ok();
+    of_server(shard.as_deref(), &caller.seen_vhosts(node), question).map_err(ApiError::bad_request)
 }

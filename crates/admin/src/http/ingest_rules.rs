@@ -23,7 +23,8 @@ pub(super) fn routes() -> Routes {
 #[utoipa::path(get, path = "/api/ingest-rules", tag = "documents",
     responses((status = 200, body = Listing<schemas::IngestRule>)))]
 async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
-    let shards = node.shards.all().filter(|shard| caller.enters(&shard.name));
+    let shards = caller.seen_shards(&node).into_iter();
+    let shards = shards.filter(|shard| caller.enters(&shard.name));
     query.list(shards.flat_map(|shard| find(&node, &shard)).collect())
 }
 

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use menzil_model::text_of;
-use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_model::{Name, text_of};
 use menzil_node::users::Directory;
 
 use super::catalog::change;
@@ -46,7 +45,7 @@ struct UserLimits {
 #[utoipa::path(get, path = "/api/vhost-limits", tag = "limits",
     responses((status = 200, body = Listing<VirtualHostLimits>)))]
 async fn list_of_vhosts(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
-    query.list(of_vhosts(&node, &caller.seen_shards(&node)))
+    query.list(of_vhosts(&node, &caller.seen_vhosts(&node)))
 }
 
 /// Lists the limits of a virtual host.
@@ -58,13 +57,14 @@ async fn show_of_vhost(
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
-    query.list(of_vhosts(&node, &[caller.seen_shard(&node, &vhost)?]))
+    caller.check_sees(&node, &vhost)?;
+    query.list(of_vhosts(&node, &[Name::cut(vhost.as_bytes())]))
 }
 
-fn of_vhosts(node: &Node, shards: &[Arc<ShardDriver>]) -> Vec<Value> {
+fn of_vhosts(node: &Node, names: &[Name]) -> Vec<Value> {
     let catalog = node.catalog.read();
-    let limited = shards.iter().filter_map(|shard| {
-        let name = shard.name.as_bytes();
+    let limited = names.iter().filter_map(|name| {
+        let name = name.as_bytes();
         let limits = &catalog.vhost(name).limits;
         (!limits.0.is_empty()).then(|| {
             json!(VirtualHostLimits {

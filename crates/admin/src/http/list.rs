@@ -3,6 +3,8 @@
 //! An item is converted to JSON only when it is written, so a page costs little more than its
 //! items.
 
+mod parts;
+
 use std::borrow::Cow;
 use std::cell::Cell;
 use std::cmp::Ordering;
@@ -21,6 +23,7 @@ use utoipa::openapi::{ArrayBuilder, OneOfBuilder, Ref, RefOr, Schema};
 use super::error::ApiError;
 use super::query::Query;
 use super::reply::{Reply, ok};
+pub(super) use parts::Part;
 
 /// An item of a list.
 pub(crate) trait Listed {
@@ -98,12 +101,40 @@ impl Query {
         let columns = self.columns()?;
         let total_count = items.len();
         self.filter(&mut items, "search", T::SEARCHED)?;
+        if self.page()?.is_some() {
+            self.filter(&mut items, "name", &[])?;
+        }
+        let (counts, wanted) = ((total_count, items.len()), self.wanted()?);
+        if let Some(part) = self.part() {
+            let first = self.sorted(&items, 0..wanted.end).into_iter();
+            let mut rows = first.map(|item| {
+                let keys = part.keys(self, &|path| item.sort_key(path));
+                (keys, columns.of(item.json()))
+            });
+            return parts::reply(counts, &mut rows);
+        }
+        let shown = self.sorted(&items, wanted);
+        self.reply(counts, shown.len(), Items(columns, &shown))
+    }
+
+    /// The positions of the requested page, or all.
+    fn wanted(&self) -> Result<Range<usize>, ApiError> {
+        Ok(self.page()?.map_or(0..usize::MAX, |(page, size)| {
+            (page - 1).saturating_mul(size)..page.saturating_mul(size)
+        }))
+    }
+
+    /// The items as an array, or as the requested page.
+    fn reply(
+        &self,
+        (total_count, filtered_count): (usize, usize),
+        item_count: usize,
+        items: impl Serialize,
+    ) -> Reply {
         let Some((page, page_size)) = self.page()? else {
-            return ok(&Items(columns, &self.sorted(&items, 0..items.len())));
+            return ok(&items);
         };
-        self.filter(&mut items, "name", &[])?;
-        let (filtered_count, start) = (items.len(), (page - 1).saturating_mul(page_size));
-        if start > filtered_count {
+        if self.wanted()?.start > filtered_count {
             let reason = format!(
                 "Page out of range, page: {page} page size: {page_size}, len: {filtered_count}"
             );
@@ -113,11 +144,11 @@ impl Query {
                 reason,
             ));
         }
-        let shown = &self.sorted(&items, start..start + page_size);
+
         ok(&Page {
             filtered_count,
-            item_count: shown.len(),
-            items: Items(columns, shown),
+            item_count,
+            items,
             page,
             page_count: filtered_count.div_ceil(page_size),
             page_size,

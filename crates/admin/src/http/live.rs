@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tower_service::Service as _;
 
+use super::dispatch::MISSING_VHOSTS;
 use super::prelude::*;
 use super::queue_snapshot::Watched;
 use super::reply::{metered, streamed};
@@ -74,7 +75,7 @@ async fn live(State(admin): State<Admin>, caller: Caller, query: Query, request:
         uri,
         share: admin.pace.share(),
         checked: None,
-        sent: Bytes::new(),
+        sent: Answer::default(),
     });
     let stream = Stream {
         watches: watches.collect(),
@@ -123,7 +124,14 @@ struct Watch {
     uri: Uri,
     share: Share,
     checked: Option<Instant>,
-    sent: Bytes,
+    sent: Answer,
+}
+
+#[derive(Default, PartialEq)]
+struct Answer {
+    status: StatusCode,
+    missing_vhosts: Option<HeaderValue>,
+    body: Bytes,
 }
 
 impl Stream {
@@ -140,14 +148,14 @@ impl Stream {
                     continue;
                 }
                 let answer = answer(&mut self.router, &self.caller, &watched, &watch.uri);
-                let ((status, body), cost) = metered(answer).await;
+                let (answer, cost) = metered(answer).await;
                 // The first response cannot use shared copies, so its cost says little.
                 if watch.checked.replace(now).is_some() {
                     watch.share.record(cost + UNMEASURED_COST);
                 }
-                if body != watch.sent {
-                    self.events.send(event(number, status, &body)).await.ok()?;
-                    watch.sent = body;
+                if answer != watch.sent {
+                    self.events.send(event(number, &answer)).await.ok()?;
+                    watch.sent = answer;
                 }
             }
             sleep(INTERVAL_MIN).await;
@@ -158,12 +166,7 @@ impl Stream {
     }
 }
 
-async fn answer(
-    router: &mut Router,
-    caller: &Caller,
-    watched: &Watched,
-    uri: &Uri,
-) -> (StatusCode, Bytes) {
+async fn answer(router: &mut Router, caller: &Caller, watched: &Watched, uri: &Uri) -> Answer {
     let mut request = Request::new(axum::body::Body::empty());
     uri.clone_into(request.uri_mut());
     request.extensions_mut().insert(caller.clone());
@@ -173,19 +176,31 @@ async fn answer(
     let is_json =
         (head.headers.get(header::CONTENT_TYPE)).is_some_and(|kind| kind == "application/json");
     if is_json && let Ok(body) = axum::body::to_bytes(body, BODY_BYTES_MAX).await {
-        return (head.status, body);
+        return Answer {
+            status: head.status,
+            missing_vhosts: head.headers.get(MISSING_VHOSTS).cloned(),
+            body,
+        };
     }
     let reason = "watch: the response is not JSON or is larger than 1 MiB; request a smaller page";
     let (head, body) = ApiError::bad_request(reason).into_response().into_parts();
     let body = axum::body::to_bytes(body, BODY_BYTES_MAX).await;
-    (head.status, body.unwrap_or_default())
+    Answer {
+        status: head.status,
+        missing_vhosts: None,
+        body: body.unwrap_or_default(),
+    }
 }
 
 /// Compact JSON has no line breaks, so it is one `data` line.
-fn event(watch: usize, status: StatusCode, body: &[u8]) -> Vec<u8> {
-    let status = status.as_u16();
-    let head = format!(r#"data: {{"watch":{watch},"status":{status},"body":"#);
-    [head.as_bytes(), body, b"}\n\n"].concat()
+fn event(watch: usize, answer: &Answer) -> Vec<u8> {
+    let status = answer.status.as_u16();
+    let missing = answer.missing_vhosts.as_ref();
+    let missing = missing.map_or_else(String::new, |names| {
+        format!(r#""missing_vhosts":{},"#, json!(names.to_str().ok()))
+    });
+    let head = format!(r#"data: {{"watch":{watch},"status":{status},{missing}"body":"#);
+    [head.as_bytes(), &answer.body, b"}\n\n"].concat()
 }
 
 /// An estimate for routing a request and waking threads.

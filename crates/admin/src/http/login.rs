@@ -3,6 +3,7 @@
 use axum::extract::Request;
 use axum::http::HeaderMap;
 use menzil_base::Secret;
+use menzil_node::cluster::Cluster;
 
 use super::caller::credentials;
 use super::prelude::*;
@@ -77,7 +78,8 @@ pub(super) fn open_session(admin: &Admin, caller: &Caller) -> Result<LoginSessio
     let lasts_ms = proof_ends_ms
         .saturating_sub(now_ms)
         .min(node.settings.http_session_seconds * 1000);
-    let token = sessions.open(caller.identity.clone(), now_ms, lasts_ms);
+    let issuer = node.cluster.as_ref().map(Cluster::me);
+    let token = sessions.open((caller.identity.clone(), issuer), now_ms, lasts_ms);
     let token = token.ok_or_else(|| ApiError::unavailable("too many sessions are open"))?;
     Ok(LoginSession {
         user: user(caller),
@@ -91,9 +93,10 @@ pub(super) fn open_session(admin: &Admin, caller: &Caller) -> Result<LoginSessio
 
 /// Logs out and invalidates the bearer token.
 #[utoipa::path(delete, path = "/api/login", tag = "login")]
-async fn log_out(State(Admin { sessions, .. }): State<Admin>, headers: HeaderMap) -> Reply {
+async fn log_out(State(admin): State<Admin>, headers: HeaderMap) -> Reply {
     if let Some(token) = credentials(&headers, "bearer") {
-        sessions.close(token);
+        admin.sessions.close(token);
+        super::delegate::log_out(&admin.node, token).await?;
     }
     no_content()
 }

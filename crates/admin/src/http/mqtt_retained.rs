@@ -5,6 +5,7 @@ use menzil_base::log;
 use menzil_core::RetainedView;
 use menzil_model::{Name, text_of};
 use menzil_mqtt::codec::{TextPolicy, TopicFilter};
+use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
 use tokio::runtime::Handle;
 
@@ -84,7 +85,7 @@ async fn count(_: Monitor, request: ReadRequest) -> Reply {
 async fn delete(_: Administrator, change: Change, query: Query) -> Reply {
     blocking(move || {
         let filter = checked(query.text("filter").unwrap_or_default())?;
-        let count = change.shard.delete_retained(&change.node, filter);
+        let count = change.shard.delete_retained(&change.node, filter)?;
         let count = count.ok_or_else(|| ApiError::unavailable("the server is shutting down"))?;
         log::info(
             "retained messages deleted by an operator",
@@ -129,7 +130,8 @@ fn page(request: &ReadRequest, runtime: &Handle, after: &[u8]) -> Reply {
         None => Vec::new(),
     }
     .into_iter();
-    let show = |one| shown(&request.node, one, payloads.next().flatten());
+    let shard = request.shard()?;
+    let show = |one| shown((&request.node, shard), one, payloads.next().flatten());
     let items = items.iter().map(show).collect();
     ok(&RetainedPage { items, next })
 }
@@ -172,7 +174,7 @@ struct RetainedCount {
 }
 
 fn shown(
-    node: &Node,
+    (node, shard): (&Node, &ShardDriver),
     retained: &RetainedView,
     content: Option<RetainedContent>,
 ) -> RetainedMessage {
@@ -181,7 +183,7 @@ fn shown(
         qos: retained.qos,
         payload_bytes: retained.payload_bytes,
         bytes: retained.total_bytes,
-        expires_at: retained.expires_at.map(|at| node.clock.by_calendar(at)),
+        expires_at: retained.expires_at.map(|at| shard.by_calendar(node, at)),
         content,
     }
 }

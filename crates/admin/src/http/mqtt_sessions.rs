@@ -8,7 +8,9 @@ use menzil_base::log;
 use menzil_core::{Options, SessionOwner, SessionSummary};
 use menzil_model::fact::Subscription;
 use menzil_model::{Name, text_of};
+use menzil_node::commit_log::NotLeader;
 use menzil_node::driver::connection_view::connection;
+use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::users::Tag;
 use menzil_node::views;
 
@@ -54,7 +56,7 @@ async fn show(request: ReadRequest, Path((_, client_id)): Path<(String, String)>
 async fn delete(change: Change, Path((_, client_id)): Path<(String, String)>) -> Reply {
     blocking(move || {
         let shown = Name::cut(client_id.as_bytes());
-        match end(&change, [client_id.into()], |_| true, ("client_id", &shown)) {
+        match end(&change, [client_id.into()], |_| true, ("client_id", &shown))? {
             0 => Err(ApiError::not_found()),
             _ => no_content(),
         }
@@ -73,16 +75,15 @@ async fn delete_away(change: Change, query: Query) -> Reply {
         ApiError::bad_request("away_seconds: required; specify the minimum time offline")
     })?;
     let until = change
-        .node
-        .clock
-        .now_ms()
+        .shard
+        .now_ms(&change.node)
         .saturating_sub(seconds.saturating_mul(1000));
     blocking(move || {
         let is_away = |one: &SessionSummary| one.left_at.is_some_and(|at| at <= until);
         let clients = views::sessions(&change.shard)
             .filter(is_away)
             .map(|one| one.client_id);
-        let count = end(&change, clients, is_away, ("away_seconds", &seconds));
+        let count = end(&change, clients, is_away, ("away_seconds", &seconds))?;
         ok(&DeletedCount { deleted: count })
     })
     .await
@@ -93,12 +94,11 @@ fn end(
     clients: impl IntoIterator<Item = Bytes>,
     is_meant: impl Fn(&SessionSummary) -> bool,
     which: log::Field<'_>,
-) -> usize {
+) -> Result<usize, NotLeader> {
     let (caller, shard) = (&change.caller, &change.shard);
     let may_end = reach(&change.node, caller, Tag::Administrator);
-    let count = shard
-        .delete_sessions(&change.node, clients, |one| is_meant(one) && may_end(one))
-        .unwrap_or(0);
+    let count =
+        shard.delete_sessions(&change.node, clients, |one| is_meant(one) && may_end(one))?;
     if count > 0 {
         log::info(
             "MQTT sessions deleted by an operator",
@@ -110,7 +110,7 @@ fn end(
             ],
         );
     }
-    count
+    Ok(count)
 }
 
 /// With that tag all sessions, else the caller's own. A session that version 0.1.0 stored under the
@@ -143,7 +143,7 @@ fn all(request: &ReadRequest) -> Reply {
         items.extend(seen.map(|session| Item {
             client_id: text_of(&session.client_id),
             node: &request.node,
-            vhost: &shard.name,
+            shard,
             session,
         }));
     }
@@ -154,7 +154,7 @@ fn all(request: &ReadRequest) -> Reply {
 struct Item<'a> {
     client_id: String,
     node: &'a Node,
-    vhost: &'a Name,
+    shard: &'a ShardDriver,
     session: SessionSummary,
 }
 
@@ -166,14 +166,14 @@ impl Listed for Item<'_> {
     }
 
     fn json(&self) -> Value {
-        json(self.node, self.vhost, &self.session)
+        json(self.node, self.shard, &self.session)
     }
 
     fn field(&self, path: &str) -> Option<Value> {
         let session = &self.session;
         Some(match path {
             "name" | "client_id" => self.name().into(),
-            "vhost" => text(self.vhost).into(),
+            "vhost" => text(&self.shard.name).into(),
             "user" => text(SessionOwner::decode(&session.user).name()).into(),
             "connected" => session.connection.is_some().into(),
             // Only the order matters, so times are not converted to the calendar.
@@ -200,7 +200,7 @@ fn one(request: &ReadRequest, client_id: &[u8]) -> Reply {
             shard.view_subscriptions(client_id, SUBSCRIPTIONS_SHOWN)?,
         ))
     }))?;
-    let mut object = json(&request.node, &driver.name, &session);
+    let mut object = json(&request.node, driver, &session);
     let details: Vec<_> = subscriptions.iter().map(of_subscription).collect();
     extend(&mut object, json!({ "subscription_details": details }));
     request.query.one(object)
@@ -254,11 +254,11 @@ pub(super) struct DeletedCount {
     pub(super) deleted: usize,
 }
 
-fn json(node: &Node, vhost: &Name, session: &SessionSummary) -> Value {
+fn json(node: &Node, shard: &ShardDriver, session: &SessionSummary) -> Value {
     let owner = SessionOwner::decode(&session.user);
     let connection = session.connection.and_then(|id| connection(node, id));
     json!(MqttSession {
-        vhost: text(vhost),
+        vhost: text(&shard.name),
         client_id: text_of(&session.client_id),
         user: text(owner.name()),
         anonymous: owner.is_anonymous(),
@@ -266,8 +266,8 @@ fn json(node: &Node, vhost: &Name, session: &SessionSummary) -> Value {
         connection: connection.map(|one| one.name()),
         durable: session.durable,
         expiry_seconds: session.expiry,
-        disconnected_at: session.left_at.map(|at| node.clock.by_calendar(at)),
-        expires_at: session.ends_at.map(|at| node.clock.by_calendar(at)),
+        disconnected_at: session.left_at.map(|at| shard.by_calendar(node, at)),
+        expires_at: session.ends_at.map(|at| shard.by_calendar(node, at)),
         will: session.has_will,
         subscriptions: session.subscriptions,
         queued: session.ready,

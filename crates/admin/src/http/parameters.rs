@@ -89,9 +89,9 @@ fn find(
 ) -> Result<Vec<Value>, ApiError> {
     let shards = match vhost {
         Some(vhost) => vec![caller.shard(node, vhost)?],
-        None => node
-            .shards
-            .all()
+        None => caller
+            .seen_shards(node)
+            .into_iter()
             .filter(|shard| caller.enters(&shard.name))
             .collect(),
     };
@@ -164,10 +164,10 @@ fn check_changeable(
     component: &str,
     vhost: &str,
 ) -> Result<(), ApiError> {
-    node.shards
-        .get(vhost.as_bytes())
-        .ok_or_else(vhost_not_found)?;
-    caller.shard(node, vhost)?;
+    if !node.has_vhost(vhost.as_bytes()) {
+        return Err(vhost_not_found());
+    }
+    caller.check_enters(node, vhost)?;
     match component {
         VHOST_LIMITS => caller.administrator(),
         OPERATOR_POLICY => Err(ApiError::bad_request(

@@ -149,7 +149,7 @@ async fn show(
     cursor.body_bytes = format.truncate.unwrap_or(u64::MAX);
     scan::read(cursor, move |cursor| {
         let (entry, message) = find(cursor, id)?;
-        let mut found = [peeked(&cursor.node, cursor.state, &entry, &message, format)];
+        let mut found = [peeked(cursor, &entry, &message, format)];
         add_holders(cursor, &mut found);
         ok(&found.first())
     })
@@ -189,12 +189,12 @@ fn matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiError>
     let shown_bytes = format.truncate.filter(|_| !filter.reads_bodies());
     cursor.body_bytes = shown_bytes.unwrap_or(u64::MAX);
     let at_once = if filter.is_empty() { count } else { u64::MAX };
-    let (node, state) = (Arc::clone(&cursor.node), cursor.state);
+    let start = cursor.clone();
     let (mut messages, mut bytes) = (Vec::new(), 0);
     let progress = scan::walk(cursor, at_once, |entry, message| {
         let counted = entry.counted_properties(message);
         if filter.matches(message, counted.as_deref(), entry.body_bytes()) {
-            let one = peeked(&node, state, entry, message, format);
+            let one = peeked(&start, entry, message, format);
             bytes += one.message.payload.len() + message.properties().len();
             messages.push(one);
         }
@@ -223,14 +223,13 @@ fn find(cursor: &mut Cursor, id: u64) -> Result<(PeekedEntry, Arc<Message>), Api
 }
 
 fn peeked(
-    node: &Node,
-    state: EntryState,
+    cursor: &Cursor,
     entry: &PeekedEntry,
     message: &Message,
     format: Format,
 ) -> PeekedMessage {
     let counted = entry.counted_properties(message);
-    let (state, message_count) = match state {
+    let (state, message_count) = match cursor.state {
         EntryState::Ready => (MessageState::Ready, entry.behind),
         EntryState::Unacknowledged => (MessageState::Unacknowledged, 0),
         EntryState::Retrying => (MessageState::Retrying, 0),
@@ -239,7 +238,7 @@ fn peeked(
         id: entry.sequence().0.to_string(),
         state,
         holder: None,
-        retry_at: (entry.retry_at).map(|at| timestamp(node.clock.by_calendar(at))),
+        retry_at: (entry.retry_at).map(|at| timestamp(cursor.shard.by_calendar(&cursor.node, at))),
         message: QueueMessage {
             message_count,
             payload_bytes: entry.body_bytes(),

@@ -306,7 +306,7 @@ async fn find(
     user: Option<String>,
 ) -> Result<Vec<Value>, ApiError> {
     if let Some(vhost) = &vhost {
-        caller.shard(&node, vhost)?;
+        caller.check_enters(&node, vhost)?;
     }
     blocking(move || {
         node.users.look(|all| {

@@ -161,7 +161,7 @@ fn find(shard: &ShardDriver, name: &str, is_operator: bool) -> Result<Value, Api
 fn set(change: &Change, name: &str, is_operator: bool, query: &Query, body: NewPolicy) -> Reply {
     let parts = body.into();
     let is_new = find(&change.shard, name, is_operator).is_err();
-    let set = policies::set(&change.node, &change.shard, (name, is_operator), &parts);
+    let set = policies::set(&change.node, &change.shard, (name, is_operator), &parts)?;
     if query.flag("describe") {
         return ok(&described(&change.shard, set)?);
     }
@@ -198,7 +198,7 @@ fn invalid(mistakes: Vec<PolicyMistake>) -> ApiError {
 }
 
 fn clear(change: &Change, name: &str, is_operator: bool) -> Reply {
-    if policies::clear(&change.node, &change.shard, (name, is_operator)) {
+    if policies::clear(&change.node, &change.shard, (name, is_operator))? {
         no_content()
     } else {
         Err(ApiError::not_found())

@@ -7,6 +7,7 @@ use axum::http::request::Parts;
 use serde::de::DeserializeOwned;
 
 use super::error::ApiError;
+use super::list::Part;
 
 /// axum's, with an error in JSON.
 pub(crate) struct Path<T>(pub(crate) T);
@@ -24,12 +25,17 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T>
 
 /// The options behind `?`. Those that nobody asks for are passed over, as tools send many.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Query(Vec<(String, String)>);
+pub(crate) struct Query(Vec<(String, String)>, Option<Part>);
 
 impl Query {
     /// Of a query string or a form.
     pub(crate) fn parse(encoded: &[u8]) -> Self {
-        Self(form_urlencoded::parse(encoded).into_owned().collect())
+        Self(form_urlencoded::parse(encoded).into_owned().collect(), None)
+    }
+
+    /// `None` unless this node's list is merged with those of others.
+    pub(super) fn part(&self) -> Option<&Part> {
+        self.1.as_ref()
     }
 
     /// Every value of an option.
@@ -77,8 +83,7 @@ impl<S: Sync> FromRequestParts<S> for Query {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        Ok(Self::parse(
-            parts.uri.query().unwrap_or_default().as_bytes(),
-        ))
+        let Self(options, _) = Self::parse(parts.uri.query().unwrap_or_default().as_bytes());
+        Ok(Self(options, parts.extensions.get().cloned()))
     }
 }

@@ -273,7 +273,9 @@ impl Listed for Item<'_> {
 }
 
 fn capacity(item: &Item<'_>) -> Value {
-    item.queue.consumer_capacity(item.rates.now_ms).into()
+    item.queue
+        .consumer_capacity(item.rates.now_ms(item.shard))
+        .into()
 }
 
 type Field = (&'static str, fn(&Item<'_>) -> Value);

@@ -14,8 +14,8 @@ use crate::history::{Group, Key, Lengths, Reading, slope};
 /// How one request wants them.
 pub(super) struct Rates<'a> {
     history: &'a History,
-    /// One moment for the whole answer.
-    pub(super) now_ms: u64,
+    /// One moment for the whole answer, by the node's clock.
+    node_ms: u64,
     /// Age and step in seconds.
     ranges: Vec<(Group, (u64, u64))>,
     has_details: bool,
@@ -47,11 +47,16 @@ impl<'a> Rates<'a> {
         }
         Ok(Self {
             history,
-            now_ms: node.clock.now_ms(),
+            node_ms: node.clock.now_ms(),
             ranges,
             has_details: !query.flag("disable_stats") && node.settings.history_bytes_max.0 > 0,
             samples_left: Cell::new(SAMPLES_OF_AN_ANSWER),
         })
+    }
+
+    /// The moment of the answer by that shard's clock.
+    pub(super) fn now_ms(&self, shard: &ShardDriver) -> u64 {
+        (shard.marks.leadership()).map_or(self.node_ms, |one| one.time_ms(self.node_ms))
     }
 
     /// Adds an object's to it. As in RabbitMQ it has no `message_stats` before its first message.

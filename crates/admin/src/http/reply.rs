@@ -74,8 +74,13 @@ pub(crate) async fn blocking<T: Send + 'static>(
     let (result, used) = tokio::task::spawn_blocking(timed).await.map_err(|_| {
         ApiError::internal("internal error while handling the request; please report this as a bug")
     })?;
-    let _ = USED.try_with(|sum| sum.set(sum.get() + used));
+    charge(used);
     result
+}
+
+/// Adds processor time to what [`metered`] returns.
+pub(super) fn charge(used: Duration) {
+    let _ = USED.try_with(|sum| sum.set(sum.get() + used));
 }
 
 /// Runs a request, and returns with its result the processor time that it used in [`blocking`].

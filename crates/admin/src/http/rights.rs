@@ -35,7 +35,7 @@ async fn show(
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
-    caller.seen_shard(&node, &vhost)?;
+    caller.check_sees(&node, &vhost)?;
     let (identity, vhost) = (&caller.identity, vhost.as_bytes());
     let target = Target::of(&query)?;
     let has_access = may(identity, vhost, Subject::VirtualHost).await?;

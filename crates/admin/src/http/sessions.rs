@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use base64ct::{Base64UrlUnpadded, Encoding as _};
+use menzil_cluster::NodeId;
 use menzil_node::access::Identity;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
@@ -18,8 +19,14 @@ struct Session {
 
 impl Sessions {
     /// A new token. Of a user who has many the oldest ends; `None` where all together have too many.
-    pub(super) fn open(&self, identity: Identity, now_ms: u64, lasts_ms: u64) -> Option<String> {
-        let token = format!("{PREFIX}{}", random_text()?);
+    pub(super) fn open(
+        &self,
+        (identity, issuer): (Identity, Option<NodeId>),
+        now_ms: u64,
+        lasts_ms: u64,
+    ) -> Option<String> {
+        let issuer = issuer.map(|node| format!(".{node}")).unwrap_or_default();
+        let token = format!("{PREFIX}{}{issuer}", random_text()?);
         let mut open = self.0.lock();
         open.retain(|_, session| session.ends_ms > now_ms);
         let own = open
@@ -47,6 +54,11 @@ impl Sessions {
     pub(super) fn close(&self, token: &str) {
         self.0.lock().remove(&digest(token));
     }
+}
+
+/// The node of a cluster that has a token's session.
+pub(super) fn issuer(token: &str) -> Option<NodeId> {
+    token.strip_prefix(PREFIX)?.split_once('.')?.1.parse().ok()
 }
 
 /// 256 random bits, safe in a URL.

@@ -12,8 +12,8 @@ pub(super) fn routes() -> Routes {
 
 /// Counters of the connections, the journal, and every virtual host and queue.
 #[utoipa::path(get, path = "/api/stats", tag = "node")]
-async fn all(State(node): State<Arc<Node>>, _: Administrator) -> Reply {
-    blocking(move || ok(&stats::all(&node))).await
+async fn all(State(node): State<Arc<Node>>, Administrator(caller): Administrator) -> Reply {
+    blocking(move || ok(&stats::all(&node, &caller.seen_shards(&node)))).await
 }
 
 /// Counters of one queue.

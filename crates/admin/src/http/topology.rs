@@ -90,7 +90,8 @@ struct TopologyEdge {
 async fn show(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| {
-            let graph = Graph::of(request.shard()?, &request.history, rates.now_ms);
+            let shard = request.shard()?;
+            let graph = Graph::of(shard, &request.history, rates.now_ms(shard));
             let focus = request.query.text("focus").map(|id| focus_of(&graph, id));
             ok(&map(&graph, &Folded::of(&graph, focus.transpose()?)))
         })

@@ -68,7 +68,7 @@ async fn list(request: ReadRequest) -> Reply {
         .answer(|request, rates| {
             let shards = request.shards.iter();
             let mut all: Vec<_> = shards
-                .flat_map(|shard| summaries(shard, rates.now_ms))
+                .flat_map(|shard| summaries(shard, rates.now_ms(shard)))
                 .collect();
             all.sort_by(|a, b| {
                 (b.dropped_rate.total_cmp(&a.dropped_rate)).then_with(|| {
@@ -100,7 +100,8 @@ async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> R
     request
         .answer(move |request, rates| {
             let (shard, name) = (request.shard()?, &exchange.name);
-            let seen = shard.look(|shard| shard.unroutable_of(rates.now_ms, name.as_bytes()));
+            let now_ms = rates.now_ms(shard);
+            let seen = shard.look(|shard| shard.unroutable_of(now_ms, name.as_bytes()));
             ok(&UnroutableDetails {
                 summary: summary(shard, name, seen.as_ref()),
                 keys: seen

@@ -1,12 +1,13 @@
 //! `/api/vhosts`: lists, creates, updates and deletes virtual hosts.
 
 use menzil_base::host;
-use menzil_model::text_of;
+use menzil_model::{Name, text_of};
 use menzil_node::catalog::{Permission, TagList};
 use menzil_node::changes::{self, ChangeError, Description, Draft};
 use menzil_node::driver::shard_driver::ShardDriver;
 
 use super::catalog::change;
+use super::dispatch::PATIENCE;
 use super::fields::{Flag, Rest};
 use super::overview::check_node;
 use super::prelude::*;
@@ -31,14 +32,16 @@ async fn list(request: ReadRequest) -> Reply {
             // The other fields visit every queue.
             let wants_names = request.query.text("columns") == Some("name")
                 && request.query.text("sort").is_none();
-            let all = request.shards.iter().map(|shard| {
+            let led = request.shards.iter().map(|shard| {
                 if wants_names {
                     json!({ "name": text_of(shard.name.as_bytes()) })
                 } else {
                     shown(&request.node, shard, rates)
                 }
             });
-            request.query.list(all.collect())
+            let missing = request.query.part().map_or(&[][..], |part| &part.missing);
+            let missing = missing.iter().map(|name| described(&request.node, name));
+            request.query.list(led.chain(missing).collect())
         })
         .await
 }
@@ -57,20 +60,24 @@ async fn show(_: Administrator, request: ReadRequest) -> Reply {
 }
 
 fn shown(node: &Node, shard: &ShardDriver, rates: &Rates<'_>) -> Value {
+    let mut object = described(node, &shard.name);
+    rates.add_of_virtual_host(&mut object, shard);
+    object
+}
+
+fn described(node: &Node, name: &Name) -> Value {
     let catalog = node.catalog.read();
-    let vhost = catalog.vhost(shard.name.as_bytes());
-    let mut object = json!({
-        "name": text_of(shard.name.as_bytes()),
+    let vhost = catalog.vhost(name.as_bytes());
+    json!({
+        "name": text_of(name.as_bytes()),
         "metadata": export::metadata(vhost),
         "description": vhost.description,
         "tags": vhost.tags,
         "default_queue_type": vhost.default_queue_type(),
         "protected_from_deletion": vhost.protected_from_deletion,
         "tracing": vhost.tracing,
-        "cluster_state": cluster_state(node, shard.name.as_bytes()),
-    });
-    rates.add_of_virtual_host(&mut object, shard);
-    object
+        "cluster_state": cluster_state(node, name.as_bytes()),
+    })
 }
 
 /// Every node that reaches the leader serves a virtual host, with or without a replica.
@@ -122,7 +129,8 @@ async fn put(
     Body(body): Body<VirtualHostBody>,
 ) -> Reply {
     let own_user = caller.identity.stamp.map(|_| caller.name());
-    let is_new = change(node, caller, move |draft| {
+    let name = vhost.clone();
+    let is_new = change(Arc::clone(&node), caller, move |draft| {
         let is_new = draft.add_vhost(&vhost)?;
         body.enter(draft, &vhost)?;
         if let Some(user) = own_user.filter(|_| is_new) {
@@ -130,7 +138,13 @@ async fn put(
         }
         Ok(is_new)
     });
-    created(is_new.await?)
+    let is_new = is_new.await?;
+    if let Some(cluster) = node.cluster.as_ref().filter(|_| is_new) {
+        // It exists even if the election takes longer; its clients then wait themselves.
+        let elected = cluster.wait_for(PATIENCE, || cluster.leader_of(name.as_bytes()));
+        let _ = elected.await;
+    }
+    created(is_new)
 }
 
 /// Changes the given fields of an existing virtual host, and keeps the others.
@@ -223,7 +237,7 @@ async fn start(
     Administrator(caller): Administrator,
     Path((vhost, name)): Path<(String, String)>,
 ) -> Reply {
-    caller.shard(&node, &vhost)?;
+    caller.check_enters(&node, &vhost)?;
     check_node(&caller, &name)?;
     no_content()
 }

@@ -13,9 +13,10 @@ pub(super) fn write(
     page: &mut Page<'_>,
     shards: &[Arc<ShardDriver>],
     total: &Traffic,
-    now_ms: u64,
+    node: &menzil_node::driver::Node,
 ) {
-    let mut queues = Vec::new();
+    // Each queue has the time of its own virtual host.
+    let (mut queues, mut times) = (Vec::new(), Vec::new());
     for shard in shards {
         let asked =
             views::queues(shard).filter(|queue| page.scope.has_queue(&queue.definition.name));
@@ -26,6 +27,7 @@ pub(super) fn write(
                 queue,
             )
         }));
+        times.resize(queues.len(), shard.now_ms(node));
     }
     page.group(&[])
         .single("rabbitmq_queues", queues.len(), "Queues.");
@@ -58,8 +60,8 @@ pub(super) fn write(
             name,
             "Fraction of recent time in which no message waited for a consumer.",
         );
-        for (labels, queue) in &queues {
-            page.sample(labels, queue.consumer_capacity(now_ms));
+        for ((labels, queue), now_ms) in queues.iter().zip(&times) {
+            page.sample(labels, queue.consumer_capacity(*now_ms));
         }
     }
     page.group(&[

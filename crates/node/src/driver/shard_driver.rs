@@ -103,6 +103,14 @@ impl ShardDriver {
         (self.marks.leadership()).map_or(now_ms, |one| one.time_ms(now_ms))
     }
 
+    /// A time of this shard by the system's clock, in milliseconds since 1970.
+    pub fn by_calendar(&self, node: &Node, at_ms: u64) -> u64 {
+        self.marks.leadership().map_or_else(
+            || node.clock.by_calendar(at_ms),
+            |one| at_ms.saturating_sub(one.clock_lead_ms),
+        )
+    }
+
     /// After a commit: adds the links that waited for one.
     pub(crate) fn take_committed(&self, now: std::time::Instant, released: &mut Touched) {
         released.append(&mut self.waiting.lock());

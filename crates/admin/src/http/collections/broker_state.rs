@@ -94,12 +94,12 @@ impl Generator<'_> {
                 let entries = some.iter().map(|one| shard.peek_retained(&one.topic));
                 entries.collect()
             });
-            // Only committed records can be read.
+            // Only committed records can be read. The query syncs again, and so reports a failure.
             if node.log.sync_blocking(&shard.marks).is_err() {
                 return ControlFlow::Break(());
             }
             for (view, entry) in some.iter().zip(entries) {
-                if let Some(entry) = entry.filter(|entry| !entry.has_expired(node.clock.now_ms()))
+                if let Some(entry) = entry.filter(|entry| !entry.has_expired(shard.now_ms(node)))
                     && let Some(found) =
                         peek::read(node, shard, vec![entry], PAYLOAD_BYTES_MAX).pop()
                     && let Some(message) = found.message

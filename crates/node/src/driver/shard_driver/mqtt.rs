@@ -107,8 +107,8 @@ impl ShardDriver {
     }
 
     /// Takes away the retained messages that a filter matches. Returns how many, once that is on
-    /// disk; `None` if the server stops, or stops leading, before the last.
-    pub fn delete_retained(&self, node: &Node, filter: &[u8]) -> Option<usize> {
+    /// disk; `None` if the server stops before the last.
+    pub fn delete_retained(&self, node: &Node, filter: &[u8]) -> Result<Option<usize>, NotLeader> {
         let (mut count, mut behind) = (0, None::<Vec<u8>>);
         while !*node.stopping.borrow() {
             let slice = self.in_one_turn(node, |batch, touched| {
@@ -116,14 +116,14 @@ impl ShardDriver {
                 shard.delete_retained(outlet.now_ms, (filter, behind.as_deref()), log, &mut outlet)
             });
             // Each time, or millions of topics would pile up before the disk.
-            node.log.sync_blocking(&self.marks).ok()?;
+            node.log.sync_blocking(&self.marks)?;
             count += slice.found.len();
             behind = slice.behind;
             if behind.is_none() {
-                return Some(count);
+                return Ok(Some(count));
             }
         }
-        None
+        Ok(None)
     }
 
     pub(crate) fn in_one_turn<T>(

@@ -1,0 +1,251 @@
+//! The part of an import, a preview or an export that the leader of each virtual host does.
+//!
+//! Invariant: every task can be repeated, so one that a change of leader interrupts is sent to the
+//! next leader. A leader answers only after a commit has shown that it still leads.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use menzil_cluster::NodeId;
+use menzil_core::VirtualHostTerms;
+use menzil_node::cluster::{Cluster, Unavailable};
+use menzil_node::commit_log::NotLeader;
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_peers::{FRAME_BYTES_MAX, PeerStream, read_frame, write_frame};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::value::{RawValue, to_raw_value};
+
+use super::export::Export;
+use super::file::Objects;
+use super::ignored::{self, Ignored};
+use super::import::{self, Checked, Imported};
+use super::preview::{self, Status};
+use super::space::ImportSpace;
+use super::{ImportError, Parsed, Plan, finish, parse};
+
+const SERVICE: &str = "definitions";
+/// How long a task waits for a leader.
+const PATIENCE: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Copy, Deserialize, Serialize)]
+enum Task {
+    Export,
+    Check,
+    Compare,
+    Declare,
+}
+
+/// The first frame of a request. The second is the file.
+#[derive(Deserialize, Serialize)]
+struct Question {
+    vhost: String,
+    task: Task,
+    queues_max: Option<u64>,
+    prefers_quorum: bool,
+}
+
+/// `None` from a node that does not lead the virtual host.
+type Answer = Option<Result<Box<RawValue>, String>>;
+
+/// In a cluster, gives each plan its [`Plan::file`].
+pub(super) fn split(node: &Node, parsed: &mut Parsed) -> Checked {
+    let Some(objects) = parsed.objects.as_ref().filter(|_| node.cluster.is_some()) else {
+        return Ok(());
+    };
+    let objects: Objects = serde_json::from_str(objects).map_err(failed)?;
+    for (vhost, objects) in objects.split() {
+        if let Some(plan) = vhost.and_then(|vhost| parsed.plans.get_mut(&vhost)) {
+            plan.file = Some(serde_json::to_vec(&objects).map_err(failed)?.into());
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn export(node: &Node, vhost: &str) -> Result<Objects, ImportError> {
+    Ok(ask(node, vhost, &Plan::default(), Task::Export)?.unwrap_or_default())
+}
+
+/// `None` if the virtual host does not exist yet, or the plan is empty.
+pub(super) fn check(node: &Node, vhost: &str, plan: &Plan) -> Option<Checked> {
+    plan.file.as_ref()?;
+    let refused = ask::<Option<(usize, String)>>(node, vhost, plan, Task::Check).transpose()?;
+    Some(
+        refused.and_then(|refused| {
+            refused.map_or(Ok(()), |(number, text)| Err(plan.error(number, text)))
+        }),
+    )
+}
+
+pub(super) fn statuses(
+    node: &Node,
+    vhost: &str,
+    plan: &Plan,
+) -> Result<Option<Vec<Status>>, ImportError> {
+    if plan.file.is_none() {
+        return Ok(None);
+    }
+    ask(node, vhost, plan, Task::Compare)
+}
+
+pub(super) fn declare(node: &Node, vhost: &str, plan: &Plan, imported: &mut Imported) -> Checked {
+    if plan.file.is_none() {
+        return Ok(());
+    }
+    let counts = ask(node, vhost, plan, Task::Declare).map_err(|error| {
+        ImportError::not_now(format!(
+            "the import is incomplete, and the cluster will finish it as soon as it can: {}",
+            error.what
+        ))
+    })?;
+    let (new, kept, count): (u64, u64, usize) = counts.unwrap_or_default();
+    imported.new += new;
+    imported.kept += kept;
+    if count > 0 {
+        ignored::add(
+            &mut imported.passed_over,
+            Ignored {
+                count,
+                ..Ignored::overtaken()
+            },
+        );
+    }
+    Ok(())
+}
+
+/// `None` if the virtual host does not exist. Blocks the thread.
+fn ask<T: DeserializeOwned>(
+    node: &Node,
+    vhost: &str,
+    plan: &Plan,
+    task: Task,
+) -> Result<Option<T>, ImportError> {
+    let question = Question {
+        vhost: vhost.to_owned(),
+        task,
+        queues_max: plan.terms.queues_max,
+        prefers_quorum: plan.terms.prefers_quorum,
+    };
+    let answer = find_answer(node, &question, &plan.file.clone().unwrap_or_default())?;
+    let answer = answer.map(|answer| serde_json::from_str(answer.get()));
+    answer.transpose().map_err(failed)
+}
+
+fn find_answer(
+    node: &Node,
+    question: &Question,
+    file: &Bytes,
+) -> Result<Option<Box<RawValue>>, ImportError> {
+    let Some(cluster) = &node.cluster else {
+        return Ok(None);
+    };
+    let (vhost, mut deadline) = (&question.vhost, None);
+    loop {
+        let answer = match cluster.leader_of(vhost.as_bytes()) {
+            Err(Unavailable::NoVirtualHost) => return Ok(None),
+            Err(why) => Err(why.to_string()),
+            Ok(leader) if leader == cluster.me() => Ok(answer(node, question, file)),
+            Ok(leader) => Ok(send(cluster, leader, question, file.clone())),
+        };
+        let why = match answer {
+            Ok(Some(answer)) => return answer.map(Some).map_err(ImportError::not_now),
+            Ok(None) => format!("the leader of vhost {vhost:?} does not answer"),
+            Err(why) => why,
+        };
+        let deadline = *deadline.get_or_insert_with(|| Instant::now() + PATIENCE);
+        if Instant::now() >= deadline || *node.stopping.borrow() {
+            return Err(ImportError::not_now(why));
+        }
+        std::thread::sleep(RETRY_PAUSE);
+    }
+}
+
+fn send(cluster: &Cluster, leader: NodeId, question: &Question, file: Bytes) -> Answer {
+    let (peers, question) = (
+        Arc::clone(&cluster.peers),
+        serde_json::to_vec(question).ok()?,
+    );
+    let exchange = Box::pin(async move {
+        let mut stream = peers.open(leader, SERVICE).await.ok()?;
+        write_frame(&mut stream, &question).await.ok()?;
+        write_frame(&mut stream, &file).await.ok()?;
+        read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()
+    });
+    let answer = cluster.block_on(cluster.while_alive(leader, exchange))??;
+    serde_json::from_slice(&answer).ok()?
+}
+
+/// Answers other nodes.
+pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+    let node = Arc::clone(node);
+    cluster.peers.serve(SERVICE, move |from, stream| {
+        let node = Arc::clone(&node);
+        async move {
+            if let Some(cluster) = &node.cluster {
+                let answered = answer_peer(Arc::clone(&node), stream);
+                cluster.while_alive(from, answered).await;
+            }
+        }
+    });
+}
+
+async fn answer_peer(node: Arc<Node>, mut stream: PeerStream) -> Option<()> {
+    let question = read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()?;
+    let question: Question = serde_json::from_slice(&question).ok()?;
+    let file = read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()?;
+    let work = move || serde_json::to_vec(&answer(&node, &question, &file));
+    let answer = tokio::task::spawn_blocking(work).await.ok()?.ok()?;
+    write_frame(&mut stream, &answer).await.ok()
+}
+
+fn answer(node: &Node, question: &Question, file: &[u8]) -> Answer {
+    let shard = node.shards.get(question.vhost.as_bytes())?;
+    let done = carry_out(node, &shard, question, file);
+    match finish(node, &shard) {
+        Ok(()) => Some(done.map_err(|error| error.what)),
+        Err(NotLeader) => None,
+    }
+}
+
+fn carry_out(
+    node: &Node,
+    shard: &ShardDriver,
+    question: &Question,
+    file: &[u8],
+) -> Result<Box<RawValue>, ImportError> {
+    let parsed = parsed(question, file)?;
+    let (vhost, empty) = (&question.vhost, Plan::default());
+    let plan = parsed.plans.get(vhost).unwrap_or(&empty);
+    let done = match question.task {
+        Task::Export => to_raw_value(&Export::objects_of(node, shard)),
+        Task::Check => to_raw_value(&shard.look(|shard| import::refusal(shard, vhost, plan))),
+        Task::Compare => to_raw_value(&preview::statuses(shard, plan)),
+        Task::Declare => {
+            let (_space, mut done) = (ImportSpace::reserve(node, &parsed)?, Imported::default());
+            import::declare(node, (shard, plan), &mut done, &mut |_| ())?;
+            let overtaken: usize = done.passed_over.iter().map(|one| one.count).sum();
+            to_raw_value(&(done.new, done.kept, overtaken))
+        }
+    };
+    done.map_err(failed)
+}
+
+fn parsed(question: &Question, file: &[u8]) -> Result<Parsed, ImportError> {
+    let mut parsed = parse(if file.is_empty() { b"{}" } else { file }, None)?;
+    // The catalog has the objects already.
+    parsed.objects = None;
+    for plan in parsed.plans.values_mut() {
+        plan.give_types(VirtualHostTerms {
+            queues_max: question.queues_max,
+            prefers_quorum: question.prefers_quorum,
+        });
+    }
+    Ok(parsed)
+}
+
+fn failed(why: impl std::fmt::Display) -> ImportError {
+    ImportError::new("definitions", why.to_string())
+}

@@ -1,0 +1,73 @@
+//! What a member of a cluster does with definitions in the background: it imports its `definitions`
+//! setting once the cluster is available, and finishes interrupted imports while it leads the catalog.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_model::Name;
+use menzil_node::changes::Turn;
+use menzil_node::driver::Node;
+
+use super::import::finish_last;
+use super::{ImportError, Parsed, at_start, import, leaders};
+
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+/// An attempt delays other changes of the catalog, so failures are repeated less and less often.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// Runs until the server stops. `setting` is the result of [`at_start::read`].
+pub async fn run(node: Arc<Node>, mut setting: Option<Parsed>) {
+    let Some(cluster) = &node.cluster else {
+        return;
+    };
+    leaders::serve(&node, cluster);
+    let (mut is_due, mut pause) = (setting.is_some(), PAUSE_MIN);
+    while node.sleep(pause).await {
+        let is_interrupted = node.catalog.read().import.iter().next().is_some()
+            && cluster.catalog_leader() == Ok(cluster.me());
+        if !(is_due || is_interrupted) || cluster.check_catalog(node.clock.uptime_ms()).is_err() {
+            continue;
+        }
+        let (own, parsed) = (Arc::clone(&node), setting.take());
+        let attempt = tokio::task::spawn_blocking(move || {
+            let by = Name::from("menzil");
+            if is_due {
+                return import_setting(&own, &by, parsed);
+            }
+            let turn = Turn::take(&own, &by);
+            turn.check_granted()?;
+            finish_last(&own, &turn)
+        });
+        match node.until_stopped(attempt).await {
+            Some(Ok(Ok(()))) => (is_due, pause) = (false, PAUSE_MIN),
+            Some(Ok(Err(why))) => {
+                log::warn(
+                    "cannot import definitions yet; will try again",
+                    &[("why", &why.to_string())],
+                );
+                pause = PAUSE_MAX.min(2 * pause);
+            }
+            Some(Err(_)) | None => return,
+        }
+    }
+}
+
+/// Fails only if a later attempt may succeed. That attempt reads the files again.
+fn import_setting(node: &Node, by: &Name, parsed: Option<Parsed>) -> Result<(), ImportError> {
+    let read = || at_start::read(&node.settings, &node.users).transpose();
+    let why = match parsed.map(Ok).or_else(read) {
+        None => return Ok(()),
+        Some(Err(why)) => why,
+        Some(Ok(parsed)) => match import(node, by, parsed, &mut |_, _| ()) {
+            Ok(_) => return Ok(()),
+            Err(error) if error.is_temporary => return Err(error),
+            Err(error) => at_start::told(&node.settings, &error),
+        },
+    };
+    log::error(
+        "the definitions setting was not imported; fix the file and import it",
+        &[("why", &why)],
+    );
+    Ok(())
+}

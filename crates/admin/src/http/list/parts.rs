@@ -1,0 +1,97 @@
+//! A list whose items are on several nodes.
+//!
+//! Each node filters and sorts its own items, and sends those up to the end of the requested page,
+//! with the keys that order them. The page is then cut from the merged parts.
+
+use std::cmp::Ordering;
+
+use bytes::Bytes;
+use menzil_model::Name;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use serde_json::value::{RawValue, to_raw_value};
+
+use super::{ApiError, Query, Reply, compare, ok};
+
+/// Marks a request for one node's part of a list.
+#[derive(Clone, Debug)]
+pub(crate) struct Part {
+    /// The fields of the list's default order, as far as they order items of different nodes. `-`
+    /// precedes a descending one.
+    pub(crate) order: &'static [&'static str],
+    /// Virtual hosts for which no leader answered. The list of virtual hosts still has them.
+    pub(crate) missing: Vec<Name>,
+}
+
+#[derive(Default, Deserialize, Serialize)]
+struct Rows {
+    total_count: usize,
+    filtered_count: usize,
+    rows: Vec<(Vec<Value>, Box<RawValue>)>,
+}
+
+impl Part {
+    /// The key of the `sort` option, then those of the default order.
+    pub(super) fn keys(&self, query: &Query, key: &dyn Fn(&str) -> Value) -> Vec<Value> {
+        let order = self
+            .order
+            .iter()
+            .map(|path| key(path.trim_start_matches('-')));
+        let sort = query.text("sort").map_or(Value::Null, key);
+        [sort].into_iter().chain(order).collect()
+    }
+}
+
+pub(super) fn reply(
+    (total_count, filtered_count): (usize, usize),
+    rows: &mut dyn Iterator<Item = (Vec<Value>, Value)>,
+) -> Reply {
+    let rows = rows.map(|(keys, item)| to_raw_value(&item).map(|item| (keys, item)));
+    let rows = rows.collect::<Result<_, _>>().map_err(ApiError::internal)?;
+    ok(&Rows {
+        total_count,
+        filtered_count,
+        rows,
+    })
+}
+
+impl Query {
+    /// What [`Query::list`] would return for the items of all parts.
+    pub(crate) fn merge_lists(&self, order: &[&str], parts: &[Bytes]) -> Reply {
+        let mut all = Rows::default();
+        for part in parts {
+            let part: Rows = serde_json::from_slice(part).map_err(ApiError::internal)?;
+            all.total_count += part.total_count;
+            all.filtered_count += part.filtered_count;
+            all.rows.extend(part.rows);
+        }
+        // The sort is stable, so rows with equal keys keep the order that their node gave them.
+        if self.flag("sort_reverse") {
+            all.rows.sort_by(|(a, _), (b, _)| by_keys(order, b, a));
+        } else {
+            all.rows.sort_by(|(a, _), (b, _)| by_keys(order, a, b));
+        }
+        let wanted = self.wanted()?;
+        let shown = all.rows.iter().take(wanted.end).skip(wanted.start);
+        let shown: Vec<&RawValue> = shown.map(|(_, item)| &**item).collect();
+        self.reply((all.total_count, all.filtered_count), shown.len(), &shown)
+    }
+}
+
+fn by_keys(order: &[&str], a: &[Value], b: &[Value]) -> Ordering {
+    let descending = [false]
+        .into_iter()
+        .chain(order.iter().map(|path| path.starts_with('-')));
+    let mut each = a
+        .iter()
+        .zip(b)
+        .zip(descending)
+        .map(|((a, b), is_descending)| {
+            if is_descending {
+                compare(b, a)
+            } else {
+                compare(a, b)
+            }
+        });
+    each.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
+}
