@@ -105,7 +105,7 @@ async fn ask_all(
             Ok(leader) => by_node.entry(leader).or_default().push(name),
             Err(Unavailable::NoVirtualHost) => {}
             Err(Unavailable::NoLeader { .. } | Unavailable::CatchingUp) => {
-                gathered.missing_vhosts.push(name)
+                gathered.missing_vhosts.push(name);
             }
         }
     }
