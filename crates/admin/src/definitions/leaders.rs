@@ -27,8 +27,8 @@ use super::space::ImportSpace;
 use super::{ImportError, Parsed, Plan, finish, parse};
 
 const SERVICE: &str = "definitions";
-/// How long a task waits for a leader.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long a task waits for a leader. Other changes of the catalog wait as long.
+const PATIENCE: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy, Deserialize, Serialize)]
