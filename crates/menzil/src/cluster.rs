@@ -28,11 +28,16 @@ pub(crate) enum ClusterCommand {
 pub(crate) fn run(command: &ClusterCommand) -> Result<(), Failure> {
     match command {
         ClusterCommand::Init { data_dir, cluster } => {
+            let content = if data_dir.join("format").exists() {
+                "It keeps its data."
+            } else {
+                "It is empty."
+            };
             menzil_server::member::init(data_dir, cluster).map_err(Failure::new)?;
             let dir = data_dir.display();
             print(&format!(
                 "{dir} is the first member of a new cluster; start it with `menzil server \
-                 --data-dir {dir}`\n"
+                 --data-dir {dir}`\n{content}\n"
             ));
         }
         ClusterCommand::Recover(arguments) => crate::recover::run(arguments)?,

@@ -76,7 +76,9 @@ pub(crate) fn connect(
     signals: &mut Option<Signals>,
 ) -> Result<Option<Arc<Peers>>, String> {
     let data_dir = &settings.data_dir;
-    let credentials = match Credentials::load(data_dir)? {
+    // If the whole directory is inaccessible, locking it names the fix.
+    let stored = Credentials::load(data_dir).or_else(|why| lock_directory(data_dir).and(Err(why)));
+    let credentials = match stored? {
         Some(credentials) => credentials,
         None if joining::is_asked_for(settings) => {
             runtime.block_on(joining::become_member(settings, signals))?
@@ -92,12 +94,6 @@ pub(crate) fn connect(
     host::set_node_name(&credentials.peer().name);
     if founding_marker(data_dir).exists() {
         found(settings, &credentials)?;
-    } else if !settings.definitions.as_os_str().is_empty() {
-        log::info(
-            "the definitions setting applies only when a cluster is founded; import later \
-             changes with `menzil definitions import`",
-            &[],
-        );
     }
     let secret = settings.read_cluster_secret()?;
     let peers = Peers::bind(credentials, data_dir)?;
