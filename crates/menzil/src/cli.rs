@@ -116,10 +116,10 @@ pub(crate) struct ServerArguments {
     /// permissions of the users in them
     #[arg(verbatim_doc_comment, long, value_name = "FILE")]
     pub(crate) definitions: Option<String>,
-    /// Address for other cluster nodes; needed only to join
+    /// Address for other cluster nodes, when joining
     #[arg(long, value_name = "ADDR")]
     pub(crate) cluster: Option<String>,
-    /// Join a cluster; `menzil cluster token` prints a token
+    /// Join with a token of `menzil cluster token`
     #[arg(long, value_name = "TOKEN")]
     pub(crate) join: Option<String>,
     /// error, warn, info or debug
