@@ -63,7 +63,8 @@ impl Client {
         self.send(self.request("POST", &target), content)
     }
 
-    pub(crate) fn get(&self, names: &[&str]) -> Result<Value, Error> {
+    /// The answer to a GET of the route with those path segments.
+    pub fn get(&self, names: &[&str]) -> Result<Value, Error> {
         self.send(self.request("GET", &path(names)), &[])
     }
 

@@ -26,7 +26,7 @@ use serde_json::Value;
 use crate::AskPassword;
 use crate::client::{Client, Target};
 use crate::error::{Error, Exit, Found as _};
-use crate::output::{Output, field, text};
+use crate::output::{Output, field, items, text};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -169,15 +169,30 @@ impl Context {
         fn host(node: &str) -> Option<&str> {
             node.split_once('@')?.1.split('.').next()
         }
-        let own = text(field(&self.client.get(&["overview"])?, "node"));
-        if [None, Some("localhost"), host(&own)].contains(&host(wanted))
+        let status = match cluster_status::cluster(self) {
+            Ok(Some(cluster)) => cluster,
+            Ok(None) | Err(_) => self.client.get(&["overview"])?,
+        };
+        let own = text(field(&status, "node"));
+        let is_member = |one: &Value| field(one, "name") == wanted;
+        let fix = if wanted != own && items(field(&status, "nodes")).iter().any(is_member) {
+            "select that member with --url or --data-dir"
+        } else if [None, Some("localhost"), host(&own)].contains(&host(wanted))
             || self.client.folder().is_some() && has_local_address(wanted)
         {
             return Ok(());
-        }
-        Err(Exit::Unavailable.because(format!(
-            "connected to node {own:?}, not {wanted:?}; use --url to reach another host"
-        )))
+        } else {
+            "use --url to reach another host"
+        };
+        Err(Exit::Unavailable.because(format!("connected to node {own:?}, not {wanted:?}; {fix}")))
+    }
+
+    /// Such as ` on node menzil@host1` in a cluster, and empty otherwise.
+    fn on_member(&self) -> String {
+        let cluster = cluster_status::cluster(self).ok().flatten();
+        cluster.map_or_else(String::new, |one| {
+            format!(" on node {}", text(field(&one, "node")))
+        })
     }
 
     /// With the node and its listeners, which the server leaves out for who may not see them.

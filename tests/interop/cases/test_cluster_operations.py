@@ -9,7 +9,7 @@ from cluster import WAIT_SECONDS, Cluster
 from cluster_traffic import SMALL_FILES, Traffic, add_vhost, at_leader, publish, stored, until
 from collection_fixtures import add_rule
 
-REFUSED = 69
+REFUSED, TIMED_OUT = 69, 75
 MIB = 1 << 20
 
 
@@ -58,7 +58,8 @@ def test_a_drain_hands_over_and_a_rebalance_spreads_the_leaders(cluster):
     drained = cluster.leader()
     other = next(node for node in cluster if node is not drained)
     drained.ctl("await_online_quorum_plus_one")
-    drained.ctl("drain")
+    assert "select that member" in other.ctl("-n", drained.name, "drain", code=REFUSED)
+    assert f"on node {drained.name}" in drained.ctl("-n", drained.name, "drain")
     cluster.wait_for(lambda _: not {drained.name, None} & set(leaders(other)), "the hand-over")
     assert "would lose the quorum of the catalog, vhost '/', vhost 'a', vhost 'b'" in other.ctl("drain", code=REFUSED)
     other.ctl("drain", "--force")
@@ -66,6 +67,7 @@ def test_a_drain_hands_over_and_a_rebalance_spreads_the_leaders(cluster):
         node.ctl("revive")
     # A node learns of a revival with the next ping.
     until(lambda: [line.split()[1] for line in other.ctl("-s", "rebalance").splitlines()] == ["1"] * 3, "even leaders")
+    assert f"{{{other.name}, running}}" in other.ctl("list_vhosts", "cluster_state")
     for name in "ab":
         cluster[0].ctl("delete_vhost", name)
 
@@ -81,6 +83,7 @@ def test_a_command_that_would_lose_the_quorum_is_refused_unless_forced(cluster):
     assert {node["state"] for node in second.status()["nodes"]} == {"member"}
     second.ctl("stop", "--force")
     assert second.process.wait(WAIT_SECONDS) == 0
+    assert "timed out waiting for a leader (" in third.ctl("-t", 8, "rebalance", code=TIMED_OUT)
 
 
 def test_a_rolling_restart_loses_nothing(cluster):

@@ -61,7 +61,7 @@ fn of_single_node(context: &Context) -> Result<(Value, Vec<Section>), Error> {
 }
 
 /// `None` for a single node, and for a server without that route.
-fn cluster(context: &Context) -> Result<Option<Value>, Error> {
+pub(super) fn cluster(context: &Context) -> Result<Option<Value>, Error> {
     let cluster = context.client.get(&["cluster"]).found()?;
     Ok(cluster.filter(|cluster| field(cluster, "enabled") == true))
 }

@@ -81,6 +81,11 @@ impl Column {
             ("tags" | "members" | "online", false) => {
                 json!(format!("[{}]", joined(items(value).iter().map(text), ", ")))
             }
+            ("cluster_state", false) => {
+                let nodes = value.as_object().into_iter().flatten();
+                let pairs = nodes.map(|(node, state)| format!("{{{node}, {}}}", text(state)));
+                json!(format!("[{}]", joined(pairs, ", ")))
+            }
             _ => value.clone(),
         }
     }
@@ -133,7 +138,7 @@ pub(super) const BINDINGS: Columns = Columns::only(
 );
 pub(super) const CONNECTIONS: Columns = Columns {
     usual: "user peer_host peer_port state",
-    others: "pid=name name vhost host port protocol auth_mechanism channels channel_max frame_max \
+    others: "pid=name name node vhost host port protocol auth_mechanism channels channel_max frame_max \
              timeout client_properties connected_at recv_oct send_oct ssl ssl_protocol \
              ssl_key_exchange ssl_cipher ssl_hash peer_cert_subject peer_cert_issuer \
              peer_cert_validity",
@@ -150,7 +155,7 @@ pub(super) const CONSUMERS: Columns = Columns {
 };
 pub(super) const VHOSTS: Columns = Columns {
     usual: "name",
-    others: "description tags default_queue_type tracing",
+    others: "description tags default_queue_type tracing cluster_state",
 };
 pub(super) const FEATURE_FLAGS: Columns = Columns {
     usual: "name state",

@@ -143,7 +143,10 @@ impl Verb {
                 client.put(&["log-level"], &json!({"level": level}))?;
             }
             Self::Revive => {
-                output.banner("Accepting connections again");
+                output.banner(&format!(
+                    "Accepting connections again{}",
+                    context.on_member()
+                ));
                 client.delete(&["maintenance"])?;
             }
             Self::SetVmMemoryHighWatermark { limit } => {
@@ -210,7 +213,7 @@ fn drain(context: &Context, grace: Duration, force: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     let are_gone = || Ok(field(&client.get(&["maintenance"])?, "connections") == 0);
     let has_handed_over = || Ok(field(&client.get(&["maintenance"])?, "handing_over") != true);
-    output.banner("Refusing new connections");
+    output.banner(&format!("Refusing new connections{}", context.on_member()));
     // Release 0.1.0 refuses the field `force`.
     let request = if force {
         json!({"close_connections": false, "force": true})
@@ -237,7 +240,7 @@ fn drain(context: &Context, grace: Duration, force: bool) -> Result<(), Error> {
 /// The server holds the folder's lock until its last checkpoint is written.
 fn stop(context: &Context, waits: bool, force: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    output.banner("Stopping the server");
+    output.banner(&format!("Stopping the server{}", context.on_member()));
     let target = if force { "stop?force=true" } else { "stop" };
     client.send(client.request("POST", target), b"{}")?;
     let Some(folder) = client.folder.as_ref().filter(|_| waits) else {

@@ -1,6 +1,6 @@
 //! The commands that change a cluster: removing a node, and rebalancing.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use serde_json::{Value, json};
@@ -11,6 +11,8 @@ use crate::output::{field, text};
 
 /// Lets the transfers of one step finish before the next is planned.
 const STEP_PAUSE: Duration = Duration::from_millis(200);
+/// How long a command waits before it says for what.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -57,7 +59,9 @@ fn forget(context: &Context, name: &str, force: bool) -> Result<(), Error> {
     }
     let (id, is_own) = (text(field(&begun, "id")), field(&begun, "is_this_node"));
     let (mut progress, mut has_stopped) = (Value::Null, false);
+    let mut waiting = Waiting::new();
     let is_done = poll(context.timeout, || {
+        waiting.report(context, &progress);
         match client.get(&["cluster", "removals", &id]) {
             Ok(answer) => progress = answer,
             // A node exits when it is removed.
@@ -80,9 +84,11 @@ fn forget(context: &Context, name: &str, force: bool) -> Result<(), Error> {
 
 fn rebalance(context: &Context) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    output.banner("Rebalancing queue leaders");
+    output.banner("Rebalancing leaders and replicas");
     let mut step = Value::Null;
+    let mut waiting = Waiting::new();
     let is_done = poll(context.timeout, || {
+        waiting.report(context, &step);
         if !step.is_null() {
             std::thread::sleep(STEP_PAUSE);
         }
@@ -108,8 +114,37 @@ fn rebalance(context: &Context) -> Result<(), Error> {
     Ok(())
 }
 
-fn timed_out(progress: &Value, outcome: &str) -> Error {
+/// Tells the user what a slow command waits for, whenever that changes.
+struct Waiting {
+    since: Instant,
+    reported: String,
+}
+
+impl Waiting {
+    fn new() -> Self {
+        Self {
+            since: Instant::now(),
+            reported: String::new(),
+        }
+    }
+
+    fn report(&mut self, context: &Context, progress: &Value) {
+        let cause = cause(progress);
+        if self.since.elapsed() >= SILENCE_MAX && cause != self.reported {
+            context.output.remark(&format!("Waiting for {cause}"));
+            (self.since, self.reported) = (Instant::now(), cause.to_owned());
+        }
+    }
+}
+
+fn cause(progress: &Value) -> &str {
     let groups = field(progress, "waiting_for").as_str();
-    let groups = groups.unwrap_or("the catalog's leader");
-    Exit::Timeout.because(format!("timed out waiting for {groups}; {outcome}"))
+    groups.unwrap_or("the catalog's leader")
+}
+
+fn timed_out(progress: &Value, outcome: &str) -> Error {
+    Exit::Timeout.because(format!(
+        "timed out waiting for {}; {outcome}",
+        cause(progress)
+    ))
 }
