@@ -40,7 +40,10 @@ def test_five_nodes_rebalance_shrink_and_recover(tmp_path):
         status = last.status()
         lost = [name for name in ["/", *VHOSTS] if last.name not in group(status, name)["members"]]
         named = ", ".join(f'"{name}"' for name in lost) + "\n"
-        assert f"only on other nodes: {named}" in last.run("backup", tmp_path / "backup", "--data-dir", last.data)
+        backup = ["backup", tmp_path / "backup", "--data-dir", last.data]
+        assert f"{named.strip()}: use --partial" in last.run(*backup, code=1)
+        assert not (tmp_path / "backup").exists()
+        assert f"on other nodes: {named}" in last.run(*backup, "--partial")
         for node in cluster:
             node.kill()
         assert f"start empty: {named}" in last.run("cluster", "recover", "--data-dir", last.data, "--accept-data-loss")

@@ -11,7 +11,8 @@ use menzil_ctl::Target;
 use menzil_ingest::backup::{self as collections, Saved};
 use menzil_journal::OsDisk;
 use menzil_journal::backup::{self, BackupError, Receiver, Span, Until};
-use menzil_model::{Position, ShardId};
+use menzil_model::{Name, Position, ShardId};
+use serde_json::Value;
 
 use crate::{Failure, journal, print};
 
@@ -24,6 +25,9 @@ pub(crate) struct BackupArguments {
     /// restored to any point in that period
     #[arg(long, verbatim_doc_comment)]
     follow: bool,
+    /// Proceed if this cluster node lacks some virtual hosts
+    #[arg(long)]
+    partial: bool,
     #[command(flatten)]
     server: Target,
 }
@@ -58,6 +62,7 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
     let BackupArguments {
         folder,
         follow,
+        partial,
         server,
     } = arguments;
     let client = server
@@ -68,6 +73,14 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
             folder,
             "a backup inside the server's data directory would be lost with it; choose a directory outside",
         ));
+    }
+    // A single node of release 0.1.0 lacks this route, and the next request reports other errors.
+    let cluster = client.get(&["cluster"]).unwrap_or_default();
+    if let Some(names) = journal::quoted_names(&vhosts_elsewhere(&cluster)).filter(|_| !partial) {
+        return Err(Failure::new(format!(
+            "this node has no replica of the virtual hosts {names}: use --partial, and back those \
+             up on other nodes"
+        )));
     }
     let mut stream = client
         .stream(&format!("backup?follow={follow}&collections=true"))
@@ -110,6 +123,24 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
     }
     print("the server is shutting down; everything it confirmed has been copied\n");
     Ok(())
+}
+
+/// The virtual hosts that the node of this status neither has nor is about to get.
+fn vhosts_elsewhere(cluster: &Value) -> Vec<Name> {
+    let list = |object: &Value, name| object.get(name).and_then(Value::as_array).cloned();
+    let is_elsewhere = |vhost: &&Value| {
+        let members = list(vhost, "members").unwrap_or_default();
+        vhost.get("settled") == Some(&Value::Bool(true))
+            && cluster
+                .get("node")
+                .is_some_and(|node| !members.contains(node))
+    };
+    let vhosts = list(cluster, "vhosts").unwrap_or_default();
+    let names = vhosts
+        .iter()
+        .filter(is_elsewhere)
+        .filter_map(|one| one.get("name")?.as_str());
+    names.map(|name| Name::cut(name.as_bytes())).collect()
 }
 
 /// Stores one round, and returns the size of its journal data.

@@ -19,7 +19,9 @@ pub(super) fn describe(report: &Report, missing: &[Position], needed: &Needed) -
     let lines = text.split_inclusive('\n');
     let mut text: String = lines.filter(|line| !line.starts_with("effect: ")).collect();
     if let Some(names) = quoted_names(&needed.elsewhere) {
-        text.push_str("warning: these virtual hosts have no replica here, only on other nodes: ");
+        text.push_str(
+            "warning: this copy lacks the virtual hosts whose replicas are on other nodes: ",
+        );
         text.push_str(&names);
         text.push('\n');
     }
