@@ -20,7 +20,7 @@ def test_a_drain_sends_all_away_and_loses_nothing(node):
     ctl("check_in_service", code=69)
     assert ctl.json("status")["is_under_maintenance"] is True
     assert (server.knock(level=5).reason, server.knock(level=4).reason) == (0x88, 3)
-    with pytest.raises(rawamqp.Closed):
+    with pytest.raises(rawamqp.ConnectionClosed, match=r"320 .*maintenance mode"):
         server.amqp()
     put(conn, "work", b"held", props={"delivery_mode": 2})
     assert conn.call(channel, "basic.get", queue="work").body == b"held" and device.ping()

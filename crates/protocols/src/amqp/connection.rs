@@ -89,7 +89,7 @@ impl Handler for Connection {
         match self.auth_request.take() {
             Some(AuthRequest::Login(response)) => self.log_in(response).await,
             Some(AuthRequest::Open { .. }) if self.state.node.maintenance.is_draining() => {
-                self.close(ServerClose::Maintenance);
+                self.refuse_for_now(ServerClose::Maintenance.text());
             }
             Some(AuthRequest::Open { virtual_host }) => match self.state.route(&virtual_host).await
             {
