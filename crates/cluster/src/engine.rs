@@ -187,7 +187,23 @@ impl<D: Disk> Engine<D> {
                 self.ping(node);
             }
         }
-        self.shared.has_new_claims |= self.shared.ticks.is_multiple_of(CLAIMS_EVERY_TICKS);
+        self.shared.has_new_claims |= self.shared.ticks.is_multiple_of(CLAIMS_EVERY_TICKS)
+            || self
+                .own_claims
+                .iter()
+                .any(|claim| self.has_recovered(claim));
+    }
+
+    /// Whether a member that the claim lists as behind has caught up since.
+    fn has_recovered(&self, claim: &crate::Claim) -> bool {
+        let mut alive = claim
+            .behind
+            .iter()
+            .filter(|id| self.shared.nodes.is_alive(**id));
+        alive.any(|id| {
+            (self.replicas.get(&claim.group))
+                .is_some_and(|one| one.has_caught_up(*id, &self.shared))
+        })
     }
 
     /// Does what can be done now. Call it after messages, ticks, commits of the journal, and
