@@ -22,6 +22,12 @@ pub(crate) enum ClusterCommand {
     /// Print a token with which one node can join
     Token(Target),
     /// Make a stopped member a new cluster, after the loss of a majority
+    ///
+    /// Use it only if most nodes cannot be started again: confirmed messages that
+    /// this node had not received are lost. Stop all remaining nodes, and keep a
+    /// copy of the directory. Without --accept-data-loss, it only reports what
+    /// would be lost. The other nodes must then join with empty data directories.
+    #[command(verbatim_doc_comment)]
     Recover(crate::recover::Arguments),
 }
 

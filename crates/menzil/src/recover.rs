@@ -36,7 +36,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     }
     let name = recovery.run().map_err(Failure::new)?;
     print(&format!(
-        "{name} is the only member of a new cluster; start it, then add nodes with join tokens\n"
+        "{name} is the only member of a new cluster; start it, then add nodes with empty data \
+         directories. With cluster_peers, it serves clients once a second node has joined\n"
     ));
     Ok(())
 }

@@ -71,7 +71,7 @@ fn upkeep(node: &Node) {
 }
 
 /// Such as `the catalog, vhost '/'`. `None` if no group meets the condition.
-fn name_groups(catalog: &Catalog, is_meant: impl Fn(GroupId) -> bool) -> Option<String> {
+pub(crate) fn name_groups(catalog: &Catalog, is_meant: impl Fn(GroupId) -> bool) -> Option<String> {
     let vhosts = catalog.groups.iter();
     let vhosts = vhosts.filter(|(_, group)| is_meant(GroupId(group.id)));
     let own = is_meant(GroupId::CATALOG).then(|| "the catalog".to_owned());

@@ -117,6 +117,11 @@ impl Credentials {
         }
     }
 
+    /// Whether a member of this cluster created the token.
+    pub fn is_issuer_of(&self, token: &Token) -> bool {
+        self.token().fingerprint == token.fingerprint
+    }
+
     pub(crate) fn authority_certificate(&self) -> Result<CertificateDer<'static>, String> {
         CertificateDer::from_pem_slice(self.authority.certificate.as_bytes()).map_err(damaged)
     }

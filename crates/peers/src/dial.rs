@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use menzil_base::log;
 
@@ -21,15 +21,24 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 const RETRY_AFTER_REFUSAL: Duration = Duration::from_secs(1);
+/// A node that joins, or starts together with this one, needs a moment to open its port.
+const START_PATIENCE: Duration = Duration::from_secs(5);
 
 impl Peers {
     pub(crate) async fn keep_connected(&self, link: &Link, lane: Lane) {
+        let began = Instant::now();
         loop {
             let pause = match self.dial(link, Purpose::Lane(lane)).await {
                 Ok(mut stream) => {
                     log_change(link, lane, "connected to a cluster node");
                     let _ = link.outboxes.get(lane).drain_into(&mut stream).await;
                     log_change(link, lane, "lost the connection to a cluster node");
+                    RETRY_AFTER
+                }
+                Err(error)
+                    if error.kind() == io::ErrorKind::ConnectionRefused
+                        && began.elapsed() < START_PATIENCE =>
+                {
                     RETRY_AFTER
                 }
                 Err(error) => self.report_failure(link, &error),

@@ -119,6 +119,13 @@ fn apply_settings(settings: &Settings, credentials: Credentials) -> Result<Crede
             me.address
         ));
     }
+    if (settings.cluster_join.parse()).is_ok_and(|token| !credentials.is_issuer_of(&token)) {
+        log::warn(
+            "the join token is ignored: it is for another cluster than the one that this node \
+             belongs to; to join that cluster, use an empty data directory",
+            &[("cluster", &credentials.cluster_id())],
+        );
+    }
     if settings.node_name.is_empty() || settings.node_name == me.name {
         return Ok(credentials);
     }

@@ -161,6 +161,8 @@ def test_a_member_of_another_cluster_is_refused(cluster, until):
         stranger.run("cluster", "init", "--data-dir", stranger.data, "--cluster", stranger.cluster_address)
         with pytest.raises((ssl.SSLError, ConnectionError)), tls_to(cluster[0], certificate_of(stranger)) as stream:
             stream.recv(1)
+        stranger.start("--join", cluster[0].token())
+        until(lambda: "the join token is ignored" in stranger.log, "the warning about the token")
     until(lambda: "it has a certificate of another cluster" in cluster[0].log, "the reason in the log")
 
 

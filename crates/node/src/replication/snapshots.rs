@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::operations::name_groups;
 use menzil_base::fatal::stop_node;
 use menzil_base::log;
 use menzil_cluster::{GroupId, Incoming, NodeId, Outgoing};
@@ -34,14 +35,15 @@ pub(super) fn start(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: Nod
         cluster.engine().end_snapshot(group, to, sent.is_ok());
         let catalog = node.catalog.read();
         let name = catalog.member(to).map_or("", |member| &member.peer.name);
+        let of = name_groups(&catalog, |one| one == group).unwrap_or_default();
         match sent {
             Ok(bytes) => log::info(
                 "snapshot sent",
-                &[("group", &group.0), ("node", &name), ("bytes", &bytes)],
+                &[("of", &of), ("node", &name), ("bytes", &bytes)],
             ),
             Err(why) => log::warn(
                 "cannot send a snapshot; it will be retried",
-                &[("group", &group.0), ("node", &name), ("why", &why)],
+                &[("of", &of), ("node", &name), ("why", &why)],
             ),
         }
     });

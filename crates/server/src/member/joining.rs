@@ -70,8 +70,8 @@ fn method(settings: &Settings) -> Result<Method, String> {
     if settings.cluster_peers.is_empty() {
         return Err(format!(
             "--cluster is set, but {dir} does not belong to a cluster: create one with `menzil \
-             cluster init --data-dir {dir} --cluster {}`, or join one with --join TOKEN or \
-             cluster_peers",
+             cluster init --data-dir {dir} --cluster {}`, or join one with cluster_peers or \
+             --join TOKEN; an empty token counts as none",
             settings.cluster,
             dir = settings.data_dir.display()
         ));
