@@ -57,6 +57,7 @@ pub(crate) enum Kind {
     CertificateExpiry,
     LowLimit,
     ClockSkew,
+    OneVoter,
     TwoVoters,
     MixedVersions,
     UnbalancedLeaders,

@@ -54,7 +54,7 @@ pub(crate) fn findings(status: &ClusterStatus) -> Vec<Finding> {
             .iter()
             .filter_map(|one| clock_skew(status, one)),
     );
-    all.extend(two_voters(status));
+    all.extend(few_voters(status));
     all.extend(mixed_versions(status));
     all.extend(status.nodes.iter().find_map(|one| unbalanced(status, one)));
     all
@@ -144,12 +144,27 @@ fn clock_skew(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     })
 }
 
-fn two_voters(status: &ClusterStatus) -> Option<Finding> {
-    (status.nodes.len() == 2).then(|| {
-        let text = "The cluster has two nodes, and stops if either of them fails.";
-        let fix = "Add a third node, with a token from `menzil cluster token`.";
-        finding(Kind::TwoVoters, "cluster", text.to_owned(), fix)
-    })
+fn few_voters(status: &ClusterStatus) -> Option<Finding> {
+    let (kind, text, nodes) = match status.nodes.len() {
+        1 => (
+            Kind::OneVoter,
+            "one node, so a confirm means one copy",
+            "two nodes",
+        ),
+        2 => (
+            Kind::TwoVoters,
+            "two nodes, and stops if either of them fails",
+            "a third node",
+        ),
+        _ => return None,
+    };
+    let fix = format!("Add {nodes}. `menzil cluster token` prints a token for one node.");
+    Some(finding(
+        kind,
+        "cluster",
+        format!("The cluster has {text}."),
+        &fix,
+    ))
 }
 
 fn mixed_versions(status: &ClusterStatus) -> Option<Finding> {

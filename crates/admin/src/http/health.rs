@@ -146,11 +146,18 @@ async fn check_certificates(
     failed(&json!({"status": "failed", "reason": "Certificates expiring", "expired": expired}))
 }
 
-/// Always passes, because no target size is configured. Needs no authentication.
+/// Fails while the cluster has fewer members than `cluster_peers` lists. Needs no authentication.
 #[utoipa::path(get, path = "/api/health/checks/reached-target-cluster-size", tag = "health",
-    responses((status = 200, body = HealthCheck)))]
-async fn check_cluster_size() -> Reply {
-    passed()
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
+async fn check_cluster_size(State(node): State<Arc<Node>>) -> Reply {
+    let target = node.settings.cluster_peers.len();
+    match node.cluster.as_ref().map(|one| one.peers.members().len()) {
+        Some(members) if members < target => {
+            let reason = format!("{members} of the {target} nodes of cluster_peers have joined");
+            failed(&json!({"status": "failed", "reason": reason}))
+        }
+        Some(_) | None => passed(),
+    }
 }
 
 /// RabbitMQ's oldest check, which passes whenever the node answers.

@@ -69,3 +69,13 @@ fn a_follower_that_is_behind_in_many_groups_is_one_finding() {
                     vhost 'v2' and 997 more virtual hosts.";
     assert_eq!(texts(&status), [expected]);
 }
+
+#[test]
+fn fewer_than_three_nodes_are_reported() {
+    for (nodes, kind) in [(1, Kind::OneVoter), (2, Kind::TwoVoters)] {
+        let mut status = healthy(0);
+        status.nodes.truncate(nodes);
+        let kinds: Vec<_> = findings(&status).iter().map(|one| one.kind).collect();
+        assert_eq!(kinds, [kind]);
+    }
+}
