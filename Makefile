@@ -13,7 +13,7 @@ WIRE := tests/interop/run --broker menzil --jobs $(JOBS)
 # Every debug build selects the same packages and features, so that cargo compiles them once.
 TEST := cargo test --workspace --all-features --locked
 
-.PHONY: run quick build deb test lint lint-python unit debug wire interop instructions conformance backends docs
+.PHONY: run quick build deb test lint lint-python unit tiny debug wire interop instructions conformance backends docs
 .PHONY: console-check console-test bench bench-client bench-documents differential soak soak-random soak-tests
 .PHONY: soak-client bench-cluster cluster
 
@@ -24,8 +24,9 @@ run: quick
 cluster: quick
 	scripts/local-cluster $(QUICK)
 
+# With `nice`, because `make test` runs the Rust tests beside it.
 quick:
-	cargo build --profile quick --locked -p menzil
+	nice -n 19 cargo build --profile quick --locked -p menzil
 
 build:
 	cargo build --release --locked -p menzil
@@ -36,8 +37,8 @@ deb:
 
 # Stages joined by + run at the same time.
 test:
-	scripts/stages lint+lint-python unit quick instructions conformance+backends+docs+console-check \
-	  console-test interop
+	scripts/stages lint+lint-python unit+quick tiny instructions \
+	  conformance+backends+docs+console-check console-test interop
 
 lint:
 	scripts/lint
@@ -49,6 +50,8 @@ unit:
 	python3 tests/interop/install.py mqtt-sequences
 	python3 tests/interop/install.py postgresql
 	$(TEST) --no-fail-fast
+
+tiny:
 	MENZIL_TEST_SETTINGS="$(TINY_SETTINGS)" $(TEST) --test process
 
 debug:

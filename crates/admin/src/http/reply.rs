@@ -67,15 +67,23 @@ impl<F: FnMut(&mut Context<'_>) -> Poll<Option<Vec<u8>>> + Unpin> hyper::body::B
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    run_charged(Box::new(move || drop(sender.send(work())))).await;
+    receiver.await.map_err(|_| {
+        ApiError::internal("internal error while handling the request; please report this as a bug")
+    })?
+}
+
+/// Not generic, because each type of task adds to the build time.
+async fn run_charged(work: Box<dyn FnOnce() + Send>) {
     let timed = || {
         let began = thread_time();
-        (work(), thread_time().saturating_sub(began))
+        work();
+        thread_time().saturating_sub(began)
     };
-    let (result, used) = tokio::task::spawn_blocking(timed).await.map_err(|_| {
-        ApiError::internal("internal error while handling the request; please report this as a bug")
-    })?;
-    charge(used);
-    result
+    if let Ok(used) = tokio::task::spawn_blocking(timed).await {
+        charge(used);
+    }
 }
 
 /// Adds processor time to what [`metered`] returns.
