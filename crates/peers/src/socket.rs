@@ -59,8 +59,8 @@ pub(crate) fn listen(address: &str) -> Result<TcpListener, String> {
     });
     listener.map_err(|error| {
         let fix = if error.kind() == io::ErrorKind::AddrInUse {
-            "stop the process that uses the port. To add a node on this host, give it another \
-             port and an empty data directory"
+            "stop the process that uses the port. A new node needs a port of its own, and cannot \
+             start from a copy of a member's data directory"
         } else {
             "use a name or IP address of this host, and a port above 1023"
         };
