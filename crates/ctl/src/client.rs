@@ -212,6 +212,9 @@ impl Client {
         };
         let alarms = items(field(said, "alarms"));
         match status.as_u16() {
+            503 if reason.starts_with("no quorum") => Exit::Unavailable.because(format!(
+                "{reason}; start the stopped nodes, or see `menzil ctl cluster_status`"
+            )),
             401 if reason == "Not management user" => Exit::Denied.because(format!(
                 "{}: {reason}; an administrator can grant access with `menzil ctl set_user_tags USER management`",
                 self.place

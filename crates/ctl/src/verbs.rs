@@ -167,7 +167,9 @@ impl Context {
     /// A script that means another machine is not to change this one.
     pub(crate) fn require_node(&self, wanted: &str) -> Result<(), Error> {
         fn host(node: &str) -> Option<&str> {
-            node.split_once('@')?.1.split('.').next()
+            let host = node.split_once('@')?.1;
+            let is_address = host.parse::<IpAddr>().is_ok();
+            host.split(|letter| letter == '.' && !is_address).next()
         }
         let status = match cluster_status::cluster(self) {
             Ok(Some(cluster)) => cluster,
@@ -175,7 +177,11 @@ impl Context {
         };
         let own = text(field(&status, "node"));
         let is_member = |one: &Value| field(one, "name") == wanted;
-        let fix = if wanted != own && items(field(&status, "nodes")).iter().any(is_member) {
+        // Members can share a host. Scripts for RabbitMQ call every node `rabbit`.
+        let is_name_wrong = field(&status, "enabled") == true
+            && ![own.split('@').next(), Some("rabbit")].contains(&wanted.split('@').next());
+        let is_other = wanted != own && items(field(&status, "nodes")).iter().any(is_member);
+        let fix = if is_other || is_name_wrong {
             "select that member with --url or --data-dir"
         } else if [None, Some("localhost"), host(&own)].contains(&host(wanted))
             || self.client.folder().is_some() && has_local_address(wanted)

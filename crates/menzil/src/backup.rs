@@ -76,11 +76,20 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
     }
     // A single node of release 0.1.0 lacks this route, and the next request reports other errors.
     let cluster = client.get(&["cluster"]).unwrap_or_default();
-    if let Some(names) = journal::quoted_names(&vhosts_elsewhere(&cluster)).filter(|_| !partial) {
-        return Err(Failure::new(format!(
-            "this node has no replica of the virtual hosts {names}: use --partial, and back those \
-             up on other nodes"
-        )));
+    if let Some(names) = journal::quoted_names(&vhosts_elsewhere(&cluster)) {
+        let lack = format!("this node has no replica of the virtual hosts {names}");
+        if !partial {
+            return Err(Failure::new(format!(
+                "{lack}: use --partial, and back those up on other nodes"
+            )));
+        }
+        // Otherwise the check of the finished backup names them.
+        if *follow {
+            print(&format!(
+                "warning: {lack}
+"
+            ));
+        }
     }
     let mut stream = client
         .stream(&format!("backup?follow={follow}&collections=true"))
@@ -254,7 +263,7 @@ fn choices(backup: &OsDisk, span: &Span) -> String {
     if !span.indexes.is_empty() {
         lines.push_str(
             "\n  --before any of these positions except the oldest, to exclude that record\n\
-             Every option restores all virtual hosts, including those not listed here.",
+             Every option restores all virtual hosts of the backup, even those not listed.",
         );
     }
     lines

@@ -58,7 +58,10 @@ def test_a_drain_hands_over_and_a_rebalance_spreads_the_leaders(cluster):
     drained = cluster.leader()
     other = next(node for node in cluster if node is not drained)
     drained.ctl("await_online_quorum_plus_one")
-    assert "select that member" in other.ctl("-n", drained.name, "drain", code=REFUSED)
+    for name in drained.name, drained.name.split("@")[0], "menzil-1@localhost":
+        assert "select that member" in other.ctl("-n", name, "drain", code=REFUSED)
+    other.ctl("-n", "rabbit@localhost", "ping")
+    assert "another host" in other.ctl("-n", "rabbit@127.1", "ping", code=REFUSED)
     assert f"on node {drained.name}" in drained.ctl("-n", drained.name, "drain")
     cluster.wait_for(lambda _: not {drained.name, None} & set(leaders(other)), "the hand-over")
     assert "would lose the quorum of the catalog, vhost '/', vhost 'a', vhost 'b'" in other.ctl("drain", code=REFUSED)
@@ -83,7 +86,7 @@ def test_a_command_that_would_lose_the_quorum_is_refused_unless_forced(cluster):
     assert {node["state"] for node in second.status()["nodes"]} == {"member"}
     second.ctl("stop", "--force")
     assert second.process.wait(WAIT_SECONDS) == 0
-    assert "timed out waiting for a leader (" in third.ctl("-t", 8, "rebalance", code=TIMED_OUT)
+    assert re.search("waiting for a leader .*start the stopped nodes", third.ctl("-t", 8, "rebalance", code=TIMED_OUT))
 
 
 def test_a_rolling_restart_loses_nothing(cluster):
