@@ -60,6 +60,12 @@ impl<D: Disk> Replica<D> {
     }
 
     fn tick_leader(&mut self, intended: Option<&Members>, shared: &mut Shared<D>) {
+        if !self.node.raft.promotable() {
+            // It has committed its own removal, which an earlier leader proposed. Raft would keep
+            // it in office, although it cannot propose.
+            self.node.ping();
+            return self.step_down();
+        }
         self.node.tick();
         self.propose(Urgency::NextTick, shared);
         self.count_snapshot_pauses();
@@ -75,6 +81,12 @@ impl<D: Disk> Replica<D> {
             self.timers.is_quiet = true;
             self.node.ping();
         }
+    }
+
+    fn step_down(&mut self) {
+        let term = self.node.raft.term;
+        self.node.raft.become_follower(term, raft::INVALID_ID);
+        self.wake();
     }
 
     /// Whether everything is committed, and every live member knows that.
@@ -138,9 +150,7 @@ impl<D: Disk> Replica<D> {
             self.update_room(shared);
             shared.has_new_claims = true;
             if !self.members.has_quorum(|id| shared.nodes.is_alive(id)) {
-                let term = self.node.raft.term;
-                self.node.raft.become_follower(term, raft::INVALID_ID);
-                self.wake();
+                self.step_down();
             }
         } else if self.node.raft.leader_id == node {
             self.node.raft.leader_id = raft::INVALID_ID;
