@@ -60,7 +60,7 @@ impl RecordCopy {
 
 /// The sending side. Call [`crate::Engine::end_snapshot`] when it is done or has failed.
 pub struct Outgoing {
-    shard: ShardId,
+    pub(crate) shard: ShardId,
     offsets: Offsets,
     begin: Option<Vec<u8>>,
     state: VecDeque<Vec<u8>>,

@@ -8,6 +8,7 @@ use crate::checkpoint::{Checkpoint, Content, header};
 use crate::group::{GroupId, NodeId};
 use crate::record::{Record, Tombstone};
 use crate::reload::{Reload, Reloaded};
+use crate::snapshot::Outgoing;
 use crate::state::State;
 
 /// A shard without a replica, whose files are to be set free.
@@ -119,6 +120,14 @@ impl<D: Disk> Engine<D> {
         let replica = self.replicas.get_mut(&group)?;
         replica.trim(&self.shared);
         (replica.is_raft_leader()).then(|| (replica.shard(), replica.node.raft.term))
+    }
+
+    /// Call it before each piece. It fails once the replica is removed or replaced, because that
+    /// sets its records free.
+    pub fn check_snapshot_source(&self, group: GroupId, outgoing: &Outgoing) -> Result<(), String> {
+        let replica = self.replicas.get(&group);
+        let kept = replica.filter(|one| one.shard() == outgoing.shard);
+        (kept.map(drop)).ok_or_else(|| "this node no longer has the replica".to_owned())
     }
 
     /// Answers [`crate::Event::SnapshotWanted`], whether or not the snapshot was sent.

@@ -66,6 +66,7 @@ async fn send(
     let mut stream = cluster.peers.open(to, SERVICE).await.map_err(text)?;
     let mut bytes = 0;
     loop {
+        cluster.engine().check_snapshot_source(group, &outgoing)?;
         let own = Arc::clone(node);
         let read = spawn_blocking(move || {
             let mut ask = |fact| fetcher::ask_replicas(&own, group, fact);

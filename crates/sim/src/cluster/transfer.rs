@@ -80,7 +80,8 @@ impl World {
         let (group, from, to) = (transfer.group, transfer.from.0, transfer.to);
         if self.env.prng.one_in(2) {
             if transfer.pieces.is_empty() && transfer.staged.is_none() {
-                self.same_host(transfer.from).ok_or("the sender is down")?;
+                let sender = self.same_host(transfer.from).ok_or("the sender is down")?;
+                (sender.engine).check_snapshot_source(group, &transfer.outgoing)?;
                 ensure(self.env.network.connects(from, to), || {
                     "no connection".into()
                 })?;
