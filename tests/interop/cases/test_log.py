@@ -46,7 +46,7 @@ def test_refusals_are_logged_and_rationed(node, until):
     node.api().put("maintenance")
     with pytest.raises(rawamqp.ConnectionClosed):
         node.amqp()
-    until(lambda: "Node was put into maintenance mode" in node.log_tail(100))
+    until(lambda: "the node is in maintenance mode" in node.log_tail(100))
 
 
 def test_a_collector_gets_every_line_up_to_the_last(node, tmp_path):

@@ -89,6 +89,12 @@ impl Handler for Connection {
         match self.auth_request.take() {
             Some(AuthRequest::Login(response)) => self.log_in(response).await,
             Some(AuthRequest::Open { .. }) if self.state.node.maintenance.is_draining() => {
+                // The client may disconnect without a `close-ok`, which would hide the cause.
+                let why = "the node is in maintenance mode";
+                log::info(
+                    "connection refused",
+                    &self.state.link.fields(&[("why", &why)]),
+                );
                 self.refuse_for_now(ServerClose::Maintenance.text());
             }
             Some(AuthRequest::Open { virtual_host }) => match self.state.route(&virtual_host).await
