@@ -47,7 +47,7 @@ pub struct Arguments {
     /// Same as --vhost; --password for rabbitmqadmin verbs
     #[arg(short, global = true, value_name = "NAME", help_heading = "Server")]
     p: Option<String>,
-    /// Fail unless the server is on this host, or this member
+    /// Fail unless the server is that host or member
     #[arg(
         long,
         short,

@@ -21,8 +21,8 @@ pub(crate) struct BackupArguments {
     /// Backup directory; must be new or empty
     #[arg(value_name = "BACKUP")]
     folder: PathBuf,
-    /// Keep copying new writes until stopped, so that the backup can be
-    /// restored to any point in that period
+    /// Keep copying new writes until stopped, so that the backup can
+    /// be restored to any point in that period
     #[arg(long, verbatim_doc_comment)]
     follow: bool,
     /// Proceed if this cluster node lacks some virtual hosts
