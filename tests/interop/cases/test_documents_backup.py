@@ -286,14 +286,18 @@ def test_either_side_can_be_of_release_0_1_0(node, tmp_path):
 
     class OldServer(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
+            if not self.path.startswith("/api/backup"):
+                self.send_error(404)
+                return
             self.send_response(200)
             self.send_header("Content-Length", len(stream))
             self.end_headers()
             self.wfile.write(stream)
 
     with http.server.HTTPServer(("127.0.0.1", 0), OldServer) as old:
-        threading.Thread(target=old.handle_request, daemon=True).start()
+        threading.Thread(target=old.serve_forever, daemon=True).start()
         assert "no damage" in menzil("backup", tmp_path / "backup", "--url", f"http://127.0.0.1:{old.server_port}")
+        old.shutdown()
     assert not (tmp_path / "backup" / "collections").exists()
 
 
