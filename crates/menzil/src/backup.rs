@@ -85,10 +85,7 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
         }
         // Otherwise the check of the finished backup names them.
         if *follow {
-            print(&format!(
-                "warning: {lack}
-"
-            ));
+            print(&format!("warning: {lack}\n"));
         }
     }
     let mut stream = client
