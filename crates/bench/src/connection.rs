@@ -3,6 +3,7 @@
 //! Its input grows with what is read, so that thousands of idle connections stay small.
 
 use crate::BenchError;
+use crate::stream::Stream;
 use crate::uri::Target;
 use crate::wire::{self, Fields, Frame, Kind, Publish, id};
 use std::io::{ErrorKind, Read, Write};
@@ -23,12 +24,11 @@ const CAPABILITIES: [&str; 4] = [
     "consumer_cancel_notify",
     "authentication_failure_close",
 ];
-const REPLY_TIMEOUT: Duration = Duration::from_mins(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(crate) struct Connection {
-    stream: TcpStream,
+    stream: Stream,
     input: Vec<u8>,
     /// How much of `input` holds bytes not handled yet.
     filled: usize,
@@ -49,18 +49,14 @@ impl Connection {
         target: &Target,
         properties: &[(&str, &str)],
     ) -> Result<Self, BenchError> {
-        let stream = TcpStream::connect((target.host.as_str(), target.port)).map_err(|error| {
-            BenchError::Connect {
-                address: target.address(),
-                error,
-            }
-        })?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
+        let connected = TcpStream::connect((target.host.as_str(), target.port));
+        let input_bytes = match target.tls {
+            Some(_) => INPUT_BYTES_MAX,
+            None => INPUT_BYTES_IDLE,
+        };
         let mut connection = Self {
-            stream,
-            input: vec![0; INPUT_BYTES_IDLE],
+            stream: Stream::new(connected, target.address(), target.tls.as_ref())?,
+            input: vec![0; input_bytes],
             filled: 0,
             output: Vec::new(),
             written: 0,
@@ -89,7 +85,7 @@ impl Connection {
     pub(crate) fn over(stream: TcpStream) -> Result<Self, BenchError> {
         stream.set_nodelay(true)?;
         Ok(Self {
-            stream,
+            stream: Stream::plain(stream),
             input: vec![0; INPUT_BYTES_IDLE],
             filled: 0,
             output: Vec::new(),
@@ -99,7 +95,7 @@ impl Connection {
     }
 
     pub(crate) fn stream(&self) -> &TcpStream {
-        &self.stream
+        &self.stream.socket
     }
 
     pub(crate) fn frame_bytes_max(&self) -> usize {
@@ -107,7 +103,7 @@ impl Connection {
     }
 
     pub(crate) fn set_nonblocking(&self) -> Result<(), BenchError> {
-        Ok(self.stream.set_nonblocking(true)?)
+        Ok(self.stream.socket.set_nonblocking(true)?)
     }
 
     /// Puts a method into the output without sending it.
@@ -182,7 +178,7 @@ impl Connection {
     /// Fails where the broker ended the connection meanwhile.
     pub(crate) fn is_alive(&self) -> Result<(), BenchError> {
         self.set_nonblocking()?;
-        match self.stream.peek(&mut [0]) {
+        match self.stream.socket.peek(&mut [0]) {
             Ok(0) => Err(BenchError::HungUp),
             Err(error) if error.kind() != ErrorKind::WouldBlock => Err(error.into()),
             Ok(_) | Err(_) => Ok(()),
@@ -191,24 +187,29 @@ impl Connection {
 
     /// Whether bytes wait for the socket to take them.
     pub(crate) fn has_output(&self) -> bool {
-        self.written < self.output.len()
+        self.written < self.output.len() || self.stream.has_output()
     }
 
     /// Writes what waits, as far as the socket takes it.
     pub(crate) fn flush(&mut self) -> Result<(), BenchError> {
         while let Some(rest @ [_, ..]) = self.output.get(self.written..) {
-            let Some(size) = Self::write(&self.stream, rest)? else {
+            let Some(size) = Self::write(&mut self.stream, rest)? else {
                 return Ok(());
             };
             self.written += size;
         }
         self.output.clear();
         self.written = 0;
-        Ok(())
+        Ok(self.stream.flush()?)
+    }
+
+    /// Writes bytes that are not in the output. Returns `None` if the socket is full.
+    pub(crate) fn send(&mut self, bytes: &[u8]) -> Result<Option<usize>, BenchError> {
+        Self::write(&mut self.stream, bytes)
     }
 
     /// Writes bytes that are kept elsewhere; `None` where the socket takes none now.
-    pub(crate) fn write(mut stream: &TcpStream, bytes: &[u8]) -> Result<Option<usize>, BenchError> {
+    pub(crate) fn write(mut stream: impl Write, bytes: &[u8]) -> Result<Option<usize>, BenchError> {
         loop {
             match stream.write(bytes) {
                 Ok(size) => return Ok(Some(size)),
@@ -244,9 +245,9 @@ impl Connection {
     pub(crate) fn close(mut self, rest: &[u8]) {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         let farewell = |this: &mut Self| -> Result<(), BenchError> {
-            this.stream.set_nonblocking(false)?;
-            this.stream.set_write_timeout(Some(CLOSE_TIMEOUT))?;
-            this.stream.set_read_timeout(Some(CLOSE_TIMEOUT))?;
+            this.stream.socket.set_nonblocking(false)?;
+            this.stream.socket.set_write_timeout(Some(CLOSE_TIMEOUT))?;
+            this.stream.socket.set_read_timeout(Some(CLOSE_TIMEOUT))?;
             this.flush()?;
             this.stream.write_all(rest)?;
             this.queue(0, id::CONNECTION_CLOSE, |out| {
@@ -352,7 +353,7 @@ impl Connection {
         }
         let room = self.input.get_mut(self.filled..).unwrap_or_default();
         loop {
-            match (&self.stream).read(room) {
+            match self.stream.read(room) {
                 Ok(0) => return Err(BenchError::HungUp),
                 Ok(size) => {
                     self.filled += size;
@@ -397,6 +398,7 @@ fn refused(error: BenchError, target: &Target) -> BenchError {
         ),
         BenchError::Usage(_)
         | BenchError::Connect { .. }
+        | BenchError::Tls { .. }
         | BenchError::Refused { .. }
         | BenchError::Process { .. }
         | BenchError::Malformed(_)

@@ -15,6 +15,13 @@ pub enum BenchError {
         /// What the system said.
         error: io::Error,
     },
+    /// The TLS handshake failed.
+    Tls {
+        /// `HOST:PORT`.
+        address: String,
+        /// The cause.
+        error: io::Error,
+    },
     /// The broker ended a new connection before its first word.
     Refused {
         /// `HOST:PORT`.
@@ -69,6 +76,11 @@ impl fmt::Display for BenchError {
                 "cannot connect to {address}: {error}; start the broker, or set its address with \
                  --uri (AMQP) or --connect (MQTT)"
             ),
+            Self::Tls { address, error } => write!(
+                f,
+                "TLS handshake with {address} failed: {error}; check that the port uses TLS, that \
+                 the certificate names this host, and that its issuer is in --ca-file"
+            ),
             Self::Refused { address } => write!(
                 f,
                 "{address} closed a new connection without a reply; check the broker's log and its \
@@ -103,9 +115,10 @@ impl fmt::Display for BenchError {
 impl std::error::Error for BenchError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            Self::Io(error) | Self::Connect { error, .. } | Self::Process { error, .. } => {
-                Some(error)
-            }
+            Self::Io(error)
+            | Self::Tls { error, .. }
+            | Self::Connect { error, .. }
+            | Self::Process { error, .. } => Some(error),
             Self::Usage(_)
             | Self::Refused { .. }
             | Self::Malformed(_)

@@ -4,7 +4,7 @@
 //! broker core. A result row says so if the generator was the limit. Besides rates it reports the
 //! broker's CPU time, resident memory and disk writes, read from `/proc` for the `--pid` process.
 //!
-//! It uses no async runtime and no protocol library, and supports neither reconnection nor TLS.
+//! It uses no async runtime and no protocol library, and does not reconnect.
 //! Everything it declares has a random name and is deleted at the end.
 //!
 //! [`demo`] uses the same clients for the traffic of `menzil demo`.
@@ -37,6 +37,7 @@ mod progress;
 mod publisher;
 mod report;
 mod scenario;
+mod stream;
 mod topology;
 mod unconfirmed;
 mod uri;

@@ -132,7 +132,7 @@ impl Link {
             return Ok(());
         };
         let bytes = publisher.bytes(run.clone());
-        match Connection::write(self.connection.stream(), bytes)? {
+        match self.connection.send(bytes)? {
             Some(size) if size == bytes.len() => self.run = None,
             Some(size) => {
                 run.start += size;

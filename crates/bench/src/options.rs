@@ -7,6 +7,7 @@ use crate::cli::{self, Common, bytes, count};
 use crate::scenario::{Kind, SCENARIOS, Scenario};
 use crate::uri::Target;
 use clap::{Parser, ValueEnum};
+use std::path::PathBuf;
 
 const LINKS_MAX: u64 = 2000;
 const DECLARED_MAX: u64 = 2_000_000;
@@ -76,6 +77,9 @@ pub(crate) struct Options {
     #[arg(long = "uri", value_name = "URI", value_parser = Target::parse)]
     #[arg(default_value = "amqp://guest:guest@127.0.0.1:5672/%2f")]
     pub(crate) target: Target,
+    /// PEM file with the CAs to trust for amqps:// (default: the system's)
+    #[arg(long, value_name = "FILE")]
+    pub(crate) ca_file: Option<PathBuf>,
     /// Number of publishers
     #[arg(long = "publishers", value_name = "N", default_value = "1")]
     #[arg(value_parser = count::<u64>(1, LINKS_MAX))]
@@ -228,6 +232,7 @@ impl Options {
         }
         options.derive();
         options.check(&cli::given::<Self>(&matches))?;
+        options.target.load_tls(options.ca_file.as_deref())?;
         Ok(options)
     }
 

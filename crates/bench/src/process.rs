@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 pub(crate) struct Usage {
     /// User and system time of all its threads, ended ones included.
     pub(crate) cpu_seconds: f64,
+    /// The same with nanosecond resolution, but without threads that have ended.
+    pub(crate) scheduled_seconds: f64,
     pub(crate) resident_bytes: u64,
     /// The most it ever had; `None` where the kernel does not tell.
     pub(crate) resident_bytes_peak: Option<u64>,
@@ -30,12 +32,36 @@ impl Usage {
         let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
         Ok(Self {
             cpu_seconds: float(ticks) / float(rustix::param::clock_ticks_per_second()),
+            scheduled_seconds: float(scheduled_nanos(pid)) / 1e9,
             resident_bytes: labelled(&status, "VmRSS:").unwrap_or(0) * 1024,
             resident_bytes_peak: labelled(&status, "VmHWM:").map(|kib| kib * 1024),
             dirtied_bytes: labelled(&io, "write_bytes:"),
             passed_bytes: labelled(&io, "wchar:"),
         })
     }
+
+    /// The CPU time used since `before`. It comes from the scheduler's count unless that disagrees
+    /// with the clock ticks, as it does after a busy thread has ended.
+    pub(crate) fn cpu_seconds_since(&self, before: &Self) -> f64 {
+        let coarse = self.cpu_seconds - before.cpu_seconds;
+        let fine = self.scheduled_seconds - before.scheduled_seconds;
+        // User and system time are each rounded down to a tick.
+        let error_max = 2.0 / float(rustix::param::clock_ticks_per_second());
+        if fine > 0.0 && (fine - coarse).abs() <= error_max {
+            fine
+        } else {
+            coarse
+        }
+    }
+}
+
+fn scheduled_nanos(pid: u32) -> u64 {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter();
+    threads
+        .flatten()
+        .filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("schedstat")).ok())
+        .filter_map(|text| labelled(&text, ""))
+        .sum()
 }
 
 /// User and system ticks; the command name before them may hold blanks and brackets.
@@ -137,6 +163,18 @@ mod tests {
         assert_eq!(void(0.5, 0.1), None);
         assert_eq!(void(0.95, 0.0), Some("saturated"));
         assert_eq!(void(0.5, 0.45), Some("starved"));
+    }
+
+    #[test]
+    fn cpu_time_is_finer_than_a_tick_unless_a_thread_has_ended() {
+        let usage = |cpu_seconds, scheduled_seconds| Usage {
+            cpu_seconds,
+            scheduled_seconds,
+            ..Usage::of(std::process::id()).unwrap()
+        };
+        let since = |after: Usage| after.cpu_seconds_since(&usage(1.0, 1.0));
+        assert!((since(usage(1.0, 1.004)) - 0.004).abs() < 1e-9);
+        assert!((since(usage(1.5, 1.1)) - 0.5).abs() < 1e-9);
     }
 
     #[test]

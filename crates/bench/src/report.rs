@@ -69,7 +69,7 @@ pub(crate) struct Cost {
 impl Cost {
     pub(crate) fn between(before: &Usage, after: &Usage) -> Self {
         Self {
-            cpu_seconds: after.cpu_seconds - before.cpu_seconds,
+            cpu_seconds: after.cpu_seconds_since(before),
             resident_before: before.resident_bytes,
             resident_after: after.resident_bytes,
             resident_peak: after.resident_bytes_peak,

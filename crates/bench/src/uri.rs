@@ -1,22 +1,34 @@
-//! `amqp://user:password@host:port/vhost`, with percent escapes in every part.
+//! `amqp://user:password@host:port/vhost` or `amqps://…`, with percent escapes in every part.
+
+use crate::BenchError;
+use crate::cli::refuse;
+use crate::stream::Tls;
+use std::path::Path;
 
 /// Where and as whom to connect.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub(crate) struct Target {
     pub(crate) user: String,
     pub(crate) password: String,
     pub(crate) host: String,
     pub(crate) port: u16,
     pub(crate) virtual_host: String,
+    /// Whether the scheme is `amqps`.
+    secure: bool,
+    /// Set by [`Self::load_tls`].
+    pub(crate) tls: Option<Tls>,
 }
 
 impl Target {
     /// Parses a URI; what is absent is `guest:guest@…:5672/`. An empty path is the virtual host
     /// `/`, as most clients have it.
     pub(crate) fn parse(uri: &str) -> Result<Self, String> {
-        let rest = match uri.split_once("://") {
-            Some(("amqp", rest)) => rest,
-            Some(_) => return Err("expected amqp://USER:PASSWORD@HOST:PORT/VHOST".to_owned()),
+        let (rest, secure) = match uri.split_once("://") {
+            Some(("amqp", rest)) => (rest, false),
+            Some(("amqps", rest)) => (rest, true),
+            Some(_) => {
+                return Err("expected amqp://USER:PASSWORD@HOST:PORT/VHOST or amqps://".to_owned());
+            }
             None => return Err(format!("missing scheme; use --uri amqp://{uri}")),
         };
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -24,7 +36,8 @@ impl Target {
             .rsplit_once('@')
             .unwrap_or(("guest:guest", authority));
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
-        let (host, port) = split_port(address).ok_or("invalid port")?;
+        let default_port = if secure { 5671 } else { 5672 };
+        let (host, port) = split_port(address, default_port).ok_or("invalid port")?;
         if host.is_empty() {
             return Err("missing host".to_owned());
         }
@@ -40,7 +53,19 @@ impl Target {
             host: host.to_owned(),
             port,
             virtual_host,
+            secure,
+            tls: None,
         })
+    }
+
+    /// Reads the trusted certificates for an `amqps` URI.
+    pub(crate) fn load_tls(&mut self, ca_file: Option<&Path>) -> Result<(), BenchError> {
+        if self.secure {
+            self.tls = Some(Tls::new(&self.host, ca_file)?);
+        } else if ca_file.is_some() {
+            return refuse("--ca-file needs an amqps:// URI");
+        }
+        Ok(())
     }
 
     /// `HOST:PORT`, for people.
@@ -53,17 +78,18 @@ impl Target {
     }
 }
 
-fn split_port(address: &str) -> Option<(&str, u16)> {
+/// Splits `HOST`, `HOST:PORT` or `[IPV6]:PORT`.
+pub(crate) fn split_port(address: &str, default_port: u16) -> Option<(&str, u16)> {
     if let Some(inside) = address.strip_prefix('[') {
         let (host, rest) = inside.split_once(']')?;
         let port = rest
             .strip_prefix(':')
-            .map_or(Some(5672), |text| text.parse().ok())?;
+            .map_or(Some(default_port), |text| text.parse().ok())?;
         return Some((host, port));
     }
     match address.split_once(':') {
         Some((host, port)) => Some((host, port.parse().ok()?)),
-        None => Some((address, 5672)),
+        None => Some((address, default_port)),
     }
 }
 
@@ -87,14 +113,8 @@ fn unescape(text: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn target(user: &str, password: &str, host: &str, port: u16, virtual_host: &str) -> Target {
-        Target {
-            user: user.to_owned(),
-            password: password.to_owned(),
-            host: host.to_owned(),
-            port,
-            virtual_host: virtual_host.to_owned(),
-        }
+    fn target(user: &str, password: &str, host: &str, port: u16, virtual_host: &str) -> String {
+        format!("{user} {password} {host} {port} {virtual_host}")
     }
 
     #[test]
@@ -112,9 +132,19 @@ mod tests {
                 "amqp://a%40b:p%3Aw@h:1/v%20h",
                 target("a@b", "p:w", "h", 1, "v h"),
             ),
+            ("amqps://h", target("guest", "guest", "h", 5671, "/")),
             ("amqp://u:p@[::1]:7/x", target("u", "p", "::1", 7, "x")),
         ] {
-            assert_eq!(Target::parse(uri).unwrap(), expected, "{uri}");
+            let Target {
+                user,
+                password,
+                host,
+                port,
+                virtual_host,
+                ..
+            } = Target::parse(uri).unwrap();
+            let found = target(&user, &password, &host, port, &virtual_host);
+            assert_eq!(found, expected, "{uri}");
         }
     }
 

@@ -78,7 +78,7 @@ fn connect(address: SocketAddr, client_id: &str, session: Session) -> Result<Lin
         user: Some("guest"),
         password: Some("guest"),
     };
-    Link::connect(address, connect).map(|(link, _)| link)
+    Link::connect(address, None, connect).map(|(link, _)| link)
 }
 
 /// Sends what `produce` appends, once per interval, and discards the input.

@@ -10,6 +10,7 @@ use super::wire::{self, Accepted, Connect, DISCONNECT, Packet, Session, Version,
 use crate::BenchError;
 use crate::connection::Connection;
 use crate::engine::Tally;
+use crate::stream::{Stream, Tls};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::ops::Range;
@@ -17,7 +18,6 @@ use std::time::{Duration, Instant};
 
 /// As much is read at once.
 pub(crate) const INPUT_BYTES: usize = 128 * 1024;
-const REPLY_TIMEOUT: Duration = Duration::from_mins(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// What a SUBSCRIBE of filters carries at most; brokers limit it.
 const FILTERS_AT_ONCE: usize = 100;
@@ -34,7 +34,7 @@ pub(crate) enum Role {
 /// A connection that the broker has accepted.
 #[derive(Debug)]
 pub(crate) struct Link {
-    stream: TcpStream,
+    stream: Stream,
     version: Version,
     pub(crate) role: Role,
     /// The beginning of a packet that is not whole yet.
@@ -55,22 +55,18 @@ impl Link {
         client_id: &str,
         session: Session,
     ) -> Result<(Self, Accepted), BenchError> {
-        Self::connect(options.address, options.connect(client_id, session))
+        let connect = options.connect(client_id, session);
+        Self::connect(options.address, options.tls.as_ref(), connect)
     }
 
     /// As [`open`](Self::open), with this CONNECT.
     pub(crate) fn connect(
         address: SocketAddr,
+        tls: Option<&Tls>,
         connect: Connect<'_>,
     ) -> Result<(Self, Accepted), BenchError> {
         let version = connect.version;
-        let stream = TcpStream::connect(address).map_err(|error| BenchError::Connect {
-            address: address.to_string(),
-            error,
-        })?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
+        let stream = Stream::new(TcpStream::connect(address), address.to_string(), tls)?;
         let mut link = Self {
             stream,
             version,
@@ -125,11 +121,11 @@ impl Link {
     }
 
     pub(crate) fn set_nonblocking(&self) -> Result<(), BenchError> {
-        Ok(self.stream.set_nonblocking(true)?)
+        Ok(self.stream.socket.set_nonblocking(true)?)
     }
 
     pub(crate) fn stream(&self) -> &TcpStream {
-        &self.stream
+        &self.stream.socket
     }
 
     pub(crate) fn publisher(&self) -> Option<&Publisher> {
@@ -170,7 +166,7 @@ impl Link {
 
     /// Whether anything waits for the socket to take it.
     pub(crate) fn has_output(&self) -> bool {
-        self.run.is_some() || self.written < self.output.len()
+        self.run.is_some() || self.written < self.output.len() || self.stream.has_output()
     }
 
     /// Writes what waits, as far as the socket takes it: first the rest of a run, for an answer
@@ -179,7 +175,7 @@ impl Link {
         self.blocked = false;
         if let (Some(run), Role::Publisher(publisher)) = (&mut self.run, &self.role) {
             let bytes = publisher.bytes(run.clone());
-            match Connection::write(&self.stream, bytes)? {
+            match Connection::write(&mut self.stream, bytes)? {
                 Some(size) if size == bytes.len() => self.run = None,
                 Some(size) => run.start += size,
                 None => {}
@@ -190,7 +186,7 @@ impl Link {
             }
         }
         while let Some(rest @ [_, ..]) = self.output.get(self.written..) {
-            let Some(size) = Connection::write(&self.stream, rest)? else {
+            let Some(size) = Connection::write(&mut self.stream, rest)? else {
                 self.blocked = true;
                 return Ok(());
             };
@@ -198,6 +194,8 @@ impl Link {
         }
         self.output.clear();
         self.written = 0;
+        self.stream.flush()?;
+        self.blocked = self.stream.has_output();
         Ok(())
     }
 
@@ -236,8 +234,8 @@ impl Link {
 
     /// Sends a DISCONNECT after what is half out already.
     fn say_goodbye(&mut self) -> Result<(), BenchError> {
-        self.stream.set_nonblocking(false)?;
-        self.stream.set_write_timeout(Some(CLOSE_TIMEOUT))?;
+        self.stream.socket.set_nonblocking(false)?;
+        self.stream.socket.set_write_timeout(Some(CLOSE_TIMEOUT))?;
         if let (Some(run), Role::Publisher(publisher)) = (&self.run, &self.role) {
             let rest = publisher.rest_of_message(run.clone());
             self.stream.write_all(rest)?;
@@ -245,7 +243,7 @@ impl Link {
         let rest = self.output.get(self.written..).unwrap_or_default();
         self.stream.write_all(rest)?;
         self.stream.write_all(DISCONNECT)?;
-        Ok(self.stream.shutdown(Shutdown::Write)?)
+        Ok(self.stream.socket.shutdown(Shutdown::Write)?)
     }
 
     /// Reads what still comes, so that the end is none by a reset.
@@ -256,8 +254,8 @@ impl Link {
             if left.is_zero() {
                 return Ok(());
             }
-            self.stream.set_read_timeout(Some(left))?;
-            if self.stream.read(&mut bytes)? == 0 {
+            self.stream.socket.set_read_timeout(Some(left))?;
+            if self.stream.socket.read(&mut bytes)? == 0 {
                 return Ok(());
             }
         }
@@ -303,7 +301,7 @@ impl Link {
         let (front, room) = input.split_at_mut(kept);
         front.copy_from_slice(&self.partial);
         loop {
-            match (&self.stream).read(room) {
+            match self.stream.read(room) {
                 Ok(0) => return Err(BenchError::HungUp),
                 Ok(size) => return Ok(kept + size),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}

@@ -7,11 +7,16 @@ use super::wire::Version;
 use crate::BenchError;
 use crate::cli::{self, Common, bytes, count, listed, refuse};
 use crate::scenario::Scenario;
+use crate::stream::Tls;
+use crate::uri::split_port;
+use clap::parser::ValueSource;
 use clap::{ArgMatches, Parser};
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::PathBuf;
 
 const LINKS_MAX: u64 = 2000;
 const CONNECTIONS_MAX: u64 = 500_000;
+const TLS_PORT: u16 = 8883;
 const NAME_BYTES_MAX: usize = 1000;
 
 /// Load an MQTT 3.1.1 or 5.0 broker and measure it
@@ -27,6 +32,12 @@ pub(crate) struct Options {
     #[arg(long = "connect", value_name = "HOST:PORT", value_parser = address)]
     #[arg(default_value = "127.0.0.1:1883")]
     pub(crate) address: SocketAddr,
+    /// Connect with TLS; the default port is then 8883
+    #[arg(long = "tls")]
+    pub(crate) secure: bool,
+    /// PEM file with the CAs to trust for TLS (default: the system's)
+    #[arg(long, value_name = "FILE", requires = "secure")]
+    pub(crate) ca_file: Option<PathBuf>,
     /// User name
     #[arg(long, value_name = "NAME")]
     pub(crate) user: Option<String>,
@@ -124,6 +135,8 @@ pub(crate) struct Options {
     pub(crate) publish_qos: u8,
     #[arg(skip)]
     pub(crate) subscribe_qos: u8,
+    #[arg(skip)]
+    pub(crate) tls: Option<Tls>,
 }
 
 /// `localhost`, `localhost:1884` or `[::1]:1883`; the default port is 1883.
@@ -160,7 +173,28 @@ impl Options {
         options.common.check()?;
         options.check_combination()?;
         options.check_unused(&given)?;
+        if options.secure {
+            options.load_tls(&matches)?;
+        }
         Ok(options)
+    }
+
+    fn load_tls(&mut self, matches: &ArgMatches) -> Result<(), BenchError> {
+        if let Kind::IdleConnections | Kind::IdleSessions | Kind::Storm = self.scenario.kind {
+            let scenario = self.scenario.name;
+            return refuse(format!("scenario {scenario} does not support --tls"));
+        }
+        // The certificate must name the host as the user wrote it, not its resolved address.
+        let given = matches
+            .get_raw("address")
+            .filter(|_| matches.value_source("address") == Some(ValueSource::CommandLine))
+            .and_then(|mut values| values.next_back()?.to_str());
+        let Some((host, port)) = split_port(given.unwrap_or("127.0.0.1"), TLS_PORT) else {
+            return refuse("--connect needs brackets around an IPv6 address");
+        };
+        self.address.set_port(port);
+        self.tls = Some(Tls::new(host, self.ca_file.as_deref())?);
+        Ok(())
     }
 
     fn derive(&mut self, matches: &ArgMatches) {
@@ -232,7 +266,8 @@ impl Options {
 
     /// Refuses an option that the user gave and that has no effect on this run.
     fn check_unused(&self, given: &[String]) -> Result<(), BenchError> {
-        const ALWAYS: &str = "scenario connect user password version name pid data-dir json quiet";
+        const ALWAYS: &str =
+            "scenario connect tls ca-file user password version name pid data-dir json quiet";
         let used = match self.scenario.kind {
             Kind::Flow if self.offline => {
                 "publishers subscribers topics filters apart shared qos pub-qos sub-qos size \

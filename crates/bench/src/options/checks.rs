@@ -119,7 +119,7 @@ impl Options {
         let is = |names: &str| listed(names, name);
         let (kind, scenario) = (self.scenario.kind, self.scenario.name);
         let stores_only = matches!(kind, Kind::Backlog(Then::Delete | Then::Purge));
-        let reason = if is("scenario uri pid data-dir json quiet") {
+        let reason = if is("scenario uri ca-file pid data-dir json quiet") {
             return None;
         } else if is("seconds warmup") && gave("messages") {
             "--messages ends the run; remove one of them"
