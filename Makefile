@@ -84,18 +84,23 @@ console-test: quick
 backends: debug
 	$(WIRE) --binary target/debug/menzil --skips none --only cases-auth_backends cases-log
 
+# OTHER names running brokers to compare with, such as OTHER='LavinMQ=amqp://localhost:5673'.
+# The cluster comes last, because a missed target fails it.
+BEFORE ?= 02c7214
 bench: build
-	scripts/bench
+	scripts/bench --before $(BEFORE) $(foreach broker,$(OTHER),--other '$(broker)')
+	$(MAKE) bench-documents
+	$(MAKE) bench-cluster
 
 bench-client: quick
 	scripts/bench-client
 
 bench-cluster: build
-	scripts/bench-cluster
+	scripts/bench-cluster --write
 
 bench-documents:
 	cargo build --profile quick --locked -p menzil -p menzil-documents --bins --example bare_insert
-	scripts/bench-documents
+	scripts/bench-documents --write
 
 soak:
 	scripts/stages soak-random soak-tests soak-client

@@ -62,7 +62,7 @@ class Comparison(contextlib.ExitStack):
     def __init__(self, binary: Path, sizes: Sizes, with_rabbitmq: bool) -> None:
         super().__init__()
         self.binary, self.sizes, self.with_rabbitmq = binary, sizes, with_rabbitmq
-        self.runner = Runner(binary, None, sizes.seconds)
+        self.runner = Runner(binary, sizes.seconds)
 
     @functools.cached_property
     def rabbitmq(self) -> clusters.RabbitMqCluster | None:

@@ -1,12 +1,20 @@
 """The generated parts of docs/benchmarks.md and README.md: what stands between `<!-- name -->` and `<!-- /name -->`."""
 
+import contextlib
+import datetime
+import os
+import platform
 import re
 import statistics
+import subprocess
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
-from .cases import BROKERS, CLASSIC, MENZIL, MOSQUITTO, QUORUM
+from .cases import BEFORE, BROKERS, CLASSIC, LIBRARIES, MENZIL, MOSQUITTO, QUORUM
+
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "benchmarks.md"
 
 # By case key and broker, one result per round.
 Results = dict[str, dict[str, list[dict[str, Any]]]]
@@ -14,23 +22,47 @@ Results = dict[str, dict[str, list[dict[str, Any]]]]
 
 @dataclass(frozen=True)
 class Figure:
+    name: str
     of: Callable[[dict[str, Any]], float]
     higher_is_better: bool = False
 
+    def values(self, rounds: list[dict[str, Any]]) -> list[float]:
+        """Leaves out rounds without the figure, such as the CPU time of a broker whose process is unknown."""
+        values = []
+        for result in rounds:
+            with contextlib.suppress(KeyError, TypeError):
+                values.append(self.of(result))
+        return values
+
     def medians(self, results: Results, case: str) -> dict[str, float]:
-        return {broker: statistics.median(map(self.of, rounds)) for broker, rounds in results.get(case, {}).items()}
+        return {broker: statistics.median(values) for broker, rounds in results.get(case, {}).items()
+                if (values := self.values(rounds))}
 
 
-def field(name: str, unit: float = 1) -> Figure:
-    return Figure(lambda result: result[name] / unit, higher_is_better=name.endswith("per_second"))
+def field(name: str, key: str, unit: float = 1) -> Figure:
+    return Figure(name, lambda result: result[key] / unit, higher_is_better=key.endswith("per_second"))
 
 
-RATE, CPU = field("per_second"), field("broker_cpu_seconds_per_million")
-P50, P99, MAX = field("latency_p50_ns", 1e3), field("latency_p99_ns", 1e3), field("latency_max_ns", 1e3)
-EACH = field("broker_growth_bytes_per_each", 1024)
-GROWTH = Figure(lambda result: (result["broker_resident_bytes"] - result["broker_resident_bytes_before"]) / 2**20)
-WRITTEN = field("disk_written_bytes_per_published_byte")
+RATE, CPU = field("rate", "per_second"), field("CPU s/M", "broker_cpu_seconds_per_million")
+P50, P99, MAX = (field(f"{name} µs", f"latency_{name}_ns", 1e3) for name in ("p50", "p99", "max"))
+EACH = field("KiB each", "broker_growth_bytes_per_each", 1024)
+EMPTY = field("MiB at startup", "broker_resident_bytes_before", 2**20)
+GROWTH = Figure("MiB of growth",
+                lambda result: (result["broker_resident_bytes"] - result["broker_resident_bytes_before"]) / 2**20)
+READY = field("s until ready", "ready_seconds")
+WRITTEN = field("bytes written per byte", "disk_written_bytes_per_published_byte")
 FLOW, LATENCY = (RATE, CPU), (P50, P99)
+
+# What each client library measures.
+MEASURES = [
+    ("Transient, publish to delivery, messages/s", field("deliveries/s", "end_to_end_per_second")),
+    ("Transient, pipelined confirms, messages/s", field("transient confirms/s", "pipelined_confirms_per_second")),
+    ("Persistent, pipelined confirms, messages/s", field("confirms/s", "durable_1_per_second")),
+    ("Persistent, pipelined confirms, 8 connections, messages/s",
+     field("confirms/s on 8 connections", "durable_8_per_second")),
+    ("Transient, publish to delivery, one at a time, p50 in µs", field("delivery p50 µs", "end_to_end_p50_us")),
+    ("Persistent, publish to confirm, one at a time, p50 in µs", field("confirm p50 µs", "confirm_p50_us")),
+]
 
 Row = tuple[str, str, tuple[Figure, ...]]  # title, case key, figures
 
@@ -39,56 +71,62 @@ TABLES: dict[str, tuple[str, list[Row]]] = {
     "amqp-throughput": ("Messages per second / CPU seconds per million", [
         ("Transient, automatic acknowledgement", "transient", FLOW),
         ("Transient, 1 KiB bodies", "transient-1k", FLOW),
+        ("Transient, 1 KiB bodies, TLS", "tls", FLOW),
         ("Transient, each acknowledged, prefetch 200", "manual-ack", FLOW),
         ("Persistent, up to 1,000 unconfirmed, no consumer", "confirm", FLOW),
+        ("The same with a consumer that acknowledges each", "confirm-consumer", FLOW),
+        ("Persistent, 16 KiB, up to 1,000 unconfirmed, no consumer", "confirm-16k", FLOW),
+        ("The same with a consumer that acknowledges each", "confirm-16k-consumer", FLOW),
+        ("Persistent, 1 KiB, 50 publishers and queues, one confirm at a time", "fifty", FLOW),
+        ("The same with 50 consumers that acknowledge each", "fifty-consumers", FLOW),
+        ("Persistent, 1,000/s, no confirms (CPU only)", "trickle", (CPU,)),
     ]),
     "amqp-latency": ("p50 / p99 in µs", [
         ("Publish to confirm, persistent, one at a time", "confirm-one", LATENCY),
+        ("Publish to confirm, persistent, up to 1,000 unconfirmed", "confirm", LATENCY),
+        ("The same with 16 KiB bodies", "confirm-16k", LATENCY),
+        ("The same with 16 KiB bodies and a consumer", "confirm-16k-consumer", LATENCY),
         ("Publish to confirm, persistent, to 6 queues, 1,000/s, pinned", "confirm-latency-pinned", LATENCY),
         ("Publish to delivery, transient, 1,000/s", "latency", LATENCY),
         ("Publish to delivery, transient, 1,000/s, pinned", "latency-pinned", LATENCY),
     ]),
     "routing": ("Published messages per second / CPU seconds per million", [
         ("Fanout to 10 queues with one consumer each", "fanout", FLOW),
-        ("Topic, 10,000 mixed bindings, one matches ¹", "topic", FLOW),
-        ("Headers, 1,000 mixed bindings, one matches ¹", "headers", FLOW),
+        ("Topic, 10,000 mixed bindings, one matches", "topic", FLOW),
+        ("Headers, 1,000 mixed bindings, one matches", "headers", FLOW),
     ]),
-    "deletion": ("p99 / longest confirm in µs ¹", [
+    "deletion": ("p99 / longest confirm in µs", [
         (f"{kind.title()} exchange", f"delete-{kind}", (P99, MAX)) for kind in ("topic", "direct", "headers")
     ]),
-    "amqp-resources": ("Lower is better ¹", [
-        ("Memory after startup, MiB", "backlog", (field("broker_resident_bytes_before", 2**20),)),
+    "amqp-resources": ("Lower is better", [
+        ("Memory after startup, MiB", "backlog", (EMPTY,)),
         ("Memory for 1,000,000 queued persistent messages (RabbitMQ: 200,000), MiB", "backlog", (GROWTH,)),
-        ("Restart after SIGKILL with those messages, s", "backlog", (field("ready_seconds"),)),
+        ("Restart after SIGKILL with those messages, s", "backlog", (READY,)),
         ("Memory per idle connection, of 10,000 (RabbitMQ: 1,000), KiB", "idle-connections", (EACH,)),
         ("Memory per idle durable queue, of 100,000 (RabbitMQ: 2,000), KiB", "idle-queues", (EACH,)),
         ("Disk bytes written per body byte, 2 KiB to 1 queue", "written-1", (WRITTEN,)),
         ("Disk bytes written per body byte, 2 KiB to 6 queues", "written-6", (WRITTEN,)),
     ]),
-    "lapin": ("With lapin ¹", [
-        (title, "lapin", (field(name),)) for title, name in [
-            ("Transient, publish to delivery, messages/s", "end_to_end_per_second"),
-            ("Transient, pipelined confirms, messages/s", "pipelined_confirms_per_second"),
-            ("Persistent, pipelined confirms, messages/s", "durable_1_per_second"),
-            ("Persistent, pipelined confirms, 8 connections, messages/s", "durable_8_per_second"),
-            ("Transient, publish to delivery, one at a time, p50 in µs", "end_to_end_p50_us"),
-            ("Persistent, publish to confirm, one at a time, p50 in µs", "confirm_p50_us"),
-        ]
-    ]),
+    **{library: (f"With {library}", [(title + suffix, key, (figure,)) for title, figure in MEASURES
+                                     for suffix, key in (("", library), (", pinned", f"{library}-pinned"))])
+       for library in LIBRARIES},
     "mqtt-throughput": ("Deliveries per second / CPU seconds per million", [
         ("QoS 0", "mqtt-qos0", FLOW),
         ("QoS 1, up to 100 in flight", "mqtt-qos1", FLOW),
+        ("QoS 1, 1 KiB payloads", "mqtt-1k", FLOW),
+        ("QoS 1, 1 KiB payloads, TLS", "mqtt-tls", FLOW),
         ("QoS 2, up to 20 in flight", "mqtt-qos2", FLOW),
         ("QoS 0 to 100 subscribers", "mqtt-fanout", FLOW),
-        ("QoS 1 publishes into an offline session, up to 100 in flight ¹", "mqtt-offline", FLOW),
+        ("QoS 1 to 100 subscribers, up to 20 in flight", "mqtt-fanout1", FLOW),
+        ("QoS 1 publishes into an offline session, up to 100 in flight", "mqtt-offline", FLOW),
     ]),
     "mqtt-latency": ("p50 / p99 in µs", [
         ("Publish to delivery, QoS 1, 1,000/s", "mqtt-latency", LATENCY),
         ("Publish to PUBACK, one at a time, no subscriber", "mqtt-puback", LATENCY),
         ("Publish to PUBACK, one at a time, into an offline session", "mqtt-puback-stored", LATENCY),
-        ("Connect to CONNACK, 5,000 persistent sessions return in 10 s ¹", "mqtt-storm", LATENCY),
+        ("Connect to CONNACK, 5,000 persistent sessions return in 10 s", "mqtt-storm", LATENCY),
     ]),
-    "mqtt-memory": ("KiB each ¹", [
+    "mqtt-memory": ("KiB each", [
         ("10,000 idle connections", "mqtt-connections", (EACH,)),
         ("10,000 idle connections with a QoS 1 subscription", "mqtt-subscribers", (EACH,)),
         ("100,000 offline sessions with a subscription", "mqtt-sessions", (EACH,)),
@@ -106,10 +144,13 @@ HEADLINES = [
 ]
 
 
-def number(value: float) -> str:
+def number(value: float | None) -> str:
     """Three significant digits."""
+    if value is None:
+        return "–"
     rounded = float(f"{value:.3g}")
-    return f"{rounded:,.{0 if abs(rounded) >= 100 else 1 if abs(rounded) >= 10 else 2}f}"
+    decimals = 0 if abs(rounded) >= 100 else 1 if abs(rounded) >= 10 else 2 if abs(rounded) >= 1 else 3
+    return f"{rounded:,.{decimals}f}"
 
 
 def cell(results: Results, row: Row, broker: str) -> str:
@@ -120,12 +161,13 @@ def cell(results: Results, row: Row, broker: str) -> str:
     parts = []
     for figure in figures:
         medians = figure.medians(results, case)
-        best = (max if figure.higher_is_better else min)(medians.values())
-        text = number(medians[broker])
-        parts.append(f"**{text}**" if text == number(best) else text)
+        medians.pop(BEFORE, None)
+        best = (max if figure.higher_is_better else min)(medians.values(), default=None)
+        text = number(medians.get(broker))
+        parts.append(f"**{text}**" if broker in medians and text == number(best) else text)
     limited = RATE in figures and any(result.get("void") for result in rounds)
     lost = sum(result.get("lost") or 0 for result in rounds)
-    return " / ".join(parts) + " †" * limited + f" ({lost:,} lost)" * bool(lost)
+    return " / ".join(parts) + " ¹" * (len(rounds) == 1) + " †" * limited + f" ({lost:,} lost)" * bool(lost)
 
 
 def markdown(heading: list[str], lines: list[list[str]]) -> str:
@@ -135,7 +177,8 @@ def markdown(heading: list[str], lines: list[list[str]]) -> str:
 
 def table(results: Results, heading: str, rows: list[Row]) -> str:
     rows = [row for row in rows if row[1] in results]
-    brokers = [broker for broker in BROKERS if any(broker in results[case] for _, case, _ in rows)]
+    present = {broker for _, case, _ in rows for broker in results[case]} - {BEFORE}
+    brokers = [broker for broker in BROKERS if broker in present] + sorted(present - set(BROKERS))
     lines = [[row[0], *(cell(results, row, broker) for broker in brokers)] for row in rows]
     return markdown([heading, *brokers], lines) if rows else "Not measured."
 
@@ -158,16 +201,40 @@ def headline_table(results: Results) -> str:
     return markdown(["100-byte messages", MENZIL, "Peer"], lines)
 
 
+def commit(revision: str = "HEAD") -> str:
+    return subprocess.check_output(["git", "-C", PAGE.parent, "rev-parse", "--short", revision], text=True).strip()
+
+
+def machine() -> str:
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
+    return (f"{os.cpu_count()} cores ({model[1] if model else platform.machine()}), {memory:.0f} GiB, "
+            f"Linux {platform.release().partition('-')[0]}")
+
+
 def description(run: dict[str, Any]) -> str:
-    return (f"Measured on {run['date']} at commit {run['commit']}, with {run['peers']}. Figures are medians of "
-            f"{run['rounds']} rounds of {run['seconds']:g} s, except those marked ¹. The machine: {run['machine']}. "
-            f"Its disk completed {number(run['disk']['per_second'])} syncs of 4 KiB per second. A bare loopback echo "
-            f"took {number(P50.of(run['loopback']))} µs (p50) and {number(P99.of(run['loopback']))} µs (p99).")
+    text = (f"Measured on {run['date']} at commit {run['commit']}, with {run['peers']}. Figures are medians of "
+            f"{run['rounds']} rounds of {run['seconds']:g} s, except those marked ¹. The machine: {run['machine']}.")
+    if "disk" in run:
+        text += (f" Its disk completed {number(run['disk']['per_second'])} syncs of 4 KiB per second. A bare loopback "
+                 f"echo took {number(P50.of(run['loopback']))} µs (p50) and "
+                 f"{number(P99.of(run['loopback']))} µs (p99).")
+    return text + (f" *Before* is {run['before']}." if run.get("before") else "")
 
 
-def rewrite(text: str, run: dict[str, Any]) -> str:
-    """Replaces every marked block that the text has."""
-    blocks = {name: table(run["results"], *spec) for name, spec in TABLES.items()}
-    blocks |= {"run": description(run), "headline": headline_table(run["results"])}
+def blocks(run: dict[str, Any]) -> dict[str, str]:
+    tables = {name: table(run["results"], *spec) for name, spec in TABLES.items()}
+    return tables | {"run": description(run), "headline": headline_table(run["results"])}
+
+
+def rewrite(text: str, blocks: dict[str, str]) -> str:
+    """Replaces each of the blocks that the text has."""
     return re.sub(rf"(?ms)^(<!-- ({'|'.join(blocks)}) -->)$.*?^(<!-- /\2 -->)$",
                   lambda match: f"{match[1]}\n\n{blocks[match[2]]}\n\n{match[3]}", text)
+
+
+def publish(name: str, conditions: str, table: str) -> None:
+    """Rewrites one block of the page, for a run that has just ended."""
+    measured = f"Measured on {datetime.date.today()} at commit {commit()}, {conditions}. The machine: {machine()}."
+    PAGE.write_text(rewrite(PAGE.read_text(), {name: f"{measured}\n\n{table}"}))
+    print(f"wrote the {name} table of {PAGE}")

@@ -5,14 +5,18 @@ import getpass
 import json
 import os
 import resource
+import shutil
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote, urlsplit
 
-from .cases import CLASSIC, MENZIL, MOSQUITTO, QUORUM, Case
+from .cases import BOTH, CLASSIC, LIBRARIES, MACHINE, MOSQUITTO, QUORUM, Case
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 sys.path[:0] = [str(ROOT / "tests" / "interop"), str(ROOT / "tests" / "power_cut")]
@@ -25,40 +29,114 @@ import rawamqp  # noqa: E402
 Result = dict[str, Any]
 MOSQUITTO_BINARY = "/usr/sbin/mosquitto"
 RUN_SECONDS_MAX = 120
+OUT = ROOT / "target" / "bench"
+CLIENTS = Path(__file__).resolve().parent / "clients"
 
 
 class CaseFailed(Exception):
     """A run produced no figures."""
 
 
-class RabbitMq(peers.RabbitMq):
-    def __init__(self) -> None:
-        super().__init__(Path())
+@dataclass(frozen=True)
+class Other:
+    """A broker that is already running."""
+
+    name: str
+    uri: str
+    pid: int | None
+
+    @property
+    def protocol(self) -> str:
+        return urlsplit(self.uri).scheme
+
+    def arguments(self) -> list[str]:
+        if self.protocol == "amqp":
+            return ["--uri", self.uri]
+        parts = urlsplit(self.uri)
+        login = {"--user": parts.username, "--password": parts.password}
+        return ["--connect", parts.netloc.rpartition("@")[2],
+                *(f"{option}={unquote(value)}" for option, value in login.items() if value)]
+
+
+class Menzil(broker.Menzil):
+    """`tls` is a PEM file with a certificate and its key, here and for the other brokers."""
+
+    def __init__(self, binary: Path, settings: tuple[str, ...], tls: Path | None) -> None:
+        if tls:
+            settings += ("amqp_tls=127.0.0.1:0", "mqtt_tls=127.0.0.1:0", f"tls_certificate={tls}", f"tls_key={tls}")
+        super().__init__(binary, settings)
         self.data = self.folder / "data"
+
+    def tls_address(self, protocol: str) -> str:
+        return str(self.listening[f"{protocol}-tls"])
+
+
+class RabbitMq(peers.RabbitMq):
+    def __init__(self, tls: Path | None = None) -> None:
+        super().__init__(Path())
+        self.data, self.tls_port = self.folder / "data", broker.free_port()
         self.environment["RABBITMQ_MNESIA_BASE"] = str(self.data)
+        if tls:
+            (self.folder / "rabbitmq.conf").write_text(
+                f"listeners.ssl.1 = {self.host}:{self.tls_port}\nssl_options.verify = verify_none\n"
+                f"ssl_options.certfile = {tls}\nssl_options.keyfile = {tls}\n")
+
+    def tls_address(self, _protocol: str) -> str:
+        return f"{self.host}:{self.tls_port}"
 
 
 class Mosquitto(peers.Mosquitto):
     """Debian's package, without the limit of 1,000 queued messages."""
 
-    def __init__(self, persistence: bool) -> None:
+    def __init__(self, persistence: bool, tls: Path | None) -> None:
         broker.Broker.__init__(self)
         self.binary, self.data, self.mqtt_port = Path(MOSQUITTO_BINARY), self.folder / "data", broker.free_port()
+        self.tls_port = broker.free_port()
         (self.folder / "mosquitto.conf").write_text(
             f"listener {self.mqtt_port} {self.host}\nallow_anonymous true\nuser {getpass.getuser()}\n"
             "max_queued_messages 0\nlog_type error\nlog_type warning\n"
-            f"persistence {str(persistence).lower()}\npersistence_location {self.data}/\n")
+            f"persistence {str(persistence).lower()}\npersistence_location {self.data}/\n"
+            + (f"listener {self.tls_port} {self.host}\ncertfile {tls}\nkeyfile {tls}\n" if tls else ""))
+
+    def tls_address(self, _protocol: str) -> str:
+        return f"{self.host}:{self.tls_port}"
 
 
-def install_peers() -> str:
-    """Installs RabbitMQ and mosquitto if they are missing, and returns their versions."""
-    try:
+def install_peers(names: set[str]) -> list[str]:
+    """Installs those of RabbitMQ and mosquitto that are named and missing, and returns their versions."""
+    versions = []
+    install.debian(("taskset", "util-linux"), ("openssl", "openssl"))
+    if names & set(BOTH):
         install.conda("rabbitmq-server", peers.RABBITMQ_VERSION)
-        install.debian((MOSQUITTO_BINARY, "mosquitto"), ("taskset", "util-linux"))
-    except install.Missing as missing:
-        sys.exit(str(missing))
-    mosquitto = subprocess.run([MOSQUITTO_BINARY, "-h"], capture_output=True, text=True).stdout.split()[2]
-    return f"RabbitMQ {peers.RABBITMQ_VERSION} (conda-forge) and mosquitto {mosquitto} (Debian)"
+        versions.append(f"RabbitMQ {peers.RABBITMQ_VERSION} (conda-forge)")
+    if MOSQUITTO in names:
+        install.debian((MOSQUITTO_BINARY, "mosquitto"))
+        version = subprocess.run([MOSQUITTO_BINARY, "-h"], capture_output=True, text=True).stdout.split()[2]
+        versions.append(f"mosquitto {version} (Debian)")
+    return versions
+
+
+def install_client(library: str, lapin: Path | None) -> list[str]:
+    """Installs or builds a library's client, and returns the command that runs it."""
+    if library == "pika":
+        return [str(install.python()), str(CLIENTS / "pika_client.py")]
+    if library == "amqplib":
+        return ["env", f"NODE_PATH={install.npm() / 'node_modules'}", "node", str(CLIENTS / "amqplib_client.js")]
+    return [str(lapin.resolve() if lapin else build_lapin())]
+
+
+def build_commit(commit: str) -> Path:
+    """The release build of a commit. Only the binary is kept."""
+    binary = OUT / f"menzil-{commit}"
+    if not binary.exists():
+        with tempfile.TemporaryDirectory(dir=OUT) as source:
+            archive = subprocess.check_output(["git", "-C", ROOT, "archive", commit])
+            subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
+            if subprocess.run(["cargo", "build", "--release", "--locked", "-p", "menzil", "--target-dir", "target"],
+                              cwd=source).returncode:
+                sys.exit(f"cannot build commit {commit}")
+            Path(source, "target", "release", "menzil").rename(binary)
+    return binary
 
 
 def build_lapin() -> Path:
@@ -70,65 +148,101 @@ def build_lapin() -> Path:
 
 
 class Runner:
-    def __init__(self, binary: Path, lapin: Path | None, seconds: float) -> None:
-        self.binary, self.lapin, self.seconds = binary, lapin, seconds
+    def __init__(self, generator: Path, seconds: float) -> None:
+        # The generator is either `menzil bench` or its separate build, `menzil-bench`.
+        separate = subprocess.run([generator, "bench", "--help"], capture_output=True).returncode
+        self.generator, self.seconds = [str(generator)] if separate else [str(generator), "bench"], seconds
+        self.menzils: dict[str, Path] = {}
+        self.others: dict[tuple[str, str], Other] = {}  # by name and protocol
+        self.clients: dict[str, list[str]] = {}
+        self.tls: Path | None = None
         self.shared: dict[tuple[str, bool], Any] = {}
         _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
 
+    def enable_tls(self) -> None:
+        """Creates a self-signed certificate. Brokers that are shared between cases then also listen with TLS."""
+        self.tls = Path(tempfile.mkdtemp(prefix="menzil-bench-")) / "server.pem"
+        subprocess.run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes",
+                        "-subj", "/CN=localhost", "-addext", "basicConstraints=critical,CA:FALSE",
+                        "-addext", "subjectAltName=IP:127.0.0.1", "-keyout", self.tls, "-out", self.tls],
+                       check=True, capture_output=True)
+
     def close(self) -> None:
         while self.shared:
             discard(self.shared.popitem()[1])
+        if self.tls:
+            shutil.rmtree(self.tls.parent)
 
     def run(self, case: Case, name: str) -> Result:
         try:
+            if name == MACHINE:
+                return self.generate(self._arguments(case))[case.row]
+            if other := self.others.get((name, case.protocol)):
+                return self._load(case, name, other.arguments(), other.pid)
             with self._node(case, name) as node:
                 return self._measure(case, name, node)
         except (broker.BrokerFailed, rawamqp.ChannelClosed, OSError, subprocess.SubprocessError) as failure:
             raise CaseFailed(str(failure)) from failure
 
     def generate(self, arguments: list[str], pinned: bool = False) -> list[Result]:
-        return output_of([*(["taskset", "-c", "1"] if pinned else []), str(self.binary), "bench", *arguments,
-                          "--json", "--quiet"])
+        return output_of([*pin(pinned), *self.generator, *arguments, "--json", "--quiet"])
 
     @contextlib.contextmanager
     def _node(self, case: Case, name: str) -> Iterator[Any]:
-        """A running broker. It is kept for later cases unless the case is fresh or fails."""
+        """A running broker. It is kept for later cases unless the case needs a new one or fails."""
+        fresh = case.memory if name in BOTH else case.fresh  # RabbitMQ takes many seconds to start.
         key = (CLASSIC if name == QUORUM else name, case.persistence and name == MOSQUITTO)
-        node, keep = None if case.fresh else self.shared.pop(key, None), False
+        node, keep, tls = None if fresh else self.shared.pop(key, None), False, None if fresh else self.tls
         try:
-            if node is None and name == MENZIL:
-                node = broker.Menzil(self.binary, case.settings)
-                node.fresh()
-            elif node is None:
-                node = Mosquitto(case.persistence) if name == MOSQUITTO else RabbitMq()
+            if node is None:
+                node = (Menzil(self.menzils[name], case.settings, tls) if name in self.menzils
+                        else Mosquitto(case.persistence, tls) if name == MOSQUITTO else RabbitMq(tls))
                 node.start()
             yield node
-            keep = not case.fresh
+            keep = not fresh
         finally:
             if keep:
                 self.shared[key] = node
             elif node:
                 discard(node)
+            os.sync()  # The next case must not wait for this one's writes and deletions.
 
     def _measure(self, case: Case, name: str, node: Any) -> Result:
-        quorum = ["quorum"] if name == QUORUM else []
-        if case.arguments == "lapin":
-            return output_of([str(self.lapin), node.uri, str(self.seconds / 2), *quorum])
         pid = serving_process(node.process.pid)
         cores = "0" if case.pinned else ",".join(map(str, os.sched_getaffinity(0)))
         subprocess.run(["taskset", "-a", "-c", "-p", cores, str(pid)], check=True, stdout=subprocess.DEVNULL)
-        values = {"SECONDS": str(self.seconds), "DATA": str(node.data)}
-        arguments = [values.get(word, word) for word in case.arguments.split()]
-        arguments += [] if name == MENZIL else case.peer_arguments.split()
-        arguments += ["--uri", node.uri] if arguments[0] == "amqp" else ["--connect", f"{node.host}:{node.mqtt_port}"]
-        arguments += ["--pid", str(pid), *(["--queue-type", *quorum] if quorum else [])]
-        result = self.generate(arguments, case.pinned)[case.row]
+        if case.tls:
+            address = node.tls_address(case.protocol)
+            target = ["--uri", f"amqps://{address}"] if case.protocol == "amqp" else ["--tls", "--connect", address]
+            target += ["--ca-file", str(self.tls)]
+        else:
+            target = ["--uri", node.uri] if case.protocol == "amqp" else ["--connect", f"{node.host}:{node.mqtt_port}"]
+        result = self._load(case, name, target, pid, node.data)
         return result | recover(node, result["confirmed"]) if case.recovery else result
+
+    def _load(self, case: Case, name: str, target: list[str], pid: int | None, data: Path | None = None) -> Result:
+        quorum = ["quorum"] if name == QUORUM else []
+        if case.tool in LIBRARIES:
+            return output_of([*pin(case.pinned), *self.clients[case.tool], target[1], str(self.seconds / 4), *quorum])
+        arguments = self._arguments(case, data) + target
+        arguments += [] if name in self.menzils else case.peer_arguments.split()
+        arguments += (["--pid", str(pid)] if pid else []) + (["--queue-type", *quorum] if quorum else [])
+        return self.generate(arguments, case.pinned)[case.row]
+
+    def _arguments(self, case: Case, data: Path | None = None) -> list[str]:
+        values = {"SECONDS": str(self.seconds), "DATA": str(data), "TEMPORARY": tempfile.gettempdir()}
+        return [values.get(word, word) for word in case.arguments.split()]
+
+
+def pin(pinned: bool) -> list[str]:
+    return ["taskset", "-c", "1"] if pinned else []
 
 
 def recover(node: Any, confirmed: int) -> Result:
-    """Kills the broker and times its restart, up to the first reply about the queue."""
+    """Kills the broker and times its restart, up to the first reply about the queue.
+
+    `Menzil.start` does not poll: it returns as soon as the broker prints its ready line."""
     node.kill9()
     began = time.monotonic()
     node.start()
@@ -145,7 +259,7 @@ def discard(node: Any) -> None:
 def output_of(command: list[str]) -> Any:
     done = subprocess.run(command, capture_output=True, text=True, timeout=RUN_SECONDS_MAX)
     if done.returncode:
-        raise CaseFailed(f"{' '.join(command)}: {done.stderr.strip()}")
+        raise CaseFailed(f"exit code {done.returncode}: {done.stderr.strip()}")
     return json.loads(done.stdout)
 
 
