@@ -78,6 +78,16 @@ impl BatchHeader {
         salt: Option<u64>,
     ) -> Option<Self> {
         let header = range(bytes, offset, offset.checked_add(HEADER_BYTES)?)?;
+        Self::decode_at(header, offset, segment, salt)
+    }
+
+    /// As [`decode_prefix`](Self::decode_prefix), of bytes that start with the header.
+    pub(crate) fn decode_at(
+        header: &[u8],
+        offset: u64,
+        segment: u64,
+        salt: Option<u64>,
+    ) -> Option<Self> {
         if header.get(..4)? != MAGIC || salt.is_some_and(|salt| u64_at(header, 8) != Some(salt)) {
             return None;
         }
@@ -98,6 +108,11 @@ impl BatchHeader {
         };
         let placed = batch.segment == segment && batch.offset == offset;
         (placed && u64::from(batch.length) >= HEADER_BYTES).then_some(batch)
+    }
+
+    /// Where its last record ends.
+    pub(crate) fn end(&self) -> u64 {
+        self.offset + u64::from(self.length)
     }
 
     /// Whether a header of this use was begun at `offset`, valid or not.

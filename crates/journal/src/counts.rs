@@ -30,6 +30,11 @@ impl References {
         }
     }
 
+    /// Makes room for that many records, which nobody needs.
+    pub(crate) fn resize(&mut self, records: u32) {
+        self.bytes.resize(records as usize, 0);
+    }
+
     pub(crate) fn extend(&mut self, other: &Self) {
         let base = to_u32(self.bytes.len());
         self.bytes.extend_from_slice(&other.bytes);
@@ -49,7 +54,7 @@ impl References {
     /// Adds references to a record of a run with so many records.
     pub(crate) fn add(&mut self, rank: u32, count: u32, records: u32) {
         if self.bytes.len() < records as usize {
-            self.bytes.resize(records as usize, 0);
+            self.resize(records);
         }
         let count = self.of(rank).saturating_add(count);
         self.set(rank, count);

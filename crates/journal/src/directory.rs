@@ -164,6 +164,11 @@ impl<F> Directory<F> {
         self.files.get(&file)
     }
 
+    /// The segment that is being written, unless it has no batch yet.
+    pub(crate) fn open_entry(&self) -> Option<&Entry<F>> {
+        self.files.values().rfind(|entry| entry.kind == Kind::Open)
+    }
+
     pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry<F>> {
         self.files.values()
     }

@@ -62,6 +62,10 @@ pub trait DiskFile: Send + Sync {
     }
     /// Fills the whole buffer from `offset` on, `UnexpectedEof` if the file is shorter.
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
+    /// As [`read_at`](Self::read_at), for whole pages that are read once.
+    fn read_sectors_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        self.read_at(bytes, offset)
+    }
     /// Somebody has read up to there and is going to read on. Only a hint, which takes its time.
     fn read_ahead(&self, _offset: u64) {}
     /// Makes the bytes (and the length needed to find them) durable.
@@ -77,6 +81,15 @@ pub trait DiskFile: Send + Sync {
     fn forget(&self, _offset: u64) {}
     /// Writes zeros over the first `length` bytes, allocating them.
     fn zero_fill(&self, length: u64) -> io::Result<()>;
+    /// Gives an empty file `length` bytes that read as zeros and have their space on the disk.
+    /// Returns how many bytes it had to write for that.
+    fn allocate(&self, length: u64) -> io::Result<u64> {
+        self.zero_fill(length).map(|()| length)
+    }
+    /// An offset from which on the file was only allocated, and never written.
+    fn written_end(&self) -> u64 {
+        u64::MAX
+    }
     /// Gives back what lies past `length`, which is less than the file has.
     fn truncate(&self, length: u64) -> io::Result<()>;
 }

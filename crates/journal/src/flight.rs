@@ -9,7 +9,7 @@ use menzil_model::{Map, ShardId};
 
 use crate::batch::{self, BatchHeader, Classes};
 use crate::contents::Run;
-use crate::layout::{PAGE, SECTOR, to_u32, to_usize};
+use crate::layout::{PAGE, to_u32, to_usize};
 use crate::pending::Backlog;
 use crate::record;
 
@@ -154,15 +154,12 @@ impl Cut {
         }
     }
 
-    /// The bytes of the batch that lies at `offset`, with the zeros that fill its last sector,
-    /// and as much around it as the file asks for: a page, where the system would have to read
-    /// the rest of that first.
+    /// The bytes of the batch, followed by that many zeros.
     pub(crate) fn io_slices<'a>(
         &self,
         header: &'a [u8],
         backlog: &'a Backlog,
-        offset: u64,
-        padding: u64,
+        mut zeros: u64,
     ) -> Vec<IoSlice<'a>> {
         let mut slices = Vec::with_capacity(self.slices.len() + 2);
         slices.push(IoSlice::new(header));
@@ -172,15 +169,18 @@ impl Cut {
                 .and_then(|chunk| chunk.get(*start..*end));
             slices.push(IoSlice::new(bytes.unwrap_or_default()));
         }
-        let end = offset + self.length;
-        let padding = to_usize(end.next_multiple_of(padding.clamp(SECTOR, PAGE)) - end);
-        slices.push(IoSlice::new(ZEROS.get(..padding).unwrap_or_default()));
+        while zeros > 0 {
+            let count = zeros.min(PAGE);
+            slices.push(IoSlice::new(
+                ZEROS.get(..to_usize(count)).unwrap_or_default(),
+            ));
+            zeros -= count;
+        }
         slices
     }
 }
 
 const ZEROS: [u8; 4096] = [0; 4096];
 const _: () = assert!(PAGE == 4096, "the zeros fill a page");
-const _: () = assert!(PAGE.is_multiple_of(SECTOR), "a page is some sectors");
 /// Runs of shards that keep their memory.
 const RUNS_KEPT: usize = 64;

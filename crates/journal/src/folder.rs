@@ -88,7 +88,7 @@ impl std::fmt::Display for Name {
 
 /// Whether a journal gives a file of its folder that name, finished or not.
 pub fn is_own_name(name: &str) -> bool {
-    let kept = [LOCK, FORMAT, EVACUATION_RESERVE, LOG_RESERVE];
+    let kept = [LOCK, FORMAT, RESUME, EVACUATION_RESERVE, LOG_RESERVE];
     Name::parse(name) != Name::Other
         || kept.contains(&name)
         || CHECKPOINT_RESERVES.contains(&name)
@@ -149,6 +149,7 @@ pub(crate) fn temporary(name: &str) -> String {
 
 pub(crate) const LOCK: &str = "lock";
 pub(crate) const FORMAT: &str = "format";
+pub(crate) const RESUME: &str = "resume";
 /// The two files of the inventory.
 pub(crate) const INVENTORIES: [&str; 2] = ["inventory", "inventory.copy"];
 /// Space kept aside for one step of evacuation on a full disk.
@@ -176,7 +177,7 @@ mod tests {
     fn every_name_of_ours_is_known() {
         let numbered = Name::Cold(7).to_string();
         let unfinished = temporary(FORMAT);
-        let kept = [LOCK, FORMAT, EVACUATION_RESERVE, LOG_RESERVE];
+        let kept = [LOCK, FORMAT, RESUME, EVACUATION_RESERVE, LOG_RESERVE];
         let ours = kept.into_iter().chain([&*numbered, &*unfinished]);
         for name in ours.chain(CHECKPOINT_RESERVES) {
             assert!(is_own_name(name), "{name}");

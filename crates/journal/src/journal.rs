@@ -62,6 +62,8 @@ pub struct Journal<D: Disk> {
     pub(crate) checkpoint_kept: AtomicU64,
     /// What a record adds to it, as learnt.
     pub(crate) checkpoint_record_bytes: AtomicU64,
+    /// Bytes written when the last saved resume point was taken.
+    pub(crate) resumed_at: AtomicU64,
     pub(crate) failure: OnceLock<StorageError>,
     pub(crate) report: OpenReport,
     pub(crate) warnings: Vec<String>,
@@ -106,6 +108,18 @@ impl<D: Disk> Journal<D> {
             room: &self.room,
             payload_max: self.options.record_bytes_max,
             bytes: 0,
+            deferred: 0,
+            is_awaited: false,
+        }
+    }
+
+    /// Commits what is pending without delay, lazy records too.
+    pub fn hurry(&self) {
+        let mut pending = locked(&self.pending);
+        pending.pressed |= !pending.backlog.is_empty();
+        if pending.pressed && pending.wake() {
+            drop(pending);
+            self.wake.notify_all();
         }
     }
 
@@ -264,6 +278,9 @@ pub struct Batch<'a> {
     room: &'a Room,
     payload_max: u64,
     bytes: u64,
+    /// Records of [`Batch::append_deferred`] that are not counted as awaited.
+    deferred: u64,
+    is_awaited: bool,
 }
 
 impl Batch<'_> {
@@ -295,6 +312,29 @@ impl Batch<'_> {
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> Position {
         self.push(shard, class, 0, encode)
+    }
+
+    /// As [`append`](Self::append), but committed like a lazy record unless
+    /// [`wait_for`](Self::wait_for) is called.
+    pub fn append_deferred(
+        &mut self,
+        shard: ShardId,
+        class: Class,
+        references: u32,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> Position {
+        self.deferred += 1;
+        self.push(shard, class, references, encode)
+    }
+
+    /// Somebody waits for that record, so it is committed without delay.
+    pub fn wait_for(&mut self, position: Position) {
+        if let Some(pending) = self.pending.as_mut()
+            && pending.backlog.has(position)
+        {
+            pending.awaited = (pending.awaited + std::mem::take(&mut self.deferred)).max(1);
+            self.is_awaited = true;
+        }
     }
 
     /// So many that needed the record are gone. What caused it is appended before, or in this
@@ -366,7 +406,7 @@ impl Drop for Batch<'_> {
         let Some(mut pending) = self.pending.take() else {
             return;
         };
-        if self.bytes > 0 {
+        if self.bytes > 0 || self.is_awaited {
             self.room.appended(self.bytes);
         } else if pending.releases.len() < RELEASES_MAX {
             return;

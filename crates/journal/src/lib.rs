@@ -15,6 +15,7 @@
 //!   segment-0000000007      header │ batch │ batch │ …       see segment.rs, batch.rs, record.rs
 //!   cold-0000000009         records saved out of dead segments     see cold.rs, evacuation.rs
 //!   directory-0000000007    where the records of a sealed segment or cold file lie: sidecar.rs
+//!   resume                  the same for the start of the last segment     see resume.rs
 //!   spare-0000000005        a dead segment that waits for its next use
 //!   checkpoint-3-1042       state of shard 3 after its record 1042     see checkpoint.rs
 //!   checkpoint-3-1042.copy  the same again
@@ -71,6 +72,7 @@ mod repair;
 mod replica;
 mod report;
 mod reserve;
+mod resume;
 mod run;
 mod salvage;
 mod scan;
@@ -79,6 +81,7 @@ mod sidecar;
 mod space;
 mod sparse;
 mod strays;
+mod stream;
 mod survey;
 mod verify;
 mod walk;
@@ -102,6 +105,7 @@ pub use recovery::Replay;
 pub use remains::remains;
 pub use repair::{repair, repair_with};
 pub use report::{OpenReport, Quarantined, Report, TornTail};
+pub use resume::ResumePoint;
 pub use salvage::{LostShard, Salvage};
 pub use space::{Reservation, Space};
 pub use verify::{verify, verify_with};

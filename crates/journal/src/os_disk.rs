@@ -339,6 +339,17 @@ impl DiskFile for OsFile {
         self.file.read_exact_at(bytes, offset)
     }
 
+    fn read_sectors_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        match self
+            .direct()
+            .map(|direct| direct.read_exact_at(bytes, offset))
+        {
+            Some(Err(error)) if error.kind() != io::ErrorKind::InvalidInput => Err(error),
+            Some(Ok(())) => Ok(()),
+            None | Some(Err(_)) => self.file.read_exact_at(bytes, offset),
+        }
+    }
+
     fn read_ahead(&self, offset: u64) {
         if let Some(source) = self.source() {
             self.shared.blocks.read_ahead(source, offset);
@@ -364,6 +375,36 @@ impl DiskFile for OsFile {
 
     fn truncate(&self, length: u64) -> io::Result<()> {
         self.changing(|| self.file.set_len(length))
+    }
+
+    #[cfg(target_os = "linux")]
+    fn allocate(&self, length: u64) -> io::Result<u64> {
+        use rustix::fs::{FallocateFlags, fallocate};
+        use rustix::io::{Errno, retry_on_intr};
+
+        let allocate = || fallocate(&self.file, FallocateFlags::empty(), 0, length);
+        match self.changing(|| Ok(retry_on_intr(allocate)))? {
+            Ok(()) => Ok(0),
+            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
+                self.zero_fill(length).map(|()| length)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    fn written_end(&self) -> u64 {
+        use rustix::fs::{SeekFrom, seek};
+
+        let mut end = 0;
+        loop {
+            let data = seek(&self.file, SeekFrom::Data(end));
+            match data.and_then(|data| seek(&self.file, SeekFrom::Hole(data))) {
+                Ok(hole) if hole > end => end = hole,
+                Err(rustix::io::Errno::NXIO) => return end,
+                Ok(_) | Err(_) => return u64::MAX,
+            }
+        }
     }
 
     fn zero_fill(&self, length: u64) -> io::Result<()> {

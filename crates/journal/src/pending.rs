@@ -181,6 +181,13 @@ impl Backlog {
             .map(Vec::as_mut_slice)
     }
 
+    /// Whether a record that was appended is here, and so not on its way to the disk yet.
+    pub(crate) fn has(&self, position: Position) -> bool {
+        let run = self.shards.get(&position.shard);
+        let run = run.and_then(|at| self.runs.get(*at));
+        run.is_some_and(|run| run.first <= position.index)
+    }
+
     /// The payload of a record that is here.
     pub(crate) fn find(&self, position: Position) -> Option<&[u8]> {
         let run = self.runs.get(*self.shards.get(&position.shard)?)?;

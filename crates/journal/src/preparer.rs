@@ -1,11 +1,11 @@
-//! Segments ahead of their use: zero-filled or recycled, synced, named.
+//! Segments ahead of their use: allocated or recycled, synced, named.
 //!
 //! Lacks the commit path: it runs beside it. Invariant: a segment is handed out only after its
 //! bytes and its name are durable and the inventory lists it, so a commit never extends a file and
 //! never syncs a folder.
 //!
 //! ```text
-//! (new)  x.tmp ── zeros, header, sync ──┐
+//! (new)  x.tmp ── space, header, sync ──┐
 //!                                       ├─ rename, sync folder ─► segment-N ─► prepared ─► active
 //! spare-M ─────── header, sync ─────────┘                                                   │
 //!    ▲                                                                                   sealed
@@ -161,8 +161,8 @@ impl<D: Disk> Journal<D> {
     }
 
     /// How many segments the preparing thread has ready. The last of them is not made before
-    /// half of the active one is used: by then one that died may have come free, which needs no
-    /// zeros.
+    /// half of the active one is used: by then one that died may have come free, whose blocks
+    /// are cheaper to write to.
     fn prepared_due(&self) -> usize {
         let count = self.options.prepared_segments;
         if self.room.active() > self.options.segment_bytes / 2 {
@@ -575,8 +575,7 @@ impl<D: Disk> Journal<D> {
     fn create(&self, header: SegmentHeader) -> io::Result<D::File> {
         let temporary = temporary(&Name::Segment(header.id).to_string());
         let created = self.disk.create(&temporary).and_then(|file| {
-            file.zero_fill(header.length)?;
-            self.counts.zeroed(header.length);
+            self.counts.zeroed(file.allocate(header.length)?);
             self.name(file, &temporary, header)
         });
         if created.is_err() {
@@ -592,7 +591,9 @@ impl<D: Disk> Journal<D> {
     }
 
     fn name(&self, file: D::File, source: &str, header: SegmentHeader) -> io::Result<D::File> {
-        file.write_at(&header.encode(), 0)?;
+        // The copy shows a start that a reused file has no batch, without reading the rest.
+        let copies = if header.fresh { 1 } else { 2 };
+        file.write_at(&header.encode().repeat(copies), 0)?;
         file.sync_data()?;
         // The first batch shares its page with the header.
         file.forget(PAGE);

@@ -113,15 +113,13 @@ impl<D: Disk> Journal<D> {
         }
         let active = last
             .zip(walk.contents.last())
-            .map(|(surveyed, contents)| Active {
-                segment: surveyed.segment.clone(),
-                offset: contents.end,
-            });
+            .map(|(surveyed, contents)| Active::new(surveyed.segment.clone(), contents.end));
         let writer = Writer {
             previous: last_with_batches(&survey, &walk),
             active,
             number: walk.last_number + 1,
             cut: Cut::default(),
+            typical_bytes: crate::layout::SECTOR,
         };
         let next_id = survey.next_id;
         let found = std::mem::take(&mut survey.checkpoints);
@@ -157,6 +155,7 @@ impl<D: Disk> Journal<D> {
             checkpoint_added: AtomicU64::new(0),
             checkpoint_kept: AtomicU64::new(0),
             checkpoint_record_bytes: AtomicU64::new(0),
+            resumed_at: AtomicU64::new(0),
             failure: OnceLock::new(),
             report,
             warnings,

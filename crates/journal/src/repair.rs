@@ -45,6 +45,7 @@ pub fn repair_with<D: Disk>(disk: &D, salvage: &mut Salvage<'_>) -> Result<Repor
 
 fn repair_all<D: Disk>(disk: &D, salvage: Option<&mut Salvage<'_>>) -> Result<Report, OpenError> {
     let _lock = hold(disk, enter_known(disk)?)?;
+    crate::resume::remove(disk).map_err(OpenError::io(crate::folder::RESUME))?;
     let renamed = rename_back(disk)?;
     let survey = survey(disk)?;
     let mut walk = Walk::new(&survey, true);

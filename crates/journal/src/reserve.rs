@@ -211,8 +211,7 @@ fn set_aside<D: Disk>(
     }
     let temporary = temporary(name);
     let made = journal.disk.create(&temporary).and_then(|file| {
-        file.zero_fill(bytes)?;
-        journal.counts.zeroed(bytes);
+        journal.counts.zeroed(file.allocate(bytes)?);
         file.sync_data()?;
         journal.disk.rename(&temporary, name)
     });

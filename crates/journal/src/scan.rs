@@ -30,6 +30,23 @@ pub(crate) struct Scan {
     pub(crate) torn_bytes: u64,
 }
 
+impl Scan {
+    /// Before the first batch.
+    pub(crate) fn new() -> Self {
+        Self {
+            end: segment::HEADER_BYTES,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn add(&mut self, batch: BatchHeader) {
+        self.batches += 1;
+        self.first.get_or_insert(batch);
+        self.last_number = batch.number;
+        self.end = sectors(batch.end());
+    }
+}
+
 /// One thing found, in the order of the bytes.
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
@@ -41,6 +58,18 @@ pub(crate) enum Event {
     Missing(Missing),
     /// Damage that cost no record.
     Harmless(Damage),
+}
+
+impl Event {
+    /// The payload of an intact record, from the bytes of its segment.
+    pub(crate) fn payload<'a>(&self, segment: &'a [u8]) -> &'a [u8] {
+        let Self::Record(found) = self else {
+            return &[];
+        };
+        let record = range(segment, found.offset, found.offset + found.header.size());
+        let payload = record.and_then(|record| record::payload(record, &found.header));
+        payload.unwrap_or_default()
+    }
 }
 
 /// A record that was found.
@@ -108,10 +137,16 @@ impl Source<'_> {
     /// Reads the whole segment, telling what is found batch by batch: there are too many records
     /// to remember. In the `last` one the final batch may be torn.
     pub(crate) fn scan(&self, last: bool, tell: &mut dyn FnMut(&Event)) -> Scan {
-        let mut scan = Scan {
-            end: segment::HEADER_BYTES,
-            ..Scan::default()
-        };
+        self.scan_from(Scan::new(), last, tell)
+    }
+
+    /// As [`scan`](Self::scan), behind the batches that are known already.
+    pub(crate) fn scan_from(
+        &self,
+        mut scan: Scan,
+        last: bool,
+        tell: &mut dyn FnMut(&Event),
+    ) -> Scan {
         loop {
             let start = scan.end;
             if let Some(header) = self.batch(start) {
@@ -126,12 +161,9 @@ impl Source<'_> {
                     scan.torn_bytes = u64::from(header.length);
                     return scan;
                 }
-                scan.batches += 1;
-                scan.first.get_or_insert(header);
-                scan.last_number = header.number;
+                scan.add(header);
                 tell(&Event::Batch(header));
                 events.iter().for_each(&mut *tell);
-                scan.end = sectors(end);
             } else if let Some(next) = self.next_batch(start + SECTOR) {
                 self.region(start, next).iter().for_each(&mut *tell);
                 scan.end = next;

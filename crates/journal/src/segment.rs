@@ -8,7 +8,7 @@
 //! ┌────────┬────┬──────┬────────┬───────┬─────────┬───────────────────────────┬───┬────┬──────
 //! │ magic  │ver.│flags │ id     │ salt  │ length  │ 0                         │crc│ 0  │ batch…
 //! └────────┴────┴──────┴────────┴───────┴─────────┴───────────────────────────┴───┴────┴──────
-//! flags bit 0: zero-filled for this use, so what follows the log is zeros
+//! flags bit 0: allocated for this use, so what follows the log is zeros
 //!       bit 1: a cold file: batches of evacuated records, which are no part of the log's order
 //! ```
 

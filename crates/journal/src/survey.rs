@@ -38,6 +38,8 @@ pub(crate) struct Survey<F> {
     pub(crate) cold: Vec<Surveyed<F>>,
     pub(crate) spares: Vec<u64>,
     pub(crate) sidecars: Vec<u64>,
+    /// The content of the resume file.
+    pub(crate) resume: Vec<u8>,
     pub(crate) temporaries: Vec<String>,
     pub(crate) checkpoints: Checkpoints,
     /// No file has that number or a higher one.
@@ -266,6 +268,7 @@ pub(crate) fn survey<D: Disk>(disk: &D) -> Result<Survey<D::File>, OpenError> {
         cold: Vec::new(),
         spares: Vec::new(),
         sidecars: Vec::new(),
+        resume: crate::resume::read(disk),
         temporaries: Vec::new(),
         checkpoints: Checkpoints::default(),
         next_id: 1,
@@ -406,11 +409,17 @@ fn first_batch(head: &[u8], length: u64, id: u64, salt: Option<u64>) -> Option<B
     (first.offset + sectors(u64::from(first.length)) <= length).then_some(first)
 }
 
-/// Whether the segment was prepared and not written to: zeros where its first batch would be.
+/// Whether the segment was prepared and not written to. Where its first batch would be, a new file
+/// has zeros and a reused one a copy of its header.
 fn is_untouched(head: &[u8], header: Option<SegmentHeader>) -> bool {
-    header.is_some_and(|header| header.fresh)
-        && range(head, segment::HEADER_BYTES, head.len() as u64)
-            .is_some_and(|sector| sector.iter().all(|byte| *byte == 0))
+    let sector = range(head, segment::HEADER_BYTES, head.len() as u64);
+    header.zip(sector).is_some_and(|(header, sector)| {
+        if header.fresh {
+            sector.iter().all(|byte| *byte == 0)
+        } else {
+            sector == header.encode()
+        }
+    })
 }
 
 const FORMAT_NAME: &str = "menzil journal ";

@@ -12,8 +12,7 @@ use crate::damage::{Damage, DamageKind};
 use crate::disk::DiskFile;
 use crate::error::OpenError;
 use crate::folder::Name;
-use crate::layout::{range, to_u32, to_usize};
-use crate::record;
+use crate::layout::{to_u32, to_usize};
 use crate::recovery::Replay;
 use crate::report::{Quarantined, Report, TornTail};
 use crate::scan::{Event, Found, Missing, Scan};
@@ -109,13 +108,10 @@ impl Walk {
                 .as_ref()
                 .filter(|contents| next.is_some() && !self.lenient && self.is_covered(contents));
             if let Some(contents) = known {
-                for (shard, run) in &contents.runs {
-                    self.continuity.skip(*shard, run.last);
-                }
-                self.last_number = contents.last_number;
+                self.skip(contents);
                 self.contents.push(contents.clone());
             } else {
-                self.read(surveyed, next, visitor)?;
+                self.read(surveyed, next, &survey.resume, visitor)?;
             }
             self.report.segments += 1;
         }
@@ -162,25 +158,47 @@ impl Walk {
         runs.all(|(shard, run)| run.last <= self.continuity.covered(*shard))
     }
 
+    fn skip(&mut self, contents: &Contents) {
+        for (shard, run) in &contents.runs {
+            self.continuity.skip(*shard, run.last);
+        }
+        self.last_number = contents.last_number;
+    }
+
     fn read<F: DiskFile>(
         &mut self,
         surveyed: &Surveyed<F>,
         next: Option<&Surveyed<F>>,
+        resume: &[u8],
         visitor: &mut dyn Visitor,
     ) -> Result<(), OpenError> {
         let id = surveyed.segment.id;
+        let failed = || OpenError::io(Name::Segment(id).to_string());
+        let mut contents = crate::resume::decode(resume, surveyed)
+            .map_err(failed())?
+            .filter(|contents| !self.lenient && self.is_covered(contents))
+            .unwrap_or_default();
+        let mut scan = Scan::new();
+        if contents.end > 0 {
+            self.skip(&contents);
+            (scan.batches, scan.end) = (1, contents.end);
+            (scan.first, scan.last_number) = (surveyed.first, contents.last_number);
+        }
         let mut bytes = std::mem::take(&mut self.buffer);
-        surveyed
-            .read_into(&mut bytes)
-            .map_err(OpenError::io(Name::Segment(id).to_string()))?;
-        let mut contents = Contents::default();
-        let mut outcome = Ok(());
-        let scan = surveyed.source(&bytes).scan(next.is_none(), &mut |event| {
+        let (is_lenient, mut outcome) = (self.lenient, Ok(()));
+        let mut tell = |event: &Event, payload: &[u8]| {
             visitor.found(id, event);
-            if outcome.is_ok() {
-                outcome = self.event(event, id, &bytes, &mut contents, visitor);
+            if outcome.is_ok()
+                && let Err(error) = self.event(event, id, payload, &mut contents, visitor)
+            {
+                outcome = Err(error);
             }
-        });
+        };
+        if is_lenient || !surveyed.stream(&mut scan, &mut tell).map_err(failed())? {
+            surveyed.read_into(&mut bytes).map_err(failed())?;
+            let mut tell = |event: &Event| tell(event, event.payload(&bytes));
+            scan = (surveyed.source(&bytes)).scan_from(scan, next.is_none(), &mut tell);
+        }
         outcome?;
         self.segments_read += 1;
         self.report.batches += scan.batches;
@@ -224,7 +242,7 @@ impl Walk {
         &mut self,
         event: &Event,
         segment: u64,
-        bytes: &[u8],
+        payload: &[u8],
         contents: &mut Contents,
         visitor: &mut dyn Visitor,
     ) -> Result<(), OpenError> {
@@ -251,7 +269,7 @@ impl Walk {
                 }
                 let offset = to_u32(to_usize(found.offset));
                 contents.push(found.position(), offset, found.header.size());
-                self.replay(found, segment, bytes, visitor)
+                self.replay(found, segment, payload, visitor)
             }
             Event::Payload(found, damage) => {
                 self.follow(found, segment, visitor)?;
@@ -266,7 +284,7 @@ impl Walk {
         &mut self,
         found: &Found,
         segment: u64,
-        bytes: &[u8],
+        payload: &[u8],
         visitor: &mut dyn Visitor,
     ) -> Result<(), OpenError> {
         self.report.records += 1;
@@ -277,9 +295,7 @@ impl Walk {
         }
         self.replayed += 1;
         self.replayed_bytes += u64::from(found.header.length);
-        let record = range(bytes, found.offset, found.offset + found.header.size());
-        let payload = record.and_then(|record| record::payload(record, &found.header));
-        match visitor.record(position, found.header.class, payload.unwrap_or_default()) {
+        match visitor.record(position, found.header.class, payload) {
             Ok(()) => Ok(()),
             Err(message) => self.refuse(OpenError::Replay {
                 position: Some(position),

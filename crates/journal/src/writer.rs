@@ -21,7 +21,7 @@ use crate::disk::{Disk, DiskFile};
 use crate::error::StorageError;
 use crate::flight::{Cursor, Cut, Target};
 use crate::journal::{Journal, locked, reading, writing};
-use crate::layout::{SECTOR, sectors};
+use crate::layout::{PAGE, SECTOR, sectors};
 use crate::options::Options;
 use crate::releases::Release;
 use crate::segment::{self, Segment};
@@ -48,6 +48,8 @@ pub(crate) struct Writer<F> {
     /// The segment of the batch before, 0 for none.
     pub(crate) previous: u64,
     pub(crate) cut: Cut,
+    /// A moving average of the length of batches.
+    pub(crate) typical_bytes: u64,
 }
 
 /// The segment that takes the next batch.
@@ -55,7 +57,42 @@ pub(crate) struct Writer<F> {
 pub(crate) struct Active<F> {
     pub(crate) segment: Segment<F>,
     pub(crate) offset: u64,
+    /// See [`DiskFile::written_end`].
+    written_end: u64,
 }
+
+impl<F: DiskFile> Active<F> {
+    pub(crate) fn new(segment: Segment<F>, offset: u64) -> Self {
+        let written_end = segment.file.written_end();
+        Self {
+            segment,
+            offset,
+            written_end,
+        }
+    }
+
+    /// Where the write of a batch that ends at `end` is to end, filled with zeros.
+    ///
+    /// The first write to a block changes the file's metadata, which makes its sync slower. That
+    /// matters only for small batches, so only they write zeros ahead for those that follow.
+    fn write_end(&self, end: u64, typical_bytes: u64) -> u64 {
+        if end <= self.written_end {
+            return end.next_multiple_of(self.segment.file.padding().clamp(SECTOR, PAGE));
+        }
+        let ahead = if typical_bytes < SMALL_BATCH_BYTES {
+            (typical_bytes * BATCHES_AHEAD).min(ZEROS_AHEAD_BYTES_MAX)
+        } else {
+            0
+        };
+        (end + ahead)
+            .next_multiple_of(PAGE)
+            .min(self.segment.length)
+    }
+}
+
+const SMALL_BATCH_BYTES: u64 = 32 << 10;
+const BATCHES_AHEAD: u64 = 512;
+const ZEROS_AHEAD_BYTES_MAX: u64 = 1 << 20;
 
 impl<F> Active<F> {
     fn target(&self) -> Target {
@@ -221,6 +258,7 @@ impl<D: Disk> Journal<D> {
             number,
             previous,
             cut,
+            typical_bytes,
         } = writer
         else {
             return Err(StorageError::Full);
@@ -233,7 +271,10 @@ impl<D: Disk> Journal<D> {
         let seconds = (self.options.clock)();
         let header = cut.header(target, *number, *previous, seconds).encode();
         let flight = reading(&self.flight);
-        let slices = cut.io_slices(&header, &flight, target.offset, file.padding());
+        *typical_bytes = (*typical_bytes * 7 + sectors(cut.length)) / 8;
+        let end = target.offset + cut.length;
+        let write_end = active.write_end(end, *typical_bytes);
+        let slices = cut.io_slices(&header, &flight, write_end.saturating_sub(end));
         let start = Instant::now();
         file.write_sectors_at(&slices, target.offset)
             .map_err(|error| StorageError::Write {
@@ -248,6 +289,10 @@ impl<D: Disk> Journal<D> {
             error: Arc::new(error),
         };
         file.sync_data().map_err(error)?;
+        if write_end > active.written_end {
+            active.written_end = write_end;
+            self.counts.zeroed(write_end.saturating_sub(sectors(end)));
+        }
         let before = active.left();
         active.offset += sectors(cut.length);
         writing(&self.directory).commit(
@@ -283,10 +328,7 @@ impl<D: Disk> Journal<D> {
     ) -> Result<Target, StorageError> {
         let length = segment::HEADER_BYTES + sectors(batch::HEADER_BYTES + size);
         let next = self.take_prepared(length)?;
-        let active = Active {
-            segment: next,
-            offset: segment::HEADER_BYTES,
-        };
+        let active = Active::new(next, segment::HEADER_BYTES);
         let target = active.target();
         self.room
             .set_active(active.left(), active.is_short(&self.options));

@@ -57,8 +57,16 @@ impl CommitLog {
         CommitMarks::Journal(self.journal.marks(shard))
     }
 
+    /// Ends the delay of records that nobody has waited for so far.
+    fn hurry(&self, marks: &CommitMarks, index: u64) {
+        if marks.leadership().is_none() && marks.committed() < index {
+            self.journal.hurry();
+        }
+    }
+
     /// Completes when that index is committed.
     pub(crate) async fn committed(&self, marks: &CommitMarks, index: u64) -> Result<(), NotLeader> {
+        self.hurry(marks, index);
         loop {
             let commit = self.tasks.notified();
             if let Some(outcome) = marks.outcome(index) {
@@ -100,6 +108,7 @@ impl CommitLog {
         marks: &CommitMarks,
         index: u64,
     ) -> Result<(), NotLeader> {
+        self.hurry(marks, index);
         self.wait_blocking(|| marks.outcome(index))
     }
 

@@ -231,6 +231,7 @@ impl Node {
         if !link.flow.held_back.swap(true, Ordering::AcqRel) {
             self.held_back.lock().push(Arc::clone(link));
             self.publisher_waits.notify_one();
+            self.journal.hurry();
         }
         // It may have caught up before the link was in the list.
         self.is_journal_behind()

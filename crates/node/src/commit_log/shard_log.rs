@@ -6,7 +6,7 @@ use menzil_cluster::{Leadership, Proposal};
 use menzil_core::Log;
 use menzil_journal::{Journal, OsDisk, Space};
 use menzil_model::fact::PublishedRef;
-use menzil_model::{Class, Fact, ShardId};
+use menzil_model::{Class, Fact, Position, ShardId};
 
 /// A shard's way into the journal, for one batch: the journal's backlog is locked with the
 /// first append and let go at the end, or where room runs short.
@@ -47,6 +47,14 @@ impl<'a> ShardLog<'a> {
         Some(self.proposal.get_or_insert_with(|| leadership.propose()))
     }
 
+    /// Output waits for that index. A message that nobody waits for is committed with a delay.
+    pub(crate) fn wait_for(&mut self, index: u64) {
+        if self.leadership.is_none() {
+            let shard = self.shard;
+            self.batch().wait_for(Position { shard, index });
+        }
+    }
+
     fn batch(&mut self) -> &mut menzil_journal::Batch<'a> {
         self.batch
             .get_mut()
@@ -68,7 +76,11 @@ impl Log for ShardLog<'_> {
         }
         let shard = self.shard;
         let encode = |bytes: &mut Vec<u8>| fact.encode(bytes);
-        let position = self.batch().append(shard, fact.class(), references, encode);
+        let position = if references > 0 {
+            (self.batch()).append_deferred(shard, fact.class(), references, encode)
+        } else {
+            self.batch().append(shard, fact.class(), references, encode)
+        };
         self.awaited = position.index;
         position.index
     }
@@ -82,7 +94,7 @@ impl Log for ShardLog<'_> {
         let encode = |bytes: &mut Vec<u8>| published.encode(bytes);
         let position = self
             .batch()
-            .append(shard, Class::Message, references, encode);
+            .append_deferred(shard, Class::Message, references, encode);
         self.awaited = position.index;
         position.index
     }

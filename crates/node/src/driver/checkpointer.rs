@@ -118,6 +118,15 @@ fn renew_reserve(node: &Node) -> bool {
 /// A checkpoint of every shard that has changed. One that fails for want of space is tried
 /// again later; the log holds everything until then.
 pub(crate) fn checkpoint_all(node: &Node) {
+    let point = node.journal.resume_point();
+    checkpoint_shards(node);
+    if let Some(point) = point {
+        // A failure of the journal stops the node elsewhere.
+        drop(node.journal.save_resume_point(&point));
+    }
+}
+
+fn checkpoint_shards(node: &Node) {
     if let Some(cluster) = &node.cluster {
         return replicas::checkpoint_all(node, cluster);
     }

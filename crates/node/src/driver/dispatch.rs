@@ -72,6 +72,12 @@ pub(super) fn stop_if_panicking() {
 impl Effects for Outlet<'_> {
     fn effect(&mut self, mut effect: Effect) {
         self.barrier.delay(&mut effect);
+        if let Effect::Channel { after, .. }
+        | Effect::Connection { after, .. }
+        | Effect::Session { after, .. } = effect
+        {
+            self.open.wait_for(after);
+        }
         let to = match &effect {
             Effect::Channel { to, output, .. } => {
                 if let Some(ended) = ended_by(to.channel, output)
@@ -110,6 +116,7 @@ impl Effects for Outlet<'_> {
     }
 
     fn deliver(&mut self, delivery: &Delivering<'_>) {
+        self.open.wait_for(delivery.after);
         if let Some(outbound) = self.outbound(delivery.to.connection) {
             outbound.deliver(delivery);
         } else {
@@ -118,6 +125,7 @@ impl Effects for Outlet<'_> {
     }
 
     fn deliver_copy(&mut self, copy: &Copy<'_>) {
+        self.open.wait_for(copy.after);
         if let Some(outbound) = self.outbound(copy.to) {
             outbound.deliver_copy(copy);
         }
@@ -125,6 +133,7 @@ impl Effects for Outlet<'_> {
 
     fn confirm(&mut self, to: ChannelKey, after: u64, sequence: u64, accepted: bool) {
         let after = self.barrier.after(after);
+        self.open.wait_for(after);
         if let Some(outbound) = self.outbound(to.connection) {
             outbound.confirm(to, after, sequence, accepted);
         } else {
@@ -139,9 +148,16 @@ pub(super) struct Open {
     held: Vec<(ConnectionId, OutboundGuard)>,
     /// The one that was asked for last.
     recent: usize,
+    /// The highest journal index that output of this batch waits for.
+    pub(super) awaited: u64,
 }
 
 impl Open {
+    #[inline]
+    fn wait_for(&mut self, index: u64) {
+        self.awaited = self.awaited.max(index);
+    }
+
     /// Where that connection's is, if that is quickly seen: the same as the last time, the one
     /// after it where a message goes to many, or one of the first.
     #[inline]

@@ -541,6 +541,9 @@ impl Drop for Batch<'_> {
             self.update_qos0_limit();
             self.state.shard.finish(&mut self.log);
         }
+        if self.open.awaited > self.driver.marks.committed() {
+            self.log.wait_for(self.open.awaited);
+        }
         if let Some(index) = self.barrier.awaited()
             && let Some(proposal) = self.log.proposal()
         {

@@ -98,6 +98,7 @@ fn journal_options(settings: &Settings) -> Options {
         checkpoint_reserve_bytes: (settings.segment_bytes.0 / 8).min(1 << 20),
         log_reserve_bytes: (settings.segment_bytes.0 / 8).min(8 << 20),
         evacuation_reserve_bytes: (settings.segment_bytes.0 / 8).min(8 << 20),
+        lazy_bytes_max: (settings.segment_bytes.0 / 8).min(1 << 20),
         clock: menzil_base::clock::system_seconds,
         ..Options::default()
     }

@@ -1,0 +1,100 @@
+//! The resume file, which lets a start skip the part of a segment that checkpoints cover.
+//!
+//! It is the sidecar of a segment that was still growing. It is only a hint and is not synced.
+//! Invariant: it is used only if its checksum and salt are right, and the next batch is where it
+//! says.
+
+use std::io;
+use std::sync::atomic::Ordering;
+
+use crate::contents::Contents;
+use crate::disk::{Disk, DiskFile, read_all};
+use crate::error::StorageError;
+use crate::folder::RESUME;
+use crate::journal::{Journal, reading};
+use crate::sidecar;
+use crate::space::Space;
+use crate::survey::Surveyed;
+
+/// Less is read faster than the file is written.
+const SKIPPED_BYTES_LEAST: u64 = 1 << 20;
+
+/// The committed end of the log at one moment.
+#[derive(Debug)]
+pub struct ResumePoint {
+    segment: u64,
+    end: u64,
+    sidecar: Vec<u8>,
+    /// The journal's count of written bytes.
+    bytes: u64,
+}
+
+impl<D: Disk> Journal<D> {
+    /// To be called before a round of checkpoints. `None` if a start would gain too little.
+    pub fn resume_point(&self) -> Option<ResumePoint> {
+        let bytes = self.counts.read().bytes;
+        if bytes < self.resumed_at.load(Ordering::Relaxed) + SKIPPED_BYTES_LEAST {
+            return None;
+        }
+        let directory = reading(&self.directory);
+        let entry = directory.open_entry()?;
+        let (segment, end) = (entry.segment.id, entry.contents.end);
+        (end >= SKIPPED_BYTES_LEAST).then(|| ResumePoint {
+            segment,
+            end,
+            sidecar: sidecar::encode(segment, entry.segment.salt, &entry.contents),
+            bytes,
+        })
+    }
+
+    /// To be called after that round. A later start reads the log from this point on, if the
+    /// checkpoints of all shards cover it.
+    pub fn save_resume_point(&self, point: &ResumePoint) -> Result<(), StorageError> {
+        // A writer that waits for space holds its lock.
+        if self.space() == Space::Full {
+            return Ok(());
+        }
+        if let Ok(mut writer) = self.writer.try_lock() {
+            self.check()?;
+            let active = writer.active.as_ref();
+            if active.is_some_and(|one| (one.segment.id, one.offset) == (point.segment, point.end))
+            {
+                self.mark(&mut writer).map_err(|error| self.fail(error))?;
+            }
+        }
+        self.resumed_at.store(point.bytes, Ordering::Relaxed);
+        let file = self.disk.create(RESUME);
+        // Without it a start reads more.
+        drop(file.and_then(|file| file.write_at(&point.sidecar, 0)));
+        Ok(())
+    }
+}
+
+/// The content of the resume file; empty if it cannot be read.
+pub(crate) fn read<D: Disk>(disk: &D) -> Vec<u8> {
+    let file = disk.open(RESUME);
+    file.and_then(|file| read_all(&file)).unwrap_or_default()
+}
+
+/// What the segment holds up to the resume point, if that lies in it.
+pub(crate) fn decode<F: DiskFile>(bytes: &[u8], of: &Surveyed<F>) -> io::Result<Option<Contents>> {
+    let segment = &of.segment;
+    let Some(mut contents) = sidecar::decode(bytes, segment.id, segment.salt, segment.length)
+    else {
+        return Ok(None);
+    };
+    for run in contents.runs.values_mut() {
+        run.references.resize(run.records);
+    }
+    let next = of.batch_at(contents.end)?;
+    let is_followed = next.is_some_and(|next| next.number == contents.last_number + 1);
+    Ok(is_followed.then_some(contents))
+}
+
+/// To be called before records are changed in place.
+pub(crate) fn remove<D: Disk>(disk: &D) -> io::Result<()> {
+    match disk.remove(RESUME) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| disk.sync_folder()),
+    }
+}
