@@ -238,11 +238,12 @@ impl OsFile {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let stage = stage.get_or_insert_with(|| Aligned::new(STAGE_BYTES));
-        let mut filled = 0;
+        // Pieces end on a page: one that ends inside a new block makes the file system zero the rest.
+        let (mut filled, mut piece) = (0, STAGE_BYTES - to_usize(offset % PAGE));
         for slice in slices {
             let mut rest: &[u8] = slice;
             while !rest.is_empty() {
-                let free = stage.bytes_mut().get_mut(filled..).unwrap_or_default();
+                let free = stage.bytes_mut().get_mut(filled..piece).unwrap_or_default();
                 let count = free.len().min(rest.len());
                 let (taken, after) = rest.split_at(count);
                 free.get_mut(..count)
@@ -250,10 +251,10 @@ impl OsFile {
                     .copy_from_slice(taken);
                 rest = after;
                 filled += count;
-                if filled == STAGE_BYTES {
-                    direct.write_all_at(stage.bytes(), offset)?;
+                if filled == piece {
+                    direct.write_all_at(stage.bytes().get(..piece).unwrap_or_default(), offset)?;
                     offset += filled as u64;
-                    filled = 0;
+                    (filled, piece) = (0, STAGE_BYTES);
                 }
             }
         }
