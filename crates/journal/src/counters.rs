@@ -28,7 +28,7 @@ pub struct Counters {
     pub segments_prepared: u64,
     /// Segments that died and were set free.
     pub segments_recycled: u64,
-    /// Bytes of zeros written for new segments and for reserves.
+    /// Bytes of zeros written ahead of batches, and into files that could not be allocated.
     pub zero_bytes: u64,
     /// Checkpoints installed.
     pub checkpoints: u64,
