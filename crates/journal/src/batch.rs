@@ -9,6 +9,7 @@
 //! │ magic │ver.│cls.│ salt   │ segment │ number  │ previous │length │ count │ offset │sec│crc│
 //! └───────┴────┴────┴────────┴─────────┴─────────┴──────────┴───────┴───────┴────────┴───┴───┘
 //! then `count` records up to `length`, then zeros to the end of the sector
+//! ver.      1, or 2 if the zeros continue to the end of the page
 //! cls.      one bit for each class present
 //! number    counts all batches of the journal
 //! previous  the segment that holds batch number-1, 0 for none
@@ -17,11 +18,14 @@
 
 use menzil_model::Class;
 
-use crate::layout::{checksum, put, range, u16_at, u32_at, u64_at};
+use crate::layout::{PAGE, checksum, put, range, sectors, u16_at, u32_at, u64_at};
 
 /// Bytes before the first record.
 pub(crate) const HEADER_BYTES: u64 = 64;
 const HEADER: usize = 64;
+/// A batch of this length or more is padded to a page. A write that starts inside a page and
+/// continues in new blocks takes up to twice as long.
+pub(crate) const LONG_BYTES: u64 = 32 << 10;
 
 /// The header of a batch, its checksum aside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,13 +40,16 @@ pub(crate) struct BatchHeader {
     pub(crate) count: u32,
     pub(crate) offset: u64,
     pub(crate) seconds: u32,
+    /// The next batch starts on a page instead of a sector.
+    pub(crate) fills_page: bool,
 }
 
 impl BatchHeader {
     pub(crate) fn encode(&self) -> [u8; HEADER] {
         let mut bytes = [0; HEADER];
         put(&mut bytes, 0, &MAGIC);
-        put(&mut bytes, 4, &VERSION.to_le_bytes());
+        let version = VERSION + u16::from(self.fills_page);
+        put(&mut bytes, 4, &version.to_le_bytes());
         put(&mut bytes, 6, &self.classes.0.to_le_bytes());
         put(&mut bytes, 8, &self.salt.to_le_bytes());
         put(&mut bytes, 16, &self.segment.to_le_bytes());
@@ -92,7 +99,8 @@ impl BatchHeader {
             return None;
         }
         let crc = checksum(header.get(..CRC)?);
-        if u32_at(header, CRC)? != crc || u16_at(header, 4)? != VERSION {
+        let version = u16_at(header, 4)?;
+        if u32_at(header, CRC)? != crc || !(VERSION..=VERSION + 1).contains(&version) {
             return None;
         }
         let batch = Self {
@@ -105,6 +113,7 @@ impl BatchHeader {
             count: u32_at(header, 44)?,
             offset: u64_at(header, 48)?,
             seconds: u32_at(header, 56)?,
+            fills_page: version > VERSION,
         };
         let placed = batch.segment == segment && batch.offset == offset;
         (placed && u64::from(batch.length) >= HEADER_BYTES).then_some(batch)
@@ -113,6 +122,15 @@ impl BatchHeader {
     /// Where its last record ends.
     pub(crate) fn end(&self) -> u64 {
         self.offset + u64::from(self.length)
+    }
+
+    /// Where the next batch starts.
+    pub(crate) fn next(&self) -> u64 {
+        if self.fills_page {
+            self.end().next_multiple_of(PAGE)
+        } else {
+            sectors(self.end())
+        }
     }
 
     /// Whether a header of this use was begun at `offset`, valid or not.

@@ -86,6 +86,7 @@ impl<F: DiskFile> ColdFile<F> {
             count: self.records,
             offset: self.contents.end,
             seconds: 0,
+            fills_page: false,
         };
         put(&mut self.batch, 0, &header.encode());
         let length = sectors(self.batch.len() as u64);

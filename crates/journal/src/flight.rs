@@ -1,7 +1,7 @@
 //! The backlog on its way to disk: cut into batches that fit, sealed where they will lie.
 //!
-//! Lacks IO. Invariant: a cut takes whole records in their order, as many as fit, and what is
-//! cut is sealed.
+//! Lacks IO. Invariant: a cut takes whole records in their order, as many as fit in the
+//! segment and in [`BATCH_BYTES_MAX`], and what is cut is sealed.
 
 use std::io::IoSlice;
 
@@ -88,7 +88,7 @@ impl Cut {
         while let Some(rest) = chunk.get_mut(cursor.at..)
             && let Some(header) = record::RecordHeader::decode_unchecked(rest)
         {
-            if self.length + header.size() > target.room {
+            if self.length + header.size() > target.room || self.length >= BATCH_BYTES_MAX {
                 self.left_out = header.size();
                 return;
             }
@@ -151,6 +151,9 @@ impl Cut {
             count: self.records,
             offset: target.offset,
             seconds,
+            fills_page: self.length >= batch::LONG_BYTES
+                && (target.offset + self.length).next_multiple_of(PAGE)
+                    <= target.offset + target.room,
         }
     }
 
@@ -180,6 +183,9 @@ impl Cut {
     }
 }
 
+/// A batch takes no more records from this length on, so that the first messages of a long backlog
+/// are confirmed while the rest is written.
+const BATCH_BYTES_MAX: u64 = 2 << 20;
 const ZEROS: [u8; 4096] = [0; 4096];
 const _: () = assert!(PAGE == 4096, "the zeros fill a page");
 /// Runs of shards that keep their memory.

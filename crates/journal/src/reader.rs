@@ -15,7 +15,7 @@ use crate::directory::Place;
 use crate::disk::{Disk, DiskFile};
 use crate::error::ReadError;
 use crate::journal::{Journal, locked, reading};
-use crate::layout::{SECTOR, checksum, to_usize};
+use crate::layout::{PAGE, SECTOR, checksum, to_usize};
 use crate::record::{self, DROPPED, RecordHeader};
 use crate::segment::Segment;
 use crate::sparse::is_dense;
@@ -222,7 +222,7 @@ impl<F: DiskFile> Group<F> {
         let Range { start, end } = bounded(&place.stretch);
         self.segment.id == place.segment.id
             && start >= self.stretch.start
-            && start <= self.stretch.end + SECTOR
+            && start <= self.stretch.end + PAGE
             && end - self.stretch.start <= GROUP_BYTES_MAX
     }
 
@@ -363,9 +363,11 @@ impl Walk<'_> {
         if careful {
             return (at < self.bytes.len() as u64).then_some(at + 8);
         }
-        let sector = (self.start + at).next_multiple_of(SECTOR) - self.start;
-        let header = self.bytes.get(to_usize(sector)..)?;
-        batch::is_magic(header).then_some(sector + batch::HEADER_BYTES)
+        [SECTOR, PAGE].into_iter().find_map(|unit| {
+            let next = (self.start + at).next_multiple_of(unit) - self.start;
+            let header = self.bytes.get(to_usize(next)..)?;
+            batch::is_magic(header).then_some(next + batch::HEADER_BYTES)
+        })
     }
 }
 

@@ -120,6 +120,7 @@ impl<D: Disk> Journal<D> {
             number: walk.last_number + 1,
             cut: Cut::default(),
             typical_bytes: crate::layout::SECTOR,
+            taken: None,
         };
         let next_id = survey.next_id;
         let found = std::mem::take(&mut survey.checkpoints);

@@ -434,6 +434,8 @@ impl<F> Mended<'_, F> {
             count,
             offset: start,
             seconds: 0,
+            fills_page: sectors(offset) < end
+                && offset.next_multiple_of(crate::layout::PAGE) == end,
         };
         self.write(start, &header.encode());
     }

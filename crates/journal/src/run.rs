@@ -59,12 +59,13 @@ impl<D: Disk> Journal<D> {
             let _stop = Stop(self);
             scope.spawn(|| self.prepare_until_stopped());
             scope.spawn(|| self.evacuate_until_stopped());
-            let mut company = None;
-            while self.wait_until(None, company) != Woken::Closed {
+            let (mut company, mut has_more) = (None, false);
+            while has_more || self.wait_until(None, company) != Woken::Closed {
                 let start = Instant::now();
-                company = None;
-                if let Some(commit) = self.step()? {
-                    let took = start.elapsed();
+                let (commit, is_partial) = self.step_batch()?;
+                let took = start.elapsed();
+                (company, has_more) = (None, is_partial);
+                if commit.records > 0 {
                     on_commit(&commit);
                     let waiting = locked(&self.pending).awaited;
                     company = Company::expected(&commit, waiting, took, Instant::now());

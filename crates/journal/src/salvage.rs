@@ -270,6 +270,7 @@ fn encode_bridge(id: u64, salt: u64, number: u64, gaps: &[&Gap]) -> Vec<u8> {
         count: to_u32(gaps.len()),
         offset: segment::HEADER_BYTES,
         seconds: 0,
+        fills_page: false,
     };
     let header = SegmentHeader {
         id,

@@ -14,7 +14,7 @@ use menzil_model::{Class, Position};
 
 use crate::batch::{self, BatchHeader, Classes};
 use crate::damage::{Damage, DamageKind};
-use crate::layout::{SECTOR, checksum, range, sectors};
+use crate::layout::{SECTOR, checksum, range};
 use crate::record::{self, DROPPED, FILLER, RecordHeader};
 use crate::segment;
 
@@ -43,7 +43,7 @@ impl Scan {
         self.batches += 1;
         self.first.get_or_insert(batch);
         self.last_number = batch.number;
-        self.end = sectors(batch.end());
+        self.end = batch.next();
     }
 }
 
@@ -157,7 +157,7 @@ impl Source<'_> {
                     header.classes,
                     Some(header.count),
                 );
-                if !sound && last && self.next_batch(sectors(end)).is_none() {
+                if !sound && last && self.next_batch(header.next()).is_none() {
                     scan.torn_bytes = u64::from(header.length);
                     return scan;
                 }
@@ -237,7 +237,7 @@ impl Source<'_> {
                 offset += header.size();
                 continue;
             }
-            if count.is_none() && self.is_padding(offset, end) {
+            if count.is_none() && self.is_padding(start, offset, end) {
                 break;
             }
             let next = self.next_record(offset + 8, end);
@@ -325,9 +325,12 @@ impl Source<'_> {
         end
     }
 
-    fn is_padding(&self, offset: u64, end: u64) -> bool {
+    /// Whether the bytes from `offset` to `end` only pad the records that begin at `start`.
+    fn is_padding(&self, start: u64, offset: u64, end: u64) -> bool {
+        let is_long = batch::HEADER_BYTES + offset - start >= batch::LONG_BYTES;
+        let unit = if is_long { PAGE as u64 } else { SECTOR };
         match range(self.bytes, offset, end) {
-            Some(rest) => end - offset < SECTOR && rest.iter().all(|byte| *byte == 0),
+            Some(rest) => end - offset < unit && rest.iter().all(|byte| *byte == 0),
             // Beyond the end of a truncated file, only what is too short for a record.
             None => end - offset < record::HEADER_BYTES,
         }
@@ -387,7 +390,7 @@ mod tests {
             fresh: true,
             known_end: None,
         };
-        assert!(source.is_padding(SECTOR - 8, SECTOR));
-        assert!(!source.is_padding(SECTOR - record::HEADER_BYTES, SECTOR));
+        assert!(source.is_padding(0, SECTOR - 8, SECTOR));
+        assert!(!source.is_padding(0, SECTOR - record::HEADER_BYTES, SECTOR));
     }
 }

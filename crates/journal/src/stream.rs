@@ -10,7 +10,7 @@ use std::thread;
 use crate::batch::{self, BatchHeader};
 use crate::direct::Aligned;
 use crate::disk::DiskFile;
-use crate::layout::{PAGE, SECTOR, checksum, sectors, to_usize};
+use crate::layout::{PAGE, SECTOR, checksum, to_usize};
 use crate::record::{self, RecordHeader};
 use crate::scan::{Event, Found, Scan};
 use crate::survey::Surveyed;
@@ -172,7 +172,7 @@ impl<F: DiskFile> Surveyed<F> {
                     break true;
                 }
                 window.batches.push(batch);
-                offset = sectors(batch.end());
+                offset = batch.next();
             };
             if !window.batches.is_empty() {
                 window = exchange(window);

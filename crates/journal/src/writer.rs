@@ -50,6 +50,8 @@ pub(crate) struct Writer<F> {
     pub(crate) cut: Cut,
     /// A moving average of the length of batches.
     pub(crate) typical_bytes: u64,
+    /// `Some` while a part of the backlog in flight is unwritten.
+    pub(crate) taken: Option<Taken>,
 }
 
 /// The segment that takes the next batch.
@@ -79,7 +81,7 @@ impl<F: DiskFile> Active<F> {
         if end <= self.written_end {
             return end.next_multiple_of(self.segment.file.padding().clamp(SECTOR, PAGE));
         }
-        let ahead = if typical_bytes < SMALL_BATCH_BYTES {
+        let ahead = if typical_bytes < batch::LONG_BYTES {
             (typical_bytes * BATCHES_AHEAD).min(ZEROS_AHEAD_BYTES_MAX)
         } else {
             0
@@ -90,9 +92,8 @@ impl<F: DiskFile> Active<F> {
     }
 }
 
-const SMALL_BATCH_BYTES: u64 = 32 << 10;
 const BATCHES_AHEAD: u64 = 512;
-const ZEROS_AHEAD_BYTES_MAX: u64 = 1 << 20;
+const ZEROS_AHEAD_BYTES_MAX: u64 = 256 << 10;
 
 impl<F> Active<F> {
     fn target(&self) -> Target {
@@ -114,14 +115,14 @@ impl<F> Active<F> {
     }
 }
 
-/// What was pending.
-struct Taken {
-    /// There are records, which are in flight now.
-    records: bool,
-    /// How many of them somebody waits for.
+/// What was pending and is in flight now.
+#[derive(Debug)]
+pub(crate) struct Taken {
+    /// How many records somebody waits for.
     awaited: u64,
     /// What was released with them.
     releases: Vec<Release>,
+    cursor: Cursor,
 }
 
 impl<D: Disk> Journal<D> {
@@ -136,6 +137,15 @@ impl<D: Disk> Journal<D> {
             self.prepare()?;
         }
         Ok(commit)
+    }
+
+    /// As [`step`](Self::step), but writes one batch. Also returns whether more is in flight.
+    pub(crate) fn step_batch(&self) -> Result<(Commit, bool), StorageError> {
+        let mut writer = locked(&self.writer);
+        self.check()?;
+        let mut commit = Commit::default();
+        (self.commit_batch(&mut writer, &mut commit)).map_err(|error| self.fail(error))?;
+        Ok((commit, writer.taken.is_some()))
     }
 
     /// Commits what is pending, marks the end of the log and closes the journal: what is
@@ -161,7 +171,7 @@ impl<D: Disk> Journal<D> {
             return Ok(());
         }
         writer.cut = Cut::empty();
-        self.write_batch(writer, target)
+        self.write_batch(writer, target).map(drop)
     }
 
     /// Takes what checkpoints have set free into use, without waiting for the journal's threads;
@@ -181,44 +191,56 @@ impl<D: Disk> Journal<D> {
     }
 
     fn commit(&self, writer: &mut Writer<D::File>) -> Result<Option<Commit>, StorageError> {
-        self.leave_short(writer)?;
-        let Taken {
-            records,
-            awaited,
-            releases,
-        } = self.take_pending()?;
-        if !records {
-            self.count_releases(&releases);
-            return Ok(None);
+        let mut commit = Commit::default();
+        while writer.taken.is_some() {
+            self.commit_batch(writer, &mut commit)?;
         }
-        let mut commit = Commit {
-            awaited,
-            ..Commit::default()
+        self.commit_batch(writer, &mut commit)?;
+        while writer.taken.is_some() {
+            self.commit_batch(writer, &mut commit)?;
+        }
+        Ok((commit.records > 0).then_some(commit))
+    }
+
+    /// Writes the next batch of what is in flight, or else of what is pending.
+    fn commit_batch(
+        &self,
+        writer: &mut Writer<D::File>,
+        commit: &mut Commit,
+    ) -> Result<(), StorageError> {
+        let taken = if writer.taken.is_some() {
+            writer.taken.take()
+        } else {
+            self.leave_short(writer)?;
+            self.take_pending()?
         };
-        let mut cursor = Cursor::default();
+        let Some(mut taken) = taken else {
+            return Ok(());
+        };
+        let mut target = match &writer.active {
+            Some(active) => active.target(),
+            None => self.roll(writer, 0)?,
+        };
         loop {
-            let target = match &writer.active {
-                Some(active) => active.target(),
-                None => self.roll(writer, 0)?,
-            };
-            writer
-                .cut
-                .take(&mut writing(&self.flight), &mut cursor, target);
+            (writer.cut).take(&mut writing(&self.flight), &mut taken.cursor, target);
             if writer.cut.records > 0 {
-                self.write_batch(writer, target)?;
-                self.publish(&writer.cut, &mut commit);
-            }
-            if writer.cut.left_out == 0 {
                 break;
             }
-            self.roll(writer, writer.cut.left_out)?;
+            target = self.roll(writer, writer.cut.left_out)?;
         }
+        commit.bytes += self.write_batch(writer, target)?;
+        self.publish(&writer.cut, commit);
+        if writer.cut.left_out > 0 {
+            writer.taken = Some(taken);
+            return Ok(());
+        }
+        commit.awaited += taken.awaited;
         let mut flight = writing(&self.flight);
         self.room.written(flight.bytes());
         flight.clear();
         drop(flight);
-        self.count_releases(&releases);
-        Ok(Some(commit))
+        self.count_releases(&taken.releases);
+        Ok(())
     }
 
     /// Counts what is needed no more; the records are in the directory.
@@ -229,8 +251,8 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Moves the backlog into flight.
-    fn take_pending(&self) -> Result<Taken, StorageError> {
+    /// Moves the backlog into flight. Without one, releases are counted at once.
+    fn take_pending(&self) -> Result<Option<Taken>, StorageError> {
         let mut flight = writing(&self.flight);
         let mut pending = locked(&self.pending);
         if pending.backlog.is_broken() {
@@ -238,27 +260,32 @@ impl<D: Disk> Journal<D> {
         }
         pending.pressed = false;
         let taken = Taken {
-            records: !pending.backlog.is_empty(),
             awaited: std::mem::take(&mut pending.awaited),
             releases: pending.releases.take(),
+            cursor: Cursor::default(),
         };
-        if taken.records {
-            std::mem::swap(&mut pending.backlog, &mut *flight);
+        if pending.backlog.is_empty() {
+            drop((pending, flight));
+            self.count_releases(&taken.releases);
+            return Ok(None);
         }
-        Ok(taken)
+        std::mem::swap(&mut pending.backlog, &mut *flight);
+        Ok(Some(taken))
     }
 
+    /// Returns the length of the batch with its padding.
     fn write_batch(
         &self,
         writer: &mut Writer<D::File>,
         target: Target,
-    ) -> Result<(), StorageError> {
+    ) -> Result<u64, StorageError> {
         let Writer {
             active: Some(active),
             number,
             previous,
             cut,
             typical_bytes,
+            ..
         } = writer
         else {
             return Err(StorageError::Full);
@@ -269,11 +296,11 @@ impl<D: Disk> Journal<D> {
             ..
         } = active.segment;
         let seconds = (self.options.clock)();
-        let header = cut.header(target, *number, *previous, seconds).encode();
+        let header = cut.header(target, *number, *previous, seconds);
+        let (end, next, header) = (header.end(), header.next(), header.encode());
         let flight = reading(&self.flight);
         *typical_bytes = (*typical_bytes * 7 + sectors(cut.length)) / 8;
-        let end = target.offset + cut.length;
-        let write_end = active.write_end(end, *typical_bytes);
+        let write_end = active.write_end(next, *typical_bytes);
         let slices = cut.io_slices(&header, &flight, write_end.saturating_sub(end));
         let start = Instant::now();
         file.write_sectors_at(&slices, target.offset)
@@ -291,10 +318,10 @@ impl<D: Disk> Journal<D> {
         file.sync_data().map_err(error)?;
         if write_end > active.written_end {
             active.written_end = write_end;
-            self.counts.zeroed(write_end.saturating_sub(sectors(end)));
+            self.counts.zeroed(write_end.saturating_sub(next));
         }
         let before = active.left();
-        active.offset += sectors(cut.length);
+        active.offset = next;
         writing(&self.directory).commit(
             &active.segment,
             cut.runs(),
@@ -305,15 +332,17 @@ impl<D: Disk> Journal<D> {
         *number += 1;
         *previous = segment;
         self.has_left(active, before);
-        self.counts
-            .batch(u64::from(cut.records), sectors(cut.length), start.elapsed());
-        Ok(())
+        self.counts.batch(
+            u64::from(cut.records),
+            next - target.offset,
+            start.elapsed(),
+        );
+        Ok(next - target.offset)
     }
 
     /// Advances the committed marks over the records of a batch whose sync returned.
     fn publish(&self, cut: &Cut, commit: &mut Commit) {
         commit.records += u64::from(cut.records);
-        commit.bytes += sectors(cut.length);
         for (shard, run) in cut.runs() {
             self.marks.of(shard).commit(run.last);
             commit.shards.insert(shard, run.last);

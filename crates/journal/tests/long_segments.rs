@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use common::Kept;
-use menzil_journal::{Journal, Options, OsDisk, repair};
+use menzil_journal::{Journal, Options, OsDisk, repair, verify};
 use menzil_model::{Class, Position, ShardId};
 
 const SHARD: ShardId = ShardId(1);
@@ -167,4 +167,65 @@ fn a_deferred_record_is_committed_once_somebody_waits_for_it() {
     assert!(!is_due(), "the first is committed already");
     journal.hurry();
     assert!(is_due());
+}
+
+/// The offsets of the batches in the first segment.
+fn batch_offsets(directory: &Directory) -> Vec<u64> {
+    let bytes = fs::read(directory.0.join("segment-0000000001")).unwrap();
+    let sectors = (0..).step_by(512).zip(bytes.chunks(512));
+    let batches = sectors.filter(|(_, sector)| sector.starts_with(b"mBat"));
+    batches.map(|(offset, _)| offset).collect()
+}
+
+#[test]
+fn a_long_batch_ends_on_a_page_and_a_backlog_is_split() {
+    let directory = Directory::new("pages");
+    let (journal, _) = directory.open();
+    write(&journal, &[1, 17, 1, 2500, 1]);
+    let offsets = [512, 3072, 40_960, 43_520, 2_146_304, 4_247_552, 5_132_288];
+    assert_eq!(batch_offsets(&directory), offsets);
+    let indexes: Vec<u64> = (1..=2520).collect();
+    for (index, read) in indexes.iter().zip(journal.read_many(SHARD, &indexes)) {
+        assert_eq!(read.unwrap(), payload(*index));
+    }
+    assert_eq!(
+        journal
+            .read(Position {
+                shard: SHARD,
+                index: 19
+            })
+            .unwrap(),
+        payload(19)
+    );
+}
+
+#[test]
+fn the_damaged_header_of_a_long_batch_costs_no_record() {
+    let directory = Directory::new("header");
+    write(&directory.open().0, &[1, 17, 1]);
+    directory.damage(batch_offsets(&directory)[1], b"damage");
+    let disk = OsDisk::new(&directory.0).unwrap();
+    let report = verify(&disk).unwrap();
+    assert_eq!((report.records, report.harmless.len()), (19, 1));
+    assert_eq!((report.quarantined, report.refusals), (vec![], vec![]));
+    assert_eq!(directory.open().1.payloads(1).len(), 19);
+    repair(&disk).unwrap();
+    let report = verify(&disk).unwrap();
+    assert_eq!((report.records, report.harmless), (19, vec![]));
+}
+
+#[test]
+fn the_start_of_a_long_backlog_is_committed_before_its_end() {
+    let directory = Directory::new("parts");
+    let (journal, _) = directory.open();
+    for index in 1..=2500 {
+        journal.append(SHARD, Class::Message, 1, |bytes| {
+            bytes.extend(payload(index));
+        });
+    }
+    journal.close();
+    let mut committed = Vec::new();
+    let ran = journal.run(|commit| committed.push(commit.shards[&SHARD]));
+    ran.unwrap();
+    assert_eq!(committed, [1033, 2066, 2500]);
 }
