@@ -92,9 +92,12 @@ mod verify;
 mod vhosts;
 mod watermarks;
 
+use std::sync::Arc;
+
 use axum::Router;
 use axum::http::{Method, StatusCode};
 use axum::response::IntoResponse as _;
+use tower_service::Service as _;
 
 pub use admin::Admin;
 pub use metrics::metrics_router;
@@ -188,16 +191,27 @@ fn resources() -> Routes {
 
 /// The whole API of that node. A member of a cluster also begins to answer other nodes.
 pub fn router(admin: &Admin) -> Router {
-    let (router, described) = resources().split_for_parts();
-    let router = router
-        .merge(docs::routes(described))
-        .merge(console::routes())
-        .fallback(async || ApiError::not_found())
-        .method_not_allowed_fallback(other_method)
-        .with_state(admin.clone());
+    // Building the routes takes time and memory, so it waits for the first request.
+    let (state, built) = (admin.clone(), Arc::new(tokio::sync::OnceCell::new()));
+    let router = Router::new().fallback(async move |request: axum::extract::Request| {
+        let build = || tokio::task::spawn_blocking(move || handlers(state));
+        match built.get_or_try_init(build).await {
+            Ok(handlers) => handlers.clone().call(request).await.into_response(),
+            Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+        }
+    });
     let router = dispatch::around(admin, router);
     let watchable = live::Watchable(router.clone());
     router.layer(axum::Extension(watchable))
+}
+
+fn handlers(admin: Admin) -> Router {
+    Router::from(resources())
+        .merge(docs::routes(|| resources().into_openapi()))
+        .merge(console::routes())
+        .fallback(async || ApiError::not_found())
+        .method_not_allowed_fallback(other_method)
+        .with_state(admin)
 }
 
 /// The router adds the header `Allow`, which is all that `OPTIONS` asks for.

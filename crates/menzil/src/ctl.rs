@@ -12,6 +12,13 @@ use crate::{Failure, hash_password};
 /// The command line. Where it is wrong the process ends, for `ctl` with rabbitmqctl's code.
 pub(crate) fn parse() -> Cli {
     let words: Vec<OsString> = std::env::args_os().collect();
+    // The definitions of all other commands would delay a server's start and stay in its memory.
+    if words.get(1).is_some_and(|word| word == "server")
+        && let Ok(ServerLine { arguments }) = ServerLine::try_parse_from(words.iter().skip(1))
+    {
+        let command = crate::cli::Command::Server(arguments);
+        return Cli { command };
+    }
     Cli::try_parse_from(&words).unwrap_or_else(|error| {
         if error.use_stderr() && words.get(1).is_some_and(|word| word == "ctl") {
             // With stderr closed there is nobody left to tell.
@@ -30,6 +37,12 @@ pub(crate) fn parse() -> Cli {
         }
         error.exit()
     })
+}
+
+#[derive(clap::Parser)]
+struct ServerLine {
+    #[command(flatten)]
+    arguments: crate::cli::ServerArguments,
 }
 
 pub(crate) fn run(arguments: Arguments) -> Result<(), Failure> {

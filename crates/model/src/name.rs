@@ -27,7 +27,7 @@ impl Name {
 
     /// The empty name.
     pub fn empty() -> Self {
-        Self(Arc::from(&[][..]))
+        Self(Arc::default())
     }
 
     /// The bytes as on the wire.

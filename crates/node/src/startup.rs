@@ -180,6 +180,7 @@ impl Startup {
 
 /// The last step before clients connect, once the definitions file has been imported.
 pub fn finish(node: &Node, rules: Option<&TopicRules>) {
+    menzil_heap::trim();
     monitor::watermarks::adjust(node);
     review::after_reload(node, rules);
 }

@@ -1,10 +1,11 @@
 //! The API reference: `/api/openapi.json`, and a self-contained page that displays it.
 
+use std::sync::OnceLock;
+
 use axum::Router;
-use axum::http::header;
+use axum::http::{StatusCode, header};
 use axum::response::Redirect;
 use axum::routing::{MethodRouter, get};
-use bytes::Bytes;
 use serde_json::{Value, json};
 use utoipa::openapi::path::{Operation, ParameterBuilder, ParameterIn};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
@@ -15,11 +16,17 @@ use super::error::ErrorBody;
 
 mod parameters;
 
-pub(super) fn routes(described: OpenApi) -> Router<super::Admin> {
-    let document = document(described);
+pub(super) fn routes(describe: fn() -> OpenApi) -> Router<super::Admin> {
+    static DOCUMENT: OnceLock<String> = OnceLock::new();
+    let document = move || DOCUMENT.get_or_init(|| document(describe())).as_str();
+    let document = async move || {
+        let built = tokio::task::spawn_blocking(document).await;
+        let built = built.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR);
+        built.map(|text| ([(header::CONTENT_TYPE, "application/json")], text))
+    };
     Router::new()
         .route("/api", get(async || Redirect::temporary("/api/docs")))
-        .route("/api/openapi.json", file("application/json", document))
+        .route("/api/openapi.json", get(document))
         .route(
             "/api/docs",
             file("text/html; charset=utf-8", include_str!("docs/page.html")),
@@ -34,8 +41,8 @@ pub(super) fn routes(described: OpenApi) -> Router<super::Admin> {
         )
 }
 
-fn file(content_type: &'static str, content: impl Into<Bytes>) -> MethodRouter<super::Admin> {
-    get(([(header::CONTENT_TYPE, content_type)], content.into()))
+fn file(content_type: &'static str, content: &'static str) -> MethodRouter<super::Admin> {
+    get(([(header::CONTENT_TYPE, content_type)], content))
 }
 
 fn document(described: OpenApi) -> String {
