@@ -9,7 +9,7 @@ mod shard_log;
 
 use std::sync::Arc;
 
-use menzil_journal::{Journal, OsDisk, StorageError};
+use menzil_journal::{Commit, Journal, OsDisk, StorageError};
 use menzil_model::{Class, ShardId};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
@@ -132,9 +132,9 @@ impl CommitLog {
     }
 
     /// Commits records until the journal is closed or fails, and calls `on_commit` after each sync.
-    pub(crate) fn run(&self, mut on_commit: impl FnMut()) -> Result<(), StorageError> {
-        self.journal.run(|_| {
-            on_commit();
+    pub(crate) fn run(&self, mut on_commit: impl FnMut(&Commit)) -> Result<(), StorageError> {
+        self.journal.run(|commit| {
+            on_commit(commit);
             self.notify();
         })
     }

@@ -9,7 +9,7 @@ pub(crate) use replicas::checkpoint_replica;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use menzil_base::log;
 use menzil_cluster::write_checkpoint_fact;
@@ -24,6 +24,8 @@ use crate::alarms::Alarm;
 pub(crate) enum Call {
     /// Everybody pauses until the reserve is renewed.
     Renew,
+    /// The journal has grown by a part of [`early_bytes`].
+    Grown,
     Stop,
 }
 
@@ -34,6 +36,7 @@ struct Last {
     /// How much the checkpoints took.
     size: u64,
     at_ms: u64,
+    took_ms: u64,
     /// When spare segments were last trimmed.
     trimmed_ms: u64,
 }
@@ -44,6 +47,7 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<Call>) {
         bytes: node.journal.counters().bytes,
         size: 0,
         at_ms: node.clock.now_ms(),
+        took_ms: 0,
         trimmed_ms: node.clock.now_ms(),
     };
     loop {
@@ -55,9 +59,16 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<Call>) {
             .sum();
         node.journal
             .expect_checkpoint_bytes(expected + of_followers + node.catalog.checkpoint_bytes());
-        match calls.recv_timeout(LOOK_EVERY) {
+        let until = Instant::now() + LOOK_EVERY;
+        let call = loop {
+            match calls.recv_timeout(until.saturating_duration_since(Instant::now())) {
+                Ok(Call::Grown) if !last.is_due(node) => {}
+                call => break call,
+            }
+        };
+        match call {
             Ok(Call::Renew) => node.pause.end(renew_reserve(node)),
-            Err(RecvTimeoutError::Timeout) => {}
+            Ok(Call::Grown) | Err(RecvTimeoutError::Timeout) => {}
             Ok(Call::Stop) | Err(RecvTimeoutError::Disconnected) => return,
         }
         if !node.journal.is_overdrawn() {
@@ -67,14 +78,21 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<Call>) {
             renew_reserve(node);
         }
         if last.is_due(node) {
-            let before = node.journal.counters();
+            let (before, began_ms) = (node.journal.counters(), node.clock.now_ms());
             checkpoint_all(node);
             last.bytes = before.bytes;
             last.size = node.journal.counters().checkpoint_bytes - before.checkpoint_bytes;
             last.at_ms = node.clock.now_ms();
+            last.took_ms = last.at_ms.saturating_sub(began_ms);
         }
         last.trim(node);
     }
+}
+
+/// A quick checkpoint is written after this much data already, which shortens recovery. In a
+/// cluster it is not, because a follower that lags behind a checkpoint needs a snapshot.
+pub(crate) fn early_bytes(node: &Node) -> Option<u64> {
+    (node.cluster.is_none()).then_some(node.settings.checkpoint_bytes.0 / 8)
 }
 
 impl Last {
@@ -91,6 +109,8 @@ impl Last {
         let costs = self.size.saturating_mul(2);
         let unneeded = node.journal.unneeded_bytes();
         bytes >= node.settings.checkpoint_bytes.0.saturating_add(costs)
+            || early_bytes(node).is_some_and(|early| bytes >= early.saturating_add(costs))
+                && age_ms >= self.took_ms * EARLY_PAUSE_FACTOR
             || bytes > 0 && age_ms >= age_ms_max
             || unneeded > costs && age_ms >= RECLAIM_AGE_MS
     }
@@ -206,6 +226,8 @@ const WITHOUT_COUNTS: &str =
 const NOT_MADE: &str = "checkpoint failed; it will be retried";
 /// The two that it takes, and two that may begin before the writer has changed its segment.
 const RENEWAL_ROUNDS: usize = 4;
+/// Early checkpoints take at most about a tenth of the checkpointer's time.
+const EARLY_PAUSE_FACTOR: u64 = 10;
 const FULL_AGE_MS_MAX: u64 = 1000;
 /// How long what can be set free waits for its checkpoint at most.
 const RECLAIM_AGE_MS: u64 = 3000;

@@ -3,8 +3,10 @@
 //! Invariant: a failed write or sync ends the process, so nothing it covered is acknowledged.
 
 use std::sync::Arc;
+use std::sync::mpsc::Sender;
 use std::time::Instant;
 
+use super::checkpointer::{Call, early_bytes};
 use menzil_base::fatal::stop_node;
 use menzil_journal::StorageError;
 
@@ -13,9 +15,15 @@ use super::shard_driver::Touched;
 
 /// Runs the journal until it is closed. A failed write or sync ends the process: what it
 /// covered may or may not be on disk, so nobody may be told that it is.
-pub(crate) fn commit_loop(node: &Arc<Node>) {
-    let mut released = Touched::new();
-    let done = node.log.run(|| {
+pub(crate) fn commit_loop(node: &Arc<Node>, checkpointer: &Sender<Call>) {
+    let (mut released, mut grown_bytes) = (Touched::new(), 0);
+    let done = node.log.run(|commit| {
+        grown_bytes += commit.bytes;
+        if early_bytes(node).is_some_and(|early| grown_bytes >= early / 4) {
+            grown_bytes = 0;
+            // It is gone only during shutdown.
+            drop(checkpointer.send(Call::Grown));
+        }
         if let Some(cluster) = &node.cluster {
             cluster.inbox.wake();
         } else {

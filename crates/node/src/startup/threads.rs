@@ -33,8 +33,9 @@ impl Threads {
                 work(node);
             })
         };
+        let call = stop_checkpointer.clone();
         Ok(Self {
-            commit: spawn("journal", Box::new(|node| commit_loop(&node)))?,
+            commit: spawn("journal", Box::new(move |node| commit_loop(&node, &call)))?,
             fetchers: (0..node.settings.read_threads)
                 .map(|_| spawn("reader", Box::new(|node| fetcher::fetch_loop(&node))))
                 .collect::<io::Result<_>>()?,
