@@ -29,6 +29,8 @@ import rawamqp  # noqa: E402
 Result = dict[str, Any]
 MOSQUITTO_BINARY = "/usr/sbin/mosquitto"
 RUN_SECONDS_MAX = 120
+# After large files are deleted, a virtual disk stalls for up to 300 ms some seconds later.
+SETTLE_SECONDS, SETTLE_BYTES = 3, 300 << 20
 OUT = ROOT / "target" / "bench"
 CLIENTS = Path(__file__).resolve().parent / "clients"
 
@@ -177,7 +179,9 @@ class Runner:
     def run(self, case: Case, name: str) -> Result:
         try:
             if name == MACHINE:
-                return self.generate(self._arguments(case))[case.row]
+                result = self.generate(self._arguments(case))[case.row]
+                time.sleep(SETTLE_SECONDS if case.tool == "disk" else 0)
+                return result
             if other := self.others.get((name, case.protocol)):
                 return self._load(case, name, other.arguments(), other.pid)
             with self._node(case, name) as node:
@@ -196,6 +200,8 @@ class Runner:
         node, keep, tls = None if fresh else self.shared.pop(key, None), False, None if fresh else self.tls
         try:
             if node is None:
+                if case.memory and name in self.menzils:
+                    evict(self.menzils[name])
                 node = (Menzil(self.menzils[name], case.settings, tls) if name in self.menzils
                         else Mosquitto(case.persistence, tls) if name == MOSQUITTO else RabbitMq(tls))
                 node.start()
@@ -253,7 +259,16 @@ def recover(node: Any, confirmed: int) -> Result:
 
 def discard(node: Any) -> None:
     node.kill9()
+    size = sum(path.stat().st_size for path in node.data.rglob("*"))
     node.close()
+    time.sleep(SETTLE_SECONDS if size > SETTLE_BYTES else 0)
+
+
+def evict(binary: Path) -> None:
+    """Drops it from the page cache. A newly written file is mapped in large pages, which count as resident."""
+    with binary.open("rb") as file:
+        os.fsync(file.fileno())
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def output_of(command: list[str]) -> Any:
