@@ -139,6 +139,8 @@ pub struct Settings {
     pub delivery_credit_bytes: Size,
     /// Size of unsent replies at which the server stops reading from a client. Default 1 MiB.
     pub outbox_bytes_max: Size,
+    /// Read a rapid stream of small writes about once a millisecond. Default true.
+    pub gather_small_writes: bool,
 
     /// Virtual host of MQTT clients. Default empty, which means the first of `virtual_hosts`.
     pub mqtt_virtual_host: String,
@@ -479,6 +481,7 @@ impl Default for Settings {
             assembling_bytes_per_node: Size::mib(1024),
             delivery_credit_bytes: Size::mib(1),
             outbox_bytes_max: Size::mib(1),
+            gather_small_writes: true,
             mqtt_virtual_host: String::new(),
             mqtt_exchange: "amq.topic".to_owned(),
             mqtt_translation: Translation::default(),

@@ -1,4 +1,7 @@
-//! One function of the C library, apart so that every other crate can forbid `unsafe`.
+//! Calls of the C library that no dependency wraps, apart so that every other crate can forbid
+//! `unsafe`.
+
+use std::os::fd::BorrowedFd;
 
 /// Gives free pages of the heap back to the system. glibc keeps those that lie between pages in
 /// use, so that a drained broker would look as large as it ever was.
@@ -11,4 +14,20 @@ pub fn trim() {
         }
         malloc_trim(0);
     }
+}
+
+/// Sets `SO_RCVLOWAT`: the socket counts as readable only with that many bytes. Returns whether it
+/// did. Only Linux (since 4.18) wakes a reader when the mark is lowered, so other systems refuse.
+pub fn set_receive_low_water(socket: BorrowedFd<'_>, bytes: u16) -> bool {
+    use std::os::fd::AsRawFd as _;
+
+    let bytes = libc::c_int::from(bytes);
+    let (value, length) = (
+        (&raw const bytes).cast(),
+        size_of_val(&bytes) as libc::socklen_t,
+    );
+    let (level, name) = (libc::SOL_SOCKET, libc::SO_RCVLOWAT);
+    // SAFETY: the descriptor is open, and `value` points to `length` bytes that outlive the call.
+    cfg!(target_os = "linux")
+        && unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, value, length) } == 0
 }

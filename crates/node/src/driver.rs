@@ -311,6 +311,12 @@ impl Node {
         self.wake_connections();
     }
 
+    /// Makes every task and connection begin to stop.
+    pub fn begin_stop(&self) {
+        self.stopping.send_replace(true);
+        self.wake_connections();
+    }
+
     /// Completes when the server begins to stop.
     pub async fn stopped(&self) {
         let _ = self

@@ -1,7 +1,7 @@
 //! The connection loop, shared by all protocols.
 //!
-//! Each connection is one task. It wakes for input, for room in a full socket, for its timer, for a
-//! notification on its link and for shutdown, but never for a message: the thread that produces
+//! Each connection is one task. It wakes for input, for room in a full socket, for its timer and for
+//! a notification on its link, but never for a message: the thread that produces
 //! output writes it. A protocol supplies the decisions by implementing [`Handler`].
 //!
 //! Invariant: the shard is never locked across an await.
@@ -9,6 +9,7 @@
 mod batch;
 mod blocked;
 mod boundary;
+mod gathering;
 pub(crate) mod isolation;
 mod pipe;
 mod route;
@@ -239,12 +240,21 @@ impl<H: Handler> Task<H> {
 
     async fn serve(&mut self) -> End<H::CloseReason> {
         let link = Arc::clone(&self.0.state().link);
-        let mut stopping = self.0.state().node.stopping.subscribe();
+        let mut gathering = gathering::Gathering::new(std::time::Instant::now());
+        // It stays registered between reads.
+        let mut woken = pin!(link.wake.notified());
         let mut timer = pin!(tokio::time::sleep_until(deadline(&mut self.0)));
         let (mut is_stopping, mut is_paused, mut yields) = (false, false, false);
+        let mut gathers = false;
+        if *self.0.state().node.stopping.borrow() {
+            link.wake.notify_one();
+        }
         loop {
             if let Some(end) = self.0.state().end.take() {
                 return end;
+            }
+            if std::mem::take(&mut gathers) {
+                Box::pin(gathering::wait(link.socket().as_ref())).await;
             }
             if std::mem::take(&mut yields) {
                 // A long backlog takes many rounds; other tasks run in between.
@@ -276,31 +286,43 @@ impl<H: Handler> Task<H> {
             arm(timer.as_mut(), deadline(&mut self.0));
             let writes = link.blocked.load(Ordering::Acquire);
             tokio::select! {
-                () = poll_fn(|cx| self.poll_read(cx)), if !is_paused => {}
-                _ = link.socket().writable(), if writes => {
+                bytes = poll_fn(|cx| self.poll_read(cx)), if !is_paused => {
+                    gathers = self.0.state().node.settings.gather_small_writes
+                        && gathering.after_read(bytes, std::time::Instant::now);
+                }
+                _ = poll_fn(|cx| link.socket().as_ref().poll_write_ready(cx)), if writes => {
                     link.blocked.store(false, Ordering::Release);
                     self.0.state().flush();
                 }
-                () = link.wake.notified() => {
-                    self.on_wake();
+                () = woken.as_mut() => {
+                    woken.set(link.wake.notified());
+                    if !is_stopping && *self.0.state().node.stopping.borrow() {
+                        is_stopping = true;
+                        self.0.close(ServerClose::Shutdown);
+                        link.wake.notify_one();
+                    } else {
+                        self.on_wake();
+                    }
                     yields = true;
                 }
                 () = timer.as_mut() => on_timer(&mut self.0),
-                _ = stopping.wait_for(|stopping| *stopping), if !is_stopping => {
-                    is_stopping = true;
-                    self.0.close(ServerClose::Shutdown);
-                }
             }
         }
     }
 
-    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    /// Reads and processes input. Returns how many bytes.
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<usize> {
         state::with_buffer(|buffer| {
-            match ready!(self.0.state().poll_read(cx, buffer)) {
-                Ok(bytes) => receive(&mut self.0, bytes),
-                Err(why) => self.0.state().abort(&why),
-            }
-            Poll::Ready(())
+            Poll::Ready(match ready!(self.0.state().poll_read(cx, buffer)) {
+                Ok(bytes) => {
+                    receive(&mut self.0, bytes);
+                    bytes.len()
+                }
+                Err(why) => {
+                    self.0.state().abort(&why);
+                    0
+                }
+            })
         })
     }
 

@@ -134,7 +134,7 @@ impl Server {
             let mut tasks = spawn_tasks(&node);
             tasks.push(tokio::spawn(Arc::clone(&ingest).run()));
             if !member::wait_for_second_voter(&node, &mut stop).await {
-                node.stopping.send_replace(true);
+                node.begin_stop();
                 return Ok(None);
             }
             let statistics = http::Socket::bind(&node.settings.data_dir);
@@ -299,7 +299,7 @@ const OTHER_FILES: u64 = 128;
 /// Connections say goodbye, a bounded time long.
 async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
     let node = &admin.node;
-    node.stopping.send_replace(true);
+    node.begin_stop();
     // First, so that the clients find a leader when they reconnect to another node.
     let own = Arc::clone(node);
     let hand_over = move || {

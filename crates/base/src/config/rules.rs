@@ -97,6 +97,7 @@ const RULES: &[(&str, Rule)] = &[
     ),
     ("delivery_credit_bytes", Rule::Bytes(4 * KIB, GIB)),
     ("outbox_bytes_max", Rule::Bytes(4 * KIB, GIB)),
+    ("gather_small_writes", Rule::Truth),
     ("mqtt_virtual_host", Rule::Text),
     ("mqtt_exchange", Rule::Text),
     ("mqtt_translation", Rule::OneOf(&["reversible", "plain"])),

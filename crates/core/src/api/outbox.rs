@@ -39,6 +39,15 @@ impl Sending {
         self.0.slices(slices);
     }
 
+    /// What to send next, if all of it is in one piece.
+    #[inline]
+    pub fn contiguous(&self) -> Option<&[u8]> {
+        self.0
+            .tail
+            .get(self.0.sent..)
+            .filter(|_| self.0.parts.is_empty())
+    }
+
     /// That many bytes were sent. Returns the credit of the deliveries that have left.
     pub fn advance(&mut self, count: usize) -> u64 {
         self.0.advance(count)

@@ -394,10 +394,13 @@ impl Link {
     fn write_plain(&self, sending: &mut Sending) -> bool {
         let mut has_sent = false;
         while sending.pending_bytes() > 0 {
-            let mut slices = Vec::with_capacity(SLICES);
-            sending.transmit(&mut slices);
-            let written = self.writer.try_write(&slices);
-            drop(slices);
+            let written = if let Some(bytes) = sending.contiguous() {
+                self.writer.try_write(&[IoSlice::new(bytes)])
+            } else {
+                let mut slices = Vec::new();
+                sending.transmit(&mut slices);
+                self.writer.try_write(&slices)
+            };
             let Some(count) = self.written(written) else {
                 break;
             };
@@ -466,6 +469,3 @@ impl Link {
         }
     }
 }
-
-/// Small batches lie in one piece.
-const SLICES: usize = 4;
