@@ -214,7 +214,8 @@ def machine() -> str:
 
 def description(run: dict[str, Any]) -> str:
     text = (f"Measured on {run['date']} at commit {run['commit']}, with {run['peers']}. Figures are medians of "
-            f"{run['rounds']} rounds of {run['seconds']:g} s, except those marked ¹. The machine: {run['machine']}.")
+            f"{run['rounds']} round{'s' * (run['rounds'] > 1)} of {run['seconds']:g} s, except those marked ¹. "
+            f"The machine: {run['machine']}.")
     if "disk" in run:
         text += (f" Its disk completed {number(run['disk']['per_second'])} syncs of 4 KiB per second. A bare loopback "
                  f"echo took {number(P50.of(run['loopback']))} µs (p50) and "
