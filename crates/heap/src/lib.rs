@@ -2,6 +2,7 @@
 //! `unsafe`.
 
 use std::os::fd::BorrowedFd;
+use std::sync::LazyLock;
 
 /// Gives free pages of the heap back to the system. glibc keeps those that lie between pages in
 /// use, so that a drained broker would look as large as it ever was.
@@ -28,6 +29,12 @@ pub fn set_receive_low_water(socket: BorrowedFd<'_>, bytes: u16) -> bool {
     );
     let (level, name) = (libc::SOL_SOCKET, libc::SO_RCVLOWAT);
     // SAFETY: the descriptor is open, and `value` points to `length` bytes that outlive the call.
-    cfg!(target_os = "linux")
+    *WAKES_ON_LOWERING
         && unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, value, length) } == 0
 }
+
+static WAKES_ON_LOWERING: LazyLock<bool> = LazyLock::new(|| {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let mut numbers = (release.split(|c: char| !c.is_ascii_digit())).map(|n| n.parse::<u32>().ok());
+    (numbers.next().flatten(), numbers.next().flatten()) >= (Some(4), Some(18))
+});

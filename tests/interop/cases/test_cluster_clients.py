@@ -225,6 +225,12 @@ def test_local_random_prefers_the_node_of_the_publisher(scene):
         assert {conn.expect(1, "basic.deliver", timeout=WAIT).body for _ in range(20)} == {b"%d" % number}
 
 
+def clear_disk_alarm(node):
+    """Waits until it has cleared, or the next test could find a majority without disk space."""
+    node.ctl("set_disk_free_limit", "50MB")
+    until(lambda: not any(one["alarms"] for one in node.status()["nodes"]))
+
+
 @scenario()
 def test_a_majority_without_disk_space_blocks_publishers(scene):
     conn = scene.amqp(scene.entry)
@@ -232,7 +238,7 @@ def test_a_majority_without_disk_space_blocks_publishers(scene):
     conn.call(1, "confirm.select")
     before = scene.leader.log.count("too few cluster nodes have disk space")
     for node in (scene.entry, scene.third):
-        scene.cleanup.callback(node.ctl, "set_disk_free_limit", "50MB")
+        scene.cleanup.callback(clear_disk_alarm, node)
         node.ctl("set_disk_free_limit", "1000000GB")
     until(lambda: scene.leader.log.count("too few cluster nodes have disk space") > before)
     conn.publish(1, "", scene.name, b"", PERSISTENT)

@@ -24,8 +24,11 @@ use crate::alarms::Alarm;
 pub(crate) enum Call {
     /// Everybody pauses until the reserve is renewed.
     Renew,
-    /// The journal has grown by a part of [`early_bytes`].
-    Grown,
+    /// The journal has grown by a part of [`early_bytes`]. No other is sent while this token lives,
+    /// so calls do not pile up during a slow checkpoint.
+    Grown {
+        _token: Arc<()>,
+    },
     Stop,
 }
 
@@ -62,13 +65,13 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<Call>) {
         let until = Instant::now() + LOOK_EVERY;
         let call = loop {
             match calls.recv_timeout(until.saturating_duration_since(Instant::now())) {
-                Ok(Call::Grown) if !last.is_due(node) => {}
+                Ok(Call::Grown { .. }) if !last.is_due(node, expected) => {}
                 call => break call,
             }
         };
         match call {
             Ok(Call::Renew) => node.pause.end(renew_reserve(node)),
-            Ok(Call::Grown) | Err(RecvTimeoutError::Timeout) => {}
+            Ok(Call::Grown { .. }) | Err(RecvTimeoutError::Timeout) => {}
             Ok(Call::Stop) | Err(RecvTimeoutError::Disconnected) => return,
         }
         if !node.journal.is_overdrawn() {
@@ -77,7 +80,7 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<Call>) {
             // A follower has no client that would ask for it.
             renew_reserve(node);
         }
-        if last.is_due(node) {
+        if last.is_due(node, expected) {
             let (before, began_ms) = (node.journal.counters(), node.clock.now_ms());
             checkpoint_all(node);
             last.bytes = before.bytes;
@@ -89,14 +92,15 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<Call>) {
     }
 }
 
-/// A quick checkpoint is written after this much data already, which shortens recovery. In a
-/// cluster it is not, because a follower that lags behind a checkpoint needs a snapshot.
+/// A quick checkpoint of a state below this size is written after this much data already, which
+/// shortens recovery. In a cluster it is not, because a follower that lags behind a checkpoint
+/// needs a snapshot.
 pub(crate) fn early_bytes(node: &Node) -> Option<u64> {
     (node.cluster.is_none()).then_some(node.settings.checkpoint_bytes.0 / 8)
 }
 
 impl Last {
-    fn is_due(&self, node: &Node) -> bool {
+    fn is_due(&self, node: &Node, state_bytes: u64) -> bool {
         let bytes = node.journal.counters().bytes.saturating_sub(self.bytes);
         let age_ms = node.clock.now_ms().saturating_sub(self.at_ms);
         // On a full disk each checkpoint may set segments free that consumers have drained.
@@ -108,8 +112,9 @@ impl Last {
         // A large state is not written again for little.
         let costs = self.size.saturating_mul(2);
         let unneeded = node.journal.unneeded_bytes();
+        let is_early = |early: u64| state_bytes <= early && bytes >= early.saturating_add(costs);
         bytes >= node.settings.checkpoint_bytes.0.saturating_add(costs)
-            || early_bytes(node).is_some_and(|early| bytes >= early.saturating_add(costs))
+            || early_bytes(node).is_some_and(is_early)
                 && age_ms >= self.took_ms * EARLY_PAUSE_FACTOR
             || bytes > 0 && age_ms >= age_ms_max
             || unneeded > costs && age_ms >= RECLAIM_AGE_MS

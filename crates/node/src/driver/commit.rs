@@ -17,12 +17,17 @@ use super::shard_driver::Touched;
 /// covered may or may not be on disk, so nobody may be told that it is.
 pub(crate) fn commit_loop(node: &Arc<Node>, checkpointer: &Sender<Call>) {
     let (mut released, mut grown_bytes) = (Touched::new(), 0);
+    let token = Arc::new(());
     let done = node.log.run(|commit| {
         grown_bytes += commit.bytes;
-        if early_bytes(node).is_some_and(|early| grown_bytes >= early / 4) {
+        if early_bytes(node).is_some_and(|early| grown_bytes >= early / 4)
+            && Arc::strong_count(&token) == 1
+        {
             grown_bytes = 0;
             // It is gone only during shutdown.
-            drop(checkpointer.send(Call::Grown));
+            drop(checkpointer.send(Call::Grown {
+                _token: Arc::clone(&token),
+            }));
         }
         if let Some(cluster) = &node.cluster {
             cluster.inbox.wake();
