@@ -16,6 +16,6 @@ USER 10001
 ENV MENZIL_DEFAULTS=/usr/local/lib/menzil/defaults.toml \
     MENZIL_SOCKET_LINK=/dev/shm/menzil.sock
 VOLUME /var/lib/menzil
-EXPOSE 5672 1883 15672 15692
+EXPOSE 5672 1883 5552 15672 15692
 HEALTHCHECK --start-period=5m CMD ["menzil", "ctl", "ping"]
 ENTRYPOINT ["docker-entrypoint.sh"]

@@ -15,7 +15,7 @@ TEST := cargo test --workspace --all-features --locked
 
 .PHONY: run quick build deb test lint lint-python unit tiny debug wire interop instructions conformance backends docs
 .PHONY: console-check console-test bench bench-client bench-documents differential soak soak-random soak-tests
-.PHONY: soak-client bench-cluster cluster
+.PHONY: soak-client bench-cluster bench-streams cluster
 
 run: quick
 	$(QUICK) server
@@ -91,12 +91,16 @@ bench: build
 	scripts/bench --before $(BEFORE) $(foreach broker,$(OTHER),--other '$(broker)')
 	$(MAKE) bench-documents
 	$(MAKE) bench-cluster
+	$(MAKE) bench-streams
 
 bench-client: quick
 	scripts/bench-client
 
 bench-cluster: build
 	scripts/bench-cluster --write
+
+bench-streams: build
+	scripts/bench-streams --write
 
 bench-documents:
 	cargo build --profile quick --locked -p menzil -p menzil-documents --bins --example bare_insert

@@ -12,6 +12,7 @@ spec:
   ports:
     - {name: amqp, port: 5672}
     - {name: mqtt, port: 1883}
+    - {name: stream, port: 5552}
     - {name: http, port: 15672}
     - {name: metrics, port: 15692}
 ---
@@ -104,6 +105,7 @@ spec:
           ports:
             - {name: amqp, containerPort: 5672}
             - {name: mqtt, containerPort: 1883}
+            - {name: stream, containerPort: 5552}
             - {name: http, containerPort: 15672}
             - {name: metrics, containerPort: 15692}
             - {name: cluster, containerPort: 25672}

@@ -151,3 +151,28 @@ test('a user is offered exactly what the permissions allow', async ({ page, brok
   await broker.api('PATCH', 'users/ada', { tags: 'administrator' });
   await expect(page.getByRole('link', { name: 'Users' })).toBeVisible();
 });
+
+test('a stream shows its lag, and its messages by offset and time', async ({ page, broker, open }) => {
+  const channel = await broker.channel();
+  await channel.assertQueue('events', { arguments: { 'x-queue-type': 'stream' } });
+  for (let number = 0; number < 60; number++) channel.sendToQueue('events', Buffer.from(`event ${number}`));
+  await channel.waitForConfirms();
+  await channel.prefetch(10);
+  await channel.consume('events', () => {}, { consumerTag: 'slow', arguments: { 'x-stream-offset': 'first' } });
+  await open('#/queues/%2F/events?tab=consumers');
+  await expect(page.getByRole('row', { name: /slow/ }).getByRole('cell').last()).toHaveText('50');
+  await expect(page.getByRole('button', { name: 'Purge' })).toHaveCount(0);
+  await expectAccessible(page);
+  await open('#/queues/%2F/events?tab=messages');
+  await page.getByRole('link', { name: 'Next' }).click();
+  await expect(names(page).first()).toHaveText('25');
+  await page.getByLabel('From offset').fill('57');
+  await page.keyboard.press('Enter');
+  await expect(names(page)).toHaveText(['57', '58', '59']);
+  await expectAccessible(page);
+  await page.getByLabel('From time').fill('2099-01-01T00:00');
+  await expect(page.getByText('no messages from here on')).toBeVisible();
+  await page.getByLabel('From time').fill('2001-01-01T00:00');
+  await page.getByRole('button', { name: 'Show offset 7' }).click();
+  await expect(page.getByRole('dialog')).toContainText('event 7');
+});

@@ -271,8 +271,8 @@ def evict(binary: Path) -> None:
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def output_of(command: list[str]) -> Any:
-    done = subprocess.run(command, capture_output=True, text=True, timeout=RUN_SECONDS_MAX)
+def output_of(command: list[str], seconds_max: int = RUN_SECONDS_MAX) -> Any:
+    done = subprocess.run(command, capture_output=True, text=True, timeout=seconds_max)
     if done.returncode:
         raise CaseFailed(f"exit code {done.returncode}: {done.stderr.strip()}")
     return json.loads(done.stdout)

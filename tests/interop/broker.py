@@ -6,6 +6,7 @@ ended by that group's id; everything it wrote lies in one temporary folder that 
 """
 
 import base64
+import functools
 import http.client
 import json
 import os
@@ -64,6 +65,12 @@ def end_group(process, how=signal.SIGTERM, patience=30):
             continue
 
 
+@functools.cache
+def has_streams(binary):
+    """Release 0.1.0 has no stream listener."""
+    return b"--stream" in subprocess.run([binary, "server", "--help"], capture_output=True).stdout
+
+
 class BrokerFailed(Exception):
     """The broker did not come up; the message carries the end of its log."""
 
@@ -120,6 +127,8 @@ class Menzil(Broker):
         self.rounds = 0
         self.mqtt_listeners = {}  # ports of those that the settings name
         self.ports = {"amqp": 0, "mqtt": 0, "mqtt-ws": 0, "http": 0, "metrics": 0}
+        if has_streams(self.binary):
+            self.ports["stream"] = 0
         self.reserved = []
 
     def fresh(self):

@@ -46,7 +46,7 @@ class Node(broker.Menzil):
         return f"<{self.name or 'node'} at {self.cluster_address}>"
 
     def address(self, listener: str) -> tuple[str, int]:
-        """Host and port of `amqp`, `mqtt`, `mqtt-ws`, `http` or `metrics`."""
+        """Host and port of `amqp`, `mqtt`, `mqtt-ws`, `stream`, `http` or `metrics`."""
         return self.host, self.ports[listener]
 
     def target(self, vhost: str = "/", user: str = "guest", password: str = "guest") -> rawamqp.Target:

@@ -119,13 +119,13 @@ def crate(name, version):
     return folder
 
 
-def npm():
-    """The folder whose node_modules holds the pinned Node clients."""
-    source, folder = HERE / "scripts" / "node", STORE / "npm"
+def npm(name="npm", source=HERE / "scripts" / "node"):
+    """The folder whose node_modules holds pinned packages; by default the Node clients."""
+    folder = STORE / name
     if not shutil.which("npm"):
         raise Missing("npm is not installed (Debian package npm or nodejs)")
     with _Lock():
-        stamp, digest, needed = _once("npm", source / "package.json", source / "package-lock.json")
+        stamp, digest, needed = _once(name, source / "package.json", source / "package-lock.json")
         if needed:
             folder.mkdir(parents=True, exist_ok=True)
             for file in ("package.json", "package-lock.json"):

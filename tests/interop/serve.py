@@ -33,6 +33,11 @@ class RabbitMq4(broker.RabbitMq):
         with (self.folder / "rabbitmq.conf").open("a") as file:
             file.writelines(f"{setting}\n" for setting in settings)
 
+    def enable_streams(self, port: int) -> None:
+        (self.folder / "plugins").write_text("[rabbitmq_stream_management].\n")
+        with (self.folder / "rabbitmq.conf").open("a") as file:
+            file.write(f"stream.listeners.tcp.1 = {self.host}:{port}\nstream.advertised_host = localhost\n")
+
     def api(self) -> management.Api:
         return management.Api(self.host, self.admin_port)
 

@@ -84,6 +84,7 @@ mod sessions;
 mod slots;
 mod socket;
 mod stats;
+mod streams;
 mod topology;
 mod unroutable;
 mod unsupported;
@@ -156,6 +157,7 @@ fn resources() -> Routes {
         topology::routes(),
         unroutable::routes(),
         stats::routes(),
+        streams::routes(),
         exchanges::routes(),
         messages::routes(),
         peek::routes(),

@@ -11,6 +11,7 @@ mod journal;
 mod page;
 mod process;
 mod queues;
+mod streams;
 mod traffic;
 mod vhosts;
 

@@ -94,7 +94,7 @@ impl Outbound {
                 ..
             } => self.core_closed(after),
             // Nobody sends an AMQP connection what is for a session.
-            Effect::Session { .. } | Effect::Fetch { .. } => {}
+            Effect::Session { .. } | Effect::Stream { .. } | Effect::Fetch { .. } => {}
         }
     }
 

@@ -285,6 +285,28 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             Code::NotImplemented,
             join(&[b"basic.get not supported by volatile ", &queue(name)]),
         ),
+        Refusal::StreamPrefetch(name) => (
+            Code::PreconditionFailed,
+            join(&[
+                b"consumer prefetch count is not set for stream ",
+                &queue(name),
+            ]),
+        ),
+        Refusal::StreamNoAck(name) => (
+            Code::NotImplemented,
+            join(&[
+                b"automatic acknowledgement not supported by stream ",
+                &queue(name),
+            ]),
+        ),
+        Refusal::StreamGet(name) => (
+            Code::NotImplemented,
+            join(&[b"basic.get not supported by stream queues ", &queue(name)]),
+        ),
+        Refusal::StreamPurge(name) => (
+            Code::NotImplemented,
+            join(&[b"queue.purge not supported by stream queues ", &queue(name)]),
+        ),
         Refusal::ReplyQueueBinding => (
             Code::AccessRefused,
             b"cannot bind or unbind to a volatile (direct reply-to) queue".to_vec(),

@@ -70,6 +70,17 @@ pub struct Settings {
     pub mqtt_ws: Address,
     /// Listener for Redis publish/subscribe clients; the usual port is 6379. Default `off`.
     pub resp: Address,
+    /// Listener for the RabbitMQ stream protocol. Default `127.0.0.1:5552`; if that address is in
+    /// use, the server starts without it.
+    pub stream: Address,
+    /// Host name that stream clients are told to connect to. Default: the address they reached.
+    pub stream_advertised_host: String,
+    /// Port that they are told to connect to. Default 0, which means the one they reached.
+    pub stream_advertised_port: u16,
+    /// The same for clients with TLS.
+    pub stream_advertised_tls_port: u16,
+    /// Maximum frame size of the stream protocol, which limits its messages. Default 1 MiB.
+    pub stream_frame_max: Size,
     /// Management API listener, which also serves MQTT over WebSocket at `/mqtt`. Default
     /// `127.0.0.1:15672`.
     pub http: Address,
@@ -264,6 +275,8 @@ pub struct Settings {
     pub mqtt_wss: Address,
     /// As `resp`, with TLS. Default `off`.
     pub resp_tls: Address,
+    /// As `stream`, with TLS. Default `off`.
+    pub stream_tls: Address,
     /// As `http`, with TLS; the usual port is 15671. Default `off`.
     pub http_tls: Address,
     /// As `metrics`, with TLS; the usual port is 15691. Default `off`.
@@ -450,6 +463,11 @@ impl Default for Settings {
             mqtt: Address::on("127.0.0.1:1883"),
             mqtt_ws: Address::off(),
             resp: Address::off(),
+            stream: Address::on("127.0.0.1:5552"),
+            stream_advertised_host: String::new(),
+            stream_advertised_port: 0,
+            stream_advertised_tls_port: 0,
+            stream_frame_max: Size::mib(1),
             http: Address::on("127.0.0.1:15672"),
             metrics: Address::on("127.0.0.1:15692"),
             http_session_seconds: 28_800,
@@ -535,6 +553,7 @@ impl Default for Settings {
             mqtt_tls: Address::off(),
             mqtt_wss: Address::off(),
             resp_tls: Address::off(),
+            stream_tls: Address::off(),
             http_tls: Address::off(),
             metrics_tls: Address::off(),
             tls_certificate: PathBuf::new(),

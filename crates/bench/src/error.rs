@@ -74,7 +74,7 @@ impl fmt::Display for BenchError {
             Self::Connect { address, error } => write!(
                 f,
                 "cannot connect to {address}: {error}; start the broker, or set its address with \
-                 --uri (AMQP) or --connect (MQTT)"
+                 --uri (AMQP) or --connect (MQTT and streams)"
             ),
             Self::Tls { address, error } => write!(
                 f,

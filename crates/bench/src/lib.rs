@@ -38,6 +38,7 @@ mod publisher;
 mod report;
 mod scenario;
 mod stream;
+mod stream_load;
 mod topology;
 mod unconfirmed;
 mod uri;
@@ -55,6 +56,7 @@ Generate load on an AMQP 0-9-1 or MQTT broker and measure it.
 
   menzil bench amqp [options]      Load an AMQP 0-9-1 broker
   menzil bench mqtt [options]      Load an MQTT 3.1.1 or 5.0 broker
+  menzil bench stream [options]    Load a RabbitMQ stream protocol broker
   menzil bench disk [options]      Measure the disk's sync rate and bandwidth
   menzil bench loopback [options]  Measure loopback latency without a broker
 
@@ -70,6 +72,7 @@ pub fn command() -> clap::Command {
         .about("Generate load on an AMQP 0-9-1 or MQTT broker and measure it")
         .subcommand(cli::command::<Options>())
         .subcommand(cli::command::<mqtt::Options>())
+        .subcommand(cli::command::<stream_load::Options>())
         .subcommand(cli::command::<disk::Options>());
     #[cfg(target_os = "linux")]
     let command = command.subcommand(cli::command::<loopback::Options>());
@@ -101,6 +104,7 @@ pub fn report(args: impl IntoIterator<Item = String>) -> Result<String, BenchErr
         "amqp" => amqp(rest),
         #[cfg(target_os = "linux")]
         "mqtt" => mqtt::report(rest),
+        "stream" => stream_load::report(rest),
         "disk" => disk::report(rest),
         #[cfg(target_os = "linux")]
         "loopback" => loopback::report(rest),
@@ -133,7 +137,7 @@ fn unknown_subcommand(name: &str, line: &str) -> String {
     } else if name.starts_with("--") {
         format!("missing command; use: menzil bench amqp {line}")
     } else {
-        format!("unknown command {name:?}; expected amqp, mqtt, disk or loopback")
+        format!("unknown command {name:?}; expected amqp, mqtt, stream, disk or loopback")
     }
 }
 
@@ -168,7 +172,7 @@ mod tests {
     #[test]
     fn the_amqp_help_names_every_scenario_and_fits_a_terminal() {
         check_help("amqp", scenario::SCENARIOS);
-        for other in ["", "disk", "loopback"] {
+        for other in ["", "stream", "disk", "loopback"] {
             check_help::<Kind>(other, &[]);
         }
     }
@@ -186,7 +190,7 @@ mod tests {
                 "menzil bench amqp --scenario fanout --size 5",
             ),
             ("--scenario disk --dir x", "menzil bench disk --dir x"),
-            ("stomp", "expected amqp, mqtt, disk or loopback"),
+            ("stomp", "expected amqp, mqtt, stream, disk or loopback"),
         ] {
             assert!(
                 answer(line).unwrap_err().to_string().contains(text),

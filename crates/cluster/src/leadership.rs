@@ -161,9 +161,14 @@ impl Barrier {
             | Effect::Session {
                 output: SessionOutput::Copy(_),
                 ..
+            }
+            | Effect::Stream {
+                output: menzil_core::StreamOutput::Chunk(_),
+                ..
             } => {}
             Effect::Channel { after, .. }
             | Effect::Connection { after, .. }
+            | Effect::Stream { after, .. }
             | Effect::Session { after, .. } => *after = self.after(*after),
         }
     }

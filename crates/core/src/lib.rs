@@ -16,6 +16,7 @@ mod retention;
 mod routing;
 mod shard;
 mod statistics;
+mod stream;
 pub mod testing;
 mod topology;
 
@@ -37,6 +38,7 @@ pub use policy::{
     Reach as PolicyReach, inactive_key as inactive_policy_key,
 };
 pub use queue::{EntryState, QueueCounters};
+pub use shard::StreamOutcome;
 pub use shard::{BacklogView, CollectionRules, Receipt};
 pub use shard::{
     CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
@@ -53,6 +55,11 @@ pub use shard::{ConsumerProgress, Notice, NoticeKind, RoutingCost};
 pub use shard::{Discard, DiscardReason, DiscardSource, Permitted, SessionClient};
 pub use shard::{Holder, PeekedEntry, QueueHead, QueueSlice, ReplayTarget};
 pub use statistics::{Consumed, Counters, Manners, Publishes, Traffic};
+pub use stream::{
+    Chunk, ChunkContent, Pairs, PublisherView, ReaderKind, ReaderView, StartOffset, StreamAction,
+    StreamEntry, StreamError, StreamMessages, StreamOutput, StreamPublish, StreamReply, StreamRun,
+    StreamSummary, StreamView, table_of,
+};
 pub use topology::{
     BindingView, Bindings, ExchangeView, Grounds, Routed, RoutingKeys, Targets, Topology,
     VIEWED_AT_ONCE, check_binding, check_exchange, explain, strip_bcc,

@@ -12,6 +12,7 @@ mod objects;
 mod offline;
 mod operations;
 mod settings;
+mod streams;
 mod users;
 mod wait;
 
@@ -40,6 +41,8 @@ pub(crate) enum Verb {
     Objects(objects::Verb),
     #[command(flatten)]
     Mqtt(mqtt::Verb),
+    #[command(flatten)]
+    Streams(streams::Verb),
     #[command(flatten)]
     Node(node::Verb),
     #[command(flatten)]
@@ -133,6 +136,7 @@ impl Verb {
             Self::Settings(verb) => verb.run(context),
             Self::Objects(verb) => verb.run(context),
             Self::Mqtt(verb) => verb.run(context),
+            Self::Streams(verb) => verb.run(context),
             Self::Node(verb) => verb.run(context),
             Self::Checks(verb) => verb.run(context),
             Self::Admin(verb) => verb.run(context),

@@ -24,9 +24,11 @@ pub(crate) fn run() -> Option<Result<(), Failure>> {
     let name = Path::new(&program).file_name()?.to_str()?;
     let words = words.collect();
     Some(match name {
-        "rabbitmqctl" | "rabbitmq-diagnostics" | "rabbitmq-queues" | "rabbitmq-upgrade" => {
-            rabbitmqctl(name, words)
-        }
+        "rabbitmqctl"
+        | "rabbitmq-diagnostics"
+        | "rabbitmq-queues"
+        | "rabbitmq-streams"
+        | "rabbitmq-upgrade" => rabbitmqctl(name, words),
         "rabbitmq-plugins" => plugins::run(&parse_tool(name, words)),
         "rabbitmq-server" => rabbitmq_server(name, words),
         "mosquitto" => mosquitto::run(),

@@ -105,6 +105,9 @@ pub(crate) struct ServerArguments {
     /// Redis publish/subscribe listener; off by default
     #[arg(long, value_name = "ADDR")]
     pub(crate) resp: Option<String>,
+    /// RabbitMQ stream protocol listener
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) stream: Option<String>,
     /// Management API, and MQTT over WebSocket at /mqtt
     #[arg(long, value_name = "ADDR")]
     pub(crate) http: Option<String>,

@@ -74,6 +74,7 @@ pub(crate) fn sources(arguments: &ServerArguments) -> Result<Sources, Failure> {
         ("mqtt", &arguments.mqtt),
         ("mqtt_ws", &arguments.mqtt_ws),
         ("resp", &arguments.resp),
+        ("stream", &arguments.stream),
         ("http", &arguments.http),
         ("metrics", &arguments.metrics),
         ("definitions", &arguments.definitions),

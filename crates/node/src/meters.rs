@@ -36,7 +36,9 @@ impl Totals {
 
     /// Outcomes of all other publishes.
     pub fn amqp(&self) -> Fates {
-        Fates::of(&self.counters).minus(self.meters.mqtt)
+        Fates::of(&self.counters)
+            .minus(self.meters.mqtt)
+            .minus(self.meters.stream)
     }
 }
 
@@ -47,6 +49,8 @@ pub struct Meters {
     pub mqtt_sizes: Histogram,
     /// MQTT's part of the shard's counters, without wills.
     pub mqtt: Fates,
+    /// The stream protocol's part.
+    pub stream: Fates,
 }
 
 /// What became of publishes.
@@ -97,15 +101,16 @@ impl Fates {
 }
 
 add_by_field!(Totals: counters meters latencies routing pages_out pages_in traffic);
-add_by_field!(Meters: amqp_sizes mqtt_sizes mqtt);
+add_by_field!(Meters: amqp_sizes mqtt_sizes mqtt stream);
 add_by_field!(Fates: published routed dropped confirmed nacked);
-add_by_field!(ByAnswer: amqp_confirm mqtt_confirm declare bind);
+add_by_field!(ByAnswer: amqp_confirm mqtt_confirm stream_confirm declare bind);
 
 /// An answer that a client waits for.
 #[derive(Clone, Copy, Debug)]
 pub enum Answer {
     AmqpConfirm,
     MqttConfirm,
+    StreamConfirm,
     Declare,
     Bind,
 }
@@ -131,6 +136,7 @@ pub struct Latencies {
 pub struct ByAnswer {
     pub amqp_confirm: Histogram,
     pub mqtt_confirm: Histogram,
+    pub stream_confirm: Histogram,
     pub declare: Histogram,
     pub bind: Histogram,
 }
@@ -155,6 +161,7 @@ impl Latencies {
         let histogram = match wait.answer {
             Answer::AmqpConfirm => &mut self.histograms.amqp_confirm,
             Answer::MqttConfirm => &mut self.histograms.mqtt_confirm,
+            Answer::StreamConfirm => &mut self.histograms.stream_confirm,
             Answer::Declare => &mut self.histograms.declare,
             Answer::Bind => &mut self.histograms.bind,
         };

@@ -5,7 +5,10 @@
 
 use std::sync::Arc;
 
-use menzil_core::{EntryState, Holder, PeekedEntry, QueueHead, Targets, Wanted};
+use menzil_core::{
+    EntryState, Holder, PeekedEntry, QueueHead, StartOffset, StreamMessages, StreamRun, Targets,
+    Wanted,
+};
 use menzil_model::fact::{read_chunk, read_without_chunks};
 use menzil_model::{Map, Message, Name, Position, QueueId, Sequence};
 
@@ -99,6 +102,39 @@ fn truncate_to_run(entries: &mut Vec<PeekedEntry>) {
     });
     let fitting = fitting.count();
     entries.truncate(fitting.max(1));
+}
+
+/// An offset, the time it was appended, and its message unless that cannot be read.
+pub type StreamMessage = (u64, u64, Option<Arc<Message>>);
+
+/// The offset at which reading a stream starts, and its messages from there. Runs are sized for `count` messages.
+pub fn stream_messages<'a>(
+    node: &'a Node,
+    shard: &'a ShardDriver,
+    name: Name,
+    start: StartOffset,
+    count: u64,
+) -> Option<(u64, impl Iterator<Item = StreamMessage> + 'a)> {
+    let stream = name.clone();
+    let browse =
+        move |start| shard.look(|shard| shard.browse_stream(stream.as_bytes(), start, count));
+    let first = browse(start)?;
+    let from = first.from;
+    let next = move |run: &StreamRun| browse(StartOffset::Offset(run.entries.last()?.0.sequence.0));
+    let entries = std::iter::successors(Some(first), next).flat_map(move |run| {
+        let (wanted, times): (Vec<_>, Vec<_>) = run.entries.into_iter().unzip();
+        let (read, _) = fetcher::read_now(node, shard, wanted);
+        read.into_iter()
+            .zip(times)
+            .map(move |(entry, time)| (run.from, entry, time))
+    });
+    let messages = entries.flat_map(move |(from, (end, entry), time)| {
+        let lost = entry.is_none().then(|| (end.0 - 1, None));
+        let messages = entry.map(|entry| StreamMessages::new(&name, &entry, from, end.0));
+        let all = messages.into_iter().flatten().chain(lost);
+        all.map(move |(offset, message)| (offset, time, message))
+    });
+    Some((from, messages))
 }
 
 /// The durable messages of a queue in its order, including unacknowledged ones, with at least

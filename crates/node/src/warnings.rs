@@ -46,6 +46,15 @@ fn write(virtual_host: &Name, warning: &Warning) {
             "policy key is inactive: federation is not supported",
             &[host, ("policy", policy), ("key", key)],
         ),
+        Warning::OffsetNotStored { stream, name } => log::warn(
+            "offset not stored: the disk is full",
+            &[host, ("stream", stream), ("name", name)],
+        ),
+        Warning::NameForgotten { stream, name } => log::warn(
+            "a stream has 10,000 named publishers or consumers, and forgot the one that is furthest \
+             behind: reuse names",
+            &[host, ("stream", stream), ("name", name)],
+        ),
         Warning::PatternLimit { policy, name } => log::warn(
             "policy not applied: its pattern exceeded the backtracking limit; simplify the pattern",
             &[host, ("policy", policy), ("name", name)],

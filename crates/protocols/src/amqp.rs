@@ -2,7 +2,7 @@
 
 mod connection;
 mod executor;
-mod sasl;
+pub(crate) mod sasl;
 
 use std::sync::Arc;
 
@@ -12,6 +12,7 @@ use menzil_node::driver::outbound::Outbound;
 
 use crate::service::{self, Incoming};
 use connection::Connection;
+pub(crate) use connection::{log_refusal, why_not_opened};
 
 /// The configuration that the connections of an AMQP listener share.
 pub(crate) struct Service(Arc<SessionConfig>);

@@ -1,4 +1,4 @@
-//! The connection tasks of AMQP 0-9-1, MQTT and Redis clients: they join sockets, protocol
+//! The connection tasks of AMQP 0-9-1, MQTT, Redis and stream clients: they join sockets, protocol
 //! sessions and a node.
 //!
 //! This crate is internal; the stable paths are those that `menzil-server` re-exports.
@@ -11,6 +11,7 @@ mod mqtt;
 pub mod preamble;
 mod resp;
 mod service;
+mod stream;
 #[cfg(test)]
 mod tests;
 mod tunnels;
@@ -39,6 +40,7 @@ pub fn service_for(
             let shared = mqtt::Service::new(node, listener, rules)?;
             Arc::new(resp::Service(Arc::new(shared)))
         }
+        Protocol::Stream => Arc::new(stream::Service),
         Protocol::Metrics => return None,
     })
 }

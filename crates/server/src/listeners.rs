@@ -34,11 +34,23 @@ impl Listeners {
             .into_iter()
             .map(|one| (one, Vec::new()))
             .collect();
-        // Metrics last, so that a port conflict names a listener for clients first.
+        // Metrics late, so that a port conflict names a listener for clients first. Streams last,
+        // because their default address yields to any other use.
         let mut order: Vec<_> = all.iter_mut().collect();
-        order.sort_by_key(|(one, _)| one.protocol == Protocol::Metrics);
+        order.sort_by_key(|(one, _)| {
+            (
+                one.protocol == Protocol::Stream,
+                one.protocol == Protocol::Metrics,
+            )
+        });
         for (one, sockets) in order {
-            *sockets = bind(one).await?;
+            match bind(one).await {
+                Ok(bound) => *sockets = bound,
+                Err(why) if is_optional(one) => {
+                    log::warn("starting without the stream listener", &[("why", &why)]);
+                }
+                Err(why) => return Err(why),
+            }
         }
         Ok(Self { all, rules })
     }
@@ -117,6 +129,13 @@ impl Listeners {
         serve_tunnels(node, services.clone());
         services
     }
+}
+
+/// Configurations from before the stream protocol must still start, whatever uses its port. The
+/// image's default is the second address.
+fn is_optional(listener: &Listener) -> bool {
+    let defaults = ["127.0.0.1:5552", "0.0.0.0:5552"];
+    listener.name == "stream" && defaults.contains(&listener.address.to_string().as_str())
 }
 
 fn addresses(sockets: &[TcpListener]) -> Vec<SocketAddr> {

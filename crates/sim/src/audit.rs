@@ -209,9 +209,10 @@ impl Auditor {
             self.node.batch(self.now, commands, &mut |_, _, effects| {
                 outputs.extend(effects.into_iter().filter_map(|effect| match effect {
                     Effect::Channel { output, .. } => Some(output),
-                    Effect::Connection { .. } | Effect::Session { .. } | Effect::Fetch { .. } => {
-                        None
-                    }
+                    Effect::Connection { .. }
+                    | Effect::Session { .. }
+                    | Effect::Stream { .. }
+                    | Effect::Fetch { .. } => None,
                 }));
             });
             commands = self.fetch();

@@ -25,6 +25,7 @@ mod recovery;
 mod scenario;
 mod single;
 mod storage;
+mod stream;
 mod transfer;
 mod world;
 

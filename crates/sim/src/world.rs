@@ -807,7 +807,9 @@ fn hand_out(
     for effect in effects {
         let to = match &effect {
             Effect::Channel { to, .. } => to.connection,
-            Effect::Connection { to, .. } | Effect::Session { to, .. } => *to,
+            Effect::Connection { to, .. }
+            | Effect::Session { to, .. }
+            | Effect::Stream { to, .. } => *to,
             Effect::Fetch { queue, wanted, .. } => {
                 trace.note(format_args!("{step}   fetch for {queue:?}: {wanted:?}"));
                 continue;

@@ -14,6 +14,8 @@ fn hold(seeds: [u64; 2]) {
     }
     for what in [
         "messages confirmed",
+        "stream messages confirmed",
+        "stream chunks read",
         "faults and changes",
         "snapshots",
         "checkpoints",
@@ -89,4 +91,9 @@ fn a_message_dropped_for_one_bad_disk_is_caught() {
 #[test]
 fn a_recreated_replica_that_could_vote_twice_is_caught() {
     is_caught(Bug::NoTombstone, 1500, "vote");
+}
+
+#[test]
+fn a_stream_confirm_before_its_commit_is_caught() {
+    is_caught(Bug::EarlyStream, 500, "a stream has lost messages");
 }

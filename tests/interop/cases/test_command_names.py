@@ -77,8 +77,8 @@ def test_clients_see_the_rabbitmq_release_and_its_feature_flags(sh, server):
     assert properties["product_version"] == overview["product_version"]
     flags = {flag["name"]: flag["state"] for flag in api.get("feature-flags")}
     assert {"quorum_queue", "rabbitmq_4.3.0"} <= flags.keys() and set(flags.values()) == {"enabled"}
-    assert [name for name in flags if "stream" in name] == []
-    for name, status, code in ("rabbitmq_4.3.0", 204, 0), ("stream_queue", 400, 64):
+    assert "stream_queue" in flags
+    for name, status, code in ("rabbitmq_4.3.0", 204, 0), ("absent", 400, 64):
         assert api.request("PUT", f"feature-flags/{name}/enable", {}).status == status
         sh(f"rabbitmqctl enable_feature_flag {name}", code)
     assert sh("rabbitmq-diagnostics -q server_version") == "4.3.0\n"

@@ -28,6 +28,10 @@ def deliver(number, destinations=QUEUES, redelivered=False, publisher="p"):
              "redelivered": redelivered} for destination in destinations]
 
 
+def at(offset, number):
+    return deliver(number, ["a"])[0] | {"offset": offset}
+
+
 def invoke(operation, write, register="r"):
     return {"kind": "invoke", "operation": operation, "register": register, "write": write}
 
@@ -68,6 +72,7 @@ LEGAL = {
     "an unconfirmed message is absent": [send(1)],
     "an unconfirmed message is everywhere": [send(1), *deliver(1)],
     "an AMQP message is repeated": [send(1), send(2), *deliver(1), *deliver(2), *deliver(1)],
+    "an offset is read again": [send(1), at(0, 1), *deliver(1, QUEUES[1:]), at(0, 1)],
     "a redelivery is late": [send(1), send(2), *deliver(2), *deliver(1, redelivered=True)],
     "an old connection's unconfirmed message is late": [send(1), send(2, connection=2), *deliver(2), *deliver(1)],
     "a confirm from before the partition is late": [send(1), ISOLATE, send(2), confirm(1), RECONNECT, *deliver(1)],
@@ -78,6 +83,8 @@ LEGAL = {
     "an unanswered write takes effect late": [invoke(1, True), *write(2, False), *read(3, False), *read(4, True)],
 }
 ILLEGAL = [
+    ("doubled in a stream", [send(1), at(0, 1), *deliver(1, QUEUES[1:]), at(1, 1)]),
+    ("offset reused", [send(1), send(2), at(0, 1), at(0, 2), *deliver(1, QUEUES[1:]), *deliver(2, QUEUES[1:])]),
     ("confirmed message lost", [send(1), confirm(1)]),
     ("confirmed message lost", [send(1, protocol="mqtt"), confirm(1)]),
     ("phantom delivery", deliver(1, ["a"])),

@@ -104,7 +104,8 @@ def rabbitmq(queues=(), exchanges=(), connections=(), plugins=(), version="4.3.0
 
 def with_blockers():
     responses = rabbitmq(
-        [queue("orders"), queue("log", "stream"), queue(HOSTILE, "stream"),
+        [queue("orders"), queue("events", "stream"),
+         *(queue(name, "stream", {"x-max-age": "week"}) for name in ("log", HOSTILE)),
          queue("once", arguments={"x-message-deduplication": True}), queue("mqtt-subscription-lampqos1")],
         [exchange("jms", "x-jms-topic"), exchange("inner", "fanout", internal=True)],
         [connection("c1", "AMQP 1-0"), connection("c2", "STOMP 1.2"), connection("c3", "MQTT 5-0")],
@@ -197,7 +198,7 @@ def test_blockers_stop_the_import_unless_they_are_skipped(serve, node):
     text = migrate(*words, "--skip-blockers").stdout
     assert "skipped queue 'log' in '/'" in text and "skipped binding 'amq.topic -> log' in '/'" in text
     api = target.api("ada", "pw")
-    assert sorted(one["name"] for one in api.get("queues")) == ["once", "orders"]
+    assert sorted(one["name"] for one in api.get("queues")) == ["events", "once", "orders"]
     assert [one["destination"] for one in api.get("bindings") if one["source"]] == ["orders"]
     again = report(*words, "--skip-blockers")["import"]
     assert again["new"] == 0 and len(again["skipped"]) == 10

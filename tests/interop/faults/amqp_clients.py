@@ -12,6 +12,7 @@ from pika.adapters.utils import connection_workflow  # type: ignore[import-not-f
 
 from . import client
 from .network import PORTS, Host
+from .stream_clients import STREAM
 
 EXCHANGE, QUEUES, TTL_QUEUE = "fanout", ["queue.0", "queue.1", "queue.2"], "queue.ttl"
 REGISTER_EXCHANGE, REGISTER_QUEUE = "registers", "registers"
@@ -48,6 +49,8 @@ def declare(host: Host, ttl_seconds: int) -> None:
         for queue in (*QUEUES, TTL_QUEUE):
             channel.queue_declare(queue, durable=True, arguments=arguments.get(queue))
             channel.queue_bind(queue, EXCHANGE)
+        channel.queue_declare(STREAM, durable=True, arguments={"x-queue-type": "stream"})
+        channel.queue_bind(STREAM, EXCHANGE)
         channel.exchange_declare(REGISTER_EXCHANGE, "direct", durable=True)
         channel.queue_declare(REGISTER_QUEUE, durable=True, arguments={"x-max-length": 1})
 

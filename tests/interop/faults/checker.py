@@ -10,6 +10,7 @@ A history has one JSON object per line, in the order in which one process observ
     send       protocol, publisher, number, connection, node recorded before the message is sent
     confirm    publisher, number, node                       basic.ack or PUBCOMP
     deliver    destination, publisher, number, redelivered   to a queue's consumer or an MQTT subscriber
+               offset                                        if the destination is a stream
     drained    destination                                   the destination was emptied at the end of the run
     invoke     operation, register, write                    `write` is true (create), false (delete) or null (read)
     return     operation, value                              whether the object exists
@@ -72,6 +73,7 @@ class Checker:
         self.messages: dict[tuple[str, int], Message] = {}
         self.isolated: dict[str, int] = {}
         self.newest: dict[tuple[str, str, int | None], Message] = {}
+        self.offsets: dict[tuple[str, int], Message] = {}
         self.invoked: dict[int, Event] = {}
         self.registers: dict[str, list[tuple[int, Event]]] = defaultdict(list)
         for self.line, event in enumerate(history, 1):
@@ -124,7 +126,10 @@ class Checker:
         destination, message = event["destination"], self.messages.get((event["publisher"], event["number"]))
         if message is None or destination not in self.destinations[message.protocol]:
             self._found("phantom delivery", f"{event} at line {self.line}")
-        elif destination not in message.destinations:
+            return
+        if event.get("offset") is not None:
+            self._check_offset(destination, event["offset"], message)
+        if destination not in message.destinations:
             message.destinations.add(destination)
             if not event["redelivered"]:  # Otherwise its first delivery was lost with a connection.
                 self._check_order(destination, message)
@@ -132,6 +137,15 @@ class Checker:
             self._found("doubled QoS 2 message", f"{message} to {destination} at line {self.line}")
         else:
             self.progress["repeated deliveries"] += 1
+
+    def _check_offset(self, stream: str, offset: int, message: Message) -> None:
+        self.progress["stream deliveries"] += 1
+        known = self.offsets.get((stream, offset))
+        if known is None and stream in message.destinations:
+            self._found("doubled in a stream", f"{message} again at offset {offset} of {stream} at line {self.line}")
+        elif known is not None and known is not message:
+            self._found("offset reused", f"{offset} of {stream} for {known} and {message} at line {self.line}")
+        self.offsets[stream, offset] = message
 
     def _check_order(self, destination: str, message: Message) -> None:
         """Compares with the highest number delivered so far from its publisher, and from its connection."""
@@ -176,6 +190,7 @@ class Checker:
 
     def _check_progress(self) -> None:
         needed = PROGRESS_MIN | ({"sends to an isolated node": 1} if self.progress["isolations"] else {})
+        needed |= {"stream confirms": 20, "stream deliveries": 100} if "stream" in self.destinations else {}
         for name, least in needed.items():
             if self.progress[name] < least:
                 self._found("too little progress", f"{self.progress[name]} {name}; at least {least} are needed")

@@ -1,4 +1,4 @@
-"""What the clients of both protocols share: a thread that reconnects, and the format of message bodies."""
+"""What the clients of all protocols share: a thread that reconnects, and the format of message bodies."""
 
 import random
 import re
@@ -72,7 +72,7 @@ class Publisher(Client):
 class Receiver(Client):
     """Its name is that of its destination."""
 
-    def record_delivery(self, received: bytes, redelivered: bool = False) -> None:
+    def record_delivery(self, received: bytes, redelivered: bool = False, offset: int | None = None) -> None:
         if received == END:
             self.history.record("drained", destination=self.name)
             self.stopping.set()
@@ -82,4 +82,4 @@ class Receiver(Client):
         if received != body(publisher, number):
             publisher = repr(received[:100])
         self.history.record("deliver", destination=self.name, publisher=publisher, number=number,
-                            redelivered=redelivered, node=self.host.label)
+                            redelivered=redelivered, offset=offset, node=self.host.label)

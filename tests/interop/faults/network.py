@@ -15,7 +15,7 @@ import cluster
 
 # When the first process of a PID namespace ends, so do all others, and their network namespaces with them.
 UNSHARE = ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]
-PORTS = {"amqp": 5672, "mqtt": 1883, "mqtt-ws": 15675, "http": 15672, "metrics": 15692}
+PORTS = {"amqp": 5672, "mqtt": 1883, "mqtt-ws": 15675, "http": 15672, "metrics": 15692, "stream": 5552}
 CLUSTER_PORT = 25672
 
 

@@ -7,6 +7,7 @@ from typing import TypeVar
 
 from . import amqp_clients as amqp
 from . import mqtt_clients as mqtt
+from . import stream_clients as stream
 from .client import Client, Publisher
 from .history import WAIT_SECONDS, History, Stuck, wait_for_all
 from .network import Host
@@ -23,12 +24,14 @@ class Workload:
                                             for host in hosts]
         self.publishers += self._roaming(amqp.Publisher, ["amqp.roaming"])
         self.publishers += self._roaming(mqtt.Publisher, [f"mqtt.{number}" for number in range(3)])
-        self.consumers = self._roaming(amqp.Consumer, amqp.QUEUES)
+        self.publishers += self._roaming(stream.Publisher, ["stream.0", "stream.1"])
+        self.consumers = [*self._roaming(amqp.Consumer, amqp.QUEUES), *self._roaming(stream.Reader, [stream.STREAM])]
         self.subscribers = self._roaming(mqtt.Subscriber, [f"session.{number}" for number in range(3)])
         self.topology = self._roaming(amqp.TopologyClient, [f"topology.{number}" for number in range(3)])
 
     def start(self, ttl_seconds: int) -> None:
-        destinations = {"amqp": [*amqp.QUEUES, amqp.TTL_QUEUE], "mqtt": [each.name for each in self.subscribers]}
+        destinations = {"amqp": [*amqp.QUEUES, amqp.TTL_QUEUE, stream.STREAM], "stream": [stream.STREAM],
+                        "mqtt": [each.name for each in self.subscribers]}
         self.history.record("plan", destinations=destinations, expiring=[amqp.TTL_QUEUE],
                             early_delivery=len(self.hosts) == 1)
         for host in self.hosts:

@@ -8,6 +8,7 @@ export const APPLY_TO: Record<string, string> = {
   queues: 'Queues',
   classic_queues: 'Classic queues',
   quorum_queues: 'Quorum queues',
+  streams: 'Streams',
   exchanges: 'Exchanges',
   all: 'Exchanges and queues',
 };
@@ -19,6 +20,7 @@ export const KEYS: (Suggestion & { operator?: true })[] = [
   { title: 'Auto expire', name: 'expires', type: 'Number', operator: true, hint: 'Milliseconds without use until the queue is deleted' },
   { title: 'Max length', name: 'max-length', type: 'Number', operator: true, hint: 'Ready messages' },
   { title: 'Max length bytes', name: 'max-length-bytes', type: 'Number', operator: true, hint: 'Total body size of ready messages, in bytes' },
+  { title: 'Max age', name: 'max-age', type: 'String', hint: 'How long a stream keeps messages, such as 12h or 7D' },
   { title: 'Overflow behaviour', name: 'overflow', type: 'String', operator: true, hint: 'drop-head, reject-publish or reject-publish-dlx' },
   { title: 'Dead letter exchange', name: 'dead-letter-exchange', type: 'String', hint: 'An exchange name' },
   { title: 'Dead letter routing key', name: 'dead-letter-routing-key', type: 'String', hint: 'Replaces the routing key of dead letters' },
@@ -65,6 +67,7 @@ export function losses(definition: Record<string, unknown>, messages: Schema['Po
     'max-length-bytes' in definition &&
       tooLarge > 0 &&
       `These queues exceed the max length by ${bytes(tooLarge)}. ${unlessRejecting}`,
+    'max-age' in definition && `Streams discard messages older than ${String(definition['max-age'])} at once.`,
     typeof expires === 'number' &&
       unused > 0 &&
       `Queues without consumers hold ${plural(unused, 'message')}. After ${duration(expires)} without use, they are deleted with their messages.`,

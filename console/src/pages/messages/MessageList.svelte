@@ -4,7 +4,7 @@
   import Name from '../../components/Name.svelte';
   import { bytes, visible } from '../../lib/format';
   import { route } from '../../lib/route.svelte';
-  import { bytesOf, deathsOf, hex, textOf } from './payload';
+  import { deathsOf, preview } from './payload';
 
   interface Props {
     messages: Schema['PeekedMessage'][];
@@ -14,12 +14,6 @@
   }
 
   let { messages, current, ticked }: Props = $props();
-
-  function preview(message: Schema['PeekedMessage']): string {
-    const start = bytesOf(message, 120);
-    const text = textOf(start, start.length < message.payload_bytes);
-    return text === undefined ? hex(start.subarray(0, 24)) : visible(text.replace(/[ \n\r\t]+/g, ' '));
-  }
 </script>
 
 <ol aria-label="Messages">

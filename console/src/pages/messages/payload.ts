@@ -1,6 +1,7 @@
 // Decodes message bodies and formats them as text.
 
 import type { Schema } from '../../api';
+import { visible } from '../../lib/format';
 
 /** The part of a body that is displayed. */
 export const SHOWN_BYTES_MAX = 65_536;
@@ -88,4 +89,11 @@ export function deathsOf(message: Message): Death[] {
       count: number(count),
       time: number(time),
     }));
+}
+
+/** The start of the payload, on one line. */
+export function preview(message: Message): string {
+  const start = bytesOf(message, 120);
+  const text = textOf(start, start.length < message.payload_bytes);
+  return text === undefined ? hex(start.subarray(0, 24)) : visible(text.replace(/[ \n\r\t]+/g, ' '));
 }

@@ -24,6 +24,11 @@
     { title: 'Single active consumer', name: 'x-single-active-consumer', type: 'Boolean' },
   ];
 
+  const RETENTION: Suggestion[] = [
+    { title: 'Max age', name: 'x-max-age', type: 'String', hint: 'Such as 12h or 7D' },
+    { title: 'Max length bytes', name: 'x-max-length-bytes', type: 'Number', hint: 'Total size of the messages' },
+  ];
+
   let name = $state('');
   let type = $state('');
   let durable = $state(true);
@@ -47,6 +52,7 @@
           <option value="">Default for virtual host</option>
           <option value="classic">Classic</option>
           <option value="quorum">Quorum</option>
+          <option value="stream">Stream</option>
         </select>
       </Field>
     </div>
@@ -54,6 +60,6 @@
       <label class="check"><input type="checkbox" bind:checked={durable} /> Durable</label>
       <label class="check"><input type="checkbox" bind:checked={autoDelete} /> Auto delete</label>
     </div>
-    <ArgumentsField label="Arguments" suggestions={SUGGESTIONS} bind:entries />
+    <ArgumentsField label="Arguments" suggestions={type === 'stream' ? RETENTION : SUGGESTIONS} bind:entries />
   </Form>
 </Dialog>

@@ -10,6 +10,7 @@
     expires: 'Exp',
     'max-length': 'Lim',
     'max-length-bytes': 'Lim B',
+    'max-age': 'Age',
     'dead-letter-exchange': 'DLX',
     'max-priority': 'Pri',
     'single-active-consumer': 'SAC',

@@ -14,8 +14,10 @@
   import Messages from '../messages/Messages.svelte';
   import PublishForm from '../messages/PublishForm.svelte';
   import Readable from '../messages/Readable.svelte';
+  import StreamMessages from '../messages/StreamMessages.svelte';
   import Features from './Features.svelte';
   import QueueOverview from './QueueOverview.svelte';
+  import StreamReaders from './StreamReaders.svelte';
 
   let { vhost, name }: { vhost: string; name: string } = $props();
 
@@ -27,6 +29,7 @@
   }));
   const may = rights(() => ({ vhost, queue: name }));
   const mayPublish = rights(() => ({ vhost, exchange: '' }));
+  const isStream = $derived(queue.data?.type === 'stream');
   let isPublishing = $state(false);
 
   /** The question gives the numbers of this moment, even while updates are paused. */
@@ -70,7 +73,9 @@
   {#snippet actions()}
     {#if queue.data && !queue.error}
       {#if mayPublish.write}<button onclick={() => (isPublishing = true)}>Publish message</button>{/if}
-      {#if may.read && !queue.data.exclusive}<button class="danger" onclick={() => attempt(purge)}>Purge</button>{/if}
+      {#if may.read && !queue.data.exclusive && !isStream}<button class="danger" onclick={() => attempt(purge)}>
+          Purge
+        </button>{/if}
       {#if may.configure && !queue.data.exclusive}<button class="danger" onclick={() => attempt(remove)}>
           Delete
         </button>{/if}
@@ -81,9 +86,15 @@
       {const change = $derived(queue.messages_details?.rate ?? 0)}
       <Figures
         figures={[
-          { label: 'Ready', value: count(queue.messages_ready), note: bytes(queue.message_bytes_ready) },
-          { label: 'Unacked', value: count(queue.messages_unacknowledged) },
-          { label: 'Growth', value: growth(change), tone: change > 0 && 'warn', note: trend(queue) },
+          {
+            label: isStream ? 'Retained' : 'Ready',
+            value: count(queue.messages_ready),
+            note: bytes(queue.message_bytes_ready),
+          },
+          isStream
+            ? { label: 'Largest lag', value: count(queue.offset_lag) }
+            : { label: 'Unacked', value: count(queue.messages_unacknowledged) },
+          { label: 'Growth', value: growth(change), tone: change > 0 && !isStream && 'warn', note: trend(queue) },
           { label: 'Incoming', value: rate(queue.message_stats?.publish_details?.rate) },
           { label: 'Deliver', value: rate(queue.message_stats?.deliver_get_details?.rate) },
           { label: 'Consumers', value: count(queue.consumers) },
@@ -98,7 +109,13 @@
         ]}
       >
         {#snippet children(tab)}
-          {#if tab === 'messages'}<Readable of={{ vhost, queue: name }}><Messages {vhost} {name} /></Readable>
+          {#if tab === 'messages'}<Readable of={{ vhost, queue: name }}>
+              {#if isStream}<StreamMessages {vhost} {name} end={queue.next_offset ?? 0} />{:else}<Messages
+                  {vhost}
+                  {name}
+                />{/if}
+            </Readable>
+          {:else if tab === 'consumers' && isStream}<StreamReaders {vhost} {name} />
           {:else if tab === 'consumers'}<QueueConsumers {vhost} {name} />
           {:else if tab === 'bindings'}<QueueBindings {vhost} {name} />
           {:else}<QueueOverview {queue} />{/if}

@@ -22,6 +22,8 @@
       items={[
         ['Virtual host', queue.vhost],
         ['Type', queue.type],
+        ['First offset', queue.first_offset],
+        ['Next offset', queue.next_offset],
         ['Durability', queue.durable ? 'Durable' : 'Transient'],
         ['Leader', queue.leader],
         ['Members', members?.join(', ')],

@@ -43,7 +43,7 @@
         as: growth,
         sort: 'messages_details.rate',
         value: (q) => q.messages_details?.rate,
-        tone: (q) => (q.messages_details?.rate ?? 0) > 0 && 'warn',
+        tone: (q) => (q.messages_details?.rate ?? 0) > 0 && q.type !== 'stream' && 'warn',
       },
       {
         title: 'Incoming',

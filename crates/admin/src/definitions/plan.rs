@@ -209,8 +209,7 @@ impl Plans {
 
     fn queue(&mut self, number: usize, mut one: Queue) -> Result<(), ImportError> {
         let place = Place("queues", number);
-        // Where the default of its virtual host made it what it is, no argument says so. A stream
-        // is refused by name, however the file says that it is one.
+        // Where the default of its virtual host made it what it is, no argument says so.
         if let Some(kind @ (CLASSIC | QUORUM | STREAM)) = one.r#type.as_deref()
             && !one.arguments.contains_key(QUEUE_TYPE)
         {

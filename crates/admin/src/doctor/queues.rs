@@ -68,7 +68,10 @@ impl Queues {
 
     pub(super) fn observe(&mut self, queue: &QueueView, now: u64) {
         let (length, counters) = (queue.ready + queue.unsettled, &queue.counters);
-        if length + counters.entered + counters.delivered + counters.refused == 0 {
+        // A stream is meant to grow.
+        if queue.stream.is_some()
+            || length + counters.entered + counters.delivered + counters.refused == 0
+        {
             return;
         }
         let track = self.tracks.entry(queue.definition.id).or_insert_with(|| {

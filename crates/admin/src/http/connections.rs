@@ -54,7 +54,7 @@ async fn list_of_user(request: ReadRequest, Path(user): Path<String>) -> Reply {
 /// Returns a connection.
 #[utoipa::path(get, path = "/api/connections/{name}", tag = "connections",
     responses((status = 200, body = schemas::Connection)))]
-async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
+pub(super) async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
         .answer(move |request, rates| {
             request
@@ -68,7 +68,11 @@ async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
 #[utoipa::path(delete, path = "/api/connections/{name}", tag = "connections", params(
     ("X-Reason" = Option<String>, Header, description = "The close reason sent to an AMQP client"),
 ))]
-async fn close(request: ReadRequest, Path(name): Path<String>, headers: HeaderMap) -> Reply {
+pub(super) async fn close(
+    request: ReadRequest,
+    Path(name): Path<String>,
+    headers: HeaderMap,
+) -> Reply {
     request
         .answer(move |request, _| {
             let connection = find(request, &name)?;
@@ -132,7 +136,7 @@ pub(super) fn find(request: &ReadRequest, name: &str) -> Result<ConnectionView, 
     allowed(request.sees(&connection), NOT_OWN).map(|()| connection)
 }
 
-fn listed(
+pub(super) fn listed(
     request: &ReadRequest,
     rates: &Rates<'_>,
     all: impl Iterator<Item = ConnectionView>,

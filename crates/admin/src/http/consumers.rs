@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 
+use menzil_base::config::Protocol;
 use menzil_base::host;
 use menzil_core::{ConsumerProgress, ConsumerView};
 use menzil_node::driver::connection_view::ConnectionView;
@@ -10,10 +11,10 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
 use utoipa::IntoParams;
 
-use super::connections;
 use super::list::Listed;
 use super::prelude::*;
 use super::read_request::{ReadRequest, text};
+use super::{connections, streams};
 use crate::definitions::json_of;
 use crate::doctor::{Activity, ConsumerState};
 
@@ -69,6 +70,8 @@ fn all(request: &ReadRequest) -> Reply {
             Some(queue) => views::consumers_of(shard, queue.as_bytes()).collect(),
             None => views::consumers_with_progress(shard).collect(),
         };
+        let stream = selection.queue.as_deref().map(str::as_bytes);
+        all.extend(streams::as_consumers(&request.node, shard, stream));
         all.retain(|(ConsumerView { channel: key, .. }, _)| {
             connection.is_none_or(|id| id == key.connection)
                 && (selection.channel)
@@ -147,9 +150,10 @@ impl Listed for Item<'_> {
         let (consumer, shard, connection) = (&self.consumer, self.shard, self.connection());
         let id = consumer.channel.channel;
         let channel = connection.as_ref().map(|connection| {
+            let has_channels = connection.link.protocol != Protocol::Stream;
             json!({
-                "name": connection.channel_name(id),
-                "number": id.number(),
+                "name": if has_channels { connection.channel_name(id) } else { String::new() },
+                "number": if has_channels { id.number() } else { 0 },
                 "node": host::node_name(),
                 "user": text(&connection.opened.user),
                 "connection_name": connection.name(),

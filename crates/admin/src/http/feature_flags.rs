@@ -1,5 +1,5 @@
 //! `/api/feature-flags`. Clients read the flags to learn what the server can do, so the list has
-//! those of RabbitMQ 4.3, all enabled, except the flags for streams.
+//! those of RabbitMQ 4.3, all enabled.
 
 use super::prelude::*;
 
@@ -21,7 +21,7 @@ struct FeatureFlag {
     provided_by: &'static str,
 }
 
-/// Lists the feature flags of RabbitMQ 4.3, except those for streams. All are enabled.
+/// Lists the feature flags of RabbitMQ 4.3. All are enabled.
 #[utoipa::path(get, path = "/api/feature-flags", tag = "node",
     responses((status = 200, body = Listing<FeatureFlag>)))]
 async fn list(_: Caller, query: Query) -> Reply {
@@ -47,7 +47,7 @@ async fn enable(_: Administrator, Path(name): Path<String>) -> Reply {
     no_content()
 }
 
-const NAMES: [&str; 26] = [
+const NAMES: [&str; 32] = [
     "classic_mirrored_queue_version",
     "classic_queue_type_delivery_support",
     "detailed_queues_endpoint",
@@ -68,6 +68,12 @@ const NAMES: [&str; 26] = [
     "rabbitmq_4.1.0",
     "rabbitmq_4.2.0",
     "rabbitmq_4.3.0",
+    "restart_streams",
+    "stream_filtering",
+    "stream_queue",
+    "stream_sac_coordinator_unblock_group",
+    "stream_single_active_consumer",
+    "stream_update_config_command",
     "tie_binding_to_dest_with_keep_while_cond",
     "topic_binding_projection_v4",
     "track_qq_members_uids",

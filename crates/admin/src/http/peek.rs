@@ -25,7 +25,7 @@ use super::read_request::text;
 use super::scan;
 
 /// Messages that are returned if `count` is not given.
-const COUNT_DEFAULT: u64 = 10;
+pub(super) const COUNT_DEFAULT: u64 = 10;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -268,7 +268,7 @@ fn add_holders(cursor: &Cursor, messages: &mut [PeekedMessage]) {
     }
 }
 
-fn format_of(query: &Query) -> Result<Format, ApiError> {
+pub(super) fn format_of(query: &Query) -> Result<Format, ApiError> {
     let encoding = match query.text("encoding") {
         None | Some("auto") => Encoding::Auto,
         Some("base64") => Encoding::Base64,

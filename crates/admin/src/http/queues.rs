@@ -14,7 +14,7 @@ use super::list::Listed;
 use super::prelude::*;
 use super::rates::Rates;
 use super::read_request::{ReadRequest, add_policies, extend, found, text};
-use super::{connections, consumers};
+use super::{connections, consumers, streams};
 use crate::cluster_status::vhost_status;
 use crate::definitions::json_of;
 use crate::history::Reading;
@@ -105,7 +105,10 @@ fn one(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply {
     .json();
     let has_consumers = request.query.text("consumer_details") != Some("false");
     let all = has_consumers.then(|| views::consumers_of(shard, name.as_bytes()));
-    let all: Vec<_> = all.into_iter().flatten().collect();
+    let mut all: Vec<_> = all.into_iter().flatten().collect();
+    if has_consumers {
+        all.extend(streams::as_consumers(node, shard, Some(name.as_bytes())));
+    }
     let tag = |is_it: fn(&&ConsumerView) -> bool| {
         all.iter()
             .map(|(one, _)| one)
@@ -250,6 +253,13 @@ impl Listed for Item<'_> {
             json!({ "effective_policy_definition": json_of(&applied.definition) }),
         );
         add_policies(&mut object, &applied);
+        if let Some(stream) = self.queue.stream {
+            let (first, next, lag) = (stream.first_offset, stream.next_offset, stream.lag_max);
+            extend(
+                &mut object,
+                json!({ "first_offset": first, "next_offset": next, "offset_lag": lag }),
+            );
+        }
         if self.queue.definition.durable && !self.queue.definition.exclusive {
             extend(&mut object, self.replicas.clone());
         }

@@ -2,6 +2,7 @@
 
 use menzil_core::{EntryState, PeekedEntry, Right, Subject};
 use menzil_model::{Escaped, Message, Sequence};
+use menzil_node::commit_log::CommitMarks;
 use menzil_node::driver::connection_view::connection;
 use menzil_node::peek::Cursor;
 use tokio::sync::Semaphore;
@@ -38,6 +39,11 @@ pub(super) async fn open(change: &Change, name: &Short) -> Result<Cursor, ApiErr
         )));
     }
     let queue = queues::find(&change.shard, name).map_err(|_| missing("queue_not_found"))?;
+    if queue.stream.is_some() {
+        return Err(ApiError::bad_request(format_args!(
+            "queue '{shown}' is a stream: read it with a consumer, or at …/stream/messages"
+        )));
+    }
     let is_own = |id| connection(&change.node, id).is_some_and(|one| change.caller.owns(&one));
     if !queue.owner.is_none_or(is_own) {
         return Err(ApiError::bad_request(format_args!(
@@ -54,20 +60,29 @@ pub(super) async fn open(change: &Change, name: &Short) -> Result<Cursor, ApiErr
     })
 }
 
-/// Runs `work` on a blocking thread when it is its turn. Like a delivery, the result is returned
-/// only once what it reveals is on disk.
+/// As [`in_turn`], with a cursor.
 pub(super) async fn read<T: Send + 'static>(
     mut cursor: Cursor,
     work: impl FnOnce(&mut Cursor) -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let (node, marks) = (Arc::clone(&cursor.node), cursor.shard.marks.clone());
+    in_turn(&node, &marks, move || work(&mut cursor)).await
+}
+
+/// Runs `work` on a blocking thread when it is its turn. Like a delivery, the result is returned
+/// only once what it reveals is on disk.
+pub(super) async fn in_turn<T: Send + 'static>(
+    node: &Node,
+    marks: &CommitMarks,
+    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+) -> Result<T, ApiError> {
     let turn = TURNS.acquire().await;
     let done = blocking(move || {
         let _turn = turn;
-        work(&mut cursor)
+        work()
     });
     let done = done.await?;
-    node.log.sync(&marks).await?;
+    node.log.sync(marks).await?;
     Ok(done)
 }
 

@@ -22,7 +22,7 @@ pub(super) fn routes() -> Routes {
     routes
 }
 
-const EMPTY: [&str; 13] = [
+const EMPTY: [&str; 7] = [
     "extensions",
     "deprecated-features",
     "deprecated-features/used",
@@ -30,15 +30,9 @@ const EMPTY: [&str; 13] = [
     "federation-links/{vhost}",
     "shovels",
     "shovels/{vhost}",
-    "stream/connections",
-    "stream/connections/{vhost}",
-    "stream/publishers",
-    "stream/publishers/{vhost}",
-    "stream/consumers",
-    "stream/consumers/{vhost}",
 ];
 
-const REASONS: [(&str, &[&str]); 9] = [
+const REASONS: [(&str, &[&str]); 8] = [
     (
         "login attempts are counted by protocol only; see the log for the addresses of failed logins",
         &["auth/attempts/{node}/source"],
@@ -55,7 +49,6 @@ const REASONS: [(&str, &[&str]); 9] = [
             "queues/quorum/replicas/on/{node}/{action}",
         ],
     ),
-    ("streams are not supported", &["stream/{*rest}"]),
     (
         "shovels and federation are not supported",
         &["shovels/vhost/{*rest}", "federation-links/vhost/{*rest}"],

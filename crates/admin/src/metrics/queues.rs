@@ -16,7 +16,7 @@ pub(super) fn write(
     node: &menzil_node::driver::Node,
 ) {
     // Each queue has the time of its own virtual host.
-    let (mut queues, mut times) = (Vec::new(), Vec::new());
+    let (mut queues, mut times, mut hosts) = (Vec::new(), Vec::new(), Vec::new());
     for shard in shards {
         let asked =
             views::queues(shard).filter(|queue| page.scope.has_queue(&queue.definition.name));
@@ -28,7 +28,9 @@ pub(super) fn write(
             )
         }));
         times.resize(queues.len(), shard.now_ms(node));
+        hosts.resize(queues.len(), shard);
     }
+    super::streams::write(page, hosts.into_iter().zip(&queues));
     page.group(&[])
         .single("rabbitmq_queues", queues.len(), "Queues.");
     page.group(&["queue_coarse_metrics"])

@@ -43,10 +43,12 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
         "Bytes written to disk per byte published, since the node started.",
     );
     let [amqp, mqtt] = &protocols();
+    let stream = &Labels::of("protocol", Protocol::Stream.names().label);
     for (name, value, help) in FATES {
         page.family(name, help)
             .sample(amqp, value(&totals.amqp()))
-            .sample(mqtt, value(&totals.mqtt()));
+            .sample(mqtt, value(&totals.mqtt()))
+            .sample(stream, value(&totals.meters.stream));
     }
     page.family(
         "rabbitmq_global_messages_unroutable_returned_total",
@@ -62,7 +64,11 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
     let (sizes, times) = (&totals.meters, &totals.latencies);
     let series: [&[_]; 4] = [
         &[(amqp, &sizes.amqp_sizes), (mqtt, &sizes.mqtt_sizes)],
-        &[(amqp, &times.amqp_confirm), (mqtt, &times.mqtt_confirm)],
+        &[
+            (amqp, &times.amqp_confirm),
+            (mqtt, &times.mqtt_confirm),
+            (stream, &times.stream_confirm),
+        ],
         &[(UNLABELLED, &times.declare)],
         &[(UNLABELLED, &times.bind)],
     ];

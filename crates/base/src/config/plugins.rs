@@ -35,6 +35,9 @@ const BUILT_IN: &[&str] = &[
     "rabbitmq_prometheus",
     "rabbitmq_random_exchange",
     "rabbitmq_recent_history_exchange",
+    "rabbitmq_stream",
+    "rabbitmq_stream_common",
+    "rabbitmq_stream_management",
     "rabbitmq_web_dispatch",
     "rabbitmq_web_mqtt",
 ];

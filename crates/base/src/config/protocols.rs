@@ -3,7 +3,7 @@
 //! Validation of settings, binding, the ready line, health checks, statistics, login counters and
 //! metric labels all follow this table.
 
-use self::Protocol::{Amqp, Http, Metrics, Mqtt, MqttWs, Resp};
+use self::Protocol::{Amqp, Http, Metrics, Mqtt, MqttWs, Resp, Stream};
 use super::{Address, Settings};
 
 /// What a listener serves, or what a client connects or logs in with.
@@ -21,6 +21,8 @@ pub enum Protocol {
     Metrics,
     /// The publish/subscribe commands of Redis.
     Resp,
+    /// The RabbitMQ stream protocol.
+    Stream,
 }
 
 /// What a protocol is called in each interface. Pairs are without and with TLS.
@@ -61,6 +63,8 @@ pub(super) const LISTENERS: &[BuiltIn] = &[
     BuiltIn { setting: "http_tls", protocol: Http, is_tls: true, has_flag: false, address: |s| &s.http_tls },
     BuiltIn { setting: "resp", protocol: Resp, is_tls: false, has_flag: true, address: |s| &s.resp },
     BuiltIn { setting: "resp_tls", protocol: Resp, is_tls: true, has_flag: false, address: |s| &s.resp_tls },
+    BuiltIn { setting: "stream", protocol: Stream, is_tls: false, has_flag: true, address: |s| &s.stream },
+    BuiltIn { setting: "stream_tls", protocol: Stream, is_tls: true, has_flag: false, address: |s| &s.stream_tls },
 ];
 
 impl Protocol {
@@ -96,6 +100,11 @@ impl Protocol {
                 log: "resp", label: "resp", stats: Some("resp"),
                 api: ["resp", "resp/ssl"],
                 aliases: [&["redis"], &["rediss"]],
+            },
+            Self::Stream => &ProtocolNames {
+                log: "stream", label: "stream", stats: Some("stream"),
+                api: ["stream", "stream/ssl"],
+                aliases: [&["streams"], &[]],
             },
         }
     }

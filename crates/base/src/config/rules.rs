@@ -58,6 +58,10 @@ pub(super) enum Rule {
 const RULES: &[(&str, Rule)] = &[
     ("data_dir", Rule::Text),
     ("socket_link", Rule::Text),
+    ("stream_advertised_host", Rule::Text),
+    ("stream_advertised_port", Rule::Number(0, 65_535)),
+    ("stream_advertised_tls_port", Rule::Number(0, 65_535)),
+    ("stream_frame_max", Rule::Bytes(4 * KIB, 16 * MIB)),
     ("http_session_seconds", Rule::Number(1, 2_592_000)),
     ("history_bytes_max", Rule::Bytes(0, 4096 * MIB)),
     ("definitions", Rule::Text),

@@ -7,6 +7,7 @@ use super::command::ChannelKey;
 use super::effect::{ConnectionOutput, Effect, Effects, Output, Reply};
 use super::log::Log;
 use crate::mqtt::SessionOutput;
+use crate::stream::StreamOutput;
 
 /// See the module.
 pub(crate) struct Context<'a> {
@@ -30,6 +31,10 @@ impl Context<'_> {
 
     pub(crate) fn send_session(&mut self, to: ConnectionId, after: u64, output: SessionOutput) {
         self.effects.effect(Effect::Session { to, after, output });
+    }
+
+    pub(crate) fn send_stream(&mut self, to: ConnectionId, after: u64, output: StreamOutput) {
+        self.effects.effect(Effect::Stream { to, after, output });
     }
 
     pub(crate) fn send_connection(&mut self, to: ConnectionId, after: u64, o: ConnectionOutput) {

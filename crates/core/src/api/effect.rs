@@ -9,6 +9,7 @@ use menzil_model::{ConnectionId, DeliveryTag, Message, Name, QueueId, Sequence};
 use super::command::{ChannelKey, PublishRef};
 use super::refusal::Refusal;
 use crate::mqtt::{Copy, SessionOutput};
+use crate::stream::StreamOutput;
 
 /// An instruction to the driver. Effects are carried out in order.
 #[derive(Clone, Debug)]
@@ -42,6 +43,15 @@ pub enum Effect {
         after: u64,
         /// What.
         output: SessionOutput,
+    },
+    /// Something to send to a client of the stream protocol.
+    Stream {
+        /// To whom.
+        to: ConnectionId,
+        /// Not before the journal has committed this index. It holds back all that follows.
+        after: u64,
+        /// What.
+        output: StreamOutput,
     },
     /// Read these messages from the journal, with their chunks, and answer with one
     /// [`crate::Command::Fetched`] for all of them.

@@ -253,6 +253,14 @@ pub enum Refusal {
     },
     /// A publish asks for direct replies, and its channel has no consumer of them.
     NoReplyConsumer,
+    /// A consumer of a stream has no prefetch limit.
+    StreamPrefetch(Name),
+    /// A consumer of a stream does not acknowledge. Hard.
+    StreamNoAck(Name),
+    /// `basic.get` on a stream. Hard.
+    StreamGet(Name),
+    /// `queue.purge` on a stream. Hard.
+    StreamPurge(Name),
     /// The disk is full: nothing durable can be declared or bound.
     NoRoom,
     /// A bound of this broker is reached: what, and how many.
@@ -273,6 +281,9 @@ impl Refusal {
                 | Self::PrefetchSize(_)
                 | Self::RecoverWithoutRequeue
                 | Self::ReplyQueueGet(_)
+                | Self::StreamNoAck(_)
+                | Self::StreamGet(_)
+                | Self::StreamPurge(_)
         )
     }
 }

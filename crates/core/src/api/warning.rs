@@ -28,6 +28,20 @@ pub enum Warning {
         /// The name of the exchange or queue.
         name: Name,
     },
+    /// The first offset of a named consumer was not stored, because the disk is full.
+    OffsetNotStored {
+        /// The stream.
+        stream: Name,
+        /// The consumer.
+        name: Name,
+    },
+    /// A stream has too many named publishers or consumers, and forgot the one furthest behind.
+    NameForgotten {
+        /// The stream.
+        stream: Name,
+        /// The publisher or consumer.
+        name: Name,
+    },
 }
 
 /// Warnings that the driver has not taken yet. Those over the limit are dropped.

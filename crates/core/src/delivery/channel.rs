@@ -30,6 +30,8 @@ pub(crate) struct Channel {
     /// Queues that each hold one place of the channel's prefetch while a message is read.
     pub(crate) reserved: Vec<QueueId>,
     pub(crate) mode: Mode,
+    /// It has had a consumer of a stream.
+    pub(crate) reads_streams: bool,
     /// What an empty queue name means.
     pub(crate) last_queue: Option<Name>,
     /// The way that the last publish took; most publishers repeat it.

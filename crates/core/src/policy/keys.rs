@@ -6,7 +6,7 @@ use menzil_model::fact::PolicyDefinition;
 use menzil_model::{Name, Value};
 
 use super::Subject;
-use crate::arguments::interval_of;
+use crate::arguments::{interval_of, milliseconds_of};
 use crate::queue::{Asked, Overflow, RetryKind};
 
 /// A key.
@@ -66,14 +66,14 @@ impl Key {
         KEYS.iter().find(|key| key.name.as_bytes() == name)
     }
 
-    /// Whether a queue keeps what its argument says against a policy.
+    /// Whether a queue keeps what its argument says against a policy. A stream never does.
     pub(crate) fn keeps_argument(
         &self,
         argument: Value<'_>,
         policy: Value<'_>,
         subject: Subject,
     ) -> bool {
-        self.argument.keeps_own(argument, policy, subject)
+        subject != Subject::Stream && self.argument.keeps_own(argument, policy, subject)
     }
 
     /// Whether queues, or exchanges, of that kind have it. A policy with a key that they do not
@@ -96,6 +96,21 @@ impl Key {
                 "stream-max-segment-size-bytes",
                 "initial-cluster-size",
             ],
+            Subject::Stream => &[
+                "expires",
+                "message-ttl",
+                "dead-letter-exchange",
+                "dead-letter-routing-key",
+                "dead-letter-strategy",
+                "max-length",
+                "max-in-memory-length",
+                "max-in-memory-bytes",
+                "overflow",
+                "queue-mode",
+                "queue-master-locator",
+                "delivery-limit",
+                "target-group-size",
+            ],
         };
         !unfit.contains(&self.name)
     }
@@ -116,6 +131,7 @@ impl Key {
         match self.name {
             "max-length" => asked.length_max = unsigned(value),
             "max-length-bytes" => asked.bytes_max = unsigned(value),
+            "max-age" => asked.age_max = text(value).and_then(milliseconds_of),
             "message-ttl" => asked.message_ttl = unsigned(value),
             "expires" => asked.expires = unsigned(value),
             "consumer-timeout" => asked.consumer_timeout = unsigned(value),

@@ -40,6 +40,7 @@ pub(crate) enum Subject {
     Exchange,
     ClassicQueue,
     QuorumQueue,
+    Stream,
 }
 
 /// All policies of a virtual host.
@@ -55,8 +56,8 @@ struct Policy {
     definition: PolicyDefinition,
     pattern: Pattern,
     is_layered: bool,
-    /// Whether exchanges, classic queues and quorum queues have all of its keys.
-    suits: [bool; 3],
+    /// Whether exchanges, classic queues, quorum queues and streams have all of its keys.
+    suits: [bool; 4],
 }
 
 /// Policies of each of the two kinds that one virtual host may have.
@@ -80,6 +81,7 @@ impl Policy {
             Subject::Exchange,
             Subject::ClassicQueue,
             Subject::QuorumQueue,
+            Subject::Stream,
         ];
         Self {
             pattern: Pattern::stored(&definition.pattern),
@@ -104,6 +106,7 @@ impl Policy {
             Subject::Exchange => (0, [ApplyTo::All, ApplyTo::Exchanges, ApplyTo::Exchanges]),
             Subject::ClassicQueue => (1, [ApplyTo::All, ApplyTo::Queues, ApplyTo::ClassicQueues]),
             Subject::QuorumQueue => (2, [ApplyTo::All, ApplyTo::Queues, ApplyTo::QuorumQueues]),
+            Subject::Stream => (3, [ApplyTo::All, ApplyTo::Queues, ApplyTo::Streams]),
         };
         wanted.contains(&self.definition.apply_to) && self.suits.get(place) == Some(&true)
     }

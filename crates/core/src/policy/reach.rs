@@ -15,7 +15,7 @@ pub struct Reach {
 }
 
 impl Reach {
-    /// Of that policy. Keys that are hints for clusters, or of streams, are acted on by nobody.
+    /// Of that policy. Keys that are hints for clusters are acted on by nobody.
     pub fn of(definition: &PolicyDefinition) -> Self {
         let policy = Policy::new(definition.clone());
         let fields = || {
@@ -28,7 +28,7 @@ impl Reach {
             asked != Asked::default()
         });
         let of_exchanges = fields().any(|(key, _)| key.argument_of_exchanges().is_some());
-        let mut queues = [Subject::ClassicQueue, Subject::QuorumQueue].into_iter();
+        let mut queues = [Subject::ClassicQueue, Subject::QuorumQueue, Subject::Stream].into_iter();
         Self {
             exchanges: of_exchanges && policy.is_for_kind(Subject::Exchange),
             queues: of_queues && queues.any(|subject| policy.is_for_kind(subject)),

@@ -11,6 +11,7 @@ impl Subject {
     pub(crate) fn of_queue(queue: &QueueDefinition) -> Self {
         match queue.arguments.find(b"x-queue-type") {
             Some(Value::LongString(b"quorum")) => Self::QuorumQueue,
+            Some(Value::LongString(b"stream")) => Self::Stream,
             _ => Self::ClassicQueue,
         }
     }
@@ -32,6 +33,7 @@ pub(crate) fn settings_or_warn(
     let asked = Asked::of(&queue.name, &queue.arguments);
     let mut asked = asked.unwrap_or_else(|_| Asked {
         is_quorum: subject == Subject::QuorumQueue,
+        is_stream: subject == Subject::Stream,
         ..Asked::default()
     });
     for given in policies.given_or_warn(subject, queue.name.as_bytes(), warnings) {

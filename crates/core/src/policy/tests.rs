@@ -430,6 +430,7 @@ fn twin(said: &[Said], arguments: &Values, name: &str, is_quorum: bool) -> Setti
         message_ttl: min(arguments.message_ttl, policy.message_ttl),
         expires: min(arguments.expires, policy.expires),
         is_quorum,
+        stream: None,
         counts_returns: is_quorum || unsigned(delivery_limit).is_some(),
         delivery_limit: match delivery_limit {
             None => is_quorum.then_some(20),
@@ -599,7 +600,7 @@ fn a_policy_reaches_who_acts_on_one_of_its_keys() {
             ApplyTo::All,
             table(&[("max-age", text("7D"))]),
             false,
-            false,
+            true,
         ),
         (
             ApplyTo::All,

@@ -15,8 +15,9 @@ pub(crate) struct ConsumeArguments {
     pub(crate) timeout: Option<u64>,
 }
 
-/// What RabbitMQ takes from consumers of streams only.
-const OF_STREAMS: [&str; 3] = [
+/// Arguments that only consumers of streams have.
+const OF_STREAMS: [&str; 4] = [
+    "x-stream-consumer-name",
     "x-stream-offset",
     "x-stream-filter",
     "x-stream-match-unfiltered",
@@ -34,7 +35,9 @@ impl ConsumeArguments {
         let most = if priority < 0 { i64::MIN } else { i64::MAX };
         let timeout = arguments.number("x-consumer-timeout", 0)?;
         let of_streams = |name: &[u8]| OF_STREAMS.iter().any(|other| other.as_bytes() == name);
-        if let Some((argument, _)) = table.fields().find(|(name, _)| of_streams(name)) {
+        if queue_type != "stream"
+            && let Some((argument, _)) = table.fields().find(|(name, _)| of_streams(name))
+        {
             return Err(Refusal::ArgumentOfOtherType {
                 object: Object::Queue(queue.clone()),
                 argument: Name::cut(argument),

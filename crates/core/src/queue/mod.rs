@@ -31,6 +31,7 @@ use crate::memory::{Holding, MessagePool, Releases, Shelf};
 use crate::mqtt::Session;
 use crate::retention::{Retention, Store};
 use crate::statistics::{Consumed, Counters, Manners};
+use crate::stream::Stream;
 use mark::Marks;
 use moved::Moved;
 
@@ -49,7 +50,8 @@ pub(crate) use overdue::Overdue;
 pub(crate) use page::{Form, Page};
 pub(crate) use returning::{Return, Returning};
 pub(crate) use settings::{
-    Arguments, Asked, DeadLetters, DelayedRetry, Overflow, RetryKind, Settings, compared, is_quorum,
+    Arguments, Asked, DeadLetters, DelayedRetry, Overflow, RetryKind, Settings, compared,
+    queue_type,
 };
 pub(crate) use window::{FrozenWindow, Seen, Windows};
 
@@ -96,6 +98,8 @@ pub(crate) struct Queue {
     pub(crate) windows: Option<Box<Windows>>,
     /// What a hidden queue of an exchange has besides.
     pub(crate) store: Option<Box<Store>>,
+    /// What a stream has besides.
+    pub(crate) stream: Option<Box<Stream>>,
     /// What came by moves that may not be committed.
     pub(crate) moved: Moved,
     /// The MQTT session that it is.
@@ -193,6 +197,7 @@ impl Queue {
             entries_at_start: 0,
             timer: None,
             counters: QueueCounters::default(),
+            stream: settings.stream.map(|_| Box::default()),
             settings,
             windows: None,
             store: None,
@@ -403,17 +408,26 @@ impl Queue {
 
     /// Its type, in RabbitMQ's word.
     pub(crate) fn type_name(&self) -> &'static str {
-        if is_quorum(&self.definition.arguments) {
-            "quorum"
-        } else {
-            "classic"
-        }
+        queue_type(&self.definition.arguments)
+    }
+
+    /// The offset of the next message of a stream.
+    pub(crate) fn end_offset(&self) -> u64 {
+        self.next_sequence.saturating_sub(1)
+    }
+
+    /// Messages that wait for a consumer, or that a stream retains.
+    pub(crate) fn ready_count(&self) -> u64 {
+        let retained = |stream: &Stream| self.end_offset().saturating_sub(stream.first);
+        self.stream
+            .as_deref()
+            .map_or_else(|| self.index.ready_count(), retained)
     }
 
     /// Whether it is a quorum queue with a single active consumer: such a queue of RabbitMQ has
     /// no `basic.get`, and a consumer that asks to be the only one is one like any other.
     pub(crate) fn is_single_active_quorum(&self) -> bool {
-        self.line.is_single_active() && is_quorum(&self.definition.arguments)
+        self.line.is_single_active() && self.settings.is_quorum
     }
 
     /// Keeps a transient entry of a replicated shard transient. If it became durable on the leader
@@ -610,8 +624,12 @@ impl Queue {
         self.settings.overflow == Overflow::DropHead && self.is_limited()
     }
 
-    /// When an entry that comes now leaves by itself, if its message lives that long.
+    /// When an entry that comes now leaves by itself, if its message lives that long. The entries
+    /// of a stream do not expire, and keep the time of their arrival instead.
     pub(crate) fn expires_at(&self, now: u64, ttl: Option<u64>) -> Option<u64> {
+        if self.stream.is_some() {
+            return Some(now);
+        }
         let ttl = match (ttl, self.settings.message_ttl) {
             (Some(own), Some(of_queue)) => own.min(of_queue),
             (own, of_queue) => own.or(of_queue)?,
@@ -637,8 +655,9 @@ impl Queue {
         if store.is_some_and(|store| store.retention.is_history || store.readers > 0) {
             return None;
         }
-        // A backlog's entries keep their receipt in that field.
-        (self.index.next_expiry()).filter(|_| !self.definition.id.is_backlog())
+        // A backlog's entries keep their receipt in that field, and a stream's their time.
+        let is_expiry = || !self.definition.id.is_backlog() && self.stream.is_none();
+        self.index.next_expiry().filter(|_| is_expiry())
     }
 
     /// Whether a replay reads from it.
@@ -646,8 +665,17 @@ impl Queue {
         self.store.as_deref().is_some_and(|store| store.readers > 0)
     }
 
-    /// When the first entry of a store is too old to be kept.
+    /// When the first entry of a store or a stream is too old to be kept.
     fn ages_at(&self) -> Option<u64> {
+        if let Some(stream) = self.settings.stream {
+            // On a whole second, so that a busy stream does not write a fact every millisecond.
+            let at = self
+                .index
+                .head()?
+                .expires_at?
+                .checked_add(stream.age_max?)?;
+            return at.checked_next_multiple_of(1000);
+        }
         let store = self.store.as_deref().filter(|store| store.readers == 0)?;
         let came_at = time_of(self.index.head()?.sequence);
         Some(came_at.saturating_add(store.retention.age_max?))
@@ -715,9 +743,11 @@ impl Queue {
             windows.durable.check_invariants();
             windows.transient.check_invariants();
         }
-        assert_eq!(
-            self.entries_at_start + self.counters.entered,
-            self.counters.left() + self.index.len(),
+        // A stream counts messages, of which an entry may have many.
+        assert!(
+            self.stream.is_some()
+                || self.entries_at_start + self.counters.entered
+                    == self.counters.left() + self.index.len(),
             "entries of queue {} do not add up",
             self.definition.name
         );

@@ -49,6 +49,6 @@ impl Queue {
 
     /// The message count that clients see: ready entries, and requeued ones that soon will be.
     pub(crate) fn message_count(&self) -> u64 {
-        self.index.ready_count() + self.returning_count()
+        self.ready_count() + self.returning_count()
     }
 }

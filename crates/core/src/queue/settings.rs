@@ -93,11 +93,22 @@ pub(crate) struct Deduplication {
     pub(crate) age: u64,
 }
 
+/// How much a stream retains; without limits, everything.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct StreamRetention {
+    /// `x-max-length-bytes`.
+    pub(crate) bytes_max: Option<u64>,
+    /// `x-max-age` in milliseconds.
+    pub(crate) age_max: Option<u64>,
+}
+
 /// A queue's settings, from its arguments.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(crate) struct Settings {
     /// `x-queue-type=quorum`: every message is written to the journal, whatever its delivery mode.
     pub(crate) is_quorum: bool,
+    /// `x-queue-type=stream`.
+    pub(crate) stream: Option<StreamRetention>,
     /// `x-max-length`: ready entries.
     pub(crate) length_max: Option<u64>,
     /// `x-max-length-bytes`: bytes of ready bodies.
@@ -131,6 +142,11 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
+    /// Whether every message is written to the journal, whatever its delivery mode.
+    pub(crate) fn persists_all(&self) -> bool {
+        self.is_quorum || self.stream.is_some()
+    }
+
     /// Whether so many ready entries are too many.
     pub(crate) fn is_over(&self, count: u64, bytes: u64) -> bool {
         self.length_max.is_some_and(|max| count > max)
@@ -139,9 +155,24 @@ impl Settings {
 }
 
 /// Arguments that take part in redeclare equivalence, in the order in which RabbitMQ compares
-/// them on queues of either type.
-pub(crate) fn compared(is_quorum: bool) -> &'static [&'static str] {
-    if is_quorum {
+/// them on queues of that type.
+pub(crate) fn compared(queue_type: &str) -> &'static [&'static str] {
+    if queue_type == "stream" {
+        return &[
+            "x-max-length-bytes",
+            "x-queue-type",
+            "x-max-age",
+            "x-stream-max-segment-size-bytes",
+            "x-stream-filter-size-bytes",
+            "x-initial-cluster-size",
+            "x-queue-leader-locator",
+            "x-deduplication",
+            "x-deduplication-header",
+            "x-deduplication-size",
+            "x-deduplication-age",
+        ];
+    }
+    if queue_type == "quorum" {
         return &[
             "x-dead-letter-exchange",
             "x-dead-letter-routing-key",
@@ -209,10 +240,11 @@ impl Settings {
     }
 }
 
-/// Whether a queue with these arguments is a quorum queue.
-pub(crate) fn is_quorum(arguments: &Table) -> bool {
-    matches!(
-        arguments.find(b"x-queue-type"),
-        Some(Value::LongString(b"quorum"))
-    )
+/// The type of a queue with these arguments, in RabbitMQ's word.
+pub(crate) fn queue_type(arguments: &Table) -> &'static str {
+    match arguments.find(b"x-queue-type") {
+        Some(Value::LongString(b"quorum")) => "quorum",
+        Some(Value::LongString(b"stream")) => "stream",
+        _ => "classic",
+    }
 }

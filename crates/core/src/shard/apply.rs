@@ -102,6 +102,7 @@ impl Shard {
             Fact::Dying { queue, why, ranges } => self.apply_dying(queue, why, &ranges),
             Fact::Session { session, change } => self.apply_session(origin, session, change),
             Fact::Retained { topic, kept } => self.apply_retained(origin, &topic, kept),
+            Fact::Stream { queue, change } => self.apply_stream_change(origin.index, queue, change),
             Fact::Group(_) => debug_assert!(false, "groups do not nest"),
             Fact::Numbering { exchange, queue } => {
                 self.next_exchange = self.next_exchange.max(exchange);
@@ -203,6 +204,15 @@ impl Shard {
             if self.is_replicated {
                 queue.keep_transient(&mut item);
             }
+            let key = keys.as_deref().and_then(|keys| keys.in_queue(entry.queue));
+            if let (Some(keys), Some(key)) = (keys.as_deref(), key) {
+                let (at, index) = (keys.at, if entry.durable { origin.index } else { 0 });
+                queue.remember(Seen { key, at, index }, entry.durable);
+            }
+            if queue.stream.is_some() {
+                self.apply_appended(entry.queue, item, message.as_ref());
+                continue;
+            }
             queue.note_place(entry.sequence);
             queue.counters.entered += 1;
             let content = if at == last {
@@ -227,11 +237,6 @@ impl Shard {
             queue.index.insert(item, content, reach);
             if let Some(groups) = &mut queue.groups {
                 groups.came(item.sequence);
-            }
-            let key = keys.as_deref().and_then(|keys| keys.in_queue(entry.queue));
-            if let (Some(keys), Some(key)) = (keys.as_deref(), key) {
-                let (at, index) = (keys.at, if entry.durable { origin.index } else { 0 });
-                queue.remember(Seen { key, at, index }, entry.durable);
             }
         }
     }
@@ -260,6 +265,10 @@ impl Shard {
         if let Some(session) = &mut queue.session {
             session.ordered_until = session.ordered_until.max(summary.last);
         }
+        if let Some(stream) = &mut queue.stream {
+            stream.last_entry = summary.last.0.saturating_sub(1);
+            (stream.index, stream.copied_index) = (index, index);
+        }
         queue.counters.entered += summary.count;
         if let Some(groups) = &mut queue.groups {
             let entries = entries.entries();
@@ -277,9 +286,22 @@ impl Shard {
             releases: &mut self.releases,
         };
         queue.index.remove_ranges(ranges, &mut gone);
-        let count = gone.count;
+        let mut count = gone.count;
         let id = queue.definition.id;
-        let is_store = id.is_store() || id.is_backlog() && why == Why::Acknowledged;
+        let mut is_store = id.is_store() || id.is_backlog() && why == Why::Acknowledged;
+        if let (
+            Some(stream),
+            [
+                Range {
+                    first: Sequence(0),
+                    last,
+                },
+            ],
+        ) = (&mut queue.stream, ranges)
+        {
+            (count, is_store) = (last.0.saturating_sub(stream.first), true);
+            stream.first += count;
+        }
         let session = queue.session.as_deref_mut();
         let lent = session.map(|session| session.forget(ranges));
         if let Some(groups) = &mut queue.groups {
@@ -297,7 +319,8 @@ impl Shard {
             Why::Purged => (&mut queue.purged, &mut 0),
         };
         *of_queue += count;
-        // What an exchange no longer keeps is not lost, and what a sink stores was not delivered.
+        // What an exchange or a stream no longer retains is not lost, and what a sink stores was
+        // not delivered.
         *of_shard += if is_store { 0 } else { count };
         if is_session_limit {
             self.note_session_limit(id, 0, count);

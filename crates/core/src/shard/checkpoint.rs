@@ -15,6 +15,7 @@ use crate::api::Log;
 use crate::memory::without_paged;
 use crate::mqtt::{FrozenSession, Piece, RetainedTopics, session_bytes};
 use crate::queue::{Form, FrozenWindow, Item, Queue};
+use crate::stream::Stream;
 use crate::topology::FrozenBindings;
 
 /// The durable state at one moment.
@@ -53,6 +54,7 @@ struct FrozenQueue {
     dying: Vec<(Why, Ranges)>,
     window: Option<FrozenWindow>,
     session: Option<FrozenSession>,
+    stream: Option<Box<Stream>>,
 }
 
 impl Frozen {
@@ -123,6 +125,7 @@ impl FrozenQueue {
             returned: queue.freeze_returned(),
             dying: queue.freeze_dying(),
             window: queue.freeze_window(),
+            stream: queue.stream.clone(),
             session: session.map(|session| FrozenSession::of(session, queue.definition.durable)),
         })
     }
@@ -174,6 +177,13 @@ impl FrozenQueue {
         write_counts(queue, self.returned, &self.pages, sink);
         for (why, ranges) in self.dying {
             sink(&Fact::Dying { queue, why, ranges });
+        }
+        for change in self
+            .stream
+            .into_iter()
+            .flat_map(|stream| stream.into_changes())
+        {
+            sink(&Fact::Stream { queue, change });
         }
         if let Some(window) = self.window {
             window.write(|keys| sink(&Fact::Seen { queue, keys }));
@@ -317,7 +327,8 @@ impl Shard {
             let arguments = queue.definition.arguments.as_bytes().len() as u64;
             let noted = SEEN_BYTES * queue.keys_remembered() + DYING_BYTES * queue.dying_count();
             let session = queue.session.as_deref().map_or(0, session_bytes);
-            arguments + queue.index.packed_bytes() + noted + session
+            let stream = queue.stream.as_deref().map_or(0, Stream::checkpoint_bytes);
+            arguments + queue.index.packed_bytes() + noted + session + stream
         });
         Some(bytes.sum())
     }

@@ -76,6 +76,7 @@ impl Shard {
         let Some(state) = self.connections.remove(&connection) else {
             return;
         };
+        self.close_stream_client(cx, connection);
         for queue in state.owned {
             self.delete_queue(cx, queue);
         }

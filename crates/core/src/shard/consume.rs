@@ -71,7 +71,10 @@ impl Shard {
             return Ok(());
         };
         let asked = ConsumeArguments::parse(&name, &arguments, queue.type_name())?;
-        let exclusive = exclusive && !queue.is_single_active_quorum();
+        let reading = (queue.stream.as_ref())
+            .map(|_| self.check_stream_consumer(cx, channel, (&name, no_ack), &arguments))
+            .transpose()?;
+        let exclusive = exclusive && !queue.is_single_active_quorum() && reading.is_none();
         let is_refused = queue.line.is_single_active() || !queue.line.is_unused();
         if queue.exclusive_consumer || (exclusive && is_refused) {
             return Err(Refusal::ExclusiveUse(name));
@@ -106,18 +109,21 @@ impl Shard {
         };
         self.note_consumer("consumer.created", &consumer);
         let place = self.consumers.insert(consumer_id, consumer);
+        let taker = Taker {
+            consumer: consumer_id,
+            place,
+        };
         if let Some(queue) = self.queues.get_mut(&id) {
-            let taker = Taker {
-                consumer: consumer_id,
-                place,
-            };
             queue.line.add(taker, asked.priority);
             queue.exclusive_consumer = exclusive;
         }
         if let Some(channel) = self.channels.get_mut(&key) {
             channel.consumers.insert(tag.clone(), consumer_id);
+            channel.reads_streams |= reading.is_some();
         }
-        if durable {
+        if let Some(arguments) = reading {
+            self.add_stream_consumer(id, taker, arguments);
+        } else if durable {
             self.reserve_delivering(cx, id, head);
         }
         cx.reply(

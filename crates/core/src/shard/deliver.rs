@@ -257,7 +257,11 @@ impl Shard {
     /// Delivers until something else is to be done first. While it is the turn of one consumer,
     /// it and what it hangs on are looked up once.
     fn hand_out(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> Halt {
-        let Some(queue) = self.queues.at_mut(place, id) else {
+        let Some(queue) = self
+            .queues
+            .at_mut(place, id)
+            .filter(|one| one.stream.is_none())
+        else {
             return Halt::End;
         };
         if queue.line.is_special() {

@@ -28,6 +28,7 @@ impl Shard {
             || self.letters.is_behind()
             || self.topology.is_behind()
             || !self.grown.is_empty()
+            || !self.streams.unfinished.is_empty()
             || self.has_replay_to_advance()
             || self.is_applying_policies()
         {
@@ -76,6 +77,7 @@ impl Shard {
             .collect();
         for queue in due {
             self.session_due(&mut cx, queue);
+            self.drop_over_age(&mut cx, queue);
             if self.expire_now(&mut cx, queue) || self.has_to_move(queue) {
                 self.touch(queue);
             }
@@ -84,6 +86,9 @@ impl Shard {
             } else {
                 self.reset_timer(queue);
             }
+        }
+        for stream in std::mem::take(&mut self.streams.unfinished) {
+            self.touch(stream);
         }
         self.time_out_consumers(&mut cx);
         self.time_out_gets(&mut cx);

@@ -44,6 +44,7 @@ impl Shard {
             self.touch_at(session, place);
         }
         self.touch_in_turn(turns_of(self.consumers_of_connection(id)));
+        self.touch_subscriptions(id);
         self.resume_connection(cx, id);
     }
 

@@ -92,6 +92,9 @@ impl Shard {
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
         };
+        if queue.stream.is_some() {
+            return self.fetched_for_stream(cx, id, &messages);
+        }
         queue.index.answered();
         if let Some(overdue) = queue.overdue.as_deref_mut() {
             overdue.read_came();

@@ -26,6 +26,9 @@ impl Shard {
         }
         let (id, name) = self.queue_for(key, queue)?;
         if let Some(queue) = self.queues.get_mut(&id) {
+            if queue.stream.is_some() {
+                return Err(Refusal::StreamGet(name));
+            }
             if queue.is_single_active_quorum() {
                 return Err(Refusal::SingleActiveConsumer(name));
             }

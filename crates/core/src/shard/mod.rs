@@ -43,6 +43,7 @@ mod route;
 mod session;
 mod settle;
 mod store;
+mod stream;
 mod summary;
 mod terms;
 mod time_out;
@@ -66,6 +67,7 @@ use crate::queue::{Item, Queue};
 use crate::retention::Replay;
 use crate::routing::RouteCache;
 use crate::statistics::Counters;
+use crate::stream::Streams;
 use crate::topology::{Targets, Topology};
 
 pub use checkpoint::{Draft, Frozen, QUEUES_LOOKED_AT};
@@ -81,6 +83,7 @@ pub use session::{
     SharedStrategy,
 };
 pub use session::{Permitted, SessionClient};
+pub use stream::StreamOutcome;
 pub use summary::{QUEUES_COUNTED, QueueSummary, Summary};
 pub use terms::VirtualHostTerms;
 pub use view::{ChannelView, ConsumerView, QueueView};
@@ -207,7 +210,7 @@ pub struct Shard {
     pool: MessagePool,
     /// Queues whose entries, consumers or deadlines changed in this turn.
     touched: VecDeque<(QueueId, Place)>,
-    /// Stores that messages came to since the last [`Shard::finish`].
+    /// Stores and streams that messages came to since the last [`Shard::finish`].
     grown: Vec<QueueId>,
     /// Delayed messages that found no queue, for who looks.
     strays: Vec<Stray>,
@@ -235,6 +238,7 @@ pub struct Shard {
     targets: Targets,
     sessions: session::Sessions,
     ingest: ingest::Ingest,
+    streams: Streams,
     /// See [`Shard::set_replicated`].
     is_replicated: bool,
     /// See [`Shard::users_deleted_through`].
@@ -289,6 +293,7 @@ impl Shard {
             targets: Targets::default(),
             sessions: session::Sessions::default(),
             ingest: ingest::Ingest::default(),
+            streams: Streams::default(),
             is_replicated: false,
             users_deleted_through: 0,
         }
@@ -587,8 +592,11 @@ impl Shard {
         self.lend(cx, id, place);
         self.pump_session(cx, id, place);
         let Some(queue) = self.queues.at_mut(place, id) else {
-            return;
+            return self.end_stream_clients(cx, id);
         };
+        if queue.stream.is_some() {
+            return self.settle_stream(cx, id);
+        }
         // A queue with groups keeps the entries that it is reading beside the requeued ones.
         if queue.groups.is_none() {
             queue.index.pack_returned();

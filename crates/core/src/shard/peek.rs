@@ -161,7 +161,7 @@ impl PeekedEntry {
 }
 
 impl Shard {
-    /// Up to `count` entries of a queue from a position on; `None` if there is no such queue.
+    /// Up to `count` entries of a queue from a position on; `None` for a missing queue or a stream.
     pub fn peek(
         &self,
         queue: QueueId,
@@ -169,7 +169,7 @@ impl Shard {
         first: Sequence,
         count: usize,
     ) -> Option<QueueSlice> {
-        let queue = self.queues.get(&queue)?;
+        let queue = self.queues.get(&queue).filter(|one| one.stream.is_none())?;
         Some(QueueSlice {
             slice: queue.index.slice(state, first, count),
             order: queue.order,
@@ -217,24 +217,26 @@ impl Shard {
     /// As [`Shard::view_queues`].
     pub fn view_heads(&self, from: usize) -> Option<Vec<QueueHead>> {
         let some = self.queues.some(from, VIEWED_AT_ONCE)?;
-        let heads = some.filter(|queue| queue.is_named()).map(|queue| {
-            let (ready, letters) = (queue.index.ready_count(), &queue.settings.dead_letters);
-            let head = queue.index.first_held().map(|held| PeekedEntry {
-                held,
-                order: queue.order,
-                retry_at: None,
-                behind: ready.saturating_sub(1),
+        let heads = some
+            .filter(|queue| queue.is_named() && queue.stream.is_none())
+            .map(|queue| {
+                let (ready, letters) = (queue.index.ready_count(), &queue.settings.dead_letters);
+                let head = queue.index.first_held().map(|held| PeekedEntry {
+                    held,
+                    order: queue.order,
+                    retry_at: None,
+                    behind: ready.saturating_sub(1),
+                });
+                QueueHead {
+                    id: queue.definition.id,
+                    name: queue.definition.name.clone(),
+                    ready,
+                    consumers: queue.line.count() as u64,
+                    dead_letter_route: (letters.as_deref())
+                        .map(|to| (to.exchange.clone(), to.routing_key.clone())),
+                    head: head.map(Box::new),
+                }
             });
-            QueueHead {
-                id: queue.definition.id,
-                name: queue.definition.name.clone(),
-                ready,
-                consumers: queue.line.count() as u64,
-                dead_letter_route: (letters.as_deref())
-                    .map(|to| (to.exchange.clone(), to.routing_key.clone())),
-                head: head.map(Box::new),
-            }
-        });
         Some(heads.collect())
     }
 

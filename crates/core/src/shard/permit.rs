@@ -90,6 +90,7 @@ impl Shard {
                 may,
             );
         }
+        self.review_stream_client(&mut cx, connection, may);
         self.settle_down(&mut cx);
     }
 

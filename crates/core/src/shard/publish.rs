@@ -305,10 +305,11 @@ impl Shard {
     }
 
     /// Whether durable queues write the message to the journal. A message that reaches a quorum
-    /// queue is persistent in all of its queues, so that after a crash all have it or none does.
+    /// queue or a stream is persistent in all of its queues, so that after a crash all have it or
+    /// none does.
     pub(super) fn is_persistent(&self, held: &HeldPublish) -> bool {
         let mut queues = held.targets.iter().filter_map(|id| self.queues.get(id));
-        held.persistent || queues.any(|queue| queue.settings.is_quorum)
+        held.persistent || queues.any(|queue| queue.settings.persists_all())
     }
 
     /// Asks every target whether it takes the message. Nothing is applied yet.

@@ -13,7 +13,7 @@ use crate::api::{
 use crate::arguments::{Compared, Holder, check_own, compare_argument, compare_flag};
 use crate::delivery::Consumer;
 use crate::mqtt::GROUP_PREFIX;
-use crate::queue::{Queue, Settings, compared, is_quorum};
+use crate::queue::{Queue, Settings, compared, queue_type};
 use crate::retention::Asker;
 use crate::topology::check_binding;
 
@@ -207,7 +207,7 @@ impl Shard {
                 if if_empty && queue.message_count() > 0 {
                     return Err(Refusal::NotEmpty(name));
                 }
-                if if_unused && !queue.line.is_unused() {
+                if if_unused && self.consumer_count(queue) > 0 {
                     return Err(Refusal::InUse(Object::Queue(name)));
                 }
                 let ready = queue.message_count();
@@ -243,6 +243,10 @@ impl Shard {
         {
             connection.owned.remove(&id);
         }
+        if queue.stream.is_some() {
+            // Its clients are told at the end of the turn, after the reply.
+            self.touch(id);
+        }
         let gone = self.exchanges_gone_with(Gone::Queue(id));
         let cancelled = self.take_consumers(id);
         self.record_deleted(cx, Some((Fact::QueueDeleted { id }, durable)), &gone);
@@ -261,11 +265,14 @@ impl Shard {
             cx.reply(key, nowait, 0, reply);
             return Ok(());
         }
-        let (id, _) = self.queue_for(key, name)?;
+        let (id, name) = self.queue_for(key, name)?;
         self.finish_returns(id);
         let Some(queue) = self.queues.get(&id) else {
             return Ok(());
         };
+        if queue.stream.is_some() {
+            return Err(Refusal::StreamPurge(name));
+        }
         let (ranges, message_count) = (queue.index.ready_ranges(), queue.index.ready_count());
         let durable = queue.definition.durable;
         let mut after = self.topology_index;
@@ -382,8 +389,9 @@ pub(super) fn name_for_client(declare: &mut QueueDeclare) -> Result<bool, Refusa
     if !declare.queue.is_empty() {
         return Ok(false);
     }
-    if is_quorum(&declare.arguments) {
-        return Err(Refusal::ServerNamed { kind: "quorum" });
+    let kind = queue_type(&declare.arguments);
+    if kind != "classic" {
+        return Err(Refusal::ServerNamed { kind });
     }
     let prefix = prefix.as_deref().unwrap_or(b"amq.gen");
     if prefix.len() > NAME_PREFIX_BYTES_MAX {
@@ -438,7 +446,7 @@ pub(super) fn check_same_queue(
     let durable = declare.durable && !declare.exclusive;
     compare_flag(of, "durable", durable, current.durable)?;
     compare_flag(of, "auto_delete", declare.auto_delete, current.auto_delete)?;
-    for &argument in compared(is_quorum(&current.arguments)) {
+    for &argument in compared(queue_type(&current.arguments)) {
         let default = (argument == "x-queue-type").then_some(Value::LongString(b"classic"));
         compare_argument(
             of,
@@ -471,15 +479,15 @@ pub(super) fn check_new_queue(declare: &QueueDeclare) -> Result<(), Refusal> {
         )));
     }
     Settings::parse(&declare.queue, &declare.arguments)?;
-    if is_quorum(&declare.arguments) {
-        check_quorum(&declare.queue, declare)?;
+    if queue_type(&declare.arguments) != "classic" {
+        check_replicable(&declare.queue, declare)?;
     }
     let object = Object::Queue(declare.queue.clone());
     check_own(Holder::Queue, &declare.arguments, &object)
 }
 
-/// What RabbitMQ does not let a quorum queue be.
-fn check_quorum(name: &Name, declare: &QueueDeclare) -> Result<(), Refusal> {
+/// What RabbitMQ does not let a quorum queue or a stream be.
+fn check_replicable(name: &Name, declare: &QueueDeclare) -> Result<(), Refusal> {
     let invalid = |property| Refusal::InvalidProperty {
         object: Object::Queue(name.clone()),
         property,

@@ -326,8 +326,8 @@ impl Shard {
             if must_copy && entry.item.is_journaled() {
                 of_queue.moved.note(false, entry.item.origin.index);
             }
-            let ttl = of_queue.settings.message_ttl;
-            let expires_at = [item.expires_at, ttl.map(|ttl| cx.now.saturating_add(ttl))];
+            let own = item.expires_at.filter(|_| of_queue.stream.is_none());
+            let expires_at = [own, of_queue.expires_at(cx.now, None)];
             let item = Item {
                 expires_at: expires_at.into_iter().flatten().min(),
                 ..item
@@ -530,7 +530,7 @@ impl Shard {
                 Piece::Volatile(messages) => {
                     for one in messages {
                         ahead.body_bytes += one.extent.body_bytes;
-                        let durable = queue.settings.is_quorum;
+                        let durable = queue.settings.persists_all();
                         bytes += if durable { one.extent.total_bytes } else { 0 };
                         let entry = Entry {
                             queue: id,

@@ -75,7 +75,11 @@ impl Shard {
         effects: &mut dyn Effects,
     ) -> Option<Result<(), Stays>> {
         let mut cx = Context { now, log, effects };
-        let item = self.queues.get(&source)?.index.find_ready(sequence);
+        let queue = self
+            .queues
+            .get(&source)
+            .filter(|one| one.stream.is_none())?;
+        let item = queue.index.find_ready(sequence);
         let item = item.filter(|item| !item.has_expired(now))?;
         let held = match target {
             ReplayTarget::Queue => self.address_to_queue(origin, message),

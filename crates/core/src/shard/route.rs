@@ -171,9 +171,10 @@ impl Shard {
                 continue;
             };
             known.is_unlimited &= !queue.is_limited() && queue.settings.deduplication.is_none();
-            known.is_unlimited &= queue.groups.is_none() && !id.is_backlog();
+            known.is_unlimited &=
+                queue.groups.is_none() && !id.is_backlog() && queue.stream.is_none();
             known.is_durable |= queue.is_durable();
-            known.is_quorum |= queue.settings.is_quorum;
+            known.is_quorum |= queue.settings.persists_all();
             known.has_terms |= queue.settings.message_ttl.is_some();
             known.is_unlimited &= !queue.delays();
             known.has_terms |= queue.order != Order::Arrival;

@@ -35,7 +35,10 @@ impl Shard {
         let Some(channel) = self.channels.at_mut(place, key) else {
             return Ok(());
         };
-        if channel.prefetch_channel != 0 || matches!(channel.mode, Mode::Transaction(_)) {
+        if channel.prefetch_channel != 0
+            || channel.reads_streams
+            || matches!(channel.mode, Mode::Transaction(_))
+        {
             for tag in tags {
                 self.acknowledge(cx, key, *tag, false)?;
             }
@@ -202,6 +205,9 @@ impl Shard {
         delivery: &Delivery,
         verdict: Verdict,
     ) {
+        if self.settle_in_stream(delivery, verdict) {
+            return;
+        }
         let place = (delivery.queue, delivery.queue_place);
         match verdict {
             Verdict::Acknowledge => self.settle(place, delivery.sequence, Why::Acknowledged),

@@ -78,12 +78,12 @@ impl Shard {
         }
     }
 
-    /// Drops what stores that grew have over their limits. Nobody waits for that, so it is done
+    /// Drops what stores and streams that grew have over their limits. Nobody waits for that, so it is done
     /// for many messages at once.
     pub(super) fn drop_over_limits(&mut self, log: &mut dyn Log) {
         let mut left = Vec::new();
         for id in std::mem::take(&mut self.grown) {
-            if self.drop_over_limit(log, id) {
+            if self.drop_over_limit(log, id) || self.drop_over_size(log, id) {
                 left.push(id);
             }
         }

@@ -126,8 +126,9 @@ impl Shard {
                 None if queue.definition.id.is_backlog() => {}
                 None => {
                     summary.queues += 1;
-                    summary.messages += messages;
-                    queues.push(of_queue(queue));
+                    let one = self.summary_of(queue);
+                    summary.messages += one.ready + one.unsettled;
+                    queues.push(one);
                 }
                 Some((_, StorePurpose::Retention)) => summary.retained += messages,
                 Some((_, StorePurpose::Delay)) => summary.delayed += messages,
@@ -139,7 +140,7 @@ impl Shard {
     /// The queue of that name.
     pub fn queue_summary(&self, name: &[u8]) -> Option<QueueSummary> {
         let id = self.queue_id(name)?;
-        self.queues.get(&id).map(of_queue)
+        self.queues.get(&id).map(|queue| self.summary_of(queue))
     }
 
     /// Its exchanges, queues and bindings.
@@ -196,10 +197,11 @@ impl Shard {
             }
             let consumed = deliveries.iter().filter(|d| d.consumer.is_some()).count() as u64;
             assert_eq!(channel.consumed_unsettled, consumed, "prefetch is off");
-            for delivery in deliveries
-                .iter()
-                .filter(|d| self.queues.contains_key(&d.queue))
-            {
+            for delivery in deliveries.iter().filter(|d| {
+                self.queues
+                    .get(&d.queue)
+                    .is_some_and(|q| q.stream.is_none())
+            }) {
                 let new = out.insert((delivery.queue, delivery.sequence));
                 assert!(new, "an entry is out on two channels");
             }
@@ -254,19 +256,19 @@ impl Shard {
             );
         }
     }
-}
 
-fn of_queue(queue: &Queue) -> QueueSummary {
-    QueueSummary {
-        name: queue.definition.name.clone(),
-        durable: queue.definition.durable,
-        ready: queue.index.ready_count(),
-        unsettled: queue.index.unsettled_count() + queue.index.delayed_count(),
-        delayed: queue.index.delayed_count(),
-        dying: queue.dying_count(),
-        consumers: queue.line.count() as u64,
-        ready_bytes: queue.index.ready_bytes(),
-        counters: queue.counters,
+    fn summary_of(&self, queue: &Queue) -> QueueSummary {
+        QueueSummary {
+            name: queue.definition.name.clone(),
+            durable: queue.definition.durable,
+            ready: queue.ready_count(),
+            unsettled: queue.index.unsettled_count() + queue.index.delayed_count(),
+            delayed: queue.index.delayed_count(),
+            dying: queue.dying_count(),
+            consumers: self.consumer_count(queue),
+            ready_bytes: queue.index.ready_bytes(),
+            counters: queue.counters,
+        }
     }
 }
 

@@ -16,6 +16,7 @@ impl Shard {
     pub(super) fn take_consumer(&mut self, id: ConsumerId) -> Option<Consumer> {
         let consumer = self.consumers.remove(&id)?;
         self.note_consumer("consumer.deleted", &consumer);
+        self.cancel_stream_consumer(consumer.queue, id);
         if let Some(at) = consumer.ack_timeout.as_ref().and_then(|watch| watch.timer) {
             self.consumer_timers.remove(&(at, id));
         }

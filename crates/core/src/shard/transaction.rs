@@ -227,10 +227,13 @@ impl Shard {
     }
 
     /// Whether the transaction's record says what becomes of the entry. What is to be
-    /// dead-lettered moves when its message is here, and what goes back is no fact.
+    /// dead-lettered moves when its message is here, and what goes back or stays in a stream is no
+    /// fact.
     fn is_recorded(&self, held: &HeldSettle) -> bool {
         let delivery = &held.delivery;
+        let queue = self.queues.at(delivery.queue_place, delivery.queue);
         match held.verdict {
+            _ if queue.is_some_and(|queue| queue.stream.is_some()) => false,
             Verdict::Acknowledge => true,
             Verdict::Reject => !self.dead_letters((delivery.queue, delivery.queue_place)),
             Verdict::Requeue | Verdict::Fail => false,

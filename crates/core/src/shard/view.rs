@@ -11,6 +11,7 @@ use crate::delivery::{Channel, Consumer, ConsumerId, Mode};
 use crate::policy::PoliciesView;
 use crate::queue::{Lag, Queue, QueueCounters, Settings};
 use crate::statistics::{Consumed, Publishes};
+use crate::stream::StreamSummary;
 use crate::topology::VIEWED_AT_ONCE;
 
 /// A queue that has a name: no session, and no store of an exchange.
@@ -18,7 +19,7 @@ use crate::topology::VIEWED_AT_ONCE;
 pub struct QueueView {
     /// As it was declared.
     pub definition: QueueDefinition,
-    /// `classic` or `quorum`.
+    /// `classic`, `quorum` or `stream`.
     pub kind: &'static str,
     /// Of an exclusive one.
     pub owner: Option<ConnectionId>,
@@ -38,6 +39,8 @@ pub struct QueueView {
     pub counters: QueueCounters,
     /// How they were taken.
     pub consumed: Consumed,
+    /// `Some` for a stream.
+    pub stream: Option<StreamSummary>,
     lag: Option<Lag>,
     settings: Arc<Settings>,
 }
@@ -120,7 +123,9 @@ pub struct ConsumerView {
 impl Shard {
     /// The queue of that name.
     pub fn view_queue(&self, name: &[u8]) -> Option<QueueView> {
-        self.queues.get(&self.queue_id(name)?).map(queue_view)
+        self.queues
+            .get(&self.queue_id(name)?)
+            .map(|queue| self.queue_view(queue))
     }
 
     /// The queue with that identifier.
@@ -128,14 +133,17 @@ impl Shard {
         self.queues
             .get(&id)
             .filter(|queue| queue.is_named())
-            .map(queue_view)
+            .map(|queue| self.queue_view(queue))
     }
 
     /// Those in [`VIEWED_AT_ONCE`] places from one on, in no order; `None` past the last place.
     pub fn view_queues(&self, from: usize) -> Option<Vec<QueueView>> {
         let some = self.queues.some(from, VIEWED_AT_ONCE)?;
         let mut views = Vec::with_capacity(self.queues.len().min(VIEWED_AT_ONCE));
-        views.extend(some.filter(|queue| queue.is_named()).map(queue_view));
+        views.extend(
+            some.filter(|queue| queue.is_named())
+                .map(|queue| self.queue_view(queue)),
+        );
         Some(views)
     }
 
@@ -202,23 +210,24 @@ impl Shard {
             arguments: consumer.arguments.clone(),
         })
     }
-}
 
-fn queue_view(queue: &Queue) -> QueueView {
-    QueueView {
-        definition: queue.definition.clone(),
-        kind: queue.type_name(),
-        owner: queue.owner,
-        ready: queue.index.ready_count(),
-        ready_bytes: queue.index.ready_bytes(),
-        unsettled: queue.index.unsettled_count() + queue.index.delayed_count(),
-        unsettled_bytes: queue.index.unsettled_bytes(),
-        memory_bytes: queue.memory_bytes(),
-        lag: queue.lag.as_deref().copied(),
-        settings: Arc::clone(&queue.settings),
-        consumers: queue.line.count() as u64,
-        counters: queue.counters,
-        consumed: queue.consumed(),
+    fn queue_view(&self, queue: &Queue) -> QueueView {
+        QueueView {
+            definition: queue.definition.clone(),
+            kind: queue.type_name(),
+            owner: queue.owner,
+            ready: queue.ready_count(),
+            stream: self.stream_summary(queue),
+            ready_bytes: queue.index.ready_bytes(),
+            unsettled: queue.index.unsettled_count() + queue.index.delayed_count(),
+            unsettled_bytes: queue.index.unsettled_bytes(),
+            memory_bytes: queue.memory_bytes(),
+            lag: queue.lag.as_deref().copied(),
+            settings: Arc::clone(&queue.settings),
+            consumers: self.consumer_count(queue),
+            counters: queue.counters,
+            consumed: queue.consumed(),
+        }
     }
 }
 

@@ -211,7 +211,7 @@ fn line(policy: &Value) -> String {
     );
     let pairs = pairs(policy);
     let of_queues = match text(policy, "apply-to") {
-        narrow @ ("classic_queues" | "quorum_queues") => narrow.replace('_', " "),
+        narrow @ ("classic_queues" | "quorum_queues" | "streams") => narrow.replace('_', " "),
         _ => "queues".to_owned(),
     };
     let of_what = match (is(policy, "exchanges"), is(policy, "queues")) {
@@ -220,7 +220,6 @@ fn line(policy: &Value) -> String {
         (false, true) => of_queues,
         (false, false) => {
             let whom = match text(policy, "apply-to") {
-                "streams" => "there are no streams".to_owned(),
                 "all" => "no exchange and no queue acts on that".to_owned(),
                 other => format!("no {} act on that", other.replace('_', " ")),
             };
@@ -334,7 +333,7 @@ mod tests {
                 "streams",
                 &length,
                 [false, false],
-                "is set, and applies to nothing: max-length=5, and there are no streams",
+                "is set, and applies to nothing: max-length=5, and no streams act on that",
             ),
         ] {
             let line = line(&policy(apply_to, definition, acts));

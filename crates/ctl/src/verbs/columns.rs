@@ -173,3 +173,12 @@ pub(super) const RETAINED: Columns = Columns {
     usual: "topic qos payload_bytes",
     others: "bytes expires_at",
 };
+pub(super) const STREAM_PUBLISHERS: Columns = Columns::only(
+    "connection=connection_details.name stream=queue.name publisher_id reference \
+     messages_published=published messages_confirmed=confirmed messages_errored=errored",
+);
+pub(super) const STREAM_CONSUMERS: Columns = Columns {
+    usual: "connection=connection_details.name stream=queue.name subscription_id \
+            messages_consumed=consumed offset offset_lag credits active",
+    others: "activity_status properties",
+};

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use menzil_core::Receipt;
 use menzil_model::fact::{
     Binding, Content, Destination, Entries, Extent, Keys, Packed, Ranges, Returned, SeenKey,
-    SessionChange, Why,
+    SessionChange, StreamChange, Why,
 };
 use menzil_model::table::{Fields, Value};
 use menzil_model::{Class, Escaped, Fact, QueueId, Table};
@@ -152,10 +152,35 @@ pub(crate) fn describe(fact: &Fact) -> String {
         }
         Fact::Page { queue, entries } => format!("Page {}", packed(*queue, entries)),
         Fact::Copied { queue, entries } => format!("Copied {}", packed(*queue, entries)),
+        Fact::Stream { queue, change } => format!("Stream queue={queue} {}", stream_change(change)),
         Fact::Seen { queue, keys } => {
             let at = |seen: Option<&SeenKey>| seen.map_or(0, |seen| seen.at);
             let (first, last) = (at(keys.first()), at(keys.last()));
             format!("Seen queue={queue} keys={} at={first}..{last}", keys.len())
+        }
+    }
+}
+
+fn stream_change(change: &StreamChange) -> String {
+    let shown =
+        |number: Option<u64>| number.map_or_else(|| "none".to_owned(), |one| one.to_string());
+    match change {
+        StreamChange::Offsets { first, last_entry } => {
+            format!("first={first} last-entry={last_entry}")
+        }
+        StreamChange::Publisher { name, last } => {
+            format!(
+                "publisher={} id={}",
+                quoted(name.as_bytes()),
+                shown(last.map(|last| last.id))
+            )
+        }
+        StreamChange::Consumer { name, offset } => {
+            format!(
+                "consumer={} offset={}",
+                quoted(name.as_bytes()),
+                shown(*offset)
+            )
         }
     }
 }

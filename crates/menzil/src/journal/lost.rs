@@ -65,6 +65,7 @@ impl Names {
             | Fact::Page { .. }
             | Fact::Session { .. }
             | Fact::Retained { .. }
+            | Fact::Stream { .. }
             | Fact::Seen { .. } => {}
         }
     }
@@ -195,6 +196,7 @@ impl Ids {
             | Fact::Copied { queue, .. }
             | Fact::Page { queue, .. }
             | Fact::Seen { queue, .. }
+            | Fact::Stream { queue, .. }
             | Fact::Session { session: queue, .. }
             | Fact::QueueDeleted { id: queue } => {
                 self.queues.insert(*queue);

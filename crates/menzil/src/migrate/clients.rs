@@ -65,9 +65,7 @@ fn protocols(source: &Source, report: &mut Report) {
     let unsupported = source.connections.iter().filter_map(|one| {
         let protocol = text(one, "protocol");
         let lower = protocol.to_lowercase();
-        let is_missing = ["amqp 1", "stomp", "stream"]
-            .iter()
-            .any(|name| lower.contains(name));
+        let is_missing = ["amqp 1", "stomp"].iter().any(|name| lower.contains(name));
         let detail = || format!("{protocol}, user '{}'", text(one, "user"));
         is_missing.then(|| Object::of("connection", one).with(detail()))
     });
@@ -81,11 +79,13 @@ const LISTENERS: Check = Check {
 };
 
 /// RabbitMQ's name of a listener, Menzil's setting, and the port on which that is on by default.
-const LISTENER_SETTINGS: [(&str, &str, Option<u64>); 10] = [
+const LISTENER_SETTINGS: [(&str, &str, Option<u64>); 12] = [
     ("amqp", "amqp", Some(5672)),
     ("amqp/ssl", "amqp_tls", None),
     ("mqtt", "mqtt", Some(1883)),
     ("mqtt/ssl", "mqtt_tls", None),
+    ("stream", "stream", Some(5552)),
+    ("stream/ssl", "stream_tls", None),
     ("http", "http", Some(15672)),
     ("https", "http_tls", None),
     ("http/web-mqtt", "mqtt_ws", None),

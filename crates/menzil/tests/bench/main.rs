@@ -30,6 +30,7 @@ impl Server {
                 "--mqtt",
                 "off",
                 "--metrics=off",
+                "--stream=127.0.0.1:0",
                 "--http",
                 "off",
                 "--set",

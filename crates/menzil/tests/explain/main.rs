@@ -52,7 +52,7 @@ The message reaches 4 queues: audit, email, eu-billing, push
     assert_eq!(code, 0);
     for note in [
         "note: exchanges[7] \"jms\" is ignored:\n  exchange type 'x-jms-topic'",
-        "note: queues[5] \"log\" is treated as a plain queue:\n  argument",
+        "note: queues[5] \"log\" is treated as a plain queue:\n  invalid arg 'x-max-age'",
         "note: bindings[18] \"jms -> push\" is ignored:\n  no exchange 'jms'",
     ] {
         assert!(err.contains(note), "{err}");

@@ -56,6 +56,7 @@ impl Server {
             "--mqtt",
             "127.0.0.1:0",
             "--metrics=off",
+            "--set=stream=off",
             "--http",
             "off",
             "--set",

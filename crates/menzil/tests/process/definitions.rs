@@ -137,12 +137,12 @@ fn a_queue_is_of_the_type_that_the_export_says() {
 /// What is wrong with a file, and what is said of it.
 const WRONG: [(&str, &str); 20] = [
     (
-        r#"{"queues": [{"vhost": "/", "name": "s", "type": "stream"}]}"#,
-        r#"queues[0] "s": PRECONDITION_FAILED - argument 'x-queue-type=stream' for queue 's' in vhost '/' is not supported"#,
+        r#"{"queues": [{"vhost": "/", "name": "s", "type": "stream", "durable": false}]}"#,
+        r#"queues[0] "s": PRECONDITION_FAILED - invalid property 'non-durable' for queue 's' in vhost '/'"#,
     ),
     (
-        r#"{"queues": [{"vhost": "/", "name": "s", "arguments": {"x-queue-type": "stream"}}]}"#,
-        r#"queues[0] "s": PRECONDITION_FAILED - argument 'x-queue-type=stream'"#,
+        r#"{"queues": [{"vhost": "/", "name": "s", "arguments": {"x-queue-type": "stream", "x-max-age": "week"}}]}"#,
+        r#"queues[0] "s": PRECONDITION_FAILED - invalid arg 'x-max-age'"#,
     ),
     (
         r#"{"queues": [{"vhost": "/", "name": "q", "arguments": [1]}]}"#,

@@ -171,6 +171,10 @@ fn decode_body(mut reader: Reader<'_>, content: Content, depth: u8) -> Result<Fa
             session: QueueId(reader.varint()?),
             change: SessionChange::decode(&mut reader)?,
         },
+        tag::STREAM => Fact::Stream {
+            queue: QueueId(reader.varint()?),
+            change: super::StreamChange::decode(&mut reader)?,
+        },
         tag::RETAINED => Fact::Retained {
             kept: match reader.u8()? {
                 0 => None,

@@ -102,6 +102,11 @@ impl Fact {
                 out.put_varint(session.0);
                 change.encode(out);
             }
+            Self::Stream { queue, change } => {
+                out.put_u8(tag::STREAM);
+                out.put_varint(queue.0);
+                change.encode(out);
+            }
             Self::Retained { topic, kept } => {
                 out.put_u8(tag::RETAINED);
                 out.put_u8(u8::from(kept.is_some()));

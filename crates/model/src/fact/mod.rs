@@ -20,6 +20,7 @@ mod policy;
 mod returned;
 mod runs;
 mod session;
+mod stream;
 mod tag;
 #[cfg(test)]
 mod tests;
@@ -37,6 +38,7 @@ pub use packed::{Packed, PackedEntries, PackedSummary, StoredEntry};
 pub use packing::Packing;
 pub use policy::{ApplyTo, PolicyDefinition};
 pub use session::{GivenBack, Kept, Lent, SessionChange, SessionState, Shift, Subscription, Will};
+pub use stream::{LastPublish, StreamChange};
 
 use crate::{Class, ExchangeId, Message, Name, QueueId, Sequence, Table, Value};
 
@@ -457,6 +459,13 @@ pub enum Fact {
         /// The message; `None` where there is none any more.
         kept: Option<Kept>,
     },
+    /// A stream has changed, apart from its entries. In checkpoints too.
+    Stream {
+        /// Which stream.
+        queue: QueueId,
+        /// What happened.
+        change: StreamChange,
+    },
     /// Facts that hold together or not at all.
     Group(Vec<Self>),
     /// The next ids to give out: in a checkpoint, and before a message names a transient queue.
@@ -533,6 +542,7 @@ impl Fact {
             | Self::Dying { .. }
             | Self::Copied { .. }
             | Self::Page { .. }
+            | Self::Stream { .. }
             | Self::Seen { .. } => Class::Message,
             Self::Session { .. } | Self::Retained { .. } => Class::Session,
             Self::Group(facts) => {

@@ -18,7 +18,7 @@ pub enum ApplyTo {
     ClassicQueues = 4,
     /// Queues that were declared as quorum queues.
     QuorumQueues = 5,
-    /// Streams, of which there are none.
+    /// Streams.
     Streams = 6,
 }
 

@@ -34,3 +34,4 @@ pub(super) const PAGE: u8 = 35;
 pub(super) const SEEN: u8 = 36;
 pub(super) const SESSION: u8 = 48;
 pub(super) const RETAINED: u8 = 49;
+pub(super) const STREAM: u8 = 50;

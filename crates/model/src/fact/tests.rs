@@ -230,6 +230,7 @@ fn samples() -> Vec<Fact> {
         },
     ]
     .into_iter()
+    .chain(stream_facts())
     .chain(of_sessions())
     .collect()
 }
@@ -484,4 +485,38 @@ fn memory_that_somebody_holds_is_left_alone() {
         (read.inline_body(), held.inline_body()),
         (&b"body"[..], &b"held"[..])
     );
+}
+
+fn stream_facts() -> impl Iterator<Item = Fact> {
+    let name = || Name::from("name");
+    let last = LastPublish {
+        id: u64::MAX,
+        offset: 300,
+    };
+    let changes = [
+        StreamChange::Offsets {
+            first: 7,
+            last_entry: 200,
+        },
+        StreamChange::Publisher {
+            name: name(),
+            last: Some(last),
+        },
+        StreamChange::Publisher {
+            name: name(),
+            last: None,
+        },
+        StreamChange::Consumer {
+            name: name(),
+            offset: Some(0),
+        },
+        StreamChange::Consumer {
+            name: name(),
+            offset: None,
+        },
+    ];
+    changes.into_iter().map(|change| Fact::Stream {
+        queue: QueueId(9),
+        change,
+    })
 }

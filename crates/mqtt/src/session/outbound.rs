@@ -123,7 +123,10 @@ impl Outbound {
             Effect::Session { to, after, output } => self.output(to, after, output),
             // Nobody sends a session's connection what is for a channel, and when the core has let
             // go of one there is nothing to say.
-            Effect::Channel { .. } | Effect::Connection { .. } | Effect::Fetch { .. } => {}
+            Effect::Channel { .. }
+            | Effect::Connection { .. }
+            | Effect::Stream { .. }
+            | Effect::Fetch { .. } => {}
         }
     }
 

@@ -381,7 +381,7 @@ impl Effects for Outlet<'_> {
                 *to
             }
             Effect::Connection { to, .. } => *to,
-            Effect::Channel { .. } => unreachable!("no channel is open"),
+            Effect::Channel { .. } | Effect::Stream { .. } => unreachable!("no channel is open"),
         };
         if let Some(peer) = self.peers.get_mut(&to.0) {
             peer.outbound.handle(effect);

@@ -56,7 +56,11 @@ pub struct ConnectionView {
 /// All open connections, in no particular order.
 pub fn connections(node: &Node) -> impl Iterator<Item = ConnectionView> + use<> {
     let links: Vec<_> = node.links.lock().values().cloned().collect();
-    links.into_iter().filter_map(ConnectionView::of)
+    let is_open = |link: &Arc<Link>| !link.is_closed.load(std::sync::atomic::Ordering::Relaxed);
+    links
+        .into_iter()
+        .filter(is_open)
+        .filter_map(ConnectionView::of)
 }
 
 pub fn connection(node: &Node, id: ConnectionId) -> Option<ConnectionView> {

@@ -74,6 +74,7 @@ impl Effects for Outlet<'_> {
         self.barrier.delay(&mut effect);
         if let Effect::Channel { after, .. }
         | Effect::Connection { after, .. }
+        | Effect::Stream { after, .. }
         | Effect::Session { after, .. } = effect
         {
             self.open.wait_for(after);
@@ -102,7 +103,9 @@ impl Effects for Outlet<'_> {
                 }
                 return;
             }
-            Effect::Session { to, .. } | Effect::Connection { to, .. } => *to,
+            Effect::Session { to, .. }
+            | Effect::Stream { to, .. }
+            | Effect::Connection { to, .. } => *to,
             Effect::Fetch { .. } => {
                 self.node.fetches.push(self.driver.tenancy(), effect);
                 return;

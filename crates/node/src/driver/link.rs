@@ -38,6 +38,8 @@ pub struct Link {
     pub entry: Option<Box<Entry>>,
     /// This node only copies the client's bytes to and from the leader of its virtual host.
     pub is_forwarded: AtomicBool,
+    /// The client has been told that it is closed, so it is no longer listed.
+    pub is_closed: AtomicBool,
     writer: Writer,
     outbound: Arc<Mutex<Outbound>>,
     /// Bytes being written, used by the thread that the combiner admits.
@@ -134,6 +136,7 @@ impl Link {
             protocol,
             entry: None,
             is_forwarded: AtomicBool::new(false),
+            is_closed: AtomicBool::new(false),
             writer,
             outbound: Arc::new(Mutex::new(outbound)),
             sending: Mutex::new(Leaving {

@@ -13,6 +13,8 @@ pub enum Outbound {
     Mqtt(menzil_mqtt::Outbound),
     /// Redis publish/subscribe.
     Resp(menzil_resp::Outbound),
+    /// The RabbitMQ stream protocol.
+    Stream(menzil_stream::Outbound),
 }
 
 /// Evaluates `$body` for whichever variant it is. The variants share method names, not a trait.
@@ -22,6 +24,7 @@ macro_rules! each {
             Self::Amqp($outbound) => $body,
             Self::Mqtt($outbound) => $body,
             Self::Resp($outbound) => $body,
+            Self::Stream($outbound) => $body,
         }
     };
 }
@@ -30,21 +33,28 @@ impl Outbound {
     pub fn amqp(&mut self) -> Option<&mut menzil_amqp::Outbound> {
         match self {
             Self::Amqp(outbound) => Some(outbound),
-            Self::Mqtt(_) | Self::Resp(_) => None,
+            Self::Mqtt(_) | Self::Resp(_) | Self::Stream(_) => None,
         }
     }
 
     pub fn mqtt(&mut self) -> Option<&mut menzil_mqtt::Outbound> {
         match self {
-            Self::Amqp(_) | Self::Resp(_) => None,
+            Self::Amqp(_) | Self::Resp(_) | Self::Stream(_) => None,
             Self::Mqtt(outbound) => Some(outbound),
         }
     }
 
     pub fn resp(&mut self) -> Option<&mut menzil_resp::Outbound> {
         match self {
-            Self::Amqp(_) | Self::Mqtt(_) => None,
+            Self::Amqp(_) | Self::Mqtt(_) | Self::Stream(_) => None,
             Self::Resp(outbound) => Some(outbound),
+        }
+    }
+
+    pub fn stream(&mut self) -> Option<&mut menzil_stream::Outbound> {
+        match self {
+            Self::Amqp(_) | Self::Mqtt(_) | Self::Resp(_) => None,
+            Self::Stream(outbound) => Some(outbound),
         }
     }
 
@@ -103,7 +113,7 @@ impl Outbound {
     /// Whether it has requests for the shard, such as to settle a message that cannot be sent.
     pub(crate) fn has_requests(&self) -> bool {
         match self {
-            Self::Amqp(_) | Self::Resp(_) => false,
+            Self::Amqp(_) | Self::Resp(_) | Self::Stream(_) => false,
             Self::Mqtt(outbound) => outbound.has_requests(),
         }
     }
@@ -111,7 +121,7 @@ impl Outbound {
     /// See [`Outbound::has_requests`].
     pub(crate) fn take_requests(&mut self) -> Vec<SessionRequest> {
         match self {
-            Self::Amqp(_) | Self::Resp(_) => Vec::new(),
+            Self::Amqp(_) | Self::Resp(_) | Self::Stream(_) => Vec::new(),
             Self::Mqtt(outbound) => outbound.take_requests(),
         }
     }
@@ -126,6 +136,7 @@ impl Outbound {
         match self {
             Self::Amqp(outbound) => outbound.has_sent(now_ms),
             Self::Mqtt(outbound) => outbound.has_sent(now_ms),
+            Self::Stream(outbound) => outbound.has_sent(now_ms),
             Self::Resp(_) => {}
         }
     }
@@ -141,6 +152,7 @@ impl Outbound {
             Self::Amqp(outbound) => outbound.heartbeat(now_ms),
             Self::Mqtt(outbound) => outbound.rest(),
             Self::Resp(outbound) => outbound.rest(),
+            Self::Stream(outbound) => outbound.rest(now_ms),
         }
     }
 
@@ -149,7 +161,7 @@ impl Outbound {
         match self {
             Self::Amqp(outbound) => outbound.failure().is_some(),
             Self::Mqtt(outbound) => outbound.failure().is_some(),
-            Self::Resp(_) => false,
+            Self::Resp(_) | Self::Stream(_) => false,
         }
     }
 }

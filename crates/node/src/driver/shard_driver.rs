@@ -5,6 +5,7 @@ mod access;
 mod ingest;
 mod mqtt;
 mod observe;
+mod stream;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -26,7 +26,7 @@ use crate::connection::{
 };
 
 use authorization::Authorization;
-pub(crate) use authorization::log_refusal;
+pub(crate) use authorization::{log_refusal, why_not_opened};
 
 /// One AMQP connection.
 pub(super) struct Connection {

@@ -1,4 +1,4 @@
-//! SASL for AMQP: the mechanisms offered to a client, and authentication with the one it chose.
+//! SASL for AMQP and streams: the mechanisms offered to a client, and authentication with one.
 
 use std::sync::Arc;
 
@@ -37,10 +37,12 @@ impl Response {
     pub(crate) async fn check(self, node: &Node, link: &Link) -> Result<Identity, LoginRefused> {
         // Only a token can be renewed. As in RabbitMQ, `connection.update-secret` succeeds for any
         // other login and changes nothing.
-        if let Some(identity) = link.identity().filter(|now| now.expires_at_ms.is_none()) {
+        if let Some(identity) = link.identity().filter(|now| now.expires_at_ms.is_none())
+            && link.protocol == Protocol::Amqp
+        {
             return Ok(identity);
         }
-        let (user, from, protocol) = (&self.user(node, link), link.peer.ip(), Protocol::Amqp);
+        let (user, from, protocol) = (&self.user(node, link), link.peer.ip(), link.protocol);
         let password = match self.mechanism {
             Mechanism::Plain | Mechanism::AmqPlain => self.password,
             // This grants nothing beyond RabbitMQ's well-known default login.
@@ -66,9 +68,7 @@ impl Response {
             .identity()
             .is_some_and(|before| before.name != identity.name)
         {
-            return Err(LoginRefused::Unproved(
-                "the new secret belongs to a different user",
-            ));
+            return Err(OTHER_USER);
         }
         if let Some(shard) = link.shard()
             && !identity
@@ -105,5 +105,8 @@ pub(super) fn session_config(
     }
     config
 }
+
+pub(crate) const OTHER_USER: LoginRefused =
+    LoginRefused::Unproved("the new secret belongs to a different user");
 
 const GUEST: &str = "guest";

@@ -41,6 +41,7 @@ impl Boundary {
             let body_bytes = match protocol {
                 Protocol::Amqp => self.amqp(),
                 Protocol::Mqtt => self.mqtt(),
+                Protocol::Stream => self.stream(),
                 Protocol::Resp => (byte == b'\n').then(|| self.resp()),
                 Protocol::MqttWs | Protocol::Http | Protocol::Metrics => self.websocket(),
             };
@@ -61,6 +62,13 @@ impl Boundary {
             [2..=u8::MAX, _, _, size @ ..] if size.len() == 4 => Some(big_endian(size) + 1),
             _ => None,
         }
+    }
+
+    /// The head is the size and the key. 0x16 is `Close` or its response.
+    fn stream(&mut self) -> Option<usize> {
+        let (size, key) = self.head.first_chunk::<6>()?.split_at(4);
+        self.is_closed |= key.ends_with(&[0x16]);
+        Some(big_endian(size).saturating_sub(2))
     }
 
     /// MQTT 5.0 §2.1.1.

@@ -310,11 +310,14 @@ impl<R> Drop for ConnectionState<R> {
     }
 }
 
-/// Sends what is committed, after the shard's last commit. Redis replies that still wait are
-/// dropped; the other protocols drop theirs with their last frame.
+/// Sends what is committed, after the shard's last commit. Redis and stream replies that still wait
+/// are dropped; the other protocols drop theirs with their last frame.
 pub(crate) fn discard_uncommitted(node: &Node, link: &Arc<Link>) {
     link.flush(node);
-    if let Some(outbound) = link.outbound().resp() {
+    let mut outbound = link.outbound();
+    if let Some(outbound) = outbound.resp() {
+        outbound.discard_waiting();
+    } else if let Some(outbound) = outbound.stream() {
         outbound.discard_waiting();
     }
 }

@@ -5,12 +5,15 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use menzil_cluster::{GroupId, NodeId};
-use menzil_core::{Command, Effect, Output, SessionOutput, SessionRequest, credit_bytes};
+use menzil_core::{
+    Command, Effect, Output, SessionOutput, SessionRequest, StreamOutput, credit_bytes,
+};
 use menzil_model::{ConnectionId, Name};
 
 use super::driver::Input;
 use super::history::Target;
 use super::host::Host;
+use super::stream::StreamClient;
 use super::world::Env;
 use super::{Bug, Checked, amqp, mqtt};
 use crate::body::MessageNumber;
@@ -113,8 +116,13 @@ impl<'a> Turn<'a> {
 }
 
 impl Client {
-    pub(super) fn all_of(group: GroupId) -> impl Iterator<Item = Self> {
-        (amqp::roles().into_iter().chain(mqtt::roles())).map(move |role| Self {
+    pub(super) fn all_of(group: GroupId, bug: Option<Bug>) -> impl Iterator<Item = Self> {
+        let mut roles: Vec<_> = amqp::roles().into_iter().chain(mqtt::roles()).collect();
+        // The other planted bugs are found sooner without it.
+        if matches!(bug, None | Some(Bug::EarlyStream)) {
+            roles.push(Box::<StreamClient>::default());
+        }
+        roles.into_iter().map(move |role| Self {
             group,
             role,
             link: None,
@@ -151,8 +159,10 @@ impl Client {
                 self.role.connect(&mut turn);
             }
             let is_planted = turn.env.bug == Some(Bug::OldConfirm);
-            let is_due = |(after, _): &mut (u64, Effect)| {
+            let is_early = turn.env.bug == Some(Bug::EarlyStream);
+            let is_due = |(after, effect): &mut (u64, Effect)| {
                 *after <= driver.leadership.committed()
+                    || is_early && matches!(effect, Effect::Stream { output: StreamOutput::Confirm { .. }, .. })
                     || is_planted && host.engine.locate(self.group, *after).is_some()
             };
             let mut bytes = 0;
@@ -211,6 +221,10 @@ fn credit_of(effect: &Effect) -> u64 {
             output: SessionOutput::Copy(copy),
             ..
         } => credit_bytes(&copy.message),
+        Effect::Stream {
+            output: StreamOutput::Chunk(chunk),
+            ..
+        } => chunk.credit_bytes,
         _ => 0,
     }
 }

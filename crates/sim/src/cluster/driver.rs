@@ -9,8 +9,8 @@ use menzil_core::{Body, Command, Effect, Log, Shard, TopicPublish, Wanted};
 use menzil_journal::{Journal, Space};
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
-use super::Bug;
 use super::disk::NodeDisk;
+use super::{Bug, stream};
 
 pub(super) struct Driver {
     pub(super) leadership: Arc<Leadership>,
@@ -30,6 +30,7 @@ pub(super) enum Input {
     Command(Command),
     /// An MQTT publish, and its payload.
     Topic(ConnectionId, TopicPublish<'static>, Vec<Bytes>),
+    Stream(ConnectionId, stream::Request),
     Start,
     Expire,
 }
@@ -90,6 +91,9 @@ impl Driver {
                     let publish = TopicPublish { payload, ..publish };
                     shard.publish_topic(now, connection, &publish, &mut log, &mut effects);
                 }
+                Input::Stream(connection, request) => {
+                    request.execute((shard, connection, now), &mut log, &mut effects);
+                }
                 Input::Start => shard.start(now, &Name::from("/"), &mut log),
                 Input::Expire => shard.expire(now, &mut log, &mut effects),
             }
@@ -101,9 +105,9 @@ impl Driver {
             }
             let (to, after) = match effect {
                 Effect::Channel { to, after, .. } => (to.connection, after),
-                Effect::Connection { to, after, .. } | Effect::Session { to, after, .. } => {
-                    (to, after)
-                }
+                Effect::Connection { to, after, .. }
+                | Effect::Session { to, after, .. }
+                | Effect::Stream { to, after, .. } => (to, after),
                 Effect::Fetch { queue, wanted, .. } => {
                     self.fetches.push_back((queue, wanted));
                     continue;

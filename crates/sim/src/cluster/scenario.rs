@@ -38,6 +38,8 @@ pub enum Bug {
     DropDamaged,
     /// A node forgets the tombstones of its removed replicas when it starts.
     NoTombstone,
+    /// Confirms of the stream protocol do not wait for their commit.
+    EarlyStream,
 }
 
 /// What a run did.
@@ -93,6 +95,7 @@ impl Bug {
             Self::SplitBatch,
             Self::DropDamaged,
             Self::NoTombstone,
+            Self::EarlyStream,
         ];
         all.into_iter().find(|bug| format!("{bug:?}") == name)
     }

@@ -154,7 +154,7 @@ impl World {
         self.clients.retain(|client| groups.contains(&client.group));
         for group in groups {
             if self.clients.iter().all(|client| client.group != group) {
-                self.clients.extend(Client::all_of(group));
+                self.clients.extend(Client::all_of(group, self.env.bug));
             }
         }
     }

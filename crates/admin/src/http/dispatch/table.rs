@@ -75,12 +75,17 @@ const ROUTES: &[(Route, &[&str])] = &[
             "GET channels",
             "GET connections",
             "GET connections/username/*",
+            "GET stream/connections",
             "GET vhosts",
         ],
     ),
     (
         Route::All(Merge::List(&["queue.vhost"])),
-        &["GET consumers"],
+        &[
+            "GET consumers",
+            "GET stream/consumers",
+            "GET stream/publishers",
+        ],
     ),
     (
         Route::All(Merge::List(&["client_id", "vhost"])),
@@ -150,6 +155,11 @@ const ROUTES: &[(Route, &[&str])] = &[
             "queues/{}/**",
             "sql/{}",
             "stats/queues/{}/*",
+            "stream/connections/{}/**",
+            "stream/consumers/{}",
+            "stream/publishers/{}/**",
+            "stream/super-streams/{}/*",
+            "stream/{}/*/tracking",
             // It checks that the exchange exists.
             "PUT topic-permissions/{}/*",
             "topology/{}",

@@ -18,7 +18,7 @@ pub(crate) struct Queue {
     /// The members that are reachable and have caught up. Only for replicated queues.
     online: Option<Vec<String>>,
     state: String,
-    /// `classic` or `quorum`.
+    /// `classic`, `quorum` or `stream`.
     r#type: String,
     durable: bool,
     auto_delete: bool,
@@ -39,6 +39,12 @@ pub(crate) struct Queue {
     message_bytes_unacknowledged: u64,
     /// In bytes.
     memory: u64,
+    /// The offset of the oldest message. Only for streams.
+    first_offset: Option<u64>,
+    /// The offset that the next message gets. Only for streams.
+    next_offset: Option<u64>,
+    /// Messages that the slowest reader has not been sent yet. Only for streams.
+    offset_lag: Option<u64>,
     message_stats: Option<MessageStats>,
     /// Not in lists.
     consumer_details: Option<Vec<Consumer>>,

@@ -59,6 +59,20 @@ impl Index {
         seen
     }
 
+    /// The last entry of a stream that was appended before a time.
+    pub(crate) fn last_before(&self, time: u64) -> Option<Sequence> {
+        let is_before = |at: Option<u64>| at.unwrap_or_default() < time;
+        let pages = self
+            .pages
+            .partition_point(|page| is_before(page.expires_first));
+        let page = pages.checked_sub(1).and_then(|at| self.pages.get(at));
+        let after = Sequence(page.map_or(0, |page| page.first.0 - 1));
+        let before = self
+            .ready_after(after)
+            .take_while(|item| is_before(item.expires_at));
+        before.last().map(|item| item.sequence)
+    }
+
     /// The last `count` entries before a place, in order.
     pub(crate) fn scan_before(&self, below: Sequence, count: usize) -> Vec<Scanned> {
         let mut seen = VecDeque::new();

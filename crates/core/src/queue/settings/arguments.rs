@@ -8,7 +8,7 @@ use menzil_model::{Escaped, Name, Table, Value};
 
 use super::{Asked, Deduplication, Overflow, RetryKind};
 use crate::api::{Object, Refusal};
-use crate::arguments::{TTL_MAX, interval_of, mistaken, within};
+use crate::arguments::{TTL_MAX, interval_of, milliseconds_of, mistaken, within};
 
 /// Keys that a deduplicating queue remembers where it is not said.
 const DEDUPLICATION_SIZE: u64 = 100_000;
@@ -19,7 +19,7 @@ const DEDUPLICATION_SIZE_MAX: u64 = 10_000_000;
 /// How long it remembers them where it is not said: ten minutes.
 const DEDUPLICATION_AGE: u64 = 600_000;
 
-/// Arguments that neither type has.
+/// Arguments that only streams have.
 const OF_STREAMS: [&str; 4] = [
     "x-max-age",
     "x-stream-max-segment-size-bytes",
@@ -40,16 +40,42 @@ const OF_QUORUM: [&str; 5] = [
 /// Arguments of classic queues that mean nothing on a quorum one.
 const OF_CLASSIC: [&str; 3] = ["x-queue-mode", "x-queue-version", "x-queue-master-locator"];
 
+/// Arguments of queues that mean nothing on a stream.
+const OF_QUEUES: [&str; 14] = [
+    "x-expires",
+    "x-message-ttl",
+    "x-dead-letter-exchange",
+    "x-dead-letter-routing-key",
+    "x-dead-letter-strategy",
+    "x-max-length",
+    "x-max-priority",
+    "x-overflow",
+    "x-single-active-consumer",
+    "x-delivery-limit",
+    "x-delayed-retry-type",
+    "x-delayed-retry-min",
+    "x-delayed-retry-max",
+    "x-group-header",
+];
+
+/// RabbitMQ's limit.
+const SEGMENT_BYTES_MAX: u64 = 3_000_000_000;
+
 /// Reads and checks the arguments of a queue of that name.
 pub(super) fn read(queue: &Name, table: &Table) -> Result<Asked, Refusal> {
     let arguments = Arguments::new(Object::Queue(queue.clone()), table);
     arguments.check_dead_letter_exchange()?;
+    let kind = arguments.queue_type()?;
     let mut asked = Asked {
-        is_quorum: arguments.is_quorum()?,
+        is_quorum: kind == "quorum",
+        is_stream: kind == "stream",
         ..Asked::default()
     };
     arguments.read_common(&mut asked)?;
-    arguments.check_type(asked.is_quorum)?;
+    arguments.check_type(kind)?;
+    if asked.is_stream {
+        arguments.read_stream(&mut asked)?;
+    }
     arguments.read_unchecked(&mut asked)?;
     Ok(asked)
 }
@@ -247,17 +273,12 @@ impl<'a> Arguments<'a> {
         }
     }
 
-    /// Whether it is a quorum queue. Classic and quorum queues are the same thing here: every
-    /// durable queue is synced.
-    fn is_quorum(&self) -> Result<bool, Refusal> {
+    fn queue_type(&self) -> Result<&'static str, Refusal> {
         let argument = "x-queue-type";
         match self.text(argument)? {
-            None | Some(b"" | b"undefined" | b"classic") => Ok(false),
-            Some(b"quorum") => Ok(true),
-            Some(b"stream") => Err(Refusal::UnsupportedArgument {
-                object: self.object(),
-                argument: Name::from("x-queue-type=stream"),
-            }),
+            None | Some(b"" | b"undefined" | b"classic") => Ok("classic"),
+            Some(b"quorum") => Ok("quorum"),
+            Some(b"stream") => Ok("stream"),
             Some(other) => Err(self.invalid(
                 argument,
                 format!("\"unsupported queue type '{}'\"", Escaped(other)),
@@ -307,6 +328,26 @@ impl<'a> Arguments<'a> {
         Ok(())
     }
 
+    /// The sizes of segments, filters and clusters are checked and have no effect.
+    fn read_stream(&self, asked: &mut Asked) -> Result<(), Refusal> {
+        let age = |text: &[u8]| milliseconds_of(text).filter(|age| *age > 0);
+        asked.age_max = self.one_of("x-max-age", age, "invalid_max_age")?;
+        self.bounded(
+            "x-stream-max-segment-size-bytes",
+            0,
+            SEGMENT_BYTES_MAX,
+            "value_too_large",
+        )?;
+        let filter_size = |value: Value<'_>| within(value, 16, 255);
+        self.own(
+            "x-stream-filter-size-bytes",
+            filter_size,
+            "an integer from 16 to 255",
+        )?;
+        self.number("x-initial-cluster-size", 1)?;
+        Ok(())
+    }
+
     fn dead_letter_routing_key(&self, asked: &Asked) -> Result<Option<Name>, Refusal> {
         let argument = "x-dead-letter-routing-key";
         let routing_key = self.name(argument)?;
@@ -328,15 +369,15 @@ impl<'a> Arguments<'a> {
 
     /// Refuses arguments that RabbitMQ has for queues of another type only, and that can do
     /// nothing here.
-    fn check_type(&self, is_quorum: bool) -> Result<(), Refusal> {
-        let (foreign, kind): (&[&str], _) = if is_quorum {
-            (&OF_CLASSIC, "quorum")
-        } else {
-            (&OF_QUORUM, "classic")
+    fn check_type(&self, kind: &'static str) -> Result<(), Refusal> {
+        let foreign: &[&[&str]] = match kind {
+            "stream" => &[&OF_CLASSIC, &OF_QUORUM, &OF_QUEUES],
+            "quorum" => &[&OF_CLASSIC, &OF_STREAMS],
+            _ => &[&OF_QUORUM, &OF_STREAMS],
         };
         let mut names = self.table.fields().map(|(name, _)| name);
         let is_foreign = |name: &[u8]| {
-            let mut all = foreign.iter().chain(&OF_STREAMS);
+            let mut all = foreign.iter().copied().flatten();
             all.any(|known| known.as_bytes() == name)
         };
         match names.find(|name| is_foreign(name)) {

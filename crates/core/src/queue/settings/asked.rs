@@ -3,7 +3,9 @@
 use menzil_model::{Name, Table};
 
 use super::arguments::read;
-use super::{DeadLetters, Deduplication, DelayedRetry, Overflow, RetryKind, Settings};
+use super::{
+    DeadLetters, Deduplication, DelayedRetry, Overflow, RetryKind, Settings, StreamRetention,
+};
 use crate::api::Refusal;
 
 /// Failed deliveries of a quorum queue's message where it is not said, as in RabbitMQ.
@@ -13,6 +15,8 @@ const QUORUM_DELIVERY_LIMIT: u64 = 20;
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(crate) struct Asked {
     pub(crate) is_quorum: bool,
+    pub(crate) is_stream: bool,
+    pub(crate) age_max: Option<u64>,
     pub(crate) length_max: Option<u64>,
     pub(crate) bytes_max: Option<u64>,
     pub(crate) overflow: Option<Overflow>,
@@ -51,6 +55,17 @@ impl Asked {
 
     /// What the queue does, with defaults for what is not said.
     pub(crate) fn resolve(self) -> Settings {
+        if self.is_stream {
+            return Settings {
+                stream: Some(StreamRetention {
+                    bytes_max: self.bytes_max,
+                    age_max: self.age_max,
+                }),
+                consumer_timeout: self.consumer_timeout,
+                deduplication: self.deduplication,
+                ..Settings::default()
+            };
+        }
         let delayed_retry = self.delayed_retry();
         let delivery_limit = match self.delivery_limit {
             None => self.is_quorum.then_some(QUORUM_DELIVERY_LIMIT),
@@ -58,6 +73,7 @@ impl Asked {
         };
         Settings {
             is_quorum: self.is_quorum,
+            stream: None,
             length_max: self.length_max,
             bytes_max: self.bytes_max,
             overflow: self.overflow.unwrap_or_default(),

@@ -78,6 +78,10 @@ pub enum DiscardReason {
     ReplyBacklog,
     /// Too many messages wait to be stored in a collection.
     IngestBacklog,
+    /// A reader of a stream had not got them yet when they were removed.
+    StreamRetention,
+    /// A consumer of a stream skipped a sub-entry batch that cannot be decoded.
+    StreamUndecodable,
 }
 
 impl DiscardReason {
@@ -141,6 +145,14 @@ impl DiscardReason {
             Self::IngestBacklog => (
                 "too many messages wait to be stored in the collection",
                 Some("backlog_max"),
+            ),
+            Self::StreamRetention => (
+                "a reader of the stream fell behind, and they were removed before it got them",
+                Some("x-max-age or x-max-length-bytes"),
+            ),
+            Self::StreamUndecodable => (
+                "an AMQP consumer skipped them, because their sub-entry batch is corrupt",
+                None,
             ),
         }
     }

@@ -17,7 +17,7 @@ pub struct ConsumerProgress {
     pub channel_settled: u64,
     /// Of these, the acknowledged ones.
     pub channel_acks: u64,
-    /// Ready messages in its queue.
+    /// Ready messages in its queue, or its lag in a stream.
     pub queue_ready: u64,
     /// It is the only consumer on its channel.
     pub is_alone: bool,
@@ -42,7 +42,7 @@ impl Shard {
             last_turn: consumer.last_turn,
             channel_settled: to_settle.saturating_sub(channel.deliveries.len() as u64),
             channel_acks: consumed.ack,
-            queue_ready: self.queues.get(&consumer.queue)?.index.ready_count(),
+            queue_ready: self.backlog_of(self.queues.get(&consumer.queue)?, *id),
             is_alone: channel.consumers.len() == 1,
             no_ack: view.no_ack,
             is_blocked: view.is_blocked,

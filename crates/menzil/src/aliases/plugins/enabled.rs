@@ -18,9 +18,10 @@ const VARIABLE: &str = "RABBITMQ_ENABLED_PLUGINS_FILE";
 type Addresses = fn(&Settings) -> [&Address; 2];
 
 /// The plugins that need a listener.
-const LISTENERS: [(&str, Addresses); 4] = [
+const LISTENERS: [(&str, Addresses); 5] = [
     ("rabbitmq_management", |all| [&all.http, &all.http_tls]),
     ("rabbitmq_mqtt", |all| [&all.mqtt, &all.mqtt_tls]),
+    ("rabbitmq_stream", |all| [&all.stream, &all.stream_tls]),
     ("rabbitmq_web_mqtt", |all| [&all.mqtt_ws, &all.mqtt_wss]),
     ("rabbitmq_prometheus", |all| {
         [&all.metrics, &all.metrics_tls]

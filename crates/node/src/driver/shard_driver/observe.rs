@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use menzil_base::config::Protocol;
 use menzil_core::{Command, Notice, Request};
 
 use super::{Batch, ShardDriver, State, Touched};
@@ -102,6 +103,9 @@ impl Batch<'_> {
         let confirm = if visit.link.protocol.is_mqtt() {
             self.state.meters.mqtt += fates;
             Answer::MqttConfirm
+        } else if visit.link.protocol == Protocol::Stream {
+            self.state.meters.stream += fates;
+            Answer::StreamConfirm
         } else {
             Answer::AmqpConfirm
         };

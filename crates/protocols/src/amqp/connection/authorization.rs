@@ -111,7 +111,7 @@ fn handshake(negotiated: Negotiated) -> Handshake {
     }
 }
 
-fn why_not_opened(error: OpenError) -> &'static str {
+pub(crate) fn why_not_opened(error: OpenError) -> &'static str {
     match error {
         OpenError::NotFound => "virtual host not found",
         OpenError::Refused => "the user has no permissions in this virtual host",

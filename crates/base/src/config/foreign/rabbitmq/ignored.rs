@@ -50,7 +50,8 @@ const IGNORED: &[(&[&str], &str)] = &[
        "max_channels_per_node", "web_mqtt.max_connections"],
      "Menzil does not have this limit; see the limits of users and virtual hosts"),
     (&["log.", "management.http_log_dir"], "Menzil writes one log, to standard error"),
-    (&["stream.", "stream_"], "Menzil does not have streams"),
+    (&["stream.replication.", "stream.read_ahead", "stream.data_dir", "stream_"],
+     "streams are stored and replicated like queues"),
     (&["stomp.", "web_stomp."], "Menzil does not have STOMP"),
     (&["amqp1_0.", "session_max_per_connection", "link_max_per_session"], "Menzil does not have AMQP 1.0"),
     (&["shovel.", "federation.", "amqp_client.", "amqp10_client."], "shovels and federation are inactive in Menzil"),
@@ -80,7 +81,7 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["web_mqtt.ws_path"], "the listener accepts any path"),
     (&["management.cors."], "the HTTP API does not allow requests from other origins"),
     (&["collect_statistics", "management_agent."], "Menzil always collects its statistics"),
-    (&["web_mqtt.num_acceptors."], "Menzil chooses its own socket options"),
+    (&["web_mqtt.num_acceptors.", "stream.num_acceptors.", "stream.tcp_listen_options"], "Menzil chooses its own socket options"),
     (&["message_interceptors."], "Menzil does not change messages"),
     (&["product.", "motd_file", "tracing.", "event_exchange."], "Menzil does not have this option"),
 ];
@@ -117,7 +118,13 @@ const HARMLESS: &[(&[&str], &str)] = &[
 ];
 
 /// Plugins whose other keys have no effect, unless they look like restrictions.
-const PLUGINS: [&str; 4] = ["management.", "prometheus.", "mqtt.", "web_mqtt."];
+const PLUGINS: [&str; 5] = [
+    "management.",
+    "prometheus.",
+    "mqtt.",
+    "web_mqtt.",
+    "stream.",
+];
 
 /// Keys that are translated, besides [`DIRECT`].
 #[rustfmt::skip]

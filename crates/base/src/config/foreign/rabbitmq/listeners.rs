@@ -30,6 +30,8 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         ("listeners.ssl", "amqp_tls"),
         ("mqtt.listeners.tcp", "mqtt"),
         ("mqtt.listeners.ssl", "mqtt_tls"),
+        ("stream.listeners.tcp", "stream"),
+        ("stream.listeners.ssl", "stream_tls"),
     ] {
         let Some(entry) = list(prefix, setting, entries, out)? else {
             continue;
@@ -75,6 +77,10 @@ pub(super) fn follow_plugins(enabled: &[String], out: &mut Translation) {
         (has("_management"), ["http", "http_tls"]),
         (has("_prometheus"), ["metrics", "metrics_tls"]),
         (has("_mqtt"), ["mqtt", "mqtt_tls"]),
+        (
+            has("_stream") || has("_stream_management"),
+            ["stream", "stream_tls"],
+        ),
         (has("_web_mqtt"), ["mqtt_ws", "mqtt_wss"]),
     ] {
         for setting in settings.into_iter().filter(|_| !is_enabled) {

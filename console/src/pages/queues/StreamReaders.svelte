@@ -1,0 +1,48 @@
+<!-- @component How far the readers of a stream, and its stored offsets, are behind. -->
+<script lang="ts">
+  import { live } from '../../api';
+  import Loaded from '../../components/Loaded.svelte';
+  import Table from '../../components/Table.svelte';
+  import { count } from '../../lib/format';
+  import { to } from '../../lib/route.svelte';
+
+  let { vhost, name }: { vhost: string; name: string } = $props();
+
+  const stream = live('/api/queues/{vhost}/{name}/stream', () => ({ vhost, name }));
+</script>
+
+<Loaded of={stream} what="stream">
+  {#snippet children({ readers, stored_offsets })}
+    <Table
+      label="Readers"
+      rows={readers.map((reader, at) => ({ ...reader, at }))}
+      key={({ at }) => String(at)}
+      columns={[
+        { title: 'Consumer tag', as: 'name', value: (one) => one.consumer_tag },
+        { title: 'Name', as: 'name', value: (one) => one.name },
+        {
+          title: 'Connection',
+          as: 'name',
+          value: (one) => one.connection,
+          href: (one) => (one.connection ? to.connection(one.connection) : undefined),
+        },
+        { title: 'State', value: (one) => (one.active ? 'Active' : 'Waiting') },
+        { title: 'Next offset', as: count, value: (one) => one.next_offset },
+        { title: 'Lag', as: count, value: (one) => one.lag },
+      ]}
+      empty="Nobody is reading this stream."
+    />
+    <h2>Stored offsets</h2>
+    <Table
+      label="Stored offsets"
+      rows={stored_offsets}
+      key={({ name }) => name}
+      columns={[
+        { title: 'Name', as: 'name', value: (one) => one.name },
+        { title: 'Offset', as: count, value: (one) => one.offset },
+        { title: 'Lag', as: count, value: (one) => one.lag },
+      ]}
+      empty="No consumer has stored an offset."
+    />
+  {/snippet}
+</Loaded>

@@ -1,0 +1,208 @@
+//! Conversion of an AMQP 1.0 message to AMQP 0-9-1.
+
+use std::borrow::Cow;
+
+use menzil_model::table::{self, NESTING_MAX, Value as Field};
+use menzil_model::wire::Writer as _;
+use menzil_model::{Message, Name, Properties};
+use percent_encoding::percent_decode;
+
+use crate::sections::{ENCODED_BODY_TYPE, Sections};
+use crate::value::{Items, Value};
+
+/// Converts a message. Unless its annotations say otherwise, it comes from the default exchange
+/// with `routing_key`. Bytes that are not AMQP 1.0 become the body of a message without properties.
+pub fn to_basic(bytes: &[u8], routing_key: &[u8]) -> Message {
+    let read = Sections::read(bytes);
+    let sections = read.unwrap_or_default();
+    let mut properties = Vec::new();
+    write_properties(&sections, &mut properties);
+    let body = match read {
+        Err(_) => Cow::Borrowed(bytes),
+        Ok(_) if sections.is_encoded => Cow::Borrowed(sections.body),
+        Ok(_) => sections.data().fold(Cow::default(), concatenate),
+    };
+    let annotation = |key: &[u8]| short(sections.message_annotations.get(key));
+    let exchange = annotation(b"x-exchange").unwrap_or_default();
+    let routing_key = annotation(b"x-routing-key").unwrap_or(routing_key);
+    Message::copied(exchange, routing_key, &properties, &body)
+}
+
+fn concatenate<'a>(mut body: Cow<'a, [u8]>, part: &'a [u8]) -> Cow<'a, [u8]> {
+    if body.is_empty() {
+        return Cow::Borrowed(part);
+    }
+    body.to_mut().put(part);
+    body
+}
+
+fn write_properties(sections: &Sections<'_>, out: &mut Vec<u8>) {
+    let [durable, priority, ttl] = sections.header.unwrap_or_default().fields();
+    let [
+        id,
+        user,
+        _,
+        _,
+        reply_to,
+        correlation,
+        kind,
+        encoding,
+        _,
+        created,
+        group,
+    ] = sections.properties.fields();
+    let mut headers = Vec::new();
+    write_headers(sections, &mut headers);
+    let message_id = identifier(id, b"x-message-id", &mut headers);
+    let correlation_id = identifier(correlation, b"x-correlation-id", &mut headers);
+    let expiration = if let Value::U32(ttl) = ttl {
+        Some(ttl.to_string())
+    } else {
+        None
+    };
+    let reply_to = short(reply_to).map(|address| match address.strip_prefix(b"/queues/") {
+        Some(queue) => percent_decode(queue).into(),
+        None => Cow::Borrowed(address),
+    });
+    let basic_type = short(sections.message_annotations.get(b"x-basic-type"));
+    let properties = Properties {
+        content_type: short(kind),
+        content_encoding: short(encoding),
+        headers: Some(headers.as_slice()).filter(|headers| !headers.is_empty()),
+        delivery_mode: (sections.header).map(|_| 1 + u8::from(durable == Value::Bool(true))),
+        priority: if let Value::U8(priority) = priority {
+            Some(priority)
+        } else {
+            None
+        },
+        correlation_id: correlation_id.as_deref(),
+        reply_to: reply_to.as_deref(),
+        expiration: expiration.as_deref().map(str::as_bytes),
+        message_id: message_id.as_deref(),
+        timestamp: if let Value::Timestamp(at_ms) = created {
+            Some(seconds(at_ms))
+        } else {
+            None
+        },
+        kind: sections
+            .is_encoded
+            .then_some(ENCODED_BODY_TYPE)
+            .or(basic_type),
+        user_id: short(user).filter(|user| str::from_utf8(user).is_ok()),
+        app_id: short(group),
+        cluster_id: None,
+    };
+    properties.write(out);
+}
+
+/// Annotations that begin with `x-`, then application properties.
+fn write_headers(sections: &Sections<'_>, out: &mut Vec<u8>) {
+    let annotations = named(sections.message_annotations).filter_map(|(name, value)| match name {
+        b"x-cc" => Some((&b"CC"[..], value)),
+        b"x-exchange" | b"x-routing-key" => None,
+        _ => (name.starts_with(b"x-") && !name.starts_with(b"x-basic-")).then_some((name, value)),
+    });
+    for (name, value) in annotations.chain(named(sections.application_properties)) {
+        out.put_short_string(name);
+        write_field(out, value, 0);
+    }
+}
+
+/// The entries of a map whose keys can be field names.
+fn named(map: Items<'_>) -> impl Iterator<Item = (&[u8], Value<'_>)> {
+    map.pairs()
+        .filter_map(|(key, value)| Some((short(key)?, value)))
+}
+
+/// A message or correlation identifier as a short string. Others become the header `name`.
+fn identifier<'a>(value: Value<'a>, name: &[u8], headers: &mut Vec<u8>) -> Option<Cow<'a, [u8]>> {
+    let field = if let Value::Uuid(uuid) = value {
+        return Some(urn(uuid).into_bytes().into());
+    } else if let Value::U64(number) = value {
+        return Some(number.to_string().into_bytes().into());
+    } else if let Value::Binary(bytes) = value {
+        Field::Binary(bytes)
+    } else if let Some(text) = short(value) {
+        return Some(text.into());
+    } else {
+        Field::LongString(value.text()?)
+    };
+    headers.put_short_string(name);
+    table::write_value(headers, field);
+    None
+}
+
+/// Values that field tables lack, and those that nest too deeply, become void.
+fn write_field(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
+    let text;
+    let field = match value {
+        Value::List(_) | Value::Array(_) | Value::Map(_) if depth + 2 >= NESTING_MAX => Field::Void,
+        Value::List(items) | Value::Array(items) => {
+            return nested(out, b'A', |out| {
+                items.for_each(|one| write_field(out, one, depth + 1));
+            });
+        }
+        Value::Map(items) => {
+            return nested(out, b'F', |out| {
+                for (name, one) in named(items) {
+                    out.put_short_string(name);
+                    write_field(out, one, depth + 1);
+                }
+            });
+        }
+        Value::Null | Value::Other(..) => Field::Void,
+        Value::Bool(flag) => Field::Bool(flag),
+        Value::U8(number) => Field::U8(number),
+        Value::U16(number) => Field::U16(number),
+        Value::U32(number) => Field::U32(number),
+        Value::U64(number) => Field::I64(number.cast_signed()),
+        Value::I8(number) => Field::I8(number),
+        Value::I16(number) => Field::I16(number),
+        Value::I32(number) => Field::I32(number),
+        Value::I64(number) => Field::I64(number),
+        Value::F32(number) => Field::F32(number),
+        Value::F64(number) => Field::F64(number),
+        Value::Timestamp(at_ms) => Field::Timestamp(seconds(at_ms)),
+        Value::Uuid(uuid) => {
+            text = urn(uuid);
+            Field::LongString(text.as_bytes())
+        }
+        Value::Binary(bytes) | Value::String(bytes) | Value::Symbol(bytes) => {
+            Field::LongString(bytes)
+        }
+    };
+    table::write_value(out, field);
+}
+
+fn nested(out: &mut Vec<u8>, tag: u8, write: impl FnOnce(&mut Vec<u8>)) {
+    out.put(&[tag, 0, 0, 0, 0]);
+    let start = out.len();
+    write(out);
+    let length = u32::try_from(out.len() - start).unwrap_or(u32::MAX);
+    if let Some(place) = out.get_mut(start - 4..start) {
+        place.copy_from_slice(&length.to_be_bytes());
+    }
+}
+
+/// A string, symbol or binary that fits into a short string.
+fn short(value: Value<'_>) -> Option<&[u8]> {
+    let bytes = if let Value::Binary(bytes) = value {
+        bytes
+    } else {
+        value.text()?
+    };
+    (bytes.len() <= Name::BYTES_MAX).then_some(bytes)
+}
+
+fn seconds(at_ms: i64) -> u64 {
+    u64::try_from(at_ms / 1000).unwrap_or_default()
+}
+
+/// RFC 9562 §4.
+pub(crate) fn urn(uuid: u128) -> String {
+    let mut text = format!("urn:uuid:{uuid:032x}");
+    for at in [17, 22, 27, 32] {
+        text.insert(at, '-');
+    }
+    text
+}

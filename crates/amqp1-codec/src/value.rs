@@ -1,0 +1,195 @@
+//! Decoding of the type system (AMQP 1.0 §1.6). Lists, maps and arrays are decoded lazily, so
+//! reading a value neither recurses nor allocates.
+
+use menzil_model::wire::{Reader, Truncated};
+
+/// An array of elements without width, such as nulls, could otherwise claim billions of them.
+const EMPTY_ELEMENTS_MAX: u32 = 16;
+
+/// The bytes are not valid AMQP 1.0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Malformed;
+
+impl From<Truncated> for Malformed {
+    fn from(_: Truncated) -> Self {
+        Self
+    }
+}
+
+/// One value, without its descriptors.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[expect(missing_docs, reason = "the standard's primitive types")]
+pub enum Value<'a> {
+    #[default]
+    Null,
+    Bool(bool),
+    U8(u8),
+    U16(u16),
+    U32(u32),
+    U64(u64),
+    I8(i8),
+    I16(i16),
+    I32(i32),
+    I64(i64),
+    F32(f32),
+    F64(f64),
+    /// Milliseconds since 1970.
+    Timestamp(i64),
+    Uuid(u128),
+    Binary(&'a [u8]),
+    String(&'a [u8]),
+    Symbol(&'a [u8]),
+    List(Items<'a>),
+    /// Keys and values alternate.
+    Map(Items<'a>),
+    Array(Items<'a>),
+    /// A character or a decimal, with its format code.
+    Other(u8, &'a [u8]),
+}
+
+/// The elements of a list, map or array. They end early at one that is malformed.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Items<'a> {
+    pub(crate) count: u32,
+    /// The format code that the elements of an array share.
+    pub(crate) code: Option<u8>,
+    pub(crate) bytes: &'a [u8],
+}
+
+#[expect(clippy::copy_iterator, reason = "a value holds one and is `Copy`")]
+impl<'a> Iterator for Items<'a> {
+    type Item = Value<'a>;
+
+    fn next(&mut self) -> Option<Value<'a>> {
+        self.count = self.count.checked_sub(1)?;
+        let mut reader = Reader::new(self.bytes);
+        let value = match self.code {
+            Some(code) => read_data(code, &mut reader),
+            None => read_value(&mut reader),
+        };
+        self.bytes = reader.rest();
+        value.inspect_err(|_| self.count = 0).ok()
+    }
+}
+
+impl<'a> Items<'a> {
+    /// The keys and values of a map.
+    pub fn pairs(mut self) -> impl Iterator<Item = (Value<'a>, Value<'a>)> {
+        std::iter::from_fn(move || self.next().zip(self.next()))
+    }
+
+    /// The value of a map for a string or symbol; null if there is none.
+    pub fn get(self, key: &[u8]) -> Value<'a> {
+        let found = self.pairs().find(|(one, _)| one.text() == Some(key));
+        found.map_or(Value::Null, |(_, value)| value)
+    }
+
+    /// The first fields of a list. Missing ones are null.
+    pub fn fields<const N: usize>(mut self) -> [Value<'a>; N] {
+        std::array::from_fn(|_| self.next().unwrap_or_default())
+    }
+}
+
+impl<'a> Value<'a> {
+    /// The bytes of a string or symbol.
+    pub fn text(self) -> Option<&'a [u8]> {
+        if let Self::String(text) | Self::Symbol(text) = self {
+            Some(text)
+        } else {
+            None
+        }
+    }
+}
+
+/// Reads a value and skips its descriptors.
+pub fn read_value<'a>(reader: &mut Reader<'a>) -> Result<Value<'a>, Malformed> {
+    let code = read_constructor(reader)?;
+    read_data(code, reader)
+}
+
+/// Reads a described value, and returns its descriptor first.
+pub fn read_described<'a>(reader: &mut Reader<'a>) -> Result<[Value<'a>; 2], Malformed> {
+    if reader.u8()? != 0 {
+        return Err(Malformed);
+    }
+    Ok([read_descriptor(reader)?, read_value(reader)?])
+}
+
+fn read_descriptor<'a>(reader: &mut Reader<'a>) -> Result<Value<'a>, Malformed> {
+    match reader.u8()? {
+        code @ (0x44 | 0x53 | 0x80 | 0xA3 | 0xB3) => read_data(code, reader),
+        _ => Err(Malformed),
+    }
+}
+
+fn read_constructor(reader: &mut Reader<'_>) -> Result<u8, Malformed> {
+    loop {
+        match reader.u8()? {
+            0 => read_descriptor(reader)?,
+            code => return Ok(code),
+        };
+    }
+}
+
+fn read_data<'a>(code: u8, reader: &mut Reader<'a>) -> Result<Value<'a>, Malformed> {
+    Ok(match code {
+        0x40 => Value::Null,
+        0x41 | 0x42 => Value::Bool(code == 0x41),
+        0x56 => Value::Bool(reader.u8()? != 0),
+        0x50 => Value::U8(reader.u8()?),
+        0x60 => Value::U16(reader.u16()?),
+        0x43 => Value::U32(0),
+        0x52 => Value::U32(reader.u8()?.into()),
+        0x70 => Value::U32(reader.u32()?),
+        0x44 => Value::U64(0),
+        0x53 => Value::U64(reader.u8()?.into()),
+        0x80 => Value::U64(reader.u64()?),
+        0x51 => Value::I8(reader.i8()?),
+        0x61 => Value::I16(reader.i16()?),
+        0x54 => Value::I32(reader.i8()?.into()),
+        0x71 => Value::I32(reader.i32()?),
+        0x55 => Value::I64(reader.i8()?.into()),
+        0x81 => Value::I64(reader.i64()?),
+        0x72 => Value::F32(reader.f32()?),
+        0x82 => Value::F64(reader.f64()?),
+        0x83 => Value::Timestamp(reader.i64()?),
+        0x98 => Value::Uuid(u128::from(reader.u64()?) << 64 | u128::from(reader.u64()?)),
+        0x73 | 0x74 => Value::Other(code, reader.bytes(4)?),
+        0x84 => Value::Other(code, reader.bytes(8)?),
+        0x94 => Value::Other(code, reader.bytes(16)?),
+        0xA0 | 0xB0 => Value::Binary(read_sized(code, reader)?),
+        0xA1 | 0xB1 => Value::String(read_sized(code, reader)?),
+        0xA3 | 0xB3 => Value::Symbol(read_sized(code, reader)?),
+        0x45 => Value::List(Items::default()),
+        0xC0 | 0xD0 => Value::List(read_items(code, reader)?),
+        0xC1 | 0xD1 => Value::Map(read_items(code, reader)?),
+        0xE0 | 0xF0 => Value::Array(read_items(code, reader)?),
+        _ => return Err(Malformed),
+    })
+}
+
+/// This bit of a format code selects four octets for its size and count, instead of one.
+const WIDE: u8 = 0x10;
+
+fn read_sized<'a>(code: u8, reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
+    if code & WIDE == 0 {
+        reader.short_string()
+    } else {
+        reader.long_string()
+    }
+}
+
+fn read_items<'a>(code: u8, reader: &mut Reader<'a>) -> Result<Items<'a>, Malformed> {
+    let mut content = Reader::new(read_sized(code, reader)?);
+    let count = if code & WIDE == 0 {
+        content.u8()?.into()
+    } else {
+        content.u32()?
+    };
+    let code = (code >= 0xE0).then(|| read_constructor(&mut content));
+    let (code, bytes) = (code.transpose()?, content.rest());
+    if code.is_some_and(|code| code < 0x50) && count > EMPTY_ELEMENTS_MAX {
+        return Err(Malformed);
+    }
+    Ok(Items { count, code, bytes })
+}

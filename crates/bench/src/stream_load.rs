@@ -1,0 +1,216 @@
+//! Load over the RabbitMQ stream protocol: publishes to streams, then replays the first of them.
+
+mod client;
+
+use self::client::{Client, Frame, key};
+use crate::BenchError;
+use crate::cli::{self, refuse};
+use crate::meter::Meter;
+use crate::numbers::{count, length};
+use crate::progress::Progress;
+use crate::report::{Row, render};
+
+/// The start of a message: an AMQP 1.0 data section, whose size follows.
+const DATA_SECTION: [u8; 4] = [0x00, 0x53, 0x75, 0xB0];
+
+/// Chunks that the broker may send ahead.
+const CREDIT: u16 = 16;
+
+const FRAME_BYTES_MAX: usize = 1 << 20;
+
+const HELP: &str = "\
+Publishes with confirms, to each stream in turn, then reads the first stream
+from its start and checks the order. The columns are those of menzil bench amqp.";
+
+/// Load a broker over the RabbitMQ stream protocol
+#[derive(Debug, clap::Parser)]
+#[command(name = "stream", after_help = HELP)]
+pub(crate) struct Options {
+    /// The broker's stream listener
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:5552")]
+    connect: String,
+    /// User name
+    #[arg(long, default_value = "guest")]
+    user: String,
+    /// Password
+    #[arg(long, default_value = "guest")]
+    password: String,
+    /// Virtual host
+    #[arg(long, default_value = "/")]
+    vhost: String,
+    /// Messages for each stream
+    #[arg(long, value_name = "N", default_value = "5M", value_parser = cli::count::<u64>(1, 1 << 40))]
+    messages: u64,
+    /// Body size
+    #[arg(long, value_name = "BYTES", default_value = "100", value_parser = cli::bytes(8, 1_000_000))]
+    size: usize,
+    /// Messages in each Publish frame
+    #[arg(long, value_name = "N", default_value = "100", value_parser = cli::count::<u64>(1, 10_000))]
+    batch: u64,
+    /// Unconfirmed messages
+    #[arg(long, value_name = "N", default_value = "50k", value_parser = cli::count::<u64>(1, 100_000))]
+    window: u64,
+    /// Number of streams
+    #[arg(long, value_name = "N", default_value = "1", value_parser = cli::count::<u8>(1, 255))]
+    streams: u8,
+    /// Name the streams NAME.0, NAME.1 and so on, and keep them
+    #[arg(long)]
+    name: Option<String>,
+    /// Run one phase; replay needs the --name of an earlier run
+    #[arg(long, value_name = "PHASE", value_parser = ["publish", "replay"])]
+    only: Option<String>,
+    /// Report the CPU time and memory of this broker process
+    #[arg(long)]
+    pid: Option<u32>,
+    /// Print JSON instead of a table
+    #[arg(long)]
+    json: bool,
+    /// Do not print progress
+    #[arg(long)]
+    quiet: bool,
+}
+
+/// Runs it and returns the table or the JSON.
+pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
+    let (options, _) = cli::parse::<Options>(args)?;
+    if !options.runs("publish") && options.name.is_none() {
+        return refuse("--only replay needs the --name of an earlier run");
+    }
+    if options.batch > options.window {
+        return refuse("--batch must not exceed --window");
+    }
+    if length(options.batch) * (options.size + 20) + 9 > FRAME_BYTES_MAX {
+        return refuse("a Publish frame would exceed 1 MiB; lower --batch or --size");
+    }
+    let stem = (options.name.clone()).unwrap_or_else(|| format!("bench.{:x}", fastrand::u64(..)));
+    let names: Vec<_> = (0..options.streams)
+        .map(|one| format!("{stem}.{one}"))
+        .collect();
+    let rows = measure(&options, &names);
+    if options.name.is_none() {
+        let deleted = options.open().and_then(|mut client| {
+            let mut delete = |name| client.call(Frame::request(key::DELETE).text(name), "Delete");
+            names.iter().try_for_each(|name| delete(name))
+        });
+        rows.as_ref().map_or(Ok(()), |_| deleted)?;
+    }
+    render(&rows?, options.json)
+}
+
+impl Options {
+    fn runs(&self, phase: &str) -> bool {
+        self.only.as_ref().is_none_or(|only| only == phase)
+    }
+
+    fn open(&self) -> Result<Client, BenchError> {
+        Client::open(&self.connect, (&self.user, &self.password), &self.vhost)
+    }
+
+    fn row(&self, phase: &str, meter: Meter, done: u64) -> Result<Row, BenchError> {
+        let (size, batch, streams) = (self.size, self.batch, self.streams);
+        Ok(Row {
+            setup: format!("{size} B, {batch} per frame, streams: {streams}"),
+            unit: "messages",
+            done,
+            body_bytes: Some(done * count(size)),
+            ..meter.stop()?.row(format!("stream {phase}"))
+        })
+    }
+}
+
+fn measure(options: &Options, names: &[String]) -> Result<Vec<Row>, BenchError> {
+    let mut rows = Vec::new();
+    if options.runs("publish") {
+        rows.push(publish(options, names)?);
+    }
+    if let Some(name) = names.first().filter(|_| options.runs("replay")) {
+        rows.push(replay(options, name)?);
+    }
+    Ok(rows)
+}
+
+fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
+    let mut client = options.open()?;
+    for (publisher, name) in (0..=u8::MAX).zip(names) {
+        let create = Frame::request(key::CREATE).text(name).bytes(&[0; 4]);
+        client.call(create, "Create (the stream must not exist)")?;
+        let declare = Frame::request(key::DECLARE_PUBLISHER).bytes(&[publisher]);
+        client.call(declare.text("").text(name), "DeclarePublisher")?;
+    }
+    let size = u32::try_from(options.size).unwrap_or_default();
+    let head = [(size + 8).to_be_bytes(), DATA_SECTION, size.to_be_bytes()].concat();
+    let padding = vec![b'm'; options.size - 8];
+    let total = options.messages * u64::from(options.streams);
+    let mut progress = Progress::new("publish", options.quiet);
+    let meter = Meter::of(options.pid, None)?;
+    let (mut sent, mut confirmed) = (0, 0);
+    for first in (0..options.messages).step_by(length(options.batch)) {
+        let batch = options.batch.min(options.messages - first);
+        for publisher in 0..options.streams {
+            while sent + batch > confirmed + options.window {
+                confirmed += confirms(&mut client)?;
+            }
+            let entries = u32::try_from(batch).unwrap_or_default().to_be_bytes();
+            let mut frame = Frame::new(key::PUBLISH).bytes(&[publisher]).bytes(&entries);
+            for number in (first..first + batch).map(u64::to_be_bytes) {
+                frame = frame
+                    .bytes(&number)
+                    .bytes(&head)
+                    .bytes(&number)
+                    .bytes(&padding);
+            }
+            client.send(frame)?;
+            sent += batch;
+        }
+        progress.count(confirmed, Some(total), "confirmed");
+    }
+    while confirmed < total {
+        confirmed += confirms(&mut client)?;
+    }
+    progress.end();
+    options.row("publish", meter, total)
+}
+
+/// Waits for the next frame, and returns how many messages it confirms.
+fn confirms(client: &mut Client) -> Result<u64, BenchError> {
+    match client.next("confirms")? {
+        (key::PUBLISH_CONFIRM, content) => Ok(count(content.len().saturating_sub(5) / 8)),
+        (key::PUBLISH_ERROR, [.., code]) => Err(BenchError::Denied {
+            what: "Publish",
+            code: *code,
+        }),
+        _ => Ok(0),
+    }
+}
+
+fn replay(options: &Options, name: &str) -> Result<Row, BenchError> {
+    let mut client = options.open()?;
+    let mut progress = Progress::new("replay", options.quiet);
+    let meter = Meter::of(options.pid, None)?;
+    let subscribe = Frame::request(key::SUBSCRIBE).bytes(&[0]).text(name);
+    let from_first = subscribe.bytes(&[0, 1]).bytes(&CREDIT.to_be_bytes());
+    client.call(from_first.bytes(&[0; 4]), "Subscribe")?;
+    let mut received = 0;
+    while received < options.messages {
+        let (key::DELIVER, content) = client.next("messages")? else {
+            continue;
+        };
+        let (first, messages) = numbers(content).ok_or(BenchError::Malformed("a short chunk"))?;
+        if first != received {
+            return Err(BenchError::Misordered(messages));
+        }
+        received += messages;
+        client.send(Frame::new(key::CREDIT).bytes(&[0, 0, 1]))?;
+        progress.count(received, Some(options.messages), "received");
+    }
+    progress.end();
+    options.row("replay", meter, received)
+}
+
+/// The number in the first message of a `Deliver` frame, and the count of its messages.
+fn numbers(content: &[u8]) -> Option<(u64, u64)> {
+    // After the subscription's number come the chunk's header, and the headers of the message.
+    let messages = u32::from_be_bytes(*content.get(1 + 4..)?.first_chunk()?);
+    let first = u64::from_be_bytes(*content.get(1 + 48 + 12..)?.first_chunk()?);
+    Some((first, messages.into()))
+}

@@ -1,0 +1,180 @@
+//! A blocking connection of the stream protocol.
+
+use std::io::{BufWriter, ErrorKind, Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use crate::BenchError;
+use crate::cli::refuse;
+use crate::numbers::length;
+use crate::uri::split_port;
+
+const STALL_SECONDS: u64 = 30;
+const WRITE_BYTES: usize = 128 << 10;
+
+/// The largest frame that is read. RabbitMQ's chunks may exceed the negotiated frame size.
+const READ_BYTES: usize = 64 << 20;
+
+pub(super) mod key {
+    pub(crate) const DECLARE_PUBLISHER: u16 = 0x01;
+    pub(crate) const PUBLISH: u16 = 0x02;
+    pub(crate) const PUBLISH_CONFIRM: u16 = 0x03;
+    pub(crate) const PUBLISH_ERROR: u16 = 0x04;
+    pub(crate) const SUBSCRIBE: u16 = 0x07;
+    pub(crate) const DELIVER: u16 = 0x08;
+    pub(crate) const CREDIT: u16 = 0x09;
+    pub(crate) const CREATE: u16 = 0x0D;
+    pub(crate) const DELETE: u16 = 0x0E;
+    pub(super) const PEER_PROPERTIES: u16 = 0x11;
+    pub(super) const SASL_HANDSHAKE: u16 = 0x12;
+    pub(super) const SASL_AUTHENTICATE: u16 = 0x13;
+    pub(super) const TUNE: u16 = 0x14;
+    pub(super) const OPEN: u16 = 0x15;
+    pub(super) const CLOSE: u16 = 0x16;
+    pub(super) const RESPONSE: u16 = 0x8000;
+}
+
+/// A frame without its size.
+pub(super) struct Frame(Vec<u8>);
+
+impl Frame {
+    pub(super) fn new(key: u16) -> Self {
+        Self(Vec::with_capacity(16 << 10))
+            .bytes(&key.to_be_bytes())
+            .bytes(&[0, 1])
+    }
+
+    /// Requests go one at a time, so all have the same correlation number.
+    pub(super) fn request(key: u16) -> Self {
+        Self::new(key).bytes(&[0, 0, 0, 1])
+    }
+
+    #[inline]
+    pub(super) fn bytes(mut self, bytes: &[u8]) -> Self {
+        self.0.extend_from_slice(bytes);
+        self
+    }
+
+    pub(super) fn text(self, text: &str) -> Self {
+        let size = u16::try_from(text.len()).unwrap_or(u16::MAX);
+        self.bytes(&size.to_be_bytes()).bytes(text.as_bytes())
+    }
+}
+
+pub(super) struct Client {
+    socket: BufWriter<TcpStream>,
+    input: Vec<u8>,
+    unread: std::ops::Range<usize>,
+}
+
+impl Client {
+    pub(super) fn open(
+        address: &str,
+        (user, password): (&str, &str),
+        virtual_host: &str,
+    ) -> Result<Self, BenchError> {
+        let Some(place) = split_port(address, 5552) else {
+            return refuse("--connect expects HOST:PORT");
+        };
+        let socket = TcpStream::connect(place).map_err(|error| BenchError::Connect {
+            address: address.to_owned(),
+            error,
+        })?;
+        socket.set_nodelay(true)?;
+        socket.set_read_timeout(Some(Duration::from_secs(STALL_SECONDS)))?;
+        socket.set_write_timeout(Some(Duration::from_secs(STALL_SECONDS)))?;
+        let mut client = Self {
+            socket: BufWriter::with_capacity(WRITE_BYTES, socket),
+            input: vec![0; READ_BYTES],
+            unread: 0..0,
+        };
+        client.call(
+            Frame::request(key::PEER_PROPERTIES).bytes(&[0; 4]),
+            "PeerProperties",
+        )?;
+        client.call(Frame::request(key::SASL_HANDSHAKE), "SaslHandshake")?;
+        let login = format!("\0{user}\0{password}");
+        let plain = Frame::request(key::SASL_AUTHENTICATE).text("PLAIN");
+        client.call(plain.bytes(&[0, 0]).text(&login), "--user and --password")?;
+        let (key::TUNE, &[a, b, c, d, ..]) = client.next("Tune")? else {
+            return Err(BenchError::Malformed("no Tune frame"));
+        };
+        // The broker's frame size, and no heartbeats.
+        client.send(Frame::new(key::TUNE).bytes(&[a, b, c, d, 0, 0, 0, 0]))?;
+        client.call(Frame::request(key::OPEN).text(virtual_host), "--vhost")?;
+        Ok(client)
+    }
+
+    /// Queues a frame. It is sent before the next wait at the latest.
+    pub(super) fn send(&mut self, Frame(frame): Frame) -> Result<(), BenchError> {
+        let size = u32::try_from(frame.len()).unwrap_or(u32::MAX);
+        self.socket.write_all(&size.to_be_bytes())?;
+        Ok(self.socket.write_all(&frame)?)
+    }
+
+    /// Sends a request and waits for its success.
+    pub(super) fn call(&mut self, request: Frame, what: &'static str) -> Result<(), BenchError> {
+        self.send(request)?;
+        loop {
+            if let (key::RESPONSE.., &[_, _, _, _, _, code, ..]) = self.next(what)? {
+                return (code == 1)
+                    .then_some(())
+                    .ok_or(BenchError::Denied { what, code });
+            }
+        }
+    }
+
+    /// The key and the content of the next frame.
+    pub(super) fn next(&mut self, awaited: &str) -> Result<(u16, &[u8]), BenchError> {
+        self.fill(4, awaited)?;
+        let size = self
+            .take(4)
+            .first_chunk()
+            .map_or(0, |size| u32::from_be_bytes(*size));
+        let size = length(size.into());
+        self.fill(size, awaited)?;
+        let [high, low, _, _, content @ ..] = self.take(size) else {
+            return Err(BenchError::Malformed("a frame without a key"));
+        };
+        match (u16::from_be_bytes([*high, *low]), content) {
+            (key::CLOSE, [_, _, _, _, high, low, _, _, text @ ..]) => Err(BenchError::Closed {
+                code: u16::from_be_bytes([*high, *low]),
+                text: String::from_utf8_lossy(text).into_owned(),
+            }),
+            frame => Ok(frame),
+        }
+    }
+
+    fn take(&mut self, size: usize) -> &[u8] {
+        self.unread.start += size;
+        let taken = self.unread.start - size..self.unread.start;
+        self.input.get(taken).unwrap_or_default()
+    }
+
+    fn fill(&mut self, size: usize, awaited: &str) -> Result<(), BenchError> {
+        if size > READ_BYTES {
+            return Err(BenchError::Malformed(
+                "something other than the stream protocol",
+            ));
+        }
+        while self.unread.len() < size {
+            self.socket.flush()?;
+            if self.unread.start > 0 {
+                self.input.copy_within(self.unread.clone(), 0);
+                self.unread = 0..self.unread.len();
+            }
+            let room = self.input.get_mut(self.unread.end..).unwrap_or_default();
+            self.unread.end += match self.socket.get_ref().read(room) {
+                Ok(0) => return Err(BenchError::HungUp),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    return Err(BenchError::Stalled {
+                        seconds: STALL_SECONDS,
+                        missing: awaited.to_owned(),
+                    });
+                }
+                other => other?,
+            };
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,141 @@
+//! Consumers of streams on channels, and the stored offsets of those with a name.
+
+use std::collections::BTreeSet;
+
+use menzil_model::{Name, QueueId, Table};
+
+use super::Shard;
+use crate::api::{Context, Log, Refusal};
+use crate::delivery::{Channel, ConsumerId, Delivery, Taker, Verdict};
+use crate::stream::{Cursor, Progress, ReadArguments, Reader, Role};
+
+impl Shard {
+    /// Checks a `basic.consume` for a stream.
+    pub(in crate::shard) fn check_stream_consumer(
+        &self,
+        cx: &Context<'_>,
+        channel: &Channel,
+        (stream, no_ack): (&Name, bool),
+        arguments: &Table,
+    ) -> Result<ReadArguments, Refusal> {
+        let arguments = ReadArguments::parse(stream, arguments, self.by_calendar(cx.now))?;
+        if channel.prefetch_next == 0 {
+            Err(Refusal::StreamPrefetch(stream.clone()))
+        } else if no_ack {
+            Err(Refusal::StreamNoAck(stream.clone()))
+        } else {
+            Ok(arguments)
+        }
+    }
+
+    /// Starts a consumer after its stored offset, or else where its arguments say.
+    pub(in crate::shard) fn add_stream_consumer(
+        &mut self,
+        id: QueueId,
+        taker: Taker,
+        arguments: ReadArguments,
+    ) {
+        let Some((queue, stream)) = self.stream(id) else {
+            return;
+        };
+        let stored = arguments
+            .name
+            .as_ref()
+            .and_then(|name| stream.consumers.get(name));
+        let next = stored.map_or_else(
+            || self.resolve(id, arguments.start),
+            |last| last.saturating_add(1),
+        );
+        let progress = arguments.name.map(|name| Progress {
+            name,
+            unsettled: BTreeSet::new(),
+            requeued: None,
+            resumes_at: next,
+            has_changed: false,
+        });
+        let reader = Reader {
+            cursor: Cursor::new(next, queue.end_offset()),
+            filter: arguments.filter,
+            delivered: 0,
+            role: Role::Consumer {
+                taker: Some(taker),
+                messages: None,
+                progress,
+            },
+        };
+        self.streams.add(id, taker.consumer, reader);
+    }
+
+    /// A named consumer stays until its deliveries are settled, so that they still count.
+    pub(in crate::shard) fn cancel_stream_consumer(&mut self, stream: QueueId, id: ConsumerId) {
+        let Some(reader) = self.streams.get_mut(stream, id) else {
+            return;
+        };
+        if let Role::Consumer {
+            taker,
+            messages,
+            progress: Some(_),
+        } = &mut reader.role
+        {
+            (*taker, *messages) = (None, None);
+            reader.cursor = Cursor::new(reader.cursor.next, 0);
+        } else {
+            self.streams.remove(stream, id);
+        }
+    }
+
+    /// A verdict removes and redelivers nothing. Returns false if the queue is not a stream.
+    #[inline]
+    pub(in crate::shard) fn settle_in_stream(
+        &mut self,
+        delivery: &Delivery,
+        verdict: Verdict,
+    ) -> bool {
+        let queue = self.queues.at_mut(delivery.queue_place, delivery.queue);
+        let Some(queue) = queue.filter(|queue| queue.stream.is_some()) else {
+            return false;
+        };
+        let acknowledged = u64::from(verdict == Verdict::Acknowledge);
+        queue.counters.acknowledged += acknowledged;
+        self.counters.acknowledged += acknowledged;
+        let reader =
+            (delivery.consumer).and_then(|one| self.streams.get_mut(delivery.queue, one.consumer));
+        if let Some(Role::Consumer {
+            progress: Some(progress),
+            ..
+        }) = reader.map(|one| &mut one.role)
+        {
+            let offset = delivery.sequence.0;
+            progress.unsettled.remove(&offset);
+            if matches!(verdict, Verdict::Requeue | Verdict::Fail) {
+                progress.requeued =
+                    Some(progress.requeued.map_or(offset, |other| other.min(offset)));
+            } else {
+                progress.has_changed = true;
+            }
+            self.touch_at(delivery.queue, delivery.queue_place);
+        }
+        true
+    }
+
+    /// Stores what a named consumer has acknowledged. Returns whether its reader has ended.
+    pub(super) fn store_progress(
+        &mut self,
+        log: &mut dyn Log,
+        id: QueueId,
+        reader: &mut Reader,
+    ) -> bool {
+        let Role::Consumer {
+            taker,
+            progress: Some(progress),
+            ..
+        } = &mut reader.role
+        else {
+            return false;
+        };
+        if let Some(offset) = progress.advance(reader.cursor.next) {
+            self.store_offset(id, progress.name.clone(), Some(offset), log);
+        }
+        taker.is_none() && progress.unsettled.is_empty()
+    }
+}

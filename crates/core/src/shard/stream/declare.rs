@@ -1,0 +1,188 @@
+//! Creates and deletes streams and super streams for the stream protocol.
+//!
+//! A super stream is a direct exchange whose bindings lead to its partitions, as in RabbitMQ.
+
+use menzil_model::fact::{Binding, Destination, ExchangeDefinition, ExchangeKind};
+use menzil_model::{ExchangeId, Fact, Name, Properties, QueueId, Set, TableBuilder, Value};
+
+use super::Shard;
+use crate::api::{Context, QueueDeclare};
+use crate::shard::exchange::Gone;
+use crate::shard::queue::{check_new_queue, check_same_queue, new_definition};
+use crate::stream::{Pairs, StreamError, queue_arguments};
+use crate::topology::{RoutingKeys, Targets};
+
+/// As in RabbitMQ.
+const PARTITIONS_MAX: usize = 1000;
+
+/// An upper bound of the facts of one partition, without its arguments.
+const PARTITION_BYTES: u64 = 640;
+
+const SUPER_STREAM: &str = "x-super-stream";
+const ORDER: &str = "x-stream-partition-order";
+
+impl Shard {
+    pub(super) fn create_stream(
+        &mut self,
+        cx: &mut Context<'_>,
+        name: &[u8],
+        arguments: &Pairs<'_>,
+    ) -> Result<(), StreamError> {
+        let declare = declaration(name, arguments)?;
+        if let Some(queue) = self.queue_id(name).and_then(|id| self.queues.get(&id)) {
+            check_same_queue(&queue.definition, &declare)?;
+            return Err(StreamError::StreamExists);
+        }
+        self.terms
+            .check_queue_room(self.counted_queues(), &declare.queue)?;
+        self.new_queue(cx, &declare)?;
+        Ok(())
+    }
+
+    /// Creates the exchange, the partitions and their bindings in one record.
+    pub(super) fn create_super_stream(
+        &mut self,
+        cx: &mut Context<'_>,
+        name: &[u8],
+        (partitions, binding_keys): (&[&[u8]], &[&[u8]]),
+        arguments: &Pairs<'_>,
+    ) -> Result<(), StreamError> {
+        if partitions.len() != binding_keys.len() || partitions.len() > PARTITIONS_MAX {
+            return Err(StreamError::Invalid(
+                "a super stream needs one binding key for each of at most 1000 partitions",
+            ));
+        }
+        if partitions.iter().collect::<Set<_>>().len() < partitions.len() {
+            return Err(StreamError::Invalid("two partitions have the same name"));
+        }
+        let exchange = new_name(name)?;
+        if self.topology.exchange(name).is_some()
+            || partitions.iter().any(|one| self.queue_id(one).is_some())
+        {
+            return Err(StreamError::StreamExists);
+        }
+        let source = ExchangeId(self.next_exchange);
+        let mut facts = vec![Fact::ExchangeDeclared(ExchangeDefinition {
+            id: source,
+            name: exchange,
+            kind: ExchangeKind::Direct,
+            durable: true,
+            auto_delete: false,
+            internal: false,
+            arguments: TableBuilder::new()
+                .field(SUPER_STREAM, Value::Bool(true))
+                .build(),
+        })];
+        let mut bytes = PARTITION_BYTES;
+        for (order, (partition, key)) in (0_u16..).zip(partitions.iter().zip(binding_keys)) {
+            let declare = declaration(partition, arguments)?;
+            self.terms
+                .check_queue_room(self.counted_queues() + usize::from(order), &declare.queue)?;
+            let id = QueueId(self.next_queue + u64::from(order));
+            bytes += PARTITION_BYTES + declare.arguments.as_bytes().len() as u64;
+            facts.push(Fact::QueueDeclared(new_definition(id, &declare)));
+            facts.push(Fact::Bound(Binding {
+                source,
+                destination: Destination::Queue(id),
+                key: Name::new(key)
+                    .ok_or(StreamError::Invalid("a binding key exceeds 255 bytes"))?,
+                arguments: TableBuilder::new()
+                    .field(ORDER, Value::I64(order.into()))
+                    .build(),
+            }));
+        }
+        if !cx.log.may_grow(bytes) || !cx.log.has_room_for_record(bytes) {
+            return Err(StreamError::NoRoom);
+        }
+        self.record(cx, Fact::Group(facts), true);
+        self.counters.queues_created += partitions.len() as u64;
+        Ok(())
+    }
+
+    /// The exchange goes last, so that a deletion which a crash interrupts can be repeated.
+    pub(super) fn delete_super_stream(
+        &mut self,
+        cx: &mut Context<'_>,
+        name: &[u8],
+    ) -> Result<(), StreamError> {
+        let exchange = self
+            .topology
+            .exchange(name)
+            .map(|one| one.arguments.find(SUPER_STREAM.as_bytes()));
+        if matches!(exchange, Some(None)) {
+            return Err(StreamError::Invalid(
+                "the exchange is not a super stream: it lacks the argument x-super-stream",
+            ));
+        }
+        for partition in self.partitions(name).ok_or(StreamError::NoStream)? {
+            self.delete_queue(cx, partition);
+        }
+        if let Some(exchange) = self.topology.exchange(name) {
+            let gone = self.exchanges_gone_with(Gone::Exchange(exchange.id));
+            self.record_deleted(cx, None, &gone);
+        }
+        Ok(())
+    }
+
+    /// The streams that are bound to an exchange, in the order of their partitions.
+    pub(super) fn partitions(&self, exchange: &[u8]) -> Option<Vec<QueueId>> {
+        let bindings = self
+            .topology
+            .ranked_bindings_from(self.topology.exchange(exchange)?.id);
+        let streams = bindings.filter_map(|(rank, binding)| {
+            let Destination::Queue(id) = binding.destination else {
+                return None;
+            };
+            let order = binding.arguments.find(ORDER.as_bytes()).and_then(|order| {
+                let Value::LongString(text) = order else {
+                    return order.as_integer();
+                };
+                str::from_utf8(text).ok()?.parse().ok()
+            });
+            self.stream(id)
+                .map(|_| (order.unwrap_or(i128::MAX), rank, id))
+        });
+        let mut streams: Vec<_> = streams.collect();
+        streams.sort_unstable();
+        Some(streams.into_iter().map(|(.., id)| id).collect())
+    }
+
+    /// The streams to which an exchange routes a key.
+    pub(super) fn route_to_streams(
+        &self,
+        exchange: &[u8],
+        routing_key: &[u8],
+    ) -> Option<Vec<QueueId>> {
+        let (exchange, mut targets) = (self.topology.exchange(exchange)?.id, Targets::default());
+        let keys = RoutingKeys::one(routing_key);
+        let _routed = (self.topology).route(exchange, &keys, &Properties::default(), &mut targets);
+        let queues = targets.queues().iter().copied();
+        Some(queues.filter(|id| self.stream(*id).is_some()).collect())
+    }
+}
+
+fn declaration(name: &[u8], arguments: &Pairs<'_>) -> Result<QueueDeclare, StreamError> {
+    let declare = QueueDeclare {
+        queue: new_name(name)?,
+        passive: false,
+        durable: true,
+        exclusive: false,
+        auto_delete: false,
+        nowait: false,
+        arguments: queue_arguments(arguments)?,
+        entropy: 0,
+    };
+    check_new_queue(&declare)?;
+    Ok(declare)
+}
+
+fn new_name(name: &[u8]) -> Result<Name, StreamError> {
+    let is_allowed = !name.is_empty()
+        && !name.starts_with(b"amq.")
+        && !name.iter().any(|byte| b"\r\n".contains(byte));
+    Name::new(name)
+        .filter(|_| is_allowed)
+        .ok_or(StreamError::Invalid(
+            "a name must have 1 to 255 bytes and no line breaks, and must not begin with amq.",
+        ))
+}

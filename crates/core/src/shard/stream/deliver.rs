@@ -1,0 +1,318 @@
+//! Delivery to the readers of a stream. Each has its own cursor, so none waits for another.
+//!
+//! Invariant: a delivery waits for the commit of its entry, so no reader sees an offset that a
+//! crash could give to another message.
+
+use std::sync::Arc;
+
+use menzil_model::{Message, Name, QueueId, Sequence};
+
+use super::Shard;
+use crate::api::{Carried, Context, DELIVERY_OVERHEAD_BYTES, Delivering};
+use crate::delivery::{Delivery, Taker};
+use crate::shard::DiscardReason;
+use crate::stream::{
+    Batch, Chunk, Cursor, Filter, Loaded, Reader, Role, StreamMessages, StreamOutput, Subscription,
+    with_offset,
+};
+
+/// The protocol counts the entries of a chunk in 16 bits.
+const CHUNK_ENTRIES_MAX: u64 = 65_535;
+
+/// A consumer's turn ends with the sub-entry batch that reaches this.
+const DECOMPRESSED_BYTES_PER_TURN: u64 = 256 << 10;
+
+/// What the readers need to know of their stream during one turn.
+struct Source {
+    id: QueueId,
+    name: Name,
+    first: u64,
+    copied_index: u64,
+    last_entry: (u64, u64),
+}
+
+impl Shard {
+    /// Delivers what is at hand, and asks for what the readers need next.
+    pub(super) fn serve_readers(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        let Some(mut readers) = self.streams.readers.get_mut(&id).map(std::mem::take) else {
+            return;
+        };
+        let mut ended = Vec::new();
+        if let Some(source) = self.source(id) {
+            for (number, reader) in &mut readers {
+                if self.store_progress(cx.log, id, reader) {
+                    ended.push(*number);
+                } else if reader.is_active() {
+                    self.serve_reader(cx, &source, reader);
+                }
+            }
+        }
+        self.streams.readers.insert(id, readers);
+        for number in ended {
+            self.streams.remove(id, number);
+        }
+    }
+
+    fn source(&self, id: QueueId) -> Option<Source> {
+        let (queue, stream) = self.stream(id)?;
+        Some(Source {
+            id,
+            name: queue.definition.name.clone(),
+            first: stream.first,
+            copied_index: stream.copied_index,
+            last_entry: (stream.last_entry, stream.index),
+        })
+    }
+
+    fn serve_reader(&mut self, cx: &mut Context<'_>, source: &Source, reader: &mut Reader) {
+        let wants_more = match reader.role {
+            Role::Consumer {
+                taker: Some(taker), ..
+            } => self.serve_consumer(cx, source, reader, taker),
+            Role::Consumer { taker: None, .. } => false,
+            Role::Subscription(_) => self.serve_subscription(cx, source, reader),
+        };
+        let missed = std::mem::take(&mut reader.cursor.missed);
+        if missed > 0 {
+            self.note_discard(source.id, DiscardReason::StreamRetention, missed);
+        }
+        // A reader that has just been served will soon want more, so its next run is read ahead.
+        if (wants_more || reader.delivered > 0)
+            && let Some(queue) = self.queues.get(&source.id)
+        {
+            let wanted =
+                (reader.cursor).ask(&queue.index, queue.end_offset(), self.stream_run_bytes());
+            self.fetch(cx, source.id, wanted);
+        }
+        reader.cursor.shrink();
+    }
+
+    /// Returns whether the consumer has room for more.
+    fn serve_consumer(
+        &mut self,
+        cx: &mut Context<'_>,
+        source: &Source,
+        reader: &mut Reader,
+        taker: Taker,
+    ) -> bool {
+        let Reader {
+            cursor,
+            filter,
+            delivered,
+            role: Role::Consumer {
+                messages, progress, ..
+            },
+        } = reader
+        else {
+            return false;
+        };
+        let has_room = |this: &Self| {
+            let consumer = this.consumers.at(taker.place, taker.consumer);
+            consumer.is_some_and(|consumer| this.can_take(consumer))
+        };
+        let mut decompressed = 0;
+        while has_room(self) {
+            if decompressed >= DECOMPRESSED_BYTES_PER_TURN {
+                self.streams.unfinished.insert(source.id);
+                break;
+            }
+            if messages.is_none() {
+                skip_filtered(cursor, filter.as_ref(), source.first);
+            }
+            let from = cursor.next;
+            let Some(entry) = cursor.peek(source.first) else {
+                return true;
+            };
+            let (after, end) = (entry.index.max(source.copied_index), entry.end);
+            let open = || StreamMessages::new(&source.name, entry.message, from, end);
+            let rest = messages.get_or_insert_with(open);
+            let (offset, message) = rest.next().unwrap_or((end - 1, None));
+            decompressed += std::mem::take(&mut rest.decompressed);
+            let count = (offset + 1).saturating_sub(cursor.next);
+            cursor.next = offset + 1;
+            if cursor.next >= end {
+                *messages = None;
+            }
+            let Some(message) = message else {
+                self.note_discard(source.id, DiscardReason::StreamUndecodable, count);
+                continue;
+            };
+            if let Some(progress) = progress {
+                progress.unsettled.insert(offset);
+            }
+            *delivered += 1;
+            self.deliver_from_stream(cx, (source.id, taker), (offset, after), &message);
+        }
+        false
+    }
+
+    fn deliver_from_stream(
+        &mut self,
+        cx: &mut Context<'_>,
+        (id, taker): (QueueId, Taker),
+        (offset, after): (u64, u64),
+        message: &Arc<Message>,
+    ) -> Option<()> {
+        let consumer = self.consumers.at(taker.place, taker.consumer)?;
+        let (to, queue_place) = (consumer.channel, self.queues.place(&id)?);
+        let tag = self.channels.at_mut(consumer.channel_place, to)?.next_tag();
+        cx.effects.deliver(&Delivering {
+            to,
+            after,
+            consumer_tag: &consumer.tag,
+            delivery_tag: tag,
+            redelivered: false,
+            content: Carried::Stored(message),
+            properties: Some(&with_offset(message, offset)),
+        });
+        let queue = self.queues.at_mut(queue_place, id)?;
+        queue.counters.delivered += 1;
+        self.counters.delivered += 1;
+        if self.watch.is_tracing {
+            (self.watch).trace_delivery(to, &queue.definition.name, message, false);
+        }
+        self.take_credit(to.connection, message);
+        let (sequence, consumer) = (Sequence(offset), Some(taker));
+        self.note_out(
+            cx.now,
+            taker,
+            Delivery {
+                tag,
+                queue: id,
+                queue_place,
+                sequence,
+                consumer,
+            },
+        );
+        Some(())
+    }
+
+    /// Returns whether the subscription has credit left.
+    fn serve_subscription(
+        &mut self,
+        cx: &mut Context<'_>,
+        source: &Source,
+        reader: &mut Reader,
+    ) -> bool {
+        let Reader {
+            cursor,
+            filter,
+            delivered,
+            role: Role::Subscription(subscription),
+        } = reader
+        else {
+            return false;
+        };
+        let to = subscription.connection;
+        while subscription.credit > 0 && self.connections.get(&to).is_some_and(|one| one.credit > 0)
+        {
+            skip_filtered(cursor, filter.as_ref(), source.first);
+            let Some((chunk, after)) =
+                self.next_chunk(source, subscription, cursor, filter.as_ref())
+            else {
+                return true;
+            };
+            let count = cursor.next - chunk.from;
+            subscription.credit -= 1;
+            *delivered += count;
+            self.count_chunk(source.id, count);
+            if let Some(connection) = self.connections.get_mut(&to) {
+                connection.spend(chunk.credit_bytes);
+            }
+            cx.send_stream(to, after, StreamOutput::Chunk(chunk));
+        }
+        false
+    }
+
+    /// Takes consecutive entries from the cursor. Also returns the index that commits them.
+    fn next_chunk(
+        &self,
+        source: &Source,
+        subscription: &Subscription,
+        cursor: &mut Cursor,
+        filter: Option<&Filter>,
+    ) -> Option<(Chunk, u64)> {
+        let bytes_max = self
+            .streams
+            .clients
+            .get(&subscription.connection)?
+            .chunk_bytes;
+        let Loaded { start, time, .. } = cursor.peek(source.first)?;
+        let mut chunk = Chunk {
+            subscription: subscription.number,
+            time_ms: self.by_calendar(time),
+            last_entry: source.last_entry,
+            credit_bytes: 0,
+            entries: Vec::new(),
+            start,
+            from: cursor.next,
+        };
+        let (mut after, mut entries, mut end) = (source.copied_index, 0, start);
+        while let Some(entry) = cursor.peek(source.first).filter(|entry| entry.start == end) {
+            let bytes =
+                chunk.credit_bytes + entry.message.total_bytes() + 2 * DELIVERY_OVERHEAD_BYTES;
+            entries += Batch::of(entry.message).map_or(1, |batch| batch.entries);
+            let fits = bytes <= bytes_max && entries <= CHUNK_ENTRIES_MAX;
+            if !(chunk.entries.is_empty()
+                || fits && filter.is_none_or(|one| one.matches(entry.message)))
+            {
+                break;
+            }
+            chunk.entries.push(Arc::clone(entry.message));
+            (chunk.credit_bytes, after, end) = (bytes, after.max(entry.index), entry.end);
+            cursor.next = end;
+        }
+        Some((chunk, after))
+    }
+
+    /// Chunks count as deliveries with automatic acknowledgement.
+    fn count_chunk(&mut self, id: QueueId, count: u64) {
+        if let Some(queue) = self.queues.get_mut(&id) {
+            queue.counters.delivered += count;
+            queue.counters.acknowledged += count;
+            queue.manners.no_ack += count;
+        }
+        self.counters.delivered += count;
+        self.counters.acknowledged += count;
+        self.counters.manners.no_ack += count;
+    }
+
+    /// Passes the result of a read to the readers, and drops entries that are damaged.
+    pub(in crate::shard) fn fetched_for_stream(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        messages: &[(Sequence, Option<Arc<Message>>)],
+    ) {
+        for reader in self
+            .streams
+            .readers
+            .get_mut(&id)
+            .into_iter()
+            .flat_map(|all| all.values_mut())
+        {
+            reader.cursor.provide(messages);
+        }
+        for (sequence, _) in messages.iter().filter(|(_, message)| message.is_none()) {
+            if self
+                .queues
+                .get(&id)
+                .is_some_and(|queue| queue.index.has_ready(*sequence))
+            {
+                self.drop_damaged(cx, id, *sequence);
+            }
+        }
+        self.touch(id);
+    }
+}
+
+/// Moves the cursor to the next entry that the filter matches, as far as entries are at hand.
+fn skip_filtered(cursor: &mut Cursor, filter: Option<&Filter>, first: u64) {
+    while let Some(filter) = filter
+        && let Some(entry) = cursor
+            .peek(first)
+            .filter(|entry| !filter.matches(entry.message))
+    {
+        cursor.next = entry.end;
+    }
+}

@@ -1,0 +1,219 @@
+//! Streams in a shard: what facts do to them, seeking, retention and truncation.
+
+mod consume;
+mod declare;
+mod deliver;
+mod publish;
+mod request;
+mod subscribe;
+mod view;
+
+use std::sync::Arc;
+
+use menzil_model::fact::{Range, Ranges, StreamChange, Why};
+use menzil_model::{Fact, Message, Name, QueueId, Sequence};
+
+use super::Shard;
+use crate::api::{Context, Effects, Log, Warning};
+use crate::queue::{Item, Queue};
+use crate::stream::{NAMES_MAX, StartOffset, Stream};
+
+pub use request::StreamOutcome;
+
+/// Entries over the size limit that one turn drops.
+const DROPPED_AT_ONCE: usize = 4096;
+
+impl Shard {
+    /// The stream of that name.
+    pub fn stream_id(&self, name: &[u8]) -> Option<QueueId> {
+        self.topology
+            .queue(name)
+            .filter(|id| self.stream(*id).is_some())
+    }
+
+    fn stream(&self, id: QueueId) -> Option<(&Queue, &Stream)> {
+        let queue = self.queues.get(&id)?;
+        Some((queue, queue.stream.as_deref()?))
+    }
+
+    /// Appends an entry. Its message stays in memory only for the readers that are at the end.
+    pub(super) fn apply_appended(
+        &mut self,
+        id: QueueId,
+        item: Item,
+        message: Option<&Arc<Message>>,
+    ) {
+        let run_bytes = self.stream_run_bytes();
+        let Some(queue) = self.queues.get_mut(&id) else {
+            return;
+        };
+        let start = queue.end_offset();
+        if let Some(stream) = &mut queue.stream {
+            stream.last_entry = start.min(item.sequence.0.saturating_sub(1));
+            stream.index = stream.index.max(item.origin.index);
+        }
+        queue.note_place(item.sequence);
+        queue.counters.entered += item.sequence.0.saturating_sub(start);
+        queue.index.insert(item, None, 0);
+        if let Some((message, readers)) = message.zip(self.streams.readers.get_mut(&id)) {
+            for reader in readers.values_mut().filter(|reader| reader.is_active()) {
+                reader.cursor.offer(start, &item, message, run_bytes);
+            }
+        }
+    }
+
+    pub(super) fn apply_stream_change(&mut self, index: u64, id: QueueId, change: StreamChange) {
+        if let Some(stream) = self.queues.get_mut(&id).and_then(|one| one.stream.as_mut()) {
+            stream.apply(index, change);
+        }
+    }
+
+    fn stream_run_bytes(&self) -> u64 {
+        self.streams.run_bytes(self.settings.content_bytes_max / 2)
+    }
+
+    /// The offset at which a reader starts.
+    fn resolve(&self, id: QueueId, start: StartOffset) -> u64 {
+        let Some((queue, stream)) = self.stream(id) else {
+            return 0;
+        };
+        let offset = match start {
+            StartOffset::First => 0,
+            StartOffset::Last => stream.last_entry,
+            StartOffset::Next => queue.end_offset(),
+            StartOffset::Offset(offset) => offset,
+            StartOffset::Time(at) => {
+                let at = at.saturating_add(self.settings.clock_lead_ms);
+                queue.index.last_before(at).map_or(0, |sequence| sequence.0)
+            }
+        };
+        offset.max(stream.first)
+    }
+
+    /// At the end of a turn in which the stream was touched.
+    pub(super) fn settle_stream(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        self.serve_readers(cx, id);
+        let is_over = self
+            .queues
+            .get(&id)
+            .is_some_and(|queue| last_over_size(queue, 1).is_some());
+        if is_over && !self.grown.contains(&id) {
+            self.grown.push(id);
+        }
+        self.reset_timer(id);
+        self.arm_stopwatches();
+    }
+
+    /// Enforces the size limit. Returns whether more is to be dropped.
+    pub(super) fn drop_over_size(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
+        let over = |this: &Self, count| last_over_size(this.queues.get(&id)?, count);
+        if let Some(last) = over(self, DROPPED_AT_ONCE) {
+            self.record_lazy(log, dropped(id, last, Why::Overflow), true);
+        }
+        over(self, 1).is_some()
+    }
+
+    /// Enforces the age limit.
+    pub(super) fn drop_over_age(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        let last = self.queues.get(&id).and_then(|queue| {
+            let oldest = cx.now.checked_sub(queue.settings.stream?.age_max?)?;
+            queue.index.last_before(oldest + 1)
+        });
+        if let Some(last) = last {
+            self.record_lazy(cx.log, dropped(id, last, Why::Expired), true);
+        }
+    }
+
+    /// Removes the messages before an offset, and returns how many. `None` without such a stream.
+    pub fn truncate_stream(
+        &mut self,
+        now: u64,
+        (name, before): (&[u8], u64),
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Option<u64> {
+        let id = self.stream_id(name)?;
+        let (queue, stream) = self.stream(id)?;
+        let before = before.min(queue.end_offset());
+        let count = before.saturating_sub(stream.first);
+        if count > 0 {
+            let mut cx = Context { now, log, effects };
+            self.record(&mut cx, dropped(id, Sequence(before), Why::Purged), true);
+            self.touch(id);
+            self.settle_down(&mut cx);
+        }
+        Some(count)
+    }
+
+    /// Sets or removes the stored offset of a named consumer. Returns false if the disk is full.
+    pub fn store_offset(
+        &mut self,
+        id: QueueId,
+        name: Name,
+        offset: Option<u64>,
+        log: &mut dyn Log,
+    ) -> bool {
+        let Some((queue, stream)) = self.stream(id) else {
+            return true;
+        };
+        let current = stream.consumers.get(&name).copied();
+        if current == offset {
+            return true;
+        }
+        if current.is_none() && !log.may_grow(name.as_bytes().len() as u64) {
+            let stream = queue.definition.name.clone();
+            self.watch
+                .warnings
+                .add(Warning::OffsetNotStored { stream, name });
+            return false;
+        }
+        if current.is_none() && stream.consumers.len() >= NAMES_MAX {
+            let oldest = stream.consumers.iter().min_by_key(|(_, offset)| **offset);
+            if let Some(name) = oldest.map(|(name, _)| name.clone()) {
+                self.warn_of_forgotten(id, &name);
+                self.record_change(log, id, StreamChange::Consumer { name, offset: None });
+            }
+        }
+        self.record_change(log, id, StreamChange::Consumer { name, offset });
+        true
+    }
+
+    fn warn_of_forgotten(&mut self, id: QueueId, name: &Name) {
+        if let Some(queue) = self.queues.get(&id) {
+            let (stream, name) = (queue.definition.name.clone(), name.clone());
+            self.watch
+                .warnings
+                .add(Warning::NameForgotten { stream, name });
+        }
+    }
+
+    /// Records a change that needs no sync of its own.
+    fn record_change(&mut self, log: &mut dyn Log, queue: QueueId, change: StreamChange) {
+        let fact = Fact::Stream { queue, change };
+        self.settle_batch.write(log);
+        let index = log.append_lazy(&fact);
+        self.apply(index, fact);
+    }
+}
+
+/// Removes the messages before the offset `end`.
+fn dropped(queue: QueueId, end: Sequence, why: Why) -> Fact {
+    let ranges = Ranges::from_slice(&[Range {
+        first: Sequence(0),
+        last: end,
+    }]);
+    Fact::Settled { queue, ranges, why }
+}
+
+/// The last of at most `count` entries that exceed the size limit. The newest entry always stays.
+fn last_over_size(queue: &Queue, count: usize) -> Option<Sequence> {
+    let bytes_max = queue.settings.stream?.bytes_max?;
+    let mut bytes = queue.index.ready_total_bytes();
+    (bytes > bytes_max).then_some(())?;
+    let over = queue.index.ready().take(count).take_while(|item| {
+        let is_over = bytes > bytes_max && item.sequence.0 < queue.end_offset();
+        bytes -= item.extent.total_bytes;
+        is_over
+    });
+    over.last().map(|item| item.sequence)
+}

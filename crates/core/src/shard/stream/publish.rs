@@ -1,0 +1,262 @@
+//! Publishers of the stream protocol.
+//!
+//! Invariant: a named publisher's last identifier is in the same record as its messages, so a
+//! message that is sent again after a crash is stored exactly once.
+
+use menzil_model::fact::{Chunks, Entry, LastPublish, Published, StreamChange};
+use menzil_model::{ConnectionId, Fact, Name, QueueId, Sequence};
+
+use super::Shard;
+use crate::api::{Context, Effects, Log};
+use crate::shard::publish::extent_of;
+use crate::stream::{BatchBuilder, NAMES_MAX, Publisher, StreamError, StreamOutput, StreamPublish};
+
+impl Shard {
+    pub(super) fn declare_publisher(
+        &mut self,
+        connection: ConnectionId,
+        (number, name): (u8, Name),
+        stream: QueueId,
+    ) -> Result<(), StreamError> {
+        let client = self.client_of(connection, stream)?;
+        let has_name = |other: &Publisher| other.stream == stream && other.name == name;
+        if client.publishers.contains_key(&number) {
+            client.release(stream);
+            return Err(StreamError::Invalid(
+                "the publisher ID is in use on this connection",
+            ));
+        }
+        if !name.is_empty() && client.publishers.values().any(has_name) {
+            return Err(StreamError::Invalid(
+                "this connection has a publisher of that name for the stream",
+            ));
+        }
+        let publisher = Publisher {
+            stream,
+            name,
+            gap: None,
+            confirmed: 0,
+            errored: 0,
+        };
+        client.publishers.insert(number, publisher);
+        Ok(())
+    }
+
+    pub(super) fn delete_publisher(&mut self, connection: ConnectionId, number: u8) -> Option<()> {
+        let client = self.streams.clients.get_mut(&connection)?;
+        let publisher = client.publishers.remove(&number)?;
+        client.release(publisher.stream);
+        Some(())
+    }
+
+    /// Appends entries of one publisher, and answers each. Returns the last error, for the log.
+    pub fn publish_to_stream(
+        &mut self,
+        now: u64,
+        (connection, number): (ConnectionId, u8),
+        mut publishes: &[StreamPublish<'_>],
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Option<StreamError> {
+        let mut cx = Context { now, log, effects };
+        let publishers = self
+            .streams
+            .clients
+            .get_mut(&connection)
+            .map(|one| &mut one.publishers);
+        let mut publisher = publishers.and_then(|all| all.remove(&number));
+        let mut last_error = None;
+        while !publishes.is_empty() {
+            let (count, result) = match &mut publisher {
+                Some(publisher) => self.append_batch(&mut cx, publisher, publishes),
+                None => (publishes.len(), Err(StreamError::NoPublisher)),
+            };
+            let (answered, rest) = publishes.split_at(count);
+            publishes = rest;
+            self.count_publishes(publisher.as_mut(), answered, result.is_ok());
+            let mut ids: Vec<_> = answered.iter().map(|publish| publish.id).collect();
+            // The Rust client panics if a confirm repeats an identifier.
+            if publisher.as_ref().is_some_and(|one| !one.name.is_empty()) {
+                ids.sort_unstable();
+                ids.dedup();
+            }
+            let (after, error) = (*result.as_ref().unwrap_or(&0), result.err());
+            last_error = error.clone().or(last_error);
+            cx.send_stream(
+                connection,
+                after,
+                StreamOutput::Confirm {
+                    publisher: number,
+                    ids,
+                    error,
+                },
+            );
+        }
+        if let Some((client, publisher)) = self.streams.clients.get_mut(&connection).zip(publisher)
+        {
+            client.publishers.insert(number, publisher);
+        }
+        self.settle_down(&mut cx);
+        last_error
+    }
+
+    /// Stores or refuses the first entries. Returns how many, and the index that commits them.
+    fn append_batch(
+        &mut self,
+        cx: &mut Context<'_>,
+        publisher: &mut Publisher,
+        publishes: &[StreamPublish<'_>],
+    ) -> (usize, Result<u64, StreamError>) {
+        let Some((_, stream)) = self.stream(publisher.stream) else {
+            return (publishes.len(), Err(StreamError::NoPublisher));
+        };
+        let is_named = !publisher.name.is_empty();
+        let mut last_id = stream.publishers.get(&publisher.name).map(|last| last.id);
+        let (mut batch, mut count, mut first_id, mut duplicates) =
+            (BatchBuilder::default(), 0, None, 0);
+        for publish in publishes {
+            let is_duplicate = is_named && last_id.is_some_and(|last| publish.id <= last);
+            let error = match (publish.entry.check(), publisher.gap) {
+                (Err(why), _) => Some(StreamError::Invalid(why)),
+                (_, Some(gap)) if publish.id > gap && !is_duplicate => Some(StreamError::NoRoom),
+                _ => None,
+            };
+            match error {
+                Some(error) if count == 0 => return (1, Err(error)),
+                Some(_) => break,
+                None if is_duplicate => duplicates += 1,
+                None => {
+                    batch.add(publish);
+                    first_id.get_or_insert(publish.id);
+                    (last_id, publisher.gap) = (Some(publish.id), None);
+                }
+            }
+            count += 1;
+            if batch.is_full() {
+                break;
+            }
+        }
+        let result = match last_id.filter(|_| first_id.is_some()) {
+            Some(last_id) => self.record_batch(cx, publisher, &batch, last_id),
+            None => Ok(stream.index),
+        };
+        if let Some(queue) = self.queues.get_mut(&publisher.stream) {
+            if result.is_ok() {
+                queue.counters.deduplicated += duplicates;
+                self.counters.deduplicated += duplicates;
+            } else {
+                queue.counters.refused += batch.messages;
+                queue.counters.refused_for_disk += batch.messages;
+                publisher.gap = first_id.filter(|_| is_named);
+            }
+        }
+        (count, result)
+    }
+
+    fn record_batch(
+        &mut self,
+        cx: &mut Context<'_>,
+        publisher: &Publisher,
+        batch: &BatchBuilder<'_>,
+        last_id: u64,
+    ) -> Result<u64, StreamError> {
+        let id = publisher.stream;
+        let message = batch.build(self.settings.chunk_bytes);
+        if !cx.log.has_room(message.total_bytes()) {
+            return Err(StreamError::NoRoom);
+        }
+        let end = self
+            .queues
+            .get(&id)
+            .ok_or(StreamError::NoStream)?
+            .end_offset()
+            + batch.messages;
+        let last = LastPublish {
+            id: last_id,
+            offset: end - 1,
+        };
+        let changes = self.publisher_changes(cx, publisher, last)?;
+        let entry = Entry {
+            queue: id,
+            sequence: Sequence(end),
+            expires_at: Some(cx.now),
+            durable: true,
+        };
+        let published = Fact::Published(Published {
+            extent: extent_of(cx, &message, Chunks::default(), 1),
+            message: Some(message),
+            entries: [entry].into_iter().collect(),
+            keys: None,
+        });
+        let fact = if changes.is_empty() {
+            published
+        } else {
+            let changes = changes
+                .into_iter()
+                .map(|change| Fact::Stream { queue: id, change });
+            Fact::Group([published].into_iter().chain(changes).collect())
+        };
+        self.touch(id);
+        Ok(self.record(cx, fact, true))
+    }
+
+    /// What is recorded of a named publisher. At the limit, the one that was silent longest goes.
+    fn publisher_changes(
+        &mut self,
+        cx: &Context<'_>,
+        publisher: &Publisher,
+        last: LastPublish,
+    ) -> Result<Vec<StreamChange>, StreamError> {
+        let Some((_, stream)) = self
+            .stream(publisher.stream)
+            .filter(|_| !publisher.name.is_empty())
+        else {
+            return Ok(Vec::new());
+        };
+        let name = publisher.name.clone();
+        let is_new = !stream.publishers.contains_key(&name);
+        if is_new && !cx.log.may_grow(name.as_bytes().len() as u64) {
+            return Err(StreamError::NoRoom);
+        }
+        let mut changes = vec![StreamChange::Publisher {
+            name,
+            last: Some(last),
+        }];
+        if is_new && stream.publishers.len() >= NAMES_MAX {
+            let oldest = stream.publishers.iter().min_by_key(|(_, last)| last.offset);
+            if let Some(name) = oldest.map(|(name, _)| name.clone()) {
+                self.warn_of_forgotten(publisher.stream, &name);
+                changes.push(StreamChange::Publisher { name, last: None });
+            }
+        }
+        Ok(changes)
+    }
+
+    fn count_publishes(
+        &mut self,
+        publisher: Option<&mut Publisher>,
+        publishes: &[StreamPublish<'_>],
+        is_stored: bool,
+    ) {
+        let messages: u64 = publishes
+            .iter()
+            .map(|one| u64::from(one.entry.messages))
+            .sum();
+        self.counters.published += messages;
+        if is_stored {
+            self.counters.routed += messages;
+            self.counters.confirmed += messages;
+        } else {
+            self.counters.refused += messages;
+            self.counters.nacked += messages;
+        }
+        if let Some(publisher) = publisher {
+            let counter = if is_stored {
+                &mut publisher.confirmed
+            } else {
+                &mut publisher.errored
+            };
+            *counter += publishes.len() as u64;
+        }
+    }
+}

@@ -1,0 +1,388 @@
+//! Connections of the stream protocol: their requests, their permissions and their end.
+
+use bytes::Bytes;
+use menzil_model::{ConnectionId, Name, QueueId};
+
+use super::Shard;
+use crate::api::Right::{self, Configure, Read, Write};
+use crate::api::{Context, Effects, Log, Subject};
+use crate::stream::{Client, StreamAction, StreamError, StreamOutput, StreamReply};
+
+/// Says whether the user has a permission; `None` while that is being looked up.
+type May<'a> = &'a mut dyn FnMut(Subject<'_>) -> Option<bool>;
+
+/// What became of a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StreamOutcome {
+    /// It was carried out.
+    Done,
+    /// It failed, and the client is told if the request has an answer.
+    Failed(StreamError),
+    /// Nothing has happened, because a permission is not known yet. The driver repeats it.
+    Deferred,
+}
+
+impl Shard {
+    /// Opens a connection whose chunks end at `chunk_bytes`. It is closed like any other.
+    pub fn open_stream_client(&mut self, connection: ConnectionId, user: Name, chunk_bytes: u64) {
+        self.open_connection(connection, user, false);
+        let client = Client {
+            chunk_bytes,
+            ..Client::default()
+        };
+        self.streams.clients.insert(connection, client);
+    }
+
+    /// Carries out a request. Its reply, if it has one, repeats `tag`.
+    pub fn stream_request(
+        &mut self,
+        now: u64,
+        (connection, tag, action): (ConnectionId, u64, &StreamAction<'_>),
+        may: May<'_>,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> StreamOutcome {
+        let mut cx = Context { now, log, effects };
+        let result = match self.permit_stream(action, may) {
+            None => return StreamOutcome::Deferred,
+            Some(false) => Err(StreamError::AccessRefused),
+            Some(true) => self.decide_stream(&mut cx, connection, action, may),
+        };
+        let outcome = result
+            .clone()
+            .map_or_else(StreamOutcome::Failed, |_| StreamOutcome::Done);
+        let is_answered = if let StreamAction::Credit { .. } = action {
+            result.is_err()
+        } else {
+            !matches!(
+                action,
+                StreamAction::StoreOffset { .. } | StreamAction::Updated { .. }
+            )
+        };
+        if is_answered {
+            let after = self.topology_index.max(self.index_revealed_by(action));
+            cx.send_stream(connection, after, StreamOutput::Reply { tag, result });
+        }
+        if let (StreamAction::Subscribe { subscription, .. }, StreamOutcome::Done) =
+            (action, &outcome)
+        {
+            self.elect_for(&mut cx, connection, *subscription);
+        }
+        self.settle_down(&mut cx);
+        outcome
+    }
+
+    /// The journal index of the offsets that the reply to a request reveals.
+    fn index_revealed_by(&self, action: &StreamAction<'_>) -> u64 {
+        let (StreamAction::QuerySequence { stream, .. }
+        | StreamAction::QueryOffset { stream, .. }
+        | StreamAction::ResolveOffset { stream, .. }
+        | StreamAction::Stats { stream }) = action
+        else {
+            return 0;
+        };
+        let found = self.stream_id(stream).and_then(|id| self.stream(id));
+        found.map_or(0, |(_, stream)| stream.index)
+    }
+
+    fn decide_stream(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+        action: &StreamAction<'_>,
+        may: May<'_>,
+    ) -> Result<StreamReply, StreamError> {
+        let find = |name: &[u8]| self.stream_id(name).ok_or(StreamError::NoStream);
+        let state = |name: &[u8]| self.stream(find(name)?).ok_or(StreamError::NoStream);
+        match *action {
+            StreamAction::DeclarePublisher {
+                publisher,
+                name,
+                stream,
+            } => {
+                self.declare_publisher(connection, (publisher, reference(name)?), find(stream)?)?;
+            }
+            StreamAction::DeletePublisher { publisher } => {
+                self.delete_publisher(connection, publisher)
+                    .ok_or(StreamError::NoPublisher)?;
+            }
+            StreamAction::QuerySequence { name, stream } => {
+                let last = state(stream)?.1.publishers.get(&reference(name)?);
+                return Ok(StreamReply::Number(last.map_or(0, |last| last.id)));
+            }
+            StreamAction::Subscribe {
+                subscription,
+                stream,
+                start,
+                credit,
+                ref properties,
+            } => {
+                self.subscribe_to_stream(
+                    (connection, subscription),
+                    (find(stream)?, start),
+                    credit,
+                    properties,
+                )?;
+            }
+            StreamAction::Unsubscribe { subscription } => {
+                self.unsubscribe_from_stream(cx, connection, subscription)
+                    .ok_or(StreamError::NoSubscription)?;
+            }
+            StreamAction::Credit {
+                subscription,
+                credit,
+            } => {
+                self.add_chunk_credit(connection, subscription, credit)
+                    .ok_or(StreamError::NoSubscription)?;
+            }
+            StreamAction::Updated { correlation, start } => {
+                self.complete_update(cx, (connection, correlation), start);
+            }
+            StreamAction::StoreOffset {
+                name,
+                stream,
+                offset,
+            } => {
+                self.store_offset(find(stream)?, reference(name)?, Some(offset), cx.log);
+            }
+            StreamAction::QueryOffset { name, stream } => {
+                let offset = state(stream)?.1.consumers.get(&reference(name)?);
+                return Ok(StreamReply::Number(*offset.ok_or(StreamError::NoOffset)?));
+            }
+            StreamAction::ResolveOffset { stream, start } => {
+                let end = state(stream)?.0.end_offset();
+                return Ok(StreamReply::Number(
+                    self.resolve(find(stream)?, start).min(end),
+                ));
+            }
+            StreamAction::Stats { stream } => {
+                let (queue, stream) = state(stream)?;
+                let (first, end) = (stream.first, queue.end_offset());
+                let offsets = (first < end).then(|| [first, stream.last_entry.max(first), end - 1]);
+                return Ok(StreamReply::Stats(offsets));
+            }
+            StreamAction::Metadata { ref streams } => {
+                let all = streams.iter().map(|name| {
+                    let is_refused = may_use(name, may) != Some(true);
+                    let refused = is_refused.then_some(StreamError::AccessRefused);
+                    (
+                        Bytes::copy_from_slice(name),
+                        refused.or_else(|| find(name).err()),
+                    )
+                });
+                return Ok(StreamReply::Metadata(all.collect()));
+            }
+            StreamAction::Create {
+                stream,
+                ref arguments,
+            } => self.create_stream(cx, stream, arguments)?,
+            StreamAction::Delete { stream } => self.delete_queue(cx, find(stream)?),
+            StreamAction::Route {
+                routing_key,
+                super_stream,
+            } => {
+                return self.names_of(self.route_to_streams(super_stream, routing_key));
+            }
+            StreamAction::Partitions { super_stream } => {
+                return self.names_of(self.partitions(super_stream));
+            }
+            StreamAction::CreateSuper {
+                name,
+                ref partitions,
+                ref binding_keys,
+                ref arguments,
+            } => {
+                self.create_super_stream(cx, name, (partitions, binding_keys), arguments)?;
+            }
+            StreamAction::DeleteSuper { name } => self.delete_super_stream(cx, name)?,
+        }
+        Ok(StreamReply::Done)
+    }
+
+    fn names_of(&self, streams: Option<Vec<QueueId>>) -> Result<StreamReply, StreamError> {
+        let names = self.stream_names(streams.ok_or(StreamError::NoStream)?);
+        Ok(StreamReply::Streams(names.cloned().collect()))
+    }
+
+    fn stream_names(&self, streams: Vec<QueueId>) -> impl Iterator<Item = &Name> {
+        (streams.into_iter()).filter_map(|id| Some(&self.queues.get(&id)?.definition.name))
+    }
+
+    /// Whether the user has the permissions that RabbitMQ requires for a request.
+    fn permit_stream(&self, action: &StreamAction<'_>, may: May<'_>) -> Option<bool> {
+        let names = |found: Option<_>| {
+            self.stream_names(found.unwrap_or_default())
+                .map(Name::as_bytes)
+        };
+        match *action {
+            StreamAction::DeclarePublisher { stream, .. } => may(Subject::Queue(stream, Write)),
+            StreamAction::QuerySequence { stream, .. }
+            | StreamAction::Subscribe { stream, .. }
+            | StreamAction::StoreOffset { stream, .. }
+            | StreamAction::QueryOffset { stream, .. }
+            | StreamAction::ResolveOffset { stream, .. }
+            | StreamAction::Stats { stream } => may(Subject::Queue(stream, Read)),
+            StreamAction::Create { stream, .. } | StreamAction::Delete { stream } => {
+                may(Subject::Queue(stream, Configure))
+            }
+            // The reply has a result for each stream, so all answers must be known.
+            StreamAction::Metadata { ref streams } => {
+                all(streams.iter().map(|name| may_use(name, may))).map(|_| true)
+            }
+            StreamAction::Route {
+                routing_key,
+                super_stream,
+            } => {
+                let exchange = may(Subject::exchange(super_stream, Write));
+                let streams = names(self.route_to_streams(super_stream, routing_key));
+                all(streams
+                    .map(|name| may(Subject::Queue(name, Write)))
+                    .chain([exchange]))
+            }
+            StreamAction::Partitions { super_stream } => {
+                let exchange = read_or_write(|right| may(Subject::exchange(super_stream, right)));
+                let streams = names(self.partitions(super_stream));
+                all(streams.map(|name| may_use(name, may)).chain([exchange]))
+            }
+            StreamAction::CreateSuper {
+                name,
+                ref partitions,
+                ..
+            } => may_manage(name, partitions.iter().copied(), may),
+            StreamAction::DeleteSuper { name } => {
+                may_manage(name, names(self.partitions(name)), may)
+            }
+            StreamAction::DeletePublisher { .. }
+            | StreamAction::Unsubscribe { .. }
+            | StreamAction::Credit { .. }
+            | StreamAction::Updated { .. } => Some(true),
+        }
+    }
+
+    /// The state of a connection that is about to use a stream.
+    pub(super) fn client_of(
+        &mut self,
+        connection: ConnectionId,
+        stream: QueueId,
+    ) -> Result<&mut Client, StreamError> {
+        let both = self
+            .streams
+            .clients
+            .get_mut(&connection)
+            .zip(self.queues.get(&stream));
+        let (client, queue) = both.ok_or(StreamError::NoStream)?;
+        client.streams.insert(stream, queue.definition.name.clone());
+        Ok(client)
+    }
+
+    /// Ends the use of streams for which a connection has lost a permission that it needs.
+    pub(in crate::shard) fn review_stream_client(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+        may: &mut dyn FnMut(Subject<'_>) -> bool,
+    ) {
+        let Some(client) = self.streams.clients.get(&connection) else {
+            return;
+        };
+        let writes = client.publishers.values().map(|one| (one.stream, Write));
+        let uses = writes.chain(
+            client
+                .subscriptions
+                .values()
+                .map(|(stream, _)| (*stream, Read)),
+        );
+        let refused = uses.filter(|(stream, right)| {
+            let name = client.streams.get(stream);
+            name.is_some_and(|name| !may(Subject::Queue(name.as_bytes(), *right)))
+        });
+        for (stream, _) in refused.collect::<Vec<_>>() {
+            self.leave_stream(cx, connection, stream);
+        }
+    }
+
+    /// Tells the clients of a stream that it is deleted.
+    pub(in crate::shard) fn end_stream_clients(&mut self, cx: &mut Context<'_>, stream: QueueId) {
+        self.streams.remove_all(stream);
+        let clients =
+            (self.streams.clients.iter()).filter(|(_, one)| one.streams.contains_key(&stream));
+        for connection in clients.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.leave_stream(cx, connection, stream);
+        }
+    }
+
+    /// Ends a connection's publishers and subscriptions on one stream, and tells its client.
+    fn leave_stream(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+        stream: QueueId,
+    ) -> Option<()> {
+        let client = self.streams.clients.get_mut(&connection)?;
+        let name = client.streams.remove(&stream)?;
+        client
+            .publishers
+            .retain(|_, publisher| publisher.stream != stream);
+        let subscriptions = client
+            .subscriptions
+            .iter()
+            .filter(|(_, (other, _))| *other == stream);
+        for number in subscriptions.map(|(number, _)| *number).collect::<Vec<_>>() {
+            self.unsubscribe_from_stream(cx, connection, number);
+        }
+        cx.send_stream(
+            connection,
+            self.topology_index,
+            StreamOutput::Unavailable(name),
+        );
+        Some(())
+    }
+
+    pub(in crate::shard) fn close_stream_client(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+    ) {
+        while let Some(client) = self.streams.clients.get(&connection)
+            && let Some(number) = client.subscriptions.keys().next()
+        {
+            self.unsubscribe_from_stream(cx, connection, *number);
+        }
+        self.streams.clients.remove(&connection);
+    }
+}
+
+/// The name of a publisher or consumer.
+pub(super) fn reference(name: &[u8]) -> Result<Name, StreamError> {
+    Name::new(name).ok_or(StreamError::Invalid(
+        "the name of a publisher or consumer exceeds 255 bytes",
+    ))
+}
+
+/// Asks for every permission, so that the unknown ones are looked up together.
+fn all(answers: impl Iterator<Item = Option<bool>>) -> Option<bool> {
+    let answers: Vec<_> = answers.collect();
+    answers
+        .into_iter()
+        .try_fold(true, |all, one| Some(one? && all))
+}
+
+fn read_or_write(mut may: impl FnMut(Right) -> Option<bool>) -> Option<bool> {
+    Some(may(Read)? || may(Write)?)
+}
+
+fn may_use(stream: &[u8], may: May<'_>) -> Option<bool> {
+    read_or_write(|right| may(Subject::Queue(stream, right)))
+}
+
+/// Whether the user may declare and bind all parts of a super stream.
+fn may_manage<'a>(
+    exchange: &[u8],
+    partitions: impl Iterator<Item = &'a [u8]>,
+    may: May<'_>,
+) -> Option<bool> {
+    let of_exchange = [Configure, Read].map(|right| may(Subject::exchange(exchange, right)));
+    let of_streams = partitions
+        .flat_map(|name| [Configure, Write].map(|right| may(Subject::Queue(name, right))));
+    all(of_streams.chain(of_exchange))
+}

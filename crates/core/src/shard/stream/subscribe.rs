@@ -1,0 +1,249 @@
+//! Subscriptions of the stream protocol, and their groups with a single active consumer.
+//!
+//! Invariant: at most one member of a group is not inactive. Its successor is activated only after
+//! its client has answered, so that it can store its offset first.
+
+use menzil_model::{ConnectionId, Name, QueueId};
+
+use super::Shard;
+use super::request::reference;
+use crate::api::Context;
+use crate::delivery::ConsumerId;
+use crate::stream::{
+    Activity, Cursor, Filter, Pairs, Reader, Role, StartOffset, StreamError, StreamOutput,
+    Subscription, table_of,
+};
+
+impl Shard {
+    pub(super) fn subscribe_to_stream(
+        &mut self,
+        (connection, number): (ConnectionId, u8),
+        (stream, start): (QueueId, StartOffset),
+        credit: u16,
+        properties: &Pairs<'_>,
+    ) -> Result<(), StreamError> {
+        let find = |key: &[u8]| {
+            properties
+                .iter()
+                .find(|(one, _)| *one == key)
+                .map(|(_, value)| *value)
+        };
+        let name = reference(find(b"name").unwrap_or_default())?;
+        let group = (find(b"single-active-consumer") == Some(b"true")).then_some(name);
+        if group.as_ref().is_some_and(Name::is_empty) {
+            return Err(StreamError::Invalid(
+                "a single active consumer needs the property name",
+            ));
+        }
+        let partitions = find(b"super-stream").and_then(|name| self.partitions(name));
+        let subscription = Subscription {
+            connection,
+            number,
+            credit: credit.into(),
+            start,
+            activity: if group.is_some() {
+                Activity::Inactive
+            } else {
+                Activity::Active
+            },
+            group,
+            partition: partitions
+                .and_then(|all| all.iter().position(|one| *one == stream))
+                .unwrap_or(0),
+            properties: table_of(properties),
+        };
+        let values = properties
+            .iter()
+            .filter(|(key, _)| key.starts_with(b"filter."));
+        let values = values.map(|(_, value)| *value).collect();
+        let reader = Reader {
+            cursor: self.cursor_at(stream, start),
+            filter: Filter::new(values, find(b"match-unfiltered") == Some(b"true")),
+            delivered: 0,
+            role: Role::Subscription(subscription),
+        };
+        let id = ConsumerId(self.next_consumer);
+        let client = self.client_of(connection, stream)?;
+        if client.subscriptions.contains_key(&number) {
+            client.release(stream);
+            return Err(StreamError::SubscriptionExists);
+        }
+        client.subscriptions.insert(number, (stream, id));
+        self.next_consumer += 1;
+        self.streams.add(stream, id, reader);
+        self.touch(stream);
+        Ok(())
+    }
+
+    fn cursor_at(&self, stream: QueueId, start: StartOffset) -> Cursor {
+        Cursor::new(
+            self.resolve(stream, start),
+            self.resolve(stream, StartOffset::Next),
+        )
+    }
+
+    pub(super) fn unsubscribe_from_stream(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+        number: u8,
+    ) -> Option<()> {
+        let client = self.streams.clients.get_mut(&connection)?;
+        let (stream, id) = client.subscriptions.remove(&number)?;
+        client.release(stream);
+        let reader = self.streams.remove(stream, id);
+        if let Some(group) = reader
+            .as_ref()
+            .and_then(|one| one.subscription()?.group.as_ref())
+        {
+            self.elect(cx, stream, group);
+        }
+        Some(())
+    }
+
+    pub(super) fn add_chunk_credit(
+        &mut self,
+        connection: ConnectionId,
+        number: u8,
+        credit: u16,
+    ) -> Option<()> {
+        let (stream, id) = *self
+            .streams
+            .clients
+            .get(&connection)?
+            .subscriptions
+            .get(&number)?;
+        let subscription = self.streams.get_mut(stream, id)?.subscription_mut()?;
+        subscription.credit = subscription.credit.saturating_add(credit.into());
+        self.touch(stream);
+        Some(())
+    }
+
+    /// Lets the group of a new subscription choose its active member.
+    pub(super) fn elect_for(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+        number: u8,
+    ) -> Option<()> {
+        let (stream, id) = *self
+            .streams
+            .clients
+            .get(&connection)?
+            .subscriptions
+            .get(&number)?;
+        let group = self
+            .streams
+            .get_mut(stream, id)?
+            .subscription()?
+            .group
+            .clone()?;
+        self.elect(cx, stream, &group)
+    }
+
+    /// Takes the next step towards the member that should be active: the oldest, or for the n-th
+    /// partition of a super stream the n-th, so that the members share the partitions.
+    fn elect(&mut self, cx: &mut Context<'_>, stream: QueueId, group: &Name) -> Option<()> {
+        let members = self
+            .streams
+            .of(stream)
+            .filter_map(|(id, one)| Some((*id, one.subscription()?)));
+        let members: Vec<_> = members
+            .filter(|(_, one)| one.group.as_ref() == Some(group))
+            .collect();
+        let (chosen, _) = *members.get(members.first()?.1.partition % members.len())?;
+        let (id, is_active) = match members
+            .iter()
+            .find(|(_, one)| one.activity != Activity::Inactive)
+        {
+            None => (chosen, true),
+            Some((id, one)) if *id != chosen && one.activity == Activity::Active => (*id, false),
+            Some(_) => return None,
+        };
+        let member = self
+            .streams
+            .readers
+            .get_mut(&stream)?
+            .get_mut(&id)?
+            .subscription_mut()?;
+        let client = self.streams.clients.get_mut(&member.connection)?;
+        client.last_correlation = client.last_correlation.wrapping_add(1);
+        let (subscription, correlation) = (member.number, client.last_correlation);
+        member.activity = if is_active {
+            Activity::Activating(correlation)
+        } else {
+            Activity::Deactivating(correlation)
+        };
+        cx.send_stream(
+            member.connection,
+            0,
+            StreamOutput::Update {
+                subscription,
+                correlation,
+                is_active,
+            },
+        );
+        Some(())
+    }
+
+    /// A client has answered an update. An answer that nobody waits for is ignored.
+    pub(super) fn complete_update(
+        &mut self,
+        cx: &mut Context<'_>,
+        (connection, correlation): (ConnectionId, u32),
+        start: Option<StartOffset>,
+    ) -> Option<()> {
+        let awaited = [
+            Activity::Activating(correlation),
+            Activity::Deactivating(correlation),
+        ];
+        let mut own = self
+            .streams
+            .clients
+            .get(&connection)?
+            .subscriptions
+            .values();
+        let (stream, id, member) = own.find_map(|&(stream, id)| {
+            let member = self
+                .streams
+                .readers
+                .get(&stream)?
+                .get(&id)?
+                .subscription()?;
+            awaited
+                .contains(&member.activity)
+                .then_some((stream, id, member))
+        })?;
+        let is_active = member.activity == Activity::Activating(correlation);
+        let (group, cursor) = (
+            member.group.clone()?,
+            self.cursor_at(stream, start.unwrap_or(member.start)),
+        );
+        let reader = self.streams.get_mut(stream, id)?;
+        reader.cursor = cursor;
+        reader.subscription_mut()?.activity = if is_active {
+            Activity::Active
+        } else {
+            Activity::Inactive
+        };
+        self.touch(stream);
+        self.elect(cx, stream, &group)
+    }
+
+    /// The connection has credit again. Its subscriptions take turns to use it first.
+    pub(in crate::shard) fn touch_subscriptions(&mut self, connection: ConnectionId) {
+        let Some(client) = self.streams.clients.get_mut(&connection) else {
+            return;
+        };
+        let mut streams: Vec<_> = client
+            .subscriptions
+            .values()
+            .map(|(stream, _)| *stream)
+            .collect();
+        client.turn = (client.turn + 1) % streams.len().max(1);
+        streams.rotate_left(client.turn);
+        for stream in streams {
+            self.touch(stream);
+        }
+    }
+}

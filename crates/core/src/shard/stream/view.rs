@@ -1,0 +1,164 @@
+//! Copies of the state of streams, for operators.
+
+use menzil_model::{ConnectionId, Name, QueueId, Sequence};
+
+use super::Shard;
+use crate::delivery::ConsumerId;
+use crate::memory::RUN_BYTES_MAX;
+use crate::queue::Queue;
+use crate::stream::{
+    PublisherView, Reader, ReaderKind, ReaderView, Role, StartOffset, StreamRun, StreamSummary,
+    StreamView,
+};
+
+impl Shard {
+    /// The stream of that name.
+    pub fn view_stream(&self, name: &[u8]) -> Option<StreamView> {
+        let id = self.stream_id(name)?;
+        let (queue, stream) = self.stream(id)?;
+        Some(StreamView {
+            summary: self.stream_summary(queue)?,
+            readers: self
+                .streams
+                .of(id)
+                .filter_map(|(_, one)| self.reader_view(queue, one))
+                .collect(),
+            offsets: stream.consumers.clone().into_iter().collect(),
+            sequences: (stream.publishers.iter())
+                .map(|(name, last)| (name.clone(), last.id))
+                .collect(),
+        })
+    }
+
+    /// The stored offset of a named consumer.
+    pub fn stored_offset(&self, stream: QueueId, name: &Name) -> Option<u64> {
+        self.stream(stream)?.1.consumers.get(name).copied()
+    }
+
+    /// The publishers and subscriptions of a connection of the stream protocol.
+    pub fn view_stream_client(
+        &self,
+        connection: ConnectionId,
+    ) -> Option<(Vec<PublisherView>, Vec<ReaderView>)> {
+        let client = self.streams.clients.get(&connection)?;
+        let publishers = client.publishers.iter().filter_map(|(number, one)| {
+            Some(PublisherView {
+                number: *number,
+                stream: client.streams.get(&one.stream)?.clone(),
+                name: one.name.clone(),
+                confirmed: one.confirmed,
+                errored: one.errored,
+            })
+        });
+        let readers = client.subscriptions.values().filter_map(|(stream, id)| {
+            self.reader_view(
+                self.queues.get(stream)?,
+                self.streams.readers.get(stream)?.get(id)?,
+            )
+        });
+        Some((publishers.collect(), readers.collect()))
+    }
+
+    /// The entries of a stream from a position on: enough for `count` messages, or one run.
+    pub fn browse_stream(&self, name: &[u8], start: StartOffset, count: u64) -> Option<StreamRun> {
+        let id = self.stream_id(name)?;
+        let from = self.resolve(id, start);
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        for item in self.queues.get(&id)?.index.ready_after(Sequence(from)) {
+            entries.push((
+                item.wanted(),
+                self.by_calendar(item.expires_at.unwrap_or_default()),
+            ));
+            bytes += item.content_cost();
+            if item.sequence.0 - from >= count || bytes >= RUN_BYTES_MAX {
+                break;
+            }
+        }
+        Some(StreamRun { from, entries })
+    }
+
+    /// `None` if the queue is not a stream.
+    pub(in crate::shard) fn stream_summary(&self, queue: &Queue) -> Option<StreamSummary> {
+        let first_offset = queue.stream.as_ref()?.first;
+        let lags = self
+            .streams
+            .of(queue.definition.id)
+            .map(|(_, one)| lag(queue, one));
+        Some(StreamSummary {
+            first_offset,
+            next_offset: queue.end_offset(),
+            bytes: queue.index.ready_total_bytes(),
+            first_time_ms: (queue.index.head())
+                .and_then(|head| Some(self.by_calendar(head.expires_at?))),
+            lag_max: lags.max().unwrap_or(0),
+        })
+    }
+
+    /// The messages that wait for a consumer.
+    pub(in crate::shard) fn backlog_of(&self, queue: &Queue, consumer: ConsumerId) -> u64 {
+        let reader = self
+            .streams
+            .readers
+            .get(&queue.definition.id)
+            .and_then(|all| all.get(&consumer));
+        reader.map_or_else(|| queue.index.ready_count(), |reader| lag(queue, reader))
+    }
+
+    /// Consumers, and subscriptions of the stream protocol.
+    pub(in crate::shard) fn consumer_count(&self, queue: &Queue) -> u64 {
+        let subscriptions = queue
+            .stream
+            .as_ref()
+            .map(|_| self.subscription_count_of(queue.definition.id));
+        (queue.line.count() + subscriptions.unwrap_or(0)) as u64
+    }
+
+    fn subscription_count_of(&self, id: QueueId) -> usize {
+        self.streams
+            .of(id)
+            .filter(|(_, one)| one.subscription().is_some())
+            .count()
+    }
+
+    fn reader_view(&self, queue: &Queue, reader: &Reader) -> Option<ReaderView> {
+        let (kind, name) = match &reader.role {
+            Role::Consumer {
+                taker, progress, ..
+            } => {
+                let consumer = self.consumers.get(&(*taker)?.consumer)?;
+                let (channel, tag) = (consumer.channel, consumer.tag.clone());
+                (
+                    ReaderKind::Consumer { channel, tag },
+                    progress.as_ref().map(|one| one.name.clone()),
+                )
+            }
+            Role::Subscription(one) => {
+                let kind = ReaderKind::Subscription {
+                    connection: one.connection,
+                    number: one.number,
+                    credit: one.credit,
+                    is_grouped: one.group.is_some(),
+                    properties: one.properties.clone(),
+                };
+                (kind, one.group.clone())
+            }
+        };
+        Some(ReaderView {
+            stream: queue.definition.name.clone(),
+            kind,
+            name,
+            next_offset: reader.cursor.next,
+            lag: lag(queue, reader),
+            delivered: reader.delivered,
+            is_active: reader.is_active(),
+        })
+    }
+}
+
+fn lag(queue: &Queue, reader: &Reader) -> u64 {
+    if reader.is_active() {
+        queue.end_offset().saturating_sub(reader.cursor.next)
+    } else {
+        0
+    }
+}

@@ -1,0 +1,188 @@
+//! What clients of the stream protocol ask of a shard, and what they are sent.
+
+use bytes::Bytes;
+use menzil_model::Name;
+
+use super::Chunk;
+use crate::api::Refusal;
+
+/// Where a reader starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StartOffset {
+    /// At the oldest retained message.
+    First,
+    /// At the newest entry.
+    Last,
+    /// At the next message that is published.
+    Next,
+    /// At this offset, or at the oldest retained message if that is later.
+    Offset(u64),
+    /// At the first message from this time on, in milliseconds since 1970.
+    Time(u64),
+}
+
+/// Keys and values, in the order in which they were sent.
+pub type Pairs<'a> = Vec<(&'a [u8], &'a [u8])>;
+
+/// A request other than a publish. Publishers and subscriptions are numbered by the client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the protocol's commands and their fields")]
+pub enum StreamAction<'a> {
+    DeclarePublisher {
+        publisher: u8,
+        name: &'a [u8],
+        stream: &'a [u8],
+    },
+    DeletePublisher {
+        publisher: u8,
+    },
+    QuerySequence {
+        name: &'a [u8],
+        stream: &'a [u8],
+    },
+    Subscribe {
+        subscription: u8,
+        stream: &'a [u8],
+        start: StartOffset,
+        credit: u16,
+        properties: Pairs<'a>,
+    },
+    Unsubscribe {
+        subscription: u8,
+    },
+    Credit {
+        subscription: u8,
+        credit: u16,
+    },
+    /// The answer to a [`StreamOutput::Update`].
+    Updated {
+        correlation: u32,
+        start: Option<StartOffset>,
+    },
+    StoreOffset {
+        name: &'a [u8],
+        stream: &'a [u8],
+        offset: u64,
+    },
+    QueryOffset {
+        name: &'a [u8],
+        stream: &'a [u8],
+    },
+    ResolveOffset {
+        stream: &'a [u8],
+        start: StartOffset,
+    },
+    Stats {
+        stream: &'a [u8],
+    },
+    Metadata {
+        streams: Vec<&'a [u8]>,
+    },
+    Create {
+        stream: &'a [u8],
+        arguments: Pairs<'a>,
+    },
+    Delete {
+        stream: &'a [u8],
+    },
+    Route {
+        routing_key: &'a [u8],
+        super_stream: &'a [u8],
+    },
+    Partitions {
+        super_stream: &'a [u8],
+    },
+    CreateSuper {
+        name: &'a [u8],
+        partitions: Vec<&'a [u8]>,
+        binding_keys: Vec<&'a [u8]>,
+        arguments: Pairs<'a>,
+    },
+    DeleteSuper {
+        name: &'a [u8],
+    },
+}
+
+/// Why a request or a publish failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StreamError {
+    /// There is no such stream or super stream.
+    NoStream,
+    /// The name is taken.
+    StreamExists,
+    /// The connection has no such publisher.
+    NoPublisher,
+    /// The connection has no such subscription.
+    NoSubscription,
+    /// The subscription's number is in use.
+    SubscriptionExists,
+    /// No offset is stored under that name.
+    NoOffset,
+    /// The user lacks a permission.
+    AccessRefused,
+    /// The disk is full.
+    NoRoom,
+    /// The request is invalid, for this reason.
+    Invalid(&'static str),
+    /// The stream cannot be declared.
+    Refused(Box<Refusal>),
+}
+
+impl From<Refusal> for StreamError {
+    fn from(refusal: Refusal) -> Self {
+        if refusal == Refusal::NoRoom {
+            Self::NoRoom
+        } else {
+            Self::Refused(Box::new(refusal))
+        }
+    }
+}
+
+/// The result of a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StreamReply {
+    /// It has no value.
+    Done,
+    /// An offset or a publishing identifier.
+    Number(u64),
+    /// The partitions of a super stream.
+    Streams(Vec<Name>),
+    /// Each stream that was asked for, and why it cannot be used, if so.
+    Metadata(Vec<(Bytes, Option<StreamError>)>),
+    /// The first offset, that of the newest entry and the last; `None` without messages.
+    Stats(Option<[u64; 3]>),
+}
+
+/// Something to send to a client.
+#[derive(Clone, Debug)]
+pub enum StreamOutput {
+    /// The answer to a request.
+    Reply {
+        /// What the driver passed with the request.
+        tag: u64,
+        /// Its outcome.
+        result: Result<StreamReply, StreamError>,
+    },
+    /// The outcome of publishes.
+    Confirm {
+        /// Their publisher.
+        publisher: u8,
+        /// Their publishing identifiers.
+        ids: Vec<u64>,
+        /// `None` if they are stored.
+        error: Option<StreamError>,
+    },
+    /// Messages for a subscription.
+    Chunk(Chunk),
+    /// A subscription becomes the single active consumer, or ceases to be.
+    Update {
+        /// Which.
+        subscription: u8,
+        /// The number that the client's answer must have.
+        correlation: u32,
+        /// Its new state.
+        is_active: bool,
+    },
+    /// The connection's publishers and subscriptions on this stream have ended.
+    Unavailable(Name),
+}

@@ -1,0 +1,138 @@
+//! The arguments of a consumer of a stream, and those of a stream from the stream protocol.
+
+use menzil_model::table::write_value;
+use menzil_model::wire::Writer as _;
+use menzil_model::{Name, Table, TableBuilder, Value};
+
+use super::{Filter, Pairs, StartOffset, StreamError};
+use crate::api::{Object, Refusal};
+use crate::arguments::{milliseconds_of, mistaken};
+
+/// The arguments of `basic.consume` that only streams have.
+pub(crate) struct ReadArguments {
+    pub(crate) start: StartOffset,
+    pub(crate) filter: Option<Filter>,
+    /// The name under which acknowledged offsets are stored.
+    pub(crate) name: Option<Name>,
+}
+
+impl ReadArguments {
+    /// `now` is the calendar's time, from which an interval counts back.
+    pub(crate) fn parse(stream: &Name, table: &Table, now: u64) -> Result<Self, Refusal> {
+        let read = Arguments { stream, table };
+        let start = read.get("x-stream-offset", OFFSET_FORMS, |value| start(value, now))?;
+        let values = read.get("x-stream-filter", "a string or an array of strings", texts)?;
+        let unfiltered = read.get("x-stream-match-unfiltered", "true or false", |value| {
+            if let Value::Bool(flag) = value {
+                Some(flag)
+            } else {
+                None
+            }
+        })?;
+        let name = read.get(
+            "x-stream-consumer-name",
+            "a name of 1 to 255 bytes",
+            |value| Name::new(text(value)?).filter(|name| !name.is_empty()),
+        )?;
+        Ok(Self {
+            start: start.unwrap_or(StartOffset::Next),
+            filter: values.and_then(|values| Filter::new(values, unfiltered == Some(true))),
+            name,
+        })
+    }
+}
+
+const OFFSET_FORMS: &str = "first, last, next, an offset, a timestamp, or an interval such as \
+                            30s, 12h or 7D (units s m h D M Y)";
+
+struct Arguments<'a> {
+    stream: &'a Name,
+    table: &'a Table,
+}
+
+impl<'a> Arguments<'a> {
+    fn get<T>(
+        &self,
+        name: &'static str,
+        wanted: &str,
+        read: impl FnOnce(Value<'a>) -> Option<T>,
+    ) -> Result<Option<T>, Refusal> {
+        let invalid = |value| mistaken(Object::Queue(self.stream.clone()), name, value, wanted);
+        let value = self.table.find(name.as_bytes());
+        value
+            .map(|value| read(value).ok_or_else(|| invalid(value)))
+            .transpose()
+    }
+}
+
+fn start(value: Value<'_>, now: u64) -> Option<StartOffset> {
+    if let Value::Timestamp(seconds) = value {
+        return Some(StartOffset::Time(seconds.saturating_mul(1000)));
+    }
+    Some(match text(value) {
+        Some(b"first") => StartOffset::First,
+        Some(b"last") => StartOffset::Last,
+        Some(b"next") => StartOffset::Next,
+        Some(interval) => {
+            let age = milliseconds_of(interval).filter(|age| *age > 0)?;
+            StartOffset::Time(now.saturating_sub(age))
+        }
+        None => StartOffset::Offset(u64::try_from(value.as_integer()?).unwrap_or_default()),
+    })
+}
+
+fn text(value: Value<'_>) -> Option<&[u8]> {
+    if let Value::LongString(text) = value {
+        Some(text)
+    } else {
+        None
+    }
+}
+
+fn texts(value: Value<'_>) -> Option<Vec<&[u8]>> {
+    if let Value::Array(items) = value {
+        items.map(text).collect()
+    } else {
+        Some(vec![text(value)?])
+    }
+}
+
+/// The queue arguments for those of a `Create` command. Unknown ones are ignored, as in RabbitMQ.
+pub(crate) fn queue_arguments(arguments: &Pairs<'_>) -> Result<Table, StreamError> {
+    let mut table = TableBuilder::new().field("x-queue-type", Value::LongString(b"stream"));
+    for (argument, is_number) in CREATE_ARGUMENTS {
+        let is_meant = |key: &[u8]| argument.as_bytes().strip_prefix(b"x-") == Some(key);
+        let Some((_, text)) = arguments.iter().find(|(key, _)| is_meant(key)) else {
+            continue;
+        };
+        let number = || str::from_utf8(text).ok()?.parse().ok().map(Value::I64);
+        let value = if is_number {
+            number()
+        } else {
+            Some(Value::LongString(text))
+        };
+        let invalid = StreamError::Invalid("a size or count among the arguments is not an integer");
+        table = table.field(argument, value.ok_or(invalid)?);
+    }
+    Ok(table.build())
+}
+
+/// Each with whether it is a number.
+const CREATE_ARGUMENTS: [(&str, bool); 6] = [
+    ("x-max-length-bytes", true),
+    ("x-max-age", false),
+    ("x-stream-max-segment-size-bytes", true),
+    ("x-stream-filter-size-bytes", true),
+    ("x-initial-cluster-size", true),
+    ("x-queue-leader-locator", false),
+];
+
+/// Properties as a table of strings. Keys are cut to 255 bytes.
+pub fn table_of(properties: &Pairs<'_>) -> Table {
+    let mut content = Vec::new();
+    for (key, value) in properties {
+        content.put_short_string(key);
+        write_value(&mut content, Value::LongString(value));
+    }
+    Table::new(content.into()).unwrap_or_default()
+}

@@ -1,0 +1,179 @@
+//! Messages from the stream protocol, stored together as one message without an envelope.
+//!
+//! ```text
+//! notes := 0x7F  messages:varint  entries:varint  has_unfiltered:u8  (filter value:long string)*
+//! body  := entry*                                                 as on the wire
+//! entry := 0:1 size:31 message
+//!        | 1:1 compression:3 0:4 messages:u16 uncompressed size:u32 size:u32 records
+//! ```
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_model::wire::{Reader, Truncated, Writer as _};
+use menzil_model::{Message, Name};
+
+const MARKER: u8 = 0x7F;
+
+/// A batch ends with the entry that reaches this size. Seeking reads a whole batch.
+const BATCH_BYTES_MAX: usize = 128 << 10;
+
+/// The limit of a sub-entry batch once it is decompressed.
+const UNCOMPRESSED_BYTES_MAX: u32 = 16 << 20;
+
+/// None, gzip, Snappy, LZ4 and Zstandard are 0 to 4.
+const COMPRESSION_MAX: u8 = 4;
+
+/// One message, or a sub-entry batch of several, in the encoding of the stream protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StreamEntry<'a> {
+    /// With its header.
+    pub(crate) bytes: &'a [u8],
+    /// Without it.
+    pub(crate) data: &'a [u8],
+    pub(crate) messages: u16,
+    /// The compression and the uncompressed size of a sub-entry batch.
+    pub(crate) sub_batch: Option<(u8, u32)>,
+}
+
+impl<'a> StreamEntry<'a> {
+    /// Reads an entry without looking into its data.
+    #[inline]
+    pub fn read(reader: &mut Reader<'a>) -> Result<Self, Truncated> {
+        let start = reader.rest();
+        let (messages, sub_batch) = match start.first() {
+            Some(0x80..) => {
+                let compression = reader.u8()? >> 4 & 7;
+                (reader.u16()?, Some((compression, reader.u32()?)))
+            }
+            _ => (1, None),
+        };
+        let data = reader.long_string()?;
+        let bytes = start
+            .get(..start.len() - reader.rest().len())
+            .ok_or(Truncated)?;
+        Ok(Self {
+            bytes,
+            data,
+            messages,
+            sub_batch,
+        })
+    }
+
+    /// Why it cannot be stored, if so.
+    pub(crate) fn check(&self) -> Result<(), &'static str> {
+        match self.sub_batch {
+            Some(_) if self.messages == 0 => Err("a sub-entry batch has no messages"),
+            Some((compression, _)) if compression > COMPRESSION_MAX => {
+                Err("a sub-entry batch has an unknown compression type")
+            }
+            Some((_, size)) if size > UNCOMPRESSED_BYTES_MAX => {
+                Err("a sub-entry batch exceeds 16 MiB uncompressed: use smaller batches")
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+/// An entry as it is published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StreamPublish<'a> {
+    /// The publishing identifier, which the confirm repeats.
+    pub id: u64,
+    /// The filter value.
+    pub filter: Option<&'a [u8]>,
+    /// The content.
+    pub entry: StreamEntry<'a>,
+}
+
+/// What the notes of a batch say.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Batch<'a> {
+    pub(crate) messages: u64,
+    pub(crate) entries: u64,
+    /// Whether some message has no filter value.
+    pub(crate) has_unfiltered: bool,
+    filter_values: &'a [u8],
+}
+
+impl<'a> Batch<'a> {
+    /// `None` for a message of another protocol.
+    #[inline]
+    pub(crate) fn of(message: &'a Message) -> Option<Self> {
+        let [MARKER, notes @ ..] = message.notes() else {
+            return None;
+        };
+        let mut reader = Reader::new(notes);
+        message.properties().is_empty().then_some(Self {
+            messages: reader.varint().ok()?,
+            entries: reader.varint().ok()?,
+            has_unfiltered: reader.u8().ok()? != 0,
+            filter_values: reader.rest(),
+        })
+    }
+
+    pub(crate) fn filter_values(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        let mut reader = Reader::new(self.filter_values);
+        std::iter::from_fn(move || reader.long_string().ok())
+    }
+}
+
+/// The body of a batch in one piece.
+pub(super) fn body_of(message: &Message) -> Bytes {
+    if message.chunks().is_empty() {
+        message.body_parts().next().unwrap_or_default()
+    } else {
+        message.chunks().concat().into()
+    }
+}
+
+/// Collects published entries.
+#[derive(Default)]
+pub(crate) struct BatchBuilder<'a> {
+    pub(crate) messages: u64,
+    entries: Vec<&'a [u8]>,
+    /// Of the entries and the filter values.
+    bytes: usize,
+    has_unfiltered: bool,
+    filter_values: BTreeSet<&'a [u8]>,
+}
+
+impl<'a> BatchBuilder<'a> {
+    #[inline]
+    pub(crate) fn add(&mut self, publish: &StreamPublish<'a>) {
+        self.messages += u64::from(publish.entry.messages);
+        self.bytes += publish.entry.bytes.len();
+        self.entries.push(publish.entry.bytes);
+        match publish.filter {
+            Some(value) if self.filter_values.insert(value) => self.bytes += value.len(),
+            Some(_) => {}
+            None => self.has_unfiltered = true,
+        }
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.bytes >= BATCH_BYTES_MAX
+    }
+
+    /// A body above `chunk_bytes` is split into parts of that size.
+    pub(crate) fn build(&self, chunk_bytes: usize) -> Arc<Message> {
+        let mut notes = vec![MARKER];
+        notes.put_varint(self.messages);
+        notes.put_varint(self.entries.len() as u64);
+        notes.put_u8(self.has_unfiltered.into());
+        for value in &self.filter_values {
+            notes.put_long_string(value);
+        }
+        let body = self.entries.concat();
+        if body.len() <= chunk_bytes {
+            return Message::noted_into(None, &notes, &body);
+        }
+        let parts = body
+            .chunks(chunk_bytes)
+            .map(Bytes::copy_from_slice)
+            .collect();
+        let empty = Name::empty();
+        Arc::new(Message::new(&empty, &empty, &[], parts, 0).with_notes(&notes))
+    }
+}

@@ -1,0 +1,90 @@
+//! Consecutive entries for a subscription. Chunks are built when reading, so their size does not
+//! depend on how the stream was written.
+
+use std::sync::Arc;
+
+use menzil_model::Message;
+use menzil_model::wire::{Reader, Writer as _};
+
+use super::batch::{Batch, StreamEntry, body_of};
+
+/// The content of one `Deliver` frame.
+#[derive(Clone, Debug)]
+pub struct Chunk {
+    /// Its receiver.
+    pub subscription: u8,
+    /// When its first message was appended, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// The first offset of the stream's newest entry, and the journal index that commits it.
+    pub last_entry: (u64, u64),
+    /// What it counts against its connection's credit.
+    pub credit_bytes: u64,
+    pub(crate) entries: Vec<Arc<Message>>,
+    /// The first offset of the first entry.
+    pub(crate) start: u64,
+    /// The first offset that is wanted, which may be inside that entry.
+    pub(crate) from: u64,
+}
+
+/// What [`Chunk::write`] has written.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ChunkContent {
+    /// The offset of the first message.
+    pub first_offset: u64,
+    /// Entries in the protocol's sense: a sub-entry batch is one.
+    pub entries: u64,
+    /// Messages.
+    pub messages: u64,
+}
+
+impl Chunk {
+    /// Appends the entries in the protocol's encoding. Messages of other protocols are converted.
+    pub fn write(&self, out: &mut Vec<u8>) -> ChunkContent {
+        let mut content = ChunkContent {
+            first_offset: self.start,
+            ..ChunkContent::default()
+        };
+        for message in &self.entries {
+            let Some(batch) = Batch::of(message) else {
+                write_converted(message, out);
+                (content.entries, content.messages) = (content.entries + 1, content.messages + 1);
+                continue;
+            };
+            let is_cut = content.entries == 0 && self.start < self.from;
+            content.entries += batch.entries;
+            content.messages += batch.messages;
+            if is_cut {
+                out.put(self.wanted_part(&body_of(message), &mut content));
+            } else {
+                out.put(message.inline_body());
+                message.chunks().iter().for_each(|part| out.put(part));
+            }
+        }
+        content
+    }
+
+    /// Omits the entries before `from`. A sub-entry batch is not split.
+    fn wanted_part<'a>(&self, body: &'a [u8], content: &mut ChunkContent) -> &'a [u8] {
+        let (mut reader, mut wanted) = (Reader::new(body), body);
+        while let Ok(entry) = StreamEntry::read(&mut reader)
+            && content.first_offset + u64::from(entry.messages) <= self.from
+            && content.entries > 1
+        {
+            wanted = reader.rest();
+            content.first_offset += u64::from(entry.messages);
+            content.messages -= u64::from(entry.messages);
+            content.entries -= 1;
+        }
+        wanted
+    }
+}
+
+fn write_converted(message: &Message, out: &mut Vec<u8>) {
+    let start = out.len();
+    out.put_u32(0);
+    menzil_amqp1_codec::from_basic(message, out);
+    let size = u32::try_from(out.len() - start - 4).unwrap_or(u32::MAX);
+    if let Some(place) = out.get_mut(start..start + 4) {
+        place.copy_from_slice(&size.to_be_bytes());
+    }
+}

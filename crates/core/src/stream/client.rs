@@ -1,0 +1,47 @@
+//! The publishers and subscriptions of a connection of the stream protocol.
+
+use std::collections::BTreeMap;
+
+use menzil_model::{Name, QueueId};
+
+use crate::delivery::ConsumerId;
+
+/// See the module. Their numbers are octets, which limits them.
+#[derive(Debug, Default)]
+pub(crate) struct Client {
+    pub(crate) publishers: BTreeMap<u8, Publisher>,
+    pub(crate) subscriptions: BTreeMap<u8, (QueueId, ConsumerId)>,
+    /// The streams of both, whose names outlive their deletion.
+    pub(crate) streams: BTreeMap<QueueId, Name>,
+    /// The size at which a chunk ends.
+    pub(crate) chunk_bytes: u64,
+    pub(crate) last_correlation: u32,
+    /// Rotates the order in which subscriptions use the connection's credit.
+    pub(crate) turn: usize,
+}
+
+#[derive(Debug)]
+pub(crate) struct Publisher {
+    pub(crate) stream: QueueId,
+    /// Empty without deduplication.
+    pub(crate) name: Name,
+    /// The identifier of a named publisher's message that a full disk refused. Later ones are
+    /// refused until it is sent again, or it would then count as a duplicate.
+    pub(crate) gap: Option<u64>,
+    pub(crate) confirmed: u64,
+    pub(crate) errored: u64,
+}
+
+impl Client {
+    /// Forgets the name of a stream that it no longer uses.
+    pub(crate) fn release(&mut self, stream: QueueId) {
+        let is_used = self.publishers.values().any(|one| one.stream == stream)
+            || self
+                .subscriptions
+                .values()
+                .any(|(other, _)| *other == stream);
+        if !is_used {
+            self.streams.remove(&stream);
+        }
+    }
+}

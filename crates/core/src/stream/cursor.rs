@@ -1,0 +1,161 @@
+//! A reader's position in a stream, and the entries ahead of it that are in memory or being read.
+//!
+//! Invariant: the window holds every retained entry from the position up to `loaded`, and less
+//! than two runs plus one entry.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use menzil_model::{Message, Sequence};
+
+use super::Batch;
+use crate::api::Wanted;
+use crate::queue::{Index, Item};
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Cursor {
+    /// The next offset to deliver.
+    pub(crate) next: u64,
+    loaded: u64,
+    window: VecDeque<Slot>,
+    window_bytes: u64,
+    /// Slots whose message is being read.
+    asked: usize,
+    /// Messages that were removed before they were delivered, and are not reported yet.
+    pub(crate) missed: u64,
+}
+
+#[derive(Debug)]
+struct Slot {
+    end: u64,
+    time: u64,
+    index: u64,
+    bytes: u64,
+    is_asked: bool,
+    /// `None` while it is being read, and if it could not be.
+    message: Option<Arc<Message>>,
+}
+
+/// The entry at a cursor.
+pub(crate) struct Loaded<'a> {
+    pub(crate) message: &'a Arc<Message>,
+    /// Its first offset, and the one after its last.
+    pub(crate) start: u64,
+    pub(crate) end: u64,
+    /// When it was appended.
+    pub(crate) time: u64,
+    /// The journal index of its message.
+    pub(crate) index: u64,
+}
+
+impl Cursor {
+    /// At an offset of a stream that ends before `end`. A later offset is waited for.
+    pub(crate) fn new(next: u64, end: u64) -> Self {
+        Self {
+            next,
+            loaded: next.min(end),
+            ..Self::default()
+        }
+    }
+
+    /// Takes an entry as it is appended at `start`, so that a reader at the end needs no disk.
+    pub(crate) fn offer(
+        &mut self,
+        start: u64,
+        item: &Item,
+        message: &Arc<Message>,
+        run_bytes: u64,
+    ) {
+        if self.loaded == start && self.window_bytes < run_bytes {
+            self.push(item, Some(Arc::clone(message)));
+        }
+    }
+
+    /// The entries to read next: none during a read, or while a whole run is at hand.
+    pub(crate) fn ask(&mut self, index: &Index, end: u64, run_bytes: u64) -> Vec<Wanted> {
+        let mut wanted = Vec::new();
+        if self.asked > 0 || self.loaded >= end || self.window_bytes >= run_bytes {
+            return wanted;
+        }
+        let bytes_max = self.window_bytes + run_bytes;
+        for item in index.ready_after(Sequence(self.loaded)) {
+            self.push(&item, None);
+            wanted.push(item.wanted());
+            if self.window_bytes >= bytes_max {
+                break;
+            }
+        }
+        self.asked = wanted.len();
+        wanted
+    }
+
+    fn push(&mut self, item: &Item, message: Option<Arc<Message>>) {
+        self.loaded = item.sequence.0;
+        self.window_bytes += item.content_cost();
+        self.window.push_back(Slot {
+            end: item.sequence.0,
+            time: item.expires_at.unwrap_or_default(),
+            index: item.origin.index,
+            bytes: item.content_cost(),
+            is_asked: message.is_none(),
+            message,
+        });
+    }
+
+    /// Takes what it waits for from the result of any reader's read, which ascends.
+    pub(crate) fn provide(&mut self, messages: &[(Sequence, Option<Arc<Message>>)]) {
+        let Some((first, _)) = messages.first().filter(|_| self.asked > 0) else {
+            return;
+        };
+        let from = self.window.partition_point(|slot| slot.end < first.0);
+        let mut messages = messages.iter().peekable();
+        for slot in self.window.range_mut(from..) {
+            while messages
+                .next_if(|(sequence, _)| sequence.0 < slot.end)
+                .is_some()
+            {}
+            let Some((sequence, message)) = messages.peek() else {
+                return;
+            };
+            if slot.is_asked && sequence.0 == slot.end {
+                (slot.is_asked, slot.message) = (false, message.clone());
+                self.asked -= 1;
+            }
+        }
+    }
+
+    /// The entry with the next message, if it is in memory. The position moves past messages
+    /// that are gone; `first` is the first retained offset.
+    pub(crate) fn peek(&mut self, first: u64) -> Option<Loaded<'_>> {
+        let is_done =
+            |slot: &mut Slot| !slot.is_asked && (slot.end <= self.next || slot.message.is_none());
+        while let Some(slot) = self.window.pop_front_if(is_done) {
+            self.window_bytes -= slot.bytes;
+        }
+        let Some(slot) = self.window.front() else {
+            self.missed += first.saturating_sub(self.next);
+            (self.next, self.loaded) = (self.next.max(first), self.loaded.max(first));
+            return None;
+        };
+        let message = slot.message.as_ref()?;
+        let messages = Batch::of(message).map_or(1, |batch| batch.messages);
+        let start = slot.end.saturating_sub(messages);
+        self.missed += start.saturating_sub(self.next);
+        self.next = self.next.max(start);
+        Some(Loaded {
+            message,
+            start,
+            end: slot.end,
+            time: slot.time,
+            index: slot.index,
+        })
+    }
+
+    /// Frees the memory of a reader that has nothing at hand.
+    pub(crate) fn shrink(&mut self) {
+        if self.window.is_empty() {
+            self.window.shrink_to(4);
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! The readers of a shard's streams. None of this state is durable.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use menzil_model::{ConnectionId, Map, Message, Name, Properties, QueueId, Table, Value};
+
+use super::{Batch, Client, Cursor, StartOffset, StreamMessages};
+use crate::delivery::{ConsumerId, Taker};
+use crate::memory::RUN_BYTES_MAX;
+
+/// A run is no shorter than this, however many readers there are.
+const RUN_BYTES_LEAST: u64 = 4 << 10;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Streams {
+    /// By stream, in the order of their arrival. No inner map is empty.
+    pub(crate) readers: Map<QueueId, BTreeMap<ConsumerId, Reader>>,
+    reader_count: u64,
+    /// Streams whose readers have had their share of this turn, and could take more.
+    pub(crate) unfinished: BTreeSet<QueueId>,
+    /// The connections of the stream protocol.
+    pub(crate) clients: BTreeMap<ConnectionId, Client>,
+}
+
+impl Streams {
+    pub(crate) fn add(&mut self, stream: QueueId, id: ConsumerId, reader: Reader) {
+        self.reader_count += 1;
+        self.readers.entry(stream).or_default().insert(id, reader);
+    }
+
+    pub(crate) fn get_mut(&mut self, stream: QueueId, id: ConsumerId) -> Option<&mut Reader> {
+        self.readers.get_mut(&stream)?.get_mut(&id)
+    }
+
+    pub(crate) fn of(&self, stream: QueueId) -> impl Iterator<Item = (&ConsumerId, &Reader)> {
+        self.readers.get(&stream).into_iter().flatten()
+    }
+
+    pub(crate) fn remove(&mut self, stream: QueueId, id: ConsumerId) -> Option<Reader> {
+        let readers = self.readers.get_mut(&stream)?;
+        let reader = readers.remove(&id)?;
+        if readers.is_empty() {
+            self.readers.remove(&stream);
+        }
+        self.reader_count -= 1;
+        Some(reader)
+    }
+
+    pub(crate) fn remove_all(&mut self, stream: QueueId) {
+        let readers = self.readers.remove(&stream).unwrap_or_default();
+        self.reader_count -= readers.len() as u64;
+    }
+
+    /// The size of one read. Each reader holds up to two, and all share `budget_bytes`.
+    pub(crate) fn run_bytes(&self, budget_bytes: u64) -> u64 {
+        (budget_bytes / 2 / self.reader_count.max(1)).clamp(RUN_BYTES_LEAST, 2 * RUN_BYTES_MAX)
+    }
+}
+
+/// A consumer or a subscription.
+#[derive(Debug)]
+pub(crate) struct Reader {
+    pub(crate) cursor: Cursor,
+    pub(crate) filter: Option<Filter>,
+    pub(crate) delivered: u64,
+    pub(crate) role: Role,
+}
+
+/// How a reader receives messages.
+#[derive(Debug)]
+pub(crate) enum Role {
+    /// One at a time, on a channel.
+    Consumer {
+        /// `None` once it is cancelled, while its acknowledgements still count.
+        taker: Option<Taker>,
+        /// The rest of the entry at the cursor.
+        messages: Option<StreamMessages>,
+        progress: Option<Progress>,
+    },
+    /// In chunks, through the stream protocol.
+    Subscription(Subscription),
+}
+
+impl Reader {
+    pub(crate) fn is_active(&self) -> bool {
+        match &self.role {
+            Role::Consumer { taker, .. } => taker.is_some(),
+            Role::Subscription(subscription) => subscription.activity == Activity::Active,
+        }
+    }
+
+    pub(crate) fn subscription(&self) -> Option<&Subscription> {
+        match &self.role {
+            Role::Consumer { .. } => None,
+            Role::Subscription(subscription) => Some(subscription),
+        }
+    }
+
+    pub(crate) fn subscription_mut(&mut self) -> Option<&mut Subscription> {
+        match &mut self.role {
+            Role::Consumer { .. } => None,
+            Role::Subscription(subscription) => Some(subscription),
+        }
+    }
+}
+
+/// What a named consumer has acknowledged.
+#[derive(Debug)]
+pub(crate) struct Progress {
+    pub(crate) name: Name,
+    pub(crate) unsettled: BTreeSet<u64>,
+    /// The lowest offset that it has requeued. A consumer that resumes must get it again.
+    pub(crate) requeued: Option<u64>,
+    /// The offset at which it would resume, as far as that is stored.
+    pub(crate) resumes_at: u64,
+    /// It has settled deliveries since then.
+    pub(crate) has_changed: bool,
+}
+
+impl Progress {
+    /// The offset to store, if all messages up to a later one are now processed.
+    pub(crate) fn advance(&mut self, next: u64) -> Option<u64> {
+        std::mem::take(&mut self.has_changed).then_some(())?;
+        let open = self
+            .unsettled
+            .first()
+            .copied()
+            .into_iter()
+            .chain(self.requeued);
+        let resumes_at = open.min().unwrap_or(next);
+        (resumes_at > self.resumes_at).then(|| {
+            self.resumes_at = resumes_at;
+            resumes_at - 1
+        })
+    }
+}
+
+/// A reader of the stream protocol.
+#[derive(Debug)]
+pub(crate) struct Subscription {
+    pub(crate) connection: ConnectionId,
+    pub(crate) number: u8,
+    /// Chunks that it may be sent.
+    pub(crate) credit: u32,
+    /// Where it starts when it becomes active, unless its client names another offset then.
+    pub(crate) start: StartOffset,
+    pub(crate) activity: Activity,
+    /// The name that it shares with others, of which only one is active.
+    pub(crate) group: Option<Name>,
+    /// The position of its stream in its super stream.
+    pub(crate) partition: usize,
+    /// Only to be shown.
+    pub(crate) properties: Table,
+}
+
+/// Whether a subscription gets chunks. A change waits for the client's answer with that number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Activity {
+    Inactive,
+    Activating(u32),
+    Active,
+    Deactivating(u32),
+}
+
+/// The filter values that a reader wants.
+#[derive(Debug)]
+pub(crate) struct Filter {
+    values: BTreeSet<Box<[u8]>>,
+    matches_unfiltered: bool,
+}
+
+impl Filter {
+    /// `None` without values.
+    pub(crate) fn new(values: Vec<&[u8]>, matches_unfiltered: bool) -> Option<Self> {
+        let values: BTreeSet<_> = values.into_iter().map(Box::from).collect();
+        (!values.is_empty()).then_some(Self {
+            values,
+            matches_unfiltered,
+        })
+    }
+
+    /// A batch matches if any of its messages does.
+    pub(crate) fn matches(&self, entry: &Message) -> bool {
+        if let Some(batch) = Batch::of(entry) {
+            return batch.has_unfiltered && self.matches_unfiltered
+                || batch
+                    .filter_values()
+                    .any(|value| self.values.contains(value));
+        }
+        let mut headers = Properties::parse(entry.properties())
+            .unwrap_or_default()
+            .header_fields();
+        match headers.find(|(name, _)| *name == b"x-stream-filter-value") {
+            Some((_, Value::LongString(value))) => self.values.contains(value),
+            _ => self.matches_unfiltered,
+        }
+    }
+}

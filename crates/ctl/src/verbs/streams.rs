@@ -1,0 +1,224 @@
+//! Streams and super streams, with the commands of `rabbitmq-streams`.
+
+use clap::{ArgGroup, Subcommand};
+use serde_json::{Value, json};
+
+use super::Context;
+use super::columns::{CONNECTIONS, Columns, STREAM_CONSUMERS, STREAM_PUBLISHERS};
+use super::lists::{Chosen, list, show};
+use crate::error::{Error, Exit, Found as _};
+use crate::output::{field, items};
+
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(crate) enum Verb {
+    /// Show the offsets and the size of a stream
+    StreamStatus { stream: String },
+    /// List the readers of a stream and their lag
+    ListStreamReaders { stream: String },
+    /// List the stored offsets and publishing IDs of a stream
+    ListStreamTracking {
+        stream: String,
+        /// Only stored offsets
+        #[arg(long)]
+        offset: bool,
+        /// Only publishing IDs
+        #[arg(long, conflicts_with = "offset")]
+        writer: bool,
+        /// Accepted for rabbitmq-streams compatibility; ignored.
+        #[arg(long, hide = true)]
+        all: bool,
+    },
+    /// List the connections of the stream protocol
+    #[command(after_help = CONNECTIONS.help())]
+    ListStreamConnections(Chosen),
+    /// List the publishers of the stream protocol
+    #[command(after_help = STREAM_PUBLISHERS.help())]
+    ListStreamPublishers(Chosen),
+    /// List the consumers of the stream protocol
+    #[command(after_help = STREAM_CONSUMERS.help())]
+    ListStreamConsumers(Chosen),
+    /// Remove the messages of a stream before an offset
+    TruncateStream {
+        stream: String,
+        /// The offset of the first message to keep
+        #[arg(long, value_name = "OFFSET")]
+        before: u64,
+    },
+    /// Change the stored offset of a named consumer
+    ResetOffset {
+        /// The stream
+        #[arg(long)]
+        stream: String,
+        /// The consumer's name
+        #[arg(long, value_name = "NAME")]
+        reference: String,
+        /// The last offset that counts as processed
+        #[arg(long, value_name = "OFFSET", default_value_t = 0)]
+        to: u64,
+        /// Remove the stored offset instead
+        #[arg(long, conflicts_with = "to")]
+        delete: bool,
+    },
+    /// Create a super stream
+    #[command(group(ArgGroup::new("layout")))]
+    AddSuperStream {
+        name: String,
+        /// Number of partitions; 3 by default
+        #[arg(long, value_name = "N", group = "layout")]
+        partitions: Option<u64>,
+        /// One partition for each key, such as amer,emea,apac
+        #[arg(long = "binding-keys", value_name = "KEYS", group = "layout")]
+        binding_keys: Option<String>,
+        /// Retention by age, such as 7D
+        #[arg(long = "max-age", value_name = "AGE")]
+        max_age: Option<String>,
+        /// Retention by size, for each partition
+        #[arg(long = "max-length-bytes", value_name = "BYTES")]
+        max_length_bytes: Option<u64>,
+    },
+    /// Delete a super stream and its partitions
+    DeleteSuperStream { name: String },
+}
+
+impl Verb {
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        let (client, vhost) = (&context.client, context.vhost());
+        let of_vhost = |kind: &str, columns: &Columns, chosen: &Chosen| {
+            let what = format!("stream {kind} for vhost {vhost}");
+            list(context, &what, &["stream", kind, vhost], columns, chosen)
+        };
+        let named = self.object(context);
+        let announce = |action: &str| context.output.banner(&format!("{action} {named}"));
+        let done = match self {
+            Self::StreamStatus { stream } => {
+                announce("Status of");
+                let status = client.get(&["queues", vhost, &stream, "stream"]);
+                status.and_then(|one| {
+                    table(context, "first_offset next_offset first_time bytes", &[one])
+                })
+            }
+            Self::ListStreamReaders { stream } => {
+                announce("Listing readers of");
+                let status = client.get(&["queues", vhost, &stream, "stream"]);
+                let columns = "connection consumer_tag name active next_offset lag";
+                status.and_then(|one| table(context, columns, items(field(&one, "readers"))))
+            }
+            Self::ListStreamTracking {
+                stream,
+                offset,
+                writer,
+                ..
+            } => {
+                announce("Listing tracking information of");
+                tracking(context, &stream, [!writer, !offset])
+            }
+            Self::ListStreamConnections(chosen) => of_vhost("connections", &CONNECTIONS, &chosen),
+            Self::ListStreamPublishers(chosen) => {
+                of_vhost("publishers", &STREAM_PUBLISHERS, &chosen)
+            }
+            Self::ListStreamConsumers(chosen) => of_vhost("consumers", &STREAM_CONSUMERS, &chosen),
+            Self::TruncateStream { stream, before } => {
+                announce("Truncating");
+                let done = client.post(
+                    &["queues", vhost, &stream, "stream", "truncate"],
+                    &json!({"before": before}),
+                );
+                done.map(|done| {
+                    context
+                        .output
+                        .result(&done, &[format!("Removed: {}", field(&done, "removed"))]);
+                })
+            }
+            Self::ResetOffset {
+                stream,
+                reference,
+                to,
+                delete,
+            } => {
+                announce("Resetting");
+                let path = ["queues", vhost, &stream, "stream", "offsets", &reference];
+                if delete {
+                    client.delete(&path)
+                } else {
+                    client.put(&path, &json!({"offset": to}))
+                }
+            }
+            Self::AddSuperStream {
+                name,
+                partitions,
+                binding_keys,
+                max_age,
+                max_length_bytes,
+            } => {
+                announce("Adding");
+                let limits = [
+                    ("max-age", json!(max_age)),
+                    ("max-length-bytes", json!(max_length_bytes)),
+                ];
+                let arguments: Value = limits
+                    .into_iter()
+                    .filter(|(_, limit)| !limit.is_null())
+                    .collect();
+                let partitions = partitions.or_else(|| binding_keys.is_none().then_some(3));
+                let body = json!({"partitions": partitions, "binding-keys": binding_keys, "arguments": arguments});
+                client.put(&["stream", "super-streams", vhost, &name], &body)
+            }
+            Self::DeleteSuperStream { name } => {
+                announce("Deleting");
+                client.delete(&["stream", "super-streams", vhost, &name])
+            }
+        };
+        done.or_missing(Exit::Data, &named)
+    }
+
+    /// What the command is about.
+    fn object(&self, context: &Context) -> String {
+        match self {
+            Self::StreamStatus { stream }
+            | Self::ListStreamReaders { stream }
+            | Self::ListStreamTracking { stream, .. }
+            | Self::TruncateStream { stream, .. } => context.named("stream", stream),
+            Self::ResetOffset {
+                stream, reference, ..
+            } => {
+                format!(
+                    "offset {reference:?} of {}",
+                    context.named("stream", stream)
+                )
+            }
+            Self::AddSuperStream { name, .. } | Self::DeleteSuperStream { name } => {
+                context.named("super stream", name)
+            }
+            Self::ListStreamConnections(_)
+            | Self::ListStreamPublishers(_)
+            | Self::ListStreamConsumers(_) => {
+                format!("vhost {:?}", context.vhost())
+            }
+        }
+    }
+}
+
+fn tracking(context: &Context, stream: &str, is_wanted: [bool; 2]) -> Result<(), Error> {
+    let all = (context.client).get(&["stream", context.vhost(), stream, "tracking"])?;
+    let mut rows = Vec::new();
+    for (kind, _) in ["offset", "writer"]
+        .into_iter()
+        .zip(is_wanted)
+        .filter(|(_, is_wanted)| *is_wanted)
+    {
+        let values = field(&all, &format!("{kind}s"))
+            .as_object()
+            .into_iter()
+            .flatten();
+        rows.extend(
+            values.map(|(name, value)| json!({"type": kind, "name": name, "value": value})),
+        );
+    }
+    table(context, "type name tracking_value=value", &rows)
+}
+
+fn table(context: &Context, columns: &'static str, rows: &[Value]) -> Result<(), Error> {
+    show(context, &Columns::only(columns).choose(&[])?, rows.iter());
+    Ok(())
+}

@@ -1,0 +1,100 @@
+//! The durable state of a stream, apart from its entries.
+
+use super::FactError;
+use crate::Name;
+use crate::wire::{Reader, Writer as _};
+
+/// A change to a stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StreamChange {
+    /// Checkpoint: offsets that cannot be derived from the entries.
+    Offsets {
+        /// The first that is retained.
+        first: u64,
+        /// The first of the newest entry.
+        last_entry: u64,
+    },
+    /// A named publisher has stored messages, in the same record, or is forgotten.
+    Publisher {
+        /// Its name.
+        name: Name,
+        /// Its last message.
+        last: Option<LastPublish>,
+    },
+    /// The stored offset of a named consumer is set or removed.
+    Consumer {
+        /// Its name.
+        name: Name,
+        /// The last offset that it has processed.
+        offset: Option<u64>,
+    },
+}
+
+/// The last message of a named publisher.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LastPublish {
+    /// Its publishing identifier.
+    pub id: u64,
+    /// Its offset.
+    pub offset: u64,
+}
+
+const OFFSETS: u8 = 1;
+const PUBLISHER: u8 = 2;
+const CONSUMER: u8 = 3;
+
+impl StreamChange {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Offsets { first, last_entry } => {
+                out.put_u8(OFFSETS);
+                out.put_varint(*first);
+                out.put_varint(*last_entry);
+            }
+            Self::Publisher { name, last } => {
+                out.put_u8(PUBLISHER);
+                out.put_short_string(name.as_bytes());
+                out.put_u8(last.is_some().into());
+                if let Some(last) = last {
+                    out.put_varint(last.id);
+                    out.put_varint(last.offset);
+                }
+            }
+            Self::Consumer { name, offset } => {
+                out.put_u8(CONSUMER);
+                out.put_short_string(name.as_bytes());
+                out.put_u8(offset.is_some().into());
+                if let Some(offset) = offset {
+                    out.put_varint(*offset);
+                }
+            }
+        }
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, FactError> {
+        Ok(match reader.u8()? {
+            OFFSETS => Self::Offsets {
+                first: reader.varint()?,
+                last_entry: reader.varint()?,
+            },
+            PUBLISHER => Self::Publisher {
+                name: Name::cut(reader.short_string()?),
+                last: match reader.u8()? {
+                    0 => None,
+                    _ => Some(LastPublish {
+                        id: reader.varint()?,
+                        offset: reader.varint()?,
+                    }),
+                },
+            },
+            CONSUMER => Self::Consumer {
+                name: Name::cut(reader.short_string()?),
+                offset: match reader.u8()? {
+                    0 => None,
+                    _ => Some(reader.varint()?),
+                },
+            },
+            _ => return Err(FactError::Invalid("stream change")),
+        })
+    }
+}

@@ -1,0 +1,62 @@
+//! Shard operations for streams.
+
+use std::sync::Arc;
+
+use menzil_core::{StreamAction, StreamError, StreamOutcome, StreamPublish, Subject};
+use menzil_model::{ConnectionId, Name, QueueId};
+
+use super::{Batch, Touched};
+use crate::driver::link::Link;
+
+impl Batch<'_> {
+    /// See [`menzil_core::Shard::open_stream_client`].
+    pub fn open_stream_client(&mut self, link: &Arc<Link>, user: Name, chunk_bytes: u64) {
+        self.enter(link);
+        (self.state.shard).open_stream_client(link.id, user, chunk_bytes);
+    }
+
+    /// See [`menzil_core::Shard::stream_request`].
+    pub fn stream_request(
+        &mut self,
+        request: (ConnectionId, u64, &StreamAction<'_>),
+        may: &mut dyn FnMut(Subject<'_>) -> Option<bool>,
+        touched: &mut Touched,
+    ) -> StreamOutcome {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.stream_request(outlet.now_ms, request, may, log, &mut outlet)
+    }
+
+    /// See [`menzil_core::Shard::publish_to_stream`].
+    pub fn publish_to_stream(
+        &mut self,
+        from: (ConnectionId, u8),
+        publishes: &[StreamPublish<'_>],
+        touched: &mut Touched,
+    ) -> Option<StreamError> {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.publish_to_stream(outlet.now_ms, from, publishes, log, &mut outlet)
+    }
+
+    /// See [`menzil_core::Shard::truncate_stream`].
+    pub fn truncate_stream(
+        &mut self,
+        name: &[u8],
+        before: u64,
+        touched: &mut Touched,
+    ) -> Option<u64> {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.truncate_stream(outlet.now_ms, (name, before), log, &mut outlet)
+    }
+
+    /// See [`menzil_core::Shard::store_offset`].
+    pub fn store_offset(
+        &mut self,
+        stream: QueueId,
+        name: Name,
+        offset: Option<u64>,
+        touched: &mut Touched,
+    ) -> bool {
+        let (shard, _, log) = self.parts(touched);
+        shard.store_offset(stream, name, offset, log)
+    }
+}

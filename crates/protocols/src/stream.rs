@@ -1,0 +1,25 @@
+//! Connections of the RabbitMQ stream protocol.
+
+mod connection;
+mod executor;
+mod handshake;
+
+use std::sync::Arc;
+
+use menzil_base::config::Protocol;
+use menzil_node::driver::outbound::Outbound;
+
+use self::connection::Connection;
+use crate::service::{self, Incoming};
+
+/// A stream listener has no settings of its own.
+pub(crate) struct Service;
+
+impl service::Service for Service {
+    fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
+        let outbound = Outbound::Stream(menzil_stream::Outbound::default());
+        if let Some(state) = incoming.admit(Protocol::Stream, outbound, None) {
+            crate::connection::spawn(Connection::new(state), first);
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! Executes the frames of one read.
+
+use std::sync::atomic::Ordering;
+
+use menzil_base::log;
+use menzil_core::{StreamAction, StreamError, StreamOutcome, StreamPublish};
+use menzil_model::text_of;
+use menzil_node::access::Guard;
+use menzil_stream::{Code, Command, FrameError, Outgoing, Publishes, Tag, split_frame};
+
+use super::connection::Wait;
+use super::handshake::Handshake;
+use crate::connection::LazyBatch;
+
+pub(super) struct Executor<'a> {
+    batch: LazyBatch<'a>,
+    handshake: &'a mut Handshake,
+    guard: Option<&'a mut Guard>,
+    /// The last failure. It is logged after the shard is unlocked.
+    failure: Option<(String, StreamError)>,
+}
+
+/// Why the rest of the input is not executed now.
+pub(super) enum Stop {
+    Wait(Wait),
+    /// The client has asked to close.
+    Closed(Tag),
+    /// A request of the handshake is refused, for this reason.
+    Refused(Tag, Code, &'static str),
+    OutOfOrder,
+    Frame(FrameError),
+}
+
+impl From<FrameError> for Stop {
+    fn from(error: FrameError) -> Self {
+        Self::Frame(error)
+    }
+}
+
+/// The entries of consecutive frames from one publisher, which are stored together.
+#[derive(Default)]
+struct Run<'i> {
+    publisher: u8,
+    publishes: Vec<StreamPublish<'i>>,
+}
+
+impl<'a> Executor<'a> {
+    pub(super) fn new(
+        batch: LazyBatch<'a>,
+        handshake: &'a mut Handshake,
+        guard: Option<&'a mut Guard>,
+    ) -> Self {
+        Self {
+            batch,
+            handshake,
+            guard,
+            failure: None,
+        }
+    }
+
+    /// Returns how many bytes were used, and why not all complete frames, if so.
+    pub(super) fn run(&mut self, input: &[u8]) -> (usize, Option<Stop>) {
+        let (mut rest, mut run) = (input, Run::default());
+        let stop = loop {
+            let (frame, behind) = match split_frame(rest, self.handshake.frame_bytes_max()) {
+                Ok(Some(parts)) => parts,
+                other => break other.err().map(Stop::Frame),
+            };
+            let done = self.execute(frame, &mut run);
+            if !matches!(done, Err(Stop::Wait(Wait::Permissions | Wait::Room))) {
+                rest = behind;
+            }
+            if let Err(stop) = done {
+                break Some(stop);
+            }
+        };
+        self.publish(&mut run);
+        (input.len() - rest.len(), stop)
+    }
+
+    /// Unlocks the shard.
+    pub(super) fn finish(self) {
+        let (node, link) = (self.batch.node, self.batch.link);
+        self.batch.finish();
+        let Some(((request, error), shard)) = self.failure.zip(link.shard()) else {
+            return;
+        };
+        let why = match error {
+            StreamError::AccessRefused => "the user lacks a permission".to_owned(),
+            StreamError::NoRoom => "the disk is full".to_owned(),
+            StreamError::Invalid(why) => why.to_owned(),
+            StreamError::Refused(refusal) => {
+                text_of(&menzil_amqp::refusal::violation(&refusal, shard.name.as_bytes()).detail)
+            }
+            // The response code says it all, and clients provoke these on purpose.
+            StreamError::NoStream
+            | StreamError::StreamExists
+            | StreamError::NoPublisher
+            | StreamError::NoSubscription
+            | StreamError::SubscriptionExists
+            | StreamError::NoOffset => return,
+        };
+        if node.refusals_logged.take(node.clock.uptime_ms()) {
+            let user = &self.handshake.user;
+            let fields: [log::Field<'_>; 4] = [
+                ("user", user),
+                ("virtual_host", &shard.name),
+                ("request", &request),
+                ("why", &why),
+            ];
+            log::warn("stream request refused", &link.fields(&fields));
+        }
+    }
+
+    fn execute<'i>(&mut self, frame: &'i [u8], run: &mut Run<'i>) -> Result<(), Stop> {
+        let command = Command::parse(frame)?;
+        if let (Command::Publish(publishes), true) = (&command, self.handshake.is_open()) {
+            return self.add_publishes(publishes, run);
+        }
+        self.publish(run);
+        if self
+            .batch
+            .outbound(|outbound| Some(outbound.pending_bytes()))
+            .is_some_and(|bytes| bytes as u64 > self.batch.node.outbox_bytes_max())
+        {
+            return Err(Stop::Wait(Wait::Room));
+        }
+        match (command, self.handshake.is_open()) {
+            (Command::Heartbeat, _) => {}
+            (Command::Close(tag), _) => return Err(Stop::Closed(tag)),
+            (Command::Request(tag, action), true) => self.request(tag, &action)?,
+            (Command::Versions(tag, deliver), true) => self.batch.send(|outbound| {
+                let outbound = outbound.stream()?;
+                outbound.delivers_committed = deliver >= 2;
+                outbound.send(Outgoing::Versions(tag));
+                Some(())
+            }),
+            (command, _) => self.handshake.receive(command, &mut self.batch)?,
+        }
+        Ok(())
+    }
+
+    fn add_publishes<'i>(
+        &mut self,
+        publishes: &Publishes<'i>,
+        run: &mut Run<'i>,
+    ) -> Result<(), Stop> {
+        let (alarms, flow) = (&self.batch.node.alarms, &self.batch.link.flow);
+        alarms.catch(flow);
+        if flow.is_blocked.load(Ordering::Relaxed) && alarms.blocks(flow).is_some() {
+            return Err(Stop::Wait(Wait::Room));
+        }
+        if run.publisher != publishes.publisher {
+            self.publish(run);
+            run.publisher = publishes.publisher;
+        }
+        Ok(publishes.read_into(&mut run.publishes)?)
+    }
+
+    fn publish(&mut self, run: &mut Run<'_>) {
+        let from = (self.batch.link.id, run.publisher);
+        if !run.publishes.is_empty()
+            && let Some((batch, touched)) = self.batch.lock()
+            && let Some(error) = batch.publish_to_stream(from, &run.publishes, touched)
+        {
+            self.failure = Some(("publish".to_owned(), error));
+        }
+        run.publishes.clear();
+    }
+
+    fn request(&mut self, tag: Tag, action: &StreamAction<'_>) -> Result<(), Stop> {
+        let (request, guard) = ((self.batch.link.id, tag.0, action), &mut self.guard);
+        let Some((batch, touched)) = self.batch.lock() else {
+            return Ok(());
+        };
+        let may = &mut |subject: menzil_core::Subject<'_>| {
+            guard
+                .as_mut()
+                .map_or(Some(true), |guard| guard.may(subject))
+        };
+        match batch.stream_request(request, may, touched) {
+            StreamOutcome::Done => {}
+            StreamOutcome::Failed(error) => self.failure = Some((describe(action), error)),
+            StreamOutcome::Deferred => return Err(Stop::Wait(Wait::Permissions)),
+        }
+        Ok(())
+    }
+}
+
+/// What a request does, and to which stream.
+fn describe(action: &StreamAction<'_>) -> String {
+    let (verb, name): (_, &[u8]) = match *action {
+        StreamAction::DeclarePublisher { stream, .. } => ("publish to", stream),
+        StreamAction::Subscribe { stream, .. } => ("subscribe to", stream),
+        StreamAction::StoreOffset { stream, .. } => ("store an offset in", stream),
+        StreamAction::Create { stream: name, .. } | StreamAction::CreateSuper { name, .. } => {
+            ("create", name)
+        }
+        StreamAction::Delete { stream: name } | StreamAction::DeleteSuper { name } => {
+            ("delete", name)
+        }
+        StreamAction::QuerySequence { stream: name, .. }
+        | StreamAction::QueryOffset { stream: name, .. }
+        | StreamAction::ResolveOffset { stream: name, .. }
+        | StreamAction::Stats { stream: name }
+        | StreamAction::Route {
+            super_stream: name, ..
+        }
+        | StreamAction::Partitions { super_stream: name } => ("query", name),
+        StreamAction::DeletePublisher { .. }
+        | StreamAction::Unsubscribe { .. }
+        | StreamAction::Credit { .. }
+        | StreamAction::Updated { .. }
+        | StreamAction::Metadata { .. } => return String::new(),
+    };
+    format!("{verb} {}", menzil_model::Name::cut(name))
+}

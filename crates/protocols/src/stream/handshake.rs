@@ -1,0 +1,356 @@
+//! The handshake: properties, SASL, `Tune` and `Open`. SASL may be repeated later, with a new secret.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use menzil_amqp::{Mechanism, OpenError};
+use menzil_base::config::{Protocol, Settings};
+use menzil_base::login::LoginRefused;
+use menzil_base::{Secret, host};
+use menzil_model::{Escaped, Name, Table};
+use menzil_node::access::Ask;
+use menzil_node::driver::Node;
+use menzil_node::driver::connection_view::{self, ChannelHandshake, ClientInfo};
+use menzil_node::driver::link::Link;
+use menzil_node::slot::ConnectionSlot;
+use menzil_stream::{Code, Command, Outgoing, Tag};
+
+use super::connection::{Connection, Wait};
+use super::executor::Stop;
+use crate::amqp::sasl::{self, OTHER_USER, Response};
+use crate::amqp::{log_refusal, why_not_opened};
+use crate::connection::{LazyBatch, Route, await_catalog, await_login};
+
+/// A smaller frame could not hold the replies of the handshake.
+const FRAME_BYTES_LEAST: u32 = 1024;
+
+/// A chunk ends at this size, unless the client's frames are smaller.
+const CHUNK_BYTES: u32 = 256 << 10;
+
+/// What has been negotiated so far.
+pub(super) struct Handshake {
+    stage: Stage,
+    /// Another node has answered everything before `Open`.
+    is_replayed: bool,
+    /// Empty before the login.
+    pub(super) user: Name,
+    mechanism: Mechanism,
+    properties: Table,
+    frame_max: u32,
+    initial_frame_max: u32,
+    pub(super) heartbeat_seconds: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Login,
+    Tune,
+    Tuned,
+    Open,
+    Ended,
+}
+
+/// A request whose answer takes time.
+pub(super) enum Question {
+    Login(Tag, Response),
+    Open(Tag, Name),
+}
+
+impl Handshake {
+    pub(super) fn new(settings: &Settings, is_replayed: bool) -> Self {
+        Self {
+            stage: Stage::Login,
+            is_replayed,
+            user: Name::empty(),
+            mechanism: Mechanism::Plain,
+            properties: Table::empty(),
+            frame_max: settings.stream_frame_max.as_u32(),
+            initial_frame_max: settings.initial_frame_max.as_u32(),
+            heartbeat_seconds: settings.heartbeat_seconds.into(),
+        }
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.stage == Stage::Open
+    }
+
+    /// Returns whether the connection was open.
+    pub(super) fn end(&mut self) -> bool {
+        std::mem::replace(&mut self.stage, Stage::Ended) == Stage::Open
+    }
+
+    pub(super) fn frame_bytes_max(&self) -> u32 {
+        if self.user.is_empty() {
+            self.initial_frame_max
+        } else {
+            self.frame_max
+        }
+    }
+
+    pub(super) fn receive(
+        &mut self,
+        command: Command<'_>,
+        batch: &mut LazyBatch<'_>,
+    ) -> Result<(), Stop> {
+        let (node, link, is_replayed) = (batch.node, batch.link, self.is_replayed);
+        let mut send = |outgoing: Outgoing<'_>| {
+            if !is_replayed {
+                batch.send(|outbound| outbound.stream().map(|one| one.send(outgoing)));
+            }
+        };
+        let offered = || sasl::offered(&node.settings, link.certificate().is_some());
+        match (command, self.stage) {
+            (Command::PeerProperties(tag, properties), Stage::Login) => {
+                self.properties = menzil_core::table_of(&properties);
+                let cluster_name = node.catalog.read().cluster_name().to_owned();
+                send(Outgoing::Properties(
+                    tag,
+                    &server_properties(&node.settings, &cluster_name),
+                ));
+            }
+            (Command::SaslHandshake(tag), Stage::Login | Stage::Open) => {
+                let names: Vec<_> = offered().into_iter().map(Mechanism::name).collect();
+                send(Outgoing::Mechanisms(tag, &names));
+            }
+            (
+                Command::Authenticate {
+                    tag,
+                    mechanism,
+                    response,
+                },
+                Stage::Login | Stage::Open,
+            ) => {
+                let chosen = offered()
+                    .into_iter()
+                    .find(|one| one.name().as_bytes() == mechanism);
+                return Err(self.ask_for_login(tag, chosen, response));
+            }
+            (
+                Command::Tune {
+                    frame_max,
+                    heartbeat_seconds,
+                },
+                Stage::Tune,
+            ) => {
+                if frame_max != 0 {
+                    self.frame_max = self.frame_max.min(frame_max.max(FRAME_BYTES_LEAST));
+                }
+                (self.stage, self.heartbeat_seconds) = (Stage::Tuned, heartbeat_seconds.into());
+            }
+            // Some clients answer `Tune` twice, or only after they have sent `Open`.
+            (Command::Tune { .. }, Stage::Tuned | Stage::Open) => {}
+            (Command::Open { tag, virtual_host }, Stage::Tune | Stage::Tuned) => {
+                let name = Name::new(virtual_host).unwrap_or_else(Name::empty);
+                return Err(Stop::Wait(Wait::Question(Question::Open(tag, name))));
+            }
+            _ => return Err(Stop::OutOfOrder),
+        }
+        Ok(())
+    }
+
+    fn ask_for_login(&mut self, tag: Tag, mechanism: Option<Mechanism>, response: &[u8]) -> Stop {
+        if self.is_open() && mechanism != Some(self.mechanism) {
+            return Stop::Refused(
+                tag,
+                Code::CannotChangeMechanism,
+                "the SASL mechanism was changed",
+            );
+        }
+        let Some(mechanism) = mechanism else {
+            return Stop::Refused(
+                tag,
+                Code::MechanismNotSupported,
+                "the SASL mechanism is not offered",
+            );
+        };
+        let Some((user, password)) = mechanism.read(response) else {
+            return Stop::Refused(tag, Code::SaslError, "the SASL response is malformed");
+        };
+        self.mechanism = mechanism;
+        let password = Secret::new(password.as_bytes());
+        Stop::Wait(Wait::Question(Question::Login(
+            tag,
+            Response {
+                mechanism,
+                user,
+                password,
+            },
+        )))
+    }
+}
+
+impl Connection {
+    pub(super) async fn answer(&mut self, question: Question) {
+        match question {
+            Question::Login(tag, response) => self.log_in(tag, response).await,
+            Question::Open(tag, _) if self.state.node.maintenance.is_draining() => {
+                self.refuse(tag, Code::InternalError, "the node is in maintenance mode");
+            }
+            Question::Open(tag, virtual_host) => match self.state.route(&virtual_host).await {
+                Route::Here => self.open(tag, &virtual_host).await,
+                Route::Tunnel => {}
+                Route::Refused(why) => self.refuse(tag, Code::InternalError, &why),
+            },
+        }
+        self.heard_at_ms = self.state.now_ms();
+    }
+
+    async fn log_in(&mut self, tag: Tag, response: Response) {
+        let (node, link) = (Arc::clone(&self.state.node), Arc::clone(&self.state.link));
+        let is_renewal = self.handshake.is_open();
+        if !is_renewal && let Err(why) = await_catalog(&node, &link).await {
+            return self.refuse(tag, Code::InternalError, &why);
+        }
+        let user = response.user(&node, &link);
+        let login = pin!(response.check(&node, &link));
+        let restart = |this: &mut Self, now_ms| this.heard_at_ms = now_ms;
+        match await_login(self, restart, is_renewal, login).await {
+            None => {}
+            Some(Ok(identity)) => {
+                self.handshake.user = identity.name.clone();
+                link.set_identity(identity);
+                self.accept_login(tag, is_renewal);
+            }
+            Some(Err(refused)) => {
+                let (user, why) = (Escaped(&user), refused.advice());
+                let fields = link.fields(&[("user", &user), ("why", &why)]);
+                node.logins.log_refusal(node.clock.uptime_ms(), &fields);
+                self.refuse(tag, code_of(refused), "login refused");
+            }
+        }
+    }
+
+    fn accept_login(&mut self, tag: Tag, is_renewal: bool) {
+        if !self.handshake.is_replayed {
+            self.send(Outgoing::Code(tag, Code::Ok));
+        }
+        if is_renewal {
+            return;
+        }
+        self.handshake.stage = Stage::Tune;
+        if !self.handshake.is_replayed {
+            let heartbeat_seconds = self.state.node.settings.heartbeat_seconds.into();
+            self.send(Outgoing::Tune {
+                frame_max: self.handshake.frame_max,
+                heartbeat_seconds,
+            });
+        }
+    }
+
+    async fn open(&mut self, tag: Tag, virtual_host: &Name) {
+        let (node, link) = (Arc::clone(&self.state.node), Arc::clone(&self.state.link));
+        let slot = match link.identity() {
+            Some(identity) => {
+                ConnectionSlot::take(
+                    &node,
+                    &link,
+                    &identity,
+                    Ask::virtual_host(virtual_host.as_bytes()),
+                )
+                .await
+            }
+            None => Err(OpenError::Refused),
+        };
+        match slot {
+            Ok(slot) => self.state.slot = Some(slot),
+            Err(error) => {
+                if node.refusals_logged.take(node.clock.uptime_ms()) {
+                    log_refusal(&link, virtual_host, why_not_opened(error));
+                }
+                let code = if error == OpenError::Down {
+                    Code::InternalError
+                } else {
+                    Code::VirtualHostAccessFailure
+                };
+                return self.refuse(tag, code, why_not_opened(error));
+            }
+        }
+        self.enter_shard();
+        let (host, port) = endpoint(&node, &link);
+        let properties = [
+            ("advertised_host", host.as_str()),
+            ("advertised_port", &port.to_string()),
+        ];
+        if let Some(outbound) = link.outbound().stream() {
+            outbound.endpoint = (host.clone(), port);
+            outbound.frame_max = self.handshake.frame_max;
+            outbound.heartbeat_ms = self.handshake.heartbeat_seconds * 1000;
+        }
+        self.send(Outgoing::Properties(tag, &properties));
+    }
+
+    fn enter_shard(&mut self) {
+        let (state, handshake) = (&self.state, &mut self.handshake);
+        (handshake.stage, handshake.is_replayed) = (Stage::Open, false);
+        if let Some(shard) = state.link.shard() {
+            let chunk_bytes = CHUNK_BYTES.min(handshake.frame_max - FRAME_BYTES_LEAST / 8);
+            (shard.batch(&state.node)).open_stream_client(
+                &state.link,
+                handshake.user.clone(),
+                chunk_bytes.into(),
+            );
+        }
+        let negotiated = ChannelHandshake {
+            auth_mechanism: handshake.mechanism.name(),
+            channel_max: 0,
+            frame_max: handshake.frame_max,
+        };
+        let shown = connection_view::Handshake {
+            protocol: "stream",
+            timeout_seconds: handshake.heartbeat_seconds,
+            client: ClientInfo::Properties(std::mem::take(&mut handshake.properties)),
+            channels: Some(Box::new(negotiated)),
+        };
+        state.set_open(handshake.user.clone(), shown);
+        // Its virtual host may have been deleted, or have lost its leader, before it was listed.
+        state.link.ask_for_review();
+    }
+}
+
+/// Clients decide by `version` which commands they use, so it is that of RabbitMQ.
+fn server_properties<'a>(settings: &'a Settings, cluster_name: &'a str) -> [(&'a str, &'a str); 5] {
+    [
+        ("cluster_name", cluster_name),
+        ("menzil_version", env!("CARGO_PKG_VERSION")),
+        ("platform", "Rust"),
+        ("product", &settings.product),
+        ("version", host::RABBITMQ_VERSION),
+    ]
+}
+
+/// Where the client is to open further connections: unless this node advertises a host, the
+/// address that it has reached. Every node serves every stream.
+fn endpoint(node: &Node, link: &Link) -> (String, u16) {
+    let (settings, is_tls) = (&node.settings, link.tls().is_some());
+    let reached = link.local().ok();
+    let mut port = reached.map_or(0, |address| address.port());
+    let mut host = settings.stream_advertised_host.clone();
+    if host.is_empty() {
+        host = reached
+            .map(|address| address.ip().to_canonical().to_string())
+            .unwrap_or_default();
+    } else if link.entry.is_some() {
+        let listening = node.listening.lock();
+        let own =
+            (listening.iter()).find(|one| one.protocol == Protocol::Stream && one.is_tls == is_tls);
+        port = own.map_or(port, |own| own.address.port());
+    }
+    let advertised = if is_tls {
+        settings.stream_advertised_tls_port
+    } else {
+        settings.stream_advertised_port
+    };
+    (host, if advertised == 0 { port } else { advertised })
+}
+
+fn code_of(refused: LoginRefused) -> Code {
+    if refused.is_temporary() {
+        Code::InternalError
+    } else if refused == LoginRefused::NotLoopback {
+        Code::NotLoopback
+    } else if refused == OTHER_USER {
+        Code::CannotChangeUser
+    } else {
+        Code::AuthenticationFailure
+    }
+}

@@ -1,0 +1,207 @@
+//! A client of the stream protocol: it publishes under a name, reads, and truncates what it has read.
+//!
+//! It sends again whatever was not confirmed, so the message at offset `n` must be its `n`th.
+
+use menzil_core::{
+    Chunk, Effect, Effects, Log, Shard, StartOffset, StreamAction, StreamEntry, StreamError,
+    StreamOutput, StreamPublish, StreamReply,
+};
+use menzil_model::wire::{Reader, Writer as _};
+use menzil_model::{ConnectionId, Name};
+
+use super::client::{Role, Turn};
+use super::driver::Input;
+use super::{Checked, ensure};
+
+const STREAM: &[u8] = b"stream";
+const UNCONFIRMED_MAX: u64 = 128;
+
+/// What a client sends.
+pub(super) enum Request {
+    Open,
+    Action(StreamAction<'static>),
+    /// Entries with their publishing identifiers.
+    Publish(Vec<(u64, Vec<u8>)>),
+    Truncate(u64),
+}
+
+impl Request {
+    pub(super) fn execute(
+        self,
+        (shard, connection, now): (&mut Shard, ConnectionId, u64),
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        match self {
+            Self::Open => shard.open_stream_client(connection, Name::from("guest"), 2000),
+            Self::Action(action) => {
+                let request = (connection, 0, &action);
+                shard.stream_request(now, request, &mut |_| Some(true), log, effects);
+            }
+            Self::Publish(entries) => {
+                let all = entries.iter().map(|(id, bytes)| StreamPublish {
+                    id: *id,
+                    filter: None,
+                    entry: StreamEntry::read(&mut Reader::new(bytes)).expect("an entry"),
+                });
+                let all: Vec<_> = all.collect();
+                shard.publish_to_stream(now, (connection, 0), &all, log, effects);
+            }
+            Self::Truncate(before) => {
+                shard.truncate_stream(now, (STREAM, before), log, effects);
+            }
+        }
+    }
+}
+
+/// Counts are of messages, from the start of the stream.
+#[derive(Default)]
+pub(super) struct StreamClient {
+    sent: u64,
+    confirmed: u64,
+    /// For each offset that was read: the connection that published its message.
+    read: Vec<u64>,
+    /// The stream's end, as far as this connection knows it.
+    end: Option<u64>,
+    /// The offset that this connection reads next.
+    position: u64,
+    /// What any connection has truncated at most, and what this one has.
+    truncated: (u64, u64),
+}
+
+fn send(turn: &mut Turn<'_>, request: Request) {
+    turn.operate(Input::Stream(turn.connection, request));
+}
+
+impl StreamClient {
+    fn check_end(&mut self, end: u64) -> Checked {
+        self.end = Some(end);
+        let (confirmed, read) = (self.confirmed, self.read.len() as u64);
+        ensure(end >= confirmed.max(read), || {
+            format!(
+                "a stream has lost messages: it ends at {end}, with {confirmed} confirmed and {read} read"
+            )
+        })
+    }
+
+    fn check_chunk(&mut self, chunk: &Chunk) -> Checked {
+        let mut data = Vec::new();
+        let first = chunk.write(&mut data).first_offset;
+        ensure(first == self.position, || {
+            format!(
+                "a stream delivers offset {first} instead of {}",
+                self.position
+            )
+        })?;
+        let mut entries = Reader::new(&data);
+        while let Ok(message) = entries.long_string() {
+            let (mut message, offset) = (Reader::new(message), self.position);
+            let (number, connection) = (message.u64(), message.u64().unwrap_or_default());
+            ensure(number == Ok(offset), || {
+                format!("offset {offset} has message {number:?}: one is doubled or missing")
+            })?;
+            match self.read.get(usize::try_from(offset).expect("an offset")) {
+                Some(known) => ensure(*known == connection, || {
+                    format!("offset {offset} is reused")
+                })?,
+                None => self.read.push(connection),
+            }
+            self.position += 1;
+        }
+        self.end = self.end.max(Some(self.position));
+        Ok(())
+    }
+}
+
+impl Role for StreamClient {
+    fn connect(&mut self, turn: &mut Turn<'_>) {
+        let oldest = self.truncated.0;
+        self.position = oldest + turn.env.prng.below(self.read.len() as u64 - oldest + 1);
+        (self.sent, self.end, self.truncated.1) = (self.confirmed, None, 0);
+        turn.inputs = vec![Input::Stream(turn.connection, Request::Open)];
+        let stream = STREAM;
+        let (name, arguments, properties) = (&b"once"[..], Vec::new(), Vec::new());
+        let (publisher, subscription, start) = (0, 0, StartOffset::Offset(self.position));
+        for action in [
+            StreamAction::Create { stream, arguments },
+            StreamAction::DeclarePublisher {
+                publisher,
+                name,
+                stream,
+            },
+            StreamAction::ResolveOffset {
+                stream,
+                start: StartOffset::Next,
+            },
+            StreamAction::Subscribe {
+                subscription,
+                stream,
+                start,
+                credit: 2,
+                properties,
+            },
+        ] {
+            send(turn, Request::Action(action));
+        }
+    }
+
+    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked {
+        let Effect::Stream { output, .. } = effect else {
+            return Ok(());
+        };
+        match output {
+            StreamOutput::Reply { result, .. } => match result {
+                Ok(StreamReply::Number(end)) => return self.check_end(end),
+                Ok(_) | Err(StreamError::StreamExists) => {}
+                Err(_) => turn.closes = true,
+            },
+            StreamOutput::Confirm {
+                ids, error: None, ..
+            } => {
+                turn.env
+                    .report
+                    .note("stream messages confirmed", ids.len() as u64);
+                self.confirmed = ids.into_iter().fold(self.confirmed, u64::max);
+            }
+            StreamOutput::Chunk(chunk) => {
+                let (subscription, credit) = (0, 1);
+                send(
+                    turn,
+                    Request::Action(StreamAction::Credit {
+                        subscription,
+                        credit,
+                    }),
+                );
+                turn.env.report.note("stream chunks read", 1);
+                return self.check_chunk(&chunk);
+            }
+            _ => turn.closes = true,
+        }
+        Ok(())
+    }
+
+    fn act(&mut self, turn: &mut Turn<'_>) {
+        let is_recovering = turn.env.is_recovering;
+        if self.position > self.truncated.1 && (is_recovering || turn.env.prng.one_in(40)) {
+            self.truncated = (self.position, self.position);
+            send(turn, Request::Truncate(self.position));
+        }
+        if is_recovering || self.sent > self.confirmed + UNCONFIRMED_MAX || !turn.env.prng.one_in(3)
+        {
+            return;
+        }
+        let count = 1 + turn.env.prng.below(turn.env.scenario.batch_max);
+        let entries = (self.sent..self.sent + count).map(|number| {
+            let (mut entry, both) = (Vec::new(), [number, turn.connection.0]);
+            entry.put_long_string(&both.map(u64::to_be_bytes).concat());
+            (number + 1, entry)
+        });
+        let request = Request::Publish(entries.collect());
+        self.sent += count;
+        send(turn, request);
+    }
+
+    fn is_done(&self) -> bool {
+        self.end == Some(self.truncated.1)
+    }
+}

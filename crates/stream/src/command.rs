@@ -1,0 +1,314 @@
+//! Parses what clients send. Bytes after the known fields of a frame are ignored.
+
+use menzil_core::{Pairs, StartOffset, StreamAction, StreamEntry, StreamPublish};
+use menzil_model::wire::{Reader, Truncated};
+
+use crate::code::Code;
+use crate::key::{self, RESPONSE};
+
+/// Items of one list in a request. Each may need a permission check.
+const ITEMS_MAX: u32 = 10_000;
+
+/// Why input ends its connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FrameError {
+    /// A frame of that size exceeds the limit.
+    TooLarge(u32),
+    /// No client sends this key and version.
+    Unknown(u16, u16),
+    /// A field is incomplete or invalid.
+    Malformed,
+}
+
+impl From<Truncated> for FrameError {
+    fn from(_: Truncated) -> Self {
+        Self::Malformed
+    }
+}
+
+impl FrameError {
+    /// The code of the `Close` command.
+    pub fn code(self) -> Code {
+        match self {
+            Self::TooLarge(_) => Code::FrameTooLarge,
+            Self::Unknown(..) | Self::Malformed => Code::UnknownFrame,
+        }
+    }
+}
+
+/// A frame without its size, and the input after it.
+pub(crate) type Split<'a> = (&'a [u8], &'a [u8]);
+
+/// Splits off the first frame. `None` while the frame is incomplete.
+pub fn split_frame(input: &[u8], bytes_max: u32) -> Result<Option<Split<'_>>, FrameError> {
+    let Some((size, rest)) = input.split_first_chunk() else {
+        return Ok(None);
+    };
+    match u32::from_be_bytes(*size) {
+        size if size > bytes_max => Err(FrameError::TooLarge(size)),
+        size => Ok(rest.split_at_checked(size as usize)),
+    }
+}
+
+/// Identifies a request in its response: its key and its correlation number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Tag(pub u64);
+
+impl Tag {
+    fn new(key: u16, correlation: u32) -> Self {
+        Self(u64::from(key) << 32 | u64::from(correlation))
+    }
+
+    pub(crate) fn parts(self) -> (u16, u32) {
+        let [_, _, key @ .., a, b, c, d] = self.0.to_be_bytes();
+        (u16::from_be_bytes(key), u32::from_be_bytes([a, b, c, d]))
+    }
+}
+
+/// A frame from a client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the protocol's commands and their fields")]
+pub enum Command<'a> {
+    PeerProperties(Tag, Pairs<'a>),
+    SaslHandshake(Tag),
+    Authenticate {
+        tag: Tag,
+        mechanism: &'a [u8],
+        response: &'a [u8],
+    },
+    Tune {
+        frame_max: u32,
+        heartbeat_seconds: u32,
+    },
+    Open {
+        tag: Tag,
+        virtual_host: &'a [u8],
+    },
+    /// With the highest version of `Deliver` that the client reads.
+    Versions(Tag, u16),
+    Heartbeat,
+    Close(Tag),
+    Publish(Publishes<'a>),
+    /// A command for the shard.
+    Request(Tag, StreamAction<'a>),
+}
+
+/// The content of a `Publish` frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Publishes<'a> {
+    /// The publisher's number.
+    pub publisher: u8,
+    has_filters: bool,
+    entries: &'a [u8],
+}
+
+impl<'a> Publishes<'a> {
+    /// Appends all entries, or none if the frame is malformed.
+    pub fn read_into(&self, all: &mut Vec<StreamPublish<'a>>) -> Result<(), FrameError> {
+        let (mut reader, before) = (Reader::new(self.entries), all.len());
+        while !reader.is_empty() {
+            let publish = self
+                .read_one(&mut reader)
+                .inspect_err(|_| all.truncate(before))?;
+            all.push(publish);
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn read_one(&self, reader: &mut Reader<'a>) -> Result<StreamPublish<'a>, Truncated> {
+        Ok(StreamPublish {
+            id: reader.u64()?,
+            filter: if self.has_filters {
+                nullable_string(reader)?
+            } else {
+                None
+            },
+            entry: StreamEntry::read(reader)?,
+        })
+    }
+}
+
+impl<'a> Command<'a> {
+    /// Parses a frame without its size.
+    pub fn parse(frame: &'a [u8]) -> Result<Self, FrameError> {
+        let reader = &mut Reader::new(frame);
+        let (key, version) = (reader.u16()?, reader.u16()?);
+        if !(1..=key::version_max(key)).contains(&version) {
+            return Err(FrameError::Unknown(key, version));
+        }
+        let unanswered = |action| Self::Request(Tag::new(key, 0), action);
+        Ok(match key {
+            key::PUBLISH => {
+                // As in RabbitMQ, the entries fill the frame, whatever their count says.
+                let (publisher, _count) = (reader.u8()?, reader.u32()?);
+                Self::Publish(Publishes {
+                    publisher,
+                    has_filters: version == 2,
+                    entries: reader.rest(),
+                })
+            }
+            key::HEARTBEAT => Self::Heartbeat,
+            _ if key & !RESPONSE == key::TUNE => Self::Tune {
+                frame_max: reader.u32()?,
+                heartbeat_seconds: reader.u32()?,
+            },
+            key::CREDIT => {
+                let (subscription, credit) = (reader.u8()?, reader.u16()?);
+                Self::Request(
+                    Tag::new(key, subscription.into()),
+                    StreamAction::Credit {
+                        subscription,
+                        credit,
+                    },
+                )
+            }
+            key::STORE_OFFSET => unanswered(StreamAction::StoreOffset {
+                name: string(reader)?,
+                stream: string(reader)?,
+                offset: reader.u64()?,
+            }),
+            _ if key == RESPONSE | key::CONSUMER_UPDATE => {
+                let (correlation, _code) = (reader.u32()?, reader.u16()?);
+                unanswered(StreamAction::Updated {
+                    correlation,
+                    start: start(reader)?,
+                })
+            }
+            _ => Self::parse_request(Tag::new(key, reader.u32()?), reader)?,
+        })
+    }
+
+    fn parse_request(tag: Tag, reader: &mut Reader<'a>) -> Result<Self, FrameError> {
+        Ok(match tag.parts().0 {
+            key::PEER_PROPERTIES => Self::PeerProperties(tag, pairs(reader)?),
+            key::SASL_HANDSHAKE => Self::SaslHandshake(tag),
+            key::SASL_AUTHENTICATE => {
+                let mechanism = string(reader)?;
+                let size = usize::try_from(reader.i32()?).unwrap_or_default();
+                Self::Authenticate {
+                    tag,
+                    mechanism,
+                    response: reader.bytes(size)?,
+                }
+            }
+            key::OPEN => Self::Open {
+                tag,
+                virtual_host: string(reader)?,
+            },
+            key::CLOSE => Self::Close(tag),
+            key::COMMAND_VERSIONS => {
+                let all = list(reader, |reader| {
+                    Ok([reader.u16()?, reader.u16()?, reader.u16()?])
+                })?;
+                let deliver = all.iter().find(|[key, ..]| *key == key::DELIVER);
+                Self::Versions(tag, deliver.map_or(1, |[.., max]| *max))
+            }
+            key => Self::Request(tag, action(key, reader)?),
+        })
+    }
+}
+
+fn action<'a>(key: u16, reader: &mut Reader<'a>) -> Result<StreamAction<'a>, FrameError> {
+    Ok(match key {
+        key::DECLARE_PUBLISHER => StreamAction::DeclarePublisher {
+            publisher: reader.u8()?,
+            name: string(reader)?,
+            stream: string(reader)?,
+        },
+        key::DELETE_PUBLISHER => StreamAction::DeletePublisher {
+            publisher: reader.u8()?,
+        },
+        key::QUERY_SEQUENCE => StreamAction::QuerySequence {
+            name: string(reader)?,
+            stream: string(reader)?,
+        },
+        key::SUBSCRIBE => StreamAction::Subscribe {
+            subscription: reader.u8()?,
+            stream: string(reader)?,
+            start: start(reader)?.ok_or(FrameError::Malformed)?,
+            credit: reader.u16()?,
+            properties: pairs(reader)?,
+        },
+        key::UNSUBSCRIBE => StreamAction::Unsubscribe {
+            subscription: reader.u8()?,
+        },
+        key::QUERY_OFFSET => StreamAction::QueryOffset {
+            name: string(reader)?,
+            stream: string(reader)?,
+        },
+        key::RESOLVE_OFFSET => StreamAction::ResolveOffset {
+            stream: string(reader)?,
+            start: start(reader)?.ok_or(FrameError::Malformed)?,
+        },
+        key::STATS => StreamAction::Stats {
+            stream: string(reader)?,
+        },
+        key::METADATA => StreamAction::Metadata {
+            streams: list(reader, string)?,
+        },
+        key::CREATE => StreamAction::Create {
+            stream: string(reader)?,
+            arguments: pairs(reader)?,
+        },
+        key::DELETE => StreamAction::Delete {
+            stream: string(reader)?,
+        },
+        key::ROUTE => StreamAction::Route {
+            routing_key: string(reader)?,
+            super_stream: string(reader)?,
+        },
+        key::PARTITIONS => StreamAction::Partitions {
+            super_stream: string(reader)?,
+        },
+        key::CREATE_SUPER => StreamAction::CreateSuper {
+            name: string(reader)?,
+            partitions: list(reader, string)?,
+            binding_keys: list(reader, string)?,
+            arguments: pairs(reader)?,
+        },
+        key::DELETE_SUPER => StreamAction::DeleteSuper {
+            name: string(reader)?,
+        },
+        _ => return Err(FrameError::Unknown(key, 1)),
+    })
+}
+
+fn start(reader: &mut Reader<'_>) -> Result<Option<StartOffset>, FrameError> {
+    Ok(Some(match reader.u16()? {
+        0 => return Ok(None),
+        1 => StartOffset::First,
+        2 => StartOffset::Last,
+        3 => StartOffset::Next,
+        4 => StartOffset::Offset(reader.u64()?),
+        5 => StartOffset::Time(u64::try_from(reader.i64()?).unwrap_or_default()),
+        _ => return Err(FrameError::Malformed),
+    }))
+}
+
+/// A negative length means null.
+#[inline]
+fn nullable_string<'a>(reader: &mut Reader<'a>) -> Result<Option<&'a [u8]>, Truncated> {
+    let length = usize::try_from(reader.i16()?).ok();
+    length.map(|length| reader.bytes(length)).transpose()
+}
+
+fn string<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
+    nullable_string(reader).map(Option::unwrap_or_default)
+}
+
+/// Some clients omit an empty list at the end of a frame.
+fn list<'a, T>(
+    reader: &mut Reader<'a>,
+    item: impl Fn(&mut Reader<'a>) -> Result<T, Truncated>,
+) -> Result<Vec<T>, FrameError> {
+    let count = if reader.is_empty() { 0 } else { reader.u32()? };
+    if count > ITEMS_MAX {
+        return Err(FrameError::Malformed);
+    }
+    (0..count).map(|_| Ok(item(reader)?)).collect()
+}
+
+fn pairs<'a>(reader: &mut Reader<'a>) -> Result<Pairs<'a>, FrameError> {
+    list(reader, |reader| Ok((string(reader)?, string(reader)?)))
+}

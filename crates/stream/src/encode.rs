@@ -1,0 +1,285 @@
+//! Encodes what the server sends.
+
+use crc_fast::{CrcAlgorithm, checksum};
+use menzil_core::{Chunk, StreamError, StreamReply};
+use menzil_model::wire::Writer as _;
+
+use crate::code::Code;
+use crate::command::Tag;
+use crate::key::{self, RESPONSE};
+
+/// A frame that does not come from the shard.
+#[derive(Clone, Copy, Debug)]
+pub enum Outgoing<'a> {
+    /// A response that has only a code.
+    Code(Tag, Code),
+    /// The response to `PeerProperties` or `Open`.
+    Properties(Tag, &'a [(&'a str, &'a str)]),
+    /// The response to `SaslHandshake`.
+    Mechanisms(Tag, &'a [&'a str]),
+    /// The response to `ExchangeCommandVersions`.
+    Versions(Tag),
+    /// The server's limits.
+    Tune {
+        /// The largest frame.
+        frame_max: u32,
+        /// The heartbeat timeout.
+        heartbeat_seconds: u32,
+    },
+    /// The server closes the connection, for this reason.
+    Close(Code, &'a str),
+}
+
+impl Outgoing<'_> {
+    pub(crate) fn write(self, out: &mut Vec<u8>) {
+        match self {
+            Self::Code(tag, code) => response(out, tag, code, |_| {}),
+            Self::Properties(tag, pairs) => response(out, tag, Code::Ok, |out| {
+                list(out, pairs, |out, (key, value)| {
+                    string(out, key.as_bytes());
+                    string(out, value.as_bytes());
+                });
+            }),
+            Self::Mechanisms(tag, names) => response(out, tag, Code::Ok, |out| {
+                list(out, names, |out, name| string(out, name.as_bytes()));
+            }),
+            // In the order of their keys, because some clients find `Publish` by its position.
+            Self::Versions(tag) => response(out, tag, Code::Ok, |out| {
+                let keys: Vec<u16> = (1..=key::RESOLVE_OFFSET).collect();
+                list(out, &keys, |out, key| {
+                    for number in [*key, 1, key::version_max(*key)] {
+                        out.put_u16(number);
+                    }
+                });
+            }),
+            Self::Tune {
+                frame_max,
+                heartbeat_seconds,
+            } => frame(out, key::TUNE, 1, |out| {
+                out.put_u32(frame_max);
+                out.put_u32(heartbeat_seconds);
+            }),
+            Self::Close(code, reason) => write_close(out, code, reason),
+        }
+    }
+}
+
+fn write_close(out: &mut Vec<u8>, code: Code, reason: &str) {
+    frame(out, key::CLOSE, 1, |out| {
+        out.put_u32(1);
+        out.put_u16(code as u16);
+        string(out, reason.as_bytes());
+    });
+}
+
+/// `endpoint` is the host and port at which clients reach every stream.
+pub(crate) fn reply(
+    out: &mut Vec<u8>,
+    tag: Tag,
+    result: &Result<StreamReply, StreamError>,
+    endpoint: &(String, u16),
+) {
+    let (key, correlation) = tag.parts();
+    let code = result.as_ref().err().map_or(Code::Ok, Code::from);
+    let (mut number, mut streams, mut stats) = (0, &[][..], None);
+    match result {
+        Ok(StreamReply::Metadata(all)) => return metadata(out, correlation, all, endpoint),
+        Ok(StreamReply::Number(value)) => number = *value,
+        Ok(StreamReply::Streams(names)) => streams = names,
+        Ok(StreamReply::Stats(offsets)) => stats = Some(offsets.unwrap_or([u64::MAX; 3])),
+        Ok(StreamReply::Done) | Err(_) => {}
+    }
+    if key == key::CREDIT {
+        return frame(out, RESPONSE | key, 1, |out| {
+            out.put_u16(code as u16);
+            out.put_u8(u8::try_from(correlation).unwrap_or_default());
+        });
+    }
+    // A failed response has its fields too, with empty values.
+    response(out, tag, code, |out| match key {
+        key::QUERY_SEQUENCE | key::QUERY_OFFSET => out.put_u64(number),
+        key::RESOLVE_OFFSET => {
+            out.put_u16(OFFSET_TYPE);
+            out.put_u64(number);
+        }
+        key::ROUTE | key::PARTITIONS => {
+            list(out, streams, |out, name| string(out, name.as_bytes()));
+        }
+        key::STATS => statistics(out, stats),
+        _ => {}
+    });
+}
+
+const OFFSET_TYPE: u16 = 4;
+
+/// Those of an empty stream are -1.
+fn statistics(out: &mut Vec<u8>, offsets: Option<[u64; 3]>) {
+    let all = offsets.map(|[first, last_entry, last]| {
+        [
+            ("committed_chunk_id", last_entry),
+            ("committed_offset", last),
+            ("first_chunk_id", first),
+            ("last_chunk_id", last_entry),
+        ]
+    });
+    list(
+        out,
+        all.as_ref().map_or(&[][..], |all| all),
+        |out, (name, value)| {
+            string(out, name.as_bytes());
+            out.put_u64(*value);
+        },
+    );
+}
+
+fn metadata(
+    out: &mut Vec<u8>,
+    correlation: u32,
+    streams: &[(impl AsRef<[u8]>, Option<StreamError>)],
+    (host, port): &(String, u16),
+) {
+    frame(out, RESPONSE | key::METADATA, 1, |out| {
+        out.put_u32(correlation);
+        let has_broker = streams.iter().any(|(_, error)| error.is_none());
+        out.put_u32(has_broker.into());
+        if has_broker {
+            out.put_u16(0);
+            string(out, host.as_bytes());
+            out.put_u32((*port).into());
+        }
+        list(out, streams, |out, (name, error)| {
+            string(out, name.as_ref());
+            out.put_u16(error.as_ref().map_or(Code::Ok, Code::from) as u16);
+            // The leader's reference, and no replicas.
+            out.put_u16(if error.is_some() { u16::MAX } else { 0 });
+            out.put_u32(0);
+        });
+    });
+}
+
+/// No frame is longer than `frame_max`, which is at least 1 KiB.
+pub(crate) fn confirm(
+    out: &mut Vec<u8>,
+    publisher: u8,
+    ids: &[u64],
+    error: Option<Code>,
+    frame_max: u32,
+) {
+    let key = if error.is_some() {
+        key::PUBLISH_ERROR
+    } else {
+        key::PUBLISH_CONFIRM
+    };
+    for ids in ids.chunks((frame_max as usize / 11).max(1)) {
+        frame(out, key, 1, |out| {
+            out.put_u8(publisher);
+            list(out, ids, |out, id| {
+                out.put_u64(*id);
+                if let Some(code) = error {
+                    out.put_u16(code as u16);
+                }
+            });
+        });
+    }
+}
+
+/// With `committed`, the first offset of the newest committed entry, it is version 2.
+pub(crate) fn deliver(out: &mut Vec<u8>, chunk: &Chunk, committed: Option<u64>) {
+    const HEADER_BYTES: usize = 48;
+    frame(
+        out,
+        key::DELIVER,
+        1 + u16::from(committed.is_some()),
+        |out| {
+            out.put_u8(chunk.subscription);
+            let start = out.len() + if committed.is_some() { 8 } else { 0 } + HEADER_BYTES;
+            let mut header = Vec::with_capacity(start - out.len());
+            out.resize(start, 0);
+            let content = chunk.write(out);
+            let data = out.get(start..).unwrap_or_default();
+            if let Some(committed) = committed {
+                header.put_u64(committed.max(content.first_offset));
+            }
+            // The magic number and version, and the type of a chunk with messages.
+            header.put(&[0x50, 0]);
+            header.put_u16(u16::try_from(content.entries).unwrap_or(u16::MAX));
+            header.put_u32(u32::try_from(content.messages).unwrap_or(u32::MAX));
+            header.put_u64(chunk.time_ms);
+            // The epoch.
+            header.put_u64(1);
+            header.put_u64(content.first_offset);
+            header.put_u32(
+                u32::try_from(checksum(CrcAlgorithm::Crc32IsoHdlc, data)).unwrap_or_default(),
+            );
+            header.put_u32(count(data.len()));
+            // No trailer and no Bloom filter.
+            header.put_u64(0);
+            if let Some(place) = out.get_mut(start - header.len()..start) {
+                place.copy_from_slice(&header);
+            }
+        },
+    );
+}
+
+pub(crate) fn consumer_update(
+    out: &mut Vec<u8>,
+    correlation: u32,
+    subscription: u8,
+    is_active: bool,
+) {
+    frame(out, key::CONSUMER_UPDATE, 1, |out| {
+        out.put_u32(correlation);
+        out.put(&[subscription, is_active.into()]);
+    });
+}
+
+pub(crate) fn metadata_update(out: &mut Vec<u8>, stream: &[u8]) {
+    frame(out, key::METADATA_UPDATE, 1, |out| {
+        out.put_u16(Code::StreamNotAvailable as u16);
+        string(out, stream);
+    });
+}
+
+pub(crate) fn heartbeat(out: &mut Vec<u8>) {
+    frame(out, key::HEARTBEAT, 1, |_| {});
+}
+
+fn response(out: &mut Vec<u8>, tag: Tag, code: Code, fields: impl FnOnce(&mut Vec<u8>)) {
+    let (key, correlation) = tag.parts();
+    frame(out, RESPONSE | key, 1, |out| {
+        out.put_u32(correlation);
+        out.put_u16(code as u16);
+        fields(out);
+    });
+}
+
+fn frame(out: &mut Vec<u8>, key: u16, version: u16, content: impl FnOnce(&mut Vec<u8>)) {
+    let start = out.len();
+    out.put_u32(0);
+    out.put_u16(key);
+    out.put_u16(version);
+    content(out);
+    let size = count(out.len() - start - 4);
+    if let Some(place) = out.get_mut(start..start + 4) {
+        place.copy_from_slice(&size.to_be_bytes());
+    }
+}
+
+fn list<T>(out: &mut Vec<u8>, items: &[T], write: impl Fn(&mut Vec<u8>, &T)) {
+    out.put_u32(count(items.len()));
+    for item in items {
+        write(out, item);
+    }
+}
+
+fn string(out: &mut Vec<u8>, text: &[u8]) {
+    let length = i16::try_from(text.len())
+        .unwrap_or(i16::MAX)
+        .cast_unsigned();
+    out.put_u16(length);
+    out.put(text.get(..length.into()).unwrap_or(text));
+}
+
+fn count(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
