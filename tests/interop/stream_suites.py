@@ -63,7 +63,8 @@ def run_rust() -> dict[str, Outcome]:
     results = {}
     for program in [one["executable"] for one in messages if one.get("target", {}).get("kind") == ["test"]]:
         for test in re.findall(r"^(\S+): test$", subprocess.check_output([program, "--list"], text=True), re.M):
-            done = subprocess.run(["timeout", "60", program, "--exact", test], cwd=folder, capture_output=True, text=True)
+            done = subprocess.run(["timeout", "60", program, "--exact", test], cwd=folder, capture_output=True,
+                                  text=True)
             outcome = "failed" if done.returncode else "passed" if " 1 passed" in done.stdout else "skipped"
             results[f"{Path(program).name.rpartition('-')[0]}::{test}"] = Outcome(outcome, detail=done.stdout)
     return results

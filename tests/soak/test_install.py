@@ -16,8 +16,8 @@ import install
 ROOT = Path(__file__).resolve().parents[2]
 # Not target/, whose binary the other tests are using.
 BUILD = os.environ | {"CARGO_TARGET_DIR": str(ROOT / "target" / "install")}
-NAMES = ["mosquitto", "rabbitmq-diagnostics", "rabbitmq-plugins", "rabbitmq-queues", "rabbitmq-server", "rabbitmq-streams",
-         "rabbitmq-upgrade", "rabbitmqctl"]
+NAMES = ["mosquitto", "rabbitmq-diagnostics", "rabbitmq-plugins", "rabbitmq-queues", "rabbitmq-server",
+         "rabbitmq-streams", "rabbitmq-upgrade", "rabbitmqctl"]
 
 
 @contextlib.contextmanager

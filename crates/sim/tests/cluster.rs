@@ -16,6 +16,7 @@ fn hold(seeds: [u64; 2]) {
         "messages confirmed",
         "stream messages confirmed",
         "stream chunks read",
+        "stream records regrouped",
         "faults and changes",
         "snapshots",
         "checkpoints",

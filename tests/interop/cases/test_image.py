@@ -36,7 +36,8 @@ def test_commands_of_menzil_and_other_programs(container):
     assert one.run("sh", "-c", 'echo "$0" "$(id -u)"', "two  words") == "two  words 10001\n"
     assert one.run("bash", input="echo $((1 + 1))") == "2\n"
     assert "unrecognized subcommand" in one.run("sever", code=2)
-    for name in "rabbitmqctl", "rabbitmq-diagnostics", "rabbitmq-plugins", "rabbitmq-queues", "rabbitmq-streams", "rabbitmq-upgrade":
+    for name in ("rabbitmqctl", "rabbitmq-diagnostics", "rabbitmq-plugins", "rabbitmq-queues", "rabbitmq-streams",
+                 "rabbitmq-upgrade"):
         assert one.run("readlink", "-f", f"/usr/local/bin/{name}") == "/usr/local/bin/menzil\n"
 
 

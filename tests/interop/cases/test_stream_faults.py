@@ -64,7 +64,8 @@ class Load:
             running = [pool.submit(self.publish), pool.submit(self.read)]
             is_running = all(self.steps.acquire(timeout=60) for _ in range(steps))
             kill()
-        assert all(isinstance(one.exception(), ConnectionError) for one in running), [one.exception() for one in running]
+        ends = [one.exception() for one in running]
+        assert all(isinstance(end, ConnectionError) for end in ends), ends
         assert is_running
 
     def check(self):
@@ -167,7 +168,8 @@ def test_a_backup_holds_streams_with_their_names(node, tmp_path, request):
 
 
 def test_tls_the_advertised_address_and_metrics(node, pki):
-    own = node(**pki.settings, stream_tls="127.0.0.1:0", stream_advertised_host="balancer", stream_advertised_tls_port=443)
+    own = node(**pki.settings, stream_tls="127.0.0.1:0", stream_advertised_host="balancer",
+               stream_advertised_tls_port=443)
     client = publisher(dial(own, "stream-tls", pki.context()))
     assert string("advertised_host") + string("balancer") in client.opened
     assert string("balancer") + (443).to_bytes(4) in client.call(rawstream.METADATA, strings(["s"]))
@@ -189,3 +191,20 @@ def test_the_default_port_yields_and_a_chosen_one_does_not(node, tmp_path):
         del own.ports["stream"]
         own.start()
     assert any("starting without the stream listener" in own.logged() for own in both)
+
+
+def test_a_slow_stream_is_regrouped_without_a_trace_for_readers(node):
+    own = node(index_page_entries=50)
+    client, reader = publisher(own.place("stream")), Client.open(own.place("stream"))
+    reader.subscribe("s")
+    conn, times = own.amqp(), []
+    for offset, body in enumerate(numbered(200)):
+        put(conn, "s", body) if offset % 2 else client.publish([body])
+        times.append(reader.chunk().time_ms)
+    assert status(own.api(), "s")["next_offset"] == own.api().get("queues/%2F/s")["messages"] == 200
+    own.kill9()
+    assert menzil("journal", "dump", own.data).stdout.count("regrouped") >= 2
+    own.start()
+    client = Client.open(own.place("stream"))
+    assert client.read_all("s") == in_place(200)
+    assert [client.resolve("s", rawstream.at_time(time)) for time in times] == [times.index(time) for time in times]

@@ -1,4 +1,4 @@
-"""rstream on localhost: deduplication, compression, filters, stored offsets and a super stream with one active consumer."""
+"""rstream on localhost: deduplication, compression, filters, stored offsets and a super stream."""
 
 import asyncio
 from typing import Any
@@ -36,7 +36,7 @@ async def main() -> None:
         for number in 0, 1, 2, 1, 2, 3:
             await producer.send_wait("plain", message(number), publisher_name="once")
     async with rstream.Producer(**LOGIN) as producer:
-        await producer.send_sub_entry("plain", [message(number) for number in range(4, 10)], rstream.CompressionType.Gzip)
+        await producer.send_sub_entry("plain", list(map(message, range(4, 10))), rstream.CompressionType.Gzip)
         assert await read(rstream.Consumer(**LOGIN), 10, "plain") == list(range(10))
     async with rstream.Consumer(**LOGIN) as consumer:
         await consumer.store_offset("plain", "audit", 7)
@@ -49,8 +49,9 @@ async def main() -> None:
     wanted = rstream.FilterConfiguration(["1"], lambda _: True)
     assert await read(rstream.Consumer(**LOGIN), 3, "filtered", filter_input=wanted) == [1, 4, 7]
 
+    partitions = rstream.SuperStreamCreationOption(3)
     async with rstream.SuperStreamProducer(**LOGIN, super_stream="super", routing_extractor=key_of,
-                                           super_stream_creation_option=rstream.SuperStreamCreationOption(3)) as producer:
+                                           super_stream_creation_option=partitions) as producer:
         for number in range(30):
             await producer.send(message(number))
         group = {"single-active-consumer": "true", "name": "group", "super-stream": "super"}

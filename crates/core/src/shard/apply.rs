@@ -210,7 +210,7 @@ impl Shard {
                 queue.remember(Seen { key, at, index }, entry.durable);
             }
             if queue.stream.is_some() {
-                self.apply_appended(entry.queue, item, message.as_ref());
+                self.apply_appended(entry.queue, item, message.as_ref(), last == 0);
                 continue;
             }
             queue.note_place(entry.sequence);

@@ -12,6 +12,7 @@ mod cursor;
 mod messages;
 mod reader;
 mod state;
+mod tail;
 mod view;
 
 pub use api::{Pairs, StartOffset, StreamAction, StreamError, StreamOutput, StreamReply};
@@ -26,4 +27,5 @@ pub use messages::StreamMessages;
 pub(crate) use messages::with_offset;
 pub(crate) use reader::{Activity, Filter, Progress, Reader, Role, Streams, Subscription};
 pub(crate) use state::{NAMES_MAX, Stream};
+pub(crate) use tail::Tails;
 pub use view::{PublisherView, ReaderKind, ReaderView, StreamRun, StreamSummary, StreamView};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_model::{ConnectionId, Map, Message, Name, Properties, QueueId, Table, Value};
 
-use super::{Batch, Client, Cursor, StartOffset, StreamMessages};
+use super::{Batch, Client, Cursor, StartOffset, StreamMessages, Tails};
 use crate::delivery::{ConsumerId, Taker};
 use crate::memory::RUN_BYTES_MAX;
 
@@ -21,6 +21,7 @@ pub(crate) struct Streams {
     pub(crate) unfinished: BTreeSet<QueueId>,
     /// The connections of the stream protocol.
     pub(crate) clients: BTreeMap<ConnectionId, Client>,
+    pub(crate) tails: Tails,
 }
 
 impl Streams {
@@ -48,6 +49,7 @@ impl Streams {
     }
 
     pub(crate) fn remove_all(&mut self, stream: QueueId) {
+        self.tails.forget(stream);
         let readers = self.readers.remove(&stream).unwrap_or_default();
         self.reader_count -= readers.len() as u64;
     }

@@ -33,6 +33,7 @@ impl Stream {
             }
             StreamChange::Publisher { name, last } => set(&mut self.publishers, name, last),
             StreamChange::Consumer { name, offset } => set(&mut self.consumers, name, offset),
+            StreamChange::Regrouped { .. } => {}
         }
     }
 

@@ -168,6 +168,7 @@ fn stream_change(change: &StreamChange) -> String {
         StreamChange::Offsets { first, last_entry } => {
             format!("first={first} last-entry={last_entry}")
         }
+        StreamChange::Regrouped { from } => format!("regrouped from={from}"),
         StreamChange::Publisher { name, last } => {
             format!(
                 "publisher={} id={}",

@@ -440,6 +440,18 @@ fn published_in(record: &[u8], part: u32) -> Result<(Arc<Message>, Extent), Fact
     Ok((published.message.ok_or(missing)?, published.extent))
 }
 
+/// What [`read_without_chunks`] would read for each part of a record, with one pass over it.
+pub fn read_parts(record: &[u8]) -> Result<Vec<Option<Arc<Message>>>, FactError> {
+    let message = |fact: &Fact| {
+        let Fact::Published(published) = fact else {
+            return None;
+        };
+        published.message.clone()
+    };
+    let fact = Fact::decode(record, Content::Keep)?;
+    Ok(fact.parts().iter().map(message).collect())
+}
+
 /// The message that [`read_message`] would read. A body that is in chunks is left out.
 pub fn read_without_chunks(record: &[u8], part: u32) -> Result<Arc<Message>, FactError> {
     Ok(published_in(record, part)?.0)

@@ -31,7 +31,8 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 pub use decode::{
-    FactError, read_chunk, read_message, read_routing_key, read_short_message, read_without_chunks,
+    FactError, read_chunk, read_message, read_parts, read_routing_key, read_short_message,
+    read_without_chunks,
 };
 pub use keyed::{Keys, MessageKey, SeenKey};
 pub use packed::{Packed, PackedEntries, PackedSummary, StoredEntry};

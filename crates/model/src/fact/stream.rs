@@ -28,6 +28,11 @@ pub enum StreamChange {
         /// The last offset that it has processed.
         offset: Option<u64>,
     },
+    /// The newest entries are removed, and the rest of this record has them again.
+    Regrouped {
+        /// The first offset of the oldest of them.
+        from: u64,
+    },
 }
 
 /// The last message of a named publisher.
@@ -42,6 +47,7 @@ pub struct LastPublish {
 const OFFSETS: u8 = 1;
 const PUBLISHER: u8 = 2;
 const CONSUMER: u8 = 3;
+const REGROUPED: u8 = 4;
 
 impl StreamChange {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
@@ -68,6 +74,10 @@ impl StreamChange {
                     out.put_varint(*offset);
                 }
             }
+            Self::Regrouped { from } => {
+                out.put_u8(REGROUPED);
+                out.put_varint(*from);
+            }
         }
     }
 
@@ -93,6 +103,9 @@ impl StreamChange {
                     0 => None,
                     _ => Some(reader.varint()?),
                 },
+            },
+            REGROUPED => Self::Regrouped {
+                from: reader.varint()?,
             },
             _ => return Err(FactError::Invalid("stream change")),
         })

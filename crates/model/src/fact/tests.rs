@@ -494,6 +494,7 @@ fn stream_facts() -> impl Iterator<Item = Fact> {
         offset: 300,
     };
     let changes = [
+        StreamChange::Regrouped { from: 300 },
         StreamChange::Offsets {
             first: 7,
             last_entry: 200,

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use menzil_base::log;
 use menzil_core::{Command, Effect, Wanted};
-use menzil_model::fact::{read_chunk, read_message, read_short_message};
+use menzil_model::fact::{Origin, read_chunk, read_message, read_parts, read_short_message};
 use menzil_model::{Message, Position, QueueId, Sequence, ShardId};
 use parking_lot::{Condvar, Mutex};
 
@@ -385,8 +385,20 @@ fn read_any((node, marks): Source<'_>, fetch: &Fetch) -> Read {
     };
     let mut messages = Vec::with_capacity(fetch.wanted.len());
     let mut unread = Vec::new();
+    // The record that was decoded last, and its messages.
+    let (mut decoded, mut parts) = (0, Vec::new());
     for wanted in &fetch.wanted {
-        let message = match message_of((node, marks), fetch, wanted, record) {
+        let Origin { index, part } = wanted.origin;
+        let is_inline = wanted.chunks.count == 0;
+        if is_inline && index != decoded {
+            let all = record(index)
+                .ok()
+                .and_then(|record| read_parts(record).ok());
+            (decoded, parts) = (index, all.unwrap_or_default());
+        }
+        let known = parts.get(part as usize).filter(|_| is_inline).cloned();
+        let read = || message_of((node, marks), fetch, wanted, record);
+        let message = match known.flatten().map_or_else(read, Ok) {
             Ok(message) => Some(message),
             Err(why) => {
                 unread.push((wanted.origin.index, why));

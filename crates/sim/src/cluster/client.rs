@@ -162,7 +162,14 @@ impl Client {
             let is_early = turn.env.bug == Some(Bug::EarlyStream);
             let is_due = |(after, effect): &mut (u64, Effect)| {
                 *after <= driver.leadership.committed()
-                    || is_early && matches!(effect, Effect::Stream { output: StreamOutput::Confirm { .. }, .. })
+                    || is_early
+                        && matches!(
+                            effect,
+                            Effect::Stream {
+                                output: StreamOutput::Confirm { .. },
+                                ..
+                            }
+                        )
                     || is_planted && host.engine.locate(self.group, *after).is_some()
             };
             let mut bytes = 0;
@@ -182,6 +189,8 @@ impl Client {
             }
             if !turn.inputs.is_empty() {
                 driver.batch(now_ms, turn.inputs);
+                let regrouped = std::mem::take(&mut driver.regrouped);
+                turn.env.report.note("stream records regrouped", regrouped);
             }
         }
         let closes = turn.closes;

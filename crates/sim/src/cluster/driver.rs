@@ -24,6 +24,8 @@ pub(super) struct Driver {
     bug: Option<Bug>,
     /// With [`Bug::StaleFacts`]: the encoded facts, by index.
     pub(super) facts: Vec<(u64, Vec<u8>)>,
+    /// Records with regrouped entries of a stream that are not in the report yet.
+    pub(super) regrouped: u64,
 }
 
 pub(super) enum Input {
@@ -42,6 +44,7 @@ struct GroupLog<'a> {
     journal: &'a Journal<NodeDisk>,
     bug: Option<Bug>,
     facts: &'a mut Vec<(u64, Vec<u8>)>,
+    regrouped: &'a mut u64,
 }
 
 impl Driver {
@@ -62,6 +65,7 @@ impl Driver {
             queued: vec![Input::Start],
             bug,
             facts: Vec::new(),
+            regrouped: 0,
         }
     }
 
@@ -79,6 +83,7 @@ impl Driver {
             journal: &self.journal,
             bug: self.bug,
             facts: &mut self.facts,
+            regrouped: &mut self.regrouped,
         };
         for input in self.queued.drain(..).chain(inputs) {
             match input {
@@ -137,6 +142,7 @@ impl<'a> GroupLog<'a> {
 impl Log for GroupLog<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
         let index = self.proposal().append(fact, references);
+        *self.regrouped += u64::from(matches!(fact.parts(), [Fact::Stream { .. }, _, ..]));
         match (self.bug, fact) {
             (Some(Bug::SplitBatch), Fact::Chunk(_)) => self.proposal = None,
             (Some(Bug::StaleFacts), Fact::Published(one)) if one.extent.chunks.count == 0 => {

@@ -56,7 +56,9 @@ impl Fault {
     fn any(bug: Option<Bug>, prng: &mut Prng) -> Self {
         match bug {
             None => WEIGHTS[prng.weighted(&WEIGHTS.map(|one| one.1))].0,
-            Some(Bug::OldConfirm | Bug::StaleFacts | Bug::NoBarrier) => Self::Isolation,
+            Some(Bug::OldConfirm | Bug::EarlyStream | Bug::StaleFacts | Bug::NoBarrier) => {
+                Self::Isolation
+            }
             Some(Bug::EarlyRelease) => Self::PowerCutAfterCheckpoint,
             Some(Bug::SplitBatch | Bug::DropDamaged) => Self::ClockChange,
             Some(Bug::NoTombstone) => {

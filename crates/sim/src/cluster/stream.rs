@@ -182,7 +182,7 @@ impl Role for StreamClient {
 
     fn act(&mut self, turn: &mut Turn<'_>) {
         let is_recovering = turn.env.is_recovering;
-        if self.position > self.truncated.1 && (is_recovering || turn.env.prng.one_in(40)) {
+        if self.position > self.truncated.1 && (is_recovering || turn.env.prng.one_in(100)) {
             self.truncated = (self.position, self.position);
             send(turn, Request::Truncate(self.position));
         }
@@ -196,9 +196,11 @@ impl Role for StreamClient {
             entry.put_long_string(&both.map(u64::to_be_bytes).concat());
             (number + 1, entry)
         });
-        let request = Request::Publish(entries.collect());
+        let entries: Vec<_> = entries.collect();
         self.sent += count;
-        send(turn, request);
+        for frame in entries.chunks(turn.env.prng.pick(&[1, 1, 100])) {
+            send(turn, Request::Publish(frame.to_vec()));
+        }
     }
 
     fn is_done(&self) -> bool {

@@ -82,6 +82,9 @@ impl Shard {
         {
             let wanted =
                 (reader.cursor).ask(&queue.index, queue.end_offset(), self.stream_run_bytes());
+            if let Some(last) = wanted.last() {
+                self.streams.tails.note_read(source.id, last.sequence.0);
+            }
             self.fetch(cx, source.id, wanted);
         }
         reader.cursor.shrink();

@@ -10,11 +10,12 @@ mod view;
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Range, Ranges, StreamChange, Why};
+use menzil_model::fact::{Entry, Published, Range, Ranges, StreamChange, Why};
 use menzil_model::{Fact, Message, Name, QueueId, Sequence};
 
 use super::Shard;
 use crate::api::{Context, Effects, Log, Warning};
+use crate::memory::Counted;
 use crate::queue::{Item, Queue};
 use crate::stream::{NAMES_MAX, StartOffset, Stream};
 
@@ -42,12 +43,17 @@ impl Shard {
         id: QueueId,
         item: Item,
         message: Option<&Arc<Message>>,
+        is_only_target: bool,
     ) {
         let run_bytes = self.stream_run_bytes();
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
         };
         let start = queue.end_offset();
+        if item.sequence.0 <= start {
+            // It was regrouped.
+            return queue.index.insert(item, None, 0);
+        }
         if let Some(stream) = &mut queue.stream {
             stream.last_entry = start.min(item.sequence.0.saturating_sub(1));
             stream.index = stream.index.max(item.origin.index);
@@ -55,6 +61,7 @@ impl Shard {
         queue.note_place(item.sequence);
         queue.counters.entered += item.sequence.0.saturating_sub(start);
         queue.index.insert(item, None, 0);
+        (self.streams.tails).add(id, start, item, message.filter(|_| is_only_target));
         if let Some((message, readers)) = message.zip(self.streams.readers.get_mut(&id)) {
             for reader in readers.values_mut().filter(|reader| reader.is_active()) {
                 reader.cursor.offer(start, &item, message, run_bytes);
@@ -63,9 +70,47 @@ impl Shard {
     }
 
     pub(super) fn apply_stream_change(&mut self, index: u64, id: QueueId, change: StreamChange) {
-        if let Some(stream) = self.queues.get_mut(&id).and_then(|one| one.stream.as_mut()) {
+        let Some(queue) = self.queues.get_mut(&id) else {
+            return;
+        };
+        if let StreamChange::Regrouped { from } = change {
+            let (first, last) = (Sequence(from.saturating_add(1)), Sequence(u64::MAX));
+            let (count, releases) = (0, &mut self.releases);
+            let gone = &mut Counted { count, releases };
+            queue.index.remove_ranges(&[Range { first, last }], gone);
+        }
+        if let Some(stream) = &mut queue.stream {
             stream.apply(index, change);
         }
+    }
+
+    /// Writes the newest entries again as one record, if a replay would read each on its own.
+    fn regroup(&mut self, cx: &mut Context<'_>, id: QueueId) -> Option<u64> {
+        let tail = self.streams.tails.take_scattered(id)?;
+        let (queue, stream) = self.stream(id)?;
+        let sizes = tail.entries.iter().map(|(item, _)| item.content_cost());
+        let bytes = sizes.sum();
+        let is_intact = tail.start >= stream.first && tail.end() == queue.end_offset();
+        (is_intact && cx.log.may_grow(bytes) && cx.log.has_room_for_record(bytes)).then_some(())?;
+        let change = StreamChange::Regrouped { from: tail.start };
+        let again = tail.entries.into_iter().map(|(item, message)| {
+            let entry = Entry {
+                queue: id,
+                sequence: item.sequence,
+                expires_at: item.expires_at,
+                durable: true,
+            };
+            Fact::Published(Published {
+                extent: item.extent,
+                message: Some(message),
+                entries: [entry].into_iter().collect(),
+                keys: None,
+            })
+        });
+        let facts = [Fact::Stream { queue: id, change }]
+            .into_iter()
+            .chain(again);
+        Some(self.record(cx, Fact::Group(facts.collect()), true))
     }
 
     fn stream_run_bytes(&self) -> u64 {
@@ -93,6 +138,7 @@ impl Shard {
     /// At the end of a turn in which the stream was touched.
     pub(super) fn settle_stream(&mut self, cx: &mut Context<'_>, id: QueueId) {
         self.serve_readers(cx, id);
+        self.regroup(cx, id);
         let is_over = self
             .queues
             .get(&id)
