@@ -163,7 +163,7 @@ test('a stream shows its lag, and its messages by offset and time', async ({ pag
   await expect(page.getByRole('row', { name: /slow/ }).getByRole('cell').last()).toHaveText('50');
   await expect(page.getByRole('button', { name: 'Purge' })).toHaveCount(0);
   await expectAccessible(page);
-  await open('#/queues/%2F/events?tab=messages');
+  await page.getByRole('link', { name: 'Messages', exact: true }).click();
   await page.getByRole('link', { name: 'Next' }).click();
   await expect(names(page).first()).toHaveText('25');
   await page.getByLabel('From offset').fill('57');
