@@ -189,7 +189,10 @@ fn replay(options: &Options, name: &str) -> Result<Row, BenchError> {
     let meter = Meter::of(options.pid, None)?;
     let subscribe = Frame::request(key::SUBSCRIBE).bytes(&[0]).text(name);
     let from_first = subscribe.bytes(&[0, 1]).bytes(&CREDIT.to_be_bytes());
-    client.call(from_first.bytes(&[0; 4]), "Subscribe")?;
+    client.call(
+        from_first.bytes(&[0; 4]),
+        "Subscribe (the stream must exist)",
+    )?;
     let mut received = 0;
     while received < options.messages {
         let (key::DELIVER, content) = client.next("messages")? else {

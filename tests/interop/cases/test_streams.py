@@ -89,6 +89,28 @@ def test_a_named_consumer_resumes_before_its_first_unacknowledged_message(conn, 
     assert take(conn, consume(conn, stream, consumer_name="audit"), 2) == in_place(8, 10)
 
 
+@pytest.mark.parametrize("before", [0, 3])
+def test_a_named_consumer_that_acknowledged_nothing_resumes_at_its_start(conn, connect, api, stream, before):
+    put(conn, stream, *numbered(before))
+    channel = consume(conn, stream, consumer_name="audit")
+    put(conn, stream, *numbered(before, 5))
+    take(conn, channel, 1, ack=False)
+    conn.close()
+    conn = connect()
+    assert take(conn, consume(conn, stream, consumer_name="audit"), 5 - before) == in_place(before, 5)
+    assert api.request("PUT", f"queues/%2F/{stream}/stream/offsets/audit", {"offset": 5}).status == 400
+
+
+def test_truncation_also_removes_what_a_consumer_has_read_ahead(client, conn, api, stream):
+    client.publish(numbered(10))
+    client.publish(numbered(10, 20))
+    channel = consume(conn, stream, "first", prefetch=1)
+    take(conn, channel, 1, ack=False)
+    api.post(f"queues/%2F/{stream}/stream/truncate", {"before": 15})
+    conn.send(channel, "basic.ack", delivery_tag=1)
+    assert take(conn, channel, 5) == in_place(15, 20)
+
+
 def test_a_message_for_streams_and_queues_is_written_once(conn, api, clients, name):
     def written():
         command = [os.environ["INTEROP_BINARY"], "stats", "--json", "--data-dir", os.environ["INTEROP_DATA"]]

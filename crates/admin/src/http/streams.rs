@@ -254,6 +254,13 @@ async fn store(change: &Change, name: &Short, consumer: Name, offset: Option<u64
                 "the stream has no offset for consumer '{consumer}'"
             )));
         }
+        let end = shard.view_queue(name.as_bytes()).and_then(|one| one.stream);
+        let end = end.map_or(0, |one| one.next_offset);
+        if offset.is_some_and(|offset| offset >= end) {
+            return Err(ApiError::bad_request(format_args!(
+                "offset: it must be below the stream's next offset, {end}"
+            )));
+        }
         let is_stored = batch.store_offset(id, consumer, offset, touched);
         is_stored
             .then_some(())

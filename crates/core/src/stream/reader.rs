@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_model::{ConnectionId, Map, Message, Name, Properties, QueueId, Table, Value};
 
-use super::{Batch, Client, Cursor, StartOffset, StreamMessages, Tails};
+use super::{BEFORE_FIRST, Batch, Client, Cursor, StartOffset, StreamMessages, Tails};
 use crate::delivery::{ConsumerId, Taker};
 use crate::memory::RUN_BYTES_MAX;
 
@@ -85,6 +85,16 @@ pub(crate) enum Role {
 }
 
 impl Reader {
+    /// Omits the messages before an offset, also those that it has read ahead.
+    pub(crate) fn skip_to(&mut self, offset: u64) {
+        if self.cursor.next < offset {
+            self.cursor.next = offset;
+            if let Role::Consumer { messages, .. } = &mut self.role {
+                *messages = None;
+            }
+        }
+    }
+
     pub(crate) fn is_active(&self) -> bool {
         match &self.role {
             Role::Consumer { taker, .. } => taker.is_some(),
@@ -118,11 +128,16 @@ pub(crate) struct Progress {
     pub(crate) resumes_at: u64,
     /// It has settled deliveries since then.
     pub(crate) has_changed: bool,
+    /// Its name has no stored offset yet. Its start is stored, or `next` would skip on its return.
+    pub(crate) is_new: bool,
 }
 
 impl Progress {
     /// The offset to store, if all messages up to a later one are now processed.
     pub(crate) fn advance(&mut self, next: u64) -> Option<u64> {
+        if std::mem::take(&mut self.is_new) {
+            return Some(self.resumes_at.checked_sub(1).unwrap_or(BEFORE_FIRST));
+        }
         std::mem::take(&mut self.has_changed).then_some(())?;
         let open = self
             .unsettled

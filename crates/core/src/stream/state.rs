@@ -8,6 +8,9 @@ use menzil_model::fact::{LastPublish, StreamChange};
 /// Named publishers, and named consumers, that one stream remembers.
 pub(crate) const NAMES_MAX: usize = 10_000;
 
+/// The stored offset of a consumer that resumes at offset 0. It is not shown to clients.
+pub(crate) const BEFORE_FIRST: u64 = u64::MAX;
+
 /// See the module.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stream {

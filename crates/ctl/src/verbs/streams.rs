@@ -45,7 +45,7 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "OFFSET")]
         before: u64,
     },
-    /// Change the stored offset of a named consumer
+    /// Set the stored offset of a named consumer, which should not be connected
     ResetOffset {
         /// The stream
         #[arg(long)]
@@ -53,10 +53,10 @@ pub(crate) enum Verb {
         /// The consumer's name
         #[arg(long, value_name = "NAME")]
         reference: String,
-        /// The last offset that counts as processed
+        /// The last offset that counts as processed; the consumer resumes after it
         #[arg(long, value_name = "OFFSET", default_value_t = 0)]
         to: u64,
-        /// Remove the stored offset instead
+        /// Remove the stored offset, so that the consumer starts where it asks to
         #[arg(long, conflicts_with = "to")]
         delete: bool,
     },

@@ -331,7 +331,8 @@ impl<'a> Arguments<'a> {
     /// The sizes of segments, filters and clusters are checked and have no effect.
     fn read_stream(&self, asked: &mut Asked) -> Result<(), Refusal> {
         let age = |text: &[u8]| milliseconds_of(text).filter(|age| *age > 0);
-        asked.age_max = self.one_of("x-max-age", age, "invalid_max_age")?;
+        let why = "invalid_max_age (use an interval such as 7D; units s m h D M Y)";
+        asked.age_max = self.one_of("x-max-age", age, why)?;
         self.bounded(
             "x-stream-max-segment-size-bytes",
             0,

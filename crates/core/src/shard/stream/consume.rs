@@ -44,7 +44,7 @@ impl Shard {
             .and_then(|name| stream.consumers.get(name));
         let next = stored.map_or_else(
             || self.resolve(id, arguments.start),
-            |last| last.saturating_add(1),
+            |last| last.wrapping_add(1),
         );
         let progress = arguments.name.map(|name| Progress {
             name,
@@ -52,6 +52,7 @@ impl Shard {
             requeued: None,
             resumes_at: next,
             has_changed: false,
+            is_new: stored.is_none(),
         });
         let reader = Reader {
             cursor: Cursor::new(next, queue.end_offset()),

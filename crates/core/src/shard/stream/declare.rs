@@ -49,7 +49,7 @@ impl Shard {
     ) -> Result<(), StreamError> {
         if partitions.len() != binding_keys.len() || partitions.len() > PARTITIONS_MAX {
             return Err(StreamError::Invalid(
-                "a super stream needs one binding key for each of at most 1000 partitions",
+                "a super stream has at most 1000 partitions, each with one binding key",
             ));
         }
         if partitions.iter().collect::<Set<_>>().len() < partitions.len() {

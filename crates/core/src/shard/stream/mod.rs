@@ -185,6 +185,8 @@ impl Shard {
         if count > 0 {
             let mut cx = Context { now, log, effects };
             self.record(&mut cx, dropped(id, Sequence(before), Why::Purged), true);
+            let readers = self.streams.readers.get_mut(&id).into_iter().flatten();
+            readers.for_each(|(_, reader)| reader.skip_to(before));
             self.touch(id);
             self.settle_down(&mut cx);
         }
@@ -214,7 +216,10 @@ impl Shard {
             return false;
         }
         if current.is_none() && stream.consumers.len() >= NAMES_MAX {
-            let oldest = stream.consumers.iter().min_by_key(|(_, offset)| **offset);
+            let oldest = stream
+                .consumers
+                .iter()
+                .min_by_key(|(_, offset)| offset.wrapping_add(1));
             if let Some(name) = oldest.map(|(name, _)| name.clone()) {
                 self.warn_of_forgotten(id, &name);
                 self.record_change(log, id, StreamChange::Consumer { name, offset: None });

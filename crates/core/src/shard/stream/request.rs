@@ -6,7 +6,7 @@ use menzil_model::{ConnectionId, Name, QueueId};
 use super::Shard;
 use crate::api::Right::{self, Configure, Read, Write};
 use crate::api::{Context, Effects, Log, Subject};
-use crate::stream::{Client, StreamAction, StreamError, StreamOutput, StreamReply};
+use crate::stream::{BEFORE_FIRST, Client, StreamAction, StreamError, StreamOutput, StreamReply};
 
 /// Says whether the user has a permission; `None` while that is being looked up.
 type May<'a> = &'a mut dyn FnMut(Subject<'_>) -> Option<bool>;
@@ -147,6 +147,7 @@ impl Shard {
             }
             StreamAction::QueryOffset { name, stream } => {
                 let offset = state(stream)?.1.consumers.get(&reference(name)?);
+                let offset = offset.filter(|offset| **offset != BEFORE_FIRST);
                 return Ok(StreamReply::Number(*offset.ok_or(StreamError::NoOffset)?));
             }
             StreamAction::ResolveOffset { stream, start } => {

@@ -7,8 +7,8 @@ use crate::delivery::ConsumerId;
 use crate::memory::RUN_BYTES_MAX;
 use crate::queue::Queue;
 use crate::stream::{
-    PublisherView, Reader, ReaderKind, ReaderView, Role, StartOffset, StreamRun, StreamSummary,
-    StreamView,
+    BEFORE_FIRST, PublisherView, Reader, ReaderKind, ReaderView, Role, StartOffset, StreamRun,
+    StreamSummary, StreamView,
 };
 
 impl Shard {
@@ -23,7 +23,9 @@ impl Shard {
                 .of(id)
                 .filter_map(|(_, one)| self.reader_view(queue, one))
                 .collect(),
-            offsets: stream.consumers.clone().into_iter().collect(),
+            offsets: (stream.consumers.clone().into_iter())
+                .filter(|(_, offset)| *offset != BEFORE_FIRST)
+                .collect(),
             sequences: (stream.publishers.iter())
                 .map(|(name, last)| (name.clone(), last.id))
                 .collect(),
