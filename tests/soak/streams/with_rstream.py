@@ -10,8 +10,9 @@ FIRST = rstream.ConsumerOffsetSpecification(rstream.OffsetType.FIRST, None)
 
 
 def message(number: int) -> Any:
-    return rstream.AMQPMessage(body=b"%d" % number, publishing_id=number + 1,
-                               application_properties={"key": str(number % 3)})
+    made = rstream.AMQPMessage(body=b"%d" % number, application_properties={"key": str(number % 3)})
+    made.publishing_id = number + 1
+    return made
 
 
 async def key_of(message: Any) -> str:
