@@ -208,3 +208,20 @@ def test_a_slow_stream_is_regrouped_without_a_trace_for_readers(node):
     client = Client.open(own.place("stream"))
     assert client.read_all("s") == in_place(200)
     assert [client.resolve("s", rawstream.at_time(time)) for time in times] == [times.index(time) for time in times]
+
+
+def test_merged_batches_are_read_from_any_offset(node):
+    own = node()
+    client, reader, conn = publisher(own.place("stream")), Client.open(own.place("stream")), own.amqp()
+    reader.subscribe("s", credit=0)
+    channel = consume(conn, "s", "first", prefetch=1)
+    for body in numbered(150):
+        client.publish([body])
+    reader.send(rawstream.CREDIT, b"\0\0\1")
+    assert reader.receive(150) == take(conn, channel, 150) == in_place(150)
+    own.api().post("queues/%2F/s/stream/truncate", {"before": 5})
+    own.crash()
+    client, conn = Client.open(own.place("stream")), own.amqp()
+    assert client.read_all("s") == in_place(5, 150)
+    client.subscribe("s", rawstream.at_offset(70))
+    assert client.receive(80) == take(conn, consume(conn, "s", 70), 80) == in_place(70, 150)

@@ -152,6 +152,19 @@ impl<'a> BatchBuilder<'a> {
         }
     }
 
+    /// Adds the entries of a stored batch, unless it has filter values or is not a batch.
+    pub(crate) fn add_stored(&mut self, message: &'a Message) -> Option<()> {
+        let batch = Batch::of(message).filter(|batch| batch.filter_values.is_empty())?;
+        let mut reader = Reader::new(message.inline_body());
+        self.entries.extend(std::iter::from_fn(|| {
+            StreamEntry::read(&mut reader).ok().map(|entry| entry.bytes)
+        }));
+        self.messages += batch.messages;
+        self.bytes += message.inline_body().len();
+        self.has_unfiltered = true;
+        Some(())
+    }
+
     pub(crate) fn is_full(&self) -> bool {
         self.bytes >= BATCH_BYTES_MAX
     }

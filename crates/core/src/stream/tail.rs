@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use menzil_model::{Message, QueueId};
 
+use super::BatchBuilder;
 use crate::queue::Item;
 
 /// A larger message is cheap enough to read on its own.
@@ -25,6 +26,9 @@ const RECORDS_APART: u64 = 4;
 
 /// At a lower rate, each entry has a commit and its padding to itself.
 const ENTRIES_PER_MS: u64 = 8;
+
+/// Batches are merged within this time, so a seek by time can start that much too early.
+const MERGED_MS: u64 = 1000;
 
 /// See the module. Only a shard that leads has any.
 #[derive(Debug, Default)]
@@ -112,6 +116,28 @@ impl Tail {
     /// The offset after its last message.
     pub(crate) fn end(&self) -> u64 {
         self.entries.last().map_or(0, |(item, _)| item.sequence.0)
+    }
+
+    /// Its entries, with adjacent batches merged up to `bytes_max`. Each has its last part's time.
+    pub(crate) fn merged(&self, bytes_max: usize) -> Vec<(Item, Arc<Message>)> {
+        let (mut all, mut rest) = (Vec::new(), self.entries.as_slice());
+        while let Some((first, _)) = rest.first() {
+            let until = first.expires_at.map(|at| at.saturating_add(MERGED_MS));
+            let (mut batch, mut bytes) = (BatchBuilder::default(), 0);
+            let parts = rest.iter().take_while(|(item, message)| {
+                bytes += message.inline_body().len();
+                item.expires_at <= until
+                    && bytes <= bytes_max
+                    && batch.add_stored(message).is_some()
+            });
+            let (parts, after) = rest.split_at(parts.count().max(1));
+            match parts {
+                [_, .., (last, _)] => all.push((*last, batch.build(bytes_max))),
+                one => all.extend_from_slice(one),
+            }
+            rest = after;
+        }
+        all
     }
 
     fn is_scattered(&self) -> bool {

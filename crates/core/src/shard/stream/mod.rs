@@ -10,7 +10,7 @@ mod view;
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Entry, Published, Range, Ranges, StreamChange, Why};
+use menzil_model::fact::{Entry, Extent, Published, Range, Ranges, StreamChange, Why};
 use menzil_model::{Fact, Message, Name, QueueId, Sequence};
 
 use super::Shard;
@@ -93,20 +93,27 @@ impl Shard {
         let is_intact = tail.start >= stream.first && tail.end() == queue.end_offset();
         (is_intact && cx.log.may_grow(bytes) && cx.log.has_room_for_record(bytes)).then_some(())?;
         let change = StreamChange::Regrouped { from: tail.start };
-        let again = tail.entries.into_iter().map(|(item, message)| {
-            let entry = Entry {
-                queue: id,
-                sequence: item.sequence,
-                expires_at: item.expires_at,
-                durable: true,
-            };
-            Fact::Published(Published {
-                extent: item.extent,
-                message: Some(message),
-                entries: [entry].into_iter().collect(),
-                keys: None,
-            })
-        });
+        let again = tail
+            .merged(self.settings.chunk_bytes)
+            .into_iter()
+            .map(|(item, message)| {
+                let entry = Entry {
+                    queue: id,
+                    sequence: item.sequence,
+                    expires_at: item.expires_at,
+                    durable: true,
+                };
+                Fact::Published(Published {
+                    extent: Extent {
+                        body_bytes: message.body_bytes(),
+                        total_bytes: message.total_bytes(),
+                        ..item.extent
+                    },
+                    message: Some(message),
+                    entries: [entry].into_iter().collect(),
+                    keys: None,
+                })
+            });
         let facts = [Fact::Stream { queue: id, change }]
             .into_iter()
             .chain(again);

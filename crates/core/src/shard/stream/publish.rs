@@ -67,6 +67,7 @@ impl Shard {
         let mut publisher = publishers.and_then(|all| all.remove(&number));
         let mut last_error = None;
         while !publishes.is_empty() {
+            let last_id = publisher.as_ref().and_then(|one| self.last_id(one));
             let (count, result) = match &mut publisher {
                 Some(publisher) => self.append_batch(&mut cx, publisher, publishes),
                 None => (publishes.len(), Err(StreamError::NoPublisher)),
@@ -75,9 +76,10 @@ impl Shard {
             publishes = rest;
             self.count_publishes(publisher.as_mut(), answered, result.is_ok());
             let mut ids: Vec<_> = answered.iter().map(|publish| publish.id).collect();
-            // The Rust client panics if a confirm repeats an identifier.
+            // The Rust client stops at an identifier that was confirmed before, so each comes
+            // once, and those of duplicates last, as in RabbitMQ.
             if publisher.as_ref().is_some_and(|one| !one.name.is_empty()) {
-                ids.sort_unstable();
+                ids.sort_unstable_by_key(|id| (Some(*id) <= last_id, *id));
                 ids.dedup();
             }
             let (after, error) = (*result.as_ref().unwrap_or(&0), result.err());
@@ -100,6 +102,11 @@ impl Shard {
         last_error
     }
 
+    fn last_id(&self, publisher: &Publisher) -> Option<u64> {
+        let (_, stream) = self.stream(publisher.stream)?;
+        stream.publishers.get(&publisher.name).map(|last| last.id)
+    }
+
     /// Stores or refuses the first entries. Returns how many, and the index that commits them.
     fn append_batch(
         &mut self,
@@ -111,7 +118,7 @@ impl Shard {
             return (publishes.len(), Err(StreamError::NoPublisher));
         };
         let is_named = !publisher.name.is_empty();
-        let mut last_id = stream.publishers.get(&publisher.name).map(|last| last.id);
+        let mut last_id = self.last_id(publisher);
         let (mut batch, mut count, mut first_id, mut duplicates) =
             (BatchBuilder::default(), 0, None, 0);
         for publish in publishes {
