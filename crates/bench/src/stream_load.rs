@@ -56,7 +56,7 @@ pub(crate) struct Options {
     /// Name the streams NAME.0, NAME.1 and so on, and keep them
     #[arg(long)]
     name: Option<String>,
-    /// Run one phase; replay needs the --name of an earlier run
+    /// Run one phase; replay needs --name
     #[arg(long, value_name = "PHASE", value_parser = ["publish", "replay"])]
     only: Option<String>,
     /// Report the CPU time and memory of this broker process

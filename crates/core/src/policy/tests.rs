@@ -595,7 +595,7 @@ fn a_policy_reaches_who_acts_on_one_of_its_keys() {
         (ApplyTo::All, length(), false, true),
         (ApplyTo::QuorumQueues, length(), false, true),
         (ApplyTo::Exchanges, length(), false, false),
-        (ApplyTo::Streams, length(), false, true),
+        (ApplyTo::Streams, length(), false, false),
         (ApplyTo::All, table(&[("max-age", text("7D"))]), false, true),
         (
             ApplyTo::All,

@@ -539,15 +539,15 @@ fn policies_are_set_cleared_and_listed_on_a_running_server() {
         "policy 'short' (priority -3) in virtual host '/' gives max-length=5 to queues that match \
          '^q'\n"
     );
-    let nothing = policy(&["set", "old", r"^s\.", r#"{"max-age": "7D"}"#]);
+    let nothing = policy(&["set", "old", r"^s\.", r#"{"queue-version": 2}"#]);
     assert_eq!(
         text(&nothing.stdout),
         "policy 'old' (priority 0) in virtual host '/' is set, and applies to nothing: \
-         max-age=7D, and no exchange and no queue acts on that\n"
+         queue-version=2, and no exchange and no queue acts on that\n"
     );
     let table = text(&policy(&["list"]).stdout);
     assert!(
-        table.contains(r"  'old'           0  all  '^s\.'   max-age=7D"),
+        table.contains(r"  'old'           0  all  '^s\.'   queue-version=2"),
         "{table}"
     );
     assert!(policy(&["clear", "old"]).status.success());

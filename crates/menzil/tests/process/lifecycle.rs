@@ -15,7 +15,7 @@ fn the_ready_line_names_the_port_the_folder_and_the_version() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path(), &[]);
     let expected = format!(
-        "menzil ready amqp=127.0.0.1:{} mqtt=127.0.0.1:{} mqtt-ws=off http=off metrics=off data={} version={}\n",
+        "menzil ready amqp=127.0.0.1:{} mqtt=127.0.0.1:{} mqtt-ws=off http=off metrics=off stream=off data={} version={}\n",
         server.port,
         server.mqtt_port,
         dir.path().display(),
