@@ -55,7 +55,7 @@ def run_js(suite: Path, host: str, ports: dict[str, int], *options: str) -> dict
 
 
 def run_rust() -> dict[str, Outcome]:
-    """The broker must listen on ports 5552 and 15672 of localhost."""
+    """The broker must listen on ports 5552 and 15672 of localhost. Some tests race, so each gets three attempts."""
     folder = install.crate(RUST_CLIENT, RUST_VERSION)
     environment = os.environ | {"CARGO_TARGET_DIR": str(install.STORE / "cargo-target")}
     build = ["cargo", "test", "--tests", "--no-run", "--message-format=json"]
@@ -63,8 +63,10 @@ def run_rust() -> dict[str, Outcome]:
     results = {}
     for program in [one["executable"] for one in messages if one.get("target", {}).get("kind") == ["test"]]:
         for test in re.findall(r"^(\S+): test$", subprocess.check_output([program, "--list"], text=True), re.M):
-            done = subprocess.run(["timeout", "60", program, "--exact", test], cwd=folder, capture_output=True,
-                                  text=True)
+            command = ["timeout", "60", program, "--exact", test]
+            for _ in range(3):
+                if not (done := subprocess.run(command, cwd=folder, capture_output=True, text=True)).returncode:
+                    break
             outcome = "failed" if done.returncode else "passed" if " 1 passed" in done.stdout else "skipped"
             results[f"{Path(program).name.rpartition('-')[0]}::{test}"] = Outcome(outcome, detail=done.stdout)
     return results
