@@ -225,10 +225,11 @@ def test_local_random_prefers_the_node_of_the_publisher(scene):
         assert {conn.expect(1, "basic.deliver", timeout=WAIT).body for _ in range(20)} == {b"%d" % number}
 
 
-def clear_disk_alarm(node):
-    """Waits until it has cleared, or the next test could find a majority without disk space."""
-    node.ctl("set_disk_free_limit", "50MB")
-    until(lambda: not any(one["alarms"] for one in node.status()["nodes"]))
+def clear_disk_alarms(*nodes):
+    """Waits until they have cleared, or the next test could find a majority without disk space."""
+    for node in nodes:
+        node.ctl("set_disk_free_limit", "50MB")
+    until(lambda: not any(one["alarms"] for node in nodes for one in node.status()["nodes"]))
 
 
 @scenario()
@@ -237,8 +238,8 @@ def test_a_majority_without_disk_space_blocks_publishers(scene):
     conn.call(1, "queue.declare", queue=scene.name, durable=True)
     conn.call(1, "confirm.select")
     before = scene.leader.log.count("too few cluster nodes have disk space")
+    scene.cleanup.callback(clear_disk_alarms, scene.entry, scene.third)
     for node in (scene.entry, scene.third):
-        scene.cleanup.callback(clear_disk_alarm, node)
         node.ctl("set_disk_free_limit", "1000000GB")
     until(lambda: scene.leader.log.count("too few cluster nodes have disk space") > before)
     conn.publish(1, "", scene.name, b"", PERSISTENT)

@@ -31,7 +31,7 @@ pub(in crate::config) fn translate(
 ) -> Result<Translation, ConfigError> {
     let mut out = Translation::default();
     let mut file = syntax::read_all(path, text, &mut out)?;
-    for setting in ["amqp", "mqtt", "http", "metrics"] {
+    for setting in ["amqp", "mqtt", "stream", "http", "metrics"] {
         out.assume(setting, "off");
     }
     out.assume("guest", false);
