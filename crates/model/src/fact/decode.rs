@@ -440,7 +440,7 @@ fn published_in(record: &[u8], part: u32) -> Result<(Arc<Message>, Extent), Fact
     Ok((published.message.ok_or(missing)?, published.extent))
 }
 
-/// What [`read_without_chunks`] would read for each part of a record, with one pass over it.
+/// What [`read_without_chunks`] would read for each part of a record, which is decoded only once.
 pub fn read_parts(record: &[u8]) -> Result<Vec<Option<Arc<Message>>>, FactError> {
     let message = |fact: &Fact| {
         let Fact::Published(published) = fact else {
