@@ -1,4 +1,5 @@
 import { once } from 'node:events';
+import rhea from 'rhea';
 import { expect, expectAccessible, HOSTILE, navigate, test } from './fixtures.js';
 
 /** A consumer on its own connection, which acknowledges nothing. */
@@ -104,4 +105,22 @@ test("a monitoring user is not offered to close another user's connection", asyn
   await page.getByRole('link', { name: 'mailer' }).click();
   await expect(page.getByRole('heading', { name: 'Client properties' })).toBeVisible();
   await expect(page.getByRole('button', { name: 'Close connection' })).toHaveCount(0);
+});
+
+test('the links of an AMQP 1.0 connection are listed with their credit', async ({ page, broker, open }) => {
+  await broker.api('PUT', 'queues/%2F/work', { durable: true });
+  const [host, port] = ['127.0.0.1', broker.ports.amqp];
+  const login = { username: 'guest', password: 'guest', container_id: 'billing' };
+  const client = rhea.connect({ host, port, reconnect: false, ...login });
+  client.on('disconnected', () => {});
+  client.open_sender({ name: HOSTILE, target: {} });
+  await once(client.open_receiver({ name: 'in', source: '/queues/work', credit_window: 7 }), 'receiver_open');
+  await open('#/connections');
+  await page.getByRole('link', { name: 'billing' }).click();
+  await page.getByRole('navigation', { name: 'Sections' }).getByRole('link', { name: 'Links' }).click();
+  await expect(page.getByRole('table', { name: 'Links' }).locator('tbody tr')).toHaveText([
+    /<img src=x.*Sends\s*Any\s*0\s*1,000/s,
+    /in\s*Receives\s*\/queues\/work\s*0\s*7/s,
+  ]);
+  await expectAccessible(page);
 });

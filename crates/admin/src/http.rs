@@ -8,6 +8,7 @@
 //! [`Caller`]: caller::Caller
 
 mod admin;
+mod amqp1_sessions;
 mod auth;
 mod backup;
 mod binding_copy;
@@ -147,6 +148,7 @@ fn resources() -> Routes {
         cluster_operations::routes(),
         collections::routes(),
         connections::routes(),
+        amqp1_sessions::routes(),
         consumers::routes(),
         control::routes(),
         delays::routes(),

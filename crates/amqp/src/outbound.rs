@@ -169,6 +169,7 @@ impl Outbound {
             | Output::Deliver { .. }
             | Output::GetOk { .. }
             | Output::Return { .. }
+            | Output::Link(_)
             | Output::Cancelled { .. } => {
                 let Some(lane) = self.lanes.or_default(channel) else {
                     return;
@@ -496,24 +497,25 @@ impl Outbound {
                 });
                 encode::method(&mut self.outbox, channel.number(), &method);
             }
-            // These two never come here: see `channel`.
-            Output::Confirm { .. } | Output::Refused { .. } => {}
+            // The first two never come here (see `channel`), and no channel here is a link.
+            Output::Confirm { .. } | Output::Refused { .. } | Output::Link(_) => {}
         }
     }
 
     /// False where the content header does not fit into a frame.
-    fn write_content(
+    fn write_content<'a>(
         &mut self,
         channel: ChannelId,
         method: &Method<'_>,
-        message: &Message,
-        properties: Option<&[u8]>,
+        message: &'a Message,
+        properties: Option<&'a [u8]>,
     ) -> bool {
         let most = self.frame_bytes_max as usize;
         // Headers that were added give way where there is no room for them.
         let fits = |properties: &&[u8]| encode::header_frame_bytes(properties) <= most;
-        let properties = properties.filter(fits);
-        let properties = properties.unwrap_or_else(|| message.properties());
+        let list = |stored| menzil_model::Properties::split(stored).1;
+        let properties = properties.map(list).filter(fits);
+        let properties = properties.unwrap_or_else(|| list(message.properties()));
         let header = encode::header_frame_bytes(properties);
         if header > most {
             let text = format!(

@@ -56,6 +56,7 @@ impl AmqpSession {
                 | Output::GetOk { .. }
                 | Output::Return { .. }
                 | Output::Confirm { .. }
+                | Output::Link(_)
                 | Output::Cancelled { .. } => {}
             }
         }

@@ -1,34 +1,18 @@
 //! The sections of a message (AMQP 1.0 §3.2).
 
-use menzil_model::wire::Reader;
+use std::borrow::Cow;
 
+use menzil_model::Properties;
+use menzil_model::wire::{Reader, Writer as _};
+
+use crate::descriptor::code::{
+    AMQP_SEQUENCE, AMQP_VALUE, APPLICATION_PROPERTIES, DATA, DELIVERY_ANNOTATIONS, FOOTER, HEADER,
+    MESSAGE_ANNOTATIONS, PROPERTIES,
+};
 use crate::value::{Items, Malformed, Value, read_described};
 
-pub(crate) const HEADER: u8 = 0x70;
-pub(crate) const MESSAGE_ANNOTATIONS: u8 = 0x72;
-pub(crate) const PROPERTIES: u8 = 0x73;
-pub(crate) const APPLICATION_PROPERTIES: u8 = 0x74;
-pub(crate) const DATA: u8 = 0x75;
-const DELIVERY_ANNOTATIONS: u8 = 0x71;
-const SEQUENCE: u8 = 0x76;
-const VALUE: u8 = 0x77;
-const FOOTER: u8 = 0x78;
-
-/// The symbolic descriptors, from that of the header on.
-const SYMBOLS: [&str; 9] = [
-    "amqp:header:list",
-    "amqp:delivery-annotations:map",
-    "amqp:message-annotations:map",
-    "amqp:properties:list",
-    "amqp:application-properties:map",
-    "amqp:data:binary",
-    "amqp:amqp-sequence:list",
-    "amqp:amqp-value:*",
-    "amqp:footer:map",
-];
-
 /// The AMQP 0-9-1 `type` of a message whose body is encoded in AMQP 1.0.
-pub(crate) const ENCODED_BODY_TYPE: &[u8] = b"amqp-1.0";
+pub const ENCODED_BODY_TYPE: &[u8] = b"amqp-1.0";
 
 /// A message, read in place. Sections that it lacks are empty.
 #[derive(Clone, Copy, Debug, Default)]
@@ -41,60 +25,175 @@ pub struct Sections<'a> {
     pub properties: Items<'a>,
     /// A map.
     pub application_properties: Items<'a>,
-    /// The encoded sections from the first of the body to the last.
+    /// The encoded sections of the body.
     pub body: &'a [u8],
     /// Whether the body has sections other than data.
     pub is_encoded: bool,
+    /// The encoded sections of the properties and the application properties.
+    pub(crate) bare: [&'a [u8]; 2],
+    /// The encoded footer.
+    pub(crate) footer: &'a [u8],
+    /// The content of the body, if that is one data section.
+    pub(crate) only_data: Option<&'a [u8]>,
 }
 
 impl<'a> Sections<'a> {
     /// Splits a message into its sections. Their order is not checked, because some clients
-    /// send the header last.
+    /// send the header last, but the body must be in one place and no other section may repeat.
+    #[inline]
     pub fn read(bytes: &'a [u8]) -> Result<Self, Malformed> {
         let (mut sections, mut reader) = (Self::default(), Reader::new(bytes));
-        let mut body_start = None;
+        let (mut seen, mut body) = (0_u16, 0..0);
         while !reader.is_empty() {
             let start = bytes.len() - reader.rest().len();
-            match read_section(&mut reader)? {
-                (HEADER, Value::List(items)) => sections.header = Some(items),
-                (MESSAGE_ANNOTATIONS, Value::Map(items)) => sections.message_annotations = items,
-                (PROPERTIES, Value::List(items)) => sections.properties = items,
-                (APPLICATION_PROPERTIES, Value::Map(items)) => {
-                    sections.application_properties = items;
+            let (code, value) = read_section(&mut reader)?;
+            let end = bytes.len() - reader.rest().len();
+            if (DATA..FOOTER).contains(&code) {
+                sections.add_to_body(code, value, body.is_empty())?;
+                if !body.is_empty() && body.end != start {
+                    return Err(Malformed);
                 }
-                (code @ DATA, Value::Binary(_))
-                | (code @ SEQUENCE, Value::List(_))
-                | (code @ VALUE, _) => {
-                    sections.is_encoded |= code != DATA;
-                    let range = *body_start.get_or_insert(start)..bytes.len() - reader.rest().len();
-                    sections.body = bytes.get(range).ok_or(Malformed)?;
-                }
-                (DELIVERY_ANNOTATIONS | FOOTER, Value::Map(_)) | (HEADER..DATA, Value::Null) => {}
-                _ => return Err(Malformed),
+                body = if body.is_empty() {
+                    start..end
+                } else {
+                    body.start..end
+                };
+                continue;
             }
+            sections.set(code, value, bytes.get(start..end).ok_or(Malformed)?)?;
+            let bit = 1 << (code - HEADER);
+            if seen & bit != 0 {
+                return Err(Malformed);
+            }
+            seen |= bit;
         }
+        sections.body = bytes.get(body).ok_or(Malformed)?;
         Ok(sections)
     }
 
-    /// The contents of the data sections.
-    pub fn data(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    #[inline]
+    fn add_to_body(
+        &mut self,
+        code: u16,
+        value: Value<'a>,
+        is_first: bool,
+    ) -> Result<(), Malformed> {
+        self.only_data = None;
+        match (code, value) {
+            (DATA, Value::Binary(content)) => self.only_data = is_first.then_some(content),
+            (AMQP_SEQUENCE, Value::List(_)) | (AMQP_VALUE, _) => self.is_encoded = true,
+            _ => return Err(Malformed),
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn set(&mut self, code: u16, value: Value<'a>, encoded: &'a [u8]) -> Result<(), Malformed> {
+        match (code, value) {
+            (HEADER, Value::List(items)) => self.header = Some(items),
+            (MESSAGE_ANNOTATIONS, Value::Map(items)) => self.message_annotations = items,
+            (PROPERTIES, Value::List(items)) => self.properties = items,
+            (APPLICATION_PROPERTIES, Value::Map(items)) => self.application_properties = items,
+            (DELIVERY_ANNOTATIONS | FOOTER, Value::Map(_)) | (HEADER..DATA, Value::Null) => {}
+            _ => return Err(Malformed),
+        }
+        match code {
+            PROPERTIES => self.bare[0] = encoded,
+            APPLICATION_PROPERTIES => self.bare[1] = encoded,
+            FOOTER => self.footer = encoded,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Checks the sections that the broker reads, element by element. It does not read the body.
+    #[inline]
+    pub fn check(&self) -> Result<(), Malformed> {
+        self.header.unwrap_or_default().check()?;
+        self.message_annotations.check()?;
+        self.properties.check()?;
+        self.application_properties.check()
+    }
+
+    /// What is stored as the body: the contents of the data sections, or else the encoded sections.
+    #[inline]
+    pub fn payload(&self) -> Cow<'a, [u8]> {
+        if let Some(content) = self.only_data {
+            return content.into();
+        }
+        if self.is_encoded {
+            return self.body.into();
+        }
+        let mut joined = Vec::with_capacity(self.body.len());
+        self.data_sections()
+            .for_each(|(_, content)| joined.put(content));
+        joined.into()
+    }
+
+    /// For a message that ends with its only data section: all that precedes the size of that.
+    /// Another message that begins so differs only in its content; see [`content_after`].
+    pub fn head(&self, message: &'a [u8]) -> Option<&'a [u8]> {
+        let content = self
+            .only_data
+            .filter(|_| self.body.as_ptr_range().end == message.as_ptr_range().end)?;
+        let constructor =
+            crate::original::without_size(self.body.get(..self.body.len() - content.len())?);
+        message.get(..message.len() - self.body.len() + constructor.len())
+    }
+
+    /// The value of a body that is one value section.
+    pub fn value(&self) -> Option<Value<'a>> {
         let mut reader = Reader::new(self.body);
-        let sections = std::iter::from_fn(move || read_section(&mut reader).ok());
-        sections.filter_map(|section| match section {
-            (DATA, Value::Binary(bytes)) => Some(bytes),
-            _ => None,
+        let (code, value) = read_section(&mut reader).ok()?;
+        (code == AMQP_VALUE && reader.is_empty()).then_some(value)
+    }
+
+    /// Each data section as the bytes before its content, and its content.
+    pub(crate) fn data_sections(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
+        let mut reader = Reader::new(self.body);
+        std::iter::from_fn(move || {
+            let before = reader.rest();
+            let (DATA, Value::Binary(content)) = read_section(&mut reader).ok()? else {
+                return None;
+            };
+            Some((
+                before.get(..before.len() - reader.rest().len() - content.len())?,
+                content,
+            ))
         })
     }
 }
 
-fn read_section<'a>(reader: &mut Reader<'a>) -> Result<(u8, Value<'a>), Malformed> {
-    let [descriptor, value] = read_described(reader)?;
-    let code = if let Value::U64(code) = descriptor {
-        u8::try_from(code).ok()
-    } else {
-        let mut symbols = (HEADER..).zip(SYMBOLS);
-        let found = symbols.find(|(_, symbol)| descriptor.text() == Some(symbol.as_bytes()));
-        found.map(|(code, _)| code)
+/// The content of a message that consists of a [`Sections::head`], a size and that content.
+#[inline]
+pub fn content_after<'a>(head: &[u8], message: &'a [u8]) -> Option<&'a [u8]> {
+    let (size, content) = match (head.last()?, message.strip_prefix(head)?) {
+        (0xA0, [size, content @ ..]) => (u32::from(*size), content),
+        (0xB0, [a, b, c, d, content @ ..]) => (u32::from_be_bytes([*a, *b, *c, *d]), content),
+        _ => return None,
     };
-    Ok((code.ok_or(Malformed)?, value))
+    (content.len() == size as usize).then_some(content)
+}
+
+/// The text or bytes of a stored body that is an encoded string or binary; any other body as it is.
+pub fn plain_body<'a>(properties: &[u8], body: &'a [u8]) -> &'a [u8] {
+    if body.first() != Some(&0) || Properties::of_stored(properties).kind != Some(ENCODED_BODY_TYPE)
+    {
+        return body;
+    }
+    match (Sections {
+        body,
+        ..Sections::default()
+    })
+    .value()
+    {
+        Some(Value::String(content) | Value::Binary(content)) => content,
+        _ => body,
+    }
+}
+
+#[inline]
+fn read_section<'a>(reader: &mut Reader<'a>) -> Result<(u16, Value<'a>), Malformed> {
+    let [descriptor, value] = read_described(reader)?;
+    Ok((descriptor.code().ok_or(Malformed)?, value))
 }

@@ -17,6 +17,17 @@ fn converted(message: &Message) -> Vec<u8> {
     bytes
 }
 
+/// As a client of AMQP 0-9-1 gets it.
+fn plain(message: &Message) -> Message {
+    let properties = Properties::split(message.properties()).1;
+    Message::copied(
+        message.exchange(),
+        message.routing_key(),
+        properties,
+        message.inline_body(),
+    )
+}
+
 #[test]
 fn a_message_survives_the_conversion_in_both_directions() {
     let inner = TableBuilder::new().field("n", Field::I16(-2)).build();
@@ -51,14 +62,14 @@ fn a_message_survives_the_conversion_in_both_directions() {
         correlation,
         Value::Uuid(0x550e_8400_e29b_41d4_a716_4466_5544_0000)
     );
-    assert_eq!(to_basic(&bytes, b"other"), original);
+    assert_eq!(plain(&to_basic(&bytes, b"other")), original);
 }
 
 #[test]
 fn a_body_that_is_not_data_stays_encoded() {
     let value = b"\x00\x53\x77\xA1\x02hi";
     let basic = to_basic(value, b"stream");
-    let properties = Properties::parse(basic.properties()).unwrap();
+    let properties = Properties::parse(Properties::split(basic.properties()).1).unwrap();
     assert_eq!(
         (properties.kind, basic.inline_body()),
         (Some(&b"amqp-1.0"[..]), &value[..])
@@ -70,7 +81,7 @@ fn a_body_that_is_not_data_stays_encoded() {
 fn data_sections_are_joined_and_other_bytes_are_a_body() {
     let two = b"\x00\x53\x75\xA0\x01a\x00\xA3\x10amqp:data:binary\xB0\0\0\0\x01b";
     assert_eq!(
-        to_basic(two, b"s"),
+        plain(&to_basic(two, b"s")),
         Message::copied(b"", b"s", b"\0\0", b"ab")
     );
     assert_eq!(
@@ -96,7 +107,7 @@ fn deep_nesting_and_huge_empty_arrays_are_bounded() {
     bytes.append(&mut value);
     map.end(&mut bytes, 2);
     let basic = to_basic(&bytes, b"");
-    let headers = Properties::parse(basic.properties())
+    let headers = Properties::parse(Properties::split(basic.properties()).1)
         .unwrap()
         .headers
         .unwrap();
@@ -126,7 +137,7 @@ proptest! {
     #[test]
     fn any_bytes_become_a_valid_message(bytes in almost_a_message()) {
         let basic = to_basic(&bytes, b"key");
-        prop_assert!(Properties::parse(basic.properties()).is_ok());
+        prop_assert!(Properties::parse(Properties::split(basic.properties()).1).is_ok());
         prop_assert!(Sections::read(&converted(&basic)).is_ok());
     }
 

@@ -1,39 +1,49 @@
-//! Conversion of an AMQP 1.0 message to AMQP 0-9-1.
+//! The properties of an AMQP 1.0 message in the form of AMQP 0-9-1. The core routes by them.
 
 use std::borrow::Cow;
 
 use menzil_model::table::{self, NESTING_MAX, Value as Field};
 use menzil_model::wire::Writer as _;
-use menzil_model::{Message, Name, Properties};
+use menzil_model::{Message, Name, Properties, Table};
 use percent_encoding::percent_decode;
 
+use crate::original::Original;
 use crate::sections::{ENCODED_BODY_TYPE, Sections};
 use crate::value::{Items, Value};
 
-/// Converts a message. Unless its annotations say otherwise, it comes from the default exchange
-/// with `routing_key`. Bytes that are not AMQP 1.0 become the body of a message without properties.
+/// The stored form of a message. Unless its annotations say otherwise, it comes from the default
+/// exchange with `routing_key`. Bytes that are not AMQP 1.0 become the body of a message without
+/// properties.
 pub fn to_basic(bytes: &[u8], routing_key: &[u8]) -> Message {
-    let read = Sections::read(bytes);
-    let sections = read.unwrap_or_default();
-    let mut properties = Vec::new();
-    write_properties(&sections, &mut properties);
-    let body = match read {
-        Err(_) => Cow::Borrowed(bytes),
-        Ok(_) if sections.is_encoded => Cow::Borrowed(sections.body),
-        Ok(_) => sections.data().fold(Cow::default(), concatenate),
+    let Ok(sections) = Sections::read(bytes) else {
+        return Message::copied(b"", routing_key, &[0, 0], bytes);
     };
+    let mut properties = Vec::new();
+    write_stored(&sections, &mut properties);
     let annotation = |key: &[u8]| short(sections.message_annotations.get(key));
     let exchange = annotation(b"x-exchange").unwrap_or_default();
     let routing_key = annotation(b"x-routing-key").unwrap_or(routing_key);
-    Message::copied(exchange, routing_key, &properties, &body)
+    Message::copied(exchange, routing_key, &properties, &sections.payload())
 }
 
-fn concatenate<'a>(mut body: Cow<'a, [u8]>, part: &'a [u8]) -> Cow<'a, [u8]> {
-    if body.is_empty() {
-        return Cow::Borrowed(part);
+/// Appends the stored properties of a message: its original sections, then the list of AMQP 0-9-1.
+#[inline]
+pub fn write_stored(sections: &Sections<'_>, out: &mut Vec<u8>) {
+    Original::write(sections, out);
+    write_properties(sections, out);
+}
+
+/// The entries of a map as a field table. Those whose keys cannot be field names are omitted.
+pub fn to_table<'a>(pairs: impl IntoIterator<Item = (Value<'a>, Value<'a>)>) -> Table {
+    let mut content = Vec::new();
+    for (name, value) in pairs
+        .into_iter()
+        .filter_map(|(key, value)| Some((short(key)?, value)))
+    {
+        content.put_short_string(name);
+        write_field(&mut content, value, 0);
     }
-    body.to_mut().put(part);
-    body
+    Table::new(content.into()).unwrap_or_default()
 }
 
 fn write_properties(sections: &Sections<'_>, out: &mut Vec<u8>) {
@@ -88,21 +98,24 @@ fn write_properties(sections: &Sections<'_>, out: &mut Vec<u8>) {
             .is_encoded
             .then_some(ENCODED_BODY_TYPE)
             .or(basic_type),
-        user_id: short(user).filter(|user| str::from_utf8(user).is_ok()),
+        // Whatever it is, the core has to compare it with the user.
+        user_id: bytes(user).map(|user| user.get(..Name::BYTES_MAX).unwrap_or(user)),
         app_id: short(group),
         cluster_id: None,
     };
     properties.write(out);
 }
 
-/// Annotations that begin with `x-`, then application properties.
-fn write_headers(sections: &Sections<'_>, out: &mut Vec<u8>) {
+/// Annotations that begin with `x-`, then application properties, which never add routing keys.
+pub(crate) fn write_headers(sections: &Sections<'_>, out: &mut Vec<u8>) {
     let annotations = named(sections.message_annotations).filter_map(|(name, value)| match name {
         b"x-cc" => Some((&b"CC"[..], value)),
         b"x-exchange" | b"x-routing-key" => None,
         _ => (name.starts_with(b"x-") && !name.starts_with(b"x-basic-")).then_some((name, value)),
     });
-    for (name, value) in annotations.chain(named(sections.application_properties)) {
+    let properties =
+        named(sections.application_properties).filter(|(name, _)| !matches!(*name, b"CC" | b"BCC"));
+    for (name, value) in annotations.chain(properties) {
         out.put_short_string(name);
         write_field(out, value, 0);
     }
@@ -186,12 +199,15 @@ fn nested(out: &mut Vec<u8>, tag: u8, write: impl FnOnce(&mut Vec<u8>)) {
 
 /// A string, symbol or binary that fits into a short string.
 fn short(value: Value<'_>) -> Option<&[u8]> {
-    let bytes = if let Value::Binary(bytes) = value {
-        bytes
+    bytes(value).filter(|bytes| bytes.len() <= Name::BYTES_MAX)
+}
+
+fn bytes(value: Value<'_>) -> Option<&[u8]> {
+    if let Value::Binary(bytes) = value {
+        Some(bytes)
     } else {
-        value.text()?
-    };
-    (bytes.len() <= Name::BYTES_MAX).then_some(bytes)
+        value.text()
+    }
 }
 
 fn seconds(at_ms: i64) -> u64 {

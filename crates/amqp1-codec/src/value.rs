@@ -6,6 +6,9 @@ use menzil_model::wire::{Reader, Truncated};
 /// An array of elements without width, such as nulls, could otherwise claim billions of them.
 const EMPTY_ELEMENTS_MAX: u32 = 16;
 
+/// How deep lists, maps and arrays may nest in frames, annotations and properties.
+pub const DEPTH_MAX: usize = 32;
+
 /// The bytes are not valid AMQP 1.0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed;
@@ -43,7 +46,7 @@ pub enum Value<'a> {
     /// Keys and values alternate.
     Map(Items<'a>),
     Array(Items<'a>),
-    /// A character or a decimal, with its format code.
+    /// A character or a decimal, with its format code; also the result of [`Value::encoded`].
     Other(u8, &'a [u8]),
 }
 
@@ -60,6 +63,7 @@ pub struct Items<'a> {
 impl<'a> Iterator for Items<'a> {
     type Item = Value<'a>;
 
+    #[inline]
     fn next(&mut self) -> Option<Value<'a>> {
         self.count = self.count.checked_sub(1)?;
         let mut reader = Reader::new(self.bytes);
@@ -73,6 +77,56 @@ impl<'a> Iterator for Items<'a> {
 }
 
 impl<'a> Items<'a> {
+    /// Whether no element is left.
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    /// The next field of a list, or null after the last.
+    #[inline]
+    pub fn field(&mut self) -> Result<Value<'a>, Malformed> {
+        if self.count == 0 {
+            return Ok(Value::Null);
+        }
+        self.next().ok_or(Malformed)
+    }
+
+    /// As [`Items::field`], but as it is encoded, with its descriptors.
+    #[inline]
+    pub fn encoded_field(&mut self) -> Result<&'a [u8], Malformed> {
+        let before = self.bytes;
+        if self.field()? == Value::Null && before.first() != Some(&0) {
+            return Ok(&[0x40]);
+        }
+        before
+            .get(..before.len() - self.bytes.len())
+            .ok_or(Malformed)
+    }
+
+    /// As [`Items::pairs`], with each value as it is encoded.
+    pub fn encoded_pairs(mut self) -> impl Iterator<Item = (Value<'a>, &'a [u8])> {
+        std::iter::from_fn(move || self.next().zip(self.encoded_field().ok()))
+    }
+
+    /// Checks that all elements are well formed, to a depth of [`DEPTH_MAX`].
+    #[inline]
+    pub fn check(self) -> Result<(), Malformed> {
+        if self.bytes.is_empty() && self.is_empty() {
+            return Ok(());
+        }
+        self.check_to(DEPTH_MAX)
+    }
+
+    fn check_to(mut self, depth: usize) -> Result<(), Malformed> {
+        let depth = depth.checked_sub(1).ok_or(Malformed)?;
+        while !self.is_empty() {
+            if let Value::List(items) | Value::Map(items) | Value::Array(items) = self.field()? {
+                items.check_to(depth)?;
+            }
+        }
+        self.bytes.is_empty().then_some(()).ok_or(Malformed)
+    }
+
     /// The keys and values of a map.
     pub fn pairs(mut self) -> impl Iterator<Item = (Value<'a>, Value<'a>)> {
         std::iter::from_fn(move || self.next().zip(self.next()))
@@ -91,6 +145,38 @@ impl<'a> Items<'a> {
 }
 
 impl<'a> Value<'a> {
+    /// A value that is written exactly as these bytes; null if there are none.
+    pub fn encoded(bytes: &'a [u8]) -> Self {
+        bytes
+            .split_first()
+            .map_or(Self::Null, |(code, rest)| Self::Other(*code, rest))
+    }
+
+    /// A symbol.
+    pub const fn symbol(text: &'a str) -> Self {
+        Self::Symbol(text.as_bytes())
+    }
+
+    /// A string.
+    pub const fn string(text: &'a str) -> Self {
+        Self::String(text.as_bytes())
+    }
+
+    /// The number of an integer of any width, or of a timestamp.
+    pub fn integer(self) -> Option<i128> {
+        Some(match self {
+            Self::U8(number) => number.into(),
+            Self::U16(number) => number.into(),
+            Self::U32(number) => number.into(),
+            Self::U64(number) => number.into(),
+            Self::I8(number) => number.into(),
+            Self::I16(number) => number.into(),
+            Self::I32(number) => number.into(),
+            Self::I64(number) | Self::Timestamp(number) => number.into(),
+            _ => return None,
+        })
+    }
+
     /// The bytes of a string or symbol.
     pub fn text(self) -> Option<&'a [u8]> {
         if let Self::String(text) | Self::Symbol(text) = self {
@@ -102,12 +188,14 @@ impl<'a> Value<'a> {
 }
 
 /// Reads a value and skips its descriptors.
+#[inline]
 pub fn read_value<'a>(reader: &mut Reader<'a>) -> Result<Value<'a>, Malformed> {
     let code = read_constructor(reader)?;
     read_data(code, reader)
 }
 
 /// Reads a described value, and returns its descriptor first.
+#[inline]
 pub fn read_described<'a>(reader: &mut Reader<'a>) -> Result<[Value<'a>; 2], Malformed> {
     if reader.u8()? != 0 {
         return Err(Malformed);
@@ -115,6 +203,7 @@ pub fn read_described<'a>(reader: &mut Reader<'a>) -> Result<[Value<'a>; 2], Mal
     Ok([read_descriptor(reader)?, read_value(reader)?])
 }
 
+#[inline]
 fn read_descriptor<'a>(reader: &mut Reader<'a>) -> Result<Value<'a>, Malformed> {
     match reader.u8()? {
         code @ (0x44 | 0x53 | 0x80 | 0xA3 | 0xB3) => read_data(code, reader),
@@ -122,7 +211,8 @@ fn read_descriptor<'a>(reader: &mut Reader<'a>) -> Result<Value<'a>, Malformed> 
     }
 }
 
-fn read_constructor(reader: &mut Reader<'_>) -> Result<u8, Malformed> {
+#[inline]
+pub(crate) fn read_constructor(reader: &mut Reader<'_>) -> Result<u8, Malformed> {
     loop {
         match reader.u8()? {
             0 => read_descriptor(reader)?,
@@ -131,6 +221,7 @@ fn read_constructor(reader: &mut Reader<'_>) -> Result<u8, Malformed> {
     }
 }
 
+#[inline]
 fn read_data<'a>(code: u8, reader: &mut Reader<'a>) -> Result<Value<'a>, Malformed> {
     Ok(match code {
         0x40 => Value::Null,
@@ -169,7 +260,7 @@ fn read_data<'a>(code: u8, reader: &mut Reader<'a>) -> Result<Value<'a>, Malform
 }
 
 /// This bit of a format code selects four octets for its size and count, instead of one.
-const WIDE: u8 = 0x10;
+pub(crate) const WIDE: u8 = 0x10;
 
 fn read_sized<'a>(code: u8, reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
     if code & WIDE == 0 {
@@ -186,6 +277,9 @@ fn read_items<'a>(code: u8, reader: &mut Reader<'a>) -> Result<Items<'a>, Malfor
     } else {
         content.u32()?
     };
+    if code & !WIDE == 0xC1 && count % 2 == 1 {
+        return Err(Malformed);
+    }
     let code = (code >= 0xE0).then(|| read_constructor(&mut content));
     let (code, bytes) = (code.transpose()?, content.rest());
     if code.is_some_and(|code| code < 0x50) && count > EMPTY_ELEMENTS_MAX {

@@ -81,6 +81,10 @@ pub struct Settings {
     pub stream_advertised_tls_port: u16,
     /// Maximum frame size of the stream protocol, which limits its messages. Default 1 MiB.
     pub stream_frame_max: Size,
+    /// Maximum number of sessions of an AMQP 1.0 connection. Default 64.
+    pub amqp1_sessions_max: u16,
+    /// Maximum number of links of an AMQP 1.0 session. Default 256.
+    pub amqp1_links_max: u16,
     /// Management API listener, which also serves MQTT over WebSocket at `/mqtt`. Default
     /// `127.0.0.1:15672`.
     pub http: Address,
@@ -468,6 +472,8 @@ impl Default for Settings {
             stream_advertised_port: 0,
             stream_advertised_tls_port: 0,
             stream_frame_max: Size::mib(1),
+            amqp1_sessions_max: 64,
+            amqp1_links_max: 256,
             http: Address::on("127.0.0.1:15672"),
             metrics: Address::on("127.0.0.1:15692"),
             http_session_seconds: 28_800,

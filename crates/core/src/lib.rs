@@ -26,8 +26,10 @@ pub use api::{
     PublishRef, QueueBind, QueueDeclare, Refusal, Rejection, Reply, Request, Right, Sending,
     Subject, Wanted, Warning, credit_bytes,
 };
+pub use api::{LinkOutput, LinkRequest, QueueInfo, Terminus};
 pub use headers::LastDeath;
 pub use memory::{PAGED, Pager, Scratch};
+pub use menzil_amqp1_codec::plain_body;
 pub use mqtt::{
     Copy, CopyContent, EndReason, Filter, Glob, Options, OwnedCopy, SessionOpen, SessionOutput,
     SessionOwner, SessionRequest, TopicNotes, TopicPublish, TopicRights, Translation, Verdict,

@@ -114,5 +114,10 @@ pub(crate) fn row_of(id: u64, receipt: Receipt, message: &Message) -> Row {
         [] => Cow::Borrowed(message.inline_body()),
         chunks => Cow::Owned(chunks.concat()),
     };
-    Row::new(id, receipt.received_at, source, &payload)
+    Row::new(
+        id,
+        receipt.received_at,
+        source,
+        menzil_core::plain_body(message.properties(), &payload),
+    )
 }

@@ -1,5 +1,12 @@
 //! The property list of a `basic` content header (AMQP 0-9-1 §4.2.6.1, class 60), read in
 //! place. Stored messages keep these bytes as they came, whatever protocol wrote them.
+//!
+//! A message in the AMQP 1.0 format has an extension before the list, which no client of
+//! AMQP 0-9-1 can send or receive (ADR 0032):
+//!
+//! ```text
+//! stored properties := [0x00 0x02  size:u32  extension]  flags  list
+//! ```
 
 use crate::table::{Fields, TableError, check_table};
 use crate::wire::{Reader, Truncated, Writer};
@@ -59,6 +66,35 @@ pub struct Properties<'a> {
 const FLAGS_UNKNOWN: u16 = 0b11;
 
 impl<'a> Properties<'a> {
+    /// What an extension begins with. As flags, these bytes are invalid.
+    pub const EXTENSION: [u8; 2] = [0x00, 0x02];
+
+    /// Splits stored properties into their extension with its marker and size, and the rest.
+    #[inline]
+    pub fn split(stored: &[u8]) -> (&[u8], &[u8]) {
+        let size = stored
+            .strip_prefix(&Self::EXTENSION)
+            .and_then(<[u8]>::first_chunk);
+        let end = size.map_or(0, |size| {
+            (u32::from_be_bytes(*size) as usize).saturating_add(6)
+        });
+        stored.split_at_checked(end).unwrap_or((&[], stored))
+    }
+
+    /// Reads stored properties, which were checked when they were published.
+    #[inline]
+    pub fn of_stored(stored: &'a [u8]) -> Self {
+        Self::parse(Self::split(stored).1).unwrap_or_default()
+    }
+
+    /// These properties with the extension of the stored ones that they replace.
+    pub fn replacing(&self, stored: &[u8]) -> Vec<u8> {
+        let mut out = Vec::with_capacity(stored.len() + 64);
+        out.put(Self::split(stored).0);
+        self.write(&mut out);
+        out
+    }
+
     /// Reads flags and list; checks all of it.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, PropertiesError> {
         let mut reader = Reader::new(bytes);

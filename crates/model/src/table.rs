@@ -143,6 +143,15 @@ pub struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
+    /// The name of each field, and the whole field as it is encoded.
+    pub fn encoded(mut self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+        std::iter::from_fn(move || {
+            let before = self.rest();
+            let (name, _) = self.next()?;
+            Some((name, before.get(..before.len() - self.rest().len())?))
+        })
+    }
+
     /// Reads table content in place; fields after a malformed one do not come.
     pub fn of(content: &'a [u8]) -> Self {
         Self {

@@ -312,7 +312,10 @@ impl Client {
                 let (connection, bytes) = (self.key.connection, credit_bytes(message));
                 self.execute(Command::Drained { connection, bytes });
             }
-            Output::Reply(_) | Output::Return { .. } | Output::Cancelled { .. } => {}
+            Output::Reply(_)
+            | Output::Return { .. }
+            | Output::Cancelled { .. }
+            | Output::Link(_) => {}
         }
         Ok(output)
     }

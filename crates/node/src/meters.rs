@@ -39,6 +39,7 @@ impl Totals {
         Fates::of(&self.counters)
             .minus(self.meters.mqtt)
             .minus(self.meters.stream)
+            .minus(self.meters.amqp1)
     }
 }
 
@@ -46,11 +47,14 @@ impl Totals {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Meters {
     pub amqp_sizes: Histogram,
+    pub amqp1_sizes: Histogram,
     pub mqtt_sizes: Histogram,
     /// MQTT's part of the shard's counters, without wills.
     pub mqtt: Fates,
     /// The stream protocol's part.
     pub stream: Fates,
+    /// The part of AMQP 1.0.
+    pub amqp1: Fates,
 }
 
 /// What became of publishes.
@@ -101,14 +105,15 @@ impl Fates {
 }
 
 add_by_field!(Totals: counters meters latencies routing pages_out pages_in traffic);
-add_by_field!(Meters: amqp_sizes mqtt_sizes mqtt stream);
+add_by_field!(Meters: amqp_sizes amqp1_sizes mqtt_sizes mqtt stream amqp1);
 add_by_field!(Fates: published routed dropped confirmed nacked);
-add_by_field!(ByAnswer: amqp_confirm mqtt_confirm stream_confirm declare bind);
+add_by_field!(ByAnswer: amqp_confirm amqp1_confirm mqtt_confirm stream_confirm declare bind);
 
 /// An answer that a client waits for.
 #[derive(Clone, Copy, Debug)]
 pub enum Answer {
     AmqpConfirm,
+    Amqp1Confirm,
     MqttConfirm,
     StreamConfirm,
     Declare,
@@ -135,6 +140,7 @@ pub struct Latencies {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ByAnswer {
     pub amqp_confirm: Histogram,
+    pub amqp1_confirm: Histogram,
     pub mqtt_confirm: Histogram,
     pub stream_confirm: Histogram,
     pub declare: Histogram,
@@ -160,6 +166,7 @@ impl Latencies {
         let took = u64::try_from(now.duration_since(wait.since).as_micros()).unwrap_or(u64::MAX);
         let histogram = match wait.answer {
             Answer::AmqpConfirm => &mut self.histograms.amqp_confirm,
+            Answer::Amqp1Confirm => &mut self.histograms.amqp1_confirm,
             Answer::MqttConfirm => &mut self.histograms.mqtt_confirm,
             Answer::StreamConfirm => &mut self.histograms.stream_confirm,
             Answer::Declare => &mut self.histograms.declare,

@@ -1,4 +1,4 @@
-//! AMQP 0-9-1 connections.
+//! AMQP listeners, and their connections of AMQP 0-9-1.
 
 mod connection;
 mod executor;
@@ -10,9 +10,13 @@ use menzil_amqp::SessionConfig;
 use menzil_base::config::{Protocol, Settings};
 use menzil_node::driver::outbound::Outbound;
 
+use crate::connection::spawn;
 use crate::service::{self, Incoming};
 use connection::Connection;
-pub(crate) use connection::{log_refusal, why_not_opened};
+pub(crate) use connection::{NEAR_LIMIT_TEXT, log_refusal, why_not_opened};
+pub(crate) use executor::log_denial;
+
+const PROTOCOL_HEADER_BYTES: usize = 8;
 
 /// The configuration that the connections of an AMQP listener share.
 pub(crate) struct Service(Arc<SessionConfig>);
@@ -20,9 +24,21 @@ pub(crate) struct Service(Arc<SessionConfig>);
 impl service::Service for Service {
     fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
         let outbound = Outbound::Amqp(menzil_amqp::Outbound::new(incoming.node.clock.now_ms()));
-        if let Some(state) = incoming.admit(Protocol::Amqp, outbound, None) {
-            crate::connection::spawn(Connection::new(state, &self.0), first);
-        }
+        let Some(mut state) = incoming.admit(Protocol::Amqp, outbound, None) else {
+            return;
+        };
+        let (mut input, since_ms) = (first.to_vec(), state.now_ms());
+        tokio::spawn(async move {
+            let deadline_ms = since_ms.saturating_add(self.0.handshake_ms);
+            state
+                .read_ahead(&mut input, PROTOCOL_HEADER_BYTES, deadline_ms)
+                .await;
+            if menzil_amqp1::is_protocol_header(&input) {
+                spawn(crate::amqp1::Connection::new(state, since_ms), &mut input);
+            } else {
+                spawn(Connection::new(state, &self.0, since_ms), &mut input);
+            }
+        });
     }
 }
 

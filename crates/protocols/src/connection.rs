@@ -93,8 +93,9 @@ pub(crate) trait Handler: Send + Sized + 'static {
     /// Queues output that follows the session's last.
     fn before_linger(&mut self) {}
 
-    /// The bytes that close a client whose connection is tunnelled to another node.
-    fn closing_bytes(&self, has_conn_ack: bool, text: &str) -> Vec<u8>;
+    /// The bytes that close a client whose connection is tunnelled to another node. `is_open` says
+    /// whether that has answered the last frame of the handshake.
+    fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8>;
 
     fn log_end(&self, end: &End<Self::CloseReason>);
 }
@@ -104,6 +105,8 @@ pub(crate) trait Handler: Send + Sized + 'static {
 pub(crate) enum End<R> {
     /// The protocol session closed it. Pending output is still sent.
     Closed(R),
+    /// The same, with the level and the text for the log.
+    Described(Logger, String),
     /// The transport (WebSocket) closed it. Pending output is still sent.
     Transport(String),
     /// The peer is gone or is dropped. Nothing more is sent.

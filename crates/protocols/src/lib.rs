@@ -5,6 +5,7 @@
 #![expect(missing_docs, reason = "internal crate")]
 
 mod amqp;
+mod amqp1;
 mod connection;
 mod handover;
 mod mqtt;
@@ -32,7 +33,7 @@ pub fn service_for(
     rules: Option<Arc<TopicRules>>,
 ) -> Option<Arc<dyn Service>> {
     Some(match listener.protocol {
-        Protocol::Amqp => Arc::new(amqp::Service::new(&node.settings)),
+        Protocol::Amqp | Protocol::Amqp1 => Arc::new(amqp::Service::new(&node.settings)),
         Protocol::Mqtt | Protocol::MqttWs | Protocol::Http => {
             Arc::new(mqtt::Service::new(node, listener, rules)?)
         }

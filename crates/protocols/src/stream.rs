@@ -10,6 +10,7 @@ use menzil_base::config::Protocol;
 use menzil_node::driver::outbound::Outbound;
 
 use self::connection::Connection;
+pub(crate) use self::handshake::server_properties;
 use crate::service::{self, Incoming};
 
 /// A stream listener has no settings of its own.

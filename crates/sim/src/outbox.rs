@@ -117,6 +117,9 @@ fn heard(output: &Output) -> What {
             accepted: *accepted,
         },
         Output::Cancelled { .. } => What::Cancelled,
+        Output::Link(output) => What::Refused {
+            why: format!("output for a link: {output:?}"),
+        },
         Output::Refused { refusal, .. } => What::Refused {
             why: format!("{refusal:?}"),
         },

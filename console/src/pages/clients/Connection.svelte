@@ -14,6 +14,7 @@
   import CloseConnection from './CloseConnection.svelte';
   import ConnectionState from './ConnectionState.svelte';
   import ConsumerList from './ConsumerList.svelte';
+  import Links from './Links.svelte';
 
   let { name }: { name: string } = $props();
 
@@ -57,6 +58,7 @@
       <Tabs
         tabs={[
           { id: 'overview', title: 'Overview' },
+          { id: 'links', title: 'Links', hidden: c.protocol !== 'AMQP 1-0' },
           { id: 'channels', title: 'Channels', count: c.channels ?? 0, hidden: !isAmqp },
           { id: 'consumers', title: 'Consumers', hidden: !isAmqp },
         ]}
@@ -64,6 +66,8 @@
         {#snippet children(tab)}
           {#if tab === 'channels'}
             <ChannelList list={channels} ofOneConnection />
+          {:else if tab === 'links'}
+            <Links {name} />
           {:else if tab === 'consumers'}
             <ConsumerList vhost={c.vhost} connection={name} empty="This connection has no consumers." />
           {:else}
@@ -83,6 +87,7 @@
                 <Details
                   items={[
                     ['Addresses', c.name],
+                    ['Container', c.container_id],
                     ['Virtual host', c.vhost],
                     ['User', c.user],
                     ['MQTT session', clientId, clientId && to.mqttSession(c.vhost, clientId)],

@@ -204,11 +204,13 @@ impl Listed for Item<'_> {
 fn client_property(connection: &ConnectionView, key: &str) -> Option<Value> {
     match &connection.opened.handshake.client {
         ClientInfo::Id(id) => Some((key == "client_id").then(|| text_of(id)).into()),
-        ClientInfo::Properties(all) => match all.find(key.as_bytes()) {
-            Some(menzil_model::Value::LongString(value)) => Some(text_of(value).into()),
-            None if !key.contains('.') => Some(Value::Null),
-            Some(_) | None => None,
-        },
+        ClientInfo::Properties(all) | ClientInfo::Container(_, all) => {
+            match all.find(key.as_bytes()) {
+                Some(menzil_model::Value::LongString(value)) => Some(text_of(value).into()),
+                None if !key.contains('.') => Some(Value::Null),
+                Some(_) | None => None,
+            }
+        }
     }
 }
 
@@ -249,6 +251,10 @@ fn json(request: &ReadRequest, connection: &ConnectionView, rates: &Rates<'_>) -
     }
     let properties = match &handshake.client {
         ClientInfo::Properties(properties) => json_of(properties),
+        ClientInfo::Container(container, properties) => {
+            extend(&mut object, json!({ "container_id": text(container) }));
+            json_of(properties)
+        }
         ClientInfo::Id(client_id) => json!({ "client_id": text_of(client_id) }),
     };
     let client = json!({ "timeout": handshake.timeout_seconds, "client_properties": properties });

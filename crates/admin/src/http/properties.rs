@@ -68,7 +68,7 @@ pub(super) fn schema() -> OneOfBuilder {
 
 /// Those that are set. None is `[]`, as from RabbitMQ.
 pub(crate) fn json(encoded: &[u8]) -> Value {
-    let all = Properties::parse(encoded).unwrap_or_default();
+    let all = Properties::of_stored(encoded);
     let text = |bytes: &[u8]| Value::from(text_of(bytes));
     let headers = all.headers.and_then(|bytes| Table::copy_from(bytes).ok());
     let fields = [

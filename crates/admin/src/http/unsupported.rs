@@ -32,7 +32,7 @@ const EMPTY: [&str; 7] = [
     "shovels/{vhost}",
 ];
 
-const REASONS: [(&str, &[&str]); 8] = [
+const REASONS: [(&str, &[&str]); 7] = [
     (
         "login attempts are counted by protocol only; see the log for the addresses of failed logins",
         &["auth/attempts/{node}/source"],
@@ -52,10 +52,6 @@ const REASONS: [(&str, &[&str]); 8] = [
     (
         "shovels and federation are not supported",
         &["shovels/vhost/{*rest}", "federation-links/vhost/{*rest}"],
-    ),
-    (
-        "AMQP 1.0 is not supported",
-        &["connections/{name}/sessions"],
     ),
     (
         "Menzil has no Erlang runtime",

@@ -25,7 +25,8 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
         ratio(totals.routing.nanoseconds, 1_000_000_000),
         "Time spent computing routes, estimated from a sample.",
     );
-    let published = totals.meters.amqp_sizes.sum + totals.meters.mqtt_sizes.sum;
+    let published =
+        totals.meters.amqp_sizes.sum + totals.meters.amqp1_sizes.sum + totals.meters.mqtt_sizes.sum;
     page.single(
         "menzil_published_bytes_total",
         published,
@@ -43,10 +44,12 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
         "Bytes written to disk per byte published, since the node started.",
     );
     let [amqp, mqtt] = &protocols();
-    let stream = &Labels::of("protocol", Protocol::Stream.names().label);
+    let [amqp1, stream] =
+        &[Protocol::Amqp1, Protocol::Stream].map(|one| Labels::of("protocol", one.names().label));
     for (name, value, help) in FATES {
         page.family(name, help)
             .sample(amqp, value(&totals.amqp()))
+            .sample(amqp1, value(&totals.meters.amqp1))
             .sample(mqtt, value(&totals.mqtt()))
             .sample(stream, value(&totals.meters.stream));
     }
@@ -63,9 +66,14 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
     .sample(mqtt, gauge(|host| host.subscriptions));
     let (sizes, times) = (&totals.meters, &totals.latencies);
     let series: [&[_]; 4] = [
-        &[(amqp, &sizes.amqp_sizes), (mqtt, &sizes.mqtt_sizes)],
+        &[
+            (amqp, &sizes.amqp_sizes),
+            (amqp1, &sizes.amqp1_sizes),
+            (mqtt, &sizes.mqtt_sizes),
+        ],
         &[
             (amqp, &times.amqp_confirm),
+            (amqp1, &times.amqp1_confirm),
             (mqtt, &times.mqtt_confirm),
             (stream, &times.stream_confirm),
         ],

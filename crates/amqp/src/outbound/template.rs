@@ -8,8 +8,8 @@
 //! ```
 
 use menzil_core::{Body, Carried, Delivering};
-use menzil_model::Name;
 use menzil_model::wire::Writer;
+use menzil_model::{Name, Properties};
 
 use crate::frame::{BODY, FRAME_END, HEADER, METHOD, write_frame, write_frame_start};
 use crate::methods::BasicDeliver;
@@ -86,7 +86,7 @@ impl<'a> Envelope<'a> {
         Some((envelope, body))
     }
 
-    /// Bytes of the content header frame.
+    /// At least the size of the content header frame.
     pub(super) fn header_frame_bytes(&self) -> usize {
         let [_, _, properties] = self.lengths;
         CONTENT_HEADER_BYTES + properties
@@ -195,7 +195,7 @@ impl Template {
             out.put_u16(0);
             body_size = out.len();
             out.put_u64(0);
-            out.put(parts.next().unwrap_or_default());
+            out.put(Properties::split(parts.next().unwrap_or_default()).1);
         });
         drop(parts);
         self.body = bytes.len();

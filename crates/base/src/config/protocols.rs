@@ -23,6 +23,8 @@ pub enum Protocol {
     Resp,
     /// The RabbitMQ stream protocol.
     Stream,
+    /// AMQP 1.0. It has no listeners of its own, but shares those of [`Protocol::Amqp`].
+    Amqp1,
 }
 
 /// What a protocol is called in each interface. Pairs are without and with TLS.
@@ -74,7 +76,12 @@ impl Protocol {
             Self::Amqp => &ProtocolNames {
                 log: "amqp 0-9-1", label: "amqp091", stats: Some("amqp"),
                 api: ["amqp", "amqp/ssl"],
-                aliases: [&["amqp091", "amqp0.9.1", "amqp0-9-1", "amqp0_9_1"], &["amqps"]],
+                aliases: [&["amqp091", "amqp0.9.1", "amqp0-9-1", "amqp0_9_1", "amqp10", "amqp1.0", "amqp1_0"], &["amqps"]],
+            },
+            Self::Amqp1 => &ProtocolNames {
+                log: "amqp 1.0", label: "amqp10", stats: None,
+                api: ["amqp", "amqp/ssl"],
+                aliases: [&[], &[]],
             },
             Self::Mqtt => &ProtocolNames {
                 log: "mqtt", label: "mqtt", stats: Some("mqtt"),
@@ -109,7 +116,7 @@ impl Protocol {
         }
     }
 
-    /// Every protocol, once.
+    /// The protocol of every kind of listener, once.
     pub fn all() -> impl Iterator<Item = Self> {
         LISTENERS
             .iter()

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Message, Name, QueueId, Sequence, Table};
 use std::sync::Arc;
 
+use super::link::LinkRequest;
 use crate::mqtt::SessionRequest;
 
 /// A channel of a connection, the party that commands come from and effects go to.
@@ -174,6 +175,8 @@ pub enum Request {
     TxCommit,
     /// `tx.rollback`
     TxRollback,
+    /// A request of an AMQP 1.0 link.
+    Link(LinkRequest),
 }
 
 /// Which method rejects.

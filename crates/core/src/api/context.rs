@@ -5,6 +5,7 @@ use menzil_model::ConnectionId;
 
 use super::command::ChannelKey;
 use super::effect::{ConnectionOutput, Effect, Effects, Output, Reply};
+use super::link::LinkOutput;
 use super::log::Log;
 use crate::mqtt::SessionOutput;
 use crate::stream::StreamOutput;
@@ -27,6 +28,10 @@ impl Context<'_> {
         if !nowait {
             self.send(to, after, Output::Reply(reply));
         }
+    }
+
+    pub(crate) fn send_link(&mut self, to: ChannelKey, after: u64, output: LinkOutput) {
+        self.send(to, after, Output::Link(Box::new(output)));
     }
 
     pub(crate) fn send_session(&mut self, to: ConnectionId, after: u64, output: SessionOutput) {

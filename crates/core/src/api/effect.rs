@@ -7,6 +7,7 @@ use menzil_model::fact::{Chunks, Origin};
 use menzil_model::{ConnectionId, DeliveryTag, Message, Name, QueueId, Sequence};
 
 use super::command::{ChannelKey, PublishRef};
+use super::link::LinkOutput;
 use super::refusal::Refusal;
 use crate::mqtt::{Copy, SessionOutput};
 use crate::stream::StreamOutput;
@@ -227,6 +228,8 @@ pub enum Output {
         /// The consumer that is gone.
         consumer_tag: Name,
     },
+    /// Output for an AMQP 1.0 link.
+    Link(Box<LinkOutput>),
     /// The request failed. A soft refusal has closed the channel in the shard, a hard one the
     /// connection; what the client still sends there is ignored until it says close-ok.
     Refused {

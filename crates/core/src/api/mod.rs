@@ -5,6 +5,7 @@ mod command;
 mod context;
 mod effect;
 mod generated_name;
+mod link;
 mod log;
 mod outbox;
 mod permission;
@@ -21,6 +22,7 @@ pub use effect::{
     Carried, ConnectionOutput, Delivering, Effect, Effects, Output, Reply, Wanted, credit_bytes,
 };
 pub(crate) use generated_name::generated_name;
+pub use link::{LinkOutput, LinkRequest, QueueInfo, Terminus};
 pub use log::Log;
 pub use outbox::{Outbox, Sending};
 pub use permission::{Right, Subject};

@@ -30,6 +30,8 @@ pub(crate) struct Channel {
     /// Queues that each hold one place of the channel's prefetch while a message is read.
     pub(crate) reserved: Vec<QueueId>,
     pub(crate) mode: Mode,
+    /// `Some` if it is an AMQP 1.0 link.
+    pub(crate) link: Option<Box<Link>>,
     /// It has had a consumer of a stream.
     pub(crate) reads_streams: bool,
     /// What an empty queue name means.
@@ -46,6 +48,23 @@ pub(crate) struct Channel {
     pub(crate) manners: Manners,
     /// Deliveries that its client acknowledged.
     pub(crate) acknowledged: u64,
+}
+
+/// What a channel has in addition as an AMQP 1.0 link.
+#[derive(Debug, Default)]
+pub(crate) struct Link {
+    /// The last delivery tag that its credit covers.
+    pub(crate) tag_max: u64,
+    /// The queue that it is attached to.
+    pub(crate) queue: Option<(QueueId, Name)>,
+    pub(crate) is_temporary: bool,
+    /// See [`crate::LinkRequest::Release`].
+    pub(crate) releases: bool,
+    /// A request for credit that is not answered yet.
+    pub(crate) drains: bool,
+    pub(crate) echoes: bool,
+    /// Whether it was last told that it is the single active consumer.
+    pub(crate) is_active: Option<bool>,
 }
 
 /// A consumer of direct replies.
@@ -165,11 +184,12 @@ impl Channel {
         self.room() > 0
     }
 
-    /// How many more deliveries the channel-wide prefetch allows.
+    /// How many more deliveries the channel-wide prefetch, or the credit of a link, allows.
     #[inline]
     pub(crate) fn room(&self) -> u64 {
         match self.prefetch_channel {
-            0 => u64::MAX,
+            0 => (self.link.as_ref())
+                .map_or(u64::MAX, |link| link.tag_max.saturating_sub(self.last_tag)),
             limit => limit.saturating_sub(self.consumed_unsettled + self.reserved.len() as u64),
         }
     }

@@ -147,11 +147,15 @@ impl Deliveries {
 
     /// True where that tag is out.
     pub(crate) fn contains(&self, tag: DeliveryTag) -> bool {
+        self.get(tag).is_some()
+    }
+
+    pub(crate) fn get(&self, tag: DeliveryTag) -> Option<Delivery> {
         self.slots
             .binary_search_by_key(&tag, |(other, _)| *other)
             .ok()
             .and_then(|at| self.slots.get(at))
-            .is_some_and(|(_, delivery)| delivery.is_some())
+            .and_then(|(_, delivery)| *delivery)
     }
 
     /// In order of tags.

@@ -9,7 +9,7 @@ mod settle_batch;
 
 pub(crate) use ack_timeout::AckTimeout;
 pub(crate) use channel::{
-    Channel, HeldPublish, HeldSettle, Mode, Parked, Replies, Transaction, Verdict, Waiting,
+    Channel, HeldPublish, HeldSettle, Link, Mode, Parked, Replies, Transaction, Verdict, Waiting,
 };
 pub(crate) use consumer::{Consumer, ConsumerId, Taker};
 pub(crate) use deliveries::Delivery;

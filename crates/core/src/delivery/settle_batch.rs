@@ -14,6 +14,8 @@ use crate::api::Log;
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct SettleBatch {
+    /// The index of the last record that it has written.
+    pub(crate) written: u64,
     runs: Vec<(QueueId, Why, Ranges)>,
     /// Entries that came back, which is written before the others.
     returned: Vec<(QueueId, Vec<Returned>)>,
@@ -94,13 +96,13 @@ impl SettleBatch {
     pub(crate) fn write(&mut self, log: &mut dyn Log) {
         self.is_asked = false;
         for (queue, entries) in self.returned.drain(..) {
-            log.append_lazy(&Fact::Returned { queue, entries });
+            self.written = log.append_lazy(&Fact::Returned { queue, entries });
         }
         for ((queue, why), ranges) in self.dying.drain(..) {
-            log.append_lazy(&Fact::Dying { queue, why, ranges });
+            self.written = log.append_lazy(&Fact::Dying { queue, why, ranges });
         }
         for (queue, why, ranges) in self.runs.drain(..) {
-            log.append_lazy(&Fact::Settled { queue, ranges, why });
+            self.written = log.append_lazy(&Fact::Settled { queue, ranges, why });
         }
     }
 }

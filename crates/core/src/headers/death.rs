@@ -84,7 +84,7 @@ const DEATHS_BYTES_MAX: usize = 64 << 10;
 
 /// Bytes of flags and properties that fit into a content header of the usual frame size, 128 KiB
 /// with 20 bytes around them. What does not fit can be sent to nobody.
-pub(super) const PROPERTIES_BYTES_MAX: usize = (128 << 10) - 20;
+const PROPERTIES_BYTES_MAX: usize = (128 << 10) - 20;
 
 /// Flags of notes.
 const HISTORY: u8 = 1;
@@ -206,7 +206,7 @@ fn split_left(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// Notes of a message whose `BCC` header is taken away.
 pub(crate) fn notes_of_bcc(properties: &[u8]) -> Vec<u8> {
-    let properties = Properties::parse(properties).unwrap_or_default();
+    let properties = Properties::of_stored(properties);
     let mut keys = Vec::new();
     for key in keys_of(&properties, BCC) {
         keys.put_long_string(key);
@@ -237,7 +237,7 @@ pub(crate) fn is_trace(message: &Message) -> bool {
 
 /// The dead letter of a message.
 pub(crate) fn letter(message: &Message, death: &Death<'_>) -> Message {
-    let mut properties = Properties::parse(message.properties()).unwrap_or_default();
+    let mut properties = Properties::of_stored(message.properties());
     let notes = Notes::of(message);
     let counts = notes.is_history || death.counts_client_headers;
     properties.expiration = None;
@@ -250,13 +250,13 @@ pub(crate) fn letter(message: &Message, death: &Death<'_>) -> Message {
         if remembered == 0 {
             flags |= LOST;
         }
-        written.clear();
-        Properties {
-            headers: Some(&headers),
+        let headers = Some(headers.as_slice());
+        written = Properties {
+            headers,
             ..properties
         }
-        .write(&mut written);
-        if written.len() <= PROPERTIES_BYTES_MAX {
+        .replacing(message.properties());
+        if fits(&written) {
             break;
         }
     }
@@ -264,19 +264,37 @@ pub(crate) fn letter(message: &Message, death: &Death<'_>) -> Message {
         Some(key) => (key.as_bytes(), &[][..]),
         None => (message.routing_key(), notes.keys),
     };
-    let exchange = death.exchange.as_bytes();
-    let letter = if message.chunks().is_empty() {
-        Message::copied(exchange, key, &written, message.inline_body())
-    } else {
-        let (exchange, key) = (Name::cut(exchange), Name::cut(key));
-        Message::new(&exchange, &key, &written, message.chunks().to_vec(), 0)
-    };
-    letter.with_notes(&Notes::write(flags, keys))
+    with_envelope(message, death.exchange.as_bytes(), key, &written)
+        .with_notes(&Notes::write(flags, keys))
+}
+
+/// Whether stored properties fit into a content header.
+pub(crate) fn fits(properties: &[u8]) -> bool {
+    Properties::split(properties).1.len() <= PROPERTIES_BYTES_MAX
+}
+
+/// The body of a message in another envelope, without notes.
+pub(crate) fn with_envelope(
+    message: &Message,
+    exchange: &[u8],
+    key: &[u8],
+    properties: &[u8],
+) -> Message {
+    if message.chunks().is_empty() {
+        return Message::copied(exchange, key, properties, message.inline_body());
+    }
+    Message::new(
+        &Name::cut(exchange),
+        &Name::cut(key),
+        properties,
+        message.chunks().to_vec(),
+        0,
+    )
 }
 
 /// The headers of a letter that tells of at most so many deaths; of none, nothing is added.
 fn headers_of(message: &Message, death: &Death<'_>, counts: bool, remembered: usize) -> Vec<u8> {
-    let properties = Properties::parse(message.properties()).unwrap_or_default();
+    let properties = Properties::of_stored(message.properties());
     let mut ours = Vec::new();
     if remembered > 0 {
         let past = history(&properties).filter(|_| counts);
@@ -411,19 +429,20 @@ fn counted_again(fields: Fields<'_>) -> Vec<u8> {
 }
 
 /// The properties with these headers as well, which win over others of their names.
-pub(crate) fn with_headers(properties: &[u8], ours: &[u8]) -> Vec<u8> {
-    let mut properties = Properties::parse(properties).unwrap_or_default();
+pub(crate) fn with_headers(stored: &[u8], ours: &[u8]) -> Vec<u8> {
+    let mut properties = Properties::of_stored(stored);
     let headers = merged(ours, properties.headers.unwrap_or_default(), None);
     properties.headers = Some(&headers);
-    let mut written = Vec::new();
-    properties.write(&mut written);
-    written
+    properties.replacing(stored)
 }
 
 /// Table content with the fields of both, in the order of their names and each name once, as
 /// RabbitMQ writes tables that it adds to: the first of a name stays.
-fn merged(ours: &[u8], theirs: &[u8], without: Option<&[u8]>) -> Vec<u8> {
-    let mut fields: Vec<(&[u8], &[u8])> = raw_fields(ours).chain(raw_fields(theirs)).collect();
+pub(crate) fn merged(ours: &[u8], theirs: &[u8], without: Option<&[u8]>) -> Vec<u8> {
+    let mut fields: Vec<(&[u8], &[u8])> = Fields::of(ours)
+        .encoded()
+        .chain(Fields::of(theirs).encoded())
+        .collect();
     fields.retain(|(name, _)| Some(*name) != without);
     fields.sort_by_key(|(name, _)| *name);
     fields.dedup_by_key(|(name, _)| *name);
@@ -432,17 +451,6 @@ fn merged(ours: &[u8], theirs: &[u8], without: Option<&[u8]>) -> Vec<u8> {
         table.put(field);
     }
     table
-}
-
-/// Names, and fields with their names as they lie there.
-fn raw_fields(content: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
-    let mut fields = Fields::of(content);
-    std::iter::from_fn(move || {
-        let before = fields.rest();
-        let (name, _) = fields.next()?;
-        let field = before.get(..before.len() - fields.rest().len())?;
-        Some((name, field))
-    })
 }
 
 /// Whether a dead letter would go round in a cycle if it came to that queue: it died there

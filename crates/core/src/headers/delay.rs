@@ -48,7 +48,7 @@ fn whole(number: f64) -> Option<i128> {
 /// The properties of a message that has waited, with its delay negated. `None` where there is
 /// nothing to do.
 pub(crate) fn arrived(properties: &[u8]) -> Option<Vec<u8>> {
-    let headers = Properties::parse(properties).ok()?.headers?;
+    let headers = Properties::of_stored(properties).headers?;
     let delay = i64::try_from(-delay_in(headers)?).ok()?;
     rewrite_headers(properties, |name, field, out| {
         if name == HEADER {

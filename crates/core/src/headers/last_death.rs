@@ -34,7 +34,7 @@ pub struct LastDeath<'a> {
 impl<'a> LastDeath<'a> {
     /// `None` if the message has no `x-death` header that names a queue.
     pub fn of(message: &'a Message) -> Option<Self> {
-        let properties = Properties::parse(message.properties()).ok()?;
+        let properties = Properties::of_stored(message.properties());
         let fields = death::history(&properties).next()?;
         let name = |field| death::text_of(fields, field).filter(is_name);
         let (mut time, mut keys) = (None, Vec::new());
@@ -64,18 +64,12 @@ impl<'a> LastDeath<'a> {
     /// Headers are added only if they fit in a frame.
     pub fn restore(&self, letter: &Message) -> Message {
         let written = death::with_headers(letter.properties(), &self.added_headers());
-        let properties = if written.len() <= death::PROPERTIES_BYTES_MAX {
+        let properties = if death::fits(&written) {
             &written
         } else {
             letter.properties()
         };
-        let message = if letter.chunks().is_empty() {
-            let body = letter.inline_body();
-            Message::copied(self.exchange, self.routing_key, properties, body)
-        } else {
-            let (exchange, key) = (Name::cut(self.exchange), Name::cut(self.routing_key));
-            Message::new(&exchange, &key, properties, letter.chunks().to_vec(), 0)
-        };
+        let message = death::with_envelope(letter, self.exchange, self.routing_key, properties);
         message.with_notes(&Notes::of(letter).without_queues())
     }
 

@@ -10,7 +10,7 @@ pub(crate) fn rewrite_headers(
     properties: &[u8],
     mut write: impl FnMut(&[u8], &[u8], &mut Vec<u8>),
 ) -> Option<Vec<u8>> {
-    let headers = Properties::parse(properties).ok()?.headers?;
+    let headers = Properties::of_stored(properties).headers?;
     let start = headers_start(properties)?;
     let mut out = Vec::with_capacity(properties.len());
     out.put(properties.get(..start)?);
@@ -34,7 +34,7 @@ pub(crate) fn rewrite_headers(
 /// Where the length of the headers table stands: after the flags and the two properties that
 /// come first (AMQP 0-9-1 §4.2.6.1).
 fn headers_start(properties: &[u8]) -> Option<usize> {
-    let mut reader = Reader::new(properties);
+    let mut reader = Reader::new(Properties::split(properties).1);
     let flags = reader.u16().ok()?;
     for flag in [CONTENT_TYPE, CONTENT_ENCODING] {
         if flags & flag != 0 {

@@ -18,6 +18,7 @@
 //! The other way headers that hold a text, a number or a truth become user properties; tables and
 //! arrays of anything but texts do not, nor do headers that begin with `x-mqtt-`.
 
+use menzil_amqp1_codec::{Address, ENCODED_BODY_TYPE};
 use menzil_model::table::write_value;
 use menzil_model::wire::{Reader, Writer};
 use menzil_model::{Name, Properties, Value};
@@ -34,6 +35,9 @@ const USER_PROPERTY: u8 = 0x26;
 /// Headers of AMQP that stand for properties that it has not.
 const CORRELATION_HEADER: &[u8] = b"x-correlation-id";
 const RESPONSE_HEADER: &[u8] = b"x-reply-to-topic";
+
+/// RabbitMQ's content type for a body of AMQP 1.0 sections.
+const ENCODED_CONTENT_TYPE: &[u8] = b"message/vnd.rabbitmq.amqp";
 
 /// Sets the message as a retained one.
 pub(crate) const RETAIN_HEADER: &[u8] = b"x-mqtt-retain";
@@ -192,9 +196,15 @@ fn put_user_properties(user: &[(&[u8], &[u8])], out: &mut Vec<u8>) {
 }
 
 /// What subscribers see of the properties of a message of AMQP.
-pub(crate) fn from_amqp(properties: &Properties<'_>, translation: Translation) -> Vec<u8> {
+/// A reply address of AMQP 1.0 becomes the response topic if it is one of `exchange`.
+pub(crate) fn from_amqp(
+    properties: &Properties<'_>,
+    translation: Translation,
+    exchange: &[u8],
+) -> Vec<u8> {
     let mut out = Vec::new();
-    if let Some(content_type) = properties.content_type.and_then(plain_text) {
+    let encoded = (properties.kind == Some(ENCODED_BODY_TYPE)).then_some(ENCODED_CONTENT_TYPE);
+    if let Some(content_type) = encoded.or_else(|| properties.content_type.and_then(plain_text)) {
         put(CONTENT_TYPE, content_type, &mut out);
     }
     let header = |wanted: &[u8]| {
@@ -202,7 +212,11 @@ pub(crate) fn from_amqp(properties: &Properties<'_>, translation: Translation) -
         let found = fields.find(|(name, _)| *name == wanted);
         found.and_then(|(_, value)| long_string(&value))
     };
-    if let Some(key) = header(RESPONSE_HEADER)
+    let address = properties
+        .reply_to
+        .and_then(Address::parse)
+        .filter(|to| *to.exchange == *exchange);
+    if let Some(key) = header(RESPONSE_HEADER).or_else(|| address.as_ref().map(|to| &*to.key))
         && let Some(topic) = translation.topic_of(key)
         && plain_text(&topic).is_some()
     {
@@ -224,9 +238,9 @@ pub(crate) fn from_amqp(properties: &Properties<'_>, translation: Translation) -
     out
 }
 
-/// The bytes of a text.
+/// The bytes of a text or a binary.
 fn long_string<'a>(value: &Value<'a>) -> Option<&'a [u8]> {
-    if let Value::LongString(text) = value {
+    if let Value::LongString(text) | Value::Binary(text) = value {
         return Some(text);
     }
     None
@@ -348,7 +362,7 @@ mod tests {
         assert!(read.is_persistent());
         let names: Vec<_> = read.header_fields().map(|(name, _)| name).collect();
         assert_eq!(names, [&b"k"[..], b"l", RESPONSE_HEADER]);
-        let back = from_amqp(&read, Translation::Reversible);
+        let back = from_amqp(&read, Translation::Reversible, b"amq.topic");
         let forwarded = Forwarded::read(&back);
         assert_eq!(forwarded.response_topic, Some(&b"a/b.c"[..]));
         assert_eq!(forwarded.correlation_data, Some(&b"id-7"[..]));
@@ -366,7 +380,7 @@ mod tests {
         let read = Properties::parse(&amqp).unwrap();
         assert_eq!((read.correlation_id, read.content_type), (None, None));
         assert_eq!(read.delivery_mode, Some(1));
-        let forwarded = from_amqp(&read, Translation::Reversible);
+        let forwarded = from_amqp(&read, Translation::Reversible, b"amq.topic");
         assert_eq!(
             Forwarded::read(&forwarded).correlation_data,
             Some(&[0xff, 0][..])
@@ -385,7 +399,7 @@ mod tests {
             headers: Some(headers.as_bytes()),
             ..Properties::default()
         };
-        let out = from_amqp(&properties, Translation::Reversible);
+        let out = from_amqp(&properties, Translation::Reversible, b"amq.topic");
         let user: [(&[u8], &[u8]); 2] = [(b"n", b"-5"), (b"b", b"true")];
         assert_eq!(Forwarded::read(&out).user, user);
     }

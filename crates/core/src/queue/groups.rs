@@ -124,7 +124,7 @@ impl Groups {
 
     /// The group of a message.
     pub(crate) fn group_of(&self, message: &Message) -> Group {
-        let properties = Properties::parse(message.properties()).ok()?;
+        let properties = Properties::of_stored(message.properties());
         let mut fields = properties.header_fields();
         let (_, value) = fields.find(|(name, _)| *name == self.header.as_bytes())?;
         if matches!(value, Value::Void) {

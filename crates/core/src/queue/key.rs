@@ -9,7 +9,7 @@ use twox_hash::XxHash3_128;
 /// the `message_id` where no header is named. `None` where the message has none, and then it is
 /// nobody's duplicate.
 pub(crate) fn key_of(header: Option<&Name>, properties: &[u8]) -> Option<MessageKey> {
-    let properties = Properties::parse(properties).ok()?;
+    let properties = Properties::of_stored(properties);
     match header {
         None => properties.message_id.map(|id| hashed(b'S', id)),
         Some(header) => {

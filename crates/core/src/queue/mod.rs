@@ -1,6 +1,7 @@
 //! One queue: its settings, its order, its consumers.
 
 mod amended;
+mod annotations;
 mod consume_arguments;
 mod dying;
 mod groups;
@@ -108,6 +109,7 @@ pub(crate) struct Queue {
     pub(crate) group: Option<Box<Bytes>>,
     /// Once entries have waited for its consumers.
     pub(crate) lag: Option<Box<Lag>>,
+    pub(crate) annotations: Option<Box<annotations::Annotations>>,
 }
 
 /// Who is to hear of entries that are settled.
@@ -190,6 +192,7 @@ impl Queue {
                 .map(|header| Box::new(Groups::new(header))),
             exclusive_consumer: false,
             dying: None,
+            annotations: None,
             returning: None,
             overdue: None,
             unused_since: 0,

@@ -100,6 +100,15 @@ impl Shard {
                 }
             }
             Fact::Dying { queue, why, ranges } => self.apply_dying(queue, why, &ranges),
+            Fact::Annotated {
+                queue,
+                sequence,
+                headers,
+            } => {
+                if let Some(queue) = self.queues.get_mut(&queue) {
+                    queue.annotate(sequence, headers);
+                }
+            }
             Fact::Session { session, change } => self.apply_session(origin, session, change),
             Fact::Retained { topic, kept } => self.apply_retained(origin, &topic, kept),
             Fact::Stream { queue, change } => self.apply_stream_change(origin.index, queue, change),

@@ -54,6 +54,7 @@ struct FrozenQueue {
     dying: Vec<(Why, Ranges)>,
     window: Option<FrozenWindow>,
     session: Option<FrozenSession>,
+    annotations: std::collections::BTreeMap<Sequence, menzil_model::Table>,
     stream: Option<Box<Stream>>,
 }
 
@@ -125,6 +126,11 @@ impl FrozenQueue {
             returned: queue.freeze_returned(),
             dying: queue.freeze_dying(),
             window: queue.freeze_window(),
+            annotations: queue
+                .annotations
+                .as_ref()
+                .map(|all| all.by_entry.clone())
+                .unwrap_or_default(),
             stream: queue.stream.clone(),
             session: session.map(|session| FrozenSession::of(session, queue.definition.durable)),
         })
@@ -177,6 +183,13 @@ impl FrozenQueue {
         write_counts(queue, self.returned, &self.pages, sink);
         for (why, ranges) in self.dying {
             sink(&Fact::Dying { queue, why, ranges });
+        }
+        for (sequence, headers) in self.annotations {
+            sink(&Fact::Annotated {
+                queue,
+                sequence,
+                headers,
+            });
         }
         for change in self
             .stream
@@ -328,7 +341,12 @@ impl Shard {
             let noted = SEEN_BYTES * queue.keys_remembered() + DYING_BYTES * queue.dying_count();
             let session = queue.session.as_deref().map_or(0, session_bytes);
             let stream = queue.stream.as_deref().map_or(0, Stream::checkpoint_bytes);
-            arguments + queue.index.packed_bytes() + noted + session + stream
+            arguments
+                + queue.index.packed_bytes()
+                + noted
+                + session
+                + stream
+                + queue.annotation_bytes()
         });
         Some(bytes.sum())
     }

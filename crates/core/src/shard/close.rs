@@ -125,8 +125,20 @@ impl Shard {
         if let Some(parked) = &channel.parked {
             self.leave_replay(parked);
         }
+        let releases = channel.link.as_ref().is_some_and(|link| link.releases);
         for delivery in channel.deliveries.iter() {
-            self.carry_out(cx, delivery, Verdict::Fail);
+            self.carry_out(
+                cx,
+                delivery,
+                if releases {
+                    Verdict::Requeue
+                } else {
+                    Verdict::Fail
+                },
+            );
+        }
+        if let Some(link) = &channel.link {
+            self.detach(cx, key, link);
         }
         if let Mode::Transaction(transaction) = channel.mode {
             for held in transaction.settles {

@@ -99,6 +99,11 @@ impl Letters {
         !self.behind.is_empty() || !self.refused.is_empty()
     }
 
+    /// Whether the queue has work left for the next turn.
+    pub(super) fn resumes(&self, id: QueueId) -> bool {
+        self.behind.contains(&id)
+    }
+
     fn has_room(&self) -> bool {
         self.moves > 0 && self.bytes > 0
     }
@@ -398,6 +403,8 @@ impl Shard {
         let Some(queue) = self.queues.at(place, id) else {
             return Move::Done;
         };
+        let annotated = super::returns::annotated(queue, sequence, message);
+        let message = annotated.as_ref().unwrap_or(message);
         let is_durable = queue.index.is_durable(sequence);
         // A large body stays where it is: the letter names the same records.
         let item = queue.index.out(sequence).filter(|item| item.is_stored());
@@ -658,7 +665,7 @@ impl Shard {
             counts_client_headers: self.settings.dead_letter_counts_client_headers,
         };
         let letter = Arc::new(death::letter(message, &death));
-        let properties = Properties::parse(letter.properties()).unwrap_or_default();
+        let properties = Properties::of_stored(letter.properties());
         let delay = delay_of(&properties).unwrap_or_default();
         let mut held = self.route_again(definition.id, (&letter, &properties), delay, targets);
         if held.is_for_nobody() {

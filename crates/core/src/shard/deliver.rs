@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
-use super::returns::counted_properties;
+use super::returns::delivered_properties;
 use super::watch::Watch;
 use super::{Connection, Shard};
 use crate::api::{Carried, ChannelKey, Context, Delivering, credit_bytes};
@@ -169,7 +169,7 @@ impl<'a> Receiver<'a> {
                     .watch
                     .trace_delivery(to, from, message, item.redelivered);
             }
-            let properties = counted_properties(&item, message);
+            let properties = delivered_properties(queue, &item, message);
             cx.effects.deliver(&Delivering {
                 to: self.consumer.channel,
                 after,

@@ -415,7 +415,7 @@ impl Shard {
         let rewritten = arrived(message.properties()).filter(|_| !is_rest);
         let properties = rewritten.as_deref();
         let properties = properties.unwrap_or_else(|| message.properties());
-        let properties = Properties::parse(properties).ok()?;
+        let properties = Properties::of_stored(properties);
         let mut found = Subscribers::default();
         let queues = if is_rest {
             let queues = notes.queues_left();

@@ -7,7 +7,7 @@ use menzil_model::{ConnectionId, Name, QueueId};
 
 use super::Shard;
 use super::groups::Found;
-use super::returns::counted_properties;
+use super::returns::delivered_properties;
 use crate::api::{ChannelKey, Context, Output, Refusal, Reply};
 use crate::delivery::{Delivery, Parked, Waiting};
 use crate::queue::Body;
@@ -140,7 +140,9 @@ impl Shard {
             delivery_tag,
             redelivered: item.redelivered,
             message_count: u32::try_from(ready).unwrap_or(u32::MAX),
-            properties: counted_properties(&item, &message).map(Bytes::from),
+            properties: (self.queues.get(&id))
+                .and_then(|queue| delivered_properties(queue, &item, &message))
+                .map(Bytes::from),
             message,
         };
         cx.send(key, after, output);

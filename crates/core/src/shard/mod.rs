@@ -27,6 +27,7 @@ mod get;
 mod groups;
 mod ingest;
 mod limit;
+mod link;
 mod outline;
 mod pass;
 mod peek;
@@ -58,7 +59,8 @@ use std::sync::Arc;
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Fact, Map, Message, Name, QueueId};
 
 use crate::api::{
-    ChannelKey, Command, Context, Effects, Log, Output, PublishRef, Refusal, Reply, Request,
+    ChannelKey, Command, Context, Effects, LinkOutput, Log, Output, PublishRef, Refusal, Reply,
+    Request,
 };
 use crate::delivery::{Channel, Consumer, ConsumerId, Mode, SettleBatch};
 use crate::memory::{ContentMemory, MessagePool, Place, Releases, Scratch, Shelf, Slots};
@@ -239,6 +241,7 @@ pub struct Shard {
     sessions: session::Sessions,
     ingest: ingest::Ingest,
     streams: Streams,
+    links: link::Links,
     /// See [`Shard::set_replicated`].
     is_replicated: bool,
     /// See [`Shard::users_deleted_through`].
@@ -294,6 +297,7 @@ impl Shard {
             sessions: session::Sessions::default(),
             ingest: ingest::Ingest::default(),
             streams: Streams::default(),
+            links: link::Links::default(),
             is_replicated: false,
             users_deleted_through: 0,
         }
@@ -521,6 +525,7 @@ impl Shard {
             Request::TxSelect => self.select_transaction(cx, key),
             Request::TxCommit => self.commit_transaction(cx, key),
             Request::TxRollback => self.roll_back_transaction(cx, key),
+            Request::Link(request) => self.link_request(cx, key, request),
         }
     }
 
@@ -574,6 +579,9 @@ impl Shard {
         loop {
             while let Some((id, place)) = self.touched.pop_front() {
                 self.settle_queue(cx, id, place);
+                if self.links.are_waiting() {
+                    self.serve_links(cx, id);
+                }
             }
             self.end_over_limit(cx);
             if !self.bury_refused(cx) && self.touched.is_empty() {
@@ -636,7 +644,15 @@ impl Shard {
         method: (u16, u16),
     ) {
         self.counters.refusals += 1;
-        let hard = refusal.is_hard();
+        let is_link = self.is_link(key);
+        if is_link && method == PUBLISH {
+            return cx.send_link(
+                key,
+                self.topology_index,
+                LinkOutput::PublishRefused(refusal),
+            );
+        }
+        let hard = refusal.is_hard() && !is_link;
         cx.send(
             key,
             self.topology_index,
@@ -753,5 +769,6 @@ fn method_of(request: &Request) -> (u16, u16) {
         Request::TxSelect => (90, 10),
         Request::TxCommit => (90, 20),
         Request::TxRollback => (90, 30),
+        Request::Link(_) => (0, 0),
     }
 }

@@ -14,7 +14,7 @@ use crate::api::{
     ChannelKey, DIRECT_REPLY_TO, Effects, ExchangeDeclare, Log, Output, PublishRef, QueueDeclare,
     Request,
 };
-use crate::api::{Context, Object, Refusal, Subject};
+use crate::api::{Context, LinkRequest, Object, Refusal, Subject, Terminus};
 use crate::topology::RoutingKeys;
 
 /// Says whether the user has a permission.
@@ -170,6 +170,7 @@ impl Asker<'_> {
             Request::Consume(consume) if consume.queue.as_bytes() != DIRECT_REPLY_TO => {
                 self.queue(&self.meant(&consume.queue)?, Read)
             }
+            Request::Link(request) => self.link_request(request),
             Request::Consume(_)
             | Request::Qos { .. }
             | Request::Cancel { .. }
@@ -183,12 +184,54 @@ impl Asker<'_> {
         }
     }
 
+    fn link_request(&mut self, request: &LinkRequest) -> Result<(), Refusal> {
+        match request {
+            LinkRequest::Attach {
+                terminus,
+                is_temporary,
+            } => {
+                let queue = match &**terminus {
+                    Terminus::Unbound => return Ok(()),
+                    Terminus::Exchange(name) => return self.exchange(name.as_bytes(), Write),
+                    Terminus::Queue(queue) => self.exchange(b"", Write).map(|()| queue)?,
+                    Terminus::Source(consume, _) if consume.queue.as_bytes() == DIRECT_REPLY_TO => {
+                        return Ok(());
+                    }
+                    Terminus::Source(consume, _) => {
+                        self.queue(&consume.queue, Read).map(|()| &consume.queue)?
+                    }
+                };
+                if *is_temporary {
+                    self.queue(queue, Configure)
+                } else {
+                    Ok(())
+                }
+            }
+            LinkRequest::DeclareQueue(declare) => self.declare_queue(declare),
+            LinkRequest::ListBindings {
+                source,
+                destination,
+                key,
+            } => {
+                match destination {
+                    Object::Queue(name) => self.queue(name, Write)?,
+                    Object::Exchange(name) => self.exchange(name.as_bytes(), Write)?,
+                }
+                self.source(source, key)
+            }
+            LinkRequest::Credit { .. }
+            | LinkRequest::Annotate { .. }
+            | LinkRequest::Release
+            | LinkRequest::Sync => Ok(()),
+        }
+    }
+
     fn publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Refusal> {
         self.exchange(publish.exchange, Write)?;
         if !self.has_topics(publish.exchange) {
             return Ok(());
         }
-        let properties = Properties::parse(publish.properties).unwrap_or_default();
+        let properties = Properties::of_stored(publish.properties);
         let keys = RoutingKeys::new(publish.routing_key, &properties)?;
         keys.iter()
             .try_for_each(|key| self.topic(publish.exchange, key, Write))

@@ -268,6 +268,7 @@ impl Shard {
             return Ok(());
         }
         self.counters.refused += 1;
+        self.explain_rejection(cx, key, confirm, &intake);
         let (by, message) = (intake.dead_letters.clone(), Arc::clone(&held.message));
         let index = self.enter_queues(cx, held.message, intake, &pending, nothing);
         self.refuse_publish(cx, (key, confirm), index, (&by, &message));

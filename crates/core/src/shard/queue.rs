@@ -144,7 +144,7 @@ impl Shard {
         Ok((id, name))
     }
 
-    fn create_queue(
+    pub(super) fn create_queue(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -243,7 +243,7 @@ impl Shard {
         {
             connection.owned.remove(&id);
         }
-        if queue.stream.is_some() {
+        if self.links.lose_queue(id) || queue.stream.is_some() {
             // Its clients are told at the end of the turn, after the reply.
             self.touch(id);
         }

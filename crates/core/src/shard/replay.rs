@@ -367,7 +367,7 @@ impl Shard {
     }
 
     fn targets_of(&mut self, replay: &mut Replay, message: &Message) -> Vec<QueueId> {
-        let properties = Properties::parse(message.properties()).unwrap_or_default();
+        let properties = Properties::of_stored(message.properties());
         let keys = RoutingKeys::new(message.routing_key(), &properties)
             .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()));
         let takes = |probe: &mut Probe| probe.takes(&keys, &properties);
@@ -621,7 +621,7 @@ impl Room {
 }
 
 fn priority_of(message: &Message) -> u8 {
-    let properties = Properties::parse(message.properties()).unwrap_or_default();
+    let properties = Properties::of_stored(message.properties());
     properties.priority.unwrap_or_default()
 }
 

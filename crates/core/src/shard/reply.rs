@@ -158,7 +158,11 @@ impl Shard {
         let connection = self.connections.get_mut(&to.connection)?;
         // Nobody holds replies back, so that there is an end to those that nobody reads.
         let reply_bytes_max = i64::try_from(self.settings.reply_bytes_max).unwrap_or(i64::MAX);
-        if connection.credit <= -reply_bytes_max {
+        let has_no_credit = self
+            .channels
+            .get(&to)
+            .is_some_and(|one| one.link.is_some() && !one.has_room());
+        if connection.credit <= -reply_bytes_max || has_no_credit {
             let source = DiscardSource::Queue(name.clone());
             self.note_discard_of(source, DiscardReason::ReplyBacklog, 1);
             return None;

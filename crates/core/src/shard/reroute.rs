@@ -114,7 +114,7 @@ impl Shard {
     fn address_to_exchange(&mut self, message: &Arc<Message>) -> Result<HeldPublish, Stays> {
         let exchange = self.topology.exchange(message.exchange());
         let exchange = exchange.ok_or(Stays::Unroutable)?.id;
-        let properties = Properties::parse(message.properties()).unwrap_or_default();
+        let properties = Properties::of_stored(message.properties());
         let mut targets = std::mem::take(&mut self.targets);
         let held = self.route_again(exchange, (message, &properties), 0, &mut targets);
         self.targets = targets;
@@ -123,7 +123,7 @@ impl Shard {
 
     fn address_to_queue(&self, name: &Name, message: &Arc<Message>) -> Result<HeldPublish, Stays> {
         let queue = self.topology.queue(name.as_bytes());
-        let properties = Properties::parse(message.properties()).unwrap_or_default();
+        let properties = Properties::of_stored(message.properties());
         let targets = vec![queue.ok_or(Stays::Unroutable)?];
         Ok(moved_to(targets, Arc::clone(message), &properties))
     }
@@ -138,7 +138,7 @@ impl Shard {
         if held.is_for_nobody() || held.targets.contains(&source) {
             return Err(Stays::Unroutable);
         }
-        let properties = Properties::parse(held.message.properties()).unwrap_or_default();
+        let properties = Properties::of_stored(held.message.properties());
         held.ttl = properties
             .expiration
             .and_then(|text| parse_expiration(text).ok());

@@ -4,16 +4,22 @@
 use menzil_model::fact::{Returned, Why};
 use menzil_model::table::write_value;
 use menzil_model::wire::Writer;
-use menzil_model::{Message, QueueId, Sequence, Value};
+use menzil_model::{DeliveryTag, Fact, Message, QueueId, Sequence, Table, Value};
 
 use super::{DiscardReason, Shard};
+use crate::api::{ChannelKey, Context, Refusal};
 use crate::delivery::Delivery;
 use crate::headers::{Reason, death};
 use crate::memory::Place;
-use crate::queue::{DelayedRetry, Item, RetryKind, Return};
+use crate::queue::{DelayedRetry, Item, Queue, RetryKind, Return};
 
 /// Entries that become ready again at once; the rest follow in the next turn.
 const READY_AT_ONCE: usize = 1000;
+
+/// The limits of the headers that consumers add. A queue is held to half of its limit whenever it
+/// reaches the whole.
+const ANNOTATION_BYTES_MAX: u64 = 4 << 10;
+const QUEUE_ANNOTATION_BYTES_MAX: u64 = 16 << 20;
 
 impl DelayedRetry {
     /// How long an entry waits that came back: longer with each failure.
@@ -149,6 +155,65 @@ impl Shard {
         queue.give_back(&returned)
     }
 
+    /// Adds headers to an unsettled entry. As in RabbitMQ, only quorum queues keep them.
+    pub(super) fn annotate(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        tag: DeliveryTag,
+        headers: &Table,
+    ) -> Result<(), Refusal> {
+        let delivery = self
+            .channels
+            .get(&key)
+            .and_then(|channel| channel.deliveries.get(tag));
+        let Delivery {
+            queue: id,
+            sequence,
+            ..
+        } = delivery.ok_or(Refusal::UnknownDeliveryTag(tag))?;
+        let Some(queue) = self
+            .queues
+            .get_mut(&id)
+            .filter(|queue| queue.type_name() == "quorum")
+        else {
+            return Ok(());
+        };
+        let before = queue
+            .annotations_of(sequence)
+            .map_or(&[][..], Table::as_bytes);
+        let merged = death::merged(headers.as_bytes(), before, None);
+        if merged.len() as u64 > ANNOTATION_BYTES_MAX {
+            return Err(Refusal::LimitReached {
+                what: "annotation bytes of a message",
+                limit: ANNOTATION_BYTES_MAX,
+            });
+        }
+        if queue.annotation_bytes() > QUEUE_ANNOTATION_BYTES_MAX {
+            queue.sweep_annotations();
+            if queue.annotation_bytes() > QUEUE_ANNOTATION_BYTES_MAX / 2 {
+                return Err(Refusal::LimitReached {
+                    what: "annotation bytes of a queue",
+                    limit: QUEUE_ANNOTATION_BYTES_MAX / 2,
+                });
+            }
+        }
+        if !cx.log.may_grow(merged.len() as u64) {
+            return Err(Refusal::NoRoom);
+        }
+        let headers = Table::new(merged.into()).unwrap_or_default();
+        self.record_lazy(
+            cx.log,
+            Fact::Annotated {
+                queue: id,
+                sequence,
+                headers,
+            },
+            true,
+        );
+        Ok(())
+    }
+
     /// Makes entries ready whose delay is over.
     pub(super) fn end_delays(&mut self, now: u64, id: QueueId, place: Place) {
         if let Some(queue) = self.queues.at_mut(place, id)
@@ -168,11 +233,38 @@ impl Shard {
 /// nobody counts.
 #[inline]
 pub(super) fn counted_properties(item: &Item, message: &Message) -> Option<Vec<u8>> {
-    (item.acquired > 0).then(|| with_counts(item, message))
+    (item.acquired > 0).then(|| with_counts(item, message, None))
+}
+
+/// As [`counted_properties`], with the headers that consumers have added.
+#[inline]
+pub(super) fn delivered_properties(
+    queue: &Queue,
+    item: &Item,
+    message: &Message,
+) -> Option<Vec<u8>> {
+    (item.acquired > 0).then(|| with_counts(item, message, queue.annotations_of(item.sequence)))
+}
+
+/// The message of an entry with the headers that consumers have added, if there are any.
+pub(super) fn annotated(queue: &Queue, sequence: Sequence, message: &Message) -> Option<Message> {
+    let properties = death::with_headers(
+        message.properties(),
+        queue.annotations_of(sequence)?.as_bytes(),
+    );
+    let changed = || {
+        death::with_envelope(
+            message,
+            message.exchange(),
+            message.routing_key(),
+            &properties,
+        )
+    };
+    death::fits(&properties).then(|| changed().with_notes(message.notes()))
 }
 
 #[cold]
-fn with_counts(item: &Item, message: &Message) -> Vec<u8> {
+fn with_counts(item: &Item, message: &Message, annotations: Option<&Table>) -> Vec<u8> {
     let mut ours = Vec::new();
     let mut put = |name: &str, count: u16| {
         ours.put_short_string(name.as_bytes());
@@ -182,5 +274,6 @@ fn with_counts(item: &Item, message: &Message) -> Vec<u8> {
     if item.failed > 0 {
         put("x-delivery-count", item.failed);
     }
+    ours.put(annotations.map_or(&[][..], Table::as_bytes));
     death::with_headers(message.properties(), &ours)
 }

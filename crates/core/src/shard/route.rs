@@ -67,7 +67,7 @@ impl Shard {
         route.exchange = place;
         route.atomic = is_atomic(&exchange.arguments);
         let exchange = exchange.id;
-        let properties = Properties::parse(publish.properties).unwrap_or_default();
+        let properties = Properties::of_stored(publish.properties);
         let named = self.with_reply_name(key, &properties)?;
         route.ttl = properties.expiration.map(parse_expiration).transpose()?;
         route.persistent = properties.is_persistent();

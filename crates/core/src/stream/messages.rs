@@ -120,19 +120,17 @@ fn decompress(kind: u8, data: &[u8], size: u32) -> Option<Vec<u8>> {
 /// The properties of a message with the header `x-stream-offset`.
 pub(crate) fn with_offset(message: &Message, offset: u64) -> Vec<u8> {
     const NAME: &[u8] = b"x-stream-offset";
-    let properties = Properties::parse(message.properties()).unwrap_or_default();
+    let properties = Properties::of_stored(message.properties());
     let own = properties.header_fields().filter(|(name, _)| *name != NAME);
     let mut headers = Vec::with_capacity(message.properties().len() + 32);
     for (name, value) in own.chain([(NAME, Value::I64(offset.cast_signed()))]) {
         headers.put_short_string(name);
         write_value(&mut headers, value);
     }
-    let mut out = Vec::with_capacity(message.properties().len() + 32);
     let headers = Some(headers.as_slice());
     Properties {
         headers,
         ..properties
     }
-    .write(&mut out);
-    out
+    .replacing(message.properties())
 }

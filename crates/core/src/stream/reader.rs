@@ -78,6 +78,8 @@ pub(crate) enum Role {
         taker: Option<Taker>,
         /// The rest of the entry at the cursor.
         messages: Option<StreamMessages>,
+        /// Only the consumer of a link has conditions.
+        selector: menzil_amqp1_codec::Selector,
         progress: Option<Progress>,
     },
     /// In chunks, through the stream protocol.
@@ -205,9 +207,7 @@ impl Filter {
                     .filter_values()
                     .any(|value| self.values.contains(value));
         }
-        let mut headers = Properties::parse(entry.properties())
-            .unwrap_or_default()
-            .header_fields();
+        let mut headers = Properties::of_stored(entry.properties()).header_fields();
         match headers.find(|(name, _)| *name == b"x-stream-filter-value") {
             Some((_, Value::LongString(value))) => self.values.contains(value),
             _ => self.matches_unfiltered,

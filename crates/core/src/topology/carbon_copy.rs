@@ -73,7 +73,7 @@ impl<'a> RoutingKeys<'a> {
 /// The properties without their `BCC` header, everything else byte for byte; `None` where
 /// there is no such header and nothing to do. A headers table that is empty then stays.
 pub fn strip_bcc(properties: &[u8]) -> Option<Vec<u8>> {
-    let headers = Properties::parse(properties).ok()?.headers?;
+    let headers = Properties::of_stored(properties).headers?;
     Fields::of(headers).find(|(name, _)| *name == BCC)?;
     rewrite_headers(properties, |name, field, out| {
         if name != BCC {

@@ -804,6 +804,7 @@ fn event(to: ChannelKey, output: &Output) -> Event {
         Output::Confirm { sequence, accepted } => format!("Confirm {sequence} {accepted}"),
         Output::Cancelled { consumer_tag } => format!("Cancelled {consumer_tag}"),
         Output::Refused { refusal, .. } => format!("Refused {refusal:?}"),
+        Output::Link(output) => format!("{output:?}"),
         Output::Reply(reply) => match reply {
             Reply::QueueDeclareOk {
                 queue,

@@ -752,6 +752,7 @@ pub(crate) fn seen(effects: &[Effect]) -> Vec<Seen> {
                 } => Seen::Nacked(*sequence),
                 Output::Cancelled { consumer_tag } => Seen::Cancelled(consumer_tag.to_string()),
                 Output::Refused { refusal, .. } => Seen::Refused(refusal.clone()),
+                Output::Link(output) => panic!("output for a link: {output:?}"),
             }),
             Effect::Connection { .. }
             | Effect::Session { .. }

@@ -132,6 +132,16 @@ pub(crate) fn describe(fact: &Fact) -> String {
         Fact::Dying { queue, why, ranges } => {
             format!("Dying queue={queue} {}={}", reason(*why), spans(ranges))
         }
+        Fact::Annotated {
+            queue,
+            sequence,
+            headers,
+        } => {
+            format!(
+                "Annotated queue={queue} sequence={sequence} headers={}",
+                headers.fields().count()
+            )
+        }
         Fact::Session { session, change } => {
             format!("Session session={session} {}", changed(change))
         }

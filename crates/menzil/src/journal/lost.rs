@@ -59,6 +59,7 @@ impl Names {
             | Fact::Delivering { .. }
             | Fact::Returned { .. }
             | Fact::Dying { .. }
+            | Fact::Annotated { .. }
             | Fact::Numbering { .. }
             | Fact::QueueState { .. }
             | Fact::Copied { .. }
@@ -192,6 +193,7 @@ impl Ids {
             | Fact::Delivering { queue, .. }
             | Fact::Returned { queue, .. }
             | Fact::Dying { queue, .. }
+            | Fact::Annotated { queue, .. }
             | Fact::QueueState { queue, .. }
             | Fact::Copied { queue, .. }
             | Fact::Page { queue, .. }

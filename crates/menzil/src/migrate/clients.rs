@@ -58,14 +58,15 @@ fn nodes(source: &Source, report: &mut Report) {
 const PROTOCOLS: Check = Check {
     id: "protocols",
     title: "These clients use a protocol that Menzil does not have.",
-    fix: "Move them to AMQP 0-9-1 or MQTT, or keep them on RabbitMQ.",
+    fix: "Move them to AMQP or MQTT, or keep them on RabbitMQ.",
 };
 
 fn protocols(source: &Source, report: &mut Report) {
     let unsupported = source.connections.iter().filter_map(|one| {
         let protocol = text(one, "protocol");
-        let lower = protocol.to_lowercase();
-        let is_missing = ["amqp 1", "stomp"].iter().any(|name| lower.contains(name));
+        let is_missing = ["stomp", "web amqp"]
+            .iter()
+            .any(|name| protocol.to_lowercase().contains(name));
         let detail = || format!("{protocol}, user '{}'", text(one, "user"));
         is_missing.then(|| Object::of("connection", one).with(detail()))
     });

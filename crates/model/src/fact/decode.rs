@@ -131,6 +131,12 @@ fn decode_body(mut reader: Reader<'_>, content: Content, depth: u8) -> Result<Fa
             let (queue, why, ranges) = decode_why(&mut reader)?;
             Fact::Dying { queue, why, ranges }
         }
+        tag::ANNOTATED => Fact::Annotated {
+            queue: QueueId(reader.varint()?),
+            sequence: Sequence(reader.varint()?),
+            headers: Table::copy_from(reader.long_string()?)
+                .map_err(|_| FactError::Invalid("headers"))?,
+        },
         tag::DELIVERING => Fact::Delivering {
             queue: QueueId(reader.varint()?),
             below: Sequence(reader.varint()?),

@@ -97,6 +97,16 @@ impl Fact {
                 out.put_u8(*why as u8);
                 encode_ranges(ranges, out);
             }
+            Self::Annotated {
+                queue,
+                sequence,
+                headers,
+            } => {
+                out.put_u8(tag::ANNOTATED);
+                out.put_varint(queue.0);
+                out.put_varint(sequence.0);
+                out.put_long_string(headers.as_bytes());
+            }
             Self::Session { session, change } => {
                 out.put_u8(tag::SESSION);
                 out.put_varint(session.0);

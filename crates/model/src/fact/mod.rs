@@ -446,6 +446,15 @@ pub enum Fact {
         /// Which entries.
         ranges: Ranges,
     },
+    /// A consumer has added headers to an entry. In checkpoints too.
+    Annotated {
+        /// Which queue.
+        queue: QueueId,
+        /// Which entry.
+        sequence: Sequence,
+        /// All that were added to it so far.
+        headers: Table,
+    },
     /// An MQTT session is there, or changed, or is gone. In checkpoints too.
     Session {
         /// Its queue, which stands for it.
@@ -541,6 +550,7 @@ impl Fact {
             | Self::Delivering { .. }
             | Self::Returned { .. }
             | Self::Dying { .. }
+            | Self::Annotated { .. }
             | Self::Copied { .. }
             | Self::Page { .. }
             | Self::Stream { .. }

@@ -27,6 +27,7 @@ pub(super) const DYING: u8 = 25;
 pub(super) const RETURNED_GROUPED: u8 = 26;
 /// As [`RETURNED`], in runs of entries that are alike.
 pub(super) const RETURNED_RUNS: u8 = 27;
+pub(super) const ANNOTATED: u8 = 28;
 pub(super) const NUMBERING: u8 = 32;
 pub(super) const QUEUE_STATE: u8 = 33;
 // 34 was a message that queues still hold, in format version 1.

@@ -191,6 +191,11 @@ fn samples() -> Vec<Fact> {
                 },
             ],
         },
+        Fact::Annotated {
+            queue: QueueId(3),
+            sequence: Sequence(7),
+            headers: Table::copy_from(b"\x03x-aV").unwrap(),
+        },
         Fact::Dying {
             queue: QueueId(9),
             why: Why::DeliveryLimit,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub use menzil_amqp1::{LinkView, SessionView};
 use menzil_base::host;
 use menzil_core::{Notice, NoticeKind};
 use menzil_model::{ChannelId, ConnectionId, Name, Table, Value, text_of};
@@ -42,6 +43,8 @@ pub struct ChannelHandshake {
 /// How the client describes itself.
 pub enum ClientInfo {
     Properties(Table),
+    /// The container identifier and the properties of an AMQP 1.0 client.
+    Container(Name, Table),
     Id(Bytes),
 }
 
@@ -82,15 +85,13 @@ impl ConnectionView {
         format!("{} -> {}", self.link.peer, self.opened.local)
     }
 
-    /// The name that the client chose: its `connection_name` property or its client identifier.
+    /// The name that the client chose: its `connection_name` property, or else its identifier.
     pub fn client_name(&self) -> Option<String> {
         let name = match &self.opened.handshake.client {
             ClientInfo::Id(client_id) => client_id,
-            ClientInfo::Properties(properties) => {
-                let Value::LongString(name) = properties.find(b"connection_name")? else {
-                    return None;
-                };
-                name
+            ClientInfo::Properties(properties) => name_in(properties)?,
+            ClientInfo::Container(container, properties) => {
+                name_in(properties).unwrap_or(container.as_bytes())
             }
         };
         (!name.is_empty()).then(|| text_of(name.get(..Name::BYTES_MAX).unwrap_or(name)))
@@ -106,9 +107,25 @@ impl ConnectionView {
         self.opened.handshake.protocol
     }
 
+    /// Its sessions, if it is a connection of AMQP 1.0.
+    pub fn sessions(&self) -> Option<Vec<SessionView>> {
+        self.link
+            .outbound()
+            .amqp1()
+            .map(|endpoint| endpoint.sessions())
+    }
+
     /// Publishes on that channel whose confirms wait for the disk.
     pub fn unconfirmed(&self, channel: ChannelId) -> u64 {
         self.link.outbound().unconfirmed(channel)
+    }
+}
+
+fn name_in(properties: &Table) -> Option<&[u8]> {
+    if let Value::LongString(name) = properties.find(b"connection_name")? {
+        Some(name)
+    } else {
+        None
     }
 }
 
@@ -129,7 +146,7 @@ impl Node {
                 Value::I64(connection.opened.at_ms.cast_signed()),
             );
         let notice = match &connection.opened.handshake.client {
-            ClientInfo::Properties(properties) => {
+            ClientInfo::Properties(properties) | ClientInfo::Container(_, properties) => {
                 notice.with("client_properties", Value::Table(properties.fields()))
             }
             ClientInfo::Id(client_id) => notice.text("client_id", client_id),

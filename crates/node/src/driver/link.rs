@@ -33,7 +33,9 @@ use crate::driver::connection_view::Opened;
 pub struct Link {
     pub id: ConnectionId,
     pub peer: SocketAddr,
+    /// That of its listener; see also [`Link::client_protocol`].
     pub protocol: Protocol,
+    is_amqp1: AtomicBool,
     /// `Some` if the client is connected to another node, and the socket is a tunnel from there.
     pub entry: Option<Box<Entry>>,
     /// This node only copies the client's bytes to and from the leader of its virtual host.
@@ -134,6 +136,7 @@ impl Link {
             id,
             peer,
             protocol,
+            is_amqp1: AtomicBool::new(false),
             entry: None,
             is_forwarded: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
@@ -172,6 +175,21 @@ impl Link {
     pub fn fields<'a>(&'a self, more: &[Field<'a>]) -> Vec<Field<'a>> {
         let own: [Field<'_>; 2] = [("connection", &self.id), ("peer", &self.peer)];
         [&own, more].concat()
+    }
+
+    /// What the client speaks. An AMQP listener serves two protocols.
+    pub fn client_protocol(&self) -> Protocol {
+        if self.is_amqp1.load(Ordering::Relaxed) {
+            Protocol::Amqp1
+        } else {
+            self.protocol
+        }
+    }
+
+    /// The client has asked for AMQP 1.0, and nothing has been sent yet.
+    pub fn switch_to_amqp1(&self, endpoint: menzil_amqp1::Endpoint) {
+        *self.outbound.lock() = Outbound::Amqp1(Box::new(endpoint));
+        self.is_amqp1.store(true, Ordering::Relaxed);
     }
 
     pub fn outbound(&self) -> MutexGuard<'_, Outbound> {
@@ -343,7 +361,7 @@ impl Link {
                 node.metrics.count_reasons(outbound.reasons());
             }
             let waits = outbound.pending_bytes() + sending.pending_bytes();
-            let failed = outbound.has_failed();
+            let failed = outbound.needs_task();
             if outbound.has_requests() {
                 self.has_requests.store(true, Ordering::Release);
             }

@@ -9,6 +9,8 @@ use menzil_model::ChannelId;
 pub enum Outbound {
     /// AMQP 0-9-1.
     Amqp(menzil_amqp::Outbound),
+    /// AMQP 1.0, whose one state machine also receives.
+    Amqp1(Box<menzil_amqp1::Endpoint>),
     /// MQTT.
     Mqtt(menzil_mqtt::Outbound),
     /// Redis publish/subscribe.
@@ -22,6 +24,7 @@ macro_rules! each {
     ($self:ident, $outbound:ident => $body:expr) => {
         match $self {
             Self::Amqp($outbound) => $body,
+            Self::Amqp1($outbound) => $body,
             Self::Mqtt($outbound) => $body,
             Self::Resp($outbound) => $body,
             Self::Stream($outbound) => $body,
@@ -29,33 +32,37 @@ macro_rules! each {
     };
 }
 
+/// The content if it is that variant.
+macro_rules! variant {
+    ($self:ident, $name:ident) => {
+        if let Self::$name(outbound) = $self {
+            Some(outbound)
+        } else {
+            None
+        }
+    };
+}
+
 impl Outbound {
     pub fn amqp(&mut self) -> Option<&mut menzil_amqp::Outbound> {
-        match self {
-            Self::Amqp(outbound) => Some(outbound),
-            Self::Mqtt(_) | Self::Resp(_) | Self::Stream(_) => None,
-        }
+        variant!(self, Amqp)
+    }
+
+    #[inline]
+    pub fn amqp1(&mut self) -> Option<&mut menzil_amqp1::Endpoint> {
+        variant!(self, Amqp1)
     }
 
     pub fn mqtt(&mut self) -> Option<&mut menzil_mqtt::Outbound> {
-        match self {
-            Self::Amqp(_) | Self::Resp(_) | Self::Stream(_) => None,
-            Self::Mqtt(outbound) => Some(outbound),
-        }
+        variant!(self, Mqtt)
     }
 
     pub fn resp(&mut self) -> Option<&mut menzil_resp::Outbound> {
-        match self {
-            Self::Amqp(_) | Self::Mqtt(_) | Self::Stream(_) => None,
-            Self::Resp(outbound) => Some(outbound),
-        }
+        variant!(self, Resp)
     }
 
     pub fn stream(&mut self) -> Option<&mut menzil_stream::Outbound> {
-        match self {
-            Self::Amqp(_) | Self::Mqtt(_) | Self::Resp(_) => None,
-            Self::Stream(outbound) => Some(outbound),
-        }
+        variant!(self, Stream)
     }
 
     pub(crate) fn handle(&mut self, effect: Effect) {
@@ -66,6 +73,8 @@ impl Outbound {
     pub(crate) fn deliver(&mut self, delivery: &Delivering<'_>) {
         if let Self::Amqp(outbound) = self {
             outbound.deliver(delivery);
+        } else if let Self::Amqp1(endpoint) = self {
+            endpoint.deliver(delivery);
         }
     }
 
@@ -82,11 +91,16 @@ impl Outbound {
     pub(crate) fn confirm(&mut self, to: ChannelKey, after: u64, sequence: u64, accepted: bool) {
         if let Self::Amqp(outbound) = self {
             outbound.confirm(to.channel, after, sequence, accepted);
+        } else if let Self::Amqp1(endpoint) = self {
+            endpoint.confirm(to.channel, after, sequence, accepted);
         }
     }
 
     /// Publishes on that channel whose confirms wait for a commit.
     pub(crate) fn unconfirmed(&mut self, channel: ChannelId) -> u64 {
+        if let Self::Amqp1(endpoint) = self {
+            return endpoint.unconfirmed(channel);
+        }
         self.amqp().map_or(0, |amqp| amqp.unconfirmed(channel))
     }
 
@@ -113,7 +127,7 @@ impl Outbound {
     /// Whether it has requests for the shard, such as to settle a message that cannot be sent.
     pub(crate) fn has_requests(&self) -> bool {
         match self {
-            Self::Amqp(_) | Self::Resp(_) | Self::Stream(_) => false,
+            Self::Amqp(_) | Self::Amqp1(_) | Self::Resp(_) | Self::Stream(_) => false,
             Self::Mqtt(outbound) => outbound.has_requests(),
         }
     }
@@ -121,7 +135,7 @@ impl Outbound {
     /// See [`Outbound::has_requests`].
     pub(crate) fn take_requests(&mut self) -> Vec<SessionRequest> {
         match self {
-            Self::Amqp(_) | Self::Resp(_) | Self::Stream(_) => Vec::new(),
+            Self::Amqp(_) | Self::Amqp1(_) | Self::Resp(_) | Self::Stream(_) => Vec::new(),
             Self::Mqtt(outbound) => outbound.take_requests(),
         }
     }
@@ -135,6 +149,7 @@ impl Outbound {
     pub(crate) fn has_sent(&mut self, now_ms: u64) {
         match self {
             Self::Amqp(outbound) => outbound.has_sent(now_ms),
+            Self::Amqp1(endpoint) => endpoint.has_sent(now_ms),
             Self::Mqtt(outbound) => outbound.has_sent(now_ms),
             Self::Stream(outbound) => outbound.has_sent(now_ms),
             Self::Resp(_) => {}
@@ -150,16 +165,18 @@ impl Outbound {
     pub(crate) fn rest(&mut self, now_ms: u64) {
         match self {
             Self::Amqp(outbound) => outbound.heartbeat(now_ms),
+            Self::Amqp1(endpoint) => endpoint.rest(now_ms),
             Self::Mqtt(outbound) => outbound.rest(),
             Self::Resp(outbound) => outbound.rest(),
             Self::Stream(outbound) => outbound.rest(now_ms),
         }
     }
 
-    /// Whether something cannot be sent, so that the connection's task must close it.
-    pub(crate) fn has_failed(&self) -> bool {
+    /// Whether the connection's task must act, for example because something cannot be sent.
+    pub(crate) fn needs_task(&self) -> bool {
         match self {
             Self::Amqp(outbound) => outbound.failure().is_some(),
+            Self::Amqp1(endpoint) => endpoint.has_actions(),
             Self::Mqtt(outbound) => outbound.failure().is_some(),
             Self::Resp(_) | Self::Stream(_) => false,
         }

@@ -344,6 +344,22 @@ impl Batch<'_> {
         sizes.observe(&BYTES, publish.body_bytes(), 1);
     }
 
+    /// As [`Batch::publish`], on a link of AMQP 1.0.
+    pub fn transfer(&mut self, transfer: &menzil_amqp1::Transfer<'_>, touched: &mut Touched) {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.expect_transfer(transfer.channel, transfer.delivery);
+        shard.publish_in_place(
+            outlet.now_ms,
+            transfer.channel,
+            &transfer.publish,
+            log,
+            &mut outlet,
+        );
+        drop(outlet);
+        let sizes = &mut self.state.meters.amqp1_sizes;
+        sizes.observe(&BYTES, transfer.publish.body_bytes(), 1);
+    }
+
     /// As [`Batch::execute`], for a message of a topic that lies in the read buffer.
     pub fn publish_topic(
         &mut self,

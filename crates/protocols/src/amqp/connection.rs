@@ -208,7 +208,7 @@ impl Handler for Connection {
         }
     }
 
-    fn closing_bytes(&self, _has_conn_ack: bool, text: &str) -> Vec<u8> {
+    fn closing_bytes(&self, _is_open: bool, text: &str) -> Vec<u8> {
         let mut frame = Vec::new();
         Violation::new(Code::ConnectionForced, text).write_connection_close(&mut frame);
         frame
@@ -221,10 +221,14 @@ impl Handler for Connection {
 }
 
 impl Connection {
-    pub(super) fn new(state: ConnectionState<CloseReason>, config: &Arc<SessionConfig>) -> Self {
+    pub(super) fn new(
+        state: ConnectionState<CloseReason>,
+        config: &Arc<SessionConfig>,
+        since_ms: u64,
+    ) -> Self {
         let config = sasl::session_config(&state.node, config, &state.link);
         let config = with_cluster_name(&state.node, config);
-        let mut inbound = Inbound::new(config, state.link.id, state.now_ms());
+        let mut inbound = Inbound::new(config, state.link.id, since_ms);
         if state.link.entry.is_some() {
             inbound.set_replayed();
         }
@@ -476,7 +480,7 @@ fn describe_header(header: [u8; 8]) -> String {
         }
         [b'A', b'M', b'Q', b'P', version @ ..] => {
             let version = version.map(|byte| byte.to_string()).join("-");
-            format!("the client asked for AMQP version {version}, not 0-0-9-1")
+            format!("the client asked for AMQP version {version}, not 0-9-1 or 1.0")
         }
         _ if is_plain => {
             let text = String::from_utf8_lossy(&header);
@@ -486,7 +490,7 @@ fn describe_header(header: [u8; 8]) -> String {
     }
 }
 
-const NEAR_LIMIT_TEXT: &str = "an alarm blocks publishers and the remaining connections are reserved for consumers; try \
+pub(crate) const NEAR_LIMIT_TEXT: &str = "an alarm blocks publishers and the remaining connections are reserved for consumers; try \
      again later";
 
 fn auth_error(refused: LoginRefused) -> AuthError {
@@ -506,8 +510,8 @@ mod tests {
         for (header, description) in [
             (b"GET / HT", "the client sent \"GET / HT\", not AMQP 0-9-1"),
             (
-                b"AMQP\x00\x01\x00\x00",
-                "the client asked for AMQP version 0-1-0-0, not 0-0-9-1",
+                b"AMQP\x01\x01\x00\x0A",
+                "the client asked for AMQP version 1-1-0-10, not 0-9-1 or 1.0",
             ),
             (
                 b"\x16\x03\x01\x02\x00\x01\x00\x01",

@@ -89,24 +89,15 @@ impl<'a> Executor<'a> {
         asked: (ChannelKey, Option<&Request>),
         permit: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
     ) -> Verdict {
-        let node = self.batch.node;
-        let (Some((batch, touched)), Some(guard)) = (self.batch.lock(), &mut self.guard) else {
+        let Some(guard) = &mut self.guard else {
             return Verdict::Permitted;
         };
-        match permit(batch.shard(), &mut |subject| {
-            guard.may(subject) == Some(true)
-        }) {
-            Ok(()) => Verdict::Permitted,
-            Err(_) if guard.has_unknown() => {
+        match self.batch.permit(guard, asked, permit, &mut self.denied) {
+            Some(true) => Verdict::Permitted,
+            Some(false) => Verdict::Denied,
+            None => {
                 self.holds = true;
                 Verdict::Unknown
-            }
-            Err(refusal) => {
-                if node.refusals_logged.take(node.clock.uptime_ms()) {
-                    self.denied.push(refusal.clone());
-                }
-                batch.deny(asked, refusal, touched);
-                Verdict::Denied
             }
         }
     }
@@ -263,7 +254,7 @@ impl Sink for Executor<'_> {
 }
 
 #[cold]
-fn log_denial(link: &Link, refusal: &Refusal) {
+pub(crate) fn log_denial(link: &Link, refusal: &Refusal) {
     if let Some(shard) = link.shard() {
         let told = menzil_amqp::refusal::violation(refusal, shard.name.as_bytes());
         log_refusal(link, &shard.name, &text_of(&told.detail));

@@ -42,7 +42,11 @@ impl Response {
         {
             return Ok(identity);
         }
-        let (user, from, protocol) = (&self.user(node, link), link.peer.ip(), link.protocol);
+        let (user, from, protocol) = (
+            &self.user(node, link),
+            link.peer.ip(),
+            link.client_protocol(),
+        );
         let password = match self.mechanism {
             Mechanism::Plain | Mechanism::AmqPlain => self.password,
             // This grants nothing beyond RabbitMQ's well-known default login.

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use menzil_core::{ChannelKey, Refusal, Request, Shard, Subject};
+use menzil_node::access::Guard;
 use menzil_node::driver::Node;
 use menzil_node::driver::link::Link;
 use menzil_node::driver::outbound::Outbound;
@@ -58,6 +60,34 @@ impl<'a> LazyBatch<'a> {
     pub(crate) fn send(&mut self, work: impl FnOnce(&mut Outbound) -> Option<()>) {
         self.has_output = true;
         self.outbound(work);
+    }
+
+    /// Checks a request, or without one a publish, and refuses it if it lacks a permission. `None`
+    /// if a backend has yet to answer. Refusals that are to be logged go to `denied`.
+    pub(crate) fn permit(
+        &mut self,
+        guard: &mut Guard,
+        asked: (ChannelKey, Option<&Request>),
+        check: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
+        denied: &mut Vec<Refusal>,
+    ) -> Option<bool> {
+        let node = self.node;
+        let Some((batch, touched)) = self.lock() else {
+            return Some(true);
+        };
+        match check(batch.shard(), &mut |subject| {
+            guard.may(subject) == Some(true)
+        }) {
+            Ok(()) => Some(true),
+            Err(_) if guard.has_unknown() => None,
+            Err(refusal) => {
+                if node.refusals_logged.take(node.clock.uptime_ms()) {
+                    denied.push(refusal.clone());
+                }
+                batch.deny(asked, refusal, touched);
+                Some(false)
+            }
+        }
     }
 
     /// Unlocks the shard. The caller then flushes `touched`.

@@ -13,7 +13,8 @@ pub(super) struct Boundary {
     body_bytes: usize,
     /// Elements that the current Redis reply still lacks.
     elements: usize,
-    pub(super) has_conn_ack: bool,
+    /// The leader has sent CONNACK, or the `open` of AMQP 1.0.
+    pub(super) is_open: bool,
     /// The leader has begun to close the connection itself.
     pub(super) is_closed: bool,
 }
@@ -40,6 +41,7 @@ impl Boundary {
             }
             let body_bytes = match protocol {
                 Protocol::Amqp => self.amqp(),
+                Protocol::Amqp1 => self.amqp1(),
                 Protocol::Mqtt => self.mqtt(),
                 Protocol::Stream => self.stream(),
                 Protocol::Resp => (byte == b'\n').then(|| self.resp()),
@@ -64,6 +66,20 @@ impl Boundary {
         }
     }
 
+    /// The head includes the descriptor, unless the frame is empty (AMQP 1.0 §2.3).
+    fn amqp1(&mut self) -> Option<usize> {
+        let size = big_endian(self.head.get(..4)?);
+        match self.head.get(7..)? {
+            [_] if size <= 8 => Some(0),
+            [_, _, _, code] => {
+                self.is_open |= *code == 0x10;
+                self.is_closed |= *code == 0x18;
+                Some(size.saturating_sub(11))
+            }
+            _ => None,
+        }
+    }
+
     /// The head is the size and the key. 0x16 is `Close` or its response.
     fn stream(&mut self) -> Option<usize> {
         let (size, key) = self.head.first_chunk::<6>()?.split_at(4);
@@ -77,7 +93,7 @@ impl Boundary {
             return None;
         };
         length.last().filter(|last| **last < 0x80)?;
-        self.has_conn_ack |= *kind == 0x20;
+        self.is_open |= *kind == 0x20;
         self.is_closed |= *kind == 0xE0;
         let digits = length.iter().rev();
         Some(digits.fold(0, |sum, digit| sum << 7 | usize::from(digit & 0x7F)))
@@ -146,6 +162,12 @@ mod tests {
         let close_ok = b"\x01\0\0\0\0\0\x04\0\x0A\0\x33\xCE";
         let body = long(b"\x03\0\x01\0\0\x01\x02", 259);
         check(Protocol::Amqp, &[open_ok, heartbeat, &body, close_ok]);
+        let transfer = long(b"\0\0\x01\x0B\x02\0\0\x01\0\x53\x14", 256);
+        let close = b"\0\0\0\x0C\x02\0\0\0\0\x53\x18\x45";
+        check(
+            Protocol::Amqp1,
+            &[&transfer, b"\0\0\0\x08\x02\0\0\0", close],
+        );
         let publish = long(b"\x30\x82\x01", 130);
         check(
             Protocol::Mqtt,

@@ -143,6 +143,33 @@ impl<R> ConnectionState<R> {
         Poll::Ready(Ok(buffer.get_mut(..count).unwrap_or_default()))
     }
 
+    /// Reads until `input` has that many bytes, the peer is gone, the deadline has passed or the
+    /// node closes its connections. The handler that follows acts on all but the first.
+    pub(crate) async fn read_ahead(&mut self, input: &mut Vec<u8>, count: usize, deadline_ms: u64) {
+        let (node, link) = (Arc::clone(&self.node), Arc::clone(&self.link));
+        while input.len() < count
+            && !*node.stopping.borrow()
+            && !node.maintenance.closes_connections()
+        {
+            let read = poll_fn(|cx| {
+                with_buffer(|buffer| {
+                    self.poll_read(cx, buffer)
+                        .map_ok(|bytes| input.extend_from_slice(bytes))
+                })
+            });
+            tokio::select! {
+                read = read => if let Err(why) = read {
+                    return self.abort(&why);
+                },
+                () = link.wake.notified() => {}
+                () = tokio::time::sleep_until(node.clock.instant(deadline_ms).into()) => return,
+            }
+        }
+        if node.maintenance.closes_connections() {
+            link.wake.notify_one();
+        }
+    }
+
     /// When alarms need the timer to fire. That frees an idle connection's buffers, which may be
     /// what keeps memory above the watermark.
     pub(super) fn deadline_ms(&self) -> Option<u64> {
@@ -243,6 +270,7 @@ impl<R> ConnectionState<R> {
     ) {
         let (level, why): (Logger, _) = match end {
             End::Closed(reason) => describe(reason),
+            End::Described(level, why) => (*level, why.clone()),
             End::Transport(why) | End::Aborted(why) => (log::debug, why.clone()),
         };
         let mut fields = self.link.fields(client);
@@ -310,8 +338,8 @@ impl<R> Drop for ConnectionState<R> {
     }
 }
 
-/// Sends what is committed, after the shard's last commit. Redis and stream replies that still wait
-/// are dropped; the other protocols drop theirs with their last frame.
+/// Sends what is committed, after the shard's last commit, and drops what still waits. AMQP 0-9-1
+/// and MQTT drop that with their last frame.
 pub(crate) fn discard_uncommitted(node: &Node, link: &Arc<Link>) {
     link.flush(node);
     let mut outbound = link.outbound();
@@ -319,6 +347,8 @@ pub(crate) fn discard_uncommitted(node: &Node, link: &Arc<Link>) {
         outbound.discard_waiting();
     } else if let Some(outbound) = outbound.stream() {
         outbound.discard_waiting();
+    } else if let Some(endpoint) = outbound.amqp1() {
+        endpoint.discard_waiting();
     }
 }
 

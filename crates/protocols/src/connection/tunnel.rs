@@ -75,7 +75,7 @@ impl Tunnel {
         };
         let _ = timeout(CLOSE_PATIENCE, self.finish_frame(&link)).await;
         if self.boundary.is_reached() && !self.boundary.is_closed && self.to_client.is_empty() {
-            let close = handler.closing_bytes(self.boundary.has_conn_ack, &why);
+            let close = handler.closing_bytes(self.boundary.is_open, &why);
             self.to_client.push(link.writer(), &close);
             let _ = timeout(CLOSE_PATIENCE, self.flush(&link)).await;
         }
@@ -148,7 +148,7 @@ impl Tunnel {
         with_buffer(|buffer| {
             let count = ready!(records.poll_read(cx, &mut self.reader, READ_BYTES, buffer));
             let bytes = buffer.get(..count.unwrap_or(0)).unwrap_or_default();
-            let passed = self.boundary.pass(link.protocol, bytes, stops);
+            let passed = self.boundary.pass(link.client_protocol(), bytes, stops);
             (self.to_client).push(link.writer(), bytes.get(..passed).unwrap_or_default());
             link.bytes_out.fetch_add(passed as u64, Ordering::Relaxed);
             Poll::Ready(!bytes.is_empty())

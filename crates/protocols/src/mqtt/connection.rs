@@ -188,11 +188,11 @@ impl Handler for Connection {
         }
     }
 
-    fn closing_bytes(&self, has_conn_ack: bool, text: &str) -> Vec<u8> {
+    fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8> {
         if self.websocket.is_some() {
             return GOING_AWAY_FRAME.to_vec();
         }
-        let packet = self.inbound.unavailable(has_conn_ack, text);
+        let packet = self.inbound.unavailable(is_open, text);
         packet.unwrap_or_default()
     }
 

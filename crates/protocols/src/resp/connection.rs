@@ -211,7 +211,7 @@ impl Handler for Connection {
         }
     }
 
-    fn closing_bytes(&self, _has_conn_ack: bool, text: &str) -> Vec<u8> {
+    fn closing_bytes(&self, _is_open: bool, text: &str) -> Vec<u8> {
         format!("-{}\r\n", temporary_error(text)).into_bytes()
     }
 

@@ -192,7 +192,7 @@ impl Handler for Connection {
         }
     }
 
-    fn closing_bytes(&self, _has_conn_ack: bool, _text: &str) -> Vec<u8> {
+    fn closing_bytes(&self, _is_open: bool, _text: &str) -> Vec<u8> {
         Vec::new()
     }
 

@@ -308,7 +308,10 @@ impl Connection {
 }
 
 /// Clients decide by `version` which commands they use, so it is that of RabbitMQ.
-fn server_properties<'a>(settings: &'a Settings, cluster_name: &'a str) -> [(&'a str, &'a str); 5] {
+pub(crate) fn server_properties<'a>(
+    settings: &'a Settings,
+    cluster_name: &'a str,
+) -> [(&'a str, &'a str); 5] {
     [
         ("cluster_name", cluster_name),
         ("menzil_version", env!("CARGO_PKG_VERSION")),

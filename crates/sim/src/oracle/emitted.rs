@@ -91,7 +91,7 @@ impl Oracle {
                     self.give_up(*to);
                 }
             }
-            Output::Reply(_) | Output::Cancelled { .. } => {}
+            Output::Reply(_) | Output::Cancelled { .. } | Output::Link(_) => {}
         }
     }
 

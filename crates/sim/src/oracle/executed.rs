@@ -119,6 +119,7 @@ impl Oracle {
             | Request::QueueBind(_)
             | Request::QueueUnbind(_)
             | Request::Qos { .. }
+            | Request::Link(_)
             | Request::Cancel { .. } => {}
         }
     }

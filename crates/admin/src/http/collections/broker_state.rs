@@ -205,7 +205,7 @@ impl Generator<'_> {
                 "seq": entry.arrival(),
                 "exchange": text_of(message.exchange()),
                 "rkey": text_of(message.routing_key()),
-                "props": Base64::encode_string(message.properties()),
+                "props": Base64::encode_string(menzil_model::Properties::split(message.properties()).1),
                 "body": Base64::encode_string(&body_start(&message, PAYLOAD_BYTES_MAX)),
             });
             (self.emit)(with_truncation(document, entry.body_bytes()))

@@ -120,6 +120,7 @@ const ROUTES: &[(Route, &[&str])] = &[
             "GET connections/*",
             "DELETE connections/*",
             "GET connections/*/channels",
+            "GET connections/*/sessions",
         ],
     ),
     (

@@ -14,6 +14,8 @@ pub(crate) struct Connection {
     r#type: String,
     /// The `connection_name` or MQTT client identifier that the client chose.
     client_name: Option<String>,
+    /// AMQP 1.0 only.
+    container_id: Option<String>,
     /// The protocol and its version, such as `AMQP 0-9-1`.
     protocol: String,
     /// `running`, `flow`, `blocking` or `blocked`.
@@ -30,7 +32,7 @@ pub(crate) struct Connection {
     client_properties: FieldTable,
     /// AMQP only.
     auth_mechanism: Option<String>,
-    /// AMQP only.
+    /// AMQP only. In AMQP 1.0 each link is a channel.
     channels: Option<u64>,
     /// AMQP only.
     channel_max: Option<u64>,

@@ -109,7 +109,8 @@ fn message(request: &ReadRequest, sample: &UnroutableSample) -> UnroutableMessag
 }
 
 fn provided_name(connection: &ConnectionView) -> Option<String> {
-    if let ClientInfo::Properties(client) = &connection.opened.handshake.client
+    if let ClientInfo::Properties(client) | ClientInfo::Container(_, client) =
+        &connection.opened.handshake.client
         && let Some(Field::LongString(name)) = client.find(b"connection_name")
     {
         return Some(text_of(name));

@@ -36,6 +36,8 @@ const DIRECT: &[(&str, &str, Kind)] = &[
     ("heartbeat", "heartbeat_seconds", Kind::Number),
     ("frame_max", "frame_max", Kind::Limit),
     ("initial_frame_max", "initial_frame_max", Kind::Limit),
+    ("session_max_per_connection", "amqp1_sessions_max", Kind::Number),
+    ("link_max_per_session", "amqp1_links_max", Kind::Number),
     ("stream.frame_max", "stream_frame_max", Kind::Limit),
     ("stream.advertised_tls_host", "stream_advertised_host", Kind::Text),
     ("stream.advertised_host", "stream_advertised_host", Kind::Text),

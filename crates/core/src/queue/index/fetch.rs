@@ -111,6 +111,11 @@ impl Index {
         here.map(|held| &held.item)
     }
 
+    /// Whether a read is in progress.
+    pub(crate) fn is_reading(&self) -> bool {
+        self.fetching.underway > 0
+    }
+
     /// Whether the next run is to be asked for.
     pub(crate) fn runs_low(&self) -> bool {
         self.fetching.run > 0 && self.fetching.underway == 0 && self.is_half_used()

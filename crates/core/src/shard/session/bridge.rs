@@ -103,7 +103,7 @@ impl Shard {
             return Vec::new();
         };
         let properties = self.amqp_properties(publish, None);
-        let properties = Properties::parse(&properties).unwrap_or_default();
+        let properties = Properties::of_stored(&properties);
         let mut targets = std::mem::take(&mut self.sessions.bridge.targets);
         let keys = RoutingKeys::one(&key);
         let _somewhere = self.costed(exchange, &mut targets, |shard, targets| {
@@ -215,7 +215,11 @@ impl Shard {
                 qos: u8::from(properties.is_persistent()),
                 topic: &topic,
                 others: &[],
-                properties: &from_amqp(properties, translation),
+                properties: &from_amqp(
+                    properties,
+                    translation,
+                    self.settings.sessions.exchange.as_bytes(),
+                ),
             }
             .write(&mut found.notes),
         }

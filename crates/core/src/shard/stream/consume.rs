@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use menzil_amqp1_codec::Selector;
 use menzil_model::{Name, QueueId, Table};
 
 use super::Shard;
@@ -19,7 +20,9 @@ impl Shard {
         arguments: &Table,
     ) -> Result<ReadArguments, Refusal> {
         let arguments = ReadArguments::parse(stream, arguments, self.by_calendar(cx.now))?;
-        if channel.prefetch_next == 0 {
+        if channel.link.is_some() {
+            Ok(arguments)
+        } else if channel.prefetch_next == 0 {
             Err(Refusal::StreamPrefetch(stream.clone()))
         } else if no_ack {
             Err(Refusal::StreamNoAck(stream.clone()))
@@ -61,6 +64,7 @@ impl Shard {
             role: Role::Consumer {
                 taker: Some(taker),
                 messages: None,
+                selector: Selector::default(),
                 progress,
             },
         };
@@ -76,6 +80,7 @@ impl Shard {
             taker,
             messages,
             progress: Some(_),
+            ..
         } = &mut reader.role
         {
             (*taker, *messages) = (None, None);

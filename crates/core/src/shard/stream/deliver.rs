@@ -19,8 +19,8 @@ use crate::stream::{
 /// The protocol counts the entries of a chunk in 16 bits.
 const CHUNK_ENTRIES_MAX: u64 = 65_535;
 
-/// A consumer's turn ends with the sub-entry batch that reaches this.
-const DECOMPRESSED_BYTES_PER_TURN: u64 = 256 << 10;
+/// A consumer's turn ends after this many decompressed bytes, or steps of its filter expressions.
+const WORK_PER_TURN: u64 = 256 << 10;
 
 /// What the readers need to know of their stream during one turn.
 struct Source {
@@ -44,6 +44,7 @@ impl Shard {
                     ended.push(*number);
                 } else if reader.is_active() {
                     self.serve_reader(cx, &source, reader);
+                    self.store_progress(cx.log, id, reader);
                 }
             }
         }
@@ -102,9 +103,13 @@ impl Shard {
             cursor,
             filter,
             delivered,
-            role: Role::Consumer {
-                messages, progress, ..
-            },
+            role:
+                Role::Consumer {
+                    messages,
+                    selector,
+                    progress,
+                    ..
+                },
         } = reader
         else {
             return false;
@@ -113,9 +118,13 @@ impl Shard {
             let consumer = this.consumers.at(taker.place, taker.consumer);
             consumer.is_some_and(|consumer| this.can_take(consumer))
         };
-        let mut decompressed = 0;
+        let no_ack = self
+            .consumers
+            .at(taker.place, taker.consumer)
+            .is_some_and(|one| one.no_ack);
+        let mut work = 0;
         while has_room(self) {
-            if decompressed >= DECOMPRESSED_BYTES_PER_TURN {
+            if work >= WORK_PER_TURN {
                 self.streams.unfinished.insert(source.id);
                 break;
             }
@@ -130,7 +139,7 @@ impl Shard {
             let open = || StreamMessages::new(&source.name, entry.message, from, end);
             let rest = messages.get_or_insert_with(open);
             let (offset, message) = rest.next().unwrap_or((end - 1, None));
-            decompressed += std::mem::take(&mut rest.decompressed);
+            work += std::mem::take(&mut rest.decompressed);
             let count = (offset + 1).saturating_sub(cursor.next);
             cursor.next = offset + 1;
             if cursor.next >= end {
@@ -140,8 +149,16 @@ impl Shard {
                 self.note_discard(source.id, DiscardReason::StreamUndecodable, count);
                 continue;
             };
-            if let Some(progress) = progress {
-                progress.unsettled.insert(offset);
+            let subject = (message.exchange(), message.properties());
+            if !selector.is_empty()
+                && !selector.matches(subject, self.by_calendar(cx.now), &mut work)
+            {
+                continue;
+            }
+            match progress {
+                Some(progress) if no_ack => progress.has_changed = true,
+                Some(progress) => drop(progress.unsettled.insert(offset)),
+                None => {}
             }
             *delivered += 1;
             self.deliver_from_stream(cx, (source.id, taker), (offset, after), &message);
@@ -157,7 +174,8 @@ impl Shard {
         message: &Arc<Message>,
     ) -> Option<()> {
         let consumer = self.consumers.at(taker.place, taker.consumer)?;
-        let (to, queue_place) = (consumer.channel, self.queues.place(&id)?);
+        let (to, no_ack, queue_place) =
+            (consumer.channel, consumer.no_ack, self.queues.place(&id)?);
         let tag = self.channels.at_mut(consumer.channel_place, to)?.next_tag();
         cx.effects.deliver(&Delivering {
             to,
@@ -169,12 +187,16 @@ impl Shard {
             properties: Some(&with_offset(message, offset)),
         });
         let queue = self.queues.at_mut(queue_place, id)?;
-        queue.counters.delivered += 1;
-        self.counters.delivered += 1;
         if self.watch.is_tracing {
             (self.watch).trace_delivery(to, &queue.definition.name, message, false);
         }
         self.take_credit(to.connection, message);
+        if no_ack {
+            self.count_chunk(id, 1);
+            return Some(());
+        }
+        self.queues.at_mut(queue_place, id)?.counters.delivered += 1;
+        self.counters.delivered += 1;
         let (sequence, consumer) = (Sequence(offset), Some(taker));
         self.note_out(
             cx.now,

@@ -50,7 +50,7 @@ impl Watch {
 }
 
 fn trace(key: [&[u8]; 2], (connection, channel): (ConnectionId, u16), message: &Message) -> Notice {
-    let properties = Properties::parse(message.properties()).unwrap_or_default();
+    let properties = Properties::of_stored(message.properties());
     let headers = TableBuilder::new()
         .field("channel", Value::I32(channel.into()))
         .field("exchange_name", Value::LongString(message.exchange()))

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use menzil_base::config::Protocol;
-use menzil_core::{Command, Notice, Request};
+use menzil_core::{Command, LinkRequest, Notice, Request};
 
 use super::{Batch, ShardDriver, State, Touched};
 use crate::driver::Node;
@@ -81,7 +81,12 @@ impl Batch<'_> {
             return;
         };
         match (request, &mut self.visit) {
-            (Request::QueueDeclare(_) | Request::ExchangeDeclare(_), Some(visit)) => {
+            (
+                Request::QueueDeclare(_)
+                | Request::ExchangeDeclare(_)
+                | Request::Link(LinkRequest::DeclareQueue(_)),
+                Some(visit),
+            ) => {
                 visit.declares += 1;
             }
             (Request::QueueBind(_) | Request::ExchangeBind(_), Some(visit)) => visit.binds += 1,
@@ -106,6 +111,9 @@ impl Batch<'_> {
         } else if visit.link.protocol == Protocol::Stream {
             self.state.meters.stream += fates;
             Answer::StreamConfirm
+        } else if visit.link.client_protocol() == Protocol::Amqp1 {
+            self.state.meters.amqp1 += fates;
+            Answer::Amqp1Confirm
         } else {
             Answer::AmqpConfirm
         };

@@ -53,7 +53,7 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["stream.replication.", "stream.read_ahead", "stream.data_dir", "stream_"],
      "streams are stored and replicated like queues"),
     (&["stomp.", "web_stomp."], "Menzil does not have STOMP"),
-    (&["amqp1_0.", "session_max_per_connection", "link_max_per_session"], "Menzil does not have AMQP 1.0"),
+    (&["amqp1_0."], "AMQP 1.0 is built in, as in RabbitMQ 4"),
     (&["shovel.", "federation.", "amqp_client.", "amqp10_client."], "shovels and federation are inactive in Menzil"),
     (&["deprecated_features.", "queue_types.", "exchange_types."], "features cannot be turned on or off"),
     (&["erlang.", "hipe_compile", "background_gc_", "delegate_count", "sysmon_handler.",

@@ -1,0 +1,105 @@
+//! The original sections of an AMQP 1.0 message, in the extension of its stored properties.
+//!
+//! ```text
+//! extension := annotation count:varint  annotations:sized  bare:sized  footer:sized  framing
+//! sized     := size:varint  bytes
+//! ```
+//! `bare` is the properties and application properties as they were encoded. `framing` is what
+//! preceded the content of each data section, without the size of the last; so messages that
+//! differ only in their content have the same extension. The header is not kept.
+
+use menzil_model::Properties;
+use menzil_model::wire::{Reader, Writer as _};
+
+use crate::sections::Sections;
+use crate::value::Items;
+
+/// The marker and the size of an extension.
+const PREFIX_BYTES: usize = Properties::EXTENSION.len() + size_of::<u32>();
+
+/// See the module.
+#[derive(Clone, Copy)]
+pub(crate) struct Original<'a> {
+    pub(crate) annotations: Items<'a>,
+    pub(crate) bare: &'a [u8],
+    pub(crate) footer: &'a [u8],
+    pub(crate) framing: &'a [u8],
+}
+
+impl<'a> Original<'a> {
+    /// `None` for a message of another protocol.
+    pub(crate) fn of(stored: &'a [u8]) -> Option<Self> {
+        let mut reader = Reader::new(Properties::split(stored).0.get(PREFIX_BYTES..)?);
+        let count = reader.varint().ok()?.try_into().ok()?;
+        let mut sized = || {
+            let size = reader.varint().ok()?.try_into().ok()?;
+            reader.bytes(size).ok()
+        };
+        let annotations = Items {
+            count,
+            code: None,
+            bytes: sized()?,
+        };
+        let (bare, footer) = (sized()?, sized()?);
+        Some(Self {
+            annotations,
+            bare,
+            footer,
+            framing: reader.rest(),
+        })
+    }
+
+    /// Appends the extension of a message.
+    #[inline]
+    pub(crate) fn write(sections: &Sections<'_>, out: &mut Vec<u8>) {
+        out.put(&Properties::EXTENSION);
+        out.put_u32(0);
+        let start = out.len();
+        out.put_varint(sections.message_annotations.count.into());
+        for parts in [
+            [sections.message_annotations.bytes, &[]],
+            sections.bare,
+            [sections.footer, &[]],
+        ] {
+            out.put_varint((parts[0].len() + parts[1].len()) as u64);
+            parts
+                .iter()
+                .filter(|part| !part.is_empty())
+                .for_each(|part| out.put(part));
+        }
+        if let Some(content) = sections.only_data {
+            out.put(without_size(
+                sections
+                    .body
+                    .get(..sections.body.len() - content.len())
+                    .unwrap_or_default(),
+            ));
+        } else if !sections.is_encoded {
+            let mut all = sections.data_sections().peekable();
+            while let Some((prefix, _)) = all.next() {
+                out.put(if all.peek().is_some() {
+                    prefix
+                } else {
+                    without_size(prefix)
+                });
+            }
+        }
+        let size = u32::try_from(out.len() - start).unwrap_or(u32::MAX);
+        if let Some(place) = out.get_mut(start - 4..start) {
+            place.copy_from_slice(&size.to_be_bytes());
+        }
+    }
+}
+
+pub(crate) fn without_size(prefix: &[u8]) -> &[u8] {
+    let mut reader = Reader::new(prefix);
+    read_constructor(&mut reader).map_or(prefix, |(constructor, _)| constructor)
+}
+
+/// Reads the descriptor and the format code of a data section. Returns them, and that code.
+#[inline]
+pub(crate) fn read_constructor<'a>(reader: &mut Reader<'a>) -> Option<(&'a [u8], u8)> {
+    let before = reader.rest();
+    let code = crate::value::read_constructor(reader).ok()?;
+    Some((before.get(..before.len() - reader.rest().len())?, code))
+}

@@ -1,0 +1,147 @@
+//! Filter expressions (AMQP Filter Expressions 1.0, in RabbitMQ's dialect). Property filters and
+//! SQL are compiled to the same expression tree.
+
+mod expression;
+mod parser;
+mod token;
+
+use menzil_model::Properties;
+
+use crate::descriptor::code::{APPLICATION_PROPERTIES_FILTER, PROPERTIES_FILTER, SQL_FILTER};
+use crate::from_basic::write_bare;
+use crate::original::Original;
+use crate::sections::Sections;
+use crate::value::{Items, Value};
+use expression::{Expression, Literal, Operator, PROPERTY_NAMES, Scalar, Subject, Wildcard};
+
+/// The most entries of one property filter.
+const ENTRIES_MAX: usize = 16;
+
+/// The most filter expressions of one link.
+const CONDITIONS_MAX: usize = 4 * ENTRIES_MAX;
+
+/// The conditions that a message must meet to be delivered.
+#[derive(Clone, Debug, Default)]
+pub struct Selector(Vec<Expression>);
+
+impl Selector {
+    /// Adds a filter. Returns false if its descriptor is not one of a filter expression; an error
+    /// says what is wrong and where.
+    pub fn add(&mut self, descriptor: Value<'_>, filter: Value<'_>) -> Result<bool, String> {
+        match (descriptor.code(), filter) {
+            (Some(SQL_FILTER), Value::String(sql)) => {
+                self.0.push(parser::parse(
+                    str::from_utf8(sql).map_err(|_| "the expression is not UTF-8")?,
+                )?);
+            }
+            (Some(SQL_FILTER), _) => return Err("the expression must be a string".to_owned()),
+            (
+                Some(code @ (PROPERTIES_FILTER | APPLICATION_PROPERTIES_FILTER)),
+                Value::Map(entries),
+            ) => {
+                self.add_entries(entries, code == PROPERTIES_FILTER)?;
+            }
+            (Some(PROPERTIES_FILTER | APPLICATION_PROPERTIES_FILTER), _) => {
+                return Err("a property filter must be a map".to_owned());
+            }
+            _ => return Ok(false),
+        }
+        if self.0.len() > CONDITIONS_MAX {
+            return Err(format!(
+                "a link may have at most {CONDITIONS_MAX} conditions"
+            ));
+        }
+        Ok(true)
+    }
+
+    fn add_entries(&mut self, entries: Items<'_>, are_fields: bool) -> Result<(), String> {
+        if !(1..=ENTRIES_MAX).contains(&entries.pairs().count()) {
+            return Err(format!(
+                "a property filter must have 1 to {ENTRIES_MAX} entries"
+            ));
+        }
+        for (number, (key, wanted)) in (1..).zip(entries.pairs()) {
+            let condition = condition(key, wanted, are_fields);
+            self.0
+                .push(condition.map_err(|why| format!("entry {number}: {why}"))?);
+        }
+        Ok(())
+    }
+
+    /// Whether it has no conditions.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether a message from that exchange with those stored properties meets all conditions.
+    /// Adds a measure of the effort to `work`.
+    pub fn matches(&self, (exchange, stored): (&[u8], &[u8]), now_ms: u64, work: &mut u64) -> bool {
+        let (properties, mut converted) = (Properties::of_stored(stored), Vec::new());
+        let bare = if let Some(original) = Original::of(stored) {
+            original.bare
+        } else {
+            write_bare(&properties, exchange, &mut converted);
+            &converted
+        };
+        let sections = Sections::read(bare).unwrap_or_default();
+        let mut subject = Subject {
+            sections,
+            priority: properties.priority,
+            now_ms,
+            work: 0,
+        };
+        let matches = self
+            .0
+            .iter()
+            .all(|condition| condition.evaluate(&mut subject) == Scalar::Bool(true));
+        *work += subject.work + stored.len() as u64;
+        matches
+    }
+}
+
+/// The condition for one entry of a property filter.
+fn condition(key: Value<'_>, wanted: Value<'_>, is_field: bool) -> Result<Expression, String> {
+    let name = key.text().ok_or("the key must be a string or a symbol")?;
+    let operand = Box::new(if is_field {
+        let found = PROPERTY_NAMES
+            .iter()
+            .position(|known| known.as_bytes() == name);
+        Expression::Property(
+            found.ok_or_else(|| format!("the key must be one of {}", PROPERTY_NAMES.join(", ")))?,
+        )
+    } else {
+        Expression::Application(name.into())
+    });
+    let like = |before: &[Wildcard], text: &[u8], after: &[Wildcard]| {
+        let bytes = text.iter().map(|byte| Wildcard::Byte(*byte));
+        Expression::Like(
+            operand.clone(),
+            before
+                .iter()
+                .copied()
+                .chain(bytes)
+                .chain(after.iter().copied())
+                .collect(),
+        )
+    };
+    let literal = match wanted {
+        Value::Null if is_field => {
+            return Ok(Expression::Literal(Literal::Scalar(Scalar::Bool(true))));
+        }
+        Value::Null => return Ok(Expression::Has(name.into())),
+        Value::String([b'&', b'p', b':', prefix @ ..]) => {
+            return Ok(like(&[], prefix, &[Wildcard::Any]));
+        }
+        Value::String([b'&', b's', b':', suffix @ ..]) => {
+            return Ok(like(&[Wildcard::Any], suffix, &[]));
+        }
+        Value::String([b'&', text @ ..]) if text.starts_with(b"&") => Literal::Bytes(text.into()),
+        Value::String([b'&', ..]) => return Err("& must be followed by p:, s: or &".to_owned()),
+        _ => Literal::of(wanted).ok_or("the value must be of a simple type")?,
+    };
+    Ok(Expression::Binary(
+        Operator::Equal,
+        operand,
+        Box::new(Expression::Literal(literal)),
+    ))
+}

@@ -1,0 +1,284 @@
+//! Evaluation of a filter expression, in SQL's three-valued logic.
+
+use std::cmp::Ordering;
+
+use crate::sections::Sections;
+use crate::value::Value;
+
+/// The fields of the properties section, in their order.
+pub(super) const PROPERTY_NAMES: [&str; 13] = [
+    "message-id",
+    "user-id",
+    "to",
+    "subject",
+    "reply-to",
+    "correlation-id",
+    "content-type",
+    "content-encoding",
+    "absolute-expiry-time",
+    "creation-time",
+    "group-id",
+    "group-sequence",
+    "reply-to-group-id",
+];
+
+/// AMQP 1.0 §3.2.1.
+const DEFAULT_PRIORITY: u8 = 4;
+
+/// Once a message has taken this many steps, `LIKE` is unknown for it.
+const WORK_MAX: u64 = 1 << 20;
+
+/// Its depth is limited by the number of tokens.
+#[derive(Clone, Debug)]
+pub(super) enum Expression {
+    Literal(Literal),
+    /// By its position in [`PROPERTY_NAMES`].
+    Property(usize),
+    Application(Box<[u8]>),
+    /// Whether there is such an application property, even if it is null.
+    Has(Box<[u8]>),
+    Priority,
+    Now,
+    Not(Box<Self>),
+    IsNull(Box<Self>),
+    Binary(Operator, Box<Self>, Box<Self>),
+    In(Box<Self>, Vec<Self>),
+    Like(Box<Self>, Vec<Wildcard>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Operator {
+    Or,
+    And,
+    Equal,
+    Unequal,
+    Less,
+    LessOrEqual,
+    Greater,
+    GreaterOrEqual,
+    Add,
+    Subtract,
+    Multiply,
+    Divide,
+    Remainder,
+}
+
+/// An element of a pattern.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wildcard {
+    Byte(u8),
+    /// One character.
+    One,
+    /// Any number of characters.
+    Any,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Literal {
+    Scalar(Scalar<'static>),
+    Bytes(Box<[u8]>),
+}
+
+impl Literal {
+    /// `None` unless the value is of a simple type.
+    pub(super) fn of(value: Value<'_>) -> Option<Self> {
+        Some(Self::Scalar(match Scalar::from(value) {
+            Scalar::Unknown => return None,
+            Scalar::Bytes(bytes) => return Some(Self::Bytes(bytes.into())),
+            Scalar::Bool(flag) => Scalar::Bool(flag),
+            Scalar::Integer(number) => Scalar::Integer(number),
+            Scalar::Float(number) => Scalar::Float(number),
+            Scalar::Uuid(uuid) => Scalar::Uuid(uuid),
+        }))
+    }
+}
+
+/// The value of an expression. Strings, symbols and binaries compare as bytes.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Scalar<'a> {
+    Unknown,
+    Bool(bool),
+    Integer(i128),
+    Float(f64),
+    Uuid(u128),
+    Bytes(&'a [u8]),
+}
+
+impl<'a> From<Value<'a>> for Scalar<'a> {
+    fn from(value: Value<'a>) -> Self {
+        match value {
+            Value::Bool(flag) => Self::Bool(flag),
+            Value::F32(number) => Self::Float(number.into()),
+            Value::F64(number) => Self::Float(number),
+            Value::Uuid(uuid) => Self::Uuid(uuid),
+            Value::String(bytes) | Value::Symbol(bytes) | Value::Binary(bytes) => {
+                Self::Bytes(bytes)
+            }
+            _ => value.integer().map_or(Self::Unknown, Self::Integer),
+        }
+    }
+}
+
+impl Scalar<'_> {
+    #[expect(
+        clippy::cast_precision_loss,
+        reason = "mixed arithmetic is approximate"
+    )]
+    fn float(self) -> Option<f64> {
+        match self {
+            Self::Integer(number) => Some(number as f64),
+            Self::Float(number) => Some(number),
+            _ => None,
+        }
+    }
+
+    fn compare(self, other: Self) -> Option<Ordering> {
+        match (self, other) {
+            (Self::Integer(one), Self::Integer(other)) => Some(one.cmp(&other)),
+            (Self::Bytes(one), Self::Bytes(other)) => Some(one.cmp(other)),
+            _ => self.float()?.partial_cmp(&other.float()?),
+        }
+    }
+
+    fn equals(self, other: Self) -> bool {
+        self.compare(other).map_or(self == other, Ordering::is_eq)
+    }
+}
+
+/// The message that an expression is evaluated for.
+pub(super) struct Subject<'a> {
+    pub(super) sections: Sections<'a>,
+    pub(super) priority: Option<u8>,
+    pub(super) now_ms: u64,
+    /// Steps so far.
+    pub(super) work: u64,
+}
+
+impl<'a> Subject<'a> {
+    fn application(&mut self, name: &[u8]) -> Option<Value<'a>> {
+        let pairs = self.sections.application_properties.pairs();
+        let found = pairs
+            .inspect(|_| self.work += 8)
+            .find(|(key, _)| key.text() == Some(name));
+        found.map(|(_, value)| value)
+    }
+}
+
+impl Expression {
+    pub(super) fn evaluate<'a>(&'a self, subject: &mut Subject<'a>) -> Scalar<'a> {
+        subject.work += 8;
+        match self {
+            Self::Literal(Literal::Scalar(scalar)) => *scalar,
+            Self::Literal(Literal::Bytes(bytes)) => Scalar::Bytes(bytes),
+            Self::Property(at) => { subject.sections.properties }
+                .nth(*at)
+                .unwrap_or_default()
+                .into(),
+            Self::Application(name) => subject.application(name).unwrap_or_default().into(),
+            Self::Has(name) => Scalar::Bool(subject.application(name).is_some()),
+            Self::Priority => Scalar::Integer(subject.priority.unwrap_or(DEFAULT_PRIORITY).into()),
+            Self::Now => Scalar::Integer(subject.now_ms.into()),
+            Self::IsNull(operand) => Scalar::Bool(operand.evaluate(subject) == Scalar::Unknown),
+            Self::Not(operand) => match operand.evaluate(subject) {
+                Scalar::Bool(flag) => Scalar::Bool(!flag),
+                _ => Scalar::Unknown,
+            },
+            Self::Binary(operator, left, right) => {
+                operator.apply(left.evaluate(subject), right.evaluate(subject))
+            }
+            Self::In(operand, choices) => match operand.evaluate(subject) {
+                Scalar::Unknown => Scalar::Unknown,
+                value => Scalar::Bool(
+                    choices
+                        .iter()
+                        .any(|choice| choice.evaluate(subject).equals(value)),
+                ),
+            },
+            Self::Like(operand, pattern) => match operand.evaluate(subject) {
+                Scalar::Bytes(text) => {
+                    like(text, pattern, &mut subject.work).map_or(Scalar::Unknown, Scalar::Bool)
+                }
+                _ => Scalar::Unknown,
+            },
+        }
+    }
+}
+
+impl Operator {
+    fn apply<'a>(self, left: Scalar<'a>, right: Scalar<'a>) -> Scalar<'a> {
+        let is = |holds: fn(Ordering) -> bool| Scalar::Bool(left.compare(right).is_some_and(holds));
+        match (self, left, right) {
+            (Self::And | Self::Or, ..) => {
+                let decisive = Scalar::Bool(self == Self::Or);
+                match (left, right) {
+                    _ if left == decisive || right == decisive => decisive,
+                    (Scalar::Bool(_), Scalar::Bool(_)) => left,
+                    _ => Scalar::Unknown,
+                }
+            }
+            (_, Scalar::Unknown, _) | (_, _, Scalar::Unknown) => Scalar::Unknown,
+            (Self::Equal, ..) => Scalar::Bool(left.equals(right)),
+            (Self::Unequal, ..) => Scalar::Bool(!left.equals(right)),
+            (Self::Less, ..) => is(Ordering::is_lt),
+            (Self::LessOrEqual, ..) => is(Ordering::is_le),
+            (Self::Greater, ..) => is(Ordering::is_gt),
+            (Self::GreaterOrEqual, ..) => is(Ordering::is_ge),
+            _ => self.calculate(left, right).unwrap_or(Scalar::Unknown),
+        }
+    }
+
+    /// `None` for operands that are not numbers, for an overflow and for a division by zero.
+    fn calculate(self, left: Scalar<'_>, right: Scalar<'_>) -> Option<Scalar<'static>> {
+        if let (Scalar::Integer(left), Scalar::Integer(right), false) =
+            (left, right, self == Self::Divide)
+        {
+            let result = match self {
+                Self::Add => left.checked_add(right),
+                Self::Subtract => left.checked_sub(right),
+                Self::Multiply => left.checked_mul(right),
+                _ => left.checked_rem(right),
+            };
+            return result.map(Scalar::Integer);
+        }
+        let (left, right) = (left.float()?, right.float()?);
+        let result = match self {
+            Self::Add => left + right,
+            Self::Subtract => left - right,
+            Self::Multiply => left * right,
+            Self::Divide => left / right,
+            _ => return None,
+        };
+        result.is_finite().then_some(Scalar::Float(result))
+    }
+}
+
+/// After a mismatch, the last [`Wildcard::Any`] takes one more character.
+fn like(text: &[u8], pattern: &[Wildcard], work: &mut u64) -> Option<bool> {
+    let (mut rest, mut wanted, mut retry) = (text, pattern, None);
+    while *work < WORK_MAX {
+        *work += 1;
+        (rest, wanted) = match (rest, wanted) {
+            ([], []) | (_, [Wildcard::Any]) => return Some(true),
+            (_, [Wildcard::Any, after @ ..]) => *retry.insert((rest, after)),
+            ([_, ..], [Wildcard::One, after @ ..]) => (skip_character(rest), after),
+            ([byte, more @ ..], [Wildcard::Byte(other), after @ ..]) if byte == other => {
+                (more, after)
+            }
+            _ => match retry {
+                Some((from @ [_, ..], after)) => *retry.insert((skip_character(from), after)),
+                _ => return Some(false),
+            },
+        };
+    }
+    None
+}
+
+fn skip_character(text: &[u8]) -> &[u8] {
+    let continuation = text
+        .iter()
+        .skip(1)
+        .take(3)
+        .take_while(|byte| **byte & 0xC0 == 0x80)
+        .count();
+    text.get(1 + continuation..).unwrap_or_default()
+}

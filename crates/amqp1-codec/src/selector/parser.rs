@@ -1,0 +1,219 @@
+//! The grammar of SQL filter expressions.
+//!
+//! ```text
+//! or         := and ("OR" and)*             and     := not ("AND" not)*
+//! not        := "NOT" not | comparison      sum     := product (("+" | "-") product)*
+//! comparison := sum [("=" | "<>" | "!=" | "<" | "<=" | ">" | ">=") sum | "IS" ["NOT"] "NULL"
+//!               | ["NOT"] "IN" "(" sum ("," sum)* ")" | ["NOT"] "LIKE" string ["ESCAPE" string]]
+//! product    := unary (("*" | "/" | "%") unary)*
+//! unary      := ["+" | "-"] (literal | identifier | "UTC" "(" ")" | "(" or ")")
+//! ```
+
+use super::expression::{Expression, Literal, Operator, Scalar, Wildcard};
+use super::token::{Token, error, tokenize};
+
+type Parsed = Result<Expression, String>;
+
+const COMPARISONS: [(&str, Operator); 7] = [
+    ("=", Operator::Equal),
+    ("<>", Operator::Unequal),
+    ("!=", Operator::Unequal),
+    ("<", Operator::Less),
+    ("<=", Operator::LessOrEqual),
+    (">", Operator::Greater),
+    (">=", Operator::GreaterOrEqual),
+];
+const SUMS: [(&str, Operator); 2] = [("+", Operator::Add), ("-", Operator::Subtract)];
+const PRODUCTS: [(&str, Operator); 3] = [
+    ("*", Operator::Multiply),
+    ("/", Operator::Divide),
+    ("%", Operator::Remainder),
+];
+
+pub(super) fn parse(sql: &str) -> Parsed {
+    let mut parser = Parser {
+        rest: &tokenize(sql)?,
+    };
+    let expression = parser.or()?;
+    match parser.rest {
+        [(_, Token::End)] => Ok(expression),
+        _ => Err(parser.expected("an operator or the end")),
+    }
+}
+
+struct Parser<'a> {
+    rest: &'a [(usize, Token)],
+}
+
+impl<'a> Parser<'a> {
+    fn expected(&self, what: &str) -> String {
+        error(
+            self.rest.first().map_or(0, |(position, _)| *position),
+            &format!("expected {what}"),
+        )
+    }
+
+    /// Takes the next token if `read` accepts it.
+    fn take<T>(&mut self, read: impl FnOnce(&'a Token) -> Option<T>) -> Option<T> {
+        let ((_, token), rest) = self.rest.split_first()?;
+        read(token).inspect(|_| self.rest = rest)
+    }
+
+    fn skip(&mut self, word: &str) -> bool {
+        self.take(|token| matches!(token, Token::Word(one) if *one == word).then_some(()))
+            .is_some()
+    }
+
+    fn expect(&mut self, word: &str) -> Result<(), String> {
+        self.skip(word)
+            .then_some(())
+            .ok_or_else(|| self.expected(word))
+    }
+
+    fn operator(&mut self, operators: &[(&str, Operator)]) -> Option<Operator> {
+        operators
+            .iter()
+            .find(|(word, _)| self.skip(word))
+            .map(|(_, operator)| *operator)
+    }
+
+    fn text(&mut self) -> Option<&'a str> {
+        self.take(|token| {
+            if let Token::Text(text) = token {
+                Some(text.as_str())
+            } else {
+                None
+            }
+        })
+    }
+
+    /// Operands with left-associative operators between them.
+    fn chain(
+        &mut self,
+        operators: &[(&str, Operator)],
+        operand: fn(&mut Self) -> Parsed,
+    ) -> Parsed {
+        let mut left = operand(self)?;
+        while let Some(operator) = self.operator(operators) {
+            left = Expression::Binary(operator, left.into(), operand(self)?.into());
+        }
+        Ok(left)
+    }
+
+    fn or(&mut self) -> Parsed {
+        self.chain(&[("OR", Operator::Or)], |parser| {
+            parser.chain(&[("AND", Operator::And)], Self::not)
+        })
+    }
+
+    fn not(&mut self) -> Parsed {
+        if self.skip("NOT") {
+            return Ok(Expression::Not(self.not()?.into()));
+        }
+        self.comparison()
+    }
+
+    fn comparison(&mut self) -> Parsed {
+        let left = Box::new(self.sum()?);
+        if let Some(operator) = self.operator(&COMPARISONS) {
+            return Ok(Expression::Binary(operator, left, self.sum()?.into()));
+        }
+        let (is_null_test, is_negated) = (self.skip("IS"), self.skip("NOT"));
+        let test = if is_null_test {
+            self.expect("NULL")?;
+            Expression::IsNull(left)
+        } else if self.skip("IN") {
+            Expression::In(left, self.choices()?)
+        } else if self.skip("LIKE") {
+            Expression::Like(left, self.pattern()?)
+        } else if is_negated {
+            return Err(self.expected("IN or LIKE"));
+        } else {
+            *left
+        };
+        Ok(if is_negated {
+            Expression::Not(test.into())
+        } else {
+            test
+        })
+    }
+
+    fn choices(&mut self) -> Result<Vec<Expression>, String> {
+        self.expect("(")?;
+        let mut choices = vec![self.sum()?];
+        while self.skip(",") {
+            choices.push(self.sum()?);
+        }
+        self.expect(")").map(|()| choices)
+    }
+
+    fn pattern(&mut self) -> Result<Vec<Wildcard>, String> {
+        let unfinished = self.expected("a character after the last escape character");
+        let mut characters = self
+            .text()
+            .ok_or_else(|| self.expected("a pattern in quotes"))?
+            .chars();
+        let mut escape = None;
+        if self.skip("ESCAPE") {
+            let invalid = self.expected("one character in quotes");
+            escape = Some(
+                self.text()
+                    .and_then(|text| text.parse::<char>().ok())
+                    .ok_or(invalid)?,
+            );
+        }
+        let mut pattern = Vec::new();
+        while let Some(mut character) = characters.next() {
+            if Some(character) == escape {
+                character = characters.next().ok_or_else(|| unfinished.clone())?;
+            } else if let '%' | '_' = character {
+                pattern.push(if character == '%' {
+                    Wildcard::Any
+                } else {
+                    Wildcard::One
+                });
+                continue;
+            }
+            pattern.extend(
+                character
+                    .encode_utf8(&mut [0; 4])
+                    .bytes()
+                    .map(Wildcard::Byte),
+            );
+        }
+        Ok(pattern)
+    }
+
+    fn sum(&mut self) -> Parsed {
+        self.chain(&SUMS, |parser| parser.chain(&PRODUCTS, Self::unary))
+    }
+
+    fn unary(&mut self) -> Parsed {
+        let Some(sign) = self.operator(&SUMS) else {
+            return self.primary();
+        };
+        let zero = Expression::Literal(Literal::Scalar(Scalar::Integer(0)));
+        Ok(Expression::Binary(
+            sign,
+            zero.into(),
+            self.primary()?.into(),
+        ))
+    }
+
+    fn primary(&mut self) -> Parsed {
+        if self.skip("(") {
+            let inner = self.or()?;
+            return self.expect(")").map(|()| inner);
+        }
+        if self.skip("UTC") {
+            self.expect("(")?;
+            return self.expect(")").map(|()| Expression::Now);
+        }
+        let operand = self.take(|token| match token {
+            Token::Operand(operand) => Some(operand.clone()),
+            Token::Text(text) => Some(Expression::Literal(Literal::Bytes(text.as_bytes().into()))),
+            Token::Word(_) | Token::End => None,
+        });
+        operand.ok_or_else(|| self.expected("a name, a literal or an opening parenthesis"))
+    }
+}

@@ -1,0 +1,191 @@
+//! The tokens of an SQL filter expression.
+
+use super::expression::{Expression, Literal, PROPERTY_NAMES, Scalar};
+
+/// RabbitMQ's limits.
+const CHARACTERS_MAX: usize = 4096;
+const TOKENS_MAX: usize = 200;
+
+/// Longer ones first.
+const SIGNS: [&str; 15] = [
+    "<>", "!=", "<=", ">=", "=", "<", ">", "+", "-", "*", "/", "%", "(", ")", ",",
+];
+
+/// Those from `EXISTS` on are only reserved.
+const KEYWORDS: [&str; 18] = [
+    "AND",
+    "OR",
+    "NOT",
+    "LIKE",
+    "IN",
+    "IS",
+    "NULL",
+    "ESCAPE",
+    "UTC",
+    "EXISTS",
+    "NAN",
+    "INF",
+    "LOWER",
+    "UPPER",
+    "LEFT",
+    "RIGHT",
+    "SUBSTRING",
+    "DATE",
+];
+
+#[derive(Clone, Debug)]
+pub(super) enum Token {
+    /// A keyword or a sign.
+    Word(&'static str),
+    Text(String),
+    /// Another literal, or an identifier.
+    Operand(Expression),
+    End,
+}
+
+/// An error message with the position of a character, counted from 1.
+pub(super) fn error(position: usize, why: &str) -> String {
+    format!("at position {position}: {why}")
+}
+
+/// Each token with its position. The last is [`Token::End`].
+pub(super) fn tokenize(sql: &str) -> Result<Vec<(usize, Token)>, String> {
+    if sql.chars().count() > CHARACTERS_MAX {
+        return Err(error(
+            CHARACTERS_MAX + 1,
+            "the expression is longer than 4096 characters",
+        ));
+    }
+    let (mut tokens, mut rest) = (Vec::new(), sql);
+    loop {
+        rest = rest.trim_ascii_start();
+        let position = sql
+            .get(..sql.len() - rest.len())
+            .unwrap_or_default()
+            .chars()
+            .count()
+            + 1;
+        if rest.is_empty() {
+            tokens.push((position, Token::End));
+            return Ok(tokens);
+        }
+        if tokens.len() == TOKENS_MAX {
+            return Err(error(position, "the expression has more than 200 tokens"));
+        }
+        tokens.push((
+            position,
+            read(&mut rest).map_err(|why| error(position, why))?,
+        ));
+    }
+}
+
+fn read(rest: &mut &str) -> Result<Token, &'static str> {
+    if let Some((sign, after)) = SIGNS
+        .iter()
+        .find_map(|sign| Some((*sign, rest.strip_prefix(sign)?)))
+    {
+        *rest = after;
+        return Ok(Token::Word(sign));
+    }
+    match rest.chars().next().unwrap_or_default() {
+        quote @ ('\'' | '"') => quoted(rest, quote)
+            .map(Token::Text)
+            .ok_or("the string has no closing quote"),
+        '[' => {
+            let name = quoted(rest, ']')
+                .ok_or("the name has no closing ]")?
+                .replace("[[", "[");
+            Ok(Token::Operand(Expression::Application(
+                name.into_bytes().into(),
+            )))
+        }
+        '0'..='9' => number(rest)
+            .map(|literal| Token::Operand(Expression::Literal(literal)))
+            .ok_or("the number is invalid"),
+        'a'..='z' | 'A'..='Z' => word(take_while(rest, |_, one| {
+            one.is_ascii_alphanumeric() || matches!(one, '_' | '.')
+        })),
+        _ => Err("unexpected character; put a name with other characters in [ ]"),
+    }
+}
+
+/// `holds` gets the previous character and the current one.
+fn take_while<'a>(rest: &mut &'a str, holds: impl Fn(char, char) -> bool) -> &'a str {
+    let mut previous = ' ';
+    let end = rest.find(|one| !holds(std::mem::replace(&mut previous, one), one));
+    let taken;
+    (taken, *rest) = rest
+        .split_at_checked(end.unwrap_or(rest.len()))
+        .unwrap_or_default();
+    taken
+}
+
+/// Reads from an opening character to `close`, which is doubled inside.
+fn quoted(rest: &mut &str, close: char) -> Option<String> {
+    let (mut text, mut after) = (String::new(), rest.get(1..)?);
+    loop {
+        let (part, behind) = after.split_once(close)?;
+        text.push_str(part);
+        let Some(more) = behind.strip_prefix(close) else {
+            *rest = behind;
+            return Some(text);
+        };
+        text.push(close);
+        after = more;
+    }
+}
+
+fn number(rest: &mut &str) -> Option<Literal> {
+    if let Some(after) = rest.strip_prefix("0x") {
+        *rest = after;
+        let (pairs, odd) = take_while(rest, |_, one| one.is_ascii_hexdigit())
+            .as_bytes()
+            .as_chunks::<2>();
+        let bytes = pairs
+            .iter()
+            .map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok());
+        return bytes
+            .collect::<Option<_>>()
+            .filter(|_| odd.is_empty() && !pairs.is_empty())
+            .map(Literal::Bytes);
+    }
+    let text = take_while(rest, |previous, one| {
+        matches!(
+            (previous, one),
+            (_, '0'..='9' | '.' | 'e' | 'E') | ('e' | 'E', '+' | '-')
+        )
+    });
+    let scalar = text
+        .parse()
+        .map(Scalar::Integer)
+        .or_else(|_| text.parse().map(Scalar::Float));
+    scalar.ok().map(Literal::Scalar)
+}
+
+fn word(text: &str) -> Result<Token, &'static str> {
+    if let Some(keyword) = KEYWORDS
+        .iter()
+        .find(|keyword| keyword.eq_ignore_ascii_case(text))
+    {
+        return Ok(Token::Word(keyword));
+    }
+    let application = |name: &str| Expression::Application(name.as_bytes().into());
+    Ok(Token::Operand(match text.split_once('.') {
+        None => match text.to_ascii_lowercase().parse() {
+            Ok(flag) => Expression::Literal(Literal::Scalar(Scalar::Bool(flag))),
+            Err(_) => application(text),
+        },
+        Some(("a" | "application_properties", name)) if !name.is_empty() => application(name),
+        Some(("h" | "header", "priority")) => Expression::Priority,
+        Some(("p" | "properties", name)) => {
+            let found = PROPERTY_NAMES
+                .iter()
+                .position(|known| known.replace('-', "_") == name);
+            Expression::Property(
+                found
+                    .ok_or("there is no such field of properties; use one such as p.message_id")?,
+            )
+        }
+        Some(_) => return Err("unknown field; use p.FIELD, a.NAME or h.priority"),
+    }))
+}

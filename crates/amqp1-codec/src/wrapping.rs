@@ -1,0 +1,384 @@
+//! The sections around a stored body, as a consumer of AMQP 1.0 or of the stream protocol gets them.
+//!
+//! The header and the annotations are written for each delivery. The bare message and the footer
+//! are the publisher's bytes if it used this format, and are converted otherwise.
+
+use std::collections::BTreeSet;
+
+use menzil_model::table::{Fields, Value as Field};
+use menzil_model::wire::{Reader, Writer as _};
+use menzil_model::{Message, Properties};
+
+use crate::descriptor::code::{HEADER, MESSAGE_ANNOTATIONS};
+use crate::encode::{Compound, write_array, write_descriptor, write_list, write_size, write_value};
+use crate::from_basic::{
+    CORRELATION_HEADER, REPLY_KEY_HEADER, text, timestamp, write_bare, write_field,
+};
+use crate::original::{Original, read_constructor};
+use crate::sections::{ENCODED_BODY_TYPE, Sections};
+use crate::to_basic::write_headers;
+use crate::value::{Value, WIDE};
+
+/// The descriptor of a data section.
+const DATA: [u8; 3] = [0x00, 0x53, 0x75];
+
+/// What a delivery has besides its body.
+#[derive(Clone, Copy, Debug)]
+pub struct Envelope<'a> {
+    /// The exchange that it was published to.
+    pub exchange: &'a [u8],
+    /// Its routing key.
+    pub routing_key: &'a [u8],
+    /// Its stored properties.
+    pub properties: &'a [u8],
+    /// `None` if the protocol does not redeliver.
+    pub is_redelivered: Option<bool>,
+}
+
+/// The encoded sections of an envelope. They fit every message with that envelope.
+#[derive(Clone, Debug, Default)]
+pub struct Wrapping {
+    head: Vec<u8>,
+    form: Form,
+    /// As in [`Original`], for [`Form::Sections`].
+    framing: Vec<u8>,
+    footer: Vec<u8>,
+}
+
+/// How a stored body becomes sections.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Form {
+    /// It is sections already.
+    #[default]
+    Encoded,
+    /// One data section.
+    Data,
+    /// One data section, whose head ends with its format code.
+    Original { is_wide: bool },
+    /// Several data sections.
+    Sections,
+    /// Its publisher says that it is sections. If it is not, it becomes one data section.
+    Claimed,
+}
+
+impl Wrapping {
+    /// Replaces the sections with those of another envelope.
+    pub fn fill(&mut self, envelope: &Envelope<'_>) {
+        let properties = Properties::of_stored(envelope.properties);
+        let original = Original::of(envelope.properties);
+        self.head.clear();
+        self.footer.clear();
+        let added = added_headers(&properties, original);
+        write_header(&properties, &added, envelope.is_redelivered, &mut self.head);
+        write_annotations(envelope, &properties, (original, &added), &mut self.head);
+        let Some(original) = original else {
+            write_bare(&properties, envelope.exchange, &mut self.head);
+            self.form = if properties.kind == Some(ENCODED_BODY_TYPE) {
+                Form::Claimed
+            } else {
+                Form::Data
+            };
+            return;
+        };
+        self.head.put(original.bare);
+        self.footer.put(original.footer);
+        let mut reader = Reader::new(original.framing);
+        self.form = match read_constructor(&mut reader) {
+            None => Form::Encoded,
+            Some((constructor, code)) if reader.is_empty() => {
+                self.head.put(constructor);
+                Form::Original {
+                    is_wide: code & WIDE != 0,
+                }
+            }
+            Some(_) => {
+                original.framing.clone_into(&mut self.framing);
+                Form::Sections
+            }
+        };
+    }
+
+    /// Whether a message is [`Wrapping::write_head`], the stored body and the footer.
+    #[inline]
+    pub fn is_plain(&self) -> bool {
+        !matches!(self.form, Form::Sections | Form::Claimed)
+    }
+
+    /// At least the size of a message without its stored body.
+    #[inline]
+    pub fn bytes_max(&self) -> usize {
+        self.head.len() + self.framing.len() + self.footer.len() + 8
+    }
+
+    /// Appends what precedes a body of that size, if the wrapping [is plain](Wrapping::is_plain).
+    #[inline]
+    pub fn write_head(&self, body_bytes: usize, out: &mut Vec<u8>) {
+        out.put(&self.head);
+        match self.form {
+            Form::Encoded | Form::Sections => {}
+            Form::Original { is_wide } => write_length(body_bytes, is_wide, out),
+            Form::Data | Form::Claimed => {
+                out.put(&DATA);
+                write_size(out, 0xA0, body_bytes);
+            }
+        }
+    }
+
+    /// What follows the body.
+    pub fn footer(&self) -> &[u8] {
+        &self.footer
+    }
+
+    /// Appends the message with that stored body.
+    #[inline]
+    pub fn write(&self, mut body: &[u8], out: &mut Vec<u8>) {
+        let is_sections =
+            |body: &[u8]| Sections::read(body).is_ok_and(|read| read.body.len() == body.len());
+        if self.form == Form::Claimed && !body.is_empty() && is_sections(body) {
+            out.put(&self.head);
+        } else {
+            self.write_head(body.len(), out);
+        }
+        if self.form == Form::Sections {
+            body = self.write_sections(body, out);
+        }
+        out.put(body);
+        if !self.footer.is_empty() {
+            out.put(&self.footer);
+        }
+    }
+
+    /// Appends the data sections up to the content of the last, which it returns.
+    fn write_sections<'a>(&self, mut body: &'a [u8], out: &mut Vec<u8>) -> &'a [u8] {
+        let mut reader = Reader::new(&self.framing);
+        while let Some((constructor, code)) = read_constructor(&mut reader) {
+            let is_wide = code & WIDE != 0;
+            let size = if is_wide {
+                reader.u32()
+            } else {
+                reader.u8().map(u32::from)
+            };
+            let parts = size
+                .ok()
+                .and_then(|size| body.split_at_checked(size as usize));
+            out.put(constructor);
+            write_length(
+                parts.map_or(body.len(), |(content, _)| content.len()),
+                is_wide,
+                out,
+            );
+            if let Some((content, rest)) = parts {
+                out.put(content);
+                body = rest;
+            }
+        }
+        body
+    }
+}
+
+/// Appends a stored message in the form that the stream protocol delivers.
+pub fn from_basic(message: &Message, out: &mut Vec<u8>) {
+    let mut wrapping = Wrapping::default();
+    wrapping.fill(&Envelope {
+        exchange: message.exchange(),
+        routing_key: message.routing_key(),
+        properties: message.properties(),
+        is_redelivered: None,
+    });
+    match message.chunks() {
+        [] => wrapping.write(message.inline_body(), out),
+        chunks => wrapping.write(&chunks.concat(), out),
+    }
+}
+
+#[inline]
+fn write_length(length: usize, is_wide: bool, out: &mut Vec<u8>) {
+    if is_wide {
+        out.put_u32(length.try_into().unwrap_or(u32::MAX));
+    } else {
+        out.put_u8(length.try_into().unwrap_or(u8::MAX));
+    }
+}
+
+type Headers<'a> = Vec<(&'a [u8], Field<'a>)>;
+
+/// The headers that become annotations. For an original message, those that the broker has added
+/// or changed since it was published.
+fn added_headers<'a>(properties: &Properties<'a>, original: Option<Original<'_>>) -> Headers<'a> {
+    let fields = properties.header_fields();
+    let is_annotation = |name: &[u8]| match name {
+        b"CC" => original.is_none(),
+        b"x-message-id" | CORRELATION_HEADER | REPLY_KEY_HEADER if original.is_some() => false,
+        CORRELATION_HEADER => properties.correlation_id.is_some(),
+        REPLY_KEY_HEADER => properties.reply_to.is_some(),
+        _ => {
+            name.starts_with(b"x-")
+                && !matches!(name, b"x-routing-key" | b"x-exchange" | b"x-basic-type")
+        }
+    };
+    let mut candidates = fields
+        .zip(fields.encoded())
+        .filter(|((name, _), _)| is_annotation(name))
+        .peekable();
+    let mut published = Vec::new();
+    if let Some(original) = original.filter(|_| candidates.peek().is_some()) {
+        let bare = Sections::read(original.bare).unwrap_or_default();
+        write_headers(
+            &Sections {
+                message_annotations: original.annotations,
+                ..bare
+            },
+            &mut published,
+        );
+    }
+    let published: BTreeSet<_> = Fields::of(&published)
+        .encoded()
+        .filter(|(name, _)| name.starts_with(b"x-"))
+        .collect();
+    let added = candidates.filter(|(_, encoded)| !published.contains(encoded));
+    added
+        .map(|((name, field), _)| (annotation_name(name, field), field))
+        .collect()
+}
+
+fn annotation_name<'a>(header: &'a [u8], field: Field<'_>) -> &'a [u8] {
+    match (header, field) {
+        (b"CC", _) => b"x-cc",
+        (b"x-death", Field::Array(_)) => DEATHS,
+        _ => header,
+    }
+}
+
+const DEATHS: &[u8] = b"x-opt-deaths";
+
+fn write_header(
+    properties: &Properties<'_>,
+    added: &Headers<'_>,
+    is_redelivered: Option<bool>,
+    out: &mut Vec<u8>,
+) {
+    let find = |wanted: &[u8]| {
+        added
+            .iter()
+            .find(|(name, _)| *name == wanted)
+            .map(|(_, field)| field)
+    };
+    let ttl = properties
+        .expiration
+        .and_then(|text| str::from_utf8(text).ok()?.parse::<u64>().ok());
+    let failures = find(b"x-delivery-count")
+        .and_then(|count| count.as_integer()?.try_into().ok())
+        .unwrap_or(0);
+    let is_new = failures == 0 && find(DEATHS).is_none();
+    let fields = [
+        Some(Value::Bool(properties.is_persistent())),
+        properties.priority.map(Value::U8),
+        ttl.map(|ttl| Value::U32(ttl.try_into().unwrap_or(u32::MAX))),
+        is_redelivered.map(|is_redelivered| Value::Bool(is_new && !is_redelivered)),
+        is_redelivered.map(|_| Value::U32(failures)),
+    ];
+    write_list(out, HEADER, &fields.map(Option::unwrap_or_default));
+}
+
+fn write_annotations(
+    envelope: &Envelope<'_>,
+    properties: &Properties<'_>,
+    (original, added): (Option<Original<'_>>, &Headers<'_>),
+    out: &mut Vec<u8>,
+) {
+    write_descriptor(out, MESSAGE_ANNOTATIONS);
+    let (map, mut count) = (Compound::map(out), 0);
+    let own = [
+        ("x-routing-key", Some(envelope.routing_key)),
+        ("x-exchange", Some(envelope.exchange)),
+        (
+            "x-basic-type",
+            properties.kind.filter(|_| original.is_none()),
+        ),
+    ];
+    for (name, value) in own
+        .into_iter()
+        .filter_map(|(name, value)| Some((name, value?)))
+    {
+        write_value(out, Value::symbol(name));
+        write_value(out, text(value));
+        count += 2;
+    }
+    // A map with a repeated key is invalid, and a field table may have one.
+    let mut names = BTreeSet::new();
+    for (name, field) in added.iter().filter(|(name, _)| names.insert(*name)) {
+        write_value(out, Value::Symbol(name));
+        match field {
+            Field::Array(deaths) if *name == DEATHS => write_deaths(*deaths, out),
+            _ => write_field(out, *field),
+        }
+        count += 2;
+    }
+    for (key, value) in original
+        .map(|original| original.annotations)
+        .unwrap_or_default()
+        .encoded_pairs()
+    {
+        if !key.text().is_some_and(|name| {
+            matches!(name, b"x-routing-key" | b"x-exchange") || names.contains(name)
+        }) {
+            write_value(out, key);
+            out.put(value);
+            count += 2;
+        }
+    }
+    map.end(out, count);
+}
+
+/// Appends the header `x-death` as the array of maps that `x-opt-deaths` is.
+fn write_deaths<'a>(deaths: impl Iterator<Item = Field<'a>>, out: &mut Vec<u8>) {
+    let (array, mut count, mut entries) = (Compound::array(out, 0xD1), 0, Vec::new());
+    for death in deaths {
+        let Field::Table(fields) = death else {
+            continue;
+        };
+        entries.clear();
+        let pairs: u32 = fields
+            .map(|(name, field)| write_death_field(name, field, &mut entries))
+            .sum();
+        out.put_u32(u32::try_from(entries.len() + 4).unwrap_or(u32::MAX));
+        out.put_u32(2 * pairs);
+        out.put(&entries);
+        count += 1;
+    }
+    array.end(out, count);
+}
+
+/// Returns the number of entries that it has appended.
+fn write_death_field(name: &[u8], field: Field<'_>, out: &mut Vec<u8>) -> u32 {
+    let mut put = |name: &[u8], value| {
+        write_value(out, Value::Symbol(name));
+        write_value(out, value);
+        1
+    };
+    match (name, field) {
+        (b"queue" | b"exchange", Field::LongString(value)) => put(name, text(value)),
+        (b"reason", Field::LongString(reason)) => put(name, Value::Symbol(reason)),
+        (b"count", Field::I64(count)) => put(name, Value::U64(count.cast_unsigned())),
+        (b"time", Field::Timestamp(at)) => {
+            put(b"first-time", timestamp(at)) + put(b"last-time", timestamp(at))
+        }
+        (b"original-expiration", Field::LongString(ttl)) => {
+            let ttl = str::from_utf8(ttl).ok().and_then(|ttl| ttl.parse().ok());
+            put(b"ttl", Value::U32(ttl.unwrap_or(u32::MAX)))
+        }
+        (b"routing-keys", Field::Array(keys)) => {
+            write_value(out, Value::Symbol(name));
+            let keys = keys.filter_map(|key| {
+                if let Field::LongString(key) = key {
+                    Some(key)
+                } else {
+                    None
+                }
+            });
+            write_array(out, false, keys);
+            1
+        }
+        _ => 0,
+    }
+}

@@ -1,0 +1,351 @@
+//! One connection: its sessions by their channels, and the frames that the client sends.
+
+use std::collections::VecDeque;
+
+use menzil_amqp1_codec::{Items, Value, code};
+use menzil_core::Sending;
+use menzil_model::ChannelId;
+use menzil_model::wire::Writer as _;
+
+use crate::context::{Action, Context, Queued, Terms};
+use crate::envelope::{Scratch, Transfer};
+use crate::fault::{Fault, Scope, condition};
+use crate::frame::{AMQP, FRAME_BYTES_LEAST, Frame, HEARTBEAT, encoded, write_performative};
+use crate::handshake::{Open, write_open};
+use crate::performative::{Attach, Disposition, Flow, Part};
+use crate::session::{Buffers, Session, Slot};
+use crate::window::WINDOW;
+use crate::wire::Wire;
+
+/// Both directions of a connection. They are one state machine because windows, credit and
+/// settlement tie them together.
+#[derive(Debug)]
+pub struct Endpoint {
+    pub(crate) cx: Context,
+    pub(crate) sessions: Vec<Option<Box<Session>>>,
+    heartbeat_ms: u64,
+    last_sent_ms: u64,
+}
+
+impl Endpoint {
+    /// A connection in its handshake.
+    pub fn new(terms: Terms) -> Self {
+        let cx = Context {
+            terms,
+            client_frame_max: FRAME_BYTES_LEAST,
+            wire: Wire::default(),
+            queue: VecDeque::new(),
+            places: Vec::new(),
+            attaching: None,
+            request: None,
+            running_low: Vec::new(),
+            is_alarmed: false,
+            senders: 0,
+            assembling_bytes: 0,
+            blocked_bytes: 0,
+        };
+        Self {
+            cx,
+            sessions: Vec::new(),
+            heartbeat_ms: 0,
+            last_sent_ms: 0,
+        }
+    }
+
+    /// Sends bytes of the handshake.
+    pub fn send(&mut self, bytes: &[u8]) {
+        self.cx.wire.outbox.write(|out| out.put(bytes));
+    }
+
+    /// Answers the client's `open`. Returns the highest channel number that both accept.
+    pub fn open(
+        &mut self,
+        open: &Open,
+        virtual_host: &menzil_model::Name,
+        properties: &[(&str, &str)],
+    ) -> u16 {
+        let Context {
+            terms,
+            wire,
+            client_frame_max,
+            ..
+        } = &mut self.cx;
+        terms.channel_max = terms
+            .channel_max
+            .min(open.channel_max.try_into().unwrap_or(u16::MAX));
+        terms.virtual_host = virtual_host.clone();
+        *client_frame_max = open.frame_max;
+        self.heartbeat_ms = u64::from(open.idle_ms / 2);
+        wire.outbox.write(|out| write_open(terms, properties, out));
+        terms.channel_max
+    }
+
+    /// Sends the last frame, behind the outcomes that wait for their commit.
+    pub fn close(&mut self, fault: Option<&Fault>) {
+        let error = self.cx.error(fault);
+        self.cx.wire.write_in_order(&encoded(|out| {
+            write_performative(out, 0, code::CLOSE, &[Value::encoded(&error)]);
+        }));
+        self.cx.queue.clear();
+        self.sessions.clear();
+        self.heartbeat_ms = 0;
+    }
+
+    /// Takes a frame. Unless it [is a disposition](Frame::is_disposition), the actions so far must
+    /// have been done.
+    #[inline]
+    pub fn receive<'a>(
+        &mut self,
+        frame: Frame<'a>,
+        scratch: &'a mut Scratch,
+    ) -> Option<Transfer<'a>> {
+        let Scratch {
+            assembled,
+            joined,
+            envelope,
+        } = scratch;
+        match self.dispatch(frame, (envelope, assembled, joined)) {
+            Ok(body) => envelope.transfer(body?),
+            Err(fault) => {
+                self.fail(frame.channel, fault);
+                None
+            }
+        }
+    }
+
+    #[inline]
+    fn dispatch<'a>(
+        &mut self,
+        frame: Frame<'a>,
+        buffers: Buffers<'_, 'a>,
+    ) -> Result<Option<&'a [u8]>, Fault> {
+        if frame.kind != AMQP {
+            return Err(Fault::new(
+                condition::FRAMING_ERROR,
+                "a frame has the wrong type",
+            ));
+        }
+        if frame.body.is_empty() {
+            return Ok(None);
+        }
+        let ((code, fields, payload), cx) = (frame.read()?, &mut self.cx);
+        match (code, self.sessions.get_mut(usize::from(frame.channel))) {
+            (code::TRANSFER, Some(Some(session))) => {
+                let part = Part::read(fields, payload)?;
+                let transfer = session.transfer(cx, &part, buffers);
+                return session.contain(cx, part.handle, transfer);
+            }
+            (code::DISPOSITION, Some(Some(session))) => {
+                session
+                    .window
+                    .unsettled
+                    .dispose(cx, frame.channel, &Disposition::read(fields)?)?;
+            }
+            _ => self.control(frame, code, fields)?,
+        }
+        Ok(None)
+    }
+
+    #[inline(never)]
+    fn control(&mut self, frame: Frame<'_>, code: u16, fields: Items<'_>) -> Result<(), Fault> {
+        let (channel, cx) = (frame.channel, &mut self.cx);
+        if channel > cx.terms.channel_max {
+            let why = format!(
+                "channel {channel} exceeds the channel-max of {}: see amqp1_sessions_max",
+                cx.terms.channel_max
+            );
+            return Err(Fault::new(condition::FRAMING_ERROR, why));
+        }
+        match (
+            code,
+            self.sessions
+                .get_mut(usize::from(channel))
+                .and_then(Option::as_mut),
+        ) {
+            (code::FLOW, Some(session)) => session.flow(cx, &Flow::read(fields)?)?,
+            (code::ATTACH, Some(session)) => {
+                let attach = Attach::read(fields)?;
+                let attached = session.attach(cx, frame.body, &attach);
+                session.contain(cx, attach.handle, attached)?;
+            }
+            (code::DETACH, Some(session)) => session.detach(cx, fields)?,
+            (code::END, Some(_)) => self.end(channel, None),
+            (code::BEGIN, None) => {
+                cx.act(Action::Begin(counted(channel)));
+                let session = Box::new(Session::begin(cx, channel, fields)?);
+                self.sessions.resize_with(
+                    self.sessions.len().max(usize::from(channel) + 1),
+                    Option::default,
+                );
+                if let Some(place) = self.sessions.get_mut(usize::from(channel)) {
+                    *place = Some(session);
+                }
+            }
+            (code::CLOSE, _) => cx.act(Action::Close(None)),
+            // The broker has ended the session, and the client did not know it yet.
+            (code::ATTACH..=code::END, None) => {}
+            (code::OPEN | code::BEGIN, _) => {
+                return Err(Fault::new(
+                    condition::ILLEGAL_STATE,
+                    "the connection or the session is already open",
+                ));
+            }
+            _ => {
+                return Err(Fault::new(
+                    condition::DECODE_ERROR,
+                    "a frame has an unknown performative",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the session, or the connection.
+    #[cold]
+    pub(crate) fn fail(&mut self, channel: u16, fault: Fault) {
+        if fault.scope() == Scope::Connection {
+            self.cx.act(Action::Close(Some(fault)));
+        } else {
+            self.end(channel, Some(&fault));
+        }
+    }
+
+    fn end(&mut self, channel: u16, fault: Option<&Fault>) {
+        let Some(mut session) = self
+            .sessions
+            .get_mut(usize::from(channel))
+            .and_then(Option::take)
+        else {
+            return;
+        };
+        let cx = &mut self.cx;
+        for handle in (0..).take(session.slots.len()) {
+            session.remove(cx, handle, Slot::Free);
+        }
+        cx.attaching.take_if(|one| one.place.0 == channel);
+        cx.request.take_if(|one| one.place.0 == channel);
+        cx.act(Action::End(counted(channel)));
+        let error = cx.error(fault);
+        cx.then_send(channel, code::END, &[Value::encoded(&error)]);
+    }
+
+    /// What the driver is to do next.
+    #[inline]
+    pub fn next_action(&mut self) -> Option<Action> {
+        loop {
+            match self.cx.queue.pop_front()? {
+                Queued::Action(action) => return Some(action),
+                Queued::Frame(frame) => self.cx.wire.write_in_order(&frame),
+            }
+        }
+    }
+
+    /// Whether [`Endpoint::next_action`] is to be called. Effects can cause that too.
+    #[inline]
+    pub fn has_actions(&self) -> bool {
+        !self.cx.queue.is_empty()
+    }
+
+    /// While there is an alarm, the windows of all sessions are closed.
+    pub fn set_alarm(&mut self, is_alarmed: bool) {
+        self.cx.is_alarmed = is_alarmed;
+        for session in self.sessions.iter_mut().flatten() {
+            session.window.send_flow(&mut self.cx, &[]);
+        }
+    }
+
+    /// The bytes of messages that are partly received.
+    pub fn assembling_bytes(&self) -> u64 {
+        self.cx.assembling_bytes
+    }
+
+    /// The journal has committed up to that index.
+    pub fn committed(&mut self, index: u64) {
+        self.cx.wire.committed = self.cx.wire.committed.max(index);
+    }
+
+    /// Renews credit and windows, and encodes the outcomes that are due. Called once for a batch.
+    pub fn flush(&mut self) {
+        self.cx.wire.flush();
+        while let Some((channel, handle)) = self.cx.running_low.pop() {
+            let Some(Some(session)) = self.sessions.get_mut(usize::from(channel)) else {
+                continue;
+            };
+            match handle.map(|handle| session.slots.get_mut(handle as usize)) {
+                Some(Some(Slot::Incoming(incoming))) => {
+                    incoming.grant(&mut self.cx, &mut session.window);
+                }
+                None if session.window.incoming <= WINDOW / 2 && !self.cx.is_alarmed => {
+                    session.window.send_flow(&mut self.cx, &[]);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// The smallest index that output waits for.
+    pub fn waits_for(&self) -> Option<u64> {
+        self.cx.wire.waits_for()
+    }
+
+    /// Drops the output that waits, because nothing more will be committed.
+    pub fn discard_waiting(&mut self) {
+        self.cx.wire.discard_waiting();
+    }
+
+    /// Moves what is to be sent to `sending`, if that is empty.
+    pub fn hand_over(&mut self, sending: &mut Sending) {
+        sending.take_over(&mut self.cx.wire.outbox);
+    }
+
+    /// Records a write to the socket.
+    pub fn has_sent(&mut self, now_ms: u64) {
+        self.last_sent_ms = now_ms;
+    }
+
+    /// The credit of deliveries that were dropped, or that wait for a window.
+    pub fn take_credit(&mut self) -> u64 {
+        std::mem::take(&mut self.cx.wire.credit)
+    }
+
+    /// Bytes that wait for the socket or for a commit.
+    pub fn pending_bytes(&self) -> usize {
+        self.cx.wire.pending_bytes()
+    }
+
+    /// The messages from that link whose outcomes wait for a commit.
+    pub fn unconfirmed(&self, link: ChannelId) -> u64 {
+        self.cx.wire.unconfirmed(link)
+    }
+
+    /// When [`Endpoint::rest`] is to be called.
+    pub fn heartbeat_due(&self) -> Option<u64> {
+        (self.heartbeat_ms > 0).then_some(self.last_sent_ms + self.heartbeat_ms)
+    }
+
+    /// Sends a heartbeat if one is due, and frees the buffers of an idle connection.
+    pub fn rest(&mut self, now_ms: u64) {
+        let is_idle = self.cx.wire.outbox.pending_bytes() == 0;
+        self.cx.wire.shrink();
+        self.cx.queue.shrink_to_fit();
+        for session in self.sessions.iter_mut().flatten() {
+            session.window.unsettled.shrink();
+            for slot in &mut session.slots {
+                if let Slot::Outgoing(outgoing) = slot {
+                    outgoing.shrink();
+                }
+            }
+        }
+        if self.heartbeat_due().is_some_and(|due| due <= now_ms) {
+            self.last_sent_ms = now_ms;
+            if is_idle {
+                self.send(&HEARTBEAT);
+            }
+        }
+    }
+}
+
+/// The number under which a session counts as a channel.
+fn counted(channel: u16) -> ChannelId {
+    ChannelId(std::num::NonZeroU16::MIN.saturating_add(channel))
+}

@@ -1,0 +1,269 @@
+//! The start of a connection: the protocol headers, SASL (AMQP 1.0 §5.3) and `open`.
+
+use menzil_amqp1_codec::{Items, Malformed, Value, code, to_table, write_array, write_map};
+use menzil_model::wire::Writer as _;
+use menzil_model::{Name, Table};
+
+use crate::context::Terms;
+use crate::fault::{Fault, condition};
+use crate::frame::{
+    AMQP, AMQP_HEADER, FRAME_BYTES_LEAST, SASL, SASL_HEADER, encoded, split_frame,
+    write_performative,
+};
+use crate::performative::Fields;
+
+/// As in RabbitMQ. A shorter one would have the broker send little but heartbeats.
+const IDLE_MS_LEAST: u32 = 1000;
+
+/// The state of a connection until its `open`.
+#[derive(Debug)]
+pub struct Handshake {
+    stage: Stage,
+    mechanisms: Vec<&'static str>,
+    frame_max: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    SaslHeader,
+    Init,
+    /// PLAIN was chosen without its response.
+    Response,
+    AmqpHeader,
+    Open,
+}
+
+/// What the input has asked for.
+#[derive(Debug)]
+pub enum Progress<'a> {
+    /// More input is needed.
+    Incomplete,
+    /// Nothing; the next step can follow.
+    Continue,
+    /// To be answered with [`Handshake::write_outcome`].
+    Login {
+        /// One of those that are offered.
+        mechanism: &'static str,
+        /// The credentials in its format.
+        response: &'a [u8],
+    },
+    /// To be answered with [`crate::Endpoint::open`] or [`write_close`].
+    Open(Open),
+}
+
+/// The result of SASL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Login {
+    /// The client is authenticated.
+    Accepted = 0,
+    /// The credentials are wrong.
+    Refused = 1,
+    /// They cannot be checked now.
+    Later = 4,
+}
+
+/// What a client has sent in `open`.
+#[derive(Clone, Debug)]
+pub struct Open {
+    /// The client's name for itself.
+    pub container: Name,
+    /// `None` for the default one.
+    pub virtual_host: Option<Name>,
+    /// The largest frame that the client accepts.
+    pub frame_max: u32,
+    /// The highest channel number that it accepts.
+    pub channel_max: u32,
+    /// It expects a frame at least this often; 0 is never.
+    pub idle_ms: u32,
+    /// Its properties.
+    pub properties: Table,
+}
+
+impl Handshake {
+    /// `frame_max` limits the frames before `open` and that one.
+    pub fn new(mechanisms: Vec<&'static str>, frame_max: u32) -> Self {
+        Self {
+            stage: Stage::SaslHeader,
+            mechanisms,
+            frame_max,
+        }
+    }
+
+    /// Whether the protocol headers are exchanged, so that [`write_close`] may follow.
+    pub fn expects_open(&self) -> bool {
+        self.stage == Stage::Open
+    }
+
+    /// Takes one header or frame from the input, and appends the reply to `out`. An error ends the
+    /// connection.
+    pub fn step<'a>(
+        &mut self,
+        input: &mut &'a [u8],
+        out: &mut Vec<u8>,
+    ) -> Result<Progress<'a>, Fault> {
+        if matches!(self.stage, Stage::SaslHeader | Stage::AmqpHeader) {
+            let Some((header, rest)) = input.split_first_chunk() else {
+                return Ok(Progress::Incomplete);
+            };
+            *input = rest;
+            return self.header(*header, out).map(|()| Progress::Continue);
+        }
+        let Some((frame, rest)) = split_frame(input, self.frame_max)? else {
+            return Ok(Progress::Incomplete);
+        };
+        *input = rest;
+        if frame.body.is_empty() {
+            return Ok(Progress::Continue);
+        }
+        match (self.stage, frame.kind, frame.read()?) {
+            (Stage::Init, SASL, (code::SASL_INIT, fields, _)) => self.init(fields, out),
+            (Stage::Response, SASL, (code::SASL_RESPONSE, fields, _)) => {
+                Ok(self.login("PLAIN", Fields(fields).bytes()?.unwrap_or_default()))
+            }
+            (Stage::Open, AMQP, (code::OPEN, fields, _)) => Open::read(fields).map(Progress::Open),
+            _ => Err(Fault::new(
+                condition::ILLEGAL_STATE,
+                "a frame of the handshake came out of order",
+            )),
+        }
+    }
+
+    fn header(&mut self, header: [u8; 8], out: &mut Vec<u8>) -> Result<(), Fault> {
+        let is_sasl = self.stage == Stage::SaslHeader;
+        let expected = if is_sasl { SASL_HEADER } else { AMQP_HEADER };
+        out.put(&expected);
+        if header != expected {
+            let why = if is_sasl {
+                "the client did not start with SASL: enable SASL in it"
+            } else {
+                "the protocol header after SASL is wrong"
+            };
+            return Err(Fault::new(condition::NOT_ALLOWED, why));
+        }
+        self.stage = if is_sasl { Stage::Init } else { Stage::Open };
+        if is_sasl {
+            let mechanisms = encoded(|out| write_array(out, true, &self.mechanisms));
+            write_performative(
+                out,
+                0,
+                code::SASL_MECHANISMS,
+                &[Value::encoded(&mechanisms)],
+            );
+        }
+        Ok(())
+    }
+
+    fn init<'a>(&mut self, fields: Items<'a>, out: &mut Vec<u8>) -> Result<Progress<'a>, Fault> {
+        let mut fields = Fields(fields);
+        let (chosen, response) = (fields.bytes()?, fields.bytes()?.unwrap_or_default());
+        let Some(&mechanism) = self
+            .mechanisms
+            .iter()
+            .find(|one| Some(one.as_bytes()) == chosen)
+        else {
+            Self::write_outcome(Login::Refused, out);
+            return Err(Fault::new(
+                condition::NOT_ALLOWED,
+                "the SASL mechanism is not offered",
+            ));
+        };
+        if mechanism == "PLAIN" && response.is_empty() {
+            self.stage = Stage::Response;
+            write_performative(out, 0, code::SASL_CHALLENGE, &[Value::Binary(b"")]);
+            return Ok(Progress::Continue);
+        }
+        Ok(self.login(mechanism, response))
+    }
+
+    fn login<'a>(&mut self, mechanism: &'static str, response: &'a [u8]) -> Progress<'a> {
+        self.stage = Stage::AmqpHeader;
+        Progress::Login {
+            mechanism,
+            response,
+        }
+    }
+
+    /// Appends the result of SASL.
+    pub fn write_outcome(login: Login, out: &mut Vec<u8>) {
+        write_performative(out, 0, code::SASL_OUTCOME, &[Value::U8(login as u8)]);
+    }
+}
+
+impl Open {
+    fn read(fields: Items<'_>) -> Result<Self, Fault> {
+        let mut fields = Fields(fields);
+        let container = Name::cut(fields.bytes()?.ok_or(Malformed)?);
+        let virtual_host = fields
+            .bytes()?
+            .and_then(|host| host.strip_prefix(b"vhost:"));
+        let open = Self {
+            container,
+            virtual_host: virtual_host.map(|name| Name::new(name).unwrap_or_else(Name::empty)),
+            frame_max: fields.optional()?.unwrap_or(u32::MAX),
+            channel_max: fields.optional()?.unwrap_or(0xFFFF),
+            idle_ms: fields.optional()?.unwrap_or_default(),
+            properties: to_table(fields.skip(4)?.map()?.pairs()),
+        };
+        if open.frame_max < FRAME_BYTES_LEAST {
+            let why = format!(
+                "max-frame-size is {}; it must be at least {FRAME_BYTES_LEAST}",
+                open.frame_max
+            );
+            return Err(Fault::new(condition::FRAME_SIZE_TOO_SMALL, why));
+        }
+        if (1..IDLE_MS_LEAST).contains(&open.idle_ms) {
+            let why = format!(
+                "idle-time-out is {} ms; it must be 0 or at least {IDLE_MS_LEAST}",
+                open.idle_ms
+            );
+            return Err(Fault::new(condition::NOT_ALLOWED, why));
+        }
+        Ok(open)
+    }
+}
+
+/// Appends the broker's `open`.
+pub(crate) fn write_open(terms: &Terms, properties: &[(&str, &str)], out: &mut Vec<u8>) {
+    let capabilities = encoded(|out| write_array(out, true, ["LINK_PAIR_V1_0", "ANONYMOUS-RELAY"]));
+    let entries = properties
+        .iter()
+        .map(|(key, value)| (Value::symbol(key), Value::string(value)));
+    let properties = encoded(|out| write_map(out, entries));
+    let fields = [
+        Value::string(&terms.container),
+        Value::Null,
+        Value::U32(terms.frame_max),
+        Value::U16(terms.channel_max),
+        Value::U32(terms.idle_ms),
+        Value::Null,
+        Value::Null,
+        Value::encoded(&capabilities),
+        Value::Null,
+        Value::encoded(&properties),
+    ];
+    write_performative(out, 0, code::OPEN, &fields);
+}
+
+/// Appends a `close` with an error, after the `open` that must precede it unless that is sent.
+pub fn write_close(fault: &Fault, is_open: bool, out: &mut Vec<u8>) {
+    if !is_open {
+        let properties = encoded(|out| {
+            write_map(
+                out,
+                [(
+                    Value::symbol("amqp:connection-establishment-failed"),
+                    Value::Bool(true),
+                )],
+            );
+        });
+        let mut fields = [Value::Null; 10];
+        (fields[0], fields[9]) = (Value::string("menzil"), Value::encoded(&properties));
+        write_performative(out, 0, code::OPEN, &fields);
+    }
+    write_performative(
+        out,
+        0,
+        code::CLOSE,
+        &[Value::encoded(&fault.encode(FRAME_BYTES_LEAST))],
+    );
+}

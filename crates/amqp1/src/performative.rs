@@ -1,0 +1,175 @@
+//! Reads the fields of the performatives that a client sends (AMQP 1.0 §2.7).
+
+use menzil_amqp1_codec::{Items, Malformed, Value};
+
+/// The fields of a list, read in order. A field of the wrong type is malformed.
+pub(crate) struct Fields<'a>(pub(crate) Items<'a>);
+
+impl<'a> Fields<'a> {
+    #[inline]
+    pub(crate) fn optional(&mut self) -> Result<Option<u32>, Malformed> {
+        self.0.next_number()
+    }
+
+    #[inline]
+    pub(crate) fn number(&mut self) -> Result<u32, Malformed> {
+        self.optional()?.ok_or(Malformed)
+    }
+
+    #[inline]
+    pub(crate) fn flag(&mut self) -> Result<bool, Malformed> {
+        Ok(self.0.next_flag()?.unwrap_or_default())
+    }
+
+    #[inline]
+    pub(crate) fn bytes(&mut self) -> Result<Option<&'a [u8]>, Malformed> {
+        self.0.next_bytes()
+    }
+
+    pub(crate) fn map(&mut self) -> Result<Items<'a>, Malformed> {
+        match self.0.field()? {
+            Value::Null => Ok(Items::default()),
+            Value::Map(entries) => Ok(entries),
+            _ => Err(Malformed),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn skip(&mut self, count: usize) -> Result<&mut Self, Malformed> {
+        for _ in 0..count {
+            self.0.field()?;
+        }
+        Ok(self)
+    }
+}
+
+/// Whether a field that holds a symbol or an array of them has that one.
+pub(crate) fn has_symbol(field: Value<'_>, symbol: &str) -> bool {
+    match field {
+        Value::Array(mut all) | Value::List(mut all) => all.any(|one| one == Value::symbol(symbol)),
+        one => one == Value::symbol(symbol),
+    }
+}
+
+/// The values of `snd-settle-mode`.
+pub(crate) const UNSETTLED: u32 = 0;
+pub(crate) const SETTLED: u32 = 1;
+
+pub(crate) struct Attach<'a> {
+    pub(crate) name: &'a [u8],
+    pub(crate) handle: u32,
+    pub(crate) is_receiver: bool,
+    pub(crate) sender_mode: Option<u32>,
+    pub(crate) receiver_mode: Option<u32>,
+    /// As they are encoded.
+    pub(crate) source: &'a [u8],
+    pub(crate) target: &'a [u8],
+    pub(crate) resumes: bool,
+    pub(crate) delivery_count: u32,
+    pub(crate) message_bytes_max: Option<u64>,
+    pub(crate) properties: Items<'a>,
+}
+
+impl<'a> Attach<'a> {
+    pub(crate) fn read(items: Items<'a>) -> Result<Self, Malformed> {
+        let mut fields = Fields(items);
+        Ok(Self {
+            name: fields.bytes()?.ok_or(Malformed)?,
+            handle: fields.number()?,
+            is_receiver: fields.0.next_flag()?.ok_or(Malformed)?,
+            sender_mode: fields.optional()?,
+            receiver_mode: fields.optional()?,
+            source: fields.0.encoded_field()?,
+            target: fields.0.encoded_field()?,
+            resumes: !fields.map()?.is_empty() | fields.flag()?,
+            delivery_count: fields.optional()?.unwrap_or_default(),
+            message_bytes_max: fields
+                .0
+                .field()?
+                .integer()
+                .and_then(|size| size.try_into().ok()),
+            properties: fields.skip(2)?.map()?,
+        })
+    }
+}
+
+pub(crate) struct Flow {
+    pub(crate) next_incoming_id: Option<u32>,
+    pub(crate) incoming_window: u32,
+    pub(crate) next_outgoing_id: u32,
+    pub(crate) outgoing_window: u32,
+    pub(crate) handle: Option<u32>,
+    pub(crate) delivery_count: Option<u32>,
+    pub(crate) credit: Option<u32>,
+    pub(crate) drains: bool,
+    pub(crate) echoes: bool,
+}
+
+impl Flow {
+    pub(crate) fn read(items: Items<'_>) -> Result<Self, Malformed> {
+        let mut fields = Fields(items);
+        Ok(Self {
+            next_incoming_id: fields.optional()?,
+            incoming_window: fields.number()?,
+            next_outgoing_id: fields.number()?,
+            outgoing_window: fields.number()?,
+            handle: fields.optional()?,
+            delivery_count: fields.optional()?,
+            credit: fields.optional()?,
+            drains: fields.skip(1)?.flag()?,
+            echoes: fields.flag()?,
+        })
+    }
+}
+
+/// One frame of a delivery.
+pub(crate) struct Part<'a> {
+    pub(crate) handle: u32,
+    pub(crate) id: Option<u32>,
+    pub(crate) tag: &'a [u8],
+    pub(crate) format: u32,
+    pub(crate) is_settled: bool,
+    pub(crate) has_more: bool,
+    pub(crate) is_aborted: bool,
+    pub(crate) payload: &'a [u8],
+}
+
+impl<'a> Part<'a> {
+    #[inline]
+    pub(crate) fn read(items: Items<'a>, payload: &'a [u8]) -> Result<Self, Malformed> {
+        let mut fields = Fields(items);
+        Ok(Self {
+            handle: fields.number()?,
+            id: fields.optional()?,
+            tag: fields.bytes()?.unwrap_or_default(),
+            format: fields.optional()?.unwrap_or_default(),
+            is_settled: fields.flag()?,
+            has_more: fields.flag()?,
+            is_aborted: !fields.0.is_empty() && fields.skip(3)?.flag()?,
+            payload,
+        })
+    }
+}
+
+pub(crate) struct Disposition<'a> {
+    pub(crate) is_receiver: bool,
+    pub(crate) first: u32,
+    pub(crate) last: Option<u32>,
+    pub(crate) is_settled: bool,
+    /// The fields that begin with the state.
+    pub(crate) rest: Items<'a>,
+}
+
+impl<'a> Disposition<'a> {
+    #[inline]
+    pub(crate) fn read(items: Items<'a>) -> Result<Self, Malformed> {
+        let mut fields = Fields(items);
+        Ok(Self {
+            is_receiver: fields.0.next_flag()?.ok_or(Malformed)?,
+            first: fields.number()?,
+            last: fields.optional()?,
+            is_settled: fields.flag()?,
+            rest: fields.0,
+        })
+    }
+}

@@ -1,0 +1,112 @@
+//! The sessions and links of a connection, for the management API.
+
+use menzil_amqp1_codec::Address;
+use menzil_model::{ChannelId, Name, text_of};
+
+use crate::endpoint::Endpoint;
+use crate::performative::{SETTLED, UNSETTLED};
+use crate::session::{Link, Slot};
+
+/// A session, with the fields of the standard's flow control.
+#[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "named as in the standard")]
+pub struct SessionView {
+    pub channel: u16,
+    pub handle_max: u32,
+    pub next_incoming_id: u32,
+    pub incoming_window: u32,
+    pub next_outgoing_id: u32,
+    pub remote_incoming_window: u32,
+    pub remote_outgoing_window: u32,
+    /// Deliveries to the client that it has not settled.
+    pub unsettled: usize,
+    pub links: Vec<LinkView>,
+}
+
+/// A link.
+#[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "named as in the standard")]
+pub struct LinkView {
+    /// Its channel in the shard.
+    pub id: ChannelId,
+    pub handle: u32,
+    pub name: Name,
+    /// Empty for an anonymous target.
+    pub address: String,
+    /// The client sends on it.
+    pub is_incoming: bool,
+    pub sender_settle_mode: &'static str,
+    pub message_bytes_max: Option<u64>,
+    pub delivery_count: u32,
+    pub credit: u32,
+    /// The name of each filter, and its value if that is a text or a number.
+    pub filters: Vec<(String, String)>,
+}
+
+impl LinkView {
+    /// The queue that its address names; empty if that is something else.
+    pub fn queue(&self) -> String {
+        let address = Address::parse(self.address.as_bytes()).filter(|one| one.exchange.is_empty());
+        address.map(|one| text_of(&one.key)).unwrap_or_default()
+    }
+}
+
+impl Endpoint {
+    /// In the order of their channels.
+    pub fn sessions(&self) -> Vec<SessionView> {
+        let views = self.sessions.iter().flatten().map(|session| SessionView {
+            channel: session.window.channel,
+            handle_max: session.handle_max,
+            next_incoming_id: session.window.next_incoming_id,
+            incoming_window: if self.cx.is_alarmed {
+                0
+            } else {
+                session.window.incoming
+            },
+            next_outgoing_id: session.window.next_outgoing_id,
+            remote_incoming_window: session.window.remote_incoming,
+            remote_outgoing_window: session.window.remote_outgoing,
+            unsettled: session.window.unsettled.count,
+            links: session
+                .slots
+                .iter()
+                .filter_map(|slot| self.link_view(slot))
+                .collect(),
+        });
+        views.collect()
+    }
+
+    fn link_view(&self, slot: &Slot) -> Option<LinkView> {
+        let view = |link: &Link, mode, bytes_max: u64, filters: Option<&Vec<_>>| LinkView {
+            id: link.id,
+            handle: link.handle,
+            name: link.name.clone(),
+            address: link.address.clone(),
+            is_incoming: filters.is_none(),
+            sender_settle_mode: match mode {
+                Some(UNSETTLED) => "unsettled",
+                Some(SETTLED) => "settled",
+                _ => "mixed",
+            },
+            message_bytes_max: (bytes_max < u64::MAX).then_some(bytes_max),
+            delivery_count: link.delivery_count,
+            credit: link.credit,
+            filters: filters.cloned().unwrap_or_default(),
+        };
+        match slot {
+            Slot::Incoming(one) => Some(view(
+                &one.link,
+                one.sender_mode,
+                self.cx.terms.message_bytes_max,
+                None,
+            )),
+            Slot::Outgoing(one) => Some(view(
+                &one.link,
+                Some(one.sends_settled.into()),
+                one.message_bytes_max,
+                Some(&one.filters),
+            )),
+            Slot::Free | Slot::Detached => None,
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Holds encoded frames back until the journal has committed what they depend on.
+//!
+//! Frames leave in order, except that the outcomes of publishes wait in a queue of their own, so
+//! that deliveries and credit need not wait for them. Invariant: an outcome leaves after the
+//! `attach` of its link, and before the `detach`, `end` or `close` that follows it.
+
+use std::collections::VecDeque;
+
+use menzil_amqp1_codec::{Value, code};
+use menzil_core::Outbox;
+use menzil_model::ChannelId;
+use menzil_model::wire::Writer as _;
+
+use crate::frame::write_performative;
+
+const ACCEPTED: [u8; 4] = [0x00, 0x53, 0x24, 0x45];
+pub(crate) const RELEASED: [u8; 4] = [0x00, 0x53, 0x26, 0x45];
+
+/// What a waiting outcome counts for in [`Wire::pending_bytes`].
+const OUTCOME_BYTES: usize = 64;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Wire {
+    pub(crate) outbox: Outbox,
+    pub(crate) committed: u64,
+    /// The delivery credit of messages that will not pass through the outbox.
+    pub(crate) credit: u64,
+    /// All further output waits for this index.
+    floor: u64,
+    held: Vec<u8>,
+    /// The parts of `held`, with rising indexes.
+    parts: VecDeque<Held>,
+    outcomes: VecDeque<Outcome>,
+    /// The last outcome is of the current batch, so it may be extended.
+    is_gathering: bool,
+}
+
+#[derive(Debug)]
+struct Held {
+    after: u64,
+    bytes: usize,
+    credit: u64,
+}
+
+/// The outcome of consecutive deliveries from a client.
+#[derive(Debug)]
+pub(crate) struct Outcome {
+    pub(crate) after: u64,
+    pub(crate) channel: u16,
+    pub(crate) link: ChannelId,
+    pub(crate) first: u32,
+    pub(crate) last: u32,
+    /// As it is encoded; `None` is `accepted`.
+    pub(crate) state: Option<Box<[u8]>>,
+}
+
+impl Outcome {
+    #[inline]
+    fn is_continued_by(&self, next: &Self) -> bool {
+        self.channel == next.channel
+            && self.last.checked_add(1) == Some(next.first)
+            && self.state == next.state
+    }
+
+    fn write(&self, out: &mut Vec<u8>) {
+        let last = if self.last == self.first {
+            Value::Null
+        } else {
+            Value::U32(self.last)
+        };
+        let state = Value::encoded(self.state.as_deref().unwrap_or(&ACCEPTED));
+        let fields = [
+            Value::Bool(true),
+            Value::U32(self.first),
+            last,
+            Value::Bool(true),
+            state,
+        ];
+        write_performative(out, self.channel, code::DISPOSITION, &fields);
+    }
+}
+
+impl Wire {
+    /// Makes all further output wait for that index.
+    pub(crate) fn wait_for(&mut self, index: u64) {
+        self.floor = self.floor.max(index);
+    }
+
+    /// Sends the frames that `encode` appends once `after` is committed. When they have left, the
+    /// shard gets `credit` back.
+    #[inline]
+    pub(crate) fn write(&mut self, after: u64, credit: u64, encode: impl FnOnce(&mut Vec<u8>)) {
+        let after = after.max(self.floor);
+        if after <= self.committed && self.parts.is_empty() {
+            return put(&mut self.outbox, credit, encode);
+        }
+        let start = self.held.len();
+        encode(&mut self.held);
+        let bytes = self.held.len() - start;
+        match self.parts.back_mut() {
+            Some(last) if last.after >= after => {
+                (last.bytes, last.credit) = (last.bytes + bytes, last.credit + credit);
+            }
+            _ => self.parts.push_back(Held {
+                after,
+                bytes,
+                credit,
+            }),
+        }
+    }
+
+    /// Sends a frame that no later outcome may overtake.
+    pub(crate) fn perform(&mut self, channel: u16, code: u16, fields: &[Value<'_>]) {
+        self.write(0, 0, |out| write_performative(out, channel, code, fields));
+        self.wait_for(self.parts.back().map_or(0, |last| last.after));
+    }
+
+    /// Sends an encoded frame behind all outcomes so far, and before all later ones.
+    pub(crate) fn write_in_order(&mut self, frame: &[u8]) {
+        self.flush();
+        for outcome in std::mem::take(&mut self.outcomes) {
+            self.write(outcome.after, 0, |out| outcome.write(out));
+        }
+        self.write(0, 0, |out| out.put(frame));
+        self.wait_for(self.parts.back().map_or(0, |last| last.after));
+    }
+
+    #[inline]
+    pub(crate) fn settle(&mut self, mut outcome: Outcome) {
+        outcome.after = outcome.after.max(self.floor);
+        match self.outcomes.back_mut() {
+            Some(last)
+                if self.is_gathering
+                    && last.link == outcome.link
+                    && last.is_continued_by(&outcome) =>
+            {
+                (last.last, last.after) = (outcome.last, last.after.max(outcome.after));
+            }
+            _ => self.outcomes.push_back(outcome),
+        }
+        self.is_gathering = true;
+    }
+
+    /// Moves what is committed to the outbox.
+    pub(crate) fn flush(&mut self) {
+        let (committed, mut bytes, mut credit) = (self.committed, 0, 0);
+        while let Some(part) = self.parts.pop_front_if(|part| part.after <= committed) {
+            (bytes, credit) = (bytes + part.bytes, credit + part.credit);
+        }
+        if bytes > 0 {
+            put(&mut self.outbox, credit, |out| {
+                out.put(self.held.drain(..bytes).as_slice());
+            });
+        }
+        self.is_gathering = false;
+        while let Some(mut outcome) = self.outcomes.pop_front_if(|one| one.after <= committed) {
+            while let Some(next) = self
+                .outcomes
+                .pop_front_if(|one| one.after <= committed && outcome.is_continued_by(one))
+            {
+                outcome.last = next.last;
+            }
+            self.outbox.write(|out| outcome.write(out));
+        }
+    }
+
+    pub(crate) fn waits_for(&self) -> Option<u64> {
+        let outcome = self.outcomes.front().map(|one| one.after);
+        self.parts
+            .front()
+            .map(|part| part.after)
+            .into_iter()
+            .chain(outcome)
+            .min()
+    }
+
+    pub(crate) fn pending_bytes(&self) -> usize {
+        self.outbox.pending_bytes() + self.held.len() + OUTCOME_BYTES * self.outcomes.len()
+    }
+
+    /// The deliveries from that link whose outcomes wait.
+    pub(crate) fn unconfirmed(&self, link: ChannelId) -> u64 {
+        let own = self.outcomes.iter().filter(|one| one.link == link);
+        own.map(|one| u64::from(one.last - one.first) + 1).sum()
+    }
+
+    /// Drops all that waits, because nothing more will be committed.
+    pub(crate) fn discard_waiting(&mut self) {
+        self.flush();
+        *self = Self {
+            outbox: std::mem::take(&mut self.outbox),
+            ..Self::default()
+        };
+    }
+
+    pub(crate) fn shrink(&mut self) {
+        self.outbox.shrink();
+        self.held.shrink_to_fit();
+        self.parts.shrink_to_fit();
+        self.outcomes.shrink_to_fit();
+    }
+}
+
+#[inline]
+fn put(outbox: &mut Outbox, credit: u64, encode: impl FnOnce(&mut Vec<u8>)) {
+    let start = outbox.end();
+    outbox.write(encode);
+    if credit > 0 {
+        outbox.mark(start, credit);
+    }
+}

@@ -1,0 +1,68 @@
+//! Headers that consumers have added to the entries of a queue with the outcome `modified`.
+//!
+//! Those of entries that have left are removed only from time to time, so that settling an entry
+//! need not look for them.
+
+use std::collections::BTreeMap;
+
+use menzil_model::{Sequence, Table};
+
+use super::Queue;
+
+/// What an entry of the map takes besides its headers.
+const ENTRY_BYTES: u64 = 64;
+
+/// Smaller maps are not worth a sweep.
+const SWEEP_BYTES_LEAST: u64 = 4 << 10;
+
+/// See the module.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Annotations {
+    pub(crate) by_entry: BTreeMap<Sequence, Table>,
+    pub(crate) bytes: u64,
+    /// `bytes` after the last sweep.
+    swept_bytes: u64,
+}
+
+impl Queue {
+    /// The headers that were added to an entry.
+    pub(crate) fn annotations_of(&self, sequence: Sequence) -> Option<&Table> {
+        self.annotations.as_ref()?.by_entry.get(&sequence)
+    }
+
+    pub(crate) fn annotation_bytes(&self) -> u64 {
+        self.annotations.as_ref().map_or(0, |all| all.bytes)
+    }
+
+    pub(crate) fn annotate(&mut self, sequence: Sequence, headers: Table) {
+        if self
+            .annotations
+            .as_ref()
+            .is_some_and(|all| all.bytes > SWEEP_BYTES_LEAST.max(2 * all.swept_bytes))
+        {
+            self.sweep_annotations();
+        }
+        let all = self.annotations.get_or_insert_default();
+        all.bytes += size_of(&headers);
+        all.bytes -= all
+            .by_entry
+            .insert(sequence, headers)
+            .as_ref()
+            .map_or(0, size_of);
+    }
+
+    /// Forgets the headers of entries that have left.
+    pub(crate) fn sweep_annotations(&mut self) {
+        if let Some(all) = &mut self.annotations {
+            all.by_entry.retain(|sequence, _| {
+                self.index.has(*sequence) || self.index.is_delayed(*sequence)
+            });
+            all.bytes = all.by_entry.values().map(size_of).sum();
+            all.swept_bytes = all.bytes;
+        }
+    }
+}
+
+fn size_of(headers: &Table) -> u64 {
+    headers.as_bytes().len() as u64 + ENTRY_BYTES
+}

@@ -1,0 +1,448 @@
+//! Channels that are AMQP 1.0 links: their queues, their credit, and the outcomes of their publishes.
+//!
+//! Invariant: a link whose queue is deleted is refused in the same turn.
+
+use std::collections::BTreeSet;
+
+use menzil_amqp1_codec::Selector;
+use menzil_model::{Map, Name, QueueId, Table};
+
+use super::Shard;
+use super::publish::Intake;
+use crate::api::{
+    ChannelKey, Consume, Context, LinkOutput, LinkRequest, Object, QueueDeclare, QueueInfo,
+    Refusal, Terminus,
+};
+use crate::delivery::{Channel, Link, Mode};
+use crate::queue::Queue;
+use crate::stream::Role;
+use crate::topology::{Bindings, VIEWED_AT_ONCE};
+
+/// The links of each queue. No set is empty.
+#[derive(Debug, Default)]
+pub(super) struct Links {
+    attached: Map<QueueId, BTreeSet<ChannelKey>>,
+    /// Those that may have to be told something when their queue changes.
+    waiting: Map<QueueId, BTreeSet<ChannelKey>>,
+}
+
+impl Links {
+    #[inline]
+    pub(super) fn are_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// The queue is being deleted. Returns whether it has links.
+    pub(super) fn lose_queue(&mut self, id: QueueId) -> bool {
+        self.attached
+            .remove(&id)
+            .map(|links| self.waiting.insert(id, links))
+            .is_some()
+    }
+
+    fn forget(&mut self, id: QueueId, key: ChannelKey) {
+        for links in [&mut self.attached, &mut self.waiting] {
+            if links
+                .get_mut(&id)
+                .is_some_and(|keys| keys.remove(&key) && keys.is_empty())
+            {
+                links.remove(&id);
+            }
+        }
+    }
+}
+
+impl Shard {
+    /// Prepares a link for its next publish. If that has a delivery number, its confirm has that
+    /// number plus one as its sequence; otherwise it gets none.
+    #[inline]
+    pub fn expect_transfer(&mut self, key: ChannelKey, delivery: Option<u32>) {
+        if let Some(channel) = self.channel_mut(key) {
+            channel.mode = delivery.map_or(Mode::Plain, |number| Mode::Confirm {
+                last: number.into(),
+            });
+        }
+    }
+
+    pub(super) fn is_link(&self, key: ChannelKey) -> bool {
+        self.channels
+            .get(&key)
+            .is_some_and(|channel| channel.link.is_some())
+    }
+
+    pub(super) fn link_request(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        request: LinkRequest,
+    ) -> Result<(), Refusal> {
+        let (after, output) = match request {
+            LinkRequest::Attach {
+                terminus,
+                is_temporary,
+            } => {
+                let attached = self.attach(cx, key, *terminus, is_temporary)?;
+                (self.topology_index, attached)
+            }
+            LinkRequest::Credit {
+                credit,
+                drains,
+                echoes,
+            } => {
+                self.set_credit(cx, key, credit, (drains, echoes));
+                return Ok(());
+            }
+            LinkRequest::Annotate {
+                delivery_tag,
+                headers,
+            } => return self.annotate(cx, key, delivery_tag, &headers),
+            LinkRequest::Release => {
+                if let Some(link) = self.link_mut(key) {
+                    link.releases = true;
+                }
+                return Ok(());
+            }
+            LinkRequest::Sync => {
+                self.settle_batch.write(cx.log);
+                (self.settle_batch.written, LinkOutput::Synced)
+            }
+            LinkRequest::DeclareQueue(declare) => {
+                let info = self.declare_and_describe(cx, key, *declare)?;
+                (self.topology_index, LinkOutput::Queue(Box::new(info)))
+            }
+            LinkRequest::ListBindings {
+                source,
+                destination,
+                key,
+            } => (
+                self.topology_index,
+                LinkOutput::Bindings(self.binding_arguments(&source, destination, &key)),
+            ),
+        };
+        cx.send_link(key, after, output);
+        Ok(())
+    }
+
+    fn attach(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        terminus: Terminus,
+        is_temporary: bool,
+    ) -> Result<LinkOutput, Refusal> {
+        if let Some(channel) = self.channels.get_mut(&key) {
+            channel.link = Some(Box::new(Link {
+                is_temporary,
+                ..Link::default()
+            }));
+        }
+        let mut is_stream = false;
+        match terminus {
+            Terminus::Unbound => {}
+            Terminus::Exchange(name) => match self.topology.exchange(name.as_bytes()) {
+                None => return Err(Refusal::NotFound(Object::Exchange(name))),
+                Some(exchange) if exchange.internal => return Err(Refusal::InternalExchange(name)),
+                Some(_) => {}
+            },
+            Terminus::Queue(name) if self.wants_replies(&name) => {}
+            Terminus::Queue(name) => {
+                is_stream = self
+                    .attach_to_queue(cx, key, &name, is_temporary)?
+                    .is_some_and(|queue| queue.stream.is_some());
+                if self.topology.queue(name.as_bytes()).is_none() {
+                    return Err(Refusal::NotFound(Object::Queue(name)));
+                }
+            }
+            Terminus::Source(consume, selector) => {
+                let queue = self.attach_to_queue(cx, key, &consume.queue, is_temporary)?;
+                is_stream = queue.is_some_and(|queue| queue.stream.is_some());
+                if queue.is_some() && !is_stream && !selector.is_empty() {
+                    let (object, argument) = (Object::Queue(consume.queue), Name::from("filter"));
+                    return Err(Refusal::InvalidArgument {
+                        object,
+                        argument,
+                        reason: "filter expressions need a stream".to_owned(),
+                    });
+                }
+                self.attach_consumer(cx, key, consume, selector)?;
+            }
+        }
+        let replies = self
+            .channels
+            .get(&key)
+            .and_then(|channel| channel.replies.as_ref());
+        Ok(LinkOutput::Attached {
+            reply_name: replies.map(|replies| replies.name.clone()),
+            is_stream,
+        })
+    }
+
+    /// Returns the queue, if there is one of that name.
+    fn attach_to_queue(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        name: &Name,
+        is_temporary: bool,
+    ) -> Result<Option<&Queue>, Refusal> {
+        let found = if is_temporary {
+            Some(self.create_queue(cx, key, &temporary(name))?)
+        } else {
+            self.queue_id(name.as_bytes())
+        };
+        let Some((id, link)) = found.zip(self.link_mut(key)) else {
+            return Ok(None);
+        };
+        link.queue = Some((id, name.clone()));
+        self.links.attached.entry(id).or_default().insert(key);
+        Ok(self.queues.get(&id))
+    }
+
+    fn attach_consumer(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        consume: Consume,
+        selector: Selector,
+    ) -> Result<(), Refusal> {
+        self.consume(cx, key, consume)?;
+        let id = self
+            .channels
+            .get(&key)
+            .and_then(|channel| channel.consumers.values().next());
+        let reader = id.and_then(|id| self.streams.get_mut(self.consumers.get(id)?.queue, *id));
+        if let Some(Role::Consumer {
+            selector: place, ..
+        }) = reader.map(|reader| &mut reader.role)
+        {
+            *place = selector;
+        }
+        Ok(())
+    }
+
+    fn link_mut(&mut self, key: ChannelKey) -> Option<&mut Link> {
+        self.channel_mut(key)?.link.as_deref_mut()
+    }
+
+    /// The channel of a link has been closed.
+    pub(super) fn detach(&mut self, cx: &mut Context<'_>, key: ChannelKey, link: &Link) {
+        if let Some((id, _)) = link.queue {
+            self.links.forget(id, key);
+            if link.is_temporary {
+                self.delete_queue(cx, id);
+            }
+        }
+    }
+
+    fn set_credit(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        credit: u32,
+        (drains, echoes): (bool, bool),
+    ) {
+        let Some(Channel {
+            link: Some(link),
+            last_tag,
+            ..
+        }) = self.channel_mut(key)
+        else {
+            return;
+        };
+        (link.tag_max, link.drains) = (*last_tag + u64::from(credit), drains);
+        link.echoes |= echoes;
+        let Some((id, _)) = link.queue else {
+            self.report(cx, key);
+            return;
+        };
+        if drains
+            || echoes
+            || self
+                .queues
+                .get(&id)
+                .is_some_and(|queue| queue.line.is_single_active())
+        {
+            self.links.waiting.entry(id).or_default().insert(key);
+        }
+        self.touch(id);
+    }
+
+    /// Tells the waiting links of a queue that has just delivered what it could.
+    #[inline(never)]
+    pub(super) fn serve_links(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        let Some(mut keys) = self.links.waiting.remove(&id) else {
+            return;
+        };
+        keys.retain(|key| {
+            if self.queues.contains_key(&id) {
+                return self.report(cx, *key);
+            }
+            if let Some((_, name)) = self.link_mut(*key).and_then(|link| link.queue.take()) {
+                self.refuse(cx, *key, Refusal::NotFound(Object::Queue(name)), (0, 0));
+            }
+            false
+        });
+        if !keys.is_empty() {
+            self.links.waiting.insert(id, keys);
+        }
+    }
+
+    /// Sends a link its state if that is due. Returns whether it still waits.
+    fn report(&mut self, cx: &mut Context<'_>, key: ChannelKey) -> bool {
+        let supply = self.supply(key).unwrap_or_default();
+        let Some(Channel {
+            link: Some(link),
+            last_tag,
+            ..
+        }) = self.channel_mut(key)
+        else {
+            return false;
+        };
+        let is_drained = link.drains && (!supply.has_more || link.tag_max <= *last_tag);
+        if is_drained {
+            (link.tag_max, link.drains) = (*last_tag, false);
+        }
+        let is_active = supply
+            .is_active
+            .filter(|is_active| link.is_active.replace(*is_active) != Some(*is_active));
+        let echoes = std::mem::take(&mut link.echoes) && !link.drains;
+        if is_drained || echoes || is_active.is_some() {
+            cx.send_link(
+                key,
+                0,
+                LinkOutput::Flow {
+                    available: supply.available,
+                    is_drained,
+                    is_active,
+                },
+            );
+        }
+        link.drains || supply.is_active.is_some()
+    }
+
+    fn supply(&self, key: ChannelKey) -> Option<Supply> {
+        let id = *self.channels.get(&key)?.consumers.values().next()?;
+        let consumer = self.consumers.get(&id)?;
+        let queue = self.queues.get(&consumer.queue)?;
+        if let Some((_, reader)) = self
+            .streams
+            .of(consumer.queue)
+            .find(|(number, _)| **number == id)
+        {
+            let available = queue.end_offset().saturating_sub(reader.cursor.next);
+            return Some(Supply {
+                available,
+                has_more: available > 0,
+                is_active: None,
+            });
+        }
+        let is_first = queue
+            .line
+            .takers()
+            .front()
+            .is_some_and(|taker| taker.consumer == id);
+        let is_active = queue.line.is_single_active().then_some(is_first);
+        let available = if is_active == Some(false) {
+            0
+        } else {
+            queue.message_count()
+        };
+        // Ready messages of groups that other consumers hold are not for this one.
+        let is_held = queue.groups.is_some()
+            && self.can_take(consumer)
+            && !(queue.index.is_reading()
+                || self.over.has(consumer.queue)
+                || self.letters.resumes(consumer.queue));
+        Some(Supply {
+            available,
+            has_more: available > 0 && !is_held,
+            is_active,
+        })
+    }
+
+    /// Tells a link why its publish is about to get a negative confirm.
+    pub(super) fn explain_rejection(
+        &self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        confirm: Option<u64>,
+        intake: &Intake,
+    ) {
+        if let Some(sequence) = confirm.filter(|_| self.is_link(key)) {
+            let first = intake.refused_by.first().and_then(|id| self.queues.get(id));
+            let queue = first.map_or_else(Name::empty, |queue| queue.definition.name.clone());
+            cx.send_link(
+                key,
+                0,
+                LinkOutput::Rejected {
+                    sequence,
+                    queue,
+                    is_disk_full: intake.is_disk_full,
+                },
+            );
+        }
+    }
+
+    fn declare_and_describe(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        declare: QueueDeclare,
+    ) -> Result<QueueInfo, Refusal> {
+        let name = declare.queue.clone();
+        let is_new = self.queue_id(name.as_bytes()).is_none();
+        if !declare.passive {
+            self.declare_queue(cx, key, declare)?;
+        }
+        let view = self.view_queue(name.as_bytes());
+        if view.is_none() && !self.wants_replies(&name) {
+            return Err(Refusal::NotFound(Object::Queue(name)));
+        }
+        let view = view.as_ref();
+        Ok(QueueInfo {
+            name,
+            kind: view.map_or("volatile", |view| view.kind),
+            is_new: is_new && view.is_some(),
+            is_durable: view.is_some_and(|view| view.definition.durable),
+            is_exclusive: view.is_none_or(|view| view.definition.exclusive),
+            is_auto_delete: view.is_none_or(|view| view.definition.auto_delete),
+            arguments: view.map_or_else(Table::empty, |view| view.definition.arguments.clone()),
+            messages: view.map_or(0, |view| view.ready),
+            consumers: view.map_or(1, |view| view.consumers),
+        })
+    }
+
+    fn binding_arguments(&self, source: &Name, destination: Object, key: &Name) -> Vec<Table> {
+        let which = Bindings::To(destination);
+        let slices = (0..)
+            .step_by(VIEWED_AT_ONCE)
+            .map_while(|from| self.topology.view_bindings(&which, from));
+        let found = slices
+            .flatten()
+            .filter(|binding| binding.source == *source && binding.key == *key);
+        found.map(|binding| binding.arguments).collect()
+    }
+}
+
+/// What a queue has for one consumer.
+#[derive(Default)]
+struct Supply {
+    available: u64,
+    /// It would get a message if it waited for the disk or for its socket.
+    has_more: bool,
+    /// `None` unless the queue has a single active consumer.
+    is_active: Option<bool>,
+}
+
+fn temporary(name: &Name) -> QueueDeclare {
+    QueueDeclare {
+        queue: name.clone(),
+        passive: false,
+        durable: false,
+        exclusive: true,
+        auto_delete: false,
+        nowait: true,
+        arguments: Table::empty(),
+        entropy: 0,
+    }
+}

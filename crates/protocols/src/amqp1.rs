@@ -1,0 +1,7 @@
+//! Connections of AMQP 1.0. They come from the listeners of [`crate::amqp`].
+
+mod connection;
+mod executor;
+mod opening;
+
+pub(crate) use connection::Connection;
