@@ -15,7 +15,7 @@ TEST := cargo test --workspace --all-features --locked
 
 .PHONY: run quick build deb test lint lint-python unit tiny debug wire interop instructions conformance backends docs
 .PHONY: console-check console-test bench bench-client bench-documents differential soak soak-random soak-tests
-.PHONY: soak-client bench-cluster bench-streams cluster
+.PHONY: soak-client bench-cluster bench-streams bench-amqp1 cluster
 
 run: quick
 	$(QUICK) server
@@ -37,7 +37,7 @@ deb:
 
 # Stages joined by + run at the same time.
 test:
-	scripts/stages lint+lint-python unit+quick tiny instructions \
+	scripts/stages lint+lint-python unit+quick tiny+instructions \
 	  conformance+backends+docs+console-check console-test interop
 
 lint:
@@ -91,13 +91,16 @@ bench: build
 	scripts/bench --before $(BEFORE) $(foreach broker,$(OTHER),--other '$(broker)')
 	$(MAKE) bench-documents
 	$(MAKE) bench-cluster
-	$(MAKE) bench-streams
+	$(MAKE) bench-streams bench-amqp1
 
 bench-client: quick
 	scripts/bench-client
 
 bench-cluster: build
 	scripts/bench-cluster --write
+
+bench-amqp1: build
+	scripts/bench-amqp1 --write
 
 bench-streams: build
 	scripts/bench-streams --write

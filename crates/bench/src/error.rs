@@ -93,6 +93,7 @@ impl fmt::Display for BenchError {
             ),
             Self::Io(error) => write!(f, "{error}"),
             Self::Malformed(what) => write!(f, "the broker sent {what}"),
+            Self::Closed { code: 0, text } => write!(f, "closed by the broker: {text}"),
             Self::Closed { code, text } => write!(f, "closed by the broker: {code} {text}"),
             Self::HungUp => write!(f, "the broker closed the connection"),
             Self::Denied { what, code } => {

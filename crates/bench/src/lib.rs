@@ -12,7 +12,9 @@
 // `mqtt` and `loopback` need epoll. Elsewhere, the code that only they use is unused.
 #![cfg_attr(not(target_os = "linux"), allow(dead_code))]
 
+mod amqp1_load;
 mod backlog;
+mod blocking;
 mod churn;
 mod cli;
 mod connection;
@@ -52,9 +54,10 @@ use std::io::Write;
 
 /// What `menzil bench --help` prints.
 pub const USAGE: &str = "\
-Generate load on an AMQP 0-9-1 or MQTT broker and measure it.
+Generate load on an AMQP or MQTT broker and measure it.
 
   menzil bench amqp [options]      Load an AMQP 0-9-1 broker
+  menzil bench amqp1 [options]     Load an AMQP 1.0 broker
   menzil bench mqtt [options]      Load an MQTT 3.1.1 or 5.0 broker
   menzil bench stream [options]    Load a RabbitMQ stream protocol broker
   menzil bench disk [options]      Measure the disk's sync rate and bandwidth
@@ -69,8 +72,9 @@ Each command has its own --help. With a broker on this machine, try:
 /// The definition of `menzil bench`, for shell completions and the manual page.
 pub fn command() -> clap::Command {
     let command = clap::Command::new("bench")
-        .about("Generate load on an AMQP 0-9-1 or MQTT broker and measure it")
+        .about("Generate load on an AMQP or MQTT broker and measure it")
         .subcommand(cli::command::<Options>())
+        .subcommand(cli::command::<amqp1_load::Options>())
         .subcommand(cli::command::<mqtt::Options>())
         .subcommand(cli::command::<stream_load::Options>())
         .subcommand(cli::command::<disk::Options>());
@@ -104,6 +108,7 @@ pub fn report(args: impl IntoIterator<Item = String>) -> Result<String, BenchErr
         "amqp" => amqp(rest),
         #[cfg(target_os = "linux")]
         "mqtt" => mqtt::report(rest),
+        "amqp1" => amqp1_load::report(rest),
         "stream" => stream_load::report(rest),
         "disk" => disk::report(rest),
         #[cfg(target_os = "linux")]
@@ -137,7 +142,7 @@ fn unknown_subcommand(name: &str, line: &str) -> String {
     } else if name.starts_with("--") {
         format!("missing command; use: menzil bench amqp {line}")
     } else {
-        format!("unknown command {name:?}; expected amqp, mqtt, stream, disk or loopback")
+        format!("unknown command {name:?}; expected amqp, amqp1, mqtt, stream, disk or loopback")
     }
 }
 
@@ -172,7 +177,7 @@ mod tests {
     #[test]
     fn the_amqp_help_names_every_scenario_and_fits_a_terminal() {
         check_help("amqp", scenario::SCENARIOS);
-        for other in ["", "stream", "disk", "loopback"] {
+        for other in ["", "amqp1", "stream", "disk", "loopback"] {
             check_help::<Kind>(other, &[]);
         }
     }
@@ -190,7 +195,10 @@ mod tests {
                 "menzil bench amqp --scenario fanout --size 5",
             ),
             ("--scenario disk --dir x", "menzil bench disk --dir x"),
-            ("stomp", "expected amqp, mqtt, stream, disk or loopback"),
+            (
+                "stomp",
+                "expected amqp, amqp1, mqtt, stream, disk or loopback",
+            ),
         ] {
             assert!(
                 answer(line).unwrap_err().to_string().contains(text),

@@ -1,19 +1,7 @@
 //! A blocking connection of the stream protocol.
 
-use std::io::{BufWriter, ErrorKind, Read as _, Write as _};
-use std::net::TcpStream;
-use std::time::Duration;
-
 use crate::BenchError;
-use crate::cli::refuse;
-use crate::numbers::length;
-use crate::uri::split_port;
-
-const STALL_SECONDS: u64 = 30;
-const WRITE_BYTES: usize = 128 << 10;
-
-/// The largest frame that is read. RabbitMQ's chunks may exceed the negotiated frame size.
-const READ_BYTES: usize = 64 << 20;
+use crate::blocking::Socket;
 
 pub(super) mod key {
     pub(crate) const DECLARE_PUBLISHER: u16 = 0x01;
@@ -61,11 +49,7 @@ impl Frame {
     }
 }
 
-pub(super) struct Client {
-    socket: BufWriter<TcpStream>,
-    input: Vec<u8>,
-    unread: std::ops::Range<usize>,
-}
+pub(super) struct Client(Socket);
 
 impl Client {
     pub(super) fn open(
@@ -73,21 +57,7 @@ impl Client {
         (user, password): (&str, &str),
         virtual_host: &str,
     ) -> Result<Self, BenchError> {
-        let Some(place) = split_port(address, 5552) else {
-            return refuse("--connect expects HOST:PORT");
-        };
-        let socket = TcpStream::connect(place).map_err(|error| BenchError::Connect {
-            address: address.to_owned(),
-            error,
-        })?;
-        socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(Duration::from_secs(STALL_SECONDS)))?;
-        socket.set_write_timeout(Some(Duration::from_secs(STALL_SECONDS)))?;
-        let mut client = Self {
-            socket: BufWriter::with_capacity(WRITE_BYTES, socket),
-            input: vec![0; READ_BYTES],
-            unread: 0..0,
-        };
+        let mut client = Self(Socket::connect(address, 5552)?);
         client.call(
             Frame::request(key::PEER_PROPERTIES).bytes(&[0; 4]),
             "PeerProperties",
@@ -108,8 +78,8 @@ impl Client {
     /// Queues a frame. It is sent before the next wait at the latest.
     pub(super) fn send(&mut self, Frame(frame): Frame) -> Result<(), BenchError> {
         let size = u32::try_from(frame.len()).unwrap_or(u32::MAX);
-        self.socket.write_all(&size.to_be_bytes())?;
-        Ok(self.socket.write_all(&frame)?)
+        self.0.write(&size.to_be_bytes())?;
+        self.0.write(&frame)
     }
 
     /// Sends a request and waits for its success.
@@ -126,14 +96,8 @@ impl Client {
 
     /// The key and the content of the next frame.
     pub(super) fn next(&mut self, awaited: &str) -> Result<(u16, &[u8]), BenchError> {
-        self.fill(4, awaited)?;
-        let size = self
-            .take(4)
-            .first_chunk()
-            .map_or(0, |size| u32::from_be_bytes(*size));
-        let size = length(size.into());
-        self.fill(size, awaited)?;
-        let [high, low, _, _, content @ ..] = self.take(size) else {
+        let size = self.0.read_size(awaited)?;
+        let [high, low, _, _, content @ ..] = self.0.read(size, awaited)? else {
             return Err(BenchError::Malformed("a frame without a key"));
         };
         match (u16::from_be_bytes([*high, *low]), content) {
@@ -143,38 +107,5 @@ impl Client {
             }),
             frame => Ok(frame),
         }
-    }
-
-    fn take(&mut self, size: usize) -> &[u8] {
-        self.unread.start += size;
-        let taken = self.unread.start - size..self.unread.start;
-        self.input.get(taken).unwrap_or_default()
-    }
-
-    fn fill(&mut self, size: usize, awaited: &str) -> Result<(), BenchError> {
-        if size > READ_BYTES {
-            return Err(BenchError::Malformed(
-                "something other than the stream protocol",
-            ));
-        }
-        while self.unread.len() < size {
-            self.socket.flush()?;
-            if self.unread.start > 0 {
-                self.input.copy_within(self.unread.clone(), 0);
-                self.unread = 0..self.unread.len();
-            }
-            let room = self.input.get_mut(self.unread.end..).unwrap_or_default();
-            self.unread.end += match self.socket.get_ref().read(room) {
-                Ok(0) => return Err(BenchError::HungUp),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    return Err(BenchError::Stalled {
-                        seconds: STALL_SECONDS,
-                        missing: awaited.to_owned(),
-                    });
-                }
-                other => other?,
-            };
-        }
-        Ok(())
     }
 }

@@ -1,0 +1,212 @@
+//! Load over AMQP 1.0: one publisher and at most one consumer on a queue of their own.
+
+mod client;
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use menzil_amqp1_codec::{Value, code, write_descriptor, write_list, write_map, write_value};
+
+use self::client::{Client, encoded, number};
+use crate::BenchError;
+use crate::cli;
+use crate::meter::Meter;
+use crate::numbers::count;
+use crate::progress::Progress;
+use crate::report::{Row, render};
+
+/// The publisher is at most this far ahead of the consumer.
+const BACKLOG: u32 = 10_000;
+
+/// The credit of a consumer that gets its messages settled, and of one that accepts them.
+const SETTLED_CREDIT: u32 = 2 * BACKLOG;
+const UNSETTLED_CREDIT: u32 = 200;
+
+const UNCONFIRMED: u32 = 1000;
+
+const HELP: &str = "\
+Scenarios, as those of the same names in menzil bench amqp:
+  transient   One publisher and one consumer, settled messages
+  manual-ack  The same, with each message accepted by the consumer
+  confirm     Durable messages, up to 1,000 without an outcome
+
+The queue is declared through RabbitMQ's /management address.";
+
+/// Load a broker over AMQP 1.0
+#[derive(Debug, clap::Parser)]
+#[command(name = "amqp1", after_help = HELP)]
+pub(crate) struct Options {
+    /// The broker's AMQP listener
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:5672")]
+    connect: String,
+    /// User name
+    #[arg(long, default_value = "guest")]
+    user: String,
+    /// Password
+    #[arg(long, default_value = "guest")]
+    password: String,
+    /// Virtual host
+    #[arg(long, default_value = "/")]
+    vhost: String,
+    /// See below
+    #[arg(long, value_name = "NAME", default_value = "transient", hide_possible_values = true, value_parser = ["transient", "manual-ack", "confirm"])]
+    scenario: String,
+    /// Number of messages
+    #[arg(long, value_name = "N", default_value = "1M", value_parser = cli::count::<u32>(1, 1 << 30))]
+    messages: u32,
+    /// Body size
+    #[arg(long, value_name = "BYTES", default_value = "100", value_parser = cli::bytes(4, 100_000))]
+    size: usize,
+    /// Declare a quorum queue
+    #[arg(long)]
+    quorum: bool,
+    /// Report the CPU time and memory of this broker process
+    #[arg(long)]
+    pid: Option<u32>,
+    /// Print JSON instead of a table
+    #[arg(long)]
+    json: bool,
+    /// Do not print progress
+    #[arg(long)]
+    quiet: bool,
+}
+
+/// Runs it and returns the table or the JSON.
+pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
+    let (options, _) = cli::parse::<Options>(args)?;
+    let address = format!("/queues/bench.{:x}", fastrand::u64(..));
+    let kind = Value::string(if options.quorum { "quorum" } else { "classic" });
+    let arguments = encoded(|out| write_map(out, [(Value::string("x-queue-type"), kind)]));
+    let queue = encoded(|out| {
+        write_map(
+            out,
+            [(Value::string("arguments"), Value::encoded(&arguments))],
+        );
+    });
+    Client::open(&options)?.manage("PUT", &address, Value::encoded(&queue))?;
+    let row = measure(&options, &address);
+    let deleted =
+        Client::open(&options).and_then(|client| client.manage("DELETE", &address, Value::Null));
+    render(&[row.and_then(|row| deleted.map(|()| row))?], options.json)
+}
+
+fn measure(options: &Options, address: &str) -> Result<Row, BenchError> {
+    let (confirms, accepts) = (
+        options.scenario == "confirm",
+        options.scenario == "manual-ack",
+    );
+    let (mut publisher, mut consumer) = (Client::open(options)?, Client::open(options)?);
+    publisher.attach(0, false, address, !confirms)?;
+    consumer.attach(0, true, address, !accepts)?;
+    let received = AtomicU32::new(if confirms { u32::MAX } else { 0 });
+    let meter = Meter::of(options.pid, None)?;
+    std::thread::scope(|scope| {
+        let publishing = scope.spawn(|| publish(options, &mut publisher, confirms, &received));
+        let consumed = if confirms {
+            Ok(())
+        } else {
+            consume(options, &mut consumer, accepts, &received)
+        };
+        received.store(u32::MAX, Ordering::Relaxed);
+        publishing
+            .join()
+            .unwrap_or(Err(BenchError::HungUp))
+            .and(consumed)
+    })?;
+    let done = u64::from(options.messages);
+    Ok(Row {
+        setup: format!("{} B, AMQP 1.0", options.size),
+        unit: "messages",
+        done,
+        body_bytes: Some(done * count(options.size)),
+        ..meter.stop()?.row(options.scenario.clone())
+    })
+}
+
+/// Each body ends with its number.
+fn publish(
+    options: &Options,
+    client: &mut Client,
+    confirms: bool,
+    received: &AtomicU32,
+) -> Result<(), BenchError> {
+    let mut message = encoded(|out| {
+        write_list(out, code::HEADER, &[Value::Bool(confirms)]);
+        write_descriptor(out, code::DATA);
+        write_value(out, Value::Binary(&vec![b'm'; options.size]));
+    });
+    let (mut progress, mut confirmed) = (Progress::new("publish", options.quiet), 0);
+    while client.sent < options.messages || confirms && confirmed < options.messages {
+        let is_full = confirms && client.sent - confirmed >= UNCONFIRMED;
+        if client.sent == options.messages || is_full || !client.may_send() {
+            confirmed += accepted(client)?;
+            progress.count(
+                client.sent.into(),
+                Some(options.messages.into()),
+                "published",
+            );
+        } else if client.sent.saturating_sub(received.load(Ordering::Relaxed)) > BACKLOG {
+            client.socket.flush()?;
+            std::thread::sleep(Duration::from_millis(1));
+        } else {
+            if let Some(end) = message.last_chunk_mut() {
+                *end = client.sent.to_be_bytes();
+            }
+            client.transfer(!confirms, &message)?;
+        }
+    }
+    progress.end();
+    client.socket.flush()
+}
+
+/// Waits for the next frame, and returns how many messages it accepts.
+fn accepted(client: &mut Client) -> Result<u32, BenchError> {
+    let (code::DISPOSITION, mut fields, _) = client.next("credit or outcomes")? else {
+        return Ok(0);
+    };
+    let [_, first, last] = fields.fields().map(number);
+    fields.nth(3);
+    if !matches!(fields.next_composite(), Ok(Some((Some(code::ACCEPTED), _)))) {
+        return Err(BenchError::Malformed("an outcome other than accepted"));
+    }
+    Ok(last
+        .zip(first)
+        .map_or(0, |(last, first)| last.saturating_sub(first))
+        + 1)
+}
+
+fn consume(
+    options: &Options,
+    client: &mut Client,
+    accepts: bool,
+    received: &AtomicU32,
+) -> Result<(), BenchError> {
+    let credit = if accepts {
+        UNSETTLED_CREDIT
+    } else {
+        SETTLED_CREDIT
+    };
+    client.grant(0, credit)?;
+    while client.received < options.messages {
+        let expected = client.received.to_be_bytes();
+        let (code::TRANSFER, mut fields, message) = client.next("messages")? else {
+            continue;
+        };
+        if !message.ends_with(&expected) {
+            return Err(BenchError::Misordered(1));
+        }
+        if accepts {
+            let id = fields.next_number().and_then(|_| fields.next_number());
+            client.accept(
+                id.ok()
+                    .flatten()
+                    .ok_or(BenchError::Malformed("a transfer without a delivery-id"))?,
+            )?;
+        }
+        if client.received.is_multiple_of(credit.min(BACKLOG / 2) / 2) {
+            client.grant(0, credit)?;
+            received.store(client.received, Ordering::Relaxed);
+        }
+    }
+    client.socket.flush()
+}

@@ -1,0 +1,288 @@
+//! A blocking connection of AMQP 1.0 with one session.
+
+use menzil_amqp1_codec::{
+    Items, Value, code, read_composite, write_descriptor, write_list, write_map, write_value,
+};
+
+use super::Options;
+use crate::BenchError;
+use crate::blocking::Socket;
+
+/// The window that the broker is given. It is renewed with every grant of credit.
+const WINDOW: u32 = 1 << 30;
+
+pub(super) struct Client {
+    pub(super) socket: Socket,
+    /// Transfers sent, and the first that the broker's window excludes.
+    pub(super) sent: u32,
+    window_end: u32,
+    /// The first delivery that the credit of the sending link excludes.
+    credit_end: u32,
+    pub(super) received: u32,
+}
+
+/// The descriptor and the fields of a performative, and its payload.
+pub(super) type Frame<'a> = (u16, Items<'a>, &'a [u8]);
+
+pub(super) fn encoded(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+    let mut out = Vec::new();
+    write(&mut out);
+    out
+}
+
+pub(super) fn number(value: Value<'_>) -> Option<u32> {
+    value.integer()?.try_into().ok()
+}
+
+impl Client {
+    pub(super) fn open(options: &Options) -> Result<Self, BenchError> {
+        let socket = Socket::connect(&options.connect, 5672)?;
+        let mut client = Self {
+            socket,
+            sent: 0,
+            window_end: 0,
+            credit_end: 0,
+            received: 0,
+        };
+        client.exchange_headers(*b"AMQP\x03\x01\0\0")?;
+        let login = format!("\0{}\0{}", options.user, options.password);
+        client.send(
+            code::SASL_INIT,
+            &[Value::symbol("PLAIN"), Value::Binary(login.as_bytes())],
+            &[],
+        )?;
+        if let [Value::U8(code @ 1..)] = client.expect(code::SASL_OUTCOME)? {
+            return Err(BenchError::Denied {
+                what: "--user and --password",
+                code,
+            });
+        }
+        client.exchange_headers(*b"AMQP\0\x01\0\0")?;
+        let host = format!("vhost:{}", options.vhost);
+        client.send(
+            code::OPEN,
+            &[Value::string("menzil bench"), Value::string(&host)],
+            &[],
+        )?;
+        client.send(
+            code::BEGIN,
+            &[
+                Value::Null,
+                Value::U32(0),
+                Value::U32(WINDOW),
+                Value::U32(WINDOW),
+            ],
+            &[],
+        )?;
+        client.expect::<0>(code::BEGIN)?;
+        Ok(client)
+    }
+
+    fn exchange_headers(&mut self, header: [u8; 8]) -> Result<(), BenchError> {
+        self.socket.write(&header)?;
+        let is_same = self.socket.read(header.len(), "a protocol header")? == header;
+        is_same.then_some(()).ok_or(BenchError::Malformed(
+            "another protocol header than that of AMQP 1.0",
+        ))
+    }
+
+    #[inline]
+    pub(super) fn send(
+        &mut self,
+        code: u16,
+        fields: &[Value<'_>],
+        payload: &[u8],
+    ) -> Result<(), BenchError> {
+        let performative = encoded(|out| write_list(out, code, fields));
+        self.send_encoded(
+            u8::from(code >= code::SASL_MECHANISMS),
+            &performative,
+            payload,
+        )
+    }
+
+    #[inline]
+    fn send_encoded(
+        &mut self,
+        kind: u8,
+        performative: &[u8],
+        payload: &[u8],
+    ) -> Result<(), BenchError> {
+        let size = u32::try_from(8 + performative.len() + payload.len());
+        let [a, b, c, d] = size.unwrap_or_default().to_be_bytes();
+        self.socket.write(&[a, b, c, d, 2, kind, 0, 0])?;
+        self.socket.write(performative)?;
+        self.socket.write(payload)
+    }
+
+    /// Sends a message on the link with handle 0. Its number is also its tag.
+    #[inline]
+    pub(super) fn transfer(&mut self, is_settled: bool, message: &[u8]) -> Result<(), BenchError> {
+        let ([a, b, c, d], settled) = (self.sent.to_be_bytes(), 0x42 - u8::from(is_settled));
+        self.sent += 1;
+        let transfer = [
+            0, 0x53, 0x14, 0xC0, 15, 5, 0x43, 0x70, a, b, c, d, 0xA0, 4, a, b, c, d, 0x43, settled,
+        ];
+        self.send_encoded(0, &transfer, message)
+    }
+
+    /// Accepts and settles one delivery.
+    #[inline]
+    pub(super) fn accept(&mut self, id: u32) -> Result<(), BenchError> {
+        let [a, b, c, d] = id.to_be_bytes();
+        let disposition = [
+            0, 0x53, 0x15, 0xC0, 13, 5, 0x41, 0x70, a, b, c, d, 0x40, 0x41, 0, 0x53, 0x24, 0x45,
+        ];
+        self.send_encoded(0, &disposition, &[])
+    }
+
+    pub(super) fn may_send(&self) -> bool {
+        self.sent < self.window_end.min(self.credit_end)
+    }
+
+    /// Grants credit on the link with that handle, the only one that receives.
+    pub(super) fn grant(&mut self, handle: u32, credit: u32) -> Result<(), BenchError> {
+        let fields = [
+            self.received,
+            WINDOW,
+            self.sent,
+            WINDOW,
+            handle,
+            self.received,
+            credit,
+        ];
+        self.send(code::FLOW, &fields.map(Value::U32), &[])
+    }
+
+    /// Attaches a link, whose messages are sent settled or not.
+    pub(super) fn attach(
+        &mut self,
+        handle: u32,
+        is_receiver: bool,
+        address: &str,
+        is_settled: bool,
+    ) -> Result<(), BenchError> {
+        let [source, target] = [code::SOURCE, code::TARGET]
+            .map(|end| encoded(|out| write_list(out, end, &[Value::string(address)])));
+        let paired = encoded(|out| write_map(out, [(Value::symbol("paired"), Value::Bool(true))]));
+        let mut fields = [Value::Null; 14];
+        (fields[0], fields[1], fields[2]) = (
+            Value::string(address),
+            Value::U32(handle),
+            Value::Bool(is_receiver),
+        );
+        (fields[3], fields[5], fields[6]) = (
+            Value::U8(is_settled.into()),
+            Value::encoded(&source),
+            Value::encoded(&target),
+        );
+        (fields[9], fields[13]) = (Value::U32(0), Value::encoded(&paired));
+        self.send(code::ATTACH, &fields, &[])?;
+        self.expect::<0>(code::ATTACH).map(drop)
+    }
+
+    /// Makes one management request, on a connection without links.
+    pub(super) fn manage(
+        mut self,
+        method: &str,
+        path: &str,
+        body: Value<'_>,
+    ) -> Result<(), BenchError> {
+        self.attach(0, false, "/management", true)?;
+        self.attach(1, true, "/management", true)?;
+        self.grant(1, 1)?;
+        let request = encoded(|out| {
+            let properties = [
+                Value::U64(1),
+                Value::Null,
+                Value::string(path),
+                Value::string(method),
+                Value::string("$me"),
+            ];
+            write_list(out, code::PROPERTIES, &properties);
+            write_descriptor(out, code::AMQP_VALUE);
+            write_value(out, body);
+        });
+        self.transfer(true, &request)?;
+        loop {
+            if let (code::TRANSFER, _, payload) = self.next("a management response")? {
+                let response = menzil_amqp1_codec::Sections::read(payload).unwrap_or_default();
+                let [_, _, _, status] = response.properties.fields().map(text);
+                let (code, text) = (
+                    status.parse().unwrap_or_default(),
+                    text(response.value().unwrap_or_default()),
+                );
+                return (200..300)
+                    .contains(&code)
+                    .then_some(())
+                    .ok_or(BenchError::Closed { code, text });
+            }
+        }
+    }
+
+    /// Skips to a performative, and returns those of its first fields that are bytes.
+    fn expect<const N: usize>(&mut self, wanted: u16) -> Result<[Value<'static>; N], BenchError> {
+        loop {
+            let (code, fields, _) = self.next("an answer")?;
+            if code == wanted {
+                return Ok(fields.fields().map(|field| {
+                    if let Value::U8(byte) = field {
+                        Value::U8(byte)
+                    } else {
+                        Value::Null
+                    }
+                }));
+            }
+        }
+    }
+
+    /// The next frame. An empty one has the descriptor 0.
+    #[inline]
+    pub(super) fn next(&mut self, awaited: &str) -> Result<Frame<'_>, BenchError> {
+        let size = self.socket.read_size(awaited)?;
+        let frame = self.socket.read(size.saturating_sub(4), awaited)?;
+        let (code, fields, payload) = match read_composite(frame.get(4..).unwrap_or_default()) {
+            Ok((code, fields, payload)) => (code.unwrap_or_default(), fields, payload),
+            _ if size == 8 => (0, Items::default(), frame),
+            _ => return Err(BenchError::Malformed("a frame without a performative")),
+        };
+        match code {
+            code::TRANSFER => self.received += 1,
+            code::BEGIN => self.window_end = number(fields.fields::<3>()[2]).unwrap_or_default(),
+            code::FLOW => {
+                let [next, window, _, _, handle, count, credit] = fields.fields().map(number);
+                self.window_end = next
+                    .unwrap_or_default()
+                    .saturating_add(window.unwrap_or_default());
+                if handle == Some(0) {
+                    self.credit_end = count
+                        .unwrap_or_default()
+                        .saturating_add(credit.unwrap_or_default());
+                }
+            }
+            code::DETACH | code::END | code::CLOSE => return Err(ended(fields)),
+            _ => {}
+        }
+        Ok((code, fields, payload))
+    }
+}
+
+fn text(value: Value<'_>) -> String {
+    String::from_utf8_lossy(value.text().unwrap_or_default()).into_owned()
+}
+
+fn ended(mut fields: Items<'_>) -> BenchError {
+    let error = fields.find_map(|field| {
+        if let Value::List(error) = field {
+            Some(error.fields().map(text))
+        } else {
+            None
+        }
+    });
+    error.map_or(BenchError::HungUp, |[condition, description]| {
+        BenchError::Closed {
+            code: 0,
+            text: format!("{condition}: {description}"),
+        }
+    })
+}

@@ -1,0 +1,95 @@
+//! A blocking, buffered socket for protocols whose frames begin with their size.
+
+use std::io::{BufWriter, ErrorKind, Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use crate::BenchError;
+use crate::cli::refuse;
+use crate::numbers::length;
+use crate::uri::split_port;
+
+const STALL_SECONDS: u64 = 30;
+const WRITE_BYTES: usize = 128 << 10;
+
+/// The largest frame that is read. RabbitMQ's stream chunks may exceed the negotiated frame size.
+const READ_BYTES: usize = 64 << 20;
+
+pub(crate) struct Socket {
+    socket: BufWriter<TcpStream>,
+    input: Vec<u8>,
+    unread: std::ops::Range<usize>,
+}
+
+impl Socket {
+    pub(crate) fn connect(address: &str, default_port: u16) -> Result<Self, BenchError> {
+        let Some(place) = split_port(address, default_port) else {
+            return refuse("--connect expects HOST:PORT");
+        };
+        let socket = TcpStream::connect(place).map_err(|error| BenchError::Connect {
+            address: address.to_owned(),
+            error,
+        })?;
+        socket.set_nodelay(true)?;
+        socket.set_read_timeout(Some(Duration::from_secs(STALL_SECONDS)))?;
+        socket.set_write_timeout(Some(Duration::from_secs(STALL_SECONDS)))?;
+        Ok(Self {
+            socket: BufWriter::with_capacity(WRITE_BYTES, socket),
+            input: vec![0; READ_BYTES],
+            unread: 0..0,
+        })
+    }
+
+    /// The bytes are sent before the next wait at the latest.
+    #[inline]
+    pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), BenchError> {
+        Ok(self.socket.write_all(bytes)?)
+    }
+
+    pub(crate) fn flush(&mut self) -> Result<(), BenchError> {
+        Ok(self.socket.flush()?)
+    }
+
+    /// The four bytes that begin a frame.
+    #[inline]
+    pub(crate) fn read_size(&mut self, awaited: &str) -> Result<usize, BenchError> {
+        let size = self
+            .read(4, awaited)?
+            .first_chunk()
+            .map_or(0, |size| u32::from_be_bytes(*size));
+        Ok(length(size.into()))
+    }
+
+    #[inline]
+    pub(crate) fn read(&mut self, size: usize, awaited: &str) -> Result<&[u8], BenchError> {
+        self.fill(size, awaited)?;
+        self.unread.start += size;
+        let taken = self.unread.start - size..self.unread.start;
+        Ok(self.input.get(taken).unwrap_or_default())
+    }
+
+    fn fill(&mut self, size: usize, awaited: &str) -> Result<(), BenchError> {
+        if size > READ_BYTES {
+            return Err(BenchError::Malformed("something other than the protocol"));
+        }
+        while self.unread.len() < size {
+            self.socket.flush()?;
+            if self.unread.start > 0 {
+                self.input.copy_within(self.unread.clone(), 0);
+                self.unread = 0..self.unread.len();
+            }
+            let room = self.input.get_mut(self.unread.end..).unwrap_or_default();
+            self.unread.end += match self.socket.get_ref().read(room) {
+                Ok(0) => return Err(BenchError::HungUp),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    return Err(BenchError::Stalled {
+                        seconds: STALL_SECONDS,
+                        missing: awaited.to_owned(),
+                    });
+                }
+                other => other?,
+            };
+        }
+        Ok(())
+    }
+}
