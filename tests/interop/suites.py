@@ -15,7 +15,6 @@ import time
 import broker as brokers
 import client_tls
 import install
-import stream_suites
 
 HERE = pathlib.Path(__file__).resolve().parent
 # conn_refused is left out: it asks no broker anything.
@@ -186,25 +185,6 @@ class CargoSuite(Suite):
         return results
 
 
-class StreamJsSuite(Suite):
-    """The tests of rabbitmq-stream-js-client. They wait for fixed times, so a failed one gets two more attempts."""
-
-    def prepare(self):
-        self.folder = stream_suites.install_js()
-
-    def configure(self, broker):
-        broker.settings += [f"--set={setting}" for setting in stream_suites.SETTINGS]
-
-    def run(self, broker, server, pattern, shared_only=False):
-        if broker.name != "menzil":
-            return [Result(self.name, self.name, "skipped", 0.0, "tests/soak/test_stream_clients.py runs RabbitMQ")]
-        options = ["--retries=2", "--timeout=30000"]
-        # That test needs certificates which the package does not ship.
-        options += [f"--fgrep={pattern}"] if pattern else ["--fgrep=using EXTERNAL auth", "--invert"]
-        found = stream_suites.run_js(self.folder, broker.host, broker.ports, *options)
-        return [Result(self.name, test, *outcome, shared=False) for test, outcome in found.items()]
-
-
 # The programs that cases use: (program, Debian package, what a case file that uses it contains).
 PROGRAMS = [
     ("faketime", "faketime", "faketime"),
@@ -221,7 +201,7 @@ def needs_of(case_file):
 
 
 # Started first when suites run in parallel, so that the run does not end on one of them alone.
-LONGEST = {"stream-js", "aio-pika", "aiormq", "kombu", "celery_smoke", "cases-replay", "cases-bad_input", "cases-full_disk",
+LONGEST = {"aio-pika", "aiormq", "kombu", "celery_smoke", "cases-replay", "cases-bad_input", "cases-full_disk",
            "cases-mqtt_kill9_rounds", "cases-kill9_rounds", "cases-ingest", "cases-ingest_kill9_rounds",
            "cases-cluster_faults", "cases-cluster_documents", "cases-cluster_operations"}
 
@@ -235,13 +215,15 @@ def all_suites(with_rust=False, whole=False):
     found += [ScriptSuite(path, [], 180, ["python"]) for path in sorted(scripts.glob("demo_*.py"))]
     php = (("php", "php-cli"), ("/usr/share/php/PhpAmqpLib/autoload.php", "php-amqplib"))
     bunny = (("ruby", "ruby"), ("/usr/lib/ruby/vendor_ruby/bunny.rb", "ruby-bunny"))
+    proton = (("/usr/lib/python3/dist-packages/proton", "python3-qpid-proton"),)
     found += [
         ScriptSuite(scripts / "celery_smoke.py", [], 400, ["python"]),
         ScriptSuite(scripts / "node" / "amqplib_smoke.js", ["node"], 120, ["npm"]),
+        ScriptSuite(scripts / "proton_smoke.py", ["/usr/bin/python3"], 120, [proton]),
+        ScriptSuite(scripts / "node" / "rhea_smoke.js", ["node"], 120, ["npm"]),
         ScriptSuite(scripts / "php_amqplib_smoke.php", ["php"], 120, [php]),
         ScriptSuite(scripts / "bunny_smoke.rb", ["ruby"], 120, [bunny]),
         ScriptSuite(scripts / "amqp_tools_smoke.sh", ["bash"], 120, [(("amqp-publish", "amqp-tools"),)]),
-        StreamJsSuite("stream-js", 900),
         PytestSuite("py-amqp", 180, ["t/integration"], "amqp", tls=client_tls.py_amqp),
         PytestSuite("kombu", 300, ["t/integration/test_py_amqp.py"], "kombu"),
         PytestSuite("aiormq", 900, ["tests"], "aiormq", tls=client_tls.aiormq),

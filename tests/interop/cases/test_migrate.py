@@ -131,7 +131,7 @@ def test_every_blocker_is_reported_with_its_objects(serve):
         "inactive": ["link", "move"],
         "deduplication": ["once"],
         "missing_plugins": ["rabbitmq_stomp"],
-        "protocols": ["c1", "c2"],
+        "protocols": ["c2"],
     }
     for flags in ([], ["--json"]):
         done = migrate("--from", url, *flags, code=BLOCKED)

@@ -1,4 +1,4 @@
-"""The stream protocol on raw frames. The suite `stream-js` covers it with a stock client."""
+"""The stream protocol on raw frames. `make soak` covers it with stock clients."""
 
 import json
 import os
