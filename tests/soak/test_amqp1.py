@@ -72,8 +72,9 @@ def test_rabbitmqs_python_client_and_the_guide(place, python):
     assert printed.split("\n") == ["ACCEPTED", "invoice 1", ""]
 
 
-def test_the_current_proton(place, python):
-    environment = os.environ | {"AMQP_HOST": place[0], "AMQP_PORT": str(place[1])}
+def test_the_current_proton(menzil, python):
+    """RabbitMQ refuses its dynamic source, which has no capability."""
+    environment = os.environ | {"AMQP_HOST": menzil[0], "AMQP_PORT": str(menzil[1])}
     subprocess.run([python, install.HERE / "scripts" / "proton_smoke.py"], env=environment, check=True, timeout=300)
 
 

@@ -300,8 +300,12 @@ class Player:
         self.conn.inbox.clear()
 
     def echo(self, link: Link) -> tuple[int, int, int]:
-        link.grant(link.credit, echo=True)
-        state = link.expect("flow")
+        """Menzil answers while it still reads messages from disk, and then reports them as available."""
+        while True:
+            link.grant(link.credit, echo=True)
+            state = link.expect("flow")
+            if not (state.available and state.link_credit and "menzil_version" in self.conn.opened.properties):
+                break
         return link.handle, int(state.delivery_count), int(state.link_credit)
 
 
