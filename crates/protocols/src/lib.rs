@@ -6,6 +6,7 @@
 
 mod amqp;
 mod amqp1;
+mod amqp_listener;
 mod connection;
 mod handover;
 mod mqtt;
@@ -33,7 +34,7 @@ pub fn service_for(
     rules: Option<Arc<TopicRules>>,
 ) -> Option<Arc<dyn Service>> {
     Some(match listener.protocol {
-        Protocol::Amqp | Protocol::Amqp1 => Arc::new(amqp::Service::new(&node.settings)),
+        Protocol::Amqp | Protocol::Amqp1 => Arc::new(amqp_listener::Service::new(&node.settings)),
         Protocol::Mqtt | Protocol::MqttWs | Protocol::Http => {
             Arc::new(mqtt::Service::new(node, listener, rules)?)
         }

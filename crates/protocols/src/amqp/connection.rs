@@ -29,7 +29,7 @@ use authorization::Authorization;
 pub(crate) use authorization::{log_refusal, why_not_opened};
 
 /// One AMQP connection.
-pub(super) struct Connection {
+pub(crate) struct Connection {
     state: ConnectionState<CloseReason>,
     inbound: Inbound,
     user: Name,
@@ -221,7 +221,7 @@ impl Handler for Connection {
 }
 
 impl Connection {
-    pub(super) fn new(
+    pub(crate) fn new(
         state: ConnectionState<CloseReason>,
         config: &Arc<SessionConfig>,
         since_ms: u64,

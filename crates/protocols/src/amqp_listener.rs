@@ -1,0 +1,56 @@
+//! An AMQP listener, which chooses AMQP 0-9-1 or 1.0 by each client's protocol header.
+
+use std::sync::Arc;
+
+use menzil_amqp::SessionConfig;
+use menzil_base::config::{Protocol, Settings};
+use menzil_node::driver::outbound::Outbound;
+
+use crate::amqp::{Connection, sasl};
+use crate::connection::spawn;
+use crate::service::{self, Incoming};
+
+const PROTOCOL_HEADER_BYTES: usize = 8;
+
+/// The configuration that the connections of an AMQP listener share.
+pub(crate) struct Service(Arc<SessionConfig>);
+
+impl service::Service for Service {
+    fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
+        let outbound = Outbound::Amqp(menzil_amqp::Outbound::new(incoming.node.clock.now_ms()));
+        let Some(mut state) = incoming.admit(Protocol::Amqp, outbound, None) else {
+            return;
+        };
+        let (mut input, since_ms) = (first.to_vec(), state.now_ms());
+        tokio::spawn(async move {
+            let deadline_ms = since_ms.saturating_add(self.0.handshake_ms);
+            state
+                .read_ahead(&mut input, PROTOCOL_HEADER_BYTES, deadline_ms)
+                .await;
+            if menzil_amqp1::is_protocol_header(&input) {
+                spawn(crate::amqp1::Connection::new(state, since_ms), &mut input);
+            } else {
+                spawn(Connection::new(state, &self.0, since_ms), &mut input);
+            }
+        });
+    }
+}
+
+impl Service {
+    pub(crate) fn new(settings: &Settings) -> Self {
+        Self(Arc::new(SessionConfig {
+            product: settings.product.clone(),
+            version: menzil_base::host::RABBITMQ_VERSION.to_owned(),
+            mechanisms: sasl::offered(settings, false),
+            channel_max: settings.channel_max,
+            frame_bytes_max: settings.frame_max.as_u32(),
+            frame_bytes_max_before_tune: settings.initial_frame_max.as_u32(),
+            heartbeat_seconds: settings.heartbeat_seconds,
+            message_bytes_max: settings.message_bytes_max.0,
+            assembling_bytes_max: settings.assembling_bytes_per_connection.0,
+            chunk_bytes: settings.chunk_bytes(),
+            handshake_ms: settings.handshake_timeout_seconds.saturating_mul(1000),
+            ..SessionConfig::default()
+        }))
+    }
+}
