@@ -4,6 +4,7 @@ import collections
 import contextlib
 import os
 import pathlib
+import re
 import subprocess
 
 import pytest
@@ -50,18 +51,25 @@ def differences(theirs, ours):
             for pair in zip(one, other, strict=True) if pair[0] != pair[1]]
 
 
+def is_documented(theirs, ours):
+    """The counts of a stream, or the delivery-count of a dead letter."""
+    if theirs.startswith("['manage'"):
+        return "'stream'" in theirs
+    return "x-opt-deaths" in theirs and re.sub(r"^(\['history', \w+), UInt\(\d+\)", r"\1, 0", theirs) == ours
+
+
 @pytest.mark.timeout(3600)
 def test_conversations(rabbitmq, menzil):
-    lines, different = collections.Counter(), 0
+    lines, different, wrong = collections.Counter(), 0, {}
     for seed in range(FIRST, FIRST + CONVERSATIONS):
         print(f"AMQP1_SEED={seed}", end="\r")
         ours = play(menzil, seed)
         found = differences(play(rabbitmq, seed), ours)
-        # The documented difference in the counts of a stream.
-        assert all(one.startswith("['manage'") and "'stream'" in one for one, _ in found), found
+        wrong |= {seed: pair for pair in found if not is_documented(*pair)}
         different += bool(found)
         lines.update(line.split(",")[0].strip("['(") for _, step in ours for line in step)
     print(f"{different} of {CONVERSATIONS} conversations differ; compared: {dict(lines)}")
+    assert not wrong, "\n".join(f"{seed}\n{theirs}\n{ours}" for seed, (theirs, ours) in wrong.items())
     assert different <= 0.05 * CONVERSATIONS and lines["delivery"] > 10 * CONVERSATIONS
 
 
@@ -70,6 +78,7 @@ def test_rabbitmqs_python_client_and_the_guide(place, python):
     example = (install.ROOT / "docs/guides/amqp1.md").read_text().split("```python")[1].split("```")[0]
     printed = subprocess.check_output([python, "-c", example.replace("5672", str(place[1]))], text=True, timeout=60)
     assert printed.split("\n") == ["ACCEPTED", "invoice 1", ""]
+    assert Conn.open(place).session().receiver("/queues/invoices", 0).drain() == []
 
 
 def test_the_current_proton(menzil, python):

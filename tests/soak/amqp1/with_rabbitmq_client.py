@@ -6,7 +6,7 @@ from typing import Any
 
 import rabbitmq_amqp_python_client as client  # type: ignore[import-not-found]
 
-RELEASED = "SendException(38)"
+RELEASED = "RELEASED"
 ENVIRONMENT = client.Environment(uri=f"amqp://guest:guest@127.0.0.1:{sys.argv[1]}/")
 
 
@@ -37,8 +37,8 @@ def consume(queue: str, count: int, settle: Callable[[Any, Any, int], None] | No
 def fails(words: str, action: Callable[[], object]) -> None:
     try:
         action()
-    except Exception as error:
-        assert words in repr(error), repr(error)
+    except (Exception, client.ValidationCodeException) as error:
+        assert words in f"{error!r} {error}", repr(error)
     else:
         raise AssertionError(f"no error with {words}")
 
@@ -85,7 +85,7 @@ assert publish(replies.address, b"reply") == client.OutcomeState.ACCEPTED
 assert (management.queue_info("full").message_count, management.purge_queue("full")) == (1, 1)
 management.unbind(binding)
 fails(RELEASED, lambda: publish("/exchanges/orders/eu.new", b"order"))
-fails("409", lambda: management.declare_queue(client.QuorumQueueSpecification("dead")))
+fails("ErrPreconditionFailed", lambda: management.declare_queue(client.QuorumQueueSpecification("dead")))
 fails("404", lambda: management.queue_info("none"))
 fails("amqp:not-found", lambda: connect().publisher("/queues/none"))
 for queue in "dead", "log", "work", "full":
