@@ -265,6 +265,8 @@ class Player:
         for link in list(self.receivers):
             self.drop(link)
             link.detach()
+            # What it returns to a limited queue may reach another link as dead letters.
+            self.wait_until_quiet()
         for queue, kind in self.kinds.items():
             first = {"offset": Described("rabbitmq:stream-offset-spec", "first")} if kind == "stream" else None
             link = self.session.receiver(queue, 0, first, snd_settle_mode=SETTLED)
