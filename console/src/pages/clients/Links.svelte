@@ -24,7 +24,7 @@
         { title: 'Link', as: 'name', value: (one) => one.link_name, href: (one) => to.channel(one.channel_name) },
         { title: 'Client', value: (one) => one.role },
         { title: 'Address', as: 'name', value: (one) => one.address },
-        { title: 'Session', as: count, value: (one) => one.session },
+        { title: 'Session', value: (one) => String(one.session) },
         { title: 'Credit', as: count, value: (one) => one.credit },
         { title: 'Delivery count', as: count, value: (one) => one.delivery_count },
       ]}
