@@ -107,6 +107,7 @@ impl Index {
                 break;
             }
         }
+        self.note_asked(&asking.wanted);
         asking.wanted
     }
 
