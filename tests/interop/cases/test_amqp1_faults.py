@@ -128,3 +128,10 @@ def test_a_close_follows_the_outcomes_that_wait_for_the_disk(node):
     numbers = [sender.send(message()) for _ in range(50)]
     session.conn.close()
     assert [session.outcomes[number] for number in numbers] == [ACCEPTED] * 50
+
+
+def test_a_client_that_arrives_during_maintenance_is_told_the_reason(node):
+    own = node()
+    own.api().put("maintenance")
+    with pytest.raises(Closed, match="maintenance mode"):
+        session_on(own)

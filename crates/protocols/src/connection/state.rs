@@ -147,10 +147,7 @@ impl<R> ConnectionState<R> {
     /// node closes its connections. The handler that follows acts on all but the first.
     pub(crate) async fn read_ahead(&mut self, input: &mut Vec<u8>, count: usize, deadline_ms: u64) {
         let (node, link) = (Arc::clone(&self.node), Arc::clone(&self.link));
-        while input.len() < count
-            && !*node.stopping.borrow()
-            && !node.maintenance.closes_connections()
-        {
+        while input.len() < count && !*node.stopping.borrow() {
             let read = poll_fn(|cx| {
                 with_buffer(|buffer| {
                     self.poll_read(cx, buffer)
@@ -161,12 +158,12 @@ impl<R> ConnectionState<R> {
                 read = read => if let Err(why) = read {
                     return self.abort(&why);
                 },
-                () = link.wake.notified() => {}
+                // A client that arrives during maintenance is not woken, so it is told the reason.
+                () = link.wake.notified() => if node.maintenance.closes_connections() {
+                    return link.wake.notify_one();
+                },
                 () = tokio::time::sleep_until(node.clock.instant(deadline_ms).into()) => return,
             }
-        }
-        if node.maintenance.closes_connections() {
-            link.wake.notify_one();
         }
     }
 
