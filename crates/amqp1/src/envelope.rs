@@ -166,6 +166,7 @@ fn address_of<'a>(sections: &Sections<'a>) -> Result<Address<'a>, Fault> {
 pub(crate) fn bad_address(address: &[u8]) -> String {
     let address = text_of(address.get(..Name::BYTES_MAX).unwrap_or(address));
     format!(
-        "'{address}' is not an address: use /queues/QUEUE, /exchanges/EXCHANGE or /exchanges/EXCHANGE/KEY"
+        "'{address}' is not an address: use /queues/QUEUE, /exchanges/EXCHANGE or /exchanges/EXCHANGE/KEY, \
+         with each part percent-encoded (%2F for a slash)"
     )
 }

@@ -61,7 +61,7 @@ pub struct Settings {
     /// Where to create a symbolic link to the control socket, so that commands find the server
     /// without knowing `data_dir`. Default: none.
     pub socket_link: PathBuf,
-    /// AMQP 0-9-1 listener: `ADDRESS:PORT`, or `off`. Port 0 picks a free port. Default
+    /// AMQP 0-9-1 and 1.0 listener: `ADDRESS:PORT`, or `off`. Port 0 picks a free port. Default
     /// `127.0.0.1:5672`.
     pub amqp: Address,
     /// MQTT listener. Default `127.0.0.1:1883`.

@@ -6,7 +6,7 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::backup::{BackupArguments, RestoreArguments};
 
-/// A durable message broker that speaks AMQP 0-9-1 and MQTT.
+/// A durable message broker that speaks AMQP, MQTT and the stream protocol.
 #[derive(Debug, Parser)]
 #[command(name = "menzil", version)]
 pub(crate) struct Cli {
@@ -93,7 +93,7 @@ pub(crate) struct ServerArguments {
     /// Data directory
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<String>,
-    /// AMQP 0-9-1 listener
+    /// AMQP 0-9-1 and 1.0 listener
     #[arg(long, value_name = "ADDR")]
     pub(crate) amqp: Option<String>,
     /// MQTT 3.1, 3.1.1 and 5.0 listener
