@@ -102,7 +102,8 @@ def test_users_log_in_and_messages_route_as_before(rabbitmq, node):
         time.sleep(0.5)
     assert len(blockers.pop("protocols")) == 1 and "auth_backends" not in differences
     assert "rabbitmq_stomp" in blockers.pop("missing_plugins")
-    assert blockers == {"refused": ["jms"], "inactive": ["up"], "deduplication": ["once"]}
+    assert blockers == {"refused": ["jms"], "deduplication": ["once"]}
+    assert differences["paused_links"] == ["up"]
     assert differences["hash_exchanges"] == ["ring"] and differences["no_password"] == ["device"]
     assert ("delivery_limit" in differences) == found["source"]["version"].startswith("3.")
     assert found["source"]["exchanges"] == len(source.get("exchanges")) > 600

@@ -13,6 +13,7 @@ mod discards;
 mod episode;
 mod exchanges;
 mod limits;
+mod links;
 mod paths;
 mod progress;
 mod queues;
@@ -25,6 +26,7 @@ use std::sync::Arc;
 
 use menzil_core::{ConsumerProgress, QueueView};
 use menzil_ingest::Ingest;
+use menzil_links::Links;
 use menzil_model::{Map, ShardId};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
@@ -125,7 +127,7 @@ impl Examination<'_> {
     }
 
     /// Examines everything else and stores the report. Call [`Examination::queues`] first.
-    pub(crate) fn finish(mut self, ingest: &Ingest) {
+    pub(crate) fn finish(mut self, ingest: &Ingest, links: &Links) {
         let (node, now, state) = (self.node, self.now, &mut *self.state);
         let mut report = Report::default();
         let (mut hosts, mut consumers) = (Map::default(), Map::default());
@@ -154,6 +156,7 @@ impl Examination<'_> {
         state.cluster.examine(node, &mut report);
         state.discards.examine(node, now, &mut report);
         state.limits.examine(node, &mut report);
+        links::examine(links, &mut report);
         *self.doctor.consumers.write() = consumers;
         *self.doctor.report.write() = Arc::new(report);
     }

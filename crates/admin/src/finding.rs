@@ -45,6 +45,8 @@ pub(crate) enum Kind {
     PartialRouting,
     QueueFull,
     CollectionBacklog,
+    LinkFailing,
+    LinkPaused,
     GrowingBacklog,
     WideBindingBacklog,
     StuckConsumer,

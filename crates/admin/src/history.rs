@@ -11,6 +11,7 @@ mod series;
 use std::sync::Arc;
 
 use menzil_ingest::Ingest;
+use menzil_links::Links;
 use menzil_model::Map;
 use menzil_node::driver::Node;
 use menzil_node::views;
@@ -129,6 +130,7 @@ pub(crate) fn slope(earlier: (u64, u64), later: (u64, u64)) -> f64 {
 pub(crate) async fn sample_loop(
     node: Arc<Node>,
     ingest: Arc<Ingest>,
+    links: Arc<Links>,
     history: Arc<History>,
     doctor: Arc<Doctor>,
 ) {
@@ -137,7 +139,7 @@ pub(crate) async fn sample_loop(
         let second =
             node.clock.by_calendar(node.clock.now_ms()) / 1000 / STEP_SECONDS * STEP_SECONDS;
         let (own, history, doctor) = (Arc::clone(&node), Arc::clone(&history), Arc::clone(&doctor));
-        let ingest = Arc::clone(&ingest);
+        let (ingest, links) = (Arc::clone(&ingest), Arc::clone(&links));
         let sample = move || {
             let mut examination = doctor.examine(&own);
             if bytes_max > 0 {
@@ -147,7 +149,7 @@ pub(crate) async fn sample_loop(
                     examination.queues(&shard).for_each(drop);
                 }
             }
-            examination.finish(&ingest);
+            examination.finish(&ingest, &links);
         };
         let _ = tokio::task::spawn_blocking(sample).await;
         let next = node

@@ -47,6 +47,7 @@ mod health;
 mod ingest_rules;
 mod join_tokens;
 mod limits;
+mod links;
 mod list;
 mod live;
 mod login;
@@ -185,6 +186,7 @@ fn resources() -> Routes {
         definitions::routes(),
         ingest_rules::routes(),
         limits::routes(),
+        links::routes(),
         parameters::routes(),
         permissions::routes(),
         users::routes(),

@@ -8,6 +8,7 @@ mod cluster;
 mod collections;
 mod exchanges;
 mod journal;
+mod links;
 mod page;
 mod process;
 mod queues;
@@ -18,6 +19,7 @@ mod vhosts;
 use std::sync::Arc;
 
 use menzil_ingest::Ingest;
+use menzil_links::Links;
 use menzil_node::driver::Node;
 
 pub(crate) use page::{Detail, Scope};
@@ -28,6 +30,7 @@ use page::Page;
 pub(crate) async fn scrape(
     node: Arc<Node>,
     ingest: Arc<Ingest>,
+    links: Arc<Links>,
     lock: Arc<tokio::sync::Mutex<()>>,
     scope: Scope,
 ) -> Result<String, tokio::task::JoinError> {
@@ -48,6 +51,7 @@ pub(crate) async fn scrape(
         exchanges::write(&mut page, &shards, &totals.traffic);
         clients::write(&mut page, &node, &shards, &totals.traffic);
         collections::write(&mut page, &ingest, &shards);
+        links::write(&mut page, &links);
         drop(guard);
         page.finish()
     };

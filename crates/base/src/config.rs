@@ -428,6 +428,9 @@ pub struct Settings {
     pub mqtt_topics: Vec<TopicRule>,
     /// Rules that store messages in collections. Default none.
     pub ingest_rules: Vec<IngestRule>,
+    /// Shovels, each with a `name`, optionally a `vhost`, and the keys of a dynamic shovel. Default
+    /// none.
+    pub shovels: Vec<toml::Table>,
 
     /// Users by name; `menzil hash-password` prints an entry. Last, because TOML puts tables last.
     pub users: BTreeMap<String, User>,
@@ -621,6 +624,7 @@ impl Default for Settings {
             ingest_url: String::new(),
             ingest_wait_seconds: 5,
             ingest_rules: Vec::new(),
+            shovels: Vec::new(),
             users: BTreeMap::new(),
         }
     }

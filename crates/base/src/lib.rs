@@ -12,6 +12,7 @@ pub mod entropy;
 pub mod fatal;
 pub mod host;
 pub mod http_client;
+pub mod json_table;
 pub mod lines;
 pub mod log;
 pub mod login;

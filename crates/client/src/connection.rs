@@ -15,9 +15,9 @@ use menzil_amqp_codec::frame::{self, FRAME_OVERHEAD_BYTES};
 use menzil_amqp_codec::methods::{ChannelOpen, ConnectionClose, Method};
 use menzil_model::wire::Writer;
 
-use self::input::Content;
-pub(crate) use self::input::Incoming;
-use self::socket::Socket;
+pub(crate) use self::handshake::connect;
+pub(crate) use self::input::{Content, Incoming};
+pub(crate) use self::socket::Socket;
 use crate::{Declaration, Error, ErrorKind};
 
 const BASIC_CLASS: u16 = 60;
@@ -36,6 +36,10 @@ pub(crate) struct Connection {
     content: Option<Content>,
     /// The broker's reason, while it blocks publishers.
     pub(crate) blocked: Option<String>,
+    /// The server property `cluster_name`.
+    pub(crate) cluster_name: Option<Vec<u8>>,
+    /// A larger message is an error.
+    pub(crate) body_bytes_max: usize,
 }
 
 impl Connection {
@@ -60,7 +64,7 @@ impl Connection {
     }
 
     /// Sends a request while no delivery or confirm can arrive, and waits for the reply.
-    async fn call(&mut self, request: &Method<'_>) -> Result<Bytes, Error> {
+    pub(crate) async fn call(&mut self, request: &Method<'_>) -> Result<Bytes, Error> {
         self.send(request);
         within(self.timeout, self.reply()).await
     }
@@ -109,6 +113,11 @@ impl Connection {
     /// cancel safe.
     pub(crate) async fn transfer(&mut self) -> Result<(), Error> {
         self.socket.transfer().await
+    }
+
+    /// As [`Connection::transfer`] without reading: it returns only with an error.
+    pub(crate) async fn hold(&mut self) -> Error {
+        self.socket.hold().await
     }
 
     /// Writes what is queued, and closes the connection. `Ok` means that the broker has read it all.

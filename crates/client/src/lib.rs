@@ -36,6 +36,7 @@ mod options;
 pub mod outbox;
 mod properties;
 mod publisher;
+pub mod raw;
 mod short_string;
 #[cfg(any(feature = "sqlite", feature = "postgres"))]
 mod sql;

@@ -37,7 +37,7 @@ pub use mqtt::{
 };
 pub use policy::{
     Applied, Pattern, PoliciesView, PolicyMistake, PolicyOutcome, PolicyRequest, PolicyTrial,
-    Reach as PolicyReach, inactive_key as inactive_policy_key,
+    Reach as PolicyReach,
 };
 pub use queue::{EntryState, QueueCounters};
 pub use shard::StreamOutcome;
@@ -62,6 +62,7 @@ pub use stream::{
     StreamEntry, StreamError, StreamMessages, StreamOutput, StreamPublish, StreamReply, StreamRun,
     StreamSummary, StreamView, table_of,
 };
+pub use topology::federation;
 pub use topology::{
     BindingView, Bindings, ExchangeView, Grounds, Routed, RoutingKeys, Targets, Topology,
     VIEWED_AT_ONCE, check_binding, check_exchange, explain, strip_bcc,

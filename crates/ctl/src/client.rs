@@ -68,7 +68,8 @@ impl Client {
         self.send(self.request("GET", &path(names)), &[])
     }
 
-    pub(crate) fn put(&self, names: &[&str], body: &Value) -> Result<(), Error> {
+    /// Sends a `PUT` request.
+    pub fn put(&self, names: &[&str], body: &Value) -> Result<(), Error> {
         self.send(
             self.request("PUT", &path(names)),
             body.to_string().as_bytes(),
@@ -116,7 +117,8 @@ impl Client {
         )
     }
 
-    pub(crate) fn delete(&self, names: &[&str]) -> Result<(), Error> {
+    /// Sends a `DELETE` request.
+    pub fn delete(&self, names: &[&str]) -> Result<(), Error> {
         self.send(self.request("DELETE", &path(names)), &[])
             .map(drop)
     }

@@ -123,6 +123,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         | Verb::Node(_)
         | Verb::Mqtt(_)
         | Verb::Streams(_)
+        | Verb::Links(_)
         | Verb::Checks(_) => vhost = vhost.or(p),
     }
     let timeout = Duration::from_secs(

@@ -5,6 +5,7 @@ mod checks;
 mod cluster;
 mod cluster_status;
 mod columns;
+mod links;
 mod lists;
 mod mqtt;
 mod node;
@@ -43,6 +44,8 @@ pub(crate) enum Verb {
     Mqtt(mqtt::Verb),
     #[command(flatten)]
     Streams(streams::Verb),
+    #[command(flatten)]
+    Links(links::Verb),
     #[command(flatten)]
     Node(node::Verb),
     #[command(flatten)]
@@ -137,6 +140,7 @@ impl Verb {
             Self::Objects(verb) => verb.run(context),
             Self::Mqtt(verb) => verb.run(context),
             Self::Streams(verb) => verb.run(context),
+            Self::Links(verb) => verb.run(context),
             Self::Node(verb) => verb.run(context),
             Self::Checks(verb) => verb.run(context),
             Self::Admin(verb) => verb.run(context),

@@ -42,7 +42,7 @@ enum Format {
 }
 
 /// SIGINT and SIGTERM.
-struct Signals([Signal; 2]);
+pub(crate) struct Signals([Signal; 2]);
 
 impl Broker {
     fn options(&self, connection_name: &str) -> Result<ConnectOptions, Failure> {
@@ -67,7 +67,7 @@ impl Broker {
 }
 
 impl Signals {
-    fn new() -> Result<Self, Failure> {
+    pub(crate) fn new() -> Result<Self, Failure> {
         let listen = |kind| signal(kind).map_err(Failure::new);
         Ok(Self([
             listen(SignalKind::interrupt())?,
@@ -75,7 +75,7 @@ impl Signals {
         ]))
     }
 
-    async fn next(&mut self) {
+    pub(crate) async fn next(&mut self) {
         let [interrupt, terminate] = &mut self.0;
         tokio::select! {
             _ = interrupt.recv() => {}

@@ -1,9 +1,10 @@
 //! `menzil migrate`: reports what a running RabbitMQ would lose or do differently on Menzil, and
-//! imports its definitions.
+//! imports its definitions or moves its messages.
 //!
-//! Invariant: the source gets only `GET` requests, and its password is never printed.
+//! Invariant: the source's API gets only `GET` requests, and its password is never printed.
 
 mod clients;
+mod messages;
 mod objects;
 mod output;
 mod report;
@@ -41,6 +42,14 @@ pub(crate) struct Arguments {
     /// objects and what depends on them
     #[arg(long, requires = "apply", verbatim_doc_comment)]
     skip_blockers: bool,
+    /// Move the messages of all queues to the Menzil, which
+    /// must have the definitions already
+    #[arg(long, conflicts_with_all = ["apply", "json"], verbatim_doc_comment)]
+    messages: bool,
+    /// RabbitMQ's AMQP listener as the Menzil reaches it,
+    /// amqp[s]://HOST:PORT; by default on the host of --from
+    #[arg(long, value_name = "URL", requires = "messages", verbatim_doc_comment)]
+    from_amqp: Option<String>,
     /// Print the report as JSON, with every object
     #[arg(long)]
     json: bool,
@@ -52,15 +61,24 @@ const FROM_HELP: &str = "RabbitMQ's management API, as an administrator:\n\
                          http[s]://USER:PASSWORD@HOST:PORT[/PREFIX]";
 const AFTER_HELP: &str = "\
 Without --from, MENZIL_FROM_URL is used, which keeps the password out of ps.
-The flags under Server select the Menzil for --apply, as for menzil ctl.
+The flags under Server select the Menzil, as for menzil ctl.
 
 Examples:
   menzil migrate --from http://admin:secret@rabbit:15672
-  menzil migrate --from http://admin:secret@rabbit:15672 --apply";
+  menzil migrate --from http://admin:secret@rabbit:15672 --apply
+  menzil migrate --from http://admin:secret@rabbit:15672 --messages";
 
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
-    let from = source_client(arguments)?;
-    let target = arguments.apply.then(|| target_client(&arguments.target));
+    let (from, url) = source_client(arguments)?;
+    if arguments.messages {
+        let target = target_client(&arguments.target, "--messages")?;
+        let source = Source::read(&from).map_err(Failure::new)?;
+        let address = messages::Address::of(&url, arguments, &source)?;
+        return messages::move_all(&source, &address, &target);
+    }
+    let target = arguments
+        .apply
+        .then(|| target_client(&arguments.target, "--apply"));
     let target = target.transpose()?;
     let mut source = Source::read(&from).map_err(Failure::new)?;
     let screened = screen(&mut source.definitions).map_err(Failure::new)?;
@@ -86,7 +104,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     Ok(())
 }
 
-fn source_client(arguments: &Arguments) -> Result<Client, Failure> {
+/// Also returns its URL.
+fn source_client(arguments: &Arguments) -> Result<(Client, String), Failure> {
     let url = (arguments.from.clone()).or_else(|| std::env::var(URL_VARIABLE).ok());
     let url = url.ok_or_else(|| {
         Failure::usage(format!(
@@ -100,12 +119,13 @@ fn source_client(arguments: &Arguments) -> Result<Client, Failure> {
     };
     let source = Target::at(url.trim().to_owned(), arguments.from_ca_file.clone());
     let client = source.client(TIMEOUT);
-    client.map_err(|error| Failure::usage(format!("--from: {error}")))
+    let client = client.map_err(|error| Failure::usage(format!("--from: {error}")))?;
+    Ok((client, url.trim().to_owned()))
 }
 
 /// Refuses a RabbitMQ, which may be the source. It does not have this route.
-fn target_client(target: &Target) -> Result<Client, Failure> {
-    let failure = |why: &dyn std::fmt::Display| Failure::new(format!("--apply: {why}"));
+fn target_client(target: &Target, flag: &str) -> Result<Client, Failure> {
+    let failure = |why: &dyn std::fmt::Display| Failure::new(format!("{flag}: {why}"));
     let client = target.client(TIMEOUT).map_err(|error| failure(&error))?;
     match client.stream("maintenance") {
         Ok(_) => Ok(client),

@@ -6,6 +6,7 @@
 pub mod cluster;
 mod entries;
 mod expression;
+pub mod link;
 pub(crate) mod section;
 mod store;
 
@@ -36,8 +37,10 @@ pub struct Catalog {
     pub topic_permissions: Section<3, TopicPermission>,
     /// One of the settings is here only once something was said of it.
     pub(crate) vhosts: Section<1, VirtualHost>,
-    /// By virtual host, component and name: kept for exports, and nothing acts on them.
+    /// By virtual host, component and name.
     pub parameters: Section<3, Value>,
+    /// By the key of their parameter.
+    pub links: Section<3, link::LinkState>,
     pub global_parameters: Section<1, Value>,
     /// By virtual host and name.
     pub ingest_rules: Section<2, IngestRule>,
@@ -174,7 +177,7 @@ impl Catalog {
     }
 
     /// By their names in the journal.
-    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 18] {
+    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 19] {
         [
             ("user", &mut self.users),
             ("retired", &mut self.retired),
@@ -184,6 +187,7 @@ impl Catalog {
             ("permission", &mut self.permissions),
             ("topic-permission", &mut self.topic_permissions),
             ("parameter", &mut self.parameters),
+            ("link", &mut self.links),
             ("global-parameter", &mut self.global_parameters),
             ("ingest-rule", &mut self.ingest_rules),
             ("deleted-collections", &mut self.deleted_collections),

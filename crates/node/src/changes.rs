@@ -8,6 +8,7 @@ mod commit;
 mod draft;
 mod grant;
 mod ingest;
+mod links;
 mod parameters;
 mod placement;
 mod users;

@@ -5,6 +5,7 @@
 //! reveals. Unread outputs are bounded, deliveries by the connection's credit and confirms by
 //! [`UNCONFIRMED_MAX`]. A dropped client holds no message.
 
+mod batches;
 mod dead_letters;
 mod replay;
 #[cfg(test)]
@@ -181,9 +182,7 @@ impl Client {
             return Err(Failure::Unavailable("too many publishes are unconfirmed"));
         }
         if self.node.maintenance.is_draining() {
-            return Err(Failure::Unavailable(
-                "the node is in maintenance mode: end it with `menzil ctl revive`",
-            ));
+            return Err(Failure::Unavailable(MAINTENANCE));
         }
         loop {
             if let Some(why) = self.node.why_blocked() {
@@ -305,19 +304,32 @@ impl Client {
     async fn take(&mut self) -> Result<Output, Failure> {
         self.peek().await?;
         let (_, output) = self.waiting.take().ok_or(DELETED)?;
-        match &output {
+        let bytes = self.count(&output)?;
+        self.give_credit(bytes);
+        Ok(output)
+    }
+
+    /// Accounts for an output that is taken, and returns the credit that it used.
+    fn count(&mut self, output: &Output) -> Result<u64, Failure> {
+        match output {
             Output::Refused { refusal, .. } => return Err(self.refused(refusal)),
             Output::Confirm { .. } => self.confirmed += 1,
             Output::Deliver { message, .. } | Output::GetOk { message, .. } => {
-                let (connection, bytes) = (self.key.connection, credit_bytes(message));
-                self.execute(Command::Drained { connection, bytes });
+                return Ok(credit_bytes(message));
             }
             Output::Reply(_)
             | Output::Return { .. }
             | Output::Cancelled { .. }
             | Output::Link(_) => {}
         }
-        Ok(output)
+        Ok(0)
+    }
+
+    fn give_credit(&self, bytes: u64) {
+        if bytes > 0 {
+            let connection = self.key.connection;
+            self.execute(Command::Drained { connection, bytes });
+        }
     }
 
     fn request(&self, request: Request) {
@@ -350,5 +362,6 @@ impl Drop for Client {
 
 const STOPPING: Failure = Failure::Unavailable("the server is shutting down");
 const DELETED: Failure = Failure::Unavailable("the virtual host was deleted");
+const MAINTENANCE: &str = "the node is in maintenance mode: end it with `menzil ctl revive`";
 const SETTLED_AT_ONCE: usize = 256;
 const RETRY_AFTER: Duration = Duration::from_millis(2);

@@ -106,6 +106,8 @@ pub struct Node {
     pub topic_rules: Mutex<Option<Arc<crate::topic_rules::TopicRules>>>,
     /// Ingest rules, leaderships or placements changed, or a virtual host was deleted.
     pub ingest_changed: Notify,
+    /// A change to the catalog has taken effect.
+    pub catalog_changed: Notify,
     pub(crate) subscriber_memory: crate::subscriber_memory::SubscriberMemory,
     pub metrics: Metrics,
     /// The listeners that accept connections.

@@ -152,6 +152,7 @@ impl Startup {
             discards: crate::discards::Discards::default(),
             topic_rules: parking_lot::Mutex::new(topic_rules),
             ingest_changed: tokio::sync::Notify::new(),
+            catalog_changed: tokio::sync::Notify::new(),
             subscriber_memory: SubscriberMemory::default(),
             metrics: Metrics::default(),
             listening: parking_lot::Mutex::default(),

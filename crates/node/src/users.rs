@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 
 pub use checks::lane_of;
 pub use directory::{Account, Directory};
-pub(crate) use table::UserTable;
+pub use table::UserTable;
 pub use tags::{Tag, Tags};
 
 use checks::Checks;

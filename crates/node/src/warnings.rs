@@ -42,10 +42,6 @@ fn write(virtual_host: &Name, warning: &Warning) {
                 &[host, object, ("argument", argument)],
             );
         }
-        Warning::InactivePolicyKey { policy, key } => log::warn(
-            "policy key is inactive: federation is not supported",
-            &[host, ("policy", policy), ("key", key)],
-        ),
         Warning::OffsetNotStored { stream, name } => log::warn(
             "offset not stored: the disk is full",
             &[host, ("stream", stream), ("name", name)],

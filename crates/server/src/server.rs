@@ -13,6 +13,7 @@ use menzil_base::host::is_loopback;
 use menzil_base::log;
 use menzil_base::systemd::notify;
 use menzil_ingest::Ingest;
+use menzil_links::Links;
 use menzil_node::driver::Node;
 use menzil_node::startup::{self, Startup, Threads};
 use menzil_node::tasks::spawn_tasks;
@@ -57,6 +58,7 @@ pub struct Ready {
 pub struct Server {
     node: Arc<Node>,
     ingest: Arc<Ingest>,
+    links: Arc<Links>,
     runtime: Runtime,
     listeners: Listeners,
     threads: Threads,
@@ -74,6 +76,7 @@ impl Server {
         let settings = &startup.settings;
         let mut definitions = at_start::read(settings, &startup.users).map_err(StartError)?;
         let store = menzil_ingest::store_of(settings).map_err(StartError)?;
+        let shovels = menzil_links::static_shovels(settings).map_err(StartError)?;
         raise_file_limit(settings.connections_max);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
@@ -108,6 +111,7 @@ impl Server {
         warn_about_users(&node);
         Ok(Self {
             ingest: Ingest::new(&node, store),
+            links: Links::new(&node, shovels),
             node,
             runtime,
             listeners,
@@ -123,6 +127,7 @@ impl Server {
         let Self {
             node,
             ingest,
+            links,
             runtime,
             listeners,
             threads,
@@ -142,7 +147,7 @@ impl Server {
                 Arc::clone(&node),
                 definitions,
             )));
-            let admin = Admin::new(&node, &ingest);
+            let admin = Admin::new(&node, &ingest, &links);
             tasks.push(tokio::spawn(admin.clone().sample_history()));
             let api = http::router(&admin);
             let path = statistics.as_ref().map(http::Socket::path);
@@ -164,6 +169,7 @@ impl Server {
                 data_dir: node.settings.data_dir.clone(),
             };
             let services = listeners.serve(&admin, &api, &mut tasks);
+            tasks.push(tokio::spawn(Arc::clone(&links).run()));
             ready(&listening);
             notify("READY=1");
             let signal = tokio::select! {
@@ -299,6 +305,7 @@ const OTHER_FILES: u64 = 128;
 /// Connections say goodbye, a bounded time long.
 async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
     let node = &admin.node;
+    admin.links.stop().await;
     node.begin_stop();
     // First, so that the clients find a leader when they reconnect to another node.
     let own = Arc::clone(node);

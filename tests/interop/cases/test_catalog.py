@@ -231,7 +231,8 @@ BAD = [
     ("topic-permissions/%2F/ada", {"exchange": "amq.topik", "write": "", "read": ""}, "exchange"),
     ("vhost-limits/%2F/max-queues", {"value": "many"}, "value"),
     ("user-limits/ada/max-dogs", {"value": 1}, "max-dogs"),
-    ("parameters/shovel/%2F/s", {"value": {}}, "component"),
+    ("parameters/shovel/%2F/s", {"value": {}}, "src-uri"),
+    ("parameters/spade/%2F/s", {"value": {}}, "component"),
     ("global-parameters/cluster_name", {"value": 5}, "cluster_name"),
 ]
 

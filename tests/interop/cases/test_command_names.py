@@ -177,16 +177,16 @@ def test_plugins_are_recorded_without_a_server(sh):
     sh("rabbitmq-plugins is_enabled rabbitmq_web_mqtt", 69)
     done = sh.run("rabbitmq-plugins enable --offline rabbitmq_management rabbitmq_web_mqtt")
     assert re.search("restart.*rabbitmq_web_mqtt", done.stderr)
-    assert "inactive" in sh.run("rabbitmq-plugins -n rabbit enable --online rabbitmq_shovel").stderr
+    assert "inactive" in sh.run("rabbitmq-plugins -n rabbit enable --online rabbitmq_tracing").stderr
     assert "unchanged" in sh("rabbitmq-plugins enable rabbitmq_management")
     assert "rabbitmq_stomp" in sh("rabbitmq-plugins enable rabbitmq_mqtt rabbitmq_stomp", 70)
-    assert file.read_text() == "[rabbitmq_management,rabbitmq_shovel,rabbitmq_web_mqtt].\n"
-    assert sh("rabbitmq-plugins list -E -m -s") == "rabbitmq_management\nrabbitmq_shovel\nrabbitmq_web_mqtt\n"
-    assert re.fullmatch(r"\[E\*] rabbitmq_management +4.3.0\n\[E ] rabbitmq_shovel +4.3.0\n",
-                        sh("rabbitmq-plugins -q list -E 'manage|shovel'"))
+    assert file.read_text() == "[rabbitmq_management,rabbitmq_tracing,rabbitmq_web_mqtt].\n"
+    assert sh("rabbitmq-plugins list -E -m -s") == "rabbitmq_management\nrabbitmq_tracing\nrabbitmq_web_mqtt\n"
+    assert re.fullmatch(r"\[E\*] rabbitmq_management +4.3.0\n\[E ] rabbitmq_tracing +4.3.0\n",
+                        sh("rabbitmq-plugins -q list -E 'manage|tracing'"))
     sh("rabbitmq-plugins is_enabled rabbitmq_web_mqtt rabbitmq_consistent_hash_exchange")
-    sh("rabbitmq-plugins disable rabbitmq_shovel rabbitmq_stomp")
-    sh("rabbitmq-plugins is_enabled rabbitmq_shovel", 69)
+    sh("rabbitmq-plugins disable rabbitmq_tracing rabbitmq_stomp")
+    sh("rabbitmq-plugins is_enabled rabbitmq_tracing", 69)
     sh("rabbitmq-plugins set rabbitmq_prometheus")
     assert [one["name"] for one in json.loads(sh("rabbitmq-plugins list -E --formatter json"))["plugins"]] == [
         "rabbitmq_prometheus"]

@@ -10,7 +10,7 @@ from mqtt_node import node  # noqa: F401
 
 
 @pytest.mark.parametrize("key", ["federation-upstream", "federation-upstream-set", "federation-upstream-pattern"])
-def test_a_federation_key_is_kept_and_reported_and_the_other_keys_apply(node, until, tmp_path, key):
+def test_a_federation_key_without_an_upstream_is_kept_and_the_other_keys_apply(node, tmp_path, key):
     server = node()
     definition = {key: "all", "max-length": 1}
     policy = {"vhost": "/", "name": "federate", "pattern": "^jobs", "definition": definition}
@@ -18,8 +18,7 @@ def test_a_federation_key_is_kept_and_reported_and_the_other_keys_apply(node, un
     file.write_text(json.dumps({"policies": [policy]}))
     command = [os.environ["INTEROP_BINARY"], "definitions", "import", file, "--data-dir", server.data]
     report = subprocess.check_output(command, stderr=subprocess.STDOUT, text=True, timeout=120)
-    assert f"ignored: policy key {key} (1): federation is not supported; kept for exports" in report
-    until(lambda: "policy key is inactive: federation is not supported" in server.logged())
+    assert "ignored" not in report and server.api().get("federation-links") == []
     server.api().put("policies/%2F/second", {"pattern": "^other", "definition": {key: "eu"}})
 
     server.crash()

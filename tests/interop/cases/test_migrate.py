@@ -128,7 +128,7 @@ def test_every_blocker_is_reported_with_its_objects(serve):
     assert names(report("--from", url, code=BLOCKED)["blockers"]) == {
         "refused": sorted(["odd", "old", "old", "guest", "mirror", "jms", "log", HOSTILE]),
         "refused_bindings": ["amq.topic -> log", "jms -> orders"],
-        "inactive": ["link", "move"],
+        "inactive": ["move"],
         "deduplication": ["once"],
         "missing_plugins": ["rabbitmq_stomp"],
         "protocols": ["c2"],

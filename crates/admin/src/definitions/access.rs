@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use menzil_base::Secret;
 use menzil_base::config::IngestRule;
 use menzil_base::password::{Hashing, StoredPassword};
+use menzil_node::catalog::link;
 use menzil_node::catalog::{self, Limits, TagList};
 use menzil_node::changes::{ChangeError, Description, Draft, VHOST_LIMITS};
 use serde::{Deserialize, Serialize};
@@ -221,16 +222,26 @@ impl Access {
             }
         }
         for (number, one) in &self.parameters {
-            if one.component != VHOST_LIMITS {
-                add(&mut entered.passed_over, Ignored::parameter(&one.component));
-            }
             let key = [
                 one.vhost.as_deref().unwrap_or_default(),
                 &one.component,
                 &one.name,
             ];
+            let is_link = link::is_link(&one.component);
+            let is_valid = is_link && menzil_links::check(key, &one.value).is_ok();
+            if one.component != VHOST_LIMITS && !is_valid {
+                add(&mut entered.passed_over, Ignored::parameter(&one.component));
+            }
             entered.one(draft, ("parameters", *number, &one.name), |draft| {
-                draft.set_parameter(key, &one.value)
+                if !is_link {
+                    return draft.set_parameter(key, &one.value);
+                }
+                // An import never lifts the restriction of a link that exists.
+                let creator = || draft.catalog.links.get(key)?.creator.clone();
+                let creator = one.created_by.clone().or_else(creator);
+                draft
+                    .set_link(key, &one.value, creator, one.paused)
+                    .map(drop)
             })?;
         }
         for (number, one) in self.global_parameters.iter().enumerate() {

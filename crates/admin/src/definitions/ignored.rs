@@ -2,8 +2,6 @@
 
 use serde::Serialize;
 
-const FEDERATION: &str = "federation is not supported; kept for exports";
-
 /// Some of a section, and why.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[schema(as = ImportIgnored)]
@@ -62,26 +60,17 @@ impl Ignored {
         }
     }
 
-    /// A parameter of a component that is not there.
+    /// A parameter that has no effect.
     pub(super) fn parameter(component: &str) -> Self {
-        let why = match component {
-            "federation-upstream" | "federation-upstream-set" => FEDERATION,
-            "shovel" => "shovels are not supported; kept for exports",
-            _ => "unknown component; kept for exports",
+        let why = if menzil_node::catalog::link::is_link(component) {
+            "they are stored, but are not valid and do not run; set_parameter names the wrong key"
+        } else {
+            "unknown component; kept for exports"
         };
         Self {
             what: format!("parameters of {component}"),
             count: 1,
             why,
-        }
-    }
-
-    /// A federation key of a policy. The policy's other keys apply.
-    pub(super) fn policy_key(key: &str) -> Self {
-        Self {
-            what: format!("policy key {key}"),
-            count: 1,
-            why: FEDERATION,
         }
     }
 

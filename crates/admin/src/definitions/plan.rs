@@ -158,9 +158,6 @@ impl Plans {
         let place = Place("policies", number);
         let policy = imported_policy(&one.name, false, &one.parts);
         let policy = policy.map_err(|what| error(place, &one.name, what))?;
-        if let Some(key) = menzil_core::inactive_policy_key(&policy) {
-            add(&mut self.passed_over, Ignored::policy_key(key));
-        }
         let plan = self.of(one.vhost, place, &one.name)?;
         plan.definitions.policies.push(policy);
         plan.policies.push(place);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::FromRef;
 use menzil_ingest::Ingest;
+use menzil_links::Links;
 use menzil_node::driver::Node;
 
 use super::sessions::Sessions;
@@ -17,6 +18,7 @@ use crate::history::{self, History};
 pub struct Admin {
     pub node: Arc<Node>,
     pub ingest: Arc<Ingest>,
+    pub links: Arc<Links>,
     pub backups: Arc<Backups>,
     pub(super) history: Arc<History>,
     pub(super) doctor: Arc<Doctor>,
@@ -29,10 +31,11 @@ pub struct Admin {
 }
 
 impl Admin {
-    pub fn new(node: &Arc<Node>, ingest: &Arc<Ingest>) -> Self {
+    pub fn new(node: &Arc<Node>, ingest: &Arc<Ingest>, links: &Arc<Links>) -> Self {
         Self {
             node: Arc::clone(node),
             ingest: Arc::clone(ingest),
+            links: Arc::clone(links),
             backups: Arc::new(Backups::new()),
             history: Arc::default(),
             doctor: Arc::default(),
@@ -49,7 +52,14 @@ impl Admin {
     /// nodes' questions about them.
     pub async fn sample_history(self) {
         self.serve_status();
-        history::sample_loop(self.node, self.ingest, self.history, self.doctor).await;
+        history::sample_loop(
+            self.node,
+            self.ingest,
+            self.links,
+            self.history,
+            self.doctor,
+        )
+        .await;
     }
 
     /// Answers other nodes' questions about this one.

@@ -66,7 +66,7 @@ fn scope(name: &str, query: &Query) -> Result<Scope, ApiError> {
 }
 
 async fn scrape(admin: Admin, scope: Scope) -> Reply {
-    let text = metrics::scrape(admin.node, admin.ingest, admin.scrapes, scope)
+    let text = metrics::scrape(admin.node, admin.ingest, admin.links, admin.scrapes, scope)
         .await
         .map_err(ApiError::internal)?;
     Ok((

@@ -1,6 +1,7 @@
 //! `/api/parameters`, `/api/global-parameters` and `/api/cluster-name`.
 
 use menzil_node::catalog::CLUSTER_NAME;
+use menzil_node::catalog::link::is_link;
 use menzil_node::changes::VHOST_LIMITS;
 
 use super::catalog::{change, removed, vhost_not_found};
@@ -106,7 +107,7 @@ fn find(
     Ok(found.map(|one| json!(one)).collect())
 }
 
-/// Sets a parameter. Only the component `vhost-limits` is supported.
+/// Sets a parameter: `shovel`, `federation-upstream`, `federation-upstream-set` or `vhost-limits`.
 #[utoipa::path(
     put,
     path = "/api/parameters/{component}/{vhost}/{name}",
@@ -121,6 +122,11 @@ async fn put(
 ) -> Reply {
     check_changeable(&node, &caller, &component, &vhost)?;
     let Body(body) = body?;
+    if is_link(&component) {
+        return created(
+            super::links::put(node, caller, [vhost, component, name], body.value).await?,
+        );
+    }
     if component != VHOST_LIMITS {
         return Err(ApiError::bad_request(format_args!(
             "Validation failed\n\ncomponent {component} not found\n"
@@ -148,7 +154,7 @@ async fn delete(
     check_changeable(&node, &caller, &component, &vhost)?;
     change(node, caller, move |draft| {
         if component != VHOST_LIMITS {
-            return removed(draft.catalog.parameters.remove([vhost, component, name]));
+            return removed(draft.remove_parameter([&vhost, &component, &name]));
         }
         removed(!draft.catalog.vhost(vhost.as_bytes()).limits.0.is_empty())?;
         draft.change_vhost(&vhost, |vhost| vhost.limits.0.clear())

@@ -22,17 +22,13 @@ pub(super) fn routes() -> Routes {
     routes
 }
 
-const EMPTY: [&str; 7] = [
+const EMPTY: [&str; 3] = [
     "extensions",
     "deprecated-features",
     "deprecated-features/used",
-    "federation-links",
-    "federation-links/{vhost}",
-    "shovels",
-    "shovels/{vhost}",
 ];
 
-const REASONS: [(&str, &[&str]); 7] = [
+const REASONS: [(&str, &[&str]); 6] = [
     (
         "login attempts are counted by protocol only; see the log for the addresses of failed logins",
         &["auth/attempts/{node}/source"],
@@ -48,10 +44,6 @@ const REASONS: [(&str, &[&str]); 7] = [
             "queues/quorum/{vhost}/{name}/replicas/{action}",
             "queues/quorum/replicas/on/{node}/{action}",
         ],
-    ),
-    (
-        "shovels and federation are not supported",
-        &["shovels/vhost/{*rest}", "federation-links/vhost/{*rest}"],
     ),
     (
         "Menzil has no Erlang runtime",

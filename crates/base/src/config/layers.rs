@@ -55,8 +55,9 @@ impl fmt::Display for ConfigError {
 impl std::error::Error for ConfigError {}
 
 /// Settings that only a file has.
-const TABLES: [&str; 8] = [
+const TABLES: [&str; 9] = [
     "ingest_rules",
+    "shovels",
     "users",
     "mqtt_listeners",
     "tls_listeners",

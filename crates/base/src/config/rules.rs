@@ -239,6 +239,7 @@ const RULES: &[(&str, Rule)] = &[
     ("ingest_url", Rule::Text),
     ("ingest_wait_seconds", Rule::Number(1, 600)),
     ("ingest_rules", Rule::Rules("ingest_rules")),
+    ("shovels", Rule::Rules("shovels")),
     ("users", Rule::Users),
 ];
 

@@ -1,7 +1,8 @@
 //! Connects, starts TLS, logs in and opens the virtual host.
 
-use menzil_amqp_codec::frame::FRAME_BYTES_MIN;
+use menzil_amqp_codec::frame::{FRAME_BYTES_MIN, HEARTBEAT_FRAME};
 use menzil_amqp_codec::methods::{ConnectionOpen, ConnectionStartOk, ConnectionTuneOk, Method};
+use menzil_model::table::{Fields, Value};
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -15,6 +16,8 @@ use crate::{ConnectOptions, Error, ErrorKind, Table};
 /// RabbitMQ's default, which is used if the broker sets no limit.
 const FRAME_BYTES_DEFAULT: u32 = 128 << 10;
 const FRAME_BYTES_MAX: u32 = 16 << 20;
+/// No broker allows more.
+const BODY_BYTES_MAX: usize = 2 << 30;
 
 impl Connection {
     /// Returns a connection without a channel.
@@ -22,13 +25,15 @@ impl Connection {
         let timeout = address.connect_timeout.unwrap_or(options.connect_timeout);
         let open = async {
             let mut connection = Self {
-                socket: Socket::new(connect(address, options).await?),
+                socket: connect(address, options).await?,
                 timeout,
                 frame_bytes_max: FRAME_BYTES_DEFAULT,
                 channel_max: u16::MAX,
                 channel: 0,
                 content: None,
                 blocked: None,
+                cluster_name: None,
+                body_bytes_max: BODY_BYTES_MAX,
             };
             connection.socket.output.extend(b"AMQP\x00\x00\x09\x01");
             let start = connection.reply().await.map_err(with_port_advice)?;
@@ -54,6 +59,12 @@ impl Connection {
         let Method::ConnectionStart(start) = Incoming::method(start)? else {
             return Err(Error::protocol("expected connection.start"));
         };
+        let mut server_properties = Fields::of(start.server_properties);
+        if let Some((_, Value::LongString(name))) =
+            server_properties.find(|(key, _)| *key == b"cluster_name")
+        {
+            self.cluster_name = Some(name.to_vec());
+        }
         let (mechanism, response) = if address.is_external {
             ("EXTERNAL", String::new())
         } else {
@@ -92,7 +103,7 @@ impl Connection {
         }
         let heartbeat = address.heartbeat.unwrap_or(options.heartbeat);
         let heartbeat = u16::try_from(heartbeat.as_millis().div_ceil(1000)).unwrap_or(u16::MAX);
-        self.socket.start_heartbeats(heartbeat);
+        self.socket.start_heartbeats(heartbeat, &HEARTBEAT_FRAME);
         self.send(&Method::ConnectionTuneOk(ConnectionTuneOk {
             channel_max: self.channel_max,
             frame_max: self.frame_bytes_max,
@@ -102,7 +113,7 @@ impl Connection {
     }
 }
 
-async fn connect(address: &Address, options: &ConnectOptions) -> Result<Box<dyn Stream>, Error> {
+pub(crate) async fn connect(address: &Address, options: &ConnectOptions) -> Result<Socket, Error> {
     let tls = match &address.tls {
         Some(files) => {
             let config = options.tls.clone().map_or_else(|| files.load(), Ok)?;
@@ -120,7 +131,8 @@ async fn connect(address: &Address, options: &ConnectOptions) -> Result<Box<dyn 
             None => Box::new(stream),
         })
     };
-    connect.await.map_err(|error| from_socket(&error))
+    let stream = connect.await.map_err(|error| from_socket(&error))?;
+    Ok(Socket::new(stream))
 }
 
 fn with_port_advice(mut error: Error) -> Error {

@@ -10,12 +10,10 @@ use super::Connection;
 use crate::{Error, ErrorKind, Message, Properties};
 
 const CONNECTION_CLASS: u16 = 10;
-/// No broker allows more.
-const BODY_BYTES_MAX: usize = 2 << 30;
 /// How much of an announced body is allocated before it arrives.
 const BODY_BYTES_RESERVED: usize = 1 << 20;
 
-pub(crate) enum Incoming {
+pub(crate) enum Incoming<M = Box<Message>> {
     /// `basic.ack` or `basic.nack`.
     Confirm {
         sequence: u64,
@@ -23,17 +21,17 @@ pub(crate) enum Incoming {
         is_ack: bool,
     },
     /// The payload of `basic.deliver` or `basic.return`, and its message.
-    Message(Bytes, Box<Message>),
+    Message(Bytes, M),
     /// The payload of any other method.
     Other(Bytes),
 }
 
-pub(super) struct Content {
+pub(crate) struct Content {
     method: Bytes,
-    message: Box<Message>,
+    pub(crate) properties: Bytes,
     /// Known from the header frame.
     body_bytes: Option<usize>,
-    body: Vec<u8>,
+    pub(crate) body: Vec<u8>,
 }
 
 impl Incoming {
@@ -52,6 +50,27 @@ impl Connection {
     /// The next complete item of the input. After an error of the kind `ChannelClosed` a new
     /// channel can be opened; after any other, the connection is lost.
     pub(crate) fn receive(&mut self) -> Result<Option<Incoming>, Error> {
+        let decode = |incoming| match incoming {
+            Incoming::Message(method, content) => {
+                let message = Content::into_message(content, &method)?;
+                Ok(Incoming::Message(method, Box::new(message)))
+            }
+            Incoming::Confirm {
+                sequence,
+                multiple,
+                is_ack,
+            } => Ok(Incoming::Confirm {
+                sequence,
+                multiple,
+                is_ack,
+            }),
+            Incoming::Other(method) => Ok(Incoming::Other(method)),
+        };
+        self.receive_raw()?.map(decode).transpose()
+    }
+
+    /// As [`Connection::receive`], with the properties of a message as they came.
+    pub(crate) fn receive_raw(&mut self) -> Result<Option<Incoming<Content>>, Error> {
         loop {
             let (kind, channel, length) =
                 match frame::split(&self.socket.input, self.frame_bytes_max) {
@@ -77,7 +96,11 @@ impl Connection {
     }
 
     #[expect(clippy::wildcard_enum_match_arm, reason = "the owner reads the rest")]
-    fn on_method(&mut self, channel: u16, payload: &[u8]) -> Result<Option<Incoming>, Error> {
+    fn on_method(
+        &mut self,
+        channel: u16,
+        payload: &[u8],
+    ) -> Result<Option<Incoming<Content>>, Error> {
         if channel != 0 && self.content.is_some() {
             return Err(Error::protocol("a method interrupts a message"));
         }
@@ -98,8 +121,7 @@ impl Connection {
             Method::BasicNack(nack) => {
                 return Ok(Some(confirm(nack.delivery_tag, nack.multiple, false)));
             }
-            Method::BasicDeliver(one) => self.begin(payload, one.exchange, one.routing_key),
-            Method::BasicReturn(one) => self.begin(payload, one.exchange, one.routing_key),
+            Method::BasicDeliver(_) | Method::BasicReturn(_) => self.begin(payload),
             Method::ConnectionBlocked(blocked) => {
                 self.blocked = Some(String::from_utf8_lossy(blocked.reason).into_owned());
             }
@@ -120,41 +142,55 @@ impl Connection {
         Ok(None)
     }
 
-    fn begin(&mut self, method: &[u8], exchange: &[u8], routing_key: &[u8]) {
+    fn begin(&mut self, method: &[u8]) {
         self.content = Some(Content {
             method: Bytes::copy_from_slice(method),
-            message: Box::new(Message::new(exchange, routing_key, Bytes::new())),
+            properties: Bytes::new(),
             body_bytes: None,
             body: Vec::new(),
         });
     }
 
-    fn on_content(&mut self, kind: u8, payload: &[u8]) -> Result<Option<Incoming>, Error> {
+    fn on_content(&mut self, kind: u8, payload: &[u8]) -> Result<Option<Incoming<Content>>, Error> {
         let unexpected = || Error::protocol(format!("unexpected frame of type {kind}"));
         let content = self.content.as_mut().ok_or_else(unexpected)?;
         match (kind, content.body_bytes) {
-            (frame::HEADER, None) => content.read_header(payload)?,
+            (frame::HEADER, None) => content.read_header(payload, self.body_bytes_max)?,
             (frame::BODY, Some(all)) if content.body.len() + payload.len() <= all => {
                 content.body.extend_from_slice(payload);
             }
             _ => return Err(unexpected()),
         }
         let complete = (self.content).take_if(|one| one.body_bytes == Some(one.body.len()));
-        Ok(complete.map(|mut content| {
-            content.message.body = content.body.into();
-            Incoming::Message(content.method, content.message)
-        }))
+        Ok(complete.map(|mut one| Incoming::Message(std::mem::take(&mut one.method), one)))
     }
 }
 
 impl Content {
-    fn read_header(&mut self, payload: &[u8]) -> Result<(), Error> {
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "only two methods have content"
+    )]
+    fn into_message(self, method: &[u8]) -> Result<Message, Error> {
+        let (exchange, routing_key) = match Incoming::method(method)? {
+            Method::BasicDeliver(one) => (one.exchange, one.routing_key),
+            Method::BasicReturn(one) => (one.exchange, one.routing_key),
+            other => return Err(Error::protocol(format!("{} has content", other.id()))),
+        };
+        let mut message = Message::new(exchange, routing_key, Bytes::from(self.body));
+        message.properties = Properties::decode(&self.properties)?;
+        Ok(message)
+    }
+
+    fn read_header(&mut self, payload: &[u8], bytes_max: usize) -> Result<(), Error> {
         let mut reader = Reader::new(payload);
         let _class_and_weight = reader.u32().map_err(truncated)?;
         let size = usize::try_from(reader.u64().map_err(truncated)?).ok();
-        let size = size.filter(|size| *size <= BODY_BYTES_MAX);
-        let size = size.ok_or_else(|| Error::protocol("a message is larger than 2 GiB"))?;
-        self.message.properties = Properties::decode(&Bytes::copy_from_slice(reader.rest()))?;
+        let too_large = || Error::protocol(format!("a message is larger than {bytes_max} bytes"));
+        let size = size
+            .filter(|size| *size <= bytes_max)
+            .ok_or_else(too_large)?;
+        self.properties = Bytes::copy_from_slice(reader.rest());
         self.body.reserve_exact(size.min(BODY_BYTES_RESERVED));
         self.body_bytes = Some(size);
         Ok(())

@@ -15,61 +15,68 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 use crate::error::from_socket;
 use crate::{Error, ErrorKind};
 
-const READ_BYTES: usize = 64 << 10;
+/// The read buffer starts small, and doubles whenever a read fills it.
+const READ_BYTES_MIN: usize = 2 << 10;
+const READ_BYTES_MAX: usize = 64 << 10;
 const WRITE_BYTES: usize = 256 << 10;
 /// The heartbeat timer ticks twice per timeout, and a peer may be silent for two timeouts.
 const SILENT_TICKS_MAX: u32 = 4;
 
-pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-pub(super) struct Socket {
+pub(crate) struct Socket {
     stream: Box<dyn Stream>,
-    pub(super) input: BytesMut,
-    pub(super) output: Vec<u8>,
+    pub(crate) input: BytesMut,
+    pub(crate) output: Vec<u8>,
+    read_bytes: usize,
     written: usize,
-    heartbeat: Option<Interval>,
+    /// The timer, and the frame to send.
+    heartbeat: Option<(Interval, &'static [u8])>,
     silent_ticks: u32,
+    pub(crate) silent_ticks_max: u32,
 }
 
 impl Socket {
-    pub(super) fn new(stream: Box<dyn Stream>) -> Self {
+    pub(crate) fn new(stream: Box<dyn Stream>) -> Self {
         Self {
             stream,
             input: BytesMut::new(),
             output: Vec::new(),
+            read_bytes: READ_BYTES_MIN,
             written: 0,
             heartbeat: None,
             silent_ticks: 0,
+            silent_ticks_max: SILENT_TICKS_MAX,
         }
     }
 
-    pub(super) fn start_heartbeats(&mut self, seconds: u16) {
+    pub(crate) fn start_heartbeats(&mut self, seconds: u16, frame: &'static [u8]) {
         self.heartbeat = (seconds > 0).then(|| {
             let period = Duration::from_secs(seconds.into()) / 2;
             let mut timer = tokio::time::interval_at(Instant::now() + period, period);
             timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            timer
+            (timer, frame)
         });
     }
 
-    pub(super) fn send(&mut self, channel: u16, method: &Method<'_>) {
+    pub(crate) fn send(&mut self, channel: u16, method: &Method<'_>) {
         frame::write_frame(&mut self.output, frame::METHOD, channel, |out| {
             method.write(out);
         });
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.output.len() >= WRITE_BYTES
     }
 
     /// Writes what the socket takes at once, for a last reply.
-    pub(super) fn try_write(&mut self) {
+    pub(crate) fn try_write(&mut self) {
         let _ = self.poll_write(&mut Context::from_waker(std::task::Waker::noop()));
     }
 
-    pub(super) async fn transfer(&mut self) -> Result<(), Error> {
+    pub(crate) async fn transfer(&mut self) -> Result<(), Error> {
         poll_fn(|context| {
             let heartbeat = self.poll_heartbeat(context);
             let write = self.poll_write(context);
@@ -84,14 +91,30 @@ impl Socket {
         .await
     }
 
+    /// Writes and sends heartbeats. The broker's silence does not count, because nothing is read.
+    pub(crate) async fn hold(&mut self) -> Error {
+        poll_fn(|context| {
+            self.silent_ticks = 0;
+            let _ = self.poll_heartbeat(context);
+            match self.poll_write(context) {
+                Poll::Ready(Err(error)) => Poll::Ready(from_socket(&error)),
+                Poll::Ready(Ok(())) | Poll::Pending => Poll::Pending,
+            }
+        })
+        .await
+    }
+
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.input.capacity() - self.input.len() < READ_BYTES / 4 {
-            self.input.reserve(READ_BYTES);
+        if self.input.capacity() - self.input.len() < self.read_bytes / 4 {
+            self.input.reserve(self.read_bytes);
         }
         match ready!(pin!(self.stream.read_buf(&mut self.input)).poll(context)) {
             Ok(1..) => self.silent_ticks = 0,
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error).into(),
             _ => return Err(io::Error::other("the broker closed the socket")).into(),
+        }
+        if self.input.len() == self.input.capacity() {
+            self.read_bytes = READ_BYTES_MAX.min(2 * self.read_bytes);
         }
         Poll::Ready(Ok(()))
     }
@@ -115,19 +138,19 @@ impl Socket {
     }
 
     fn poll_heartbeat(&mut self, context: &mut Context<'_>) -> Poll<Error> {
-        let Some(timer) = &mut self.heartbeat else {
+        let Some((timer, frame)) = &mut self.heartbeat else {
             return Poll::Pending;
         };
         while timer.poll_tick(context).is_ready() {
             self.silent_ticks += 1;
             if self.output.is_empty() {
-                self.output.extend(frame::HEARTBEAT_FRAME);
+                self.output.extend(*frame);
             }
         }
-        if self.silent_ticks <= SILENT_TICKS_MAX {
+        if self.silent_ticks <= self.silent_ticks_max {
             return Poll::Pending;
         }
-        let silence = timer.period() * SILENT_TICKS_MAX;
+        let silence = timer.period() * self.silent_ticks_max;
         let text = format!("missed heartbeats: the broker sent nothing for {silence:?}");
         Poll::Ready(Error::new(ErrorKind::Network, text))
     }

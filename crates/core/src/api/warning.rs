@@ -14,13 +14,6 @@ pub enum Warning {
         /// The argument's name.
         argument: Name,
     },
-    /// A policy has a federation key.
-    InactivePolicyKey {
-        /// The policy's name.
-        policy: Name,
-        /// The key.
-        key: &'static str,
-    },
     /// A policy does not apply to an object because its pattern exceeded the backtracking limit.
     PatternLimit {
         /// The policy's name.

@@ -82,7 +82,9 @@ pub(crate) fn check_delayed(
     };
     match ExchangeKind::from_name(name) {
         Some(ExchangeKind::Delayed) => Err(Refusal::DelayedTwice),
-        Some(ExchangeKind::RecentHistory) => Err(Refusal::UnsupportedExchangeType(Name::cut(name))),
+        Some(ExchangeKind::RecentHistory | ExchangeKind::FederationUpstream) => {
+            Err(Refusal::UnsupportedExchangeType(Name::cut(name)))
+        }
         Some(kind) => Ok(kind),
         None => Err(Refusal::UnknownExchangeType(Name::cut(name))),
     }

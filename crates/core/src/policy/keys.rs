@@ -2,7 +2,6 @@
 //!
 //! The rules are RabbitMQ 4.3's, its texts too (`rabbit_policies`, `rabbit_quorum_queue`).
 
-use menzil_model::fact::PolicyDefinition;
 use menzil_model::{Name, Value};
 
 use super::Subject;
@@ -152,13 +151,6 @@ impl Key {
             _ => {}
         }
     }
-}
-
-/// The key of a policy that is stored for exports and has no effect: its federation key.
-pub fn inactive_key(policy: &PolicyDefinition) -> Option<&'static str> {
-    let mut names = policy.definition.fields().map(|(name, _)| name);
-    let name = names.find(|name| is_federation(name))?;
-    Some(Key::find(name)?.name)
 }
 
 pub(super) fn is_federation(key: &[u8]) -> bool {

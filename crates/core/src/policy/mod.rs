@@ -26,7 +26,6 @@ pub use self::pattern::Pattern;
 use crate::api::{Warning, Warnings};
 
 pub use check::PolicyRequest;
-pub use keys::inactive_key;
 pub(crate) use keys::{Key, RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES};
 pub use mistake::PolicyMistake;
 pub use reach::Reach;

@@ -15,11 +15,7 @@ use crate::statistics::Counters;
 use crate::topology::{EMPTY_MATCHES_ANY, check_binding, check_exchange, is_broker_only};
 
 /// Exchange types that RabbitMQ or its common plugins have and this broker has not, yet.
-const UNSUPPORTED_KINDS: [&str; 3] = [
-    "x-jms-topic",
-    "x-message-deduplication",
-    "x-federation-upstream",
-];
+const UNSUPPORTED_KINDS: [&str; 2] = ["x-jms-topic", "x-message-deduplication"];
 
 /// The predeclared exchanges: name, kind, internal.
 const PREDECLARED: [(&str, ExchangeKind, bool); 7] = [

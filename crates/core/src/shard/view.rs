@@ -128,6 +128,17 @@ impl Shard {
             .map(|queue| self.queue_view(queue))
     }
 
+    /// Whether the queue is empty while a consumer waits. Consumers with a negative priority do not
+    /// count: they are federation links.
+    pub fn has_idle_consumer(&self, name: &[u8]) -> bool {
+        let Some(queue) = self.queue_id(name).and_then(|id| self.queues.get(&id)) else {
+            return false;
+        };
+        let takers = queue.line.takers().iter();
+        let mut consumers = takers.filter_map(|taker| self.consumers.get(&taker.consumer));
+        queue.message_count() == 0 && consumers.any(|one| one.priority >= 0 && self.can_take(one))
+    }
+
     /// The queue with that identifier.
     pub fn view_queue_by_id(&self, id: QueueId) -> Option<QueueView> {
         self.queues

@@ -88,6 +88,7 @@ pub(crate) fn is_ordered(definition: &ExchangeDefinition) -> bool {
         | ExchangeKind::Delayed
         | ExchangeKind::Fanout
         | ExchangeKind::RecentHistory
+        | ExchangeKind::FederationUpstream
         | ExchangeKind::Topic
         | ExchangeKind::Headers => false,
     }
@@ -101,7 +102,9 @@ impl Index {
         }
         match definition.routes_as() {
             ExchangeKind::Direct | ExchangeKind::Delayed => Self::Direct(Map::default()),
-            ExchangeKind::Fanout | ExchangeKind::RecentHistory => Self::Fanout(Dense::default()),
+            ExchangeKind::Fanout
+            | ExchangeKind::RecentHistory
+            | ExchangeKind::FederationUpstream => Self::Fanout(Dense::default()),
             ExchangeKind::Topic => Self::Topic(Trie::new(Syntax::AMQP)),
             ExchangeKind::Headers => Self::Headers(Headers::new(definition)),
             ExchangeKind::ConsistentHash => {

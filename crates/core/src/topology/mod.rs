@@ -17,6 +17,7 @@ mod chance;
 mod criteria;
 mod dense;
 pub mod explain;
+pub mod federation;
 mod headers;
 mod index;
 mod invariants;

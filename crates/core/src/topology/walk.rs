@@ -11,12 +11,12 @@
 use menzil_model::fact::{Destination, ExchangeKind};
 use menzil_model::{ExchangeId, Properties, QueueId, StorePurpose, Value};
 
-use super::Topology;
 use super::carbon_copy::RoutingKeys;
 use super::chance::Chance;
 use super::index::{End, Index, Scratch};
 use super::marks::Marks;
 use super::point::{Exchange, Point};
+use super::{Topology, federation};
 
 /// Whether a message found a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -253,6 +253,12 @@ impl Topology {
         reached: &mut Reached,
         scratch: &mut Scratch,
     ) {
+        let definition = &exchange.definition;
+        if definition.kind == ExchangeKind::FederationUpstream
+            && !federation::forwards(&definition.arguments, properties)
+        {
+            return;
+        }
         if let Some(store) = exchange.store
             && !(exchange.has_history() && is_not_for_history(properties))
         {

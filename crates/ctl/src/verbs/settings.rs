@@ -52,7 +52,7 @@ pub(crate) enum Verb {
     },
     /// Set a parameter of a virtual host
     SetParameter {
-        /// Component, such as vhost-limits
+        /// Component, such as shovel or federation-upstream
         component: String,
         name: String,
         /// JSON value
@@ -61,7 +61,7 @@ pub(crate) enum Verb {
     },
     /// Clear a parameter of a virtual host
     ClearParameter {
-        /// Component, such as vhost-limits
+        /// Component, such as shovel or federation-upstream
         component: String,
         name: String,
     },

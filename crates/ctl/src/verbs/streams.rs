@@ -218,7 +218,7 @@ fn tracking(context: &Context, stream: &str, is_wanted: [bool; 2]) -> Result<(),
     table(context, "type name tracking_value=value", &rows)
 }
 
-fn table(context: &Context, columns: &'static str, rows: &[Value]) -> Result<(), Error> {
+pub(super) fn table(context: &Context, columns: &'static str, rows: &[Value]) -> Result<(), Error> {
     show(context, &Columns::only(columns).choose(&[])?, rows.iter());
     Ok(())
 }

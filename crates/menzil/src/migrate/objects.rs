@@ -5,7 +5,7 @@ use menzil_server::definitions::Screened;
 use serde_json::Value;
 
 use super::report::{Check, Object, Report, counted};
-use super::source::{Source, flag, is_mqtt_session, key, number, text};
+use super::source::{Source, flag, is_link, is_mqtt_session, key, number, text};
 
 pub(super) fn check(source: &Source, screened: &Screened, report: &mut Report) {
     import_rules(screened, report);
@@ -32,8 +32,14 @@ const REFUSED_BINDINGS: Check = Check {
 const INACTIVE: Check = Check {
     id: "inactive",
     title: "Menzil imports these definitions, but does not run them.",
-    fix: "Run shovels on a RabbitMQ that connects to Menzil as a client, and replace federation \
-          links with such shovels.",
+    fix: "Correct each shovel or upstream: `menzil ctl set_parameter` names the key that Menzil does \
+          not accept. Check that no application depends on the others.",
+};
+const PAUSED: Check = Check {
+    id: "paused_links",
+    title: "These shovels and federation upstreams are imported paused.",
+    fix: "Delete each one in RabbitMQ, then run `menzil ctl resume_shovel` or \
+          `resume_federation_upstream`.",
 };
 const IGNORED: Check = Check {
     id: "ignored",
@@ -56,7 +62,8 @@ fn import_rules(screened: &Screened, report: &mut Report) {
 const MESSAGES: Check = Check {
     id: "messages",
     title: "Messages are not copied, and these queues or exchanges hold some.",
-    fix: "Switch the publishers first, and keep consumers on RabbitMQ until these are empty.",
+    fix: "Switch the publishers first. Then move the queues' messages with --messages, or keep \
+          consumers on RabbitMQ until these are empty.",
 };
 const MQTT_SESSIONS: Check = Check {
     id: "mqtt_sessions",
@@ -85,6 +92,11 @@ fn contents(source: &Source, report: &mut Report) {
         .filter_map(holding("queue", "messages", "message"));
     let delayed = exchanges.filter_map(holding("exchange", "messages_delayed", "delayed message"));
     report.difference(MESSAGES, queued.chain(delayed));
+    let links = source
+        .section("parameters")
+        .iter()
+        .filter(|one| is_link(one));
+    report.difference(PAUSED, links.map(|one| Object::of("parameter", one)));
     let sessions = queues.filter(|one| is_mqtt_session(text(one, "name")));
     report.difference(MQTT_SESSIONS, sessions.map(|one| Object::of("queue", one)));
     let temporary = source.section("queues").iter();

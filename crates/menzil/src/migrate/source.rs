@@ -48,6 +48,7 @@ impl Source {
         };
         source.add_internal_exchanges();
         source.remove_mqtt_sessions();
+        source.pause_links();
         Ok(source)
     }
 
@@ -74,6 +75,16 @@ impl Source {
         let missing: Vec<Value> = self.exchanges.iter().filter(is_missing).cloned().collect();
         if let Some(Value::Array(exchanges)) = self.definitions.get_mut("exchanges") {
             exchanges.extend(missing);
+        }
+    }
+
+    /// The source still runs them, and a second copy would take its messages.
+    fn pause_links(&mut self) {
+        if let Some(Value::Array(parameters)) = self.definitions.get_mut("parameters") {
+            let links = parameters.iter_mut().filter(|one| is_link(one));
+            for link in links.filter_map(Value::as_object_mut) {
+                link.insert("paused".to_owned(), true.into());
+            }
         }
     }
 
@@ -200,4 +211,9 @@ fn explained(error: &menzil_ctl::Error) -> String {
         Some(_) | None => (&*message, ""),
     };
     format!("--from: {why}{fix}")
+}
+
+/// Whether a parameter is a shovel or a federation upstream.
+pub(super) fn is_link(parameter: &Value) -> bool {
+    ["shovel", "federation-upstream"].contains(&text(parameter, "component"))
 }

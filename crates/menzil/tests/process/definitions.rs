@@ -13,7 +13,7 @@ const FILE: &str = r##"{
   "parameters": [
     {"vhost": "/", "component": "operator_policy", "name": "cap",
      "value": {"pattern": "^jobs", "apply-to": "queues", "priority": 0, "definition": {"max-length": 2}}},
-    {"vhost": "/", "component": "federation-upstream", "name": "up", "value": {"uri": "amqp://"}}
+    {"vhost": "/", "component": "sharding", "name": "up", "value": {"shards": 2}}
   ],
   "policies": [
     {"vhost": "/", "name": "short", "pattern": "^jobs", "apply-to": "queues", "priority": 1,
@@ -84,7 +84,7 @@ fn a_file_is_imported_at_the_start_and_the_same_again_changes_nothing() {
         text(&again.stdout),
         "\
 0 new, 8 kept
-ignored: parameters of federation-upstream (1): federation is not supported; kept for exports
+ignored: parameters of sharding (1): unknown component; kept for exports
 ignored: odd (2): unknown section
 ignored: queues (1): names that start with amq. are reserved
 ignored: bindings (1): bindings of the default exchange are implicit
@@ -101,7 +101,7 @@ ignored: bindings (1): their queues are ignored
     assert_eq!(objects(path), [8, 1, 2, 2]);
     let (_, log) = server.stop();
     assert!(log.contains("ignored entries in definitions"), "{log}");
-    assert!(log.contains("federation is not supported"), "{log}");
+    assert!(log.contains("unknown component"), "{log}");
 }
 
 /// An export of a virtual host whose queues are quorum queues unless they say something else.

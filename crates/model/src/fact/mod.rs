@@ -70,10 +70,12 @@ pub enum ExchangeKind {
     RecentHistory = 9,
     /// As another kind, when the time has come that the message asks for.
     Delayed = 10,
+    /// Every binding, unless the message has made its last federation hop.
+    FederationUpstream = 11,
 }
 
 impl ExchangeKind {
-    /// Every kind.
+    /// Every kind except [`Self::FederationUpstream`], which only federation links declare.
     pub const ALL: [Self; 10] = [
         Self::Direct,
         Self::Fanout,
@@ -100,6 +102,7 @@ impl ExchangeKind {
             b"x-local-random" => Self::LocalRandom,
             b"x-recent-history" => Self::RecentHistory,
             b"x-delayed-message" => Self::Delayed,
+            b"x-federation-upstream" => Self::FederationUpstream,
             _ => return None,
         })
     }
@@ -117,11 +120,13 @@ impl ExchangeKind {
             Self::LocalRandom => "x-local-random",
             Self::RecentHistory => "x-recent-history",
             Self::Delayed => "x-delayed-message",
+            Self::FederationUpstream => "x-federation-upstream",
         }
     }
 
     fn from_byte(byte: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| *kind as u8 == byte)
+        let mut all = Self::ALL.into_iter().chain([Self::FederationUpstream]);
+        all.find(|kind| *kind as u8 == byte)
     }
 }
 

@@ -90,6 +90,21 @@ pub(super) fn tell(node: &Node, by: &Name, before: &Catalog, changed: &Catalog) 
             &[("vhost", vhost), ("component", component), ("name", name)],
         );
     }
+    for (key @ [vhost, component, name], state) in changed.links.changes() {
+        let was_paused = before.parameters.get(key.each_ref()).map(|_| {
+            let old = before.links.get(key.each_ref());
+            old.is_none_or(|old| old.is_paused)
+        });
+        let event = match (was_paused, state.map(|state| state.is_paused)) {
+            (Some(false), Some(true)) => "link.paused",
+            (Some(true), Some(false)) => "link.resumed",
+            _ => continue,
+        };
+        tell(
+            event,
+            &[("vhost", vhost), ("component", component), ("name", name)],
+        );
+    }
     for ([vhost, name], rule) in changed.ingest_rules.changes() {
         let event = rule.map_or("ingest.rule.cleared", |_| "ingest.rule.set");
         tell(event, &[("vhost", vhost), ("name", name)]);

@@ -157,6 +157,7 @@ pub(crate) fn take_effect(node: &Node, changed: &Catalog) {
     publish(node, changed);
     publish_ingest_rules(node, changed);
     crate::sessions::review::after_change(node, changed);
+    node.catalog_changed.notify_one();
 }
 
 fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {

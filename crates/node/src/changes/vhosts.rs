@@ -119,6 +119,7 @@ impl Draft<'_> {
     fn forget_vhost(&mut self, name: &Name) {
         self.catalog.vhosts.remove([name]);
         self.catalog.parameters.remove_under(name.as_bytes());
+        self.catalog.links.remove_under(name.as_bytes());
         self.catalog.ingest_rules.remove_under(name.as_bytes());
         self.catalog
             .permissions

@@ -65,6 +65,10 @@ pub(crate) struct Parameter {
     component: String,
     name: String,
     value: Value,
+    /// True for a shovel or a federation upstream that is paused.
+    paused: Option<bool>,
+    /// The user whose permissions the local ends of a link have.
+    created_by: Option<String>,
 }
 
 /// A definitions file in RabbitMQ's format, for the whole node or for one virtual host.

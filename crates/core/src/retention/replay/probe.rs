@@ -21,7 +21,9 @@ pub(crate) struct Probe {
 /// Whether every message matches every binding of an exchange of that kind.
 fn takes_all(kind: ExchangeKind) -> bool {
     match kind {
-        ExchangeKind::Fanout | ExchangeKind::RecentHistory => true,
+        ExchangeKind::Fanout | ExchangeKind::RecentHistory | ExchangeKind::FederationUpstream => {
+            true
+        }
         ExchangeKind::Direct
         | ExchangeKind::Delayed
         | ExchangeKind::Topic
@@ -45,6 +47,7 @@ fn is_shared(kind: ExchangeKind) -> bool {
         | ExchangeKind::Topic
         | ExchangeKind::Headers
         | ExchangeKind::Fanout
+        | ExchangeKind::FederationUpstream
         | ExchangeKind::RecentHistory => false,
     }
 }

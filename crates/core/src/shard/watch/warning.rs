@@ -5,7 +5,6 @@ use menzil_model::{Fact, Name, Table};
 use super::Shard;
 use crate::api::{Object, Warning};
 use crate::arguments::{Holder, misplaced};
-use crate::policy::inactive_key;
 
 impl Shard {
     /// The warnings since the last call.
@@ -22,13 +21,6 @@ impl Shard {
             } else if let Fact::ExchangeDeclared(exchange) = part {
                 let object = Object::Exchange(exchange.name.clone());
                 self.warn_of_arguments(Holder::Exchange, &exchange.arguments, &object);
-            } else if let Fact::PolicySet(policy) = part
-                && let Some(key) = inactive_key(policy)
-            {
-                let policy = policy.name.clone();
-                self.watch
-                    .warnings
-                    .add(Warning::InactivePolicyKey { policy, key });
             }
         }
     }

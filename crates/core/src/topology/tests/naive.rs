@@ -99,6 +99,7 @@ impl Naive {
             ExchangeKind::Headers => fits(&binding.arguments, headers),
             ExchangeKind::Fanout
             | ExchangeKind::RecentHistory
+            | ExchangeKind::FederationUpstream
             | ExchangeKind::ConsistentHash
             | ExchangeKind::ModulusHash
             | ExchangeKind::Random
@@ -125,6 +126,7 @@ impl Naive {
             | ExchangeKind::Topic
             | ExchangeKind::Headers
             | ExchangeKind::RecentHistory
+            | ExchangeKind::FederationUpstream
             | ExchangeKind::Random
             | ExchangeKind::LocalRandom => taking.iter().map(|b| b.destination).collect(),
         }

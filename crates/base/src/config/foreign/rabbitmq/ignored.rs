@@ -54,7 +54,7 @@ const IGNORED: &[(&[&str], &str)] = &[
      "streams are stored and replicated like queues"),
     (&["stomp.", "web_stomp."], "Menzil does not have STOMP"),
     (&["amqp1_0."], "AMQP 1.0 is built in, as in RabbitMQ 4"),
-    (&["shovel.", "federation.", "amqp_client.", "amqp10_client."], "shovels and federation are inactive in Menzil"),
+    (&["shovel.", "federation.", "amqp_client.", "amqp10_client."], "links are set up by their own definitions: see docs/guides/links.md"),
     (&["deprecated_features.", "queue_types.", "exchange_types."], "features cannot be turned on or off"),
     (&["erlang.", "hipe_compile", "background_gc_", "delegate_count", "sysmon_handler.",
        "default_worker_pool_size", "socket_writer.", "credentials_obfuscation.",

@@ -1,0 +1,44 @@
+//! Shovels and federation links that move no messages.
+
+use menzil_links::{Links, State};
+use menzil_model::text_of;
+
+use super::finding::{Finding, Kind};
+use super::report::{Audience, Report};
+use super::words::quoted;
+
+pub(super) fn examine(links: &Links, report: &mut Report) {
+    for link in links.list() {
+        let (key, status) = (&link.key, link.status());
+        let (name, upstream) = (
+            text_of(key.name.as_bytes()),
+            text_of(key.upstream.as_bytes()),
+        );
+        let (subject, command) = if key.kind.is_shovel() {
+            (format!("Shovel {}", quoted(&name)), "resume_shovel")
+        } else {
+            let (kind, name, upstream) = (key.kind.name(), quoted(&name), quoted(&upstream));
+            (
+                format!("The federation link of {kind} {name} from upstream {upstream}"),
+                "resume_federation_upstream",
+            )
+        };
+        let (kind, text, fix) = match (status.state, status.last_error, status.blocked) {
+            (State::Paused, ..) => (
+                Kind::LinkPaused,
+                format!("{subject} is paused."),
+                format!("Start it with `menzil ctl {command}`, or delete it."),
+            ),
+            (State::Failed, Some((why, _)), _) | (State::Running, _, Some(why)) => (
+                Kind::LinkFailing,
+                format!("{subject} moves no messages: {why}."),
+                "Correct its definition, or the broker that the error names. Its messages wait at the source.".to_owned(),
+            ),
+            (State::Starting | State::Running | State::Failed, ..) => continue,
+        };
+        report.add(
+            Audience::VirtualHost(key.vhost.clone()),
+            Finding::new(kind, &name, text, fix),
+        );
+    }
+}

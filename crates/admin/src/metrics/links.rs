@@ -1,0 +1,69 @@
+//! Metrics of shovels and federation links.
+
+use menzil_links::{Kind, Links, State, Status};
+
+use super::page::{Family, Labels, Page};
+
+pub(super) fn write(page: &mut Page<'_>, links: &Links) {
+    let mut links = links.list();
+    links.retain(|link| page.scope.has_host(&link.key.vhost));
+    if links.is_empty() {
+        return;
+    }
+    let all: Vec<_> = links
+        .iter()
+        .map(|link| (&link.key, link.status()))
+        .collect();
+    page.group(&["menzil_links"]);
+    for (name, kinds, states, help) in COUNTS {
+        page.family(name, help);
+        for (state, label) in STATES.iter().zip(states) {
+            let is_counted = |kind, own| kinds.contains(kind) && own == *state;
+            let count = all
+                .iter()
+                .filter(|(key, status)| is_counted(&key.kind, status.state))
+                .count();
+            page.sample(&Labels::of("status", label), count);
+        }
+    }
+    let labelled = all.into_iter().map(|(key, status)| {
+        let labels = Labels::of("vhost", &key.vhost)
+            .and("type", key.kind.name())
+            .and("name", &key.name);
+        (
+            labels.and("upstream", &key.upstream).and("id", key.id()),
+            status,
+        )
+    });
+    page.table(EACH, &labelled.collect::<Vec<_>>());
+}
+
+const STATES: [State; 4] = [
+    State::Starting,
+    State::Running,
+    State::Failed,
+    State::Paused,
+];
+const OF_SHOVEL: [&str; 4] = ["starting", "running", "terminated", "paused"];
+
+#[rustfmt::skip]
+const COUNTS: [(&str, &[Kind], [&str; 4], &str); 3] = [
+    ("rabbitmq_shovel_dynamic", &[Kind::DynamicShovel], OF_SHOVEL, "Dynamic shovels."),
+    ("rabbitmq_shovel_static", &[Kind::StaticShovel], OF_SHOVEL, "Shovels of the settings."),
+    ("rabbitmq_federation_links", &[Kind::Exchange, Kind::Queue], ["starting", "running", "error", "paused"],
+        "Federation links."),
+];
+
+#[rustfmt::skip]
+const EACH: &[Family<Status>] = &[
+    ("menzil_link_up", |link| (link.state == State::Running).into(),
+        "1 if the link is running."),
+    ("menzil_link_forwarded_total", |link| link.forwarded,
+        "Messages that the link's destination has confirmed."),
+    ("menzil_link_lag_messages", |link| link.lag().unwrap_or(link.pending),
+        "Messages that wait in the link and, if it is connected, in its source queue."),
+    ("menzil_link_errors_total", |link| link.errors,
+        "Failures of the link, including failed attempts to connect."),
+    ("menzil_link_last_error_timestamp_seconds", |link| link.last_error.as_ref().map_or(0, |(_, ms)| ms / 1000),
+        "When the link last failed, or 0."),
+];

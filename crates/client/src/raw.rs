@@ -1,0 +1,203 @@
+//! A single channel that neither reconnects nor decodes properties, for programs that forward
+//! messages between brokers.
+
+use bytes::{Bytes, BytesMut};
+use menzil_amqp_codec::methods::BasicPublish;
+pub use menzil_amqp_codec::methods::{self, Method};
+
+use crate::address::Address;
+use crate::connection::{Connection, Incoming, Socket, connect};
+use crate::{ConnectOptions, Error};
+
+/// A connection with one channel. Queue output with [`Channel::send`] and [`Channel::publish`],
+/// await [`Channel::transfer`], and then take all that [`Channel::receive`] has.
+pub struct Channel {
+    connection: Connection,
+    method: Vec<u8>,
+}
+
+/// What a broker has sent.
+pub enum Received {
+    /// `basic.ack` or `basic.nack`.
+    Confirm {
+        /// The channel's count of publishes.
+        sequence: u64,
+        /// It includes all earlier ones.
+        multiple: bool,
+        /// False for `basic.nack`.
+        is_ack: bool,
+    },
+    /// `basic.deliver` or `basic.return`.
+    Message {
+        /// For [`decode`].
+        method: Bytes,
+        /// The property flags and list, unchecked.
+        properties: Bytes,
+        /// The body.
+        body: Bytes,
+    },
+    /// Any other method, for [`decode`].
+    Other(Bytes),
+}
+
+/// Decodes the payload of a method frame.
+pub fn decode(method: &[u8]) -> Result<Method<'_>, Error> {
+    Incoming::method(method)
+}
+
+fn first_address(options: &ConnectOptions) -> Result<&Address, Error> {
+    (options.addresses.first()).ok_or_else(|| Error::invalid("there is no URL"))
+}
+
+impl Channel {
+    /// Connects once, to the first broker of the options. Receiving a message with a body over
+    /// `body_bytes_max` is an error.
+    pub async fn open(options: &ConnectOptions, body_bytes_max: usize) -> Result<Self, Error> {
+        let mut connection = Connection::open(first_address(options)?, options).await?;
+        connection.body_bytes_max = body_bytes_max;
+        connection.open_channel(&options.topology, &[]).await?;
+        let method = Vec::new();
+        Ok(Self { connection, method })
+    }
+
+    /// Opens a channel in place of one that the broker has closed.
+    pub async fn reopen(&mut self) -> Result<(), Error> {
+        self.connection.open_channel(&[], &[]).await
+    }
+
+    /// The broker's `cluster_name`.
+    pub fn cluster_name(&self) -> Option<&[u8]> {
+        self.connection.cluster_name.as_deref()
+    }
+
+    /// The broker's reason, while it blocks publishers.
+    pub fn blocked(&self) -> Option<&str> {
+        self.connection.blocked.as_deref()
+    }
+
+    /// Sends a request while no delivery or confirm can arrive, and returns the reply.
+    pub async fn call(&mut self, request: &Method<'_>) -> Result<Bytes, Error> {
+        self.connection.call(request).await
+    }
+
+    /// Queues a method.
+    pub fn send(&mut self, method: &Method<'_>) {
+        self.connection.send(method);
+    }
+
+    /// Queues a message with encoded properties.
+    pub fn publish(
+        &mut self,
+        publish: BasicPublish<'_>,
+        properties: &[u8],
+        body: &[u8],
+    ) -> Result<(), Error> {
+        if properties.len() > self.connection.properties_bytes_max() {
+            return Err(Error::invalid(
+                "the properties of a message do not fit into a frame: raise the broker's frame_max",
+            ));
+        }
+        self.method.clear();
+        Method::BasicPublish(publish).write(&mut self.method);
+        (self.connection).send_content(&self.method, properties, body);
+        Ok(())
+    }
+
+    /// Whether enough is queued for one write.
+    pub fn is_full(&self) -> bool {
+        self.connection.is_full()
+    }
+
+    /// Writes, reads and sends heartbeats until something was read or all output is written. It is
+    /// cancel safe.
+    pub async fn transfer(&mut self) -> Result<(), Error> {
+        self.connection.transfer().await
+    }
+
+    /// Writes and sends heartbeats without reading, until that fails. It is cancel safe.
+    pub async fn hold(&mut self) -> Error {
+        self.connection.hold().await
+    }
+
+    /// The next complete item of the input.
+    pub fn receive(&mut self) -> Result<Option<Received>, Error> {
+        Ok(self
+            .connection
+            .receive_raw()?
+            .map(|incoming| match incoming {
+                Incoming::Confirm {
+                    sequence,
+                    multiple,
+                    is_ack,
+                } => Received::Confirm {
+                    sequence,
+                    multiple,
+                    is_ack,
+                },
+                Incoming::Message(method, content) => Received::Message {
+                    method,
+                    properties: content.properties,
+                    body: content.body.into(),
+                },
+                Incoming::Other(method) => Received::Other(method),
+            }))
+    }
+
+    /// Writes what is queued, and closes the connection. `Ok` means that the broker has read it all.
+    pub async fn close(self) -> Result<(), Error> {
+        self.connection.close().await
+    }
+}
+
+/// The buffered socket below a [`Channel`], for another version of AMQP.
+pub struct Transport {
+    socket: Socket,
+    address: Address,
+}
+
+impl Transport {
+    /// Connects to the first broker of the options, without a time limit.
+    pub async fn open(options: &ConnectOptions) -> Result<Self, Error> {
+        let address = first_address(options)?.clone();
+        let socket = connect(&address, options).await?;
+        Ok(Self { socket, address })
+    }
+
+    /// The host, user and password of the URL.
+    pub fn login(&self) -> [&str; 3] {
+        let address = &self.address;
+        [&address.host, &address.user, &address.password]
+    }
+
+    /// What has been read.
+    pub fn input(&mut self) -> &mut BytesMut {
+        &mut self.socket.input
+    }
+
+    /// What is to be written.
+    pub fn output(&mut self) -> &mut Vec<u8> {
+        &mut self.socket.output
+    }
+
+    /// Sends the frame twice within `seconds`, and fails if the broker is silent for twice
+    /// `peer_seconds`.
+    pub fn start_heartbeats(&mut self, seconds: u16, peer_seconds: u16, frame: &'static [u8]) {
+        self.socket.start_heartbeats(seconds, frame);
+        self.socket.silent_ticks_max *= u32::from(peer_seconds.div_ceil(seconds.max(1)));
+    }
+
+    /// As [`Channel::is_full`].
+    pub fn is_full(&self) -> bool {
+        self.socket.is_full()
+    }
+
+    /// As [`Channel::transfer`].
+    pub async fn transfer(&mut self) -> Result<(), Error> {
+        self.socket.transfer().await
+    }
+
+    /// As [`Channel::hold`].
+    pub async fn hold(&mut self) -> Error {
+        self.socket.hold().await
+    }
+}

@@ -1,0 +1,45 @@
+//! The hop limit and loop detection of exchange federation, with RabbitMQ's headers.
+
+use menzil_model::table::Fields;
+use menzil_model::{Properties, Table, Value};
+
+/// The header that lists the upstreams of a message, the latest first.
+pub const RECEIVED_FROM: &str = "x-received-from";
+pub(super) const MAX_HOPS: &str = "x-max-hops";
+
+/// Whether a message may make another hop, to that cluster and virtual host.
+pub fn may_hop(properties: &Properties<'_>, hops_max: i128, to: [&[u8]; 2]) -> bool {
+    let mut headers = properties.header_fields();
+    let Some((_, Value::Array(hops))) = headers.find(|(name, _)| *name == RECEIVED_FROM.as_bytes())
+    else {
+        return true;
+    };
+    (hops.count() as i128) < hops_max && !has_visited(hops, to)
+}
+
+/// Whether an entry of `x-received-from` or `x-bound-from` names that cluster and virtual host.
+pub fn has_visited<'a>(mut hops: impl Iterator<Item = Value<'a>>, place: [&[u8]; 2]) -> bool {
+    let [cluster, vhost] = place;
+    hops.any(|hop| {
+        matches!(hop, Value::Table(hop)
+            if text(hop, b"cluster-name") == Some(cluster) && text(hop, b"vhost") == Some(vhost))
+    })
+}
+
+/// Whether an exchange of the type `x-federation-upstream` with these arguments routes the message.
+#[cold]
+pub(super) fn forwards(arguments: &Table, properties: &Properties<'_>) -> bool {
+    let hops_max = arguments.find(MAX_HOPS.as_bytes());
+    let hops_max = hops_max.and_then(|value| value.as_integer());
+    let to = [&b"x-downstream-name"[..], b"x-downstream-vhost"];
+    let to = to.map(|name| text(arguments.fields(), name).unwrap_or_default());
+    may_hop(properties, hops_max.unwrap_or(1), to)
+}
+
+fn text<'a>(mut fields: Fields<'a>, name: &[u8]) -> Option<&'a [u8]> {
+    if let Some((_, Value::LongString(text))) = fields.find(|(own, _)| *own == name) {
+        Some(text)
+    } else {
+        None
+    }
+}

@@ -1,0 +1,104 @@
+//! Shovels and federation links. `set_parameter` defines them.
+
+use clap::Subcommand;
+use serde_json::json;
+
+use super::Context;
+use super::streams::table;
+use crate::error::{Error, Exit, Found as _};
+use crate::output::{field, items, text};
+
+const SHOVEL: &str = "shovel";
+const UPSTREAM: &str = "federation-upstream";
+
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(crate) enum Verb {
+    /// Show the state of all shovels, or of those in the virtual host of -p
+    ShovelStatus,
+    /// Pause a dynamic shovel until it is resumed
+    PauseShovel { name: String },
+    /// Resume a paused shovel
+    ResumeShovel { name: String },
+    /// Make a shovel reconnect now
+    RestartShovel { name: String },
+    /// Delete a dynamic shovel
+    DeleteShovel { name: String },
+    /// Show the state of all federation links, or of those in the virtual host of -p
+    FederationStatus {
+        /// Only links that are not running
+        #[arg(long = "only-down")]
+        only_down: bool,
+    },
+    /// Pause the links of a federation upstream until it is resumed
+    PauseFederationUpstream { name: String },
+    /// Resume the links of a paused federation upstream
+    ResumeFederationUpstream { name: String },
+    /// Make a federation link reconnect now
+    RestartFederationLink {
+        /// Its id, from the status of the links
+        id: String,
+    },
+}
+
+impl Verb {
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        let (client, vhost) = (&context.client, context.vhost());
+        let list = |route| {
+            client.get(
+                &[route]
+                    .into_iter()
+                    .chain(context.vhost.as_deref())
+                    .collect::<Vec<_>>(),
+            )
+        };
+        let change = |action: &str, kind, name: &str, request: &dyn Fn() -> Result<(), Error>| {
+            let named = context.named(kind, name);
+            context.output.banner(&format!("{action} {named}"));
+            request().or_missing(Exit::Unavailable, &named)
+        };
+        let put = |action, component, name: &str, verb| {
+            change(action, component, name, &|| {
+                client.put(&["parameters", component, vhost, name, verb], &json!({}))
+            })
+        };
+        match self {
+            Self::ShovelStatus => {
+                context.output.banner("Listing shovels");
+                let columns =
+                    "vhost name type state src_uri dest_uri forwarded rate lag blocked reason";
+                table(context, columns, items(&list("shovels")?))
+            }
+            Self::FederationStatus { only_down } => {
+                context.output.banner("Listing federation links");
+                let mut links = items(&list("federation-links")?).to_vec();
+                links.retain(|link| !only_down || field(link, "status") != "running");
+                let columns =
+                    "id vhost exchange queue upstream status uri forwarded rate lag blocked error";
+                table(context, columns, &links)
+            }
+            Self::PauseShovel { name } => put("Pausing", SHOVEL, &name, "pause"),
+            Self::ResumeShovel { name } => put("Resuming", SHOVEL, &name, "resume"),
+            Self::PauseFederationUpstream { name } => put("Pausing", UPSTREAM, &name, "pause"),
+            Self::ResumeFederationUpstream { name } => put("Resuming", UPSTREAM, &name, "resume"),
+            Self::RestartShovel { name } => change("Restarting", SHOVEL, &name, &|| {
+                client.delete(&["shovels", "vhost", vhost, &name, "restart"])
+            }),
+            Self::DeleteShovel { name } => change("Deleting", SHOVEL, &name, &|| {
+                client.delete(&["shovels", "vhost", vhost, &name])
+            }),
+            Self::RestartFederationLink { id } => {
+                let links = list("federation-links")?;
+                let link = items(&links).iter().find(|link| *field(link, "id") == id);
+                let link = link.ok_or_else(|| {
+                    Exit::Unavailable.because(format!("there is no federation link {id:?}"))
+                })?;
+                let [vhost, node] = ["vhost", "node"].map(|key| text(field(link, key)));
+                context
+                    .output
+                    .banner(&format!("Restarting federation link {id}"));
+                client.delete(&["federation-links", "vhost", &vhost, &id, &node, "restart"])
+            }
+        }
+    }
+}

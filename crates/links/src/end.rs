@@ -1,0 +1,224 @@
+//! One end of a link: a channel on this node or on another broker. All speak in the requests of
+//! AMQP 0-9-1.
+
+mod amqp091;
+mod amqp10;
+mod local;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_core::{Publish, Request};
+use menzil_model::Name;
+use menzil_node::driver::Node;
+
+use crate::spec::Queue;
+use crate::uri::{Protocol, Uri};
+
+/// The limit for connecting, and for closing.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) enum End {
+    Local(Box<local::Local>),
+    Amqp091(Box<amqp091::Remote>),
+    Amqp10(Box<amqp10::Remote>),
+}
+
+/// Who opens an end.
+#[derive(Clone)]
+pub(crate) struct Opener {
+    pub(crate) node: Arc<Node>,
+    /// See [`menzil_node::catalog::link::LinkState::creator`].
+    pub(crate) creator: Option<Name>,
+    /// The name of remote connections.
+    pub(crate) title: String,
+}
+
+pub(crate) enum Event {
+    Delivery {
+        tag: u64,
+        is_redelivered: bool,
+        message: Publish,
+    },
+    Confirm {
+        sequence: u64,
+        multiple: bool,
+        is_accepted: bool,
+    },
+    Returned(Publish),
+    /// The consumer has started.
+    Consuming,
+    /// The ready messages of a queue that was declared.
+    Length(u32),
+}
+
+/// Why an end failed. After one, the end is of no further use.
+#[derive(Debug)]
+pub(crate) struct Fault {
+    pub(crate) text: String,
+    /// The reply code.
+    pub(crate) code: Option<u16>,
+}
+
+pub(crate) const NOT_FOUND: u16 = 404;
+const CANCELLED: &str =
+    "the broker cancelled the consumer, for example because its queue was deleted";
+
+impl From<String> for Fault {
+    fn from(text: String) -> Self {
+        Self { text, code: None }
+    }
+}
+
+impl From<&str> for Fault {
+    fn from(text: &str) -> Self {
+        text.to_owned().into()
+    }
+}
+
+impl From<menzil_client::Error> for Fault {
+    fn from(error: menzil_client::Error) -> Self {
+        Self {
+            text: error.text,
+            code: error.reply_code,
+        }
+    }
+}
+
+impl End {
+    pub(crate) async fn open(uri: &Uri, opener: &Opener) -> Result<Self, Fault> {
+        let open = Box::pin(async {
+            Ok(match uri.protocol {
+                Protocol::Local => Self::Local(Box::new(local::Local::open(uri, opener).await?)),
+                Protocol::Amqp091 => {
+                    Self::Amqp091(Box::new(amqp091::Remote::open(uri, opener).await?))
+                }
+                Protocol::Amqp10 => {
+                    Self::Amqp10(Box::new(amqp10::Remote::open(uri, opener).await?))
+                }
+            })
+        });
+        let opened = tokio::time::timeout(OPEN_TIMEOUT, open).await;
+        opened.unwrap_or_else(|_| Err(format!("no answer within {OPEN_TIMEOUT:?}").into()))
+    }
+
+    pub(crate) fn cluster_name(&self) -> Option<Name> {
+        match self {
+            Self::Local(end) => Some(end.cluster_name()),
+            Self::Amqp091(end) => end.channel.cluster_name().map(Name::cut),
+            Self::Amqp10(_) => None,
+        }
+    }
+
+    /// Makes a request before any message flows. Returns the message count of a queue's reply.
+    pub(crate) async fn call(&mut self, request: Request) -> Result<u32, Fault> {
+        match self {
+            Self::Local(end) => end.call(request).await,
+            Self::Amqp091(end) => end.call(&request).await,
+            Self::Amqp10(end) => {
+                end.send(&request);
+                Ok(0)
+            }
+        }
+    }
+
+    /// As [`End::call`]; `None` if the broker refuses with that code.
+    pub(crate) async fn try_call(
+        &mut self,
+        request: Request,
+        code: u16,
+    ) -> Result<Option<u32>, Fault> {
+        match self.call(request).await {
+            Err(fault) if fault.code == Some(code) => {}
+            result => return result.map(Some),
+        }
+        match self {
+            Self::Local(end) => end.reopen().await?,
+            Self::Amqp091(end) => end.channel.reopen().await?,
+            Self::Amqp10(_) => {}
+        }
+        Ok(None)
+    }
+
+    /// Declares the queue unless it exists, and returns its length.
+    pub(crate) async fn ensure(&mut self, queue: &Queue) -> Result<u32, Fault> {
+        let declare = |passive| Request::QueueDeclare(queue.declare(passive));
+        match self.try_call(declare(true), NOT_FOUND).await? {
+            Some(length) => Ok(length),
+            None => self.call(declare(queue.is_predeclared)).await,
+        }
+    }
+
+    /// Makes a request without waiting for its reply.
+    pub(crate) async fn send(&mut self, request: Request) -> Result<(), Fault> {
+        match self {
+            Self::Local(end) => end.client.send(request).await?,
+            Self::Amqp091(end) => end.send(&request)?,
+            Self::Amqp10(end) => end.send(&request),
+        }
+        Ok(())
+    }
+
+    /// Prepares for publishing with confirms. Only AMQP 1.0 needs the address.
+    pub(crate) async fn start_publishing(&mut self, address: Option<&Name>) -> Result<(), Fault> {
+        match self {
+            Self::Local(_) => Ok(()),
+            Self::Amqp091(end) => end
+                .call(&Request::ConfirmSelect { nowait: false })
+                .await
+                .map(drop),
+            Self::Amqp10(end) => Box::pin(end.attach_sender(address)).await,
+        }
+    }
+
+    /// How many messages may be published now, or why the broker blocks publishers.
+    pub(crate) fn room(&self) -> Result<usize, &str> {
+        match self {
+            Self::Local(end) => Ok(end.client.room()?.try_into().unwrap_or(usize::MAX)),
+            Self::Amqp091(end) => match end.channel.blocked() {
+                Some(why) => Err(why),
+                None => Ok(if end.channel.is_full() { 0 } else { usize::MAX }),
+            },
+            Self::Amqp10(end) => Ok(end.room()),
+        }
+    }
+
+    pub(crate) async fn publish(&mut self, messages: Vec<Publish>) -> Result<(), Fault> {
+        match self {
+            Self::Local(end) => end.publish(messages).await,
+            Self::Amqp091(end) => messages.iter().try_for_each(|one| end.publish(one)),
+            Self::Amqp10(end) => messages.iter().try_for_each(|one| end.publish(one)),
+        }
+    }
+
+    /// Waits for progress, and appends what has happened, also before a fault. Without `reads` it
+    /// only keeps the connection alive. It is cancel safe.
+    pub(crate) async fn events(
+        &mut self,
+        events: &mut Vec<Event>,
+        reads: bool,
+    ) -> Result<(), Fault> {
+        match self {
+            Self::Local(end) if reads => end.events(events).await,
+            Self::Local(_) => std::future::pending().await,
+            Self::Amqp091(end) if reads => end.events(events).await,
+            Self::Amqp091(end) => Err(end.channel.hold().await.into()),
+            Self::Amqp10(end) if reads => end.events(events).await,
+            Self::Amqp10(end) => Err(end.transport.hold().await.into()),
+        }
+    }
+
+    /// `Ok` means that the broker has read all that was sent.
+    pub(crate) async fn close(self) -> Result<(), Fault> {
+        let close = Box::pin(async {
+            match self {
+                Self::Local(_) => Ok(()),
+                Self::Amqp091(end) => end.close().await,
+                Self::Amqp10(end) => end.close().await,
+            }
+        });
+        let closed = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
+        closed.unwrap_or_else(|_| Err("the broker did not answer the close".into()))
+    }
+}

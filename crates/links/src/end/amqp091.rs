@@ -1,0 +1,252 @@
+//! An end on another broker, over AMQP 0-9-1.
+
+use bytes::Bytes;
+use menzil_client::raw::{self, Channel, Method, Received, methods as m};
+use menzil_core::{Publish, Request};
+use menzil_model::{Name, Properties};
+
+use super::{CANCELLED, Event, Fault, Opener};
+use crate::uri::Uri;
+
+pub(crate) struct Remote {
+    pub(super) channel: Channel,
+}
+
+impl Remote {
+    pub(super) async fn open(uri: &Uri, opener: &Opener) -> Result<Self, Fault> {
+        let mut options = uri.options()?;
+        options.name = Some(opener.title.clone());
+        let bytes_max = opener.node.settings.message_bytes_max.0;
+        let channel = Channel::open(&options, bytes_max.try_into().unwrap_or(usize::MAX)).await?;
+        Ok(Self { channel })
+    }
+
+    pub(super) async fn call(&mut self, request: &Request) -> Result<u32, Fault> {
+        let reply = self.channel.call(&method(request)?).await?;
+        Ok(match raw::decode(&reply)? {
+            Method::QueueDeclareOk(reply) => reply.message_count,
+            Method::QueueDeleteOk(reply) => reply.message_count,
+            _ => 0,
+        })
+    }
+
+    pub(super) fn send(&mut self, request: &Request) -> Result<(), Fault> {
+        self.channel.send(&method(request)?);
+        Ok(())
+    }
+
+    pub(super) fn publish(&mut self, message: &Publish) -> Result<(), Fault> {
+        let method = m::BasicPublish {
+            ticket: 0,
+            exchange: message.exchange.as_bytes(),
+            routing_key: message.routing_key.as_bytes(),
+            mandatory: message.mandatory,
+            immediate: false,
+        };
+        let (_, properties) = Properties::split(&message.properties);
+        match message.body.as_slice() {
+            [whole] => self.channel.publish(method, properties, whole)?,
+            parts => self.channel.publish(method, properties, &parts.concat())?,
+        }
+        Ok(())
+    }
+
+    pub(super) async fn events(&mut self, events: &mut Vec<Event>) -> Result<(), Fault> {
+        // A reply may have left input behind.
+        self.take(events)?;
+        if events.is_empty() {
+            self.channel.transfer().await?;
+        }
+        self.take(events)
+    }
+
+    fn take(&mut self, events: &mut Vec<Event>) -> Result<(), Fault> {
+        while let Some(received) = self.channel.receive()? {
+            events.push(match received {
+                Received::Confirm {
+                    sequence,
+                    multiple,
+                    is_ack,
+                } => Event::Confirm {
+                    sequence,
+                    multiple,
+                    is_accepted: is_ack,
+                },
+                Received::Message {
+                    method,
+                    properties,
+                    body,
+                } => message(&method, properties, body)?,
+                Received::Other(method) => match raw::decode(&method)? {
+                    Method::BasicConsumeOk(_) => Event::Consuming,
+                    Method::QueueDeclareOk(reply) => Event::Length(reply.message_count),
+                    Method::BasicCancel(_) => return Err(CANCELLED.into()),
+                    _ => continue,
+                },
+            });
+        }
+        Ok(())
+    }
+
+    /// RabbitMQ handles a channel's methods in order, but may close the connection before them.
+    pub(super) async fn close(mut self) -> Result<(), Fault> {
+        let close = m::ChannelClose {
+            reply_code: 200,
+            reply_text: b"OK",
+            class_id: 0,
+            method_id: 0,
+        };
+        self.channel.send(&Method::ChannelClose(close));
+        loop {
+            match self.channel.receive()? {
+                Some(Received::Other(reply))
+                    if matches!(raw::decode(&reply)?, Method::ChannelCloseOk(_)) =>
+                {
+                    return Ok(self.channel.close().await?);
+                }
+                Some(_) => {}
+                None => self.channel.transfer().await?,
+            }
+        }
+    }
+}
+
+fn message(method: &[u8], properties: Bytes, body: Bytes) -> Result<Event, Fault> {
+    if let Err(error) = Properties::parse(&properties) {
+        return Err(format!("the properties of a message are malformed: {error:?}").into());
+    }
+    let message = |exchange, key| Publish {
+        exchange: Name::cut(exchange),
+        routing_key: Name::cut(key),
+        mandatory: false,
+        properties,
+        body: if body.is_empty() {
+            Vec::new()
+        } else {
+            vec![body]
+        },
+    };
+    match raw::decode(method)? {
+        Method::BasicDeliver(one) => Ok(Event::Delivery {
+            tag: one.delivery_tag,
+            is_redelivered: one.redelivered,
+            message: message(one.exchange, one.routing_key),
+        }),
+        Method::BasicReturn(one) => Ok(Event::Returned(message(one.exchange, one.routing_key))),
+        other => Err(format!("{} has no content", other.id()).into()),
+    }
+}
+
+/// The requests that links make. All expect a reply.
+fn method(request: &Request) -> Result<Method<'_>, Fault> {
+    let (ticket, nowait) = (0, false);
+    macro_rules! binding {
+        ($method:ident, $bind:ident) => {
+            Method::$method(m::$method {
+                ticket,
+                destination: $bind.destination.as_bytes(),
+                source: $bind.source.as_bytes(),
+                routing_key: $bind.routing_key.as_bytes(),
+                nowait,
+                arguments: $bind.arguments.as_bytes(),
+            })
+        };
+    }
+    Ok(match request {
+        Request::ExchangeDeclare(one) => Method::ExchangeDeclare(m::ExchangeDeclare {
+            ticket,
+            exchange: one.exchange.as_bytes(),
+            kind: one.kind.as_bytes(),
+            passive: one.passive,
+            durable: one.durable,
+            auto_delete: one.auto_delete,
+            internal: one.internal,
+            nowait,
+            arguments: one.arguments.as_bytes(),
+        }),
+        Request::ExchangeDelete {
+            exchange,
+            if_unused,
+            ..
+        } => Method::ExchangeDelete(m::ExchangeDelete {
+            ticket,
+            exchange: exchange.as_bytes(),
+            if_unused: *if_unused,
+            nowait,
+        }),
+        Request::ExchangeBind(bind) => binding!(ExchangeBind, bind),
+        Request::ExchangeUnbind(bind) => binding!(ExchangeUnbind, bind),
+        Request::QueueDeclare(one) => Method::QueueDeclare(m::QueueDeclare {
+            ticket,
+            queue: one.queue.as_bytes(),
+            passive: one.passive,
+            durable: one.durable,
+            exclusive: one.exclusive,
+            auto_delete: one.auto_delete,
+            nowait,
+            arguments: one.arguments.as_bytes(),
+        }),
+        Request::QueueBind(one) => Method::QueueBind(m::QueueBind {
+            ticket,
+            queue: one.queue.as_bytes(),
+            exchange: one.exchange.as_bytes(),
+            routing_key: one.routing_key.as_bytes(),
+            nowait,
+            arguments: one.arguments.as_bytes(),
+        }),
+        Request::QueueDelete {
+            queue,
+            if_unused,
+            if_empty,
+            ..
+        } => Method::QueueDelete(m::QueueDelete {
+            ticket,
+            queue: queue.as_bytes(),
+            if_unused: *if_unused,
+            if_empty: *if_empty,
+            nowait,
+        }),
+        &Request::Qos {
+            prefetch_size,
+            prefetch_count,
+            global,
+        } => Method::BasicQos(m::BasicQos {
+            prefetch_size,
+            prefetch_count,
+            global,
+        }),
+        Request::Consume(one) => Method::BasicConsume(m::BasicConsume {
+            ticket,
+            queue: one.queue.as_bytes(),
+            consumer_tag: one.consumer_tag.as_bytes(),
+            no_local: one.no_local,
+            no_ack: one.no_ack,
+            exclusive: one.exclusive,
+            nowait,
+            arguments: one.arguments.as_bytes(),
+        }),
+        Request::Cancel { consumer_tag, .. } => Method::BasicCancel(m::BasicCancel {
+            consumer_tag: consumer_tag.as_bytes(),
+            nowait,
+        }),
+        &Request::Ack {
+            delivery_tag,
+            multiple,
+        } => Method::BasicAck(m::BasicAck {
+            delivery_tag: delivery_tag.0,
+            multiple,
+        }),
+        &Request::Reject {
+            delivery_tag,
+            multiple,
+            requeue,
+            ..
+        } => Method::BasicNack(m::BasicNack {
+            delivery_tag: delivery_tag.0,
+            multiple,
+            requeue,
+        }),
+        Request::ConfirmSelect { .. } => Method::ConfirmSelect(m::ConfirmSelect { nowait }),
+        _ => return Err("links do not make this request".into()),
+    })
+}

@@ -1,0 +1,364 @@
+//! An end on another broker, over AMQP 1.0: one session with one link.
+//!
+//! Delivery tags and publish sequences count from 1, as in AMQP 0-9-1. Because the session has no
+//! other link, delivery ids are consecutive and follow from them.
+
+mod frames;
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use menzil_amqp1_codec::{Envelope, Items, Value, Wrapping, code, read_composite, to_basic};
+use menzil_client::raw::Transport;
+use menzil_core::{Publish, Request};
+use menzil_model::Name;
+
+use self::frames::{Frame, Performative, number};
+use super::local::publish_of;
+use super::{Event, Fault, Opener};
+use crate::uri::Uri;
+
+/// The session's windows. Credit limits deliveries instead.
+const WINDOW: u32 = i32::MAX as u32;
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
+/// What a transfer's frame needs besides the message.
+const TRANSFER_BYTES: usize = 64;
+/// What the sections of a message may have besides its body.
+const ENVELOPE_BYTES_MAX: usize = 1 << 20;
+
+pub(crate) struct Remote {
+    pub(super) transport: Transport,
+    frame_bytes_max: usize,
+    message_bytes_max: usize,
+    /// The session's transfer numbers, and the first that the peer's window excludes.
+    next_incoming: u32,
+    next_outgoing: u32,
+    outgoing_end: u32,
+    /// Transfers that wait for the peer's window.
+    backlog: VecDeque<Vec<u8>>,
+    /// Deliveries that were received or published.
+    count: u64,
+    role: Role,
+}
+
+enum Role {
+    /// With the first delivery count that the credit excludes.
+    Sender(u32),
+    Receiver(Receiver),
+}
+
+#[derive(Default)]
+struct Receiver {
+    prefetch: u32,
+    first_count: u32,
+    first_id: u32,
+    settled: u64,
+    /// The delivery that has not arrived in full.
+    partial: Option<Vec<u8>>,
+}
+
+/// Serial numbers wrap.
+#[expect(clippy::cast_possible_truncation, reason = "serial arithmetic")]
+fn serial(count: u64) -> u32 {
+    count as u32
+}
+
+/// How far `end` is ahead of `next`, or 0 if it is behind.
+fn ahead(end: u32, next: u32) -> u32 {
+    end.wrapping_sub(next).cast_signed().max(0).cast_unsigned()
+}
+
+impl Remote {
+    pub(super) async fn open(uri: &Uri, opener: &Opener) -> Result<Self, Fault> {
+        let mut transport = Transport::open(&uri.options()?).await?;
+        let frame_bytes_max = frames::handshake(&mut transport, uri, &opener.title).await?;
+        let window = Value::U32(WINDOW);
+        Performative::of(code::BEGIN, &[Value::Null, Value::U32(0), window, window])
+            .write(transport.output());
+        let begin = frames::expect(&mut transport, code::BEGIN).await?;
+        let [_, next_incoming, window] = begin.fields()?.0.fields();
+        let bytes_max = opener
+            .node
+            .settings
+            .message_bytes_max
+            .0
+            .try_into()
+            .unwrap_or(usize::MAX);
+        Ok(Self {
+            transport,
+            frame_bytes_max,
+            message_bytes_max: ENVELOPE_BYTES_MAX.saturating_add(bytes_max),
+            next_incoming: number(next_incoming).unwrap_or(0),
+            next_outgoing: 0,
+            outgoing_end: number(window).unwrap_or(0).min(WINDOW),
+            backlog: VecDeque::new(),
+            count: 0,
+            role: Role::Sender(0),
+        })
+    }
+
+    pub(super) async fn attach_sender(&mut self, address: Option<&Name>) -> Result<(), Fault> {
+        self.attach(false, address.map_or(b"", Name::as_bytes));
+        let attached = async {
+            let attach = frames::expect(&mut self.transport, code::ATTACH).await?;
+            let [.., target] = attach.fields()?.0.fields::<7>();
+            if target == Value::Null {
+                // The error follows in a detach.
+                frames::expect(&mut self.transport, code::ATTACH).await?;
+            }
+            Ok(())
+        };
+        let attached = tokio::time::timeout(ATTACH_TIMEOUT, attached).await;
+        attached.unwrap_or_else(|_| Err("the broker did not answer the attach".into()))
+    }
+
+    fn attach(&mut self, is_receiver: bool, address: &[u8]) {
+        let name = format!("shovel-{:016x}", fastrand::u64(..));
+        let terminus = |is_remote: bool| {
+            [if is_remote {
+                Value::String(address)
+            } else {
+                Value::Null
+            }]
+        };
+        let (unsettled, first) = (Value::U8(0), Value::U8(0));
+        let start = [
+            Value::string(&name),
+            Value::U32(0),
+            Value::Bool(is_receiver),
+            unsettled,
+            first,
+        ];
+        Performative::of(code::ATTACH, &start)
+            .list(code::SOURCE, &terminus(is_receiver))
+            .list(code::TARGET, &terminus(!is_receiver))
+            .values(&[Value::Null, Value::Bool(false), Value::U32(0)])
+            .write(self.transport.output());
+    }
+
+    pub(super) fn send(&mut self, request: &Request) {
+        match (request, &mut self.role) {
+            (Request::Qos { prefetch_count, .. }, role) => {
+                let prefetch = u32::from(*prefetch_count);
+                *role = Role::Receiver(Receiver {
+                    prefetch,
+                    ..Receiver::default()
+                });
+            }
+            (Request::Consume(consume), _) => self.attach(true, consume.queue.as_bytes()),
+            (
+                Request::Ack {
+                    delivery_tag,
+                    multiple,
+                },
+                Role::Receiver(receiver),
+            ) => {
+                let last = delivery_tag.0;
+                let first = if *multiple {
+                    receiver.settled + 1
+                } else {
+                    last
+                };
+                let id = |tag: u64| Value::U32(receiver.first_id.wrapping_add(serial(tag - 1)));
+                let fields = [Value::Bool(true), id(first), id(last), Value::Bool(true)];
+                (Performative::of(code::DISPOSITION, &fields).list(code::ACCEPTED, &[]))
+                    .write(self.transport.output());
+                if *multiple {
+                    receiver.settled = last;
+                    self.grant();
+                }
+            }
+            // The end of the link releases what is unsettled.
+            _ => {}
+        }
+    }
+
+    fn grant(&mut self) {
+        let Role::Receiver(receiver) = &self.role else {
+            return;
+        };
+        let fields = [
+            self.next_incoming,
+            WINDOW,
+            self.next_outgoing,
+            WINDOW,
+            0,
+            receiver.first_count.wrapping_add(serial(self.count)),
+            (receiver.prefetch).saturating_sub(serial(self.count - receiver.settled)),
+        ];
+        Performative::of(code::FLOW, &fields.map(Value::U32)).write(self.transport.output());
+    }
+
+    pub(super) fn room(&self) -> usize {
+        match self.role {
+            Role::Sender(end) if self.backlog.is_empty() && !self.transport.is_full() => {
+                ahead(end, serial(self.count)) as usize
+            }
+            Role::Sender(_) | Role::Receiver(_) => 0,
+        }
+    }
+
+    pub(super) fn publish(&mut self, message: &Publish) -> Result<(), Fault> {
+        let (mut wrapping, mut encoded) = (Wrapping::default(), Vec::new());
+        wrapping.fill(&Envelope {
+            exchange: message.exchange.as_bytes(),
+            routing_key: message.routing_key.as_bytes(),
+            properties: &message.properties,
+            is_redelivered: None,
+        });
+        wrapping.write(&message.body.concat(), &mut encoded);
+        if encoded.len() > self.message_bytes_max {
+            return Err(format!(
+                "a message has {} bytes: raise message_bytes_max",
+                encoded.len()
+            )
+            .into());
+        }
+        let (id, tag) = (Value::U32(serial(self.count)), self.count.to_be_bytes());
+        let mut parts = encoded
+            .chunks(self.frame_bytes_max - TRANSFER_BYTES)
+            .peekable();
+        while let Some(part) = parts.next() {
+            let (zero, more) = (Value::U32(0), Value::Bool(parts.peek().is_some()));
+            let fields = [
+                zero,
+                id,
+                Value::Binary(&tag),
+                zero,
+                Value::Bool(false),
+                more,
+            ];
+            let mut frame = Vec::new();
+            Performative::of(code::TRANSFER, &fields).write_with(part, &mut frame);
+            self.backlog.push_back(frame);
+        }
+        self.count += 1;
+        self.flush();
+        Ok(())
+    }
+
+    fn flush(&mut self) {
+        while ahead(self.outgoing_end, self.next_outgoing) > 0
+            && let Some(frame) = self.backlog.pop_front()
+        {
+            self.transport.output().extend(frame);
+            self.next_outgoing = self.next_outgoing.wrapping_add(1);
+        }
+    }
+
+    pub(super) async fn events(&mut self, events: &mut Vec<Event>) -> Result<(), Fault> {
+        if !self.take(events)? {
+            self.transport.transfer().await?;
+        }
+        self.take(events).map(drop)
+    }
+
+    /// Returns whether there was a frame.
+    fn take(&mut self, events: &mut Vec<Event>) -> Result<bool, Fault> {
+        let mut has_frame = false;
+        while let Some(frame) = frames::next(&mut self.transport)? {
+            has_frame = true;
+            self.handle(&frame, events)?;
+        }
+        Ok(has_frame)
+    }
+
+    fn handle(&mut self, frame: &Frame, events: &mut Vec<Event>) -> Result<(), Fault> {
+        let (fields, payload) = frame.fields()?;
+        match (frame.code, &mut self.role) {
+            (code::ATTACH, Role::Receiver(receiver)) => {
+                let [_, _, _, _, _, source, _, _, _, count] = fields.fields();
+                if source != Value::Null {
+                    receiver.first_count = number(count).unwrap_or(0);
+                    events.push(Event::Consuming);
+                    self.grant();
+                }
+            }
+            (code::FLOW, Role::Sender(end)) => {
+                let [next, window, _, _, handle, count, credit] = fields.fields().map(number);
+                self.outgoing_end = next
+                    .unwrap_or(0)
+                    .wrapping_add(window.unwrap_or(0).min(WINDOW));
+                if let (Some(_), Some(credit)) = (handle, credit) {
+                    *end = count.unwrap_or(0).wrapping_add(credit.min(WINDOW));
+                }
+                self.flush();
+            }
+            (code::DISPOSITION, Role::Sender(_)) => self.confirm(fields, events)?,
+            (code::TRANSFER, Role::Receiver(receiver)) => {
+                let [_, id, _, _, _, more, _, _, _, aborted] = fields.fields();
+                self.next_incoming = self.next_incoming.wrapping_add(1);
+                if receiver.partial.is_none() {
+                    let id = number(id).ok_or("a delivery has no id")?;
+                    if self.count == 0 {
+                        receiver.first_id = id;
+                    }
+                    if id != receiver.first_id.wrapping_add(serial(self.count)) {
+                        return Err("the broker's delivery ids are not consecutive".into());
+                    }
+                }
+                if aborted == Value::Bool(true) {
+                    return Err("the broker aborted a delivery".into());
+                }
+                let partial = receiver.partial.get_or_insert_default();
+                if partial.len() + payload.len() > self.message_bytes_max {
+                    return Err("a message is too large: raise message_bytes_max".into());
+                }
+                partial.extend(payload);
+                if let Some(whole) = receiver.partial.take_if(|_| more != Value::Bool(true)) {
+                    self.count += 1;
+                    let message = publish_of(&to_basic(&whole, b""), None);
+                    events.push(Event::Delivery {
+                        tag: self.count,
+                        is_redelivered: false,
+                        message,
+                    });
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn confirm(&mut self, mut fields: Items<'_>, events: &mut Vec<Event>) -> Result<(), Fault> {
+        let mut start = [Value::Null; 4];
+        for field in &mut start {
+            *field = fields.field()?;
+        }
+        let [_, first, last, is_settled] = start;
+        let state = fields.encoded_field().and_then(read_composite);
+        let state = state.ok().and_then(|(code, ..)| code);
+        if state == Some(code::RECEIVED) {
+            return Ok(());
+        }
+        let sequence = |id: u32| {
+            self.count
+                .checked_sub(serial(self.count).wrapping_sub(id).into())
+        };
+        let range = number(first).and_then(sequence);
+        let range = range.zip(number(last).or_else(|| number(first)).and_then(sequence));
+        let (from, to) = range.ok_or("the broker settled a delivery that was not sent")?;
+        // No link has more deliveries in flight.
+        let from = from.max(to.saturating_sub(u16::MAX.into()));
+        let is_accepted = state == Some(code::ACCEPTED);
+        events.extend((from..=to).map(|count| Event::Confirm {
+            sequence: count + 1,
+            multiple: false,
+            is_accepted,
+        }));
+        if is_settled != Value::Bool(true) {
+            let fields = [Value::Bool(false), first, last, Value::Bool(true)];
+            Performative::of(code::DISPOSITION, &fields).write(self.transport.output());
+        }
+        Ok(())
+    }
+
+    /// The session ends first, so that the broker has handled its dispositions.
+    pub(super) async fn close(mut self) -> Result<(), Fault> {
+        for code in [code::END, code::CLOSE] {
+            Performative::of(code, &[]).write(self.transport.output());
+            frames::skip_to(&mut self.transport, code).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,242 @@
+//! The frames of AMQP 1.0, and the handshake of a client.
+
+use bytes::{Buf as _, Bytes};
+use menzil_amqp1_codec::{
+    Compound, Items, Malformed, Value, code, read_composite, write_descriptor, write_list,
+    write_value,
+};
+use menzil_client::raw::Transport;
+use menzil_model::Escaped;
+
+use crate::end::Fault;
+use crate::uri::Uri;
+
+const FRAME_BYTES_MIN: u32 = 512;
+const FRAME_BYTES_MAX: u32 = 128 << 10;
+const HEARTBEAT: [u8; 8] = [0, 0, 0, 8, 2, 0, 0, 0];
+const HEARTBEAT_SECONDS: u16 = 15;
+const ERROR_BYTES_MAX: usize = 512;
+
+impl From<Malformed> for Fault {
+    fn from(_: Malformed) -> Self {
+        "the broker sent a malformed AMQP 1.0 frame".into()
+    }
+}
+
+/// A performative that is being encoded.
+pub(super) struct Performative {
+    code: u16,
+    fields: Vec<u8>,
+    count: usize,
+}
+
+impl Performative {
+    pub(super) fn of(code: u16, fields: &[Value<'_>]) -> Self {
+        Self {
+            code,
+            fields: Vec::new(),
+            count: 0,
+        }
+        .values(fields)
+    }
+
+    pub(super) fn values(mut self, fields: &[Value<'_>]) -> Self {
+        for field in fields {
+            write_value(&mut self.fields, *field);
+        }
+        self.count += fields.len();
+        self
+    }
+
+    /// Adds a field that is a described list.
+    pub(super) fn list(mut self, code: u16, fields: &[Value<'_>]) -> Self {
+        write_list(&mut self.fields, code, fields);
+        self.count += 1;
+        self
+    }
+
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
+        self.write_with(&[], out);
+    }
+
+    /// Appends the frame, on channel 0.
+    pub(super) fn write_with(&self, payload: &[u8], out: &mut Vec<u8>) {
+        let mut body = Vec::new();
+        write_descriptor(&mut body, self.code);
+        let list = Compound::list(&mut body);
+        body.extend(&self.fields);
+        list.end(&mut body, self.count);
+        let size = u32::try_from(8 + body.len() + payload.len()).unwrap_or(u32::MAX);
+        let is_sasl = u8::from(self.code >= code::SASL_MECHANISMS);
+        for part in [
+            &size.to_be_bytes(),
+            &[2, is_sasl, 0, 0],
+            body.as_slice(),
+            payload,
+        ] {
+            out.extend(part);
+        }
+    }
+}
+
+pub(super) struct Frame {
+    pub(super) code: u16,
+    body: Bytes,
+}
+
+impl Frame {
+    /// The performative's fields, and the payload.
+    pub(super) fn fields(&self) -> Result<(Items<'_>, &[u8]), Malformed> {
+        let (_, fields, payload) = read_composite(&self.body)?;
+        fields.check()?;
+        Ok((fields, payload))
+    }
+
+    /// Why the peer ends the link, the session or the connection, if it does.
+    fn ending(&self) -> Option<Fault> {
+        let (what, place) = match self.code {
+            code::DETACH => ("link", 2),
+            code::END => ("session", 0),
+            code::CLOSE => ("connection", 0),
+            _ => return None,
+        };
+        let error = || {
+            let (mut fields, _) = self.fields()?;
+            for _ in 0..place {
+                fields.field()?;
+            }
+            let [condition, description] =
+                read_composite(fields.encoded_field()?)?
+                    .1
+                    .fields()
+                    .map(|one| {
+                        let text = one.text().unwrap_or_default();
+                        Escaped(text.get(..ERROR_BYTES_MAX).unwrap_or(text)).to_string()
+                    });
+            Ok::<_, Malformed>(format!(": {condition} {description}"))
+        };
+        Some(
+            format!(
+                "the broker closed the {what}{}",
+                error().unwrap_or_default()
+            )
+            .into(),
+        )
+    }
+}
+
+pub(super) fn number(value: Value<'_>) -> Option<u32> {
+    value.integer()?.try_into().ok()
+}
+
+/// The next frame of the input that is not a heartbeat.
+fn split(transport: &mut Transport) -> Result<Option<Frame>, Fault> {
+    let input = transport.input();
+    while let Some(&[a, b, c, d, offset]) = input.first_chunk() {
+        let (size, offset) = (u32::from_be_bytes([a, b, c, d]), 4 * u32::from(offset));
+        if size > FRAME_BYTES_MAX || !(8..=size).contains(&offset) {
+            return Err(Malformed.into());
+        }
+        if input.len() < size as usize {
+            break;
+        }
+        let body = input
+            .split_to(size as usize)
+            .freeze()
+            .slice(offset as usize..);
+        if !body.is_empty() {
+            let code = read_composite(&body)?.0.ok_or(Malformed)?;
+            return Ok(Some(Frame { code, body }));
+        }
+    }
+    Ok(None)
+}
+
+/// As [`split`]. A frame that ends something is a fault.
+pub(super) fn next(transport: &mut Transport) -> Result<Option<Frame>, Fault> {
+    let frame = split(transport)?;
+    (frame.as_ref().and_then(Frame::ending)).map_or(Ok(frame), Err)
+}
+
+pub(super) async fn expect(transport: &mut Transport, code: u16) -> Result<Frame, Fault> {
+    loop {
+        match next(transport)? {
+            Some(frame) if frame.code == code => return Ok(frame),
+            Some(_) => {}
+            None => transport.transfer().await?,
+        }
+    }
+}
+
+pub(super) async fn skip_to(transport: &mut Transport, code: u16) -> Result<(), Fault> {
+    loop {
+        match split(transport)? {
+            Some(frame) if frame.code == code => return Ok(()),
+            Some(_) => {}
+            None => transport.transfer().await?,
+        }
+    }
+}
+
+async fn exchange_headers(transport: &mut Transport, header: [u8; 8]) -> Result<(), Fault> {
+    transport.output().extend(header);
+    while transport.input().len() < header.len() {
+        transport.transfer().await?;
+    }
+    if !transport.input().starts_with(&header) {
+        return Err(
+            "the peer does not speak AMQP 1.0 with SASL: check the port, and use amqps:// for TLS"
+                .into(),
+        );
+    }
+    transport.input().advance(header.len());
+    Ok(())
+}
+
+/// Logs in and opens the connection. Returns the size of the largest frame to send.
+pub(super) async fn handshake(
+    transport: &mut Transport,
+    uri: &Uri,
+    title: &str,
+) -> Result<usize, Fault> {
+    let [host, user, password] = transport.login().map(str::to_owned);
+    exchange_headers(transport, *b"AMQP\x03\x01\x00\x00").await?;
+    expect(transport, code::SASL_MECHANISMS).await?;
+    let response = if uri.mechanism == "PLAIN" {
+        format!("\0{user}\0{password}")
+    } else {
+        String::new()
+    };
+    let init = [
+        Value::symbol(uri.mechanism),
+        Value::Binary(response.as_bytes()),
+    ];
+    Performative::of(code::SASL_INIT, &init).write(transport.output());
+    let outcome = expect(transport, code::SASL_OUTCOME).await?;
+    if outcome.fields()?.0.fields().map(number) != [Some(0)] {
+        return Err(format!("the broker refused the login with SASL {}", uri.mechanism).into());
+    }
+    exchange_headers(transport, *b"AMQP\x00\x01\x00\x00").await?;
+    let container = format!("{title} {:08x}", fastrand::u32(..));
+    let open = [
+        Value::string(&container),
+        Value::string(uri.hostname.as_ref().unwrap_or(&host)),
+        Value::U32(FRAME_BYTES_MAX),
+        Value::U16(0),
+    ];
+    Performative::of(code::OPEN, &open)
+        .values(&[Value::U32(1000 * u32::from(HEARTBEAT_SECONDS))])
+        .write(transport.output());
+    let open = expect(transport, code::OPEN).await?;
+    let [_, _, frame_bytes, _, idle_ms] = open.fields()?.0.fields().map(number);
+    let idle_seconds = idle_ms
+        .filter(|ms| *ms > 0)
+        .and_then(|ms| u16::try_from(ms / 1000).ok());
+    let period = idle_seconds.map_or(HEARTBEAT_SECONDS, |seconds| {
+        seconds.clamp(1, HEARTBEAT_SECONDS)
+    });
+    transport.start_heartbeats(period, HEARTBEAT_SECONDS, &HEARTBEAT);
+    Ok(frame_bytes.map_or(FRAME_BYTES_MAX, |bytes| {
+        bytes.clamp(FRAME_BYTES_MIN, FRAME_BYTES_MAX)
+    }) as usize)
+}

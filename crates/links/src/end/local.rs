@@ -1,0 +1,155 @@
+//! An end on this node, with the permissions of the link's creator.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_core::{Output, Publish, Reply, Request};
+use menzil_model::{Message, Name};
+use menzil_node::access::{self, Ask, Identity};
+use menzil_node::client::{Client, Failure};
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::ShardDriver;
+
+use super::{CANCELLED, Event, Fault, Opener};
+use crate::uri::Uri;
+
+pub(crate) struct Local {
+    pub(super) client: Client,
+    node: Arc<Node>,
+    shard: Arc<ShardDriver>,
+    identity: Identity,
+}
+
+impl From<Failure> for Fault {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Refused(violation) => {
+                let (code, text) = (violation.code.number(), violation.text());
+                let text = format!("{code} {}", String::from_utf8_lossy(&text));
+                Self {
+                    text,
+                    code: Some(code),
+                }
+            }
+            Failure::Unavailable(why) => why.into(),
+        }
+    }
+}
+
+impl Local {
+    pub(super) async fn open(uri: &Uri, opener: &Opener) -> Result<Self, Fault> {
+        let (node, vhost) = (Arc::clone(&opener.node), &uri.vhost);
+        let mut identity = (opener.creator.as_ref())
+            .map_or_else(Identity::owner, |user| access::absent(&node.users, user));
+        identity.tags = identity.tags_now();
+        if !identity.may_now(Ask::virtual_host(vhost.as_bytes())) {
+            let user = &identity.name;
+            return Err(
+                format!("the link's creator '{user}' has no access to vhost '{vhost}'").into(),
+            );
+        }
+        let shard = node.shards.get(vhost.as_bytes()).ok_or_else(|| {
+            if node.has_vhost(vhost.as_bytes()) {
+                format!("another node leads vhost '{vhost}': use a URI with a host and a login")
+            } else {
+                format!("there is no vhost '{vhost}'")
+            }
+        })?;
+        let client = Client::open(Arc::clone(&node), Arc::clone(&shard), &identity).await?;
+        Ok(Self {
+            client,
+            node,
+            shard,
+            identity,
+        })
+    }
+
+    pub(super) async fn reopen(&mut self) -> Result<(), Fault> {
+        let (node, shard) = (Arc::clone(&self.node), Arc::clone(&self.shard));
+        self.client = Client::open(node, shard, &self.identity).await?;
+        Ok(())
+    }
+
+    pub(super) fn cluster_name(&self) -> Name {
+        Name::cut(self.node.catalog.read().cluster_name().as_bytes())
+    }
+
+    pub(super) async fn call(&mut self, request: Request) -> Result<u32, Fault> {
+        Ok(match self.client.ask(request).await? {
+            Output::Reply(
+                Reply::QueueDeclareOk { message_count, .. }
+                | Reply::QueueDeleteOk { message_count },
+            ) => message_count,
+            _ => 0,
+        })
+    }
+
+    pub(super) async fn publish(&mut self, mut messages: Vec<Publish>) -> Result<(), Fault> {
+        let settings = &self.node.settings;
+        let (chunk_bytes, bytes_max) = (settings.chunk_bytes(), settings.message_bytes_max.0);
+        for message in &mut messages {
+            let bytes = message.borrowed().body_bytes();
+            if bytes > bytes_max {
+                return Err(format!("a message has {bytes} bytes: raise message_bytes_max").into());
+            }
+            if let [whole] = message.body.as_slice()
+                && whole.len() > chunk_bytes
+            {
+                message.body = whole
+                    .chunks(chunk_bytes)
+                    .map(Bytes::copy_from_slice)
+                    .collect();
+            }
+        }
+        Ok(self.client.publish_all(messages).await?)
+    }
+
+    pub(super) async fn events(&mut self, events: &mut Vec<Event>) -> Result<(), Fault> {
+        let mut is_cancelled = false;
+        let each = |output| match output {
+            Output::Deliver {
+                delivery_tag,
+                redelivered,
+                properties,
+                message,
+                ..
+            } => {
+                events.push(Event::Delivery {
+                    tag: delivery_tag.0,
+                    is_redelivered: redelivered,
+                    message: publish_of(&message, properties),
+                });
+            }
+            Output::Confirm { sequence, accepted } => {
+                events.push(Event::Confirm {
+                    sequence,
+                    multiple: false,
+                    is_accepted: accepted,
+                });
+            }
+            Output::Return { message } => events.push(Event::Returned(publish_of(&message, None))),
+            Output::Reply(Reply::ConsumeOk { .. }) => events.push(Event::Consuming),
+            Output::Reply(Reply::QueueDeclareOk { message_count, .. }) => {
+                events.push(Event::Length(message_count));
+            }
+            Output::Cancelled { .. } => is_cancelled = true,
+            _ => {}
+        };
+        self.client.next_batch(each).await?;
+        if is_cancelled {
+            Err(CANCELLED.into())
+        } else {
+            Ok(())
+        }
+    }
+}
+
+pub(super) fn publish_of(message: &Message, properties: Option<Bytes>) -> Publish {
+    Publish {
+        exchange: Name::cut(message.exchange()),
+        routing_key: Name::cut(message.routing_key()),
+        mandatory: false,
+        properties: properties.unwrap_or_else(|| Bytes::copy_from_slice(message.properties())),
+        body: message.body_parts().collect(),
+    }
+}

@@ -1,0 +1,192 @@
+//! The topology of an exchange federation link on its upstream, which is the same as RabbitMQ's:
+//!
+//! ```text
+//! exchange ─(the downstream's bindings)─► "QUEUE A" or "QUEUE B" ─► QUEUE ─► the link
+//! ```
+//!
+//! Each connection fills the internal exchange that was not in use, and then deletes the other. So
+//! bindings that were removed meanwhile disappear, and no message falls between the two.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use menzil_core::federation::has_visited;
+use menzil_core::{ExchangeBind, ExchangeDeclare, QueueBind, Request};
+use menzil_model::{Name, Table, TableBuilder, Value};
+
+use crate::end::{End, Fault, NOT_FOUND};
+use crate::headers::{Headers, field};
+use crate::rewrite::Peer;
+use crate::spec::Upstream;
+
+const BOUND_FROM: &str = "x-bound-from";
+const PRECONDITION_FAILED: u16 = 406;
+pub(crate) const SUFFIXES: [&str; 2] = [" A", " B"];
+
+/// The keys and encoded arguments of a federated exchange's bindings.
+pub(crate) type Bindings = Arc<BTreeSet<(Name, Vec<u8>)>>;
+
+/// The bindings that a link has made on its upstream.
+pub(crate) struct Bound {
+    internal: Name,
+    suffix: &'static str,
+    bindings: BTreeSet<(Name, Vec<u8>)>,
+}
+
+pub(crate) fn internal_name(queue: &Name, suffix: &str) -> Name {
+    Name::cut(&[queue.as_bytes(), suffix.as_bytes()].concat())
+}
+
+pub(crate) fn delete_exchange(exchange: Name) -> Request {
+    Request::ExchangeDelete {
+        exchange,
+        if_unused: false,
+        nowait: false,
+    }
+}
+
+pub(crate) fn bind_queue(queue: &Name, exchange: &Name, key: &Name) -> Request {
+    Request::QueueBind(QueueBind {
+        queue: queue.clone(),
+        exchange: exchange.clone(),
+        routing_key: key.clone(),
+        nowait: false,
+        arguments: Table::empty(),
+    })
+}
+
+impl Bound {
+    /// The queue must exist.
+    pub(crate) async fn set_up(
+        end: &mut End,
+        (upstream, peer): (&Upstream, &Peer),
+        queue: &Name,
+        bindings: &Bindings,
+    ) -> Result<Self, Fault> {
+        let declare = |passive| Request::ExchangeDeclare(upstream.declare(passive));
+        if end.try_call(declare(true), NOT_FOUND).await?.is_none() {
+            end.call(declare(false)).await?;
+        }
+        let declare =
+            |suffix, passive| declare_internal(upstream, internal_name(queue, suffix), passive);
+        let [mut suffix, mut old] = SUFFIXES;
+        if end
+            .try_call(declare(suffix, true), NOT_FOUND)
+            .await?
+            .is_some()
+        {
+            (suffix, old) = (old, suffix);
+        }
+        let internal = internal_name(queue, suffix);
+        if end
+            .try_call(declare(suffix, false), PRECONDITION_FAILED)
+            .await?
+            .is_none()
+        {
+            end.call(delete_exchange(internal.clone())).await?;
+            end.call(declare(suffix, false)).await?;
+        }
+        end.call(bind_queue(queue, &internal, &Name::empty()))
+            .await?;
+        let mut bound = Self {
+            internal,
+            suffix,
+            bindings: BTreeSet::new(),
+        };
+        for request in bound.update((upstream, peer), bindings) {
+            end.call(request).await?;
+        }
+        end.call(delete_exchange(internal_name(queue, old))).await?;
+        Ok(bound)
+    }
+
+    /// Fails if somebody has deleted the internal exchange.
+    pub(crate) fn check(&self, upstream: &Upstream) -> Request {
+        declare_internal(upstream, self.internal.clone(), true)
+    }
+
+    /// The requests that make the upstream have these bindings. Additions come first.
+    pub(crate) fn update(&mut self, link: (&Upstream, &Peer), bindings: &Bindings) -> Vec<Request> {
+        let wanted = bindings
+            .iter()
+            .filter_map(|(key, arguments)| Some((key.clone(), self.forwarded(link, arguments)?)));
+        let wanted: BTreeSet<_> = wanted.collect();
+        let bind = |(key, arguments): &(Name, Vec<u8>)| {
+            Some(ExchangeBind {
+                destination: self.internal.clone(),
+                source: link.0.exchange.name.clone(),
+                routing_key: key.clone(),
+                nowait: false,
+                arguments: Table::copy_from(arguments).ok()?,
+            })
+        };
+        let added = wanted
+            .difference(&self.bindings)
+            .filter_map(bind)
+            .map(Request::ExchangeBind);
+        let removed = self
+            .bindings
+            .difference(&wanted)
+            .filter_map(bind)
+            .map(Request::ExchangeUnbind);
+        let requests = added.chain(removed).collect();
+        self.bindings = wanted;
+        requests
+    }
+
+    /// The arguments of a binding on the upstream, unless it has used its hops or comes from there.
+    fn forwarded(&self, (upstream, peer): (&Upstream, &Peer), arguments: &[u8]) -> Option<Vec<u8>> {
+        let (own, mut arguments) = (&upstream.downstream, Headers(arguments.to_vec()));
+        let (path, mut hops) = (arguments.items(BOUND_FROM), i128::from(own.hops_max));
+        if let Some(last) = path.first() {
+            let there = peer
+                .cluster
+                .as_ref()
+                .map(|name| [name.as_bytes(), peer.uri.vhost.as_bytes()]);
+            if there.is_some_and(|there| has_visited(path.iter().copied(), there)) {
+                return None;
+            }
+            hops = hops.min(field(last, "hops")?.as_integer()? - 1);
+        }
+        let hops = i16::try_from(hops).ok().filter(|hops| *hops > 0)?;
+        let exchange = [
+            own.vhost.as_bytes(),
+            b":",
+            own.exchange.as_bytes(),
+            self.suffix.as_bytes(),
+        ]
+        .concat();
+        let entry = TableBuilder::new()
+            .field("cluster-name", Value::LongString(own.cluster.as_bytes()))
+            .field("vhost", Value::LongString(own.vhost.as_bytes()))
+            .field("exchange", Value::LongString(&exchange))
+            .field("hops", Value::I16(hops));
+        arguments.prepend(BOUND_FROM, &entry.build(), |_| true);
+        Some(arguments.0)
+    }
+}
+
+fn declare_internal(upstream: &Upstream, exchange: Name, passive: bool) -> Request {
+    let own = &upstream.downstream;
+    let arguments = TableBuilder::new()
+        .field("x-max-hops", Value::I64(own.hops_max.into()))
+        .field(
+            "x-downstream-name",
+            Value::LongString(own.cluster.as_bytes()),
+        )
+        .field(
+            "x-downstream-vhost",
+            Value::LongString(own.vhost.as_bytes()),
+        )
+        .field("x-internal-purpose", Value::LongString(b"federation"));
+    Request::ExchangeDeclare(ExchangeDeclare {
+        exchange,
+        kind: "x-federation-upstream".into(),
+        passive,
+        durable: true,
+        auto_delete: true,
+        internal: true,
+        nowait: false,
+        arguments: arguments.build(),
+    })
+}

@@ -1,0 +1,79 @@
+//! Edits a field table, and keeps the encoding of the fields that it does not change.
+
+use menzil_model::table::{Fields, write_value};
+use menzil_model::wire::Writer as _;
+use menzil_model::{Table, Value};
+
+/// The content of a table.
+pub(crate) struct Headers(pub(crate) Vec<u8>);
+
+impl Headers {
+    pub(crate) fn get(&self, name: &str) -> Option<Value<'_>> {
+        find(Fields::of(&self.0), name)
+    }
+
+    /// The items of a list, or none.
+    pub(crate) fn items(&self, name: &str) -> Vec<Value<'_>> {
+        match self.get(name) {
+            Some(Value::Array(items)) => items.collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    pub(crate) fn set(&mut self, name: &str, value: Value<'_>) {
+        self.begin(name);
+        write_value(&mut self.0, value);
+    }
+
+    pub(crate) fn rename(&mut self, old: &str, new: &str) {
+        if self.get(old).is_some() {
+            let before = Self(self.0.clone());
+            self.remove(old);
+            self.set(new, before.get(old).unwrap_or(Value::Void));
+        }
+    }
+
+    /// Puts a table at the front of a list, and keeps the items that `keeps` accepts.
+    pub(crate) fn prepend(
+        &mut self,
+        name: &str,
+        entry: &Table,
+        keeps: impl Fn(&Value<'_>) -> bool,
+    ) {
+        let mut list = Vec::new();
+        write_value(&mut list, Value::Table(entry.fields()));
+        for item in self.items(name).into_iter().filter(keeps) {
+            write_value(&mut list, item);
+        }
+        self.begin(name);
+        self.0.put_u8(b'A');
+        self.0.put_long_string(&list);
+    }
+
+    fn begin(&mut self, name: &str) {
+        self.remove(name);
+        self.0.put_short_string(name.as_bytes());
+    }
+
+    fn remove(&mut self, name: &str) {
+        if self.get(name).is_some() {
+            let others = Fields::of(&self.0).encoded();
+            let others = others.filter(|(own, _)| *own != name.as_bytes());
+            self.0 = others.flat_map(|(_, field)| field).copied().collect();
+        }
+    }
+}
+
+pub(crate) fn find<'a>(mut fields: Fields<'a>, name: &str) -> Option<Value<'a>> {
+    fields
+        .find(|(own, _)| *own == name.as_bytes())
+        .map(|(_, value)| value)
+}
+
+/// A field of a list's item that is a table.
+pub(crate) fn field<'a>(item: &Value<'a>, name: &str) -> Option<Value<'a>> {
+    let Value::Table(fields) = item else {
+        return None;
+    };
+    find(*fields, name)
+}

@@ -1,0 +1,127 @@
+//! Reads the keys of a definition. Every error begins with its key.
+
+use menzil_base::json_table::table_of;
+use menzil_model::{Name, Table};
+use serde_json::{Map, Value};
+
+use crate::uri::{Protocol, Uri};
+
+const URIS_MAX: usize = 64;
+
+/// The keys that have not been read yet.
+pub(crate) struct Keys(Map<String, Value>);
+
+impl Keys {
+    pub(crate) fn of(value: &Value) -> Result<Self, String> {
+        let keys = value.as_object().ok_or("value: it must be an object")?;
+        Ok(Self(keys.clone()))
+    }
+
+    /// Accepts an older name of a key.
+    pub(crate) fn rename(&mut self, old: &str, new: &str) {
+        if let Some(value) = self.0.remove(old) {
+            self.0.entry(new).or_insert(value);
+        }
+    }
+
+    pub(crate) fn has(&self, key: &str) -> bool {
+        self.0.get(key).is_some_and(|value| !value.is_null())
+    }
+
+    pub(crate) fn take<T>(
+        &mut self,
+        key: &str,
+        read: impl FnOnce(&Value) -> Result<T, String>,
+    ) -> Result<Option<T>, String> {
+        let value = self.0.remove(key).filter(|value| !value.is_null());
+        let read = value.as_ref().map(read).transpose();
+        read.map_err(|why| format!("{key}: {why}"))
+    }
+
+    pub(crate) fn name(&mut self, key: &str) -> Result<Option<Name>, String> {
+        self.take(key, |value| {
+            let name = value.as_str().and_then(|text| Name::new(text.as_bytes()));
+            name.ok_or_else(|| "it must be a string of at most 255 bytes".to_owned())
+        })
+    }
+
+    /// As [`Keys::name`]; an empty one is an error.
+    pub(crate) fn filled_name(&mut self, key: &str) -> Result<Option<Name>, String> {
+        match self.name(key)? {
+            Some(name) if name.is_empty() => Err(format!("{key}: it must not be empty")),
+            name => Ok(name),
+        }
+    }
+
+    pub(crate) fn flag(&mut self, key: &str) -> Result<bool, String> {
+        let read = |value: &Value| {
+            value
+                .as_bool()
+                .ok_or_else(|| "it must be true or false".to_owned())
+        };
+        Ok(self.take(key, read)?.unwrap_or(false))
+    }
+
+    pub(crate) fn number(&mut self, key: &str, min: u32, max: u32) -> Result<Option<u32>, String> {
+        self.take(key, |value| {
+            let number = value.as_u64().and_then(|number| u32::try_from(number).ok());
+            (number.filter(|number| (min..=max).contains(number)))
+                .ok_or_else(|| format!("it must be a whole number from {min} to {max}"))
+        })
+    }
+
+    pub(crate) fn choice<T: Copy>(
+        &mut self,
+        key: &str,
+        choices: &[(&str, T)],
+    ) -> Result<Option<T>, String> {
+        self.take(key, |value| {
+            let found = choices.iter().find(|(name, _)| value == name);
+            found.map(|(_, choice)| *choice).ok_or_else(|| {
+                let names: Vec<_> = choices.iter().map(|(name, _)| *name).collect();
+                format!("it must be one of {}", names.join(", "))
+            })
+        })
+    }
+
+    pub(crate) fn table(&mut self, key: &str) -> Result<Table, String> {
+        let table = self.take(key, |value| match value {
+            Value::Object(fields) => table_of(fields),
+            // RabbitMQ exports an empty object so.
+            Value::Array(items) if items.is_empty() => Ok(Table::empty()),
+            _ => Err("it must be an object".to_owned()),
+        });
+        Ok(table?.unwrap_or_default())
+    }
+
+    pub(crate) fn uris(
+        &mut self,
+        key: &str,
+        protocol: Protocol,
+        vhost: &str,
+    ) -> Result<Vec<Uri>, String> {
+        let uris = self.take(key, |value| {
+            let all = value
+                .as_array()
+                .map_or_else(|| std::slice::from_ref(value), Vec::as_slice);
+            let texts: Option<Vec<_>> = all.iter().map(Value::as_str).collect();
+            let texts = (texts.filter(|texts| (1..=URIS_MAX).contains(&texts.len())))
+                .ok_or_else(|| format!("it must be a URI, or a list of 1 to {URIS_MAX}"))?;
+            texts
+                .iter()
+                .map(|text| Uri::parse(text, protocol, vhost))
+                .collect()
+        });
+        uris?.ok_or_else(|| format!("{key}: it is required; amqp:// names this broker"))
+    }
+
+    /// Refuses the keys that are left.
+    pub(crate) fn finish(self, what: &str) -> Result<(), String> {
+        let mut left = self.0.iter().filter(|(_, value)| !value.is_null());
+        left.next().map_or(Ok(()), |(key, _)| {
+            Err(format!(
+                "{key}: it is not a key of {what}: check its spelling, or remove it"
+            ))
+        })
+    }
+}

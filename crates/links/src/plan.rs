@@ -1,0 +1,360 @@
+//! Which links a virtual host has: its shovels, and each pair of a federated object and an upstream.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use menzil_core::{Applied, Pattern, Shard};
+use menzil_model::{Name, Value as Field, text_of};
+use menzil_node::catalog::link::{LinkState, SHOVEL, UPSTREAM, UPSTREAM_SET};
+use menzil_node::catalog::{CLUSTER_NAME, Catalog};
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::ShardDriver;
+use serde_json::{Map, Value, json};
+
+use crate::federation::Bindings;
+use crate::settings::StaticShovel;
+use crate::shovel::{self, Origin, ROUTE_KEYS};
+use crate::spec::{Source, Spec, stable_hash};
+use crate::status::{Key, Kind};
+use crate::upstream::{Site, Upstream, read_set};
+
+/// A link restarts when its plan changes.
+#[derive(Clone, PartialEq)]
+pub(crate) struct Plan {
+    /// An import or an earlier release may have stored a definition that is not valid.
+    pub(crate) spec: Result<Arc<Spec>, String>,
+    /// The parameter's value, for a dynamic shovel.
+    pub(crate) definition: Value,
+    pub(crate) route: Map<String, Value>,
+    pub(crate) creator: Option<Name>,
+    /// It stands for the creator's tags and permissions.
+    rights: String,
+    pub(crate) is_paused: bool,
+    pub(crate) has_run: bool,
+    pub(crate) shard: Leadership,
+}
+
+/// A shard is replaced when its leadership ends.
+#[derive(Clone)]
+pub(crate) struct Leadership(pub(crate) Arc<ShardDriver>);
+
+impl PartialEq for Leadership {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+pub(crate) type Plans = BTreeMap<Key, (Plan, Bindings)>;
+
+/// An upstream as a policy selects it.
+struct Selected<'a> {
+    name: &'a Name,
+    /// The keys that a set replaces.
+    overrides: Map<String, Value>,
+    /// A set that is paused pauses its members.
+    is_paused: bool,
+}
+
+pub(crate) struct Planner<'a> {
+    pub(crate) node: &'a Node,
+    pub(crate) catalog: &'a Catalog,
+    pub(crate) shard: &'a Arc<ShardDriver>,
+}
+
+impl Planner<'_> {
+    pub(crate) fn plans(&self, configured: &[StaticShovel]) -> Plans {
+        let mut plans = Plans::new();
+        for (name, value) in self.parameters(SHOVEL) {
+            self.add_shovel(
+                Kind::DynamicShovel,
+                name,
+                value,
+                self.state(SHOVEL, name),
+                &mut plans,
+            );
+        }
+        for one in configured.iter().filter(|one| one.vhost == self.shard.name) {
+            let place = [
+                self.catalog.cluster_name().as_bytes(),
+                one.vhost.as_bytes(),
+                one.name.as_bytes(),
+            ];
+            let id = u32::try_from(stable_hash(&place.join(&0)) >> 32).unwrap_or(0);
+            let state = LinkState {
+                id,
+                creator: None,
+                is_paused: false,
+                has_run: true,
+            };
+            self.add_shovel(
+                Kind::StaticShovel,
+                &one.name,
+                &one.definition,
+                Some(&state),
+                &mut plans,
+            );
+        }
+        if self.has_upstreams() {
+            self.add_federation(&mut plans);
+        }
+        plans
+    }
+
+    pub(crate) fn has_upstreams(&self) -> bool {
+        self.parameters(UPSTREAM).next().is_some()
+    }
+
+    fn parameters(&self, wanted: &'static str) -> impl Iterator<Item = (&Name, &Value)> {
+        let all = self.catalog.parameters.under(self.shard.name.as_bytes());
+        all.filter(move |([_, component, _], _)| component.as_bytes() == wanted.as_bytes())
+            .map(|([.., name], value)| (name, value))
+    }
+
+    fn key<'k>(&'k self, component: &'k str, name: &'k Name) -> [&'k [u8]; 3] {
+        [
+            self.shard.name.as_bytes(),
+            component.as_bytes(),
+            name.as_bytes(),
+        ]
+    }
+
+    fn state(&self, component: &str, name: &Name) -> Option<&LinkState> {
+        self.catalog.links.get(self.key(component, name))
+    }
+
+    fn plan(
+        &self,
+        spec: Result<Spec, String>,
+        state: Option<&LinkState>,
+        route: Map<String, Value>,
+    ) -> Plan {
+        let creator = state
+            .and_then(|state| state.creator.as_ref())
+            .map(|user| Name::cut(user.as_bytes()));
+        Plan {
+            spec: spec
+                .map(Arc::new)
+                .map_err(|why| format!("its definition is not valid: {why}")),
+            definition: Value::Null,
+            route,
+            rights: creator
+                .as_ref()
+                .map(|user| self.rights(user.as_bytes()))
+                .unwrap_or_default(),
+            creator,
+            is_paused: state.is_none_or(|state| state.is_paused),
+            has_run: state.is_some_and(|state| state.has_run),
+            shard: Leadership(Arc::clone(self.shard)),
+        }
+    }
+
+    fn rights(&self, user: &[u8]) -> String {
+        let tags = self
+            .node
+            .users
+            .look(|users| users.account(user).map(menzil_node::users::Account::tags));
+        let permissions = self.catalog.permissions.under(user);
+        let permissions: Vec<_> = permissions
+            .map(|([_, vhost], one)| (vhost.to_string(), one))
+            .collect();
+        let topics = self.catalog.topic_permissions.under(user);
+        let topics: Vec<_> = topics.map(|(key, one)| (format!("{key:?}"), one)).collect();
+        json!([tags, permissions, topics]).to_string()
+    }
+
+    fn add_shovel(
+        &self,
+        kind: Kind,
+        name: &Name,
+        value: &Value,
+        state: Option<&LinkState>,
+        plans: &mut Plans,
+    ) {
+        let origin = Origin {
+            cluster: self.catalog.cluster_name(),
+            vhost: &text_of(self.shard.name.as_bytes()),
+            name: &text_of(name.as_bytes()),
+            id: state.map_or(0, |state| state.id),
+            is_static: kind == Kind::StaticShovel,
+        };
+        let mut route = Map::new();
+        for key in ["src-protocol", "dest-protocol"]
+            .into_iter()
+            .chain(ROUTE_KEYS)
+        {
+            let default = key.ends_with("protocol").then_some("amqp091");
+            if let Some(text) = value.get(key).and_then(Value::as_str).or(default) {
+                route.insert(key.replace('-', "_"), text.into());
+            }
+        }
+        let plan = Plan {
+            definition: value.clone(),
+            ..self.plan(shovel::read(value, &origin), state, route)
+        };
+        let key = Key {
+            vhost: self.shard.name.clone(),
+            kind,
+            name: name.clone(),
+            upstream: Name::empty(),
+            remote_name: Name::empty(),
+        };
+        plans.insert(key, (plan, Bindings::default()));
+    }
+
+    fn add_federation(&self, plans: &mut Plans) {
+        let (policies, outline) = (self.shard.look(Shard::view_policies), self.shard.outline());
+        for exchange in &outline.exchanges {
+            // RabbitMQ does not federate internal exchanges either.
+            let selected = if exchange.internal {
+                Vec::new()
+            } else {
+                self.select(&policies.of_exchange(&exchange.name))
+            };
+            let bindings = if selected.is_empty() {
+                Bindings::default()
+            } else {
+                self.bindings(&exchange.name)
+            };
+            for one in selected {
+                let (key, plan) =
+                    self.link(Kind::Exchange, &exchange.name, &one, |upstream, site| {
+                        upstream.of_exchange(site, exchange)
+                    });
+                plans.insert(key, (plan, Arc::clone(&bindings)));
+            }
+        }
+        let is_own = |queue: &&menzil_model::fact::QueueDefinition| {
+            queue.arguments.find(b"x-internal-purpose").is_some()
+        };
+        for queue in outline.queues.iter().filter(|queue| !is_own(queue)) {
+            for one in self.select(&policies.of_queue(queue)) {
+                let (key, plan) = self.link(Kind::Queue, &queue.name, &one, |upstream, site| {
+                    upstream.of_queue(site, queue)
+                });
+                plans.insert(key, (plan, Bindings::default()));
+            }
+        }
+    }
+
+    fn bindings(&self, exchange: &Name) -> Bindings {
+        let (which, mut all) = (
+            menzil_core::Bindings::From(exchange.clone()),
+            BTreeSet::new(),
+        );
+        // In one turn, so that no binding is missed because another one moves.
+        self.shard.look(|shard| {
+            let parts = (0..).step_by(menzil_core::VIEWED_AT_ONCE);
+            let views = parts.map_while(|from| shard.topology().view_bindings(&which, from));
+            all.extend(
+                views
+                    .flatten()
+                    .map(|one| (one.key, one.arguments.as_bytes().to_vec())),
+            );
+        });
+        Arc::new(all)
+    }
+
+    fn select(&self, policy: &Applied) -> Vec<Selected<'_>> {
+        let key = |name: &str| match policy.definition.find(name.as_bytes()) {
+            Some(Field::LongString(text)) => Some(text),
+            _ => None,
+        };
+        let named = |wanted: &dyn Fn(&[u8]) -> bool| -> Vec<_> {
+            let names = self
+                .parameters(UPSTREAM)
+                .filter(|(name, _)| wanted(name.as_bytes()));
+            names
+                .map(|(name, _)| Selected {
+                    name,
+                    overrides: Map::new(),
+                    is_paused: false,
+                })
+                .collect()
+        };
+        match (
+            key("federation-upstream"),
+            key("federation-upstream-pattern"),
+            key("federation-upstream-set"),
+        ) {
+            (Some(wanted), ..) => named(&|name| name == wanted),
+            (_, Some(pattern), _) => {
+                let pattern = Pattern::stored(pattern);
+                named(&|name| pattern.is_match(name))
+            }
+            (.., Some(b"all")) => named(&|_| true),
+            (.., Some(set)) => {
+                let set = Name::cut(set);
+                let is_paused = self
+                    .state(UPSTREAM_SET, &set)
+                    .is_some_and(|state| state.is_paused);
+                let members = self.catalog.parameters.get(self.key(UPSTREAM_SET, &set));
+                let members = members
+                    .and_then(|value| read_set(value).ok())
+                    .unwrap_or_default();
+                let select = |(wanted, overrides): (String, _)| {
+                    let plain = named(&|name| name == wanted.as_bytes()).pop()?;
+                    Some(Selected {
+                        overrides,
+                        is_paused,
+                        ..plain
+                    })
+                };
+                members.into_iter().filter_map(select).collect()
+            }
+            (None, None, None) => Vec::new(),
+        }
+    }
+
+    fn link(
+        &self,
+        kind: Kind,
+        name: &Name,
+        selected: &Selected<'_>,
+        spec: impl FnOnce(&Upstream, &Site<'_>) -> Result<Spec, String>,
+    ) -> (Key, Plan) {
+        let mut value = (self
+            .catalog
+            .parameters
+            .get(self.key(UPSTREAM, selected.name))
+            .cloned())
+        .unwrap_or_default();
+        if let Some(keys) = value.as_object_mut() {
+            keys.extend(selected.overrides.clone());
+        }
+        let state = self.state(UPSTREAM, selected.name);
+        let site = Site {
+            cluster: self.catalog.cluster_name(),
+            is_named: self.catalog.global_parameters.get([CLUSTER_NAME]).is_some(),
+            vhost: &self.shard.name,
+            upstream: &text_of(selected.name.as_bytes()),
+            id: state.map_or(0, |state| state.id),
+        };
+        let upstream = Upstream::read(&value, &text_of(self.shard.name.as_bytes()));
+        let spec = upstream.and_then(|upstream| spec(&upstream, &site));
+        let mut route = Map::new();
+        let mut add =
+            |key: &str, name: &Name| route.insert(key.to_owned(), text_of(name.as_bytes()).into());
+        add(kind.name(), name);
+        match spec.as_ref().map(|spec| (&spec.source, &spec.consumer.tag)) {
+            Ok((Source::Upstream(upstream), _)) => {
+                add("upstream_exchange", &upstream.exchange.name)
+            }
+            Ok((Source::Queue(queue), tag)) => {
+                add("upstream_queue", &queue.name);
+                add("consumer_tag", tag)
+            }
+            Ok((Source::Exchange { .. }, _)) | Err(_) => None,
+        };
+        let remote_name = selected.overrides.get(kind.name()).and_then(Value::as_str);
+        let key = Key {
+            vhost: self.shard.name.clone(),
+            kind,
+            name: name.clone(),
+            upstream: selected.name.clone(),
+            remote_name: Name::cut(remote_name.unwrap_or_default().as_bytes()),
+        };
+        let mut plan = self.plan(spec, state, route);
+        plan.is_paused |= selected.is_paused;
+        (key, plan)
+    }
+}

@@ -1,0 +1,521 @@
+//! Moves messages from a connected source to a destination.
+//!
+//! The source stays connected while the destination is replaced, so an outage there causes no
+//! redelivery, which would count against the source queue's delivery limit.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_core::{Consume, Rejection, Request};
+use menzil_model::DeliveryTag;
+use tokio::time::{Instant, sleep};
+
+use crate::end::{End, Event, Fault};
+use crate::federation::{Bound, bind_queue};
+use crate::rewrite::Peer;
+use crate::spec::{Count, Queue, Source};
+use crate::status::State;
+use crate::task::{Backoff, Context, Side, until};
+use crate::window::{Refusal, Window};
+
+/// How long a link that stops waits for the confirms of what it has sent.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a destination without room is asked again, and a federated queue for its consumers.
+const ROOM_POLL: Duration = Duration::from_millis(10);
+const DEMAND_POLL: Duration = Duration::from_millis(100);
+/// How often a busy link measures its rate and lag, and how often an idle one checks its source.
+const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
+const IDLE_SAMPLE_PERIOD: Duration = Duration::from_secs(30);
+/// A rate limit lets this share of a second's messages go at once.
+const BURST: Duration = Duration::from_millis(50);
+
+pub(crate) enum Ending {
+    Stopped,
+    Restarted,
+    /// Its lifetime is over.
+    Finished,
+    Failed(String),
+}
+
+enum Destination {
+    Up(End),
+    Connecting(Pin<Box<dyn Future<Output = Result<End, Fault>> + Send>>),
+}
+
+pub(crate) struct Pump {
+    cx: Arc<Context>,
+    source: End,
+    peer: Peer,
+    queue: Queue,
+    bound: Option<Bound>,
+    is_consuming: bool,
+    destination: Destination,
+    window: Window,
+    backoff: Backoff,
+    /// When refused messages are sent again.
+    retry_at: Option<Instant>,
+    /// The rate limit has been used up to this time.
+    paced_until: Instant,
+    acked_tag: u64,
+    /// Deliveries that the link may still take, if it deletes itself after a count.
+    wanted: Option<u64>,
+    /// The time of the last sample, and the count of forwarded messages then.
+    sample: (Instant, u64),
+    is_busy: bool,
+}
+
+impl Destination {
+    /// Returns whether it has just connected. It is cancel safe.
+    async fn progress(&mut self, events: &mut Vec<Event>) -> Result<bool, Fault> {
+        match self {
+            Self::Up(end) => end.events(events, true).await.map(|()| false),
+            Self::Connecting(connecting) => {
+                *self = Self::Up(connecting.await?);
+                Ok(true)
+            }
+        }
+    }
+}
+
+async fn open_destination(cx: Arc<Context>, pause: Duration) -> Result<End, Fault> {
+    if !pause.is_zero() {
+        sleep(pause).await;
+    }
+    let (mut end, _) = cx.open(Side::Destination).await?;
+    let queue = cx.spec.destination.queue.as_ref();
+    if let Some(queue) = queue {
+        end.ensure(queue).await?;
+    }
+    end.start_publishing(queue.map(|queue| &queue.name)).await?;
+    Ok(end)
+}
+
+impl Pump {
+    /// Connects the destination, then the source. `remaining` is what is left of a count.
+    pub(crate) async fn connect(cx: &Arc<Context>, remaining: Option<u64>) -> Result<Self, String> {
+        let destination = open_destination(Arc::clone(cx), Duration::ZERO).await;
+        let destination = destination.map_err(|fault| cx.describe(Side::Destination, &fault))?;
+        let pump = Self::with_source(cx, destination, remaining).await;
+        pump.map_err(|fault| cx.describe(Side::Source, &fault))
+    }
+
+    async fn with_source(
+        cx: &Arc<Context>,
+        destination: End,
+        remaining: Option<u64>,
+    ) -> Result<Self, Fault> {
+        let spec = &cx.spec;
+        let (mut source, uri) = cx.open(Side::Source).await?;
+        let peer = Peer {
+            uri: uri.clone(),
+            cluster: source.cluster_name(),
+        };
+        let queue = spec.source.queue(&uri.vhost);
+        let length = u64::from(source.ensure(&queue).await?);
+        let mut bound = None;
+        match &spec.source {
+            Source::Queue(_) => {}
+            Source::Exchange { exchange, key, .. } => {
+                source.call(bind_queue(&queue.name, exchange, key)).await?;
+            }
+            Source::Upstream(upstream) => {
+                let bindings = Arc::clone(&cx.bindings.borrow());
+                bound = Some(
+                    Bound::set_up(&mut source, (upstream, &peer), &queue.name, &bindings).await?,
+                );
+            }
+        }
+        let wanted = match spec.lifetime.messages {
+            Some(Count::QueueLength) => Some(length),
+            Some(Count::Exactly(_)) | None => remaining,
+        };
+        let prefetch = spec.options.prefetch;
+        let prefetch_count = wanted
+            .and_then(|count| u16::try_from(count).ok())
+            .map_or(prefetch, |count| count.clamp(1, prefetch));
+        source
+            .call(Request::Qos {
+                prefetch_size: 0,
+                prefetch_count,
+                global: false,
+            })
+            .await?;
+        let mut status = cx.link.status.lock();
+        status.source_length = (!matches!(source, End::Amqp10(_))).then_some(length);
+        Ok(Self {
+            cx: Arc::clone(cx),
+            source,
+            peer,
+            queue,
+            bound,
+            is_consuming: false,
+            destination: Destination::Up(destination),
+            window: Window::new(prefetch.into()),
+            backoff: Backoff::new(spec.options.reconnect_delay),
+            retry_at: None,
+            paced_until: Instant::now(),
+            acked_tag: 0,
+            wanted,
+            sample: (Instant::now(), status.forwarded),
+            is_busy: length > 0,
+        })
+    }
+
+    /// Pumps until the source fails or the link is to disconnect. Updates `remaining`.
+    pub(crate) async fn run(mut self, remaining: &mut Option<u64>) -> Ending {
+        let cx = Arc::clone(&self.cx);
+        let failed = |fault| Ending::Failed(cx.describe(Side::Source, &fault));
+        let ending = self.pump().await;
+        if ending.is_ok() {
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.drain()).await;
+        }
+        let unconfirmed = (self.window.len() - self.window.done_tags().count()) as u64;
+        *remaining = self.wanted.map(|wanted| wanted + unconfirmed);
+        let ending = match ending {
+            Ok(ending) => match (self.close().await, ending) {
+                (Err(fault), Ending::Finished) => failed(fault),
+                (_, ending) => ending,
+            },
+            Err(fault) => failed(fault),
+        };
+        let mut status = cx.link.status.lock();
+        (status.pending, status.rate, status.source_length) = (0, 0, None);
+        ending
+    }
+
+    /// An error is the source's.
+    async fn pump(&mut self) -> Result<Ending, Fault> {
+        let cx = Arc::clone(&self.cx);
+        let (mut bindings, mut interrupted) = (cx.bindings.clone(), Box::pin(cx.interrupted()));
+        bindings.mark_changed();
+        if cx.spec.consumer.on_demand_of.is_some() {
+            cx.link.enter(State::Running);
+        }
+        let (mut deliveries, mut answers) = (Vec::new(), Vec::new());
+        loop {
+            if self.wanted == Some(0) && self.window.len() == 0 {
+                return Ok(Ending::Finished);
+            }
+            self.consume_if_wanted().await?;
+            let sent = self.send().await;
+            let send_at = match sent {
+                Ok(send_at) => send_at,
+                Err(fault) => match self.replace_destination(&fault) {
+                    Some(ending) => return Ok(ending),
+                    None => None,
+                },
+            };
+            self.acknowledge().await?;
+            let wake_at = self.report(send_at);
+            let reads = self.window.has_room();
+            tokio::select! {
+                ending = &mut interrupted => return Ok(ending),
+                result = self.source.events(&mut deliveries, reads) => {
+                    result?;
+                    deliveries.drain(..).for_each(|event| self.on_source_event(event));
+                }
+                result = self.destination.progress(&mut answers) => {
+                    answers.drain(..).for_each(|event| self.on_answer(event));
+                    let ending = match result {
+                        Ok(has_connected) => self.after_answers(has_connected),
+                        Err(fault) => self.replace_destination(&fault),
+                    };
+                    if let Some(ending) = ending {
+                        return Ok(ending);
+                    }
+                }
+                Ok(()) = bindings.changed(), if self.bound.is_some() => self.update_bindings().await?,
+                () = until(Some(wake_at)) => {}
+            }
+            if self.sample().await? {
+                (deliveries, answers) = (Vec::new(), Vec::new());
+            }
+        }
+    }
+
+    async fn consume_if_wanted(&mut self) -> Result<(), Fault> {
+        let consumer = &self.cx.spec.consumer;
+        let is_wanted = consumer.on_demand_of.as_ref().is_none_or(|queue| {
+            self.cx
+                .shard
+                .look(|shard| shard.has_idle_consumer(queue.as_bytes()))
+        });
+        // A new consumer has a new prefetch count, so it waits until the last one's are settled.
+        if is_wanted == self.is_consuming || is_wanted && self.window.len() > 0 {
+            return Ok(());
+        }
+        self.is_consuming = is_wanted;
+        let (consumer_tag, nowait) = (consumer.tag.clone(), false);
+        if !is_wanted {
+            return self
+                .source
+                .send(Request::Cancel {
+                    consumer_tag,
+                    nowait,
+                })
+                .await;
+        }
+        let consume = Consume {
+            queue: self.queue.name.clone(),
+            consumer_tag,
+            no_local: false,
+            no_ack: false,
+            exclusive: false,
+            nowait,
+            arguments: consumer.arguments.clone(),
+            entropy: 0,
+            reply_entropy: 0,
+        };
+        self.source.send(Request::Consume(consume)).await
+    }
+
+    fn on_source_event(&mut self, event: Event) {
+        let cx = &self.cx;
+        match event {
+            Event::Delivery { .. } if self.wanted == Some(0) => {}
+            Event::Delivery {
+                tag,
+                is_redelivered,
+                mut message,
+            } => {
+                self.wanted = self.wanted.map(|wanted| wanted - 1);
+                self.is_busy = true;
+                message.mandatory = cx.spec.destination.is_mandatory;
+                self.window.push(
+                    tag,
+                    cx.spec.rewrite.apply(message, is_redelivered, &self.peer),
+                );
+            }
+            Event::Consuming if matches!(self.destination, Destination::Up(_)) => {
+                cx.link.enter(State::Running);
+            }
+            Event::Length(length) => cx.link.status.lock().source_length = Some(length.into()),
+            Event::Consuming | Event::Confirm { .. } | Event::Returned(_) => {}
+        }
+    }
+
+    /// Publishes one batch. Returns when to try again if messages are left that no event will send.
+    async fn send(&mut self) -> Result<Option<Instant>, Fault> {
+        let now = Instant::now();
+        if self.retry_at.take_if(|at| *at <= now).is_some() {
+            self.window.retry();
+        }
+        let (Destination::Up(end), true) = (&mut self.destination, self.window.can_send()) else {
+            return Ok(self.retry_at);
+        };
+        let room = end.room();
+        self.cx.link.status.lock().blocked = room.err().map(str::to_owned);
+        let mut count = match room {
+            Ok(0) => return Ok(Some(now + ROOM_POLL)),
+            Ok(room) => room,
+            Err(_) => return Ok(Some(now + DEMAND_POLL)),
+        };
+        let rate_limit = self.cx.spec.options.rate_limit;
+        if let Some(rate) = rate_limit {
+            if self.paced_until > now {
+                return Ok(Some(self.paced_until));
+            }
+            let burst = u128::from(rate) * BURST.as_millis() / 1000;
+            count = count.min(usize::try_from(burst).unwrap_or(usize::MAX).max(1));
+        }
+        let batch = self.window.take(count);
+        if let Some(rate) = rate_limit {
+            let time = Duration::from_secs(batch.len() as u64) / rate;
+            // A timer that fires late does not lower the rate.
+            self.paced_until = self.paced_until.max(now.checked_sub(BURST).unwrap_or(now)) + time;
+        }
+        end.publish(batch).await?;
+        // A local destination is always ready, so other tasks need a turn.
+        tokio::task::consume_budget().await;
+        Ok(self.window.can_send().then_some(now))
+    }
+
+    fn on_answer(&mut self, event: Event) {
+        match event {
+            Event::Confirm {
+                sequence,
+                multiple,
+                is_accepted,
+            } => {
+                let count = self.window.confirm(sequence, multiple, is_accepted);
+                if count > 0 {
+                    self.backoff.reset();
+                    self.cx.link.status.lock().forwarded += count;
+                    self.cx.link.enter(State::Running);
+                }
+            }
+            Event::Returned(message) => self.window.returned(&message),
+            Event::Delivery { .. } | Event::Consuming | Event::Length(_) => {}
+        }
+    }
+
+    fn after_answers(&mut self, has_connected: bool) -> Option<Ending> {
+        let (link, spec) = (&self.cx.link, &self.cx.spec);
+        // With messages to send, the first confirm shows that it works.
+        if has_connected && self.window.len() == 0 {
+            link.enter(State::Running);
+        }
+        if self.window.in_flight() > 0 || self.retry_at.is_some() {
+            return None;
+        }
+        let fault = match self.window.refusal.as_ref()? {
+            // A new connection declares the queue again.
+            Refusal::Unroutable(..) if spec.destination.queue.is_some() => {
+                return self.replace_destination(&"the queue was deleted".into());
+            }
+            Refusal::Unroutable(exchange, key) => {
+                let fault = format!(
+                    "exchange '{exchange}' has no route for key '{key}': add a binding or an alternate exchange"
+                );
+                link.fail(&self.cx.describe(Side::Destination, &fault.into()));
+                None
+            }
+            Refusal::Rejected => Some("it refuses messages, for example because a queue is full"),
+        };
+        if let Some(why) = fault {
+            link.status.lock().blocked = Some(why.to_owned());
+        }
+        self.retry_at = Some(Instant::now() + self.backoff.pause());
+        None
+    }
+
+    /// Connects again, unless the link does not reconnect.
+    fn replace_destination(&mut self, fault: &Fault) -> Option<Ending> {
+        let why = self.cx.describe(Side::Destination, fault);
+        let connecting = open_destination(Arc::clone(&self.cx), self.backoff.pause());
+        (self.destination, self.retry_at) = (Destination::Connecting(Box::pin(connecting)), None);
+        self.window.restart();
+        if self.cx.spec.options.reconnect_delay.is_zero() {
+            return Some(Ending::Failed(why));
+        }
+        self.cx.link.fail(&why);
+        None
+    }
+
+    async fn acknowledge(&mut self) -> Result<(), Fault> {
+        let tag = self.window.ack_tag(self.cx.spec.options.acks_early);
+        if tag > self.acked_tag {
+            self.acked_tag = tag;
+            let delivery_tag = DeliveryTag(tag);
+            self.source
+                .send(Request::Ack {
+                    delivery_tag,
+                    multiple: true,
+                })
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Updates the status, and returns when the pump must run again.
+    fn report(&self, send_at: Option<Instant>) -> Instant {
+        let pending = self.window.len() as u64;
+        let mut status = self.cx.link.status.lock();
+        (status.pending, status.remaining) = (pending, self.wanted.map(|wanted| wanted + pending));
+        if pending == 0 {
+            status.blocked = None;
+        }
+        let polls = self.cx.spec.consumer.on_demand_of.is_some();
+        let demand_at = polls.then(|| Instant::now() + DEMAND_POLL);
+        [send_at, demand_at]
+            .into_iter()
+            .flatten()
+            .fold(self.sample_at(), Instant::min)
+    }
+
+    fn sample_at(&self) -> Instant {
+        self.sample.0
+            + if self.is_busy {
+                SAMPLE_PERIOD
+            } else {
+                IDLE_SAMPLE_PERIOD
+            }
+    }
+
+    /// Measures the rate and asks for the lag, if that is due. Returns whether the link became idle.
+    async fn sample(&mut self) -> Result<bool, Fault> {
+        let now = Instant::now();
+        if now < self.sample_at() {
+            return Ok(false);
+        }
+        let forwarded = self.cx.link.status.lock().forwarded;
+        let (since, before) = std::mem::replace(&mut self.sample, (now, forwarded));
+        let ms = u64::try_from((now - since).as_millis())
+            .unwrap_or(u64::MAX)
+            .max(1);
+        self.cx.link.status.lock().rate = ((forwarded - before) * 1000).div_ceil(ms);
+        self.is_busy = forwarded > before || self.window.len() > 0;
+        // Replies pile up while the source is not read.
+        if self.window.has_room() {
+            self.source
+                .send(Request::QueueDeclare(self.queue.declare(true)))
+                .await?;
+            if let (Some(bound), Source::Upstream(upstream)) = (&self.bound, &self.cx.spec.source) {
+                self.source.send(bound.check(upstream)).await?;
+            }
+        }
+        if !self.is_busy {
+            self.window.shrink();
+        }
+        Ok(!self.is_busy)
+    }
+
+    async fn update_bindings(&mut self) -> Result<(), Fault> {
+        if let (Some(bound), Source::Upstream(upstream)) = (&mut self.bound, &self.cx.spec.source) {
+            let bindings = Arc::clone(&self.cx.bindings.borrow());
+            for request in bound.update((upstream, &self.peer), &bindings) {
+                self.source.send(request).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for the confirms of what was sent.
+    async fn drain(&mut self) -> Result<(), Fault> {
+        let mut answers = Vec::new();
+        while self.window.in_flight() > 0 {
+            let result = self.destination.progress(&mut answers).await;
+            answers.drain(..).for_each(|event| self.on_answer(event));
+            result?;
+        }
+        Ok(())
+    }
+
+    /// Acknowledges what is confirmed, returns the rest, and disconnects.
+    async fn close(mut self) -> Result<(), Fault> {
+        if self.is_consuming {
+            let consumer_tag = self.cx.spec.consumer.tag.clone();
+            self.source
+                .send(Request::Cancel {
+                    consumer_tag,
+                    nowait: false,
+                })
+                .await?;
+        }
+        self.acknowledge().await?;
+        for tag in self.window.done_tags().filter(|tag| *tag > self.acked_tag) {
+            let delivery_tag = DeliveryTag(tag);
+            self.source
+                .send(Request::Ack {
+                    delivery_tag,
+                    multiple: false,
+                })
+                .await?;
+        }
+        // Unlike the end of a connection, this does not count against a delivery limit.
+        let requeue = Request::Reject {
+            delivery_tag: DeliveryTag(0),
+            multiple: true,
+            requeue: true,
+            method: Rejection::Nack,
+        };
+        self.source.send(requeue).await?;
+        let destination = async {
+            if let Destination::Up(end) = self.destination {
+                let _ = end.close().await;
+            }
+        };
+        tokio::join!(self.source.close(), destination).0
+    }
+}

@@ -1,0 +1,159 @@
+//! What a link changes in a message: its route, its properties and the headers of its journey.
+
+use menzil_core::Publish;
+use menzil_core::federation::{RECEIVED_FROM, may_hop};
+use menzil_model::table::check_table;
+use menzil_model::{Name, Properties, Table, TableBuilder, Value};
+
+use crate::headers::{Headers, field};
+use crate::spec::Downstream;
+use crate::uri::Uri;
+
+#[derive(Clone, PartialEq)]
+pub(crate) struct Rewrite {
+    /// They replace the message's own.
+    pub(crate) exchange: Option<Name>,
+    pub(crate) key: Option<Name>,
+    /// Encoded, or empty.
+    pub(crate) properties: Vec<u8>,
+    pub(crate) mark: Option<Mark>,
+    pub(crate) adds_timestamp: bool,
+    pub(crate) keeps_user_id: bool,
+}
+
+/// The entry that a link adds to a message's headers.
+#[derive(Clone, PartialEq)]
+pub(crate) enum Mark {
+    /// For `x-shovelled`.
+    Shovel(Table),
+    /// For `x-received-from`, with the name on the upstream.
+    Exchange(Name, Downstream),
+    Queue(Name),
+}
+
+/// The broker that messages come from.
+pub(crate) struct Peer {
+    pub(crate) uri: Uri,
+    pub(crate) cluster: Option<Name>,
+}
+
+impl Rewrite {
+    /// `None` for a message that has made its last hop.
+    pub(crate) fn apply(
+        &self,
+        mut message: Publish,
+        is_redelivered: bool,
+        peer: &Peer,
+    ) -> Option<Publish> {
+        let mut properties = Properties::of_stored(&message.properties);
+        if let Some(Mark::Exchange(_, to)) = &self.mark
+            && !may_hop(
+                &properties,
+                to.hops_max.into(),
+                [to.cluster.as_bytes(), to.vhost.as_bytes()],
+            )
+        {
+            return None;
+        }
+        // On the default exchange, `CC` would send copies to the queues that it names.
+        let has_copies = self.exchange.as_ref().is_some_and(Name::is_empty)
+            && properties.header_fields().any(|(name, _)| name == b"CC");
+        if has_copies || self.mark.is_some() || self.adds_timestamp || !self.properties.is_empty() {
+            let mut headers = Headers(properties.headers.unwrap_or_default().to_vec());
+            if has_copies {
+                headers.rename("CC", "x-original-cc");
+            }
+            if let Some(mark) = &self.mark {
+                mark.add(&mut headers, &message, is_redelivered, peer);
+            }
+            if self.adds_timestamp {
+                let seconds = menzil_base::clock::system_seconds();
+                headers.set("x-shovelled-timestamp", Value::I64(seconds.into()));
+            }
+            // A list that is nested too deeply for another level stays as it was.
+            if !headers.0.is_empty() && check_table(&headers.0, 1).is_ok() {
+                properties.headers = Some(&headers.0);
+            }
+            let drops_user = !self.keeps_user_id && properties.user_id.take().is_some();
+            let mut encoded = Vec::new();
+            if self.properties.is_empty() && !drops_user {
+                encoded = properties.replacing(&message.properties);
+            } else {
+                merged(&Properties::of_stored(&self.properties), &properties).write(&mut encoded);
+            }
+            message.properties = encoded.into();
+        }
+        if let Some(exchange) = &self.exchange {
+            message.exchange = exchange.clone();
+        }
+        if let Some(key) = &self.key {
+            message.routing_key = key.clone();
+        }
+        Some(message)
+    }
+}
+
+impl Mark {
+    fn add(&self, headers: &mut Headers, message: &Publish, is_redelivered: bool, peer: &Peer) {
+        fn text(name: &Name) -> Value<'_> {
+            Value::LongString(name.as_bytes())
+        }
+        let uri = Value::LongString(peer.uri.shown.as_bytes());
+        let entry = |kind, name| {
+            let entry = TableBuilder::new()
+                .field("uri", uri)
+                .field(kind, text(name));
+            entry.field("redelivered", Value::Bool(is_redelivered))
+        };
+        match self {
+            Self::Shovel(own) => {
+                let start = TableBuilder::new().field("src-uri", uri).build();
+                let entry = Table::copy_from(&[own.as_bytes(), start.as_bytes()].concat());
+                headers.prepend("x-shovelled", &entry.unwrap_or_default(), |_| true);
+            }
+            Self::Exchange(name, _) => {
+                let mut entry = entry("exchange", name);
+                if let Some(cluster) = &peer.cluster {
+                    entry = entry.field("cluster-name", text(cluster));
+                }
+                let entry = entry.field("vhost", text(&peer.uri.vhost)).build();
+                headers.prepend(RECEIVED_FROM, &entry, |_| true);
+            }
+            Self::Queue(name) => {
+                if headers.get(RECEIVED_FROM).is_none() {
+                    headers.set("x-original-exchange", text(&message.exchange));
+                    headers.set("x-original-routing-key", text(&message.routing_key));
+                }
+                let has = |hop: &Value<'_>, key, text: &[u8]| matches!(field(hop, key), Some(Value::LongString(own)) if own == text);
+                let is_same = |hop: &Value<'_>| {
+                    has(hop, "uri", peer.uri.shown.as_bytes()) && has(hop, "queue", name.as_bytes())
+                };
+                let before = headers.items(RECEIVED_FROM).into_iter().find(is_same);
+                let visits = before.and_then(|hop| field(&hop, "visit-count")?.as_integer());
+                let visits = visits.and_then(|count| i64::try_from(count + 1).ok());
+                let entry =
+                    entry("queue", name).field("visit-count", Value::I64(visits.unwrap_or(1)));
+                headers.prepend(RECEIVED_FROM, &entry.build(), |hop| !is_same(hop));
+            }
+        }
+    }
+}
+
+fn merged<'a>(new: &Properties<'a>, old: &Properties<'a>) -> Properties<'a> {
+    Properties {
+        content_type: new.content_type.or(old.content_type),
+        content_encoding: new.content_encoding.or(old.content_encoding),
+        headers: old.headers,
+        delivery_mode: new.delivery_mode.or(old.delivery_mode),
+        priority: new.priority.or(old.priority),
+        correlation_id: new.correlation_id.or(old.correlation_id),
+        reply_to: new.reply_to.or(old.reply_to),
+        expiration: new.expiration.or(old.expiration),
+        message_id: new.message_id.or(old.message_id),
+        timestamp: new.timestamp.or(old.timestamp),
+        kind: new.kind.or(old.kind),
+        user_id: new.user_id.or(old.user_id),
+        app_id: new.app_id.or(old.app_id),
+        cluster_id: new.cluster_id.or(old.cluster_id),
+    }
+}

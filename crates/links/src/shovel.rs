@@ -1,0 +1,241 @@
+//! The definition of a shovel, with RabbitMQ's keys.
+
+use std::time::Duration;
+
+use menzil_model::{Name, Properties, Table, TableBuilder, Value as Field};
+use serde_json::Value;
+
+use crate::keys::Keys;
+use crate::rewrite::{Mark, Rewrite};
+use crate::spec::{
+    Consumer, Count, Destination, Lifetime, Options, Queue, Source, Spec, shortened,
+};
+use crate::uri::Protocol;
+
+const OLD_NAMES: [(&str, &str); 5] = [
+    ("prefetch-count", "src-prefetch-count"),
+    ("delete-after", "src-delete-after"),
+    ("add-forward-headers", "dest-add-forward-headers"),
+    ("add-timestamp-header", "dest-add-timestamp-header"),
+    ("publish-properties", "dest-publish-properties"),
+];
+
+/// The keys that a link's status and the header `x-shovelled` repeat.
+pub(crate) const ROUTE_KEYS: [&str; 8] = [
+    "src-queue",
+    "src-exchange",
+    "src-exchange-key",
+    "src-address",
+    "dest-queue",
+    "dest-exchange",
+    "dest-exchange-key",
+    "dest-address",
+];
+
+/// Which shovel a definition is for.
+#[derive(Default)]
+pub(crate) struct Origin<'a> {
+    pub(crate) cluster: &'a str,
+    pub(crate) vhost: &'a str,
+    pub(crate) name: &'a str,
+    pub(crate) id: u32,
+    pub(crate) is_static: bool,
+}
+
+pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
+    let mut keys = Keys::of(value)?;
+    for (old, new) in OLD_NAMES {
+        keys.rename(old, new);
+    }
+    let mut protocol = |key| {
+        Ok::<_, String>(
+            keys.choice(key, &Protocol::NAMES)?
+                .unwrap_or(Protocol::Amqp091),
+        )
+    };
+    let (from, to) = (protocol("src-protocol")?, protocol("dest-protocol")?);
+    let source_uris = keys.uris("src-uri", from, "/")?;
+    let destination_uris = keys.uris("dest-uri", to, "/")?;
+    let source = read_source(&mut keys, from, origin.id)?;
+    let consumer = Consumer {
+        tag: (keys
+            .name("src-consumer-name")?
+            .filter(|tag| !tag.is_empty()))
+        .unwrap_or_else(|| shortened(format!("shovel-{}", origin.name).as_bytes())),
+        arguments: if from == Protocol::Amqp10 {
+            Table::empty()
+        } else {
+            keys.table("src-consumer-args")?
+        },
+        on_demand_of: None,
+    };
+    let queue = read_queue(&mut keys, "dest", to)?;
+    let (exchange, key) = match &queue {
+        Some(_) if to == Protocol::Amqp10 => (None, None),
+        Some(_) if keys.has("dest-exchange") => {
+            return Err("dest-exchange: set it or dest-queue, not both".to_owned());
+        }
+        Some(queue) => (Some(Name::empty()), Some(queue.name.clone())),
+        None => (keys.name("dest-exchange")?, keys.name("dest-exchange-key")?),
+    };
+    let is_loop =
+        matches!((&source, &queue), (Source::Queue(from), Some(to)) if from.name == to.name);
+    let lifetime = read_lifetime(&mut keys, from, origin.is_static)?;
+    if is_loop && source_uris == destination_uris && lifetime == Lifetime::default() {
+        return Err("dest-queue: it is the source, so messages would circle forever".to_owned());
+    }
+    let rewrite = Rewrite {
+        exchange,
+        key,
+        properties: (keys.take("dest-publish-properties", read_properties)?).unwrap_or_default(),
+        mark: (keys.flag("dest-add-forward-headers")?)
+            .then(|| Mark::Shovel(forward_header(value, origin))),
+        adds_timestamp: keys.flag("dest-add-timestamp-header")?,
+        keeps_user_id: true,
+    };
+    let options = Options::read(&mut keys, "src-prefetch-count")?;
+    keys.finish("a shovel with these ends")?;
+    Ok(Spec {
+        source_uris,
+        source,
+        consumer,
+        destination_uris,
+        destination: Destination {
+            queue,
+            is_mandatory: true,
+        },
+        rewrite,
+        options,
+        lifetime,
+    })
+}
+
+fn read_queue(keys: &mut Keys, side: &str, protocol: Protocol) -> Result<Option<Queue>, String> {
+    let is_predeclared = keys.flag(&format!("{side}-predeclared"))?;
+    if protocol == Protocol::Amqp10 {
+        let address = keys.filled_name(&format!("{side}-address"))?;
+        let address =
+            address.ok_or_else(|| format!("{side}-address: an AMQP 1.0 end needs one"))?;
+        return Ok(Some(Queue::new(address, Table::empty())));
+    }
+    let arguments = keys.table(&format!("{side}-queue-args"))?;
+    let name = keys.filled_name(&format!("{side}-queue"))?;
+    Ok(name.map(|name| Queue {
+        is_predeclared,
+        ..Queue::new(name, arguments)
+    }))
+}
+
+fn read_source(keys: &mut Keys, protocol: Protocol, id: u32) -> Result<Source, String> {
+    match (
+        read_queue(keys, "src", protocol)?,
+        keys.filled_name("src-exchange")?,
+    ) {
+        (Some(queue), None) => Ok(Source::Queue(queue)),
+        (None, Some(exchange)) => {
+            let key = keys.name("src-exchange-key")?.unwrap_or_else(Name::empty);
+            let name = format!("shovel-{id:08x}: {exchange} {key}");
+            let queue = Queue::new(shortened(name.trim_end().as_bytes()), Table::empty());
+            Ok(Source::Exchange {
+                queue,
+                exchange,
+                key,
+            })
+        }
+        (Some(_), Some(_)) => {
+            Err("src-exchange: a shovel has one source: remove this or the other".to_owned())
+        }
+        (None, None) => Err("src-queue: set it or src-exchange".to_owned()),
+    }
+}
+
+fn read_lifetime(keys: &mut Keys, protocol: Protocol, is_static: bool) -> Result<Lifetime, String> {
+    let messages = keys.take("src-delete-after", |value| {
+        match (value.as_str(), value.as_u64()) {
+            (Some("never"), _) => Ok(None),
+            (Some("queue-length"), _) if protocol == Protocol::Amqp10 => {
+                Err("an AMQP 1.0 source does not report its length: give a number".to_owned())
+            }
+            (Some("queue-length"), _) => Ok(Some(Count::QueueLength)),
+            (_, Some(count)) => Ok(Some(Count::Exactly(count))),
+            _ => Err("it must be never, queue-length or a number of messages".to_owned()),
+        }
+    })?;
+    let seconds = keys.number("src-delete-after-duration", 1, u32::MAX)?;
+    let lifetime = Lifetime {
+        messages: messages.flatten(),
+        duration: seconds.map(|seconds| Duration::from_secs(seconds.into())),
+    };
+    if is_static && lifetime != Lifetime::default() {
+        return Err("src-delete-after: only a dynamic shovel can delete itself".to_owned());
+    }
+    Ok(lifetime)
+}
+
+/// The properties that replace a message's, encoded.
+fn read_properties(value: &Value) -> Result<Vec<u8>, String> {
+    if value.as_array().is_some_and(Vec::is_empty) {
+        return Ok(Vec::new());
+    }
+    let mut keys = Keys::of(value).map_err(|_| "it must be an object")?;
+    let mut names = Vec::new();
+    for key in [
+        "content_type",
+        "content_encoding",
+        "correlation_id",
+        "reply_to",
+        "expiration",
+        "message_id",
+        "type",
+        "user_id",
+        "app_id",
+        "cluster_id",
+    ] {
+        names.push(keys.name(key)?);
+    }
+    let mut names = names.iter().map(|name| name.as_ref().map(Name::as_bytes));
+    let mut next = || names.next().flatten();
+    let octet = |number: Option<u32>| number.and_then(|number| number.try_into().ok());
+    let properties = Properties {
+        content_type: next(),
+        content_encoding: next(),
+        correlation_id: next(),
+        reply_to: next(),
+        expiration: next(),
+        message_id: next(),
+        kind: next(),
+        user_id: next(),
+        app_id: next(),
+        cluster_id: next(),
+        delivery_mode: octet(keys.number("delivery_mode", 1, 2)?),
+        priority: octet(keys.number("priority", 0, 255)?),
+        timestamp: keys.number("timestamp", 0, u32::MAX)?.map(u64::from),
+        headers: None,
+    };
+    keys.finish("message properties")?;
+    let mut encoded = Vec::new();
+    properties.write(&mut encoded);
+    Ok(encoded)
+}
+
+fn forward_header(value: &Value, origin: &Origin<'_>) -> Table {
+    let own = [
+        ("shovelled-by", origin.cluster),
+        (
+            "shovel-type",
+            if origin.is_static {
+                "static"
+            } else {
+                "dynamic"
+            },
+        ),
+        ("shovel-name", origin.name),
+        ("shovel-vhost", origin.vhost),
+    ];
+    let route = (ROUTE_KEYS.into_iter()).filter_map(|key| Some((key, value.get(key)?.as_str()?)));
+    let fields = own.into_iter().chain(route);
+    let add = |table: TableBuilder, (key, text): (&str, &str)| {
+        table.field(key, Field::LongString(text.as_bytes()))
+    };
+    fields.fold(TableBuilder::new(), add).build()
+}

@@ -1,0 +1,235 @@
+//! What a link does, whichever kind of definition it comes from.
+
+use std::time::Duration;
+
+use menzil_core::{ExchangeDeclare, QueueDeclare};
+use menzil_model::fact::{ExchangeDefinition, QueueDefinition};
+use menzil_model::{Name, Table};
+
+use crate::keys::Keys;
+use crate::rewrite::Rewrite;
+use crate::uri::Uri;
+
+/// A link restarts when this changes.
+#[derive(Clone, PartialEq)]
+pub(crate) struct Spec {
+    pub(crate) source_uris: Vec<Uri>,
+    pub(crate) source: Source,
+    pub(crate) consumer: Consumer,
+    pub(crate) destination_uris: Vec<Uri>,
+    pub(crate) destination: Destination,
+    pub(crate) rewrite: Rewrite,
+    pub(crate) options: Options,
+    pub(crate) lifetime: Lifetime,
+}
+
+#[derive(Clone, PartialEq)]
+pub(crate) enum Source {
+    /// A queue, or an AMQP 1.0 address.
+    Queue(Queue),
+    /// The link's own queue, with one binding.
+    Exchange {
+        queue: Queue,
+        exchange: Name,
+        key: Name,
+    },
+    /// The link's own queue, with the bindings of a federated exchange.
+    Upstream(Box<Upstream>),
+}
+
+#[derive(Clone, PartialEq)]
+pub(crate) struct Upstream {
+    pub(crate) exchange: ExchangeDefinition,
+    pub(crate) queue_arguments: Table,
+    /// The federated exchange.
+    pub(crate) downstream: Downstream,
+    /// This site in the name of the queue.
+    pub(crate) site: String,
+    pub(crate) cleans_up: bool,
+}
+
+#[derive(Clone, PartialEq)]
+pub(crate) struct Downstream {
+    pub(crate) cluster: Name,
+    pub(crate) vhost: Name,
+    pub(crate) exchange: Name,
+    pub(crate) hops_max: u32,
+}
+
+#[derive(Clone, PartialEq)]
+pub(crate) struct Queue {
+    pub(crate) name: Name,
+    pub(crate) arguments: Table,
+    pub(crate) durable: bool,
+    pub(crate) auto_delete: bool,
+    /// It is an error if it is missing.
+    pub(crate) is_predeclared: bool,
+}
+
+#[derive(Clone, PartialEq)]
+pub(crate) struct Consumer {
+    pub(crate) tag: Name,
+    pub(crate) arguments: Table,
+    /// It consumes only while this local queue has an idle consumer.
+    pub(crate) on_demand_of: Option<Name>,
+}
+
+#[derive(Clone, PartialEq)]
+pub(crate) struct Destination {
+    /// A queue to declare, or an AMQP 1.0 address.
+    pub(crate) queue: Option<Queue>,
+    /// False if the destination may drop a message that it cannot route.
+    pub(crate) is_mandatory: bool,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) struct Options {
+    pub(crate) prefetch: u16,
+    /// The longest pause between two attempts. With zero there is only one.
+    pub(crate) reconnect_delay: Duration,
+    /// The source is acknowledged when a message is sent, not when it is confirmed.
+    pub(crate) acks_early: bool,
+    /// Messages per second.
+    pub(crate) rate_limit: Option<u32>,
+}
+
+/// When a shovel deletes itself.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) struct Lifetime {
+    pub(crate) messages: Option<Count>,
+    pub(crate) duration: Option<Duration>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Count {
+    QueueLength,
+    Exactly(u64),
+}
+
+impl Options {
+    pub(crate) fn read(keys: &mut Keys, prefetch_key: &str) -> Result<Self, String> {
+        let prefetch = keys
+            .number(prefetch_key, 0, u16::MAX.into())?
+            .unwrap_or(1000);
+        let modes = [
+            ("on-confirm", false),
+            ("on-publish", true),
+            ("no-ack", true),
+        ];
+        let delay = keys.number("reconnect-delay", 0, u32::MAX)?.unwrap_or(5);
+        Ok(Self {
+            prefetch: (prefetch.try_into().ok().filter(|count| *count > 0)).unwrap_or(u16::MAX),
+            reconnect_delay: Duration::from_secs(delay.into()),
+            acks_early: keys.choice("ack-mode", &modes)?.unwrap_or(false),
+            rate_limit: keys.number("rate-limit", 1, u32::MAX)?,
+        })
+    }
+}
+
+impl Source {
+    /// The queue that the link consumes from, in that virtual host.
+    pub(crate) fn queue(&self, vhost: &Name) -> Queue {
+        match self {
+            Self::Queue(queue) | Self::Exchange { queue, .. } => queue.clone(),
+            Self::Upstream(upstream) => upstream.queue(vhost),
+        }
+    }
+}
+
+impl Spec {
+    /// The queue that exists only for this link, and is deleted with it.
+    pub(crate) fn own_queue(&self, vhost: &Name) -> Option<Name> {
+        let is_own = match &self.source {
+            Source::Queue(_) => false,
+            Source::Exchange { .. } => true,
+            Source::Upstream(upstream) => upstream.cleans_up,
+        };
+        is_own.then(|| self.source.queue(vhost).name)
+    }
+}
+
+impl Upstream {
+    /// The name is RabbitMQ's, so that a link takes over what RabbitMQ's link has left.
+    fn queue(&self, vhost: &Name) -> Queue {
+        let (source, own) = (&self.exchange.name, &self.downstream);
+        let mut name = [
+            b"federation: ",
+            source.as_bytes(),
+            b" -> ",
+            self.site.as_bytes(),
+        ]
+        .concat();
+        if *vhost != own.vhost {
+            name.extend([b":", own.vhost.as_bytes()].concat());
+        }
+        if *vhost != own.vhost || *source != own.exchange {
+            name.extend([b":", own.exchange.as_bytes()].concat());
+        }
+        Queue::new(shortened(&name), self.queue_arguments.clone())
+    }
+
+    pub(crate) fn declare(&self, passive: bool) -> ExchangeDeclare {
+        let exchange = &self.exchange;
+        ExchangeDeclare {
+            exchange: exchange.name.clone(),
+            kind: exchange.kind.name().into(),
+            passive,
+            durable: exchange.durable,
+            auto_delete: exchange.auto_delete,
+            internal: exchange.internal,
+            nowait: false,
+            arguments: exchange.arguments.clone(),
+        }
+    }
+}
+
+/// A name with room for a suffix. The end of a longer one is replaced by a hash of all of it.
+pub(crate) fn shortened(name: &[u8]) -> Name {
+    const BYTES_MAX: usize = 253;
+    if name.len() <= BYTES_MAX {
+        return Name::cut(name);
+    }
+    let text = String::from_utf8_lossy(name);
+    let (start, _) = text.split_at(text.floor_char_boundary(BYTES_MAX - 16));
+    Name::cut(format!("{start}{:016x}", stable_hash(name)).as_bytes())
+}
+
+/// FNV-1a, which is the same in every release.
+pub(crate) fn stable_hash(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
+    })
+}
+
+impl Queue {
+    pub(crate) fn new(name: Name, arguments: Table) -> Self {
+        Self {
+            name,
+            arguments,
+            durable: true,
+            auto_delete: false,
+            is_predeclared: false,
+        }
+    }
+
+    pub(crate) fn like(name: Name, queue: &QueueDefinition) -> Self {
+        Self {
+            durable: queue.durable,
+            auto_delete: queue.auto_delete,
+            ..Self::new(name, queue.arguments.clone())
+        }
+    }
+
+    pub(crate) fn declare(&self, passive: bool) -> QueueDeclare {
+        QueueDeclare {
+            queue: self.name.clone(),
+            passive,
+            durable: self.durable,
+            exclusive: false,
+            auto_delete: self.auto_delete,
+            nowait: false,
+            arguments: self.arguments.clone(),
+            entropy: 0,
+        }
+    }
+}

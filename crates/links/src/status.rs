@@ -1,0 +1,204 @@
+//! What operators see of a link. Invariant: it contains no password.
+
+use menzil_base::{clock, log};
+use menzil_model::Name;
+use parking_lot::Mutex;
+use serde_json::{Map, Value};
+use tokio::sync::Notify;
+
+/// A link's identity on a node.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Key {
+    pub vhost: Name,
+    pub kind: Kind,
+    /// Of the shovel, or of the federated exchange or queue.
+    pub name: Name,
+    /// Empty for a shovel.
+    pub upstream: Name,
+    /// The exchange or queue on the upstream, if a set names one.
+    pub remote_name: Name,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    DynamicShovel,
+    StaticShovel,
+    Exchange,
+    Queue,
+}
+
+impl Kind {
+    pub fn is_shovel(self) -> bool {
+        matches!(self, Self::DynamicShovel | Self::StaticShovel)
+    }
+
+    /// As RabbitMQ's field `type`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::DynamicShovel => "dynamic",
+            Self::StaticShovel => "static",
+            Self::Exchange => "exchange",
+            Self::Queue => "queue",
+        }
+    }
+}
+
+impl Key {
+    /// The name of its connections, in RabbitMQ's form.
+    pub(crate) fn title(&self) -> String {
+        if self.kind.is_shovel() {
+            format!("Shovel {}", self.name)
+        } else {
+            format!(
+                "Federation link (upstream: {}, {}: {})",
+                self.upstream,
+                self.kind.name(),
+                self.name
+            )
+        }
+    }
+
+    /// It stays the same across restarts and nodes.
+    pub fn id(&self) -> String {
+        let Self {
+            vhost,
+            kind,
+            name,
+            upstream,
+            remote_name,
+        } = self;
+        let parts = [
+            vhost.as_bytes(),
+            kind.name().as_bytes(),
+            name.as_bytes(),
+            upstream.as_bytes(),
+            remote_name.as_bytes(),
+        ];
+        format!("{:016x}", crate::spec::stable_hash(&parts.join(&0)))
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum State {
+    #[default]
+    Starting,
+    Running,
+    /// It has failed, and usually waits to try again.
+    Failed,
+    Paused,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Status {
+    pub state: State,
+    /// When the state began, in milliseconds of the calendar.
+    pub since_ms: u64,
+    /// Why the destination takes no messages now.
+    pub blocked: Option<String>,
+    /// It stays after the link has recovered. With its time.
+    pub last_error: Option<(String, u64)>,
+    pub errors: u64,
+    /// Messages that the destination has confirmed.
+    pub forwarded: u64,
+    /// Of them per second.
+    pub rate: u64,
+    /// Messages that were received and are not confirmed.
+    pub pending: u64,
+    /// Ready messages in the source queue, when it was last asked.
+    pub source_length: Option<u64>,
+    /// Messages until `src-delete-after` is reached.
+    pub remaining: Option<u64>,
+    /// The URIs that were tried last.
+    pub source_uri: String,
+    pub destination_uri: String,
+}
+
+impl Status {
+    /// Messages that wait to be forwarded, if the source tells.
+    pub fn lag(&self) -> Option<u64> {
+        self.source_length.map(|length| length + self.pending)
+    }
+}
+
+pub struct Link {
+    pub key: Key,
+    /// The names in its definition, as RabbitMQ's status fields.
+    pub(crate) route: Mutex<Map<String, Value>>,
+    pub(crate) status: Mutex<Status>,
+    pub(crate) restart: Notify,
+}
+
+impl Link {
+    pub(crate) fn new(key: Key) -> Self {
+        let status = Status {
+            since_ms: clock::system_ms(),
+            ..Status::default()
+        };
+        Self {
+            key,
+            route: Mutex::default(),
+            status: status.into(),
+            restart: Notify::new(),
+        }
+    }
+
+    pub fn status(&self) -> Status {
+        self.status.lock().clone()
+    }
+
+    pub fn route(&self) -> Map<String, Value> {
+        self.route.lock().clone()
+    }
+
+    /// Reconnects both ends now, unless it is paused.
+    pub fn restart(&self) {
+        self.restart.notify_one();
+    }
+
+    pub(crate) fn enter(&self, state: State) {
+        let mut status = self.status.lock();
+        if status.state == state {
+            return;
+        }
+        (status.state, status.since_ms, status.blocked) = (state, clock::system_ms(), None);
+        drop(status);
+        if state == State::Running {
+            self.log(log::info, "link running", None);
+        }
+    }
+
+    /// Records an error. One that repeats is logged once.
+    pub(crate) fn fail(&self, why: &str) {
+        let mut status = self.status.lock();
+        let before = status
+            .last_error
+            .replace((why.to_owned(), clock::system_ms()));
+        let repeats = status.state == State::Failed && before.is_some_and(|(text, _)| text == why);
+        status.errors += 1;
+        drop(status);
+        self.enter(State::Failed);
+        if !repeats {
+            self.log(log::warn, "link failed", Some(("why", &why)));
+        }
+    }
+
+    pub(crate) fn log(
+        &self,
+        level: fn(&str, &[log::Field<'_>]),
+        message: &str,
+        last: Option<log::Field<'_>>,
+    ) {
+        let key = &self.key;
+        let kind = if key.kind.is_shovel() {
+            "shovel"
+        } else {
+            key.kind.name()
+        };
+        let mut fields: Vec<log::Field<'_>> = vec![("virtual_host", &key.vhost), (kind, &key.name)];
+        if !key.upstream.is_empty() {
+            fields.push(("upstream", &key.upstream));
+        }
+        fields.extend(last);
+        level(message, &fields);
+    }
+}

@@ -1,0 +1,297 @@
+//! Keeps one task running for each link of the virtual hosts that this node leads.
+//!
+//! Invariant: a link's task starts only after its previous one has ended.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_model::Name;
+use menzil_model::fact::PolicyDefinition;
+use menzil_node::catalog::Catalog;
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::users::UserTable;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use crate::end::Opener;
+use crate::federation::Bindings;
+use crate::plan::{Leadership, Plan, Planner, Plans};
+use crate::settings::StaticShovel;
+use crate::status::{Key, Link, State};
+use crate::task::{self, Order};
+
+/// How often leaderships, policies and bindings are compared while any link is defined. A
+/// comparison that takes long is repeated less often.
+const POLL: Duration = Duration::from_millis(100);
+const POLL_SHARE: u32 = 20;
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The links of a node.
+pub struct Links {
+    node: Arc<Node>,
+    configured: Vec<StaticShovel>,
+    /// Held while plans are made, which blocks the thread.
+    planned: Mutex<Planned>,
+    running: Mutex<BTreeMap<Key, Running>>,
+}
+
+#[derive(Default)]
+struct Planned {
+    inputs: BTreeMap<Name, Inputs>,
+    is_stopped: bool,
+}
+
+/// What the plans of a virtual host were made from.
+struct Inputs {
+    catalog: Arc<Catalog>,
+    users: Arc<UserTable>,
+    shard: Leadership,
+    /// The generation of the topology and the policies, if there are upstreams.
+    federated: Option<(u64, Vec<PolicyDefinition>)>,
+}
+
+struct Running {
+    link: Arc<Link>,
+    /// `None` once the link is gone; its task may still be ending.
+    plan: Option<Plan>,
+    order: watch::Sender<Order>,
+    bindings: watch::Sender<Bindings>,
+    task: JoinHandle<()>,
+}
+
+impl Links {
+    /// No link starts before [`Links::run`] or [`Links::refresh`].
+    pub fn new(node: &Arc<Node>, configured: Vec<StaticShovel>) -> Arc<Self> {
+        let node = Arc::clone(node);
+        Arc::new(Self {
+            node,
+            configured,
+            planned: Mutex::default(),
+            running: Mutex::default(),
+        })
+    }
+
+    /// Starts and stops links until the server stops.
+    pub async fn run(self: Arc<Self>) {
+        loop {
+            let (started, is_used) = (Instant::now(), self.is_used());
+            if is_used {
+                self.refresh().await;
+            }
+            let pause = POLL.max(POLL_SHARE * started.elapsed());
+            let changed = async {
+                tokio::select! {
+                    () = self.node.catalog_changed.notified() => {}
+                    () = tokio::time::sleep(pause), if is_used => {}
+                }
+            };
+            if self.node.until_stopped(changed).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    fn is_used(&self) -> bool {
+        self.node.catalog.read().parameters.iter().len() > 0
+            || !self.configured.is_empty()
+            || !self.running.lock().is_empty()
+    }
+
+    /// Returns once the links reflect all earlier changes.
+    pub async fn refresh(self: &Arc<Self>) {
+        let links = Arc::clone(self);
+        // A task that panics has stopped the node.
+        let _ = tokio::task::spawn_blocking(move || links.reconcile()).await;
+    }
+
+    /// The links on this node, ordered by their keys.
+    pub fn list(&self) -> Vec<Arc<Link>> {
+        let running = self.running.lock();
+        let current = running.values().filter(|one| one.plan.is_some());
+        current.map(|one| Arc::clone(&one.link)).collect()
+    }
+
+    /// Lets the links settle what they have sent, for a bounded time. Call it while the node still
+    /// serves.
+    pub async fn stop(&self) {
+        self.planned.lock().is_stopped = true;
+        let all = std::mem::take(&mut *self.running.lock());
+        for one in all.values().filter(|one| one.plan.is_some()) {
+            one.order.send_replace(Order::Stop);
+        }
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        for one in all.into_values() {
+            let _ = tokio::time::timeout_at(deadline, one.task).await;
+        }
+    }
+
+    fn reconcile(&self) {
+        let mut planned = self.planned.lock();
+        if planned.is_stopped {
+            return;
+        }
+        let (node, catalog) = (&self.node, self.node.catalog.read());
+        let mut before = std::mem::take(&mut planned.inputs);
+        for shard in node.shards.all().filter(|shard| !shard.marks.is_over()) {
+            let planner = Planner {
+                node,
+                catalog: &catalog,
+                shard: &shard,
+            };
+            let inputs = Inputs::of(node, &catalog, &shard, planner.has_upstreams());
+            if before
+                .remove(&shard.name)
+                .is_none_or(|old| !old.is_same(&inputs))
+            {
+                let plans = planner.plans(&self.configured);
+                // A shard that was replaced meanwhile looks empty.
+                if shard.is_deleted() || shard.marks.is_over() {
+                    before.insert(shard.name.clone(), inputs);
+                    continue;
+                }
+                self.apply(&shard.name, plans, Order::Remove);
+            }
+            planned.inputs.insert(shard.name.clone(), inputs);
+        }
+        for vhost in before.keys() {
+            let has_moved = node.has_vhost(vhost.as_bytes());
+            self.apply(
+                vhost,
+                Plans::new(),
+                if has_moved {
+                    Order::Stop
+                } else {
+                    Order::Remove
+                },
+            );
+        }
+        (self.running.lock()).retain(|_, one| one.plan.is_some() || !one.task.is_finished());
+    }
+
+    /// Makes these the links of a virtual host. Its other links get `order`.
+    fn apply(&self, vhost: &Name, plans: Plans, order: Order) {
+        let mut running = self.running.lock();
+        for (key, one) in &mut *running {
+            if key.vhost == *vhost && !plans.contains_key(key) && one.plan.take().is_some() {
+                one.order.send_replace(order);
+            }
+        }
+        for (key, (plan, bindings)) in plans {
+            if let Some(one) = running
+                .get(&key)
+                .filter(|one| one.plan.as_ref() == Some(&plan))
+            {
+                one.bindings.send_if_modified(|own| {
+                    *std::mem::replace(own, Arc::clone(&bindings)) != *bindings
+                });
+            } else {
+                let previous = running.remove(&key);
+                running.insert(key.clone(), self.start(key, plan, bindings, previous));
+            }
+        }
+    }
+
+    fn start(
+        &self,
+        key: Key,
+        plan: Plan,
+        bindings: Bindings,
+        previous: Option<Running>,
+    ) -> Running {
+        let mut link = Arc::new(Link::new(key));
+        if let Some(Running {
+            link: same,
+            plan: Some(old),
+            order,
+            ..
+        }) = &previous
+        {
+            let queue =
+                |plan: &Plan| Some(plan.spec.as_ref().ok()?.source.queue(&same.key.vhost).name);
+            let is_abandoned = queue(&plan).is_some_and(|new| Some(new) != queue(old));
+            order.send_replace(if is_abandoned {
+                Order::Remove
+            } else {
+                Order::Stop
+            });
+            link = Arc::clone(same);
+        }
+        link.route.lock().clone_from(&plan.route);
+        let (order, bindings) = (watch::Sender::new(Order::Run), watch::Sender::new(bindings));
+        let inputs = (order.subscribe(), bindings.subscribe());
+        let opener = Opener {
+            node: Arc::clone(&self.node),
+            creator: plan.creator.clone(),
+            title: link.key.title(),
+        };
+        if previous.is_none() {
+            show(&link, &plan);
+        }
+        let (own, own_plan) = (Arc::clone(&link), plan.clone());
+        let task = tokio::spawn(async move {
+            if let Some(previous) = previous {
+                let _ = previous.task.await;
+                show(&own, &own_plan);
+            }
+            task::run(own, own_plan, opener, inputs).await;
+        });
+        Running {
+            link,
+            plan: Some(plan),
+            order,
+            bindings,
+            task,
+        }
+    }
+}
+
+/// Sets the status with which a plan begins.
+fn show(link: &Link, plan: &Plan) {
+    if let Ok(spec) = &plan.spec {
+        let first = |uris: &[crate::uri::Uri]| {
+            uris.first()
+                .map(|uri| uri.shown.clone())
+                .unwrap_or_default()
+        };
+        let mut status = link.status.lock();
+        (status.source_uri, status.destination_uri) =
+            (first(&spec.source_uris), first(&spec.destination_uris));
+    }
+    match &plan.spec {
+        _ if plan.is_paused => link.enter(State::Paused),
+        Ok(_) => link.enter(State::Starting),
+        Err(why) => link.fail(why),
+    }
+}
+
+impl Inputs {
+    fn of(
+        node: &Node,
+        catalog: &Arc<Catalog>,
+        shard: &Arc<ShardDriver>,
+        has_upstreams: bool,
+    ) -> Self {
+        Self {
+            catalog: Arc::clone(catalog),
+            users: node.users.table(),
+            shard: Leadership(Arc::clone(shard)),
+            federated: has_upstreams.then(|| {
+                (
+                    shard.look(|shard| shard.topology().generation()),
+                    shard.policies(),
+                )
+            }),
+        }
+    }
+
+    fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.catalog, &other.catalog)
+            && Arc::ptr_eq(&self.users, &other.users)
+            && self.shard == other.shard
+            && self.federated == other.federated
+    }
+}

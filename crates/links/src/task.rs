@@ -1,0 +1,276 @@
+//! The life of a link: it connects, pumps, and tries again until its supervisor stops it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_core::Request;
+use menzil_model::Name;
+use menzil_node::catalog::link::SHOVEL;
+use menzil_node::changes;
+use menzil_node::driver::shard_driver::ShardDriver;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::end::{End, Fault, NOT_FOUND, Opener};
+use crate::federation::{Bindings, SUFFIXES, delete_exchange, internal_name};
+use crate::plan::Plan;
+use crate::pump::{Ending, Pump};
+use crate::spec::{Count, Source, Spec};
+use crate::status::{Link, State};
+use crate::uri::Uri;
+
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What the supervisor asks of a task.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Order {
+    Run,
+    Stop,
+    /// Stop, and delete the link's own queue.
+    Remove,
+}
+
+/// What the parts of a running link share.
+pub(crate) struct Context {
+    pub(crate) link: Arc<Link>,
+    pub(crate) spec: Arc<Spec>,
+    pub(crate) shard: Arc<ShardDriver>,
+    pub(crate) opener: Opener,
+    pub(crate) order: watch::Receiver<Order>,
+    pub(crate) bindings: watch::Receiver<Bindings>,
+    /// When `src-delete-after-duration` ends.
+    pub(crate) ends_at: Option<Instant>,
+    /// Each attempt on a side takes its next URI.
+    attempts: [AtomicUsize; 2],
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Side {
+    Source,
+    Destination,
+}
+
+/// Pauses that double up to a limit, with jitter.
+pub(crate) struct Backoff {
+    next: Duration,
+    max: Duration,
+}
+
+impl Backoff {
+    pub(crate) fn new(max: Duration) -> Self {
+        Self {
+            next: BACKOFF_MIN,
+            max: max.max(BACKOFF_MIN),
+        }
+    }
+
+    pub(crate) fn reset(&mut self) {
+        self.next = BACKOFF_MIN;
+    }
+
+    pub(crate) fn pause(&mut self) -> Duration {
+        let pause = self.next;
+        self.next = self.max.min(2 * pause);
+        pause.mul_f64(0.75 + fastrand::f64() / 4.0)
+    }
+}
+
+impl Context {
+    /// Connects to the side's next URI.
+    pub(crate) async fn open(&self, side: Side) -> Result<(End, &Uri), Fault> {
+        let [source, destination] = &self.attempts;
+        let (uris, attempts) = match side {
+            Side::Source => (&self.spec.source_uris, source),
+            Side::Destination => (&self.spec.destination_uris, destination),
+        };
+        let mut round = uris
+            .iter()
+            .cycle()
+            .skip(attempts.fetch_add(1, Ordering::Relaxed) % uris.len());
+        let uri = round.next().ok_or("there is no URI")?;
+        match side {
+            Side::Source => uri
+                .shown
+                .clone_into(&mut self.link.status.lock().source_uri),
+            Side::Destination => uri
+                .shown
+                .clone_into(&mut self.link.status.lock().destination_uri),
+        }
+        Ok((End::open(uri, &self.opener).await?, uri))
+    }
+
+    /// The text of a fault, with the side's name and URI.
+    pub(crate) fn describe(&self, side: Side, fault: &Fault) -> String {
+        let status = self.link.status.lock();
+        match side {
+            Side::Source => format!("source {}: {}", status.source_uri, fault.text),
+            Side::Destination => format!("destination {}: {}", status.destination_uri, fault.text),
+        }
+    }
+
+    /// Completes when the link is to disconnect. It is cancel safe.
+    pub(crate) async fn interrupted(&self) -> Ending {
+        let mut order = self.order.clone();
+        tokio::select! {
+            biased;
+            _ = order.wait_for(|order| *order != Order::Run) => Ending::Stopped,
+            () = self.link.restart.notified() => Ending::Restarted,
+            () = until(self.ends_at) => Ending::Finished,
+        }
+    }
+}
+
+/// Never completes without a time.
+pub(crate) async fn until(time: Option<Instant>) {
+    match time {
+        Some(time) => sleep_until(time).await,
+        None => std::future::pending().await,
+    }
+}
+
+pub(crate) async fn run(
+    link: Arc<Link>,
+    plan: Plan,
+    opener: Opener,
+    (mut order, bindings): (watch::Receiver<Order>, watch::Receiver<Bindings>),
+) {
+    let Ok(spec) = &plan.spec else {
+        return;
+    };
+    let cx = Arc::new(Context {
+        link,
+        spec: Arc::clone(spec),
+        shard: Arc::clone(&plan.shard.0),
+        opener,
+        order: order.clone(),
+        bindings,
+        ends_at: spec
+            .lifetime
+            .duration
+            .map(|duration| Instant::now() + duration),
+        attempts: Default::default(),
+    });
+    if !plan.is_paused && work(&cx).await {
+        delete_definition(&cx, &plan).await;
+    }
+    let order = order
+        .wait_for(|order| *order != Order::Run)
+        .await
+        .map(|order| *order);
+    let has_own_queue = spec.own_queue(&Name::empty()).is_some();
+    if order.is_ok_and(|order| order == Order::Remove) && plan.has_run && has_own_queue {
+        let cleaned = tokio::time::timeout(CLEANUP_TIMEOUT, Box::pin(clean_up(&cx))).await;
+        if let Err(fault) = cleaned.unwrap_or_else(|_| Err("no answer".into())) {
+            let why = cx.describe(Side::Source, &fault);
+            let message = "the queue of a removed link was not deleted: delete it on the source";
+            cx.link.log(log::warn, message, Some(("why", &why)));
+        }
+    }
+}
+
+/// Returns whether the link has reached the end of its lifetime.
+async fn work(cx: &Arc<Context>) -> bool {
+    let (link, delay) = (&cx.link, cx.spec.options.reconnect_delay);
+    let mut backoff = Backoff::new(delay);
+    let mut remaining = match cx.spec.lifetime.messages {
+        Some(Count::Exactly(count)) => Some(count),
+        Some(Count::QueueLength) | None => None,
+    };
+    loop {
+        let connected = tokio::select! {
+            biased;
+            ending = cx.interrupted() => Err(ending),
+            pump = Box::pin(Pump::connect(cx, remaining)) => pump.map_err(Ending::Failed),
+        };
+        let (started, before) = (Instant::now(), link.status.lock().forwarded);
+        let mut ending = match connected {
+            Ok(pump) => Box::pin(pump.run(&mut remaining)).await,
+            Err(ending) => ending,
+        };
+        if started.elapsed() > delay || link.status.lock().forwarded > before {
+            backoff.reset();
+        }
+        if let Ending::Failed(why) = &ending {
+            link.fail(why);
+            ending = tokio::select! {
+                ending = cx.interrupted() => ending,
+                () = sleep(backoff.pause()), if !delay.is_zero() => continue,
+            };
+        }
+        match ending {
+            Ending::Restarted | Ending::Failed(_) => link.enter(State::Starting),
+            Ending::Stopped => return false,
+            Ending::Finished => return true,
+        }
+    }
+}
+
+/// Deletes the parameter of a shovel that has finished, unless somebody has changed it.
+async fn delete_definition(cx: &Arc<Context>, plan: &Plan) {
+    let forwarded = cx.link.status.lock().forwarded;
+    cx.link.log(
+        log::info,
+        "shovel finished",
+        Some(("forwarded", &forwarded)),
+    );
+    let mut backoff = Backoff::new(Duration::from_secs(5));
+    while *cx.order.borrow() == Order::Run {
+        let (own, definition) = (Arc::clone(cx), plan.definition.clone());
+        let deleted = tokio::task::spawn_blocking(move || {
+            let (node, key) = (&own.opener.node, &own.link.key);
+            let [vhost, name] =
+                [&key.vhost, &key.name].map(|name| menzil_model::text_of(name.as_bytes()));
+            // A shovel that is deleted must not have its last acknowledgements undone by a crash.
+            let synced = node.log.sync_blocking(&own.shard.marks);
+            synced.map_err(|why| why.to_string())?;
+            let deleted = changes::change(node, &Name::from(SHOVEL), |draft| {
+                let key = [&vhost, SHOVEL, &name];
+                Ok(draft.catalog.parameters.get(key) == Some(&definition)
+                    && draft.remove_parameter(key))
+            });
+            deleted.map_err(|why| why.to_string())
+        });
+        match deleted.await {
+            Ok(Err(why)) => cx
+                .link
+                .fail(&format!("it has finished, but cannot be deleted: {why}")),
+            Ok(Ok(_)) | Err(_) => return,
+        }
+        tokio::select! {
+            Ending::Stopped = cx.interrupted() => {}
+            () = sleep(backoff.pause()) => {}
+        }
+    }
+}
+
+async fn clean_up(cx: &Context) -> Result<(), Fault> {
+    let mut opened = cx.open(Side::Source).await;
+    for _ in 1..cx.spec.source_uris.len() {
+        if opened.is_err() {
+            opened = cx.open(Side::Source).await;
+        }
+    }
+    let (mut end, uri) = opened?;
+    let queue = cx.spec.source.queue(&uri.vhost).name;
+    let delete = Request::QueueDelete {
+        queue: queue.clone(),
+        if_unused: false,
+        if_empty: false,
+        nowait: false,
+    };
+    if let Some(count @ 1..) = end.try_call(delete, NOT_FOUND).await? {
+        let message = "the queue of a removed link was deleted with its messages";
+        cx.link
+            .log(log::warn, message, Some(("messages", &u64::from(count))));
+    }
+    if let Source::Upstream(_) = cx.spec.source {
+        for suffix in SUFFIXES {
+            end.call(delete_exchange(internal_name(&queue, suffix)))
+                .await?;
+        }
+    }
+    end.close().await
+}

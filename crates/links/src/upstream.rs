@@ -1,0 +1,193 @@
+//! The definitions of federation upstreams and their sets, with RabbitMQ's keys.
+
+use menzil_model::fact::{ExchangeDefinition, QueueDefinition};
+use menzil_model::{Name, Table, TableBuilder, Value as Field};
+use serde_json::{Map, Value};
+
+use crate::keys::Keys;
+use crate::rewrite::{Mark, Rewrite};
+use crate::spec::{
+    self, Consumer, Destination, Downstream, Lifetime, Options, Queue, Source, Spec,
+};
+use crate::uri::{Protocol, Uri};
+
+pub(crate) struct Upstream {
+    uris: Vec<Uri>,
+    exchange: Option<Name>,
+    queue: Option<Name>,
+    consumer_tag: Option<Name>,
+    options: Options,
+    hops_max: u32,
+    queue_arguments: Table,
+    trusts_user_id: bool,
+    cleans_up: bool,
+}
+
+/// This side of a link.
+pub(crate) struct Site<'a> {
+    /// The cluster name.
+    pub(crate) cluster: &'a str,
+    /// False for the default name, which other sites may have too.
+    pub(crate) is_named: bool,
+    pub(crate) vhost: &'a Name,
+    /// The upstream's name and id.
+    pub(crate) upstream: &'a str,
+    pub(crate) id: u32,
+}
+
+/// An upstream's name, with the keys that replace its own.
+type Member = (String, Map<String, Value>);
+
+pub(crate) fn read_set(value: &Value) -> Result<Vec<Member>, String> {
+    const FORM: &str = r#"value: it must be a list such as [{"upstream": "NAME"}]"#;
+    let member = |member: &Value| {
+        let mut keys = member.as_object().ok_or(FORM)?.clone();
+        let Some(Value::String(name)) = keys.remove("upstream") else {
+            return Err("upstream: every member needs the name of an upstream".to_owned());
+        };
+        if keys.contains_key("uri") {
+            return Err("uri: a set cannot replace it: define another upstream".to_owned());
+        }
+        let mut whole = keys.clone();
+        whole.insert("uri".to_owned(), "amqp://".into());
+        Upstream::read(&whole.into(), "/")?;
+        Ok((name, keys))
+    };
+    value.as_array().ok_or(FORM)?.iter().map(member).collect()
+}
+
+impl Upstream {
+    pub(crate) fn read(value: &Value, vhost: &str) -> Result<Self, String> {
+        let mut keys = Keys::of(value)?;
+        let uris = keys.uris("uri", Protocol::Amqp091, vhost)?;
+        let mut arguments = TableBuilder::new();
+        for (key, min) in [("expires", 1), ("message-ttl", 0)] {
+            if let Some(ms) = keys.number(key, min, u32::MAX)? {
+                arguments = arguments.field(&format!("x-{key}"), Field::I64(ms.into()));
+            }
+        }
+        let kind = keys.choice(
+            "queue-type",
+            &[("classic", "classic"), ("quorum", "quorum")],
+        )?;
+        let arguments = arguments
+            .field("x-internal-purpose", Field::LongString(b"federation"))
+            .field(
+                "x-queue-type",
+                Field::LongString(kind.unwrap_or("classic").as_bytes()),
+            );
+        // They tune RabbitMQ's use of channels.
+        keys.flag("bind-nowait")?;
+        keys.choice("channel-use-mode", &[("multiple", ()), ("single", ())])?;
+        let cleanup = keys.choice(
+            "resource-cleanup-mode",
+            &[("default", true), ("never", false)],
+        )?;
+        let filled = |name: Option<Name>| name.filter(|name| !name.is_empty());
+        let upstream = Self {
+            uris,
+            exchange: filled(keys.name("exchange")?),
+            queue: filled(keys.name("queue")?),
+            consumer_tag: filled(keys.name("consumer-tag")?),
+            options: Options::read(&mut keys, "prefetch-count")?,
+            hops_max: keys.number("max-hops", 1, 255)?.unwrap_or(1),
+            queue_arguments: arguments.build(),
+            trusts_user_id: keys.flag("trust-user-id")?,
+            cleans_up: cleanup.unwrap_or(true),
+        };
+        keys.finish("a federation upstream")?;
+        Ok(upstream)
+    }
+
+    pub(crate) fn uris(&self) -> &[Uri] {
+        &self.uris
+    }
+
+    pub(crate) fn of_exchange(
+        &self,
+        site: &Site<'_>,
+        exchange: &ExchangeDefinition,
+    ) -> Result<Spec, String> {
+        if self.hops_max > 1 && !site.is_named {
+            return Err(
+                "max-hops: above 1, loops are detected by cluster name: give each site its \
+                        own with `menzil ctl set_cluster_name NAME`"
+                    .to_owned(),
+            );
+        }
+        let name = self
+            .exchange
+            .clone()
+            .unwrap_or_else(|| exchange.name.clone());
+        let downstream = Downstream {
+            cluster: Name::cut(site.cluster.as_bytes()),
+            vhost: site.vhost.clone(),
+            exchange: exchange.name.clone(),
+            hops_max: self.hops_max,
+        };
+        let source = Source::Upstream(Box::new(spec::Upstream {
+            exchange: ExchangeDefinition {
+                name: name.clone(),
+                ..exchange.clone()
+            },
+            queue_arguments: self.queue_arguments.clone(),
+            downstream: downstream.clone(),
+            site: if site.is_named {
+                site.cluster.to_owned()
+            } else {
+                format!("{}-{:08x}", site.cluster, site.id)
+            },
+            cleans_up: self.cleans_up,
+        }));
+        let mut spec = self.spec(site, source, Mark::Exchange(name, downstream))?;
+        spec.rewrite.exchange = Some(exchange.name.clone());
+        Ok(spec)
+    }
+
+    pub(crate) fn of_queue(
+        &self,
+        site: &Site<'_>,
+        queue: &QueueDefinition,
+    ) -> Result<Spec, String> {
+        let name = self.queue.clone().unwrap_or_else(|| queue.name.clone());
+        let source = Source::Queue(Queue::like(name.clone(), queue));
+        let mut spec = self.spec(site, source, Mark::Queue(name))?;
+        // The upstream's own consumers come first.
+        spec.consumer.arguments = TableBuilder::new()
+            .field("x-priority", Field::I64(-1))
+            .build();
+        spec.consumer.on_demand_of = Some(queue.name.clone());
+        spec.destination.is_mandatory = true;
+        (spec.rewrite.exchange, spec.rewrite.key) = (Some(Name::empty()), Some(queue.name.clone()));
+        Ok(spec)
+    }
+
+    fn spec(&self, site: &Site<'_>, source: Source, mark: Mark) -> Result<Spec, String> {
+        let tag = || spec::shortened(format!("federation-link-{}", site.upstream).as_bytes());
+        let vhost = menzil_model::text_of(site.vhost.as_bytes());
+        Ok(Spec {
+            source_uris: self.uris.clone(),
+            source,
+            consumer: Consumer {
+                tag: self.consumer_tag.clone().unwrap_or_else(tag),
+                arguments: Table::empty(),
+                on_demand_of: None,
+            },
+            destination_uris: vec![Uri::parse("amqp://", Protocol::Local, &vhost)?],
+            destination: Destination {
+                queue: None,
+                is_mandatory: false,
+            },
+            rewrite: Rewrite {
+                exchange: None,
+                key: None,
+                properties: Vec::new(),
+                mark: Some(mark),
+                adds_timestamp: false,
+                keeps_user_id: self.trusts_user_id,
+            },
+            options: self.options,
+            lifetime: Lifetime::default(),
+        })
+    }
+}

@@ -1,0 +1,143 @@
+//! The URI of a link's end. Invariant: neither an error nor [`Uri::shown`] contains a password.
+
+use menzil_client::ConnectOptions;
+use menzil_model::Name;
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    Amqp091,
+    Amqp10,
+    Local,
+}
+
+impl Protocol {
+    pub(crate) const NAMES: [(&str, Self); 3] = [
+        ("amqp091", Self::Amqp091),
+        ("amqp10", Self::Amqp10),
+        ("local", Self::Local),
+    ];
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Uri {
+    /// `Local` also for a URI without a host.
+    pub(crate) protocol: Protocol,
+    pub(crate) vhost: Name,
+    /// Without the login and the query.
+    pub(crate) shown: String,
+    /// For AMQP 1.0: the SASL mechanism, and the `hostname` of `open` if it is not the host.
+    pub(crate) mechanism: &'static str,
+    pub(crate) hostname: Option<String>,
+    url: String,
+}
+
+impl Uri {
+    pub(crate) fn parse(
+        text: &str,
+        protocol: Protocol,
+        default_vhost: &str,
+    ) -> Result<Self, String> {
+        let (scheme, rest) = (text.split_once("://"))
+            .filter(|(scheme, _)| ["amqp", "amqps"].contains(scheme))
+            .ok_or("write amqp://USER:PASSWORD@HOST/VHOST, or amqp:///VHOST for this broker")?;
+        let (login, rest) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
+        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let vhost = if path.is_empty() {
+            default_vhost.to_owned()
+        } else {
+            decode(path)?
+        };
+        let escaped = utf8_percent_encode(&vhost, NON_ALPHANUMERIC);
+        let mut uri = Self {
+            protocol,
+            vhost: Name::new(vhost.as_bytes()).ok_or("the virtual host has more than 255 bytes")?,
+            shown: format!("{scheme}://{rest}"),
+            mechanism: if login.is_empty() {
+                "ANONYMOUS"
+            } else {
+                "PLAIN"
+            },
+            hostname: (!path.is_empty()).then(|| format!("vhost:{vhost}")),
+            url: format!("{scheme}://{login}{host}/{escaped}?"),
+        };
+        if host.is_empty() && protocol != Protocol::Amqp10 {
+            uri.protocol = Protocol::Local;
+            return Ok(uri);
+        }
+        if protocol == Protocol::Local {
+            return Err("a local end has no host: write amqp:///VHOST".to_owned());
+        }
+        for parameter in query.split('&') {
+            match (parameter.split_once('='), protocol) {
+                (Some(("hostname", name)), Protocol::Amqp10) => uri.hostname = Some(decode(name)?),
+                (Some(("sasl", name)), Protocol::Amqp10) => uri.mechanism = mechanism(name)?,
+                _ => uri.url.extend([parameter, "&"]),
+            }
+        }
+        // This refuses a host that is the beginning of a login.
+        uri.options()?;
+        Ok(uri)
+    }
+
+    pub(crate) fn options(&self) -> Result<ConnectOptions, String> {
+        ConnectOptions::new(&self.url).map_err(|error| error.text)
+    }
+}
+
+fn decode(text: &str) -> Result<String, &'static str> {
+    let decoded = percent_decode_str(text).decode_utf8();
+    decoded
+        .map(String::from)
+        .map_err(|_| "the virtual host is not UTF-8")
+}
+
+fn mechanism(name: &str) -> Result<&'static str, &'static str> {
+    match name {
+        "plain" => Ok("PLAIN"),
+        "anon" => Ok("ANONYMOUS"),
+        "external" => Ok("EXTERNAL"),
+        _ => Err("sasl must be plain, anon or external"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_uri_is_shown_without_its_login_and_query() {
+        for (text, shown, vhost, is_local) in [
+            ("amqp://", "amqp://", "own", true),
+            ("amqp:///%2f", "amqp:///%2f", "/", true),
+            ("amqp://u:secret@/a%20b", "amqp:///a%20b", "a b", true),
+            (
+                "amqps://u:se@cret@h:1?heartbeat=5",
+                "amqps://h:1",
+                "own",
+                false,
+            ),
+        ] {
+            let uri = Uri::parse(text, Protocol::Amqp091, "own").unwrap();
+            assert_eq!(
+                (&*uri.shown, uri.vhost.as_bytes()),
+                (shown, vhost.as_bytes())
+            );
+            assert_eq!(uri.protocol == Protocol::Local, is_local);
+        }
+    }
+
+    #[test]
+    fn an_error_has_no_password() {
+        for text in [
+            "u:secret@h",
+            "amqp://u:secret",
+            "amqp://u:1/secret@h",
+            "amqp://h?secret",
+        ] {
+            let error = Uri::parse(text, Protocol::Amqp091, "/").err().unwrap();
+            assert!(!error.contains("secret"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,343 @@
+//! The messages that a link has received and not yet seen confirmed, in their order. No I/O.
+//!
+//! Invariants: a message leaves only when the destination has confirmed and not returned it. After
+//! a refusal nothing is sent until [`Window::retry`], which starts again with the oldest message.
+
+use std::collections::VecDeque;
+
+use menzil_core::Publish;
+use menzil_model::Properties;
+
+/// The source is not read while the window holds this much.
+const BYTES_MAX: u64 = 16 << 20;
+/// What one batch holds at most, besides its last message.
+const BATCH_BYTES_MAX: u64 = 256 << 10;
+
+pub(crate) struct Window {
+    entries: VecDeque<Entry>,
+    count_max: usize,
+    bytes: u64,
+    /// The number of entries that have left; an entry's position is its index plus this.
+    start: u64,
+    /// No entry before this position waits.
+    next: u64,
+    /// The position of each publish from `first_sequence` on, until it is confirmed.
+    sent: VecDeque<Option<u64>>,
+    first_sequence: u64,
+    in_flight: usize,
+    /// It is 1 after a refusal, and grows with each confirm, so that little overtakes.
+    in_flight_max: usize,
+    /// The delivery tags of the last entry that has left, and of the last that was sent.
+    done_tag: u64,
+    sent_tag: u64,
+    pub(crate) refusal: Option<Refusal>,
+}
+
+pub(crate) enum Refusal {
+    Rejected,
+    /// With the exchange and the routing key.
+    Unroutable(String, String),
+}
+
+struct Entry {
+    tag: u64,
+    /// `None` once it is done.
+    message: Option<Publish>,
+    is_returned: bool,
+}
+
+impl Window {
+    pub(crate) fn new(count_max: usize) -> Self {
+        Self {
+            entries: VecDeque::new(),
+            count_max,
+            bytes: 0,
+            start: 0,
+            next: 0,
+            sent: VecDeque::new(),
+            first_sequence: 1,
+            in_flight: 0,
+            in_flight_max: count_max,
+            done_tag: 0,
+            sent_tag: 0,
+            refusal: None,
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// A source that keeps to the prefetch count is always read, so that its end is noticed.
+    pub(crate) fn has_room(&self) -> bool {
+        self.bytes < BYTES_MAX && self.entries.len() <= self.count_max
+    }
+
+    pub(crate) fn in_flight(&self) -> usize {
+        self.in_flight
+    }
+
+    /// Whether [`Window::take`] may have something.
+    pub(crate) fn can_send(&self) -> bool {
+        self.refusal.is_none()
+            && self.in_flight < self.in_flight_max
+            && self.next < self.start + self.entries.len() as u64
+    }
+
+    /// Adds a delivery. One without a message is only acknowledged.
+    pub(crate) fn push(&mut self, tag: u64, message: Option<Publish>) {
+        self.bytes += message.as_ref().map_or(0, size);
+        self.entries.push_back(Entry {
+            tag,
+            message,
+            is_returned: false,
+        });
+        self.trim();
+    }
+
+    /// The next messages to publish, which count as sent.
+    pub(crate) fn take(&mut self, count_max: usize) -> Vec<Publish> {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while batch.len() < count_max && bytes < BATCH_BYTES_MAX && self.can_send() {
+            let position = self.next;
+            self.next += 1;
+            if let Some(Entry {
+                tag,
+                message: Some(message),
+                ..
+            }) = self.entry(position)
+            {
+                let tag = *tag;
+                bytes += size(message);
+                batch.push(message.clone());
+                self.sent_tag = self.sent_tag.max(tag);
+                self.sent.push_back(Some(position));
+                self.in_flight += 1;
+            }
+        }
+        batch
+    }
+
+    /// Returns how many messages it completes.
+    pub(crate) fn confirm(&mut self, sequence: u64, multiple: bool, is_accepted: bool) -> u64 {
+        let last = if multiple && sequence == 0 {
+            u64::MAX
+        } else {
+            sequence
+        };
+        let Some(last) = last.checked_sub(self.first_sequence) else {
+            return 0;
+        };
+        let last = usize::try_from(last).unwrap_or(usize::MAX);
+        let end = self.sent.len().min(last.saturating_add(1));
+        let mut completed = 0;
+        for index in if multiple { 0 } else { last }..end {
+            let Some(position) = self.sent.get_mut(index).and_then(Option::take) else {
+                continue;
+            };
+            self.in_flight -= 1;
+            let Some(entry) = self.entry(position) else {
+                continue;
+            };
+            if std::mem::take(&mut entry.is_returned) || !is_accepted {
+                self.refusal.get_or_insert(Refusal::Rejected);
+            } else if let Some(message) = entry.message.take() {
+                self.bytes -= size(&message);
+                self.in_flight_max = self.count_max.min(self.in_flight_max + 1);
+                completed += 1;
+            }
+        }
+        while self
+            .sent
+            .pop_front_if(|position| position.is_none())
+            .is_some()
+        {
+            self.first_sequence += 1;
+        }
+        self.trim();
+        completed
+    }
+
+    /// A return does not say which publish it answers. It stands for the oldest that is the same in
+    /// everything, or else for all with its route and body: a duplicate is better than a loss.
+    pub(crate) fn returned(&mut self, returned: &Publish) {
+        let body = returned.body.concat();
+        let positions = self.sent.iter().flatten();
+        let entries = positions.filter_map(|position| {
+            let entry = self
+                .entries
+                .get(usize::try_from(position - self.start).ok()?)?;
+            Some((
+                *position,
+                entry.message.as_ref().filter(|_| !entry.is_returned)?,
+            ))
+        });
+        let mut alike = Vec::new();
+        let mut all = Vec::new();
+        for (position, message) in entries {
+            all.push(position);
+            if message.routing_key != returned.routing_key
+                || message.exchange != returned.exchange
+                || message.borrowed().body_bytes() != body.len() as u64
+                || !message.body.iter().flatten().eq(&body)
+            {
+                continue;
+            }
+            let plain = |message: &Publish| {
+                message
+                    .properties
+                    .slice_ref(Properties::split(&message.properties).1)
+            };
+            if plain(message) == plain(returned) {
+                alike = vec![position];
+                break;
+            }
+            alike.push(position);
+        }
+        for position in if alike.is_empty() { all } else { alike } {
+            if let Some(entry) = self.entry(position) {
+                entry.is_returned = true;
+            }
+        }
+        let route = [&returned.exchange, &returned.routing_key].map(ToString::to_string);
+        let [exchange, key] = route;
+        self.refusal = Some(Refusal::Unroutable(exchange, key));
+    }
+
+    /// Sends all that is unconfirmed again. Nothing may be in flight.
+    pub(crate) fn retry(&mut self) {
+        (self.refusal, self.next, self.in_flight_max) = (None, self.start, 1);
+    }
+
+    /// As [`Window::retry`], on a new channel.
+    pub(crate) fn restart(&mut self) {
+        self.sent.clear();
+        (self.first_sequence, self.in_flight) = (1, 0);
+        for entry in &mut self.entries {
+            entry.is_returned = false;
+        }
+        self.retry();
+    }
+
+    /// The tag up to which the source may be acknowledged.
+    pub(crate) fn ack_tag(&self, acks_early: bool) -> u64 {
+        if acks_early {
+            self.done_tag.max(self.sent_tag)
+        } else {
+            self.done_tag
+        }
+    }
+
+    /// The tags of entries that are done, behind one that is not.
+    pub(crate) fn done_tags(&self) -> impl Iterator<Item = u64> {
+        self.entries
+            .iter()
+            .filter(|entry| entry.message.is_none())
+            .map(|entry| entry.tag)
+    }
+
+    /// Frees the memory of a burst.
+    pub(crate) fn shrink(&mut self) {
+        self.entries.shrink_to_fit();
+        self.sent.shrink_to_fit();
+    }
+
+    fn entry(&mut self, position: u64) -> Option<&mut Entry> {
+        self.entries
+            .get_mut(usize::try_from(position.checked_sub(self.start)?).ok()?)
+    }
+
+    fn trim(&mut self) {
+        while let Some(entry) = self.entries.pop_front_if(|entry| entry.message.is_none()) {
+            self.done_tag = entry.tag;
+            self.start += 1;
+        }
+        self.next = self.next.max(self.start);
+    }
+}
+
+fn size(message: &Publish) -> u64 {
+    message.borrowed().total_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use menzil_model::Name;
+
+    use super::*;
+
+    fn message(number: u64) -> Publish {
+        Publish {
+            exchange: Name::empty(),
+            routing_key: Name::from("q"),
+            mandatory: true,
+            properties: Bytes::from_static(&[0, 0]),
+            body: vec![number.to_string().into()],
+        }
+    }
+
+    /// The destination stores, rejects or returns each publish at random, and loses its connection.
+    #[test]
+    fn no_tag_is_acknowledged_before_its_message_is_stored() {
+        for seed in 0..300 {
+            let mut random = fastrand::Rng::with_seed(seed);
+            let (mut window, mut stored, mut delivered) = (Window::new(8), Vec::new(), 0);
+            let (mut sequence, mut answers) = (0, VecDeque::new());
+            while window.ack_tag(false) < 50 {
+                while delivered < 50 && window.len() < 8 {
+                    delivered += 1;
+                    window.push(delivered, Some(message(delivered)));
+                }
+                for publish in window.take(random.usize(..4)) {
+                    sequence += 1;
+                    let fate = random.u8(..10);
+                    if fate > 1 {
+                        stored.push(publish.body.clone());
+                    }
+                    answers.push_back((sequence, fate, publish));
+                }
+                if let Some((sequence, fate, publish)) = answers.pop_front() {
+                    if fate == 0 {
+                        window.returned(&publish);
+                    }
+                    window.confirm(sequence, random.bool(), fate != 1);
+                }
+                if random.u8(..30) == 0 {
+                    window.restart();
+                    (sequence, answers) = (0, VecDeque::new());
+                } else if window.refusal.is_some() && window.in_flight() == 0 {
+                    window.retry();
+                }
+                for tag in (1..=window.ack_tag(false)).chain(window.done_tags()) {
+                    assert!(
+                        stored.contains(&message(tag).body),
+                        "seed {seed}, tag {tag}"
+                    );
+                }
+            }
+            assert_eq!((window.len(), window.bytes), (0, 0), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn a_return_that_matches_nothing_stands_for_all_in_flight() {
+        let mut window = Window::new(8);
+        (1..=2).for_each(|tag| window.push(tag, Some(message(tag))));
+        assert_eq!(window.take(8).len(), 2);
+        window.returned(&message(7));
+        assert_eq!(window.confirm(2, true, true), 0);
+    }
+
+    #[test]
+    fn confirms_of_what_was_not_sent_complete_nothing() {
+        let mut window = Window::new(8);
+        window.push(1, Some(message(1)));
+        for multiple in [false, true] {
+            for sequence in [0, 1, u64::MAX] {
+                assert_eq!(window.confirm(sequence, multiple, true), 0);
+            }
+        }
+        assert_eq!(window.ack_tag(false), 0);
+    }
+}

@@ -1,0 +1,279 @@
+//! `menzil migrate --messages`: empties the source's queues with shovels that run on the target.
+//!
+//! The command keeps no state. What is left to move is what the source's queues still hold.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use indicatif::{HumanCount, ProgressBar, ProgressStyle};
+use menzil_ctl::Client;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::{Value, json};
+
+use super::Arguments;
+use super::source::{Source, flag, items, key, number, text};
+use crate::lines::Signals;
+use crate::{Failure, print};
+
+const QUEUES_AT_ONCE: usize = 16;
+const POLL: Duration = Duration::from_millis(100);
+/// A queue is given up when its shovel has moved nothing for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The source's AMQP listener with its login, as the parts before and after a virtual host.
+pub(super) struct Address(String, String);
+
+impl Address {
+    pub(super) fn of(url: &str, arguments: &Arguments, source: &Source) -> Result<Self, Failure> {
+        let (scheme, login, host) = split(url);
+        let is_tls = scheme.eq_ignore_ascii_case("https");
+        if let Some(given) = &arguments.from_amqp {
+            let (given, query) = given.split_at(given.find('?').unwrap_or(given.len()));
+            let (scheme, own_login, host) = split(given);
+            let login = if own_login.is_empty() {
+                login
+            } else {
+                own_login
+            };
+            return Ok(Self(format!("{scheme}://{login}{host}"), query.to_owned()));
+        }
+        let (scheme, protocol) = if is_tls {
+            ("amqps", "amqp/ssl")
+        } else {
+            ("amqp", "amqp")
+        };
+        let mut listeners = items(&source.overview, "listeners").iter();
+        let port = listeners
+            .find(|one| text(one, "protocol") == protocol)
+            .and_then(|one| number(one, "port"));
+        let port = port.ok_or_else(|| {
+            Failure::usage(format!(
+                "the source lists no {scheme} listener: pass --from-amqp"
+            ))
+        })?;
+        let host = host
+            .rsplit_once(':')
+            .filter(|(_, port)| !port.ends_with(']'))
+            .map_or(host, |(host, _)| host);
+        let roots = arguments
+            .from_ca_file
+            .as_ref()
+            .filter(|_| is_tls)
+            .and_then(|file| std::path::absolute(file).ok());
+        let query = roots.map(|file| format!("?cacertfile={}", escaped(&file.to_string_lossy())));
+        Ok(Self(
+            format!("{scheme}://{login}{host}:{port}"),
+            query.unwrap_or_default(),
+        ))
+    }
+}
+
+/// The scheme, the login with its `@`, and the host with its port.
+fn split(url: &str) -> (&str, &str, &str) {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
+    let (login, rest) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
+    (scheme, login, rest.split('/').next().unwrap_or(rest))
+}
+
+fn escaped(text: &str) -> String {
+    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}
+
+/// A queue whose shovel runs.
+struct Moving<'a> {
+    vhost: &'a str,
+    queue: &'a str,
+    shovel: String,
+    moved: u64,
+    moved_at: Instant,
+    /// The last poll found nothing left.
+    was_empty: bool,
+}
+
+pub(super) fn move_all(source: &Source, address: &Address, target: &Client) -> Result<(), Failure> {
+    let is_interrupted = watch_signals()?;
+    let (mut waiting, total) = choose(source);
+    let bar = ProgressBar::new(total);
+    if let Ok(style) =
+        ProgressStyle::with_template("{wide_bar} {human_pos}/{human_len} messages, {eta} left")
+    {
+        bar.set_style(style);
+    }
+    let (mut moving, mut failures, mut emptied) = (Vec::new(), Vec::new(), 0_u64);
+    let result = loop {
+        if is_interrupted.load(Ordering::Relaxed) {
+            break Err("interrupted".to_owned());
+        }
+        if moving.len() < QUEUES_AT_ONCE
+            && let Some(queue) = waiting.pop_front()
+        {
+            match Moving::start(queue, address, target) {
+                Ok(one) => moving.push(one),
+                Err(why) => break Err(format!("{}: {why}", describe(queue))),
+            }
+            continue;
+        }
+        if moving.is_empty() {
+            break Ok(());
+        }
+        std::thread::sleep(POLL);
+        moving.retain_mut(|one| {
+            let Some(outcome) = one.poll(target, &bar) else {
+                return true;
+            };
+            let stopped = one.stop(target);
+            match outcome.and(stopped) {
+                Ok(()) => emptied += 1,
+                Err(why) => failures.push(format!("{}: {why}", describe((one.vhost, one.queue)))),
+            }
+            false
+        });
+    };
+    failures.extend(moving.iter().filter_map(|one| one.stop(target).err()));
+    failures.extend(result.err());
+    bar.finish_and_clear();
+    print(&format!(
+        "Messages moved: {}. Queues emptied: {}.\n",
+        HumanCount(bar.position()),
+        HumanCount(emptied)
+    ));
+    if failures.is_empty() {
+        return Ok(());
+    }
+    failures.push(
+        "the other messages are still in the source: run the command again to continue".to_owned(),
+    );
+    let failure = if is_interrupted.load(Ordering::Relaxed) {
+        Failure::interrupted
+    } else {
+        Failure::new
+    };
+    Err(failure(failures.join("\n")))
+}
+
+fn describe((vhost, queue): (&str, &str)) -> String {
+    format!("queue {queue:?} in vhost {vhost:?}")
+}
+
+/// The queues to empty, and how many messages they hold. Prints the others that hold some.
+fn choose(source: &Source) -> (VecDeque<(&str, &str)>, u64) {
+    let exported = source
+        .section("queues")
+        .iter()
+        .filter(|one| !flag(one, "auto_delete"));
+    let exported: BTreeSet<_> = exported.map(key).collect();
+    let (mut chosen, mut total) = (VecDeque::new(), 0);
+    for queue in &source.queues {
+        let (place, count) = (
+            (text(queue, "vhost"), text(queue, "name")),
+            number(queue, "messages").unwrap_or(0),
+        );
+        let why = if text(queue, "type") == "stream" {
+            "reading does not empty a stream"
+        } else if !exported.contains(&key(queue)) || place.1.starts_with("amq.") {
+            "it is temporary, or belongs to an MQTT session"
+        } else if place.1.starts_with("federation: ") {
+            "it belongs to another broker's federation link"
+        } else {
+            chosen.push_back(place);
+            total += count;
+            continue;
+        };
+        if count > 0 {
+            print(&format!("Not moved: {}, because {why}.\n", describe(place)));
+        }
+    }
+    (chosen, total)
+}
+
+impl<'a> Moving<'a> {
+    /// It takes over the shovel that an earlier run has left.
+    fn start(
+        (vhost, queue): (&'a str, &'a str),
+        Address(start, query): &Address,
+        target: &Client,
+    ) -> Result<Self, String> {
+        let hash = queue.bytes().fold(0_u32, |hash, byte| {
+            hash.wrapping_mul(31).wrapping_add(byte.into())
+        });
+        let shovel = format!(
+            "migrate-{hash:08x}: {}",
+            queue.chars().take(50).collect::<String>()
+        );
+        let value = json!({
+            "src-uri": format!("{start}/{}{query}", escaped(vhost)),
+            "src-queue": queue,
+            "src-predeclared": true,
+            "dest-uri": format!("amqp:///{}", escaped(vhost)),
+            "dest-queue": queue,
+            "dest-predeclared": true,
+        });
+        let put = target.put(
+            &["parameters", "shovel", vhost, &shovel],
+            &json!({"value": value}),
+        );
+        put.map_err(|error| format!("{error}; import the definitions first, with --apply"))?;
+        Ok(Self {
+            vhost,
+            queue,
+            shovel,
+            moved: 0,
+            moved_at: Instant::now(),
+            was_empty: false,
+        })
+    }
+
+    /// `None` while there is more to move.
+    fn poll(&mut self, target: &Client, bar: &ProgressBar) -> Option<Result<(), String>> {
+        let status = target.get(&["shovels", "vhost", self.vhost, &self.shovel]);
+        let status = status.unwrap_or_else(|error| json!({"reason": error.to_string()}));
+        let moved = number(&status, "forwarded").unwrap_or(self.moved);
+        let before = std::mem::replace(&mut self.moved, moved);
+        bar.inc(moved.saturating_sub(before));
+        bar.set_length(bar.position().max(bar.length().unwrap_or(0)));
+        let is_empty = number(&status, "lag") == Some(0) && text(&status, "state") == "running";
+        if std::mem::replace(&mut self.was_empty, is_empty) && is_empty && moved == before {
+            return Some(Ok(()));
+        }
+        if moved != before {
+            self.moved_at = Instant::now();
+        }
+        let why = ["reason", "blocked"]
+            .into_iter()
+            .find_map(|key| status.get(key).and_then(Value::as_str));
+        if why.is_some_and(|why| why.contains(": 404 NOT_FOUND") && why.starts_with("destination"))
+        {
+            return Some(Err(
+                "the target does not have it: import the definitions first, with --apply"
+                    .to_owned(),
+            ));
+        }
+        let why = why.unwrap_or(
+            "no message arrives, for example because another consumer is the only active one",
+        );
+        (self.moved_at.elapsed() > STALL_TIMEOUT).then(|| Err(why.to_owned()))
+    }
+
+    fn stop(&self, target: &Client) -> Result<(), String> {
+        let deleted = target.delete(&["parameters", "shovel", self.vhost, &self.shovel]);
+        deleted.map_err(|error| format!("cannot delete shovel {:?}: {error}", self.shovel))
+    }
+}
+
+/// The flag is set by SIGINT and SIGTERM.
+fn watch_signals() -> Result<Arc<AtomicBool>, Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .build();
+    let runtime = runtime.map_err(Failure::new)?;
+    let mut signals = runtime.block_on(async { Signals::new() })?;
+    let flag = Arc::new(AtomicBool::new(false));
+    let own = Arc::clone(&flag);
+    std::thread::spawn(move || {
+        runtime.block_on(signals.next());
+        own.store(true, Ordering::Relaxed);
+    });
+    Ok(flag)
+}

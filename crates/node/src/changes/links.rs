@@ -1,0 +1,60 @@
+//! Changes to the definitions of shovels and federation upstreams, and to their state.
+
+use menzil_model::Name;
+use serde_json::Value;
+
+use super::{ChangeError, Draft};
+use crate::catalog::link::LinkState;
+
+impl Draft<'_> {
+    /// Sets a definition. Without `is_paused`, a new one runs and another stays as it is. Returns
+    /// whether it is new.
+    pub fn set_link(
+        &mut self,
+        key: [&str; 3],
+        value: &Value,
+        creator: Option<String>,
+        is_paused: Option<bool>,
+    ) -> Result<bool, ChangeError> {
+        let is_new = self.catalog.parameters.get(key).is_none();
+        let old = self.catalog.links.get(key).cloned();
+        let was_paused = old.as_ref().map_or(!is_new, |old| old.is_paused);
+        let is_paused = is_paused.unwrap_or(was_paused);
+        self.set_parameter(key, value)?;
+        let state = LinkState {
+            id: old.as_ref().map_or_else(new_id, |old| Ok(old.id))?,
+            creator,
+            is_paused,
+            has_run: !is_paused || old.is_some_and(|old| old.has_run),
+        };
+        let key = key.map(|part| Name::cut(part.as_bytes()));
+        self.catalog.links.set(key, state);
+        Ok(is_new)
+    }
+
+    /// Pauses or resumes the links of a definition. `by` becomes its creator if it has never run.
+    pub fn pause_link(
+        &mut self,
+        key: [&str; 3],
+        by: Option<String>,
+        is_paused: bool,
+    ) -> Result<(), ChangeError> {
+        let value = self.catalog.parameters.get(key).cloned();
+        let value = value.ok_or(ChangeError::Absent)?;
+        let state = self.catalog.links.get(key);
+        let state = state.filter(|state| state.has_run || state.creator.is_some());
+        let creator = state.map_or(by, |state| state.creator.clone());
+        self.set_link(key, &value, creator, Some(is_paused))
+            .map(drop)
+    }
+
+    /// Returns whether the parameter existed.
+    pub fn remove_parameter(&mut self, key: [&str; 3]) -> bool {
+        self.catalog.links.remove(key);
+        self.catalog.parameters.remove(key)
+    }
+}
+
+fn new_id() -> Result<u32, ChangeError> {
+    getrandom::u32().map_err(|error| ChangeError::Unavailable(error.to_string()))
+}

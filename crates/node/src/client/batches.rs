@@ -1,0 +1,55 @@
+//! Publishing and receiving in batches, with one lock of the shard for each.
+
+use menzil_core::{Command, Output, Publish, Request};
+
+use super::{Client, Failure, MAINTENANCE, STOPPING, UNCONFIRMED_MAX};
+
+const OUTPUTS_AT_ONCE: usize = 1024;
+
+impl Client {
+    /// How many messages [`Client::publish_all`] may take now, or why publishers are blocked.
+    pub fn room(&self) -> Result<u64, &'static str> {
+        if self.node.maintenance.is_draining() {
+            return Err(MAINTENANCE);
+        }
+        match self.node.why_blocked() {
+            Some(why) => Err(why),
+            None if self.node.is_journal_behind() => Ok(0),
+            None => Ok(UNCONFIRMED_MAX.saturating_sub(self.published - self.confirmed)),
+        }
+    }
+
+    /// Publishes all messages, or none if one is not permitted.
+    pub async fn publish_all(&mut self, messages: Vec<Publish>) -> Result<(), Failure> {
+        if *self.node.stopping.borrow() {
+            return Err(STOPPING);
+        }
+        let (channel, count) = (self.key, messages.len() as u64);
+        let requests: Vec<_> = messages.into_iter().map(Request::Publish).collect();
+        self.if_all_permitted(requests, |requests, batch, touched| {
+            for request in requests {
+                batch.execute(Command::Request { channel, request }, touched);
+            }
+        })
+        .await?;
+        self.published += count;
+        Ok(())
+    }
+
+    /// As [`Client::next`], and also takes the committed outputs that follow. Those before a
+    /// refusal are passed to `each`.
+    pub async fn next_batch(&mut self, mut each: impl FnMut(Output)) -> Result<(), Failure> {
+        each(self.next().await?);
+        let (committed, mut bytes) = (self.shard.marks.committed(), 0);
+        for _ in 0..OUTPUTS_AT_ONCE {
+            self.waiting = self.outputs.try_recv().ok();
+            let Some((_, output)) = self.waiting.take_if(|(after, _)| *after <= committed) else {
+                break;
+            };
+            bytes += self.count(&output)?;
+            each(output);
+        }
+        self.give_credit(bytes);
+        Ok(())
+    }
+}

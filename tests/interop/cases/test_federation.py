@@ -1,0 +1,147 @@
+"""Federation between Menzils. tests/soak/test_links.py has RabbitMQ at the other end."""
+
+import contextlib
+
+import pytest
+from link_fixtures import COPIES, Site, Wire, deliveries_in, numbers, until
+from mqtt_node import node  # noqa: F401
+
+import rawamqp
+
+BUFFER = "federation: x -> down"
+
+
+@pytest.fixture
+def up(node):
+    return Site(node(), "up")
+
+
+@pytest.fixture
+def down(node):
+    site = Site(node(), "down")
+    site.call("exchange.declare", exchange="x", type="topic", durable=True)
+    return site
+
+
+def test_bindings_go_upstream_and_messages_come_down(up, down):
+    down.declare("q", exchange="x", key="eu.*")
+    down.federate("^x$", "exchanges", up={"uri": up.uri})
+    down.links_run()
+    down.declare("q", exchange="x", key="us.*")
+    until(lambda: up.bound_keys("x") == ["eu.*", "us.*"])
+    down.call("queue.unbind", queue="q", exchange="x", routing_key="eu.*")
+    until(lambda: up.bound_keys("x") == ["us.*"])
+    for key in "eu.1", "us.1":
+        up.publish(key, [b"m"], "x", user_id="guest")
+    [got] = down.take("q", 1)
+    assert (got.exchange, got.routing_key, got.props.get("user_id")) == ("x", "us.1", None)
+    assert got.props["headers"].plain() == {"x-received-from": [{
+        "uri": up.uri.replace("guest:guest@", ""), "exchange": "x", "redelivered": False, "cluster-name": "up",
+        "vhost": "/"}]}
+    [link] = down.api.get("federation-links")
+    assert (link["type"], link["exchange"], link["upstream_exchange"], link["upstream"]) == ("exchange", "x", "x", "up")
+    down.api.delete(f"federation-links/vhost/%2F/{link['id']}/{link['node']}/restart")
+    until(lambda: [one["name"] for one in up.api.get("exchanges") if one["type"] == "x-federation-upstream"] == [
+        f"{BUFFER} B"])
+
+
+def test_the_upstream_buffers_across_outages_and_is_cleaned_up_with_the_policy(up, down):
+    with contextlib.closing(Wire(up)) as wire:
+        down.declare("q", exchange="x", key="a")
+        down.declare("q", exchange="x", key="stale")
+        down.federate("^x$", "exchanges", up={"uri": wire.uri, "reconnect_delay": 1})
+        down.links_run()
+        wire.cut(stays_down=True)
+        until(lambda: down.api.get("federation-links")[0]["status"] == "error")
+        down.call("queue.unbind", queue="q", exchange="x", routing_key="stale")
+        up.publish("a", numbers(0, 100), "x")
+        up.server.crash()
+        down.server.stop()
+        down.server.start()
+        down.define("federation-upstream", "up", uri=wire.uri, reconnect_delay=1, prefetch_count=7)
+        assert up.length(BUFFER) == 100
+        wire.is_up = True
+        assert down.bodies("q", 100) == numbers(0, 100) and up.bound_keys("x") == ["a"]
+        down.api.delete("policies/%2F/federate")
+        assert down.api.get("federation-links") == []
+        until(lambda: up.length(BUFFER) is None and up.bound_keys("x") == [])
+
+
+def test_an_upstream_that_was_imported_paused_touches_nothing(up, down):
+    up.declare(BUFFER)
+    down.api.post("definitions", {"parameters": [
+        {"vhost": "/", "component": "federation-upstream", "name": "up", "value": {"uri": up.uri}, "paused": True}]})
+    down.federate("^x$", "exchanges")
+    assert [(one["status"], one["paused"]) for one in down.api.get("federation-links")] == [("shutdown", True)]
+    down.api.delete("parameters/federation-upstream/%2F/up")
+    assert down.api.get("federation-links") == []
+    down.server.stop()
+    assert up.length(BUFFER) == 0
+
+
+def test_policies_select_upstreams_by_name_pattern_and_set(up, down):
+    for name in "eu1", "eu2", "us":
+        down.define("federation-upstream", name, uri=up.uri, exchange=name)
+    down.api.put("parameters/federation-upstream-set/%2F/two", {"value": [
+        {"upstream": "us", "exchange": "other"}, {"upstream": "us"}]})
+    for definition, wanted in [({"federation-upstream": "us"}, ["us"]),
+                               ({"federation-upstream-pattern": "^eu"}, ["eu1", "eu2"]),
+                               ({"federation-upstream-set": "two"}, ["other", "us"])]:
+        down.api.put("policies/%2F/p", {"pattern": "^x$", "definition": definition})
+        assert sorted(one["upstream_exchange"] for one in down.api.get("federation-links")) == wanted
+    for component, value, key in [("federation-upstream", {}, "uri"),
+                                  ("federation-upstream", {"uri": up.uri, "max-hops": 0}, "max-hops"),
+                                  ("federation-upstream-set", [{}], "upstream")]:
+        answer = down.api.request("PUT", f"parameters/{component}/%2F/wrong", {"value": value})
+        assert answer.status == 400 and f"{key}: " in answer.json["reason"]
+
+
+def test_sites_with_the_default_name_do_not_share_a_queue(node, up):
+    sites = [Site(node()), Site(node())]
+    for site in sites:
+        site.declare("q", exchange="amq.fanout")
+        site.federate("^amq.fanout$", "exchanges", up={"uri": up.uri})
+        site.links_run()
+    up.publish("", numbers(0, 10), "amq.fanout")
+    assert [site.bodies("q", 10) for site in sites] == [numbers(0, 10)] * 2
+    sites[0].define("federation-upstream", "up", uri=up.uri, max_hops=2)
+    until(lambda: "set_cluster_name" in sites[0].api.get("federation-links")[0].get("error", ""))
+
+
+@pytest.mark.parametrize(("shape", "upstreams", "hops", "copies"), COPIES, ids=[f"{one[0]}-{one[2]}" for one in COPIES])
+def test_max_hops(node, shape, upstreams, hops, copies):
+    assert deliveries_in([Site(node(), name) for name in "abc"], upstreams, hops, shape) == copies
+
+
+def test_the_exchange_type_of_an_upstream_drops_what_has_made_its_hops(up):
+    with pytest.raises(rawamqp.ChannelClosed, match="x-max-hops"):
+        up.call("exchange.declare", exchange="f", type="x-federation-upstream")
+    up.call("exchange.declare", exchange="f", type="x-federation-upstream", durable=True,
+            arguments={"x-max-hops": 2, "x-downstream-name": "down", "x-downstream-vhost": "/"})
+    up.declare("q", exchange="f")
+    up.server.crash()
+    for body, path in (b"new", []), (b"far", ["a", "b"]), (b"near", ["a"]), (b"back", ["down"]):
+        up.publish("", [body], "f", headers={"x-received-from": [{"cluster-name": one, "vhost": "/"} for one in path]})
+    assert up.bodies("q") == [b"new", b"near"]
+
+
+def test_a_queue_gets_messages_only_for_idle_consumers(up, down):
+    for site, other in (up, down), (down, up):
+        site.declare("q")
+        site.federate("^q$", "queues", other={"uri": other.uri, "prefetch_count": 5})
+        site.links_run()
+    up.publish("q", numbers(0, 50))
+    assert (up.api.get("queues/%2F/q")["consumers"], up.length("q")) == (0, 50)
+    with down.open() as conn:
+        conn.call(1, "basic.qos", prefetch_count=1)
+        conn.call(1, "basic.consume", queue="q")
+        first = conn.expect(1, "basic.deliver")
+        until(lambda: up.api.get("queues/%2F/q")["consumers"] == 0)
+        assert up.length("q") >= 40
+        got = [first]
+        while len(got) < 50:
+            conn.send(1, "basic.ack", delivery_tag=got[-1].delivery_tag)
+            got.append(conn.expect(1, "basic.deliver"))
+    assert [one.body for one in got] == numbers(0, 50)
+    headers = first.props["headers"].plain()
+    assert (headers["x-original-routing-key"], headers["x-received-from"][0]["visit-count"]) == ("q", 1)

@@ -1,0 +1,321 @@
+"""Shovels between Menzils. tests/soak/test_links.py has RabbitMQ at the other end."""
+
+import contextlib
+import itertools
+import json
+import signal
+import subprocess
+
+import pytest
+from command_line import binary
+from link_fixtures import ALL, Site, Wire, ends, first_copies, numbers, until
+from migration import migrate
+from mqtt_node import node  # noqa: F401
+from tls_fixtures import complaint, pki  # noqa: F401
+
+import broker
+import rawamqp1
+from cluster import Cluster
+
+PROTOCOLS = ["local", "amqp091", "amqp10"]
+PLAIN = {"src-uri": "amqp://", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b"}
+
+
+@pytest.fixture
+def here(node):
+    return Site(node())
+
+
+@pytest.fixture
+def there(node):
+    return Site(node())
+
+
+@pytest.fixture
+def wire(there):
+    with contextlib.closing(Wire(there)) as wire:
+        yield wire
+
+
+def ctl(site, *words):
+    return subprocess.check_output([binary(), "ctl", "--data-dir", site.server.data, *words], text=True, timeout=60)
+
+
+def test_every_pair_of_protocols_keeps_order_bodies_and_properties(here):
+    bodies = [*numbers(0, 1500), b"", b"x" * 700_000]
+    properties = {"content_type": "text/plain", "correlation_id": "c", "priority": 3, "headers": {"k": "v"}}
+    for source, destination in itertools.product(PROTOCOLS, repeat=2):
+        a, b = f"{source}-{destination}-a", f"{source}-{destination}-b"
+        here.declare(a)
+        here.declare(b)
+        here.publish(a, bodies, **properties)
+        here.shovel(a, **ends(source, "src", here.uri, a), **ends(destination, "dest", here.uri, b))
+        taken = here.take(b, len(bodies))
+        assert [one.body for one in taken] == bodies, a
+        got = taken[0].props
+        assert (got["content_type"], got["correlation_id"], got["priority"], got["delivery_mode"],
+                got["headers"]["k"]) == ("text/plain", "c", 3, 2, "v")
+        here.reaches(a, state="running", forwarded=len(bodies), pending=0)
+        until(lambda a=a: here.api.get(f"queues/%2F/{a}")["messages"] == 0)
+
+
+@pytest.mark.parametrize("protocol", ["local", "amqp10"])
+def test_an_amqp_1_0_message_arrives_byte_for_byte(here, protocol):
+    session = rawamqp1.Conn.open((here.server.host, here.server.port)).session()
+    a, b = session.declare("a"), session.declare("b")
+    sender, sent = session.sender(a), rawamqp1.message(b"x", message_id=rawamqp1.ULong(7), application={"n": 1})
+    assert sender.outcome(sender.send(sent)) == rawamqp1.ACCEPTED
+    here.shovel(**ends(protocol, "src", here.uri, "a"), **ends(protocol, "dest", here.uri, "b"))
+    assert session.receiver(b).receive().bare == rawamqp1.Message(sent).bare
+
+
+def test_headers_and_properties_are_added_and_cc_makes_no_copies(here):
+    here.api.put("cluster-name", {"name": "east"})
+    here.declare("a")
+    here.declare("other")
+    here.publish("a", [b"m"], headers={"CC": ["other"]}, app_id="old", message_id="kept")
+    here.shovel(src_queue="a", dest_queue="b", dest_add_forward_headers=True, dest_add_timestamp_header=True,
+                dest_publish_properties={"app_id": "new"})
+    [got] = here.take("b", 1)
+    headers = got.props["headers"].plain()
+    assert headers.pop("x-shovelled-timestamp") > 0
+    assert headers == {"x-original-cc": ["other"], "x-shovelled": [{
+        "shovelled-by": "east", "shovel-type": "dynamic", "shovel-name": "s", "shovel-vhost": "/", "src-queue": "a",
+        "dest-queue": "b", "src-uri": "amqp://"}]}
+    assert (got.props["app_id"], got.props["message_id"], here.length("other")) == ("new", "kept", 1)
+
+
+def test_an_exchange_source_buffers_while_paused_and_is_cleaned_up(here, there):
+    here.declare("b", exchange="amq.topic", key="#")
+    here.shovel(src_uri=there.uri, src_exchange="amq.topic", src_exchange_key="eu.*")
+    here.reaches(state="running")
+    ctl(here, "pause_shovel", "s")
+    here.reaches(paused=True)
+    for key in "eu.1", "us.1", "eu.2":
+        there.publish(key, [b""], "amq.topic")
+    here.server.crash()
+    assert here.status()["paused"] and "paused" in ctl(here, "shovel_status")
+    ctl(here, "resume_shovel", "s")
+    assert [(one.exchange, one.routing_key) for one in here.take("b", 2)] == [("amq.topic", f"eu.{n}") for n in (1, 2)]
+    ctl(here, "delete_shovel", "s")
+    until(lambda: there.api.get("queues") == [])
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_an_unroutable_message_stays_at_the_source_until_it_has_a_route(here, is_remote):
+    here.declare("a")
+    here.publish("a", numbers(0, 50))
+    here.shovel(src_queue="a", dest_uri=here.uri if is_remote else "amqp://", dest_exchange="amq.direct",
+                dest_exchange_key="k")
+    assert "exchange 'amq.direct' has no route for key 'k'" in here.failure()
+    assert here.api.get("queues/%2F/a")["messages"] == 50
+    here.declare("b", exchange="amq.direct", key="k")
+    assert here.bodies("b", 50) == numbers(0, 50)
+    here.reaches(state="running", forwarded=50)
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_a_full_destination_holds_messages_without_using_the_delivery_limit(here, protocol):
+    here.declare("a", {"x-queue-type": "quorum", "x-delivery-limit": 1})
+    here.declare("b", {"x-max-length": 10, "x-overflow": "reject-publish"})
+    here.publish("a", numbers(0, 40))
+    here.shovel(src_queue="a", **ends(protocol, "dest", here.uri, "b"), reconnect_delay=1)
+    taken = []
+    for forwarded in 10, 20, 30:
+        here.reaches(forwarded=forwarded, blocked_status="blocked")
+        here.api.put("parameters/shovel/%2F/s/pause")
+        here.reaches(paused=True)
+        taken += here.bodies("b", 10)
+        here.api.put("parameters/shovel/%2F/s/resume")
+    assert taken + here.bodies("b", 10) == numbers(0, 40)
+
+
+def test_a_blocked_destination_holds_a_bounded_amount(here, there):
+    here.declare("a")
+    here.publish("a", [b"x" * (1 << 20)] * 60)
+    there.api.put("watermarks", {"memory_high_watermark": 0})
+    here.shovel(src_queue="a", dest_uri=there.uri, dest_queue="b")
+    until(lambda: here.status()["pending"] >= 16)
+    assert here.reaches(blocked_status="blocked")["pending"] < 30 and here.length("a") > 15
+    there.api.put("watermarks", {"memory_high_watermark": 0.6})
+    until(lambda: there.length("b") == 60)
+
+
+@pytest.mark.parametrize(("mode", "left"), [("on-confirm", 3), ("on-publish", 0), ("no-ack", 0)])
+def test_the_acknowledgement_mode_decides_when_the_source_forgets(here, mode, left):
+    here.declare("a")
+    here.declare("b", {"x-max-length": 0, "x-overflow": "reject-publish"})
+    here.publish("a", numbers(0, 3))
+    here.shovel(src_queue="a", dest_queue="b", ack_mode=mode)
+    here.reaches(blocked_status="blocked", pending=3)
+    assert here.api.get("queues/%2F/a")["messages"] == left
+
+
+@pytest.mark.parametrize(("protocol", "after", "moved"), [
+    ("local", "queue-length", 30), ("amqp091", 7, 7), ("amqp10", 7, 7), ("amqp091", 0, 0)])
+def test_a_shovel_deletes_itself_after_its_messages(here, protocol, after, moved):
+    here.declare("a")
+    here.publish("a", numbers(0, 30))
+    here.shovel(**ends(protocol, "src", here.uri, "a"), dest_queue="b", src_delete_after=after)
+    until(lambda: here.api.get("parameters") == here.api.get("shovels") == [])
+    until(lambda: here.length("a") == 30 - moved)
+    assert (here.bodies("b"), here.bodies("a")) == (numbers(0, moved), numbers(moved, 30))
+
+
+def test_a_rate_limit_paces_and_an_edit_or_a_restart_makes_no_duplicates(here, there):
+    here.declare("a")
+    here.publish("a", numbers(0, 3000))
+    keys = {"src_queue": "a", "dest_uri": there.uri, "dest_queue": "b"}
+    here.shovel(**keys, rate_limit=100)
+    assert until(lambda: here.status()["rate"]) <= 120
+    here.shovel(**keys, rate_limit=1000)
+    until(lambda: there.length("b") > 500)
+    here.server.stop()
+    here.server.start()
+    until(lambda: here.status()["lag"] == 0)
+    assert there.bodies("b") == numbers(0, 3000)
+
+
+@pytest.mark.parametrize("protocol", ["amqp091", "amqp10"])
+@pytest.mark.parametrize("pushes", [True, False])
+def test_cuts_and_kills_lose_nothing_and_keep_the_order(here, there, wire, protocol, pushes):
+    source, destination = (here, there) if pushes else (there, here)
+    source.declare("a")
+    destination.declare("b")
+    source.publish("a", numbers(0, 6000))
+    keys = (ends("local", "src", "", "a") | ends(protocol, "dest", wire.uri, "b") if pushes
+            else ends(protocol, "src", wire.uri, "a") | ends("local", "dest", "", "b"))
+    here.shovel(**keys, rate_limit=3000, reconnect_delay=1)
+    for number, fault in enumerate([wire.cut, here.server.crash, there.server.crash, wire.cut], 1):
+        until(lambda number=number: destination.length("b") >= 1000 * number)
+        fault()
+    until(lambda: source.api.get("queues/%2F/a")["messages"] == 0)
+    assert first_copies(destination.bodies("b")) == numbers(0, 6000)
+
+
+def test_a_link_that_cannot_connect_says_why_without_its_password(here, there):
+    here.declare("a")
+    closed = f"amqp://guest:hidden@127.0.0.1:{broker.free_port()}"
+    here.shovel(src_queue="a", dest_uri=closed, dest_queue="b")
+    assert "refused" in here.failure()
+    here.shovel(src_queue="a", dest_uri=there.uri.replace(":guest", ":hidden"), dest_queue="b")
+    until(lambda: "403" in here.status().get("reason", ""))
+    until(lambda: any(one["kind"] == "link_failing" for one in here.api.get("doctor")["findings"]))
+    metrics = here.api.request("GET", "/metrics").body.decode()
+    assert 'rabbitmq_shovel_dynamic{status="terminated"} 1' in metrics and "menzil_link_errors_total{" in metrics
+    shown = [json.dumps(here.api.get(route)) for route in ("shovels", "doctor")]
+    assert "hidden" not in "".join([*shown, metrics, here.server.logged(), ctl(here, "shovel_status")])
+    here.shovel(src_queue="a", dest_uri=[closed, there.uri], dest_queue="b")
+    assert here.reaches(state="running")["dest_uri"] == there.uri.replace("guest:guest@", "")
+
+
+@pytest.mark.parametrize("protocol", ["amqp091", "amqp10"])
+def test_malformed_frames_end_only_that_link(here, there, wire, protocol):
+    there.declare("a")
+    here.shovel("healthy", src_queue="c", dest_queue="d")
+    here.shovel(**ends(protocol, "src", wire.uri, "a"), dest_queue="b", reconnect_delay=1)
+    here.reaches(state="running")
+    wire.garbage = b"\xff" * 64
+    there.publish("a", [b"m"])
+    assert "frame" in until(lambda: here.status()["last_error"]) or "AMQP" in here.status()["last_error"]
+    wire.garbage = None
+    assert here.bodies("b", 1) == [b"m"] and here.status("healthy")["last_error"] is None
+
+
+@pytest.mark.parametrize("protocol", ["amqp091", "amqp10"])
+def test_tls_verifies_the_broker(node, here, pki, protocol):
+    there = Site(node(**pki.settings))
+    there.declare("a")
+    there.publish("a", [b"m"])
+    uri = f"amqps://guest:guest@localhost:{there.server.place('amqp-tls')[1]}"
+    here.shovel(**ends(protocol, "src", uri, "a"), dest_queue="b")
+    assert "cacertfile" in here.failure()
+    here.shovel(**ends(protocol, "src", f"{uri}?cacertfile={pki.ca}", "a"), dest_queue="b")
+    assert here.bodies("b", 1) == [b"m"]
+
+
+@pytest.mark.parametrize(("change", "key"), [
+    ({"src-uri": None}, "src-uri"), ({"src-uri": "http://u:hidden@h"}, "src-uri"), ({"dest-uri": []}, "dest-uri"),
+    ({"src-queue": None}, "src-queue"), ({"src-exchange": "x"}, "src-exchange"), ({"dest-queue": "a"}, "dest-queue"),
+    ({"dest-exchange": "x"}, "dest-exchange"), ({"ack-mode": "never"}, "ack-mode"), ({"src-qeue": "a"}, "src-qeue"),
+    ({"src-prefetch-count": -1}, "src-prefetch-count"), ({"rate-limit": 0}, "rate-limit"),
+    ({"src-delete-after": "soon"}, "src-delete-after"), ({"dest-protocol": "stomp"}, "dest-protocol"),
+    ({"dest-protocol": "amqp10", "dest-uri": "amqp://h"}, "dest-address"), ({"src-queue-args": 1}, "src-queue-args"),
+    ({"dest-publish-properties": {"priority": 256}}, "dest-publish-properties: priority"),
+])
+def test_a_wrong_definition_names_its_key(api, change, key):
+    answer = api.request("PUT", "parameters/shovel/%2F/wrong", {"value": PLAIN | change})
+    assert answer.status == 400 and f"{key}: " in answer.json["reason"] and "hidden" not in answer.json["reason"]
+
+
+def test_a_local_end_has_the_permissions_of_its_creator(here):
+    api = here.api
+    api.put("vhosts/secret")
+    for user, tags in ("ada", "policymaker"), ("bob", "management"):
+        api.put(f"users/{user}", {"password": "pw", "tags": tags})
+        api.put(f"permissions/%2F/{user}", ALL)
+    ada, target = api.as_user("ada", "pw"), "parameters/shovel/%2F/s"
+    assert api.as_user("bob", "pw").request("PUT", target, {"value": PLAIN}).status == 401
+    assert ada.request("PUT", target, {"value": PLAIN | {"src-uri": "amqp://guest:guest@/secret"}}).status == 401
+    ada.put(target, {"value": PLAIN})
+    here.reaches(state="running")
+    api.put("permissions/%2F/ada", ALL | {"read": "^b$"})
+    assert "403 ACCESS_REFUSED" in here.failure()
+    api.put(f"{target}/resume")
+    exported = api.get("definitions")
+    api.delete(target)
+    api.post("definitions", exported)
+    assert "403 ACCESS_REFUSED" in here.failure()
+    api.delete("users/ada")
+    until(lambda: "creator 'ada' has no access" in here.failure())
+
+
+def test_shovels_of_the_settings(node, tmp_path):
+    entry = '[[shovels]]\nname = "s"\nsrc-uri = "amqp://"\nsrc_queue = "a"\ndest-uri = "amqp://"\ndest-queue = "b"\n'
+    site = Site(node(entry))
+    site.reaches(state="running", type="static")
+    site.publish("a", [b"m"])
+    assert site.bodies("b", 1) == [b"m"]
+    assert "comes from the settings" in site.api.request("PUT", "parameters/shovel/%2F/s/pause").json["reason"]
+    assert "shovels: entry 1: ack-mode" in complaint(tmp_path, entry + 'ack-mode = "x"\n')
+
+
+def test_migrate_imports_links_paused_and_moves_messages_across_an_interruption(here, there):
+    for queue in "big", "small", "empty":
+        there.declare(queue)
+    there.publish("big", numbers(0, 30_000))
+    there.publish("small", numbers(0, 3))
+    there.shovel(src_queue="a", dest_queue="b")
+    there.reaches(state="running")
+    words = ["--from", f"http://guest:guest@127.0.0.1:{there.server.ports['http']}", "--data-dir", here.server.data]
+    assert "with --apply" in migrate(*words, "--messages", code=1).stderr
+    migrate(*words, "--apply")
+    assert [one["paused"] for one in here.api.get("shovels")] == [True]
+    here.api.put("policies/%2F/full", {"pattern": "big", "definition": {"max-length": 5000, "overflow": "reject-publish"}})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], stderr=subprocess.PIPE, text=True) as command:
+        until(lambda: here.length("big") == 5000)
+        command.send_signal(signal.SIGINT)
+        assert command.wait(60) == 130 and "run the command again" in command.stderr.read()
+    until(lambda: there.length("big") == 25_000)
+    here.api.delete("policies/%2F/full")
+    assert "Messages moved: 25,00" in migrate(*words, "--messages").stdout
+    assert (here.bodies("big"), here.bodies("small")) == (numbers(0, 30_000), numbers(0, 3))
+    assert there.length("big") == 0 and len(here.api.get("shovels")) == 1
+
+
+def test_in_a_cluster_a_shovel_runs_once_and_follows_the_leader(there):
+    there.declare("a")
+    there.publish("a", numbers(0, 3000))
+    with Cluster(3) as cluster:
+        cluster.wait_until_replicated()
+        first, follower = cluster.leader(), cluster.followers()[0]
+        value = PLAIN | {"src-uri": there.uri, "rate-limit": 1000}
+        follower.api("PUT", "parameters/shovel/%2F/s", {"value": value})
+        [before] = until(lambda: [one for one in follower.api("GET", "shovels") if one["forwarded"] > 300])
+        assert there.api.get("queues/%2F/a")["consumers"] == 1
+        first.kill()
+        leader = cluster.leader()
+        until(lambda: there.api.get("queues/%2F/a")["messages"] == 0)
+        [after] = follower.api("GET", "shovels")
+        assert after["node"] != before["node"] and there.api.get("queues/%2F/a")["consumers"] == 1
+        assert first_copies(Site(leader).bodies("b")) == numbers(0, 3000)

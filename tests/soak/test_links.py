@@ -1,0 +1,167 @@
+"""Shovels and federation with RabbitMQ at the other end, and the cost of links.
+
+LINKS_SEED repeats a run's faults.
+"""
+
+import contextlib
+import os
+import random
+import time
+
+import pytest
+from link_fixtures import COPIES, Site, Wire, deliveries_in, ends, first_copies, numbers, until
+from migration import migrate
+from mqtt_node import node  # noqa: F401
+
+import serve
+
+SEED = int(os.environ.get("LINKS_SEED", str(random.SystemRandom().randrange(2**32))))
+COUNT = 20_000
+
+
+@contextlib.contextmanager
+def rabbitmq(name):
+    with contextlib.closing(serve.RabbitMq4(f"cluster_name = {name}", "collect_statistics_interval = 500")) as server:
+        (server.folder / "plugins").write_text("[rabbitmq_shovel_management,rabbitmq_federation_management].\n")
+        server.start()
+        yield Site(server)
+
+
+@pytest.fixture(scope="module")
+def shared_rabbit():
+    with rabbitmq("rabbit") as site:
+        yield site
+
+
+def clear(site):
+    for one in site.api.get("policies"):
+        site.api.delete(f"policies/%2F/{one['name']}")
+    for one in site.api.get("parameters"):
+        site.api.delete(f"parameters/{one['component']}/%2F/{one['name']}")
+    until(lambda: site.api.get("federation-links") == [])
+
+
+@pytest.fixture
+def rabbit(shared_rabbit):
+    yield shared_rabbit
+    clear(shared_rabbit)
+    for queue in "a", "b", "q", "federation: x -> menzil":
+        shared_rabbit.call("queue.delete", queue=queue)
+    shared_rabbit.call("exchange.delete", exchange="x")
+
+
+@pytest.fixture
+def menzil(node):
+    return Site(node(), "menzil")
+
+
+def crash(site):
+    site.server.kill9()
+    site.server.start()
+
+
+def suffer(destination, wire, sites, what):
+    """Cuts the wire and kills each site while queue b fills. Checks it, and prints the duplicates."""
+    chance = random.Random(SEED)
+    faults = [wire.cut] * 4 + [lambda site=site: crash(site) for site in sites]
+    chance.shuffle(faults)
+    for fault, count in zip(faults, sorted(chance.sample(range(COUNT * 3 // 4), len(faults))), strict=True):
+        until(lambda count=count: (destination.length("b") or 0) > count, 120)
+        fault()
+    bodies = []
+    until(lambda: bodies.extend(destination.bodies("b")) or len(set(bodies)) == COUNT, 180)
+    assert first_copies(bodies) == numbers(0, COUNT), SEED
+    print(f"\n{what}: {COUNT} messages, {len(faults)} faults, {len(bodies) - COUNT} duplicates")
+
+
+@pytest.mark.parametrize("protocol", ["amqp091", "amqp10"])
+@pytest.mark.parametrize("pushes", [True, False])
+def test_our_shovel_under_faults(menzil, rabbit, protocol, pushes):
+    source, destination = (menzil, rabbit) if pushes else (rabbit, menzil)
+    source.declare("a")
+    destination.declare("b")
+    source.publish("a", numbers(0, COUNT))
+    with contextlib.closing(Wire(rabbit)) as wire:
+        keys = (ends("local", "src", "", "a") | ends(protocol, "dest", wire.uri, "b") if pushes
+                else ends(protocol, "src", wire.uri, "a") | ends("local", "dest", "", "b"))
+        menzil.shovel(**keys, rate_limit=4000, reconnect_delay=1)
+        suffer(destination, wire, [menzil, rabbit], f"{protocol} shovel {'to' if pushes else 'from'} RabbitMQ")
+
+
+@pytest.mark.parametrize("pushes", [True, False])
+def test_rabbitmqs_shovel(menzil, rabbit, pushes):
+    source, destination = (rabbit, menzil) if pushes else (menzil, rabbit)
+    source.declare("a")
+    source.publish("a", numbers(0, 5000))
+    rabbit.shovel(src_queue="a", dest_queue="b", **{"dest_uri" if pushes else "src_uri": menzil.uri})
+    assert destination.bodies("b", 5000) == numbers(0, 5000)
+
+
+@pytest.mark.parametrize("is_downstream", [True, False])
+def test_exchange_federation(menzil, rabbit, is_downstream):
+    down, up = (menzil, rabbit) if is_downstream else (rabbit, menzil)
+    down.call("exchange.declare", exchange="x", type="topic", durable=True)
+    down.declare("b", exchange="x", key="a.*")
+    with contextlib.closing(Wire(up)) as wire:
+        down.federate("^x$", "exchanges", up={"uri": wire.uri, "reconnect_delay": 1,
+                                              **({"rate_limit": 4000} if is_downstream else {})})
+        down.links_run()
+        until(lambda: up.bound_keys("x") == ["a.*"])
+        wire.cut(stays_down=True)
+        up.publish("a.1", numbers(0, COUNT), "x")
+        wire.is_up = True
+        # RabbitMQ deletes its upstream queue when its link restarts after a fault.
+        if is_downstream:
+            suffer(down, wire, [menzil, rabbit], "exchange federation from RabbitMQ")
+        else:
+            assert down.bodies("b", COUNT) == numbers(0, COUNT)
+        down.api.delete("policies/%2F/federate")
+        until(lambda: up.bound_keys("x") == [])
+
+
+@pytest.mark.parametrize("is_downstream", [True, False])
+def test_queue_federation(menzil, rabbit, is_downstream):
+    down, up = (menzil, rabbit) if is_downstream else (rabbit, menzil)
+    down.declare("q")
+    down.federate("^q$", "queues", up={"uri": up.uri})
+    down.links_run()
+    up.publish("q", numbers(0, 3000))
+    assert (up.length("q"), down.length("q")) == (3000, 0)
+    with down.open() as conn:
+        conn.call(1, "basic.consume", queue="q", no_ack=True)
+        assert [conn.expect(1, "basic.deliver").body for _ in range(3000)] == numbers(0, 3000)
+
+
+def test_migrate_moves_the_messages(menzil, rabbit):
+    rabbit.declare("a", {"x-queue-type": "quorum"})
+    rabbit.declare("b")
+    for queue in "ab":
+        rabbit.publish(queue, numbers(0, COUNT))
+    words = ["--from", f"http://guest:guest@127.0.0.1:{rabbit.server.admin_port}", "--data-dir", menzil.server.data]
+    migrate(*words, "--apply", "--skip-blockers")
+    assert "Messages moved: 40,000." in migrate(*words, "--messages").stdout
+    for queue in "ab":
+        assert menzil.bodies(queue) == numbers(0, COUNT) and rabbit.length(queue) == 0
+
+
+def test_rings_and_meshes_deliver_as_rabbitmqs(node, rabbit):
+    with rabbitmq("second") as second, rabbitmq("third") as third:
+        for kind, sites in ("all", [rabbit, second, third]), ("mixed", [rabbit, Site(node(), "m"), third]):
+            for shape, upstreams, hops, copies in COPIES:
+                assert deliveries_in(sites, upstreams, hops, f"{kind}-{shape}-{hops}") == copies, (kind, shape, hops)
+                for site in sites:
+                    clear(site)
+
+
+def test_a_thousand_idle_links_take_under_50_mib(node, menzil):
+    there = Site(node())
+    menzil.api.get("shovels")
+    before = menzil.server.resident_bytes()
+    menzil.api.post("definitions", {"parameters": [
+        {"vhost": "/", "component": "shovel", "name": f"s{number}", "value": {
+            "src-uri": "amqp://", "src-queue": f"a{number}", "dest-uri": there.uri, "dest-queue": f"b{number}"}}
+        for number in range(1000)]})
+    until(lambda: time.sleep(1) or [one["state"] for one in menzil.api.get("shovels")] == ["running"] * 1000, 120)
+    mib = (menzil.server.resident_bytes() - before) / 2**20
+    print(f"\n1,000 idle shovels with their source queues: {mib:.1f} MiB")
+    assert mib < 50
