@@ -15,6 +15,8 @@ async function populate(broker) {
   await broker.api('PUT', 'vhost-limits/%2F/max-queues', { value: 1000 });
   await broker.api('PUT', `ingest-rules/%2F/${named}`, { collection: 'w'.repeat(63), topic: '+/+/#' });
   await broker.api('PUT', `collections/%2F/${'w'.repeat(63)}/indexes/${named}`);
+  const shovel = { 'src-uri': 'amqp://', 'src-queue': `${LONG}1`, 'dest-uri': 'amqp://', 'dest-queue': `${LONG}2` };
+  await broker.api('PUT', `parameters/shovel/%2F/${named}`, { value: shovel });
   const channel = await broker.channel(LONG);
   const options = { headers: { [HOSTILE]: LONG }, messageId: HOSTILE, contentType: 'text/html' };
   await channel.assertExchange(LONG, 'topic');

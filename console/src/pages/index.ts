@@ -2,6 +2,7 @@
 
 export { default as Definitions } from './admin/Definitions.svelte';
 export { default as Limits } from './admin/Limits.svelte';
+export { default as Links } from './admin/Links.svelte';
 export { default as Node } from './admin/Node.svelte';
 export { default as Policies } from './admin/Policies.svelte';
 export { default as User } from './admin/User.svelte';

@@ -34,6 +34,7 @@ export const SECTIONS: Section[] = [
   { group: 'Clients', path: 'retained', title: 'Retained topics', tag: 'monitoring', list: 'Retained' },
   { group: 'Admin', path: 'cluster', title: 'Cluster', tag: 'monitoring', list: 'Cluster' },
   { group: 'Admin', path: 'policies', title: 'Policies', list: 'Policies' },
+  { group: 'Admin', path: 'links', title: 'Links', list: 'Links' },
   { group: 'Admin', path: 'users', title: 'Users', tag: 'administrator', list: 'Users', one: ['User', 'name'] },
   { group: 'Admin', path: 'vhosts', title: 'Virtual hosts', tag: 'administrator', list: 'VirtualHosts', one: ['VirtualHost', 'name'] },
   { group: 'Admin', path: 'limits', title: 'Limits', list: 'Limits' },

@@ -40,10 +40,12 @@
             {#if vhost}
               <p class="muted">
                 The file has the exchanges, queues, bindings, policies, parameters and ingest rules of this virtual
-                host, and no users.
+                host, and no users. The URIs of links include their passwords.
               </p>
             {:else}
-              <p class="notice warn">The file contains all users with their password hashes. Store it securely.</p>
+              <p class="notice warn">
+                The file contains all users with their password hashes, and the passwords of links. Store it securely.
+              </p>
             {/if}
           </Form>
         </section>

@@ -9,6 +9,7 @@
   import { attempt, toast } from '../../lib/feedback.svelte';
   import { count, plural, visible } from '../../lib/format';
   import { route } from '../../lib/route.svelte';
+  import { masked } from './link';
   import { requested } from './request.svelte';
   import ScopeField from './ScopeField.svelte';
 
@@ -94,7 +95,7 @@
         <p class="notice warn">No effect: {visible(what)} ({count(number)}): {why}.</p>
       {/each}
     {:else if dryRun.error}
-      <p class="notice lost" role="alert">This file cannot be imported: {visible(dryRun.error, true)}</p>
+      <p class="notice lost" role="alert">This file cannot be imported: {visible(masked(dryRun.error), true)}</p>
     {:else}
       <p class="muted">
         {file ? 'Checking the file…' : 'Choose a file to see what it would change before you import it.'}

@@ -7,6 +7,7 @@
   import Form from '../../components/Form.svelte';
   import List from '../../components/List.svelte';
   import { confirm, toast } from '../../lib/feedback.svelte';
+  import { masked } from './link';
   import RowActions from './RowActions.svelte';
 
   const globals = liveList('/api/global-parameters', () => ({}), { pageSize: 20 });
@@ -14,7 +15,7 @@
   let form = $state<{ name: string; text: string }>();
 
   function shown({ value }: { value: unknown }): string {
-    const text = JSON.stringify(value);
+    const text = JSON.stringify(value, (_, part: unknown) => (typeof part === 'string' ? masked(part) : part));
     return text.length > 200 ? `${text.slice(0, 200)}…` : text;
   }
 
@@ -85,7 +86,7 @@
     { title: 'Value', as: 'name', value: shown },
     { title: '', cell: buttons },
   ]}
-  empty="There are none. Limits, operator policies and imported parameters appear here."
+  empty="There are none. Limits, operator policies, links and imported parameters appear here."
 />
 {#if form}
   {const draft = $derived(form)}

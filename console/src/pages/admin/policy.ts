@@ -32,6 +32,7 @@ export const KEYS: (Suggestion & { operator?: true })[] = [
   { title: 'Consumer timeout', name: 'consumer-timeout', type: 'Number', hint: 'Milliseconds that a delivery may stay unacknowledged; 0 for no limit' },
   { title: 'Queue mode', name: 'queue-mode', type: 'String', hint: 'default or lazy. With this key, the policy does not match quorum queues' },
   { title: 'Alternate exchange', name: 'alternate-exchange', type: 'String', hint: 'The exchange that receives unroutable messages' },
+  { title: 'Federation upstream', name: 'federation-upstream', type: 'String', hint: 'The name of the upstream to receive messages from' },
   { title: 'Retain messages', name: 'retain-messages', type: 'Number', operator: true, hint: 'Messages that an exchange keeps for replay' },
   { title: 'Retain bytes', name: 'retain-bytes', type: 'Number', operator: true, hint: 'Bytes of bodies that an exchange keeps for replay' },
   { title: 'Retain age', name: 'retain-age', type: 'String', operator: true, hint: 'How long an exchange keeps messages, such as 12h or 7D' },
@@ -41,7 +42,7 @@ export const KEYS: (Suggestion & { operator?: true })[] = [
 /** The `apply-to` value that fits these keys. */
 export function targetOf(keys: string[]): string {
   const specific = keys.filter((key) => key && key !== 'layered');
-  const forExchanges = specific.filter((key) => /^(alternate-exchange|retain-)/.test(key));
+  const forExchanges = specific.filter((key) => /^(alternate-exchange|federation-|retain-)/.test(key));
   if (!forExchanges.length) return 'queues';
   return forExchanges.length === specific.length ? 'exchanges' : 'all';
 }

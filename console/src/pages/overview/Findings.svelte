@@ -16,6 +16,8 @@
     const vhost = finding.vhost ?? '';
     const all: [string, string][] = [];
     if (finding.kind === 'collection_backlog') all.push(['Open collection', to.collection(vhost, object)]);
+    else if (finding.kind === 'link_failing' || finding.kind === 'link_paused')
+      all.push(['Open links', href(['links'], { vhost })]);
     else if (object_type === 'exchange' && typeof routing_key === 'string') {
       all.push(
         ['Inspect and capture', to.unroutable(vhost, object)],
