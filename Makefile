@@ -15,7 +15,7 @@ TEST := cargo test --workspace --all-features --locked
 
 .PHONY: run quick build deb test lint lint-python unit tiny debug wire interop instructions conformance backends docs
 .PHONY: console-check console-test bench bench-client bench-documents differential soak soak-random soak-tests
-.PHONY: soak-client bench-cluster bench-streams bench-amqp1 cluster
+.PHONY: soak-client bench-cluster bench-streams bench-amqp1 bench-shovel cluster
 
 run: quick
 	$(QUICK) server
@@ -91,7 +91,7 @@ bench: build
 	scripts/bench --before $(BEFORE) $(foreach broker,$(OTHER),--other '$(broker)')
 	$(MAKE) bench-documents
 	$(MAKE) bench-cluster
-	$(MAKE) bench-streams bench-amqp1
+	$(MAKE) bench-streams bench-amqp1 bench-shovel
 
 bench-client: quick
 	scripts/bench-client
@@ -101,6 +101,9 @@ bench-cluster: build
 
 bench-amqp1: build
 	scripts/bench-amqp1 --write
+
+bench-shovel: build
+	scripts/bench-shovel --write
 
 bench-streams: build
 	scripts/bench-streams --write

@@ -431,6 +431,8 @@ pub struct Settings {
     /// Shovels, each with a `name`, optionally a `vhost`, and the keys of a dynamic shovel. Default
     /// none.
     pub shovels: Vec<toml::Table>,
+    /// Bridges to other MQTT brokers, each with a `name` and mosquitto's keys. Default none.
+    pub mqtt_bridges: Vec<toml::Table>,
 
     /// Users by name; `menzil hash-password` prints an entry. Last, because TOML puts tables last.
     pub users: BTreeMap<String, User>,
@@ -625,6 +627,7 @@ impl Default for Settings {
             ingest_wait_seconds: 5,
             ingest_rules: Vec::new(),
             shovels: Vec::new(),
+            mqtt_bridges: Vec::new(),
             users: BTreeMap::new(),
         }
     }

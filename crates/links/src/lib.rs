@@ -1,4 +1,4 @@
-//! Shovels and federation: links that move messages between brokers (ADR 0033).
+//! Shovels, federation and MQTT bridges: links that move messages between brokers (ADR 0033).
 //!
 //! ```text
 //! parameters, policies, settings → plan → supervisor → task → pump: source → window → destination
@@ -12,6 +12,7 @@
     reason = "links use few of the methods and field types"
 )]
 
+mod bridge;
 mod end;
 mod federation;
 mod headers;
@@ -33,8 +34,8 @@ use menzil_model::Name;
 use menzil_node::catalog::link::{SHOVEL, UPSTREAM};
 use serde_json::Value;
 
-pub use settings::{StaticShovel, static_shovels};
-pub use status::{Key, Kind, Link, State, Status};
+pub use settings::{StaticLink, static_links};
+pub use status::{Family, Key, Kind, Link, State, Status};
 pub use supervisor::Links;
 
 /// Checks the value of a parameter for which [`menzil_node::catalog::link::is_link`] holds. Returns

@@ -5,14 +5,17 @@ use std::sync::Arc;
 
 use menzil_core::{Applied, Pattern, Shard};
 use menzil_model::{Name, Value as Field, text_of};
-use menzil_node::catalog::link::{LinkState, SHOVEL, UPSTREAM, UPSTREAM_SET};
+use menzil_node::catalog::link::{
+    BRIDGE, LinkState, SHOVEL, STATIC_SHOVEL, UPSTREAM, UPSTREAM_SET,
+};
 use menzil_node::catalog::{CLUSTER_NAME, Catalog};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use serde_json::{Map, Value, json};
 
+use crate::bridge::Bridge;
 use crate::federation::Bindings;
-use crate::settings::StaticShovel;
+use crate::settings::StaticLink;
 use crate::shovel::{self, Origin, ROUTE_KEYS};
 use crate::spec::{Source, Spec, stable_hash};
 use crate::status::{Key, Kind};
@@ -22,7 +25,7 @@ use crate::upstream::{Site, Upstream, read_set};
 #[derive(Clone, PartialEq)]
 pub(crate) struct Plan {
     /// An import or an earlier release may have stored a definition that is not valid.
-    pub(crate) spec: Result<Arc<Spec>, String>,
+    pub(crate) work: Result<Work, String>,
     /// The parameter's value, for a dynamic shovel.
     pub(crate) definition: Value,
     pub(crate) route: Map<String, Value>,
@@ -32,6 +35,21 @@ pub(crate) struct Plan {
     pub(crate) is_paused: bool,
     pub(crate) has_run: bool,
     pub(crate) shard: Leadership,
+}
+
+#[derive(Clone, PartialEq)]
+pub(crate) enum Work {
+    Pump(Arc<Spec>),
+    Bridge(Arc<Bridge>),
+}
+
+impl Plan {
+    pub(crate) fn spec(&self) -> Option<&Arc<Spec>> {
+        match &self.work {
+            Ok(Work::Pump(spec)) => Some(spec),
+            Ok(Work::Bridge(_)) | Err(_) => None,
+        }
+    }
 }
 
 /// A shard is replaced when its leadership ends.
@@ -62,7 +80,7 @@ pub(crate) struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    pub(crate) fn plans(&self, configured: &[StaticShovel]) -> Plans {
+    pub(crate) fn plans(&self, configured: &[StaticLink]) -> Plans {
         let mut plans = Plans::new();
         for (name, value) in self.parameters(SHOVEL) {
             self.add_shovel(
@@ -83,9 +101,32 @@ impl Planner<'_> {
             let state = LinkState {
                 id,
                 creator: None,
-                is_paused: false,
+                is_paused: self
+                    .state(
+                        if one.is_bridge { BRIDGE } else { STATIC_SHOVEL },
+                        &one.name,
+                    )
+                    .is_some(),
                 has_run: true,
             };
+            if one.is_bridge {
+                // The nodes of a cluster must agree on the client identifier.
+                let host = if self.node.cluster.is_some() {
+                    "menzil"
+                } else {
+                    menzil_base::host::name()
+                };
+                let bridge = Bridge::read(&one.definition, &text_of(one.name.as_bytes()), host);
+                let plan = Plan {
+                    work: bridge.map(|bridge| Work::Bridge(Arc::new(bridge))),
+                    ..self.plan(Err(String::new()), Some(&state), Map::new())
+                };
+                plans.insert(
+                    self.named(Kind::Bridge, &one.name),
+                    (plan, Bindings::default()),
+                );
+                continue;
+            }
             self.add_shovel(
                 Kind::StaticShovel,
                 &one.name,
@@ -132,8 +173,8 @@ impl Planner<'_> {
             .and_then(|state| state.creator.as_ref())
             .map(|user| Name::cut(user.as_bytes()));
         Plan {
-            spec: spec
-                .map(Arc::new)
+            work: spec
+                .map(|spec| Work::Pump(Arc::new(spec)))
                 .map_err(|why| format!("its definition is not valid: {why}")),
             definition: Value::Null,
             route,
@@ -191,14 +232,17 @@ impl Planner<'_> {
             definition: value.clone(),
             ..self.plan(shovel::read(value, &origin), state, route)
         };
-        let key = Key {
+        plans.insert(self.named(kind, name), (plan, Bindings::default()));
+    }
+
+    fn named(&self, kind: Kind, name: &Name) -> Key {
+        Key {
             vhost: self.shard.name.clone(),
             kind,
             name: name.clone(),
             upstream: Name::empty(),
             remote_name: Name::empty(),
-        };
-        plans.insert(key, (plan, Bindings::default()));
+        }
     }
 
     fn add_federation(&self, plans: &mut Plans) {
@@ -347,11 +391,9 @@ impl Planner<'_> {
         };
         let remote_name = selected.overrides.get(kind.name()).and_then(Value::as_str);
         let key = Key {
-            vhost: self.shard.name.clone(),
-            kind,
-            name: name.clone(),
             upstream: selected.name.clone(),
             remote_name: Name::cut(remote_name.unwrap_or_default().as_bytes()),
+            ..self.named(kind, name)
         };
         let mut plan = self.plan(spec, state, route);
         plan.is_paused |= selected.is_paused;

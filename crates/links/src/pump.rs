@@ -441,10 +441,7 @@ impl Pump {
         }
         let forwarded = self.cx.link.status.lock().forwarded;
         let (since, before) = std::mem::replace(&mut self.sample, (now, forwarded));
-        let ms = u64::try_from((now - since).as_millis())
-            .unwrap_or(u64::MAX)
-            .max(1);
-        self.cx.link.status.lock().rate = ((forwarded - before) * 1000).div_ceil(ms);
+        self.cx.link.status.lock().set_rate(before, now - since);
         self.is_busy = forwarded > before || self.window.len() > 0;
         // Replies pile up while the source is not read.
         if self.window.has_room() {

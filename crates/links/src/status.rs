@@ -11,9 +11,9 @@ use tokio::sync::Notify;
 pub struct Key {
     pub vhost: Name,
     pub kind: Kind,
-    /// Of the shovel, or of the federated exchange or queue.
+    /// Of the shovel or bridge, or of the federated exchange or queue.
     pub name: Name,
-    /// Empty for a shovel.
+    /// Empty unless it is a federation link.
     pub upstream: Name,
     /// The exchange or queue on the upstream, if a set names one.
     pub remote_name: Name,
@@ -25,11 +25,23 @@ pub enum Kind {
     StaticShovel,
     Exchange,
     Queue,
+    Bridge,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Family {
+    Shovel,
+    Federation,
+    Bridge,
 }
 
 impl Kind {
-    pub fn is_shovel(self) -> bool {
-        matches!(self, Self::DynamicShovel | Self::StaticShovel)
+    pub fn family(self) -> Family {
+        match self {
+            Self::DynamicShovel | Self::StaticShovel => Family::Shovel,
+            Self::Exchange | Self::Queue => Family::Federation,
+            Self::Bridge => Family::Bridge,
+        }
     }
 
     /// As RabbitMQ's field `type`.
@@ -39,6 +51,7 @@ impl Kind {
             Self::StaticShovel => "static",
             Self::Exchange => "exchange",
             Self::Queue => "queue",
+            Self::Bridge => "bridge",
         }
     }
 }
@@ -46,7 +59,7 @@ impl Kind {
 impl Key {
     /// The name of its connections, in RabbitMQ's form.
     pub(crate) fn title(&self) -> String {
-        if self.kind.is_shovel() {
+        if self.kind.family() == Family::Shovel {
             format!("Shovel {}", self.name)
         } else {
             format!(
@@ -114,6 +127,14 @@ pub struct Status {
 }
 
 impl Status {
+    /// From the count of forwarded messages that long ago.
+    pub(crate) fn set_rate(&mut self, before: u64, elapsed: std::time::Duration) {
+        let ms = u64::try_from(elapsed.as_millis())
+            .unwrap_or(u64::MAX)
+            .max(1);
+        self.rate = ((self.forwarded - before) * 1000).div_ceil(ms);
+    }
+
     /// Messages that wait to be forwarded, if the source tells.
     pub fn lag(&self) -> Option<u64> {
         self.source_length.map(|length| length + self.pending)
@@ -189,7 +210,7 @@ impl Link {
         last: Option<log::Field<'_>>,
     ) {
         let key = &self.key;
-        let kind = if key.kind.is_shovel() {
+        let kind = if key.kind.family() == Family::Shovel {
             "shovel"
         } else {
             key.kind.name()

@@ -9,6 +9,7 @@ use std::time::Duration;
 use menzil_model::Name;
 use menzil_model::fact::PolicyDefinition;
 use menzil_node::catalog::Catalog;
+use menzil_node::catalog::link::{BRIDGE, SHOVEL};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::users::UserTable;
@@ -20,7 +21,7 @@ use tokio::time::Instant;
 use crate::end::Opener;
 use crate::federation::Bindings;
 use crate::plan::{Leadership, Plan, Planner, Plans};
-use crate::settings::StaticShovel;
+use crate::settings::StaticLink;
 use crate::status::{Key, Link, State};
 use crate::task::{self, Order};
 
@@ -33,7 +34,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The links of a node.
 pub struct Links {
     node: Arc<Node>,
-    configured: Vec<StaticShovel>,
+    configured: Vec<StaticLink>,
     /// Held while plans are made, which blocks the thread.
     planned: Mutex<Planned>,
     running: Mutex<BTreeMap<Key, Running>>,
@@ -65,7 +66,7 @@ struct Running {
 
 impl Links {
     /// No link starts before [`Links::run`] or [`Links::refresh`].
-    pub fn new(node: &Arc<Node>, configured: Vec<StaticShovel>) -> Arc<Self> {
+    pub fn new(node: &Arc<Node>, configured: Vec<StaticLink>) -> Arc<Self> {
         let node = Arc::clone(node);
         Arc::new(Self {
             node,
@@ -99,6 +100,18 @@ impl Links {
         self.node.catalog.read().parameters.iter().len() > 0
             || !self.configured.is_empty()
             || !self.running.lock().is_empty()
+    }
+
+    /// Whether the settings have the link with that virtual host, component and name.
+    pub fn is_configured(&self, key: [&str; 3]) -> bool {
+        self.configured.iter().any(|one| {
+            let component = if one.is_bridge { BRIDGE } else { SHOVEL };
+            [
+                one.vhost.as_bytes(),
+                component.as_bytes(),
+                one.name.as_bytes(),
+            ] == key.map(str::as_bytes)
+        })
     }
 
     /// Returns once the links reflect all earlier changes.
@@ -210,8 +223,7 @@ impl Links {
             ..
         }) = &previous
         {
-            let queue =
-                |plan: &Plan| Some(plan.spec.as_ref().ok()?.source.queue(&same.key.vhost).name);
+            let queue = |plan: &Plan| Some(plan.spec()?.source.queue(&same.key.vhost).name);
             let is_abandoned = queue(&plan).is_some_and(|new| Some(new) != queue(old));
             order.send_replace(if is_abandoned {
                 Order::Remove
@@ -251,7 +263,7 @@ impl Links {
 
 /// Sets the status with which a plan begins.
 fn show(link: &Link, plan: &Plan) {
-    if let Ok(spec) = &plan.spec {
+    if let Some(spec) = plan.spec() {
         let first = |uris: &[crate::uri::Uri]| {
             uris.first()
                 .map(|uri| uri.shown.clone())
@@ -261,7 +273,7 @@ fn show(link: &Link, plan: &Plan) {
         (status.source_uri, status.destination_uri) =
             (first(&spec.source_uris), first(&spec.destination_uris));
     }
-    match &plan.spec {
+    match &plan.work {
         _ if plan.is_paused => link.enter(State::Paused),
         Ok(_) => link.enter(State::Starting),
         Err(why) => link.fail(why),

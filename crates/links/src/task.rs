@@ -13,9 +13,10 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::bridge;
 use crate::end::{End, Fault, NOT_FOUND, Opener};
 use crate::federation::{Bindings, SUFFIXES, delete_exchange, internal_name};
-use crate::plan::Plan;
+use crate::plan::{Plan, Work};
 use crate::pump::{Ending, Pump};
 use crate::spec::{Count, Source, Spec};
 use crate::status::{Link, State};
@@ -113,13 +114,21 @@ impl Context {
 
     /// Completes when the link is to disconnect. It is cancel safe.
     pub(crate) async fn interrupted(&self) -> Ending {
-        let mut order = self.order.clone();
-        tokio::select! {
-            biased;
-            _ = order.wait_for(|order| *order != Order::Run) => Ending::Stopped,
-            () = self.link.restart.notified() => Ending::Restarted,
-            () = until(self.ends_at) => Ending::Finished,
-        }
+        interrupted(&self.link, &self.order, self.ends_at).await
+    }
+}
+
+pub(crate) async fn interrupted(
+    link: &Link,
+    order: &watch::Receiver<Order>,
+    ends_at: Option<Instant>,
+) -> Ending {
+    let mut order = order.clone();
+    tokio::select! {
+        biased;
+        _ = order.wait_for(|order| *order != Order::Run) => Ending::Stopped,
+        () = link.restart.notified() => Ending::Restarted,
+        () = until(ends_at) => Ending::Finished,
     }
 }
 
@@ -137,8 +146,18 @@ pub(crate) async fn run(
     opener: Opener,
     (mut order, bindings): (watch::Receiver<Order>, watch::Receiver<Bindings>),
 ) {
-    let Ok(spec) = &plan.spec else {
-        return;
+    let spec = match &plan.work {
+        Ok(Work::Pump(spec)) => spec,
+        Ok(Work::Bridge(bridge)) if !plan.is_paused => {
+            return Box::pin(bridge::run(
+                &link,
+                bridge,
+                (&opener.node, &plan.shard.0),
+                &order,
+            ))
+            .await;
+        }
+        Ok(Work::Bridge(_)) | Err(_) => return,
     };
     let cx = Arc::new(Context {
         link,

@@ -8,6 +8,7 @@
 mod batches;
 mod dead_letters;
 mod replay;
+mod session;
 #[cfg(test)]
 mod tests;
 
@@ -32,6 +33,7 @@ use crate::users::Tag;
 
 pub use dead_letters::{DeadLetterReplay, DeadLettersReplayed, Resume};
 pub use replay::Replayed;
+pub use session::Session;
 
 /// Publishes whose confirm may be unread at one time.
 pub const UNCONFIRMED_MAX: u64 = 1024;
@@ -93,9 +95,7 @@ impl Client {
         shard: Arc<ShardDriver>,
         identity: &Identity,
     ) -> Result<Self, Failure> {
-        // Sockets count up from 1.
-        static NEXT: AtomicU64 = AtomicU64::new(u64::MAX);
-        let connection = ConnectionId(NEXT.fetch_sub(1, Ordering::Relaxed));
+        let connection = next_connection();
         let channel = ChannelId(NonZeroU16::MIN);
         let key = ChannelKey {
             connection,
@@ -358,6 +358,12 @@ impl Drop for Client {
         self.shard.clients.lock().remove(&connection);
         self.execute(Command::ConnectionClosed { connection });
     }
+}
+
+fn next_connection() -> ConnectionId {
+    // Sockets count up from 1.
+    static NEXT: AtomicU64 = AtomicU64::new(u64::MAX);
+    ConnectionId(NEXT.fetch_sub(1, Ordering::Relaxed))
 }
 
 const STOPPING: Failure = Failure::Unavailable("the server is shutting down");

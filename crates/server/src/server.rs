@@ -76,7 +76,7 @@ impl Server {
         let settings = &startup.settings;
         let mut definitions = at_start::read(settings, &startup.users).map_err(StartError)?;
         let store = menzil_ingest::store_of(settings).map_err(StartError)?;
-        let shovels = menzil_links::static_shovels(settings).map_err(StartError)?;
+        let configured = menzil_links::static_links(settings).map_err(StartError)?;
         raise_file_limit(settings.connections_max);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
@@ -111,7 +111,7 @@ impl Server {
         warn_about_users(&node);
         Ok(Self {
             ingest: Ingest::new(&node, store),
-            links: Links::new(&node, shovels),
+            links: Links::new(&node, configured),
             node,
             runtime,
             listeners,

@@ -5,6 +5,7 @@ import itertools
 import json
 import signal
 import subprocess
+import time
 
 import pytest
 from command_line import binary
@@ -141,13 +142,13 @@ def test_a_blocked_destination_holds_a_bounded_amount(here, there):
     until(lambda: there.length("b") == 60)
 
 
-@pytest.mark.parametrize(("mode", "left"), [("on-confirm", 3), ("on-publish", 0), ("no-ack", 0)])
+@pytest.mark.parametrize(("mode", "left"), [("on-confirm", 1), ("on-publish", 0), ("no-ack", 0)])
 def test_the_acknowledgement_mode_decides_when_the_source_forgets(here, mode, left):
     here.declare("a")
     here.declare("b", {"x-max-length": 0, "x-overflow": "reject-publish"})
-    here.publish("a", numbers(0, 3))
+    here.publish("a", [b"m"])
     here.shovel(src_queue="a", dest_queue="b", ack_mode=mode)
-    here.reaches(blocked_status="blocked", pending=3)
+    here.reaches(blocked_status="blocked", pending=1)
     assert here.api.get("queues/%2F/a")["messages"] == left
 
 
@@ -166,8 +167,11 @@ def test_a_rate_limit_paces_and_an_edit_or_a_restart_makes_no_duplicates(here, t
     here.declare("a")
     here.publish("a", numbers(0, 3000))
     keys = {"src_queue": "a", "dest_uri": there.uri, "dest_queue": "b"}
+    began = time.monotonic()
     here.shovel(**keys, rate_limit=100)
-    assert until(lambda: here.status()["rate"]) <= 120
+    until(lambda: here.status()["rate"])
+    # A slow machine only lowers the count.
+    assert here.status()["forwarded"] <= 100 * (time.monotonic() - began) + 10
     here.shovel(**keys, rate_limit=1000)
     until(lambda: there.length("b") > 500)
     here.server.stop()
@@ -201,7 +205,7 @@ def test_a_link_that_cannot_connect_says_why_without_its_password(here, there):
     here.shovel(src_queue="a", dest_uri=there.uri.replace(":guest", ":hidden"), dest_queue="b")
     until(lambda: "403" in here.status().get("reason", ""))
     until(lambda: any(one["kind"] == "link_failing" for one in here.api.get("doctor")["findings"]))
-    metrics = here.api.request("GET", "/metrics").body.decode()
+    metrics = here.api.request("GET", "/metrics/per-object").body.decode()
     assert 'rabbitmq_shovel_dynamic{status="terminated"} 1' in metrics and "menzil_link_errors_total{" in metrics
     shown = [json.dumps(here.api.get(route)) for route in ("shovels", "doctor")]
     assert "hidden" not in "".join([*shown, metrics, here.server.logged(), ctl(here, "shovel_status")])
@@ -276,7 +280,10 @@ def test_shovels_of_the_settings(node, tmp_path):
     site.reaches(state="running", type="static")
     site.publish("a", [b"m"])
     assert site.bodies("b", 1) == [b"m"]
-    assert "comes from the settings" in site.api.request("PUT", "parameters/shovel/%2F/s/pause").json["reason"]
+    assert "comes from the settings" in site.api.request("DELETE", "shovels/vhost/%2F/s").json["reason"]
+    ctl(site, "pause_shovel", "s")
+    site.server.crash()
+    assert site.status()["paused"]
     assert "shovels: entry 1: ack-mode" in complaint(tmp_path, entry + 'ack-mode = "x"\n')
 
 

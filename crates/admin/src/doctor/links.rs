@@ -1,6 +1,6 @@
-//! Shovels and federation links that move no messages.
+//! Links that move no messages.
 
-use menzil_links::{Links, State};
+use menzil_links::{Family, Links, State};
 use menzil_model::text_of;
 
 use super::finding::{Finding, Kind};
@@ -14,7 +14,9 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
             text_of(key.name.as_bytes()),
             text_of(key.upstream.as_bytes()),
         );
-        let (subject, command) = if key.kind.is_shovel() {
+        let (subject, command) = if key.kind.family() == Family::Bridge {
+            (format!("MQTT bridge {}", quoted(&name)), "resume_bridge")
+        } else if key.kind.family() == Family::Shovel {
             (format!("Shovel {}", quoted(&name)), "resume_shovel")
         } else {
             let (kind, name, upstream) = (key.kind.name(), quoted(&name), quoted(&upstream));

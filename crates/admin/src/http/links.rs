@@ -1,9 +1,9 @@
-//! `/api/shovels` and `/api/federation-links`: the status of links, and changes to their definitions.
+//! The status of shovels, federation links and MQTT bridges, and changes to their definitions.
 
 use menzil_base::{host, log};
-use menzil_links::{Kind, Link, State as LinkState, Status};
+use menzil_links::{Family, Link, State as LinkState, Status};
 use menzil_model::text_of;
-use menzil_node::catalog::link::{SHOVEL, is_link};
+use menzil_node::catalog::link::{BRIDGE, SHOVEL, STATIC_SHOVEL, is_link};
 use menzil_node::users::Tag;
 
 use super::caller::allowed;
@@ -19,16 +19,17 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(list_federation))
         .routes(routes!(list_federation_of_vhost))
         .routes(routes!(restart_federation))
+        .routes(routes!(list_bridges))
         .routes(routes!(pause))
         .routes(routes!(resume))
 }
 
-/// The fields that shovels and federation links share.
+/// The fields that all links have.
 #[derive(Serialize, ToSchema)]
 struct LinkStatus {
     node: &'static str,
     vhost: String,
-    /// `dynamic` or `static` for a shovel; `exchange` or `queue` for a federation link.
+    /// `dynamic` or `static` for a shovel; `exchange` or `queue` for a federation link; or `bridge`.
     r#type: &'static str,
     /// When the state began.
     timestamp: String,
@@ -89,6 +90,20 @@ struct FederationLink {
     route: serde_json::Map<String, Value>,
 }
 
+#[derive(Serialize, ToSchema)]
+#[schema(as = MqttBridge)]
+struct Bridge {
+    name: String,
+    /// `starting`, `running`, `error` or `paused`.
+    state: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+    /// The address that was tried last.
+    uri: String,
+    #[serde(flatten)]
+    shared: LinkStatus,
+}
+
 fn describe(link: &Link) -> Value {
     let (key, status, route) = (&link.key, link.status(), link.route());
     let shared = shared(link, &status);
@@ -102,7 +117,22 @@ fn describe(link: &Link) -> Value {
         LinkState::Failed => ["terminated", "error"],
         LinkState::Paused => ["terminated", "shutdown"],
     };
-    if !key.kind.is_shovel() {
+    if key.kind.family() == Family::Bridge {
+        let (name, uri) = (text_of(key.name.as_bytes()), status.destination_uri);
+        let state = if shared.paused {
+            "paused"
+        } else {
+            of_federation
+        };
+        return json!(Bridge {
+            name,
+            state,
+            error,
+            uri,
+            shared
+        });
+    }
+    if key.kind.family() == Family::Federation {
         let (id, upstream, uri) = (
             key.id(),
             text_of(key.upstream.as_bytes()),
@@ -153,11 +183,11 @@ fn shared(link: &Link, status: &Status) -> LinkStatus {
     }
 }
 
-/// The shovels or federation links that the caller sees. A virtual host that it does not see has none.
+/// The links that the caller sees. A virtual host that it does not see has none.
 async fn find(
     admin: &Admin,
     caller: &Caller,
-    is_shovel: bool,
+    family: Family,
     vhost: Option<&str>,
 ) -> Vec<Arc<Link>> {
     admin.links.refresh().await;
@@ -170,13 +200,13 @@ async fn find(
     seen.sort();
     let mut links = admin.links.list();
     links.retain(|link| {
-        link.key.kind.is_shovel() == is_shovel && seen.binary_search(&link.key.vhost).is_ok()
+        link.key.kind.family() == family && seen.binary_search(&link.key.vhost).is_ok()
     });
     links
 }
 
-async fn list(admin: &Admin, caller: &Caller, is_shovel: bool, vhost: Option<&str>) -> Vec<Value> {
-    let links = find(admin, caller, is_shovel, vhost).await;
+async fn list(admin: &Admin, caller: &Caller, family: Family, vhost: Option<&str>) -> Vec<Value> {
+    let links = find(admin, caller, family, vhost).await;
     links.iter().map(|link| describe(link)).collect()
 }
 
@@ -186,7 +216,9 @@ async fn find_shovel(
     vhost: &str,
     name: &str,
 ) -> Result<Arc<Link>, ApiError> {
-    let mut shovels = find(admin, caller, true, Some(vhost)).await.into_iter();
+    let mut shovels = find(admin, caller, Family::Shovel, Some(vhost))
+        .await
+        .into_iter();
     (shovels.find(|link| link.key.name.as_bytes() == name.as_bytes()))
         .ok_or_else(ApiError::not_found)
 }
@@ -194,7 +226,7 @@ async fn find_shovel(
 /// Lists all shovels with their status.
 #[utoipa::path(get, path = "/api/shovels", tag = "links", responses((status = 200, body = Listing<Shovel>)))]
 async fn list_shovels(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
-    query.list(list(&admin, &caller, true, None).await)
+    query.list(list(&admin, &caller, Family::Shovel, None).await)
 }
 
 /// Lists the shovels of a virtual host.
@@ -205,7 +237,7 @@ async fn list_shovels_of_vhost(
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
-    query.list(list(&admin, &caller, true, Some(&vhost)).await)
+    query.list(list(&admin, &caller, Family::Shovel, Some(&vhost)).await)
 }
 
 /// Returns the status of a shovel.
@@ -229,7 +261,11 @@ async fn delete_shovel(
     Path((vhost, name)): Path<(String, String)>,
 ) -> Reply {
     caller.check_enters(&admin.node, &vhost)?;
-    check_dynamic(&admin, &caller, [&vhost, SHOVEL, &name]).await?;
+    if is_static(&admin, [&vhost, SHOVEL, &name]) {
+        return Err(ApiError::bad_request(format_args!(
+            "shovel {name:?} comes from the settings: remove it there and restart"
+        )));
+    }
     change(admin.node, caller, move |draft| {
         removed(draft.remove_parameter([&vhost, SHOVEL, &name]))
     })
@@ -256,7 +292,7 @@ async fn restart_shovel(
 /// Lists all federation links with their status.
 #[utoipa::path(get, path = "/api/federation-links", tag = "links", responses((status = 200, body = Listing<FederationLink>)))]
 async fn list_federation(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
-    query.list(list(&admin, &caller, false, None).await)
+    query.list(list(&admin, &caller, Family::Federation, None).await)
 }
 
 /// Lists the federation links of a virtual host.
@@ -267,7 +303,7 @@ async fn list_federation_of_vhost(
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
-    query.list(list(&admin, &caller, false, Some(&vhost)).await)
+    query.list(list(&admin, &caller, Family::Federation, Some(&vhost)).await)
 }
 
 /// Makes a federation link reconnect now. The node is ignored: a link runs on its virtual host's leader.
@@ -282,7 +318,9 @@ async fn restart_federation(
     Path((vhost, id, _)): Path<(String, String, String)>,
 ) -> Reply {
     caller.check_enters(&admin.node, &vhost)?;
-    let mut links = find(&admin, &caller, false, Some(&vhost)).await.into_iter();
+    let mut links = find(&admin, &caller, Family::Federation, Some(&vhost))
+        .await
+        .into_iter();
     links
         .find(|link| link.key.id() == id)
         .ok_or_else(ApiError::not_found)?
@@ -290,7 +328,13 @@ async fn restart_federation(
     no_content()
 }
 
-/// Pauses a shovel, or the links of a federation upstream or set, until it is resumed.
+/// Lists all MQTT bridges with their status.
+#[utoipa::path(get, path = "/api/mqtt/bridges", tag = "links", responses((status = 200, body = Listing<Bridge>)))]
+async fn list_bridges(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
+    query.list(list(&admin, &caller, Family::Bridge, None).await)
+}
+
+/// Pauses a shovel, an `mqtt-bridge`, or the links of a federation upstream or set, until it is resumed.
 #[utoipa::path(
     put,
     path = "/api/parameters/{component}/{vhost}/{name}/pause",
@@ -304,7 +348,7 @@ async fn pause(
     set_paused(admin, caller, path, true).await
 }
 
-/// Resumes a shovel, or the links of a federation upstream or set.
+/// Resumes a shovel, an `mqtt-bridge`, or the links of a federation upstream or set.
 #[utoipa::path(
     put,
     path = "/api/parameters/{component}/{vhost}/{name}/resume",
@@ -328,12 +372,22 @@ async fn set_paused(
         return Err(vhost_not_found());
     }
     caller.check_enters(&admin.node, &vhost)?;
-    if !is_link(&component) {
-        return Err(ApiError::bad_request(
-            "component: only shovels and federation can be paused",
-        ));
+    if is_static(&admin, [&vhost, &component, &name]) {
+        let component = if component == SHOVEL {
+            STATIC_SHOVEL
+        } else {
+            BRIDGE
+        };
+        change(admin.node, caller, move |draft| {
+            draft.pause_static_link([&vhost, component, &name], is_paused);
+            Ok(())
+        })
+        .await?;
+        return no_content();
     }
-    check_dynamic(&admin, &caller, [&vhost, &component, &name]).await?;
+    if !is_link(&component) && component != BRIDGE {
+        return Err(ApiError::bad_request("component: only links can be paused"));
+    }
     let by = creator(&caller)?;
     change(admin.node, caller, move |draft| {
         draft.pause_link([&vhost, &component, &name], by, is_paused)
@@ -342,20 +396,9 @@ async fn set_paused(
     no_content()
 }
 
-/// Explains why a shovel of the settings is not found among the parameters.
-async fn check_dynamic(admin: &Admin, caller: &Caller, key: [&str; 3]) -> Result<(), ApiError> {
-    let [vhost, component, name] = key;
-    if component == SHOVEL
-        && admin.node.catalog.read().parameters.get(key).is_none()
-        && find_shovel(admin, caller, vhost, name)
-            .await
-            .is_ok_and(|link| link.key.kind == Kind::StaticShovel)
-    {
-        return Err(ApiError::bad_request(format_args!(
-            "shovel {name:?} comes from the settings: change it there and restart"
-        )));
-    }
-    Ok(())
+/// Whether the settings, and no parameter, define it.
+fn is_static(admin: &Admin, key: [&str; 3]) -> bool {
+    admin.links.is_configured(key) && admin.node.catalog.read().parameters.get(key).is_none()
 }
 
 /// Validates and stores a definition. Returns whether it is new.

@@ -55,7 +55,14 @@ pub(crate) trait Listed {
 }
 
 impl Listed for Value {
-    const SEARCHED: &'static [&'static str] = &["user", "vhost", "exchange", "pattern"];
+    const SEARCHED: &'static [&'static str] = &[
+        "user",
+        "vhost",
+        "exchange",
+        "pattern",
+        "upstream",
+        "upstream_queue",
+    ];
 
     fn name(&self) -> Cow<'_, str> {
         let name = self.get("name").and_then(Self::as_str);

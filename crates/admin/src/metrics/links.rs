@@ -1,4 +1,4 @@
-//! Metrics of shovels and federation links.
+//! Metrics of shovels, federation links and MQTT bridges.
 
 use menzil_links::{Kind, Links, State, Status};
 
@@ -35,7 +35,11 @@ pub(super) fn write(page: &mut Page<'_>, links: &Links) {
             status,
         )
     });
-    page.table(EACH, &labelled.collect::<Vec<_>>());
+    let labelled: Vec<_> = labelled.collect();
+    page.table(EACH, &labelled);
+    if page.scope.has_objects() {
+        page.table(LAST_ERROR, &labelled);
+    }
 }
 
 const STATES: [State; 4] = [
@@ -57,13 +61,17 @@ const COUNTS: [(&str, &[Kind], [&str; 4], &str); 3] = [
 #[rustfmt::skip]
 const EACH: &[Family<Status>] = &[
     ("menzil_link_up", |link| (link.state == State::Running).into(),
-        "1 if the link is running."),
+        "Links that are running."),
     ("menzil_link_forwarded_total", |link| link.forwarded,
         "Messages that the link's destination has confirmed."),
     ("menzil_link_lag_messages", |link| link.lag().unwrap_or(link.pending),
         "Messages that wait in the link and, if it is connected, in its source queue."),
     ("menzil_link_errors_total", |link| link.errors,
         "Failures of the link, including failed attempts to connect."),
+];
+
+#[rustfmt::skip]
+const LAST_ERROR: &[Family<Status>] = &[
     ("menzil_link_last_error_timestamp_seconds", |link| link.last_error.as_ref().map_or(0, |(_, ms)| ms / 1000),
         "When the link last failed, or 0."),
 ];

@@ -55,9 +55,10 @@ impl fmt::Display for ConfigError {
 impl std::error::Error for ConfigError {}
 
 /// Settings that only a file has.
-const TABLES: [&str; 9] = [
+const TABLES: [&str; 10] = [
     "ingest_rules",
     "shovels",
+    "mqtt_bridges",
     "users",
     "mqtt_listeners",
     "tls_listeners",

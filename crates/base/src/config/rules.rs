@@ -240,6 +240,7 @@ const RULES: &[(&str, Rule)] = &[
     ("ingest_wait_seconds", Rule::Number(1, 600)),
     ("ingest_rules", Rule::Rules("ingest_rules")),
     ("shovels", Rule::Rules("shovels")),
+    ("mqtt_bridges", Rule::Rules("mqtt_bridges")),
     ("users", Rule::Users),
 ];
 

@@ -1,4 +1,4 @@
-//! Shovels and federation links. `set_parameter` defines them.
+//! Shovels, federation links and MQTT bridges.
 
 use clap::Subcommand;
 use serde_json::json;
@@ -9,6 +9,7 @@ use crate::error::{Error, Exit, Found as _};
 use crate::output::{field, items, text};
 
 const SHOVEL: &str = "shovel";
+const BRIDGE: &str = "mqtt-bridge";
 const UPSTREAM: &str = "federation-upstream";
 
 #[derive(Debug, Subcommand)]
@@ -16,7 +17,7 @@ const UPSTREAM: &str = "federation-upstream";
 pub(crate) enum Verb {
     /// Show the state of all shovels, or of those in the virtual host of -p
     ShovelStatus,
-    /// Pause a dynamic shovel until it is resumed
+    /// Pause a shovel until it is resumed
     PauseShovel { name: String },
     /// Resume a paused shovel
     ResumeShovel { name: String },
@@ -34,6 +35,12 @@ pub(crate) enum Verb {
     PauseFederationUpstream { name: String },
     /// Resume the links of a paused federation upstream
     ResumeFederationUpstream { name: String },
+    /// Show the state of all MQTT bridges
+    BridgeStatus,
+    /// Pause an MQTT bridge until it is resumed
+    PauseBridge { name: String },
+    /// Resume a paused MQTT bridge
+    ResumeBridge { name: String },
     /// Make a federation link reconnect now
     RestartFederationLink {
         /// Its id, from the status of the links
@@ -77,6 +84,13 @@ impl Verb {
                     "id vhost exchange queue upstream status uri forwarded rate lag blocked error";
                 table(context, columns, &links)
             }
+            Self::BridgeStatus => {
+                context.output.banner("Listing MQTT bridges");
+                let columns = "vhost name state uri forwarded rate blocked error";
+                table(context, columns, items(&client.get(&["mqtt", "bridges"])?))
+            }
+            Self::PauseBridge { name } => put("Pausing", BRIDGE, &name, "pause"),
+            Self::ResumeBridge { name } => put("Resuming", BRIDGE, &name, "resume"),
             Self::PauseShovel { name } => put("Pausing", SHOVEL, &name, "pause"),
             Self::ResumeShovel { name } => put("Resuming", SHOVEL, &name, "resume"),
             Self::PauseFederationUpstream { name } => put("Pausing", UPSTREAM, &name, "pause"),

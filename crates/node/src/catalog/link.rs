@@ -5,6 +5,10 @@ use serde::{Deserialize, Serialize};
 pub const SHOVEL: &str = "shovel";
 pub const UPSTREAM: &str = "federation-upstream";
 pub const UPSTREAM_SET: &str = "federation-upstream-set";
+/// Links of the settings have no parameter. Their state has these components, and exists while they
+/// are paused.
+pub const STATIC_SHOVEL: &str = "static-shovel";
+pub const BRIDGE: &str = "mqtt-bridge";
 
 /// Whether the parameters of a component define links.
 pub fn is_link(component: &str) -> bool {

@@ -48,10 +48,30 @@ impl Draft<'_> {
             .map(drop)
     }
 
+    /// Pauses or resumes a link of the settings.
+    pub fn pause_static_link(&mut self, key: [&str; 3], is_paused: bool) {
+        if is_paused {
+            let state = LinkState {
+                id: 0,
+                creator: None,
+                is_paused,
+                has_run: true,
+            };
+            self.catalog
+                .links
+                .set(key.map(|part| Name::cut(part.as_bytes())), state);
+        } else {
+            self.catalog.links.remove(key);
+        }
+    }
+
     /// Returns whether the parameter existed.
     pub fn remove_parameter(&mut self, key: [&str; 3]) -> bool {
-        self.catalog.links.remove(key);
-        self.catalog.parameters.remove(key)
+        let existed = self.catalog.parameters.remove(key);
+        if existed {
+            self.catalog.links.remove(key);
+        }
+        existed
     }
 }
 

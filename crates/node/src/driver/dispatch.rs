@@ -44,6 +44,13 @@ impl Outlet<'_> {
         }
     }
 
+    #[cold]
+    fn tell_bridge(&self, to: ConnectionId, after: u64, output: SessionOutput) {
+        if let Some(mailbox) = self.driver.bridges.lock().get(&to) {
+            let _ = mailbox.send((after, output));
+        }
+    }
+
     fn open_outbound(&mut self, to: ConnectionId) -> Option<&mut OutboundGuard> {
         let link = self.links.get(&to)?;
         self.open.outbound(link, self.touched)
@@ -97,6 +104,8 @@ impl Effects for Outlet<'_> {
                 // First the DISCONNECT: the task that is woken closes with what is there.
                 if let Some(outbound) = self.outbound(to) {
                     outbound.handle(effect);
+                } else {
+                    self.tell_bridge(to, 0, SessionOutput::Ended(reason));
                 }
                 if let Some(link) = self.links.get(&to) {
                     link.refused(Refused::Session(reason));
@@ -115,6 +124,8 @@ impl Effects for Outlet<'_> {
             outbound.handle(effect);
         } else if let Effect::Channel { after, output, .. } = effect {
             self.tell_client(to, after, output);
+        } else if let Effect::Session { after, output, .. } = effect {
+            self.tell_bridge(to, after, output);
         }
     }
 
@@ -131,6 +142,8 @@ impl Effects for Outlet<'_> {
         self.open.wait_for(copy.after);
         if let Some(outbound) = self.outbound(copy.to) {
             outbound.deliver_copy(copy);
+        } else {
+            self.tell_bridge(copy.to, copy.after, SessionOutput::Copy(copy.to_owned()));
         }
     }
 

@@ -47,6 +47,8 @@ pub struct ShardDriver {
     pub(crate) latencies: Mutex<Latencies>,
     /// The mailboxes of in-process clients.
     pub(crate) clients: Mutex<Map<ConnectionId, mpsc::UnboundedSender<(u64, Output)>>>,
+    pub(crate) bridges:
+        Mutex<Map<ConnectionId, mpsc::UnboundedSender<(u64, menzil_core::SessionOutput)>>>,
     /// What its MQTT clients sent.
     pub mqtt_received: Mutex<Traffic>,
     /// What they were sent.
@@ -90,6 +92,7 @@ impl ShardDriver {
             timer: Notify::new(),
             latencies: Mutex::default(),
             clients: Mutex::default(),
+            bridges: Mutex::default(),
             mqtt_received: Mutex::default(),
             mqtt_sent: Mutex::default(),
             subscriber_share: crate::subscriber_memory::ShardShare::default(),

@@ -62,6 +62,7 @@ const ROUTES: &[(Route, &[&str])] = &[
             "GET exchanges",
             "GET federation-links",
             "GET ingest-rules",
+            "GET mqtt/bridges",
             "GET operator-policies",
             "GET parameters",
             "GET parameters/*",

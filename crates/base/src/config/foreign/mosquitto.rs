@@ -1,5 +1,6 @@
 //! Translates `mosquitto.conf`. Only its MQTT listeners are opened, and `guest` does not exist.
 
+mod bridges;
 mod keys;
 mod listeners;
 mod syntax;
@@ -39,6 +40,9 @@ pub(in crate::config) fn translate(
     out.assume("mqtt_dollar_topics", true);
     out.assume("mqtt_denied_before_5", "silent");
     out.assume("mqtt_session_limit", "drop-newest");
+    if !file.bridges.is_empty() {
+        out.assume("mqtt_bridges", std::mem::take(&mut file.bridges));
+    }
     limits(&mut file.global, &mut out)?;
     storage(&mut file.global, &mut out)?;
     listeners::translate(&mut file, &mut out)?;

@@ -264,13 +264,12 @@ fn keys_without_effect_are_reported_once() {
             "RABBITMQ_NODENAME has no effect: set MENZIL_NODE_NAME instead",
         ]
     );
-    let text = "log_dest stdout\nlog_dest syslog\nconnection up\naddress a:1\ntopic # both";
+    let text = "log_dest stdout\nlog_dest syslog\nconnection up\naddress a:1\nround_robin true";
     assert_eq!(
         load(&[("f", text)], "").unwrap().1,
         [
             "f:2: log_dest has no effect: Menzil writes one log, to standard error",
-            "f:3: connection up has no effect: outgoing bridges are inactive; no messages are \
-             forwarded",
+            "f:5: round_robin has no effect: Menzil's bridges do not have this option",
         ]
     );
 }

@@ -23,7 +23,7 @@ pub(super) struct File {
     /// Whether listener options now belong to the last of `listeners`.
     is_in_listener: bool,
     is_per_listener: bool,
-    is_in_bridge: bool,
+    pub(super) bridges: Vec<toml::Table>,
 }
 
 pub(super) fn read_all(
@@ -85,12 +85,8 @@ impl File {
             }
             ("per_listener_settings", _) => self.is_per_listener = entry.boolean()?,
             ("connection", _) => {
-                self.is_in_bridge = true;
-                entry.key = format!("connection {}", entry.word());
-                out.ignore(
-                    &entry,
-                    "outgoing bridges are inactive; no messages are forwarded",
-                );
+                let name = ("name".to_owned(), entry.word().into());
+                self.bridges.push([name].into_iter().collect());
             }
             ("include_dir", _) => {
                 out.ignore(&entry, "as in mosquitto, only the main file includes");
@@ -103,9 +99,9 @@ impl File {
             ("plugin" | "global_plugin", _)
                 if (PLUGINS.iter()).any(|name| entry.value.contains(&format!("_{name}."))) => {}
             ("plugin" | "global_plugin" | "auth_plugin", _) => keys::report(&entry, out)?,
-            (_, Scope::Bridge) if self.is_in_bridge => {}
             (_, Scope::Bridge) => {
-                return Err(entry.error("write `connection NAME` before this key"));
+                let outside = || entry.error("write `connection NAME` before this key");
+                super::bridges::add(self.bridges.last_mut().ok_or_else(outside)?, &entry, out)?;
             }
             (_, Scope::Security) if !self.is_per_listener => add_once(&mut self.global, entry)?,
             (_, Scope::Global) => self.global.insert(entry),

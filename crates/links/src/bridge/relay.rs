@@ -1,0 +1,630 @@
+//! Relays between a bridge's local MQTT session and its connection to the other broker.
+//!
+//! The relay stores nothing. Packet identifiers and acknowledgements pass through in both
+//! directions, so each side keeps a message until the other has taken it, also with QoS 2.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes};
+use menzil_client::raw::Transport;
+use menzil_core::{
+    Body, Filter, Options, OwnedCopy, SessionOutput, SessionRequest, TopicPublish, Verdict,
+};
+use menzil_model::ConnectionId;
+use menzil_mqtt::codec::{
+    self, Ack, Connect, Decoded, Disconnect, Oversize, Packet, PacketId, Peer, Place, Properties,
+    Property, PropertyId, PropertyList, Publish, Qos, ReasonCode, RetainHandling, Rules,
+    Subscription, SubscriptionOptions, TextPolicy, TopicFilter, TopicName, Version, Will,
+};
+use menzil_node::client::Session;
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::ShardDriver;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Bridge, Direction};
+use crate::end::Fault;
+use crate::pump::Ending;
+use crate::status::{Link, State};
+use crate::task::{Backoff, Order, interrupted, until};
+use crate::uri::Uri;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+const BLOCKED_POLL: Duration = Duration::from_millis(20);
+const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
+/// Messages in flight. mosquitto takes 20 of QoS 2, and cannot say so before MQTT 5.0.
+const IN_FLIGHT_MAX: u16 = 100;
+const IN_FLIGHT_QOS_2_MAX: u16 = 20;
+/// The subscription option that sends retained messages only for a new subscription.
+const RETAINED_IF_NEW: u8 = 0x10;
+const PING: [u8; 2] = [0xC0, 0];
+const UNSUPPORTED_VERSION: u8 = 1;
+
+impl From<Oversize> for Fault {
+    fn from(_: Oversize) -> Self {
+        "a packet is too large for MQTT".into()
+    }
+}
+
+struct Relay<'a> {
+    bridge: &'a Bridge,
+    link: &'a Link,
+    node: &'a Node,
+    transport: Transport,
+    session: Session,
+    /// Outgoing packets that wait for the SUBACK, because they may use its packet identifier.
+    held: Option<Vec<SessionOutput>>,
+    /// Messages of QoS 1 and 2 that the other broker, and the local session, have not answered.
+    outgoing: u64,
+    incoming: u64,
+    /// Answers to releases that the other broker did not send.
+    own_releases: usize,
+    is_stopping: bool,
+}
+
+pub(crate) async fn run(
+    link: &Link,
+    bridge: &Bridge,
+    (node, shard): (&Arc<Node>, &Arc<ShardDriver>),
+    order: &watch::Receiver<Order>,
+) {
+    let open = |receive_max| {
+        let client_id = Bytes::from(bridge.local_client_id.clone());
+        let session = Session::open(
+            Arc::clone(node),
+            Arc::clone(shard),
+            client_id,
+            bridge.is_locally_clean,
+            receive_max,
+        );
+        let filter = |(route, qos): (&super::Route, Qos)| Filter {
+            filter: route.filter.clone().into(),
+            options: Options(Options::BRIDGE.0 | RETAINED_IF_NEW | qos.number()),
+            refused: None,
+        };
+        let filters: Vec<_> = bridge.routes(Direction::Out).map(filter).collect();
+        if !filters.is_empty() {
+            session.send([SessionRequest::Subscribe {
+                packet_id: 1,
+                id: 0,
+                filters,
+            }]);
+        }
+        session
+    };
+    // From now on the session collects messages, also while the other broker is down.
+    announce(bridge, &open(1), b"0");
+    let (mut backoff, mut is_private) = (Backoff::new(bridge.restart_delay), bridge.is_private);
+    for uri in bridge.addresses.iter().cycle() {
+        uri.shown
+            .clone_into(&mut link.status.lock().destination_uri);
+        let mut stop = Box::pin(interrupted(link, order, None));
+        let connected = tokio::select! {
+            biased;
+            ending = &mut stop => Err(ending),
+            done = timeout(CONNECT_TIMEOUT, Box::pin(connect(bridge, uri, node, &mut is_private))) => {
+                let done = done.unwrap_or_else(|_| Err("no answer to CONNECT".into()));
+                done.map_err(|fault| Ending::Failed(fault.text.replace("add ?cacertfile=FILE to the URL", "set bridge_cafile")))
+            }
+        };
+        let started = Instant::now();
+        let mut ending = match connected {
+            Ok((transport, receive_max, is_resumed)) => {
+                let session = open(receive_max);
+                let relay = Relay {
+                    bridge,
+                    link,
+                    node,
+                    transport,
+                    session,
+                    held: None,
+                    outgoing: 0,
+                    incoming: 0,
+                    own_releases: 0,
+                    is_stopping: false,
+                };
+                Box::pin(relay.run(is_resumed, &mut stop)).await
+            }
+            Err(ending) => ending,
+        };
+        if started.elapsed() > SAMPLE_PERIOD {
+            backoff.reset();
+        }
+        if let Ending::Failed(why) = &ending {
+            link.fail(&format!("{}: {why}", uri.shown));
+            ending = tokio::select! {
+                ending = &mut stop => ending,
+                () = sleep(backoff.pause()) => continue,
+            };
+        }
+        if matches!(ending, Ending::Stopped) {
+            return;
+        }
+        link.enter(State::Starting);
+    }
+}
+
+/// Publishes the bridge's state locally.
+fn announce(bridge: &Bridge, session: &Session, state: &[u8]) {
+    if let Some((topic, _)) = &bridge.state_topic {
+        let (topic, payload) = (topic.as_bytes(), Body::Whole(state));
+        session.publish(&TopicPublish {
+            packet_id: 0,
+            qos: 0,
+            retain: true,
+            topic,
+            properties: &[],
+            expiry: None,
+            payload,
+        });
+    }
+}
+
+fn topic_name(topic: &[u8]) -> Result<TopicName<'_>, Fault> {
+    TopicName::parse(topic, TextPolicy::default(), u16::MAX)
+        .map_err(|_| format!("{:?} is not a valid topic", menzil_model::text_of(topic)).into())
+}
+
+fn shared_state_topic(bridge: &Bridge) -> Result<Option<TopicName<'_>>, Fault> {
+    let topic = bridge
+        .state_topic
+        .as_ref()
+        .filter(|(_, is_shared)| *is_shared);
+    topic
+        .map(|(topic, _)| topic_name(topic.as_bytes()))
+        .transpose()
+}
+
+/// The first packet of the input, and its size.
+fn decode<'a>(
+    input: &'a [u8],
+    version: Version,
+    node: &Node,
+) -> Result<Option<(Packet<'a>, usize)>, Fault> {
+    let rules = Rules {
+        peer: Peer::Server,
+        packet_bytes_max: node.settings.mqtt_packet_bytes_max.as_u32(),
+        topic_levels_max: node.settings.mqtt_topic_levels_max,
+        ..Rules::default()
+    };
+    match codec::decode(input, version, &rules) {
+        Ok(Decoded::Packet(packet, bytes)) => Ok(Some((packet, bytes))),
+        Ok(Decoded::Incomplete(_)) => Ok(None),
+        Err(violation) => Err(format!("the broker sent an invalid packet: {violation}").into()),
+    }
+}
+
+/// Returns how many messages may be in flight, and whether the broker had the session.
+async fn connect(
+    bridge: &Bridge,
+    uri: &Uri,
+    node: &Node,
+    is_private: &mut bool,
+) -> Result<(Transport, u16, bool), Fault> {
+    let (mut transport, version) = (Transport::open(&uri.options()?).await?, bridge.version);
+    let mut properties = PropertyList::default();
+    let receive_max = IN_FLIGHT_MAX.min(node.settings.mqtt_receive_max);
+    properties.push(Property::Short(PropertyId::ReceiveMaximum, receive_max));
+    if !bridge.is_clean {
+        properties.push(Property::Long(PropertyId::SessionExpiryInterval, u32::MAX));
+    }
+    let will = |topic| Will {
+        qos: Qos::AtLeastOnce,
+        retain: true,
+        properties: Properties::EMPTY,
+        topic,
+        payload: b"0",
+    };
+    let connect = Connect {
+        version,
+        is_bridge: *is_private && !version.is_5(),
+        clean_start: bridge.is_clean,
+        keep_alive_s: bridge.keepalive_seconds,
+        properties: properties.as_properties(),
+        client_id: bridge.client_id.as_bytes(),
+        will: shared_state_topic(bridge)?.map(will),
+        user_name: bridge.user.as_deref().map(str::as_bytes),
+        password: bridge.password.as_deref().map(str::as_bytes),
+    };
+    connect.encode(transport.output())?;
+    while decode(transport.input(), version, node)?.is_none() {
+        transport.transfer().await?;
+    }
+    let Some((Packet::ConnAck(answer), bytes)) = decode(transport.input(), version, node)? else {
+        return Err("the broker did not answer with CONNACK".into());
+    };
+    if answer.code != 0 {
+        // Only some brokers know bridges. The next attempt is an ordinary client's.
+        *is_private &= answer.code != UNSUPPORTED_VERSION;
+        let why = match answer.code {
+            1 | 0x84 => "check bridge_protocol_version",
+            2 | 0x85 => "check remote_clientid",
+            4 | 5 | 0x86 | 0x87 => "check remote_username and remote_password",
+            _ => "see its log",
+        };
+        return Err(format!(
+            "the broker refused the connection with code {}: {why}",
+            answer.code
+        )
+        .into());
+    }
+    let number = |id| {
+        answer
+            .properties
+            .number(id)
+            .and_then(|number| u16::try_from(number).ok())
+    };
+    let has_qos_2 = bridge
+        .routes(Direction::Out)
+        .any(|(_, qos)| qos == Qos::ExactlyOnce);
+    let usual = if has_qos_2 {
+        IN_FLIGHT_QOS_2_MAX
+    } else {
+        IN_FLIGHT_MAX
+    };
+    let in_flight_max =
+        number(PropertyId::ReceiveMaximum).map_or(usual, |count| count.clamp(1, IN_FLIGHT_MAX));
+    let keepalive = number(PropertyId::ServerKeepAlive)
+        .filter(|seconds| *seconds > 0)
+        .unwrap_or(bridge.keepalive_seconds);
+    let is_resumed = answer.is_session_present || version == Version::V3_1 && !bridge.is_clean;
+    transport.input().advance(bytes);
+    transport.start_heartbeats(keepalive, keepalive, &PING);
+    Ok((transport, in_flight_max, is_resumed))
+}
+
+impl Relay<'_> {
+    async fn run(
+        mut self,
+        is_resumed: bool,
+        stop: &mut (impl Future<Output = Ending> + Unpin),
+    ) -> Ending {
+        let relayed = match self.start(is_resumed) {
+            Ok(()) => tokio::select! {
+                ending = stop => Ok(ending),
+                relayed = self.relay() => relayed.map(|()| Ending::Restarted),
+            },
+            Err(fault) => Err(fault),
+        };
+        if relayed.is_ok() {
+            self.is_stopping = true;
+            let _ = timeout(DRAIN_TIMEOUT, self.disconnect()).await;
+        }
+        announce(self.bridge, &self.session, b"0");
+        let mut status = self.link.status.lock();
+        (status.pending, status.rate) = (0, 0);
+        relayed.unwrap_or_else(|fault| Ending::Failed(fault.text))
+    }
+
+    fn start(&mut self, is_resumed: bool) -> Result<(), Fault> {
+        let (bridge, version) = (self.bridge, self.bridge.version);
+        // A broker that has lost the session reuses the identifiers of unfinished messages of QoS 2,
+        // and the local session would take the new messages for repetitions.
+        if !is_resumed
+            && bridge
+                .routes(Direction::In)
+                .any(|(_, qos)| qos == Qos::ExactlyOnce)
+        {
+            self.own_releases = u16::MAX.into();
+            self.session
+                .send((1..=u16::MAX).map(|packet_id| SessionRequest::Release { packet_id }));
+        }
+        let subscriptions = bridge.routes(Direction::In).filter_map(|(route, qos)| {
+            let filter =
+                TopicFilter::parse(route.filter.as_bytes(), TextPolicy::default(), u16::MAX)
+                    .ok()?;
+            let mut options = SubscriptionOptions::of(qos);
+            if version.is_5() {
+                (options.no_local, options.retain_as_published) = (filter.group().is_none(), true);
+                options.retain_handling = RetainHandling::SendIfNew;
+            }
+            Some(Subscription { filter, options })
+        });
+        let subscriptions: Vec<_> = subscriptions.collect();
+        if subscriptions.is_empty() {
+            return self.on_subscribed();
+        }
+        self.held = Some(Vec::new());
+        codec::subscribe(
+            id(1)?,
+            &Properties::EMPTY,
+            subscriptions,
+            version,
+            self.transport.output(),
+        )?;
+        Ok(())
+    }
+
+    fn on_subscribed(&mut self) -> Result<(), Fault> {
+        announce(self.bridge, &self.session, b"1");
+        self.send_state(b"1")?;
+        self.link.enter(State::Running);
+        (self.held.take().into_iter().flatten()).try_for_each(|output| self.on_output(output))
+    }
+
+    fn send_state(&mut self, payload: &[u8]) -> Result<(), Fault> {
+        let Some(topic) = shared_state_topic(self.bridge)? else {
+            return Ok(());
+        };
+        let (qos, properties) = (Qos::AtMostOnce, Properties::EMPTY);
+        self.send(&Packet::Publish(Publish {
+            dup: false,
+            qos,
+            retain: true,
+            topic,
+            packet_id: None,
+            properties,
+            payload,
+        }))
+    }
+
+    fn send(&mut self, packet: &Packet<'_>) -> Result<(), Fault> {
+        packet.encode(self.bridge.version, self.transport.output())?;
+        Ok(())
+    }
+
+    /// Returns without a fault only when it is stopping and nothing is in flight. It is cancel safe.
+    async fn relay(&mut self) -> Result<(), Fault> {
+        let mut sample = (Instant::now(), self.link.status.lock().forwarded);
+        loop {
+            let blocked = self.read()?;
+            while !self.transport.is_full()
+                && let Some(output) = self.session.try_next()
+            {
+                self.on_output(output)?;
+            }
+            if self.is_stopping && self.outgoing + self.incoming == 0 {
+                return Ok(());
+            }
+            let wake_at = self.report(&mut sample, blocked);
+            let (takes, transport) = (!self.transport.is_full(), &mut self.transport);
+            let transfer = async {
+                if blocked.is_some() {
+                    Err(transport.hold().await)
+                } else {
+                    transport.transfer().await
+                }
+            };
+            tokio::select! {
+                result = transfer => result?,
+                output = self.session.next(), if takes => self.on_output(output?)?,
+                () = until(wake_at) => {}
+            }
+        }
+    }
+
+    /// Updates the status, and returns when to do so again.
+    fn report(
+        &self,
+        (since, before): &mut (Instant, u64),
+        blocked: Option<&str>,
+    ) -> Option<Instant> {
+        let (now, mut status) = (Instant::now(), self.link.status.lock());
+        (status.pending, status.blocked) =
+            (self.outgoing + self.incoming, blocked.map(str::to_owned));
+        if now >= *since + SAMPLE_PERIOD {
+            let before = std::mem::replace(before, status.forwarded);
+            status.set_rate(before, now - std::mem::replace(since, now));
+        }
+        let is_busy = status.rate > 0 || status.forwarded > *before;
+        blocked
+            .map(|_| now + BLOCKED_POLL)
+            .or_else(|| is_busy.then(|| *since + SAMPLE_PERIOD))
+    }
+
+    async fn disconnect(&mut self) -> Result<(), Fault> {
+        self.relay().await?;
+        self.send_state(b"0")?;
+        self.send(&Packet::Disconnect(Disconnect {
+            reason: ReasonCode::Success,
+            properties: Properties::EMPTY,
+        }))?;
+        // The broker closes the connection when it has read everything.
+        loop {
+            self.transport.input().clear();
+            self.transport.transfer().await?;
+        }
+    }
+
+    /// Handles the input up to a message that this node cannot take now, and returns why it cannot.
+    fn read(&mut self) -> Result<Option<&'static str>, Fault> {
+        let (mut input, mut blocked) = (std::mem::take(self.transport.input()), None);
+        while let Some((packet, bytes)) = decode(&input, self.bridge.version, self.node)? {
+            blocked = self
+                .session
+                .why_blocked()
+                .filter(|_| matches!(packet, Packet::Publish(_)));
+            if blocked.is_some() {
+                break;
+            }
+            self.on_packet(&packet)?;
+            input.advance(bytes);
+        }
+        *self.transport.input() = input;
+        Ok(blocked)
+    }
+
+    fn on_packet(&mut self, packet: &Packet<'_>) -> Result<(), Fault> {
+        let request = match packet {
+            Packet::Publish(publish) => return self.on_publish(publish),
+            Packet::PubAck(ack) | Packet::PubRec(ack) if ack.reason.is_error() => {
+                return Err(format!("the broker refuses a message: {}", ack.reason.name()).into());
+            }
+            Packet::PubAck(ack) => SessionRequest::Acknowledge {
+                packet_id: ack.packet_id.number(),
+            },
+            Packet::PubRec(ack) => SessionRequest::Received {
+                packet_id: ack.packet_id.number(),
+                is_refused: false,
+            },
+            Packet::PubRel(ack) => SessionRequest::Release {
+                packet_id: ack.packet_id.number(),
+            },
+            Packet::PubComp(ack) => SessionRequest::Complete {
+                packet_id: ack.packet_id.number(),
+            },
+            Packet::SubAck(answer) => {
+                let mut answers = self.bridge.routes(Direction::In).zip(answer.codes);
+                return match answers.find(|(_, code)| **code >= 0x80) {
+                    Some(((route, _), _)) => Err(format!(
+                        "the broker refuses the subscription {:?}",
+                        route.filter
+                    )
+                    .into()),
+                    None => self.on_subscribed(),
+                };
+            }
+            Packet::Disconnect(why) => {
+                return Err(format!("the broker disconnected: {}", why.reason.name()).into());
+            }
+            _ => return Ok(()),
+        };
+        if let Packet::PubAck(_) | Packet::PubRec(_) = packet {
+            self.outgoing = self.outgoing.saturating_sub(1);
+            self.link.status.lock().forwarded += 1;
+        }
+        self.session.send([request]);
+        Ok(())
+    }
+
+    fn on_publish(&mut self, publish: &Publish<'_>) -> Result<(), Fault> {
+        // The broker sends an unanswered message again on the next connection.
+        if self.is_stopping && publish.packet_id.is_some() {
+            return Ok(());
+        }
+        if self.incoming > u16::MAX.into() || publish.topic.is_aliased() {
+            return Err("the broker ignores the limits of the connection".into());
+        }
+        // As in mosquitto, a message of an older subscription keeps its topic.
+        let topic = publish.topic.as_bytes();
+        let topic = self
+            .bridge
+            .map(Direction::In, topic)
+            .unwrap_or_else(|| topic.to_vec());
+        let mut properties = Vec::new();
+        publish.properties.write_forwarded(&mut properties);
+        let chunks = publish.payload.chunks(self.node.settings.chunk_bytes());
+        let parts: Vec<_> = if chunks.len() > 1 {
+            chunks.map(Bytes::copy_from_slice).collect()
+        } else {
+            Vec::new()
+        };
+        self.session.publish(&TopicPublish {
+            packet_id: publish.packet_id.map_or(0, PacketId::number),
+            qos: publish.qos.number(),
+            retain: publish.retain,
+            topic: topic_name(&topic)?.as_bytes(),
+            properties: &properties,
+            expiry: publish.properties.number(PropertyId::MessageExpiryInterval),
+            payload: if parts.is_empty() {
+                Body::Whole(publish.payload)
+            } else {
+                Body::Parts(&parts)
+            },
+        });
+        match publish.packet_id {
+            Some(_) => self.incoming += 1,
+            None => self.link.status.lock().forwarded += 1,
+        }
+        Ok(())
+    }
+
+    fn on_output(&mut self, output: SessionOutput) -> Result<(), Fault> {
+        if let (SessionOutput::Copy(_) | SessionOutput::Release { .. }, Some(held)) =
+            (&output, &mut self.held)
+        {
+            // Only QoS 0 could fill it, which may be lost.
+            if held.len() < usize::from(u16::MAX)
+                || !matches!(&output, SessionOutput::Copy(copy) if copy.qos == 0)
+            {
+                held.push(output);
+            }
+            return Ok(());
+        }
+        let ack = |packet_id| id(packet_id).map(Ack::success);
+        match output {
+            SessionOutput::Copy(copy) => self.forward(&copy),
+            SessionOutput::Published {
+                verdict: Verdict::Full,
+                ..
+            } => Err("a local queue or session is full, and refuses a message".into()),
+            SessionOutput::Published { packet_id, qos, .. } => {
+                self.incoming = self.incoming.saturating_sub(1);
+                self.link.status.lock().forwarded += 1;
+                self.send(&if qos == 1 {
+                    Packet::PubAck(ack(packet_id)?)
+                } else {
+                    Packet::PubRec(ack(packet_id)?)
+                })
+            }
+            SessionOutput::Release { packet_id, .. } => self.send(&Packet::PubRel(ack(packet_id)?)),
+            SessionOutput::Completed { .. } if self.own_releases > 0 => {
+                self.own_releases -= 1;
+                Ok(())
+            }
+            SessionOutput::Completed { packet_id, .. } => {
+                self.send(&Packet::PubComp(ack(packet_id)?))
+            }
+            SessionOutput::Subscribed { codes, .. } if codes.iter().any(|code| *code >= 0x80) => {
+                Err(
+                    "this broker refuses a subscription of the bridge: check the MQTT limits"
+                        .into(),
+                )
+            }
+            SessionOutput::Ended(reason) => {
+                Err(format!("the local session was ended: {reason:?}").into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn forward(&mut self, copy: &OwnedCopy) -> Result<(), Fault> {
+        if self.is_stopping && copy.qos > 0 {
+            return Ok(());
+        }
+        let (borrowed, packet_id) = (copy.borrowed(ConnectionId(0), 0), copy.packet_id);
+        let notes = borrowed.notes();
+        // A subscription of a line that was removed from the settings is still in the session.
+        let Some(topic) = self.bridge.map(Direction::Out, notes.topic) else {
+            match copy.qos {
+                0 => {}
+                1 => self
+                    .session
+                    .send([SessionRequest::Acknowledge { packet_id }]),
+                _ => self.session.send([SessionRequest::Received {
+                    packet_id,
+                    is_refused: true,
+                }]),
+            }
+            return Ok(());
+        };
+        let mut properties = notes.properties.to_vec();
+        if let Some(seconds) = copy.expiry {
+            Property::Long(PropertyId::MessageExpiryInterval, seconds).write(&mut properties);
+        }
+        let properties =
+            Properties::parse(&properties, Place::PublishFromClient, TextPolicy::default());
+        let payload = copy.message.body_parts().collect::<Vec<_>>().concat();
+        self.send(&Packet::Publish(Publish {
+            dup: copy.dup,
+            qos: Qos::new(copy.qos).unwrap_or(Qos::AtLeastOnce),
+            retain: copy.retain && self.bridge.keeps_retain,
+            topic: topic_name(&topic)?,
+            packet_id: PacketId::new(packet_id),
+            properties: properties.unwrap_or(Properties::EMPTY),
+            payload: &payload,
+        }))?;
+        if copy.qos == 0 {
+            self.link.status.lock().forwarded += 1;
+        } else {
+            self.outgoing += 1;
+        }
+        Ok(())
+    }
+}
+
+fn id(number: u16) -> Result<PacketId, Fault> {
+    PacketId::new(number).ok_or_else(|| "a packet has no identifier".into())
+}

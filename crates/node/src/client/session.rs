@@ -1,0 +1,127 @@
+//! An in-process client of an MQTT session, for bridges. It has all permissions.
+//!
+//! Invariant: no output is returned before the journal has committed what it reveals.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_core::{Command, SessionOpen, SessionOutput, SessionRequest, TopicPublish};
+use menzil_model::ConnectionId;
+use tokio::sync::mpsc;
+
+use super::{DELETED, Failure, MAINTENANCE, STOPPING, next_connection};
+use crate::driver::Node;
+use crate::driver::shard_driver::ShardDriver;
+use crate::sessions::review::bridge_owner;
+
+pub struct Session {
+    node: Arc<Node>,
+    shard: Arc<ShardDriver>,
+    connection: ConnectionId,
+    outputs: mpsc::UnboundedReceiver<(u64, SessionOutput)>,
+    /// The output that waits for its commit.
+    waiting: Option<(u64, SessionOutput)>,
+}
+
+impl Session {
+    /// Opens or resumes the session. Unless it is clean, it never expires.
+    pub fn open(
+        node: Arc<Node>,
+        shard: Arc<ShardDriver>,
+        client_id: Bytes,
+        is_clean: bool,
+        receive_max: u16,
+    ) -> Self {
+        let (connection, (mailbox, outputs)) = (next_connection(), mpsc::unbounded_channel());
+        shard.bridges.lock().insert(connection, mailbox);
+        let session = Self {
+            node,
+            shard,
+            connection,
+            outputs,
+            waiting: None,
+        };
+        session.send([SessionRequest::Open(Box::new(SessionOpen {
+            repeats_refused: false,
+            client_id,
+            user: bridge_owner().encode(),
+            clean_start: is_clean,
+            expiry: if is_clean { 0 } else { u32::MAX },
+            receive_max,
+            will: None,
+            exchange: None,
+            rights: None,
+        }))]);
+        session
+    }
+
+    pub fn send(&self, requests: impl IntoIterator<Item = SessionRequest>) {
+        let connection = self.connection;
+        self.shard.in_one_turn(&self.node, |batch, touched| {
+            for request in requests {
+                batch.execute(
+                    Command::Session {
+                        connection,
+                        request,
+                    },
+                    touched,
+                );
+            }
+        });
+    }
+
+    pub fn publish(&self, publish: &TopicPublish<'_>) {
+        self.shard.in_one_turn(&self.node, |batch, touched| {
+            batch.publish_topic(self.connection, publish, touched);
+        });
+    }
+
+    /// Why it must not publish now.
+    pub fn why_blocked(&self) -> Option<&'static str> {
+        let node = &self.node;
+        (node.maintenance.is_draining().then_some(MAINTENANCE))
+            .or_else(|| node.why_blocked())
+            .or_else(|| node.is_journal_behind().then_some("the disk is behind"))
+    }
+
+    /// The next output. Cancelling the future loses nothing.
+    pub async fn next(&mut self) -> Result<SessionOutput, Failure> {
+        if self.waiting.is_none() {
+            self.waiting = self
+                .node
+                .until_stopped(self.outputs.recv())
+                .await
+                .ok_or(STOPPING)?;
+        }
+        let after = self.waiting.as_ref().ok_or(DELETED)?.0;
+        self.node.log.committed(&self.shard.marks, after).await?;
+        self.try_next().ok_or(DELETED)
+    }
+
+    /// The next output, if it is committed.
+    pub fn try_next(&mut self) -> Option<SessionOutput> {
+        if self.waiting.is_none() {
+            self.waiting = self.outputs.try_recv().ok();
+        }
+        let committed = self.shard.marks.committed();
+        let (after, output) = self.waiting.take_if(|(after, _)| *after <= committed)?;
+        if let SessionOutput::Copy(copy) = &output {
+            let connection = self.connection;
+            let bytes = copy.borrowed(connection, after).credit_bytes();
+            self.shard.in_one_turn(&self.node, |batch, touched| {
+                batch.execute(Command::Drained { connection, bytes }, touched);
+            });
+        }
+        Some(output)
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.send([SessionRequest::Leave {
+            with_will: false,
+            expiry: None,
+        }]);
+        self.shard.bridges.lock().remove(&self.connection);
+    }
+}
