@@ -298,7 +298,8 @@ def test_migrate_imports_links_paused_and_moves_messages_across_an_interruption(
     assert "with --apply" in migrate(*words, "--messages", code=1).stderr
     migrate(*words, "--apply")
     assert [one["paused"] for one in here.api.get("shovels")] == [True]
-    here.api.put("policies/%2F/full", {"pattern": "big", "definition": {"max-length": 5000, "overflow": "reject-publish"}})
+    limit = {"max-length": 5000, "overflow": "reject-publish"}
+    here.api.put("policies/%2F/full", {"pattern": "big", "definition": limit})
     with subprocess.Popen([binary(), "migrate", *words, "--messages"], stderr=subprocess.PIPE, text=True) as command:
         until(lambda: here.length("big") == 5000)
         command.send_signal(signal.SIGINT)

@@ -1,4 +1,4 @@
-<!-- @component Shovels, federation links and federation upstreams. -->
+<!-- @component Shovels, federation links and their upstreams, and MQTT bridges. -->
 <script lang="ts">
   import { api, liveList, rights, session, type Schema } from '../../api';
   import type { Column } from '../../components/column';
@@ -33,6 +33,7 @@
     () => (showsUpstreams ? { component: 'federation-upstream', ...scope() } : undefined),
     { ...options, prefix: 'upstream-' },
   );
+  const bridges = liveList('/api/mqtt/bridges', () => ({}), { ...options, prefix: 'bridge-' });
   let form = $state.raw<{ vhost: string; isShovel: boolean }>();
 
   const vhostColumn: Column<{ vhost: string }> = $derived({
@@ -95,7 +96,7 @@
   <button aria-label="Restart {visible(name)}" onclick={() => attempt(restart, `Restarted ${name}.`)}>Restart</button>
 {/snippet}
 
-{#snippet parameterButtons(component: string, row: Omit<Schema['Parameter'], 'component' | 'value'>, loss: string)}
+{#snippet parameterButtons(component: string, row: Omit<Schema['Parameter'], 'component' | 'value'>, loss?: string)}
   {const key = $derived({ component, vhost: row.vhost, name: row.name })}
   {const verb = $derived(row.paused ? 'Resume' : 'Pause')}
   <button
@@ -108,13 +109,13 @@
   >
     {verb}
   </button>
-  <RowActions name={row.name} ondelete={() => remove(key, loss)} />
+  {#if loss}<RowActions name={row.name} ondelete={() => remove(key, loss)} />{/if}
 {/snippet}
 
 {#snippet shovelButtons(shovel: Shovel)}
   {#if mayChange(shovel.vhost)}
     {#if !shovel.paused}{@render restartButton(shovel.name, () => restartShovel(shovel))}{/if}
-    {#if shovel.type !== 'static'}{@render parameterButtons('shovel', shovel, shovelLoss(shovel))}{/if}
+    {@render parameterButtons('shovel', shovel, shovel.type === 'static' ? undefined : shovelLoss(shovel))}
   {/if}
 {/snippet}
 
@@ -124,11 +125,15 @@
   {/if}
 {/snippet}
 
+{#snippet bridgeButtons(bridge: Schema['MqttBridge'])}
+  {#if mayChange(bridge.vhost)}{@render parameterButtons('mqtt-bridge', bridge)}{/if}
+{/snippet}
+
 {#snippet upstreamButtons(row: Schema['Parameter'])}
   {@render parameterButtons(row.component, row, UPSTREAM_LOSS)}
 {/snippet}
 
-<Page title="Links" about="Shovels and federation move messages between brokers or virtual hosts.">
+<Page title="Links" about="Shovels, federation and MQTT bridges move messages between brokers or virtual hosts.">
   {#snippet actions()}
     {#if vhost !== undefined && mayChange(vhost)}
       <button onclick={() => (form = { vhost, isShovel: false })}>Add an upstream</button>
@@ -187,6 +192,20 @@
       empty="There are no upstreams. An upstream is a broker from which federated exchanges and queues receive messages."
     />
   {/if}
+  <h2>MQTT bridges</h2>
+  <List
+    label="bridges"
+    list={bridges}
+    key={({ vhost, name }) => `${vhost} ${name}`}
+    columns={[
+      { title: 'Name', as: 'name', sort: 'name', value: (b) => b.name },
+      { ...vhostColumn, hidden: false },
+      { title: 'Broker', as: 'name', value: (b) => b.uri },
+      ...status.slice(0, 2),
+      { title: '', cell: bridgeButtons },
+    ]}
+    empty="There are no bridges. They are defined in the settings."
+  />
 </Page>
 {#if form}<LinkForm {...form} onclose={() => (form = undefined)} />{/if}
 

@@ -1,22 +1,22 @@
-// How shovels, federation links and their URIs are shown.
+// How links and their URIs are shown.
 
 import type { Schema } from '../../api';
 import { exchangeName } from '../../lib/format';
 
-export type Link = Schema['Shovel'] | Schema['FederationLink'];
+export type Link = Schema['Shovel'] | Schema['FederationLink'] | Schema['MqttBridge'];
 
 export const TONES = { running: 'ok', starting: 'muted', paused: 'warn', blocked: 'warn', failed: 'lost' };
 
 export function stateOf(link: Link): keyof typeof TONES {
   if (link.paused) return 'paused';
-  const state = link.state ?? link.status;
+  const state = 'state' in link ? link.state : link.status;
   if (state === 'running') return link.blocked ? 'blocked' : state;
   return state === 'starting' ? state : 'failed';
 }
 
 /** Why the link moves no messages now. `last_error` would remain after a recovery. */
 export function problemOf(link: Link): string {
-  return link.paused ? '' : (link.reason ?? link.error ?? link.blocked ?? '');
+  return link.paused ? '' : (('reason' in link ? link.reason : link.error) ?? link.blocked ?? '');
 }
 
 /** The queue, address or exchange at one end of a shovel, and its URI. */
