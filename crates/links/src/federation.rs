@@ -45,14 +45,14 @@ pub(crate) fn delete_exchange(exchange: Name) -> Request {
     }
 }
 
-pub(crate) fn bind_queue(queue: &Name, exchange: &Name, key: &Name) -> Request {
-    Request::QueueBind(QueueBind {
+pub(crate) fn binding(queue: &Name, exchange: &Name, key: &Name) -> QueueBind {
+    QueueBind {
         queue: queue.clone(),
         exchange: exchange.clone(),
         routing_key: key.clone(),
         nowait: false,
         arguments: Table::empty(),
-    })
+    }
 }
 
 impl Bound {
@@ -86,8 +86,12 @@ impl Bound {
             end.call(delete_exchange(internal.clone())).await?;
             end.call(declare(suffix, false)).await?;
         }
-        end.call(bind_queue(queue, &internal, &Name::empty()))
-            .await?;
+        end.call(Request::QueueBind(binding(
+            queue,
+            &internal,
+            &Name::empty(),
+        )))
+        .await?;
         let mut bound = Self {
             internal,
             suffix,
@@ -100,9 +104,32 @@ impl Bound {
         Ok(bound)
     }
 
-    /// Fails if somebody has deleted the internal exchange.
-    pub(crate) fn check(&self, upstream: &Upstream) -> Request {
-        declare_internal(upstream, self.internal.clone(), true)
+    /// Makes the bindings again, which are lost if somebody has deleted the upstream's exchange. The
+    /// first request fails if the internal exchange is gone.
+    pub(crate) fn repair(&self, upstream: &Upstream) -> Vec<Request> {
+        let binds = self
+            .bindings
+            .iter()
+            .filter_map(|one| self.bind(upstream, one));
+        let check = declare_internal(upstream, self.internal.clone(), true);
+        [check]
+            .into_iter()
+            .chain(binds.map(Request::ExchangeBind))
+            .collect()
+    }
+
+    fn bind(
+        &self,
+        upstream: &Upstream,
+        (key, arguments): &(Name, Vec<u8>),
+    ) -> Option<ExchangeBind> {
+        Some(ExchangeBind {
+            destination: self.internal.clone(),
+            source: upstream.exchange.name.clone(),
+            routing_key: key.clone(),
+            nowait: false,
+            arguments: Table::copy_from(arguments).ok()?,
+        })
     }
 
     /// The requests that make the upstream have these bindings. Additions come first.
@@ -111,15 +138,7 @@ impl Bound {
             .iter()
             .filter_map(|(key, arguments)| Some((key.clone(), self.forwarded(link, arguments)?)));
         let wanted: BTreeSet<_> = wanted.collect();
-        let bind = |(key, arguments): &(Name, Vec<u8>)| {
-            Some(ExchangeBind {
-                destination: self.internal.clone(),
-                source: link.0.exchange.name.clone(),
-                routing_key: key.clone(),
-                nowait: false,
-                arguments: Table::copy_from(arguments).ok()?,
-            })
-        };
+        let bind = |one| self.bind(link.0, one);
         let added = wanted
             .difference(&self.bindings)
             .filter_map(bind)

@@ -12,7 +12,7 @@ use menzil_model::DeliveryTag;
 use tokio::time::{Instant, sleep};
 
 use crate::end::{End, Event, Fault};
-use crate::federation::{Bound, bind_queue};
+use crate::federation::{Bound, binding};
 use crate::rewrite::Peer;
 use crate::spec::{Count, Queue, Source};
 use crate::status::State;
@@ -26,7 +26,9 @@ const ROOM_POLL: Duration = Duration::from_millis(10);
 const DEMAND_POLL: Duration = Duration::from_millis(100);
 /// How often a busy link measures its rate and lag, and how often an idle one checks its source.
 const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
-const IDLE_SAMPLE_PERIOD: Duration = Duration::from_secs(30);
+const IDLE_SAMPLE_PERIOD: Duration = Duration::from_secs(10);
+/// Bindings are made again after that period, or after this much for each if that is longer.
+const REPAIR_PAUSE: Duration = Duration::from_millis(10);
 /// A rate limit lets this share of a second's messages go at once.
 const BURST: Duration = Duration::from_millis(50);
 
@@ -63,6 +65,7 @@ pub(crate) struct Pump {
     /// The time of the last sample, and the count of forwarded messages then.
     sample: (Instant, u64),
     is_busy: bool,
+    repair_at: Instant,
 }
 
 impl Destination {
@@ -117,7 +120,9 @@ impl Pump {
         match &spec.source {
             Source::Queue(_) => {}
             Source::Exchange { exchange, key, .. } => {
-                source.call(bind_queue(&queue.name, exchange, key)).await?;
+                source
+                    .call(Request::QueueBind(binding(&queue.name, exchange, key)))
+                    .await?;
             }
             Source::Upstream(upstream) => {
                 let bindings = Arc::clone(&cx.bindings.borrow());
@@ -159,6 +164,7 @@ impl Pump {
             wanted,
             sample: (Instant::now(), status.forwarded),
             is_busy: length > 0,
+            repair_at: Instant::now(),
         })
     }
 
@@ -448,14 +454,31 @@ impl Pump {
             self.source
                 .send(Request::QueueDeclare(self.queue.declare(true)))
                 .await?;
-            if let (Some(bound), Source::Upstream(upstream)) = (&self.bound, &self.cx.spec.source) {
-                self.source.send(bound.check(upstream)).await?;
+            if now >= self.repair_at {
+                self.repair().await?;
             }
         }
         if !self.is_busy {
             self.window.shrink();
         }
         Ok(!self.is_busy)
+    }
+
+    /// Nothing tells a link that the exchange that it is bound to was deleted and declared again.
+    async fn repair(&mut self) -> Result<(), Fault> {
+        let requests = match (&self.cx.spec.source, &self.bound) {
+            (Source::Upstream(upstream), Some(bound)) => bound.repair(upstream),
+            (Source::Exchange { exchange, key, .. }, _) => {
+                vec![Request::QueueBind(binding(&self.queue.name, exchange, key))]
+            }
+            _ => Vec::new(),
+        };
+        let count = u32::try_from(requests.len()).unwrap_or(u32::MAX);
+        self.repair_at = self.sample.0 + IDLE_SAMPLE_PERIOD.max(REPAIR_PAUSE * count);
+        for request in requests {
+            self.source.send(request).await?;
+        }
+        Ok(())
     }
 
     async fn update_bindings(&mut self) -> Result<(), Fault> {

@@ -56,7 +56,7 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
     let (from, to) = (protocol("src-protocol")?, protocol("dest-protocol")?);
     let source_uris = keys.uris("src-uri", from, "/")?;
     let destination_uris = keys.uris("dest-uri", to, "/")?;
-    let source = read_source(&mut keys, from, origin.id)?;
+    let source = read_source(&mut keys, from, origin)?;
     let consumer = Consumer {
         tag: (keys
             .name("src-consumer-name")?
@@ -126,7 +126,7 @@ fn read_queue(keys: &mut Keys, side: &str, protocol: Protocol) -> Result<Option<
     }))
 }
 
-fn read_source(keys: &mut Keys, protocol: Protocol, id: u32) -> Result<Source, String> {
+fn read_source(keys: &mut Keys, protocol: Protocol, origin: &Origin<'_>) -> Result<Source, String> {
     match (
         read_queue(keys, "src", protocol)?,
         keys.filled_name("src-exchange")?,
@@ -134,8 +134,8 @@ fn read_source(keys: &mut Keys, protocol: Protocol, id: u32) -> Result<Source, S
         (Some(queue), None) => Ok(Source::Queue(queue)),
         (None, Some(exchange)) => {
             let key = keys.name("src-exchange-key")?.unwrap_or_else(Name::empty);
-            let name = format!("shovel-{id:08x}: {exchange} {key}");
-            let queue = Queue::new(shortened(name.trim_end().as_bytes()), Table::empty());
+            let name = format!("shovel-{:08x}: {}", origin.id, origin.name);
+            let queue = Queue::new(shortened(name.as_bytes()), Table::empty());
             Ok(Source::Exchange {
                 queue,
                 exchange,

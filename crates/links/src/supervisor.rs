@@ -22,6 +22,7 @@ use crate::end::Opener;
 use crate::federation::Bindings;
 use crate::plan::{Leadership, Plan, Planner, Plans};
 use crate::settings::StaticLink;
+use crate::spec::Source;
 use crate::status::{Key, Link, State};
 use crate::task::{self, Order};
 
@@ -223,13 +224,10 @@ impl Links {
             ..
         }) = &previous
         {
-            let queue = |plan: &Plan| Some(plan.spec()?.source.queue(&same.key.vhost).name);
-            let is_abandoned = queue(&plan).is_some_and(|new| Some(new) != queue(old));
-            order.send_replace(if is_abandoned {
-                Order::Remove
-            } else {
-                Order::Stop
-            });
+            let sources = old.spec().zip(plan.spec());
+            order.send_replace(sources.map_or(Order::Stop, |(old, new)| {
+                handover(&old.source, &new.source, &same.key.vhost)
+            }));
             link = Arc::clone(same);
         }
         link.route.lock().clone_from(&plan.route);
@@ -258,6 +256,15 @@ impl Links {
             bindings,
             task,
         }
+    }
+}
+
+/// What a link does with its own queue when its source changes.
+fn handover(old: &Source, new: &Source, vhost: &Name) -> Order {
+    match old {
+        _ if old.queue(vhost).name != new.queue(vhost).name => Order::Retire,
+        Source::Exchange { .. } if old != new => Order::Unbind,
+        _ => Order::Stop,
     }
 }
 

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::bridge;
 use crate::end::{End, Fault, NOT_FOUND, Opener};
-use crate::federation::{Bindings, SUFFIXES, delete_exchange, internal_name};
+use crate::federation::{Bindings, SUFFIXES, binding, delete_exchange, internal_name};
 use crate::plan::{Plan, Work};
 use crate::pump::{Ending, Pump};
 use crate::spec::{Count, Source, Spec};
@@ -30,7 +30,11 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) enum Order {
     Run,
     Stop,
-    /// Stop, and delete the link's own queue.
+    /// Stop, and remove the bindings of the link's own queue, which its successor uses.
+    Unbind,
+    /// The same if no link uses the queue any more. It is deleted unless it has messages.
+    Retire,
+    /// Stop, and delete the link's own queue with its messages.
     Remove,
 }
 
@@ -180,11 +184,15 @@ pub(crate) async fn run(
         .await
         .map(|order| *order);
     let has_own_queue = spec.own_queue(&Name::empty()).is_some();
-    if order.is_ok_and(|order| order == Order::Remove) && plan.has_run && has_own_queue {
-        let cleaned = tokio::time::timeout(CLEANUP_TIMEOUT, Box::pin(clean_up(&cx))).await;
+    if let Ok(order @ (Order::Unbind | Order::Retire | Order::Remove)) = order
+        && plan.has_run
+        && has_own_queue
+    {
+        let cleaned = tokio::time::timeout(CLEANUP_TIMEOUT, Box::pin(clean_up(&cx, order))).await;
         if let Err(fault) = cleaned.unwrap_or_else(|_| Err("no answer".into())) {
             let why = cx.describe(Side::Source, &fault);
-            let message = "the queue of a removed link was not deleted: delete it on the source";
+            let message =
+                "a link could not remove its queue or bindings: delete them on the source";
             cx.link.log(log::warn, message, Some(("why", &why)));
         }
     }
@@ -265,7 +273,7 @@ async fn delete_definition(cx: &Arc<Context>, plan: &Plan) {
     }
 }
 
-async fn clean_up(cx: &Context) -> Result<(), Fault> {
+async fn clean_up(cx: &Context, order: Order) -> Result<(), Fault> {
     let mut opened = cx.open(Side::Source).await;
     for _ in 1..cx.spec.source_uris.len() {
         if opened.is_err() {
@@ -273,23 +281,48 @@ async fn clean_up(cx: &Context) -> Result<(), Fault> {
         }
     }
     let (mut end, uri) = opened?;
-    let queue = cx.spec.source.queue(&uri.vhost).name;
-    let delete = Request::QueueDelete {
-        queue: queue.clone(),
-        if_unused: false,
-        if_empty: false,
-        nowait: false,
-    };
-    if let Some(count @ 1..) = end.try_call(delete, NOT_FOUND).await? {
-        let message = "the queue of a removed link was deleted with its messages";
-        cx.link
-            .log(log::warn, message, Some(("messages", &u64::from(count))));
-    }
-    if let Source::Upstream(_) = cx.spec.source {
-        for suffix in SUFFIXES {
-            end.call(delete_exchange(internal_name(&queue, suffix)))
-                .await?;
+    let queue = cx.spec.source.queue(&uri.vhost);
+    let unbind = match &cx.spec.source {
+        Source::Exchange { exchange, key, .. } => {
+            vec![Request::QueueUnbind(binding(&queue.name, exchange, key))]
         }
+        Source::Upstream(_) => SUFFIXES
+            .map(|suffix| delete_exchange(internal_name(&queue.name, suffix)))
+            .into(),
+        Source::Queue(_) => Vec::new(),
+    };
+    for request in unbind {
+        end.try_call(request, NOT_FOUND).await?;
+    }
+    let length = end
+        .try_call(Request::QueueDeclare(queue.declare(true)), NOT_FOUND)
+        .await?;
+    let warn = |message, count: u32| {
+        let what = format!("{count} in queue '{}'", queue.name);
+        cx.link.log(log::warn, message, Some(("messages", &what)));
+    };
+    match (order, length) {
+        (Order::Retire, Some(count @ 1..)) => warn(
+            "a changed link has left messages on its source: move or delete them",
+            count,
+        ),
+        (Order::Retire | Order::Remove, Some(count)) => {
+            let queue = queue.name.clone();
+            end.call(Request::QueueDelete {
+                queue,
+                if_unused: false,
+                if_empty: false,
+                nowait: false,
+            })
+            .await?;
+            if count > 0 {
+                warn(
+                    "the queue of a removed link was deleted with its messages",
+                    count,
+                );
+            }
+        }
+        _ => {}
     }
     end.close().await
 }

@@ -60,8 +60,8 @@ pub(crate) enum Command {
     /// Check a running RabbitMQ, and import its definitions
     ///
     /// It reports what would behave differently on Menzil: blockers first, then
-    /// differences. RabbitMQ is only read, and messages are not copied. The exit code
-    /// is 3 if there are blockers, and 1 if the check or the import failed.
+    /// differences. Without --messages, RabbitMQ is only read. The exit code is 3 if
+    /// there are blockers, and 1 if the check, the import or a move failed.
     #[command(verbatim_doc_comment)]
     Migrate(crate::migrate::Arguments),
     /// Inspect and repair the data directory of a stopped server

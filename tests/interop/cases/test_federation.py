@@ -145,3 +145,20 @@ def test_a_queue_gets_messages_only_for_idle_consumers(up, down):
     assert [one.body for one in got] == numbers(0, 50)
     headers = first.props["headers"].plain()
     assert (headers["x-original-routing-key"], headers["x-received-from"][0]["visit-count"]) == ("q", 1)
+
+
+def test_a_new_cluster_name_deletes_no_message_and_a_new_exchange_is_bound_again(up, down):
+    down.declare("q", exchange="x", key="a")
+    down.federate("^x$", "exchanges", up={"uri": up.uri})
+    down.links_run()
+    down.api.put("parameters/federation-upstream/%2F/up/pause")
+    until(lambda: down.api.get("federation-links")[0]["paused"])
+    up.publish("a", [b"early"], "x")
+    down.api.put("cluster-name", {"name": "renamed"})
+    until(lambda: "has left messages on its source" in down.server.logged())
+    assert (up.length(BUFFER), up.bound_keys("x")) == (1, [])
+    down.api.put("parameters/federation-upstream/%2F/up/resume")
+    down.links_run()
+    up.call("exchange.delete", exchange="x")
+    up.call("exchange.declare", exchange="x", type="topic", durable=True)
+    until(lambda: up.bound_keys("x") == ["a"])

@@ -96,8 +96,10 @@ def test_an_exchange_source_buffers_while_paused_and_is_cleaned_up(here, there):
         there.publish(key, [b""], "amq.topic")
     here.server.crash()
     assert here.status()["paused"] and "paused" in ctl(here, "shovel_status")
+    here.shovel(src_uri=there.uri, src_exchange="amq.topic", src_exchange_key="#")
     ctl(here, "resume_shovel", "s")
     assert [(one.exchange, one.routing_key) for one in here.take("b", 2)] == [("amq.topic", f"eu.{n}") for n in (1, 2)]
+    assert [one["routing_key"] for one in there.api.get("exchanges/%2F/amq.topic/bindings/source")] == ["#"]
     ctl(here, "delete_shovel", "s")
     until(lambda: there.api.get("queues") == [])
 
@@ -295,7 +297,10 @@ def test_migrate_imports_links_paused_and_moves_messages_across_an_interruption(
     there.shovel(src_queue="a", dest_queue="b")
     there.reaches(state="running")
     words = ["--from", f"http://guest:guest@127.0.0.1:{there.server.ports['http']}", "--data-dir", here.server.data]
-    assert "with --apply" in migrate(*words, "--messages", code=1).stderr
+    early = migrate(*words, "--messages", code=1)
+    assert "with --apply" in early.stderr and "Messages moved: 0." in early.stdout
+    assert "Clients use queue \"a\"" in early.stdout
+    assert "also the target" in migrate(*words[:3], there.server.data, "--messages", code=2).stderr
     migrate(*words, "--apply")
     assert [one["paused"] for one in here.api.get("shovels")] == [True]
     limit = {"max-length": 5000, "overflow": "reject-publish"}

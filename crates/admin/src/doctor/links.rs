@@ -33,7 +33,7 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
             ),
             (State::Failed, Some((why, _)), _) | (State::Running, _, Some(why)) => (
                 Kind::LinkFailing,
-                format!("{subject} moves no messages: {why}."),
+                format!("{subject} moves no messages: {}.", why.trim_end_matches('.')),
                 "Correct its definition, or the broker that the error names. Its messages wait at the source.".to_owned(),
             ),
             (State::Starting | State::Running | State::Failed, ..) => continue,

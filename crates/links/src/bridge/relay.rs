@@ -106,7 +106,7 @@ pub(crate) async fn run(
             ending = &mut stop => Err(ending),
             done = timeout(CONNECT_TIMEOUT, Box::pin(connect(bridge, uri, node, &mut is_private))) => {
                 let done = done.unwrap_or_else(|_| Err("no answer to CONNECT".into()));
-                done.map_err(|fault| Ending::Failed(fault.text.replace("add ?cacertfile=FILE to the URL", "set bridge_cafile")))
+                done.map_err(|fault| Ending::Failed(fault.text.replace("add ?cacertfile=FILE to the URL", "set bridge_cafile").replace("cacertfile", "bridge_cafile")))
             }
         };
         let started = Instant::now();

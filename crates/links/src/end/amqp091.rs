@@ -25,7 +25,7 @@ impl Remote {
         let reply = self.channel.call(&method(request)?).await?;
         Ok(match raw::decode(&reply)? {
             Method::QueueDeclareOk(reply) => reply.message_count,
-            Method::QueueDeleteOk(reply) => reply.message_count,
+
             _ => 0,
         })
     }
@@ -192,6 +192,13 @@ fn method(request: &Request) -> Result<Method<'_>, Fault> {
             exchange: one.exchange.as_bytes(),
             routing_key: one.routing_key.as_bytes(),
             nowait,
+            arguments: one.arguments.as_bytes(),
+        }),
+        Request::QueueUnbind(one) => Method::QueueUnbind(m::QueueUnbind {
+            ticket,
+            queue: one.queue.as_bytes(),
+            exchange: one.exchange.as_bytes(),
+            routing_key: one.routing_key.as_bytes(),
             arguments: one.arguments.as_bytes(),
         }),
         Request::QueueDelete {

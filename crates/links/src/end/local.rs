@@ -76,10 +76,7 @@ impl Local {
 
     pub(super) async fn call(&mut self, request: Request) -> Result<u32, Fault> {
         Ok(match self.client.ask(request).await? {
-            Output::Reply(
-                Reply::QueueDeclareOk { message_count, .. }
-                | Reply::QueueDeleteOk { message_count },
-            ) => message_count,
+            Output::Reply(Reply::QueueDeclareOk { message_count, .. }) => message_count,
             _ => 0,
         })
     }

@@ -18,6 +18,8 @@ use crate::lines::Signals;
 use crate::{Failure, print};
 
 const QUEUES_AT_ONCE: usize = 16;
+const NOT_IMPORTED: &str =
+    "the target does not have it: import the definitions first, with --apply";
 const POLL: Duration = Duration::from_millis(100);
 /// A queue is given up when its shovel has moved nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -94,6 +96,15 @@ struct Moving<'a> {
 
 pub(super) fn move_all(source: &Source, address: &Address, target: &Client) -> Result<(), Failure> {
     let is_interrupted = watch_signals()?;
+    let own = target.get(&["overview"]).map_err(Failure::new)?;
+    if ["node", "listeners"]
+        .iter()
+        .all(|key| own.get(key) == source.overview.get(key))
+    {
+        return Err(Failure::usage(
+            "the source is also the target: select the target with --url or --data-dir",
+        ));
+    }
     let (mut waiting, total) = choose(source);
     let bar = ProgressBar::new(total);
     if let Ok(style) =
@@ -133,10 +144,11 @@ pub(super) fn move_all(source: &Source, address: &Address, target: &Client) -> R
     };
     failures.extend(moving.iter().filter_map(|one| one.stop(target).err()));
     failures.extend(result.err());
+    let moved = bar.position();
     bar.finish_and_clear();
     print(&format!(
         "Messages moved: {}. Queues emptied: {}.\n",
-        HumanCount(bar.position()),
+        HumanCount(moved),
         HumanCount(emptied)
     ));
     if failures.is_empty() {
@@ -177,6 +189,15 @@ fn choose(source: &Source) -> (VecDeque<(&str, &str)>, u64) {
         } else if place.1.starts_with("federation: ") {
             "it belongs to another broker's federation link"
         } else {
+            if ["consumers", "messages_unacknowledged"]
+                .iter()
+                .any(|key| number(queue, key) > Some(0))
+            {
+                print(&format!(
+                    "Clients use {}. Run the command again when they have left, for the messages that they return.\n",
+                    describe(place)
+                ));
+            }
             chosen.push_back(place);
             total += count;
             continue;
@@ -214,7 +235,12 @@ impl<'a> Moving<'a> {
             &["parameters", "shovel", vhost, &shovel],
             &json!({"value": value}),
         );
-        put.map_err(|error| format!("{error}; import the definitions first, with --apply"))?;
+        put.map_err(|error| match error.status {
+            Some(400 | 404) if error.to_string().contains("vhost_not_found") => {
+                NOT_IMPORTED.to_owned()
+            }
+            _ => error.to_string(),
+        })?;
         Ok(Self {
             vhost,
             queue,
@@ -245,15 +271,23 @@ impl<'a> Moving<'a> {
             .find_map(|key| status.get(key).and_then(Value::as_str));
         if why.is_some_and(|why| why.contains(": 404 NOT_FOUND") && why.starts_with("destination"))
         {
-            return Some(Err(
-                "the target does not have it: import the definitions first, with --apply"
-                    .to_owned(),
-            ));
+            return Some(Err(NOT_IMPORTED.to_owned()));
         }
         let why = why.unwrap_or(
             "no message arrives, for example because another consumer is the only active one",
         );
-        (self.moved_at.elapsed() > STALL_TIMEOUT).then(|| Err(why.to_owned()))
+        (self.moved_at.elapsed() > STALL_TIMEOUT).then(|| {
+            let advice = "; check --from-amqp, and the user's permissions in that virtual host";
+            Err([
+                why,
+                if why.starts_with("source") {
+                    advice
+                } else {
+                    ""
+                },
+            ]
+            .concat())
+        })
     }
 
     fn stop(&self, target: &Client) -> Result<(), String> {
