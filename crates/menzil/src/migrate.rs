@@ -42,12 +42,12 @@ pub(crate) struct Arguments {
     /// objects and what depends on them
     #[arg(long, requires = "apply", verbatim_doc_comment)]
     skip_blockers: bool,
-    /// Move the messages of all queues to the Menzil, which
-    /// must have the definitions already
+    /// Move the messages of all queues; the definitions
+    /// must have been imported
     #[arg(long, conflicts_with_all = ["apply", "json"], verbatim_doc_comment)]
     messages: bool,
-    /// RabbitMQ's AMQP listener as the Menzil reaches it,
-    /// amqp[s]://HOST:PORT; by default on the host of --from
+    /// RabbitMQ's AMQP listener, amqp[s]://HOST:PORT;
+    /// by default on the host of --from
     #[arg(long, value_name = "URL", requires = "messages", verbatim_doc_comment)]
     from_amqp: Option<String>,
     /// Print the report as JSON, with every object

@@ -4,6 +4,7 @@ STREAM_KILL9_ROUNDS sets the number of kills, and KILL9_SEED repeats a run's cho
 """
 
 import concurrent.futures
+import contextlib
 import os
 import random
 import socket
@@ -146,7 +147,13 @@ def test_a_stream_does_not_keep_the_space_of_consumed_messages(node, until):
         client.publish([body])
         put(conn, "q", bytes(100_000), props={"delivery_mode": 2})
     conn.call(1, "queue.purge", queue="q")
-    until(lambda: sum(path.stat().st_size for path in own.data.rglob("*") if path.is_file()) < 4_000_000, "reclamation")
+
+    def is_reclaimed():
+        # A file may be removed while they are counted.
+        with contextlib.suppress(FileNotFoundError):
+            return sum(path.stat().st_size for path in own.data.rglob("*") if path.is_file()) < 4_000_000
+
+    until(is_reclaimed, "reclamation")
     own.crash()
     assert Client.open(own.place("stream")).read_all("s") == in_place(200)
 

@@ -15,7 +15,7 @@ const UPSTREAM: &str = "federation-upstream";
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(crate) enum Verb {
-    /// Show the state of all shovels, or of those in the virtual host of -p
+    /// Show the state of shovels
     ShovelStatus,
     /// Pause a shovel until it is resumed
     PauseShovel { name: String },
@@ -25,15 +25,15 @@ pub(crate) enum Verb {
     RestartShovel { name: String },
     /// Delete a dynamic shovel
     DeleteShovel { name: String },
-    /// Show the state of all federation links, or of those in the virtual host of -p
+    /// Show the state of federation links
     FederationStatus {
         /// Only links that are not running
         #[arg(long = "only-down")]
         only_down: bool,
     },
-    /// Pause the links of a federation upstream until it is resumed
+    /// Pause the links of an upstream
     PauseFederationUpstream { name: String },
-    /// Resume the links of a paused federation upstream
+    /// Resume the links of an upstream
     ResumeFederationUpstream { name: String },
     /// Show the state of all MQTT bridges
     BridgeStatus,
