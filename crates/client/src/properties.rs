@@ -38,11 +38,15 @@ pub struct Properties {
     pub cluster_id: Option<ShortString>,
 }
 
+pub(crate) fn parse(bytes: &[u8]) -> Result<menzil_model::Properties<'_>, Error> {
+    menzil_model::Properties::parse(bytes)
+        .map_err(|error| Error::protocol(format!("malformed properties ({error:?})")))
+}
+
 impl Properties {
     /// Reads the flags and the list of a content header. The values share `bytes`.
     pub(crate) fn decode(bytes: &Bytes) -> Result<Self, Error> {
-        let read = menzil_model::Properties::parse(bytes)
-            .map_err(|error| Error::protocol(format!("malformed properties ({error:?})")))?;
+        let read = parse(bytes)?;
         let text = |value: Option<&[u8]>| value.map(|value| bytes.slice_ref(value).into());
         Ok(Self {
             content_type: text(read.content_type),

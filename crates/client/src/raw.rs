@@ -31,7 +31,7 @@ pub enum Received {
     Message {
         /// For [`decode`].
         method: Bytes,
-        /// The property flags and list, unchecked.
+        /// The property flags and list, which are well-formed.
         properties: Bytes,
         /// The body.
         body: Bytes,

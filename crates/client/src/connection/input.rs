@@ -191,6 +191,7 @@ impl Content {
             .filter(|size| *size <= bytes_max)
             .ok_or_else(too_large)?;
         self.properties = Bytes::copy_from_slice(reader.rest());
+        crate::properties::parse(&self.properties)?;
         self.body.reserve_exact(size.min(BODY_BYTES_RESERVED));
         self.body_bytes = Some(size);
         Ok(())

@@ -112,9 +112,6 @@ impl Remote {
 }
 
 fn message(method: &[u8], properties: Bytes, body: Bytes) -> Result<Event, Fault> {
-    if let Err(error) = Properties::parse(&properties) {
-        return Err(format!("the properties of a message are malformed: {error:?}").into());
-    }
     let message = |exchange, key| Publish {
         exchange: Name::cut(exchange),
         routing_key: Name::cut(key),
