@@ -175,6 +175,11 @@ def test_definitions_are_those_that_the_release_exported():
                     assert any(entry.items() <= other.items() for other in found[section]), (source, section, entry)
 
 
+def test_stored_shovels_load_paused():
+    with opened(SOURCES[0], HOUR) as node:
+        assert {(one["name"], one["paused"]) for one in node.api().get("shovels")} == {("kept", True)}
+
+
 def test_passwords_permissions_and_limits_apply(host):
     api, limited = host.node.api(), f"{host.name}-limited"
     conn = host.amqp(limited, "test12")
